@@ -1,12 +1,11 @@
-"""Calculon's model of GPT-3 175B on A100s, as a baseline.
+"""Calculon's model of GPT-3 175B on A100s, as a speed baseline.
 
-It needs a checkout of https://github.com/calculon-ai/calculon, and is called as
-Calculon's own search calls it, with logging off. Even so, two thirds of its time are
-spent on `log.debug` calls and their arguments. `load` can compile it without them,
-which leaves the model's arithmetic and is the stricter baseline.
+It needs a checkout of https://github.com/calculon-ai/calculon, and is called as Calculon's own
+search calls it, with logging off. Even so, `log.debug` calls and their arguments take two thirds of
+its time. `load` can remove them, which gives a stricter baseline.
 
-The two models differ: Rehearsal prices kernels by tiles and waves and simulates every
-pass of the schedule; Calculon uses closed forms.
+The models differ: Rehearsal models GEMM tiles and waves and simulates every pass of the schedule,
+while Calculon uses closed forms.
 """
 
 from __future__ import annotations
@@ -24,31 +23,31 @@ from typing import Any
 
 from rehearsal import Plan
 
-RECOMPUTE = {"none": "none", "selective": "attn_only", "full": "full"}
+RECOMPUTE_MODES = {"none": "none", "selective": "attn_only", "full": "full"}
 
 
 def load(checkout: Path, *, has_debug_calls: bool = True) -> Callable[[dict[str, Any]], None]:
-    """A function that predicts the time and memory of one `execution`."""
+    """Return a function that predicts the time and memory of one layout."""
     sys.path.insert(0, str(checkout))
-    for name in ("pandas", "psutil"):  # for its command line, not for its model
+    for name in ("pandas", "psutil"):  # only its command line needs these
         sys.modules.setdefault(name, ModuleType(name))
-    from calculon import System  # noqa: PLC0415 - a checkout, where there is one
+    from calculon import System  # noqa: PLC0415 - optional checkout
     from calculon.llm import Llm  # noqa: PLC0415
 
-    llm = Llm if has_debug_calls else without_debug_calls(Llm)
+    llm_class = Llm if has_debug_calls else without_debug_calls(Llm)
 
-    def read(path: str) -> dict[str, Any]:
+    def read_json(path: str) -> dict[str, Any]:
         return json.loads((checkout / path).read_text("utf-8"))
 
-    application = llm.Application(read("models/gpt3-175B.json"))
-    system = System(read("systems/a100_80g.json"))
+    application = llm_class.Application(read_json("models/gpt3-175B.json"))
+    system = System(read_json("systems/a100_80g.json"))
     logger = logging.getLogger("calculon")
     logging.disable(logging.CRITICAL)
 
     def predict(layout: dict[str, Any]) -> None:
-        model = llm(application, logger)
-        model.compile(system, llm.Execution.from_json(layout))
-        with suppress(llm.Error):  # OOM is an answer too
+        model = llm_class(application, logger)
+        model.compile(system, llm_class.Execution.from_json(layout))
+        with suppress(llm_class.Error):  # OOM is an answer too
             model.run(system)
             model.get_stats_json(False)
 
@@ -56,28 +55,28 @@ def load(checkout: Path, *, has_debug_calls: bool = True) -> Callable[[dict[str,
 
 
 def without_debug_calls(cls: type) -> type:
-    """A copy of a class, compiled from its module without `self.log.debug` calls."""
+    """Recompile a class from its module's source without `self.log.debug` calls."""
 
-    class Remover(ast.NodeTransformer):
+    class DebugCallRemover(ast.NodeTransformer):
         def visit_Expr(self, node: ast.Expr) -> ast.stmt:
             is_debug = ast.unparse(node).startswith("self.log.debug(")
             return ast.copy_location(ast.Pass(), node) if is_debug else node
 
     module = sys.modules[cls.__module__]
-    tree = Remover().visit(ast.parse(inspect.getsource(module)))
-    names = dict(vars(module))
-    exec(compile(tree, module.__file__, "exec"), names)
-    return names[cls.__name__]
+    tree = DebugCallRemover().visit(ast.parse(inspect.getsource(module)))
+    namespace = dict(vars(module))
+    exec(compile(tree, module.__file__, "exec"), namespace)
+    return namespace[cls.__name__]
 
 
-def execution(plan: Plan) -> dict[str, Any]:
-    """A plan's layout in Calculon's terms."""
-    mesh = plan.parallelism
+def to_execution_config(plan: Plan) -> dict[str, Any]:
+    """Convert a plan's layout to Calculon's execution config."""
+    parallelism = plan.parallelism
     return {
         "num_procs": plan.world_size,
-        "tensor_par": mesh.tensor,
-        "pipeline_par": mesh.pipeline,
-        "data_par": mesh.data,
+        "tensor_par": parallelism.tensor,
+        "pipeline_par": parallelism.pipeline,
+        "data_par": parallelism.data,
         "tensor_par_net": 0,
         "pipeline_par_net": 1,
         "data_par_net": 1,
@@ -86,8 +85,8 @@ def execution(plan: Plan) -> dict[str, Any]:
         "datatype": "float16",
         "fused_activation": True,
         "attention_type": "multihead",
-        "activation_recompute": RECOMPUTE[mesh.recompute],
-        "pipeline_interleaving": mesh.virtual_stages,
+        "activation_recompute": RECOMPUTE_MODES[parallelism.recompute],
+        "pipeline_interleaving": parallelism.virtual_stages,
         "optimizer_sharding": False,
         "tensor_par_comm_type": "ar",
         "tensor_par_overlap": "none",

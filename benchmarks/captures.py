@@ -1,8 +1,8 @@
-"""CPU time and memory of capturing full-size models, then of searching them.
+"""Measure the CPU time and memory of capturing and searching full-size models.
 
 python benchmarks/captures.py [NAME ...]
 
-Each capture runs in a process of its own, so imports count.
+Each capture runs in a new process, so import time is included.
 """
 
 from __future__ import annotations
@@ -18,21 +18,21 @@ from typing import Any
 
 from rehearsal import Plan, search, simulate
 
-LLAMA = {
+LLAMA_CONFIG = {
     "model_type": "llama",
     "intermediate_size": 14336,
     "num_key_value_heads": 8,
     "vocab_size": 128256,
     "max_position_embeddings": 8192,
 }
-WHISPER = {"layers": 32, "attention_heads": 20, "ffn_dim": 5120}
+WHISPER_SIZES = {"layers": 32, "attention_heads": 20, "ffn_dim": 5120}
 CONFIGS: dict[str, dict[str, Any]] = {
-    "llama-3-8b": LLAMA,
+    "llama-3-8b": LLAMA_CONFIG,
     "qwen3-30b-a3b": {"model_type": "qwen3_moe", "num_hidden_layers": 48, "head_dim": 128},
     "whisper-large": {
         "model_type": "whisper",
         "d_model": 1280,
-        **{f"{side}_{k}": n for side in ("encoder", "decoder") for k, n in WHISPER.items()},
+        **{f"{side}_{k}": n for side in ("encoder", "decoder") for k, n in WHISPER_SIZES.items()},
     },
     "clip-b32": {"model_type": "clip"},
     "vit-b16": {"model_type": "vit"},
@@ -44,11 +44,11 @@ CONFIGS: dict[str, dict[str, Any]] = {
     },
     "dit-xl2": {"_class_name": "DiTTransformer2DModel", "out_channels": 8},
 }
-DPO = "dpo-llama-3-8b"
+DPO_CASE = "dpo-llama-3-8b"
 
 
 def dpo(batch_size: int, sequence_length: int = 2048) -> tuple[Any, Any]:
-    """A policy and its frozen reference, on a chosen and a rejected answer."""
+    """Build a DPO policy with its frozen reference, and a batch of answer pairs."""
     import torch  # noqa: PLC0415 - only the capturing process needs these
     import transformers  # noqa: PLC0415
 
@@ -56,10 +56,10 @@ def dpo(batch_size: int, sequence_length: int = 2048) -> tuple[Any, Any]:
         logits = model(ids, use_cache=False).logits[:, :-1]
         return logits.log_softmax(-1).gather(2, ids[:, 1:, None]).sum((1, 2))
 
-    class Preference(torch.nn.Module):
+    class DpoLoss(torch.nn.Module):
         def __init__(self) -> None:
             super().__init__()
-            config = transformers.AutoConfig.for_model(**LLAMA)
+            config = transformers.AutoConfig.for_model(**LLAMA_CONFIG)
             self.policy = transformers.LlamaForCausalLM(config)
             self.reference = copy.deepcopy(self.policy).requires_grad_(False)
 
@@ -69,17 +69,17 @@ def dpo(batch_size: int, sequence_length: int = 2048) -> tuple[Any, Any]:
             chosen, rejected = (log_likelihoods(self.policy, ids) - reference).chunk(2)
             return -torch.nn.functional.logsigmoid(chosen - rejected).mean()
 
-    return Preference(), (torch.randint(100, (2 * batch_size, sequence_length)),)
+    return DpoLoss(), (torch.randint(100, (2 * batch_size, sequence_length)),)
 
 
-def measure(name: str, folder: Path) -> str:
-    """One row of the table."""
+def measure_capture(name: str, folder: Path) -> str:
+    """Capture and search one model, and return its line of the report."""
     source, out = f"{__file__}:dpo", folder / f"{name}.capture.json"
-    if name != DPO:
+    if name != DPO_CASE:
         source = str(folder / f"{name}.json")
         Path(source).write_text(json.dumps(CONFIGS[name]))
-    words = [sys.executable, "-m", "rehearsal", "capture", source, "--out", str(out)]
-    _, status, usage = os.wait4(os.posix_spawn(words[0], words, os.environ), 0)
+    argv = [sys.executable, "-m", "rehearsal", "capture", source, "--out", str(out)]
+    _, status, usage = os.wait4(os.posix_spawn(argv[0], argv, os.environ), 0)
     if status:
         return f"{name}: failed"
     plan = Plan.from_mapping(
@@ -101,5 +101,5 @@ def measure(name: str, folder: Path) -> str:
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as temporary:
-        for each in sys.argv[1:] or [*CONFIGS, DPO]:
-            print(measure(each, Path(temporary)), flush=True)
+        for case_name in sys.argv[1:] or [*CONFIGS, DPO_CASE]:
+            print(measure_capture(case_name, Path(temporary)), flush=True)

@@ -1,8 +1,7 @@
-"""How long does one answer take from a cold start, against what it cannot avoid?
+"""Measure cold-start latency relative to unavoidable baselines.
 
-A whole process that predicts GPT-3 on 512 devices, against one that only imports
-NumPy and SimPy; one that searches its best split, against that prediction; and
-`simulate --help` against an interpreter that does nothing.
+A prediction of GPT-3 on 512 GPUs is compared with importing NumPy and SimPy, a layout search with
+that prediction, and `simulate --help` with an empty interpreter.
 
     python benchmarks/cold_start.py [--repeats 15]
 """
@@ -13,14 +12,14 @@ import argparse
 import sys
 from pathlib import Path
 
-from measuring import interleaved, process, ratios, spread
+from bench_utils import format_median_range, paired_ratios, run_interleaved, time_process
 
 ROOT = Path(__file__).parent.parent
 PLAN = ROOT / "plans" / "gpt-175b-512gpu.toml"
-# Of whatever environment runs this: its interpreter, and the code of this checkout.
+# Use the current interpreter with the code of this checkout.
 ENVIRONMENT = {"PYTHONPATH": str(ROOT), "PYTHONDONTWRITEBYTECODE": ""}
 SIMULATE = [sys.executable, "-m", "rehearsal"]
-PAIRS = {
+COMMANDS_AND_BASELINES = {
     "a prediction": ([*SIMULATE, str(PLAN)], [sys.executable, "-c", "import numpy, simpy"]),
     "a search": ([*SIMULATE, "search", str(PLAN), "--fresh"], [*SIMULATE, str(PLAN)]),
     "--help": ([*SIMULATE, "--help"], [sys.executable, "-c", "pass"]),
@@ -28,32 +27,33 @@ PAIRS = {
 
 
 def main() -> None:
-    """Measure, and print ratios."""
+    """Run the benchmark and print the time ratios."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--repeats", type=int, default=15)
     repeats = parser.parse_args().repeats
-    for name, (ours, bare) in PAIRS.items():
-        _compare(name, ours, bare, repeats)
+    for name, (command, baseline) in COMMANDS_AND_BASELINES.items():
+        _compare(name, command, baseline, repeats)
 
 
-def _compare(name: str, ours: list[str], bare: list[str], repeats: int) -> None:
-    samples = interleaved(
+def _compare(name: str, command: list[str], baseline: list[str], repeats: int) -> None:
+    samples = run_interleaved(
         {
-            "ours": lambda: process(ours, environment=ENVIRONMENT),
-            "bare": lambda: process(bare, environment=ENVIRONMENT),
+            "ours": lambda: time_process(command, environment=ENVIRONMENT),
+            "bare": lambda: time_process(baseline, environment=ENVIRONMENT),
         },
         repeats,
     )
     print(f"{name}: {repeats} repeats, median (min … max)")
-    print(f"  simulate {' '.join(ours[3:])}  against  python {' '.join(bare[1:])}")
-    for kind in ("cpu", "wall"):
+    print(f"  simulate {' '.join(command[3:])}  against  python {' '.join(baseline[1:])}")
+    for clock in ("cpu", "wall"):
         times = {
-            run: [1e3 * getattr(sample, kind) for sample in each] for run, each in samples.items()
+            run: [1e3 * getattr(sample, clock) for sample in run_samples]
+            for run, run_samples in samples.items()
         }
-        ratio = ratios(times["ours"], times["bare"])
-        print(f"  {kind:<5} simulate {spread(times['ours'], '.0f')} ms")
-        print(f"  {'':<5} bare     {spread(times['bare'], '.0f')} ms")
-        print(f"  {'':<5} ratio    {spread(ratio, '.2f')}")
+        ratio = paired_ratios(times["ours"], times["bare"])
+        print(f"  {clock:<5} simulate {format_median_range(times['ours'], '.0f')} ms")
+        print(f"  {'':<5} bare     {format_median_range(times['bare'], '.0f')} ms")
+        print(f"  {'':<5} ratio    {format_median_range(ratio, '.2f')}")
     print()
 
 

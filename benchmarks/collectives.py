@@ -1,17 +1,16 @@
-"""What does a ring all-reduce cost to simulate, whole and message by message?
+"""Measure the cost of simulating a ring all-reduce, as flows and as messages.
 
-In turns, for each number of ranks on a ring: our fluid form from rounds to the end,
-the same with its routes given, and run again with what was placed; our expanded form;
-SimGrid's C++ API with one actor a host; and a bare SimPy loop with a timeout for every
-message. All but the last simulate the same and have to end at the same time.
+For each ring size it alternates between: the fluid model from scratch, with precomputed routes, and
+with precomputed traffic; the message-level (expanded) model; SimGrid's C++ API with one actor per
+host; and a bare SimPy loop with one timeout per message. All but the last must give the same
+simulated time.
 
-The fluid form against the messages is a comparison of methods: it is exact only while
-ranks are in step, and `tests/simulator/network/test_traffic_events.py` shows what
-happens where they are not. The expanded form is the one that does what SimGrid does.
+The fluid model is a different method, which is exact only while ranks stay in lockstep. The
+expanded model is the like-for-like comparison with SimGrid.
 
     python benchmarks/collectives.py [--repeats 5] [--ranks 64 256 1024] [--write FILE]
 
-SimGrid needs g++ and its headers (Debian: libsimgrid-dev), and is skipped without.
+SimGrid needs g++ and its headers (Debian: libsimgrid-dev), and is otherwise skipped.
 """
 
 from __future__ import annotations
@@ -29,212 +28,239 @@ from pathlib import Path
 
 import numpy as np
 import simpy
-from measuring import Sample, compiled, interleaved, ratios, spread, timed
+from bench_utils import (
+    BenchmarkSample,
+    compile_simgrid_program,
+    format_median_range,
+    paired_ratios,
+    run_interleaved,
+    time_function,
+)
 from numpy.typing import ArrayLike
-from simgrid_ring import MODEL, referee_run, written
+from simgrid_ring import SIMGRID_MODEL, format_ring_input, run_simgrid_ring
 from typing_extensions import override
 
-from rehearsal.simulator.cost_models.collectives.table import TABLE
+from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network import FluidNetwork, Router, Traffic
-from rehearsal.topologies.graphs import Routes, build
-from rehearsal.topologies.graphs.arrays import Floats, Integers
-from rehearsal.topologies.graphs.wiring import Wiring, usual_paths
+from rehearsal.topologies.graphs import Routes, build_topology
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork, default_path_policy
 
 SIZE, LATENCY, BANDWIDTH = 2.0**30, 5e-7, 50 * 2.0**30
-LARGE = 16_384  # ranks; ours only, the messages would be 537 million
-GOAL = 500  # times less than SimGrid, at 1,024 ranks
-LOOPS = 10  # runs of the fluid form in a sample
-SAME = 1e-9
+LARGE_NUM_RANKS = 16_384  # fluid only; it would take 537 million messages
+MIN_SPEEDUP = 500  # goal, over SimGrid at 1,024 ranks
+RUNS_PER_SAMPLE = 10  # of the fluid model
+RELATIVE_TOLERANCE = 1e-9
 
-FLUID = ("fluid", "fluid, routes given", "fluid, placed before")
+FLUID_VARIANTS = ("fluid", "fluid, routes given", "fluid, placed before")
 
 
 @dataclass(frozen=True, slots=True)
-class Given:
-    """A router that knows its routes; what it costs to find them is left out."""
+class PrecomputedRouter:
+    """A router with precomputed routes, which excludes routing from the timing."""
 
     router: Router
-    found: Routes
+    cached_routes: Routes
 
     @property
     def num_endpoints(self) -> int:
-        """Endpoints, numbered from 0."""
+        """The number of endpoints."""
         return self.router.num_endpoints
 
     @property
-    def bandwidth(self) -> Floats:
-        """Bandwidth of every link."""
+    def bandwidth(self) -> FloatArray:
+        """The bandwidth of every link."""
         return self.router.bandwidth
 
     @property
-    def representative(self) -> Integers:
-        """Every link represents itself."""
+    def representative(self) -> IntArray:
+        """The identity map, as no links are merged."""
         return np.arange(len(self.bandwidth))
 
     def routes(self, _: ArrayLike, *, bundled: bool = False) -> Routes:
-        """The one set of routes there is."""
+        """Return the precomputed routes."""
         del bundled
-        return self.found
+        return self.cached_routes
 
     def link_name(self, link: int) -> str:
-        """Name of a link."""
+        """Return the name of a link."""
         return self.router.link_name(link)
 
     def describe(self) -> str:
-        """Description of the network, as figures show it."""
+        """Describe the network."""
         return self.router.describe()
 
 
-class Counting(Clock):
-    """A clock that counts what happens."""
+class CountingClock(Clock):
+    """A clock that counts the events that it processes."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.events = 0
+        self.num_events = 0
 
     @override
     def step(self) -> None:
-        """Let the next thing happen."""
+        """Process and count the next event."""
         super().step()
-        self.events += 1
+        self.num_events += 1
 
 
-class Outcomes(dict[str, tuple[float, int]]):
-    """Simulated time and clock events of what was run last, by name."""
+class SimulationOutcomes(dict[str, tuple[float, int]]):
+    """The simulated time and event count of each variant's latest run."""
 
 
 def main() -> None:
-    """Measure, print, and write what was measured."""
+    """Run the benchmark, print the results and optionally save them."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--repeats", type=int, default=5)
     parser.add_argument("--ranks", type=int, nargs="*", default=[64, 256, 1024])
     parser.add_argument("--write", type=Path, help="a file for the results")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
-        referee = Path(folder) / "simgrid_ring"
+        simgrid_binary = Path(folder) / "simgrid_ring"
         source = Path(__file__).with_name("simgrid_ring.cpp")
-        reason = compiled(source, referee)
-        if reason:
-            print(f"SimGrid skipped: {reason}")
-        parts = [head(options.repeats, "none" if reason else simgrid_version(referee))]
-        for ranks in options.ranks:
-            parts += compare(ranks, options.repeats, None if reason else referee)
+        skip_reason = compile_simgrid_program(source, simgrid_binary)
+        if skip_reason:
+            print(f"SimGrid skipped: {skip_reason}")
+        lines = [
+            format_header(
+                options.repeats, "none" if skip_reason else simgrid_version(simgrid_binary)
+            )
+        ]
+        for num_ranks in options.ranks:
+            lines += compare_variants(
+                num_ranks, options.repeats, None if skip_reason else simgrid_binary
+            )
     for family in ("ring", "star", "tree"):
-        for ranks in (*options.ranks, LARGE):
-            parts += scale(family, ranks, options.repeats)
+        for num_ranks in (*options.ranks, LARGE_NUM_RANKS):
+            lines += benchmark_fluid_only(family, num_ranks, options.repeats)
     if options.write:
-        options.write.write_text("\n".join(parts), encoding="utf-8")
+        options.write.write_text("\n".join(lines), encoding="utf-8")
 
 
-def compare(ranks: int, repeats: int, referee: Path | None) -> list[str]:
-    """Print all runs of one number of ranks, and return them for the file."""
-    messages = 2 * (ranks - 1) * ranks
-    router = network_of("ring", ranks)
-    outcomes = Outcomes()
-    runs: dict[str, Callable[[], Sample]] = fluid_runs(router, ranks, outcomes)
-    job = placed(router, ranks)
-    runs["expanded"] = partial(timed, partial(run, "expanded", lambda: job, outcomes, 1, messages))
-    runs["bare SimPy"] = partial(timed, partial(bare_loop, messages))
-    if referee:
-        times: dict[str, float] = {}
-        text = written(router, ranks)
+def compare_variants(num_ranks: int, repeats: int, simgrid_binary: Path | None) -> list[str]:
+    """Benchmark all variants on one ring, and return the lines of the results."""
+    num_messages = 2 * (num_ranks - 1) * num_ranks
+    router = build_network("ring", num_ranks)
+    outcomes = SimulationOutcomes()
+    runs: dict[str, Callable[[], BenchmarkSample]] = make_fluid_runs(router, num_ranks, outcomes)
+    traffic = place_all_reduce(router, num_ranks)
+    runs["expanded"] = partial(
+        time_function,
+        partial(simulate_all_reduce, "expanded", lambda: traffic, outcomes, 1, num_messages),
+    )
+    runs["bare SimPy"] = partial(time_function, partial(run_bare_simpy, num_messages))
+    if simgrid_binary:
+        simulated_times: dict[str, float] = {}
+        platform_text = format_ring_input(router, num_ranks)
 
-        def simgrid() -> Sample:
-            sample = referee_run(referee, text, SIZE, times)
-            outcomes["SimGrid"] = (times["SimGrid"], messages)
+        def run_simgrid() -> BenchmarkSample:
+            sample = run_simgrid_ring(simgrid_binary, platform_text, SIZE, simulated_times)
+            outcomes["SimGrid"] = (simulated_times["SimGrid"], num_messages)
             return sample
 
-        runs["SimGrid"] = simgrid
-    samples = interleaved(runs, repeats)
-    cpu = per_run(samples)
-    print(f"ring of {ranks}: {messages:,} messages, median (least … most) of {repeats}")
-    for name, seconds in cpu.items():
-        line = f"  {name:22}{spread([1e3 * each for each in seconds])} ms CPU"
+        runs["SimGrid"] = run_simgrid
+    samples = run_interleaved(runs, repeats)
+    cpu_times = cpu_time_per_run(samples)
+    print(f"ring of {num_ranks}: {num_messages:,} messages, median (least … most) of {repeats}")
+    for name, seconds in cpu_times.items():
+        line = f"  {name:22}{format_median_range([1e3 * elapsed for elapsed in seconds])} ms CPU"
         if name in outcomes:
             line += f"   {outcomes[name][1]:,} events" * (name != "SimGrid")
         print(line)
-    yardsticks = [each for each in ("SimGrid", "bare SimPy") if each in cpu]
-    for under in yardsticks:
-        for name in (*FLUID, "expanded"):
-            print(f"  {under} ÷ {name:22}{spread(ratios(cpu[under], cpu[name]))}")
-    rate = [messages / each for each in cpu["expanded"]]
-    print(f"  expanded {spread(rate, ',.0f')} messages per CPU second")
-    expected = TABLE["all-reduce", "ring"].time(SIZE, ranks, LATENCY, BANDWIDTH)
-    worst = max(abs(time / expected - 1) for time, _ in outcomes.values())
-    print(f"  simulated {expected:.9g} s; greatest relative difference {worst:.1e}")
-    if worst > SAME:
-        raise AssertionError(f"simulated times differ by {worst}")
-    return section("ring", ranks, samples, outcomes)
+    baselines = [name for name in ("SimGrid", "bare SimPy") if name in cpu_times]
+    for baseline in baselines:
+        for name in (*FLUID_VARIANTS, "expanded"):
+            print(
+                f"  {baseline} ÷ {name:22}{format_median_range(paired_ratios(cpu_times[baseline], cpu_times[name]))}"
+            )
+    message_rates = [num_messages / elapsed for elapsed in cpu_times["expanded"]]
+    print(f"  expanded {format_median_range(message_rates, ',.0f')} messages per CPU second")
+    expected = COLLECTIVE_ALGORITHMS["all-reduce", "ring"].time(SIZE, num_ranks, LATENCY, BANDWIDTH)
+    max_difference = max(abs(time / expected - 1) for time, _ in outcomes.values())
+    print(f"  simulated {expected:.9g} s; greatest relative difference {max_difference:.1e}")
+    if max_difference > RELATIVE_TOLERANCE:
+        raise AssertionError(f"simulated times differ by {max_difference}")
+    return format_case("ring", num_ranks, samples, outcomes)
 
 
-def scale(family: str, ranks: int, repeats: int) -> list[str]:
-    """Print the fluid form alone on one network, and return it for the file."""
-    router = network_of(family, ranks)
-    outcomes = Outcomes()
-    samples = interleaved(fluid_runs(router, ranks, outcomes), repeats)
-    print(f"{family} of {ranks:,}: {outcomes['fluid'][1]} events")
-    for name, seconds in per_run(samples).items():
-        print(f"  {name:22}{spread([1e3 * each for each in seconds])} ms CPU")
-    return section(family, ranks, samples, outcomes)
+def benchmark_fluid_only(family: str, num_ranks: int, repeats: int) -> list[str]:
+    """Benchmark the fluid model on one network, and return the result lines."""
+    router = build_network(family, num_ranks)
+    outcomes = SimulationOutcomes()
+    samples = run_interleaved(make_fluid_runs(router, num_ranks, outcomes), repeats)
+    print(f"{family} of {num_ranks:,}: {outcomes['fluid'][1]} events")
+    for name, seconds in cpu_time_per_run(samples).items():
+        print(f"  {name:22}{format_median_range([1e3 * elapsed for elapsed in seconds])} ms CPU")
+    return format_case(family, num_ranks, samples, outcomes)
 
 
-def network_of(family: str, ranks: int) -> Wiring:
-    """A network of a family; the tree has three levels, and hosts to spare."""
+def build_network(family: str, num_ranks: int) -> RoutedNetwork:
+    """Build a network. A tree is a three-level fat tree with enough hosts."""
     link = {"bandwidth": BANDWIDTH, "latency": LATENCY}
     if family == "tree":
         ports = 2
-        while ports**3 // 4 < ranks:
+        while ports**3 // 4 < num_ranks:
             ports += 2
-        network = build("fat-tree", k=ports, **link)
+        network = build_topology("fat-tree", k=ports, **link)
     else:
-        network = build(family, hosts=ranks, **link)
-    return Wiring(network=network, paths=usual_paths(network))
+        network = build_topology(family, hosts=num_ranks, **link)
+    return RoutedNetwork(network=network, paths=default_path_policy(network))
 
 
-def fluid_runs(router: Router, ranks: int, outcomes: Outcomes) -> dict[str, Callable[[], Sample]]:
-    """Fluid form from rounds on, with routes given, and placed before."""
-    job = placed(router, ranks)
-    ends = [(rank, (rank + 1) % ranks) for rank in range(ranks)]
-    given = Given(router, router.routes(ends))
-    make = {
-        FLUID[0]: lambda: placed(router, ranks),
-        FLUID[1]: lambda: placed(given, ranks),
-        FLUID[2]: lambda: job,
+def make_fluid_runs(
+    router: Router, num_ranks: int, outcomes: SimulationOutcomes
+) -> dict[str, Callable[[], BenchmarkSample]]:
+    """Return the benchmark runs of the three fluid variants."""
+    traffic = place_all_reduce(router, num_ranks)
+    pairs = [(rank, (rank + 1) % num_ranks) for rank in range(num_ranks)]
+    precomputed_router = PrecomputedRouter(router, router.routes(pairs))
+    traffic_factories = {
+        FLUID_VARIANTS[0]: lambda: place_all_reduce(router, num_ranks),
+        FLUID_VARIANTS[1]: lambda: place_all_reduce(precomputed_router, num_ranks),
+        FLUID_VARIANTS[2]: lambda: traffic,
     }
-    loops = LOOPS if ranks < LARGE else 1
+    num_loops = RUNS_PER_SAMPLE if num_ranks < LARGE_NUM_RANKS else 1
     return {
-        name: partial(timed, partial(run, name, each, outcomes, loops, loops))
-        for name, each in make.items()
+        name: partial(
+            time_function,
+            partial(simulate_all_reduce, name, make_traffic, outcomes, num_loops, num_loops),
+        )
+        for name, make_traffic in traffic_factories.items()
     }
 
 
-def placed(router: Router, ranks: int) -> Traffic:
-    """All-reduce on a network."""
-    rounds = TABLE["all-reduce", "ring"].rounds(ranks, SIZE)
-    return Traffic.place(router, [range(ranks)], rounds, latency=0.0)
+def place_all_reduce(router: Router, num_ranks: int) -> Traffic:
+    """Map a ring all-reduce onto a network."""
+    rounds = COLLECTIVE_ALGORITHMS["all-reduce", "ring"].build_rounds(num_ranks, SIZE)
+    return Traffic.from_rounds(router, [range(num_ranks)], rounds, latency=0.0)
 
 
-def run(
-    name: str, make: Callable[[], Traffic], outcomes: Outcomes, loops: int, count: int
+def simulate_all_reduce(
+    name: str,
+    make_traffic: Callable[[], Traffic],
+    outcomes: SimulationOutcomes,
+    num_loops: int,
+    sample_count: int,
 ) -> float:
-    """Run the all-reduce a few times; return what the sample is to count."""
-    for _ in range(loops):
-        job = make()
-        clock = Counting()
-        network = FluidNetwork(clock, job.bandwidth)
-        job.run(network, expanded=name == "expanded")
+    """Simulate the all-reduce `num_loops` times and return `sample_count`."""
+    for _ in range(num_loops):
+        traffic = make_traffic()
+        clock = CountingClock()
+        network = FluidNetwork(clock, traffic.bandwidth)
+        traffic.run(network, expanded=name == "expanded")
         clock.run()
-        outcomes[name] = (clock.now, clock.events)
-    return count
+        outcomes[name] = (clock.now, clock.num_events)
+    return sample_count
 
 
-def bare_loop(count: int) -> float:
-    """Let a process wait for one timeout after the other."""
+def run_bare_simpy(num_timeouts: int) -> float:
+    """Run one SimPy process that waits for a sequence of timeouts."""
     clock = Clock()
 
     def loop() -> simpy.events.ProcessGenerator:
-        for _ in range(count):
+        for _ in range(num_timeouts):
             yield clock.timeout(1.0)
 
     clock.process(loop())
@@ -242,27 +268,29 @@ def bare_loop(count: int) -> float:
     return 1
 
 
-def per_run(samples: Mapping[str, list[Sample]]) -> dict[str, list[float]]:
-    """CPU seconds of one all-reduce; only fluid samples hold several."""
+def cpu_time_per_run(samples: Mapping[str, list[BenchmarkSample]]) -> dict[str, list[float]]:
+    """Return the CPU seconds per all-reduce. Fluid samples cover several."""
     return {
-        name: [each.cpu / (each.count if name in FLUID else 1) for each in taken]
-        for name, taken in samples.items()
+        name: [
+            sample.cpu / (sample.count if name in FLUID_VARIANTS else 1) for sample in run_samples
+        ]
+        for name, run_samples in samples.items()
     }
 
 
-def head(repeats: int, simgrid: str) -> str:
-    """Write what was run, and on what."""
-    names = ("rehearsal", "numpy", "simpy")
+def format_header(repeats: int, simgrid_release: str) -> str:
+    """Format the header of the results file."""
+    packages = ("rehearsal", "numpy", "simpy")
     return "\n".join(
         [
             "# CPU seconds of a ring all-reduce, in turns;",
             "# python benchmarks/collectives.py --write FILE writes this file.",
             f'date = "{datetime.now(UTC):%Y-%m-%d}"',
-            f'processor = "{processor()}"',
+            f'processor = "{cpu_name()}"',
             f'python = "{platform.python_version()}"',
-            *(f'{name} = "{version(name)}"' for name in names),
-            f'simgrid = "{simgrid}"',
-            f"simgrid_options = {list(MODEL)}".replace("'", '"'),
+            *(f'{name} = "{version(name)}"' for name in packages),
+            f'simgrid = "{simgrid_release}"',
+            f"simgrid_options = {list(SIMGRID_MODEL)}".replace("'", '"'),
             f"repeats = {repeats}",
             f"size_bytes = {SIZE}",
             f"latency_s = {LATENCY}",
@@ -272,8 +300,8 @@ def head(repeats: int, simgrid: str) -> str:
     )
 
 
-def processor() -> str:
-    """Name of the processor, where the system tells it."""
+def cpu_name() -> str:
+    """Return the CPU's model name, or else its architecture."""
     try:
         lines = Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines()
     except OSError:
@@ -282,26 +310,31 @@ def processor() -> str:
     return names[0] if names else platform.machine()
 
 
-def simgrid_version(referee: Path) -> str:
-    """Version that SimGrid tells."""
-    told = subprocess.run([str(referee), "--version"], check=False, capture_output=True, text=True)
-    words = (told.stdout + told.stderr).split()
+def simgrid_version(simgrid_binary: Path) -> str:
+    """Return the version that the SimGrid binary reports."""
+    completed = subprocess.run(
+        [str(simgrid_binary), "--version"], check=False, capture_output=True, text=True
+    )
+    words = (completed.stdout + completed.stderr).split()
     return words[words.index("version") + 1]
 
 
-def section(
-    family: str, ranks: int, samples: Mapping[str, list[Sample]], outcomes: Outcomes
+def format_case(
+    family: str,
+    num_ranks: int,
+    samples: Mapping[str, list[BenchmarkSample]],
+    outcomes: SimulationOutcomes,
 ) -> list[str]:
-    """Write the samples of one network."""
-    lines = ["[[case]]", f'network = "{family}"', f"ranks = {ranks}"]
-    for name, seconds in per_run(samples).items():
+    """Format the samples of one network as TOML lines."""
+    lines = ["[[case]]", f'network = "{family}"', f"ranks = {num_ranks}"]
+    for name, seconds in cpu_time_per_run(samples).items():
         key = name.lower().replace(", ", "_").replace(" ", "_")
-        lines.append(f"{key}_cpu_s = {[float(f'{each:.4g}') for each in seconds]}")
+        lines.append(f"{key}_cpu_s = {[float(f'{elapsed:.4g}') for elapsed in seconds]}")
         if name in outcomes:
-            time, events = outcomes[name]
+            time, num_events = outcomes[name]
             lines.append(f"{key}_simulated_s = {time!r}")
-            word = "messages" if name == "SimGrid" else "events"
-            lines.append(f"{key}_{word} = {events}")
+            unit = "messages" if name == "SimGrid" else "events"
+            lines.append(f"{key}_{unit} = {num_events}")
     return [*lines, ""]
 
 

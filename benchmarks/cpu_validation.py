@@ -16,13 +16,13 @@ from typing import Any
 
 from rehearsal import Plan, PlanError
 from rehearsal.calibration.machine.calibrate import calibrate
-from rehearsal.calibration.torch_engine.refusals import refuse
-from rehearsal.calibration.torch_engine.running import Options, as_run
-from rehearsal.calibration.torch_engine.validation import compare
+from rehearsal.calibration.torch_engine.plan_checks import check_runnable
+from rehearsal.calibration.torch_engine.runner import RunOptions, apply_backend_overrides
+from rehearsal.calibration.torch_engine.validation import predict_and_run
 
-PLANS = 20
+NUM_PLANS = 20
 FLOP_PER_RANK = (1e9, 1e10)  # steps of about 20 to 300 ms
-OPTIONS = Options(steps=9, is_profiled=False)
+RUN_OPTIONS = RunOptions(steps=9, is_profiled=False)
 LAYOUTS = {
     "one rank": {},
     "DDP": {"data": 2},
@@ -34,45 +34,48 @@ LAYOUTS = {
 LAYOUT_WEIGHTS = (3, 3, 1, 1, 1, 1)
 
 
-def draw_model(rng: Random) -> tuple[dict[str, Any], list[int]]:
-    """A `[model]` table, and the micro-batch sizes that suit it."""
+def sample_model(rng: Random) -> tuple[dict[str, Any], list[int]]:
+    """Sample a `[model]` table, and return it with suitable micro-batch sizes."""
     family = rng.choices(["gpt", "llama", "mlp", "resnet", "lstm"], [3, 3, 2, 2, 1])[0]
     if family == "mlp":
-        hidden = [rng.choice([256, 512, 768, 1024])] * rng.choice([2, 3, 4])
-        widths = [rng.choice([128, 784]), *hidden, 100]
+        hidden_size = [rng.choice([256, 512, 768, 1024])] * rng.choice([2, 3, 4])
+        widths = [rng.choice([128, 784]), *hidden_size, 100]
         return {"family": family, "widths": widths}, [64, 128, 256, 512]
     if family == "resnet":
         name, image = rng.choice(["resnet18", "resnet34"]), rng.choice([32, 64, 96])
         return {"name": name, "image": image, "thinning": rng.choice([2, 4])}, [4, 8, 16]
-    hidden = rng.choice([128, 192, 256, 384])
+    hidden_size = rng.choice([128, 192, 256, 384])
     model = {
         "family": family,
         "layers": rng.choice([2, 4]),
-        "hidden": hidden,
+        "hidden": hidden_size,
         "sequence_length": rng.choice([32, 64, 128]),
         "vocabulary": rng.choice([512, 1024, 2048]),
     }
     if family != "lstm":
         model["heads"] = 4
     if family == "llama":
-        model |= {"kv_heads": rng.choice([2, 4]), "feed_forward": 3 * hidden}
+        model |= {"kv_heads": rng.choice([2, 4]), "feed_forward": 3 * hidden_size}
     return model, [2, 4, 8, 16]
 
 
-def draw(seed: int, device: str) -> list[tuple[str, Plan]]:
-    """Names and plans; those that cannot run or are out of range are drawn again."""
+def sample_plans(seed: int, device: str) -> list[tuple[str, Plan]]:
+    """Sample named plans, skipping those that cannot run or are out of range."""
     rng, plans = Random(seed), []
-    while len(plans) < PLANS:
-        model, sizes = draw_model(rng)
+    while len(plans) < NUM_PLANS:
+        model, micro_batch_sizes = sample_model(rng)
         layout = rng.choices(list(LAYOUTS), LAYOUT_WEIGHTS)[0]
-        mesh, micro = LAYOUTS[layout], rng.choice(sizes)
-        count = rng.choice([2, 4] if layout == "PP" else [1, 2])
-        ranks = 2 if mesh else 1
-        cluster = {"device": device, "devices_per_node": ranks, "fabric": "loopback"}
+        parallelism, micro_batch_size = LAYOUTS[layout], rng.choice(micro_batch_sizes)
+        num_microbatches = rng.choice([2, 4] if layout == "PP" else [1, 2])
+        num_ranks = 2 if parallelism else 1
+        cluster = {"device": device, "devices_per_node": num_ranks, "fabric": "loopback"}
         tables = {
             "model": model,
-            "batch": {"micro": micro, "global": micro * count * mesh.get("data", 1)},
-            "parallelism": mesh,
+            "batch": {
+                "micro": micro_batch_size,
+                "global": micro_batch_size * num_microbatches * parallelism.get("data", 1),
+            },
+            "parallelism": parallelism,
             "training": {
                 "precision": "fp32",
                 "optimizer": rng.choice(["adam", "momentum", "sgd"]),
@@ -83,19 +86,19 @@ def draw(seed: int, device: str) -> list[tuple[str, Plan]]:
         }
         try:
             plan = Plan.from_mapping(tables)
-            refuse(as_run(plan))
+            check_runnable(apply_backend_overrides(plan))
         except PlanError:
             continue
-        built = plan.build_model()
-        flop = (built.forward_flop() + built.backward_flop()) * plan.batch.global_
-        if FLOP_PER_RANK[0] <= flop / ranks <= FLOP_PER_RANK[1]:
+        built_model = plan.build_model()
+        flop = (built_model.forward_flop() + built_model.backward_flop()) * plan.batch.global_
+        if FLOP_PER_RANK[0] <= flop / num_ranks <= FLOP_PER_RANK[1]:
             family = model.get("name") or model["family"]
             plans.append((f"{len(plans):02} {family}, {layout}", plan))
     return plans
 
 
 def main() -> None:
-    """Calibrate, validate the plans that are not done, and print the score."""
+    """Calibrate, validate the unfinished plans and print the errors."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("folder", type=Path)
     parser.add_argument("--seed", type=int, default=0)
@@ -104,22 +107,22 @@ def main() -> None:
     profile = arguments.folder.absolute() / "machine.toml"
     if not profile.exists():
         calibrate(profile)
-    results = arguments.folder / f"seed-{arguments.seed}.jsonl"
-    lines = results.read_text().splitlines() if results.exists() else []
+    results_path = arguments.folder / f"seed-{arguments.seed}.jsonl"
+    lines = results_path.read_text().splitlines() if results_path.exists() else []
     rows = {row["plan"]: row for row in map(json.loads, lines)}
-    for name, plan in draw(arguments.seed, str(profile)):
+    for name, plan in sample_plans(arguments.seed, str(profile)):
         if name not in rows:
-            comparison = compare(name, plan, OPTIONS)
-            step = comparison.rows[0]
+            comparison = predict_and_run(name, plan, RUN_OPTIONS)
+            step = comparison.metrics[0]
             rows[name] = {
                 "plan": name,
                 "predicted_s": round(step.predicted, 5),
                 "measured_s": round(step.measured, 5),
                 "error": round(step.error, 4),
-                "ledger_equal": comparison.is_ledger_equal,
+                "ledger_equal": comparison.is_comm_as_predicted,
                 "load": round(os.getloadavg()[0], 2),
             }
-            with results.open("a") as file:
+            with results_path.open("a") as file:
                 file.write(json.dumps(rows[name]) + "\n")
         row = rows[name]
         times = f"{1e3 * row['predicted_s']:8.1f} ms {1e3 * row['measured_s']:8.1f} ms"

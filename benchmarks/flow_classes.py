@@ -1,4 +1,4 @@
-"""Error of collectives simulated as flows, against sending every message by itself.
+"""Measure the error of simulating collectives as flows instead of as messages.
 
 python benchmarks/flow_classes.py [--plans 200] [--write FILE]
 """
@@ -13,7 +13,7 @@ import numpy as np
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
-from tests.oracles.contended import errors
+from tests.oracles.contended_plans import measure_approximation_errors
 
 
 def main() -> None:
@@ -22,12 +22,12 @@ def main() -> None:
     parser.add_argument("--plans", type=int, default=200)
     parser.add_argument("--write", type=Path, help="also save the table")
     options = parser.parse_args()
-    default, is_named, one_flow, merged, uncontended = np.abs(
-        [errors(seed) for seed in range(options.plans)]
+    default, reports_approximation, one_flow, merged, uncontended = np.abs(
+        [measure_approximation_errors(seed) for seed in range(options.plans)]
     ).T
     rows = {
         "default": default,
-        "  no approximation named": default[is_named == 0],
+        "  no approximation named": default[reports_approximation == 0],
         "every collective as one flow": one_flow,
         "  and equal layers merged": merged,
         "contention ignored": uncontended,

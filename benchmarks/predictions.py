@@ -1,9 +1,9 @@
-"""CPU time of one prediction in a running process, with warm caches.
+"""Measure the CPU time of one prediction in a process with warm caches.
 
-GPT-3 175B on 512 GPUs with the analytical engine: with a new sequence length, with one
-of six recurring layouts, with a new link rate, and as one of the 200 points of a sweep.
-All of these reuse the schedule; `new_layouts.py` measures layouts that are new. Then
-plans of thousands of GPUs with the event engine, beside `import numpy, simpy`.
+GPT-3 175B on 512 GPUs runs on the analytical engine: with a new sequence length, with one of six
+recurring layouts, with a new link rate, and as one of 200 sweep points. All of these reuse the
+schedule; `new_layouts.py` measures new layouts. Plans with thousands of GPUs then run on the event
+engine, relative to `import numpy, simpy`.
 
     python benchmarks/predictions.py [--repeats 9] [--calculon PATH]
 """
@@ -19,16 +19,23 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import calculon_model
-from measuring import Sample, interleaved, process, ratios, spread, timed
+from bench_utils import (
+    BenchmarkSample,
+    format_median_range,
+    paired_ratios,
+    run_interleaved,
+    time_function,
+    time_process,
+)
 
 from rehearsal.simulator.analyses.scaling.sweep import scale
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.prediction import Engine
 
-PLANS = Path(__file__).parent.parent / "plans"
-IMPORTS = [sys.executable, "-c", "import numpy, simpy"]
-LLAMA = {  # on 16,384 devices behind a switch, as Meta trained it
+PLANS_DIR = Path(__file__).parent.parent / "plans"
+IMPORT_BASELINE = [sys.executable, "-c", "import numpy, simpy"]
+LLAMA_OVERRIDES = {  # on 16,384 devices behind a switch, as Meta trained it
     "cluster.nodes": 2048,
     "cluster.network.topology": "switch",
     "cluster.network.leaves": None,
@@ -41,37 +48,39 @@ LLAMA = {  # on 16,384 devices behind a switch, as Meta trained it
 
 
 def main() -> None:
-    """Measure, and print ratios."""
+    """Run the benchmark and print the time ratios."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--repeats", type=int, default=9)
     parser.add_argument("--calculon", type=Path, help="a checkout of Calculon")
     options = parser.parse_args()
-    small = Plan.load(PLANS / "gpt-175b-512gpu.toml")
-    lengths, links = other_lengths(small), other_links(small)
+    gpt3 = Plan.load(PLANS_DIR / "gpt-175b-512gpu.toml")
+    next_length_plan, next_link_plan = vary_sequence_length(gpt3), vary_bandwidth(gpt3)
     runs = {
-        "another model": explained(lengths),
-        "recurring layout": explained(other_splits(small)),
-        "another link": explained(links),
-        "another model, time": predicted(lengths, "analytical"),
-        "another link, time": predicted(links, "analytical"),
-        "point of a sweep": swept(small),
+        "another model": make_full_result_run(next_length_plan),
+        "recurring layout": make_full_result_run(vary_layout(gpt3)),
+        "another link": make_full_result_run(next_link_plan),
+        "another model, time": make_step_time_run(next_length_plan, "analytical"),
+        "another link, time": make_step_time_run(next_link_plan, "analytical"),
+        "point of a sweep": make_sweep_run(gpt3),
     }
     if options.calculon:
-        runs["Calculon"] = calculon(options.calculon, small)
+        runs["Calculon"] = make_calculon_run(options.calculon, gpt3)
     compare("GPT-3 175B on 512, longest path", runs, "Calculon", options.repeats)
-    llama = Plan.load(PLANS / "llama3-405b-2048gpu.toml").replace(LLAMA)
-    large = Plan.load(PLANS / "gpt-1t-3072gpu.toml")
-    longer = large.replace({"batch.global": 4 * large.batch.global_})
+    llama = Plan.load(PLANS_DIR / "llama3-405b-2048gpu.toml").replace(LLAMA_OVERRIDES)
+    gpt_1t = Plan.load(PLANS_DIR / "gpt-1t-3072gpu.toml")
+    gpt_1t_large_batch = gpt_1t.replace({"batch.global": 4 * gpt_1t.batch.global_})
     runs = {
-        "GPT-1T on 3,072": predicted(other_lengths(large), "event"),
-        "four times the batch": predicted(other_lengths(longer), "event"),
-        "Llama-405B on 16,384": predicted(other_lengths(llama), "event"),
+        "GPT-1T on 3,072": make_step_time_run(vary_sequence_length(gpt_1t), "event"),
+        "four times the batch": make_step_time_run(
+            vary_sequence_length(gpt_1t_large_batch), "event"
+        ),
+        "Llama-405B on 16,384": make_step_time_run(vary_sequence_length(llama), "event"),
     }
     compare("event engine", runs, "import numpy, simpy", options.repeats)
 
 
-def predicted(next_plan: Callable[[], Plan], engine: Engine) -> Callable[[], float]:
-    """A run that predicts one plan."""
+def make_step_time_run(next_plan: Callable[[], Plan], engine: Engine) -> Callable[[], float]:
+    """Return a run that predicts the step time of one plan."""
 
     def run() -> float:
         simulate(next_plan(), engine=engine)
@@ -80,8 +89,8 @@ def predicted(next_plan: Callable[[], Plan], engine: Engine) -> Callable[[], flo
     return run
 
 
-def explained(next_plan: Callable[[], Plan]) -> Callable[[], float]:
-    """A run that predicts one plan by the longest path, with its memory and parts."""
+def make_full_result_run(next_plan: Callable[[], Plan]) -> Callable[[], float]:
+    """Return a run that also computes a plan's memory, MFU and time breakdown."""
 
     def run() -> float:
         result = simulate(next_plan(), engine="analytical")
@@ -92,49 +101,49 @@ def explained(next_plan: Callable[[], Plan]) -> Callable[[], float]:
     return run
 
 
-def other_lengths(plan: Plan) -> Callable[[], Plan]:
-    """Plans that differ in the length of their samples."""
+def vary_sequence_length(plan: Plan) -> Callable[[], Plan]:
+    """Return a factory of plans with a new sequence length each."""
     lengths = count(2048, 8)
     return lambda: plan.replace({"model.sequence_length": next(lengths)})
 
 
-def other_splits(plan: Plan) -> Callable[[], Plan]:
-    """Plans of one model that differ in how they are divided."""
-    splits = cycle([(8, 8), (4, 8), (8, 4), (4, 16), (8, 16), (2, 16)])
+def vary_layout(plan: Plan) -> Callable[[], Plan]:
+    """Return a factory of plans that cycles through six TP and PP sizes."""
+    layouts = cycle([(8, 8), (4, 8), (8, 4), (4, 16), (8, 16), (2, 16)])
 
     def next_plan() -> Plan:
-        tensor, pipeline = next(splits)
-        keys = {"parallelism.tensor": tensor, "parallelism.pipeline": pipeline}
-        return plan.replace({**keys, "parallelism.data": None})
+        tp, pp = next(layouts)
+        overrides = {"parallelism.tensor": tp, "parallelism.pipeline": pp}
+        return plan.replace({**overrides, "parallelism.data": None})
 
     return next_plan
 
 
-def other_links(plan: Plan) -> Callable[[], Plan]:
-    """Plans that differ in the bandwidth of their network alone."""
+def vary_bandwidth(plan: Plan) -> Callable[[], Plan]:
+    """Return a factory of plans with a new network bandwidth each."""
     rates = count(20_000_000_000, 1_000_000)
     return lambda: plan.replace({"cluster.network.bandwidth": f"{next(rates)} B/s"})
 
 
-def swept(plan: Plan) -> Callable[[], float]:
-    """A run that predicts 200 points of a sweep, none of them known."""
-    over = {
+def make_sweep_run(plan: Plan) -> Callable[[], float]:
+    """Return a run that predicts 200 uncached sweep points."""
+    sweep_axes = {
         "parallelism.tensor": [4, 8],
         "parallelism.pipeline": [8, 16],
-        "cluster.network.bandwidth": [f"{20 + number} GB/s" for number in range(50)],
+        "cluster.network.bandwidth": [f"{20 + i} GB/s" for i in range(50)],
     }
 
     def run() -> float:
         with TemporaryDirectory() as folder:
             os.environ["XDG_CACHE_HOME"] = folder
-            return len(scale(plan, over, fresh=True).points)
+            return len(scale(plan, sweep_axes, fresh=True).points)
 
     return run
 
 
-def calculon(checkout: Path, plan: Plan) -> Callable[[], float]:
-    """A run that predicts a plan's layout with Calculon's model."""
-    predict, execution = calculon_model.load(checkout), calculon_model.execution(plan)
+def make_calculon_run(checkout: Path, plan: Plan) -> Callable[[], float]:
+    """Return a run that predicts a plan's layout with Calculon."""
+    predict, execution = calculon_model.load(checkout), calculon_model.to_execution_config(plan)
 
     def run() -> float:
         predict(execution)
@@ -143,22 +152,23 @@ def calculon(checkout: Path, plan: Plan) -> Callable[[], float]:
     return run
 
 
-def compare(title: str, runs: dict[str, Callable[[], float]], yardstick: str, repeats: int) -> None:
-    """Print CPU time of each run, and its ratio to the yardstick."""
-    steps: dict[str, Callable[[], Sample]] = {
-        name: lambda run=run: timed(run) for name, run in runs.items()
+def compare(title: str, runs: dict[str, Callable[[], float]], baseline: str, repeats: int) -> None:
+    """Print each run's CPU time and its ratio to the baseline."""
+    timed_runs: dict[str, Callable[[], BenchmarkSample]] = {
+        name: lambda run=run: time_function(run) for name, run in runs.items()
     }
-    if yardstick not in steps and yardstick.startswith("import"):
-        steps[yardstick] = lambda: process(IMPORTS, environment={})
-    samples = interleaved(steps, repeats)
+    if baseline not in timed_runs and baseline.startswith("import"):
+        timed_runs[baseline] = lambda: time_process(IMPORT_BASELINE, environment={})
+    samples = run_interleaved(timed_runs, repeats)
     times = {
-        name: [1e3 * each.cpu / each.count for each in found] for name, found in samples.items()
+        name: [1e3 * sample.cpu / sample.count for sample in run_samples]
+        for name, run_samples in samples.items()
     }
     print(f"{title}, {repeats} repeats, median (min … max)")
-    for name, each in times.items():
-        line = f"  {name:<22} {spread(each, '.1f')} ms"
-        if yardstick in times and name != yardstick:
-            line += f"   x {spread(ratios(each, times[yardstick]), '.2f')}"
+    for name, run_times in times.items():
+        line = f"  {name:<22} {format_median_range(run_times, '.1f')} ms"
+        if baseline in times and name != baseline:
+            line += f"   x {format_median_range(paired_ratios(run_times, times[baseline]), '.2f')}"
         print(line)
 
 

@@ -1,7 +1,7 @@
-"""What do all published scores cost, in whole predictions?
+"""Measure the cost of scoring the published tables, in cold predictions.
 
-CPU time of a process that scores the files of the first release, against one that
-predicts GPT-3 on 512 devices.
+It compares the CPU time of scoring the first release's files with that of one process that predicts
+GPT-3 on 512 GPUs.
 
     python benchmarks/scoring.py [--repeats 3] [FILE...]
 """
@@ -13,55 +13,60 @@ import subprocess
 import sys
 from pathlib import Path
 
-from measuring import interleaved, process, ratios, spread
+from bench_utils import format_median_range, paired_ratios, run_interleaved, time_process
 
 ROOT = Path(__file__).parent.parent
-PUBLISHED = ROOT / "calibration" / "published"
+PUBLISHED_DIR = ROOT / "calibration" / "published"
 PLAN = ROOT / "plans" / "gpt-175b-512gpu.toml"
 ENVIRONMENT = {"PYTHONPATH": str(ROOT), "PYTHONDONTWRITEBYTECODE": ""}
 SIMULATE = [sys.executable, "-m", "rehearsal"]
-RELEASE = "a0c9be1"
+FIRST_RELEASE_COMMIT = "a0c9be1"
 """The first one: the goal is about its files, as they are today."""
 
 
 def main() -> None:
-    """Measure, and print the ratio."""
+    """Run the benchmark and print the time ratio."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("files", metavar="FILE", nargs="*", type=Path)
-    given = parser.parse_args()
-    files = given.files or _released()
-    samples = interleaved(
+    options = parser.parse_args()
+    files = options.files or _first_release_files()
+    samples = run_interleaved(
         {
-            name: lambda command=command: process(command, environment=ENVIRONMENT)
+            name: lambda command=command: time_process(command, environment=ENVIRONMENT)
             for name, command in {
                 "before": [*SIMULATE, str(PLAN)],
                 "score": [*SIMULATE, "score", *map(str, files)],
                 "after": [*SIMULATE, str(PLAN)],
             }.items()
         },
-        given.repeats,
+        options.repeats,
     )
-    score = [sample.cpu for sample in samples["score"]]
-    cold = [(a.cpu + b.cpu) / 2 for a, b in zip(samples["before"], samples["after"], strict=True)]
-    print(f"{len(files)} files, {given.repeats} repeats, median (min … max) of CPU time")
-    print(f"  a cold prediction  {spread(cold)} s")
-    print(f"  all scores         {spread(score)} s")
-    print(f"  ratio              {spread(ratios(score, cold), '.1f')}")
+    score_times = [sample.cpu for sample in samples["score"]]
+    cold_times = [
+        (before.cpu + after.cpu) / 2
+        for before, after in zip(samples["before"], samples["after"], strict=True)
+    ]
+    print(f"{len(files)} files, {options.repeats} repeats, median (min … max) of CPU time")
+    print(f"  a cold prediction  {format_median_range(cold_times)} s")
+    print(f"  all scores         {format_median_range(score_times)} s")
+    print(
+        f"  ratio              {format_median_range(paired_ratios(score_times, cold_times), '.1f')}"
+    )
 
 
-def _released() -> list[Path]:
-    """Score files that the first release had."""
-    tree = f"{RELEASE}:calibration/published"
-    listed = subprocess.run(
+def _first_release_files() -> list[Path]:
+    """Return the score files that were in the first release."""
+    tree = f"{FIRST_RELEASE_COMMIT}:calibration/published"
+    listing = subprocess.run(
         ["git", "ls-tree", "--name-only", tree],
         cwd=ROOT,
         check=True,
         capture_output=True,
         text=True,
     )
-    names = listed.stdout.split()
-    return [PUBLISHED / name for name in names if name.endswith(".toml")]
+    names = listing.stdout.split()
+    return [PUBLISHED_DIR / name for name in names if name.endswith(".toml")]
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Compare the winner of `search` with layouts that it did not generate.
+"""Compare the best layout of `search` with layouts that it did not generate.
 
 For each seeded job, two references are predicted one by one:
 
@@ -7,8 +7,8 @@ For each seeded job, two references are predicted one by one:
 
     python benchmarks/search_quality.py [--jobs 30] [--layouts 500] [--cache FILE]
 
-`--published` instead compares the winner with the layout of the largest run of each
-published table, which the search is not told. `--speed` times a search for DeepSeek-V3.
+`--published` instead compares it with the layout of each published table's largest run, which is
+hidden from the search. `--speed` times a search for DeepSeek-V3.
 
 The sampler uses only the plan validator and shares no code with the search. A layout
 is skipped if it is close to OOM, or if the passes of its busiest GPU alone take longer
@@ -34,21 +34,20 @@ from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple, get_args
 
 from rehearsal import Plan, search, simulate
-from rehearsal.calibration.score_files.files import read_score_files
-from rehearsal.calibration.scoring.score import row_plan
-from rehearsal.simulator.analyses.search.job import Job
+from rehearsal.calibration.score_files.parser import read_score_files
+from rehearsal.calibration.scoring.score import build_row_plan
+from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.planning.libraries import unsupported
-from rehearsal.simulator.planning.rules.tokens import num_experts
-from rehearsal.simulator.planning.tables.value_types import ORDERS, RECOMPUTED, Schedule
-from rehearsal.simulator.prediction.memory.fit import fit
-from rehearsal.simulator.prediction.memory.peak import step_peak
-from rehearsal.simulator.prediction.step.job import staged
-from rehearsal.simulator.process.collector import collector_paused
+from rehearsal.simulator.planning.libraries import check_library_support
+from rehearsal.simulator.planning.rules.context_and_expert import num_experts
+from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS, RECOMPUTE_MODES, Schedule
+from rehearsal.simulator.prediction.memory.oom_risk import fit_verdict
+from rehearsal.simulator.prediction.memory.peak import find_step_peak
+from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.process.garbage_collection import gc_disabled
 
 Layout = dict[str, Any]
 
-# Model, and the smallest and largest number of GPUs as powers of two.
 FAMILIES = {
     "dense": [
         ("gpt2-xl", 3, 6),
@@ -76,54 +75,54 @@ FAMILIES = {
 }
 LIBRARIES = (None, None, "megatron-bridge", "megatron-lm", "torchtitan", "deepspeed")
 NETWORKS = (("infiniband-ndr", 8), ("infiniband-hdr", 4), ("ethernet-100", 1))
-PUBLISHED = Path(__file__).parent.parent / "calibration" / "published"
-LARGE = 512  # GPUs
-DEEPSEEK = """model.name = "deepseek-v3"
+PUBLISHED_DIR = Path(__file__).parent.parent / "calibration" / "published"
+MIN_LARGE_RUN_GPUS = 512  # GPUs
+DEEPSEEK_PLAN = """model.name = "deepseek-v3"
 batch.global = 16384
 cluster = { device = "h100-sxm5-80gb", nodes = 256, devices_per_node = 8 }
 """
-TRIES = 40  # draws per requested layout; small jobs have fewer layouts than requested
+DRAWS_PER_LAYOUT = 40  # draws per requested layout; small jobs have fewer layouts than requested
 
 
-class Score(NamedTuple):
-    """Step times of the winner and of the best layout of each reference [s]."""
+class SearchScore(NamedTuple):
+    """The step times of the search result and of each reference's best layout [s]."""
 
-    winner: float
-    sampled: float
-    changed: float
+    search_time: float
+    best_random_time: float
+    best_neighbor_time: float
     num_sampled: int
-    cpu: float
+    cpu_time: float
 
 
-def job(seed: int) -> Plan:
-    """A seeded job; families take turns."""
-    draw = random.Random(seed)
+def sample_job(seed: int) -> Plan:
+    """Sample a job from a seed, cycling through the model families."""
+    rng = random.Random(seed)
     family = list(FAMILIES)[seed % len(FAMILIES)]
     models = FAMILIES[family]
     name, low, high = models[seed // len(FAMILIES) % len(models)]
-    gpus = 2 ** draw.choice([low, high, draw.randint(low, high)])
-    link, nics = draw.choice(NETWORKS)
+    num_gpus = 2 ** rng.choice([low, high, rng.randint(low, high)])
+    link, num_nics = rng.choice(NETWORKS)
     model: dict[str, Any] = {"name": name}
-    samples = min(gpus * draw.choice([1, 2, 4, 8]), max(2048, gpus // 4))
-    library = draw.choice(LIBRARIES)
+    global_batch = min(num_gpus * rng.choice([1, 2, 4, 8]), max(2048, num_gpus // 4))
+    library = rng.choice(LIBRARIES)
     if family == "long":
-        model["sequence_length"] = draw.choice([32768, 65536, 131072])
-        samples = gpus // draw.choice([2, 4, 8])
-        library = draw.choice([None, "megatron-bridge", "torchtitan"])
+        model["sequence_length"] = rng.choice([32768, 65536, 131072])
+        global_batch = num_gpus // rng.choice([2, 4, 8])
+        library = rng.choice([None, "megatron-bridge", "torchtitan"])
     if family == "convolutional":
-        samples, library = gpus * draw.choice([8, 32, 256]), draw.choice([None, "ddp"])
+        global_batch, library = num_gpus * rng.choice([8, 32, 256]), rng.choice([None, "ddp"])
     cluster = {
-        "device": draw.choice(["h100-sxm5-80gb", "a100-sxm4-80gb"]),
-        "nodes": gpus // 8,
+        "device": rng.choice(["h100-sxm5-80gb", "a100-sxm4-80gb"]),
+        "nodes": num_gpus // 8,
         "devices_per_node": 8,
     }
-    if gpus > 8:
-        cluster["network"] = {"link": link, "adapters_per_node": nics}
+    if num_gpus > 8:
+        cluster["network"] = {"link": link, "adapters_per_node": num_nics}
     return Plan.from_mapping(
         {
             "model": model,
-            "batch": {"global": samples, "micro": 1},
-            "parallelism": {"tensor": max(gpus // samples, 1)},
+            "batch": {"global": global_batch, "micro": 1},
+            "parallelism": {"tensor": max(num_gpus // global_batch, 1)},
             "training": {"library": library} if library else {},
             "cluster": cluster,
         }
@@ -131,81 +130,83 @@ def job(seed: int) -> Plan:
 
 
 def divisors(number: int) -> list[int]:
-    """All divisors, in ascending order."""
+    """Return all divisors in ascending order."""
     return [n for n in range(1, number + 1) if number % n == 0]
 
 
-def choices(plan: Plan) -> dict[str, list[Any]]:
-    """Values of each layout key; most combinations of them are invalid."""
-    model, degrees = plan.build_model(), divisors(plan.cluster.num_devices)
+def layout_choices(plan: Plan) -> dict[str, list[Any]]:
+    """Return the values of each layout key. Most combinations are invalid."""
+    model, parallel_sizes = plan.build_model(), divisors(plan.cluster.num_devices)
     return {
-        "tensor": degrees,
-        "pipeline": degrees,
-        "context": degrees,
+        "tensor": parallel_sizes,
+        "pipeline": parallel_sizes,
+        "context": parallel_sizes,
         "expert": divisors(num_experts(model) or 1),
         "expert_tensor": [None, 1],
         "micro": divisors(plan.batch.global_),
         "schedule": list(get_args(Schedule)),
         "virtual_stages": list(range(1, 17)),
-        "recompute": list(RECOMPUTED),
+        "recompute": list(RECOMPUTE_MODES),
         "zero": [0, 1, 2, 3],
-        "shard": [None, *degrees[1:]],
+        "shard": [None, *parallel_sizes[1:]],
         "sequence": [False, True],
         "balance": ["layers", "time"],
-        "order": list(ORDERS),
+        "order": list(RANK_ORDERS),
     }
 
 
-def random_layouts(plan: Plan, count: int, seed: int) -> list[Layout]:
-    """Distinct supported layouts, biased towards small degrees, which are faster."""
-    draw, values = random.Random(seed), choices(plan)
-    gpus, model = plan.cluster.num_devices, plan.build_model()
+def random_layouts(plan: Plan, num_layouts: int, seed: int) -> list[Layout]:
+    """Sample distinct supported layouts, favouring small parallel sizes."""
+    rng, values = random.Random(seed), layout_choices(plan)
+    num_gpus, model = plan.cluster.num_devices, plan.build_model()
 
-    def small(options: list[int]) -> int:
-        return options[min(draw.randrange(len(options)) for _ in range(2))]
+    def pick_small(options: list[int]) -> int:
+        return options[min(rng.randrange(len(options)) for _ in range(2))]
 
-    found: dict[str, Layout] = {}
+    layout_by_key: dict[str, Layout] = {}
     seen = set()
-    for _ in range(TRIES * count):
-        tensor = small(divisors(min(gpus, 16))) if model.can_split_tensors else 1
-        context = small(divisors(gpus // tensor)) if model.attention != "none" else 1
-        pipeline = small(divisors(gpus // (tensor * context)))
-        data = gpus // (tensor * context * pipeline)
-        if plan.batch.global_ % data or pipeline > model.num_blocks:
+    for _ in range(DRAWS_PER_LAYOUT * num_layouts):
+        tp = pick_small(divisors(min(num_gpus, 16))) if model.supports_tensor_parallel else 1
+        cp = pick_small(divisors(num_gpus // tp)) if model.attention != "none" else 1
+        pp = pick_small(divisors(num_gpus // (tp * cp)))
+        dp = num_gpus // (tp * cp * pp)
+        if plan.batch.global_ % dp or pp > model.num_blocks:
             continue
-        sizes = divisors(plan.batch.global_ // data)
+        micro_batch_sizes = divisors(plan.batch.global_ // dp)
         layout = {
-            "tensor": tensor,
-            "pipeline": pipeline,
-            "context": context,
-            "expert": draw.choice([e for e in values["expert"] if e <= gpus]),
-            "micro": draw.choice(sizes) if model.attention == "none" else small(sizes),
-            "recompute": draw.choice(["none", "full", draw.choice(RECOMPUTED)]),
-            "zero": draw.choice(values["zero"]),
-            "sequence": tensor > 1 and draw.random() < 0.8,
+            "tensor": tp,
+            "pipeline": pp,
+            "context": cp,
+            "expert": rng.choice([ep for ep in values["expert"] if ep <= num_gpus]),
+            "micro": rng.choice(micro_batch_sizes)
+            if model.attention == "none"
+            else pick_small(micro_batch_sizes),
+            "recompute": rng.choice(["none", "full", rng.choice(RECOMPUTE_MODES)]),
+            "zero": rng.choice(values["zero"]),
+            "sequence": tp > 1 and rng.random() < 0.8,
         }
-        if layout["zero"] and draw.random() < 0.3:
-            layout["shard"] = draw.choice(divisors(data * context))
-        if layout["expert"] > 1 < tensor:
-            layout["expert_tensor"] = draw.choice(values["expert_tensor"])
-        if pipeline > 1:
-            schedules = ["1f1b", "interleaved", draw.choice(values["schedule"])]
-            layout["schedule"] = draw.choice(schedules)
-            layout["balance"] = draw.choice(values["balance"])
-            layout["order"] = ORDERS[draw.random() < 0.2]
+        if layout["zero"] and rng.random() < 0.3:
+            layout["shard"] = rng.choice(divisors(dp * cp))
+        if layout["expert"] > 1 < tp:
+            layout["expert_tensor"] = rng.choice(values["expert_tensor"])
+        if pp > 1:
+            schedules = ["1f1b", "interleaved", rng.choice(values["schedule"])]
+            layout["schedule"] = rng.choice(schedules)
+            layout["balance"] = rng.choice(values["balance"])
+            layout["order"] = RANK_ORDERS[rng.random() < 0.2]
         if layout.get("schedule") == "interleaved":
-            layout["virtual_stages"] = draw.randint(2, 8)
-        if (name := repr(layout)) not in seen and with_layout(plan, layout):
-            found[name] = layout
-        seen.add(name)
-        if len(found) == count:
+            layout["virtual_stages"] = rng.randint(2, 8)
+        if (key := repr(layout)) not in seen and apply_layout(plan, layout):
+            layout_by_key[key] = layout
+        seen.add(key)
+        if len(layout_by_key) == num_layouts:
             break
-    return list(found.values())
+    return list(layout_by_key.values())
 
 
-def single_changes(best: Plan) -> Iterator[Layout]:
-    """Changes of one key, together with the keys that would otherwise be invalid."""
-    for name, values in choices(best).items():
+def iter_neighbor_layouts(best: Plan) -> Iterator[Layout]:
+    """Yield changes of one key, plus any changes needed to keep the plan valid."""
+    for name, values in layout_choices(best).items():
         for value in values:
             change = {name: value}
             if name in {"tensor", "pipeline", "context"} or change == {"zero": 0}:
@@ -222,103 +223,129 @@ def single_changes(best: Plan) -> Iterator[Layout]:
             yield change
 
 
-def with_layout(plan: Plan, layout: Layout) -> Plan | None:
-    """The plan with a layout; None if that is invalid or unsupported."""
-    keys = {
+def apply_layout(plan: Plan, layout: Layout) -> Plan | None:
+    """Apply a layout to a plan. Return None if it is invalid or unsupported."""
+    overrides = {
         f"{'batch' if name == 'micro' else 'parallelism'}.{name}": value
         for name, value in layout.items()
     }
     try:
-        changed = plan.replace({"parallelism.data": None, **keys})
+        new_plan = plan.replace({"parallelism.data": None, **overrides})
     except RehearsalError:
         return None
-    return None if unsupported(changed) else changed
+    return None if check_library_support(new_plan) else new_plan
 
 
-def busiest_gpu(plan: Plan) -> float:
-    """Time of the passes on the busiest GPU: a lower bound on the step time [s]."""
-    job_, mesh = staged(plan), plan.parallelism
-    ranks = [0.0] * mesh.pipeline
-    for stage in job_.stages:
-        prices = [job_.pricer.body(stage.bodies[kind]) for kind in "FB"]
-        busy = sum(p.compute if mesh.passes_overlap else p.busy for p in prices)
+def busiest_gpu_time(plan: Plan) -> float:
+    """Return the busiest GPU's compute time, a lower bound on the step time [s]."""
+    job, parallelism = partition_plan(plan), plan.parallelism
+    time_by_rank = [0.0] * parallelism.pipeline
+    for stage in job.stages:
+        timings = [job.cost_model.sequence_timing(stage.sequences[kind]) for kind in "FB"]
+        busy_time = sum(
+            timing.compute_time if parallelism.overlaps_passes else timing.device_time
+            for timing in timings
+        )
         for rank in stage.ranks:
-            ranks[rank] += busy / len(stage.ranks)
-    return plan.num_microbatches * max(ranks)
+            time_by_rank[rank] += busy_time / len(stage.ranks)
+    return plan.num_microbatches * max(time_by_rank)
 
 
-def fastest(plan: Plan, layouts: Iterable[Layout], best: float = inf) -> tuple[float, Layout]:
-    """Step time of the fastest layout that safely fits, if it beats `best`."""
-    capacity, winner = plan.build_cluster().device.memory, {}
-    plans = [(each, with_layout(plan, each)) for each in layouts]
-    bounds = [(busiest_gpu(valid), each, valid) for each, valid in plans if valid]
+def find_fastest(
+    plan: Plan, layouts: Iterable[Layout], best_time: float = inf
+) -> tuple[float, Layout]:
+    """Return the fastest layout that safely fits and beats `best_time`."""
+    capacity, best_layout = plan.build_cluster().device.memory, {}
+    plans = [
+        (candidate_layout, apply_layout(plan, candidate_layout)) for candidate_layout in layouts
+    ]
+    bounds = [
+        (busiest_gpu_time(valid_plan), candidate_layout, valid_plan)
+        for candidate_layout, valid_plan in plans
+        if valid_plan
+    ]
     for bound, layout, candidate in sorted(bounds, key=lambda entry: entry[0]):
-        if bound >= best:
+        if bound >= best_time:
             break
-        if fit(step_peak(staged(candidate), capacity).parts, capacity) != "yes":
+        if (
+            fit_verdict(find_step_peak(partition_plan(candidate), capacity).breakdown, capacity)
+            != "yes"
+        ):
             continue
-        if (step := simulate(candidate).step_time_s) < best:
-            best, winner = step, layout
-    return best, winner
+        if (step_time := simulate(candidate).step_time_s) < best_time:
+            best_time, best_layout = step_time, layout
+    return best_time, best_layout
 
 
-@collector_paused()
-def score(seed: int, count: int, cache: dict[str, Any] | None = None) -> Score:
-    """Search one job and predict its references.
+@gc_disabled()
+def score_search(seed: int, num_layouts: int, cache: dict[str, Any] | None = None) -> SearchScore:
+    """Search one job, and predict its random and neighbouring layouts.
 
-    Args:
-        seed: of the job and its random layouts.
-        count: random layouts.
-        cache: the best random layout of earlier runs, which is predicted again.
+    `cache` keeps the best random layout of earlier runs, which is predicted again.
     """
-    plan, cache = job(seed), {} if cache is None else cache
-    began = time.process_time()
+    plan, cache = sample_job(seed), {} if cache is None else cache
+    start = time.process_time()
     best = search(plan, fresh=True).best
-    cpu = time.process_time() - began
-    winner = simulate(best).step_time_s if best else inf
-    if (name := f"{seed} {count}") not in cache:
-        layouts = random_layouts(plan, count, seed)
-        cache[name] = len(layouts), fastest(plan, layouts)[1]
-    num_sampled, layout = cache[name]
-    sampled, _ = fastest(plan, [layout] if layout else [])
-    changed = fastest(best, single_changes(best), winner)[0] if best else inf
-    return Score(winner, sampled, changed, num_sampled, cpu)
+    cpu_time = time.process_time() - start
+    search_time = simulate(best).step_time_s if best else inf
+    if (cache_key := f"{seed} {num_layouts}") not in cache:
+        layouts = random_layouts(plan, num_layouts, seed)
+        cache[cache_key] = len(layouts), find_fastest(plan, layouts)[1]
+    num_sampled, layout = cache[cache_key]
+    best_random_time, _ = find_fastest(plan, [layout] if layout else [])
+    best_neighbor_time = (
+        find_fastest(best, iter_neighbor_layouts(best), search_time)[0] if best else inf
+    )
+    return SearchScore(search_time, best_random_time, best_neighbor_time, num_sampled, cpu_time)
 
 
-def published() -> None:
-    """Print how the winner compares with the layout of each large published run."""
-    for file in read_score_files([str(PUBLISHED)]):
+def compare_with_published() -> None:
+    """Compare the search result with the layout of each large published run."""
+    for file in read_score_files([str(PUBLISHED_DIR)]):
         plans = []
         for row in file.rows:
             with suppress(RehearsalError):
-                plans.append(row_plan(file, row))
-        large = [p for p in plans if isinstance(p, Plan) and p.world_size >= LARGE]
-        large = [p for p in large if not (p.stage_times or p.device_step or p.is_run)]
-        if not large:
+                plans.append(build_row_plan(file, row))
+        large_plans = [
+            candidate
+            for candidate in plans
+            if isinstance(candidate, Plan) and candidate.world_size >= MIN_LARGE_RUN_GPUS
+        ]
+        large_plans = [
+            candidate
+            for candidate in large_plans
+            if not (candidate.stage_times or candidate.device_step or candidate.is_run)
+        ]
+        if not large_plans:
             continue
-        plan = max(large, key=lambda each: each.world_size)
-        theirs = simulate(plan)
-        name = f"{Path(file.path).stem:<26} {plan.world_size:>6,} GPUs"
-        if theirs.fits != "yes":
-            print(f"{name}  skipped: predicted close to OOM or beyond", flush=True)
+        plan = max(large_plans, key=lambda candidate: candidate.world_size)
+        published_result = simulate(plan)
+        label = f"{Path(file.path).stem:<26} {plan.world_size:>6,} GPUs"
+        if published_result.fits != "yes":
+            print(f"{label}  skipped: predicted close to OOM or beyond", flush=True)
             continue
-        hidden = Job(plan, "withheld")  # so that it is not a candidate
-        found = search(hidden, any_library=bool(unsupported(plan)), fresh=True)
-        ours = simulate(found.best).step_time_s if found.best else inf
-        print(f"{name}  vs published {ours / theirs.step_time_s - 1:+6.1%}", flush=True)
+        search_job = SearchInput(plan, "withheld")  # so that it is not a candidate
+        search_result = search(
+            search_job, any_library=bool(check_library_support(plan)), fresh=True
+        )
+        search_time = simulate(search_result.best).step_time_s if search_result.best else inf
+        print(
+            f"{label}  vs published {search_time / published_result.step_time_s - 1:+6.1%}",
+            flush=True,
+        )
 
 
-def speed() -> None:
+def benchmark_search_speed() -> None:
     """Print the CPU time and memory of a search for DeepSeek-V3 on 2,048 H100."""
     with TemporaryDirectory() as folder:
         path = Path(folder, "plan.toml")
-        path.write_text(DEEPSEEK)
+        path.write_text(DEEPSEEK_PLAN)
         commands = (
             [sys.executable, "-c", "import numpy, simpy"],
             [sys.executable, "-m", "rehearsal", "search", str(path), "--fresh"],
         )
-        turns = [[_cpu_time(command) for command in commands] for _ in range(3)]
-    ratio = median(ours / bare for bare, ours in turns)
+        rounds = [[_cpu_time(command) for command in commands] for _ in range(3)]
+    ratio = median(search_time / baseline_time for baseline_time, search_time in rounds)
     peak = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss / 1024
     print(f"{ratio:.0f} x `import numpy, simpy` (goal: 60), {peak:.0f} MiB")
 
@@ -330,30 +357,32 @@ def _cpu_time(command: list[str]) -> float:
 
 
 def main() -> None:
-    """Print, for each job, how much slower the winner is than each reference."""
+    """Print how much slower each search result is than its references."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--jobs", type=int, default=30)
     parser.add_argument("--first", type=int, default=0, help="seed of the first job")
     parser.add_argument("--layouts", type=int, default=500)
     parser.add_argument("--cache", type=Path, help="JSON file of the best samples")
-    parser.add_argument("--published", action="store_const", const=published, dest="run")
-    parser.add_argument("--speed", action="store_const", const=speed, dest="run")
+    parser.add_argument(
+        "--published", action="store_const", const=compare_with_published, dest="run"
+    )
+    parser.add_argument("--speed", action="store_const", const=benchmark_search_speed, dest="run")
     options = parser.parse_args()
     if options.run:
         options.run()
         return
-    file = options.cache
-    cache = json.loads(file.read_text()) if file and file.exists() else {}
+    cache_file = options.cache
+    cache = json.loads(cache_file.read_text()) if cache_file and cache_file.exists() else {}
     for seed in range(options.first, options.first + options.jobs):
-        plan, found = job(seed), score(seed, options.layouts, cache)
-        if file:
-            file.write_text(json.dumps(cache))
+        plan, score = sample_job(seed), score_search(seed, options.layouts, cache)
+        if cache_file:
+            cache_file.write_text(json.dumps(cache))
         print(
             f"{seed:>2} {plan.model.name:<17} {plan.world_size:>6,} GPUs"
-            f" {plan.training.library or '-':<16} {found.winner:8.3f} s"
-            f"  vs {found.num_sampled} random {found.winner / found.sampled - 1:+6.1%}"
-            f"  vs one change {found.winner / found.changed - 1:+5.1%}"
-            f"  {found.cpu:4.1f} CPU s",
+            f" {plan.training.library or '-':<16} {score.search_time:8.3f} s"
+            f"  vs {score.num_sampled} random {score.search_time / score.best_random_time - 1:+6.1%}"
+            f"  vs one change {score.search_time / score.best_neighbor_time - 1:+5.1%}"
+            f"  {score.cpu_time:4.1f} CPU s",
             flush=True,
         )
 

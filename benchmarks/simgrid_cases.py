@@ -1,13 +1,13 @@
-"""Random flows on random networks, drawn and not picked, for `simgrid_flows.py`.
+"""Generate random flows on random networks for `simgrid_flows.py`.
 
-There are three sets of cases, of which each case has a seed of its own:
+There are three sets of cases, and each case has its own seed:
 
-    paths      single paths, the least one or hashed; no latency
+    paths      single paths, lowest-numbered or hashed; no latency
     latencies  the same with latencies; SimGrid shares a link in inverse proportion to
-               the latency of the routes, which is our weight = 1 / latency
-    splits     ECMP-split routes; a link that carries i of the n parts of a flow comes
-               i times in SimGrid's route, where every part of every flow has the same
-               rate, so that our weight is the greatest i
+               route latency, so the flow's weight is 1 / latency
+    splits     ECMP-split routes; a link that carries i of a flow's n subflows occurs
+               i times in SimGrid's route, and all subflows get the same rate, so the
+               flow's weight is the largest i
 """
 
 from __future__ import annotations
@@ -19,140 +19,159 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from rehearsal.topologies.graphs import GraphError, Network, build, routes
-from rehearsal.topologies.graphs.arrays import Floats, Integers
+from rehearsal.topologies.graphs import GraphError, Network, build_topology, compute_routes
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
 
-SETS = ("paths", "latencies", "splits")
-MOST_FLOWS = 60
-MOST_PARTS = 64  # of a split flow; with more it takes a single path
-BANDWIDTH = 1e9  # of a link, before its own factor [B/s]
+CASE_SETS = ("paths", "latencies", "splits")
+MAX_FLOWS = 60
+MAX_SUBFLOWS = 64  # a flow that needs more takes a single path
+BANDWIDTH = 1e9  # before each link's random factor [B/s]
 
 
-class Flow(NamedTuple):
-    """One flow: its links, and how many of its parts cross each."""
+class RandomFlow(NamedTuple):
+    """One flow, with its links and the number of its subflows on each."""
 
-    start: float
-    part: int
-    link: Integers
-    times: Integers
+    start_time: float
+    subflow_bytes: int
+    links: IntArray
+    subflows_per_link: IntArray
     latency: float
     weight: float
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Case:
+class FlowCase:
     """Flows on the links of a network."""
 
-    number: int
-    network: str
-    bandwidth: Floats
-    latency: Floats
-    flows: list[Flow]
+    case_index: int
+    network_name: str
+    bandwidth: FloatArray
+    latency: FloatArray
+    flows: list[RandomFlow]
 
 
-def cases(kind: str, count: int, seed: int) -> Iterator[Case]:
-    """Draw cases; each is the same however many there are."""
-    for number in range(count):
-        rng = np.random.default_rng([seed, SETS.index(kind), number])
+def iter_cases(case_set: str, num_cases: int, seed: int) -> Iterator[FlowCase]:
+    """Yield random cases. A case does not depend on `num_cases`."""
+    for case_index in range(num_cases):
+        rng = np.random.default_rng([seed, CASE_SETS.index(case_set), case_index])
         network = random_network(rng)
         latency = np.zeros(network.num_links)
-        if kind == "latencies":
+        if case_set == "latencies":
             latency = 10.0 ** rng.uniform(-6.0, -3.0, network.num_links)
-        yield Case(
-            number=number,
-            network=network.name,
-            bandwidth=network.bandwidth * _factors(network.num_links, rng),
+        yield FlowCase(
+            case_index=case_index,
+            network_name=network.name,
+            bandwidth=network.bandwidth * _sample_bandwidth_factors(network.num_links, rng),
             latency=latency,
-            flows=_flows(kind, network, latency, rng),
+            flows=_sample_flows(case_set, network, latency, rng),
         )
 
 
 def random_network(rng: np.random.Generator) -> Network:
-    """Draw a network of any family; a parameter set that makes none is drawn again."""
+    """Sample a network of any family, retrying on invalid parameters."""
     while True:
-        family, parameters = _parameters(rng)
+        family, parameters = _sample_topology(rng)
         try:
-            return build(family, bandwidth=BANDWIDTH, latency=0.0, **parameters)
+            return build_topology(family, bandwidth=BANDWIDTH, latency=0.0, **parameters)
         except GraphError:
             continue
 
 
-def _parameters(rng: np.random.Generator) -> tuple[str, dict[str, Any]]:
-    def upto(low: int, high: int) -> int:
+def _sample_topology(rng: np.random.Generator) -> tuple[str, dict[str, Any]]:
+    def randint(low: int, high: int) -> int:
         return int(rng.integers(low, high + 1))
 
-    shape = [upto(2, 5) for _ in range(upto(1, 3))]
-    spines = {"spines": upto(1, 4), "oversubscription": float(upto(1, 4))}
+    shape = [randint(2, 5) for _ in range(randint(1, 3))]
+    spines = {"spines": randint(1, 4), "oversubscription": float(randint(1, 4))}
     fabric = {"fabric_bandwidth": BANDWIDTH / 2, "fabric_latency": 0.0}
     families: dict[str, dict[str, Any]] = {
-        "ring": {"hosts": upto(2, 24)},
-        "wheel": {"hosts": upto(4, 24)},
+        "ring": {"hosts": randint(2, 24)},
+        "wheel": {"hosts": randint(4, 24)},
         "random": {
-            "hosts": upto(2, 32),
+            "hosts": randint(2, 32),
             "probability": float(rng.uniform(0.1, 0.9)),
-            "seed": upto(0, 999),
+            "seed": randint(0, 999),
         },
-        "random-regular": {"hosts": upto(4, 32), "degree": upto(2, 5), "seed": upto(0, 999)},
-        "star": {"hosts": upto(2, 24)},
-        "full": {"hosts": upto(2, 12)},
+        "random-regular": {
+            "hosts": randint(4, 32),
+            "degree": randint(2, 5),
+            "seed": randint(0, 999),
+        },
+        "star": {"hosts": randint(2, 24)},
+        "full": {"hosts": randint(2, 12)},
         "torus": {"shape": shape},
         "mesh": {"shape": shape},
-        "hypercube": {"dimension": upto(1, 5)},
-        "fat-tree": {"k": 2 * upto(1, 3)},
-        "leaf-spine": {"leaves": upto(2, 5), "hosts_per_leaf": upto(1, 6), **spines},
+        "hypercube": {"dimension": randint(1, 5)},
+        "fat-tree": {"k": 2 * randint(1, 3)},
+        "leaf-spine": {"leaves": randint(2, 5), "hosts_per_leaf": randint(1, 6), **spines},
         "clos": {
-            "pods": upto(2, 4),
-            "leaves_per_pod": upto(1, 3),
-            "hosts_per_leaf": upto(1, 4),
-            "spines_per_pod": upto(1, 3),
-            "cores_per_spine": upto(1, 3),
-            "oversubscription": float(upto(1, 3)),
+            "pods": randint(2, 4),
+            "leaves_per_pod": randint(1, 3),
+            "hosts_per_leaf": randint(1, 4),
+            "spines_per_pod": randint(1, 3),
+            "cores_per_spine": randint(1, 3),
+            "oversubscription": float(randint(1, 3)),
         },
-        "rail-optimized": {"servers": upto(2, 6), "rails": upto(1, 4), **spines, **fabric},
-        "dragonfly": {"a": upto(2, 4), "h": upto(1, 2), "p": upto(1, 3), "g": upto(2, 5)},
+        "rail-optimized": {"servers": randint(2, 6), "rails": randint(1, 4), **spines, **fabric},
+        "dragonfly": {
+            "a": randint(2, 4),
+            "h": randint(1, 2),
+            "p": randint(1, 3),
+            "g": randint(2, 5),
+        },
     }
     family = str(rng.choice(sorted(families)))
     return family, families[family]
 
 
-def _factors(count: int, rng: np.random.Generator) -> Floats:
-    """Draw rates that tie, or rates of which no two are alike."""
+def _sample_bandwidth_factors(num_links: int, rng: np.random.Generator) -> FloatArray:
+    """Sample bandwidth factors, either with many ties or all distinct."""
     if rng.random() < 0.5:
-        return rng.choice(np.array([0.5, 1.0, 2.0, 10.0]), count)
-    factors: Floats = 10.0 ** rng.uniform(-1.0, 1.0, count)
+        return rng.choice(np.array([0.5, 1.0, 2.0, 10.0]), num_links)
+    factors: FloatArray = 10.0 ** rng.uniform(-1.0, 1.0, num_links)
     return factors
 
 
-def _flows(kind: str, network: Network, latency: Floats, rng: np.random.Generator) -> list[Flow]:
-    """Draw flows between different hosts, of which some start at once."""
-    count = int(rng.integers(2, MOST_FLOWS + 1))
-    sender = rng.integers(0, network.num_hosts, count)
-    further = rng.integers(1, network.num_hosts, count)
-    pairs = np.stack([sender, (sender + further) % network.num_hosts], 1)
-    single = routes(network, pairs, spread="one" if rng.random() < 0.5 else "hashed", seed=count)
-    found = routes(network, pairs, spread="split") if kind == "splits" else single
-    start = rng.uniform(0.0, 0.2, count) * (rng.random(count) < 0.7)
-    size = 10.0 ** rng.uniform(5.0, 9.0, count)
+def _sample_flows(
+    case_set: str, network: Network, latency: FloatArray, rng: np.random.Generator
+) -> list[RandomFlow]:
+    """Sample flows between distinct hosts, some of which start at time zero."""
+    num_flows = int(rng.integers(2, MAX_FLOWS + 1))
+    sender = rng.integers(0, network.num_hosts, num_flows)
+    offset = rng.integers(1, network.num_hosts, num_flows)
+    pairs = np.stack([sender, (sender + offset) % network.num_hosts], 1)
+    single_paths = compute_routes(
+        network, pairs, spread="one" if rng.random() < 0.5 else "hashed", seed=num_flows
+    )
+    flow_routes = (
+        compute_routes(network, pairs, spread="split") if case_set == "splits" else single_paths
+    )
+    start_times = rng.uniform(0.0, 0.2, num_flows) * (rng.random(num_flows) < 0.7)
+    sizes = 10.0 ** rng.uniform(5.0, 9.0, num_flows)
     flows = []
-    for index in range(count):
-        link, fraction = found.of(index)
-        parts = _parts(fraction)
-        if parts > MOST_PARTS:
-            link, fraction = single.of(index)
-            parts = 1
-        times = np.rint(fraction * parts).astype(np.int64)
-        delay = float(latency[link].sum())
-        weight = 1.0 / delay if delay else float(times.max())
-        part = max(round(size[index] / parts), 1)
-        flows.append(Flow(float(start[index]), part, link, times, delay, weight))
+    for index in range(num_flows):
+        links, fraction = flow_routes.for_pair(index)
+        num_subflows = _num_subflows(fraction)
+        if num_subflows > MAX_SUBFLOWS:
+            links, fraction = single_paths.for_pair(index)
+            num_subflows = 1
+        subflows_per_link = np.rint(fraction * num_subflows).astype(np.int64)
+        delay = float(latency[links].sum())
+        weight = 1.0 / delay if delay else float(subflows_per_link.max())
+        subflow_bytes = max(round(sizes[index] / num_subflows), 1)
+        flows.append(
+            RandomFlow(
+                float(start_times[index]), subflow_bytes, links, subflows_per_link, delay, weight
+            )
+        )
     return flows
 
 
-def _parts(fraction: Floats) -> int:
-    """The least number of parts of which each fraction is some, or too many."""
-    parts = 1
-    for each in np.unique(fraction):
-        tried = each * np.arange(1, MOST_PARTS + 1)
-        fits = np.flatnonzero(np.abs(tried - np.rint(tried)) < 2.0**-40)
-        parts = lcm(parts, int(fits[0]) + 1) if len(fits) else MOST_PARTS + 1
-    return parts
+def _num_subflows(fraction: FloatArray) -> int:
+    """Return the fractions' common denominator, or more than `MAX_SUBFLOWS`."""
+    denominator = 1
+    for value in np.unique(fraction):
+        multiples = value * np.arange(1, MAX_SUBFLOWS + 1)
+        integral = np.flatnonzero(np.abs(multiples - np.rint(multiples)) < 2.0**-40)
+        denominator = lcm(denominator, int(integral[0]) + 1) if len(integral) else MAX_SUBFLOWS + 1
+    return denominator

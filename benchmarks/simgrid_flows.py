@@ -1,15 +1,14 @@
-"""Do flows end when SimGrid's flow model says?
+"""Compare flow completion times with SimGrid's flow model.
 
-Random flows on random networks (`simgrid_cases.py`) run in our fluid network and, by
-the same lists of links, in SimGrid. Compared is how long each flow takes, from its
-start to its end; a case counts with the flow that differs most.
+Random flows on random networks (`simgrid_cases.py`) take the same links in the fluid network and in
+SimGrid. Each case is scored by the flow whose duration differs most.
 
     python benchmarks/simgrid_flows.py [--cases 200] [--seed 0] [--write FILE]
 
-It needs g++ and SimGrid's headers (Debian: libsimgrid-dev), and says so without them.
+It needs g++ and SimGrid's headers (Debian: libsimgrid-dev), and is otherwise skipped.
 
-Limits: SimGrid's model is CM02, without acknowledgements on the way back, windows, and
-factors on latency and bandwidth; all of these correct for TCP and are no sharing.
+Limits: SimGrid runs its CM02 model without reverse ACK traffic, TCP windows, or latency and
+bandwidth factors. These model TCP, not link sharing.
 """
 
 from __future__ import annotations
@@ -26,161 +25,172 @@ from typing import NamedTuple
 
 import numpy as np
 import simpy
-from measuring import compiled
-from simgrid_cases import MOST_FLOWS, SETS, Case, Flow, cases
+from bench_utils import compile_simgrid_program
+from simgrid_cases import CASE_SETS, MAX_FLOWS, FlowCase, RandomFlow, iter_cases
 
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network import FluidNetwork
 
-MODEL = ("network/model:CM02", "network/crosstraffic:0", "network/TCP-gamma:0")
+SIMGRID_MODEL = ("network/model:CM02", "network/crosstraffic:0", "network/TCP-gamma:0")
 PRECISION = {"default": (), "fine": ("maxmin/precision:1e-9", "surf/precision:1e-12")}
-WORST = 5  # cases that are written out
+NUM_WORST_CASES = 5  # listed in the report
 
 
-class Difference(NamedTuple):
-    """The flow of a case on which the two sides differ most."""
+class FlowDifference(NamedTuple):
+    """The flow of a case on which the two simulators differ most."""
 
-    relative: float
-    case: Case
-    flow: int
-    ours: float
-    theirs: float
+    relative_error: float
+    case: FlowCase
+    flow_index: int
+    fluid_time: float
+    simgrid_time: float
 
 
 def main() -> None:
-    """Draw cases, run both sides, and print or write how they differ."""
+    """Run random cases in both simulators and report the differences."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--cases", type=int, default=200, help="in each set")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--write", type=Path, help="a file for the results")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
-        referee = Path(folder) / "simgrid_flows"
-        reason = compiled(Path(__file__).with_suffix(".cpp"), referee)
-        if reason:
-            print(f"skipped: {reason}")
+        simgrid_binary = Path(folder) / "simgrid_flows"
+        skip_reason = compile_simgrid_program(Path(__file__).with_suffix(".cpp"), simgrid_binary)
+        if skip_reason:
+            print(f"skipped: {skip_reason}")
             return
-        parts = [head(referee, options.seed)]
-        for kind in SETS:
-            drawn = list(cases(kind, options.cases, options.seed))
-            ours = [fluid_ends(case) for case in drawn]
+        sections = [format_header(simgrid_binary, options.seed)]
+        for case_set in CASE_SETS:
+            flow_cases = list(iter_cases(case_set, options.cases, options.seed))
+            fluid_times = [fluid_end_times(case) for case in flow_cases]
             for name, precision in PRECISION.items():
-                theirs = referee_ends(referee, drawn, precision)
-                found = differences(drawn, ours, theirs)
-                parts.append(section(kind, name, found))
-    report = "\n".join(parts)
+                simgrid_times = simgrid_end_times(simgrid_binary, flow_cases, precision)
+                case_differences = find_worst_differences(flow_cases, fluid_times, simgrid_times)
+                sections.append(format_case_set(case_set, name, case_differences))
+    report = "\n".join(sections)
     print(report)
     if options.write:
         options.write.write_text(report, encoding="utf-8")
 
 
-def fluid_ends(case: Case) -> list[float]:
-    """End of each flow in our network [s]."""
+def fluid_end_times(case: FlowCase) -> list[float]:
+    """Return each flow's end time in the fluid network [s]."""
     clock = Clock()
     network = FluidNetwork(clock, case.bandwidth)
-    ends = [0.0] * len(case.flows)
+    end_times = [0.0] * len(case.flows)
 
-    def run(index: int, flow: Flow) -> Generator[simpy.Event, float, None]:
-        yield clock.timeout(flow.start)
-        sizes = flow.part * flow.times
-        done = network.start(flow.link, sizes, weight=flow.weight, latency=flow.latency)
-        ends[index] = yield done
+    def run_flow(index: int, flow: RandomFlow) -> Generator[simpy.Event, float, None]:
+        yield clock.timeout(flow.start_time)
+        sizes = flow.subflow_bytes * flow.subflows_per_link
+        done = network.start(flow.links, sizes, weight=flow.weight, latency=flow.latency)
+        end_times[index] = yield done
 
     for index, flow in enumerate(case.flows):
-        clock.process(run(index, flow))
+        clock.process(run_flow(index, flow))
     clock.run()
-    return ends
+    return end_times
 
 
-def referee_ends(referee: Path, drawn: list[Case], precision: Sequence[str]) -> list[list[float]]:
-    """End of each flow of each case in SimGrid [s]."""
-    command = [str(referee), "--log=root.t:critical"]
-    command += [f"--cfg={each}" for each in (*MODEL, *precision)]
+def simgrid_end_times(
+    simgrid_binary: Path, flow_cases: list[FlowCase], precision: Sequence[str]
+) -> list[list[float]]:
+    """Return each flow's end time in SimGrid, for every case [s]."""
+    command = [str(simgrid_binary), "--log=root.t:critical"]
+    command += [f"--cfg={option}" for option in (*SIMGRID_MODEL, *precision)]
 
-    def ends(case: Case) -> list[float]:
-        done = subprocess.run(
-            command, input=written(case), check=True, capture_output=True, text=True
+    def run_case(case: FlowCase) -> list[float]:
+        completed = subprocess.run(
+            command, input=format_simgrid_input(case), check=True, capture_output=True, text=True
         )
-        return [float(line) for line in done.stdout.split()]
+        return [float(line) for line in completed.stdout.split()]
 
     with ThreadPoolExecutor(2) as pool:
-        return list(pool.map(ends, drawn))
+        return list(pool.map(run_case, flow_cases))
 
 
-def written(case: Case) -> str:
-    """Write a case as the referee reads it."""
+def format_simgrid_input(case: FlowCase) -> str:
+    """Format a case as the input of the SimGrid program."""
     lines = [f"{len(case.bandwidth)} {len(case.flows)}"]
-    for width, delay in zip(case.bandwidth, case.latency, strict=True):
-        lines.append(f"{float(width)!r} {float(delay)!r}")
+    for bandwidth, latency in zip(case.bandwidth, case.latency, strict=True):
+        lines.append(f"{float(bandwidth)!r} {float(latency)!r}")
     for flow in case.flows:
         route = np.repeat(flow.link, flow.times).tolist()
         lines.append(" ".join(map(str, [flow.start, flow.part, len(route), *route])))
     return "\n".join(lines)
 
 
-def differences(
-    drawn: list[Case], ours: list[list[float]], theirs: list[list[float]]
-) -> list[Difference]:
-    """The greatest difference of every case, the worst case first."""
-    found = []
-    for case, mine, other in zip(drawn, ours, theirs, strict=True):
-        start = np.array([flow.start for flow in case.flows])
-        took, expected = np.array(mine) - start, np.array(other) - start
-        relative = np.abs(took - expected) / expected
-        flow = int(relative.argmax())
-        found.append(
-            Difference(float(relative[flow]), case, flow, float(took[flow]), float(expected[flow]))
+def find_worst_differences(
+    flow_cases: list[FlowCase], fluid_times: list[list[float]], simgrid_times: list[list[float]]
+) -> list[FlowDifference]:
+    """Return the largest difference of every case, worst case first."""
+    case_differences = []
+    for case, fluid_ends, simgrid_ends in zip(flow_cases, fluid_times, simgrid_times, strict=True):
+        start_times = np.array([flow.start for flow in case.flows])
+        fluid_durations, simgrid_durations = (
+            np.array(fluid_ends) - start_times,
+            np.array(simgrid_ends) - start_times,
         )
-    return sorted(found, key=lambda each: -each.relative)
+        relative_errors = np.abs(fluid_durations - simgrid_durations) / simgrid_durations
+        flow_index = int(relative_errors.argmax())
+        case_differences.append(
+            FlowDifference(
+                float(relative_errors[flow_index]),
+                case,
+                flow_index,
+                float(fluid_durations[flow_index]),
+                float(simgrid_durations[flow_index]),
+            )
+        )
+    return sorted(case_differences, key=lambda difference: -difference.relative_error)
 
 
-def head(referee: Path, seed: int) -> str:
-    """Write what was run."""
-    printed = subprocess.run(
-        [str(referee), "--version"], check=False, capture_output=True, text=True
+def format_header(simgrid_binary: Path, seed: int) -> str:
+    """Format the header of the results file."""
+    completed = subprocess.run(
+        [str(simgrid_binary), "--version"], check=False, capture_output=True, text=True
     )
-    words = (printed.stdout + printed.stderr).split()
+    words = (completed.stdout + completed.stderr).split()
     release = words[words.index("version") + 1]
-    names = ("rehearsal", "numpy", "simpy")
+    packages = ("rehearsal", "numpy", "simpy")
     return "\n".join(
         [
             "# How long flows take in our fluid network and in SimGrid's flow model;",
             "# python benchmarks/simgrid_flows.py writes this file.",
             f'date = "{datetime.now(UTC):%Y-%m-%d}"',
             f"seed = {seed}",
-            f"flows = [2, {MOST_FLOWS}] # of a case, drawn evenly",
+            f"flows = [2, {MAX_FLOWS}] # of a case, drawn evenly",
             f'simgrid = "{release}"',
-            f"simgrid_options = {list(MODEL)}".replace("'", '"'),
-            *(f'{name} = "{version(name)}"' for name in names),
+            f"simgrid_options = {list(SIMGRID_MODEL)}".replace("'", '"'),
+            *(f'{name} = "{version(name)}"' for name in packages),
             "",
         ]
     )
 
 
-def section(kind: str, precision: str, found: list[Difference]) -> str:
-    """Write how one set of cases differs."""
-    relative = np.array([each.relative for each in found])
-    flows = sum(len(each.case.flows) for each in found)
+def format_case_set(case_set: str, precision: str, case_differences: list[FlowDifference]) -> str:
+    """Format the differences of one set of cases as TOML."""
+    relative_errors = np.array([difference.relative_error for difference in case_differences])
+    num_flows = sum(len(difference.case.flows) for difference in case_differences)
     lines = [
         "[[set]]",
-        f'name = "{kind}"',
+        f'name = "{case_set}"',
         f'precision = "{precision}"',
         f"precision_options = {list(PRECISION[precision])}".replace("'", '"'),
-        f"cases = {len(found)}",
-        f"flows = {flows}",
-        f"over_one_percent = {np.sum(relative > 1e-2)}",
-        f"over_one_millionth = {np.sum(relative > 1e-6)}",
-        f"median = {np.median(relative):.2e}",
-        f"p90 = {np.quantile(relative, 0.9):.2e}",
-        f"p99 = {np.quantile(relative, 0.99):.2e}",
-        f"max = {relative.max():.2e}",
+        f"cases = {len(case_differences)}",
+        f"flows = {num_flows}",
+        f"over_one_percent = {np.sum(relative_errors > 1e-2)}",
+        f"over_one_millionth = {np.sum(relative_errors > 1e-6)}",
+        f"median = {np.median(relative_errors):.2e}",
+        f"p90 = {np.quantile(relative_errors, 0.9):.2e}",
+        f"p99 = {np.quantile(relative_errors, 0.99):.2e}",
+        f"max = {relative_errors.max():.2e}",
         "worst = [",
     ]
-    for each in found[:WORST]:
-        row = f'case = {each.case.number}, network = "{each.case.network}"'
-        row += f", flows = {len(each.case.flows)}, flow = {each.flow}"
-        row += f", ours_s = {each.ours!r}, simgrid_s = {each.theirs!r}"
-        lines.append(f"  {{ {row}, difference = {each.relative:.2e} }},")
+    for difference in case_differences[:NUM_WORST_CASES]:
+        row = f'case = {difference.case.number}, network = "{difference.case.network}"'
+        row += f", flows = {len(difference.case.flows)}, flow = {difference.flow_index}"
+        row += f", ours_s = {difference.fluid_time!r}, simgrid_s = {difference.simgrid_time!r}"
+        lines.append(f"  {{ {row}, difference = {difference.relative_error:.2e} }},")
     return "\n".join([*lines, "]", ""])
 
 

@@ -1,47 +1,46 @@
-"""SimGrid's side of a ring all-reduce: its input, and its run."""
+"""Run a ring all-reduce in SimGrid."""
 
 from __future__ import annotations
 
 import subprocess
 from pathlib import Path
 
-from measuring import Sample
+from bench_utils import BenchmarkSample
 
-from rehearsal.topologies.graphs.wiring import Wiring
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 
-MODEL = ("network/model:CM02", "network/crosstraffic:0", "network/TCP-gamma:0")
-PRECISION = ("maxmin/precision:1e-9", "surf/precision:1e-12")
+SIMGRID_MODEL = ("network/model:CM02", "network/crosstraffic:0", "network/TCP-gamma:0")
+SIMGRID_PRECISION = ("maxmin/precision:1e-9", "surf/precision:1e-12")
 
 
-def written(router: Wiring, ranks: int) -> str:
-    """Write a network, and the route of each host to the next, as the referee reads it.
-
-    Args:
-        router: with one path for each pair.
-        ranks: hosts from the first on [1].
-    """
+def format_ring_input(router: RoutedNetwork, num_ranks: int) -> str:
+    """Format a single-path network and its ring routes for the SimGrid program."""
     network = router.network
-    lines = [f"{network.num_links} {ranks}"]
-    for width, delay in zip(network.bandwidth, network.latency, strict=True):
-        lines.append(f"{float(width)!r} {float(delay)!r}")
-    found = router.routes([(rank, (rank + 1) % ranks) for rank in range(ranks)])
-    for rank in range(ranks):
-        route = found.of(rank)[0].tolist()
+    lines = [f"{network.num_links} {num_ranks}"]
+    for bandwidth, latency in zip(network.bandwidth, network.latency, strict=True):
+        lines.append(f"{float(bandwidth)!r} {float(latency)!r}")
+    ring_routes = router.routes([(rank, (rank + 1) % num_ranks) for rank in range(num_ranks)])
+    for rank in range(num_ranks):
+        route = ring_routes.for_pair(rank)[0].tolist()
         lines.append(" ".join(map(str, [len(route), *route])))
     return "\n".join(lines)
 
 
-def referee_run(referee: Path, network: str, size: float, times: dict[str, float]) -> Sample:
-    """Run SimGrid's side; the sample is the CPU time of its run without the start.
+def run_simgrid_ring(
+    simgrid_binary: Path, input_text: str, size: float, simulated_times: dict[str, float]
+) -> BenchmarkSample:
+    """Run SimGrid and return its CPU time, excluding start-up.
 
     Args:
-        referee: the program compiled from `simgrid_ring.cpp`.
-        network: as `written`.
-        size: of the vector that is reduced [B].
-        times: that gets the simulated time, as `SimGrid` [s].
+        simgrid_binary: Compiled from `simgrid_ring.cpp`.
+        input_text: From `format_ring_input`.
+        size: The all-reduce size [B].
+        simulated_times: Receives the simulated time under the key `SimGrid` [s].
     """
-    command = [str(referee), f"{size:.0f}", "--log=root.thres:error"]
-    command += [f"--cfg={each}" for each in (*MODEL, *PRECISION)]
-    done = subprocess.run(command, input=network, check=True, capture_output=True, text=True)
-    times["SimGrid"], cpu, messages = map(float, done.stdout.split())
-    return Sample(cpu, cpu, messages)
+    command = [str(simgrid_binary), f"{size:.0f}", "--log=root.thres:error"]
+    command += [f"--cfg={option}" for option in (*SIMGRID_MODEL, *SIMGRID_PRECISION)]
+    completed = subprocess.run(
+        command, input=input_text, check=True, capture_output=True, text=True
+    )
+    simulated_times["SimGrid"], cpu_time, num_messages = map(float, completed.stdout.split())
+    return BenchmarkSample(cpu_time, cpu_time, num_messages)

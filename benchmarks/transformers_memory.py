@@ -1,10 +1,10 @@
-"""The hand-written models against the modules of transformers, run without data.
+"""Compare the built-in models with transformers modules run on fake tensors.
 
     python benchmarks/transformers_memory.py [MODEL_TYPE ...]
 
-Each type has its default dimensions, cut to a few blocks. Compared are the bytes that
-a block saves for the backward pass, its kernel launches, and the peak of live tensors
-on one of eight ranks under FSDP2, with and without activation checkpointing.
+Each model type has its default dimensions and only a few blocks. The comparison covers a block's
+saved activations and kernel launches, and the peak of live tensors on one of eight FSDP2 ranks,
+with and without activation checkpointing.
 """
 
 # ruff: noqa: SLF001 - PyTorch has no public names for these
@@ -35,13 +35,13 @@ from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_mod
 from torch.utils._pytree import tree_leaves
 
 from rehearsal.calibration.capture.blocks import find_blocks
-from rehearsal.calibration.capture.fused import attention
-from rehearsal.calibration.capture.recorder import build_without_data, record
+from rehearsal.calibration.capture.fused_kernels import attention
+from rehearsal.calibration.capture.recorder import build_without_data, record_trace
 from rehearsal.simulator.lowering.layers.saved_activations import saved_activation_bytes
-from rehearsal.simulator.lowering.stage_work import make_share
+from rehearsal.simulator.lowering.stage_lowering import build_shard_spec
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.memory.peak import step_peak
-from rehearsal.simulator.prediction.step.job import staged
+from rehearsal.simulator.prediction.memory.peak import find_step_peak
+from rehearsal.simulator.prediction.step.job import partition_plan
 
 MODEL_TYPES = (
     *("arcee", "bert", "bloom", "cohere", "cohere2", "deepseek_v2", "deepseek_v3"),
@@ -52,165 +52,167 @@ MODEL_TYPES = (
     *("qwen2_moe", "qwen3", "qwen3_moe", "roberta", "seed_oss", "smollm3", "stablelm"),
     "starcoder2",
 )
-_CONFIGS = Path(__file__).parents[1] / "tests" / "models" / "transformers-counts.json"
-_CHANGES: dict[str, dict[str, Any]] = {  # to the values of published checkpoints
+_CONFIGS_FILE = Path(__file__).parents[1] / "tests" / "models" / "transformers-counts.json"
+_CONFIG_OVERRIDES: dict[str, dict[str, Any]] = {  # to the values of published checkpoints
     "bloom": {"hidden_size": 1024, "n_head": 16},
     "deepseek_v2": {"num_experts_per_tok": 6, "moe_intermediate_size": 1408},
     "gemma3": {"sliding_window": 1024},
     "glm4_moe": {"head_dim": 128},
     "roberta": {"max_position_embeddings": 514},
 }
-_MASKED = ("bert", "distilbert", "roberta")
-_BLOCKS = 6
-_RANKS = 8
+_MASKED_LM_TYPES = ("bert", "distilbert", "roberta")
+_NUM_BLOCKS = 6
+_WORLD_SIZE = 8
 _MICRO_BATCH = 2
-_TOKENS = 2048
+_MAX_SEQ_LEN = 2048
 
-Config = dict[str, Any]
+HfConfig = dict[str, Any]
 
 
-class Errors(NamedTuple):
-    """Hand-written / recorded - 1."""
+class BlockErrors(NamedTuple):
+    """Relative errors of the built-in model against the recorded module."""
 
-    saved: float
+    saved_bytes: float
     launches: float
 
 
-def config_of(model_type: str, blocks: int = _BLOCKS) -> Config:
-    """The default config of a type, with fewer blocks."""
-    rows = json.loads(_CONFIGS.read_text("utf-8"))["models"]
-    config = next(r["config"] for r in rows if r["config"]["model_type"] == model_type)
-    config = config.get("text_config", config) | _CHANGES.get(model_type, {})
+def load_config(model_type: str, num_blocks: int = _NUM_BLOCKS) -> HfConfig:
+    """Return a model type's default config, with fewer blocks."""
+    rows = json.loads(_CONFIGS_FILE.read_text("utf-8"))["models"]
+    config = next(row["config"] for row in rows if row["config"]["model_type"] == model_type)
+    config = config.get("text_config", config) | _CONFIG_OVERRIDES.get(model_type, {})
     for key, value in config.items():
         if key in {"num_hidden_layers", "n_layer", "n_layers", "num_layers"}:
-            config[key] = blocks
+            config[key] = num_blocks
         elif key in {"layer_types", "no_rope_layers", "attention_layers"} and value:
-            config[key] = value[:blocks]
+            config[key] = value[:num_blocks]
     if model_type == "gpt_neo":
-        config["attention_types"] = [[["global", "local"], blocks // 2]]
+        config["attention_types"] = [[["global", "local"], num_blocks // 2]]
     return config
 
 
-def _tokens(config: Config) -> int:
-    longest = config.get("max_position_embeddings", config.get("n_positions", _TOKENS))
-    return min(_TOKENS, 2 ** (int(longest).bit_length() - 1))
+def _seq_len(config: HfConfig) -> int:
+    max_positions = config.get("max_position_embeddings", config.get("n_positions", _MAX_SEQ_LEN))
+    return min(_MAX_SEQ_LEN, 2 ** (int(max_positions).bit_length() - 1))
 
 
-def _module(config: Config) -> Any:
+def _build_module(config: HfConfig) -> Any:
     settings = dict(config, use_cache=False)
     model_type = settings.pop("model_type")
-    kind = "MaskedLM" if model_type in _MASKED else "CausalLM"
+    kind = "MaskedLM" if model_type in _MASKED_LM_TYPES else "CausalLM"
     return getattr(transformers, f"AutoModelFor{kind}").from_config(
         transformers.AutoConfig.for_model(model_type, **settings)
     )
 
 
-def _inputs(config: Config) -> dict[str, torch.Tensor]:
-    tokens = torch.ones(_MICRO_BATCH, _tokens(config), dtype=torch.long)
+def _example_inputs(config: HfConfig) -> dict[str, torch.Tensor]:
+    tokens = torch.ones(_MICRO_BATCH, _seq_len(config), dtype=torch.long)
     return {"input_ids": tokens, "labels": tokens}
 
 
 @contextmanager
-def _plan(config: Config, library: str, recompute: str = "none") -> Iterator[Plan]:
-    """The same job, with every default that the library implies."""
+def _equivalent_plan(config: HfConfig, library: str, recompute: str = "none") -> Iterator[Plan]:
+    """Yield the plan of the same job, with the library's defaults."""
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "config.json"
         file.write_text(json.dumps(config), "utf-8")
         yield Plan.from_mapping(
             {
-                "model": {"file": str(file), "sequence_length": _tokens(config)},
-                "batch": {"micro": _MICRO_BATCH, "global": _MICRO_BATCH * _RANKS},
+                "model": {"file": str(file), "sequence_length": _seq_len(config)},
+                "batch": {"micro": _MICRO_BATCH, "global": _MICRO_BATCH * _WORLD_SIZE},
                 "parallelism": {"recompute": recompute},
                 "training": {"library": library},
-                "cluster": {"device": "h100", "devices_per_node": _RANKS},
+                "cluster": {"device": "h100", "devices_per_node": _WORLD_SIZE},
             }
         )
 
 
-def block_errors(config: Config, *, is_autocast: bool = False) -> Errors:
-    """Errors of the blocks' saved bytes and launches, in bf16 or under autocast."""
-    module, inputs = build_without_data(lambda _: (_module(config), _inputs(config)), _MICRO_BATCH)
-    trace = record(module, inputs, "autocast" if is_autocast else "bf16")
-    inside = {index for index, each in enumerate(trace.segments) if each.path}
-    saved = sum(size for i, size in enumerate(trace.saved_bytes()) if i in inside)
-    launches = sum(c.segment in inside and c.kind != "view" for c in trace.calls)
-    with _plan(config, "hf-ddp" if is_autocast else "hf-ddp-5") as plan:
-        share = make_share(plan)
-        blocks = [each for each in plan.build_model().layers if each.role == "block"]
+def block_errors(config: HfConfig, *, is_autocast: bool = False) -> BlockErrors:
+    """Return the errors of saved bytes and launches, in BF16 or under autocast."""
+    module, inputs = build_without_data(
+        lambda _: (_build_module(config), _example_inputs(config)), _MICRO_BATCH
+    )
+    trace = record_trace(module, inputs, "autocast" if is_autocast else "bf16")
+    block_segments = {index for index, segment in enumerate(trace.segments) if segment.path}
+    saved_bytes = sum(size for i, size in enumerate(trace.saved_bytes()) if i in block_segments)
+    launches = sum(call.segment in block_segments and call.kind != "view" for call in trace.calls)
+    with _equivalent_plan(config, "hf-ddp" if is_autocast else "hf-ddp-5") as plan:
+        shard = build_shard_spec(plan)
+        blocks = [layer for layer in plan.build_model().layers if layer.role == "block"]
     if is_autocast:  # the prediction counts the 16-bit copies of weights as weights
-        saved -= 2 * sum(each.parameters for each in blocks)
+        saved_bytes -= 2 * sum(block.parameters for block in blocks)
     kernels = (
-        work
+        kernel
         for layer in blocks
         for op in layer.operators
-        for works in (op.forward, op.backward_input, op.backward_weight)
-        for work in works(share)
+        for get_kernels in (op.forward, op.backward_input, op.backward_weight)
+        for kernel in get_kernels(shard)
     )
-    return Errors(
-        sum(saved_activation_bytes(each, share, "none") for each in blocks) / saved - 1,
-        sum(work.launches for work in kernels) / launches - 1,
+    return BlockErrors(
+        sum(saved_activation_bytes(block, shard, "none") for block in blocks) / saved_bytes - 1,
+        sum(kernel.launches for kernel in kernels) / launches - 1,
     )
 
 
-def fsdp_error(config: Config, recompute: str = "none") -> float:
-    """Error of the peak of live tensors under FSDP2."""
-    with _plan(config, "hf-fsdp", recompute) as plan:
-        predicted = step_peak(staged(plan)).parts.allocated
+def fsdp_error(config: HfConfig, recompute: str = "none") -> float:
+    """Return the error of the peak of live tensors under FSDP2."""
+    with _equivalent_plan(config, "hf-fsdp", recompute) as plan:
+        predicted = find_step_peak(partition_plan(plan)).breakdown.allocated
     return predicted / _fsdp_peak(config, is_checkpointed=recompute == "full") - 1
 
 
-class _LiveBytes(TorchDispatchMode):
-    """Follows the bytes of all storages that operators return."""
+class _MemoryTracker(TorchDispatchMode):
+    """Tracks the bytes of all storages that operators return."""
 
     def __init__(self) -> None:
         super().__init__()
         self.sizes: dict[int, int] = {}
-        self.now = self.peak = 0
+        self.live_bytes = self.peak_bytes = 0
 
-    def see(self, storage: Any) -> None:
+    def track(self, storage: Any) -> None:
         """Count a storage that is new or was resized."""
         key = storage._cdata
         if key not in self.sizes:
             weakref.finalize(storage, self._free, key)
-        self.now += storage.nbytes() - self.sizes.get(key, 0)
+        self.live_bytes += storage.nbytes() - self.sizes.get(key, 0)
         self.sizes[key] = storage.nbytes()
-        self.peak = max(self.peak, self.now)
+        self.peak_bytes = max(self.peak_bytes, self.live_bytes)
 
     def _free(self, key: int) -> None:
-        self.now -= self.sizes.pop(key)
+        self.live_bytes -= self.sizes.pop(key)
 
     def __torch_dispatch__(self, op: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if DTensor in types:  # it comes back with the local shards
+        if DTensor in types:  # DTensor redispatches with its local shards
             return NotImplemented
         result = op(*args, **(kwargs or {}))
         for tensor in filter(torch.is_tensor, tree_leaves(result)):
-            self.see(tensor.untyped_storage())
+            self.track(tensor.untyped_storage())
         return result
 
 
-def _fsdp_peak(config: Config, *, is_checkpointed: bool) -> int:
-    """Peak bytes of rank 0: fp32 shards with Adam's state, and bf16 passes."""
+def _fsdp_peak(config: HfConfig, *, is_checkpointed: bool) -> int:
+    """Return rank 0's peak bytes, with FP32 shards, Adam state and BF16 compute."""
     with torch.device("meta"):
-        module = _module(config).train()
+        module = _build_module(config).train()
     if is_checkpointed:
         module.activation_checkpointing_enable()
-    live = _LiveBytes()
-    with _fake_ranks(live) as mesh:
+    tracker = _MemoryTracker()
+    with _fake_distributed(tracker) as mesh:
         _make_fake(module)
-        _shard(module, mesh)
-        with live:
-            shards = [each._local_tensor for each in module.parameters()]
+        _apply_fsdp(module, mesh)
+        with tracker:
+            shards = [parameter._local_tensor for parameter in module.parameters()]
             for shard in shards:
-                live.see(shard.untyped_storage())
+                tracker.track(shard.untyped_storage())
             adam_state = [torch.empty_like(shard) for shard in 2 * shards]
-            loss = module(**_inputs(config)).loss
+            loss = module(**_example_inputs(config)).loss
             loss.backward()
             del adam_state
-    return live.peak
+    return tracker.peak_bytes
 
 
-def _shard(module: Any, mesh: DeviceMesh) -> None:
-    """One FSDP unit per block, embedding and head, as accelerate wraps them."""
+def _apply_fsdp(module: Any, mesh: DeviceMesh) -> None:
+    """Wrap each block, the embedding and the head in FSDP, as accelerate does."""
     policy = MixedPrecisionPolicy(torch.bfloat16, torch.bfloat16)
     for block in find_blocks(module).values():
         fully_shard(block, mesh=mesh, mp_policy=policy)
@@ -223,39 +225,41 @@ def _shard(module: Any, mesh: DeviceMesh) -> None:
 
 def _make_fake(module: torch.nn.Module) -> None:
     """Replace meta tensors with fake CPU tensors; tied weights stay tied."""
-    twins: dict[Any, Any] = {}
+    fake_by_meta: dict[Any, Any] = {}
     for child in module.modules():
         tables: tuple[dict[str, Any], ...] = child._parameters, child._buffers
         for table in tables:
-            for name, old in table.items():
-                if old is not None:
-                    new = torch.empty(old.shape, dtype=old.dtype)
+            for name, meta_tensor in table.items():
+                if meta_tensor is not None:
+                    fake_tensor = torch.empty(meta_tensor.shape, dtype=meta_tensor.dtype)
                     is_parameter = table is child._parameters
-                    twin = torch.nn.Parameter(new) if is_parameter else new
-                    table[name] = twins.setdefault(old, twin)
+                    replacement = torch.nn.Parameter(fake_tensor) if is_parameter else fake_tensor
+                    table[name] = fake_by_meta.setdefault(meta_tensor, replacement)
 
 
 @contextmanager
-def _fake_ranks(live: _LiveBytes) -> Iterator[DeviceMesh]:
-    """A fake process group and fake tensors, with CUDA's choice of kernels."""
+def _fake_distributed(tracker: _MemoryTracker) -> Iterator[DeviceMesh]:
+    """Set up a fake process group and fake tensors, with CUDA's kernel choices."""
     resize = torch.UntypedStorage.resize_
 
-    def resized(storage: Any, size: int) -> None:
+    def tracked_resize(storage: Any, size: int) -> None:
         resize(storage, size)
-        live.see(storage)
+        tracker.track(storage)
 
-    propagate = _untraced(ShardingPropagator._propagate_tensor_meta_non_cached)
-    concatenate = staticmethod(_untraced(DeviceMesh._concatenate))
+    propagate = _without_dispatch_modes(ShardingPropagator._propagate_tensor_meta_non_cached)
+    concatenate = staticmethod(_without_dispatch_modes(DeviceMesh._concatenate))
     masking = transformers.masking_utils
     with ExitStack() as stack:
-        torch.distributed.init_process_group("fake", rank=0, world_size=_RANKS, store=FakeStore())
+        torch.distributed.init_process_group(
+            "fake", rank=0, world_size=_WORLD_SIZE, store=FakeStore()
+        )
         stack.callback(torch.distributed.destroy_process_group)
-        mesh = init_device_mesh("cpu", (_RANKS,))
+        mesh = init_device_mesh("cpu", (_WORLD_SIZE,))
         for manager in (
             FakeTensorMode(allow_non_fake_inputs=True),
             patch.object(functional, "scaled_dot_product_attention", attention),
             patch.object(functional, "dropout", _dropout),
-            patch.object(torch.UntypedStorage, "resize_", resized),
+            patch.object(torch.UntypedStorage, "resize_", tracked_resize),
             # DTensor infers shapes on global tensors, which take no memory.
             patch.object(ShardingPropagator, "_propagate_tensor_meta_non_cached", propagate),
             patch.object(DeviceMesh, "_concatenate", concatenate),
@@ -268,11 +272,11 @@ def _fake_ranks(live: _LiveBytes) -> Iterator[DeviceMesh]:
 
 
 def _dropout(x: torch.Tensor, p: float = 0.5, training: bool = True, *_: Any) -> Any:
-    """CUDA's kernel, which saves a boolean mask."""
+    """Run CUDA's dropout kernel, which saves a boolean mask."""
     return torch.native_dropout(x, p, training)[0] if training and p else x
 
 
-def _untraced(function: Callable[..., Any]) -> Callable[..., Any]:
+def _without_dispatch_modes(function: Callable[..., Any]) -> Callable[..., Any]:
     def call(*args: Any, **kwargs: Any) -> Any:
         with _disable_current_modes():
             return function(*args, **kwargs)
@@ -286,13 +290,13 @@ def main() -> None:
     parser.add_argument("types", nargs="*", default=MODEL_TYPES, metavar="MODEL_TYPE")
     warnings.filterwarnings("ignore", "FSDP2-wrapped module")
     transformers.logging.set_verbosity_error()
-    heading = ("saved", "launches", "FSDP peak", "checkpointed")
-    print(f"{'model type':12}", *(f"{name:>12}" for name in heading))
+    header = ("saved", "launches", "FSDP peak", "checkpointed")
+    print(f"{'model type':12}", *(f"{name:>12}" for name in header))
     for model_type in parser.parse_args().types:
-        config = config_of(model_type)
+        config = load_config(model_type)
         peaks = (fsdp_error(config, recompute) for recompute in ("none", "full"))
         errors = (*block_errors(config), *peaks)
-        print(f"{model_type:12}", *(f"{each:+12.1%}" for each in errors), flush=True)
+        print(f"{model_type:12}", *(f"{error:+12.1%}" for error in errors), flush=True)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
-"""What was measured, by others and by us: scores, fits, real runs, this machine."""
+"""Published and local measurements: scoring, profile fitting and real runs."""
 
-if __name__ == "calibration":  # so programs run it that are older than `rehearsal`
+if __name__ == "calibration":  # imported by its old top-level name
     from rehearsal.old_names import stand_in
 
     stand_in(__name__)

@@ -1,4 +1,4 @@
-"""What differs between a CPU and a CUDA GPU, behind one interface.
+"""One interface for everything that differs between a CPU and a CUDA GPU.
 
 No other module calls `torch.cuda`, so the code that cannot run without a GPU is all
 here. `tests/torch/test_devices.py` checks these calls against torch's signatures.
@@ -23,86 +23,85 @@ from typing_extensions import override
 from rehearsal.topologies.units import Bytes, Seconds, parse_quantity
 
 _MILLISECOND = parse_quantity("1 ms", "s")
-_CYCLES_PER_SECOND = 2_000_000_000  # of a GPU, roughly
-_CAPTURE_WARM_UP = 3  # steps, as in PyTorch's notes on CUDA graphs
-_FIRST_WITH_FP8 = (8, 9)  # compute capability
+_CYCLES_PER_SECOND = 2_000_000_000  # approximate GPU clock rate
+_CAPTURE_WARMUP_STEPS = 3  # steps, as in PyTorch's notes on CUDA graphs
+_MIN_FP8_CAPABILITY = (8, 9)  # compute capability
 _AMPERE = (8, 0)  # the first with bf16, TF32 and FlashAttention
-_FLASH_WIDTH = 192  # largest head dimension that all such GPUs can differentiate
+_MAX_FLASH_HEAD_DIM = 192  # largest that the backward pass supports on all such GPUs
 _LSE_ALIGNMENT = 32  # queries, in the memory-efficient attention kernel
 
-Heads = tuple[Tensor, Tensor, Tensor]
+QKV = tuple[Tensor, Tensor, Tensor]
 """Queries, keys and values: batch x heads x tokens x one common head dimension."""
 
 
-class Attended(NamedTuple):
-    """Result of a fused attention kernel.
+class AttentionOutput(NamedTuple):
+    """The outputs of a fused attention kernel.
 
     Fields:
-        output: batch x heads x queries x head dimension.
-        lse: log-sum-exp of the scores, batch x heads x queries.
-        state: further arguments of the backward kernel.
+        output: Shape (batch, heads, queries, head_dim).
+        lse: Log-sum-exp of the scores, shape (batch, heads, queries).
     """
 
     output: Tensor
     lse: Tensor
-    state: tuple[Any, ...] = ()
+    backward_args: tuple[Any, ...] = ()
 
 
 class Device:
-    """One CPU thread. `Cuda` overrides what differs on a GPU.
+    """A single CPU thread. `Cuda` overrides what differs on a GPU.
 
     Fields:
-        backend: the torch.distributed backend that carries this device's tensors.
-        activities: what the profiler records.
-        is_asynchronous: whether kernels run after the call that launches them returns.
+        backend: The torch.distributed backend for this device's tensors.
+        activities: The activities that torch.profiler records.
+        is_asynchronous: Whether a kernel launch returns before the kernel has run.
     """
 
     backend: ClassVar[str] = "gloo"
     activities: ClassVar[tuple[ProfilerActivity, ...]] = (ProfilerActivity.CPU,)
     is_asynchronous: ClassVar[bool] = False
 
-    def count(self) -> int:
-        """Number of such devices that this process can see [1]."""
+    def device_count(self) -> int:
+        """Return the number of such devices visible to this process."""
         return 1
 
-    def select(self, local_rank: int) -> None:
-        """Make the device of a node's n-th rank the current one."""
+    def set_device(self, local_rank: int) -> None:
+        """Make the device of `local_rank` the current device."""
 
     def synchronize(self) -> None:
         """Wait for all launched kernels and collectives."""
 
-    def timed(self, work: Callable[[], object], *, delay: Seconds = 0.0) -> Seconds:
-        """Run `work` and return the time until the device has finished it [s].
+    def measure_time(self, fn: Callable[[], object], *, delay: Seconds = 0.0) -> Seconds:
+        """Run `fn` and return the time until the device has finished [s].
 
         Args:
-            work: launches the kernels.
-            delay: for which a GPU is held first, so that launch time is hidden [s].
+            fn: Launches the kernels.
+            delay: Time for which a GPU is kept busy first, to hide launch overhead [s].
         """
         del delay
-        begin = time.perf_counter()
-        work()
-        return time.perf_counter() - begin
+        start = time.perf_counter()
+        fn()
+        return time.perf_counter() - start
 
     def reset_peak_memory(self) -> None:
         """Restart the allocator's peak statistics."""
 
     def peak_memory(self) -> Bytes | None:
-        """Peak allocated since the last reset; None without such statistics [B]."""
+        """Return the peak allocated memory since the last reset, if tracked [B]."""
         return None
 
     def peak_reserved_memory(self) -> Bytes | None:
-        """Like `peak_memory`, including the allocator's cached blocks [B]."""
+        """Return `peak_memory` plus the allocator's cached blocks [B]."""
         return None
 
     def memory_overhead(self) -> Bytes:
-        """Device memory used outside the allocator: context, library buffers [B]."""
+        """Return the memory used by the CUDA context and library buffers [B]."""
         return 0.0
 
     def empty_cache(self) -> None:
         """Return the allocator's unused blocks to the driver."""
 
     def cache_size(self) -> Bytes:
-        """Size of the cache that back-to-back kernel launches would reuse [B]."""
+        """Return the size of the cache that consecutive kernels would reuse [B]."""
         return 0.0
 
     @contextmanager
@@ -111,49 +110,62 @@ class Device:
         del enabled
         yield
 
-    def formats(self) -> tuple[str, ...]:
-        """Number formats worth calibrating, the most used first."""
+    def supported_dtypes(self) -> tuple[str, ...]:
+        """Return the dtypes worth calibrating, most commonly used first."""
         return ("fp32",)
 
     def has_fp8(self) -> bool:
-        """Whether the device has fp8 GEMMs."""
+        """Return whether the device supports FP8 GEMMs."""
         return False
 
-    def captured(self, step: Callable[[], None]) -> Callable[[], None]:
-        """A function that replays `step` as a CUDA graph; on a CPU, `step` itself."""
+    def capture_graph(self, step: Callable[[], None]) -> Callable[[], None]:
+        """Return a function that replays `step` as a CUDA graph, or `step` on a CPU."""
         return step
 
-    def in_background(self, work: Callable[[], object], tensor: Tensor) -> Future[Tensor]:
-        """Launch `work` on `tensor` beside the current stream; a CPU runs it now."""
-        work()
+    def run_on_side_stream(self, fn: Callable[[], object], tensor: Tensor) -> Future[Tensor]:
+        """Run `fn`, which uses `tensor`, on a side stream. A CPU runs it at once."""
+        fn()
         future: Future[Tensor] = Future()
         future.set_result(tensor)
         return future
 
-    def attention(self, heads: Heads, *, is_causal: bool, scale: float) -> Attended:
-        """Fused attention. The public function does not return the log-sum-exp."""
+    def attention(self, qkv: QKV, *, is_causal: bool, scale: float) -> AttentionOutput:
+        """Run fused attention. Unlike the public SDPA, also return the log-sum-exp."""
         kernel = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu  # noqa: SLF001
-        return Attended(*kernel(*heads, is_causal=is_causal, scale=scale))
+        return AttentionOutput(*kernel(*qkv, is_causal=is_causal, scale=scale))
 
     def attention_backward(
-        self, grad: Tensor, heads: Heads, of: Attended, *, is_causal: bool, scale: float
+        self,
+        grad: Tensor,
+        qkv: QKV,
+        forward_output: AttentionOutput,
+        *,
+        is_causal: bool,
+        scale: float,
     ) -> Sequence[Tensor]:
-        """Gradients of `heads`; `of` may be merged over several blocks of keys."""
+        """Return the gradients of `qkv`.
+
+        `forward_output` may have been merged over several blocks of keys.
+        """
         kernel = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu_backward  # noqa: SLF001
-        return tuple(kernel(grad, *heads, of.output, of.lse, 0.0, is_causal, scale=scale))
+        return tuple(
+            kernel(
+                grad, *qkv, forward_output.output, forward_output.lse, 0.0, is_causal, scale=scale
+            )
+        )
 
     def name(self) -> str:
-        """Product name."""
+        """Return the product name."""
         return f"one thread of {platform.machine()}"
 
-    def memory(self) -> Bytes:
-        """Capacity [B]."""
+    def total_memory(self) -> Bytes:
+        """Return the memory capacity [B]."""
         lines = Path("/proc/meminfo").read_text(encoding="utf-8").splitlines()
-        (total,) = (line for line in lines if line.startswith("MemTotal"))
-        return parse_quantity(f"{total.split()[1]} KiB", "B")
+        (total_line,) = (line for line in lines if line.startswith("MemTotal"))
+        return parse_quantity(f"{total_line.split()[1]} KiB", "B")
 
     def versions(self) -> dict[str, str]:
-        """Versions of the libraries that compute and communicate."""
+        """Return the versions of the compute and communication libraries."""
         return {"torch": str(torch.__version__)}
 
 
@@ -163,29 +175,29 @@ class Cuda(Device):
     backend = "nccl"
     activities = (ProfilerActivity.CPU, ProfilerActivity.CUDA)
     is_asynchronous = True
-    _background: torch.cuda.Stream | None = None
+    _side_stream: torch.cuda.Stream | None = None
 
     @override
-    def count(self) -> int:
+    def device_count(self) -> int:
         return int(torch.cuda.device_count())
 
     @override
-    def select(self, local_rank: int) -> None:
+    def set_device(self, local_rank: int) -> None:
         # Slurm's --gpus-per-task shows each rank only its own GPU, as number 0.
-        torch.cuda.set_device(local_rank % self.count())
+        torch.cuda.set_device(local_rank % self.device_count())
 
     @override
     def synchronize(self) -> None:
         torch.cuda.synchronize()
 
     @override
-    def timed(self, work: Callable[[], object], *, delay: Seconds = 0.0) -> Seconds:
+    def measure_time(self, fn: Callable[[], object], *, delay: Seconds = 0.0) -> Seconds:
         start, end = (torch.cuda.Event(enable_timing=True) for _ in range(2))
         self.synchronize()
         if delay:
             torch.cuda._sleep(int(delay * _CYCLES_PER_SECOND))  # noqa: SLF001 - no public equivalent
         start.record()
-        work()
+        fn()
         if not delay:
             # An event waits for its own stream only; NCCL and FSDP use others.
             self.synchronize()
@@ -224,29 +236,29 @@ class Cuda(Device):
     def tf32(self, *, enabled: bool) -> Iterator[None]:
         # By default torch uses TF32 for convolutions but not for GEMMs.
         matmul, cudnn = torch.backends.cuda.matmul, torch.backends.cudnn
-        before = matmul.allow_tf32, cudnn.allow_tf32
+        previous = matmul.allow_tf32, cudnn.allow_tf32
         matmul.allow_tf32 = cudnn.allow_tf32 = enabled
         try:
             yield
         finally:
-            matmul.allow_tf32, cudnn.allow_tf32 = before
+            matmul.allow_tf32, cudnn.allow_tf32 = previous
 
     @override
-    def formats(self) -> tuple[str, ...]:
+    def supported_dtypes(self) -> tuple[str, ...]:
         if torch.cuda.get_device_capability() < _AMPERE:
             return ("fp16", "fp32")
         return ("bf16", "fp32", "tf32", "fp16")
 
     @override
     def has_fp8(self) -> bool:
-        return bool(torch.cuda.get_device_capability() >= _FIRST_WITH_FP8)
+        return bool(torch.cuda.get_device_capability() >= _MIN_FP8_CAPABILITY)
 
     @override
-    def captured(self, step: Callable[[], None]) -> Callable[[], None]:
+    def capture_graph(self, step: Callable[[], None]) -> Callable[[], None]:
         stream = torch.cuda.Stream()
         stream.wait_stream(torch.cuda.current_stream())
         with torch.cuda.stream(stream):
-            for _ in range(_CAPTURE_WARM_UP):
+            for _ in range(_CAPTURE_WARMUP_STEPS):
                 step()
         torch.cuda.current_stream().wait_stream(stream)
         graph = torch.cuda.CUDAGraph()
@@ -256,53 +268,61 @@ class Cuda(Device):
         return replay
 
     @override
-    def in_background(self, work: Callable[[], object], tensor: Tensor) -> Future[Tensor]:
-        if self._background is None:
-            self._background = torch.cuda.Stream()
-        self._background.wait_stream(torch.cuda.current_stream())
+    def run_on_side_stream(self, fn: Callable[[], object], tensor: Tensor) -> Future[Tensor]:
+        if self._side_stream is None:
+            self._side_stream = torch.cuda.Stream()
+        self._side_stream.wait_stream(torch.cuda.current_stream())
         future: Future[Tensor] = Future(devices=[tensor.device])
-        with torch.cuda.stream(self._background):
-            work()
-            tensor.record_stream(self._background)
-            future.set_result(tensor)  # whoever waits for it waits for this stream
+        with torch.cuda.stream(self._side_stream):
+            fn()
+            tensor.record_stream(self._side_stream)
+            future.set_result(tensor)  # waiting on the future syncs with this stream
         return future
 
     @override
-    def attention(self, heads: Heads, *, is_causal: bool, scale: float) -> Attended:
+    def attention(self, qkv: QKV, *, is_causal: bool, scale: float) -> AttentionOutput:
         aten = torch.ops.aten
-        if _has_flash(heads[0]):
+        if _supports_flash_attention(qkv[0]):
             output, lse, *state, _ = aten._scaled_dot_product_flash_attention(  # noqa: SLF001
-                *heads, is_causal=is_causal, scale=scale
+                *qkv, is_causal=is_causal, scale=scale
             )
         else:
             output, lse, *state = aten._scaled_dot_product_efficient_attention(  # noqa: SLF001
-                *heads, None, compute_log_sumexp=True, is_causal=is_causal, scale=scale
+                *qkv, None, compute_log_sumexp=True, is_causal=is_causal, scale=scale
             )
-        return Attended(output, lse[..., : output.shape[2]], tuple(state))
+        return AttentionOutput(output, lse[..., : output.shape[2]], tuple(state))
 
     @override
     def attention_backward(
-        self, grad: Tensor, heads: Heads, of: Attended, *, is_causal: bool, scale: float
+        self,
+        grad: Tensor,
+        qkv: QKV,
+        forward_output: AttentionOutput,
+        *,
+        is_causal: bool,
+        scale: float,
     ) -> Sequence[Tensor]:
-        aten, lse = torch.ops.aten, of.lse
-        if _has_flash(heads[0]):
-            *lengths, seed, offset = of.state
+        aten, lse = torch.ops.aten, forward_output.lse
+        if _supports_flash_attention(qkv[0]):
+            *lengths, seed, offset = forward_output.backward_args
             kernel = aten._scaled_dot_product_flash_attention_backward  # noqa: SLF001
-            rest = (*lengths, 0.0, is_causal, seed, offset)
-            return tuple(kernel(grad, *heads, of.output, lse, *rest, scale=scale))
+            extra_args = (*lengths, 0.0, is_causal, seed, offset)
+            return tuple(kernel(grad, *qkv, forward_output.output, lse, *extra_args, scale=scale))
         if not torch.version.hip:
-            missing = -lse.shape[-1] % _LSE_ALIGNMENT
-            lse = functional.pad(lse, (0, missing), value=float("inf"))
+            padding = -lse.shape[-1] % _LSE_ALIGNMENT
+            lse = functional.pad(lse, (0, padding), value=float("inf"))
         kernel = aten._scaled_dot_product_efficient_attention_backward  # noqa: SLF001
-        rest = (*of.state, 0.0, [True, True, True, False], is_causal)
-        return tuple(kernel(grad, *heads, None, of.output, lse, *rest, scale=scale)[:3])
+        extra_args = (*forward_output.backward_args, 0.0, [True, True, True, False], is_causal)
+        return tuple(
+            kernel(grad, *qkv, None, forward_output.output, lse, *extra_args, scale=scale)[:3]
+        )
 
     def uuid(self) -> str:
-        """What tells this GPU from others, whatever CUDA_VISIBLE_DEVICES says."""
+        """Return the GPU's UUID, which does not depend on CUDA_VISIBLE_DEVICES."""
         return str(torch.cuda.get_device_properties().uuid)
 
     def free_memory(self) -> Bytes:
-        """Memory that this process can still allocate [B]."""
+        """Return the memory that this process can still allocate [B]."""
         self.empty_cache()
         return float(torch.cuda.mem_get_info()[0])
 
@@ -311,7 +331,7 @@ class Cuda(Device):
         return str(torch.cuda.get_device_name())
 
     @override
-    def memory(self) -> Bytes:
+    def total_memory(self) -> Bytes:
         return float(torch.cuda.get_device_properties().total_memory)
 
     @override
@@ -325,12 +345,12 @@ class Cuda(Device):
         }
 
 
-def _has_flash(queries: Tensor) -> bool:
-    """Whether FlashAttention takes such queries on the current GPU."""
-    fits = queries.dtype.itemsize == 2 and queries.shape[-1] <= _FLASH_WIDTH
-    return bool(torch.cuda.get_device_capability() >= _AMPERE and fits)
+def _supports_flash_attention(queries: Tensor) -> bool:
+    """Return whether FlashAttention accepts these queries on the current GPU."""
+    is_supported_input = queries.dtype.itemsize == 2 and queries.shape[-1] <= _MAX_FLASH_HEAD_DIM
+    return bool(torch.cuda.get_device_capability() >= _AMPERE and is_supported_input)
 
 
-def device_of(name: str | torch.device) -> Device:
-    """The `Device` for a torch device such as `cpu` or `cuda`."""
+def get_device(name: str | torch.device) -> Device:
+    """Return the `Device` for a torch device such as `cpu` or `cuda`."""
     return Cuda() if torch.device(name).type == "cuda" else Device()

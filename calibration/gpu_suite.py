@@ -1,17 +1,17 @@
-"""One command for a GPU node: calibrate it, validate plans, and score the predictions.
+"""Calibrate a GPU node, validate plans on it and score the predictions.
 
     python -m rehearsal.calibration.gpu_suite FOLDER [PLAN.toml...] [--budget 1200]
 
 writes into FOLDER:
 
-    gpu.toml        a profile: kernels by shape and format, NCCL's link constants
-    scores.toml     a score file: each plan that ran, with its measured time and memory
-    results.toml    conditions; each plan's ledger check; single-GPU steps (eager, CUDA
-                    graph, compiled) of ten models; copies; fp8 GEMMs; what failed
+    gpu.toml        a profile: kernel times by shape and dtype, NCCL link constants
+    scores.toml     a score file: each plan that ran, with its step time and memory
+    results.toml    environment; communication checks; single-GPU steps (eager, CUDA
+                    graph, compiled) of ten models; copies; FP8 GEMMs; failures
 
-Each part has a share of the budget. The files are rewritten after every part and every
-plan, and a part that fails is recorded and does not stop the others. `--device cpu
---grid toy` runs all of it, as far as a CPU can, at the smallest size.
+Each phase gets a fraction of the time budget. The files are rewritten after every phase and plan. A
+failure is recorded and does not stop the suite. `--device cpu --grid toy` runs everything that a
+CPU supports, at the smallest size.
 """
 
 from __future__ import annotations
@@ -25,65 +25,68 @@ from typing import Any
 
 import click
 
-from rehearsal.calibration.devices import device_of
+from rehearsal.calibration.devices import get_device
+from rehearsal.calibration.environment import describe_environment, reduce_timing_noise
+from rehearsal.calibration.machine.benchmark_grids import GRIDS
 from rehearsal.calibration.machine.calibrate import calibrate
-from rehearsal.calibration.machine.copies import copies, narrow_products
-from rehearsal.calibration.machine.shapes import GRIDS
-from rehearsal.calibration.machine.split_runs import built_in_plans, outcome_of, shares_gpus
-from rehearsal.calibration.machine.studied_networks import STUDIES
-from rehearsal.calibration.machine.sweep import to_stderr
-from rehearsal.calibration.machine.table_of_steps import steps_table, summaries
-from rehearsal.calibration.measuring_conditions import conditions, quieten
-from rehearsal.calibration.program import keep_backup, run_program
+from rehearsal.calibration.machine.copies import benchmark_copies, benchmark_fp8_gemms
+from rehearsal.calibration.machine.kernel_sweep import log_to_stderr
+from rehearsal.calibration.machine.plan_validation import built_in_plans, shares_gpus, validate_plan
+from rehearsal.calibration.machine.step_comparison import (
+    iter_step_comparisons,
+    summarize_comparisons,
+)
+from rehearsal.calibration.machine.study_models import STUDIES
+from rehearsal.calibration.program import back_up_results, run_program
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
-from rehearsal.calibration.torch_engine.processes.launch import launch_of
-from rehearsal.calibration.torch_engine.task import Device
+from rehearsal.calibration.torch_engine.processes.launch import detect_launch
+from rehearsal.calibration.torch_engine.task import DeviceName
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.text.dumping import to_toml
-from rehearsal.simulator.process.writing import write_text
+from rehearsal.simulator.planning.text.toml_writer import to_toml
+from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.topologies.units import Seconds
 
-PROFILE, SCORES, RESULTS = "gpu.toml", "scores.toml", "results.toml"
-_SHARES = {"profile": 0.35, "splits": 0.4, "steps": 0.25}
-_TOY_SPLITS = 2
+PROFILE_FILE, SCORES_FILE, RESULTS_FILE = "gpu.toml", "scores.toml", "results.toml"
+_BUDGET_FRACTIONS = {"profile": 0.35, "splits": 0.4, "steps": 0.25}
+_NUM_TOY_PLANS = 2
 
-Plans = Sequence[tuple[str, Plan]]
+NamedPlans = Sequence[tuple[str, Plan]]
 
 
-class _Suite:
-    """The results so far, which are on disk after every piece of work."""
+class _GpuSuite:
+    """The results so far, saved to disk after every task."""
 
-    def __init__(self, folder: Path, device: Device) -> None:
+    def __init__(self, folder: Path, device: DeviceName) -> None:
         self._folder, self._device = folder, device
-        self._begin = time.monotonic()
+        self._start_time = time.monotonic()
         self._scores: list[dict[str, Any]] = []
         self.results: dict[str, Any] = {
-            "conditions": conditions(device),
+            "conditions": describe_environment(device),
             "skipped": [],
             "failed": [],
         }
 
-    def attempt(self, name: str, work: Callable[[], object]) -> None:
-        """Do one piece of work. An error is recorded; only Ctrl-C ends the suite."""
+    def run_task(self, name: str, task: Callable[[], object]) -> None:
+        """Run one task and record any error. Only Ctrl-C stops the suite."""
         try:
-            work()
-            to_stderr(f"{name}: done after {time.monotonic() - self._begin:.0f} s")
+            task()
+            log_to_stderr(f"{name}: done after {time.monotonic() - self._start_time:.0f} s")
         except Exception as error:  # noqa: BLE001 - a failure on a GPU is a result
             reason = str(error).strip().partition("\n")[0]
             self.results["failed"].append(f"{name}: {type(error).__name__}: {reason}")
-            to_stderr(self.results["failed"][-1])
+            log_to_stderr(self.results["failed"][-1])
         finally:
-            self.results["summary"] = summaries(self.results.get("steps", []))
-            self.results["took"] = f"{time.monotonic() - self._begin:.0f} s"
-            write_text(self._folder / RESULTS, to_toml(self.results))
+            self.results["summary"] = summarize_comparisons(self.results.get("steps", []))
+            self.results["took"] = f"{time.monotonic() - self._start_time:.0f} s"
+            write_text(self._folder / RESULTS_FILE, to_toml(self.results))
 
     def validate(self, name: str, plan: Plan) -> None:
         """Run one plan, and add it to the results and the score file."""
-        device_of(self._device).empty_cache()  # its ranks need this GPU's memory
-        profile = self._folder / PROFILE
-        known = profile if profile.exists() else None
+        get_device(self._device).empty_cache()  # its ranks need this GPU's memory
+        profile_path = self._folder / PROFILE_FILE
+        existing_profile = profile_path if profile_path.exists() else None
         try:
-            result, score = outcome_of(name, plan, self._device, known)
+            result, score = validate_plan(name, plan, self._device, existing_profile)
         except UnrunnableError as error:
             if not shares_gpus(plan, self._device):
                 raise
@@ -91,69 +94,72 @@ class _Suite:
             return
         self.results.setdefault("splits", []).append(result)
         if not result["is_ledger_predicted"] or not result["is_loss_finite"]:
-            problem = "the ledger differs from the prediction, or a loss is not finite"
-            self.results["failed"].append(f"{name}: {problem}")
+            message = "the ledger differs from the prediction, or a loss is not finite"
+            self.results["failed"].append(f"{name}: {message}")
         if score is None:
             return
         if not self._scores:
-            keep_backup(self._folder / SCORES)
+            back_up_results(self._folder / SCORES_FILE)
         self._scores.append(score)
-        circumstances = self.results["conditions"]
+        environment = self.results["conditions"]
         meta = {
-            "title": f"Plans run on {device_of(self._device).name()}",
-            "source": ", ".join(f"{k} {v}" for k, v in circumstances.items()),
+            "title": f"Plans run on {get_device(self._device).name()}",
+            "source": ", ".join(f"{k} {v}" for k, v in environment.items()),
             "quantity": "step_time_s",
         }
-        shared = {"cluster": {"device": PROFILE}}
-        tables = {"meta": meta, "plan": shared, "row": self._scores}
-        write_text(self._folder / SCORES, to_toml(tables))
+        base_plan = {"cluster": {"device": PROFILE_FILE}}
+        tables = {"meta": meta, "plan": base_plan, "row": self._scores}
+        write_text(self._folder / SCORES_FILE, to_toml(tables))
 
 
-def run(
-    folder: Path, device: Device, grid: str, budget: Seconds, plans: Plans = ()
+def run_suite(
+    folder: Path, device: DeviceName, grid: str, budget: Seconds, plans: NamedPlans = ()
 ) -> dict[str, Any]:
-    """Run all parts, each for its share of the budget, and return the results.
+    """Run every phase within its part of the time budget and return the results.
 
     Args:
-        folder: where files go.
+        folder: Output directory.
         device: `cuda` or `cpu`.
-        grid: sizes, a name of `shapes.GRIDS` and of `studied_networks.STUDIES`.
-        budget: of all [s].
-        plans: to validate, with their names, however long they take; else the built-in.
+        grid: Problem sizes, a key of both `GRIDS` and `STUDIES`.
+        budget: Total time limit [s].
+        plans: Named plans to validate, regardless of the budget. Defaults to the built-in plans.
     """
-    quieten()
+    reduce_timing_noise()
     folder.mkdir(parents=True, exist_ok=True)
-    keep_backup(folder / RESULTS)
-    suite, profile = _Suite(folder, device), folder / PROFILE
-    results, limit = suite.results, {name: s * budget for name, s in _SHARES.items()}
-    measure = partial(calibrate, device=device, grid=grid, budget=limit["profile"])
-    suite.attempt("profile", partial(measure, profile))
+    back_up_results(folder / RESULTS_FILE)
+    suite, profile_path = _GpuSuite(folder, device), folder / PROFILE_FILE
+    results, phase_budgets = (
+        suite.results,
+        {name: fraction * budget for name, fraction in _BUDGET_FRACTIONS.items()},
+    )
+    run_calibration = partial(calibrate, device=device, grid=grid, budget=phase_budgets["profile"])
+    suite.run_task("profile", partial(run_calibration, profile_path))
 
-    is_toy, end = grid == "toy", time.monotonic() + limit["splits"]
-    built_in = list(built_in_plans(device, is_toy=is_toy))
-    for name, plan in plans or built_in[: _TOY_SPLITS if is_toy else None]:
-        if plans or time.monotonic() < end:
-            suite.attempt(name, partial(suite.validate, name, plan))
+    is_toy, deadline = grid == "toy", time.monotonic() + phase_budgets["splits"]
+    default_plans = list(built_in_plans(device, is_toy=is_toy))
+    for name, plan in plans or default_plans[: _NUM_TOY_PLANS if is_toy else None]:
+        if plans or time.monotonic() < deadline:
+            suite.run_task(name, partial(suite.validate, name, plan))
         else:
             results["skipped"].append(f"{name}: skipped, time budget used up")
 
-    def timed_copies() -> None:
-        results["copies"] = list(copies(device))
-        results["copies"] += narrow_products(device)
+    def run_copy_benchmarks() -> None:
+        results["copies"] = list(benchmark_copies(device))
+        results["copies"] += benchmark_fp8_gemms(device)
 
-    def timed_steps() -> None:
-        end, results["steps"] = time.monotonic() + limit["steps"], []
-        for row in steps_table(profile, device, grid, end, results["skipped"]):
+    def run_step_benchmarks() -> None:
+        deadline, results["steps"] = time.monotonic() + phase_budgets["steps"], []
+        for row in iter_step_comparisons(profile_path, device, grid, deadline, results["skipped"]):
             results["steps"].append(row)
 
-    suite.attempt("copies", timed_copies)
-    suite.attempt("steps", timed_steps)
+    suite.run_task("copies", run_copy_benchmarks)
+    suite.run_task("steps", run_step_benchmarks)
     return results
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line and return the exit code."""
-    return run_program(_suite, arguments)
+    return run_program(_suite_command, arguments)
 
 
 @click.command("gpu_suite")
@@ -173,20 +179,22 @@ def main(arguments: Sequence[str] | None = None) -> int:
     default="gpu",
     help="Set of problem sizes to benchmark.",
 )
-def _suite(folder: Path, plans: Sequence[str], budget: Seconds, device: Device, grid: str) -> int:
+def _suite_command(
+    folder: Path, plans: Sequence[str], budget: Seconds, device: DeviceName, grid: str
+) -> int:
     """Calibrate this node, validate plans on it, and write a profile and a score file.
 
     Without plans, every kind of parallelism is validated on a small model. Exits with
     code 1 if a part failed.
     """
-    if not device_of(device).count():
-        problem = "torch finds no NVIDIA GPU; use --device cpu --grid toy to run without one"
-        raise click.UsageError(problem)
-    if launch_of() is not None:
+    if not get_device(device).device_count():
+        message = "torch finds no NVIDIA GPU; use --device cpu --grid toy to run without one"
+        raise click.UsageError(message)
+    if detect_launch() is not None:
         raise click.UsageError("the suite starts its own ranks; run it as one process")
-    loaded = [(path, Plan.load(path)) for path in dict.fromkeys(plans)]
+    named_plans = [(path, Plan.load(path)) for path in dict.fromkeys(plans)]
     try:
-        results = run(folder, device, grid, budget, loaded)
+        results = run_suite(folder, device, grid, budget, named_plans)
     except OSError as error:
         raise click.UsageError(f"{folder}: {error.strerror}") from None
     for row in results.get("splits", []):
@@ -196,7 +204,7 @@ def _suite(folder: Path, plans: Sequence[str], budget: Seconds, device: Device, 
         click.echo(f"{row['of']}: median error {row['median_error']:.1%} of {row['rows']}")
     for line in results["failed"]:
         click.echo(f"FAILED {line}")
-    click.echo(f"details and {len(results['skipped'])} skipped items: {folder / RESULTS}")
+    click.echo(f"details and {len(results['skipped'])} skipped items: {folder / RESULTS_FILE}")
     return 1 if results["failed"] else 0
 
 

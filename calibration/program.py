@@ -8,17 +8,17 @@ from pathlib import Path
 import click
 
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.process.writing import back_up
+from rehearsal.simulator.process.atomic_write import back_up
 
 _INTERRUPTED = 130  # the shell's exit code for SIGINT
 
 
 def run_program(command: click.Command, arguments: Sequence[str] | None) -> int:
-    """Run a command and return its exit code; errors are one message on stderr.
+    """Run a click command and return its exit code. Print errors to stderr.
 
     Args:
-        command: named after its module below `rehearsal.calibration`.
-        arguments: the command line, or None for `sys.argv`.
+        command: Its name must be its module path below `rehearsal.calibration`.
+        arguments: The command line, or None for `sys.argv`.
     """
     try:
         code: int | None = command.main(
@@ -39,6 +39,6 @@ def run_program(command: click.Command, arguments: Sequence[str] | None) -> int:
     return code or 0
 
 
-def keep_backup(path: Path) -> None:
-    """Back up a file of measurements that is about to be replaced, and say where."""
+def back_up_results(path: Path) -> None:
+    """Back up a results file before it is overwritten, and print where to."""
     back_up(path, lambda line: click.echo(line, err=True))

@@ -1,1 +1,1 @@
-"""The neural networks being trained, each described once as a table of layers."""
+"""Descriptions of the models being trained, as sequences of layers."""

@@ -1,8 +1,8 @@
-"""Attention as operators: from the residual stream to the projected context.
+"""The operators of self-attention, from the QKV to the output projection.
 
-Limits: keys and values of grouped heads are repeated to all heads before attention,
-as without a fused kernel; a bias is added, and its gradient summed, for nothing. A
-dense mask takes memory, but attention still skips the blocks outside its window.
+Limits: grouped keys and values are repeated for all heads before attention, as without a fused
+kernel. Adding a bias and reducing its gradient are free. A dense mask takes memory, but attention
+still skips the blocks outside its window.
 """
 
 from __future__ import annotations
@@ -11,291 +11,306 @@ from dataclasses import replace
 
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.functions import HeadGains, HeadNorm, Heads, JoinedHeads
+from rehearsal.models.hf_implementation import HfImplementation
 from rehearsal.models.kernel_bytes import (
-    NOTHING,
+    FUSED_ROPE_BYTES,
     ROPE_CONCATENATION,
-    ROTATION,
-    ROTATION_APART,
     SINKS,
     SOFTCAP,
     TRANSFORMERS_ROPE,
-    Moved,
+    UNFUSED_ROPE_BYTES,
+    ZERO_COST,
+    ElementwiseCost,
 )
-from rehearsal.models.key_choice import choice_of_keys
-from rehearsal.models.modeling import Modeling
-from rehearsal.models.operators import BatchedProduct, Elementwise, Linear, Operator, Split
+from rehearsal.models.operators import BatchedMatmul, Elementwise, Linear, Operator, Split
 from rehearsal.models.softmax import MaskedSoftmax
-from rehearsal.models.transformer_elements import dropout, inner_norm, norm_of, vectors
+from rehearsal.models.sparse_indexer import build_indexer
+from rehearsal.models.transformer_elementwise import (
+    build_dropout,
+    build_norm,
+    build_parameter,
+    inner_norm_cost,
+)
 from rehearsal.models.transformer_shape import TransformerShape
 
-_SOFTMAX_APART = {"eager": 0, "fused-norm": 0, "huggingface": 4, "huggingface-autocast": 4}
+_UNFUSED_SOFTMAX_MIN_DTYPE_BYTES = {
+    "eager": 0,
+    "fused-norm": 0,
+    "huggingface": 4,
+    "huggingface-autocast": 4,
+}
 """By whose kernels, bytes a number from which none joins the softmax to its mask."""
 
 
-def attention(shape: TransformerShape) -> tuple[Operator, ...]:
-    """Qkv, layout, core attention, layout and projection."""
-    tokens, hidden, traits = shape.sequence_length, shape.hidden, shape.traits
-    keys, values = shape.kv_heads * shape.head, shape.kv_heads * shape.value
-    parts = (shape.heads * shape.head, keys, values)[: 1 + shape.kv_products]
-    gates = {"none": 0, "head": 1, "feature": shape.value}[traits.output_gate]
-    parts += (shape.heads * gates,) * (gates > 0)
+def build_attention(shape: TransformerShape) -> tuple[Operator, ...]:
+    """Build the QKV projection, core attention and the output projection."""
+    seq_len, hidden, traits = shape.sequence_length, shape.hidden, shape.traits
+    key_features, value_features = (
+        shape.kv_heads * shape.head_dim,
+        shape.kv_heads * shape.v_head_dim,
+    )
+    split_sizes = (shape.heads * shape.head_dim, key_features, value_features)[
+        : 1 + shape.kv_products
+    ]
+    gates_per_head = {"none": 0, "head": 1, "feature": shape.v_head_dim}[traits.output_gate]
+    split_sizes += (shape.heads * gates_per_head,) * (gates_per_head > 0)
     return (
         Linear(
             "qkv",
-            tokens,
+            seq_len,
             hidden,
-            sum(parts),
+            sum(split_sizes),
             bias=traits.qkv_bias,
             split=Split.COLUMN,
-            parts=parts,
-            is_apart=shape.multiplies_apart,
+            split_sizes=split_sizes,
+            is_unfused=shape.has_unfused_qkv,
         ),
-        *_head_norms(shape),
-        qkv_layout(shape, sum(parts)),
-        *(choice_of_keys(shape, shape.indexer) if shape.indexer else ()),
-        *((vectors("sinks", shape.heads, Split.INNER),) if traits.has_sinks else ()),
-        *(_distance_scores(shape) if shape.buckets else ()),
-        *core_attention(shape, shape.head, shape.value),
-        *((output_gate(tokens * shape.heads * shape.value),) if gates else ()),
-        *project(shape, shape.heads * shape.value),
+        *_build_qk_norms(shape),
+        build_qkv_layout(shape, sum(split_sizes)),
+        *(build_indexer(shape, shape.indexer) if shape.indexer else ()),
+        *((build_parameter("sinks", shape.heads, Split.INNER),) if traits.has_sinks else ()),
+        *(_build_relative_bias(shape) if shape.buckets else ()),
+        *build_core_attention(shape, shape.head_dim, shape.v_head_dim),
+        *((build_output_gate(seq_len * shape.heads * shape.v_head_dim),) if gates_per_head else ()),
+        *build_output_projection(shape, shape.heads * shape.v_head_dim),
     )
 
 
-def _distance_scores(shape: TransformerShape) -> tuple[Elementwise, ...]:
-    """Scores by the distance of two tokens, which the softmax's kernel adds."""
-    return (vectors("distance scores", shape.buckets * shape.heads, Split.INNER),)
+def _build_relative_bias(shape: TransformerShape) -> tuple[Elementwise, ...]:
+    """Build the relative position bias, which the softmax kernel adds."""
+    return (build_parameter("distance scores", shape.buckets * shape.heads, Split.INNER),)
 
 
-def output_gate(elements: int) -> Elementwise:
-    """Scaling of what attention gives: reads it and the gate, writes once.
-
-    Args:
-        elements: of all heads and tokens of a sample [1].
-    """
+def build_output_gate(elements: int) -> Elementwise:
+    """Build the gate on the attention output, of `elements` per sample."""
     return Elementwise(
         "output gate",
         forward_bytes=6.0 * elements,
         backward_bytes=10.0 * elements,
-        kept_bytes=4.0 * elements,
+        activation_bytes=4.0 * elements,
         split=Split.INNER,
     )
 
 
-def project(shape: TransformerShape, width: int) -> tuple[Operator, ...]:
-    """Transposing of the heads and the projection of the context.
-
-    Args:
-        shape: of the transformer.
-        width: of the context of all heads [1].
-    """
-    tokens = shape.sequence_length
+def build_output_projection(shape: TransformerShape, in_features: int) -> tuple[Operator, ...]:
+    """Build the transpose that merges the heads, and the output projection."""
+    seq_len = shape.sequence_length
     bias = shape.traits.projection_bias
     # SDPA saves its output, which has the memory layout of the queries.
-    code = shape.transformers_code if shape.has_fused_attention else None
-    is_view = code is not None and not code.concatenates_rope
-    is_saved_twice = code is not None and code.concatenates_rope
+    hf_impl = shape.hf_implementation if shape.has_fused_attention else None
+    is_view = hf_impl is not None and not hf_impl.concatenates_rope
+    is_saved_twice = hf_impl is not None and hf_impl.concatenates_rope
     return (
         # Transposes the heads back: reads and writes once.
         Elementwise(
             "context layout",
-            forward_bytes=0.0 if is_view else 4.0 * tokens * width,
-            backward_bytes=0.0 if is_view else 4.0 * tokens * width,
-            kept_bytes=2.0 * tokens * width * is_saved_twice,
+            forward_bytes=0.0 if is_view else 4.0 * seq_len * in_features,
+            backward_bytes=0.0 if is_view else 4.0 * seq_len * in_features,
+            activation_bytes=2.0 * seq_len * in_features * is_saved_twice,
             split=Split.INNER,
             launches=(0, 0) if is_view else (1, 1),
             function=JoinedHeads(),
         ),
         Linear(
-            "projection", tokens, width, shape.hidden, bias=bias, split=Split.ROW, casts_input=True
+            "projection",
+            seq_len,
+            in_features,
+            shape.hidden,
+            bias=bias,
+            split=Split.ROW,
+            casts_input=True,
         ),
     )
 
 
-def _head_norms(shape: TransformerShape) -> tuple[Operator, ...]:
-    """Normalisation of queries and keys.
+def _build_qk_norms(shape: TransformerShape) -> tuple[Operator, ...]:
+    """Build the norms of queries and keys.
 
-    All heads share two gains, which every tensor rank holds whole, or each feature has
-    its own. Keys of an earlier block are not normalised again.
+    Either all heads share two replicated weight vectors, or each feature has its own weight. Keys
+    that come from an earlier block are not normalised again.
     """
     if not (shape.traits.has_head_norms or shape.traits.has_wide_norms):
         return ()
     has_keys = shape.kv_products > 0
     heads = shape.heads + shape.kv_heads * has_keys
-    elements = shape.sequence_length * heads * shape.head
-    moved = inner_norm(shape)
-    if shape.transformers_code and has_keys:  # one module for queries, one for keys
-        moved = moved._replace(launches=moved.then(moved).launches)
+    elements = shape.sequence_length * heads * shape.head_dim
+    cost = inner_norm_cost(shape)
+    if shape.hf_implementation and has_keys:  # one module for queries, one for keys
+        cost = cost._replace(launches=cost.followed_by(cost).launches)
     if shape.traits.has_wide_norms:
-        gains = heads * shape.head
-        return (norm_of("head norms", elements, gains, None, Split.INNER, moved=moved),)
-    gains = (1 + has_keys) * shape.head
-    group = (shape.heads // shape.kv_heads, shape.head)
+        num_weights = heads * shape.head_dim
+        return (build_norm("head norms", elements, num_weights, None, Split.INNER, cost=cost),)
+    num_weights = (1 + has_keys) * shape.head_dim
+    group_dims = (shape.heads // shape.kv_heads, shape.head_dim)
     return (
-        norm_of("head norms", elements, 0, HeadNorm(*group), Split.INNER, moved=moved),
+        build_norm("head norms", elements, 0, HeadNorm(*group_dims), Split.INNER, cost=cost),
         Elementwise(
             "head gains",
             0.0,
             0.0,
-            parameters=gains,
+            parameters=num_weights,
             launches=(0, 0),
-            function=HeadGains(*group) if has_keys else None,
+            function=HeadGains(*group_dims) if has_keys else None,
         ),
     )
 
 
-def qkv_layout(shape: TransformerShape, qkv_width: int) -> Elementwise:
-    """Splitting and transposing of q, k and v.
+def build_qkv_layout(shape: TransformerShape, qkv_width: int) -> Elementwise:
+    """Build the operator that splits, rotates and transposes q, k and v.
 
-    Without rotation strided views go to the products; backward gathers their three
-    gradients into one. With it, q and k are rotated and grouped k and v repeated: it
-    reads the product and writes three tensors of all heads. All keep the three, here
-    and not at core attention, because repeating that needs them.
+    Without RoPE, attention reads strided views, and backward concatenates the three gradients. With
+    RoPE, q and k are rotated and grouped k and v are repeated for all heads. This operator saves q,
+    k and v, because recomputing core attention needs them.
     """
-    tokens, width = shape.sequence_length, shape.heads * shape.head
+    seq_len, query_features = shape.sequence_length, shape.heads * shape.head_dim
     is_rotary = shape.traits.is_rotary
-    written = 2 * width + shape.heads * shape.value
-    moved = 2.0 * tokens * (qkv_width + written)
-    saved = 2.0 * tokens * written
-    rotated = tokens * (width + shape.kv_heads * shape.head)
+    written_features = 2 * query_features + shape.heads * shape.v_head_dim
+    bytes_accessed = 2.0 * seq_len * (qkv_width + written_features)
+    saved_bytes = 2.0 * seq_len * written_features
+    rotated_elements = seq_len * (query_features + shape.kv_heads * shape.head_dim)
     if is_rotary and shape.kernels in {"engine", "xla"}:
-        # Views of q, k and v go to attention, which knows of groups.
-        moved, saved = ROTATION * rotated, 2.0 * tokens * qkv_width
+        # The attention kernel supports GQA, so it reads views of q, k and v.
+        bytes_accessed, saved_bytes = FUSED_ROPE_BYTES * rotated_elements, 2.0 * seq_len * qkv_width
     elif is_rotary and shape.kernels != "library":
-        # k and v are copied to all heads if there are fewer, unless attention knows.
-        knows_groups = shape.kernels.startswith("huggingface")
-        is_copied = shape.kv_heads < shape.heads and not knows_groups
-        moved = (ROTATION_APART + 4.0 * is_copied) * rotated
-        saved = 2.0 * tokens * qkv_width if knows_groups else saved
-    is_usual = shape.kv_products == 2 and shape.value == shape.head
-    group = shape.heads // shape.kv_heads
+        # k and v are repeated for all heads, unless the attention kernel supports GQA.
+        supports_gqa = shape.kernels.startswith("huggingface")
+        is_copied = shape.kv_heads < shape.heads and not supports_gqa
+        bytes_accessed = (UNFUSED_ROPE_BYTES + 4.0 * is_copied) * rotated_elements
+        saved_bytes = 2.0 * seq_len * qkv_width if supports_gqa else saved_bytes
+    is_standard_qkv = shape.kv_products == 2 and shape.v_head_dim == shape.head_dim
+    heads_per_group = shape.heads // shape.kv_heads
     layout = Elementwise(
         "qkv layout",
-        forward_bytes=moved if is_rotary else 0.0,
-        backward_bytes=moved,
-        kept_bytes=saved,
+        forward_bytes=bytes_accessed if is_rotary else 0.0,
+        backward_bytes=bytes_accessed,
+        activation_bytes=saved_bytes,
         split=Split.INNER,
         launches=(3, 3) if is_rotary else (0, 1),
-        function=Heads(group, shape.head, is_rotary) if is_usual else None,
+        function=Heads(heads_per_group, shape.head_dim, is_rotary) if is_standard_qkv else None,
     )
-    code = shape.transformers_code
-    layout = _in_transformers(layout, shape, code) if code else layout
-    return _with_mask(layout, shape) if shape.attention == "masked" else layout
+    hf_impl = shape.hf_implementation
+    layout = _apply_hf_layout(layout, shape, hf_impl) if hf_impl else layout
+    return _add_dense_mask(layout, shape) if shape.attention == "masked" else layout
 
 
-def _with_mask(layout: Elementwise, shape: TransformerShape) -> Elementwise:
-    """The layout with an additive mask that SDPA saves, as the mean over blocks.
+def _add_dense_mask(layout: Elementwise, shape: TransformerShape) -> Elementwise:
+    """Add the mask that SDPA saves to the layout, averaged over the blocks.
 
-    The masked kernel knows no grouped queries, so k and v are copied to all heads.
-    Falcon's single key-value head is broadcast instead.
+    The masked kernel does not support GQA, so k and v are copied to all heads. Falcon's single
+    key-value head is broadcast instead.
     """
-    tokens = shape.sequence_length
+    seq_len = shape.sequence_length
     is_broadcast = shape.kv_heads == 1
-    repeated = 0 if is_broadcast else shape.heads - shape.kv_heads
-    elements = tokens * (tokens + repeated * (shape.head + shape.value))
-    size = 2.0 * elements * shape.masked_share
+    repeated_heads = 0 if is_broadcast else shape.heads - shape.kv_heads
+    elements = seq_len * (seq_len + repeated_heads * (shape.head_dim + shape.v_head_dim))
+    extra_bytes = 2.0 * elements * shape.masked_block_fraction
     return replace(
-        layout, forward_bytes=layout.forward_bytes + size, kept_bytes=layout.kept_bytes + size
+        layout,
+        forward_bytes=layout.forward_bytes + extra_bytes,
+        activation_bytes=layout.activation_bytes + extra_bytes,
     )
 
 
-def _in_transformers(layout: Elementwise, shape: TransformerShape, code: Modeling) -> Elementwise:
-    """RoPE and the layout of q, k and v with the operators of transformers.
+def _apply_hf_layout(
+    layout: Elementwise, shape: TransformerShape, hf_impl: HfImplementation
+) -> Elementwise:
+    """Return the layout with the RoPE and copies that Hugging Face code runs.
 
     SDPA saves q, k and v as they are. If v is a view of a fused projection, that keeps
     the unrotated q and k alive too. Eager attention copies k and v to all heads.
     """
-    tokens, is_rotary = shape.sequence_length, shape.traits.is_rotary
-    queries, keys = (tokens * n * shape.head for n in (shape.heads, shape.kv_heads))
-    rope = TRANSFORMERS_ROPE if is_rotary else NOTHING
-    if code.concatenates_rope:
-        rope = rope.then(ROPE_CONCATENATION)
+    seq_len, is_rotary = shape.sequence_length, shape.traits.is_rotary
+    query_elements, key_elements = (
+        seq_len * num_heads * shape.head_dim for num_heads in (shape.heads, shape.kv_heads)
+    )
+    rope = TRANSFORMERS_ROPE if is_rotary else ZERO_COST
+    if hf_impl.concatenates_rope:
+        rope = rope.followed_by(ROPE_CONCATENATION)
     if shape.has_liger and is_rotary:  # one kernel rotates q and k
-        rope = Moved(ROTATION, ROTATION, 0.0, (1, 1))
-    forward, backward = (each * (queries + keys) for each in rope[:2])
+        rope = ElementwiseCost(FUSED_ROPE_BYTES, FUSED_ROPE_BYTES, 0.0, (1, 1))
+    forward_bytes, backward_bytes = (
+        bytes_per_element * (query_elements + key_elements) for bytes_per_element in rope[:2]
+    )
     launches = rope.launches
     if shape.has_fused_attention:
-        saved = queries + keys + tokens * shape.kv_heads * shape.value
-        copied = saved if code.fuses_qkv else 0
-        saved += (queries + keys) * (is_rotary and code.fuses_qkv)
-        launches = (launches[0], launches[1] + code.fuses_qkv)
+        saved_elements = query_elements + key_elements + seq_len * shape.kv_heads * shape.v_head_dim
+        copied_elements = saved_elements if hf_impl.fuses_qkv else 0
+        saved_elements += (query_elements + key_elements) * (is_rotary and hf_impl.fuses_qkv)
+        launches = (launches[0], launches[1] + hf_impl.fuses_qkv)
     else:
-        copied = 2 * queries + tokens * shape.heads * shape.value
-        saved = copied + 2 * queries * (code.softmax == "fp32-scores")
-        forward += 4.0 * copied
+        copied_elements = 2 * query_elements + seq_len * shape.heads * shape.v_head_dim
+        saved_elements = copied_elements + 2 * query_elements * (hf_impl.softmax == "fp32-scores")
+        forward_bytes += 4.0 * copied_elements
         launches = (launches[0] + 3, launches[1] + 3)
     return replace(
         layout,
-        forward_bytes=forward,
-        backward_bytes=backward + 4.0 * copied,
-        kept_bytes=2.0 * saved,
+        forward_bytes=forward_bytes,
+        backward_bytes=backward_bytes + 4.0 * copied_elements,
+        activation_bytes=2.0 * saved_elements,
         launches=launches,
     )
 
 
-def core_attention(
-    shape: TransformerShape, key_width: int, value_width: int
+def build_core_attention(
+    shape: TransformerShape, qk_head_dim: int, v_head_dim: int
 ) -> tuple[Operator, ...]:
-    """Operators that selective recomputation drops and repeats.
-
-    Args:
-        shape: of the transformer.
-        key_width: features of a head's query and key [1].
-        value_width: features of a head's value [1].
-    """
-    tokens, heads = shape.sequence_length, shape.heads
+    """Build the operators that selective activation checkpointing recomputes."""
+    seq_len, heads = shape.sequence_length, shape.heads
     is_causal, has_dropout = shape.traits.is_causal, shape.traits.has_dropout
     if shape.has_fused_attention:
         return (
             FlashAttention(
                 "attention",
                 heads,
-                tokens,
-                key_width,
+                seq_len,
+                qk_head_dim,
                 is_causal,
-                value_width,
+                v_head_dim,
                 shape.kv_heads,
-                shape.kept,
+                shape.window_fraction,
             ),
         )
-    scores = heads * tokens * tokens
-    drop = dropout("attention dropout", scores, Split.INNER, scores_row=tokens)
+    num_scores = heads * seq_len * seq_len
+    attention_dropout = build_dropout(
+        "attention dropout", num_scores, Split.INNER, score_row_length=seq_len
+    )
     return (
-        BatchedProduct(
-            "scores", tokens, tokens, key_width, heads, saved_elements=0, is_core_attention=True
+        BatchedMatmul(
+            "scores", seq_len, seq_len, qk_head_dim, heads, saved_elements=0, is_core_attention=True
         ),
-        _softmax(shape),
-        *((drop,) if has_dropout else ()),
-        # Keeps the dropped-out probabilities; without dropout softmax keeps them.
-        BatchedProduct(
+        _build_softmax(shape),
+        *((attention_dropout,) if has_dropout else ()),
+        # Saves the probabilities after dropout. Without dropout, softmax saves them.
+        BatchedMatmul(
             "context",
-            tokens,
-            value_width,
-            tokens,
+            seq_len,
+            v_head_dim,
+            seq_len,
             heads,
-            saved_elements=scores if has_dropout else 0,
+            saved_elements=num_scores if has_dropout else 0,
             is_core_attention=True,
         ),
     )
 
 
-def _softmax(shape: TransformerShape) -> MaskedSoftmax:
-    """The softmax of attention that stores its scores."""
-    traits, code = shape.traits, shape.transformers_code
+def _build_softmax(shape: TransformerShape) -> MaskedSoftmax:
+    """Build the softmax of attention that materializes its scores."""
+    traits, hf_impl = shape.traits, shape.hf_implementation
     softmax = MaskedSoftmax(
         "softmax",
         shape.heads,
         shape.sequence_length,
         traits.is_causal,
-        _SOFTMAX_APART.get(shape.kernels, 8),
+        _UNFUSED_SOFTMAX_MIN_DTYPE_BYTES.get(shape.kernels, 8),
         has_mask=traits.is_causal or traits.has_padding_mask,
         is_autocast=shape.kernels == "huggingface-autocast",
-        keeps_cast=not traits.has_dropout,
+        saves_downcast=not traits.has_dropout,
     )
-    if code is None:
+    if hf_impl is None:
         return softmax
     return replace(
         softmax,
-        apart_from=0,
-        is_autocast=softmax.is_autocast or code.softmax != "native",
-        extra=SOFTCAP if code.has_softcap else SINKS if traits.has_sinks else NOTHING,
+        eager_min_dtype_bytes=0,
+        is_autocast=softmax.is_autocast or hf_impl.softmax != "native",
+        extra_cost=SOFTCAP if hf_impl.has_softcap else SINKS if traits.has_sinks else ZERO_COST,
     )

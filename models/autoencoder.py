@@ -1,18 +1,17 @@
-"""Locally connected networks of filters, L2 pooling and local contrast normalisation.
+"""Locally connected autoencoders: filters, L2 pooling and contrast normalisation.
 
-The nine-layer network of Le et al. is three stacks of the three; Coates et al. grew it
-from 185 million to 11.2 billion weights with the number of GPUs, and timed the gradient
-of the whole network, a forward and a backward pass. Every sublayer is a layer here.
+The nine-layer model of Le et al. has three stacks of these three sublayers. Coates et al. scaled it
+from 185 million to 11.2 billion weights with the number of GPUs, and timed one forward and backward
+pass. Each sublayer is a `Layer` here.
 
-Limits: what is counted is that pass through the encoder: no decoder's weights, no loss
-but the gradient that is given at the top.
+Limits: only the encoder is counted. There are no decoder weights and no loss.
 
-Source: Le et al., arXiv:1112.6209, section 3 and figure 1 (18 x 18 receptive fields, 8
-    maps, pooling 5 x 5; from memory and from notes on it; it counts "1 billion
-    connections", here 1.22); Coates et al., Deep learning with COTS HPC systems, ICML
-    2013 (sizes and numbers of GPUs; from memory). Strides are ours. So is the geometry
-    of Coates' networks: fields of 20 x 20 with stride 4, then 10 x 10, pooling 3 x 3,
-    with the number of maps that comes nearest to each published count.
+Source: Le et al., arXiv:1112.6209, section 3 and figure 1 (18 x 18 receptive fields, 8 feature
+maps, 5 x 5 pooling; from memory and from notes; the paper counts "1 billion connections", this code
+1.22); Coates et al., Deep learning with COTS HPC systems, ICML 2013 (sizes and GPU counts; from
+memory). The strides are assumed, and so is the geometry of Coates' models: 20 x 20 fields with
+stride 4, then 10 x 10, with 3 x 3 pooling and the channel count that best matches each published
+size.
 """
 
 from __future__ import annotations
@@ -21,156 +20,151 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from rehearsal.models.convolutional.blocks import Maps, thinned
-from rehearsal.models.convolutional.path import Path
+from rehearsal.models.convolutional.elementwise_ops import FeatureMapShape, scale_channels
+from rehearsal.models.convolutional.layer_builder import LayerBuilder
 from rehearsal.models.functions import Contrast, Pool
 from rehearsal.models.model import Layer, Model
-from rehearsal.models.operators import Elementwise, LocallyConnected, Sliding, Split, Window
+from rehearsal.models.operators import Elementwise, LocallyConnected, SlidingWindow, Split, Window
 
-IMAGE = Maps(3, 200, 200)
-_CONTRAST = 5  # side of the neighbourhood that normalises a place
+IMAGE_SHAPE = FeatureMapShape(3, 200, 200)
+_CONTRAST_WINDOW = 5  # side of the normalisation window
 
 
-class Stack(NamedTuple):
-    """Filters, pooling and normalisation.
+class AutoencoderStack(NamedTuple):
+    """The dimensions of one stack of filters, pooling and normalisation."""
 
-    Fields:
-        maps: filters at every place [1].
-        field: what a place reads of the maps below.
-        pool: what a pooled place reads of the filters' output.
-    """
-
-    maps: int
-    field: Window
+    channels: int
+    receptive_field: Window
     pool: Window
 
 
-class Scaled(NamedTuple):
-    """A network of Coates et al.
+class CoatesModel(NamedTuple):
+    """A model of Coates et al., with the channel count that best matches its size."""
 
-    Fields:
-        weights: as published [1].
-        num_devices: GPUs that trained it [1].
-        maps: of every stack that come nearest [1].
-    """
-
-    weights: float
+    published_parameters: float
     num_devices: int
-    maps: int
+    channels: int
 
 
-COATES: dict[str, Scaled] = {
-    "coates-185m": Scaled(185e6, 1, 26),
-    "coates-680m": Scaled(680e6, 4, 55),
-    "coates-1.9b": Scaled(1.9e9, 9, 96),
-    "coates-3b": Scaled(3.0e9, 16, 122),
-    "coates-6.9b": Scaled(6.9e9, 36, 189),
-    "coates-11.2b": Scaled(11.2e9, 64, 242),
+COATES_MODELS: dict[str, CoatesModel] = {
+    "coates-185m": CoatesModel(185e6, 1, 26),
+    "coates-680m": CoatesModel(680e6, 4, 55),
+    "coates-1.9b": CoatesModel(1.9e9, 9, 96),
+    "coates-3b": CoatesModel(3.0e9, 16, 122),
+    "coates-6.9b": CoatesModel(6.9e9, 36, 189),
+    "coates-11.2b": CoatesModel(11.2e9, 64, 242),
 }
 
 
-def coates2013(name: str, image: int = IMAGE.height, thinning: int = 1) -> Model:
-    """Network `name` of `COATES`, on square images and with its maps thinned."""
-    maps = thinned(COATES[name].maps, thinning)
-    first = Stack(maps, Window(20, 4), Window(3))
-    further = Stack(maps, Window(10), Window(3))
-    return locally_connected(name, Maps(3, image, image), (first, further, further))
+def coates2013(name: str, image: int = IMAGE_SHAPE.height, thinning: int = 1) -> Model:
+    """Build a model of `COATES_MODELS`, with its channels divided by `thinning`."""
+    channels = scale_channels(COATES_MODELS[name].channels, thinning)
+    first_stack = AutoencoderStack(channels, Window(20, 4), Window(3))
+    later_stack = AutoencoderStack(channels, Window(10), Window(3))
+    return build_locally_connected(
+        name, FeatureMapShape(3, image, image), (first_stack, later_stack, later_stack)
+    )
 
 
-def le2012(image: int = IMAGE.height, thinning: int = 1) -> Model:
-    """Network of Le et al.: three equal stacks of eight maps."""
-    stack = Stack(thinned(8, thinning), Window(18), Window(5))
-    return locally_connected("le2012", Maps(3, image, image), (stack, stack, stack))
+def le2012(image: int = IMAGE_SHAPE.height, thinning: int = 1) -> Model:
+    """Build the model of Le et al.: three equal stacks of eight channels."""
+    stack = AutoencoderStack(scale_channels(8, thinning), Window(18), Window(5))
+    return build_locally_connected(
+        "le2012", FeatureMapShape(3, image, image), (stack, stack, stack)
+    )
 
 
-def locally_connected(name: str, image: Maps, stacks: Sequence[Stack]) -> Model:
-    """Stacks of filters, L2 pooling and contrast normalisation.
-
-    Args:
-        name: of the model.
-        image: the sample.
-        stacks: in forward order.
-    """
+def build_locally_connected(
+    name: str, image: FeatureMapShape, stacks: Sequence[AutoencoderStack]
+) -> Model:
+    """Build a model from stacks of filters, L2 pooling and contrast normalisation."""
     layers: list[Layer] = []
-    maps = image
-    for number, stack in enumerate(stacks, start=1):
-        filtered = _filters(maps, stack, needs_input_gradient=number > 1)
-        pooled = _l2_pool(filtered.maps, stack.pool)
-        is_last = number == len(stacks)
-        normalised = _contrast(pooled.maps, keeps_output=is_last)
+    feature_map = image
+    for stack_number, stack in enumerate(stacks, start=1):
+        filtered = _build_filters(feature_map, stack, needs_input_gradient=stack_number > 1)
+        pooled = _build_l2_pool(filtered.shape, stack.pool)
+        is_last = stack_number == len(stacks)
+        normalised = _build_contrast_norm(pooled.shape, saves_output=is_last)
         layers += [
-            filtered.layer(f"filters {number}"),
-            pooled.layer(f"pool {number}"),
-            normalised.layer(f"contrast {number}"),
+            filtered.to_layer(f"filters {stack_number}"),
+            pooled.to_layer(f"pool {stack_number}"),
+            normalised.to_layer(f"contrast {stack_number}"),
         ]
-        maps = pooled.maps
+        feature_map = pooled.shape
     return Model(name, tuple(layers), 1, family="locally connected")
 
 
-def _filters(maps: Maps, stack: Stack, *, needs_input_gradient: bool) -> Path:
-    outputs = maps.slide(stack.field.size, stack.field.stride, 0, stack.maps)
+def _build_filters(
+    feature_map: FeatureMapShape, stack: AutoencoderStack, *, needs_input_gradient: bool
+) -> LayerBuilder:
+    output_shape = feature_map.after_window(
+        stack.receptive_field.size, stack.receptive_field.stride, 0, stack.channels
+    )
     operator = LocallyConnected(
         "filters",
-        maps.channels,
-        stack.maps,
-        stack.field,
-        output=(outputs.height, outputs.width),
-        inputs=maps.elements,
+        feature_map.channels,
+        stack.channels,
+        stack.receptive_field,
+        output_size=(output_shape.height, output_shape.width),
+        input_elements=feature_map.elements,
         needs_input_gradient=needs_input_gradient,
     )
-    return Path(maps).then(operator, outputs)
+    return LayerBuilder(feature_map).append(operator, output_shape)
 
 
-def _l2_pool(maps: Maps, window: Window) -> Path:
-    """Square roots of sums of squares over windows of each map.
+def _build_l2_pool(feature_map: FeatureMapShape, window: Window) -> LayerBuilder:
+    """Build an L2 pooling over each channel.
 
-    Forward reads its input and writes its output. Backward reads both and the gradient
-    and writes one of the input's size; both are kept.
+    Forward reads the input and writes the output, and saves both. Backward reads both and the
+    output gradient, and writes the input gradient.
     """
-    outputs = maps.slide(window.size, window.stride, 0)
-    sliding = _sliding(window, maps, outputs)
-    moved = 2.0 * (maps.elements + outputs.elements)
+    output_shape = feature_map.after_window(window.size, window.stride, 0)
+    sliding_window = _build_sliding_window(window, feature_map, output_shape)
+    bytes_accessed = 2.0 * (feature_map.elements + output_shape.elements)
     operator = Elementwise(
         "l2 pool",
-        moved,
-        2.0 * moved,
-        kept_bytes=moved,
+        bytes_accessed,
+        2.0 * bytes_accessed,
+        activation_bytes=bytes_accessed,
         function=Pool("l2", window.size, window.stride),
-        split=Split.PLACES,
-        sliding=sliding,
+        split=Split.SPATIAL,
+        sliding_window=sliding_window,
     )
-    return Path(maps).then(operator, outputs)
+    return LayerBuilder(feature_map).append(operator, output_shape)
 
 
-def _contrast(maps: Maps, *, keeps_output: bool) -> Path:
-    """Subtraction of a local mean and division by a local deviation.
+def _build_contrast_norm(feature_map: FeatureMapShape, *, saves_output: bool) -> LayerBuilder:
+    """Build a local contrast normalisation: subtract a mean, divide by a deviation.
 
-    Both are one number a place, over all maps and a neighbourhood, found by a pass over
-    the maps and applied by another: forward reads the input twice, writes and reads the
-    difference twice, and writes the output. Backward sums output times gradient over
-    the neighbourhood, applies it, and does both again for the mean. The deviations are
-    kept, and the output, by what reads it next if anything does.
+    Both statistics are one value per position, taken over all channels and a window. Each takes one
+    pass to compute and one to apply, in forward and in backward. The deviations are saved. The next
+    operator saves the output, if there is one.
 
-    Sums over maps need no neighbour. Of those a place reads two numbers of each place
-    around it: the mean's, and, when that is applied there, the deviation's. They
-    therefore take two halo exchanges.
+    Only the sums over channels cross rank boundaries. The deviation depends on the mean, so there
+    are two halo exchanges of one value per position.
     """
-    elements, places = maps.elements, maps.height * maps.width
-    saved = 2.0 * (places + (elements if keeps_output else 0))
-    sliding = _sliding(Window(_CONTRAST), replace(maps, channels=2), maps)
+    elements, num_positions = feature_map.elements, feature_map.height * feature_map.width
+    saved_bytes = 2.0 * (num_positions + (elements if saves_output else 0))
+    sliding_window = _build_sliding_window(
+        Window(_CONTRAST_WINDOW), replace(feature_map, channels=2), feature_map
+    )
     operator = Elementwise(
         "contrast",
-        forward_bytes=2.0 * (6 * elements + 4 * places),
-        backward_bytes=2.0 * (8 * elements + 5 * places),
-        kept_bytes=saved,
+        forward_bytes=2.0 * (6 * elements + 4 * num_positions),
+        backward_bytes=2.0 * (8 * elements + 5 * num_positions),
+        activation_bytes=saved_bytes,
         launches=(4, 4),
-        function=Contrast(_CONTRAST),
-        split=Split.PLACES,
-        sliding=sliding._replace(passes=2),
+        function=Contrast(_CONTRAST_WINDOW),
+        split=Split.SPATIAL,
+        sliding_window=sliding_window._replace(num_passes=2),
     )
-    return Path(maps).then(operator)
+    return LayerBuilder(feature_map).append(operator)
 
 
-def _sliding(window: Window, inputs: Maps, outputs: Maps) -> Sliding:
-    read, written = ((maps.height, maps.width) for maps in (inputs, outputs))
-    return Sliding(window, inputs.channels, read, written)
+def _build_sliding_window(
+    window: Window, input_shape: FeatureMapShape, output_shape: FeatureMapShape
+) -> SlidingWindow:
+    input_size, output_size = (
+        (feature_map.height, feature_map.width) for feature_map in (input_shape, output_shape)
+    )
+    return SlidingWindow(window, input_shape.channels, input_size, output_size)

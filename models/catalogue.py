@@ -1,11 +1,9 @@
-"""Models by name, and what a plan may change about them.
+"""Build models by name, with the overrides that a plan allows.
 
-    build("gpt2", {"layers": 24})
-    build("gpt", {"layers": 2, "hidden": 64, "heads": 4, "sequence_length": 128,
-                  "vocabulary": 1000})
-    build("mine", {"family": "mlp", "widths": [784, 512, 10]})
+    create_model("gpt2", {"layers": 24})
+    create_model("custom", {"family": "mlp", "widths": [784, 512, 10]})
 
-A name is a published model or a family; a family wants all its dimensions.
+A name is either a published model or a family. A family needs all its dimensions.
 """
 
 from __future__ import annotations
@@ -15,19 +13,19 @@ from dataclasses import dataclass
 from difflib import get_close_matches
 from typing import Literal, get_args
 
-from rehearsal.models.convolutional.joined_norms import with_joined_norms
+from rehearsal.models.convolutional.norm_fusion import fuse_batch_norms
+from rehearsal.models.dlrm import fuse_interaction
 from rehearsal.models.kernel_names import CELL_KERNELS, NORM_KERNELS, NormKernels
-from rehearsal.models.lstm import LstmShape, lstm, with_cells
-from rehearsal.models.mlp import mlp
+from rehearsal.models.lstm import LstmShape, apply_lstm_kernels, build_lstm
+from rehearsal.models.mlp import build_mlp
 from rehearsal.models.model import Model
-from rehearsal.models.networks import NETWORKS
+from rehearsal.models.non_transformers import NON_TRANSFORMERS
 from rehearsal.models.open_weights import OPEN_WEIGHTS
-from rehearsal.models.overrides import integer, refuse_unknown, require
-from rehearsal.models.published import PUBLISHED
-from rehearsal.models.recommendation import with_own_kernel
+from rehearsal.models.overrides import check_allowed_keys, check_integer, check_required_keys
+from rehearsal.models.published import PUBLISHED_TRANSFORMERS
 from rehearsal.models.transformer import Family as TransformerFamily
-from rehearsal.models.transformer import transformer
-from rehearsal.models.transformer_overrides import free_shape, needed_keys, replaced_shape
+from rehearsal.models.transformer import build_transformer
+from rehearsal.models.transformer_overrides import build_custom_shape, override_shape, required_keys
 from rehearsal.models.transformer_shape import Kernels as TransformerKernels
 
 MLP_KEYS = ("widths",)
@@ -36,8 +34,8 @@ LSTM_KEYS = ("layers", "hidden", "sequence_length", "vocabulary")
 Family = Literal[TransformerFamily, "mlp", "lstm"]
 Kernels = Literal[TransformerKernels, "liger", NormKernels]
 """Whose kernels do what is between products; no network has them all."""
-NEEDED_KEYS: Mapping[Family, tuple[str, ...]] = {
-    **{family: needed_keys(family) for family in get_args(TransformerFamily)},
+REQUIRED_KEYS: Mapping[Family, tuple[str, ...]] = {
+    **{family: required_keys(family) for family in get_args(TransformerFamily)},
     "mlp": MLP_KEYS,
     "lstm": LSTM_KEYS,
 }
@@ -45,24 +43,22 @@ NEEDED_KEYS: Mapping[Family, tuple[str, ...]] = {
 
 FAMILIES = get_args(Family)
 
-_TRANSFORMERS = {record.name: record for record in (*PUBLISHED, *OPEN_WEIGHTS)}
+_TRANSFORMERS = {record.name: record for record in (*PUBLISHED_TRANSFORMERS, *OPEN_WEIGHTS)}
 
 
 class UnknownModel(ValueError):  # noqa: N818 - the plan names no such model
-    """A name that is neither a published model nor a family."""
+    """The name is neither a published model nor a family."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Description:
-    """What a catalogue lists about a model.
+class ModelDescription:
+    """The catalogue entry of a model.
 
     Fields:
-        name: as a plan writes it.
-        family: such as `gpt`, `mlp` or `convolutional`.
-        parameters: trainable parameters, tied weights once [1].
-        layers: layers that a pipeline may divide [1].
-        tokens_per_sample: sequence length, or 1 for an image [1].
-        source: where the dimensions were read.
+        parameters: Trainable parameters, counting tied weights once.
+        layers: Blocks that are distributed over pipeline stages.
+        tokens_per_sample: Sequence length, or 1 for an image.
+        source: Where the dimensions come from.
     """
 
     name: str
@@ -73,54 +69,53 @@ class Description:
     source: str
 
 
-def names() -> tuple[str, ...]:
-    """Published names that `build` knows; families are in `FAMILIES`."""
-    return (*NETWORKS, *_TRANSFORMERS)
+def model_names() -> tuple[str, ...]:
+    """Return the names of all published models, without the families."""
+    return (*NON_TRANSFORMERS, *_TRANSFORMERS)
 
 
 def is_published(name: str) -> bool:
-    """Whether `build` knows the name, and it is no family."""
-    return name in _TRANSFORMERS or name in NETWORKS
+    """Return whether `name` is a published model."""
+    return name in _TRANSFORMERS or name in NON_TRANSFORMERS
 
 
-def build(name: str, overrides: Mapping[str, object] | None = None) -> Model:
-    """Model `name` with some of its dimensions replaced.
+def create_model(name: str, overrides: Mapping[str, object] | None = None) -> Model:
+    """Build the model `name` with some of its dimensions overridden.
 
     Args:
-        name: a published name, a family, or any label beside a `family` override.
-        overrides: `TRANSFORMER_KEYS` of `rehearsal.models.transformer_overrides`,
-            `MLP_KEYS`, `LSTM_KEYS` or `IMAGE_KEYS`, by name.
+        name: A published model, a family, or any label if `family` is overridden.
+        overrides: Values of `TRANSFORMER_KEYS`, `MLP_KEYS`, `LSTM_KEYS` or `IMAGE_KEYS`.
 
     Raises:
-        UnknownModel: for a name that nothing matches; it suggests the nearest.
-        ValueError: for an override that is not allowed or does not fit.
+        UnknownModel: Nothing matches the name. The message suggests close matches.
+        ValueError: An override is not allowed or is invalid.
     """
-    changes = dict(overrides or {})
-    family = changes.pop("family", name if name in FAMILIES else None)
+    remaining = dict(overrides or {})
+    family = remaining.pop("family", name if name in FAMILIES else None)
     if family is not None:
         if is_published(name):
             raise ValueError(f"family: {name} is a catalogue model; remove family")
-        return _free(name, family, changes)
+        return _build_custom_model(name, family, remaining)
     if name in _TRANSFORMERS:
-        shape = replaced_shape(name, _TRANSFORMERS[name].shape, changes)
-        return transformer(name, shape)
-    if name not in NETWORKS:
-        raise UnknownModel(_unknown(name))
-    network, kernels = NETWORKS[name], changes.pop("kernels", None)
-    refuse_unknown(name, changes, allowed=network.overrides)
-    model = network.build(**{key: integer(key, changes[key]) for key in changes})
-    return model if kernels is None else _with_kernels(model, kernels)
+        shape = override_shape(name, _TRANSFORMERS[name].shape, remaining)
+        return build_transformer(name, shape)
+    if name not in NON_TRANSFORMERS:
+        raise UnknownModel(_unknown_model_message(name))
+    entry, kernels = NON_TRANSFORMERS[name], remaining.pop("kernels", None)
+    check_allowed_keys(name, remaining, allowed=entry.allowed_overrides)
+    model = entry.build(**{key: check_integer(key, remaining[key]) for key in remaining})
+    return model if kernels is None else _apply_kernels(model, kernels)
 
 
-def describe(name: str) -> Description:
-    """Catalogue entry of the published model `name`."""
-    model = build(name)
+def describe_model(name: str) -> ModelDescription:
+    """Return the catalogue entry of a published model."""
+    model = create_model(name)
     if name in _TRANSFORMERS:
         family: str = _TRANSFORMERS[name].shape.family
         source = _TRANSFORMERS[name].source
     else:
-        family, source = model.family, NETWORKS[name].source
-    return Description(
+        family, source = model.family, NON_TRANSFORMERS[name].source
+    return ModelDescription(
         name=name,
         family=family,
         parameters=model.parameters,
@@ -130,51 +125,57 @@ def describe(name: str) -> Description:
     )
 
 
-def _with_kernels(model: Model, kernels: object) -> Model:
-    """A network that is no transformer, with the kernels that a plan names."""
+def _apply_kernels(model: Model, kernels: object) -> Model:
+    """Apply a plan's `kernels` key to a model that is not a transformer."""
     if model.family == "lstm":
         if kernels not in CELL_KERNELS:
-            known = ", ".join(CELL_KERNELS)
-            raise ValueError(f"kernels: recurrent models support {known}")
-        return with_cells(model, kernels)
+            supported = ", ".join(CELL_KERNELS)
+            raise ValueError(f"kernels: recurrent models support {supported}")
+        return apply_lstm_kernels(model, kernels)
     if model.family == "recommendation":
         if kernels != "library":
             raise ValueError("kernels: recommendation models support only library")
-        return with_own_kernel(model)
+        return fuse_interaction(model)
     if model.family != "convolutional":
         raise ValueError(f"kernels: does not apply to {model.name}")
     if kernels not in NORM_KERNELS:
-        known = ", ".join(NORM_KERNELS)
-        raise ValueError(f"kernels: convolutional models support {known}")
-    return with_joined_norms(model, kernels)
+        supported = ", ".join(NORM_KERNELS)
+        raise ValueError(f"kernels: convolutional models support {supported}")
+    return fuse_batch_norms(model, kernels)
 
 
-def _free(name: str, family: object, changes: dict[str, object]) -> Model:
-    """A model of `family` whose dimensions are all in `changes`."""
+def _build_custom_model(name: str, family: object, overrides: dict[str, object]) -> Model:
+    """Build a model of `family` whose dimensions all come from `overrides`."""
     if family not in FAMILIES:
         raise ValueError(f"family: {family!r} is not one of {', '.join(FAMILIES)}")
     if family == "mlp":
-        refuse_unknown("mlp", changes, allowed=MLP_KEYS)
-        require("mlp", changes, MLP_KEYS)
-        return mlp(_widths(changes["widths"]), name)
+        check_allowed_keys("mlp", overrides, allowed=MLP_KEYS)
+        check_required_keys("mlp", overrides, MLP_KEYS)
+        return build_mlp(_parse_widths(overrides["widths"]), name)
     if family == "lstm":
-        kernels = changes.pop("kernels", None)
-        refuse_unknown("lstm", changes, allowed=LSTM_KEYS)
-        require("lstm", changes, LSTM_KEYS)
-        layers, hidden, steps, vocabulary = (integer(key, changes[key]) for key in LSTM_KEYS)
-        model = lstm(name, LstmShape(layers, hidden, steps, vocabulary))
-        return model if kernels is None else _with_kernels(model, kernels)
-    return transformer(name, free_shape(str(family), changes))
+        kernels = overrides.pop("kernels", None)
+        check_allowed_keys("lstm", overrides, allowed=LSTM_KEYS)
+        check_required_keys("lstm", overrides, LSTM_KEYS)
+        layers, hidden, steps, vocabulary = (
+            check_integer(key, overrides[key]) for key in LSTM_KEYS
+        )
+        model = build_lstm(name, LstmShape(layers, hidden, steps, vocabulary))
+        return model if kernels is None else _apply_kernels(model, kernels)
+    return build_transformer(name, build_custom_shape(str(family), overrides))
 
 
-def _widths(value: object) -> tuple[int, ...]:
+def _parse_widths(value: object) -> tuple[int, ...]:
     if isinstance(value, str) or not isinstance(value, Sequence):
         raise ValueError(f"widths: {value!r} is not a list such as [784, 512, 10]")  # noqa: TRY004
-    return tuple(integer("widths", width) for width in value)
+    return tuple(check_integer("widths", width) for width in value)
 
 
-def _unknown(name: str) -> str:
-    known = (*names(), *FAMILIES)
-    near = get_close_matches(name, known, n=3, cutoff=0.7)
-    hint = f"nearest: {', '.join(near)}" if near else f"known: {', '.join(known)}"
+def _unknown_model_message(name: str) -> str:
+    known_names = (*model_names(), *FAMILIES)
+    close_matches = get_close_matches(name, known_names, n=3, cutoff=0.7)
+    hint = (
+        f"nearest: {', '.join(close_matches)}"
+        if close_matches
+        else f"known: {', '.join(known_names)}"
+    )
     return f"model: unknown model {name!r}; {hint}"

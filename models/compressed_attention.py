@@ -1,20 +1,20 @@
-"""Attention over a window of tokens and over compressed keys (DeepSeek-V4).
+"""Attention over a sliding window and compressed keys (DeepSeek-V4).
 
-All heads share one vector a token as key and value. Beside the last w tokens a query
-meets vectors that stand for m tokens each: all of them where m is large, and a chosen k
-where it is small. Over s tokens that leaves of the causal triangle
+All heads share one vector per token as key and value. A query attends to the last w tokens, and to
+compressed vectors of m tokens each: to all of them if m is large, and to the top k if m is small.
+For s tokens, the fraction of the causal triangle is
 
     1 - (1 - w / s)² + (1 - (1 - k m / s)²) / m
 
-What heads give is projected group by group to a narrow vector, and that to the stream.
+The head outputs are projected in groups to a low rank, and then to the hidden size.
 
-The residual stream is several: each half of a block reads a mixture of them, and writes
-to all, with weights that a product gives (hyper-connections).
+There are several residual streams (hyper-connections). Each sublayer reads a weighted sum of them
+and writes to all, with weights from a linear layer.
 
-Limits: no tensor rank divides these blocks.
+Limits: these blocks do not support tensor parallelism.
 
-Source: the tensors, those of DeepseekV4ForCausalLM of huggingface/transformers, which
-the tests count; Zhu et al., Hyper-Connections, arXiv:2409.19606, from memory.
+Source: the tensors of DeepseekV4ForCausalLM in huggingface/transformers, which the tests count; Zhu
+et al., Hyper-Connections, arXiv:2409.19606, from memory.
 """
 
 from __future__ import annotations
@@ -23,110 +23,130 @@ from dataclasses import replace
 
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.functions import Normalisation
-from rehearsal.models.key_choice import KeyScores
 from rehearsal.models.operators import Elementwise, Linear, Operator
-from rehearsal.models.transformer_elements import norm_of, vectors
-from rehearsal.models.transformer_shape import Compression, TransformerShape
+from rehearsal.models.sparse_indexer import IndexerScores
+from rehearsal.models.transformer_elementwise import build_norm, build_parameter
+from rehearsal.models.transformer_shape import CompressedAttentionShape, TransformerShape
 
 OUTPUT_GROUPS = "output groups"
 """Name of an operator that no tensor rank divides."""
 
 
-def compressed_attention(shape: TransformerShape, compression: Compression) -> tuple[Operator, ...]:
-    """Queries, the shared vector, its compression, attention, and both projections."""
-    tokens, hidden, width = shape.sequence_length, shape.hidden, shape.head
-    rank, heads = compression.query_rank, shape.heads * width
-    narrow = compression.output_groups * compression.output_rank
-    groups = Linear(OUTPUT_GROUPS, tokens, heads // compression.output_groups, narrow, bias=False)
+def build_compressed_attention(
+    shape: TransformerShape, compression: CompressedAttentionShape
+) -> tuple[Operator, ...]:
+    """Build the projections, the KV compressor and the attention kernel."""
+    seq_len, hidden, head_dim = shape.sequence_length, shape.hidden, shape.head_dim
+    rank, query_features = compression.query_rank, shape.heads * head_dim
+    low_rank_features = compression.output_groups * compression.output_rank
+    grouped_projection = Linear(
+        OUTPUT_GROUPS,
+        seq_len,
+        query_features // compression.output_groups,
+        low_rank_features,
+        bias=False,
+    )
     attention = FlashAttention(
         "attention",
         shape.heads,
-        tokens,
-        width,
+        seq_len,
+        head_dim,
         is_causal=True,
         kv_heads=1,
-        kept=_kept(shape, compression),
+        window_fraction=_attended_fraction(shape, compression),
     )
     return (
-        Linear("q", tokens, hidden, rank, bias=False),
-        norm_of("q norm", tokens * rank, rank, Normalisation("rms", rank)),
-        Linear("q up", tokens, rank, heads, bias=False),
-        Linear("kv", tokens, hidden, width, bias=False, keeps_input=False),
-        norm_of("kv norm", tokens * width, width, Normalisation("rms", width)),
-        *(_compressor(shape, compression) if compression.rate else ()),
-        vectors("sinks", shape.heads),
+        Linear("q", seq_len, hidden, rank, bias=False),
+        build_norm("q norm", seq_len * rank, rank, Normalisation("rms", rank)),
+        Linear("q up", seq_len, rank, query_features, bias=False),
+        Linear("kv", seq_len, hidden, head_dim, bias=False, saves_input=False),
+        build_norm("kv norm", seq_len * head_dim, head_dim, Normalisation("rms", head_dim)),
+        *(_build_compressor(shape, compression) if compression.compression_ratio else ()),
+        build_parameter("sinks", shape.heads),
         attention,
-        groups,
-        Linear("projection", tokens, narrow, hidden, bias=False),
+        grouped_projection,
+        Linear("projection", seq_len, low_rank_features, hidden, bias=False),
     )
 
 
-def _kept(shape: TransformerShape, compression: Compression) -> float:
-    """What a query meets, over all tokens before it [1]."""
-    tokens, rate = shape.sequence_length, compression.rate
-    kept = 1 - max(1 - shape.window / tokens, 0) ** 2
+def _attended_fraction(shape: TransformerShape, compression: CompressedAttentionShape) -> float:
+    """Return the fraction of the causal triangle that the queries attend to."""
+    seq_len, rate = shape.sequence_length, compression.compression_ratio
+    window_fraction = 1 - max(1 - shape.window / seq_len, 0) ** 2
     if not rate:
-        return min(kept, 1.0)
-    chosen = compression.chosen * rate or tokens
-    return min(kept + (1 - max(1 - chosen / tokens, 0) ** 2) / rate, 1.0)
+        return min(window_fraction, 1.0)
+    selected_tokens = compression.top_k * rate or seq_len
+    return min(window_fraction + (1 - max(1 - selected_tokens / seq_len, 0) ** 2) / rate, 1.0)
 
 
-def _compressor(shape: TransformerShape, compression: Compression) -> tuple[Operator, ...]:
-    """Vectors for several tokens, and the choice among them where there is one.
-
-    Where it is made, neighbouring vectors overlap, which takes twice as many features.
-    """
-    width, indexer = shape.head, compression.indexer
-    if indexer is None:
-        return _compressed("compressor", shape, compression.rate, width, width)
-    tokens, rate, inner = shape.sequence_length, compression.rate, indexer.width
-    queries, rank = indexer.heads * inner, compression.query_rank
-    weights = Linear("index weights", tokens, shape.hidden, indexer.heads, bias=False)
-    return (
-        *_compressed("compressor", shape, rate, 2 * width, width),
-        *_compressed("index compressor", shape, rate, 2 * inner, inner),
-        Linear("index queries", tokens, rank, queries, bias=False, keeps_input=False),
-        replace(weights, keeps_input=False),
-        KeyScores("index scores", indexer.heads, tokens, inner, compression.chosen, rate),
-    )
-
-
-def _compressed(
-    name: str, shape: TransformerShape, rate: int, features: int, width: int
+def _build_compressor(
+    shape: TransformerShape, compression: CompressedAttentionShape
 ) -> tuple[Operator, ...]:
-    tokens, hidden = shape.sequence_length, shape.hidden
-    return (
-        Linear(name, tokens, hidden, 2 * features, bias=False, keeps_input=False),
-        vectors(f"{name} places and norm", rate * features + width),
-    )
+    """Build the KV compressor and, if there is one, the top-k indexer.
 
-
-def streams(name: str, shape: TransformerShape) -> tuple[Operator, ...]:
-    """Mixing of n streams before and after a half of a block.
-
-    Reads them for their weights, again for their mixture, and again with the result to
-    write them: 4 n + 2 numbers a feature.
+    With an indexer, neighbouring compressed vectors overlap, which doubles the features.
     """
-    count, tokens, hidden = shape.streams, shape.sequence_length, shape.hidden
-    elements = tokens * hidden
+    head_dim, indexer = shape.head_dim, compression.indexer
+    if indexer is None:
+        return _build_compressor_projection(
+            "compressor", shape, compression.compression_ratio, head_dim, head_dim
+        )
+    seq_len, rate, index_head_dim = (
+        shape.sequence_length,
+        compression.compression_ratio,
+        indexer.head_dim,
+    )
+    query_features, rank = indexer.heads * index_head_dim, compression.query_rank
+    head_weights = Linear("index weights", seq_len, shape.hidden, indexer.heads, bias=False)
     return (
-        Linear(f"{name} weights", tokens, count * hidden, count**2 + 2 * count),
-        vectors(f"{name} scales", 3),
-        Elementwise(
-            name,
-            forward_bytes=2.0 * (3 * count + 2) * elements,
-            backward_bytes=4.0 * (3 * count + 2) * elements,
-            kept_bytes=2.0 * elements,
+        *_build_compressor_projection("compressor", shape, rate, 2 * head_dim, head_dim),
+        *_build_compressor_projection(
+            "index compressor", shape, rate, 2 * index_head_dim, index_head_dim
+        ),
+        Linear("index queries", seq_len, rank, query_features, bias=False, saves_input=False),
+        replace(head_weights, saves_input=False),
+        IndexerScores(
+            "index scores", indexer.heads, seq_len, index_head_dim, compression.top_k, rate
         ),
     )
 
 
-def last_streams(shape: TransformerShape) -> tuple[Operator, ...]:
-    """Their mixture after the last block."""
-    count, tokens, hidden = shape.streams, shape.sequence_length, shape.hidden
-    moved = 2.0 * (count + 1) * tokens * hidden
+def _build_compressor_projection(
+    name: str, shape: TransformerShape, rate: int, features: int, head_dim: int
+) -> tuple[Operator, ...]:
+    seq_len, hidden = shape.sequence_length, shape.hidden
     return (
-        Linear("stream weights", tokens, count * hidden, count),
-        vectors("stream scale", 1),
-        Elementwise("streams", moved, 2 * moved),
+        Linear(name, seq_len, hidden, 2 * features, bias=False, saves_input=False),
+        build_parameter(f"{name} places and norm", rate * features + head_dim),
+    )
+
+
+def build_hyper_connections(name: str, shape: TransformerShape) -> tuple[Operator, ...]:
+    """Build the mixing of n residual streams before and after a sublayer.
+
+    The streams are read for the mixing weights, for the mixture, and for the update, which also
+    writes them: 4 n + 2 values per feature.
+    """
+    num_streams, seq_len, hidden = shape.streams, shape.sequence_length, shape.hidden
+    elements = seq_len * hidden
+    return (
+        Linear(f"{name} weights", seq_len, num_streams * hidden, num_streams**2 + 2 * num_streams),
+        build_parameter(f"{name} scales", 3),
+        Elementwise(
+            name,
+            forward_bytes=2.0 * (3 * num_streams + 2) * elements,
+            backward_bytes=4.0 * (3 * num_streams + 2) * elements,
+            activation_bytes=2.0 * elements,
+        ),
+    )
+
+
+def build_stream_merge(shape: TransformerShape) -> tuple[Operator, ...]:
+    """Build the merge of the residual streams after the last block."""
+    num_streams, seq_len, hidden = shape.streams, shape.sequence_length, shape.hidden
+    bytes_accessed = 2.0 * (num_streams + 1) * seq_len * hidden
+    return (
+        Linear("stream weights", seq_len, num_streams * hidden, num_streams),
+        build_parameter("stream scale", 1),
+        Elementwise("streams", bytes_accessed, 2 * bytes_accessed),
     )

@@ -1,13 +1,13 @@
-"""What a decoder's block has beside that of a network without an encoder.
+"""The cross-attention of an encoder-decoder's decoder block.
 
-Tokens of the target meet all of the source: queries come from the block before, keys
-and values from what the encoder gave, which every block reads and passes on.
+Queries come from the previous block. Keys and values come from the encoder output, which every
+decoder block reads and passes on.
 
-Assumes: attention of t target tokens over s source tokens costs as much as a square of
-equally many scores.
+Assumes: attention of t target tokens to s source tokens costs as much as self-attention with the
+same number of scores.
 
-Limits: the first block looks up the target in the table of the source; that a pipeline
-then has two copies, whose gradients are summed, costs nothing here.
+Limits: the first decoder block reuses the encoder's embedding table. The all-reduce between its two
+copies in a pipeline is not modelled.
 
 Source: T5, arXiv:1910.10683, section 2.1, from memory; its tensors are those of
 huggingface/transformers.
@@ -19,49 +19,57 @@ from collections.abc import Iterable
 from dataclasses import replace
 from math import sqrt
 
-from rehearsal.models.attention import core_attention, project, qkv_layout
+from rehearsal.models.attention import (
+    build_core_attention,
+    build_output_projection,
+    build_qkv_layout,
+)
 from rehearsal.models.operators import Linear, Operator, Split
-from rehearsal.models.transformer_elements import norm, residual
+from rehearsal.models.transformer_elementwise import build_hidden_norm, build_residual
 from rehearsal.models.transformer_shape import TransformerShape
 
 
-def cross_attention(shape: TransformerShape) -> tuple[Operator, ...]:
-    """Norm, attention over the source, and residual addition."""
-    tokens, hidden, traits = shape.sequence_length, shape.hidden, shape.traits
-    width, has_bias = shape.heads * shape.head, traits.qkv_bias
-    every = replace(shape, variant=replace(traits, is_causal=False, is_rotary=False))
-    source = shape.encoder_length or tokens
-    square = replace(every, sequence_length=round(sqrt(source * tokens)))
+def build_cross_attention(shape: TransformerShape) -> tuple[Operator, ...]:
+    """Build the norm, the cross-attention and the residual addition."""
+    target_length, hidden, traits = shape.sequence_length, shape.hidden, shape.traits
+    query_features, has_bias = shape.heads * shape.head_dim, traits.qkv_bias
+    bidirectional = replace(shape, variant=replace(traits, is_causal=False, is_rotary=False))
+    source_length = shape.encoder_length or target_length
+    scores_shape = replace(
+        bidirectional, sequence_length=round(sqrt(source_length * target_length))
+    )
     # Queries are the target's; keys and values are the source's.
-    mean = replace(every, sequence_length=round((tokens + 2 * source) / 3))
-    return prefixed(
+    layout_shape = replace(
+        bidirectional, sequence_length=round((target_length + 2 * source_length) / 3)
+    )
+    return prefix_names(
         "cross",
         (
-            norm("attention norm", shape),
-            Linear("q", tokens, hidden, width, bias=has_bias, split=Split.COLUMN),
+            build_hidden_norm("attention norm", shape),
+            Linear("q", target_length, hidden, query_features, bias=has_bias, split=Split.COLUMN),
             Linear(
                 "kv",
-                source,
+                source_length,
                 hidden,
-                2 * width,
+                2 * query_features,
                 bias=has_bias,
                 split=Split.COLUMN,
-                # All blocks read the same, which the first of them keeps.
-                keeps_input=shape.side == "first target",
-                parts=(width, width),
-                is_apart=shape.multiplies_apart,
+                # All blocks read the same encoder output, so only the first saves it.
+                saves_input=shape.side == "first target",
+                split_sizes=(query_features, query_features),
+                is_unfused=shape.has_unfused_qkv,
             ),
-            qkv_layout(mean, 3 * width),
-            *core_attention(square, shape.head, shape.value),
-            *project(shape, shape.heads * shape.value),
-            residual("attention residual", shape),
+            build_qkv_layout(layout_shape, 3 * query_features),
+            *build_core_attention(scores_shape, shape.head_dim, shape.v_head_dim),
+            *build_output_projection(shape, shape.heads * shape.v_head_dim),
+            build_residual("attention residual", shape),
         ),
     )
 
 
-def prefixed(word: str, operators: Iterable[Operator]) -> tuple[Operator, ...]:
-    """Operators with a word before their names."""
+def prefix_names(prefix: str, operators: Iterable[Operator]) -> tuple[Operator, ...]:
+    """Return the operators with `prefix` before their names."""
     return tuple(
-        replace(op, name=f"{word} {op.name}")  # type: ignore[type-var]  # all are
+        replace(op, name=f"{prefix} {op.name}")  # type: ignore[type-var]  # all are
         for op in operators
     )

@@ -1,7 +1,7 @@
-"""The feed-forward part of a transformer block: plain, gated, or a mixture of experts.
+"""The feed-forward sublayer of a transformer: dense, gated or mixture of experts.
 
-Limits: a router's scores are in fp32; auxiliary losses and groups of experts cost
-nothing; a correction bias that is set and not trained is no parameter.
+Limits: router scores are in fp32. Auxiliary losses and group-limited routing are free. An untrained
+correction bias does not count as a parameter.
 """
 
 from __future__ import annotations
@@ -10,192 +10,200 @@ from math import ceil
 
 from rehearsal.models.functions import Addition, Routing
 from rehearsal.models.kernel_bytes import TRANSFORMERS_COMBINE, TRANSFORMERS_DISPATCH
-from rehearsal.models.mixture import ExpertLinear, TokenExchange
+from rehearsal.models.moe import ExpertLinear, TokenExchange
 from rehearsal.models.operators import Elementwise, Linear, Operator, Split
-from rehearsal.models.transformer_elements import activation, gate, norm, norm_of, vectors
-from rehearsal.models.transformer_shape import Experts, TransformerShape
+from rehearsal.models.transformer_elementwise import (
+    build_activation,
+    build_hidden_norm,
+    build_norm,
+    build_parameter,
+    build_swiglu,
+)
+from rehearsal.models.transformer_shape import MoeShape, TransformerShape
 
 _ROUTING_LAUNCHES = (6, 4)
 _GROUPED_ROUTING_LAUNCHES = (19, 13)
 """Of the fp32 routers in transformers, which first choose groups of experts."""
 
 
-def feed_forward(shape: TransformerShape, *, keeps_input: bool = True) -> tuple[Operator, ...]:
-    """The two matrices and what is between them.
-
-    Args:
-        shape: of the transformer.
-        keeps_input: whether no other operator keeps the same input.
-    """
-    return _dense(shape, shape.feed_forward, "", keeps_input=keeps_input)
+def build_feed_forward(
+    shape: TransformerShape, *, saves_input: bool = True
+) -> tuple[Operator, ...]:
+    """Build a dense MLP. Clear `saves_input` if another operator saves its input."""
+    return _build_dense_mlp(shape, shape.feed_forward, "", saves_input=saves_input)
 
 
-def _dense(
-    shape: TransformerShape, inner: int, prefix: str, *, keeps_input: bool
+def _build_dense_mlp(
+    shape: TransformerShape, ffn_hidden: int, prefix: str, *, saves_input: bool
 ) -> tuple[Operator, ...]:
     if shape.traits.is_gated:
-        return _gated(shape, inner, prefix, keeps_input=keeps_input)
-    tokens, hidden = shape.sequence_length, shape.hidden
+        return _build_gated_mlp(shape, ffn_hidden, prefix, saves_input=saves_input)
+    seq_len, hidden = shape.sequence_length, shape.hidden
     bias = shape.traits.feed_forward_bias
-    code = shape.transformers_code
-    is_relu = code is not None and code.activation == "relu"
+    hf_impl = shape.hf_implementation
+    is_relu = hf_impl is not None and hf_impl.activation == "relu"
     return (
         Linear(
             f"{prefix}fc1",
-            tokens,
+            seq_len,
             hidden,
-            inner,
+            ffn_hidden,
             bias=bias,
             split=Split.COLUMN,
-            keeps_input=keeps_input,
+            saves_input=saves_input,
             casts_gradient=False,
         ),
-        activation(f"{prefix}gelu", tokens * inner, Split.INNER, shape),
+        build_activation(f"{prefix}gelu", seq_len * ffn_hidden, Split.INNER, shape),
         Linear(
             f"{prefix}fc2",
-            tokens,
-            inner,
+            seq_len,
+            ffn_hidden,
             hidden,
             bias=bias,
             split=Split.ROW,
-            keeps_input=not is_relu,
+            saves_input=not is_relu,
         ),
     )
 
 
-def _gated(
-    shape: TransformerShape, inner: int, prefix: str, *, keeps_input: bool
+def _build_gated_mlp(
+    shape: TransformerShape, ffn_hidden: int, prefix: str, *, saves_input: bool
 ) -> tuple[Operator, ...]:
-    tokens, hidden = shape.sequence_length, shape.hidden
+    seq_len, hidden = shape.sequence_length, shape.hidden
     bias = shape.traits.feed_forward_bias
     return (
         Linear(
             f"{prefix}gate up",
-            tokens,
+            seq_len,
             hidden,
-            2 * inner,
+            2 * ffn_hidden,
             bias=bias,
             split=Split.COLUMN,
-            keeps_input=keeps_input,
-            parts=(inner, inner),
-            is_apart=shape.gates_apart,
+            saves_input=saves_input,
+            split_sizes=(ffn_hidden, ffn_hidden),
+            is_unfused=shape.has_unfused_gate_up,
             casts_gradient=False,
         ),
-        gate(f"{prefix}swiglu", tokens, inner, shape),
-        Linear(f"{prefix}down", tokens, inner, hidden, bias=bias, split=Split.ROW),
+        build_swiglu(f"{prefix}swiglu", seq_len, ffn_hidden, shape),
+        Linear(f"{prefix}down", seq_len, ffn_hidden, hidden, bias=bias, split=Split.ROW),
     )
 
 
-def mixture(shape: TransformerShape, experts: Experts) -> tuple[Operator, ...]:
-    """Router, dispatch, experts, combine, and the shared experts beside them.
+def build_moe(shape: TransformerShape, experts: MoeShape) -> tuple[Operator, ...]:
+    """Build the router, dispatch, routed experts, combine and shared experts.
 
-    The router keeps the input for all that read it.
+    The router saves the input on behalf of all operators that read it.
     """
-    tokens, hidden = shape.sequence_length, shape.hidden
-    copies, capacity = experts.top_k, experts.capacity_factor
-    width = experts.latent or hidden
-    exchanged = (tokens, width, copies, experts.experts, capacity)
+    seq_len, hidden = shape.sequence_length, shape.hidden
+    top_k, capacity_factor = experts.top_k, experts.capacity_factor
+    expert_input_features = experts.latent or hidden
+    exchange_dims = (seq_len, expert_input_features, top_k, experts.experts, capacity_factor)
     bias = shape.traits.feed_forward_bias
-    down = Linear("latent down", tokens, hidden, width, bias=bias, keeps_input=False)
-    up = Linear("latent up", tokens, width, hidden, bias=bias)
-    code = shape.transformers_code
-    upcast = tokens * hidden if code and code.has_fp32_router else 0
-    dispatch = TRANSFORMERS_DISPATCH if code else None
-    combine = TRANSFORMERS_COMBINE if code else None
+    latent_down = Linear(
+        "latent down", seq_len, hidden, expert_input_features, bias=bias, saves_input=False
+    )
+    latent_up = Linear("latent up", seq_len, expert_input_features, hidden, bias=bias)
+    hf_impl = shape.hf_implementation
+    upcast_elements = seq_len * hidden if hf_impl and hf_impl.has_fp32_router else 0
+    dispatch_cost = TRANSFORMERS_DISPATCH if hf_impl else None
+    combine_cost = TRANSFORMERS_COMBINE if hf_impl else None
     return (
-        Linear("router", tokens, hidden, experts.experts, bias=experts.has_bias),
-        _routing(tokens * experts.experts, upcast, Routing(experts.experts, copies)),
-        *((down,) if experts.latent else ()),
-        TokenExchange("dispatch", "dispatch", *exchanged, unfused=dispatch),
-        *_routed(shape, experts, width),
-        TokenExchange("combine", "combine", *exchanged, unfused=combine),
-        *(_latent_norm(tokens, width) if experts.has_latent_norm else ()),
-        *((up,) if experts.latent else ()),
-        *(_norms(shape, experts) if experts.has_norms else ()),
-        *_shared(shape, experts),
+        Linear("router", seq_len, hidden, experts.experts, bias=experts.has_bias),
+        _build_routing(seq_len * experts.experts, upcast_elements, Routing(experts.experts, top_k)),
+        *((latent_down,) if experts.latent else ()),
+        TokenExchange("dispatch", "dispatch", *exchange_dims, unfused_cost=dispatch_cost),
+        *_build_routed_experts(shape, experts, expert_input_features),
+        TokenExchange("combine", "combine", *exchange_dims, unfused_cost=combine_cost),
+        *(_build_latent_norm(seq_len, expert_input_features) if experts.has_latent_norm else ()),
+        *((latent_up,) if experts.latent else ()),
+        *(_build_moe_norms(shape, experts) if experts.has_norms else ()),
+        *_build_shared_experts(shape, experts),
     )
 
 
-def _latent_norm(tokens: int, width: int) -> tuple[Operator, ...]:
-    return (norm_of("latent norm", tokens * width, width, None),)
+def _build_latent_norm(seq_len: int, latent_features: int) -> tuple[Operator, ...]:
+    return (build_norm("latent norm", seq_len * latent_features, latent_features, None),)
 
 
-def _norms(shape: TransformerShape, experts: Experts) -> tuple[Operator, ...]:
-    """Norms of what experts read and of both parts' results; scales of the router."""
+def _build_moe_norms(shape: TransformerShape, experts: MoeShape) -> tuple[Operator, ...]:
+    """Build the norms before and after the experts, and the router's scales."""
     names = ("experts norm", "experts output norm", "shared output norm")
     return (
-        *(norm(name, shape, is_cast=False) for name in names),
-        vectors("router scales", shape.hidden + experts.experts),
+        *(build_hidden_norm(name, shape, is_cast=False) for name in names),
+        build_parameter("router scales", shape.hidden + experts.experts),
     )
 
 
-def _routing(scores: int, upcast: int, function: Routing) -> Elementwise:
-    """Choice of experts from the router's scores.
+def _build_routing(num_scores: int, upcast_elements: int, function: Routing) -> Elementwise:
+    """Build the top-k selection of experts from the router scores.
 
-    To fp32 (6 bytes a score), their softmax or sigmoid (8), the largest k (4), and the
-    counting and sorting by expert, of which launches are all the cost. Backward reads
-    the kept fp32 weights and writes gradients at two bytes (10).
-
-    Args:
-        scores: of all tokens of a sample [1].
-        upcast: elements of the router's input that are saved in fp32 as well [1].
-        function: the choice.
+    Per score, forward upcasts (6 bytes), applies softmax or sigmoid (8) and takes the top k (4).
+    Counting and sorting by expert cost only launches. Backward reads the saved fp32 weights and
+    writes 16-bit gradients (10). `upcast_elements` of the router input are also saved in fp32.
     """
     return Elementwise(
         "routing",
-        forward_bytes=18.0 * scores + 6.0 * upcast,
-        backward_bytes=10.0 * scores + 6.0 * upcast,
-        kept_bytes=4.0 * (scores + upcast),
-        launches=_GROUPED_ROUTING_LAUNCHES if upcast else _ROUTING_LAUNCHES,
-        scales=False,
+        forward_bytes=18.0 * num_scores + 6.0 * upcast_elements,
+        backward_bytes=10.0 * num_scores + 6.0 * upcast_elements,
+        activation_bytes=4.0 * (num_scores + upcast_elements),
+        launches=_GROUPED_ROUTING_LAUNCHES if upcast_elements else _ROUTING_LAUNCHES,
+        scales_with_dtype=False,
         function=function,
     )
 
 
-def _routed(shape: TransformerShape, experts: Experts, width: int) -> tuple[Operator, ...]:
-    """Both products of the chosen experts, and the activation between them.
-
-    Args:
-        shape: of the transformer.
-        experts: of a block.
-        width: features of a token that is sent to them [1].
-    """
-    rows, inner = shape.sequence_length * experts.top_k, experts.expert_feed_forward
-    count, active = experts.experts, experts.top_k
-    capacity, has_bias = experts.capacity_factor, experts.has_bias
+def _build_routed_experts(
+    shape: TransformerShape, experts: MoeShape, in_features: int
+) -> tuple[Operator, ...]:
+    """Build the experts' two grouped GEMMs and the activation between them."""
+    rows, ffn_hidden = shape.sequence_length * experts.top_k, experts.expert_feed_forward
+    num_experts, top_k = experts.experts, experts.top_k
+    capacity_factor, has_bias = experts.capacity_factor, experts.has_bias
     is_gated = shape.traits.is_gated
-    up = ExpertLinear(
+    up_proj = ExpertLinear(
         "experts gate up" if is_gated else "experts up",
         rows,
-        width,
-        2 * inner if is_gated else inner,
-        count,
-        active,
+        in_features,
+        2 * ffn_hidden if is_gated else ffn_hidden,
+        num_experts,
+        top_k,
         Split.COLUMN,
-        capacity,
+        capacity_factor,
         has_bias,
     )
-    down = ExpertLinear(
-        "experts down", rows, inner, width, count, active, Split.ROW, capacity, has_bias
+    down_proj = ExpertLinear(
+        "experts down",
+        rows,
+        ffn_hidden,
+        in_features,
+        num_experts,
+        top_k,
+        Split.ROW,
+        capacity_factor,
+        has_bias,
     )
-    padded = ceil(rows * capacity)
+    padded_rows = ceil(rows * capacity_factor)
     if not is_gated:
-        return up, activation("experts gelu", padded * inner, Split.INNER, shape), down
-    return up, gate("experts swiglu", padded, inner, shape), down
+        return (
+            up_proj,
+            build_activation("experts gelu", padded_rows * ffn_hidden, Split.INNER, shape),
+            down_proj,
+        )
+    return up_proj, build_swiglu("experts swiglu", padded_rows, ffn_hidden, shape), down_proj
 
 
-def _shared(shape: TransformerShape, experts: Experts) -> tuple[Operator, ...]:
-    """Experts that every token uses, and the sum of both results."""
-    if not experts.shared:
+def _build_shared_experts(shape: TransformerShape, experts: MoeShape) -> tuple[Operator, ...]:
+    """Build the shared experts, and the addition to the routed experts' output."""
+    if not experts.shared_ffn_hidden:
         return ()
-    tokens, hidden = shape.sequence_length, shape.hidden
-    elements = tokens * hidden
-    weight = Linear("shared gate", tokens, hidden, 1, bias=False, keeps_input=False)
-    # Reads and writes once, and keeps what it scales.
+    seq_len, hidden = shape.sequence_length, shape.hidden
+    elements = seq_len * hidden
+    shared_gate = Linear("shared gate", seq_len, hidden, 1, bias=False, saves_input=False)
+    # Reads and writes once, and saves its input.
     scale = Elementwise("shared scale", 4.0 * elements, 6.0 * elements, 2.0 * elements)
     return (
-        *_dense(shape, experts.shared, "shared ", keeps_input=False),
-        *((weight, scale) if experts.has_shared_gate else ()),
-        # Reads two and writes one; its gradient goes to both as it is.
+        *_build_dense_mlp(shape, experts.shared_ffn_hidden, "shared ", saves_input=False),
+        *((shared_gate, scale) if experts.has_shared_gate else ()),
+        # Reads two tensors and writes one. Backward passes the gradient through.
         Elementwise("shared sum", 6.0 * elements, 0.0, launches=(1, 0), function=Addition()),
     )

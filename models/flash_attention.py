@@ -1,22 +1,20 @@
-"""Attention in one kernel that never stores its scores.
+"""Fused attention, which never materializes its scores.
 
-The forward multiplies queries with keys and probabilities with values tile by tile;
-the backward computes the scores again, so that it multiplies five times where the
-mathematics needs four. A causal mask skips half of the tiles.
+Forward runs two matmuls per tile. Backward recomputes the scores, so it runs five instead of four.
+A causal mask skips half of the tiles.
 
-FLOP are stated for the mathematics over the full square, as everywhere else, so that
-MFU means the same with and without this kernel; the dimensions are those executed.
+FLOP are model FLOP over the full score matrix, so that MFU means the same with and without this
+kernel. The dimensions are those that the kernel executes.
 
-Under context parallelism a device has its own queries and meets all keys, in one
-kernel or in one for the keys of each device; what the latter give is then summed.
+With context parallelism, a rank's queries attend to all keys, either in one kernel or in one kernel
+per rank whose outputs are then merged. A sliding window skips the same fraction of every rank's
+work.
 
-A window leaves out the same share of every device's work.
+Limits: grouped keys and values are read once per query head.
 
-Limits: grouped keys and values are read as often as there are heads.
-
-Source: Dao, FlashAttention-2, arXiv:2307.08691, sections 2.3 and 3.1; the sums of
-partial results, Liu et al., Ring Attention, arXiv:2310.01889, section 3 (from memory);
-    eager, pytorch/pytorch, torch/distributed/tensor/experimental/_attention.py.
+Source: Dao, FlashAttention-2, arXiv:2307.08691, sections 2.3 and 3.1; the merge, Liu et al., Ring
+Attention, arXiv:2310.01889, section 3 (from memory); its eager form, pytorch/pytorch,
+torch/distributed/tensor/experimental/_attention.py.
 """
 
 from __future__ import annotations
@@ -24,198 +22,203 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from rehearsal.models.context import Square, whole_square
+from rehearsal.models.context_parallel import ScoreBlock, full_score_block
+from rehearsal.models.kernel_work import AttentionWork, KernelWork, ShardSpec, memory_kernel
 from rehearsal.models.operators import Split
-from rehearsal.models.work import Attended, Share, Work, memory_work
 
-_FORWARD_PRODUCTS = 2
-_STATISTIC_BYTES = 4  # log-sum-exp of a row, fp32
-_FP32 = 4.0
-_ADDED = 3 * _FP32  # reads two and writes one
+_FORWARD_MATMULS = 2
+_LOGSUMEXP_BYTES = 4  # log-sum-exp of a row, fp32
+_FP32_BYTES = 4.0
+_FP32_ADD_BYTES = 3 * _FP32_BYTES  # reads two and writes one
 
 
-class _Pass(NamedTuple):
-    """What a pass does for each pair of a query and a key.
+class _AttentionPass(NamedTuple):
+    """The work of a forward or backward pass per query-key pair.
 
     Fields:
-        products: executed over the features of keys, and over those of values; the
-            mathematics needs as many over keys as over values [1].
-        functions: exponentials, and other arithmetic that takes as long [1].
-        wide: FLOP of heads above 128 features, over those of others, where smaller
-            tiles read more operands for the same products [1].
+        num_matmuls: Executed over the key dimension, and over the value dimension. Model FLOP count
+            the second number for both.
+        special_ops: Exponentials and equally slow arithmetic.
+        large_head_factor: Cost factor for head dimensions above 128, whose smaller tiles read more
+            operands.
     """
 
-    products: tuple[int, int]
-    functions: float
-    wide: float
+    num_matmuls: tuple[int, int]
+    special_ops: float
+    large_head_factor: float
 
 
-_FORWARD = _Pass((1, 1), 1.0, 1.0)
-# The scores again and the gradients of queries and keys; those of values and
-# probabilities. Tiles of 64 x 64 instead of 64 x 128 read 4 / 3 as much.
-_BACKWARD = _Pass((3, 2), 2.5, 4 / 3)
-_WIDEST = 128
+_FORWARD = _AttentionPass((1, 1), 1.0, 1.0)
+# Over the key dimension: the scores, dQ and dK. Over the value dimension: dV and dP. Tiles of 64 x
+# 64 instead of 64 x 128 read 4 / 3 as much.
+_BACKWARD = _AttentionPass((3, 2), 2.5, 4 / 3)
+_MAX_LARGE_TILE_HEAD_DIM = 128
 
 
 @dataclass(frozen=True, slots=True)
 class FlashAttention:
-    """Softmax(Q Kᵀ) V without scores in memory.
+    """softmax(Q Kᵀ) V in one kernel.
 
     Fields:
-        heads: a, before any split [1].
-        tokens: s, rows and columns of a head's square [1].
-        width: features of a head's query and key [1].
-        is_causal: whether the mask is triangular.
-        value_width: features of a head's value; 0 for the same [1].
-        kv_heads: heads of keys and values; 0 for as many [1].
-        kept: share of the masked square that a window leaves [1].
+        heads: Before sharding.
+        v_head_dim: 0 if equal to `head_dim`.
+        kv_heads: 0 if equal to `heads`.
+        window_fraction: Fraction of the unmasked scores inside the sliding window.
     """
 
     name: str
     heads: int
-    tokens: int
-    width: int
+    seq_len: int
+    head_dim: int
     is_causal: bool
-    value_width: int = 0
+    v_head_dim: int = 0
     kv_heads: int = 0
-    kept: float = 1.0
+    window_fraction: float = 1.0
 
     split = Split.INNER
     parameters = 0
     is_core_attention = True
 
-    def _work(self, name: str, share: Share, done: _Pass, square: Square) -> Work:
-        """One kernel.
-
-        Args:
-            name: what a trace shows.
-            share: of the device.
-            done: by the pass.
-            square: queries and keys.
-        """
-        heads = self.heads * share.samples * share.context / share.tensor
-        values = self.value_width or self.width
-        over_keys, over_values = done.products
-        executed = over_keys + over_values
-        needed_width = over_values * (self.width + values)
-        kept = min(self.kept, share.attended)
-        pairs = kept * (self.tokens / share.context) * self.tokens
-        needed = heads * pairs * square.portion
-        # Of rows q and output, of keys k and v.
-        operands = heads * (square.rows + square.keys) * (self.width + values)
-        flop = 2.0 * (over_keys * self.width + over_values * values)
-        attended = Attended(
-            heads,
-            square.filled * kept,
-            flop * (done.wide if self.width > _WIDEST else 1.0),
-            done.functions,
-            heads * square.rows * self._moved_apart(share, done),
-            is_backward=done is _BACKWARD,
+    def _kernel(
+        self, name: str, shard: ShardSpec, attention_pass: _AttentionPass, block: ScoreBlock
+    ) -> KernelWork:
+        # `shard.samples` is already divided by the CP size, and so is the block.
+        heads = self.heads * shard.samples * shard.cp_size / shard.tp_size
+        v_head_dim = self.v_head_dim or self.head_dim
+        key_matmuls, value_matmuls = attention_pass.num_matmuls
+        num_matmuls = key_matmuls + value_matmuls
+        model_features = value_matmuls * (self.head_dim + v_head_dim)
+        attended_fraction = min(self.window_fraction, shard.attended_fraction)
+        pairs_per_head = attended_fraction * (self.seq_len / shard.cp_size) * self.seq_len
+        num_pairs = heads * pairs_per_head * block.flop_fraction
+        # q and the output per query, k and v per key.
+        operand_elements = (
+            heads * (block.num_queries + block.num_keys) * (self.head_dim + v_head_dim)
         )
-        return Work(
+        flop_per_pair = 2.0 * (key_matmuls * self.head_dim + value_matmuls * v_head_dim)
+        attention = AttentionWork(
+            heads,
+            block.unmasked_fraction * attended_fraction,
+            flop_per_pair
+            * (
+                attention_pass.large_head_factor
+                if self.head_dim > _MAX_LARGE_TILE_HEAD_DIM
+                else 1.0
+            ),
+            attention_pass.special_ops,
+            heads * block.num_queries * self._exposed_bytes_per_query(shard, attention_pass),
+            is_backward=attention_pass is _BACKWARD,
+        )
+        return KernelWork(
             name,
             "attention",
-            2.0 * needed * needed_width,
-            share.element * operands * executed / _FORWARD_PRODUCTS,
-            square.rows,
-            square.keys,
-            (over_keys * self.width + over_values * values) / executed,
-            executed * heads * square.filled * kept,
+            2.0 * num_pairs * model_features,
+            shard.dtype_bytes * operand_elements * num_matmuls / _FORWARD_MATMULS,
+            block.num_queries,
+            block.num_keys,
+            (key_matmuls * self.head_dim + value_matmuls * v_head_dim) / num_matmuls,
+            num_matmuls * heads * block.unmasked_fraction * attended_fraction,
             function=f"flash attention {name[-1]}",
-            attended=attended,
+            attention=attention,
         )
 
-    def _moved_apart(self, share: Share, done: _Pass) -> float:
-        """Bytes of a query that are moved while no product runs [B].
+    def _exposed_bytes_per_query(self, shard: ShardSpec, attention_pass: _AttentionPass) -> float:
+        """Return the memory traffic per query that does not overlap with matmuls.
 
-        A thread block begins by reading its queries and ends by writing outputs. Before
-        the backward's kernel one multiplies outputs with their gradients and clears the
-        sum of queries' gradients, in fp32; another casts that sum afterwards.
+        A thread block first reads its queries and finally writes its outputs. In backward, a
+        preceding kernel multiplies the outputs by their gradients and zeroes the fp32 dQ
+        accumulator, and a following kernel casts that accumulator.
         """
-        values = self.value_width or self.width
-        if done is _FORWARD:
-            return share.element * (self.width + values)
-        return share.element * (2 * values + self.width) + 2 * _FP32 * self.width
+        v_head_dim = self.v_head_dim or self.head_dim
+        if attention_pass is _FORWARD:
+            return shard.dtype_bytes * (self.head_dim + v_head_dim)
+        return (
+            shard.dtype_bytes * (2 * v_head_dim + self.head_dim) + 2 * _FP32_BYTES * self.head_dim
+        )
 
-    def _whole(self, share: Share) -> Square:
-        return whole_square(self.tokens, share.context, is_causal=self.is_causal)
+    def _full_block(self, shard: ShardSpec) -> ScoreBlock:
+        return full_score_block(self.seq_len, shard.cp_size, is_causal=self.is_causal)
 
-    def forward(self, share: Share) -> tuple[Work, ...]:
-        """Output: two products."""
-        return (self.forward_over(self._whole(share), share),)
+    def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return the forward kernel, which runs two matmuls."""
+        return (self.forward_block(self._full_block(shard), shard),)
 
-    def forward_over(self, square: Square, share: Share) -> Work:
-        """Output of some queries and keys: two products."""
-        return self._work(f"{self.name} F", share, _FORWARD, square)
+    def forward_block(self, block: ScoreBlock, shard: ShardSpec) -> KernelWork:
+        """Return the forward kernel for one block of scores."""
+        return self._kernel(f"{self.name} F", shard, _FORWARD, block)
 
-    def backward_input(self, share: Share) -> tuple[Work, ...]:
-        """Gradients of queries, keys and values: five products."""
-        return (self.backward_over(self._whole(share), share),)
+    def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return the backward kernel, which runs five matmuls."""
+        return (self.backward_block(self._full_block(shard), shard),)
 
-    def backward_over(self, square: Square, share: Share) -> Work:
-        """Gradients of some queries, keys and values: five products."""
-        return self._work(f"{self.name} I", share, _BACKWARD, square)
+    def backward_block(self, block: ScoreBlock, shard: ShardSpec) -> KernelWork:
+        """Return the backward kernel for one block of scores."""
+        return self._kernel(f"{self.name} I", shard, _BACKWARD, block)
 
-    def backward_weight(self, share: Share) -> tuple[Work, ...]:
-        """Nothing: there is no weight."""
-        del share
+    def backward_weight(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return no kernels, because there is no weight."""
+        del shard
         return ()
 
-    def summed_outputs(self, share: Share, *, is_eager: bool = False) -> Work:
-        """Adding the output of a step to that of the steps before it.
+    def merge_outputs_kernel(self, shard: ShardSpec, *, is_eager: bool = False) -> KernelWork:
+        """Return the kernel that merges a ring step's output into the running output.
 
-        Reads two and writes one, scaled by what both know of the row's maximum. Eager
-        PyTorch casts to fp32, subtracts twice and multiplies, a kernel each; where only
-        half of the rows took part, it then copies both halves together.
+        It reads two tensors and writes one, rescaled by the row statistics. Eager PyTorch runs an
+        upcast, two subtractions and a multiplication as separate kernels, and concatenates the
+        halves if only half of the rows took part.
         """
-        width = self.value_width or self.width
-        numbers = self.heads / share.tensor * share.samples * self.tokens * width
+        v_head_dim = self.v_head_dim or self.head_dim
+        num_elements = self.heads / shard.tp_size * shard.samples * self.seq_len * v_head_dim
         name = f"{self.name} sum F"
         if not is_eager:
-            return memory_work(name, 3 * share.element * numbers)
-        size = 2 * _ADDED + _FP32 + _FP32 + _cast(share)
-        return memory_work(name, _by_halves(size) * numbers, launches=6)
+            return memory_kernel(name, 3 * shard.dtype_bytes * num_elements)
+        bytes_per_element = 2 * _FP32_ADD_BYTES + _FP32_BYTES + _FP32_BYTES + _upcast_bytes(shard)
+        return memory_kernel(
+            name, _mean_balanced_step_bytes(bytes_per_element) * num_elements, launches=6
+        )
 
-    def summed_gradients(self, share: Share, *, is_eager: bool = False) -> Work:
-        """The same for the gradients of queries, and of keys and values.
+    def merge_gradients_kernel(self, shard: ShardSpec, *, is_eager: bool = False) -> KernelWork:
+        """Return the kernels that accumulate a ring step's dQ, dK and dV.
 
-        Eager PyTorch adds to sums in fp32, and joins those of keys and values, repeated
-        for all heads, to one message.
+        Eager PyTorch accumulates in fp32, and concatenates dK and dV, repeated for all heads, into
+        one message.
         """
-        heads = self.heads / share.tensor
-        numbers = heads * share.samples * self.tokens * self.width
+        heads = self.heads / shard.tp_size
+        num_elements = heads * shard.samples * self.seq_len * self.head_dim
         name = f"{self.name} sum I"
         if not is_eager:
-            size = 3 * (share.element * numbers + self.key_value_bytes(share))
-            return memory_work(name, size, launches=2)
-        size = 3 * _by_halves(2 * _FP32 + share.element) + 2 * 2 * _FP32
-        return memory_work(name, size * numbers, launches=7)
+            num_bytes = 3 * (shard.dtype_bytes * num_elements + self.key_value_bytes(shard))
+            return memory_kernel(name, num_bytes, launches=2)
+        num_bytes = (
+            3 * _mean_balanced_step_bytes(2 * _FP32_BYTES + shard.dtype_bytes) + 2 * 2 * _FP32_BYTES
+        )
+        return memory_kernel(name, num_bytes * num_elements, launches=7)
 
-    def key_value_bytes(self, share: Share) -> float:
-        """Keys and values of the device's own tokens [B].
+    def key_value_bytes(self, shard: ShardSpec) -> float:
+        """Return the bytes of the rank's local keys and values.
 
-        element · samples · tokens · kv heads / t · (width of a key and of a value);
-        more tensor ranks than kv heads hold one each.
+        If there are more TP ranks than KV heads, each rank holds one head.
         """
-        heads = (self.kv_heads or self.heads) / share.tensor
+        heads = (self.kv_heads or self.heads) / shard.tp_size
+        # max(heads, 1), written so that it also works on arrays.
         heads = (heads >= 1) * heads + (heads < 1)
-        width = self.width + (self.value_width or self.width)
-        return share.element * share.samples * self.tokens * heads * width
+        kv_features = self.head_dim + (self.v_head_dim or self.head_dim)
+        return shard.dtype_bytes * shard.samples * self.seq_len * heads * kv_features
 
-    def saved_bytes(self, share: Share) -> float:
-        """A statistic a row; the output is kept as the next product's input."""
-        rows = self.heads * self.tokens * share.samples / share.tensor
-        return _STATISTIC_BYTES * rows
-
-
-def _cast(share: Share) -> float:
-    """Bytes that casting a number to fp32 moves, if it is none [B]."""
-    return (share.element + _FP32) * (share.element < _FP32)
+    def saved_bytes(self, shard: ShardSpec) -> float:
+        """Return the bytes of the log-sum-exp; the next GEMM saves the output."""
+        rows = self.heads * self.seq_len * shard.samples / shard.tp_size
+        return _LOGSUMEXP_BYTES * rows
 
 
-def _by_halves(size: float) -> float:
-    """Mean bytes a number of balanced steps, half of which change half of them [B].
+def _upcast_bytes(shard: ShardSpec) -> float:
+    """Return the bytes per element of a cast to fp32, or 0 if already fp32."""
+    return (shard.dtype_bytes + _FP32_BYTES) * (shard.dtype_bytes < _FP32_BYTES)
 
-    The half that changed is then copied together with the other.
+
+def _mean_balanced_step_bytes(bytes_per_element: float) -> float:
+    """Return the mean bytes per element over load-balanced ring steps.
+
+    Half of the steps update only half of the rows, and then concatenate both halves.
     """
-    return (size + size / 2 + 2 * _FP32) / 2
+    return (bytes_per_element + bytes_per_element / 2 + 2 * _FP32_BYTES) / 2

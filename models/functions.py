@@ -1,7 +1,8 @@
-"""What an operator without a product computes, beside the bytes that it moves.
+"""What each elementwise operator computes.
 
-A price needs only bytes; whoever executes a layer needs the function. One record a
-function, with what its arguments do not say.
+Time estimates need only bytes, but executing a layer needs the function. Each record holds the
+settings that its arguments do not determine. The class names are part of the keys of measured
+kernels (`function_label`), so they must not change.
 """
 
 from __future__ import annotations
@@ -9,48 +10,44 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-_MOST_BLOCKS = 64
+_MAX_GATE_BLOCKS = 64
 
 
 @dataclass(frozen=True, slots=True)
 class Activation:
-    """A function of every number by itself."""
+    """A pointwise activation function."""
 
     kind: Literal["relu", "leaky relu", "gelu", "tanh"]
 
 
 @dataclass(frozen=True, slots=True)
 class Gate:
-    """silu(gate) · up, of features that hold both.
+    """silu(gate) · up, for an input that holds both projections.
 
-    Gate and up features alternate in blocks, so that every part of a column split holds
-    pairs. A second argument scales the rows.
-
-    Fields:
-        width: features of each [1].
+    Gate and up features alternate in blocks, so that every column-parallel shard holds matching
+    pairs. An optional second argument scales the rows. `width` is the number of output features.
     """
 
     width: int
 
     @property
-    def block(self) -> int:
-        """Features of a block: as many as give the most blocks, but 64 at most [1]."""
+    def block_size(self) -> int:
+        """Features per block, for the most blocks up to 64 that divide `width`."""
         return min(
-            self.width // blocks
-            for blocks in range(1, _MOST_BLOCKS + 1)
-            if self.width % blocks == 0
+            self.width // num_blocks
+            for num_blocks in range(1, _MAX_GATE_BLOCKS + 1)
+            if self.width % num_blocks == 0
         )
 
 
 @dataclass(frozen=True, slots=True)
 class Normalisation:
-    """Subtraction of a mean and division by a deviation, then gain and bias.
+    """A normalisation with an optional weight and bias.
 
     Fields:
-        kind: over the features of a token (`layer`; `rms` without the mean), a channel
-            of all samples (`batch`), or a channel of one sample (`instance`).
-        start: first feature that it reads, where several norms share an input [1].
-        width: features, or channels [1].
+        kind: LayerNorm, RMSNorm, BatchNorm or InstanceNorm.
+        width: Features or channels.
+        start: First feature that it reads, if several norms share an input.
     """
 
     kind: Literal["layer", "rms", "batch", "instance"]
@@ -60,179 +57,148 @@ class Normalisation:
 
 @dataclass(frozen=True, slots=True)
 class HeadNorm:
-    """RMS normalisation of queries and keys, head by head, without gains.
+    """Per-head RMSNorm of queries and keys, without weights."""
 
-    Fields:
-        per_group: query heads a key-value head [1].
-        width: features of a head [1].
-    """
-
-    per_group: int
-    width: int
+    heads_per_group: int
+    head_dim: int
 
 
 @dataclass(frozen=True, slots=True)
 class HeadGains:
-    """The gains of `HeadNorm`: one vector for queries, one for keys.
+    """The weights of `HeadNorm`: one vector for queries and one for keys."""
 
-    Fields:
-        per_group: query heads a key-value head [1].
-        width: features of a head [1].
-    """
-
-    per_group: int
-    width: int
+    heads_per_group: int
+    head_dim: int
 
 
 @dataclass(frozen=True, slots=True)
 class Addition:
-    """The sum of its arguments, the first dropped out before if it says so."""
+    """The sum of the arguments, with optional dropout on the first."""
 
     has_dropout: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Dropout:
-    """Zeros at random places, or in random maps as a whole."""
+    """Dropout of single elements or of entire channels."""
 
-    of_maps: bool = False
+    is_channelwise: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Heads:
-    """Queries, keys and values of all heads, out of one product.
+    """The split of a fused QKV projection into queries, keys and values.
 
-    Its columns are ordered by key-value head: the queries of its group, key, value; so
-    a column split by a divisor of the groups gives every part whole groups. Keys and
-    values are repeated for all heads of their group.
-
-    Fields:
-        per_group: query heads a key-value head [1].
-        width: features of a head [1].
-        is_rotary: whether queries and keys are rotated by position.
+    Columns are ordered by KV head: the queries of its group, the key, the value. A column-parallel
+    shard therefore holds complete groups. Keys and values are repeated for all heads of their
+    group.
     """
 
-    per_group: int
-    width: int
+    heads_per_group: int
+    head_dim: int
     is_rotary: bool
 
 
 @dataclass(frozen=True, slots=True)
 class LatentHeads:
-    """Queries, keys and values of latent attention.
+    """The assembly of queries, keys and values in multi-head latent attention.
 
-    Arguments: queries of all heads (plain, rotary), keys and values of all heads
-    (plain, value), and the down projection, which ends in the shared rotary key.
-
-    Fields:
-        plain, rotary, value: features of a head [1].
+    Its arguments are the query projection, the KV up projection, and the down projection, which
+    ends with the shared rotary key.
     """
 
-    plain: int
-    rotary: int
-    value: int
+    qk_nope_head_dim: int
+    qk_rope_head_dim: int
+    v_head_dim: int
 
 
 @dataclass(frozen=True, slots=True)
 class JoinedHeads:
-    """The heads of a token side by side."""
+    """The concatenation of the attention heads of each token."""
 
 
 @dataclass(frozen=True, slots=True)
 class Routing:
-    """The choice of experts for every token, and the weights of the chosen.
+    """The top-k selection of experts for each token, and their routing weights."""
 
-    Fields:
-        experts: to choose from [1].
-        top_k: chosen a token [1].
-    """
-
-    experts: int
+    num_experts: int
     top_k: int
 
 
 @dataclass(frozen=True, slots=True)
 class Pool:
-    """One number a window of a map.
+    """A 2-D pooling.
 
     Fields:
-        kind: largest, mean, root of the sum of squares, or sum with a trained factor
-            and bias a map (`scaled`).
-        kernel, stride, padding: along height and width [1].
-        is_ceiled: whether the last window may stand over the edge.
-        channels: maps with a factor and a bias, if `scaled` [1].
+        kind: `scaled` is a sum with a trained weight and bias per channel.
+        channels: Set only for `scaled`.
     """
 
     kind: Literal["max", "average", "l2", "scaled"]
-    kernel: int
+    kernel_size: int
     stride: int
     padding: int = 0
-    is_ceiled: bool = False
+    ceil_mode: bool = False
     channels: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Contrast:
-    """Subtraction of a local mean over all maps, division by the local deviation.
+    """Local contrast normalisation over all channels and a square window."""
 
-    Fields:
-        side: of the neighbourhood [1].
-    """
-
-    side: int
+    window_size: int
 
 
 @dataclass(frozen=True, slots=True)
 class Concatenation:
-    """Its arguments side by side, along channels."""
+    """Concatenation along the channel dimension."""
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Its argument; what it costs is a sum of gradients on the way back."""
+    """The identity. Its only cost is a sum of gradients in backward."""
 
 
 @dataclass(frozen=True, slots=True)
 class Doubling:
-    """Every pixel four times: maps of twice the height and width."""
+    """Nearest-neighbour upsampling by a factor of two."""
 
 
 @dataclass(frozen=True, slots=True)
 class Shift:
-    """Maps moved by a pixel up and left, zeros behind."""
+    """A shift of the feature maps by one pixel up and left, padded with zeros."""
 
 
 @dataclass(frozen=True, slots=True)
 class Stack:
-    """A dense vector and those looked up, as rows of one matrix a sample."""
+    """DLRM's stacking of the dense vector and the embeddings into one matrix."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pairs:
-    """What stands below the diagonal of a square, behind the dense vector."""
+    """DLRM's concatenation of the dense vector and the pairwise dot products."""
 
 
 @dataclass(frozen=True, slots=True)
 class Distances:
-    """Squared distances of the features to a fixed code a class."""
+    """Squared distances between the features and a fixed code for each class."""
 
-    classes: int
+    num_classes: int
 
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    """The loss, which is no part of what a network puts out.
+    """The loss, which is not part of the model's output.
 
     Fields:
-        kind: what it computes.
-        chunks: parts of the tokens that it takes in turn, each with its gradient [1].
+        num_chunks: Chunks of tokens that are processed in turn, each with its backward.
     """
 
     kind: Literal["cross entropy", "binary cross entropy"]
-    chunks: int = 1
+    num_chunks: int = 1
 
 
-Function = (
+ElementwiseFunction = (
     Activation
     | Gate
     | Normalisation
@@ -257,17 +223,17 @@ Function = (
 )
 
 
-def label(function: Function | None, direction: str) -> str:
-    """Name of a function among measured kernels.
+def function_label(function: ElementwiseFunction | None, direction: str) -> str:
+    """Return the key of a function among a profile's measured kernels.
 
-    >>> label(Activation("gelu"), "forward")
+    >>> function_label(Activation("gelu"), "forward")
     'gelu activation forward'
-    >>> label(Heads(1, 64, is_rotary=True), "backward")
+    >>> function_label(Heads(1, 64, is_rotary=True), "backward")
     'rotary heads backward'
     """
     if function is None:
         return ""
     kind = getattr(function, "kind", "rotary" * getattr(function, "is_rotary", False))
     if isinstance(function, Addition) and function.has_dropout:
-        kind = "dropout"  # drawing the mask takes a CPU ten times as long as the sum
+        kind = "dropout"  # on a CPU, the random mask takes ten times as long as the add
     return f"{kind} {type(function).__name__.lower()} {direction}".strip()

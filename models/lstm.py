@@ -1,13 +1,12 @@
-"""Stacked long short-term memory: language models, and classifiers of whole sequences.
+"""Stacked LSTMs as language models and sequence classifiers.
 
-Every recurrent layer is a layer of the table, so that a pipeline can cut between them.
-A language model puts out a row of logits a step; a classifier one for the last step.
+Each LSTM layer is a `Layer`, so a pipeline can be split between them. A language model has logits
+at every step, and a classifier only at the last.
 
-cuDNN runs the steps of several layers at once, and so do plans on its devices unless
-they name other kernels: `library`, which have a fused cell and run layer after layer,
-or `eager`, a kernel for each operation.
+By default, on GPUs with cuDNN, the steps of several layers run concurrently. The `library` kernels
+run a fused cell layer by layer, and `eager` has one kernel per operation.
 
-Limits: sequences have one length; state handed from one batch to the next is free.
+Limits: all sequences have the same length. Carrying state across batches is free.
 
 Source of the dropouts and of the language models' shape: Zaremba et al.,
     arXiv:1409.2329 (from memory).
@@ -19,104 +18,99 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import NamedTuple
 
-from rehearsal.models.classification import cross_entropy
+from rehearsal.models.cross_entropy import build_cross_entropy
+from rehearsal.models.dataflow import LAST_TOKEN, SEQUENTIAL
 from rehearsal.models.functions import Dropout
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Elementwise, Embedding, Linear, Lstm, Operator, Split
-from rehearsal.models.wiring import CHAIN, LAST_TOKEN
 
 
 class LstmShape(NamedTuple):
-    """Dimensions of a stack.
+    """The dimensions of a stacked LSTM.
 
     Fields:
-        layers: recurrent layers [1].
-        hidden: units of each [1].
-        sequence_length: steps [1].
-        vocabulary: entries of the embedding table [1].
-        embedding: features of an entry; 0 for as many as hidden units [1].
-        classes: of the last step's classifier; 0 for a language model, which puts out
-            the vocabulary at every step [1].
-        has_dropout: whether activations are dropped between layers.
+        embedding_dim: 0 if equal to `hidden`.
+        num_classes: 0 for a language model.
     """
 
     layers: int
     hidden: int
     sequence_length: int
     vocabulary: int
-    embedding: int = 0
-    classes: int = 0
+    embedding_dim: int = 0
+    num_classes: int = 0
     has_dropout: bool = True
 
 
-def lstm(name: str, shape: LstmShape) -> Model:
-    """An embedding, the recurrent layers and an output head."""
-    inner = shape.embedding or shape.hidden
-    layers = [_embedding(shape, inner)]
-    built: dict[int, Layer] = {}
+def build_lstm(name: str, shape: LstmShape) -> Model:
+    """Build the embedding, the LSTM layers and the output head."""
+    input_size = shape.embedding_dim or shape.hidden
+    layers = [_build_embedding(shape, input_size)]
+    layer_by_input_size: dict[int, Layer] = {}
     for _ in range(shape.layers):
-        if inner not in built:
-            built[inner] = _recurrent(shape, inner)
-        layers.append(built[inner])
-        inner = shape.hidden
-    layers.append(_head(shape))
+        if input_size not in layer_by_input_size:
+            layer_by_input_size[input_size] = _build_lstm_layer(shape, input_size)
+        layers.append(layer_by_input_size[input_size])
+        input_size = shape.hidden
+    layers.append(_build_head(shape))
     return Model(name, tuple(layers), shape.sequence_length, family="lstm")
 
 
 @lru_cache(maxsize=64)
-def with_cells(model: Model, kernels: str | None, stages: int = 1) -> Model:
-    """A stack whose steps are run by other kernels.
+def apply_lstm_kernels(model: Model, kernels: str | None, num_stages: int = 1) -> Model:
+    """Return the model with `library`, `eager` or, for None, cuDNN kernels.
 
-    Args:
-        model: a stack.
-        kernels: `library`, `eager`, or None for cuDNN's, which run layers at once.
-        stages: of a pipeline, between which it is cut [1].
+    cuDNN runs the layers of each pipeline stage concurrently.
     """
-    stack = sum(isinstance(op, Lstm) for each in model.layers for op in each.operators)
-    beside = 1 if kernels else max(stack // stages, 1)
+    num_lstm_layers = sum(isinstance(op, Lstm) for layer in model.layers for op in layer.operators)
+    num_concurrent = 1 if kernels else max(num_lstm_layers // num_stages, 1)
 
-    def changed(operator: Operator) -> Operator:
+    def update_operator(operator: Operator) -> Operator:
         if not isinstance(operator, Lstm):
             return operator
-        return replace(operator, beside=beside, is_fused=kernels != "eager")
+        return replace(operator, num_concurrent_layers=num_concurrent, is_fused=kernels != "eager")
 
-    known = {
-        layer: replace(layer, operators=tuple(map(changed, layer.operators)))
+    updated_by_layer = {
+        layer: replace(layer, operators=tuple(map(update_operator, layer.operators)))
         for layer in dict.fromkeys(model.layers)
     }
-    return replace(model, layers=tuple(known[layer] for layer in model.layers))
+    return replace(model, layers=tuple(updated_by_layer[layer] for layer in model.layers))
 
 
-def _embedding(shape: LstmShape, width: int) -> Layer:
-    steps = shape.sequence_length
-    table = Embedding("embedding", shape.vocabulary, width, steps, split=Split.NONE)
-    operators = (table, *_dropped(shape, width))
-    return Layer("embedding", operators, steps * width, role="embedding")
+def _build_embedding(shape: LstmShape, embedding_dim: int) -> Layer:
+    seq_len = shape.sequence_length
+    table = Embedding("embedding", shape.vocabulary, embedding_dim, seq_len, split=Split.NONE)
+    operators = (table, *_build_dropout(shape, embedding_dim))
+    return Layer("embedding", operators, seq_len * embedding_dim, role="embedding")
 
 
-def _recurrent(shape: LstmShape, inner: int) -> Layer:
-    steps, hidden = shape.sequence_length, shape.hidden
-    recurrent = Lstm("lstm", steps, inner, hidden)
-    operators = (recurrent, *_dropped(shape, hidden))
-    return Layer("lstm", operators, steps * hidden)
+def _build_lstm_layer(shape: LstmShape, input_size: int) -> Layer:
+    seq_len, hidden = shape.sequence_length, shape.hidden
+    lstm_operator = Lstm("lstm", seq_len, input_size, hidden)
+    operators = (lstm_operator, *_build_dropout(shape, hidden))
+    return Layer("lstm", operators, seq_len * hidden)
 
 
-def _dropped(shape: LstmShape, width: int) -> tuple[Operator, ...]:
-    """A dropout, if the stack has any: reads and writes once, keeps its mask."""
+def _build_dropout(shape: LstmShape, features: int) -> tuple[Operator, ...]:
+    """Build a dropout if the model has any. It reads and writes once."""
     if not shape.has_dropout:
         return ()
-    elements = float(shape.sequence_length * width)
-    moved = 4.0 * elements
-    return (Elementwise("dropout", moved, moved, mask_bytes=elements, function=Dropout()),)
-
-
-def _head(shape: LstmShape) -> Layer:
-    """The output's matrix and the loss; a classifier reads the last step."""
-    rows = 1 if shape.classes else shape.sequence_length
-    classes = shape.classes or shape.vocabulary
-    operators = (
-        Linear("logits", rows, shape.hidden, classes),
-        cross_entropy("cross entropy", classes, rows),
+    elements = float(shape.sequence_length * features)
+    bytes_accessed = 4.0 * elements
+    return (
+        Elementwise(
+            "dropout", bytes_accessed, bytes_accessed, mask_bytes=elements, function=Dropout()
+        ),
     )
-    reads = {"logits": (LAST_TOKEN,)} if shape.classes else CHAIN
-    return Layer("head", operators, rows, role="head", reads=reads)
+
+
+def _build_head(shape: LstmShape) -> Layer:
+    """Build the output layer and the loss. A classifier reads only the last step."""
+    rows = 1 if shape.num_classes else shape.sequence_length
+    num_classes = shape.num_classes or shape.vocabulary
+    operators = (
+        Linear("logits", rows, shape.hidden, num_classes),
+        build_cross_entropy("cross entropy", num_classes, rows),
+    )
+    operator_inputs = {"logits": (LAST_TOKEN,)} if shape.num_classes else SEQUENTIAL
+    return Layer("head", operators, rows, role="head", operator_inputs=operator_inputs)

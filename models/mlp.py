@@ -1,11 +1,10 @@
-"""Multilayer perceptrons: fully connected layers with ReLU between them.
+"""Multilayer perceptrons with ReLU activations.
 
-For tensor parallelism, matrices alternate between column and row splits in pairs, as
-in Megatron's feed-forward, so that the ReLU inside a pair stays divided. A matrix
-without a partner, the last of an odd number, is replicated.
+For tensor parallelism, pairs of layers are column- and row-parallel, as in Megatron's MLP. The last
+of an odd number of layers is replicated.
 
-Limits: every matrix is a layer, so that a pipeline can cut anywhere; `output_elements`
-inside a pair is the whole activation, of which a tensor rank holds its part.
+Limits: a pipeline can be split inside a pair. `output_elements` is then the unsharded activation,
+although a TP rank holds only its shard.
 """
 
 from __future__ import annotations
@@ -13,38 +12,40 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import pairwise
 
-from rehearsal.models.classification import cross_entropy
+from rehearsal.models.cross_entropy import build_cross_entropy
 from rehearsal.models.functions import Activation
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Elementwise, Linear, Operator, Split
 
 
-def mlp(widths: Sequence[int] = (784, 512, 10), name: str = "mlp") -> Model:
-    """A perceptron from `widths[0]` inputs to `widths[-1]` classes.
-
-    Args:
-        widths: features of the input and after every matrix [1].
-        name: of the model.
-    """
-    _check(widths)
+def build_mlp(widths: Sequence[int] = (784, 512, 10), name: str = "mlp") -> Model:
+    """Build an MLP from `widths[0]` inputs to `widths[-1]` classes."""
+    _check_widths(widths)
     num_matrices = len(widths) - 1
     layers: list[Layer] = []
-    for number, (inner, columns) in enumerate(pairwise(widths), start=1):
-        layer_name = f"fc{number}"
-        split = _split(number, num_matrices)
-        linear = Linear(layer_name, 1, inner, columns, split=split, needs_input_gradient=number > 1)
-        is_last = number == num_matrices
-        after = (
-            cross_entropy("cross entropy", columns)
-            if is_last
-            else _relu(f"{layer_name} relu", columns, split)
+    for layer_number, (in_features, out_features) in enumerate(pairwise(widths), start=1):
+        layer_name = f"fc{layer_number}"
+        split = _layer_split(layer_number, num_matrices)
+        linear = Linear(
+            layer_name,
+            1,
+            in_features,
+            out_features,
+            split=split,
+            needs_input_gradient=layer_number > 1,
         )
-        operators: tuple[Operator, ...] = (linear, after)
-        layers.append(Layer(layer_name, operators, columns))
+        is_last = layer_number == num_matrices
+        activation_or_loss = (
+            build_cross_entropy("cross entropy", out_features)
+            if is_last
+            else _build_relu(f"{layer_name} relu", out_features, split)
+        )
+        operators: tuple[Operator, ...] = (linear, activation_or_loss)
+        layers.append(Layer(layer_name, operators, out_features))
     return Model(name, tuple(layers), 1, family="mlp")
 
 
-def _check(widths: Sequence[int]) -> None:
+def _check_widths(widths: Sequence[int]) -> None:
     if len(widths) < 2:
         raise ValueError(f"widths: {list(widths)} needs at least an input and an output width")
     for position, width in enumerate(widths):
@@ -52,18 +53,15 @@ def _check(widths: Sequence[int]) -> None:
             raise ValueError(f"widths: {width} at position {position} is below 1")
 
 
-def _split(number: int, num_matrices: int) -> Split:
-    """Split of matrix `number`, counted from 1."""
-    if number == num_matrices and num_matrices % 2:
+def _layer_split(layer_number: int, num_matrices: int) -> Split:
+    """Return the TP split of a layer, numbered from 1."""
+    if layer_number == num_matrices and num_matrices % 2:
         return Split.NONE
-    return Split.COLUMN if number % 2 else Split.ROW
+    return Split.COLUMN if layer_number % 2 else Split.ROW
 
 
-def _relu(name: str, elements: int, split: Split) -> Elementwise:
-    """A ReLU in place: reads and writes once; backward reads two, writes one.
-
-    Its output is kept as the next matrix' input.
-    """
+def _build_relu(name: str, elements: int, split: Split) -> Elementwise:
+    """Build an in-place ReLU, whose output the next linear layer saves."""
     return Elementwise(
         name,
         forward_bytes=4.0 * elements,

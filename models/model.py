@@ -1,9 +1,9 @@
-"""A neural network as a table of layers: the one description that all engines read.
+"""A model as a sequence of layers, the description that all engines read.
 
-Identical layers are the same object, so whatever prices a layer prices it once.
+Identical layers are the same object, so that their time is estimated only once.
 
-Limits: a model is a chain of layers. Branches (residual blocks, inception modules)
-live inside one layer, which is therefore the finest place to cut a pipeline.
+Limits: branches, such as residual blocks and inception modules, lie inside one layer. A pipeline
+can be split only between layers.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Literal, TypeVar
 
-from rehearsal.models.captured.recorded import Recorded
-from rehearsal.models.mixture import ExpertLinear
+from rehearsal.models.captured.measurements import LayerMeasurements
+from rehearsal.models.dataflow import PREVIOUS_OUTPUT, SEQUENTIAL, OperatorInputs
+from rehearsal.models.kernel_work import ShardSpec
+from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.operators import Elementwise, LocallyConnected, Operator, Split
 from rehearsal.models.transformer_shape import TransformerShape
-from rehearsal.models.wiring import CHAIN, PREVIOUS, Reads
-from rehearsal.models.work import Share
 
 _Number = TypeVar("_Number", int, float)
 LayerRole = Literal["embedding", "block", "head"]
@@ -26,27 +26,24 @@ LayerRole = Literal["embedding", "block", "head"]
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Layer:
-    """Consecutive operators that are never cut apart by a pipeline.
+    """Consecutive operators that always run on the same pipeline stage.
 
     Fields:
-        name: such as `block` or `conv1`.
-        operators: in forward order.
-        output_elements: elements a sample handed to the next layer [1].
-        passed_by: elements among those that are an earlier layer's, which this one
-            neither reads nor makes [1].
-        role: `embedding` and `head` layers are not counted when a pipeline
-            divides the `block` layers; they stick to the first and last stage.
-        tied_to: name of the layer whose weight this one shares, if any.
-        reads: what operators read that do not read the one before them.
-        takes: values taken from those that earlier layers left [1].
-        leaves: names of the values left for later layers.
-        puts_out: name of the value handed to the next layer.
-        frozen: operators whose parameters are kept and do not learn, as they were
-            before they were frozen.
-        choices: numbers of the choices that a plan makes for this block and not for
-            all of its name.
-        recorded: what a capture measured of it; None for a hand-written layer.
-        selective: modules that selective recomputation covers (`recomputed_modules`).
+        output_elements: Elements per sample that are passed to the next layer.
+        passthrough_elements: Those of `output_elements` that come from an earlier layer and only
+            pass through this one.
+        role: Only `block` layers count when a model is partitioned. `embedding` and `head` layers
+            join the first and last stage.
+        tied_to: Name of the layer whose weight this one shares.
+        operator_inputs: Inputs of the operators that do not read their predecessor.
+        num_skip_inputs: Tensors popped from the stack of skip connections.
+        skip_outputs: Names of the tensors pushed onto that stack.
+        output_name: Name of the tensor that is passed to the next layer.
+        frozen_operators: Operators with frozen parameters, as they were before freezing.
+        rule_indices: The plan's per-layer settings that apply to this block but not to all blocks
+            of its name.
+        measurements: Recorded by a capture; None for a built-in model.
+        recompute_modules: Modules that selective activation checkpointing covers.
     """
 
     name: str
@@ -54,24 +51,24 @@ class Layer:
     output_elements: int
     role: LayerRole = "block"
     tied_to: str | None = None
-    reads: Reads = field(default_factory=lambda: CHAIN)
-    takes: int = 0
-    leaves: tuple[str, ...] = ()
-    puts_out: str = PREVIOUS
-    choices: tuple[int, ...] = ()
-    passed_by: int = 0
-    selective: tuple[str, ...] = ("core_attn",)
-    frozen: tuple[Operator, ...] = ()
-    recorded: Recorded | None = None
+    operator_inputs: OperatorInputs = field(default_factory=lambda: SEQUENTIAL)
+    num_skip_inputs: int = 0
+    skip_outputs: tuple[str, ...] = ()
+    output_name: str = PREVIOUS_OUTPUT
+    rule_indices: tuple[int, ...] = ()
+    passthrough_elements: int = 0
+    recompute_modules: tuple[str, ...] = ("core_attn",)
+    frozen_operators: tuple[Operator, ...] = ()
+    measurements: LayerMeasurements | None = None
 
     @property
     def parameters(self) -> int:
-        """Trainable parameters that the layer owns [1]."""
+        """Number of trainable parameters that the layer owns."""
         return sum(operator.parameters for operator in self.operators)
 
     @property
     def active_parameters(self) -> int:
-        """Parameters that one token meets: of experts only those it uses [1]."""
+        """Number of parameters used per token, which excludes unchosen experts."""
         return sum(
             operator.active_parameters
             if isinstance(operator, ExpertLinear)
@@ -81,44 +78,43 @@ class Layer:
 
     @property
     def expert_parameters(self) -> int:
-        """Parameters that expert parallelism divides [1]."""
+        """Number of parameters that expert parallelism shards."""
         experts = (op for op in self.operators if isinstance(op, ExpertLinear))
         return sum(operator.parameters for operator in experts)
 
     def forward_flop(self) -> float:
-        """FLOP of the forward pass of one sample [FLOP]."""
-        share = Share(samples=1)
-        return sum(w.flop for op in self.operators for w in op.forward(share))
+        """Return the forward FLOP per sample."""
+        shard = ShardSpec(samples=1)
+        return sum(kernel.flop for op in self.operators for kernel in op.forward(shard))
 
     def backward_flop(self) -> float:
-        """FLOP of the whole backward pass of one sample [FLOP]."""
-        share = Share(samples=1)
-        works = (
-            w
+        """Return the backward FLOP per sample."""
+        shard = ShardSpec(samples=1)
+        kernels = (
+            kernel
             for op in self.operators
-            for w in (*op.backward_input(share), *op.backward_weight(share))
+            for kernel in (*op.backward_input(shard), *op.backward_weight(shard))
         )
-        return sum(w.flop for w in works)
+        return sum(kernel.flop for kernel in kernels)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Model:
-    """A network and the sample it is trained on.
+    """A model and the size of its training samples.
 
     Fields:
-        name: the published name, or the family for free dimensions.
-        layers: in forward order; identical layers are one object.
-        tokens_per_sample: sequence length, or 1 where a sample is an image [1].
-        attention: `causal`, `full` or `none`: the FLOP convention printed
-            beside MFU. FLOP are counted over the full matrix in either case.
-        family: which kind of network (`gpt`, `llama with flash attention`,
-            `convolutional`, …); what was measured of one says little of another.
-        notes: what of the network's own file is not in the layers.
-        shape: the dimensions of a transformer; None for other models.
-        model_type: that of its Hugging Face config.json, if it was read from one.
-        refusals: why `tensor`, `expert` or `context` parallelism does not apply to a
-            captured model.
-        counts: how often each distinct layer occurs, in the order of `layers` [1].
+        name: The published name, or the family for custom dimensions.
+        layers: In forward order. Identical layers are the same object.
+        tokens_per_sample: Sequence length, or 1 for an image.
+        attention: The mask, which is printed with the MFU. FLOP are always counted over the full
+            score matrix.
+        family: Such as `gpt`, `llama with flash attention` or `convolutional`. Calibration does not
+            carry over well between families.
+        notes: Features of the model's config file that the layers omit.
+        shape: The dimensions of a transformer; None for other models.
+        model_type: From the Hugging Face config.json, if there is one.
+        unsupported_parallelism: For a captured model, the reason why `tensor`, `expert` or
+            `context` parallelism does not apply.
     """
 
     name: str
@@ -129,76 +125,78 @@ class Model:
     notes: tuple[str, ...] = ()
     shape: TransformerShape | None = None
     model_type: str = ""
-    refusals: Mapping[str, str] = field(default_factory=dict)
-    counts: Counter[Layer] = field(init=False, repr=False)
+    unsupported_parallelism: Mapping[str, str] = field(default_factory=dict)
+    layer_counts: Counter[Layer] = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
-        """Count equal layers, which are one object."""
-        object.__setattr__(self, "counts", Counter(self.layers))
+        """Count how often each distinct layer occurs."""
+        object.__setattr__(self, "layer_counts", Counter(self.layers))
 
     @property
     def is_captured(self) -> bool:
-        """Whether it was recorded from PyTorch code."""
+        """Whether the model was captured from PyTorch code."""
         return self.family == "captured"
 
     @property
     def parameters(self) -> int:
-        """Trainable parameters, tied weights once [1]."""
-        return self._summed(lambda layer: layer.parameters)
+        """Number of trainable parameters, counting tied weights once."""
+        return self._sum_over_layers(lambda layer: layer.parameters)
 
     @property
     def active_parameters(self) -> int:
-        """Parameters that one token meets, the whole embedding included [1]."""
-        return self._summed(lambda layer: layer.active_parameters)
+        """Number of parameters used per token, including the full embedding table."""
+        return self._sum_over_layers(lambda layer: layer.active_parameters)
 
     @property
     def frozen_parameters(self) -> int:
-        """Parameters that are kept and do not learn [1]."""
-        return self._summed(lambda layer: sum(op.parameters for op in layer.frozen))
+        """Number of frozen parameters."""
+        return self._sum_over_layers(
+            lambda layer: sum(op.parameters for op in layer.frozen_operators)
+        )
 
     @property
     def num_blocks(self) -> int:
-        """Layers that a pipeline may divide [1]."""
-        return self._summed(lambda layer: int(layer.role == "block"))
+        """Number of layers that are distributed over pipeline stages."""
+        return self._sum_over_layers(lambda layer: int(layer.role == "block"))
 
-    def even_stages(self, num_stages: int) -> tuple[int, ...]:
-        """Blocks of each pipeline stage; the first stages take the remainder [1]."""
-        size, rest = divmod(self.num_blocks, num_stages)
-        return tuple(size + (stage < rest) for stage in range(num_stages))
+    def even_partition(self, num_stages: int) -> tuple[int, ...]:
+        """Return the blocks per pipeline stage; the first stages get the remainder."""
+        blocks_per_stage, remainder = divmod(self.num_blocks, num_stages)
+        return tuple(blocks_per_stage + (stage < remainder) for stage in range(num_stages))
 
     @property
-    def can_split_tensors(self) -> bool:
-        """Whether any operator is divided by tensor parallelism."""
+    def supports_tensor_parallel(self) -> bool:
+        """Whether tensor parallelism shards any operator."""
         return any(
             operator.split is not Split.NONE
-            for layer in self.counts
+            for layer in self.layer_counts
             for operator in layer.operators
         )
 
     @property
-    def smallest_grid(self) -> tuple[str, tuple[int, int]] | None:
-        """The layer with the fewest places, and how many high and wide they are.
+    def smallest_spatial_output(self) -> tuple[str, tuple[int, int]] | None:
+        """Name and output height and width of the smallest spatially sharded layer.
 
-        None where tensor parallelism divides no places.
+        None if tensor parallelism shards no layer spatially.
         """
-        grids = [
-            (layer.name, operator.sliding.outputs)
-            for layer in self.counts
+        output_sizes = [
+            (layer.name, operator.sliding_window.output_size)
+            for layer in self.layer_counts
             for operator in layer.operators
             if isinstance(operator, LocallyConnected | Elementwise)
-            and operator.split is Split.PLACES
-            and operator.sliding is not None
+            and operator.split is Split.SPATIAL
+            and operator.sliding_window is not None
         ]
-        return min(grids, key=lambda named: min(named[1]), default=None)
+        return min(output_sizes, key=lambda name_and_size: min(name_and_size[1]), default=None)
 
     def forward_flop(self) -> float:
-        """FLOP of the forward pass of one sample [FLOP]."""
-        return self._summed(Layer.forward_flop)
+        """Return the forward FLOP per sample."""
+        return self._sum_over_layers(Layer.forward_flop)
 
     def backward_flop(self) -> float:
-        """FLOP of the backward pass of one sample [FLOP]."""
-        return self._summed(Layer.backward_flop)
+        """Return the backward FLOP per sample."""
+        return self._sum_over_layers(Layer.backward_flop)
 
-    def _summed(self, amount: Callable[[Layer], _Number]) -> _Number:
-        """Sum over layers, equal ones computed once."""
-        return sum(count * amount(layer) for layer, count in self.counts.items())
+    def _sum_over_layers(self, layer_value: Callable[[Layer], _Number]) -> _Number:
+        """Sum `layer_value` over all layers, evaluating identical layers once."""
+        return sum(count * layer_value(layer) for layer, count in self.layer_counts.items())

@@ -1,7 +1,7 @@
 """The names that Transformers and Megatron-Core give to a layer's linear modules.
 
-LoRA targets are chosen by these names. Where one `Linear` here stands for several
-modules (q, k and v; gate and up), each module has its own share of the columns.
+LoRA targets are chosen by these names. If one `Linear` here stands for several modules (q, k and v;
+gate and up), each module gets a slice of its output features.
 
 Source: the modeling files of huggingface/transformers 5.27; NVIDIA/Megatron-LM,
 `megatron/core/transformer` (`linear_qkv` and its siblings).
@@ -12,28 +12,23 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from rehearsal.models.mixture import ExpertLinear
 from rehearsal.models.model import Model
+from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.operators import Linear
-from rehearsal.models.recurrence import Recurrence
+from rehearsal.models.state_space import ChunkedScanShape
 
-Names = Mapping[str, str]
+ModuleNames = Mapping[str, str]
 """Module names by operator name; several, separated by spaces, split its columns."""
 
 
-class Module(NamedTuple):
-    """One `nn.Linear`.
-
-    Fields:
-        name: the last part of its path in the checkpoint.
-        columns: output features [1].
-    """
+class LinearModule(NamedTuple):
+    """One `nn.Linear`, named by the last component of its path in the checkpoint."""
 
     name: str
-    columns: int
+    out_features: int
 
 
-_LLAMA: Names = {
+_LLAMA: ModuleNames = {
     "qkv": "q_proj k_proj v_proj",
     "projection": "o_proj",
     "gate up": "gate_proj up_proj",
@@ -53,16 +48,19 @@ _LLAMA: Names = {
     "mlm transform": "dense",
     "logits": "lm_head",
 }
-_GPT2: Names = {"qkv": "c_attn", "projection": "c_proj", "fc1": "c_fc", "fc2": "c_proj"}
-_NEOX: Names = {
+_GPT2: ModuleNames = {"qkv": "c_attn", "projection": "c_proj", "fc1": "c_fc", "fc2": "c_proj"}
+_NEOX: ModuleNames = {
     "qkv": "query_key_value",
     "projection": "dense",
     "fc1": "dense_h_to_4h",
     "fc2": "dense_4h_to_h",
 }
-_OPT: Names = {"projection": "out_proj", "fc1": "fc1", "fc2": "fc2"}
-_BERT: Names = {"qkv": "query key value", **dict.fromkeys(("projection", "fc1", "fc2"), "dense")}
-_T5: Names = {
+_OPT: ModuleNames = {"projection": "out_proj", "fc1": "fc1", "fc2": "fc2"}
+_BERT: ModuleNames = {
+    "qkv": "query key value",
+    **dict.fromkeys(("projection", "fc1", "fc2"), "dense"),
+}
+_T5: ModuleNames = {
     "qkv": "q k v",
     "q": "q",
     "kv": "k v",
@@ -72,10 +70,10 @@ _T5: Names = {
     "fc2": "wo",
     "down": "wo",
 }
-_QWEN3_5: Names = {"state projection": "in_proj_qkv in_proj_z in_proj_b in_proj_a"}
-_STACKED = {"experts gate up": "", "experts down": ""}
+_QWEN3_5: ModuleNames = {"state projection": "in_proj_qkv in_proj_z in_proj_b in_proj_a"}
+_STACKED_EXPERTS = {"experts gate up": "", "experts down": ""}
 """Experts that were always one tensor, which PEFT does not match by module name."""
-_ARCHITECTURES: Mapping[str, Names] = {
+_ARCHITECTURES: Mapping[str, ModuleNames] = {
     **dict.fromkeys(("gpt", "gpt2", "gpt_bigcode", "openai-gpt"), _GPT2),
     **dict.fromkeys(("gpt_neox", "falcon", "bloom"), _NEOX),
     **dict.fromkeys(("opt", "bart", "mbart", "plbart", "m2m_100", "marian"), _OPT),
@@ -89,8 +87,8 @@ _ARCHITECTURES: Mapping[str, Names] = {
         "fc2": "lin2",
     },
     "gpt_neo": {"projection": "out_proj", "fc1": "c_fc", "fc2": "c_proj"},
-    "gpt_oss": {**_STACKED, "router": ""},
-    "llama4": {**_STACKED, "router": "router"},
+    "gpt_oss": {**_STACKED_EXPERTS, "router": ""},
+    "llama4": {**_STACKED_EXPERTS, "router": "router"},
     "mixtral": {"experts gate up": "w1 w3", "experts down": "w2"},
     "qwen3_next": {"state projection": "in_proj_qkvz in_proj_ba"},
     **dict.fromkeys(("qwen3_5", "qwen3_5_moe"), _QWEN3_5),
@@ -101,7 +99,7 @@ _ARCHITECTURES: Mapping[str, Names] = {
 }
 """Names that differ from Llama's, by `model_type`."""
 
-MEGATRON: Names = {
+MEGATRON_MODULE_NAMES: ModuleNames = {
     "qkv": "linear_qkv",
     "projection": "linear_proj",
     **dict.fromkeys(("fc1", "gate up"), "linear_fc1"),
@@ -109,45 +107,51 @@ MEGATRON: Names = {
 }
 """Megatron-Core fuses QKV, and gate and up, into one module each."""
 
-FEED_FORWARD = frozenset({"gate up", "down", "fc1", "fc2", "gate", "router"})
+FEED_FORWARD_KINDS = frozenset({"gate up", "down", "fc1", "fc2", "gate", "router"})
 """Kinds of the linear layers outside attention."""
 
 
-def kind_of(linear: Linear | ExpertLinear) -> str:
-    """An operator's name, without what marks cross-attention or a shared expert."""
+def linear_kind(linear: Linear | ExpertLinear) -> str:
+    """Return the operator's name without its `cross` or `shared` prefix."""
     return linear.name.removeprefix("cross ").removeprefix("shared ")
 
 
-def names_of(linear: Linear | ExpertLinear, model: Model) -> list[str]:
-    """Names of the modules that Transformers has for one operator of a model."""
+def get_module_names(linear: Linear | ExpertLinear, model: Model) -> list[str]:
+    """Return the names of the Transformers modules that one operator stands for."""
     assert model.shape is not None
-    kind, model_type = kind_of(linear), model.shape.traits.label
+    kind, model_type = linear_kind(linear), model.shape.traits.label
     if model.model_type in _ARCHITECTURES:
         model_type = model.model_type
     elif not model.model_type and model.name.startswith("mixtral"):
         model_type = "mixtral"
-    table = {**_LLAMA, **_ARCHITECTURES.get(model_type, {})}
-    return table.get(kind, kind.replace(" ", "_")).split()
+    names_by_kind = {**_LLAMA, **_ARCHITECTURES.get(model_type, {})}
+    return names_by_kind.get(kind, kind.replace(" ", "_")).split()
 
 
-def modules_of(linear: Linear, model: Model) -> tuple[Module, ...]:
-    """The same modules, with their sizes."""
+def get_linear_modules(linear: Linear, model: Model) -> tuple[LinearModule, ...]:
+    """Return the Transformers modules of one operator, with their output sizes."""
     assert model.shape is not None
-    kind, names = kind_of(linear), names_of(linear, model)
-    widths = list(linear.parts)
+    kind, names = linear_kind(linear), get_module_names(linear, model)
+    split_sizes = list(linear.split_sizes)
     if kind == "down projection" and model.shape.latent:
         rank = model.shape.latent.query_rank
-        widths = [rank, linear.columns - rank]
+        split_sizes = [rank, linear.out_features - rank]
     if kind == "state projection" and len(names) > 1:
-        changes = (dict(each.changes) for each in model.shape.kinds)
-        found = (each["recurrence"] for each in changes if each.get("recurrence"))
-        state = next(found, model.shape.recurrence)
-        assert isinstance(state, Recurrence)
-        gates = [state.heads * state.width, state.heads, state.heads]
-        gates = gates if len(names) > 2 else [2 * state.heads]
-        widths = [linear.columns - sum(gates), *gates]
-    if len(names) < 2 or not widths:
-        return tuple(Module(name, linear.columns) for name in names[:1])
-    if len(widths) > len(names):  # q_proj also computes the attention's output gate
-        widths[0] += widths.pop()
-    return tuple(Module(name, width) for name, width in zip(names, widths, strict=False) if width)
+        layer_overrides = (dict(layer_kind.overrides) for layer_kind in model.shape.kinds)
+        recurrences = (
+            overrides["recurrence"] for overrides in layer_overrides if overrides.get("recurrence")
+        )
+        recurrence = next(recurrences, model.shape.recurrence)
+        assert isinstance(recurrence, ChunkedScanShape)
+        gate_features = [recurrence.heads * recurrence.head_dim, recurrence.heads, recurrence.heads]
+        gate_features = gate_features if len(names) > 2 else [2 * recurrence.heads]
+        split_sizes = [linear.out_features - sum(gate_features), *gate_features]
+    if len(names) < 2 or not split_sizes:
+        return tuple(LinearModule(name, linear.out_features) for name in names[:1])
+    if len(split_sizes) > len(names):  # q_proj also computes the attention's output gate
+        split_sizes[0] += split_sizes.pop()
+    return tuple(
+        LinearModule(name, out_features)
+        for name, out_features in zip(names, split_sizes, strict=False)
+        if out_features
+    )

@@ -8,30 +8,30 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from rehearsal.models.huggingface.modeling_types import with_modeling
-from rehearsal.models.huggingface.plain import phi
-from rehearsal.models.huggingface.rows import of_row
-from rehearsal.models.huggingface.values import ConfigValues
-from rehearsal.models.published import Published
+from rehearsal.models.huggingface.config import HfConfig
+from rehearsal.models.huggingface.gpt_like import parse_phi
+from rehearsal.models.huggingface.implementations import apply_hf_implementation
+from rehearsal.models.huggingface.llama_like import parse_llama_variant
+from rehearsal.models.published import PublishedTransformer
 
 _LITGPT = "Lightning-AI/litgpt, litgpt/config.py @2685705"
-_DEFAULTS = "defaults of the configuration class in huggingface/transformers 5.27"
-_GPT_OSS = f"{_DEFAULTS}; the 20B model has 24 layers and 32 experts"
+_CLASS_DEFAULTS_SOURCE = "defaults of the configuration class in huggingface/transformers 5.27"
+_GPT_OSS = f"{_CLASS_DEFAULTS_SOURCE}; the 20B model has 24 layers and 32 experts"
 _KIMI = "MoonshotAI/Kimi-K2, README.md @11062d1; MLA dimensions as in DeepSeek-V3"
 _MISTRAL = "Mistral's config.json on Hugging Face; published parameter count"
 _QWEN_1_5 = (
     "alibaba/Pai-Megatron-Patch, examples/qwen1_5/run_pretrain_mcore_qwen.sh @a098ca5;"
     " the vocabulary is padded as in the checkpoints"
 )
-_QUOTED = "the publisher's config.json, as quoted in {}"
+_QUOTED_CONFIG_SOURCE = "the publisher's config.json, as quoted in {}"
 
 _SEQUENCE_LENGTH = 4096
-_KEYS = (
+_CONFIG_KEYS = (
     *("num_hidden_layers", "hidden_size", "num_attention_heads"),
     *("num_key_value_heads", "head_dim", "intermediate_size", "vocab_size"),
     "tie_word_embeddings",
 )
-_ROWS: dict[str, tuple[Any, ...]] = {
+_CONFIG_VALUES: dict[str, tuple[Any, ...]] = {
     "tinyllama-1.1b": ("llama", 22, 2048, 32, 4, None, 5632, 32000, False),
     "llama-30b": ("llama", 60, 6656, 52, 52, None, 17920, 32000, False),
     "codellama-7b": ("llama", 32, 4096, 32, 32, None, 11008, 32016, False),
@@ -88,7 +88,7 @@ _ROWS: dict[str, tuple[Any, ...]] = {
     "kimi-k2": ("kimi_k2", 61, 7168, 64, 64, None, 18432, 163840, False),
 }
 """The `model_type`, then the values of `_KEYS`; None leaves a key out."""
-_OTHER_KEYS: dict[str, dict[str, Any]] = {
+_EXTRA_CONFIG_KEYS: dict[str, dict[str, Any]] = {
     "gemma2": {"sliding_window": 4096},
     "gemma3": {"sliding_window": 1024},
     "gemma3-1b": {"sliding_window": 512},
@@ -129,35 +129,35 @@ _OTHER_KEYS: dict[str, dict[str, Any]] = {
 }
 """By `model_type`, and by name."""
 _SOURCES = {
-    **dict.fromkeys(("llama4-scout", "qwen3-next-80b-a3b"), _DEFAULTS),
+    **dict.fromkeys(("llama4-scout", "qwen3-next-80b-a3b"), _CLASS_DEFAULTS_SOURCE),
     **dict.fromkeys(("gpt-oss-20b", "gpt-oss-120b"), _GPT_OSS),
     **dict.fromkeys(
         ("gemma3-4b", "gemma3-12b", "gemma3-27b"),
         f"{_LITGPT}; the vocabulary is padded as in Transformers",
     ),
     "kimi-k2": _KIMI,
-    "mistral-nemo-12b": _QUOTED.format("kevinstephano/thunder_model_blocks"),
+    "mistral-nemo-12b": _QUOTED_CONFIG_SOURCE.format("kevinstephano/thunder_model_blocks"),
     "mistral-small-24b": _MISTRAL,
-    "phi3-medium": _QUOTED.format("public source code"),
-    **{name: _QWEN_1_5 for name in _ROWS if name.startswith("qwen1.5")},
+    "phi3-medium": _QUOTED_CONFIG_SOURCE.format("public source code"),
+    **{name: _QWEN_1_5 for name in _CONFIG_VALUES if name.startswith("qwen1.5")},
 }
 
 
-def config_of(name: str) -> dict[str, Any]:
-    """The `config.json` of a model of this table."""
-    model_type, *values = _ROWS[name]
-    given = zip(("model_type", *_KEYS), (model_type, *values), strict=True)
-    config = {key: value for key, value in given if value is not None}
-    return config | _OTHER_KEYS.get(model_type, {}) | _OTHER_KEYS.get(name, {})
+def build_config(name: str) -> dict[str, Any]:
+    """Return the `config.json` contents of a model in this catalogue."""
+    model_type, *values = _CONFIG_VALUES[name]
+    items = zip(("model_type", *_CONFIG_KEYS), (model_type, *values), strict=True)
+    config = {key: value for key, value in items if value is not None}
+    return config | _EXTRA_CONFIG_KEYS.get(model_type, {}) | _EXTRA_CONFIG_KEYS.get(name, {})
 
 
-def _published(name: str) -> Published:
-    values = ConfigValues(config_of(name))
-    model_type = values.text("model_type")
-    draft = phi(values) if model_type == "phi" else of_row(model_type, values)
-    shape = with_modeling(draft.shape, model_type, values)
+def _build_entry(name: str) -> PublishedTransformer:
+    config = HfConfig(build_config(name))
+    model_type = config.get_str("model_type")
+    parsed = parse_phi(config) if model_type == "phi" else parse_llama_variant(model_type, config)
+    shape = apply_hf_implementation(parsed.shape, model_type, config)
     shape = replace(shape, sequence_length=_SEQUENCE_LENGTH)
-    return Published(name, shape, _SOURCES.get(name, _LITGPT))
+    return PublishedTransformer(name, shape, _SOURCES.get(name, _LITGPT))
 
 
-OPEN_WEIGHTS = tuple(_published(name) for name in _ROWS)
+OPEN_WEIGHTS = tuple(_build_entry(name) for name in _CONFIG_VALUES)

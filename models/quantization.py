@@ -7,9 +7,9 @@ rescales the int32 result instead.
 
 Embeddings, the LM head, routers, norms and biases are not quantized.
 
-Limits: int8 GEMMs are priced at the 16-bit rate, and kernels that dequantize inside the
-GEMM (Marlin) as if they did not. Routed experts are quantized, which bitsandbytes does
-only where each expert is an `nn.Linear`.
+Limits: int8 GEMMs run at the 16-bit rate, and dequantization is never fused into the GEMM as in
+Marlin. Routed experts are quantized, which bitsandbytes does only where each expert is an
+`nn.Linear`.
 
 Source: bitsandbytes, `functional.py` (`quantize_4bit`) and `autograd/_functions.py`
 (`MatMul4Bit`, `MatMul8bitLt`); Dettmers et al., QLoRA, arXiv:2305.14314, section 3.
@@ -21,40 +21,34 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from rehearsal.models.mixture import ExpertLinear
+from rehearsal.models.kernel_work import KernelWork, ShardSpec, memory_kernel
 from rehearsal.models.model import Layer, Model
-from rehearsal.models.operators import Linear, Operator, Split, degree
-from rehearsal.models.work import Share, Work, memory_work
+from rehearsal.models.moe import ExpertLinear
+from rehearsal.models.operators import Linear, Operator, Split, num_shards
 
-Quantization = Literal["none", "nf4", "fp4", "int8", "int4", "fp8", "mxfp4"]
+WeightFormat = Literal["none", "nf4", "fp4", "int8", "int4", "fp8", "mxfp4"]
 
 BLOCKWISE_4_BIT = ("nf4", "fp4")
 """The formats whose scales can be quantized again."""
 
-_BYTES = {
+_BYTES_PER_WEIGHT = {
     **dict.fromkeys(BLOCKWISE_4_BIT, 0.5 + 4 / 64),  # an fp32 scale per 64 weights
     "int4": 0.5 + (2 + 0.5) / 128,  # an fp16 scale and a zero point per 128
     "fp8": 1 + 4 / 128**2,  # an fp32 scale per 128 x 128
     "mxfp4": 0.5 + 1 / 32,  # an 8-bit exponent per 32
 }
-_DOUBLE_BYTES = 0.5 + 1 / 64 + 4 / (64 * 256)  # 8-bit scales, and one fp32 per 256
-_FP32 = 4
+_DOUBLE_QUANTIZED_BYTES = 0.5 + 1 / 64 + 4 / (64 * 256)  # 8-bit scales, and one fp32 per 256
+_FP32_BYTES = 4
 
 
 @dataclass(frozen=True, slots=True)
 class Dequantize:
-    """Converts the stored weight of the next GEMM to the compute precision.
-
-    Fields:
-        matrix: the frozen operator whose weight it is.
-        format: in which that is stored.
-        is_double: whether the scales are quantized too.
-    """
+    """Converts the stored weight of a frozen `linear` to the compute precision."""
 
     name: str
-    matrix: Linear | ExpertLinear
-    format: Quantization
-    is_double: bool = False
+    linear: Linear | ExpertLinear
+    format: WeightFormat
+    is_double_quantized: bool = False
 
     split = Split.INNER
     parameters = 0
@@ -62,92 +56,99 @@ class Dequantize:
 
     @property
     def stored_bytes(self) -> float:
-        """Bytes per stored weight, including scales [B]."""
+        """Bytes per stored weight, including scales."""
         if self.format == "int8":
-            return 1 + _FP32 / self.matrix.inner  # a scale per output feature
-        return _DOUBLE_BYTES if self.is_double else _BYTES[self.format]
+            return 1 + _FP32_BYTES / self.linear.in_features  # a scale per output feature
+        return (
+            _DOUBLE_QUANTIZED_BYTES if self.is_double_quantized else _BYTES_PER_WEIGHT[self.format]
+        )
 
-    def weights(self, tensor: float, expert: float) -> float:
-        """Weights on one GPU [1].
-
-        Args:
-            tensor: TP size [1].
-            expert: EP size [1].
-        """
-        matrix = self.matrix
-        count = matrix.inner * matrix.columns
-        if isinstance(matrix, ExpertLinear):
-            return matrix.experts * count / (tensor * expert)
-        return count if matrix.split is Split.NONE else count / tensor
+    def local_weights(self, tp_size: float, ep_size: float) -> float:
+        """Return the number of weights on one GPU."""
+        linear = self.linear
+        num_weights = linear.in_features * linear.out_features
+        if isinstance(linear, ExpertLinear):
+            return linear.num_experts * num_weights / (tp_size * ep_size)
+        return num_weights if linear.split is Split.NONE else num_weights / tp_size
 
     @property
-    def _modules(self) -> int:
-        """Weights that are converted one after the other [1]."""
-        return len(self.matrix.parts) or 1 if isinstance(self.matrix, Linear) else 1
+    def _num_modules(self) -> int:
+        """Number of weight matrices, which are dequantized one after the other."""
+        return len(self.linear.split_sizes) or 1 if isinstance(self.linear, Linear) else 1
 
-    def buffer_bytes(self, share: Share) -> float:
-        """The dequantized copy of one weight, which is freed after its GEMM [B]."""
-        count = self.weights(share.tensor, share.experts.ranks)
-        return share.element * count / self._modules
+    def buffer_bytes(self, shard: ShardSpec) -> float:
+        """Return the bytes of one dequantized weight, which is freed after its GEMM."""
+        num_weights = self.local_weights(shard.tp_size, shard.experts.ep_size)
+        return shard.dtype_bytes * num_weights / self._num_modules
 
-    def _convert(self, letter: str, share: Share) -> Work:
-        each, launches = self.stored_bytes + share.element, 1 + 2 * self.is_double
+    def _dequantize_kernel(self, pass_letter: str, shard: ShardSpec) -> KernelWork:
+        bytes_per_weight, launches = (
+            self.stored_bytes + shard.dtype_bytes,
+            1 + 2 * self.is_double_quantized,
+        )
         if self.format == "int8":  # a cast, then a multiplication in place
-            each, launches = each + 2 * share.element, 3
-        size = each * self.weights(share.tensor, share.experts.ranks)
-        name = f"{self.name} {letter}"
-        return memory_work(name, size, launches=launches * self._modules)
+            bytes_per_weight, launches = bytes_per_weight + 2 * shard.dtype_bytes, 3
+        bytes_accessed = bytes_per_weight * self.local_weights(shard.tp_size, shard.experts.ep_size)
+        name = f"{self.name} {pass_letter}"
+        return memory_kernel(name, bytes_accessed, launches=launches * self._num_modules)
 
-    def forward(self, share: Share) -> tuple[Work, ...]:
-        """The weight's conversion; for int8, that of the GEMM's input and output."""
+    def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return the dequantization; for int8, the input and output conversions."""
         if self.format != "int8":
-            return (self._convert("F", share),)
-        matrix = self.matrix
-        rows = share.samples * matrix.rows / degree(matrix.split, share)
+            return (self._dequantize_kernel("F", shard),)
+        linear = self.linear
+        rows = shard.samples * linear.num_lookups / num_shards(linear.split, shard)
         # The input is read for outliers and again to be written in 8 bits.
-        inputs = (2 * share.element + 1) * matrix.inner * self._modules
-        size = rows * (inputs + 2 * _FP32 * matrix.columns)
-        return (memory_work(f"{self.name} F", size, launches=5 * self._modules),)
+        input_bytes = (2 * shard.dtype_bytes + 1) * linear.in_features * self._num_modules
+        bytes_accessed = rows * (input_bytes + 2 * _FP32_BYTES * linear.out_features)
+        return (memory_kernel(f"{self.name} F", bytes_accessed, launches=5 * self._num_modules),)
 
-    def backward_input(self, share: Share) -> tuple[Work, ...]:
-        """The weight's conversion, for the gradient of the GEMM's input."""
-        return (self._convert("I", share),)
+    def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return the dequantization for the input-gradient GEMM."""
+        return (self._dequantize_kernel("I", shard),)
 
-    def backward_weight(self, share: Share) -> tuple[Work, ...]:
-        """Nothing: the weight is frozen."""
-        del share
+    def backward_weight(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return no kernels, because the weight is frozen."""
+        del shard
         return ()
 
-    def saved_bytes(self, share: Share) -> float:
-        """Nothing: the backward pass converts the weight again [B]."""
-        del share
+    def saved_bytes(self, shard: ShardSpec) -> float:
+        """Return 0, because the backward pass dequantizes the weight again."""
+        del shard
         return 0.0
 
 
-def with_quantized_weights(model: Model, stored: Quantization, *, is_double: bool = False) -> Model:
-    """A model with LoRA adapters whose frozen linear layers are quantized.
+def quantize_frozen_weights(
+    model: Model, weight_format: WeightFormat, *, is_double_quantized: bool = False
+) -> Model:
+    """Return the LoRA model with its frozen linear layers quantized.
 
     Raises:
-        ValueError: the format applies to no layer; the message begins with the key.
+        ValueError: The format applies to no layer. The message starts with the plan key.
     """
-    layers = {
-        layer: _quantized(layer, stored, is_double=is_double)
+    quantized_by_layer = {
+        layer: _quantize_layer(layer, weight_format, is_double_quantized=is_double_quantized)
         for layer in dict.fromkeys(model.layers)
     }
-    if all(new.operators == old.operators for old, new in layers.items()):
+    if all(new.operators == old.operators for old, new in quantized_by_layer.items()):
         raise ValueError(
-            f"quantization: {stored} applies only to routed experts, and {model.name} has none"
+            f"quantization: {weight_format} applies only to routed experts, and {model.name}"
+            " has none"
         )
-    return replace(model, layers=tuple(layers[layer] for layer in model.layers))
+    return replace(model, layers=tuple(quantized_by_layer[layer] for layer in model.layers))
 
 
-def _quantized(layer: Layer, stored: Quantization, *, is_double: bool) -> Layer:
+def _quantize_layer(
+    layer: Layer, weight_format: WeightFormat, *, is_double_quantized: bool
+) -> Layer:
     if layer.role != "block":
         return layer
-    kinds = ExpertLinear if stored == "mxfp4" else Linear | ExpertLinear
+    quantized_types = ExpertLinear if weight_format == "mxfp4" else Linear | ExpertLinear
     operators: list[Operator] = []
     for op in layer.operators:
-        if isinstance(op, kinds) and op.is_frozen and op.name != "router":
-            operators.append(Dequantize(f"{op.name} dequantize", op, stored, is_double))
+        if isinstance(op, quantized_types) and op.is_frozen and op.name != "router":
+            operators.append(
+                Dequantize(f"{op.name} dequantize", op, weight_format, is_double_quantized)
+            )
         operators.append(op)
     return replace(layer, operators=tuple(operators))

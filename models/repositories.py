@@ -1,8 +1,8 @@
-"""Hugging Face repository ids whose models are in the catalogue.
+"""Map Hugging Face repository ids to catalogue models.
 
-Only the publishers' own repositories and well-known mirrors are matched. Anybody
-else's may have another vocabulary or depth under the same name, and is fetched.
-`resembled_name` is the guess for one that cannot be fetched.
+Only the publishers' own repositories and well-known mirrors are matched. Others may have another
+vocabulary or depth under the same name, so their config is fetched. `guess_catalogue_name` is the
+fallback if that fails.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 from rehearsal.models import catalogue
 
-_OWNERS = frozenset(
+_TRUSTED_OWNERS = frozenset(
     {
         *("deepseek-ai", "google", "google-bert", "meta-llama", "mistralai"),
         *("moonshotai", "openai", "openai-community", "qwen", "tinyllama"),
@@ -20,7 +20,7 @@ _OWNERS = frozenset(
     }
 )
 _BNB_4_BIT = "-bnb-4bit"
-_TUNINGS = re.compile(r"-(instruct|chat|it|pt|base|hf|thinking|preview)(?=-|$)")
+_FINE_TUNE_SUFFIXES = re.compile(r"-(instruct|chat|it|pt|base|hf|thinking|preview)(?=-|$)")
 _REWRITES = (
     (r"^deepseek-r1-distill-llama-(8b|70b)$", r"llama3-\1"),
     (r"^(meta-)?llama-?3(\.[13])?-", "llama3-"),
@@ -61,36 +61,36 @@ _LOOSE_REWRITES = (
 )
 """The same for names that only suggest the shapes, such as a fine-tuned model's."""
 _OTHER_ARCHITECTURES = re.compile(r"llava|vision|multimodal|(?<![a-z])(vl|moe|omni)(?![a-z])")
-_CHECKPOINTS = re.compile(r"checkpoint.*|final.*|snapshots|[0-9a-f]*")
+_CHECKPOINT_FOLDERS = re.compile(r"checkpoint.*|final.*|snapshots|[0-9a-f]*")
 _SIZE = re.compile(r"(\d+(?:\.\d+)?)([bm])")
 _SIZE_TOLERANCE = 0.2  # names round the count, or leave out the embeddings
 
 
 def is_repository_id(name: str) -> bool:
-    """Whether a model name has the form `owner/model`."""
+    """Return whether a model name has the form `owner/model`."""
     return "/" in name
 
 
 def catalogue_name(repository: str) -> str | None:
-    """The catalogue's name for a repository's model, if it has the model.
+    """Return the catalogue name of a repository's model, if it is listed.
 
     >>> catalogue_name("meta-llama/Llama-3.3-70B-Instruct")
     'llama3-70b'
     """
     owner, _, name = repository.lower().partition("/")
-    if owner not in _OWNERS:
+    if owner not in _TRUSTED_OWNERS:
         return None
     if is_stored_in_4_bits(repository):
         name = name.removesuffix(_BNB_4_BIT)
-    return _published_name(name)
+    return _normalise_name(name)
 
 
-def resembled_name(path: str) -> str | None:
-    """The catalogue's model that a repository id or a path is named after: a guess.
+def guess_catalogue_name(path: str) -> str | None:
+    """Guess the catalogue model that a repository id or a path is named after.
 
-    For Qwen's multimodal models, it is the language model.
+    For Qwen's multimodal models, this is the language model.
 
-    >>> resembled_name("/runs/Llama-3-Chinese-8B/checkpoint-500")
+    >>> guess_catalogue_name("/runs/Llama-3-Chinese-8B/checkpoint-500")
     'llama3-8b'
     """
     needs_size = False  # a project's folder may be named after any model
@@ -104,18 +104,18 @@ def resembled_name(path: str) -> str | None:
         sizes = [word for word in words if _SIZE.fullmatch(word)]
         if needs_size and not sizes:
             continue
-        for phrase in _phrases(words, sizes):
-            known = _published_name("-".join(phrase))
-            if known and (not sizes or {*sizes} & {*phrase} or _has_size(known, sizes)):
-                return known
-        if sizes:  # another model than any that the outer folders name
+        for phrase in _iter_phrases(words, sizes):
+            match = _normalise_name("-".join(phrase))
+            if match and (not sizes or {*sizes} & {*phrase} or _matches_size(match, sizes)):
+                return match
+        if sizes:  # the outer folders would name a different model
             return None
-        needs_size = not _CHECKPOINTS.fullmatch(folder)
+        needs_size = not _CHECKPOINT_FOLDERS.fullmatch(folder)
     return None
 
 
-def _phrases(words: list[str], sizes: list[str]) -> Iterator[list[str]]:
-    """Runs of words, longest first; then short runs joined to a later size."""
+def _iter_phrases(words: list[str], sizes: list[str]) -> Iterator[list[str]]:
+    """Yield runs of words, longest first, then short runs plus a later size."""
     for length in range(len(words), 0, -1):
         for start in range(len(words) - length + 1):
             yield words[start : start + length]
@@ -125,22 +125,22 @@ def _phrases(words: list[str], sizes: list[str]) -> Iterator[list[str]]:
             yield [words[start], size]
 
 
-def _has_size(name: str, sizes: list[str]) -> bool:
-    """Whether a catalogue model has about as many parameters as a word like `7b`."""
-    parameters = catalogue.build(name).parameters
-    stated = (float(size.replace("b", "e9").replace("m", "e6")) for size in sizes)
-    return any(abs(count / parameters - 1) < _SIZE_TOLERANCE for count in stated)
+def _matches_size(name: str, sizes: list[str]) -> bool:
+    """Return whether a model has about as many parameters as a word like `7b`."""
+    parameters = catalogue.create_model(name).parameters
+    stated_counts = (float(size.replace("b", "e9").replace("m", "e6")) for size in sizes)
+    return any(abs(count / parameters - 1) < _SIZE_TOLERANCE for count in stated_counts)
 
 
-def _published_name(name: str) -> str | None:
-    """The catalogue's name for a model's published name, whoever owns the copy."""
-    name = _TUNINGS.sub("", name)
+def _normalise_name(name: str) -> str | None:
+    """Return the catalogue name for a published model name, ignoring the owner."""
+    name = _FINE_TUNE_SUFFIXES.sub("", name)
     for pattern, replacement in _REWRITES:
         name = re.sub(pattern, replacement, name)
     return name if catalogue.is_published(name) else None
 
 
 def is_stored_in_4_bits(repository: str) -> bool:
-    """Whether it is one of Unsloth's NF4 checkpoints, with double quantization."""
+    """Return whether it is an Unsloth NF4 checkpoint with double quantization."""
     name = repository.lower()
     return name.startswith("unsloth/") and name.endswith(_BNB_4_BIT)

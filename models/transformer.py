@@ -1,14 +1,16 @@
-"""Transformers of any dimensions: GPT, BERT, Llama and their kin, layer by layer.
+"""Build a transformer's embedding, blocks and head from its dimensions.
 
-What is modelled is Megatron-LM's block of 2021-22 (fused bias-GELU, fused
-bias-dropout-residual, fused scale-mask-softmax) for GPT and BERT, and the RMSNorm,
-SwiGLU, rotary, grouped-query block with flash attention for Llama, whose feed-forward
-part may be a mixture of experts and whose attention may be latent.
+GPT and BERT follow Megatron-LM's block of 2021-22: fused bias-GELU, bias-dropout-add and
+scale-mask-softmax. Llama has RMSNorm, SwiGLU, RoPE, GQA and FlashAttention, and optionally MoE
+layers or MLA.
 
-Limits: unless it is a flash kernel, attention stores its s x s scores, and a causal
-mask saves no FLOP, as in the kernels of that time. BERT predicts every token, not the
-masked 15 % that some implementations gather first. Windows of local attention and soft
-caps of scores and logits are not modelled: attention is over the whole sequence.
+Byte counts are per sample, for a 16-bit dtype. A GPT or BERT block saves s·h·(34 + 5·a·s/h) bytes
+for backward (Korthikanti et al., arXiv:2205.05198, equation 1), each term at the operator that the
+paper names.
+
+Limits: without FlashAttention, the s x s scores are materialized, and neither a causal mask nor a
+sliding window saves FLOP. BERT predicts every token, not only the masked 15 % that some
+implementations gather first.
 """
 
 from __future__ import annotations
@@ -16,30 +18,36 @@ from __future__ import annotations
 from dataclasses import replace
 from itertools import cycle, islice
 
-from rehearsal.models.compressed_attention import last_streams
-from rehearsal.models.cross_attention import prefixed
+from rehearsal.models.compressed_attention import build_stream_merge
+from rehearsal.models.cross_attention import prefix_names
+from rehearsal.models.dataflow import FIRST_TOKEN, LAYER_INPUT, SEQUENTIAL, OperatorInputs
 from rehearsal.models.functions import Activation, Addition, Loss
 from rehearsal.models.kernel_bytes import LOSS, SOFTCAP
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Elementwise, Embedding, Linear, Operator, Split
-from rehearsal.models.transformer_block import block, reads
-from rehearsal.models.transformer_elements import activation, dropout, norm, norm_of
-from rehearsal.models.transformer_shape import Family, Kind, TransformerShape
-from rehearsal.models.wiring import CHAIN, FIRST_TOKEN, INPUT, Reads
+from rehearsal.models.transformer_block import block_operator_inputs, build_block
+from rehearsal.models.transformer_elementwise import (
+    build_activation,
+    build_dropout,
+    build_hidden_norm,
+    build_norm,
+)
+from rehearsal.models.transformer_shape import BlockKind, Family, TransformerShape
 
-__all__ = ["Family", "TransformerShape", "transformer"]
+__all__ = ["Family", "TransformerShape", "build_transformer"]
 
-_BERT_READS: Reads = {"pooler": (FIRST_TOKEN,), "mlm transform": (INPUT,)}
+_BERT_HEAD_INPUTS: OperatorInputs = {"pooler": (FIRST_TOKEN,), "mlm transform": (LAYER_INPUT,)}
 
 
-def transformer(name: str, shape: TransformerShape) -> Model:
-    """Layer table: an embedding, L blocks, an output head.
-
-    Blocks are equal, but for the first of a mixture that are dense.
-    """
+def build_transformer(name: str, shape: TransformerShape) -> Model:
+    """Build the model: an embedding layer, the blocks and an output head."""
     return Model(
         name=name,
-        layers=(_embedding(shape), *_blocks(shape), _head(shape.decoder)),
+        layers=(
+            _build_embedding_layer(shape),
+            *_build_blocks(shape),
+            _build_head(shape.decoder_shape),
+        ),
         tokens_per_sample=shape.sequence_length,
         attention="causal" if shape.traits.is_causal else "full",
         family=shape.label,
@@ -47,185 +55,202 @@ def transformer(name: str, shape: TransformerShape) -> Model:
     )
 
 
-def _blocks(shape: TransformerShape) -> tuple[Layer, ...]:
+def _build_blocks(shape: TransformerShape) -> tuple[Layer, ...]:
     if shape.kinds:
-        made = {
-            kind: _block_of(kind, replace(shape, kinds=(), **dict(kind.changes)))
+        layer_by_kind = {
+            kind: _build_block_of_kind(kind, replace(shape, kinds=(), **dict(kind.overrides)))
             for kind in dict.fromkeys(shape.kinds)
         }
         kinds = islice(cycle(shape.kinds), shape.layers)
-        return tuple(made[kind] for kind in kinds)
+        return tuple(layer_by_kind[kind] for kind in kinds)
     elements = shape.sequence_length * shape.hidden
     num_dense = shape.experts.dense_layers if shape.experts else 0
-    layer = Layer("block", block(shape), elements, reads=reads(shape))
+    layer = Layer(
+        "block", build_block(shape), elements, operator_inputs=block_operator_inputs(shape)
+    )
     if not num_dense:
         return (layer,) * shape.layers
-    dense = Layer(
-        "dense block", block(shape, is_dense=True), elements, reads=reads(shape, is_dense=True)
+    dense_layer = Layer(
+        "dense block",
+        build_block(shape, is_dense=True),
+        elements,
+        operator_inputs=block_operator_inputs(shape, is_dense=True),
     )
-    return (dense,) * num_dense + (layer,) * (shape.layers - num_dense)
+    return (dense_layer,) * num_dense + (layer,) * (shape.layers - num_dense)
 
 
-def _block_of(kind: Kind, shape: TransformerShape) -> Layer:
+def _build_block_of_kind(kind: BlockKind, shape: TransformerShape) -> Layer:
     elements = shape.sequence_length * shape.hidden * shape.streams
     if shape.side in {"first target", "target"}:
-        return _target_block(kind.name, shape, elements)
-    return Layer(kind.name, block(shape), elements, reads=reads(shape))
+        return _build_decoder_block(kind.name, shape, elements)
+    return Layer(
+        kind.name, build_block(shape), elements, operator_inputs=block_operator_inputs(shape)
+    )
 
 
-def _target_block(name: str, shape: TransformerShape, elements: int) -> Layer:
-    """A block of a decoder, which passes on what the encoder gave.
+def _build_decoder_block(name: str, shape: TransformerShape, encoder_elements: int) -> Layer:
+    """Build a decoder block, which also passes on the encoder output.
 
-    The first ends the encoder and looks up the target in the table of the source.
+    The first one applies the encoder's final norm, and embeds the target with the encoder's table.
     """
-    first: tuple[Operator, ...] = ()
-    decoder = shape.decoder
+    input_operators: tuple[Operator, ...] = ()
+    decoder = shape.decoder_shape
     if shape.side == "first target":
-        tables, _ = _looked_up(decoder)
-        ended = (norm("source norm", shape),) if shape.traits.has_final_norm else ()
-        first = (*ended, *prefixed("target", (_shared(table) for table in tables)))
-    passed_by = elements if shape.side == "target" else 0
-    operators = (*first, *block(decoder))
-    own = decoder.sequence_length * shape.hidden
-    return Layer(name, operators, elements + own, passed_by=passed_by)
+        embeddings, _ = _build_embedding_operators(decoder)
+        encoder_norm = (
+            (build_hidden_norm("source norm", shape),) if shape.traits.has_final_norm else ()
+        )
+        input_operators = (
+            *encoder_norm,
+            *prefix_names("target", (_tie_embedding_table(embedding) for embedding in embeddings)),
+        )
+    passthrough_elements = encoder_elements if shape.side == "target" else 0
+    operators = (*input_operators, *build_block(decoder))
+    decoder_elements = decoder.sequence_length * shape.hidden
+    return Layer(
+        name,
+        operators,
+        encoder_elements + decoder_elements,
+        passthrough_elements=passthrough_elements,
+    )
 
 
-def _shared(operator: Operator) -> Operator:
+def _tie_embedding_table(operator: Operator) -> Operator:
     if isinstance(operator, Embedding) and operator.split is Split.VOCABULARY:
         return replace(operator, owns_table=False)
     return operator
 
 
-def _embedding(shape: TransformerShape) -> Layer:
-    operators, tables = _looked_up(shape)
+def _build_embedding_layer(shape: TransformerShape) -> Layer:
+    operators, table_names = _build_embedding_operators(shape)
     return Layer(
         "embedding",
         operators,
         shape.sequence_length * shape.hidden,
         role="embedding",
-        reads=dict.fromkeys(tables, (INPUT,)) | {"embedding sum": tables},
+        operator_inputs=dict.fromkeys(table_names, (LAYER_INPUT,)) | {"embedding sum": table_names},
     )
 
 
-def _looked_up(shape: TransformerShape) -> tuple[tuple[Operator, ...], tuple[str, ...]]:
-    """What turns tokens into features, and the names of its tables."""
-    tokens, hidden = shape.sequence_length, shape.hidden
-    operators: list[Operator] = [Embedding("word embedding", shape.vocabulary, hidden, tokens)]
+def _build_embedding_operators(
+    shape: TransformerShape,
+) -> tuple[tuple[Operator, ...], tuple[str, ...]]:
+    """Build the operators that embed the tokens, and return their tables' names."""
+    seq_len, hidden = shape.sequence_length, shape.hidden
+    operators: list[Operator] = [Embedding("word embedding", shape.vocabulary, hidden, seq_len)]
     if shape.positions:
         operators.append(
-            Embedding("position embedding", shape.positions, hidden, tokens, split=Split.NONE)
+            Embedding("position embedding", shape.positions, hidden, seq_len, split=Split.NONE)
         )
     if shape.layer_inputs:
-        operators += _layer_inputs(shape)
-    if types := shape.traits.token_types:
-        operators.append(Embedding("token types", types, hidden, tokens, split=Split.NONE))
-    tables = tuple(operator.name for operator in operators)
-    if shape.traits.has_dropout or shape.positions or types:
-        # The sum of the looked-up rows reads two and writes one; its gradient is free.
-        summed = 6.0 * tokens * hidden
+        operators += _build_per_layer_embeddings(shape)
+    if num_token_types := shape.traits.token_types:
         operators.append(
-            Elementwise("embedding sum", summed, 0.0, launches=(1, 0), function=Addition())
+            Embedding("token types", num_token_types, hidden, seq_len, split=Split.NONE)
+        )
+    table_names = tuple(operator.name for operator in operators)
+    if shape.traits.has_dropout or shape.positions or num_token_types:
+        # The sum reads two tensors and writes one. Its backward is free.
+        sum_bytes = 6.0 * seq_len * hidden
+        operators.append(
+            Elementwise("embedding sum", sum_bytes, 0.0, launches=(1, 0), function=Addition())
         )
     if shape.traits.has_embedding_norm:
-        operators.append(norm("embedding norm", shape))
+        operators.append(build_hidden_norm("embedding norm", shape))
     if shape.traits.has_dropout:
-        operators.append(dropout("embedding dropout", tokens * hidden, Split.NONE))
-    return tuple(operators), tables
+        operators.append(build_dropout("embedding dropout", seq_len * hidden, Split.NONE))
+    return tuple(operators), table_names
 
 
-def _layer_inputs(shape: TransformerShape) -> tuple[Operator, ...]:
-    """Second embeddings of all blocks: looked up, and projected from the first."""
-    tokens, width = shape.sequence_length, shape.layers * shape.layer_inputs
+def _build_per_layer_embeddings(shape: TransformerShape) -> tuple[Operator, ...]:
+    """Build the per-layer embeddings: a lookup and a projection of the first one."""
+    seq_len, features = shape.sequence_length, shape.layers * shape.layer_inputs
     return (
-        Embedding("layer inputs", shape.layer_vocabulary, width, tokens),
-        Linear("layer input projection", tokens, shape.hidden, width, bias=False),
-        norm_of("layer input norm", tokens * width, shape.layer_inputs, None),
+        Embedding("layer inputs", shape.layer_vocabulary, features, seq_len),
+        Linear("layer input projection", seq_len, shape.hidden, features, bias=False),
+        build_norm("layer input norm", seq_len * features, shape.layer_inputs, None),
     )
 
 
-def _head(shape: TransformerShape) -> Layer:
-    tokens, hidden, vocabulary = (shape.sequence_length, shape.hidden, shape.vocabulary)
+def _build_head(shape: TransformerShape) -> Layer:
+    seq_len, hidden, vocabulary = (shape.sequence_length, shape.hidden, shape.vocabulary)
     is_bert = shape.family == "bert"
-    final = (norm("final norm", shape),) if shape.traits.has_final_norm else ()
-    final = (*last_streams(shape), *final) if shape.streams > 1 else final
-    before = _bert_heads(shape) if is_bert else final
+    final_norm = (build_hidden_norm("final norm", shape),) if shape.traits.has_final_norm else ()
+    final_norm = (*build_stream_merge(shape), *final_norm) if shape.streams > 1 else final_norm
+    before_logits = _build_bert_heads(shape) if is_bert else final_norm
     has_pooler = shape.traits.has_pooler
     logits = Linear(
         "logits",
-        tokens,
+        seq_len,
         hidden,
         vocabulary,
         bias=is_bert or shape.traits.head_bias,
         split=Split.COLUMN,
         owns_weight=not shape.tied,
     )
-    elements = float(tokens * vocabulary)
-    moved, code = LOSS[shape.loss_kernels], shape.transformers_code
-    if code and code.has_softcap and shape.loss_kernels == shape.kernels:
-        moved = SOFTCAP.then(moved)
-    metrics = (_metrics(elements, shape.loss_metrics),) if shape.loss_metrics else ()
+    elements = float(seq_len * vocabulary)
+    cost, hf_impl = LOSS[shape.loss_kernels], shape.hf_implementation
+    if hf_impl and hf_impl.has_softcap and shape.loss_kernels == shape.kernels:
+        cost = SOFTCAP.followed_by(cost)
+    metrics = (_build_metric_losses(elements, shape.loss_metrics),) if shape.loss_metrics else ()
     loss = Elementwise(
         "cross entropy",
-        forward_bytes=elements * moved.forward,
-        backward_bytes=elements * moved.backward,
-        kept_bytes=elements * moved.kept / shape.loss_chunks,
-        temporary_bytes=elements * moved.temporary / shape.loss_chunks,
+        forward_bytes=elements * cost.forward_bytes,
+        backward_bytes=elements * cost.backward_bytes,
+        activation_bytes=elements * cost.saved_bytes / shape.loss_chunks,
+        temporary_bytes=elements * cost.temporary_bytes / shape.loss_chunks,
         split=Split.INNER,
-        launches=moved.launches,
-        scales=False,
+        launches=cost.launches,
+        scales_with_dtype=False,
         kind="loss",
         function=Loss("cross entropy", shape.loss_chunks),
     )
     return Layer(
         "head",
-        (*before, logits, *metrics, loss),
-        tokens,
+        (*before_logits, logits, *metrics, loss),
+        seq_len,
         role="head",
         tied_to="embedding" if shape.tied else None,
-        reads=_BERT_READS if has_pooler else CHAIN,
-        leaves=("next sentence",) if has_pooler else (),
+        operator_inputs=_BERT_HEAD_INPUTS if has_pooler else SEQUENTIAL,
+        skip_outputs=("next sentence",) if has_pooler else (),
     )
 
 
-def _metrics(elements: float, count: int) -> Elementwise:
-    """Losses that metrics compute again, which keep nothing.
+def _build_metric_losses(elements: float, num_metrics: int) -> Elementwise:
+    """Build the losses that metrics recompute from the logits, saving nothing.
 
-    Each is the forward of torch's `cross_entropy`, whatever kernels the loss has: under
-    autocast it copies the logits to fp32 and writes the logarithms of the softmax.
+    Each is the forward pass of torch's `build_cross_entropy`, whichever kernels the training loss
+    uses. Under autocast it upcasts the logits and writes the log-softmax.
 
-    Limits: Composer does so after the backward, when the activations are gone, so what
-    it holds of logits meanwhile (10 bytes an element) is not in the peak.
+    Limits: Composer does this after the backward pass, when the activations are freed, so its 10
+    bytes per logit do not count towards the peak.
 
     Source: mosaicml/composer v0.16.4, `composer/trainer/trainer.py`
     (`_eval_train_metrics`) and `composer/metrics/nlp.py`.
-
-    Args:
-        elements: of the logits of a sample [1].
-        count: of metrics [1].
     """
-    moved = LOSS["eager"]
+    cost = LOSS["eager"]
     return Elementwise(
         "metrics",
-        forward_bytes=elements * moved.forward * count,
+        forward_bytes=elements * cost.forward_bytes * num_metrics,
         backward_bytes=0.0,
         split=Split.INNER,
-        launches=(moved.launches[0] * count, 0),
-        scales=False,
+        launches=(cost.launches[0] * num_metrics, 0),
+        scales_with_dtype=False,
         kind="loss",
         function=Loss("cross entropy"),
     )
 
 
-def _bert_heads(shape: TransformerShape) -> tuple[Operator, ...]:
-    """Pre-training heads ahead of the logits.
+def _build_bert_heads(shape: TransformerShape) -> tuple[Operator, ...]:
+    """Build BERT's pre-training heads, up to the logits.
 
-    Next-sentence prediction pools the first token, so its matrices see one row a
-    sample; masked-language prediction transforms every token.
+    Next-sentence prediction reads only the first token, so its GEMMs have one row per sample. The
+    masked-LM head transforms every token.
     """
-    tokens, hidden = shape.sequence_length, shape.hidden
-    pooled = (
+    seq_len, hidden = shape.sequence_length, shape.hidden
+    pooler_operators = (
         Linear("pooler", 1, hidden, hidden),
-        # tanh reads and writes once; its output is kept as the next product's input.
+        # tanh reads and writes once. The next GEMM saves its output.
         Elementwise(
             "pooler tanh",
             forward_bytes=4.0 * hidden,
@@ -235,8 +260,8 @@ def _bert_heads(shape: TransformerShape) -> tuple[Operator, ...]:
         Linear("next sentence", 1, hidden, 2),
     )
     return (
-        *(pooled if shape.traits.has_pooler else ()),
-        Linear("mlm transform", tokens, hidden, hidden),
-        activation("mlm gelu", tokens * hidden, Split.NONE),
-        norm("mlm norm", shape),
+        *(pooler_operators if shape.traits.has_pooler else ()),
+        Linear("mlm transform", seq_len, hidden, hidden),
+        build_activation("mlm gelu", seq_len * hidden, Split.NONE),
+        build_hidden_norm("mlm norm", shape),
     )

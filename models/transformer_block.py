@@ -8,142 +8,155 @@ equation 1), each term at the operator that the paper names.
 
 from __future__ import annotations
 
-from rehearsal.models.attention import attention
-from rehearsal.models.compressed_attention import compressed_attention, streams
-from rehearsal.models.cross_attention import cross_attention
-from rehearsal.models.feed_forward import feed_forward, mixture
-from rehearsal.models.latent_attention import latent_attention
+from rehearsal.models.attention import build_attention
+from rehearsal.models.compressed_attention import (
+    build_compressed_attention,
+    build_hyper_connections,
+)
+from rehearsal.models.cross_attention import build_cross_attention
+from rehearsal.models.dataflow import LAYER_INPUT, PREVIOUS_OUTPUT, OperatorInputs
+from rehearsal.models.feed_forward import build_feed_forward, build_moe
+from rehearsal.models.latent_attention import build_latent_attention
 from rehearsal.models.operators import Elementwise, Linear, Operator
-from rehearsal.models.recurrent_mixer import recurrent_mixer
-from rehearsal.models.transformer_elements import gate, norm, residual
+from rehearsal.models.state_space_mixer import build_state_space_mixer
+from rehearsal.models.transformer_elementwise import build_hidden_norm, build_residual, build_swiglu
 from rehearsal.models.transformer_shape import TransformerShape
-from rehearsal.models.wiring import INPUT, PREVIOUS, Reads
 
 
-def block(shape: TransformerShape, *, is_dense: bool = False) -> tuple[Operator, ...]:
-    """Operators of one block, in Megatron's order (norm first).
+def build_block(shape: TransformerShape, *, is_dense: bool = False) -> tuple[Operator, ...]:
+    """Build the operators of one pre-norm block, in Megatron's order.
 
-    BERT's norms come last instead, which changes no cost.
-
-    Args:
-        shape: of the transformer.
-        is_dense: whether the block has a plain feed-forward part in any case.
+    BERT's post-norm order has the same cost. `is_dense` forces a dense MLP in an MoE model.
     """
-    norms = shape.traits.norms
+    num_norms = shape.traits.norms
     has_experts = shape.experts is not None and not is_dense
-    of_mixer = 3 if shape.multiplies_apart else 1
-    of_mlp = 2 if shape.traits.is_gated and shape.gates_apart and not has_experts else 1
-    first = (
-        norm("attention norm", shape, readers=of_mixer + of_mlp * (norms == 1)),
-        *_mixer(shape),
-        *(_output_norm("attention output norm", shape) if norms == 4 else ()),
-        residual("attention residual", shape),
+    mixer_linears = 3 if shape.has_unfused_qkv else 1
+    mlp_linears = (
+        2 if shape.traits.is_gated and shape.has_unfused_gate_up and not has_experts else 1
+    )
+    attention_half = (
+        build_hidden_norm(
+            "attention norm", shape, num_readers=mixer_linears + mlp_linears * (num_norms == 1)
+        ),
+        *_build_token_mixer(shape),
+        *(_build_output_norm("attention output norm", shape) if num_norms == 4 else ()),
+        build_residual("attention residual", shape),
     )
     if shape.side in {"first target", "target"}:
-        first = (*first, *cross_attention(shape))
-    code = shape.transformers_code
-    is_parallel = code is not None and code.has_parallel_norms
-    mlp_norm = norm(
-        "mlp norm", shape, is_cast=not has_experts, keeps_input=not is_parallel, readers=of_mlp
+        attention_half = (*attention_half, *build_cross_attention(shape))
+    hf_impl = shape.hf_implementation
+    is_parallel = hf_impl is not None and hf_impl.has_parallel_norms
+    mlp_norm = build_hidden_norm(
+        "mlp norm",
+        shape,
+        is_cast=not has_experts,
+        saves_input=not is_parallel,
+        num_readers=mlp_linears,
     )
-    second = (
-        *((mlp_norm,) if norms > 1 else ()),
-        *_second_part(shape, is_dense=is_dense),
-        *(_output_norm("mlp output norm", shape) if norms == 4 else ()),
-        residual("mlp residual", shape),
+    mlp_half = (
+        *((mlp_norm,) if num_norms > 1 else ()),
+        *_build_mlp(shape, is_dense=is_dense),
+        *(_build_output_norm("mlp output norm", shape) if num_norms == 4 else ()),
+        build_residual("mlp residual", shape),
     )
     if shape.mixed_residuals:
-        first = (*_mixed_residuals("attention residuals", shape), *first)
-        second = (*_mixed_residuals("mlp residuals", shape), *second)
+        attention_half = (
+            *_build_attention_residuals("attention residuals", shape),
+            *attention_half,
+        )
+        mlp_half = (*_build_attention_residuals("mlp residuals", shape), *mlp_half)
     if shape.streams > 1:
-        first = (*first[:-1], *streams("attention streams", shape))
-        second = (*second[:-1], *streams("mlp streams", shape))
+        attention_half = (
+            *attention_half[:-1],
+            *build_hyper_connections("attention streams", shape),
+        )
+        mlp_half = (*mlp_half[:-1], *build_hyper_connections("mlp streams", shape))
     if shape.layer_inputs:
-        second = (*second, *_layer_input(shape))
-    halves = {"mixer": first, "feed forward": second}
-    return halves[shape.half] if shape.half else (*first, *second)
+        mlp_half = (*mlp_half, *_build_per_layer_input(shape))
+    halves = {"mixer": attention_half, "feed forward": mlp_half}
+    return halves[shape.half] if shape.half else (*attention_half, *mlp_half)
 
 
-def _mixed_residuals(name: str, shape: TransformerShape) -> tuple[Operator, ...]:
-    """Weighing and adding of what earlier groups of blocks gave.
+def _build_attention_residuals(name: str, shape: TransformerShape) -> tuple[Operator, ...]:
+    """Build the weighted sum over the outputs of earlier groups of blocks.
 
-    A block in the middle reads half of them, once for scores and once for the sum.
+    An average block reads half of them, once for the scores and once for the sum.
     """
     elements = shape.sequence_length * shape.hidden
-    read = 2.0 * elements * (shape.mixed_residuals / 2 + 1)
+    read_bytes = 2.0 * elements * (shape.mixed_residuals / 2 + 1)
     return (
         Elementwise(
             name,
-            forward_bytes=2 * read + 2.0 * elements,
-            backward_bytes=4 * read,
+            forward_bytes=2 * read_bytes + 2.0 * elements,
+            backward_bytes=4 * read_bytes,
             parameters=2 * shape.hidden,
             launches=(2, 3),
         ),
     )
 
 
-def _layer_input(shape: TransformerShape) -> tuple[Operator, ...]:
-    """A block's own embedding, scaled by a gate that the block computes, and added."""
-    tokens, hidden, width = shape.sequence_length, shape.hidden, shape.layer_inputs
+def _build_per_layer_input(shape: TransformerShape) -> tuple[Operator, ...]:
+    """Build the gated addition of a block's per-layer embedding."""
+    seq_len, hidden, features = shape.sequence_length, shape.hidden, shape.layer_inputs
     return (
-        Linear("layer input gate", tokens, hidden, width, bias=False),
-        gate("layer input", tokens, width, shape),
-        Linear("layer input projection", tokens, width, hidden, bias=False),
-        norm("layer input norm", shape, is_cast=False),
-        residual("layer input residual", shape),
+        Linear("layer input gate", seq_len, hidden, features, bias=False),
+        build_swiglu("layer input", seq_len, features, shape),
+        Linear("layer input projection", seq_len, features, hidden, bias=False),
+        build_hidden_norm("layer input norm", shape, is_cast=False),
+        build_residual("layer input residual", shape),
     )
 
 
-def _mixer(shape: TransformerShape) -> tuple[Operator, ...]:
-    """What lets tokens know of one another, or what is left of it."""
+def _build_token_mixer(shape: TransformerShape) -> tuple[Operator, ...]:
+    """Build the block's attention, or the mixer or linear layer that replaces it."""
     if "mixer" in shape.matrices:
-        return (_matrix("attention matrix", shape),)
+        return (_build_square_linear("attention matrix", shape),)
     if shape.recurrence:
-        return recurrent_mixer(shape, shape.recurrence)
+        return build_state_space_mixer(shape, shape.recurrence)
     if shape.compression:
-        return compressed_attention(shape, shape.compression)
+        return build_compressed_attention(shape, shape.compression)
     if shape.latent:
-        return latent_attention(shape, shape.latent)
-    return attention(shape)
+        return build_latent_attention(shape, shape.latent)
+    return build_attention(shape)
 
 
-def reads(shape: TransformerShape, *, is_dense: bool = False) -> Reads:
-    """Inputs of the operators of `block` that do not read the one before."""
-    second = "mlp norm" if shape.traits.norms > 1 else "attention norm"
+def block_operator_inputs(shape: TransformerShape, *, is_dense: bool = False) -> OperatorInputs:
+    """Return the inputs of the block's operators that skip their predecessor."""
+    mlp_input = "mlp norm" if shape.traits.norms > 1 else "attention norm"
     has_experts = shape.experts is not None and not is_dense
-    first = "router" if has_experts else "gate up" if shape.traits.is_gated else "fc1"
-    wires: dict[str, tuple[str, ...]] = {
-        "context": (PREVIOUS, "qkv layout"),
-        "attention residual": (PREVIOUS, INPUT),
-        first: (second,),
-        "mlp residual": (PREVIOUS, "attention residual"),
+    first_mlp_operator = "router" if has_experts else "gate up" if shape.traits.is_gated else "fc1"
+    inputs: dict[str, tuple[str, ...]] = {
+        "context": (PREVIOUS_OUTPUT, "qkv layout"),
+        "attention residual": (PREVIOUS_OUTPUT, LAYER_INPUT),
+        first_mlp_operator: (mlp_input,),
+        "mlp residual": (PREVIOUS_OUTPUT, "attention residual"),
     }
     if shape.latent:
-        queries = "q up" if shape.latent.query_rank else "q"
-        wires["q"] = ("attention norm",)
-        wires["kv norm"] = ("down projection",)
-        wires["qkv layout"] = (queries, "kv up", "down projection")
+        query_operator = "q up" if shape.latent.query_rank else "q"
+        inputs["q"] = ("attention norm",)
+        inputs["kv norm"] = ("down projection",)
+        inputs["qkv layout"] = (query_operator, "kv up", "down projection")
     if has_experts:
-        wires["dispatch"] = (second, "routing")
-        wires["experts swiglu"] = (PREVIOUS, "routing")
-        wires["combine"] = (PREVIOUS, "routing")
-        wires["shared gate up"] = (second,)
-        wires["shared sum"] = (PREVIOUS, "combine")
-    return wires
+        inputs["dispatch"] = (mlp_input, "routing")
+        inputs["experts swiglu"] = (PREVIOUS_OUTPUT, "routing")
+        inputs["combine"] = (PREVIOUS_OUTPUT, "routing")
+        inputs["shared gate up"] = (mlp_input,)
+        inputs["shared sum"] = (PREVIOUS_OUTPUT, "combine")
+    return inputs
 
 
-def _output_norm(name: str, shape: TransformerShape) -> tuple[Operator, ...]:
-    """A norm that a residual addition reads."""
-    return (norm(name, shape, is_cast=False, readers=0),)
+def _build_output_norm(name: str, shape: TransformerShape) -> tuple[Operator, ...]:
+    """Build a norm whose output goes to a residual addition."""
+    return (build_hidden_norm(name, shape, is_cast=False, num_readers=0),)
 
 
-def _matrix(name: str, shape: TransformerShape) -> Linear:
+def _build_square_linear(name: str, shape: TransformerShape) -> Linear:
     return Linear(name, shape.sequence_length, shape.hidden, shape.hidden, bias=False)
 
 
-def _second_part(shape: TransformerShape, *, is_dense: bool) -> tuple[Operator, ...]:
+def _build_mlp(shape: TransformerShape, *, is_dense: bool) -> tuple[Operator, ...]:
     if "feed forward" in shape.matrices:
-        return (_matrix("mlp matrix", shape),)
+        return (_build_square_linear("mlp matrix", shape),)
     if shape.experts and not is_dense:
-        return mixture(shape, shape.experts)
-    return feed_forward(shape, keeps_input=shape.traits.norms > 1)
+        return build_moe(shape, shape.experts)
+    return build_feed_forward(shape, saves_input=shape.traits.norms > 1)

@@ -1,4 +1,4 @@
-"""The dimensions of a transformer from the keys of a plan: all of them, or a few."""
+"""Build or modify a `TransformerShape` from the keys of a plan."""
 
 from __future__ import annotations
 
@@ -7,11 +7,23 @@ from dataclasses import fields, replace
 from math import ceil
 from typing import Any, cast, get_args
 
-from rehearsal.models.overrides import boolean, integer, number, refuse_unknown, require
-from rehearsal.models.published import gpt, llama
-from rehearsal.models.transformer_shape import Attention, Experts, Kernels, Latent, TransformerShape
+from rehearsal.models.overrides import (
+    check_allowed_keys,
+    check_boolean,
+    check_integer,
+    check_number,
+    check_required_keys,
+)
+from rehearsal.models.published import gpt_shape, llama_shape
+from rehearsal.models.transformer_shape import (
+    AttentionKind,
+    Kernels,
+    MlaShape,
+    MoeShape,
+    TransformerShape,
+)
 
-_DIMENSIONS = (
+_DIMENSION_KEYS = (
     "layers",
     "hidden",
     "heads",
@@ -30,9 +42,9 @@ _EXPERT_KEYS = (
     "dense_layers",
     "capacity_factor",
 )
-_LATENT_KEYS = tuple(key.name for key in fields(Latent))
+_LATENT_KEYS = tuple(key.name for key in fields(MlaShape))
 TRANSFORMER_KEYS = (
-    *_DIMENSIONS,
+    *_DIMENSION_KEYS,
     *_EXPERT_KEYS,
     *_LATENT_KEYS,
     "attention",
@@ -44,52 +56,42 @@ TRANSFORMER_KEYS = (
     "padding_mask",
     "tied_embeddings",
 )
-_NEEDED = ("layers", "hidden", "heads", "sequence_length", "vocabulary")
-_FROM_ZERO = ("loss_metrics", "shared_experts", "dense_layers", "query_rank")
+_REQUIRED_KEYS = ("layers", "hidden", "heads", "sequence_length", "vocabulary")
+_KEYS_ALLOWING_ZERO = ("loss_metrics", "shared_experts", "dense_layers", "query_rank")
 
 
-def needed_keys(family: str) -> tuple[str, ...]:
-    """Keys from which all other dimensions of a family's transformer follow."""
-    return (*_NEEDED, "feed_forward") if family == "llama" else _NEEDED
+def required_keys(family: str) -> tuple[str, ...]:
+    """Return the keys from which all other dimensions of a family follow."""
+    return (*_REQUIRED_KEYS, "feed_forward") if family == "llama" else _REQUIRED_KEYS
 
 
-def free_shape(family: str, changes: Mapping[str, object]) -> TransformerShape:
-    """Dimensions of a transformer of a family, all given.
-
-    Args:
-        family: `gpt`, `bert` or `llama`.
-        changes: `TRANSFORMER_KEYS` by name.
-    """
-    refuse_unknown(family, changes, allowed=TRANSFORMER_KEYS)
-    require(family, changes, needed_keys(family))
-    dims = _checked(changes)
+def build_custom_shape(family: str, overrides: Mapping[str, object]) -> TransformerShape:
+    """Build the shape of a `gpt`, `bert` or `llama` from `TRANSFORMER_KEYS`."""
+    check_allowed_keys(family, overrides, allowed=TRANSFORMER_KEYS)
+    check_required_keys(family, overrides, required_keys(family))
+    dims = _validate_overrides(overrides)
     layers, hidden, heads = dims["layers"], dims["hidden"], dims["heads"]
-    tokens, vocabulary = dims["sequence_length"], dims["vocabulary"]
+    seq_len, vocabulary = dims["sequence_length"], dims["vocabulary"]
+    # One head is valid for any hidden size. The overrides set the real number.
     if family == "llama":
-        inner = dims["feed_forward"]
-        plain = llama(layers, hidden, 1, 1, inner, tokens, vocabulary)
+        ffn_hidden = dims["feed_forward"]
+        base_shape = llama_shape(layers, hidden, 1, 1, ffn_hidden, seq_len, vocabulary)
     else:
-        plain = gpt(layers, hidden, 1, tokens, vocabulary, family=family)
-    grouped = dims.get("kv_heads", heads)
-    return _changed(plain, {**dims, "kv_heads": grouped})
+        base_shape = gpt_shape(layers, hidden, 1, seq_len, vocabulary, family=family)
+    kv_heads = dims.get("kv_heads", heads)
+    return _apply_overrides(base_shape, {**dims, "kv_heads": kv_heads})
 
 
-def replaced_shape(
-    name: str, shape: TransformerShape, changes: Mapping[str, object]
+def override_shape(
+    name: str, shape: TransformerShape, overrides: Mapping[str, object]
 ) -> TransformerShape:
-    """Shape with `changes` and with what follows from them.
+    """Return `shape` with `overrides` and the changes that follow from them.
 
-    Feed-forward stays 4h for gpt and bert. Key-value heads follow the heads unless
-    they are grouped. A longer sequence lengthens the learned position table. Experts
-    as wide as the feed-forward part stay so.
-
-    Args:
-        name: of the model.
-        shape: its own dimensions.
-        changes: `TRANSFORMER_KEYS` by name.
+    The MLP stays at 4h for GPT and BERT. Without GQA, KV heads follow the heads. A longer sequence
+    extends the learned position table. Experts that were as wide as the dense MLP stay so.
     """
-    refuse_unknown(name, changes, allowed=TRANSFORMER_KEYS)
-    dims = _checked(changes)
+    check_allowed_keys(name, overrides, allowed=TRANSFORMER_KEYS)
+    dims = _validate_overrides(overrides)
     if shape.has_encoder and dims.get("layers", shape.layers) != shape.layers:
         raise ValueError(
             f"layers: the {shape.layers} layers are split between an encoder and a"
@@ -106,15 +108,15 @@ def replaced_shape(
             dims["feed_forward"] = 4 * dims["hidden"]
     if shape.kv_heads == shape.heads:
         dims.setdefault("kv_heads", dims.get("heads", shape.heads))
-    tokens = dims.get("sequence_length", shape.sequence_length)
-    tokens = max(tokens, dims.get("decoder_length", 0))
-    dims["positions"] = max(shape.positions, tokens) if shape.positions else 0
-    _widen_experts(shape, dims)
-    return _changed(shape, dims)
+    seq_len = dims.get("sequence_length", shape.sequence_length)
+    seq_len = max(seq_len, dims.get("decoder_length", 0))
+    dims["positions"] = max(shape.positions, seq_len) if shape.positions else 0
+    _propagate_ffn_to_experts(shape, dims)
+    return _apply_overrides(shape, dims)
 
 
-def _widen_experts(shape: TransformerShape, dims: dict[str, Any]) -> None:
-    """Let experts follow the feed-forward part that they stand for."""
+def _propagate_ffn_to_experts(shape: TransformerShape, dims: dict[str, Any]) -> None:
+    """Apply an override of `feed_forward` to experts of the same width."""
     experts = shape.experts
     if experts is None or "feed_forward" not in dims:
         return
@@ -127,35 +129,34 @@ def _widen_experts(shape: TransformerShape, dims: dict[str, Any]) -> None:
         )
 
 
-def _checked(changes: Mapping[str, object]) -> dict[str, Any]:
-    """Changes whose values have the right type."""
-    return {key: _value(key, value) for key, value in changes.items()}
+def _validate_overrides(overrides: Mapping[str, object]) -> dict[str, Any]:
+    return {key: _validate_value(key, value) for key, value in overrides.items()}
 
 
-def _value(key: str, value: object) -> object:
+def _validate_value(key: str, value: object) -> object:
     if key == "attention":
-        return cast("Attention", value)
+        return cast("AttentionKind", value)
     if key == "kernels":
         if value not in (*get_args(Kernels), "liger"):
-            known = ", ".join((*get_args(Kernels), "liger"))
-            raise ValueError(f"kernels: transformers support {known}")
+            supported = ", ".join((*get_args(Kernels), "liger"))
+            raise ValueError(f"kernels: transformers support {supported}")
         return cast("Kernels", value)
     if key in {"dropout", "fused_loss", "padding_mask", "tied_embeddings"}:
-        return boolean(key, value)
+        return check_boolean(key, value)
     if key == "capacity_factor":
-        return number(key, value)
-    return integer(key, value, least=0 if key in _FROM_ZERO else 1)
+        return check_number(key, value)
+    return check_integer(key, value, minimum=0 if key in _KEYS_ALLOWING_ZERO else 1)
 
 
-def _changed(shape: TransformerShape, dims: dict[str, Any]) -> TransformerShape:
-    """Shape with checked dimensions, of itself and of its parts."""
-    inner = dims.get("feed_forward", shape.feed_forward)
+def _apply_overrides(shape: TransformerShape, dims: dict[str, Any]) -> TransformerShape:
+    """Apply validated overrides to the shape and its MoE and MLA settings."""
+    ffn_hidden = dims.get("feed_forward", shape.feed_forward)
     if "decoder_length" in dims and not shape.has_encoder:
         raise ValueError(
             "decoder_length: applies only to encoder-decoder models; set sequence_length instead"
         )
     if dims.get("kernels") == "liger":
-        dims = _with_liger(shape, dims)
+        dims = _apply_liger_defaults(shape, dims)
     if "tied_embeddings" in dims:
         dims["tied"] = dims.pop("tied_embeddings")
     if "dropout" in dims:
@@ -170,18 +171,18 @@ def _changed(shape: TransformerShape, dims: dict[str, Any]) -> TransformerShape:
         traits = dims.get("variant", shape.traits)
         has_mask = dims.pop("padding_mask")
         dims["variant"] = replace(traits, has_padding_mask=has_mask)
-    of_experts = {key: dims.pop(key) for key in _EXPERT_KEYS if key in dims}
-    of_latent = {key: dims.pop(key) for key in _LATENT_KEYS if key in dims}
+    expert_overrides = {key: dims.pop(key) for key in _EXPERT_KEYS if key in dims}
+    latent_overrides = {key: dims.pop(key) for key in _LATENT_KEYS if key in dims}
     return replace(
         shape,
-        experts=_experts(shape.experts, of_experts, inner),
-        latent=_latent(shape.latent, of_latent),
+        experts=_override_experts(shape.experts, expert_overrides, ffn_hidden),
+        latent=_override_latent(shape.latent, latent_overrides),
         **dims,
     )
 
 
-def _with_liger(shape: TransformerShape, dims: dict[str, Any]) -> dict[str, Any]:
-    """Dimensions with Liger's kernels, and by default its fused linear cross-entropy.
+def _apply_liger_defaults(shape: TransformerShape, dims: dict[str, Any]) -> dict[str, Any]:
+    """Select Liger's kernels and, by default, its fused linear cross-entropy.
 
     That loss computes the logits in chunks about as large as the hidden states.
 
@@ -190,26 +191,28 @@ def _with_liger(shape: TransformerShape, dims: dict[str, Any]) -> dict[str, Any]
     if shape.family != "llama":
         raise ValueError("kernels: liger supports only Llama-like models")
     vocabulary = dims.get("vocabulary", shape.vocabulary)
-    chunks = ceil(vocabulary / dims.get("hidden", shape.hidden))
-    loss = {"fused_loss": True, "loss_chunks": chunks}
-    defaults = loss if dims.get("fused_loss", True) else {}
+    num_chunks = ceil(vocabulary / dims.get("hidden", shape.hidden))
+    loss_defaults = {"fused_loss": True, "loss_chunks": num_chunks}
+    defaults = loss_defaults if dims.get("fused_loss", True) else {}
     return {**defaults, **dims, "kernels": "huggingface", "has_liger": True}
 
 
-def _experts(experts: Experts | None, given: dict[str, Any], feed_forward: int) -> Experts | None:
+def _override_experts(
+    experts: MoeShape | None, overrides: dict[str, Any], ffn_hidden: int
+) -> MoeShape | None:
     if experts is not None:
-        return replace(experts, **given)
-    if not given:
+        return replace(experts, **overrides)
+    if not overrides:
         return None
-    require("a mixture of experts", given, ("experts", "top_k"))
-    return Experts(**{"expert_feed_forward": feed_forward, **given})
+    check_required_keys("a mixture of experts", overrides, ("experts", "top_k"))
+    return MoeShape(**{"expert_feed_forward": ffn_hidden, **overrides})
 
 
-def _latent(latent: Latent | None, given: dict[str, Any]) -> Latent | None:
+def _override_latent(latent: MlaShape | None, overrides: dict[str, Any]) -> MlaShape | None:
     if latent is not None:
-        return replace(latent, **given)
-    if not given:
+        return replace(latent, **overrides)
+    if not overrides:
         return None
-    needed = [key for key in _LATENT_KEYS if key != "query_rank"]
-    require("latent attention", given, needed)
-    return Latent(**{"query_rank": 0, **given})
+    required = [key for key in _LATENT_KEYS if key != "query_rank"]
+    check_required_keys("latent attention", overrides, required)
+    return MlaShape(**{"query_rank": 0, **overrides})

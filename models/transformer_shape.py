@@ -1,6 +1,7 @@
-"""The dimensions of a transformer, and what must hold between them.
+"""The dimensions of a transformer, and their validation.
 
-Every message of a ValueError begins with the key of the plan that does not fit.
+Every `ValueError` message starts with the offending plan key. Field names are plan keys or appear
+in export messages.
 """
 
 from __future__ import annotations
@@ -8,23 +9,23 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Any, Literal, NamedTuple, get_args
 
-from rehearsal.models.modeling import LLAMA, Modeling
-from rehearsal.models.recurrence import Recurrence, SelectiveScan
-from rehearsal.models.transformer_traits import TRAITS, Family, Traits
+from rehearsal.models.hf_implementation import LLAMA, HfImplementation
+from rehearsal.models.state_space import ChunkedScanShape, SelectiveScanShape
+from rehearsal.models.transformer_traits import TRAITS_BY_FAMILY, Family, TransformerTraits
 
 __all__ = [
-    "Attention",
-    "Compression",
-    "Experts",
+    "AttentionKind",
+    "BlockKind",
+    "CompressedAttentionShape",
     "Family",
-    "Indexer",
+    "IndexerShape",
     "Kernels",
-    "Kind",
-    "Latent",
+    "MlaShape",
+    "MoeShape",
     "TransformerShape",
 ]
 
-Attention = Literal["materialized", "flash", "masked"]
+AttentionKind = Literal["materialized", "flash", "masked"]
 Kernels = Literal[
     "library",
     "eager",
@@ -36,7 +37,7 @@ Kernels = Literal[
     "engine",
 ]
 
-_POSITIVE = (
+_POSITIVE_FIELDS = (
     "layers",
     "hidden",
     "heads",
@@ -48,25 +49,21 @@ _POSITIVE = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Experts:
-    """Feed-forward parts of which every token uses a few: a mixture of experts.
+class MoeShape:
+    """The dimensions of a mixture-of-experts layer.
 
     Fields:
-        experts: E, that a router chooses from in a block [1].
-        top_k: k, that it chooses for a token [1].
-        expert_feed_forward: inner width of one [1].
-        shared_experts: further ones that every token uses; they are one wider part [1].
-        dense_layers: first blocks that have a plain feed-forward part instead [1].
-        capacity_factor: rows that an expert computes over those at balance: above 1
-            it pads up to its capacity, below 1 it drops tokens [1].
-        shared_width: inner width of what every token uses; 0 for that of the shared
-            experts together [1].
-        has_shared_gate: whether a number a token scales what the shared part gives.
-        latent: features to which tokens are projected for experts; 0 for none [1].
-        has_latent_norm: whether what comes back is normalised before it is projected.
-        has_bias: whether router and experts have biases.
-        has_norms: whether what experts read, and what they and the shared part give,
-            is normalised by itself (Gemma 4).
+        expert_feed_forward: FFN hidden size of one expert.
+        shared_experts: Experts that every token uses, merged into one wider MLP.
+        dense_layers: Leading blocks that have a dense MLP instead.
+        capacity_factor: Above 1 experts pad to their capacity; below 1 they drop tokens.
+        shared_width: FFN hidden size of the shared MLP; 0 derives it from `shared_experts`.
+        has_shared_gate: Whether a per-token scalar gates the shared MLP's output.
+        latent: Dimension to which tokens are projected for the experts; 0 for none.
+        has_latent_norm: Whether a norm precedes the projection back.
+        has_bias: Whether the router and the experts have biases.
+        has_norms: Whether the experts' input and output and the shared MLP's output have their own
+            norms (Gemma 4).
     """
 
     experts: int
@@ -83,14 +80,14 @@ class Experts:
     has_norms: bool = False
 
     @property
-    def shared(self) -> int:
-        """Inner width of the part that every token uses [1]."""
+    def shared_ffn_hidden(self) -> int:
+        """FFN hidden size of the shared MLP."""
         return self.shared_width or self.shared_experts * self.expert_feed_forward
 
     def __post_init__(self) -> None:
-        """Refuse dimensions that no mixture has."""
-        _refuse_below(self, ("experts", "top_k", "expert_feed_forward"), 1)
-        _refuse_below(self, ("shared_experts", "dense_layers"), 0)
+        """Validate the dimensions."""
+        _check_minimum(self, ("experts", "top_k", "expert_feed_forward"), 1)
+        _check_minimum(self, ("shared_experts", "dense_layers"), 0)
         if self.top_k > self.experts:
             raise ValueError(f"top_k: {self.top_k} exceeds the number of experts ({self.experts})")
         if not 0 < self.capacity_factor < float("inf"):
@@ -98,16 +95,15 @@ class Experts:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Latent:
-    """Attention whose keys and values come from a narrow latent vector (MLA).
+class MlaShape:
+    """The dimensions of multi-head latent attention (MLA).
 
     Fields:
-        query_rank: width of the queries' latent vector; 0 without one [1].
-        kv_rank: width of that of keys and values [1].
-        plain_width: features of a head's query and key without a position [1].
-        rotary_width: features that carry the position, if any; all heads share the
-            key's [1].
-        value_width: features of a head's value [1].
+        query_rank: `q_lora_rank`; 0 for a full-rank query projection.
+        kv_rank: `kv_lora_rank`.
+        plain_width: `qk_nope_head_dim`.
+        rotary_width: `qk_rope_head_dim`. All heads share this part of the key.
+        value_width: `v_head_dim`.
 
     Source: DeepSeek-V2, arXiv:2405.04434, section 2.1, from memory.
     """
@@ -119,124 +115,100 @@ class Latent:
     value_width: int
 
     def __post_init__(self) -> None:
-        """Refuse dimensions that no such attention has."""
-        _refuse_below(self, ("query_rank",), 0)
-        _refuse_below(self, ("rotary_width",), 0)
-        _refuse_below(self, ("kv_rank", "plain_width", "value_width"), 1)
+        """Validate the dimensions."""
+        _check_minimum(self, ("query_rank",), 0)
+        _check_minimum(self, ("rotary_width",), 0)
+        _check_minimum(self, ("kv_rank", "plain_width", "value_width"), 1)
 
     @property
-    def key_width(self) -> int:
-        """Features of a head's query and key [1]."""
+    def qk_head_dim(self) -> int:
+        """Head dimension of queries and keys."""
         return self.plain_width + self.rotary_width
 
 
-class Indexer(NamedTuple):
-    """What chooses the keys that a query of sparse attention meets.
-
-    Fields:
-        heads: that score a key [1].
-        width: features of one [1].
-        has_weights: whether a token weighs the heads' scores.
+class IndexerShape(NamedTuple):
+    """The dimensions of the indexer that selects keys for sparse attention.
 
     Source: DeepSeek-V3.2, arXiv:2512.02556, section 2.1, from memory.
     """
 
     heads: int
-    width: int
-    has_weights: bool = True
+    head_dim: int
+    has_head_weights: bool = True
 
 
-class Compression(NamedTuple):
-    """Attention over a window, and over vectors that stand for several tokens.
+class CompressedAttentionShape(NamedTuple):
+    """The dimensions of attention over a window and compressed keys.
 
     Fields:
-        query_rank: width of the queries' latent vector [1].
-        output_groups: of heads, projected apart [1].
-        output_rank: width of what each gives [1].
-        rate: tokens of a compressed vector; 0 without any [1].
-        chosen: of them that a query meets; 0 for all [1].
-        indexer: that chooses them, if any.
+        output_groups: Groups of heads that have separate output projections.
+        output_rank: Output features of each such projection.
+        compression_ratio: Tokens per compressed key; 0 for no compression.
+        top_k: Compressed keys that the indexer selects per query; 0 for all.
     """
 
     query_rank: int
     output_groups: int
     output_rank: int
-    rate: int = 0
-    chosen: int = 0
-    indexer: Indexer | None = None
+    compression_ratio: int = 0
+    top_k: int = 0
+    indexer: IndexerShape | None = None
 
 
-class Kind(NamedTuple):
-    """Blocks that are not as the shape says in every field.
-
-    Fields:
-        name: of their layers.
-        changes: fields of the shape, each with its value here.
-    """
+class BlockKind(NamedTuple):
+    """A kind of block, as its layer name and the shape fields that it overrides."""
 
     name: str
-    changes: tuple[tuple[str, Any], ...] = ()
+    overrides: tuple[tuple[str, Any], ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TransformerShape:
-    """Dimensions of a transformer; a ValueError names the one that does not fit.
+    """The dimensions of a transformer.
 
     Fields:
-        family: `gpt`, `bert` or `llama`.
-        layers, hidden, heads: L, h, a [1].
-        sequence_length: s [tokens].
-        vocabulary: V, padded as it is trained [1].
-        feed_forward: inner width; 4h for gpt and bert [1].
-        kv_heads: key-value heads; a unless grouped [1].
-        positions: rows of the learned position table; 0 for rotary [1].
-        tied: whether the output layer shares the embedding table.
-        attention: `materialized` stores the scores, as Megatron-LM did until 2022;
-            `flash` is one fused kernel; `masked` is that with a dense mask for sliding
-            windows, as transformers passes it to SDPA.
-        kernels: between products: those of a training `library` (Megatron-LM), one for
-            every operation of PyTorch (`eager`), the same but for the norm
-            (`fused-norm`), those of Hugging Face's Llama (`huggingface`), also where
-            torch.autocast has sums and norms in fp32 (`huggingface-autocast`), those
-            that torch.compile makes (`compiled`) or XLA (`xla`), or Transformer
-            Engine's (`engine`).
-        has_liger: whether Liger's Triton kernels replace the norms, RoPE and gated
-            activations of the `huggingface` kernels.
-        fused_loss: whether one kernel makes loss and gradient of the logits; None for
-            Transformer Engine's alone.
-        loss_chunks: parts of the logits that are made one after another, each with its
-            gradient [1].
-        loss_metrics: losses computed again from the logits, for metrics alone [1].
-        head_width: features of a head; 0 for h / a [1].
-        experts: a mixture in place of the feed-forward part, if any.
-        latent: of latent attention, if it is that.
-        variant: traits that differ from those of the family, if any.
-        modeling: how transformers implements the model type; None for Llama's, or for
-            a GPT or BERT of no known type.
-        window: tokens that flash attention looks back; 0 for all [1].
-        windowed: share of the blocks that have this window [1].
-        is_chunked: whether that looks back to the start of a chunk of as many tokens.
-        value_width: features of a head's value; 0 for those of its key [1].
-        kv_products: of keys and values, how many a block projects: 1 where values are
-            the keys, 0 where both are an earlier block's [1].
-        indexer: of sparse attention, whose window is the number of chosen keys.
-        recurrence: what mixes tokens instead of attention, if anything.
-        half: the one part that a block has, where it has not both.
-        matrices: parts of which a search has left a single matrix.
-        layer_inputs: features of a second embedding that every block adds to its own;
-            0 without one [1].
-        layer_vocabulary: rows of its table [1].
-        compression: of attention that keeps several tokens as one, if it is that.
-        streams: residual streams that blocks mix; 1 where there is nothing to mix [1].
-        mixed_residuals: earlier states of the residual stream that each half of the
-            last block weighs and adds; 0 where it reads the stream as it is [1].
-        buckets: of distances between tokens, for each of which a head of this block has
-            a trained score; 0 without any [1].
-        side: of an encoder-decoder, what a block reads: its source, or its target and
-            what the encoder gave. The first of the latter looks up the target.
-        decoder_length: tokens of an encoder-decoder's target; 0 for s [1].
-        encoder_length: in the shape of a decoder block, tokens of the source [1].
-        kinds: of the blocks in turn; none where all are as the fields above say.
+        vocabulary: Including the padding used in training.
+        feed_forward: FFN hidden size.
+        positions: Rows of the learned position table; 0 for RoPE.
+        tied: Whether the output layer shares the embedding table.
+        attention: `materialized` stores the scores, as Megatron-LM did until 2022. `flash` is one
+            fused kernel. `masked` is fused with a dense mask for sliding windows, as Hugging Face
+            passes it to SDPA.
+        kernels: Backend of the non-GEMM kernels: Megatron-LM (`library`), eager PyTorch (`eager`),
+            eager with a fused norm (`fused-norm`), Hugging Face (`huggingface`), that with fp32
+            residuals and norms (`huggingface-autocast`), torch.compile (`compiled`), XLA (`xla`) or
+            Transformer Engine (`engine`).
+        has_liger: Whether Liger's Triton kernels replace the norms, RoPE and gated activations of
+            the `huggingface` backend.
+        fused_loss: Whether one kernel computes the loss and its gradient; None means only with
+            Transformer Engine.
+        loss_chunks: Chunks of logits that are processed in turn, each with its backward.
+        loss_metrics: Losses that are recomputed from the logits only for metrics.
+        head_width: Head dimension; 0 for hidden / heads.
+        variant: Traits that replace those of the family.
+        modeling: The Hugging Face implementation; None for Llama's, or for a GPT or BERT of no
+            known model type.
+        window: Sliding-window size of fused attention; 0 for full attention.
+        windowed: Fraction of the blocks that use the window.
+        is_chunked: Whether attention is limited to chunks of `window` tokens instead.
+        value_width: Value head dimension; 0 if equal to the key's.
+        kv_products: Number of K and V projections: 1 if the values are the keys, 0 if both come
+            from an earlier block.
+        indexer: For sparse attention, where `window` is the number of selected keys.
+        recurrence: A state-space or linear-attention mixer that replaces attention.
+        half: The block's only sublayer, if it does not have both.
+        matrices: Sublayers that architecture search replaced by one linear layer.
+        layer_inputs: Dimension of the per-layer embeddings; 0 for none.
+        layer_vocabulary: Rows of the per-layer embedding table.
+        streams: Residual streams of hyper-connections.
+        mixed_residuals: Earlier residual states that each sublayer of the last block sums with
+            learned weights; 0 for an ordinary residual stream.
+        buckets: Relative-position buckets whose biases this block owns.
+        side: Encoder block (`source`) or decoder block (`target`). The `first target` block also
+            embeds the target.
+        decoder_length: Target tokens of an encoder-decoder; 0 for `sequence_length`.
+        encoder_length: Source tokens, in the shape of a decoder block.
+        kinds: The kind of each block, repeated cyclically; empty if all are equal.
     """
 
     family: Family
@@ -249,49 +221,49 @@ class TransformerShape:
     kv_heads: int
     positions: int
     tied: bool
-    attention: Attention = "materialized"
+    attention: AttentionKind = "materialized"
     kernels: Kernels = "library"
     has_liger: bool = False
     fused_loss: bool | None = None
     loss_chunks: int = 1
     loss_metrics: int = 0
     head_width: int = 0
-    experts: Experts | None = None
-    latent: Latent | None = None
-    variant: Traits | None = None
-    modeling: Modeling | None = None
+    experts: MoeShape | None = None
+    latent: MlaShape | None = None
+    variant: TransformerTraits | None = None
+    modeling: HfImplementation | None = None
     window: int = 0
     windowed: float = 1.0
     is_chunked: bool = False
     value_width: int = 0
     kv_products: int = 2
-    indexer: Indexer | None = None
-    recurrence: Recurrence | SelectiveScan | None = None
+    indexer: IndexerShape | None = None
+    recurrence: ChunkedScanShape | SelectiveScanShape | None = None
     half: Literal["mixer", "feed forward"] | None = None
     matrices: tuple[str, ...] = ()
     layer_inputs: int = 0
     layer_vocabulary: int = 0
-    compression: Compression | None = None
+    compression: CompressedAttentionShape | None = None
     streams: int = 1
     mixed_residuals: int = 0
     buckets: int = 0
     side: Literal["source", "first target", "target"] | None = None
     decoder_length: int = 0
     encoder_length: int = 0
-    kinds: tuple[Kind, ...] = ()
+    kinds: tuple[BlockKind, ...] = ()
 
     def __post_init__(self) -> None:
-        """Refuse dimensions that no such network has."""
+        """Validate the dimensions."""
         if self.family not in get_args(Family):
-            allowed = ", ".join(get_args(Family))
-            raise ValueError(f"family: {self.family!r} is not one of {allowed}")
-        if self.attention not in get_args(Attention):
-            allowed = ", ".join(get_args(Attention))
-            raise ValueError(f"attention: {self.attention!r} is not one of {allowed}")
-        _refuse_below(self, _POSITIVE, 1)
-        _refuse_below(self, ("head_width",), 0)
+            choices = ", ".join(get_args(Family))
+            raise ValueError(f"family: {self.family!r} is not one of {choices}")
+        if self.attention not in get_args(AttentionKind):
+            choices = ", ".join(get_args(AttentionKind))
+            raise ValueError(f"attention: {self.attention!r} is not one of {choices}")
+        _check_minimum(self, _POSITIVE_FIELDS, 1)
+        _check_minimum(self, ("head_width",), 0)
         self._check_heads()
-        self._check_parts()
+        self._check_moe_and_mla()
         if 0 < self.positions < self.sequence_length:
             raise ValueError(
                 f"sequence_length: {self.sequence_length} exceeds the"
@@ -300,22 +272,22 @@ class TransformerShape:
 
     @property
     def loss_kernels(self) -> Kernels:
-        """Whose loss it is; without its own, Transformer Engine has a library's."""
+        """Backend of the loss. Transformer Engine's unfused loss is Megatron-LM's."""
         if self.fused_loss or (self.fused_loss is None and self.kernels == "engine"):
             return "engine"
         return "library" if self.kernels == "engine" else self.kernels
 
     @property
-    def decoder(self) -> TransformerShape:
-        """The shape as the decoder and the head see it: with the target's length."""
-        source = self.sequence_length
-        target = self.decoder_length or source
-        return replace(self, sequence_length=target, encoder_length=source)
+    def decoder_shape(self) -> TransformerShape:
+        """The shape of the decoder and the head, with the target's sequence length."""
+        source_length = self.sequence_length
+        target_length = self.decoder_length or source_length
+        return replace(self, sequence_length=target_length, encoder_length=source_length)
 
     @property
     def has_encoder(self) -> bool:
-        """Whether some blocks read a source, and others write a target."""
-        return any("side" in dict(kind.changes) for kind in self.kinds)
+        """Whether the model is an encoder-decoder."""
+        return any("side" in dict(kind.overrides) for kind in self.kinds)
 
     @property
     def has_fused_attention(self) -> bool:
@@ -323,34 +295,35 @@ class TransformerShape:
         return self.attention != "materialized"
 
     @property
-    def masked_share(self) -> float:
-        """Share of the blocks for which transformers gives SDPA a dense mask [1]."""
+    def masked_block_fraction(self) -> float:
+        """Fraction of the blocks in which Hugging Face gives SDPA a dense mask."""
         if self.modeling and self.modeling.always_masks:
             return 1.0
         return self.windowed if 0 < self.window <= self.sequence_length else 0.0
 
     @property
-    def transformers_code(self) -> Modeling | None:
-        """The implementation in transformers, if that is what runs."""
+    def hf_implementation(self) -> HfImplementation | None:
+        """The Hugging Face implementation, if its kernels are selected."""
         if self.kernels not in {"huggingface", "huggingface-autocast"}:
             return None
         return self.modeling or (LLAMA if self.family == "llama" else None)
 
     @property
-    def multiplies_apart(self) -> bool:
-        """Whether queries, keys and values have a matrix each.
+    def has_unfused_qkv(self) -> bool:
+        """Whether Q, K and V are separate GEMMs.
 
-        As the Llamas of PyTorch have, and those of training libraries have not.
+        PyTorch implementations of Llama keep them separate. Megatron-LM and Transformer Engine fuse
+        them.
         """
-        if code := self.transformers_code:
-            return not code.fuses_qkv
+        if hf_impl := self.hf_implementation:
+            return not hf_impl.fuses_qkv
         return self.traits.is_gated and self.kernels not in {"library", "engine"}
 
     @property
-    def gates_apart(self) -> bool:
-        """Whether the gate and up projections have a matrix each."""
-        code = self.transformers_code
-        return not code.fuses_gate_up if code else self.multiplies_apart
+    def has_unfused_gate_up(self) -> bool:
+        """Whether the gate and up projections are separate GEMMs."""
+        hf_impl = self.hf_implementation
+        return not hf_impl.fuses_gate_up if hf_impl else self.has_unfused_qkv
 
     def _check_heads(self) -> None:
         if not self.head_width and self.latent is None and self.hidden % self.heads:
@@ -363,10 +336,12 @@ class TransformerShape:
                 f" {self.kv_heads} key-value heads"
             )
 
-    def _check_parts(self) -> None:
+    def _check_moe_and_mla(self) -> None:
         if self.experts is not None and self.experts.dense_layers > self.layers:
-            first = self.experts.dense_layers
-            raise ValueError(f"dense_layers: {first} exceeds the number of layers ({self.layers})")
+            num_dense = self.experts.dense_layers
+            raise ValueError(
+                f"dense_layers: {num_dense} exceeds the number of layers ({self.layers})"
+            )
         if self.experts is not None and self.family != "llama":
             raise ValueError(f"experts: MoE layers are not supported for the {self.family} family")
         if self.latent is None:
@@ -382,16 +357,16 @@ class TransformerShape:
             )
 
     @property
-    def traits(self) -> Traits:
-        """Which operators a block is made of."""
-        return self.variant or TRAITS[self.family]
+    def traits(self) -> TransformerTraits:
+        """The architectural choices of a block."""
+        return self.variant or TRAITS_BY_FAMILY[self.family]
 
     @property
-    def kept(self) -> float:
-        """What windows leave of a causal triangle, the mean over blocks [1].
+    def window_fraction(self) -> float:
+        """Fraction of the causal triangle inside the window, averaged over blocks.
 
-        1 - v (1 - w / s)², where a share v of the blocks has a window of w tokens;
-        1 - v (1 - w / s) where these are chunks.
+        If a fraction v of the blocks has a window of w tokens, this is 1 - v (1 - w / s)², or 1 - v
+        (1 - w / s) for chunked attention.
         """
         if not 0 < self.window < self.sequence_length:
             return 1.0
@@ -399,27 +374,27 @@ class TransformerShape:
         return 1 - self.windowed * (1 - self.window / self.sequence_length) ** exponent
 
     @property
-    def head(self) -> int:
-        """Features of a head, where attention is not latent [1]."""
+    def head_dim(self) -> int:
+        """Query and key head dimension, except for MLA."""
         return self.head_width or self.hidden // self.heads
 
     @property
-    def value(self) -> int:
-        """Features of a head's value, where attention is not latent [1]."""
-        return self.value_width or self.head
+    def v_head_dim(self) -> int:
+        """Value head dimension, except for MLA."""
+        return self.value_width or self.head_dim
 
     @property
     def label(self) -> str:
-        """What kind of network it is, as profiles list what they were fitted to."""
-        parts = ["experts"] if self.experts else []
-        parts += ["latent attention"] if self.latent else []
-        parts += ["flash attention"] if self.has_fused_attention else []
+        """The model family, under which profiles list what they were fitted to."""
+        features = ["experts"] if self.experts else []
+        features += ["latent attention"] if self.latent else []
+        features += ["flash attention"] if self.has_fused_attention else []
         label = self.traits.label
-        return f"{label} with {', '.join(parts)}" if parts else label
+        return f"{label} with {', '.join(features)}" if features else label
 
 
-def _refuse_below(record: object, names: tuple[str, ...], least: int) -> None:
-    for name in names:
+def _check_minimum(record: object, field_names: tuple[str, ...], minimum: int) -> None:
+    for name in field_names:
         value = getattr(record, name)
-        if value < least:
-            raise ValueError(f"{name}: {value} is below {least}")
+        if value < minimum:
+            raise ValueError(f"{name}: {value} is below {minimum}")

@@ -1,4 +1,4 @@
-"""What sets one kind of transformer apart from another, beside its dimensions."""
+"""The architectural choices of a transformer, apart from its dimensions."""
 
 from __future__ import annotations
 
@@ -10,32 +10,23 @@ Family = Literal["gpt", "bert", "llama"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Traits:
-    """Which operators a block is made of.
+class TransformerTraits:
+    """The operators that a transformer block is made of.
 
     Fields:
-        label: what the kind is called; what was measured of one says little of another.
-        norm: layer norm (gain and bias) or RMS norm (gain).
-        norms: normalisations of the residual stream a block: 1 where attention and
-            feed-forward share one, 4 where both also normalise their output [1].
-        has_final_norm: whether the last block's output is normalised.
-        has_embedding_norm: whether what the first block reads is.
-        token_types: rows of a table that says which text a token is of; 0 without [1].
-        has_pooler: whether a head judges the first token beside those of all.
-        has_norm_bias: whether layer norms have a bias beside their gain.
-        has_head_norms: whether queries and keys are normalised head by head.
-        has_wide_norms: whether queries and keys are normalised with a gain a feature.
-        output_gate: numbers a token that scale what attention gives: none, one a head,
-            or one a feature.
-        has_sinks: whether each head has a trained score of attending to nothing.
-        is_gated: whether the feed-forward part multiplies two branches.
-        is_rotary: whether queries and keys are rotated.
-        is_causal: whether a token sees only those before it.
-        has_padding_mask: whether scores of attention get a mask though a token sees all
-            others.
-        has_dropout: in attention, after it and after the feed-forward part.
-        qkv_bias, projection_bias, feed_forward_bias, head_bias: which matrices have
-            one, the last being that of the logits.
+        label: Name of the architecture, under which calibration is recorded.
+        norms: Hidden-state norms per block: 1 if attention and MLP share one, 4 if both also
+            normalise their output.
+        token_types: Rows of the token-type embedding table; 0 for none.
+        has_pooler: Whether there is a next-sentence head on the first token.
+        has_head_norms: Whether queries and keys are normalised per head.
+        has_wide_norms: Whether queries and keys are normalised across all heads.
+        output_gate: Granularity of the gate on the attention output.
+        has_sinks: Whether each head has a learned attention sink.
+        is_gated: Whether the MLP is gated, as in SwiGLU.
+        has_padding_mask: Whether bidirectional attention still applies a mask.
+        has_dropout: On the attention probabilities and after both sublayers.
+        head_bias: Whether the output layer has a bias.
     """
 
     label: str
@@ -61,7 +52,7 @@ class Traits:
     head_bias: bool = False
 
 
-_GPT = Traits(
+_GPT = TransformerTraits(
     label="gpt",
     norm="layer",
     has_dropout=True,
@@ -72,10 +63,10 @@ _GPT = Traits(
 _BERT = replace(
     _GPT, label="bert", is_causal=False, has_embedding_norm=True, token_types=2, has_pooler=True
 )
-_LLAMA = Traits(label="llama", norm="rms", is_gated=True, is_rotary=True)
+_LLAMA = TransformerTraits(label="llama", norm="rms", is_gated=True, is_rotary=True)
 
-TRAITS: Mapping[Family, Traits] = {"gpt": _GPT, "bert": _BERT, "llama": _LLAMA}
+TRAITS_BY_FAMILY: Mapping[Family, TransformerTraits] = {"gpt": _GPT, "bert": _BERT, "llama": _LLAMA}
 """What a family is made of, unless a shape says otherwise."""
 
-QWEN3 = replace(_LLAMA, label="qwen3", has_head_norms=True)
+QWEN3_TRAITS = replace(_LLAMA, label="qwen3", has_head_norms=True)
 """A Llama that normalises queries and keys."""

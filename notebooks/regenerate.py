@@ -15,13 +15,13 @@ from PIL import Image
 MAX_WIDTH = 720  # pixels
 
 
-def shrunk(png: str) -> str:
+def shrink_png(png: str) -> str:
     """Scale down a base64 PNG and reduce it to a palette."""
     image = Image.open(io.BytesIO(base64.b64decode(png))).convert("RGB")
     image.thumbnail((MAX_WIDTH, 2 * MAX_WIDTH), Image.Resampling.LANCZOS)
-    file = io.BytesIO()
-    image.quantize(64, Image.Quantize.FASTOCTREE).save(file, "PNG", optimize=True)
-    return base64.b64encode(file.getvalue()).decode("ascii")
+    buffer = io.BytesIO()
+    image.quantize(64, Image.Quantize.FASTOCTREE).save(buffer, "PNG", optimize=True)
+    return base64.b64encode(buffer.getvalue()).decode("ascii")
 
 
 def regenerate(path: Path) -> None:
@@ -39,11 +39,11 @@ def regenerate(path: Path) -> None:
         if cell.cell_type != "code":
             continue
         # Progress messages on stderr depend on the machine's speed.
-        cell.outputs = [each for each in cell.outputs if each.get("name") != "stderr"]
+        cell.outputs = [output for output in cell.outputs if output.get("name") != "stderr"]
         for output in cell.outputs:
             data = output.get("data", {})
             if "image/png" in data:
-                data["image/png"] = shrunk(data["image/png"])
+                data["image/png"] = shrink_png(data["image/png"])
             if len(data) > 1:  # the fallback repr may contain a memory address
                 data.pop("text/plain", None)
     nbformat.write(notebook, path)

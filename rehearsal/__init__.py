@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from rehearsal.simulator.output.plot import plot_breakdown, plot_timeline
     from rehearsal.simulator.planning.plan import Plan
 else:
-    _HOMES = {
+    _MODULE_BY_NAME = {
         "Calibration": "rehearsal.calibration.from_run.result",
         "Capture": "rehearsal.calibration.capture.capturing",
         "Comparison": "rehearsal.simulator.analyses.comparing",
@@ -59,9 +59,9 @@ else:
 
     def __getattr__(name: str) -> object:
         """Import a public name from its module (PEP 562)."""
-        if name not in _HOMES:
+        if name not in _MODULE_BY_NAME:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        value = getattr(import_module(_HOMES[name]), name)
+        value = getattr(import_module(_MODULE_BY_NAME[name]), name)
         globals()[name] = value
         return value
 

@@ -1,6 +1,6 @@
-"""Modules that have moved since a release, by their released and current names."""
+"""The current names of modules that have moved since a release."""
 
-_SIMULATOR = {
+_MOVED_SIMULATOR_MODULES = {
     "balancing": "prediction.step.balancing",
     "budget": "prediction.budget",
     "child_process": "process.child_process",
@@ -64,7 +64,7 @@ MOVED = {
 } | {
     f"{package}.{old}": f"rehearsal.simulator.{new}"
     for package in ("simulator", "rehearsal.simulator")
-    for old, new in _SIMULATOR.items()
+    for old, new in _MOVED_SIMULATOR_MODULES.items()
 }
 
 

@@ -1,9 +1,9 @@
-"""Keeps the import names of earlier releases working.
+"""Keep the import names of earlier releases working.
 
-Programs say `from simulator import Plan`, `python -m calibration.fitting.links` or
-`from rehearsal.simulator.plan import Plan`. Each such name imports the current module
-(`moved.py`), so an object is the same under both names. A wheel installs `simulator`
-and `calibration` as one file each, which yields to a user's module of that name.
+Programs may use `from simulator import Plan`, `python -m calibration.fitting.links` or `from
+rehearsal.simulator.plan import Plan`. Each such name imports the current module (see `moved.py`),
+so objects are identical under both names. A wheel installs `simulator` and `calibration` as one
+file each, which defers to a user's module of the same name.
 """
 
 import sys
@@ -22,59 +22,63 @@ from rehearsal.moved import MOVED, current_name
 
 
 def stand_in(name: str) -> None:
-    """Let today's modules answer for `simulator` or `calibration`, and all below it.
+    """Alias the legacy package `simulator` or `calibration` to the current one.
 
-    Only where nothing else does: a user's own folder of that name, which Python finds
-    last where it has no `__init__.py`, is loaded instead.
+    If the user has a package of that name, it is loaded instead. Python would not find it by itself
+    if it has no `__init__.py`.
     """
-    if users := _found_elsewhere(name):
-        module = sys.modules[name] = util.module_from_spec(users)
-        if users.loader:
-            users.loader.exec_module(module)
+    if user_spec := _find_user_module(name):
+        module = sys.modules[name] = util.module_from_spec(user_spec)
+        if user_spec.loader:
+            user_spec.loader.exec_module(module)
         return
     if name == "simulator":
-        public = import_module("rehearsal")
+        public_api = import_module("rehearsal")
         vars(sys.modules[name]).update(
-            __all__=public.__all__,
-            __getattr__=partial(getattr, public),
-            __dir__=partial(dir, public),
+            __all__=public_api.__all__,
+            __getattr__=partial(getattr, public_api),
+            __dir__=partial(dir, public_api),
         )
     else:
         sys.modules[name] = import_module(MOVED[name])
-    redirect_below(name)
+    redirect_submodules(name)
 
 
-def redirect_below(package: str) -> None:
+def redirect_submodules(package: str) -> None:
     """Make the released names of a package's modules import the current modules."""
-    sys.meta_path.insert(0, _OldNames(package))
+    sys.meta_path.insert(0, _LegacyNameFinder(package))
 
 
-def _found_elsewhere(name: str) -> ModuleSpec | None:
-    """Find a module by its name on all paths where it is not one of our files."""
-    return PathFinder.find_spec(name, [path for path in sys.path if not _is_ours(Path(path, name))])
+def _find_user_module(name: str) -> ModuleSpec | None:
+    """Find a module of this name on `sys.path`, ignoring Rehearsal's own shims."""
+    return PathFinder.find_spec(
+        name, [path for path in sys.path if not _is_legacy_shim(Path(path, name))]
+    )
 
 
-def _is_ours(folder: Path) -> bool:
-    """Whether a folder is an old name: its file says so, as this one reads it."""
+def _is_legacy_shim(folder: Path) -> bool:
+    """Whether a directory is one of Rehearsal's shims, which import this module."""
     file = folder / "__init__.py"
     return file.is_file() and __name__ in file.read_text("utf-8", errors="replace")
 
 
-class _OldNames(MetaPathFinder, InspectLoader):
-    """Finds what is below an old name, and gives the very module of today."""
+class _LegacyNameFinder(MetaPathFinder, InspectLoader):
+    """An import hook that resolves legacy submodule names to the current modules."""
 
     def __init__(self, name: str) -> None:
-        self._start = f"{name}."
+        self._prefix = f"{name}."
 
     @override
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        found = self._found(fullname) if fullname.startswith(self._start) else None
-        if found is None:
+        current_spec = (
+            self._find_current_spec(fullname) if fullname.startswith(self._prefix) else None
+        )
+        if current_spec is None:
             return None
-        is_package = found.submodule_search_locations is not None
-        return ModuleSpec(fullname, self, origin=found.origin, is_package=is_package)
+        is_package = current_spec.submodule_search_locations is not None
+        return ModuleSpec(fullname, self, origin=current_spec.origin, is_package=is_package)
 
     @override
     def create_module(self, spec: ModuleSpec) -> ModuleType:
@@ -84,21 +88,29 @@ class _OldNames(MetaPathFinder, InspectLoader):
 
     @override
     def exec_module(self, module: ModuleType) -> None:
-        """Leave the module as it is: it has run. Only its own spec is put back."""
+        """Restore the original spec; the module itself has already been executed."""
         module.__spec__ = cast("ModuleSpec", module.__spec__).loader_state
 
     @override
     def get_code(self, fullname: str) -> CodeType | None:
-        """Code that `python -m` runs."""
-        found = self._found(fullname)
-        return cast("InspectLoader", found.loader).get_code(found.name) if found else None
+        """Return the code that `python -m` runs."""
+        current_spec = self._find_current_spec(fullname)
+        return (
+            cast("InspectLoader", current_spec.loader).get_code(current_spec.name)
+            if current_spec
+            else None
+        )
 
     @override
     def get_source(self, fullname: str) -> str | None:
-        found = self._found(fullname)
-        return cast("InspectLoader", found.loader).get_source(found.name) if found else None
+        current_spec = self._find_current_spec(fullname)
+        return (
+            cast("InspectLoader", current_spec.loader).get_source(current_spec.name)
+            if current_spec
+            else None
+        )
 
     @staticmethod
-    def _found(name: str) -> ModuleSpec | None:
+    def _find_current_spec(name: str) -> ModuleSpec | None:
         current = current_name(name)
         return util.find_spec(current) if current else None

@@ -1,8 +1,8 @@
 """The simulator: planning, cost models, engines, prediction, analyses and output."""
 
-from rehearsal.old_names import redirect_below, stand_in
+from rehearsal.old_names import redirect_submodules, stand_in
 
-if __name__ == "simulator":  # the package's name in programs older than `rehearsal`
+if __name__ == "simulator":  # imported by its legacy top-level name
     stand_in(__name__)
 else:
-    redirect_below(__name__)
+    redirect_submodules(__name__)

@@ -8,25 +8,25 @@ from html import escape
 from os import PathLike
 from typing import TYPE_CHECKING, Any
 
-from rehearsal.simulator.output.reporting.doubts import doubts
-from rehearsal.simulator.output.reporting.frames import data_frame
+from rehearsal.simulator.output.reporting.dataframes import to_data_frame
 from rehearsal.simulator.output.reporting.notes import plan_notes
+from rehearsal.simulator.output.reporting.plausibility import plausibility_warnings
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.text.python_values import builtin
+from rehearsal.simulator.planning.text.python_values import to_builtin_types
 from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.results.lazy_fields import LazyFields
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
-from rehearsal.simulator.prediction.results.unread import Unread
-from rehearsal.simulator.process.writing import write_text
+from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.topologies.profile import Profile
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-_FIELDS = tuple(each.name for each in fields(Prediction))
+_PREDICTION_FIELDS = tuple(each.name for each in fields(Prediction))
 
 
-class Result(Unread, Prediction):
+class Result(LazyFields, Prediction):
     """What `simulate` returns: a `Prediction` with plots, tables and HTML output."""
 
     __slots__ = ("_unread",)
@@ -35,7 +35,7 @@ class Result(Unread, Prediction):
     def notes(self) -> list[str]:
         """Notes and warnings, such as defaults used and keys that have no effect."""
         seed = int(self.provenance["seed"])
-        return [*plan_notes(self.plan, self.engine, seed), *doubts(self)]
+        return [*plan_notes(self.plan, self.engine, seed), *plausibility_warnings(self)]
 
     def plot(self, path: str | PathLike[str] | None = None) -> Figure:
         """Plot the step time and memory breakdown, and save it to `path` if given.
@@ -52,23 +52,23 @@ class Result(Unread, Prediction):
 
         The sensitivity chart and the sliders simulate up to 100 variants of the plan.
         """
-        from rehearsal.simulator.output.page import page_of  # noqa: PLC0415 - predicts, and draws
+        from rehearsal.simulator.output.page import render_page  # noqa: PLC0415 - predicts, and draws
 
-        page = page_of(self)
+        html = render_page(self)
         if path is not None:
-            write_text(path, page)
-        return page
+            write_text(path, html)
+        return html
 
     def to_pandas(self) -> Any:
-        """The communication table as a DataFrame, one row per collective and size.
+        """Return the communication table as a DataFrame, a row per collective and size.
 
         Raises:
             MissingOptional: pandas is not installed.
         """
-        return data_frame([row.to_json() for row in self.messages[0]])
+        return to_data_frame([row.to_json() for row in self.messages[0]])
 
     def _repr_html_(self) -> str:
-        """Report for a notebook."""
+        """Render the text report in a notebook."""
         return f"<pre>{escape(text_report(self))}</pre>"
 
 
@@ -100,14 +100,16 @@ def simulate(  # noqa: PLR0913 - a plan, and five options
     prediction = predict(
         plan if isinstance(plan, Plan) else Plan.load(plan),
         engine=engine,
-        seed=builtin(seed),
+        seed=to_builtin_types(seed),
         is_folded=is_folded,
         is_expanded=is_expanded,
         profile=profile,
     )
     # Fields are forwarded on first access, because most are computed lazily.
-    return Result.made({}, {name: partial(_field, prediction, name) for name in _FIELDS})
+    return Result.made(
+        {}, {name: partial(_get_field, prediction, name) for name in _PREDICTION_FIELDS}
+    )
 
 
-def _field(prediction: Prediction, name: str, _: Result) -> Any:
+def _get_field(prediction: Prediction, name: str, _: Result) -> Any:
     return getattr(prediction, name)

@@ -10,12 +10,12 @@ RehearsalError                 1   base class; otherwise an internal error
 ├── NoNetwork                  2   the plan has no topology to draw (`plot`)
 ├── ExpectationFailed          4   an assertion or tolerance failed
 ├── MissingOptional            5   an optional dependency is not installed
-├── NoCluster                  5   Dask or Ray is unreachable (`sweeping/clusters.py`)
+├── NoCluster                  5   Dask or Ray is unreachable (`sweeping/backends.py`)
 ├── Unavailable                5   the device is not available (`calibration/machine`)
 ├── EmulationUnavailable       5   the kernel or its tools cannot emulate a network
 └── EmulationError             1   an emulated network failed (`calibration/emulation`)
 
-A `PlanError` carries every `Fault` found, so that all can be fixed at once.
+A `PlanError` carries every `PlanIssue` found, so that all can be fixed at once.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from typing import ClassVar
 
 from typing_extensions import override
 
-_NOT_FILES = ("the request", "the command line")  # sources without line numbers
+_NON_FILE_SOURCES = ("the request", "the command line")  # sources without line numbers
 
 
 class RehearsalError(Exception):
@@ -36,37 +36,37 @@ class RehearsalError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Fault:
+class PlanIssue:
     """One error in a plan.
 
     Fields:
-        key: dotted key that the error is about, such as `parallelism.tensor`.
-        problem: what is wrong.
-        remedy: how to fix it; empty if the problem already says so.
-        line, column: position in the file, from 1; None without a file.
-        given: the override that set the value, such as
-            `--set parallelism.tensor=3`; empty if the value came from the file.
-        involves: related keys. If `key` is unset, the error is located at the first
-            of these that is set on the command line or in the file.
+        key: Dotted key that the error is about, such as `parallelism.tensor`.
+        problem: Description of the error.
+        hint: How to fix it. Empty if `problem` already says so.
+        line, column: One-based position in the file. None without a file.
+        override: The override that set the value, such as `--set parallelism.tensor=3`. Empty if
+            the value came from the file.
+        related_keys: If `key` is unset, the error is located at the first of these keys that is set
+            on the command line or in the file.
     """
 
     key: str
     problem: str
-    remedy: str = ""
+    hint: str = ""
     line: int | None = None
     column: int | None = None
-    given: str = ""
-    involves: tuple[str, ...] = ()
+    override: str = ""
+    related_keys: tuple[str, ...] = ()
 
-    def text(self, source: str = "") -> str:
-        """`source:line:column: key: problem; remedy`."""
-        place = self.given
-        if not place and source and source not in _NOT_FILES:
-            place = f"{source}:{self.line or 1}:{self.column or 1}"
-        is_key_in_place = self.given.partition("=")[0].endswith(f" {self.key}")
-        subject = "" if is_key_in_place else self.key
-        what = f"{self.problem}; {self.remedy}" if self.remedy else self.problem
-        return ": ".join(part for part in (place, subject, what) if part)
+    def format(self, source: str = "") -> str:
+        """Format the error as `source:line:column: key: problem; hint`."""
+        location = self.override
+        if not location and source and source not in _NON_FILE_SOURCES:
+            location = f"{source}:{self.line or 1}:{self.column or 1}"
+        is_key_in_location = self.override.partition("=")[0].endswith(f" {self.key}")
+        subject = "" if is_key_in_location else self.key
+        message = f"{self.problem}; {self.hint}" if self.hint else self.problem
+        return ": ".join(part for part in (location, subject, message) if part)
 
 
 class PlanError(RehearsalError):
@@ -74,17 +74,17 @@ class PlanError(RehearsalError):
 
     exit_code = 2
 
-    def __init__(self, faults: Iterable[Fault], source: str = "") -> None:
+    def __init__(self, faults: Iterable[PlanIssue], source: str = "") -> None:
         self.faults = tuple(faults)
         self.source = source
         super().__init__(self.faults, source)
 
     @override
     def __str__(self) -> str:
-        """One line a fault, then their number."""
-        count = f"{len(self.faults)} problem{'s' * (len(self.faults) != 1)}"
-        lines = [fault.text(self.source) for fault in self.faults]
-        return "\n".join([*lines, f"{count} in {self.source or 'the plan'}"])
+        """List the errors, one per line, followed by their count."""
+        count_text = f"{len(self.faults)} problem{'s' * (len(self.faults) != 1)}"
+        lines = [issue.format(self.source) for issue in self.faults]
+        return "\n".join([*lines, f"{count_text} in {self.source or 'the plan'}"])
 
 
 class TooExpensive(PlanError):  # noqa: N818 - says what holds
@@ -108,12 +108,12 @@ class MissingOptional(RehearsalError):  # noqa: N818 - same
 
     exit_code = 5
 
-    def __init__(self, what: str, install: str) -> None:
-        self.what = what
-        self.install = install
-        super().__init__(what, install)
+    def __init__(self, package: str, install_command: str) -> None:
+        self.package = package
+        self.install_command = install_command
+        super().__init__(package, install_command)
 
     @override
     def __str__(self) -> str:
-        """Missing package, and how to install it."""
-        return f"{self.what} is not installed; install it with: {self.install}"
+        """Name the missing package and its install command."""
+        return f"{self.package} is not installed; install it with: {self.install_command}"

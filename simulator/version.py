@@ -1,4 +1,4 @@
-"""The version, where reports and packaging both read it."""
+"""The package version, read by both reports and packaging."""
 
 VERSION = "0.1.0"
 

@@ -1,4 +1,4 @@
-"""How properties are tested, and links without a library's own latencies."""
+"""Shared pytest setup: Hypothesis profile, marks, and cache and NCCL fixtures."""
 
 import gc
 import os
@@ -9,32 +9,32 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-from rehearsal.simulator.pricing.nccl import places
+from rehearsal.simulator.pricing.nccl import topology
 
-# As the program has it: plans make many objects, and hardly a cycle.
+# Match the CLI's GC settings: plans create many objects but few cycles.
 gc.set_threshold(200_000, 50, 50)
 
-# The same examples every time, however slow the machine.
+# Use the same examples in every run, however slow the machine.
 settings.register_profile("rehearsal", derandomize=True, deadline=None)
 settings.load_profile("rehearsal")
 
 # A busy machine can make multi-process tests time out. Only a timeout is retried: any
 # other failure may be a race, which a retry would hide.
-TIMEOUTS = ["Timeout", "(?i)timed out", "no answer in", "the others waited"]
-OF_PROCESSES = (
+TIMEOUT_PATTERNS = ["Timeout", "(?i)timed out", "no answer in", "the others waited"]
+MULTI_PROCESS_PATHS = (
     "torch",
     "calibration/emulation",
-    "simulator/test_endings.py",
+    "simulator/test_signals_and_atomic_writes.py",
     "simulator/test_progress.py",
     "simulator/test_sweeping.py",
 )
 
 
 # Everything in these folders and files belongs to `make test-slow`.
-SLOW = (
+SLOW_PATHS = (
     "torch",
     "calibration/emulation",
-    "runs/test_systems.py",
+    "runs/test_published_systems.py",
     "simulator/network/test_fair_rates.py",
     "simulator/network/test_fluid_network.py",
     "simulator/test_plan_fuzz.py",
@@ -45,23 +45,23 @@ SLOW = (
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(items):
-    again = [Path(__file__).parent / path for path in OF_PROCESSES]
-    slow = [(Path(__file__).parent / path).resolve() for path in SLOW]
+    retried_paths = [Path(__file__).parent / path for path in MULTI_PROCESS_PATHS]
+    slow_paths = [(Path(__file__).parent / path).resolve() for path in SLOW_PATHS]
     for item in items:
-        if any(map(item.path.resolve().is_relative_to, slow)):
+        if any(map(item.path.resolve().is_relative_to, slow_paths)):
             item.add_marker(pytest.mark.slow)
-        if any(map(item.path.is_relative_to, again)):
-            item.add_marker(pytest.mark.flaky(reruns=1, only_rerun=TIMEOUTS))
+        if any(map(item.path.is_relative_to, retried_paths)):
+            item.add_marker(pytest.mark.flaky(reruns=1, only_rerun=TIMEOUT_PATTERNS))
 
 
 @pytest.fixture(autouse=True, scope="session")
-def _own_cache(tmp_path_factory):
-    """Sweeps find nothing that others left, and leave nothing behind."""
+def _isolated_cache_dir(tmp_path_factory):
+    """Give the session its own on-disk sweep cache."""
     os.environ["XDG_CACHE_HOME"] = str(tmp_path_factory.mktemp("cache"))
 
 
-def forget():
-    """Empty all that the simulator keeps between predictions."""
+def clear_caches():
+    """Clear all of the simulator's in-memory caches."""
     for name, module in list(sys.modules.items()):
         if name.startswith("rehearsal.simulator."):
             for value in vars(module).values():
@@ -70,16 +70,16 @@ def forget():
 
 
 @contextmanager
-def only_links():
-    """Let times follow from links alone: no device has NCCL, which has constants."""
+def disable_nccl_model():
+    """Disable NCCL's latency model, so that times depend only on the links."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(places, "_GENERATIONS", {})
-        forget()
+        patch.setattr(topology, "_GENERATIONS", {})
+        clear_caches()
         yield
-    forget()
+    clear_caches()
 
 
 @pytest.fixture(scope="module")
-def links_alone():
-    with only_links():
+def without_nccl_model():
+    with disable_nccl_model():
         yield

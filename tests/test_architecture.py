@@ -1,4 +1,4 @@
-"""Imports run one way: models, topologies <- simulator <- calibration."""
+"""Imports follow the layering: models, topologies <- simulator <- calibration."""
 
 import ast
 import sys
@@ -9,19 +9,19 @@ import networkx as nx
 import pytest
 
 ROOT = Path(__file__).parents[1]
-MAY_IMPORT = {"models": "", "topologies": "", "simulator": "models topologies"}
-MAY_IMPORT["calibration"] = "models topologies simulator"
-OURS = set(MAY_IMPORT)
+ALLOWED_IMPORTS = {"models": "", "topologies": "", "simulator": "models topologies"}
+ALLOWED_IMPORTS["calibration"] = "models topologies simulator"
+PROJECT_PACKAGES = set(ALLOWED_IMPORTS)
 # The parts of simulator/, lowest first, as in docs/architecture.md.
 LAYERS = [
     *("version", "errors", "process", "primitives", "cost_models", "planning"),
     *("lowering", "pricing", "engines", "prediction", "output", "api", "analyses"),
     *("interop", "cli"),
 ]
-LATER = (ast.FunctionDef, ast.AsyncFunctionDef)
+FUNCTION_NODES = (ast.FunctionDef, ast.AsyncFunctionDef)
 
-# Heavy things, and the only modules that may load them, wherever in the file.
-HEAVY = {
+# Heavy dependencies, and the only paths that may import them.
+HEAVY_DEPENDENCIES = {
     "torch": "calibration",
     "simpy": "simulator/engines simulator/prediction/runs calibration",
     "networkx": "topologies",
@@ -35,39 +35,38 @@ HEAVY = {
 }
 
 
-def files_of(package):
+def package_files(package):
     return sorted((ROOT / package).rglob("*.py"))
 
 
-def name_of(path):
-    """The dotted name of a module; a package goes by its own name."""
+def module_name(path):
+    """Return the dotted name of a module or package."""
     parts = path.relative_to(ROOT).with_suffix("").parts
     return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
 
 
-def imports_of(source, *, at_load_only=False):
-    """The top-level packages that a file imports, in any statement of it.
+def top_level_imports(source, *, at_load_only=False):
+    """Return the top-level packages that a source file imports.
 
-    Imports for type checkers are not counted as run at load, nor are those in
-    functions.
+    `at_load_only` excludes imports in functions and under `TYPE_CHECKING`.
     """
-    modules = modules_of(source, at_load_only=at_load_only)
+    modules = imports_with_parents(source, at_load_only=at_load_only)
     return {name.partition(".")[0] for name in modules}
 
 
 @cache
-def modules_of(source, *, at_load_only=False):
-    """The same with full names and all their parents."""
+def imports_with_parents(source, *, at_load_only=False):
+    """Return the full names of all imports, and of their parent packages."""
     return {
         ".".join(name.split(".")[: depth + 1])
-        for node in _statements(parse(source), at_load_only=at_load_only)
-        for name in _names(node)
+        for node in _iter_statements(parse(source), at_load_only=at_load_only)
+        for name in _imported_names(node)
         for depth in range(name.count(".") + 1)
     }
 
 
-def _names(node):
-    # What a statement imports; ours by the names of their folders.
+def _imported_names(node):
+    # Project modules are named without the `rehearsal.` prefix.
     names = []
     if isinstance(node, ast.Import):
         names = [alias.name for alias in node.names]
@@ -76,53 +75,57 @@ def _names(node):
     return [name.removeprefix("rehearsal.") for name in names]
 
 
-def _statements(node, *, at_load_only, typing=True):
+def _iter_statements(node, *, at_load_only, include_typing=True):
     for child in ast.iter_child_nodes(node):
         test = child.test if isinstance(child, ast.If) else None
         is_typing = isinstance(test, ast.Name) and test.id == "TYPE_CHECKING"
-        if isinstance(child, ast.expr) or (at_load_only and isinstance(child, LATER)):
+        if isinstance(child, ast.expr) or (at_load_only and isinstance(child, FUNCTION_NODES)):
             continue
-        if is_typing and (at_load_only or not typing):
+        if is_typing and (at_load_only or not include_typing):
             continue
         yield child
-        yield from _statements(child, at_load_only=at_load_only, typing=typing)
+        yield from _iter_statements(child, at_load_only=at_load_only, include_typing=include_typing)
 
 
 parse = cache(ast.parse)
 
 
 @cache
-def read(path):
+def read_source(path):
     return path.read_text(encoding="utf-8")
 
 
-@pytest.mark.parametrize("package", sorted(OURS))
-def test_imports_run_one_way(package):
-    allowed = {package, *MAY_IMPORT[package].split()}
-    for path in files_of(package):
-        reversed_ = (imports_of(read(path)) & OURS) - allowed
-        assert not reversed_, f"{path.relative_to(ROOT)} imports {sorted(reversed_)}"
+@pytest.mark.parametrize("package", sorted(PROJECT_PACKAGES))
+def test_packages_import_only_lower_packages(package):
+    allowed = {package, *ALLOWED_IMPORTS[package].split()}
+    for path in package_files(package):
+        forbidden = (top_level_imports(read_source(path)) & PROJECT_PACKAGES) - allowed
+        assert not forbidden, f"{path.relative_to(ROOT)} imports {sorted(forbidden)}"
 
 
 @cache
-def modules():
-    return {name_of(path): path for package in OURS for path in files_of(package)}
+def project_modules():
+    return {
+        module_name(path): path for package in PROJECT_PACKAGES for path in package_files(package)
+    }
 
 
 def imported_modules(source):
-    """Our modules that a file names in imports that run, also inside functions."""
-    found = set()
-    for node in _statements(parse(source), at_load_only=False, typing=False):
-        names = _names(node)
-        if isinstance(node, ast.ImportFrom) and set(names[1:]) <= set(modules()):
+    """Return the project modules imported at run time, including in functions."""
+    imported = set()
+    for node in _iter_statements(parse(source), at_load_only=False, include_typing=False):
+        names = _imported_names(node)
+        if isinstance(node, ast.ImportFrom) and set(names[1:]) <= set(project_modules()):
             names = names[1:]  # `from package import module`
-        found.update(name for name in names if name in modules())
-    return found
+        imported.update(name for name in names if name in project_modules())
+    return imported
 
 
 @cache
 def import_graph():
-    return nx.DiGraph({name: imported_modules(read(path)) for name, path in modules().items()})
+    return nx.DiGraph(
+        {name: imported_modules(read_source(path)) for name, path in project_modules().items()}
+    )
 
 
 def test_files_do_not_import_each_other_in_a_cycle():
@@ -134,27 +137,27 @@ def test_files_do_not_import_each_other_in_a_cycle():
     assert [sorted(files) for files in components if len(files) > 1] == []
 
 
-def layer_of(module):
+def get_layer(module):
     return module.split(".")[1] if module.startswith("simulator.") else None
 
 
-def test_every_part_of_the_simulator_is_a_layer():
-    assert {layer_of(name) for name in modules()} == {*LAYERS, None}
+def test_every_simulator_module_belongs_to_a_layer():
+    assert {get_layer(name) for name in project_modules()} == {*LAYERS, None}
 
 
 def test_a_layer_imports_only_the_layers_below_it():
     upward = [
         f"{module} imports {imported}"
         for module, imported in import_graph().edges
-        if layer_of(module)
-        and layer_of(imported)
-        and LAYERS.index(layer_of(imported)) > LAYERS.index(layer_of(module))
+        if get_layer(module)
+        and get_layer(imported)
+        and LAYERS.index(get_layer(imported)) > LAYERS.index(get_layer(module))
     ]
     assert upward == []
 
 
 @pytest.mark.parametrize(
-    ("source", "found"),
+    ("source", "expected"),
     [
         ("import rehearsal.models.mlp", {"models.mlp"}),
         ("from rehearsal.models import mlp", {"models.mlp"}),
@@ -164,43 +167,52 @@ def test_a_layer_imports_only_the_layers_below_it():
         ("import numpy", set()),
     ],
 )
-def test_the_graph_has_the_imports_that_run(source, found):
-    assert imported_modules(source) == found
+def test_import_graph_includes_only_runtime_imports(source, expected):
+    assert imported_modules(source) == expected
 
 
-@pytest.mark.parametrize("package", sorted(OURS))
+@pytest.mark.parametrize("package", sorted(PROJECT_PACKAGES))
 def test_no_relative_imports(package):
-    for path in files_of(package):
-        for node in _statements(parse(read(path)), at_load_only=False):
+    for path in package_files(package):
+        for node in _iter_statements(parse(read_source(path)), at_load_only=False):
             level = getattr(node, "level", 0) if isinstance(node, ast.ImportFrom) else 0
             assert level == 0, f"{path.relative_to(ROOT)}:{node.lineno}"
 
 
-@pytest.mark.parametrize("heavy", sorted(HEAVY))
-def test_heavy_packages_stay_where_they_are_needed(heavy):
-    places = [ROOT / place for place in HEAVY[heavy].split()]
-    for package in OURS:
-        for path in files_of(package):
-            if heavy in imports_of(read(path)):
-                is_allowed = any(path.is_relative_to(place) for place in places)
-                assert is_allowed, f"{path.relative_to(ROOT)} imports {heavy}"
+@pytest.mark.parametrize("dependency", sorted(HEAVY_DEPENDENCIES))
+def test_heavy_dependencies_are_imported_only_where_allowed(dependency):
+    allowed_paths = [ROOT / allowed_path for allowed_path in HEAVY_DEPENDENCIES[dependency].split()]
+    for package in PROJECT_PACKAGES:
+        for path in package_files(package):
+            if dependency in top_level_imports(read_source(path)):
+                is_allowed = any(
+                    path.is_relative_to(allowed_path) for allowed_path in allowed_paths
+                )
+                assert is_allowed, f"{path.relative_to(ROOT)} imports {dependency}"
 
 
-def test_drawing_is_not_loaded_before_something_is_drawn():
-    """Modules that load matplotlib are loaded by each other, and inside functions."""
-    loads = {
-        name_of(path): modules_of(read(path), at_load_only=True) for path in files_of("simulator")
+def test_matplotlib_is_imported_lazily():
+    """Only plotting modules may import plotting modules at load time."""
+    imports_by_module = {
+        module_name(path): imports_with_parents(read_source(path), at_load_only=True)
+        for path in package_files("simulator")
     }
-    drawing = {name for name, modules in loads.items() if "matplotlib" in modules}
-    drawing.add("simulator.output.plot")  # its modules draw, and importing one imports it
-    for name in set(loads) - drawing:
-        assert not loads[name] & drawing, f"{name} loads {loads[name] & drawing}"
+    plotting_modules = {
+        name for name, modules in imports_by_module.items() if "matplotlib" in modules
+    }
+    plotting_modules.add(
+        "simulator.output.plot"
+    )  # importing any of its modules imports the package
+    for name in set(imports_by_module) - plotting_modules:
+        assert not imports_by_module[name] & plotting_modules, (
+            f"{name} loads {imports_by_module[name] & plotting_modules}"
+        )
 
 
-def test_calibration_is_loaded_by_name_when_it_is_asked_for():
+def test_simulator_imports_calibration_lazily():
     # `import_module("calibration...")` inside a function: a string, not an import.
-    for path in files_of("simulator"):
-        statements = _statements(parse(read(path)), at_load_only=True)
+    for path in package_files("simulator"):
+        statements = _iter_statements(parse(read_source(path)), at_load_only=True)
         names = [
             node.args[0].value
             for statement in statements
@@ -211,21 +223,21 @@ def test_calibration_is_loaded_by_name_when_it_is_asked_for():
         assert names == [], f"{path.relative_to(ROOT)} loads {names}"
 
 
-def test_every_import_is_declared():
-    """What is imported is ours, python's, or in pyproject.toml."""
-    project = read(ROOT / "pyproject.toml").replace("-", "_")
-    known = OURS | set(sys.stdlib_module_names) | {"old_names", "rehearsal"}
-    known |= {"typing_extensions", "pydantic_core"}
-    for package in sorted(OURS):
-        for path in files_of(package):
-            for name in imports_of(read(path)) - known:
+def test_every_import_is_a_declared_dependency():
+    """Every import is from the project, the standard library or pyproject.toml."""
+    project = read_source(ROOT / "pyproject.toml").replace("-", "_")
+    builtin_names = PROJECT_PACKAGES | set(sys.stdlib_module_names) | {"old_names", "rehearsal"}
+    builtin_names |= {"typing_extensions", "pydantic_core"}
+    for package in sorted(PROJECT_PACKAGES):
+        for path in package_files(package):
+            for name in top_level_imports(read_source(path)) - builtin_names:
                 distribution = {"yaml": "pyyaml"}.get(name, name)
                 declared = f'"{distribution}>=' in project
                 assert declared, f"{path.relative_to(ROOT)} imports {name}"
 
 
 @pytest.mark.parametrize(
-    ("source", "found", "at_load"),
+    ("source", "expected", "expected_at_load"),
     [
         ("import torch.nn", {"torch"}, {"torch"}),
         ("from torch import nn", {"torch"}, {"torch"}),
@@ -237,6 +249,6 @@ def test_every_import_is_declared():
         ("name = 'import torch'", set(), set()),
     ],
 )
-def test_the_walk_finds_imports(source, found, at_load):
-    assert imports_of(source) == found
-    assert imports_of(source, at_load_only=True) == at_load
+def test_import_scanner_distinguishes_load_time_imports(source, expected, expected_at_load):
+    assert top_level_imports(source) == expected
+    assert top_level_imports(source, at_load_only=True) == expected_at_load

@@ -1,4 +1,4 @@
-"""The benchmarks of the network and the engines still run; nothing here is timed."""
+"""Smoke tests of the network and engine benchmarks. Nothing is timed."""
 
 import subprocess
 import sys
@@ -19,9 +19,9 @@ SMALL_RUNS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SMALL_RUNS)
-def test_a_benchmark_runs_to_its_end(name):
+def test_benchmark_runs_to_completion(name):
     arguments, expected = SMALL_RUNS[name]
     command = [sys.executable, str(BENCHMARKS / f"{name}.py"), *arguments.split()]
-    done = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
-    assert done.returncode == 0, done.stderr
-    assert expected in done.stdout
+    completed = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
+    assert completed.returncode == 0, completed.stderr
+    assert expected in completed.stdout

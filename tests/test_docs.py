@@ -14,9 +14,9 @@ import pytest
 from rehearsal import Plan, simulate
 from rehearsal.simulator.cli import main
 from rehearsal.simulator.cli.commands import cli
-from rehearsal.simulator.cost_models.collectives.table import TABLE
-from rehearsal.simulator.planning.graph_defaults import MAX_CABLES, MAX_HOSTS
+from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.planning.tables import value_types
+from rehearsal.simulator.planning.topology_defaults import MAX_CABLES, MAX_HOSTS
 
 ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"
@@ -24,18 +24,18 @@ PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted(DOCS.glob("*.md"))]
 FOLDERS = "models|topologies|simulator|calibration|tests|plans|benchmarks|notebooks"
 
 
-def text_of(name: str) -> str:
+def read_page(name: str) -> str:
     return (DOCS / name).read_text("utf-8")
 
 
-def blocks(page: Path, language: str) -> list[str]:
-    """Code of a language on a page."""
+def code_blocks(page: Path, language: str) -> list[str]:
+    """Return a page's fenced code blocks in one language."""
     pattern = rf"^```{language}\n(.*?)^```$"
     return re.findall(pattern, page.read_text("utf-8"), re.MULTILINE | re.DOTALL)
 
 
-def anchors(headings: list[str]) -> Iterator[str]:
-    """The anchors that GitHub gives to headings; repeated ones are numbered."""
+def github_anchors(headings: list[str]) -> Iterator[str]:
+    """Yield GitHub's anchors for headings. Repeated headings are numbered."""
     seen = Counter()
     for heading in headings:
         name = re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
@@ -44,87 +44,87 @@ def anchors(headings: list[str]) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_links_lead_somewhere(page):
+def test_relative_links_and_anchors_resolve(page):
     for target in re.findall(r"\]\((?!https?:)([^)\s]+)\)", page.read_text("utf-8")):
         path, _, fragment = target.partition("#")
-        found = (page.parent / path) if path else page
-        assert found.exists(), target
+        target_path = (page.parent / path) if path else page
+        assert target_path.exists(), target
         if fragment:
-            headings = re.findall(r"^#+ (.*)$", found.read_text("utf-8"), re.MULTILINE)
-            assert fragment in anchors(headings), target
+            headings = re.findall(r"^#+ (.*)$", target_path.read_text("utf-8"), re.MULTILINE)
+            assert fragment in github_anchors(headings), target
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_named_files_are_there(page):
+def test_referenced_paths_exist(page):
     names = re.findall(rf"`((?:{FOLDERS})/[\w./-]*)`", page.read_text("utf-8"))
     assert [name for name in names if not (ROOT / name).exists()] == []
 
 
-def test_readme_names_every_page():
+def test_readme_links_every_page():
     readme = (ROOT / "README.md").read_text("utf-8")
-    assert all(f"(docs/{each.name})" in readme for each in DOCS.glob("*.md"))
+    assert all(f"(docs/{page.name})" in readme for page in DOCS.glob("*.md"))
 
 
 def test_every_collective_algorithm_is_listed():
     algorithms = defaultdict(list)
-    for row in TABLE.values():
+    for row in COLLECTIVE_ALGORITHMS.values():
         algorithms[row.pattern].append(f"`{row.name}`")
-    page = text_of("networks.md")
+    page = read_page("networks.md")
     for pattern, names in algorithms.items():
         assert f"| {pattern} | {', '.join(names)} |" in page
 
 
 @pytest.mark.parametrize("name", ["gpt-1.3b-leaf-spine", "gpt-small-2cpu"])
-def test_every_key_of_the_answer_is_explained(name):
-    answer = simulate(Plan.load(ROOT / "plans" / f"{name}.toml")).to_json()
-    parts = (answer, answer["breakdown"], answer.get("network", {}))
-    keys = {key for part in parts for key in part}
-    page = text_of("report.md")
+def test_every_json_report_key_is_documented(name):
+    report = simulate(Plan.load(ROOT / "plans" / f"{name}.toml")).to_json()
+    sections = (report, report["breakdown"], report.get("network", {}))
+    keys = {key for section in sections for key in section}
+    page = read_page("report.md")
     assert {key for key in keys if f"`{key}`" not in page} == set()
 
 
-def test_limits_of_the_input_are_those_that_are_checked():
-    page = text_of("limits.md")
+def test_documented_input_limits_match_the_code():
+    page = read_page("limits.md")
     limits = (value_types.MAX_DEVICES, value_types.MAX_LAYERS, value_types.MAX_DIMENSION)
     for limit in limits:
         assert f"| {limit:,} |" in page
     assert f"| {MAX_HOSTS:,} and {MAX_CABLES:,} |" in page
 
 
-def commands(page: Path) -> list[str]:
-    """Calls of the program on a page, in its examples and within its text."""
+def documented_commands(page: Path) -> list[str]:
+    """Return the `simulate` commands in a page's code blocks and inline code."""
     text = page.read_text("utf-8")
-    lines = "\n".join(blocks(page, "sh"))
+    lines = "\n".join(code_blocks(page, "sh"))
     return re.findall(r"`(simulate [^`]+)`", text) + re.findall(
         r"^simulate .*$", lines, re.MULTILINE
     )
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_commands_have_these_options_and_files(page, monkeypatch):
+def test_documented_commands_parse_and_their_files_exist(page, monkeypatch):
     monkeypatch.chdir(ROOT)
-    for line in commands(page):
-        words = shlex.split(line.partition(">")[0], comments=True)[1:]
-        files = [word for word in words if re.match(f"({FOLDERS})/", word)]
+    for line in documented_commands(page):
+        argv = shlex.split(line.partition(">")[0], comments=True)[1:]
+        files = [arg for arg in argv if re.match(f"({FOLDERS})/", arg)]
         assert [name for name in files if not Path(name).exists()] == [], line
-        command = cli.commands.get(words[0], cli.commands["predict"])
-        rest = words[words[0] in cli.commands :]
-        if rest and "--help" not in rest:  # else the text only names the command
-            command.make_context("simulate", rest)
+        command = cli.commands.get(argv[0], cli.commands["predict"])
+        arguments = argv[argv[0] in cli.commands :]
+        if arguments and "--help" not in arguments:  # else the text only names the command
+            command.make_context("simulate", arguments)
 
 
 def test_report_page_shows_the_report_of_its_plan():
     expected = ROOT / "tests" / "plans" / "expected" / "gpt-175b-512gpu.txt"
-    assert blocks(DOCS / "report.md", "text")[0] in expected.read_text("utf-8")
+    assert code_blocks(DOCS / "report.md", "text")[0] in expected.read_text("utf-8")
 
 
-def test_plan_of_the_readme_is_the_example():
-    (shown,) = blocks(ROOT / "README.md", "toml")
+def test_readme_plan_matches_the_example_file():
+    (readme_toml,) = code_blocks(ROOT / "README.md", "toml")
     example = Plan.load(ROOT / "plans" / "llama3-70b-64gpu.toml")
-    assert Plan.from_mapping({"title": example.title, **tomllib.loads(shown)}) == example
+    assert Plan.from_mapping({"title": example.title, **tomllib.loads(readme_toml)}) == example
 
 
-def follow(text: str, capsys) -> None:
+def run_page_examples(text: str, capsys) -> None:
     """Run a page's examples in order; a text block must be in the preceding output."""
     output = ""
     for language, code in re.findall(r"^```(\w+)\n(.*?)^```$", text, re.MULTILINE | re.DOTALL):
@@ -134,90 +134,97 @@ def follow(text: str, capsys) -> None:
             exec(code, {})
         elif language == "sh":
             for line in re.findall(r"^simulate (.*)$", code, re.MULTILINE):
-                stated = re.search(r"# exit code (\d)", line)
-                assert exit_code(line) == (int(stated[1]) if stated else 0), line
+                expected_code = re.search(r"# exit code (\d)", line)
+                assert exit_code(line) == (int(expected_code[1]) if expected_code else 0), line
         output = capsys.readouterr().out
 
 
 def exit_code(arguments: str) -> int:
     try:
         main(shlex.split(arguments, comments=True))
-    except SystemExit as end:
-        return end.code or 0
+    except SystemExit as exit_info:
+        return exit_info.code or 0
     return 0
 
 
 @pytest.fixture
-def folder(tmp_path, monkeypatch):
+def work_dir(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     return tmp_path
 
 
 def tutorial_sections(*, needs_torch: bool) -> str:
-    sections = text_of("tutorial.md").split("\n## ")
-    return "\n".join(s for s in sections if ("simulate validate" in s) == needs_torch)
+    sections = read_page("tutorial.md").split("\n## ")
+    return "\n".join(
+        section for section in sections if ("simulate validate" in section) == needs_torch
+    )
 
 
-def test_readme_runs_as_shown(folder, capsys):
-    shutil.copytree(ROOT / "plans", folder / "plans")
-    (folder / "docs").mkdir()
-    follow((ROOT / "README.md").read_text("utf-8"), capsys)
-    assert (folder / "docs" / "breakdown.svg").exists()
+def test_readme_runs_as_shown(work_dir, capsys):
+    shutil.copytree(ROOT / "plans", work_dir / "plans")
+    (work_dir / "docs").mkdir()
+    run_page_examples((ROOT / "README.md").read_text("utf-8"), capsys)
+    assert (work_dir / "docs" / "breakdown.svg").exists()
 
 
 @pytest.mark.slow
-def test_tutorial_runs_as_shown(folder, capsys):
-    follow(tutorial_sections(needs_torch=False), capsys)
-    given, best = (simulate(name) for name in ("llama3-70b-64gpu.toml", "best.toml"))
+def test_tutorial_runs_as_shown(work_dir, capsys):
+    run_page_examples(tutorial_sections(needs_torch=False), capsys)
+    original, best = (simulate(name) for name in ("llama3-70b-64gpu.toml", "best.toml"))
     # "The original layout is within a few percent of the best."
-    assert best.step_time_s <= given.step_time_s < 1.05 * best.step_time_s
+    assert best.step_time_s <= original.step_time_s < 1.05 * best.step_time_s
 
 
 @pytest.mark.slow
-def test_real_run_of_the_tutorial_matches_its_prediction(folder, capsys):
+def test_real_run_of_the_tutorial_matches_its_prediction(work_dir, capsys):
     pytest.importorskip("torch.distributed")
-    follow(tutorial_sections(needs_torch=True), capsys)
-    assert (folder / "gpt-small-2cpu.toml").exists()
+    run_page_examples(tutorial_sections(needs_torch=True), capsys)
+    assert (work_dir / "gpt-small-2cpu.toml").exists()
 
 
-def test_device_of_the_manual_can_be_used(tmp_path):
-    tables = blocks(DOCS / "calibration.md", "toml")
-    first = next(n for n, text in enumerate(tables) if text.startswith('name = "h20"'))
-    device, plan = tables[first : first + 2]
+def test_documented_custom_device_file_works(tmp_path):
+    tables = code_blocks(DOCS / "calibration.md", "toml")
+    index = next(i for i, text in enumerate(tables) if text.startswith('name = "h20"'))
+    device, plan = tables[index : index + 2]
     (tmp_path / "h20.toml").write_text(device, "utf-8")
     (tmp_path / "plan.toml").write_text(plan, "utf-8")
     assert simulate(Plan.load(tmp_path / "plan.toml")).step_time_s > 0
 
 
-def test_faults_are_told_as_shown(tmp_path, monkeypatch, capsys):
+def test_plan_errors_are_printed_as_documented(tmp_path, monkeypatch, capsys):
     plan = (ROOT / "plans" / "gpt-175b-512gpu.toml").read_text("utf-8")
-    wrong = plan.replace("micro = 2", "mirco = 2").replace("infiniband", "infinband")
-    (tmp_path / "bad.toml").write_text(wrong, "utf-8")
+    misspelled = plan.replace("micro = 2", "mirco = 2").replace("infiniband", "infinband")
+    (tmp_path / "bad.toml").write_text(misspelled, "utf-8")
     monkeypatch.chdir(tmp_path)
     with pytest.raises(SystemExit):
         main(["bad.toml"])
-    assert capsys.readouterr().err in blocks(DOCS / "questions.md", "text")
+    assert capsys.readouterr().err in code_blocks(DOCS / "questions.md", "text")
 
 
-def test_errors_by_kind_of_job_are_those_of_the_measurements():
-    rows = [line.split(" | ") for line in text_of("measurements.md").splitlines()]
-    means = {
+def test_error_ranges_in_accuracy_page_match_the_measurements():
+    rows = [line.split(" | ") for line in read_page("measurements.md").splitlines()]
+    mape_by_table = {
         cells[1].strip("`"): float(cells[4].removesuffix(" %"))
         for cells in rows
         if cells[0].startswith("| [")
     }
-    kinds = re.findall(r"\| (`[^|]*`) \| (\d+) to (\d+) % \|", text_of("accuracy.md"))
-    assert kinds
-    for tables, low, high in kinds:
+    documented_ranges = re.findall(r"\| (`[^|]*`) \| (\d+) to (\d+) % \|", read_page("accuracy.md"))
+    assert documented_ranges
+    for tables, low, high in documented_ranges:
         patterns = re.findall("`(.*?)`", tables)
-        errors = [means[name] for p in patterns for name in means if fnmatch(name, p)]
+        errors = [
+            mape_by_table[name]
+            for pattern in patterns
+            for name in mape_by_table
+            if fnmatch(name, pattern)
+        ]
         assert (round(min(errors)), round(max(errors))) == (int(low), int(high)), tables
 
 
-def test_the_accuracy_table_is_that_of_the_measurements():
-    section = text_of("measurements.md").split("\n## ")[1]
+def test_accuracy_table_matches_the_measurements_page():
+    section = read_page("measurements.md").split("\n## ")[1]
     table = section[section.index("| regime |") :]
-    assert table in text_of("accuracy.md")
-    (every,) = re.findall(r"^\| all \| \d+ \| \d+ \| ([\d.]+) %", table, re.MULTILINE)
-    assert f"{float(every):.0f} % " in (ROOT / "README.md").read_text("utf-8")
+    assert table in read_page("accuracy.md")
+    (overall_error,) = re.findall(r"^\| all \| \d+ \| \d+ \| ([\d.]+) %", table, re.MULTILINE)
+    assert f"{float(overall_error):.0f} % " in (ROOT / "README.md").read_text("utf-8")

@@ -1,4 +1,4 @@
-"""Formulas say what they assume and where they are from; their examples run."""
+"""Cost formulas document their assumptions and sources, and their doctests pass."""
 
 import doctest
 import importlib
@@ -12,13 +12,14 @@ import pytest
 import rehearsal.simulator.cost_models.formulas
 from rehearsal.topologies.units import Bytes, Seconds
 
-PARTS = ("Assumes", "Source")
+REQUIRED_SECTIONS = ("Assumes", "Source")
 
 
-def cost_modules():
-    """Modules of simulator/cost_models/formulas, but for the bindings of NumPy."""
+def formula_modules():
+    """Import the cost formula modules, except for the NumPy wrappers."""
     names = [
-        m.name for m in pkgutil.iter_modules(rehearsal.simulator.cost_models.formulas.__path__)
+        module_info.name
+        for module_info in pkgutil.iter_modules(rehearsal.simulator.cost_models.formulas.__path__)
     ]
     names.remove("elementwise")
     return [
@@ -35,29 +36,33 @@ def public_functions(module):
     ]
 
 
-MODULES = cost_modules()
+MODULES = formula_modules()
 FUNCTIONS = [function for module in MODULES for function in public_functions(module)]
 
 
-def faults(function):
-    """What the docstring and the annotations of a formula lack."""
+def missing_documentation(function):
+    """Return what is missing from a formula's docstring and annotations."""
     text = inspect.getdoc(function) or ""
-    lacking = [part for part in PARTS if not re.search(rf"^{part}: \S", text, re.MULTILINE)]
+    missing = [
+        section
+        for section in REQUIRED_SECTIONS
+        if not re.search(rf"^{section}: \S", text, re.MULTILINE)
+    ]
     if text.startswith("Return"):
-        lacking.append("a first line that names what it gives")
-    plain = get_type_hints(function)
-    marked = get_type_hints(function, include_extras=True)
+        missing.append("a first line that names what it gives")
+    type_hints = get_type_hints(function)
+    annotated_hints = get_type_hints(function, include_extras=True)
     for name in (*inspect.signature(function).parameters, "return"):
-        if name not in plain:
-            lacking.append(f"an annotation of {name}")
-        elif plain[name] is float and not hasattr(marked[name], "__metadata__"):
-            lacking.append(f"a unit of {name}")
-    return lacking
+        if name not in type_hints:
+            missing.append(f"an annotation of {name}")
+        elif type_hints[name] is float and not hasattr(annotated_hints[name], "__metadata__"):
+            missing.append(f"a unit of {name}")
+    return missing
 
 
 @pytest.mark.parametrize("function", FUNCTIONS, ids=lambda f: f.__name__)
-def test_a_formula_is_documented(function):
-    assert faults(function) == []
+def test_formula_documents_assumptions_source_and_units(function):
+    assert missing_documentation(function) == []
 
 
 def undocumented(size: Bytes, time: float, other) -> Seconds:
@@ -65,8 +70,8 @@ def undocumented(size: Bytes, time: float, other) -> Seconds:
     return size * time * other
 
 
-def test_what_a_formula_may_lack():
-    assert faults(undocumented) == [
+def test_missing_documentation_is_detected():
+    assert missing_documentation(undocumented) == [
         "Assumes",
         "Source",
         "a first line that names what it gives",
@@ -75,29 +80,29 @@ def test_what_a_formula_may_lack():
     ]
 
 
-def test_there_are_formulas():
+def test_formulas_are_discovered():
     assert len(FUNCTIONS) >= 6
 
 
 @pytest.mark.parametrize("module", MODULES, ids=lambda module: module.__name__)
-def test_examples_in_formulas_run(module):
+def test_formula_doctests_pass(module):
     results = doctest.testmod(module)
     assert results.attempted > 0
     assert results.failed == 0
 
 
-# Elsewhere the examples are few, but they run as well.
-OTHERS = [
+# Other modules with doctests.
+OTHER_DOCTEST_MODULES = [
     "rehearsal.simulator.output.reporting.columns",
-    "rehearsal.simulator.planning.text.dumping",
-    "rehearsal.simulator.planning.rules.splits",
+    "rehearsal.simulator.planning.text.toml_writer",
+    "rehearsal.simulator.planning.rules.parallel_sizes",
     "rehearsal.simulator.planning.text.synonyms",
-    "rehearsal.simulator.output.reporting.messages",
+    "rehearsal.simulator.output.reporting.communication",
     "rehearsal.topologies.units",
 ]
 
 
-@pytest.mark.parametrize("name", OTHERS)
-def test_examples_elsewhere_run(name):
+@pytest.mark.parametrize("name", OTHER_DOCTEST_MODULES)
+def test_other_doctests_pass(name):
     results = doctest.testmod(importlib.import_module(name))
     assert results.failed == 0

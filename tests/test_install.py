@@ -1,4 +1,4 @@
-"""Installation from every kind of source, and next to a user's own modules."""
+"""Installation from every kind of source, alongside a user's own modules."""
 
 import os
 import shutil
@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[1]
-NAMES = ("simulator", "models", "topologies", "calibration")
+PACKAGE_NAMES = ("simulator", "models", "topologies", "calibration")
 PROGRAM = """
 import rehearsal
 from pathlib import Path
@@ -29,75 +29,75 @@ nbclient.NotebookClient(nbformat.v4.new_notebook(cells=[cell])).execute()
 
 
 @pytest.fixture(scope="module")
-def site(tmp_path_factory):
-    """A folder in which a wheel is installed, as in site-packages."""
+def wheel_site(tmp_path_factory):
+    """A site-packages directory with the wheel installed."""
     pytest.importorskip("hatchling", reason="hatchling, which builds wheels, is absent")
     dist, site = tmp_path_factory.mktemp("dist"), tmp_path_factory.mktemp("site")
-    run(ROOT, "-m", "hatchling", "build", "-t", "wheel", "-d", str(dist))
+    run_python(ROOT, "-m", "hatchling", "build", "-t", "wheel", "-d", str(dist))
     (wheel,) = dist.glob("*.whl")
     offline = ("--no-deps", "--no-index", "--target", str(site))
-    run(ROOT, "-m", "pip", "install", *offline, str(wheel))
+    run_python(ROOT, "-m", "pip", "install", *offline, str(wheel))
     return site
 
 
-def run(folder, *words, site=None, python=sys.executable):
-    path = {"PYTHONPATH": str(site)} if site else {}
-    done = subprocess.run(
-        [python, *words],
+def run_python(folder, *argv, site=None, python=sys.executable):
+    extra_env = {"PYTHONPATH": str(site)} if site else {}
+    completed = subprocess.run(
+        [python, *argv],
         cwd=folder,
-        env={**os.environ, **path},
+        env={**os.environ, **extra_env},
         capture_output=True,
         text=True,
         check=False,
     )
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert completed.returncode == 0, completed.stdout + completed.stderr
 
 
 @pytest.mark.parametrize("layout", ["files", "folders", "packages"])
-def test_a_wheel_and_modules_of_a_user_do_not_disturb_each_other(site, tmp_path, layout):
-    for name in NAMES:
+def test_wheel_does_not_conflict_with_user_modules_of_the_same_name(wheel_site, tmp_path, layout):
+    for name in PACKAGE_NAMES:
         path = tmp_path / (f"{name}.py" if layout == "files" else f"{name}/mine.py")
         path.parent.mkdir(exist_ok=True)
         path.write_text(f"answer = {name!r}")
         if layout == "packages":
             (path.parent / "__init__.py").touch()
-    form = "import {0}" if layout == "files" else "from {0} import mine as {0}"
+    import_template = "import {0}" if layout == "files" else "from {0} import mine as {0}"
     program = PROGRAM.format(
-        site=str(site),
-        imports="\n".join(map(form.format, NAMES)),
-        answers=f"({', '.join(f'{name}.answer' for name in NAMES)})",
-        names=NAMES,
+        site=str(wheel_site),
+        imports="\n".join(map(import_template.format, PACKAGE_NAMES)),
+        answers=f"({', '.join(f'{name}.answer' for name in PACKAGE_NAMES)})",
+        names=PACKAGE_NAMES,
     )
     (tmp_path / "program.py").write_text(program)
     (tmp_path / "test_program.py").write_text("def test():\n    import program")
 
-    run(tmp_path, "-m", "rehearsal", "init", "alexnet-k20", site=site)
-    run(tmp_path, "program.py", site=site)
-    run(tmp_path, "-c", program, site=site)
-    run(tmp_path, "-m", "pytest", "-p", "no:cacheprovider", site=site)
-    run(tmp_path, "-c", NOTEBOOK, site=site)
+    run_python(tmp_path, "-m", "rehearsal", "init", "alexnet-k20", site=wheel_site)
+    run_python(tmp_path, "program.py", site=wheel_site)
+    run_python(tmp_path, "-c", program, site=wheel_site)
+    run_python(tmp_path, "-m", "pytest", "-p", "no:cacheprovider", site=wheel_site)
+    run_python(tmp_path, "-c", NOTEBOOK, site=wheel_site)
 
 
-def test_a_wheel_has_what_commands_read(site, tmp_path):
-    """Plans, score files, the catalogue, and the mark that types are annotated."""
-    package = site / "rehearsal"
+def test_wheel_includes_the_data_files(wheel_site, tmp_path):
+    """The wheel ships plans, score files, the catalogue and `py.typed`."""
+    package = wheel_site / "rehearsal"
     for folder in ("plans", "calibration/published", "topologies/catalogue"):
         shipped = {path.name for path in (package / folder).rglob("*.toml")}
         assert shipped
-        here = ROOT / folder
-        assert shipped == {path.name for path in here.rglob("*.toml")}
+        source_dir = ROOT / folder
+        assert shipped == {path.name for path in source_dir.rglob("*.toml")}
     assert (package / "py.typed").exists()
-    run(tmp_path, "-m", "rehearsal", "list", site=site)
+    run_python(tmp_path, "-m", "rehearsal", "list", site=wheel_site)
 
 
 @pytest.fixture(scope="module")
 def checkout(tmp_path_factory):
-    """This working tree, cloned as git does on Windows: links become text files."""
+    """A clone of the working tree as on Windows, where symlinks become text files."""
     if not (ROOT / ".git").exists():
         pytest.skip("not a git checkout")
     folder = tmp_path_factory.mktemp("checkout")
-    listed = git(ROOT, "ls-files", "-z", "--cached", "--others", "--exclude-standard")
-    for name in filter(None, listed.split("\0")):
+    file_list = git(ROOT, "ls-files", "-z", "--cached", "--others", "--exclude-standard")
+    for name in filter(None, file_list.split("\0")):
         source, target = ROOT / name, folder / name
         target.parent.mkdir(parents=True, exist_ok=True)
         if source.is_symlink():
@@ -110,9 +110,9 @@ def checkout(tmp_path_factory):
     return folder
 
 
-def git(folder, *words):
+def git(folder, *argv):
     return subprocess.run(
-        ["git", *words], cwd=folder, capture_output=True, text=True, check=True
+        ["git", *argv], cwd=folder, capture_output=True, text=True, check=True
     ).stdout
 
 
@@ -121,7 +121,7 @@ def pip_arguments(source, checkout, folder):
         git(checkout, "archive", "--prefix=x/", "-o", folder / "source.zip", "HEAD")
         return [folder / "source.zip"]
     if source == "sdist":
-        run(ROOT, "-m", "hatchling", "build", "-t", "sdist", "-d", folder)
+        run_python(ROOT, "-m", "hatchling", "build", "-t", "sdist", "-d", folder)
         return list(folder.glob("*.tar.gz"))
     return {
         "folder": [checkout],
@@ -132,31 +132,31 @@ def pip_arguments(source, checkout, folder):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("source", ["folder", "editable", "git", "zip", "sdist"])
-def test_an_install_without_links_predicts_from_another_folder(source, checkout, tmp_path):
+def test_install_without_symlinks_works_from_another_folder(source, checkout, tmp_path):
     environment = tmp_path / "venv"
     venv.create(environment, symlinks=os.name != "nt")
     paths = sysconfig.get_paths("venv", {"base": environment, "platbase": environment})
     # Dependencies come from this environment, but not its editable `rehearsal`.
-    shared = [path for path in sys.path if path.endswith("site-packages")]
-    Path(paths["purelib"], "shared.pth").write_text("\n".join(shared))
+    site_dirs = [path for path in sys.path if path.endswith("site-packages")]
+    Path(paths["purelib"], "shared.pth").write_text("\n".join(site_dirs))
     python = Path(paths["scripts"], "python")
     offline = ("--no-deps", "--no-index", "--no-build-isolation", "--no-compile")
     arguments = pip_arguments(source, checkout, tmp_path)
     pip = ("-m", "pip", "install", "--ignore-installed")
-    run(tmp_path, *pip, *offline, *arguments, python=python)
+    run_python(tmp_path, *pip, *offline, *arguments, python=python)
 
-    home = checkout if source == "editable" else environment
+    install_root = checkout if source == "editable" else environment
     program = f"""
 import pathlib, rehearsal, simulator
 import calibration.scoring
 from rehearsal.simulator import api
-assert pathlib.Path(api.__file__).is_relative_to({str(home)!r}), api.__file__
+assert pathlib.Path(api.__file__).is_relative_to({str(install_root)!r}), api.__file__
 assert simulator.simulate is rehearsal.simulate
 assert rehearsal.simulate("alexnet-k20.toml").step_time_s > 0
 """
-    run(tmp_path, "-m", "rehearsal", "init", "alexnet-k20", python=python)
-    run(tmp_path, "-c", program, python=python)
-    run(tmp_path, "alexnet-k20.toml", python=Path(paths["scripts"], "simulate"))
+    run_python(tmp_path, "-m", "rehearsal", "init", "alexnet-k20", python=python)
+    run_python(tmp_path, "-c", program, python=python)
+    run_python(tmp_path, "alexnet-k20.toml", python=Path(paths["scripts"], "simulate"))
 
 
 WITHOUT_POSIX = """
@@ -183,4 +183,4 @@ main(sys.argv[1:])
     ],
 )
 def test_predictions_need_no_posix_module_or_signal(command):
-    run(ROOT, "-c", WITHOUT_POSIX, *command.split())
+    run_python(ROOT, "-c", WITHOUT_POSIX, *command.split())

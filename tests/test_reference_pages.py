@@ -45,10 +45,10 @@ def test_every_public_name_is_described():
         ("calibrate", "--dtype", "--format", "bf16"),
     ],
 )
-def test_aliases_set_the_same_option(command, alias, flag, value):
+def test_option_aliases_are_equivalent(command, alias, flag, value):
     name, *arguments = command.split()
 
-    def parsed(*words):
-        return cli.commands[name].make_context(name, [*arguments, *words]).params
+    def parse_options(*extra_arguments):
+        return cli.commands[name].make_context(name, [*arguments, *extra_arguments]).params
 
-    assert parsed(alias, value) == parsed(flag, value) != parsed()
+    assert parse_options(alias, value) == parse_options(flag, value) != parse_options()

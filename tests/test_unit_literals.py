@@ -1,4 +1,4 @@
-"""Prefixes exist in `topologies/units.py` and nowhere else."""
+"""Unit prefix literals such as 1e9 or 2**30 occur only in `topologies/units.py`."""
 
 import ast
 from pathlib import Path
@@ -7,35 +7,35 @@ import pytest
 
 ROOT = Path(__file__).parent.parent
 PACKAGES = ["simulator", "models", "topologies", "calibration"]
-HOME = ROOT / "topologies" / "units.py"
+UNITS_MODULE = ROOT / "topologies" / "units.py"
 
-# Large powers are prefixes wherever they stand, but for comparisons and caps `MAX_*`.
-LARGE = {10.0**n for n in (6, 9, 12, 15, 18)} | {2.0**n for n in (20, 30, 40, 50)}
-# These are also sizes and tolerances: prefixes only as factors or named constants.
-SMALL = {1024.0, 1e-3, 1e-6, 1e-9, 1e-12}
-FACTORS = (ast.Mult, ast.Div, ast.FloorDiv, ast.Pow)
+# Large powers always count as prefixes, except in comparisons and `MAX_*` limits.
+LARGE_PREFIXES = {10.0**n for n in (6, 9, 12, 15, 18)} | {2.0**n for n in (20, 30, 40, 50)}
+# These are also sizes and tolerances, so they count only as factors or constants.
+SMALL_PREFIXES = {1024.0, 1e-3, 1e-6, 1e-9, 1e-12}
+SCALING_OPERATORS = (ast.Mult, ast.Div, ast.FloorDiv, ast.Pow)
 
 
-def value_of(node):
-    """The number a literal or a power of two literals stands for, if any."""
+def literal_value(node):
+    """Return the value of a number, or of a power or shift of literals, if any."""
     if isinstance(node, ast.Constant) and type(node.value) in {int, float}:
         return float(node.value)
     if isinstance(node, ast.BinOp) and isinstance(node.op, ast.Pow):
-        base, exponent = value_of(node.left), value_of(node.right)
+        base, exponent = literal_value(node.left), literal_value(node.right)
         if base in {2.0, 10.0, 1000.0, 1024.0} and exponent is not None:
             return base**exponent
     if isinstance(node, ast.BinOp) and isinstance(node.op, ast.LShift):
-        places = value_of(node.right)
-        is_power = value_of(node.left) == 1 and places is not None
-        return 2.0**places if is_power else None
+        shift = literal_value(node.right)
+        is_power = literal_value(node.left) == 1 and shift is not None
+        return 2.0**shift if is_power else None
     return None
 
 
-def factors(node):
-    """The expressions that `node` multiplies, divides or names as a constant."""
-    if isinstance(node, ast.BinOp) and isinstance(node.op, FACTORS):
+def scaling_operands(node):
+    """Return the expressions that `node` multiplies, divides or assigns a constant."""
+    if isinstance(node, ast.BinOp) and isinstance(node.op, SCALING_OPERATORS):
         return [node.left, node.right]
-    if isinstance(node, ast.AugAssign) and isinstance(node.op, FACTORS):
+    if isinstance(node, ast.AugAssign) and isinstance(node.op, SCALING_OPERATORS):
         return [node.value]
     if isinstance(node, ast.Assign) and all(
         isinstance(target, ast.Name) and target.id.isupper() for target in node.targets
@@ -44,8 +44,8 @@ def factors(node):
     return []
 
 
-def allowed(node):
-    """The expressions under `node` that are bounds, whatever their size."""
+def exempt_operands(node):
+    """Return the expressions in `node` that are limits, which may have any size."""
     if isinstance(node, ast.Compare):
         return [node.left, *node.comparators]
     if isinstance(node, ast.Assign) and all(
@@ -56,12 +56,17 @@ def allowed(node):
     return []
 
 
-def unit_literals(source):
-    """Lines of `source` with a literal that looks like a prefix."""
+def find_unit_literals(source):
+    """Return the lines of `source` with a literal that looks like a unit prefix."""
     nodes = list(ast.walk(ast.parse(source)))
-    bounds = [part for node in nodes for part in allowed(node)]
-    large = [node for node in nodes if value_of(node) in LARGE and node not in bounds]
-    small = [part for node in nodes for part in factors(node) if value_of(part) in SMALL]
+    bounds = [operand for node in nodes for operand in exempt_operands(node)]
+    large = [node for node in nodes if literal_value(node) in LARGE_PREFIXES and node not in bounds]
+    small = [
+        operand
+        for node in nodes
+        for operand in scaling_operands(node)
+        if literal_value(operand) in SMALL_PREFIXES
+    ]
     return sorted({node.lineno for node in (*large, *small)})
 
 
@@ -80,8 +85,8 @@ def unit_literals(source):
         "def f(rate=1_000_000): pass",
     ],
 )
-def test_guard_finds_prefixes(line):
-    assert unit_literals(line) == [1]
+def test_checker_flags_unit_prefixes(line):
+    assert find_unit_literals(line) == [1]
 
 
 @pytest.mark.parametrize(
@@ -96,16 +101,16 @@ def test_guard_finds_prefixes(line):
         "exact = abs(value) < 1e15",
     ],
 )
-def test_guard_lets_sizes_and_tolerances_pass(line):
-    assert unit_literals(line) == []
+def test_checker_allows_sizes_and_tolerances(line):
+    assert find_unit_literals(line) == []
 
 
-def test_no_prefix_outside_units():
-    found = [
+def test_no_unit_prefix_literal_outside_the_units_module():
+    violations = [
         f"{path.relative_to(ROOT)}:{line}"
         for package in PACKAGES
         for path in sorted((ROOT / package).rglob("*.py"))
-        if path != HOME
-        for line in unit_literals(path.read_text(encoding="utf-8"))
+        if path != UNITS_MODULE
+        for line in find_unit_literals(path.read_text(encoding="utf-8"))
     ]
-    assert found == [], f"prefixes belong in topologies/units.py: {found}"
+    assert violations == [], f"prefixes belong in topologies/units.py: {violations}"

@@ -1,4 +1,4 @@
-"""The pinned versions are ones that the package's own ranges admit."""
+"""The versions in constraints.txt satisfy the ranges in pyproject.toml."""
 
 import tomllib
 from pathlib import Path
@@ -8,18 +8,22 @@ from packaging.requirements import Requirement
 ROOT = Path(__file__).parents[1]
 
 
-def test_the_ranges_admit_every_pinned_version():
+def test_pinned_versions_satisfy_the_declared_ranges():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     groups = [project["dependencies"], *project["optional-dependencies"].values()]
-    ranges = {wish.name: wish.specifier for group in groups for wish in map(Requirement, group)}
+    ranges = {
+        requirement.name: requirement.specifier
+        for group in groups
+        for requirement in map(Requirement, group)
+    }
     lines = (ROOT / "constraints.txt").read_text().splitlines()
     pins = [Requirement(line) for line in lines if line and line[0] != "#"]
 
-    refused = [
+    conflicts = [
         f"{pin} against {ranges[pin.name]}"
         for pin in pins
         if not ranges[pin.name].contains(str(pin.specifier).lstrip("="))
     ]
 
     assert pins
-    assert not refused
+    assert not conflicts

@@ -1,1 +1,1 @@
-"""The hardware: units, devices, links, clusters and what was fitted on them."""
+"""Hardware descriptions: units, devices, links, clusters and calibration profiles."""

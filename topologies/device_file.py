@@ -1,10 +1,10 @@
-"""A device in a file that a plan names: from a data sheet, or measured.
+"""Load a device from a user's data sheet or calibration profile.
 
-A data sheet has the form of the files in `topologies/catalogue/devices`. The profile
-that it names prices it, `generic` where it names none. `simulate calibrate` writes the
-device into the table `[device]` of a profile, which prices it.
+A data sheet has the format of the files in `topologies/catalogue/devices` and names the profile to
+use (default: `generic`). `simulate calibrate` instead writes the device into the `[device]` table
+of the profile itself.
 
-Limits: whether a sheet's numbers are plausible is not judged.
+Limits: the numbers in a data sheet are not checked for plausibility.
 """
 
 from __future__ import annotations
@@ -16,99 +16,112 @@ from typing import Any
 
 from pydantic import Field
 
-from rehearsal.topologies.device_table import PEAK_EXAMPLE, DeviceTable, Format, Peak
+from rehearsal.topologies.device_table import PEAK_EXAMPLE, DeviceTable, NumberFormat, PeakFlops
 from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.key_faults import FaultyFile, FaultyKeys, KeyFault, choices, validated
-from rehearsal.topologies.profile_file import LARGEST, profile_names, read_keys, tables_of
-from rehearsal.topologies.text_files import decoded, read_bytes
+from rehearsal.topologies.profile_file import (
+    MAX_FILE_SIZE,
+    parse_profile_keys,
+    parse_toml_cached,
+    profile_names,
+)
+from rehearsal.topologies.text_files import decode_text, read_bytes
+from rehearsal.topologies.validation import (
+    InvalidFileError,
+    InvalidKeysError,
+    KeyIssue,
+    format_choices,
+    validate_section,
+)
 
-_OF_PROFILES = frozenset({"device", "constants", "kernels", "base"})
-_REQUIRED = ("name", "memory", "memory_bandwidth", "fabric", "peak")
+_PROFILE_KEYS = frozenset({"device", "constants", "kernels", "base"})
+_REQUIRED_KEYS = ("name", "memory", "memory_bandwidth", "fabric", "peak")
 
 
-class UnknownName(ValueError):  # noqa: N818 - reads as the message it carries
-    """A name that stands for no device or link."""
+class UnknownHardwareError(ValueError):
+    """Raised when a name matches no device or link."""
 
 
-class NotToml(UnknownName):
-    """A file that no TOML parser reads, and what the parser says."""
+class DeviceTomlError(UnknownHardwareError):
+    """Raised when a device file is not valid TOML."""
 
     def __init__(self, file: Path, text: str, reason: str) -> None:
         self.file, self.text, self.reason = file, text, reason
         super().__init__(f"{file.name} is not valid TOML: {reason}")
 
 
-class FaultySheet(FaultyFile, UnknownName):
-    """A file of a device with faults, and all of them."""
+class InvalidDataSheetError(InvalidFileError, UnknownHardwareError):
+    """Raised when a device file has invalid keys."""
 
 
-class Sheet(DeviceTable):
-    """A data sheet: a device, and the name of the profile that prices it."""
+class DataSheet(DeviceTable):
+    """A device's data sheet and the name of its calibration profile."""
 
-    peak: dict[Format, Peak] = Field(min_length=1, examples=[PEAK_EXAMPLE])  # type: ignore[assignment]  # narrower keys
+    peak: dict[NumberFormat, PeakFlops] = Field(min_length=1, examples=[PEAK_EXAMPLE])  # type: ignore[assignment]  # narrower keys
     profile: str = "generic"
 
 
-def device_in(path: Path, link: Callable[[str], object]) -> Device:
-    """Device of a file.
+def load_device_file(path: Path, get_link: Callable[[str], object]) -> Device:
+    """Load the device that a TOML file defines.
 
     Args:
-        link: finds a link by its name, or raises `UnknownName`.
+        get_link: Looks up a link by name, or raises `UnknownHardwareError`.
 
     Raises:
-        NotToml: it is no TOML.
-        FaultySheet: keys of it are wrong.
-        UnknownName: it cannot be read, or holds no device.
+        DeviceTomlError: The file is not valid TOML.
+        InvalidDataSheetError: The file has invalid keys.
+        UnknownHardwareError: The file cannot be read or defines no device.
     """
     text = ""
     try:
-        text = decoded(read_bytes(path, LARGEST))
-        tables = tables_of(text)
-        if _OF_PROFILES & tables.keys():
-            if measured := read_keys(text).device:
-                return measured.device(str(path))
+        text = decode_text(read_bytes(path, MAX_FILE_SIZE))
+        tables = parse_toml_cached(text)
+        if _PROFILE_KEYS & tables.keys():
+            if device_table := parse_profile_keys(text).device:
+                return device_table.to_device(str(path))
             problem = "does not define a device: 'device' is missing"
-        elif tables.keys() & _REQUIRED:
-            sheet = _sheet(path, tables, link)
-            return sheet.device(sheet.profile)
+        elif tables.keys() & _REQUIRED_KEYS:
+            sheet = _validate_data_sheet(path, tables, get_link)
+            return sheet.to_device(sheet.profile)
         else:
-            problem = f"does not define a device; a data sheet needs {', '.join(_REQUIRED)}"
+            problem = f"does not define a device; a data sheet needs {', '.join(_REQUIRED_KEYS)}"
     except tomllib.TOMLDecodeError as error:
-        raise NotToml(path, text, str(error)) from error
-    except FaultyKeys as error:
-        raise FaultySheet(path, text, error) from None
+        raise DeviceTomlError(path, text, str(error)) from error
+    except InvalidKeysError as error:
+        raise InvalidDataSheetError(path, text, error) from None
     except OSError as error:
         problem = f"cannot be read: {error.strerror}"
     except ValueError as error:
         problem = f"does not define a device: {error}"
-    raise UnknownName(f"{path.name} {problem}")
+    raise UnknownHardwareError(f"{path.name} {problem}")
 
 
-def _sheet(path: Path, table: Mapping[str, Any], link: Callable[[str], object]) -> Sheet:
-    """The validated sheet, or `FaultyKeys` with faults in and between its keys."""
-    unsourced = {"name": path.name, "locator": "no source given"}
-    faults = list(_reference_faults(table, link))
+def _validate_data_sheet(
+    path: Path, table: Mapping[str, Any], get_link: Callable[[str], object]
+) -> DataSheet:
+    """Validate a data sheet, reporting schema and reference errors together."""
+    default_source = {"name": path.name, "locator": "no source given"}
+    issues = list(_iter_reference_issues(table, get_link))
     try:
-        sheet = validated(Sheet, {"source": unsourced, **table})
-    except FaultyKeys as error:
-        raise FaultyKeys([*error.faults, *faults]) from None
-    if faults:
-        raise FaultyKeys(faults)
+        sheet = validate_section(DataSheet, {"source": default_source, **table})
+    except InvalidKeysError as error:
+        raise InvalidKeysError([*error.issues, *issues]) from None
+    if issues:
+        raise InvalidKeysError(issues)
     return sheet
 
 
-def _reference_faults(
-    table: Mapping[str, Any], link: Callable[[str], object]
-) -> Iterator[KeyFault]:
-    """Faults in the links and the profile that a sheet names, or has to."""
+def _iter_reference_issues(
+    table: Mapping[str, Any], get_link: Callable[[str], object]
+) -> Iterator[KeyIssue]:
+    """Yield an issue for each unknown or missing link or profile name."""
     for key in ("fabric", "host", "pcie", "network"):
         if isinstance(name := table.get(key), str):
             try:
-                link(name)
-            except UnknownName as error:
-                yield KeyFault((key,), str(error))
+                get_link(name)
+            except UnknownHardwareError as error:
+                yield KeyIssue((key,), str(error))
     if isinstance(name := table.get("profile"), str) and name not in profile_names():
-        yield KeyFault(("profile",), "unknown profile", choices(name, profile_names()))
+        yield KeyIssue(("profile",), "unknown profile", format_choices(name, profile_names()))
     if table.get("peer_to_peer") is False and "host" not in table:
         problem = "without P2P, transfers go through the host, but the host link is not set"
-        yield KeyFault(("peer_to_peer",), problem, 'add host = "pcie-4-x16"')
+        yield KeyIssue(("peer_to_peer",), problem, 'add host = "pcie-4-x16"')

@@ -1,4 +1,4 @@
-"""A device as a TOML table: data sheet, source of every number, profile."""
+"""The TOML schema of a device: its data sheet and the source of every number."""
 
 from __future__ import annotations
 
@@ -8,36 +8,36 @@ from typing import Annotated, Any, Literal, get_args
 from pydantic import AfterValidator, Field
 
 from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.section import Quantity, Refusal, Section, Texts
+from rehearsal.topologies.section import InvalidValueError, Quantity, Section, StringTuple
 
-Format = Literal["fp32", "tf32", "fp16", "bf16", "fp8", "fp4", "fixed16", "fixed8"]
-FORMATS: tuple[str, ...] = get_args(Format)
+NumberFormat = Literal["fp32", "tf32", "fp16", "bf16", "fp8", "fp4", "fixed16", "fixed8"]
+NUMBER_FORMATS: tuple[str, ...] = get_args(NumberFormat)
 """Number formats in which a device can have a peak."""
 
-Peak = Annotated[float, Quantity("FLOP/s", takes_numbers=True)]
+PeakFlops = Annotated[float, Quantity("FLOP/s", accepts_bare_numbers=True)]
 PEAK_EXAMPLE = '{ bf16 = "312 TFLOP/s" }'
 
 
-def _citable(source: dict[str, Any]) -> dict[str, Any]:
+def _check_citation(source: dict[str, Any]) -> dict[str, Any]:
     if not {"name", "locator"} <= source.keys():
-        raise Refusal('expected { name = "...", locator = "..." }')
+        raise InvalidValueError('expected { name = "...", locator = "..." }')
     return source
 
 
-Source = Annotated[dict[str, Any], AfterValidator(_citable)]
+Citation = Annotated[dict[str, Any], AfterValidator(_check_citation)]
 
 
 class DeviceTable(Section):
-    """Keys of a device, in a data sheet or in the table `[device]` of a profile.
+    """The keys of a data sheet, or of the `[device]` table of a profile.
 
-    `Device` says what they mean.
+    See `Device` for their meaning.
     """
 
     name: str = Field(examples=['"h20"'])
     title: str = ""
-    aliases: Texts = ()
-    memory: Annotated[float, Quantity("B", takes_numbers=True)] = Field(examples=['"80 GB"'])
-    memory_bandwidth: Annotated[float, Quantity("B/s", takes_numbers=True)] = Field(
+    aliases: StringTuple = ()
+    memory: Annotated[float, Quantity("B", accepts_bare_numbers=True)] = Field(examples=['"80 GB"'])
+    memory_bandwidth: Annotated[float, Quantity("B/s", accepts_bare_numbers=True)] = Field(
         examples=['"2 TB/s"']
     )
     num_units: int = Field(default=0, ge=0)
@@ -48,27 +48,27 @@ class DeviceTable(Section):
     nvlink_domain: int = Field(default=0, ge=0)
     network: str = ""
     adapters_per_device: float = Field(default=1.0, gt=0)
-    power: Annotated[float, Quantity("W", takes_numbers=True)] = 0.0
+    power: Annotated[float, Quantity("W", accepts_bare_numbers=True)] = 0.0
     peer_to_peer: bool = True
-    peak: dict[str, Peak] = Field(min_length=1, examples=[PEAK_EXAMPLE])
-    source: Source = Field(examples=['{ name = "...", locator = "..." }'])
-    source_of: dict[str, Source] = Field(default_factory=dict)
+    peak: dict[str, PeakFlops] = Field(min_length=1, examples=[PEAK_EXAMPLE])
+    source: Citation = Field(examples=['{ name = "...", locator = "..." }'])
+    source_of: dict[str, Citation] = Field(default_factory=dict)
 
-    def device(self, profile: str) -> Device:
-        """The device, priced by `profile`."""
-        unused = {"title", "aliases", "source_of"}
-        values = {key: value for key, value in self if key not in unused}
-        return Device(**values | {"source": cite(vars(self)), "profile": profile})
+    def to_device(self, profile: str) -> Device:
+        """Build the `Device`, with `profile` as its calibration profile."""
+        metadata_keys = {"title", "aliases", "source_of"}
+        values = {key: value for key, value in self if key not in metadata_keys}
+        return Device(**values | {"source": format_sources(vars(self)), "profile": profile})
 
 
-def cite(entry: Mapping[str, Any]) -> str:
-    """An entry's sources in one line: the main one, then fields that differ."""
-    others = (
-        f"{field}: {_cite_one(source)}" for field, source in entry.get("source_of", {}).items()
+def format_sources(entry: Mapping[str, Any]) -> str:
+    """Format an entry's main source and its per-field sources as one line."""
+    field_sources = (
+        f"{field}: {_format_source(source)}" for field, source in entry.get("source_of", {}).items()
     )
-    return "; ".join((_cite_one(entry["source"]), *others))
+    return "; ".join((_format_source(entry["source"]), *field_sources))
 
 
-def _cite_one(source: Mapping[str, Any]) -> str:
-    doubt = f" (confidence {source['confidence']})" if "confidence" in source else ""
-    return f"{source['name']}, {source['locator']}{doubt}"
+def _format_source(source: Mapping[str, Any]) -> str:
+    confidence_note = f" (confidence {source['confidence']})" if "confidence" in source else ""
+    return f"{source['name']}, {source['locator']}{confidence_note}"

@@ -1,4 +1,4 @@
-"""Names as people spell them: letter case, hyphens and spaces make no difference."""
+"""Match user-supplied names, ignoring case, hyphens and spaces."""
 
 from __future__ import annotations
 
@@ -7,54 +7,70 @@ import re
 from collections.abc import Iterable
 
 
-def folded(name: str) -> str:
-    """A name as it is compared.
+def normalize_name(name: str) -> str:
+    """Return the form in which names are compared.
 
-    >>> folded("Llama-3 8B") == folded("llama3-8b")
+    >>> normalize_name("Llama-3 8B") == normalize_name("llama3-8b")
     True
     """
     return re.sub(r"[\s_-]+", "", name).lower()
 
 
-def meant(name: str, known: Iterable[str]) -> str | None:
-    """The one known name that is spelled like this; None if there is none, or several.
+def match_name(name: str, candidates: Iterable[str]) -> str | None:
+    """Return the candidate that matches `name`, or None unless exactly one does.
 
-    >>> meant("InfiniBand HDR", ["infiniband-hdr", "infiniband-ndr"])
+    >>> match_name("InfiniBand HDR", ["infiniband-hdr", "infiniband-ndr"])
     'infiniband-hdr'
     """
-    alike = [each for each in known if folded(each) == folded(name)]
-    return alike[0] if len(alike) == 1 else None
+    matches = [
+        candidate for candidate in candidates if normalize_name(candidate) == normalize_name(name)
+    ]
+    return matches[0] if len(matches) == 1 else None
 
 
-def similar(name: str, known: Iterable[str]) -> list[str]:
-    """Product names that `name` may be short for or a typo of, the best first.
+def suggest_names(name: str, candidates: Iterable[str]) -> list[str]:
+    """Return the product names that `name` may abbreviate or misspell, best first.
 
     A different model number or series letter means a different product.
 
-    >>> similar("a10", ["k10", "a100", "a10g"]), similar("h10", ["k10", "h100"])
-    (['a10g'], [])
+    >>> suggest_names("a10", ["k10", "a100", "a10g"])
+    ['a10g']
+    >>> suggest_names("h10", ["k10", "h100"])
+    []
     """
-    spelled = {folded(each): each for each in known}
-    if not (wanted := _parts(name)):
+    by_normalized_name = {normalize_name(candidate): candidate for candidate in candidates}
+    if not (tokens := _tokenize(name)):
         return []
-    begun = [n for n in spelled.values() if _parts(n)[: len(wanted)] == wanted]
-    if begun:
-        return sorted(begun, key=len)
-    near = difflib.get_close_matches(folded(name), spelled, n=5)
-    return [spelled[n] for n in near if _is_same_product(wanted, _parts(spelled[n]))]
+    prefix_matches = [
+        candidate
+        for candidate in by_normalized_name.values()
+        if _tokenize(candidate)[: len(tokens)] == tokens
+    ]
+    if prefix_matches:
+        return sorted(prefix_matches, key=len)
+    close_matches = difflib.get_close_matches(normalize_name(name), by_normalized_name, n=5)
+    return [
+        by_normalized_name[match]
+        for match in close_matches
+        if _is_same_product(tokens, _tokenize(by_normalized_name[match]))
+    ]
 
 
-def _parts(name: str) -> list[str]:
-    """Words and numbers of a name."""
+def _tokenize(name: str) -> list[str]:
+    """Split a name into words and numbers."""
     return re.findall(r"[a-z]+|\d+", name.lower())
 
 
-def _is_same_product(one: list[str], other: list[str]) -> bool:
-    """Whether the series agree up to a typo, and no number contradicts the other's."""
-    if not difflib.get_close_matches(one[0], other[:1], cutoff=0.7):
+def _is_same_product(tokens: list[str], other_tokens: list[str]) -> bool:
+    """Return whether the series match up to a typo and no model numbers conflict."""
+    if not difflib.get_close_matches(tokens[0], other_tokens[:1], cutoff=0.7):
         return False
-    both = ([part for part in each if part.isdigit()] for each in (one, other))
-    few, many = sorted(both, key=len)
-    left = iter(many)
-    is_variant = len(few) > 2 and few[:2] == many[:2]  # such as another memory size
-    return is_variant or all(number in left for number in few)
+    number_lists = (
+        [token for token in name_tokens if token.isdigit()]
+        for name_tokens in (tokens, other_tokens)
+    )
+    shorter, longer = sorted(number_lists, key=len)
+    remaining = iter(longer)
+    is_variant = len(shorter) > 2 and shorter[:2] == longer[:2]  # such as another memory size
+    # `in` consumes the iterator, so this tests for a subsequence.
+    return is_variant or all(number in remaining for number in shorter)

@@ -1,9 +1,8 @@
-"""A profile: how a device and its links really behave, as data with a source.
+"""Calibration profiles: the achieved performance of a device and its links.
 
-A profile is a TOML file in `topologies/profiles`, read by
-`rehearsal.topologies.profile_file`. It holds a handful of physical constants, and says
-what they were fitted on (or that they are assumed). Engines read it; `calibration`
-writes it. A field with a unit is a key of the file, and optional if it has a default.
+A profile is a TOML file in `topologies/profiles`. It holds physical constants and states what they
+were fitted to, or that they are assumed. `calibration` writes profiles and the cost model reads
+them. Every field with a unit is a key of the file, and is optional if it has a default.
 """
 
 from __future__ import annotations
@@ -12,37 +11,37 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from rehearsal.topologies.calibrated_runs import CalibratedRuns
-from rehearsal.topologies.kernels import KernelTable
-from rehearsal.topologies.layers import Software, Values
+from rehearsal.topologies.layers import ParameterValues, SoftwareVersion
+from rehearsal.topologies.measured_kernels import KernelTable
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds, parse_quantity
 
-_FAST_NETWORK = parse_quantity("100 Gbit/s", "B/s")
+_FAST_NETWORK_BANDWIDTH = parse_quantity("100 Gbit/s", "B/s")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LinkFit:
-    """What a link gives under one protocol, beside its data sheet.
+    """The fitted performance of a link under one protocol.
 
     Fields:
-        efficiency: share of the sheet's bandwidth that large messages reach [1].
-        start: time of a collective beside its steps [s].
-        hop: latency of one step of a collective [s].
-        transfer: latency of one point-to-point message, host included [s].
-        waits: latencies of the link that a collective waits beside its steps; its
-            messages are then one stream, and need not arrive one by one [1].
-        window: bytes that may be under way at once [B].
-        reach: how many ends of such links share a switch [1].
-        across: share of the bandwidth that is left between those switches [1].
-        largest: message for which the protocol is used at most [B].
-        core_rate: bytes that cross such links while one core of those hosts is busy
-            with them, whoever sends, passes on and receives; see `shared_cores` [B/s].
-        core_message: time of a core that a message takes beside its bytes [s].
-        nics: of a node that carry traffic at most, as a benchmark has shown [1].
-        own_part: time that a rank spends on its own 1 / n of a collective's buffer,
-            over the time to send as much; it slows small groups most [1].
-        algorithms: of collectives that it serves, or `all-to-all`; empty for all that
-            need no help from the switch.
-        protocol: what a report calls it.
+        efficiency: Fraction of the data-sheet bandwidth that large messages reach.
+        start: Fixed overhead of a collective, excluding its steps.
+        hop: Latency of one step of a collective.
+        transfer: Latency of one point-to-point message, including the host.
+        waits: Link latencies that a collective pays in addition to its steps. Its messages are then
+            pipelined as one stream.
+        window: Maximum bytes in flight.
+        reach: Number of endpoints that share a switch.
+        across: Fraction of the bandwidth available between those switches.
+        largest: Largest message for which the protocol is used.
+        core_rate: Bytes transferred per second of CPU core time, summed over sending, forwarding
+            and receiving. See `shared_cores`.
+        core_message: CPU core time per message, independent of its size.
+        nics: Maximum number of NICs per node that carried traffic in a benchmark.
+        own_part: Time that a rank spends on its local 1 / n chunk of a collective, relative to
+            sending that chunk. It slows small groups most.
+        algorithms: Collective algorithms (or `all-to-all`) that this fit applies to. Empty means
+            all that need no in-switch reduction.
+        protocol: Protocol name shown in reports.
     """
 
     efficiency: Ratio
@@ -64,13 +63,13 @@ class LinkFit:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostFit:
-    """What a node's host does with gradients and parameters of its devices.
+    """The rates at which a host copies and reduces gradients and parameters.
 
     Fields:
-        device: rate of copies between one device and the host [B/s].
-        root: the same of all devices under one root of the host [B/s].
-        per_root: devices under a root, which are taken root by root [1].
-        sum: bytes that the host's processors read and write when they add [B/s].
+        device: Copy rate between one device and the host.
+        root: Total copy rate of all devices under one PCIe root.
+        per_root: Devices per PCIe root. Roots are filled in order.
+        sum: Bytes per second that the CPUs read and write during a reduction.
     """
 
     device: BytesPerSecond
@@ -81,12 +80,11 @@ class HostFit:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepErrors:
-    """How far steps that were predicted with a profile were off.
+    """The error range of step times predicted with a profile.
 
     Fields:
-        low, high: 5 % and 95 % quantiles of measured ÷ predicted, minus one [1].
-        families: kinds of networks that they were measured on; of others they are
-            assumed.
+        low, high: 5 % and 95 % quantiles of measured ÷ predicted - 1.
+        families: Model families on which the range was measured. It is assumed for others.
     """
 
     low: float
@@ -96,111 +94,95 @@ class StepErrors:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Profile:
-    """Constants that price kernels and messages.
+    """The constants from which kernel and communication times are estimated.
 
     Fields:
-        name: file name without suffix.
-        matrix_efficiency: share of peak that a large matrix product reaches [1].
-        attention_efficiency: the same of a flash attention kernel [1].
-        memory_efficiency: share of memory bandwidth that a large copy reaches [1].
-        scores_efficiency: the same for kernels over long rows of attention scores [1].
-        loss_efficiency: the same for unfused passes over fp32 logits [1].
-        kernel_time: device time of an empty kernel [s].
-        host_forward, host_backward: host time to issue one kernel [s].
-        maps_host: host time to issue a kernel on feature maps, over that to issue
-            another [1].
-        host_wait: time between the end of a kernel and the start of the next where a
-            library's host waits for each; 0 for host_forward and host_backward [s].
-        host_message: host time to issue one collective [s].
-        host_pass: host time per forward of a micro-batch beside its kernels [s].
-        host_step: host time per step beside micro-batches [s].
-        device_overhead: memory that context and libraries hold [B].
-        host: of a node, as it serves parameters.
-        allocator_share: what the allocator holds beside tensors, over those [1].
-        links: fits by link name, and of further protocols by `LINK.PROTOCOL`.
-        algorithms: of all-reduce that the platform's library has; empty for all.
-        convolutions: algorithms that the platform's library has; empty for all.
-        has_channels_last: whether feature maps are kept as tensor cores read them;
-            None where they are in 16 bits.
-        has_image_kernels: whether tensor cores filter images too, where maps have
-            channels last.
-        is_blocking: whether the host waits for each kernel before it issues the next
-            (CUDA_LAUNCH_BLOCKING=1).
-        overlap_slowdown: κ: while a message of its own is under way, a device's
-            kernels run at 1 / (1 + κ) of their rate [1].
-        sustained_efficiency: share of peak at which matrix products can go on under
-            the device's power limit, whatever their shape [1].
-        bf16_efficiency: the same in bf16, where the library has slower kernels for it;
-            0 where it has as fast ones [1].
-        vector_efficiency: what products in single precision reach of their peak, which
-            no tensor cores help, over what others reach of theirs [1].
-        small_tiles: what products in single precision reach of their rate in tiles of
-            a quarter of 128 x 128, where the library has them down to 32 wide; 0 where
-            it has but those of tensor cores [1].
-        hidden_functions: share of a flash attention kernel's exponentials that run
-            beside its products [1].
-        in_step: time of a kernel within a training step over that of the same kernel
-            repeated by itself: caches are cold, and the device is warm [1].
-        maps_efficiency: share of memory bandwidth that kernels over feature maps reach,
-            convolutions among them; 0 for memory_efficiency [1].
-        convolution_efficiency: share of peak that large convolutions reach, on tensor
-            cores where the device has them; 0 for matrix_efficiency [1].
-        vector_convolutions: share of the peak in single precision that large
-            convolutions reach without the tensor cores that a device has; 0 for that
-            of products [1].
-        convolution_time: device time of a convolution's kernel beside its products and
-            bytes, without tensor cores; 0 for kernel_time [s].
-        pass_spread: standard deviation of the times that equal devices need for a pass,
-            over their mean [1].
-        narrow_efficiency: what products in a format below 16 bits reach of their peak,
-            over what others reach of theirs [1].
-        part_copy: time to copy the part of each rank out of a gather, or into a
-            reduce-scatter, where the library's collectives take lists [s].
-        tile_time: prologue and epilogue of a GEMM's 128 x 256 tile [s].
-        narrow_tile_time: the same in a format below 16 bits; 0 for tile_time [s].
-        narrow_sustained: a further factor on the sustained rate in such a format [1].
-        wave_rounding: share of a partial wave's idle SMs that a GEMM pays for; more
-            tile sizes and stream-K recover the rest [1].
-        grouped_efficiency: rate of grouped GEMMs over that of dense ones [1].
-        grouped_overlap: share of a grouped GEMM's memory traffic that overlaps its
-            arithmetic [1].
-        attention_backward: speed of attention's backward kernel over what the forward's
-            efficiencies give it [1].
-        attention_sustained: share of peak at which attention can go on under the
-            device's power limit; 0 for no limit [1].
-        attention_tail: share of the longest thread block that an attention kernel ends
-            on; less where the longest are scheduled first [1].
-        attention_ramp: prologue and epilogue of an attention thread block, in tiles of
-            keys [1].
-        gemm_slowdown, attention_slowdown, elementwise_slowdown: time of these kernels
-            over what the rates above give [1].
-        grouped_slowdown: the same of grouped GEMMs, beyond gemm_slowdown [1].
-        expert_time: device time that each expert adds to a grouped GEMM [s].
-        network_slowdown, nvlink_slowdown: time per byte on RDMA networks and on NVLink
-            over what the links' fits give [1].
-        fast_network: bandwidth from which `network_slowdown` applies in full [B/s].
-        tcp_slowdown, fabric_slowdown: the same over TCP, and on all other links [1].
-        all_to_all_slowdown: the same of all-to-alls between nodes, beyond that [1].
-        host_collective: host time of a collective within a pass, beyond host_message
-            [s].
-        host_sharded: host time of an all-gather or reduce-scatter of sharded parameters
-            or gradients, beyond host_message [s].
-        crowding: time of kernels while another rank of the node computes, over that
-            alone; CPU cores share caches and memory [1].
-        host_moe: host time of an MoE layer in each pass, beyond its kernels [s].
-        device_spread: standard deviation of the lasting speeds of equal devices, over
-            their mean [1].
-        software: version of the software, if the profile names one.
-        parameters: of the software and site layers, as far as they are set.
-        calibration: the user's runs that the parameters were fitted to, if any.
-        takes_layers: false if the constants already describe whole steps.
-        is_layered: whether the layers have been applied.
-        stated: constants and `links.LINK` that a user's file sets; no layer changes
-            them.
-        kernels: as they were measured, by number format, if they were.
-        error: of steps with this very profile, if its file says so.
-        bases: names of the profiles that it only adds to.
-        basis: what the constants rest on, in a sentence.
+        name: File name without suffix.
+        matrix_efficiency: Fraction of peak FLOP/s that a large GEMM reaches.
+        attention_efficiency: Fraction of peak FLOP/s that flash attention reaches.
+        memory_efficiency: Fraction of memory bandwidth that a large copy reaches.
+        scores_efficiency: The same for kernels over long rows of attention scores.
+        loss_efficiency: The same for unfused passes over fp32 logits.
+        kernel_time: Device time of an empty kernel.
+        host_forward, host_backward: Host time to launch one kernel.
+        maps_host: Launch time of a feature-map kernel relative to other kernels.
+        host_wait: Gap between kernels if the host synchronizes after each one. 0 means
+            `host_forward` and `host_backward`.
+        host_message: Host time to launch one collective.
+        host_pass: Host overhead per micro-batch forward pass, excluding launches.
+        host_step: Host overhead per step, excluding micro-batches.
+        device_overhead: Memory held by the device context and libraries.
+        host: Rates of a host that acts as a parameter server.
+        allocator_share: Allocator overhead as a fraction of tensor memory.
+        links: Fits by link name, and by `LINK.PROTOCOL` for further protocols.
+        algorithms: Available all-reduce algorithms. Empty means all.
+        convolutions: Available convolution algorithms. Empty means all.
+        has_channels_last: Whether feature maps use the channels-last layout. None means only in
+            16-bit formats.
+        has_image_kernels: Whether the convolution on the input image also uses tensor cores under
+            channels-last.
+        is_blocking: Whether the host waits for each kernel (CUDA_LAUNCH_BLOCKING=1).
+        overlap_slowdown: κ. Kernels run at 1 / (1 + κ) while their rank communicates.
+        sustained_efficiency: Fraction of peak that GEMMs of any shape can sustain under the power
+            limit.
+        bf16_efficiency: The same in bf16 if its kernels are slower, else 0.
+        vector_efficiency: Efficiency of fp32 GEMMs without tensor cores, relative to other GEMMs.
+        small_tiles: Relative rate of fp32 GEMMs with tiles a quarter of 128 x 128, if the library
+            has tiles down to 32 wide. 0 if it has only tensor-core tiles.
+        hidden_functions: Fraction of flash attention's exponentials that overlap its GEMMs.
+        in_step: Kernel time within a training step (cold caches, hot device) relative to a
+            microbenchmark.
+        maps_efficiency: Fraction of memory bandwidth that convolutions and other feature-map
+            kernels reach. 0 means `memory_efficiency`.
+        convolution_efficiency: Fraction of peak that large convolutions reach, on tensor cores if
+            available. 0 means `matrix_efficiency`.
+        vector_convolutions: Fraction of fp32 peak that large convolutions reach when they do not
+            use the device's tensor cores. 0 means the same as GEMMs.
+        convolution_time: Fixed device time of a convolution kernel without tensor cores. 0 means
+            `kernel_time`.
+        pass_spread: Coefficient of variation of a pass's time on identical devices.
+        narrow_efficiency: Efficiency of GEMMs below 16 bits, relative to other GEMMs.
+        part_copy: Time to copy one rank's shard out of an all-gather or into a reduce-scatter, if
+            collectives take tensor lists.
+        tile_time: Prologue and epilogue time of a 128 x 256 GEMM tile.
+        narrow_tile_time: The same below 16 bits. 0 means `tile_time`.
+        narrow_sustained: Extra factor on the sustained rate below 16 bits.
+        wave_rounding: Fraction of a partial wave's idle SMs that a GEMM pays for. Other tile sizes
+            and stream-K recover the rest.
+        grouped_efficiency: Rate of grouped GEMMs relative to dense GEMMs.
+        grouped_overlap: Fraction of a grouped GEMM's memory traffic that overlaps its arithmetic.
+        attention_backward: Efficiency of attention backward relative to forward.
+        attention_sustained: Fraction of peak that attention can sustain under the power limit. 0
+            means no limit.
+        attention_tail: Tail of an attention kernel as a fraction of its longest thread block. It is
+            smaller if the longest blocks are scheduled first.
+        attention_ramp: Prologue and epilogue of an attention thread block, in key tiles.
+        gemm_slowdown, attention_slowdown, elementwise_slowdown: Factors on the kernel times that
+            the rates above give.
+        grouped_slowdown: Extra factor for grouped GEMMs, on top of `gemm_slowdown`.
+        expert_time: Device time that each expert adds to a grouped GEMM.
+        network_slowdown, nvlink_slowdown: Factors on the fitted time per byte of RDMA networks and
+            of NVLink.
+        fast_network: Bandwidth from which `network_slowdown` applies in full.
+        tcp_slowdown, fabric_slowdown: The same factors for TCP and for all other links.
+        all_to_all_slowdown: Extra factor for inter-node all-to-alls.
+        host_collective: Host time of a collective within a pass, on top of `host_message`.
+        host_sharded: Host time of an all-gather or reduce-scatter of sharded parameters or
+            gradients, on top of `host_message`.
+        crowding: Factor on kernel times while another rank of the node computes. CPU cores share
+            caches and memory.
+        host_moe: Host overhead of an MoE layer per pass, excluding launches.
+        device_spread: Coefficient of variation of the persistent speeds of identical devices.
+        software: Software version, if the profile names one.
+        parameters: Values that the profile sets for the software and site layers.
+        calibration: The user's runs that the parameters were fitted to, if any.
+        takes_layers: False if the constants already describe whole steps.
+        is_layered: Whether the hardware, software and site layers have been applied.
+        stated: Constants and `links.LINK` tables set by a user's file. No layer overrides them.
+        kernels: Measured kernel times by number format, if any.
+        error: Error range of this profile, if its file gives one.
+        bases: Names of the profiles that this one inherits from.
+        basis: One sentence on how the constants were obtained.
     """
 
     name: str
@@ -260,7 +242,7 @@ class Profile:
     grouped_slowdown: Ratio = 1.0
     expert_time: Seconds = 0.0
     network_slowdown: Ratio = 1.0
-    fast_network: BytesPerSecond = _FAST_NETWORK
+    fast_network: BytesPerSecond = _FAST_NETWORK_BANDWIDTH
     nvlink_slowdown: Ratio = 1.0
     tcp_slowdown: Ratio = 1.0
     fabric_slowdown: Ratio = 1.0
@@ -270,16 +252,16 @@ class Profile:
     crowding: Ratio = 1.0
     host_moe: Seconds = 0.0
     device_spread: Ratio = 0.0
-    software: Software = field(default_factory=Software)
-    parameters: Values = field(default_factory=dict)
+    software: SoftwareVersion = field(default_factory=SoftwareVersion)
+    parameters: ParameterValues = field(default_factory=dict)
     calibration: CalibratedRuns | None = None
     takes_layers: bool = True
     is_layered: bool = False
     stated: frozenset[str] = frozenset()
 
 
-def launched_as_a_whole(profile: Profile) -> Profile:
-    """A platform whose host launches a captured pass or step like one kernel."""
+def with_graph_launch(profile: Profile) -> Profile:
+    """Return a profile whose host launches a captured pass or step as one kernel."""
     return replace(
         profile,
         host_forward=0.0,
@@ -293,12 +275,12 @@ def launched_as_a_whole(profile: Profile) -> Profile:
     )
 
 
-def launched_one_by_one(profile: Profile) -> Profile:
-    """A platform whose host waits for each operator before it launches the next.
+def with_blocking_launch(profile: Profile) -> Profile:
+    """Return a profile whose host waits for each operator before launching the next.
 
-    Source: apache/mxnet 1.2.0, src/executor/graph_executor.cc: a training graph is cut
-        at each weight and each gradient of one, and its engine waits for the device
-        behind every part. Since 1.5.0 parts have 15 operators.
+    Source: apache/mxnet 1.2.0, src/executor/graph_executor.cc. A training graph is split at every
+    weight and weight gradient, and the engine synchronizes after each segment. Since 1.5.0,
+    segments have 15 operators.
     """
     return replace(
         profile,

@@ -1,4 +1,4 @@
-"""Text of the files that people bring, whatever their editor or spreadsheet saved."""
+"""Read users' text files, whatever encoding their editor or spreadsheet chose."""
 
 from __future__ import annotations
 
@@ -15,24 +15,24 @@ from typing_extensions import override
 
 from rehearsal.topologies.units import parse_quantity
 
-_MARKS = {
+_ENCODING_BY_BOM = {
     codecs.BOM_UTF8: "utf-8-sig",
-    codecs.BOM_UTF32_LE: "utf-32",  # begins with the mark of UTF-16
+    codecs.BOM_UTF32_LE: "utf-32",  # must precede UTF-16, whose BOM is its prefix
     codecs.BOM_UTF32_BE: "utf-32",
     codecs.BOM_UTF16_LE: "utf-16",
     codecs.BOM_UTF16_BE: "utf-16",
 }
 
-_FENCED = re.compile(r"\s*```[^\n]*\n(.*\n)```\s*", re.DOTALL)
+_MARKDOWN_FENCE = re.compile(r"\s*```[^\n]*\n(.*\n)```\s*", re.DOTALL)
 
 
-class TooLarge(ValueError):  # noqa: N818 - says what holds
-    """A file exceeds its size limit."""
+class FileTooLargeError(ValueError):
+    """Raised when a file exceeds its size limit."""
 
 
 @dataclass(eq=False)
-class HeldFile:
-    """The last content of a file, which is read instead once the file is deleted.
+class PinnedFile:
+    """The last content of a file, served from memory once the file is deleted.
 
     It lives as long as a plan refers to it, so a plan outlives its temporary files.
     """
@@ -41,74 +41,77 @@ class HeldFile:
     content: bytes
 
     @override
-    def __reduce__(self) -> tuple[Callable[..., HeldFile], tuple[Path, bytes]]:
+    def __reduce__(self) -> tuple[Callable[..., PinnedFile], tuple[Path, bytes]]:
         """Unpickle into the other process's registry."""
-        return _held, (self.path, self.content)
+        return _register_pinned_file, (self.path, self.content)
 
 
-_HELD: WeakValueDictionary[Path, HeldFile] = WeakValueDictionary()
-_NEEDS_DISK = ContextVar("needs_disk", default=False)
+_PINNED_FILES: WeakValueDictionary[Path, PinnedFile] = WeakValueDictionary()
+_IGNORE_PINNED = ContextVar("needs_disk", default=False)
 
 
-def _held(path: Path, content: bytes) -> HeldFile:
-    return _HELD.setdefault(path, HeldFile(path, content))
+def _register_pinned_file(path: Path, content: bytes) -> PinnedFile:
+    return _PINNED_FILES.setdefault(path, PinnedFile(path, content))
 
 
-def hold(path: Path, largest: str) -> HeldFile:
-    """Keep a file readable while the result is referenced; raises as `read_bytes`."""
-    return _HELD.get(path.absolute()) or _held(path.absolute(), read_bytes(path, largest))
+def pin_file(path: Path, max_size: str) -> PinnedFile:
+    """Keep a file readable while the result is referenced. Raises like `read_bytes`."""
+    return _PINNED_FILES.get(path.absolute()) or _register_pinned_file(
+        path.absolute(), read_bytes(path, max_size)
+    )
 
 
 @contextmanager
-def from_disk() -> Iterator[None]:
-    """Treat deleted files as missing, even if they are held."""
-    token = _NEEDS_DISK.set(True)
+def ignore_pinned_files() -> Iterator[None]:
+    """Treat deleted files as missing, even if they are pinned."""
+    token = _IGNORE_PINNED.set(True)
     try:
         yield
     finally:
-        _NEEDS_DISK.reset(token)
+        _IGNORE_PINNED.reset(token)
 
 
-def read_bytes(path: Path, largest: str) -> bytes:
-    """Content of a file, unless it has more than a size such as `10 MB`.
+def read_bytes(path: Path, max_size: str) -> bytes:
+    """Read a file of at most `max_size`, such as `10 MB`.
 
     Raises:
-        OSError: it cannot be read.
-        TooLarge: it is larger.
+        OSError: The file cannot be read.
+        FileTooLargeError: The file is larger.
     """
-    size = int(parse_quantity(largest, "B"))
-    held = _HELD.get(path.absolute())
+    max_bytes = int(parse_quantity(max_size, "B"))
+    pinned = _PINNED_FILES.get(path.absolute())
     try:
         with path.open("rb") as file:
-            content = file.read(size + 1)
+            content = file.read(max_bytes + 1)
     except FileNotFoundError:
-        if held is None or _NEEDS_DISK.get():
+        if pinned is None or _IGNORE_PINNED.get():
             raise
-        content = held.content
-    if len(content) > size:
-        raise TooLarge(f"it is larger than {largest}")
-    if held:
-        held.content = content
+        content = pinned.content
+    if len(content) > max_bytes:
+        raise FileTooLargeError(f"it is larger than {max_size}")
+    if pinned:
+        pinned.content = content
     return content
 
 
-def decoded(content: bytes) -> str:
-    r"""Text of a file: UTF-8, or what its byte-order mark says.
+def decode_text(content: bytes) -> str:
+    r"""Decode a file as UTF-8, or as its byte-order mark specifies.
 
-    Lines may end as on old Macs, and all may stand in a fence of Markdown, as copied
-    from a chat or a page.
+    Classic Mac line endings are converted, and an enclosing Markdown code fence is removed.
 
     Raises:
-        UnicodeDecodeError: it is in a code page, which it does not name, or no text.
+        UnicodeDecodeError: The content is binary or uses a legacy code page.
 
-    >>> decoded("Größe".encode("utf-16")), decoded(b"\xef\xbb\xbf1")
+    >>> decode_text("Größe".encode("utf-16")), decode_text(b"\xef\xbb\xbf1")
     ('Größe', '1')
-    >>> decoded(b"```toml\na = 1\n```"), decoded(b"a = 1\rb = 2\r")
+    >>> decode_text(b"```toml\na = 1\n```"), decode_text(b"a = 1\rb = 2\r")
     ('a = 1\n', 'a = 1\nb = 2\n')
     """
-    encoding = next((e for mark, e in _MARKS.items() if content.startswith(mark)), None)
+    encoding = next(
+        (codec for bom, codec in _ENCODING_BY_BOM.items() if content.startswith(bom)), None
+    )
     text = content.decode(encoding or "utf-8")
     if "\n" not in text:
         text = text.replace("\r", "\n")
-    fenced = _FENCED.fullmatch(text)
-    return fenced[1] if fenced else text
+    fence_match = _MARKDOWN_FENCE.fullmatch(text)
+    return fence_match[1] if fence_match else text

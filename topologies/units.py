@@ -1,9 +1,8 @@
-"""Text with a unit into SI floats and back: the only place where prefixes exist.
+"""Parse and format quantities with units. No other module handles unit prefixes.
 
-Inside, every number is in base units: s, B, B/s, FLOP, FLOP/s, W, J, kg, or none (`1`).
-At the edge there is one parser and two writers: `format_quantity` for people and
-`exact_quantity` for files. The table of units is closed; what could mean two things,
-such as `Gb`, is refused with the two spellings it could stand for.
+Internally every number is in base units: s, B, B/s, FLOP, FLOP/s, W, J, kg, or dimensionless (`1`).
+`format_quantity` writes for people and `format_exact_quantity` for files. The set of units is
+fixed. An ambiguous unit such as `Gb` is rejected with both of its possible meanings.
 """
 
 from __future__ import annotations
@@ -30,16 +29,16 @@ Count = Annotated[float, "1"]
 
 
 class UnitError(ValueError):
-    """A text that is not the quantity asked for; the message says what to write."""
+    """Raised for text that is not the expected quantity. The message gives a fix."""
 
 
 class _Dimension(NamedTuple):
-    """How messages speak of a dimension, and which units display it."""
+    """The wording of error messages and the display units of one dimension."""
 
     name: str
     example: str
-    remedies: tuple[str, str]  # units that would have worked behind a bare number
-    display: tuple[str, ...]  # ascending
+    suggested_units: tuple[str, str]  # offered when a number has no unit
+    display_units: tuple[str, ...]  # ascending
     allows_zero: bool
 
 
@@ -47,36 +46,36 @@ _DIMENSIONS = {
     "s": _Dimension(
         name="a time",
         example="'1.5 us'",
-        remedies=("us", "ms"),
-        display=("ns", "us", "ms", "s", "min", "h", "d"),
+        suggested_units=("us", "ms"),
+        display_units=("ns", "us", "ms", "s", "min", "h", "d"),
         allows_zero=True,
     ),
     "B": _Dimension(
         name="a data size",
         example="'80 GB'",
-        remedies=("GB", "GiB"),
-        display=("B", "kB", "MB", "GB", "TB", "PB", "EB"),
+        suggested_units=("GB", "GiB"),
+        display_units=("B", "kB", "MB", "GB", "TB", "PB", "EB"),
         allows_zero=True,
     ),
     "B/s": _Dimension(
         name="a data rate",
         example="'400 Gbit/s'",
-        remedies=("Gbit/s", "GB/s"),
-        display=("B/s", "kB/s", "MB/s", "GB/s", "TB/s", "PB/s", "EB/s"),
+        suggested_units=("Gbit/s", "GB/s"),
+        display_units=("B/s", "kB/s", "MB/s", "GB/s", "TB/s", "PB/s", "EB/s"),
         allows_zero=False,
     ),
     "FLOP": _Dimension(
         name="a FLOP count",
         example="'2 TFLOP'",
-        remedies=("GFLOP", "TFLOP"),
-        display=("FLOP", "kFLOP", "MFLOP", "GFLOP", "TFLOP", "PFLOP", "EFLOP", "ZFLOP"),
+        suggested_units=("GFLOP", "TFLOP"),
+        display_units=("FLOP", "kFLOP", "MFLOP", "GFLOP", "TFLOP", "PFLOP", "EFLOP", "ZFLOP"),
         allows_zero=True,
     ),
     "FLOP/s": _Dimension(
         name="a FLOP rate",
         example="'312 TFLOP/s'",
-        remedies=("GFLOP/s", "TFLOP/s"),
-        display=(
+        suggested_units=("GFLOP/s", "TFLOP/s"),
+        display_units=(
             *("FLOP/s", "kFLOP/s", "MFLOP/s", "GFLOP/s"),
             *("TFLOP/s", "PFLOP/s", "EFLOP/s", "ZFLOP/s"),
         ),
@@ -85,36 +84,36 @@ _DIMENSIONS = {
     "W": _Dimension(
         name="a power",
         example="'700 W'",
-        remedies=("W", "kW"),
-        display=("W", "kW", "MW", "GW"),
+        suggested_units=("W", "kW"),
+        display_units=("W", "kW", "MW", "GW"),
         allows_zero=False,
     ),
     "J": _Dimension(
         name="an amount of energy",
         example="'40 kWh'",
-        remedies=("kWh", "MWh"),
-        display=("J", "Wh", "kWh", "MWh", "GWh", "TWh"),
+        suggested_units=("kWh", "MWh"),
+        display_units=("J", "Wh", "kWh", "MWh", "GWh", "TWh"),
         allows_zero=True,
     ),
     "kg": _Dimension(
         name="a mass",
         example="'120 kg'",
-        remedies=("kg", "t"),
-        display=("g", "kg", "t", "kt", "Mt"),
+        suggested_units=("kg", "t"),
+        display_units=("g", "kg", "t", "kt", "Mt"),
         allows_zero=True,
     ),
     "1": _Dimension(
         name="a plain number",
         example="'0.5' or '50 %'",
-        remedies=("", "%"),
-        display=("",),
+        suggested_units=("", "%"),
+        display_units=("",),
         allows_zero=True,
     ),
 }
 
-_SI = {prefix: Decimal(1000) ** n for n, prefix in enumerate(("", *"kMGTPEZ"))}
-_IEC = {f"{prefix}i": Decimal(1024) ** n for n, prefix in enumerate("KMGTPE", start=1)}
-_TIMES = {
+_SI_PREFIXES = {prefix: Decimal(1000) ** n for n, prefix in enumerate(("", *"kMGTPEZ"))}
+_IEC_PREFIXES = {f"{prefix}i": Decimal(1024) ** n for n, prefix in enumerate("KMGTPE", start=1)}
+_SECONDS_BY_UNIT = {
     "ns": "1e-9",
     "us": "1e-6",
     "\u00b5s": "1e-6",  # micro sign
@@ -125,214 +124,218 @@ _TIMES = {
     "h": "3600",
     "d": "86400",
 }
-_NO_CENTS = 100  # dollars
-_MASSES = {"g": "1e-3", "kg": "1", "t": "1e3", "kt": "1e6", "Mt": "1e9"}
+_OMIT_CENTS_FROM = 100  # dollars
+_KILOGRAMS_BY_UNIT = {"g": "1e-3", "kg": "1", "t": "1e3", "kt": "1e6", "Mt": "1e9"}
 _BITS_PER_BYTE = 8
-_COUNTS = ((10**12, "T"), (10**9, "B"), (10**6, "M"), (10**3, "K"))
+_COUNT_SUFFIXES = ((10**12, "T"), (10**9, "B"), (10**6, "M"), (10**3, "K"))
 
 
-def _units() -> Iterator[tuple[str, str, Decimal]]:
-    """Every spelling, its dimension, and its size in base units."""
-    for spelling, kilograms in _MASSES.items():
-        yield spelling, "kg", Decimal(kilograms)
+def _iter_units() -> Iterator[tuple[str, str, Decimal]]:
+    """Yield `(symbol, dimension, size in base units)` for every unit."""
+    for symbol, kilograms in _KILOGRAMS_BY_UNIT.items():
+        yield symbol, "kg", Decimal(kilograms)
     bit = Decimal(1) / _BITS_PER_BYTE
     yield "", "1", Decimal(1)
     yield "%", "1", Decimal("0.01")
-    for spelling, seconds in _TIMES.items():
-        yield spelling, "s", Decimal(seconds)
-    for prefix, size in (_SI | _IEC).items():
+    for symbol, seconds in _SECONDS_BY_UNIT.items():
+        yield symbol, "s", Decimal(seconds)
+    for prefix, size in (_SI_PREFIXES | _IEC_PREFIXES).items():
         for name, factor in (("B", Decimal(1)), ("bit", bit), ("bits", bit)):
             yield f"{prefix}{name}", "B", size * factor
             yield f"{prefix}{name}/s", "B/s", size * factor
-    for prefix, size in _SI.items():
+    for prefix, size in _SI_PREFIXES.items():
         yield f"{prefix}bps", "B/s", size * bit
         yield f"{prefix}W", "W", size
         yield f"{prefix}J", "J", size
-        yield f"{prefix}Wh", "J", size * Decimal(_TIMES["h"])
+        yield f"{prefix}Wh", "J", size * Decimal(_SECONDS_BY_UNIT["h"])
         yield f"{prefix}FLOP", "FLOP", size
         yield f"{prefix}FLOP/s", "FLOP/s", size
         yield f"{prefix}FLOPS", "FLOP/s", size
 
 
-_UNITS = {spelling: (dimension, size) for spelling, dimension, size in _units()}
+_UNITS = {symbol: (dimension, size) for symbol, dimension, size in _iter_units()}
 
 
-def _ambiguous() -> Iterator[tuple[str, str, tuple[str, str]]]:
-    """Spellings that mean two things, the doubt, and what to write instead."""
+def _iter_ambiguous_units() -> Iterator[tuple[str, str, tuple[str, str]]]:
+    """Yield `(symbol, ambiguity, alternatives)` for every ambiguous unit."""
     yield "m", "minutes or milliseconds", ("min", "ms")
-    for rate in ("", "/s"):
-        yield f"KB{rate}", "1000 or 1024 bytes", (f"kB{rate}", f"KiB{rate}")
-        for prefix in (*_SI, *_IEC):
-            advice = (f"{prefix}bit{rate}", f"{prefix}B{rate}")
-            for written in {prefix, prefix.lower(), prefix[:1].upper() + prefix[1:]}:
-                yield f"{written}b{rate}", "bits or bytes", advice
-    for prefix in _SI:
+    for rate_suffix in ("", "/s"):
+        yield f"KB{rate_suffix}", "1000 or 1024 bytes", (f"kB{rate_suffix}", f"KiB{rate_suffix}")
+        for prefix in (*_SI_PREFIXES, *_IEC_PREFIXES):
+            alternatives = (f"{prefix}bit{rate_suffix}", f"{prefix}B{rate_suffix}")
+            for typed_prefix in {prefix, prefix.lower(), prefix[:1].upper() + prefix[1:]}:
+                yield f"{typed_prefix}b{rate_suffix}", "bits or bytes", alternatives
+    for prefix in _SI_PREFIXES:
         yield (f"{prefix}FLOPs", "a count or a rate", (f"{prefix}FLOP", f"{prefix}FLOP/s"))
 
 
-_AMBIGUOUS = {spelling: (doubt, advice) for spelling, doubt, advice in _ambiguous()}
+_AMBIGUOUS_UNITS = {
+    symbol: (ambiguity, alternatives) for symbol, ambiguity, alternatives in _iter_ambiguous_units()
+}
 
-_NUMBER = r"[+-]?(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][+-]?[0-9]+)?"
-_QUANTITY = re.compile(rf"({_NUMBER})\s*(.*)")
-_NOT_FINITE = re.compile(r"[+-]?(?:nan|inf|infinity)\b.*", re.IGNORECASE)
-_CONTEXT = Context(prec=60, traps=[])
+_NUMBER_PATTERN = r"[+-]?(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][+-]?[0-9]+)?"
+_QUANTITY_PATTERN = re.compile(rf"({_NUMBER_PATTERN})\s*(.*)")
+_NOT_FINITE_PATTERN = re.compile(r"[+-]?(?:nan|inf|infinity)\b.*", re.IGNORECASE)
+_DECIMAL_CONTEXT = Context(prec=60, traps=[])
 
 
 def parse_quantity(text: str, unit: str) -> float:
-    """The quantity that `text` states, in base units.
+    """Parse `text` into base units.
 
-    The product is taken in decimal, so that '5 us' is 5e-6 and not its neighbour.
+    The multiplication is done in decimal, so that '5 us' is exactly the float 5e-6.
 
     Args:
-        text: a number and a unit, such as '1.5 us'; for `1` also a number alone.
-        unit: the SI unit wanted: s, B, B/s, FLOP, FLOP/s, W, J, kg or 1.
+        text: A number and a unit, such as '1.5 us'. The unit `1` also takes a bare number.
+        unit: The expected SI unit: s, B, B/s, FLOP, FLOP/s, W, J, kg or 1.
 
     Raises:
-        UnitError: `text` is no such quantity, is negative, or is a rate of zero.
+        UnitError: `text` is not such a quantity, is negative, or is a zero rate.
 
     >>> parse_quantity("400 Gbit/s", "B/s")
     50000000000.0
     """
     text = text.strip()
-    if _NOT_FINITE.fullmatch(text):
-        raise UnitError(f"{text!r} is not finite, {_takes(unit)}")
-    match = _QUANTITY.fullmatch(text)
+    if _NOT_FINITE_PATTERN.fullmatch(text):
+        raise UnitError(f"{text!r} is not finite, {_format_expected(unit)}")
+    match = _QUANTITY_PATTERN.fullmatch(text)
     if match is None:
-        raise UnitError(f"{text!r} does not begin with a number, {_takes(unit)}")
-    number, spelling = match.groups()
-    size = _size(text, number, spelling, unit)
-    value = float(_CONTEXT.multiply(_CONTEXT.create_decimal(number), size))
+        raise UnitError(f"{text!r} does not begin with a number, {_format_expected(unit)}")
+    number, symbol = match.groups()
+    size = _unit_size(text, number, symbol, unit)
+    value = float(_DECIMAL_CONTEXT.multiply(_DECIMAL_CONTEXT.create_decimal(number), size))
     if not math.isfinite(value):
-        raise UnitError(f"{text!r} is not finite in double precision, {_takes(unit)}")
+        raise UnitError(f"{text!r} is not finite in double precision, {_format_expected(unit)}")
     if number.startswith("-"):
-        raise UnitError(f"{text!r} is negative, {_takes(unit)}")
+        raise UnitError(f"{text!r} is negative, {_format_expected(unit)}")
     if value == 0 and not _DIMENSIONS[unit].allows_zero:
-        raise UnitError(f"{text!r} is zero, {_takes(unit)}")
+        raise UnitError(f"{text!r} is zero, {_format_expected(unit)}")
     return value
 
 
-def _size(text: str, number: str, spelling: str, unit: str) -> Decimal:
-    """Size of the unit `spelling`, which has to be of the dimension of `unit`."""
-    if spelling in _AMBIGUOUS:
-        doubt, (first, second) = _AMBIGUOUS[spelling]
+def _unit_size(text: str, number: str, symbol: str, unit: str) -> Decimal:
+    """Return the size of the unit `symbol`, which must have the dimension of `unit`."""
+    if symbol in _AMBIGUOUS_UNITS:
+        ambiguity, (first, second) = _AMBIGUOUS_UNITS[symbol]
         raise UnitError(
-            f"{text!r} is ambiguous, {spelling!r} may mean {doubt}: "
+            f"{text!r} is ambiguous, {symbol!r} may mean {ambiguity}: "
             f"write '{number} {first}' or '{number} {second}'"
         )
-    if spelling not in _UNITS:
+    if symbol not in _UNITS:
         raise UnitError(
-            f"{text!r} has the unknown unit {spelling!r}"
-            f"{_did_you_mean(spelling, unit)}, {_takes(unit)}"
+            f"{text!r} has the unknown unit {symbol!r}"
+            f"{_did_you_mean(symbol, unit)}, {_format_expected(unit)}"
         )
-    dimension, size = _UNITS[spelling]
+    dimension, size = _UNITS[symbol]
     if dimension == unit:
         return size
-    if not spelling:
-        first, second = _DIMENSIONS[unit].remedies
+    if not symbol:
+        first, second = _DIMENSIONS[unit].suggested_units
         raise UnitError(
             f"{text!r} has no unit, expected {_DIMENSIONS[unit].name}, such as"
             f" '{number} {first}' or '{number} {second}'"
         )
-    raise UnitError(f"{text!r} is {_DIMENSIONS[dimension].name}, {_takes(unit)}")
+    raise UnitError(f"{text!r} is {_DIMENSIONS[dimension].name}, {_format_expected(unit)}")
 
 
-def _takes(unit: str) -> str:
-    """The end of every message: what belongs here, and how it is written."""
+def _format_expected(unit: str) -> str:
+    """Return the "expected ..., such as ..." ending of an error message."""
     dimension = _DIMENSIONS[unit]
     return f"expected {dimension.name}, such as {dimension.example}"
 
 
-def _did_you_mean(spelling: str, unit: str) -> str:
-    """A guess at the unit meant, of the wanted dimension; empty if none is near."""
-    wanted = [known for known, (dimension, _) in _UNITS.items() if dimension == unit]
-    folded = [known for known in wanted if known.lower() == spelling.lower()]
-    near = folded or difflib.get_close_matches(spelling, wanted, n=1)
-    return f" (did you mean {near[0]!r}?)" if near else ""
+def _did_you_mean(symbol: str, unit: str) -> str:
+    """Suggest a similar unit of the expected dimension, or return an empty string."""
+    candidates = [candidate for candidate, (dimension, _) in _UNITS.items() if dimension == unit]
+    case_matches = [candidate for candidate in candidates if candidate.lower() == symbol.lower()]
+    matches = case_matches or difflib.get_close_matches(symbol, candidates, n=1)
+    return f" (did you mean {matches[0]!r}?)" if matches else ""
 
 
 def format_quantity(value: float, unit: str, digits: int = 3) -> str:
-    """`value` for people: the smallest prefix that keeps the number below 1000.
+    """Format `value` with the smallest prefix that keeps the number below 1000.
 
-    Times beyond 1000 s go on in minutes, hours and days by the same rule.
+    Times of 1000 s or more use minutes, hours and days by the same rule.
 
     >>> format_quantity(5e10, "B/s")
     '50.0 GB/s'
     """
-    return _format(value, _DIMENSIONS[unit].display, digits)
+    return _format_in_units(value, _DIMENSIONS[unit].display_units, digits)
 
 
 def format_count(count: float) -> str:
-    """A parameter count as model cards write it.
+    """Format a parameter count as model cards do.
 
     >>> format_count(8_030_261_248)
     '8.03 B'
     """
-    size, suffix = next((each for each in _COUNTS if count >= each[0]), _COUNTS[-1])
+    size, suffix = next(
+        (entry for entry in _COUNT_SUFFIXES if count >= entry[0]), _COUNT_SUFFIXES[-1]
+    )
     return f"{count / size:.3g} {suffix}"
 
 
 def format_memory(value: Bytes, digits: int = 3) -> str:
-    """A memory size for people, with binary prefixes up to GiB.
+    """Format a memory size with binary prefixes up to GiB.
 
     >>> format_memory(80e9)
     '74.5 GiB'
     """
-    return _format(value, ("B", "KiB", "MiB", "GiB"), digits)
+    return _format_in_units(value, ("B", "KiB", "MiB", "GiB"), digits)
 
 
-def dollars(money: float) -> str:
-    """An amount of money for people.
+def format_dollars(amount: float) -> str:
+    """Format an amount in US dollars.
 
-    >>> dollars(12345.6), dollars(2.5)
+    >>> format_dollars(12345.6), format_dollars(2.5)
     ('$12,346', '$2.50')
     """
-    return f"${money:,.0f}" if money >= _NO_CENTS else f"${money:.2f}"
+    return f"${amount:,.0f}" if amount >= _OMIT_CENTS_FROM else f"${amount:.2f}"
 
 
 def format_duration(value: Seconds) -> str:
-    """A long time for people, in the largest unit of which there is one.
+    """Format a long duration in the largest unit that gives a number of at least 1.
 
     >>> format_duration(1.8e6), format_duration(600.0)
     ('20.8 d', '10 min')
     """
-    for spelling in ("d", "h", "min"):
-        number = number_in(value, spelling)
+    for symbol in ("d", "h", "min"):
+        number = convert_to_unit(value, symbol)
         if number >= 1:
-            return f"{number:,.0f} {spelling}" if number > 100 else f"{number:.3g} {spelling}"
+            return f"{number:,.0f} {symbol}" if number > 100 else f"{number:.3g} {symbol}"
     return format_quantity(value, "s")
 
 
-def exact_quantity(value: float, unit: str) -> str:
-    """`value` for files: `parse_quantity` reads back the very same float.
+def format_exact_quantity(value: float, unit: str) -> str:
+    """Format `value` so that `parse_quantity` reads back exactly the same float.
 
-    >>> exact_quantity(5e10, "B/s")
+    >>> format_exact_quantity(5e10, "B/s")
     '50000000000.0 B/s'
     """
     return f"{float(value)!r} {unit}" if unit != "1" else repr(float(value))
 
 
-def number_in(value: float, spelling: str) -> float:
-    """The number that stands before `spelling` to say `value`: for axes and traces.
+def convert_to_unit(value: float, symbol: str) -> float:
+    """Convert `value` from base units to the unit `symbol`.
 
-    >>> number_in(0.0025, "us")
+    >>> convert_to_unit(0.0025, "us")
     2500.0
     """
-    _, size = _UNITS[spelling]
+    _, size = _UNITS[symbol]
     return value * float(1 / size) if size < 1 else value / float(size)
 
 
-def _format(value: float, spellings: tuple[str, ...], digits: int) -> str:
-    """`value` with `digits` significant digits in the first unit that suits."""
+def _format_in_units(value: float, symbols: tuple[str, ...], digits: int) -> str:
+    """Format `value` to `digits` significant digits in the first unit that fits."""
     if value == 0 or not math.isfinite(value):
-        base = next(known for known in spellings if _UNITS[known][1] == 1)
-        return f"{value:g} {base}".rstrip()
+        base_unit = next(candidate for candidate in symbols if _UNITS[candidate][1] == 1)
+        return f"{value:g} {base_unit}".rstrip()
     rounding = Context(prec=digits)
-    number, spelling = Decimal(0), ""
-    for spelling in spellings:  # stops at the last one, however large the number
-        number = rounding.divide(Decimal(value), _UNITS[spelling][1])
+    number, symbol = Decimal(0), ""
+    for symbol in symbols:  # stops at the last one, however large the number
+        number = rounding.divide(Decimal(value), _UNITS[symbol][1])
         if number.adjusted() < 3:
             break
-    places = digits - 1 - number.adjusted()
-    is_plain = -4 < number.adjusted() < 9
-    written = f"{number:.{max(places, 0)}f}" if is_plain else f"{number:.{digits - 1}e}"
-    return f"{written} {spelling}".rstrip()
+    decimals = digits - 1 - number.adjusted()
+    is_fixed_point = -4 < number.adjusted() < 9
+    number_text = f"{number:.{max(decimals, 0)}f}" if is_fixed_point else f"{number:.{digits - 1}e}"
+    return f"{number_text} {symbol}".rstrip()

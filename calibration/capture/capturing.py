@@ -1,4 +1,4 @@
-"""`capture`: from a `build` function, or a Hugging Face model, to a capture file."""
+"""Capture a `build` function or a Hugging Face model into a capture file."""
 
 from __future__ import annotations
 
@@ -14,34 +14,34 @@ from typing import TYPE_CHECKING, Any, get_args
 from typing_extensions import override
 
 from rehearsal.calibration.capture.errors import CaptureError
-from rehearsal.models.captured.file import FORMAT, LARGEST, VERSION, Precision
-from rehearsal.models.captured.reading import captured_model
-from rehearsal.models.captured.unpriced import unpriced_works
+from rehearsal.models.captured.file_format import FORMAT, MAX_FILE_SIZE, VERSION, Precision
+from rehearsal.models.captured.loader import load_captured_model
+from rehearsal.models.captured.unmodelled import find_unmodelled_kernels
+from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Model
-from rehearsal.models.work import Share
 from rehearsal.simulator.errors import MissingOptional
-from rehearsal.simulator.process.writing import write_text
+from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.topologies.units import format_quantity, parse_quantity
 
 if TYPE_CHECKING:
-    from rehearsal.calibration.capture.job import Build
-    from rehearsal.calibration.capture.recorder import Device
+    from rehearsal.calibration.capture.recorder import CaptureDevice
+    from rehearsal.calibration.capture.user_module import BuildFunction
 
 
 @dataclass(frozen=True)
 class Capture:
-    """A captured training step. Save it, and name the file in `model.file`.
+    """A captured training step. Save it, and set `model.file` to its path.
 
     Fields:
-        text: the JSON of the capture file.
+        text: The JSON of the capture file.
     """
 
     text: str
 
     @cached_property
     def model(self) -> Model:
-        """Its layers and operators, in bf16 at the captured sequence length."""
-        return captured_model(self.text, "the capture", "bf16", None)
+        """The captured model, in bf16 at the captured sequence length."""
+        return load_captured_model(self.text, "the capture", "bf16", None)
 
     def save(self, path: str | os.PathLike[str]) -> Path:
         """Write the capture file, and return its path."""
@@ -50,62 +50,64 @@ class Capture:
 
     @override
     def __repr__(self) -> str:
-        """Parameters, FLOP, the parallelism that applies, and all notes."""
-        return "\n".join(_summary(self.model))
+        """Summarize the parameters, FLOP, supported parallelism and notes."""
+        return "\n".join(_iter_summary_lines(self.model))
 
 
 def capture(  # noqa: PLR0913 - the options of `simulate capture`
-    build: Build | str | os.PathLike[str],
+    build: BuildFunction | str | os.PathLike[str],
     *,
     batch_size: int = 2,
     sequence_length: int | None = None,
     blocks: Collection[str] = (),
     precisions: Sequence[Precision] = get_args(Precision),
-    device: Device = "cuda",
+    device: CaptureDevice = "cuda",
     trust_remote_code: bool = False,
 ) -> Capture:
     """Record a PyTorch module's forward and backward pass, without a GPU or weights.
 
     Args:
-        build: a function `build(batch_size)` that returns the module and a tuple or
-            dict of example inputs; `"FILE.py:FUNCTION"`; or the config file, folder or
-            repository id of a transformers or diffusers model.
-        batch_size: at which the module is traced; it is traced at twice that too.
-        sequence_length: passed to `build` if it has an argument of that name. Plans can
-            then set another length.
-        blocks: class names of the units of FSDP, activation checkpointing and
-            pipelines. Default: the repeated submodules.
-        precisions: the traces to record, of `bf16`, `autocast` and `fp32`.
-        device: `cuda` or `cpu`: whose kernels and autocast rules apply.
-        trust_remote_code: whether a Hugging Face model may run its repository's code.
+        build: A function `build(batch_size)` that returns the module and a tuple or dict of example
+            inputs; `"FILE.py:FUNCTION"`; or the config file, folder or repository id of a
+            transformers or diffusers model.
+        batch_size: The module is traced at this size and at twice this size.
+        sequence_length: Passed to `build` if it has an argument of that name. Plans can then set
+            another length.
+        blocks: Class names of the units of FSDP, activation checkpointing and pipelines. Default:
+            the repeated submodules.
+        precisions: The traces to record, from `bf16`, `autocast` and `fp32`.
+        device: `cuda` or `cpu`. Selects the kernels and autocast rules.
+        trust_remote_code: Whether a Hugging Face model may run its repository's code.
 
     Raises:
-        CaptureError: the module cannot be captured; the message has a remedy.
+        CaptureError: The module cannot be captured. The message suggests a fix.
         MissingOptional: torch, or the model's library, is not installed.
     """
     if find_spec("torch") is None:
         raise MissingOptional("torch", "pip install 'rehearsal[capture]'")
-    from rehearsal.calibration.capture import job, pretrained, tracing  # noqa: PLC0415
+    from rehearsal.calibration.capture import pretrained, tracer, user_module  # noqa: PLC0415
 
-    _check(batch_size, sequence_length, precisions, device)
+    _check_arguments(batch_size, sequence_length, precisions, device)
     name = ""
     notes: list[str] = []
     if not callable(build):
         source = os.fspath(build)
         if source.endswith(".py") or ".py:" in source:
-            build = job.load_build(source)
+            build = user_module.load_build(source)
         else:
-            found = pretrained.load(source, sequence_length, trust_remote_code)
-            build, name, sequence_length, notes = found
+            pretrained_model = pretrained.load_pretrained(
+                source, sequence_length, trust_remote_code
+            )
+            build, name, sequence_length, notes = pretrained_model
     blocks = (blocks,) if isinstance(blocks, str) else tuple(blocks)
-    request = tracing.Request(build, batch_size, sequence_length, blocks, device)
-    content = tracing.traced(request, precisions)
+    request = tracer.CaptureRequest(build, batch_size, sequence_length, blocks, device)
+    content = tracer.trace_all_precisions(request, precisions)
     content.update(name=name or content["name"], notes=notes + content["notes"])
     text = json.dumps({"format": FORMAT, "version": VERSION, **content}, separators=(",", ":"))
-    if len(text) > parse_quantity(LARGEST, "B"):
+    if len(text) > parse_quantity(MAX_FILE_SIZE, "B"):
         raise CaptureError(
             f"the capture takes {format_quantity(len(text), 'B')}, above the limit of"
-            f" {LARGEST}; record one precision, or name the repeated class in blocks"
+            f" {MAX_FILE_SIZE}; record one precision, or name the repeated class in blocks"
         )
     captured = Capture(text)
     try:
@@ -115,8 +117,8 @@ def capture(  # noqa: PLR0913 - the options of `simulate capture`
     return captured
 
 
-def _check(batch_size: Any, length: Any, precisions: Any, device: str) -> None:
-    for name, value in (("batch_size", batch_size), ("sequence_length", length)):
+def _check_arguments(batch_size: Any, sequence_length: Any, precisions: Any, device: str) -> None:
+    for name, value in (("batch_size", batch_size), ("sequence_length", sequence_length)):
         if value is not None and (type(value) is not int or value < 1):
             raise CaptureError(f"{name}: must be a positive integer, got {value!r}")
     if not precisions or not set(precisions) <= set(get_args(Precision)):
@@ -125,7 +127,7 @@ def _check(batch_size: Any, length: Any, precisions: Any, device: str) -> None:
         raise CaptureError(f"device: must be cuda or cpu, got {device!r}")
 
 
-def _summary(model: Model) -> Iterator[str]:
+def _iter_summary_lines(model: Model) -> Iterator[str]:
     frozen = f", {model.frozen_parameters:,} frozen" * bool(model.frozen_parameters)
     yield f"{model.name}: {model.parameters:,} trained parameters{frozen}"
     flop = format_quantity(model.forward_flop() + model.backward_flop(), "FLOP")
@@ -133,8 +135,8 @@ def _summary(model: Model) -> Iterator[str]:
     sample = f"sample of {tokens:,} tokens" if tokens > 1 else "sample"
     yield f"{model.num_blocks} layers; {flop} per {sample}, forward and backward"
     for kind in ("tensor", "expert", "context"):
-        reason = model.refusals.get(kind)
+        reason = model.unsupported_parallelism.get(kind)
         yield f"{kind} parallelism: " + (f"no ({reason})" if reason else "yes")
-    if unpriced := unpriced_works(model, Share(samples=1)):
-        yield f"priced by their bytes, for lack of a cost model: {', '.join(unpriced)}"
+    if unmodelled := find_unmodelled_kernels(model, ShardSpec(samples=1)):
+        yield f"priced by their bytes, for lack of a cost model: {', '.join(unmodelled)}"
     yield from (f"note: {note}" for note in model.notes)

@@ -11,36 +11,31 @@ from torch import nn
 
 from rehearsal.calibration.capture.errors import CaptureError
 
-_TEXT_TOKENS = 77
-_SIDE = 64
-_TIME_IDS = 6
+_DEFAULT_TEXT_TOKENS = 77
+_DEFAULT_SAMPLE_SIZE = 64
+_NUM_TIME_IDS = 6
 """Of SDXL: original size, crop offset and target size."""
-_REMEDY = "write a build function for it, and pass FILE.py:FUNCTION"
+_BUILD_HINT = "write a build function for it, and pass FILE.py:FUNCTION"
 
 
 class Denoising(nn.Module):
-    """The squared error of a model's prediction."""
+    """Wraps a denoiser so that it returns its mean squared error."""
 
     def __init__(self, model: nn.Module) -> None:
         super().__init__()
         self.model = model
 
     def forward(self, sample: torch.Tensor, **conditions: Any) -> torch.Tensor:
-        """Loss against a random target."""
+        """Return the loss against a random target."""
         predicted = self.model(sample, **conditions, return_dict=False)[0].float()
         return nn.functional.mse_loss(predicted, torch.randn_like(predicted))
 
 
 class Denoiser:
-    """Builds one model and its inputs.
+    """Builds a diffusers model and its inputs from its `config.json`."""
 
-    Args:
-        values: of its config.json.
-        text_tokens: of the prompt, if it reads one [1].
-    """
-
-    def __init__(self, values: dict[str, Any], text_tokens: int | None) -> None:
-        name = str(values["_class_name"])
+    def __init__(self, config_dict: dict[str, Any], text_tokens: int | None) -> None:
+        name = str(config_dict["_class_name"])
         self._class: Any = getattr(diffusers, name, None)
         is_model = isinstance(self._class, type) and issubclass(self._class, nn.Module)
         if not is_model:
@@ -49,57 +44,60 @@ class Denoiser:
                 f" {diffusers.__version__}; pass the config.json of its U-Net or"
                 " transformer"
             )
-        self._values, self._text_tokens = values, text_tokens or _TEXT_TOKENS
+        self._config_dict, self._text_tokens = config_dict, text_tokens or _DEFAULT_TEXT_TOKENS
         self._module: Any = None
         self.notes: list[str] = []
 
     def build(self, batch_size: int) -> tuple[nn.Module, dict[str, Any]]:
-        """The model and its inputs; one model serves all sizes."""
+        """Return the model and its inputs. All batch sizes share one model."""
         if self._module is None:
-            self._module = Denoising(self._class.from_config(self._values)).train()
+            self._module = Denoising(self._class.from_config(self._config_dict)).train()
         config = self._module.model.config
         signature = inspect.signature(self._class.forward).parameters
-        size = config.get("sample_size") or _SIDE
+        size = config.get("sample_size") or _DEFAULT_SAMPLE_SIZE
         height, width = size if isinstance(size, list | tuple) else (size, size)
         shape = [config["in_channels"], height, width]
-        offered = self._conditions(config, batch_size)
+        available_inputs = self._build_conditioning(config, batch_size)
         if "img_ids" in signature:  # FLUX takes patches and their positions
             shape = [height * width, config["in_channels"]]
-            offered["img_ids"] = torch.zeros(height * width, 3)
-            offered["txt_ids"] = torch.zeros(self._text_tokens, 3)
-        inputs = {name: offered[name] for name in signature if name in offered}
-        _, _, *others = signature.values()
+            available_inputs["img_ids"] = torch.zeros(height * width, 3)
+            available_inputs["txt_ids"] = torch.zeros(self._text_tokens, 3)
+        inputs = {name: available_inputs[name] for name in signature if name in available_inputs}
+        _, _, *extra_parameters = signature.values()
         required = [
-            p.name for p in others if p.default is p.empty and p.kind == p.POSITIONAL_OR_KEYWORD
+            parameter.name
+            for parameter in extra_parameters
+            if parameter.default is parameter.empty
+            and parameter.kind == parameter.POSITIONAL_OR_KEYWORD
         ]
         if missing := [name for name in required if name not in inputs]:
-            raise CaptureError(f"{self._class.__name__} needs {', '.join(missing)}; {_REMEDY}")
-        text = f" and {self._text_tokens} text tokens"
+            raise CaptureError(f"{self._class.__name__} needs {', '.join(missing)}; {_BUILD_HINT}")
+        text_note = f" and {self._text_tokens} text tokens"
         self.notes[:] = [
             f"each sample is a latent of {' x '.join(map(str, shape))}"
-            + text * ("encoder_hidden_states" in inputs)
+            + text_note * ("encoder_hidden_states" in inputs)
         ]
         return self._module, {"sample": torch.randn(batch_size, *shape), **inputs}
 
-    def _conditions(self, config: Any, batch_size: int) -> dict[str, Any]:
-        """Every conditioning input that the config has the dimensions of."""
-        offered: dict[str, Any] = {"timestep": torch.ones(batch_size, dtype=torch.long)}
-        names = ("encoder_hid_dim", "caption_channels", "joint_attention_dim")
-        widths = map(config.get, (*names, "cross_attention_dim"))
-        if text := next(filter(None, widths), None):
-            shape = batch_size, self._text_tokens, text
-            offered["encoder_hidden_states"] = torch.randn(shape)
+    def _build_conditioning(self, config: Any, batch_size: int) -> dict[str, Any]:
+        """Return every conditioning input whose dimensions the config specifies."""
+        available_inputs: dict[str, Any] = {"timestep": torch.ones(batch_size, dtype=torch.long)}
+        text_dim_keys = ("encoder_hid_dim", "caption_channels", "joint_attention_dim")
+        text_dims = map(config.get, (*text_dim_keys, "cross_attention_dim"))
+        if text_dim := next(filter(None, text_dims), None):
+            shape = batch_size, self._text_tokens, text_dim
+            available_inputs["encoder_hidden_states"] = torch.randn(shape)
         if config.get("num_class_embeds") or config.get("norm_type") == "ada_norm_zero":
-            offered["class_labels"] = torch.zeros(batch_size, dtype=torch.long)
-        if pooled := config.get("pooled_projection_dim"):
-            offered["pooled_projections"] = torch.randn(batch_size, pooled)
+            available_inputs["class_labels"] = torch.zeros(batch_size, dtype=torch.long)
+        if pooled_dim := config.get("pooled_projection_dim"):
+            available_inputs["pooled_projections"] = torch.randn(batch_size, pooled_dim)
         if config.get("guidance_embeds"):
-            offered["guidance"] = torch.ones(batch_size)
+            available_inputs["guidance"] = torch.ones(batch_size)
         if config.get("addition_embed_type") == "text_time":
-            times = _TIME_IDS * config["addition_time_embed_dim"]
-            pooled = config["projection_class_embeddings_input_dim"] - times
-            offered["added_cond_kwargs"] = {
-                "text_embeds": torch.randn(batch_size, pooled),
-                "time_ids": torch.zeros(batch_size, _TIME_IDS),
+            time_embedding_dim = _NUM_TIME_IDS * config["addition_time_embed_dim"]
+            pooled_dim = config["projection_class_embeddings_input_dim"] - time_embedding_dim
+            available_inputs["added_cond_kwargs"] = {
+                "text_embeds": torch.randn(batch_size, pooled_dim),
+                "time_ids": torch.zeros(batch_size, _NUM_TIME_IDS),
             }
-        return offered
+        return available_inputs

@@ -1,4 +1,4 @@
-"""Errors of a capture."""
+"""The errors that a capture raises."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from rehearsal.simulator.errors import RehearsalError
 
 
 class CaptureError(RehearsalError):
-    """A module that cannot be captured; the message has the reason and a remedy."""
+    """The module cannot be captured. The message has the reason and a fix."""
 
     exit_code = 2
 
@@ -15,9 +15,9 @@ class DataDependentError(CaptureError):
     """A shape or a branch depends on the values of a tensor that has no data."""
 
     def __init__(self, operator: str, module: str = "") -> None:
-        place = f"{module}: " if module else ""
+        location = f"{module}: " if module else ""
         super().__init__(
-            f"{place}{operator} makes a shape or a branch depend on tensor values,"
+            f"{location}{operator} makes a shape or a branch depend on tensor values,"
             " which a capture does not compute. Use a form with fixed shapes while"
             " capturing: torch.where or a multiplication instead of a boolean mask,"
             " topk instead of nonzero, torch.nn.functional.grouped_mm or a fixed"

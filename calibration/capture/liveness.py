@@ -1,7 +1,7 @@
-"""Each layer's fullest moments, as functions of batch size, length and sharding.
+"""Each layer's peak memory, as a function of batch size, length and sharding.
 
-The bytes alive during each call are a polynomial. Which call has the most depends on
-the sizes, so every moment is kept that is the fullest somewhere on a grid of sizes.
+The live bytes during each call are a polynomial. Which call has the peak depends on the sizes, so
+every call is kept that is the peak somewhere on a grid of sizes.
 """
 
 from __future__ import annotations
@@ -14,103 +14,134 @@ import numpy as np
 from numpy.typing import NDArray
 
 from rehearsal.calibration.capture.layers import TracedLayer
-from rehearsal.calibration.capture.trace import Storage, Trace
-from rehearsal.models.captured.recorded import PeakKind
-from rehearsal.models.captured.sizes import Size
+from rehearsal.calibration.capture.trace import ModuleTrace, TracedStorage
+from rehearsal.models.captured.measurements import PeakKind
+from rehearsal.models.captured.symbolic_size import SymbolicSize
 
-_BATCHES = (1, 2, 4, 16, 128, 4096)
-_LENGTHS = (1 / 16, 1 / 4, 1, 4, 64)
+_GRID_BATCH_SIZES = (1, 2, 4, 16, 128, 4096)
+_GRID_LENGTH_FACTORS = (1 / 16, 1 / 4, 1, 4, 64)
 """Relative to the captured length."""
-_DEGREES = ((1, 1, 1), (8, 1, 1), (8, 8, 1), (1, 1, 16))
-_NOISE = 0.01
+_GRID_PARALLEL_SIZES = ((1, 1, 1), (8, 1, 1), (8, 8, 1), (1, 1, 16))
+_TOLERANCE_BYTES = 0.01
 """Bytes by which sums of equal moments may differ."""
 
-_Rows = NDArray[np.float64]
+_Coefficients = NDArray[np.float64]
 
 
-class Liveness:
-    """Bytes alive during each call of a trace.
+class MemoryLiveness:
+    """The live bytes during each call of a trace, as polynomial coefficients.
 
     Args:
-        trace: with its lifetimes.
-        sizes: of all storages but parameters [B].
-        is_fresh: whether a storage is a weight's gradient, or a part of one.
-        length: the captured sequence length [1].
+        sizes: The bytes of all storages except parameters.
+        is_weight_gradient: Whether a storage is a weight gradient or part of one.
+        seq_len: The captured sequence length.
     """
 
     def __init__(
         self,
-        trace: Trace,
-        sizes: Mapping[Storage, Size],
-        is_fresh: Callable[[Storage], bool],
-        length: int,
+        trace: ModuleTrace,
+        sizes: Mapping[TracedStorage, SymbolicSize],
+        is_weight_gradient: Callable[[TracedStorage], bool],
+        seq_len: int,
     ) -> None:
         self._trace, self._sizes = trace, sizes
         terms = {powers for size in sizes.values() for powers, _ in size.terms}
-        self._columns = {powers: place for place, powers in enumerate(sorted(terms))}
+        self._column_by_term = {powers: column for column, powers in enumerate(sorted(terms))}
         points = np.array(
             [
-                (batch, length * part, *(1 / degree for degree in degrees))
-                for batch, part, degrees in product(_BATCHES, _LENGTHS, _DEGREES)
+                (
+                    batch,
+                    seq_len * length_factor,
+                    *(1 / parallel_size for parallel_size in parallel_sizes),
+                )
+                for batch, length_factor, parallel_sizes in product(
+                    _GRID_BATCH_SIZES, _GRID_LENGTH_FACTORS, _GRID_PARALLEL_SIZES
+                )
             ]
         )
         self._grid = (points ** np.array(sorted(terms))[:, None]).prod(axis=2)
-        self._gradients = [each for each in sizes if each.origin == "gradient"]
-        others = [each for each in sizes if each.origin != "gradient"]
-        fresh = {each for each in others if is_fresh(each)}
-        self._activations = self._alive((s, s.died) for s in others if s not in fresh)
-        passing = self._activations + self._alive((s, s.died) for s in fresh)
-        ready = ((each, trace.ready[each.name]) for each in self._gradients)
-        self._accumulating = passing + self._alive(ready)
-        self._allocating = passing + self._alive((s, None) for s in self._gradients)
+        self._gradients = [storage for storage in sizes if storage.origin == "gradient"]
+        non_gradients = [storage for storage in sizes if storage.origin != "gradient"]
+        new_gradients = {storage for storage in non_gradients if is_weight_gradient(storage)}
+        self._activations = self._live_bytes(
+            (storage, storage.freed_at) for storage in non_gradients if storage not in new_gradients
+        )
+        transient = self._activations + self._live_bytes(
+            (storage, storage.freed_at) for storage in new_gradients
+        )
+        gradient_lifetimes = (
+            (storage, trace.gradient_ready_at[storage.name]) for storage in self._gradients
+        )
+        self._accumulating = transient + self._live_bytes(gradient_lifetimes)
+        self._allocating = transient + self._live_bytes(
+            (storage, None) for storage in self._gradients
+        )
 
-    def _row(self, storages: Iterable[Storage]) -> _Rows:
-        row = np.zeros(len(self._columns))
+    def _total_bytes(self, storages: Iterable[TracedStorage]) -> _Coefficients:
+        row = np.zeros(len(self._column_by_term))
         for storage in storages:
             for powers, value in self._sizes[storage].terms:
-                row[self._columns[powers]] += value
+                row[self._column_by_term[powers]] += value
         return row
 
-    def _alive(self, lifetimes: Iterable[tuple[Storage, int | None]]) -> _Rows:
-        changes = np.zeros((len(self._trace.calls) + 1, len(self._columns)))
+    def _live_bytes(self, lifetimes: Iterable[tuple[TracedStorage, int | None]]) -> _Coefficients:
+        deltas = np.zeros((len(self._trace.calls) + 1, len(self._column_by_term)))
         for storage, end in lifetimes:
-            row = self._row([storage])
-            changes[max(storage.born, 0)] += row
-            changes[-1 if end is None else end] -= row
-        return np.cumsum(changes, axis=0)
+            row = self._total_bytes([storage])
+            deltas[max(storage.allocated_at, 0)] += row
+            deltas[-1 if end is None else end] -= row
+        return np.cumsum(deltas, axis=0)
 
     def peaks(
-        self, layers: list[TracedLayer], of_segment: list[TracedLayer]
-    ) -> list[dict[PeakKind, list[Size]]]:
-        """For each layer, the moments that `Recorded.peaks` describes."""
+        self, layers: list[TracedLayer], layer_by_segment: list[TracedLayer]
+    ) -> list[dict[PeakKind, list[SymbolicSize]]]:
+        """Return each layer's candidates for `LayerMeasurements.peaks`."""
         trace = self._trace
-        moments: dict[tuple[int, bool], list[int]] = defaultdict(list)
+        calls_by_pass: dict[tuple[int, bool], list[int]] = defaultdict(list)
         for index, call in enumerate(trace.calls):
-            moments[of_segment[call.segment].index, call.forward is None].append(index)
-        saved: dict[TracedLayer, list[Storage]] = defaultdict(list)
+            calls_by_pass[layer_by_segment[call.segment].index, call.forward_call is None].append(
+                index
+            )
+        saved: dict[TracedLayer, list[TracedStorage]] = defaultdict(list)
         for storage in filter(trace.is_saved, trace.storages):
-            saved[of_segment[trace.saver(storage).segment]].append(storage)
-        gradients = {each.name: each for each in self._gradients}
-        before, later = self._row(()), self._row(self._gradients)
-        peaks: list[dict[PeakKind, list[Size]]] = []
+            saved[layer_by_segment[trace.saving_call(storage).segment]].append(storage)
+        gradients = {storage.name: storage for storage in self._gradients}
+        saved_before, later_gradients = self._total_bytes(()), self._total_bytes(self._gradients)
+        peaks: list[dict[PeakKind, list[SymbolicSize]]] = []
         for layer in layers:
-            forward, backward = moments[layer.index, True], moments[layer.index, False]
-            held = before + self._row(saved[layer])
-            later -= self._row(gradients[n] for n in layer.parameters if n in gradients)
+            forward_calls, backward_calls = (
+                calls_by_pass[layer.index, True],
+                calls_by_pass[layer.index, False],
+            )
+            saved_through_layer = saved_before + self._total_bytes(saved[layer])
+            later_gradients -= self._total_bytes(
+                gradients[name] for name in layer.parameters if name in gradients
+            )
             peaks.append(
                 {
-                    "forward": self._most(self._activations[forward] - before),
-                    "backward": self._most(self._activations[backward] - held),
-                    "accumulating": self._most(self._accumulating[backward] - held),
-                    "allocating": self._most(self._allocating[backward] - held - later),
+                    "forward": self._peak_candidates(
+                        self._activations[forward_calls] - saved_before
+                    ),
+                    "backward": self._peak_candidates(
+                        self._activations[backward_calls] - saved_through_layer
+                    ),
+                    "accumulating": self._peak_candidates(
+                        self._accumulating[backward_calls] - saved_through_layer
+                    ),
+                    "allocating": self._peak_candidates(
+                        self._allocating[backward_calls] - saved_through_layer - later_gradients
+                    ),
                 }
             )
-            before = held
+            saved_before = saved_through_layer
         return peaks
 
-    def _most(self, rows: _Rows) -> list[Size]:
+    def _peak_candidates(self, rows: _Coefficients) -> list[SymbolicSize]:
         if not len(rows):
             return []
-        rows = np.where(np.abs(rows * self._grid.max(axis=1)) < _NOISE, 0.0, rows)
-        fullest = np.unique(np.round(rows @ self._grid).argmax(axis=0))
-        return [Size.of(zip(self._columns, rows[place].tolist(), strict=True)) for place in fullest]
+        rows = np.where(np.abs(rows * self._grid.max(axis=1)) < _TOLERANCE_BYTES, 0.0, rows)
+        peak_rows = np.unique(np.round(rows @ self._grid).argmax(axis=0))
+        return [
+            SymbolicSize.from_terms(zip(self._column_by_term, rows[index].tolist(), strict=True))
+            for index in peak_rows
+        ]

@@ -1,4 +1,4 @@
-"""Recognises what tensor and expert parallelism can shard.
+"""Recognise what tensor and expert parallelism can shard.
 
 Megatron-LM shards pairs of linear layers (arXiv:1909.08053, section 3): column-parallel
 ones, then operators that never mix the shards, then a row-parallel one. That covers
@@ -16,231 +16,272 @@ from math import gcd, prod
 from operator import attrgetter
 
 from rehearsal.calibration.capture.layers import TracedLayer
-from rehearsal.calibration.capture.scaling import Scaling
-from rehearsal.calibration.capture.trace import Call, Operand, Storage, Trace
-from rehearsal.models.captured.kernels import ATTENTION, GROUPED_GEMM
+from rehearsal.calibration.capture.scaling import TraceScaling
+from rehearsal.calibration.capture.trace import (
+    ModuleTrace,
+    TracedCall,
+    TracedOperand,
+    TracedStorage,
+)
+from rehearsal.models.captured.kernels import ATTENTION_OPS, GROUPED_GEMM
 from rehearsal.models.operators import Split
 
-_COPIES = re.compile(r"clone|_to_copy|copy_|native_dropout|bernoulli_|empty_like")
-_REARRANGING = re.compile(r"cat|stack|glu|where|masked_fill_?|repeat|flip|index_select")
-_WITHIN_HEADS = re.compile(r"(_safe)?_softmax|native_layer_norm|rms_norm")
+_COPY_OPS = re.compile(r"clone|_to_copy|copy_|native_dropout|bernoulli_|empty_like")
+_REARRANGING_OPS = re.compile(r"cat|stack|glu|where|masked_fill_?|repeat|flip|index_select")
+_PER_HEAD_OPS = re.compile(r"(_safe)?_softmax|native_layer_norm|rms_norm")
 
 
 @dataclass(slots=True)
-class Patterns:
-    """What was recognised in a trace.
+class ShardingPatterns:
+    """The shardable structure that was recognised in a trace.
 
     Fields:
-        splits: of the calls that tensor parallelism shards.
-        linears: GEMMs of a whole weight matrix with rows of each sample.
-        partners: column-parallel GEMMs that read one input, by the first of them.
-        experts: top-k of each grouped GEMM of experts, and whether it is their first.
-        core: calls of attention between its projections and its output.
-        divisors: counts that the TP size must divide, by layer and name.
+        linears: GEMMs of an entire weight matrix with per-sample rows.
+        same_input_gemms: Column-parallel GEMMs with a common input, keyed by the first.
+        experts: For each grouped GEMM of experts, the top-k and whether it comes first.
+        tp_divisible_sizes: Counts that the TP size must divide, by layer and name.
     """
 
-    splits: dict[Call, Split] = field(default_factory=dict)
-    linears: set[Call] = field(default_factory=set)
-    partners: dict[Call, list[Call]] = field(default_factory=dict)
-    experts: dict[Call, tuple[int, bool]] = field(default_factory=dict)
-    core: set[Call] = field(default_factory=set)
-    divisors: dict[int, dict[str, int]] = field(default_factory=lambda: defaultdict(dict))
+    splits: dict[TracedCall, Split] = field(default_factory=dict)
+    linears: set[TracedCall] = field(default_factory=set)
+    same_input_gemms: dict[TracedCall, list[TracedCall]] = field(default_factory=dict)
+    experts: dict[TracedCall, tuple[int, bool]] = field(default_factory=dict)
+    core_attention: set[TracedCall] = field(default_factory=set)
+    tp_divisible_sizes: dict[int, dict[str, int]] = field(default_factory=lambda: defaultdict(dict))
 
 
-def factors(call: Call) -> tuple[Operand, Operand]:
-    """Input and weight of a linear layer, of experts, or of an embedding."""
+def get_input_and_weight(call: TracedCall) -> tuple[TracedOperand, TracedOperand]:
+    """Return the input and weight of a linear layer, experts or an embedding."""
     if call.op == "embedding":
         return call.inputs[1], call.inputs[0]
-    first = call.op == "addmm"
-    return call.inputs[first], call.inputs[first + 1]
+    input_index = call.op == "addmm"
+    return call.inputs[input_index], call.inputs[input_index + 1]
 
 
-class Recogniser:
-    """Follows the data flow of the forward pass.
+class PatternMatcher:
+    """Finds sharding patterns by following the data flow of the forward pass.
 
     Fields:
         activations: storages that depend on a parameter and grow with the batch.
     """
 
-    def __init__(self, trace: Trace, scaling: Scaling, batch_size: int) -> None:
+    def __init__(self, trace: ModuleTrace, scaling: TraceScaling, batch_size: int) -> None:
         self._trace, self._scaling, self._batch_size = trace, scaling, batch_size
-        self._found = Patterns()
-        self._sources: dict[Call, list[Call]] = {}
-        self._readers: dict[Call, list[Call]] = defaultdict(list)
-        self.activations: set[Storage] = set()
-        writers: dict[Storage, Call] = {}
-        derived = {each for each in trace.storages if each.origin == "parameter"}
-        for call in trace.calls[: trace.num_forward]:
-            read = [each.storage for each in call.inputs]
-            self._sources[call] = [writers[s] for s in read if s in self.activations]
+        self._patterns = ShardingPatterns()
+        self._producers: dict[TracedCall, list[TracedCall]] = {}
+        self._consumers: dict[TracedCall, list[TracedCall]] = defaultdict(list)
+        self.activations: set[TracedStorage] = set()
+        last_writer: dict[TracedStorage, TracedCall] = {}
+        parameter_dependent = {
+            storage for storage in trace.storages if storage.origin == "parameter"
+        }
+        for call in trace.calls[: trace.num_forward_calls]:
+            input_storages = [operand.storage for operand in call.inputs]
+            self._producers[call] = [
+                last_writer[storage] for storage in input_storages if storage in self.activations
+            ]
             if call.kind == "view":
                 continue
-            for source in self._sources[call]:
-                self._readers[source].append(call)
-            if not derived.isdisjoint(read):
-                for storage in (each.storage for each in call.outputs):
-                    derived.add(storage)
-                    writers[storage] = call
-                    if not scaling.size(storage).is_constant:
+            for producer in self._producers[call]:
+                self._consumers[producer].append(call)
+            if not parameter_dependent.isdisjoint(input_storages):
+                for storage in (operand.storage for operand in call.outputs):
+                    parameter_dependent.add(storage)
+                    last_writer[storage] = call
+                    if not scaling.storage_bytes(storage).is_constant:
                         self.activations.add(storage)
 
-    def patterns(self, layers: list[TracedLayer]) -> Patterns:
-        """All that is recognised in the layers."""
-        found = self._found
+    def find_patterns(self, layers: list[TracedLayer]) -> ShardingPatterns:
+        """Return all patterns in the layers."""
+        patterns = self._patterns
         for layer in layers:
-            found.linears.update(c for c in layer.forward if self._is_linear(c))
+            patterns.linears.update(call for call in layer.forward_calls if self._is_linear(call))
             self._find_experts(layer)
-            self._find_core(layer)
+            self._find_core_attention(layer)
             # A module's own recomputation is in backward, where nothing is sharded.
-            for call in () if self._trace.recomputes else layer.forward:
-                if call in found.linears and call not in found.splits:
-                    self._find_pair(call, layer)
-        if found.splits:
-            self._find_vocabulary()
-        for call, sources in self._sources.items():
-            if call.kind == "view" and sources and self.is_sharded(sources[0]):
-                found.splits[call] = Split.INNER
-        return found
+            for call in () if self._trace.recomputes else layer.forward_calls:
+                if call in patterns.linears and call not in patterns.splits:
+                    self._find_column_row_pair(call, layer)
+        if patterns.splits:
+            self._find_vocab_parallel()
+        for call, producers in self._producers.items():
+            if call.kind == "view" and producers and self.is_sharded(producers[0]):
+                patterns.splits[call] = Split.INNER
+        return patterns
 
-    def is_sharded(self, call: Call) -> bool:
-        """Whether each TP rank has a part of a call's output."""
-        return self._found.splits.get(call) in {Split.COLUMN, Split.INNER}
+    def is_sharded(self, call: TracedCall) -> bool:
+        """Return whether TP shards a call's output."""
+        return self._patterns.splits.get(call) in {Split.COLUMN, Split.INNER}
 
-    def has_whole_weight(self, call: Call) -> bool:
-        """Whether a call applies a whole parameter to rows of each sample."""
-        rows, weight = factors(call)
+    def uses_full_parameter(self, call: TracedCall) -> bool:
+        """Return whether a call applies an entire parameter to per-sample rows."""
+        inputs, weight = get_input_and_weight(call)
         parameter = self._trace.parameters.get(weight.storage.name)
-        if parameter is None or rows.storage.name:
+        if parameter is None or inputs.storage.name:
             return False
-        shape = self._scaling.shapes(call)[call.inputs.index(rows)]
-        size = self._scaling.count(call)
+        shape = self._scaling.operand_shapes(call)[call.inputs.index(inputs)]
+        num_rows = self._scaling.call_count(call)
         for dimension in shape if call.op == "embedding" else shape[:1]:
-            size = size * dimension
-        return size.is_per_sample and prod(parameter.shape) == prod(weight.shape) > 0
+            num_rows = num_rows * dimension
+        return num_rows.is_per_sample and prod(parameter.shape) == prod(weight.shape) > 0
 
-    def _is_linear(self, call: Call) -> bool:
-        return call.op in {"mm", "addmm"} and self.has_whole_weight(call)
+    def _is_linear(self, call: TracedCall) -> bool:
+        return call.op in {"mm", "addmm"} and self.uses_full_parameter(call)
 
-    def _find_core(self, layer: TracedLayer) -> None:
-        """Fused attention, and a softmax with the batched GEMMs around it."""
-        for place, call in enumerate(layer.forward):
-            if call.op in ATTENTION:
-                self._found.core.add(call)
+    def _find_core_attention(self, layer: TracedLayer) -> None:
+        """Mark fused attention, and a softmax with the batched GEMMs around it."""
+        for index, call in enumerate(layer.forward_calls):
+            if call.op in ATTENTION_OPS:
+                self._patterns.core_attention.add(call)
             elif call.op.endswith("_softmax") and len(call.inputs[0].shape) > 2:
-                before = _up_to_gemm(layer.forward[:place][::-1])
-                after = _up_to_gemm(layer.forward[place:])
-                self._found.core.update([*before, *after] if before and after else ())
+                preceding_calls = _calls_up_to_batched_gemm(layer.forward_calls[:index][::-1])
+                following_calls = _calls_up_to_batched_gemm(layer.forward_calls[index:])
+                self._patterns.core_attention.update(
+                    [*preceding_calls, *following_calls]
+                    if preceding_calls and following_calls
+                    else ()
+                )
 
-    def _find_pair(self, row: Call, layer: TracedLayer) -> None:
-        """Mark `row` and the linear layers before it, if they form a pair."""
-        found, own = self._found, set(layer.forward)
-        region: set[Call] = set()
-        pending = [*self._sources[row]]
+    def _find_column_row_pair(self, row_linear: TracedCall, layer: TracedLayer) -> None:
+        """Mark `row_linear` and the linear layers before it, if they form a pair."""
+        patterns, layer_calls = self._patterns, set(layer.forward_calls)
+        region: set[TracedCall] = set()
+        pending = [*self._producers[row_linear]]
         while pending:
             call = pending.pop()
             if call in region:
                 continue
-            if call not in own or call in found.splits:
+            if call not in layer_calls or call in patterns.splits:
                 return
             region.add(call)
-            if call not in found.linears:
-                if not _keeps_shards(call, found.core):
+            if call not in patterns.linears:
+                if not _preserves_sharding(call, patterns.core_attention):
                     return
-                pending += self._sources[call]
-        columns = [c for c in layer.forward if c in region and c in found.linears]
-        inner = [c for c in layer.forward if c in region and c not in found.linears]
-        is_closed = all(r in region or r is row for c in region for r in self._readers[c])
-        if not columns or not is_closed or all(_COPIES.fullmatch(c.op) for c in inner):
+                pending += self._producers[call]
+        column_linears = [
+            member
+            for member in layer.forward_calls
+            if member in region and member in patterns.linears
+        ]
+        inner_calls = [
+            member
+            for member in layer.forward_calls
+            if member in region and member not in patterns.linears
+        ]
+        is_closed = all(
+            consumer in region or consumer is row_linear
+            for member in region
+            for consumer in self._consumers[member]
+        )
+        if (
+            not column_linears
+            or not is_closed
+            or all(_COPY_OPS.fullmatch(member.op) for member in inner_calls)
+        ):
             return
-        found.splits.update(dict.fromkeys(inner, Split.INNER))
-        found.splits.update(dict.fromkeys(columns, Split.COLUMN))
-        found.splits[row] = Split.ROW
-        for _, same in groupby(columns, self._input_of):
-            first, *others = same
-            found.partners[first] = others
-        core = next((call for call in inner if call in found.core), None)
-        if core is None:
-            self._divides(layer, "feed_forward", factors(row)[1].shape[0])
-        elif core.op in ATTENTION:
-            self._divides(layer, "heads", core.inputs[0].shape[1])
-            self._divides(layer, "kv_heads", core.inputs[1].shape[1])
+        patterns.splits.update(dict.fromkeys(inner_calls, Split.INNER))
+        patterns.splits.update(dict.fromkeys(column_linears, Split.COLUMN))
+        patterns.splits[row_linear] = Split.ROW
+        for _, same_input in groupby(column_linears, self._input_key):
+            first, *partners = same_input
+            patterns.same_input_gemms[first] = partners
+        attention_call = next(
+            (call for call in inner_calls if call in patterns.core_attention), None
+        )
+        if attention_call is None:
+            self._require_tp_divides(
+                layer, "feed_forward", get_input_and_weight(row_linear)[1].shape[0]
+            )
+        elif attention_call.op in ATTENTION_OPS:
+            self._require_tp_divides(layer, "heads", attention_call.inputs[0].shape[1])
+            self._require_tp_divides(layer, "kv_heads", attention_call.inputs[1].shape[1])
         else:
-            heads = core.outputs[0].shape[0] // self._batch_size
-            self._divides(layer, "heads", gcd(heads, factors(row)[1].shape[0]))
+            heads = attention_call.outputs[0].shape[0] // self._batch_size
+            self._require_tp_divides(
+                layer, "heads", gcd(heads, get_input_and_weight(row_linear)[1].shape[0])
+            )
 
-    def _input_of(self, linear: Call) -> tuple[object, ...]:
-        """What a linear layer reads, before autocast's cast."""
-        rows, weight = factors(linear)
-        sources = self._sources[linear]
-        is_cast = sources and sources[0].op in {"_to_copy", "clone"}
-        storage = sources[0].inputs[0].storage if is_cast else rows.storage
-        return storage, rows.shape, weight.requires_grad
+    def _input_key(self, linear: TracedCall) -> tuple[object, ...]:
+        """Return a key for a linear layer's input, ignoring autocast's cast."""
+        inputs, weight = get_input_and_weight(linear)
+        producers = self._producers[linear]
+        is_cast = producers and producers[0].op in {"_to_copy", "clone"}
+        storage = producers[0].inputs[0].storage if is_cast else inputs.storage
+        return storage, inputs.shape, weight.requires_grad
 
-    def _divides(self, layer: TracedLayer, name: str, count: int) -> None:
-        divisors = self._found.divisors[layer.index]
-        divisors[name] = gcd(divisors.get(name, count), count)
+    def _require_tp_divides(self, layer: TracedLayer, name: str, count: int) -> None:
+        sizes = self._patterns.tp_divisible_sizes[layer.index]
+        sizes[name] = gcd(sizes.get(name, count), count)
 
     def _find_experts(self, layer: TracedLayer) -> None:
-        found, calls = self._found, layer.forward
-        grouped = [
+        patterns, calls = self._patterns, layer.forward_calls
+        grouped_gemms = [
             call
             for call in calls
             if call.op == GROUPED_GEMM
-            and [len(each.shape) for each in factors(call)] == [2, 3]
-            and self.has_whole_weight(call)
+            and [len(operand.shape) for operand in get_input_and_weight(call)] == [2, 3]
+            and self.uses_full_parameter(call)
         ]
-        for _, run in groupby(grouped, attrgetter("module")):
-            gemms = list(run)
+        for _, module_gemms in groupby(grouped_gemms, attrgetter("module")):
+            gemms = list(module_gemms)
             if len(gemms) < 2:
                 continue
-            first, last = calls.index(gemms[0]), calls.index(gemms[-1])
-            choices = [c.outputs[0].shape[-1] for c in calls[:first] if c.op == "topk"]
-            top_k = choices[-1] if choices else 1
-            found.splits.update(dict.fromkeys(calls[first:last], Split.INNER))
-            found.splits.update(dict.fromkeys(gemms, Split.COLUMN))
-            found.splits[gemms[-1]] = Split.ROW
-            found.experts.update({gemm: (top_k, gemm is gemms[0]) for gemm in gemms})
-            inner = factors(gemms[-1])[1].shape[1]
-            self._divides(layer, "expert_feed_forward", inner)
+            first_index, last_index = calls.index(gemms[0]), calls.index(gemms[-1])
+            top_k_values = [
+                call.outputs[0].shape[-1] for call in calls[:first_index] if call.op == "topk"
+            ]
+            top_k = top_k_values[-1] if top_k_values else 1
+            patterns.splits.update(dict.fromkeys(calls[first_index:last_index], Split.INNER))
+            patterns.splits.update(dict.fromkeys(gemms, Split.COLUMN))
+            patterns.splits[gemms[-1]] = Split.ROW
+            patterns.experts.update({gemm: (top_k, gemm is gemms[0]) for gemm in gemms})
+            ffn_hidden = get_input_and_weight(gemms[-1])[1].shape[1]
+            self._require_tp_divides(layer, "expert_feed_forward", ffn_hidden)
 
-    def _find_vocabulary(self) -> None:
-        """Mark embeddings, the linear layers that give their logits, and the loss."""
-        found = self._found
-        tables = [
-            call for call in self._sources if call.op == "embedding" and self.has_whole_weight(call)
+    def _find_vocab_parallel(self) -> None:
+        """Mark embeddings, the linear layers that compute logits, and the loss."""
+        patterns = self._patterns
+        embeddings = [
+            call
+            for call in self._producers
+            if call.op == "embedding" and self.uses_full_parameter(call)
         ]
-        for head in [c for c in self._sources if c in found.linears]:
-            width, entries = factors(head)[1].shape
-            matching = [t for t in tables if t.inputs[0].shape[0] == entries != width]
-            if not matching or head in found.splits:
+        for head in [call for call in self._producers if call in patterns.linears]:
+            hidden, vocab_size = get_input_and_weight(head)[1].shape
+            matching = [
+                embedding
+                for embedding in embeddings
+                if embedding.inputs[0].shape[0] == vocab_size != hidden
+            ]
+            if not matching or head in patterns.splits:
                 continue
-            loss, pending = set(), [head]
+            loss_calls, pending = set(), [head]
             while pending:
-                for reader in self._readers[pending.pop()]:
-                    is_logits = any(entries in each.shape for each in reader.inputs)
-                    if is_logits and reader not in loss:
-                        loss.add(reader)
-                        pending.append(reader)
-            if loss.isdisjoint(found.linears) and loss.isdisjoint(found.splits):
-                found.splits.update(dict.fromkeys(loss, Split.INNER))
-                found.splits.update(dict.fromkeys(matching, Split.VOCABULARY))
-                found.splits[head] = Split.COLUMN
+                for consumer in self._consumers[pending.pop()]:
+                    is_logits = any(vocab_size in operand.shape for operand in consumer.inputs)
+                    if is_logits and consumer not in loss_calls:
+                        loss_calls.add(consumer)
+                        pending.append(consumer)
+            if loss_calls.isdisjoint(patterns.linears) and loss_calls.isdisjoint(patterns.splits):
+                patterns.splits.update(dict.fromkeys(loss_calls, Split.INNER))
+                patterns.splits.update(dict.fromkeys(matching, Split.VOCABULARY))
+                patterns.splits[head] = Split.COLUMN
 
 
-def _up_to_gemm(calls: list[Call]) -> list[Call]:
-    """The first calls up to a batched GEMM; none if another GEMM comes first."""
-    for place, call in enumerate(calls):
+def _calls_up_to_batched_gemm(calls: list[TracedCall]) -> list[TracedCall]:
+    """Return the calls up to a batched GEMM; none if another GEMM comes first."""
+    for index, call in enumerate(calls):
         if call.op in {"bmm", "baddbmm"}:
-            return calls[: place + 1]
+            return calls[: index + 1]
         if call.op in {"mm", "addmm", "convolution"}:
             break
     return []
 
 
-def _keeps_shards(call: Call, core: set[Call]) -> bool:
-    """Whether a call treats each head, or each feature of an MLP, by itself."""
-    if call in core or call.kind == "pointwise":
+def _preserves_sharding(call: TracedCall, core_attention: set[TracedCall]) -> bool:
+    """Return whether a call treats each head or MLP feature independently."""
+    if call in core_attention or call.kind == "pointwise":
         return True
-    if call.kind == "reduction" or _WITHIN_HEADS.fullmatch(call.op):
+    if call.kind == "reduction" or _PER_HEAD_OPS.fullmatch(call.op):
         return len(call.inputs[0].shape) == 4  # batch, heads, tokens and features
-    return bool(_COPIES.fullmatch(call.op) or _REARRANGING.fullmatch(call.op))
+    return bool(_COPY_OPS.fullmatch(call.op) or _REARRANGING_OPS.fullmatch(call.op))

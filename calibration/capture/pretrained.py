@@ -10,86 +10,86 @@ from types import ModuleType
 from typing import Any, NamedTuple
 
 from rehearsal.calibration.capture.errors import CaptureError
-from rehearsal.calibration.capture.job import Build
+from rehearsal.calibration.capture.user_module import BuildFunction
 from rehearsal.simulator.errors import MissingOptional
-from rehearsal.topologies.text_files import decoded, read_bytes
+from rehearsal.topologies.text_files import decode_text, read_bytes
 
-_CONFIGS = ("config.json", "unet/config.json", "transformer/config.json")
+_CONFIG_PATHS = ("config.json", "unet/config.json", "transformer/config.json")
 """Of a model, or of the denoiser of a diffusers pipeline."""
-_LARGEST = "10 MB"
+_MAX_CONFIG_SIZE = "10 MB"
 
 
-class Pretrained(NamedTuple):
-    """A Hugging Face model, ready to be captured.
+class PretrainedModel(NamedTuple):
+    """A Hugging Face model that is ready to be captured.
 
     Fields:
-        build: makes the model and synthetic inputs.
-        name: of the model.
-        length: tokens per sample; None if it reads no text.
-        notes: on the inputs that were assumed.
+        seq_len: None if the model reads no text.
+        notes: The assumptions made about its inputs.
     """
 
-    build: Build
+    build: BuildFunction
     name: str
-    length: int | None
+    seq_len: int | None
     notes: list[str]
 
 
-def load(source: str, length: int | None, trust_remote_code: bool) -> Pretrained:
-    """The model of a config file, a folder or a repository id.
+def load_pretrained(source: str, seq_len: int | None, trust_remote_code: bool) -> PretrainedModel:
+    """Load the model of a config file, a folder or a repository id.
 
     Raises:
-        CaptureError: there is no such config, or no recipe for the model's inputs.
-        MissingOptional: the model's library is not installed.
+        CaptureError: There is no such config, or the model's inputs are unknown.
+        MissingOptional: The model's library is not installed.
     """
-    file = _local(Path(source)) if Path(source).exists() else _downloaded(source)
+    file = _find_local_config(Path(source)) if Path(source).exists() else _download_config(source)
     try:
-        values = json.loads(decoded(read_bytes(file, _LARGEST)))
+        config_dict = json.loads(decode_text(read_bytes(file, _MAX_CONFIG_SIZE)))
     except (OSError, ValueError, RecursionError) as error:
         raise CaptureError(f"{source}: cannot be read as JSON: {error}") from None
-    if not isinstance(values, dict) or not {"_class_name", "model_type"} & set(values):
+    if not isinstance(config_dict, dict) or not {"_class_name", "model_type"} & set(config_dict):
         raise CaptureError(
             f"{source}: has neither model_type (transformers) nor _class_name"
             " (diffusers); for your own module, pass FILE.py:FUNCTION"
         )
     path = Path(source).absolute()
-    name = path.parent.name if path.name == _CONFIGS[0] else path.name
+    name = path.parent.name if path.name == _CONFIG_PATHS[0] else path.name
     name = name.removesuffix(".json")
-    if "_class_name" in values:
-        denoiser = _recipes("diffusers").Denoiser(values, length)
-        return Pretrained(denoiser.build, name, length, denoiser.notes)
-    recipe = _recipes("transformers").Recipe(source, values, length, trust_remote_code)
+    if "_class_name" in config_dict:
+        denoiser = _import_input_builders("diffusers").Denoiser(config_dict, seq_len)
+        return PretrainedModel(denoiser.build, name, seq_len, denoiser.notes)
+    recipe = _import_input_builders("transformers").Recipe(
+        source, config_dict, seq_len, trust_remote_code
+    )
     build = recipe.build if recipe.length else lambda batch: recipe.build(batch, None)
-    return Pretrained(build, name, recipe.length, recipe.notes)
+    return PretrainedModel(build, name, recipe.length, recipe.notes)
 
 
-def _recipes(library: str) -> ModuleType:
-    _require(library)
+def _import_input_builders(library: str) -> ModuleType:
+    _require_library(library)
     return import_module(f"rehearsal.calibration.capture.{library}_inputs")
 
 
-def _require(library: str) -> None:
+def _require_library(library: str) -> None:
     if find_spec(library) is None:
         extra = "diffusers" if library == "diffusers" else "capture"
         raise MissingOptional(library, f"pip install 'rehearsal[{extra}]'")
 
 
-def _local(path: Path) -> Path:
+def _find_local_config(path: Path) -> Path:
     if not path.is_dir():
         return path
-    for name in _CONFIGS:
+    for name in _CONFIG_PATHS:
         if (path / name).is_file():
             return path / name
-    raise CaptureError(f"{path}: contains none of {', '.join(_CONFIGS)}")
+    raise CaptureError(f"{path}: contains none of {', '.join(_CONFIG_PATHS)}")
 
 
-def _downloaded(repository: str) -> Path:
+def _download_config(repository: str) -> Path:
     if repository.endswith(".json") or repository.startswith((".", "/")):
         raise CaptureError(f"{repository}: no such file or folder")
-    _require("huggingface_hub")
+    _require_library("huggingface_hub")
     hub: Any = import_module("huggingface_hub")
     reasons = []
-    for name in _CONFIGS:
+    for name in _CONFIG_PATHS:
         try:
             return Path(hub.hf_hub_download(repository, name))
         except Exception as error:  # noqa: BLE001 - the client raises many kinds

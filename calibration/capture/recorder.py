@@ -1,4 +1,4 @@
-"""Records a module's forward and backward pass as a `Trace`."""
+"""Record a module's forward and backward pass as a `ModuleTrace`."""
 
 # ruff: noqa: SLF001 - PyTorch has no public names for these
 
@@ -20,299 +20,325 @@ from typing_extensions import override
 from rehearsal.calibration.capture.blocks import find_blocks
 from rehearsal.calibration.capture.cuda_rules import CudaRules
 from rehearsal.calibration.capture.errors import CaptureError, DataDependentError
-from rehearsal.calibration.capture.job import Build, built, loss_of
-from rehearsal.calibration.capture.shapes import (
+from rehearsal.calibration.capture.shape_tensors import (
     ShapeOnly,
-    Shapes,
+    ShapeOnlyMode,
+    is_data_dependent,
     is_view,
-    reads_values,
-    shape_only,
-    tensors_in,
+    iter_tensors,
+    to_shape_only,
 )
-from rehearsal.calibration.capture.trace import Call, Operand, Parameter, Segment, Storage, Trace
-from rehearsal.models.captured.file import Precision
+from rehearsal.calibration.capture.trace import (
+    ModuleTrace,
+    TracedCall,
+    TracedOperand,
+    TracedParameter,
+    TracedStorage,
+    TraceSegment,
+)
+from rehearsal.calibration.capture.user_module import BuildFunction, call_build, compute_loss
+from rehearsal.models.captured.file_format import Precision
 
-Device = Literal["cuda", "cpu"]
-_OPTIONS = frozenset({"is_causal", "stride", "transposed", "groups", "output_mask"})
-_RANDOM = frozenset({"rand", "uniform_"})
+CaptureDevice = Literal["cuda", "cpu"]
+_RECORDED_OPTIONS = frozenset({"is_causal", "stride", "transposed", "groups", "output_mask"})
+_RANDOM_OPS = frozenset({"rand", "uniform_"})
 
 
 def build_without_data(
-    build: Build, batch_size: int, length: int | None = None
+    build: BuildFunction, batch_size: int, seq_len: int | None = None
 ) -> tuple[nn.Module, Any]:
     """Call `build` so that its large tensors take no memory."""
     try:
-        with torch.random.fork_rng(devices=[]), CudaRules().applied(), Shapes(is_building=True):
+        with (
+            torch.random.fork_rng(devices=[]),
+            CudaRules().activate(),
+            ShapeOnlyMode(is_building=True),
+        ):
             torch.manual_seed(0)
-            return built(build, batch_size, length)
+            return call_build(build, batch_size, seq_len)
     except CaptureError:
         raise
     except Exception as error:
         raise CaptureError(f"build raised {type(error).__name__}: {error}") from error
 
 
-def record(
+def record_trace(
     module: nn.Module,
     inputs: Any,
     precision: Precision = "bf16",
     *,
-    device: Device = "cuda",
+    device: CaptureDevice = "cuda",
     blocks: Collection[str] = (),
-) -> Trace:
-    """Trace one training pass. The module is left as it was.
+) -> ModuleTrace:
+    """Trace one forward and backward pass, leaving the module unchanged.
 
     Args:
-        module: with or without data.
-        inputs: tuple or dict of its arguments.
-        precision: `bf16` and `fp32` convert parameters and inputs; `autocast` runs
-            fp32 parameters under bf16 autocast.
-        device: whose kernels and autocast rules apply.
-        blocks: class names of the blocks; default: found by structure.
+        precision: `bf16` and `fp32` convert parameters and inputs; `autocast` runs fp32 parameters
+            under bf16 autocast.
+        device: Selects the kernels and autocast rules.
+        blocks: Class names of the blocks. By default they are detected.
 
     Raises:
-        CaptureError: the module raised, or a shape depends on data.
+        CaptureError: The module raised, or a shape depends on data.
     """
     dtype = torch.bfloat16 if precision == "bf16" else torch.float32
-    inputs = tree_map_only(torch.Tensor, partial(_example, dtype=dtype), inputs)
-    recorder = _Recorder()
+    inputs = tree_map_only(torch.Tensor, partial(_convert_input, dtype=dtype), inputs)
+    recorder = _TraceRecorder()
     with ExitStack() as stack:
         stack.enter_context(warnings.catch_warnings(action="ignore"))
         stack.enter_context(torch.random.fork_rng(devices=[]))
         stack.enter_context(torch.enable_grad())
-        stack.enter_context(_without_data(module, dtype))
-        recorder.watch(module, find_blocks(module, blocks), inputs, stack)
+        stack.enter_context(_parameters_without_data(module, dtype))
+        recorder.attach(module, find_blocks(module, blocks), inputs, stack)
         if device == "cuda":
-            stack.enter_context(CudaRules().applied())
+            stack.enter_context(CudaRules().activate())
         try:
             with recorder:
                 with torch.autocast("cpu", enabled=precision == "autocast"):
-                    loss, recorder.trace.has_own_loss = loss_of(module, inputs)
+                    loss, recorder.trace.has_own_loss = compute_loss(module, inputs)
                 recorder.backward(loss)
         except DataDependentError as error:
-            raise DataDependentError(error.operator, recorder.place) from error
+            raise DataDependentError(error.operator, recorder.location) from error
         except Exception as error:
-            kind = "" if isinstance(error, CaptureError) else f"{type(error).__name__}: "
-            raise CaptureError(f"{recorder.place}: {kind}{error}") from error
+            error_type = "" if isinstance(error, CaptureError) else f"{type(error).__name__}: "
+            raise CaptureError(f"{recorder.location}: {error_type}{error}") from error
         return recorder.finish()
 
 
-def _example(tensor: torch.Tensor, dtype: Any) -> torch.Tensor:
-    """An input. Only indices and masks keep their values."""
+def _convert_input(tensor: torch.Tensor, dtype: Any) -> torch.Tensor:
+    """Convert an input tensor. Only indices and masks keep their values."""
     dtype = dtype if tensor.is_floating_point() else tensor.dtype
     has_data = not isinstance(tensor, ShapeOnly) and not tensor.is_meta
     if has_data and not tensor.requires_grad and not tensor.is_complex():
-        is_whole = not tensor.is_floating_point() or tensor.equal(tensor.round())
-        if is_whole:
+        is_integral = not tensor.is_floating_point() or tensor.equal(tensor.round())
+        if is_integral:
             return tensor.to("cpu", dtype, copy=True)
-    return shape_only(tensor, dtype).requires_grad_(tensor.requires_grad)
+    return to_shape_only(tensor, dtype).requires_grad_(tensor.requires_grad)
 
 
 @contextmanager
-def _without_data(root: nn.Module, dtype: Any) -> Iterator[None]:
-    """Replace parameters and buffers by twins, which keeps tied weights tied."""
-    twins: dict[int, torch.Tensor] = {}
+def _parameters_without_data(root: nn.Module, dtype: Any) -> Iterator[None]:
+    """Temporarily replace parameters and buffers, keeping tied weights tied."""
+    replacements: dict[int, torch.Tensor] = {}
     originals = []
     for module in root.modules():
-        for table in (module._parameters, module._buffers):
-            originals.append((table, dict(table)))
-            for name, old in table.items():
-                if old is not None:
-                    if id(old) not in twins:
-                        is_parameter = table is module._parameters
-                        twins[id(old)] = _twin(old, dtype, is_parameter=is_parameter)
-                    table[name] = twins[id(old)]
+        for tensors in (module._parameters, module._buffers):
+            originals.append((tensors, dict(tensors)))
+            for name, tensor in tensors.items():
+                if tensor is not None:
+                    if id(tensor) not in replacements:
+                        is_parameter = tensors is module._parameters
+                        replacements[id(tensor)] = _make_replacement(
+                            tensor, dtype, is_parameter=is_parameter
+                        )
+                    tensors[name] = replacements[id(tensor)]
     try:
         yield
     finally:
-        for table, original in originals:
-            table.update(original)
+        for tensors, original in originals:
+            tensors.update(original)
 
 
-def _twin(old: torch.Tensor, dtype: Any, *, is_parameter: bool) -> torch.Tensor:
-    dtype = dtype if old.is_floating_point() else old.dtype
+def _make_replacement(tensor: torch.Tensor, dtype: Any, *, is_parameter: bool) -> torch.Tensor:
+    dtype = dtype if tensor.is_floating_point() else tensor.dtype
     if is_parameter:
-        return nn.Parameter(shape_only(old, dtype), old.requires_grad)
-    if isinstance(old, ShapeOnly) or old.is_meta:
-        return shape_only(old, dtype)
-    return old.detach().to("cpu", dtype, copy=True)
+        return nn.Parameter(to_shape_only(tensor, dtype), tensor.requires_grad)
+    if isinstance(tensor, ShapeOnly) or tensor.is_meta:
+        return to_shape_only(tensor, dtype)
+    return tensor.detach().to("cpu", dtype, copy=True)
 
 
 @cache
-def _described(op: Any) -> tuple[str, Any, tuple[tuple[int, str], ...]]:
-    """An operator's name and kind, and the positions of the options to keep."""
+def _describe_op(op: Any) -> tuple[str, Any, tuple[tuple[int, str], ...]]:
+    """Return an operator's name and kind, and the positions of recorded options."""
     name = op.overloadpacket.__name__
     kinds = {
         "view": is_view(op),
-        "dynamic": reads_values(op),
+        "dynamic": is_data_dependent(op),
         "pointwise": torch.Tag.pointwise in op.tags,
         "reduction": torch.Tag.reduction in op.tags,
     }
-    arguments = enumerate(each.name for each in op._schema.arguments)
+    arguments = enumerate(argument.name for argument in op._schema.arguments)
     has_options = "conv" in name or "attention" in name
     return (
         name if op.namespace in {"aten", "rehearsal"} else f"{op.namespace}::{name}",
-        next((kind for kind, holds in kinds.items() if holds), "other"),
-        tuple(each for each in arguments if has_options and each[1] in _OPTIONS),
+        next((kind for kind, applies in kinds.items() if applies), "other"),
+        tuple(
+            argument for argument in arguments if has_options and argument[1] in _RECORDED_OPTIONS
+        ),
     )
 
 
-class _Recorder(Shapes):
-    """Notes every call, and when each storage is allocated and freed."""
+class _TraceRecorder(ShapeOnlyMode):
+    """Records every call, and when each storage is allocated and freed."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.trace = Trace(segments=[Segment("")])
-        self._modules: list[tuple[str, str]] = []
-        self._depth = 0  # of nested blocks
-        self._live: dict[int, tuple[Storage, Any]] = {}
-        self._nodes: list[int] = []  # autograd's sequence numbers, ascending
-        self._owners: list[Call] = []  # the forward call of each
-        self._owner: Call | None = None  # of the node that is running
+        self.trace = ModuleTrace(segments=[TraceSegment("")])
+        self._module_stack: list[tuple[str, str]] = []
+        self._block_depth = 0
+        self._live_storages: dict[int, tuple[TracedStorage, Any]] = {}
+        self._sequence_numbers: list[int] = []  # autograd's sequence numbers, ascending
+        self._forward_calls: list[TracedCall] = []  # one per sequence number
+        self._current_forward_call: TracedCall | None = None  # set only in backward
 
     @property
-    def place(self) -> str:
-        """The module that is running."""
-        if self._owner is not None:
-            return f"backward of {self._owner.module or self.trace.name}"
-        path, kind = self._modules[-1] if self._modules else ("", self.trace.name)
-        return f"{path} ({kind})" if path else kind
+    def location(self) -> str:
+        """The running module, for error messages."""
+        if self._current_forward_call is not None:
+            return f"backward of {self._current_forward_call.module or self.trace.name}"
+        path, class_name = self._module_stack[-1] if self._module_stack else ("", self.trace.name)
+        return f"{path} ({class_name})" if path else class_name
 
-    def watch(
+    def attach(
         self, root: nn.Module, blocks: Collection[str], inputs: Any, stack: ExitStack
     ) -> None:
-        """Register the tensors that exist, and hooks that last as long as `stack`."""
+        """Register the existing tensors, and hooks that last as long as `stack`."""
         self.trace.name = type(root).__name__
         paths: dict[int, list[str]] = {}
         for name, parameter in root.named_parameters(remove_duplicate=False):
             paths.setdefault(id(parameter), []).append(name)
         for name, parameter in root.named_parameters():
-            self._storage(parameter, -1, "parameter").name = name
-            self.trace.parameters[name] = Parameter(
+            self._track_storage(parameter, -1, "parameter").name = name
+            self.trace.parameters[name] = TracedParameter(
                 tuple(parameter.shape), parameter.requires_grad, tuple(paths[id(parameter)])
             )
             if parameter.requires_grad:
-                parameter.register_post_accumulate_grad_hook(partial(self._ready, name))
+                parameter.register_post_accumulate_grad_hook(partial(self._on_gradient_ready, name))
         for buffer in root.buffers():
-            self._storage(buffer, -1, "buffer")
-        for tensor in tensors_in(tree_leaves(inputs)):
-            self._storage(tensor, -1, "input")
+            self._track_storage(buffer, -1, "buffer")
+        for tensor in iter_tensors(tree_leaves(inputs)):
+            self._track_storage(tensor, -1, "input")
         for path, module in root.named_modules():
-            enter = partial(self._enter, path, path in blocks)
-            leave = partial(self._leave, path in blocks)
+            enter = partial(self._on_module_enter, path, path in blocks)
+            leave = partial(self._on_module_exit, path in blocks)
             stack.enter_context(module.register_forward_pre_hook(enter, prepend=True))
             stack.enter_context(module.register_forward_hook(leave))
 
     def backward(self, loss: torch.Tensor) -> None:
-        """Run backward; `Tensor.backward` would leave `CudaRules` for recomputation."""
+        """Run backward; `ParameterShape.backward` would leave `CudaRules` for recomputation."""
         gradient = torch.ones_like(loss)
-        self.trace.num_forward = len(self.trace.calls)
-        self._owner = self.trace.calls[-1]
+        self.trace.num_forward_calls = len(self.trace.calls)
+        self._current_forward_call = self.trace.calls[-1]
         torch.autograd.graph._engine_run_backward(
             (loss,), (gradient,), False, False, (), allow_unreachable=True, accumulate_grad=True
         )
 
-    def finish(self) -> Trace:
-        """The trace; what is freed from now on is not noted."""
-        self._live.clear()
+    def finish(self) -> ModuleTrace:
+        """Return the trace, and stop recording frees."""
+        self._live_storages.clear()
         return self.trace
 
-    def _enter(self, path: str, is_block: bool, module: nn.Module, _: Any) -> None:
-        if self._owner is None:
-            self._modules.append((path, type(module).__name__))
-            if is_block and not self._depth:
-                self.trace.segments.append(Segment(path))
-            self._depth += is_block
+    def _on_module_enter(self, path: str, is_block: bool, module: nn.Module, _: Any) -> None:
+        if self._current_forward_call is None:
+            self._module_stack.append((path, type(module).__name__))
+            if is_block and not self._block_depth:
+                self.trace.segments.append(TraceSegment(path))
+            self._block_depth += is_block
 
-    def _leave(self, is_block: bool, *_: Any) -> None:
-        if self._owner is None:
-            self._modules.pop()
-            self._depth -= is_block
-            if is_block and not self._depth:
-                self.trace.segments.append(Segment(""))
+    def _on_module_exit(self, is_block: bool, *_: Any) -> None:
+        if self._current_forward_call is None:
+            self._module_stack.pop()
+            self._block_depth -= is_block
+            if is_block and not self._block_depth:
+                self.trace.segments.append(TraceSegment(""))
 
-    def _ready(self, name: str, parameter: nn.Parameter) -> None:
-        self.trace.ready[name] = len(self.trace.calls)
-        gradient = self._storage(parameter.grad, len(self.trace.calls) - 1)
+    def _on_gradient_ready(self, name: str, parameter: nn.Parameter) -> None:
+        self.trace.gradient_ready_at[name] = len(self.trace.calls)
+        gradient = self._track_storage(parameter.grad, len(self.trace.calls) - 1)
         gradient.origin, gradient.name = "gradient", name
 
-    def _storage(self, tensor: torch.Tensor, born: int, origin: Any = "call") -> Storage:
-        memory = tensor.untyped_storage()
-        key = memory._cdata
-        if key not in self._live:
+    def _track_storage(
+        self, tensor: torch.Tensor, allocated_at: int, origin: Any = "call"
+    ) -> TracedStorage:
+        untyped_storage = tensor.untyped_storage()
+        key = untyped_storage._cdata
+        if key not in self._live_storages:
             shape, dtype = tuple(tensor.shape), _dtype_name(tensor.dtype)
-            storage = Storage(shape, dtype, memory.nbytes(), born, origin=origin)
+            storage = TracedStorage(
+                shape, dtype, untyped_storage.nbytes(), allocated_at, origin=origin
+            )
             self.trace.storages.append(storage)
-            self._live[key] = storage, weakref.ref(memory, partial(self._free, key))
-        return self._live[key][0]
+            self._live_storages[key] = (
+                storage,
+                weakref.ref(untyped_storage, partial(self._on_storage_freed, key)),
+            )
+        return self._live_storages[key][0]
 
-    def _free(self, key: int, _: Any) -> None:
-        self._live.pop(key)[0].died = len(self.trace.calls)
+    def _on_storage_freed(self, key: int, _: Any) -> None:
+        self._live_storages.pop(key)[0].freed_at = len(self.trace.calls)
 
-    def _operands(self, values: Any) -> tuple[Operand, ...]:
-        born = len(self.trace.calls)
+    def _operands(self, values: Any) -> tuple[TracedOperand, ...]:
+        allocated_at = len(self.trace.calls)
         return tuple(
-            Operand(
-                self._storage(tensor, born),
+            TracedOperand(
+                self._track_storage(tensor, allocated_at),
                 tuple(tensor.shape),
                 _dtype_name(tensor.dtype),
-                _repeated(tensor.stride()),
+                _broadcast_dims(tensor.stride()),
                 tensor.requires_grad,
             )
-            for tensor in tensors_in(values)
+            for tensor in iter_tensors(values)
         )
 
     @override
     def run(self, op: Any, args: Any, kwargs: dict[str, Any]) -> Any:
-        """Run an operator and note it."""
+        """Run an operator and record it."""
         if _has_sparse_gradient(op, args):
             raise CaptureError("sparse gradients are not supported; set sparse=False")
         result = super().run(op, args, kwargs)
-        name, kind, options = _described(op)
-        if name in _RANDOM and not isinstance(result, ShapeOnly) and result.numel() == 1:
+        name, kind, options = _describe_op(op)
+        if name in _RANDOM_OPS and not isinstance(result, ShapeOnly) and result.numel() == 1:
             result.fill_(1.0)  # LayerDrop then keeps every layer
-        node = torch.autograd._get_sequence_nr() - 1
-        is_new_node = not self._nodes or node > self._nodes[-1]
-        if kind == "view" and (self._owner is not None or not is_new_node):
+        sequence_number = torch.autograd._get_sequence_nr() - 1
+        is_new_node = not self._sequence_numbers or sequence_number > self._sequence_numbers[-1]
+        if kind == "view" and (self._current_forward_call is not None or not is_new_node):
             return result
-        owner = self._running_node()
-        call = Call(
+        forward_call = self._find_forward_call()
+        call = TracedCall(
             name,
             self._operands((args, [*kwargs.values()])),
             self._operands(result),
-            owner.module if owner else self._modules[-1][0] if self._modules else "",
-            owner.segment if owner else len(self.trace.segments) - 1,
-            owner,
+            forward_call.module
+            if forward_call
+            else self._module_stack[-1][0]
+            if self._module_stack
+            else "",
+            forward_call.segment if forward_call else len(self.trace.segments) - 1,
+            forward_call,
             kind,
-            {key: args[place] for place, key in options if place < len(args)},
+            {key: args[position] for position, key in options if position < len(args)},
         )
         self.trace.calls.append(call)
         if name == "_to_copy" and call.inputs[0].storage.origin == "parameter":
             call.outputs[0].storage.name = call.inputs[0].storage.name
-        if owner is not None and torch.is_grad_enabled():
+        if forward_call is not None and torch.is_grad_enabled():
             self.trace.recomputes = True
-        if owner is None and is_new_node:
-            self._nodes.append(node)
-            self._owners.append(call)
+        if forward_call is None and is_new_node:
+            self._sequence_numbers.append(sequence_number)
+            self._forward_calls.append(call)
         return result
 
-    def _running_node(self) -> Call | None:
-        """The forward call whose backward is running; None in forward."""
-        node = self._owner and torch._C._current_autograd_node()
+    def _find_forward_call(self) -> TracedCall | None:
+        """Return the forward call whose backward is running; None in forward."""
+        node = self._current_forward_call and torch._C._current_autograd_node()
         # AccumulateGrad and the nodes of a reentrant checkpoint are newer than all.
-        if node and node._sequence_nr() <= self._nodes[-1]:
-            self._owner = self._owners[bisect_right(self._nodes, node._sequence_nr()) - 1]
-        return self._owner
+        if node and node._sequence_nr() <= self._sequence_numbers[-1]:
+            self._current_forward_call = self._forward_calls[
+                bisect_right(self._sequence_numbers, node._sequence_nr()) - 1
+            ]
+        return self._current_forward_call
 
 
 def _has_sparse_gradient(op: Any, args: Any) -> bool:
-    position = _sparse_position(op)
-    is_trained = position is not None and args[0].requires_grad
-    return bool(is_trained and position < len(args) and args[position])  # type: ignore[operator]
+    position = _sparse_argument_position(op)
+    is_trainable = position is not None and args[0].requires_grad
+    return bool(is_trainable and position < len(args) and args[position])  # type: ignore[operator]
 
 
 @cache
-def _sparse_position(op: Any) -> int | None:
-    names = [each.name for each in op._schema.arguments]
+def _sparse_argument_position(op: Any) -> int | None:
+    names = [argument.name for argument in op._schema.arguments]
     return names.index("sparse") if "sparse" in names else None
 
 
@@ -322,5 +348,5 @@ def _dtype_name(dtype: Any) -> str:
 
 
 @cache
-def _repeated(stride: tuple[int, ...]) -> tuple[int, ...]:
-    return tuple(place for place, step in enumerate(stride) if not step)
+def _broadcast_dims(stride: tuple[int, ...]) -> tuple[int, ...]:
+    return tuple(dim for dim, dim_stride in enumerate(stride) if not dim_stride)

@@ -1,4 +1,4 @@
-"""How each dimension grows, from traces at a second batch size and a second length.
+"""Infer how each dimension scales, from traces at other batch sizes and lengths.
 
 Calls are paired by module and operator. A dimension is taken to be affine in the batch
 size times affine in the sequence length, or quadratic where it quadruples. Where a
@@ -13,161 +13,188 @@ from functools import lru_cache
 from math import prod
 
 from rehearsal.calibration.capture.errors import DataDependentError
-from rehearsal.calibration.capture.trace import Call, Operand, Storage, Trace
-from rehearsal.models.captured.sizes import BATCH, LENGTH, ONE, Size, product
+from rehearsal.calibration.capture.trace import (
+    ModuleTrace,
+    TracedCall,
+    TracedOperand,
+    TracedStorage,
+)
+from rehearsal.models.captured.symbolic_size import BATCH, LENGTH, ONE, SymbolicSize, size_product
 
 
-class Axis:
-    """A second trace, paired with the first.
+class ScalingAxis:
+    """A second trace at another size, paired with the first call by call.
 
     Args:
-        first: trace at the captured size.
-        second: trace at another.
         variable: `BATCH` or `LENGTH`.
-        sizes: the variable's value in each.
+        sizes: The variable's value in each trace.
     """
 
-    def __init__(self, first: Trace, second: Trace, variable: Size, sizes: tuple[int, int]) -> None:
-        self.line = variable, *sizes
-        self.proportion = variable * (1 / sizes[0])
-        self.calls: dict[Call, Call] = {}
-        self.storages = dict(zip(_inputs(first), _inputs(second), strict=False))
-        others = _by_place(second)
-        for place, calls in _by_place(first).items():
-            if len(calls) == len(others[place]):
-                self.calls.update(zip(calls, others[place], strict=True))
-        for call, other in self.calls.items():
-            for one, two in zip(_operands(call), _operands(other), strict=True):
-                if len(one.storage.shape) == len(two.storage.shape):
-                    self.storages.setdefault(one.storage, two.storage)
+    def __init__(
+        self,
+        first: ModuleTrace,
+        second: ModuleTrace,
+        variable: SymbolicSize,
+        sizes: tuple[int, int],
+    ) -> None:
+        self.points = variable, *sizes
+        self.relative_size = variable * (1 / sizes[0])
+        self.calls: dict[TracedCall, TracedCall] = {}
+        self.storages = dict(zip(_input_storages(first), _input_storages(second), strict=False))
+        second_calls = _group_by_call_site(second)
+        for call_site, calls in _group_by_call_site(first).items():
+            if len(calls) == len(second_calls[call_site]):
+                self.calls.update(zip(calls, second_calls[call_site], strict=True))
+        for call, second_call in self.calls.items():
+            for first_operand, second_operand in zip(
+                _operands(call), _operands(second_call), strict=True
+            ):
+                if len(first_operand.storage.shape) == len(second_operand.storage.shape):
+                    self.storages.setdefault(first_operand.storage, second_operand.storage)
 
 
-class Scaling:
+class TraceScaling:
     """Sizes of a trace's tensors as functions of batch size and sequence length.
 
     Raises:
         DataDependentError: a shape follows the values of the example inputs.
     """
 
-    def __init__(self, trace: Trace, batch: Axis, length: Axis | None) -> None:
-        self._axes = (batch, length) if length else (batch,)
-        shapes = (each.shape for each in trace.parameters.values())
-        self._weights = {tuple(sorted(shape)) for shape in shapes}
-        for call, other in batch.calls.items():
+    def __init__(
+        self, trace: ModuleTrace, batch_scaling: ScalingAxis, length_scaling: ScalingAxis | None
+    ) -> None:
+        self._axes = (batch_scaling, length_scaling) if length_scaling else (batch_scaling,)
+        shapes = (parameter.shape for parameter in trace.parameters.values())
+        self._weight_shapes = {tuple(sorted(shape)) for shape in shapes}
+        for call, second_call in batch_scaling.calls.items():
             if call.kind == "dynamic":
-                _check_regular(call, other)
+                _check_shape_is_predictable(call, second_call)
         unpaired = [
-            [c for c in trace.calls if c.kind != "view" and c not in axis.calls]
+            [call for call in trace.calls if call.kind != "view" and call not in axis.calls]
             for axis in self._axes
         ]
-        self.looping = list(
+        self.looping_modules = list(
             dict.fromkeys(
                 call.module
                 for calls in unpaired
                 for call in calls
-                if any("float" in each.dtype for each in call.outputs)
+                if any("float" in operand.dtype for operand in call.outputs)
             )
         )
         self.has_length_branches = any(
             "attention" in call.op for calls in unpaired[1:] for call in calls
         )
 
-    def count(self, call: Call) -> Size:
-        """How often a call runs [1]."""
-        return product(a.proportion for a in self._axes if call not in a.calls)
+    def call_count(self, call: TracedCall) -> SymbolicSize:
+        """Return how often a call runs."""
+        return size_product(axis.relative_size for axis in self._axes if call not in axis.calls)
 
-    def shapes(self, call: Call) -> list[tuple[Size, ...]]:
-        """Shapes of a call's inputs, then of its outputs."""
-        twins = [_operands(axis.calls.get(call, call)) for axis in self._axes]
-        lines = tuple(axis.line for axis in self._axes)
+    def operand_shapes(self, call: TracedCall) -> list[tuple[SymbolicSize, ...]]:
+        """Return the shapes of a call's inputs, followed by those of its outputs."""
+        counterparts = [_operands(axis.calls.get(call, call)) for axis in self._axes]
+        axis_points = tuple(axis.points for axis in self._axes)
         return [
-            _shape(lines, tuple(each.shape for each in same))
-            for same in zip(_operands(call), *twins, strict=True)
+            _infer_shape(axis_points, tuple(operand.shape for operand in paired_operands))
+            for paired_operands in zip(_operands(call), *counterparts, strict=True)
         ]
 
-    def shape(self, storage: Storage) -> tuple[Size, ...]:
-        """Shape of the tensor that allocated a storage."""
-        twins = (axis.storages.get(storage, storage) for axis in self._axes)
-        lines = tuple(axis.line for axis in self._axes)
-        return _shape(lines, (storage.shape, *(each.shape for each in twins)))
+    def storage_shape(self, storage: TracedStorage) -> tuple[SymbolicSize, ...]:
+        """Return the shape of the tensor that allocated a storage."""
+        counterparts = (axis.storages.get(storage, storage) for axis in self._axes)
+        axis_points = tuple(axis.points for axis in self._axes)
+        return _infer_shape(
+            axis_points, (storage.shape, *(counterpart.shape for counterpart in counterparts))
+        )
 
-    def size(self, storage: Storage) -> Size:
-        """Bytes of a storage [B]."""
-        size = _bytes(self.shape(storage), storage.size / (prod(storage.shape) or 1))
+    def storage_bytes(self, storage: TracedStorage) -> SymbolicSize:
+        """Return the bytes of a storage."""
+        size = _shape_bytes(
+            self.storage_shape(storage), storage.num_bytes / (prod(storage.shape) or 1)
+        )
         for axis in self._axes:
             if storage not in axis.storages and not self._is_weight_sized(storage):
-                size = size * axis.proportion
+                size = size * axis.relative_size
         return size
 
-    def is_weight_gradient(self, storage: Storage) -> bool:
-        """Whether a storage of the backward pass is a weight's gradient."""
-        return self._is_weight_sized(storage) and self.size(storage).is_constant
+    def is_weight_gradient(self, storage: TracedStorage) -> bool:
+        """Return whether a storage of the backward pass is a weight gradient."""
+        return self._is_weight_sized(storage) and self.storage_bytes(storage).is_constant
 
-    def _is_weight_sized(self, storage: Storage) -> bool:
+    def _is_weight_sized(self, storage: TracedStorage) -> bool:
         is_state = storage.origin in {"buffer", "parameter", "gradient"}
-        return is_state or tuple(sorted(storage.shape)) in self._weights
+        return is_state or tuple(sorted(storage.shape)) in self._weight_shapes
 
 
-def _operands(call: Call) -> tuple[Operand, ...]:
+def _operands(call: TracedCall) -> tuple[TracedOperand, ...]:
     return call.inputs + call.outputs
 
 
-def _inputs(trace: Trace) -> list[Storage]:
-    return [each for each in trace.storages if each.origin == "input"]
+def _input_storages(trace: ModuleTrace) -> list[TracedStorage]:
+    return [storage for storage in trace.storages if storage.origin == "input"]
 
 
-def _by_place(trace: Trace) -> dict[object, list[Call]]:
-    calls: dict[object, list[Call]] = defaultdict(list)
+def _group_by_call_site(trace: ModuleTrace) -> dict[object, list[TracedCall]]:
+    calls: dict[object, list[TracedCall]] = defaultdict(list)
     for call in trace.calls:
-        ranks = tuple(len(each.shape) for each in _operands(call))
-        calls[call.module, call.op, call.forward is None, ranks].append(call)
+        num_dims = tuple(len(operand.shape) for operand in _operands(call))
+        calls[call.module, call.op, call.forward_call is None, num_dims].append(call)
     return calls
 
 
-def _check_regular(call: Call, doubled: Call) -> None:
+def _check_shape_is_predictable(call: TracedCall, doubled: TracedCall) -> None:
     """Raise unless a value-dependent shape is constant or follows the batch size."""
-    is_masked = any(each.dtype == "bool" for each in call.inputs)
+    is_masked = any(operand.dtype == "bool" for operand in call.inputs)
     if call.op == "index" and not is_masked:
         return
-    for one, two in zip(call.outputs, doubled.outputs, strict=True):
-        if prod(two.shape) not in {prod(one.shape) * each for each in (1, 2, 4)}:
+    for first_operand, second_operand in zip(call.outputs, doubled.outputs, strict=True):
+        if prod(second_operand.shape) not in {
+            prod(first_operand.shape) * factor for factor in (1, 2, 4)
+        }:
             raise DataDependentError(call.op, call.module or "the top-level module")
 
 
-_Line = tuple[Size, int, int]
+_AxisPoints = tuple[SymbolicSize, int, int]
 
 
 @lru_cache(maxsize=4096)
-def _shape(lines: tuple[_Line, ...], shapes: tuple[tuple[int, ...], ...]) -> tuple[Size, ...]:
+def _infer_shape(
+    axis_points: tuple[_AxisPoints, ...], shapes: tuple[tuple[int, ...], ...]
+) -> tuple[SymbolicSize, ...]:
     return tuple(
-        product(_growth(line, first, n) for line, n in zip(lines, others, strict=True)) * first
-        for first, *others in zip(*shapes, strict=True)
+        size_product(
+            _relative_growth(points, first, second)
+            for points, second in zip(axis_points, other_dims, strict=True)
+        )
+        * first
+        for first, *other_dims in zip(*shapes, strict=True)
     )
 
 
-def _growth(line: _Line, first: int, second: int) -> Size:
-    """A dimension over its value in the first trace."""
-    variable, one, two = line
-    if first in {second, 0}:
+def _relative_growth(points: _AxisPoints, first_dim: int, second_dim: int) -> SymbolicSize:
+    """Return a dimension divided by its value in the first trace."""
+    variable, first_size, second_size = points
+    if first_dim in {second_dim, 0}:
         return ONE
-    if second * one == first * two:
-        return variable * (1 / one)
-    if second * one**2 == first * two**2:
-        return variable * variable * (1 / one**2)
-    slope = (second - first) / (two - one)
-    return (variable * slope + ONE * (first - slope * one)) * (1 / first)
+    if second_dim * first_size == first_dim * second_size:
+        return variable * (1 / first_size)
+    if second_dim * first_size**2 == first_dim * second_size**2:
+        return variable * variable * (1 / first_size**2)
+    slope = (second_dim - first_dim) / (second_size - first_size)
+    return (variable * slope + ONE * (first_dim - slope * first_size)) * (1 / first_dim)
 
 
 @lru_cache(maxsize=4096)
-def _bytes(shape: tuple[Size, ...], element: float) -> Size:
-    return product(shape) * element
+def _shape_bytes(shape: tuple[SymbolicSize, ...], dtype_bytes: float) -> SymbolicSize:
+    return size_product(shape) * dtype_bytes
 
 
-def batch_axis(first: Trace, second: Trace, batch_size: int) -> Axis:
-    """Pairing with a trace at twice the batch size."""
-    return Axis(first, second, BATCH, (batch_size, 2 * batch_size))
+def pair_batch_axis(first: ModuleTrace, second: ModuleTrace, batch_size: int) -> ScalingAxis:
+    """Pair a trace with one at twice the batch size."""
+    return ScalingAxis(first, second, BATCH, (batch_size, 2 * batch_size))
 
 
-def length_axis(first: Trace, second: Trace, lengths: tuple[int, int]) -> Axis:
-    """Pairing with a trace at another sequence length."""
-    return Axis(first, second, LENGTH, lengths)
+def pair_length_axis(
+    first: ModuleTrace, second: ModuleTrace, lengths: tuple[int, int]
+) -> ScalingAxis:
+    """Pair a trace with one at another sequence length."""
+    return ScalingAxis(first, second, LENGTH, lengths)

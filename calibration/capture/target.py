@@ -1,4 +1,4 @@
-"""`FILE.py:FUNCTION`, by which a command names a `build` function."""
+"""Parse the `FILE.py:FUNCTION` argument that names a `build` function."""
 
 from __future__ import annotations
 
@@ -6,6 +6,6 @@ from pathlib import Path
 
 
 def split_target(target: str) -> tuple[Path, str]:
-    """The file and the function; that is `build` if the target names none."""
+    """Return the file and the function name, which defaults to `build`."""
     file, _, name = target.rpartition(":") if ".py:" in target else (target, "", "")
     return Path(file), name or "build"

@@ -1,4 +1,4 @@
-"""What one forward and backward pass did: calls, and the lifetimes of storages."""
+"""The record of one forward and backward pass: calls and storage lifetimes."""
 
 from __future__ import annotations
 
@@ -8,87 +8,67 @@ from typing import Any, Literal, NamedTuple
 
 
 @dataclass(slots=True, eq=False)
-class Storage:
+class TracedStorage:
     """One allocation, which views share.
 
     Fields:
-        shape, dtype: of the tensor that allocated it.
-        size: [B].
-        born: index of the call that allocated it; -1 if it was there before.
-        died: index of the first call that ran without it; None if it was never freed.
-        origin: where it comes from.
-        name: of the parameter that it is, is a cast of, or the gradient of.
+        shape, dtype: Those of the tensor that allocated it.
+        allocated_at: Index of the allocating call; -1 if it existed before.
+        freed_at: Index of the first call after it was freed; None if it never was.
+        name: The parameter that it holds, or whose cast or gradient it holds.
     """
 
     shape: tuple[int, ...]
     dtype: str
-    size: int
-    born: int
-    died: int | None = None
+    num_bytes: int
+    allocated_at: int
+    freed_at: int | None = None
     origin: Literal["call", "input", "buffer", "parameter", "gradient"] = "call"
     name: str = ""
 
 
-class Operand(NamedTuple):
-    """A tensor that a call read or wrote.
+class TracedOperand(NamedTuple):
+    """A view of a storage that a call read or wrote."""
 
-    Fields:
-        storage: that it is a view of.
-        shape, dtype: of the view.
-        repeated: dimensions along which it is broadcast (stride 0).
-        requires_grad: as autograd has it.
-    """
-
-    storage: Storage
+    storage: TracedStorage
     shape: tuple[int, ...]
     dtype: str
-    repeated: tuple[int, ...]
+    broadcast_dims: tuple[int, ...]
     requires_grad: bool
 
 
 @dataclass(slots=True, eq=False)
-class Call:
+class TracedCall:
     """One dispatched operator.
 
     Fields:
-        op: its name, such as `addmm`; with the namespace unless that is `aten`.
-        inputs, outputs: its tensors.
-        module: path of the innermost module; in backward, that of the forward call.
-        segment: index of its `Segment`.
-        forward: in backward, the call whose gradient it computes; else None.
-        kind: `view` launches no kernel; `pointwise` and `reduction` are PyTorch's tags;
-            `dynamic` has an output shape that depends on values.
-        options: arguments that change its cost, such as `is_causal`.
+        op: Such as `addmm`, with its namespace unless that is `aten`.
+        module: Path of the innermost module; in backward, that of the forward call.
+        segment: Index into `ModuleTrace.segments`.
+        forward_call: In backward, the call whose gradient this computes; else None.
+        kind: `view` launches no kernel. `pointwise` and `reduction` are PyTorch's tags. `dynamic`
+            has a data-dependent output shape.
+        options: Arguments that change the cost, such as `is_causal`.
     """
 
     op: str
-    inputs: tuple[Operand, ...]
-    outputs: tuple[Operand, ...]
+    inputs: tuple[TracedOperand, ...]
+    outputs: tuple[TracedOperand, ...]
     module: str
     segment: int
-    forward: Call | None
+    forward_call: TracedCall | None
     kind: Literal["view", "pointwise", "reduction", "dynamic", "other"]
     options: dict[str, Any]
 
 
-class Segment(NamedTuple):
-    """One call of a block, or what runs before, between or after blocks.
-
-    Fields:
-        path: of the block; empty outside blocks.
-    """
+class TraceSegment(NamedTuple):
+    """One call of the block at `path`, or code outside blocks if `path` is empty."""
 
     path: str
 
 
-class Parameter(NamedTuple):
-    """A parameter.
-
-    Fields:
-        shape: [1].
-        requires_grad: as the module has it.
-        paths: all its names; several if it is tied.
-    """
+class TracedParameter(NamedTuple):
+    """A parameter, with several `paths` if it is tied."""
 
     shape: tuple[int, ...]
     requires_grad: bool
@@ -96,55 +76,53 @@ class Parameter(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class Trace:
-    """A forward and a backward pass.
+class ModuleTrace:
+    """The calls and storages of a forward and a backward pass.
 
     Fields:
-        calls: in the order in which they ran.
-        num_forward: how many of them belong to the forward pass [1].
-        storages: in the order in which they were first seen.
-        segments: in forward order.
-        parameters: by first name.
-        ready: number of calls after which each gradient was accumulated, in order.
-        has_own_loss: whether the module returned its loss.
-        recomputes: whether backward ran parts of forward again.
-        name: the module's class.
+        parameters: Keyed by their first path.
+        gradient_ready_at: Number of calls after which each gradient was accumulated, in that order.
+        has_own_loss: Whether the module returned its loss.
+        recomputes: Whether backward ran parts of forward again.
+        name: The module's class name.
     """
 
-    calls: list[Call] = field(default_factory=list)
-    num_forward: int = 0
-    storages: list[Storage] = field(default_factory=list)
-    segments: list[Segment] = field(default_factory=list)
-    parameters: dict[str, Parameter] = field(default_factory=dict)
-    ready: dict[str, int] = field(default_factory=dict)
+    calls: list[TracedCall] = field(default_factory=list)
+    num_forward_calls: int = 0
+    storages: list[TracedStorage] = field(default_factory=list)
+    segments: list[TraceSegment] = field(default_factory=list)
+    parameters: dict[str, TracedParameter] = field(default_factory=dict)
+    gradient_ready_at: dict[str, int] = field(default_factory=dict)
     has_own_loss: bool = True
     recomputes: bool = False
     name: str = ""
 
-    def is_saved(self, storage: Storage) -> bool:
-        """Whether a storage is an activation or input that backward starts with."""
-        is_alive = storage.died is None or storage.died > self.num_forward
-        is_made = storage.origin in {"call", "input"} and storage.born < self.num_forward
-        return is_alive and is_made
+    def is_saved(self, storage: TracedStorage) -> bool:
+        """Return whether a storage is an activation or input saved for backward."""
+        is_alive = storage.freed_at is None or storage.freed_at > self.num_forward_calls
+        is_from_forward = (
+            storage.origin in {"call", "input"} and storage.allocated_at < self.num_forward_calls
+        )
+        return is_alive and is_from_forward
 
-    def saver(self, storage: Storage) -> Call:
-        """The first forward call that saves a storage: its backward frees it."""
-        if storage.died is None:
-            return self.calls[max(storage.born, 0)]
-        last = self.calls[storage.died - 1]
-        return last.forward or last
+    def saving_call(self, storage: TracedStorage) -> TracedCall:
+        """Return the forward call that saves a storage, whose backward frees it."""
+        if storage.freed_at is None:
+            return self.calls[max(storage.allocated_at, 0)]
+        last_call = self.calls[storage.freed_at - 1]
+        return last_call.forward_call or last_call
 
     def saved_bytes(self) -> list[int]:
-        """Bytes that each segment saves for backward [B]."""
+        """Return the bytes that each segment saves for backward."""
         saved = [0] * len(self.segments)
         for storage in filter(self.is_saved, self.storages):
-            saved[self.saver(storage).segment] += storage.size
+            saved[self.saving_call(storage).segment] += storage.num_bytes
         return saved
 
     def peak_bytes(self) -> int:
-        """Most bytes alive at once, parameters and gradients included [B]."""
-        changes = [0] * (len(self.calls) + 1)
+        """Return the peak of live bytes, including parameters and gradients."""
+        deltas = [0] * (len(self.calls) + 1)
         for storage in self.storages:
-            changes[max(storage.born, 0)] += storage.size
-            changes[-1 if storage.died is None else storage.died] -= storage.size
-        return max(accumulate(changes))
+            deltas[max(storage.allocated_at, 0)] += storage.num_bytes
+            deltas[-1 if storage.freed_at is None else storage.freed_at] -= storage.num_bytes
+        return max(accumulate(deltas))

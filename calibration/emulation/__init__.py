@@ -1,5 +1,5 @@
-"""A cluster's network emulated on one machine, with real processes and real TCP.
+"""Emulate a cluster network on one machine, with real processes and real TCP.
 
-Every host and switch of a graph is a network namespace, every cable a pair of virtual
-interfaces whose two directions are shaped to the cable's bandwidth. No root is needed.
+Every host and switch is a network namespace. Every cable is a veth pair, shaped to the cable's
+bandwidth in both directions. Root is not required.
 """

@@ -1,9 +1,8 @@
-"""Show an emulated network: random flows on four graphs, predicted and measured.
+"""Compare predicted and measured times of random flows on four topologies.
 
     python -m rehearsal.calibration.emulation --bandwidth '100 Mbit/s' --seed 1 --unplug
 
-Only a cable between two hosts is measured beforehand; every prediction is made before
-the flows run.
+Only a single link between two hosts is calibrated. Every prediction is made before its flows run.
 """
 
 from __future__ import annotations
@@ -16,14 +15,18 @@ from typing import Literal, NamedTuple
 import click
 
 from rehearsal.calibration.emulation.errors import EmulationError
-from rehearsal.calibration.emulation.exchange import Flow, exchange
 from rehearsal.calibration.emulation.network import EmulatedNetwork
-from rehearsal.calibration.emulation.prediction import Constants, measure_constants, predict
-from rehearsal.calibration.emulation.shape import Shape
+from rehearsal.calibration.emulation.prediction import (
+    LinkParams,
+    measure_link_params,
+    predict_flow_times,
+)
+from rehearsal.calibration.emulation.traffic import Flow, run_flows
+from rehearsal.calibration.emulation.traffic_shaping import TrafficShaping
 from rehearsal.calibration.program import run_program
 from rehearsal.calibration.scoring.statistics import summarize
-from rehearsal.topologies.graphs.families import build
-from rehearsal.topologies.graphs.wiring import Wiring
+from rehearsal.topologies.graphs.families import build_topology
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from rehearsal.topologies.units import (
     BytesPerSecond,
     Seconds,
@@ -32,20 +35,20 @@ from rehearsal.topologies.units import (
     parse_quantity,
 )
 
-_GRAPHS = (
+_TOPOLOGIES = (
     ("ring", {"hosts": 6}),
     ("wheel", {"hosts": 7}),
     ("random", {"hosts": 8, "probability": 0.35, "seed": 3}),
     ("star", {"hosts": 5}),
 )
-_LONGEST: Seconds = 0.25  # of a flow alone
+_MAX_FLOW_TIME: Seconds = 0.25  # without contention
 
 
-class _Row(NamedTuple):
-    """One flow: where it ran, and its times [s]."""
+class _FlowTiming(NamedTuple):
+    """The uncontended, predicted and measured times of one flow [s]."""
 
     name: str
-    alone: Seconds
+    uncontended: Seconds
     predicted: Seconds
     measured: Seconds
 
@@ -56,13 +59,13 @@ class _Row(NamedTuple):
 
     @property
     def is_contended(self) -> bool:
-        """Whether sharing links lengthens it by more than a twentieth."""
-        return self.predicted > 1.05 * self.alone
+        """Whether link sharing slows the flow by more than 5 %."""
+        return self.predicted > 1.05 * self.uncontended
 
 
-def main(words: list[str] | None = None) -> int:
+def main(arguments: list[str] | None = None) -> int:
     """Print the table and return the exit code."""
-    return run_program(_demonstrate, words)
+    return run_program(_demo_command, arguments)
 
 
 @click.command("emulation")
@@ -71,7 +74,7 @@ def main(words: list[str] | None = None) -> int:
 @click.option("--rounds", type=int, default=3, help="Number of rounds per topology.")
 @click.option("--queueing", type=click.Choice(["fair", "first-come"]), default="fair")
 @click.option("--unplug", is_flag=True, help="Finish by disconnecting one link of each topology.")
-def _demonstrate(
+def _demo_command(
     rate: str, seed: int, rounds: int, queueing: Literal["fair", "first-come"], unplug: bool
 ) -> None:
     """Predict and measure random flows on four emulated topologies."""
@@ -79,80 +82,86 @@ def _demonstrate(
         bandwidth = parse_quantity(rate, "B/s")
     except UnitError as error:
         raise click.BadParameter(str(error), param_hint="--bandwidth") from None
-    shape = Shape(queueing=queueing)
-    constants = measure_constants(bandwidth, shape)
-    _say(f"seed {seed}, {shape}")
-    _say(
-        f"two hosts: {format_quantity(constants.share * bandwidth, 'B/s', 4)} payload"
-        f" throughput, {constants.share / shape.payload_share:.4f} of the shaped rate"
+    shaping = TrafficShaping(queueing=queueing)
+    link_params = measure_link_params(bandwidth, shaping)
+    _print_line(f"seed {seed}, {shaping}")
+    _print_line(
+        f"two hosts: {format_quantity(link_params.efficiency * bandwidth, 'B/s', 4)} payload"
+        f" throughput, {link_params.efficiency / shaping.payload_fraction:.4f} of the shaped rate"
     )
     rng = Random(seed)  # noqa: S311 - no secrets
-    _show(bandwidth, shape, constants, rng, rounds)
+    _compare_random_flows(bandwidth, shaping, link_params, rng, rounds)
     if unplug:
-        _show_unplugged(bandwidth)
+        _demo_link_failures(bandwidth)
 
 
-def _show(
-    bandwidth: BytesPerSecond, shape: Shape, constants: Constants, rng: Random, rounds: int
+def _compare_random_flows(
+    bandwidth: BytesPerSecond,
+    shaping: TrafficShaping,
+    link_params: LinkParams,
+    rng: Random,
+    num_rounds: int,
 ) -> None:
-    """Run rounds of random flows on every graph and print all of them."""
-    _say(f"{'flow':32}{'alone':>9}{'predicted':>11}{'measured':>10}{'error':>9}")
+    """Run random flows on every topology and print their times and errors."""
+    _print_line(f"{'flow':32}{'alone':>9}{'predicted':>11}{'measured':>10}{'error':>9}")
     rows = []
-    for family, parameters in _GRAPHS:
-        graph = build(family, bandwidth=bandwidth, latency=0.0, **parameters)
-        with EmulatedNetwork(Wiring(network=graph), shape) as network:
-            for _ in range(rounds):
-                flows = _drawn(rng, graph.num_hosts, bandwidth)
-                rows += _rows(family, network, flows, constants)
+    for family, parameters in _TOPOLOGIES:
+        graph = build_topology(family, bandwidth=bandwidth, latency=0.0, **parameters)
+        with EmulatedNetwork(RoutedNetwork(network=graph), shaping) as network:
+            for _ in range(num_rounds):
+                flows = _sample_flows(rng, graph.num_hosts, bandwidth)
+                rows += _time_flows(family, network, flows, link_params)
     for row in rows:
-        times = f"{row.alone:9.3f}{row.predicted:11.3f}{row.measured:10.3f}"
-        _say(f"{row.name:32}{times}{row.error:+9.1%}")
-    _say(_summary("all flows", rows))
-    _say(_summary("contended flows", [row for row in rows if row.is_contended]))
+        times = f"{row.uncontended:9.3f}{row.predicted:11.3f}{row.measured:10.3f}"
+        _print_line(f"{row.name:32}{times}{row.error:+9.1%}")
+    _print_line(_format_summary("all flows", rows))
+    _print_line(_format_summary("contended flows", [row for row in rows if row.is_contended]))
 
 
-def _show_unplugged(bandwidth: BytesPerSecond) -> None:
-    """Unplug a cable of every graph, print what is said, and plug it in again."""
-    for family, parameters in _GRAPHS:
-        graph = build(family, bandwidth=bandwidth, latency=0.0, **parameters)
-        with EmulatedNetwork(Wiring(network=graph), Shape(num_retries=2)) as network:
-            link = int(network.wiring.routes([(0, 1)]).of(0)[0][0])
+def _demo_link_failures(bandwidth: BytesPerSecond) -> None:
+    """Disconnect one link of each topology, print the error and reconnect it."""
+    for family, parameters in _TOPOLOGIES:
+        graph = build_topology(family, bandwidth=bandwidth, latency=0.0, **parameters)
+        with EmulatedNetwork(
+            RoutedNetwork(network=graph), TrafficShaping(num_retries=2)
+        ) as network:
+            link = int(network.wiring.routes([(0, 1)]).for_pair(0)[0][0])
             flow = Flow(0, 1, size=1_000)
             network.set_link(link, up=False)
             try:
-                exchange(network, [flow], limit=5)
+                run_flows(network, [flow], timeout=5)
             except EmulationError as error:
-                _say(f"{family}: {error}")
+                _print_line(f"{family}: {error}")
             network.set_link(link, up=True)
-            exchange(network, [flow])
-            _say(f"{family}: traffic flows again after the link is reconnected")
+            run_flows(network, [flow])
+            _print_line(f"{family}: traffic flows again after the link is reconnected")
 
 
-def _drawn(rng: Random, num_hosts: int, bandwidth: BytesPerSecond) -> list[Flow]:
-    """Four to eight flows between different pairs of hosts."""
+def _sample_flows(rng: Random, num_hosts: int, bandwidth: BytesPerSecond) -> list[Flow]:
+    """Sample four to eight flows between distinct pairs of hosts."""
     pairs = list(permutations(range(num_hosts), 2))
-    largest = int(bandwidth * _LONGEST)
+    max_size = int(bandwidth * _MAX_FLOW_TIME)
     return [
-        Flow(*pair, size=rng.randrange(largest // 6, largest))
+        Flow(*pair, size=rng.randrange(max_size // 6, max_size))
         for pair in rng.sample(pairs, rng.randrange(4, 9))
     ]
 
 
-def _rows(
-    family: str, network: EmulatedNetwork, flows: list[Flow], constants: Constants
-) -> list[_Row]:
-    predicted = predict(network.wiring, flows, constants)
-    measured = exchange(network, flows)
-    alone = [predict(network.wiring, [flow], constants)[0] for flow in flows]
+def _time_flows(
+    family: str, network: EmulatedNetwork, flows: list[Flow], link_params: LinkParams
+) -> list[_FlowTiming]:
+    predicted = predict_flow_times(network.wiring, flows, link_params)
+    measured = run_flows(network, flows)
+    uncontended = [predict_flow_times(network.wiring, [flow], link_params)[0] for flow in flows]
     names = [
         f"{family} {flow.sender} → {flow.receiver}, "
         f"{format_quantity(flow.size, 'B')} of {len(flows)}"
         for flow in flows
     ]
-    return list(map(_Row, names, alone, predicted, measured))
+    return list(map(_FlowTiming, names, uncontended, predicted, measured))
 
 
-def _summary(heading: str, rows: list[_Row]) -> str:
+def _format_summary(heading: str, rows: list[_FlowTiming]) -> str:
     errors = summarize([(row.name, row.error) for row in rows])
     if errors is None:
         return f"{heading}: none"
@@ -163,7 +172,7 @@ def _summary(heading: str, rows: list[_Row]) -> str:
     )
 
 
-def _say(line: str) -> None:
+def _print_line(line: str) -> None:
     sys.stdout.write(line + "\n")
     sys.stdout.flush()
 

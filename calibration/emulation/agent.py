@@ -1,10 +1,9 @@
-"""The traffic of one host: sends and receives a fixed number of bytes a flow, by TCP.
+"""Traffic generator of one host: sends and receives fixed-size TCP flows.
 
-Run inside a host as a program by itself. It reads one line of JSON, then a line for
-every step, and answers each with one: `ready` when it listens, `joined` when all its
-flows have connections, and after the start the time at which each flow that ends here
-had arrived, or the error of a flow that broke. All hosts of an emulated network have
-one clock, so times compare.
+Runs as a standalone script inside the host. It reads its task as one line of JSON, then one line
+per phase. It replies `ready` once it listens, `joined` once all flows are connected, and finally
+the completion time of each incoming flow, or an error. All emulated hosts share one clock, so their
+times are comparable.
 """
 
 import json
@@ -17,94 +16,97 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
-NUMBER = 8  # bytes that name a flow when it connects
-CHUNK = 65_536  # bytes in one call
+FLOW_ID_BYTES = 8  # sent first on every connection
+CHUNK_BYTES = 65_536  # per socket call
 
 
-Answer = TypeVar("Answer")
+T = TypeVar("T")
 
 
-def work(call: Callable[..., Answer], *arguments: object) -> Answer:
-    """Result of a call on a socket; everything here ends if the call fails."""
+def call_or_exit(socket_fn: Callable[..., T], *arguments: object) -> T:
+    """Call a socket function. On failure, report the error and exit."""
     try:
-        return call(*arguments)
+        return socket_fn(*arguments)
     except OSError as error:
-        say({"error": error.strerror})
+        reply({"error": error.strerror})
+        # `sys.exit` would end only this thread.
         os._exit(1)
 
 
-def send(link: socket.socket, size: int, start: float) -> None:
-    """Send some bytes from a moment on."""
-    time.sleep(max(start - time.monotonic(), 0.0))
-    data = bytes(CHUNK)
-    left = size
-    while left > 0:
-        left -= work(link.send, data[:left])
+def send(connection: socket.socket, size: int, start_time: float) -> None:
+    """Wait until `start_time`, then send `size` bytes."""
+    time.sleep(max(start_time - time.monotonic(), 0.0))
+    data = bytes(CHUNK_BYTES)
+    remaining = size
+    while remaining > 0:
+        remaining -= call_or_exit(connection.send, data[:remaining])
 
 
-def receive(link: socket.socket, flow: int, size: int, ends: dict[int, float]) -> None:
-    """Receive some bytes and note when the last one came."""
-    left, room = size, bytearray(CHUNK)
-    while left > 0:
-        count = work(link.recv_into, room, min(left, CHUNK))
-        if not count:
+def receive(
+    connection: socket.socket, flow_id: int, size: int, end_times: dict[int, float]
+) -> None:
+    """Receive `size` bytes and record when the last one arrived."""
+    remaining, buffer = size, bytearray(CHUNK_BYTES)
+    while remaining > 0:
+        num_received = call_or_exit(connection.recv_into, buffer, min(remaining, CHUNK_BYTES))
+        if not num_received:
             return
-        left -= count
-    ends[flow] = time.monotonic()
+        remaining -= num_received
+    end_times[flow_id] = time.monotonic()
 
 
-def accept(server: socket.socket, number: int) -> dict[int, socket.socket]:
-    """Connections of the flows that end here, by flow."""
+def accept(server: socket.socket, num_flows: int) -> dict[int, socket.socket]:
+    """Accept the incoming connections and return them by flow ID."""
     connections = {}
-    for _ in range(number):
-        link, _ = server.accept()
-        connections[int.from_bytes(link.recv(NUMBER, socket.MSG_WAITALL))] = link
+    for _ in range(num_flows):
+        connection, _ = server.accept()
+        connections[int.from_bytes(connection.recv(FLOW_ID_BYTES, socket.MSG_WAITALL))] = connection
     return connections
 
 
-def connect(address: str, port: int, flow: int) -> socket.socket:
-    """A connection for a flow that starts here."""
-    link = work(socket.create_connection, (address, port))
-    link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    link.sendall(flow.to_bytes(NUMBER))
-    return link
+def connect(address: str, port: int, flow_id: int) -> socket.socket:
+    """Open the connection of an outgoing flow."""
+    connection = call_or_exit(socket.create_connection, (address, port))
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    connection.sendall(flow_id.to_bytes(FLOW_ID_BYTES))
+    return connection
 
 
-def say(answer: object) -> None:
-    """Answer a step."""
-    sys.stdout.write(json.dumps(answer) + "\n")
+def reply(response: object) -> None:
+    """Write one JSON response to stdout."""
+    sys.stdout.write(json.dumps(response) + "\n")
     sys.stdout.flush()
 
 
 def main() -> None:
-    """Take part in one exchange."""
+    """Run this host's side of one traffic experiment."""
     task = json.loads(sys.stdin.readline())
     signal.alarm(int(task["limit"]))
-    number = len(task["receive"])
-    server = socket.create_server((task["address"], task["port"]), backlog=number + 1)
-    say("ready")
+    num_incoming = len(task["receive"])
+    server = socket.create_server((task["address"], task["port"]), backlog=num_incoming + 1)
+    reply("ready")
     sys.stdin.readline()
-    joining: dict[int, socket.socket] = {}
-    waiting = threading.Thread(target=lambda: joining.update(accept(server, number)))
-    waiting.start()
-    leaving = [connect(to, task["port"], flow) for flow, to, _, _ in task["send"]]
-    waiting.join()
-    say("joined")
-    begin = float(sys.stdin.readline())
-    ends: dict[int, float] = {}
+    incoming: dict[int, socket.socket] = {}
+    accept_thread = threading.Thread(target=lambda: incoming.update(accept(server, num_incoming)))
+    accept_thread.start()
+    outgoing = [connect(address, task["port"], flow_id) for flow_id, address, _, _ in task["send"]]
+    accept_thread.join()
+    reply("joined")
+    start_time = float(sys.stdin.readline())
+    end_times: dict[int, float] = {}
     threads = [
-        threading.Thread(target=receive, args=(joining[flow], flow, size, ends))
-        for flow, size in task["receive"]
+        threading.Thread(target=receive, args=(incoming[flow_id], flow_id, size, end_times))
+        for flow_id, size in task["receive"]
     ]
     threads += [
-        threading.Thread(target=send, args=(link, size, begin + start))
-        for link, (_, _, size, start) in zip(leaving, task["send"], strict=True)
+        threading.Thread(target=send, args=(connection, size, start_time + start_delay))
+        for connection, (_, _, size, start_delay) in zip(outgoing, task["send"], strict=True)
     ]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    say({flow: end - begin for flow, end in ends.items()})
+    reply({flow_id: end_time - start_time for flow_id, end_time in end_times.items()})
 
 
 if __name__ == "__main__":

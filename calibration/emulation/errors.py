@@ -1,4 +1,4 @@
-"""What can go wrong with an emulated network, with the exit code of each."""
+"""Errors of network emulation and their exit codes."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from rehearsal.simulator.errors import RehearsalError
 
 
 class EmulationError(RehearsalError):
-    """An emulated network that could not be built, or failed while it was used."""
+    """An emulated network could not be built, or failed while in use."""
 
 
 class EmulationUnavailable(RehearsalError):  # noqa: N818 - says what holds
-    """This machine cannot emulate a network; the message says what it lacks.
+    """This machine does not support network emulation.
 
     Fields:
-        reason: what is missing, with a remedy where there is one.
+        reason: The missing feature, with a hint if there is one.
     """
 
     exit_code: ClassVar[int] = 5

@@ -17,24 +17,28 @@ from typing import Any
 from typing_extensions import override
 
 
-class Inside(subprocess.Popen[Any]):
-    """A `Popen` whose signals go to the process inside."""
+class HostProcess(subprocess.Popen[Any]):
+    """A `Popen` of `nsenter` that signals the process inside the host.
+
+    Signals bypass `nsenter` so that it survives to reap its child. A PID namespace cannot be
+    destroyed before that.
+    """
 
     @override
     def send_signal(self, sig: int) -> None:
-        """Send a signal to the process inside; nothing if it has ended."""
+        """Signal the process inside the host, unless it has exited."""
         if self.poll() is not None:
             return
-        inside = self._children()
-        # `nsenter` stops with the process inside, and has to be woken too.
-        outside = [self.pid] if sig == signal.SIGCONT or not inside else []
-        for process in (*outside, *inside):
+        child_pids = self._child_pids()
+        # `nsenter` stops when its child does, so it needs SIGCONT too.
+        wrapper_pids = [self.pid] if sig == signal.SIGCONT or not child_pids else []
+        for pid in (*wrapper_pids, *child_pids):
             with suppress(ProcessLookupError):
-                os.kill(process, sig)
+                os.kill(pid, sig)
 
-    def _children(self) -> list[int]:
-        """Process inside; none before it is there."""
+    def _child_pids(self) -> list[int]:
+        """Return the PID of the process inside the host, or [] before it starts."""
         path = Path(f"/proc/{self.pid}/task/{self.pid}/children")
         with suppress(OSError):
-            return [int(word) for word in path.read_text(encoding="ascii").split()]
+            return [int(pid) for pid in path.read_text(encoding="ascii").split()]
         return []

@@ -1,10 +1,10 @@
-"""A network that exists: namespaces, shaped cables and routes, for as long as a block.
+"""An emulated network of namespaces, shaped links and routes.
 
     with EmulatedNetwork(wiring) as network:
         process = network.run(2, ["python", "train.py"])
 
-Limits: latency of links is emulated only where the kernel has netem (`has_delay`);
-elsewhere a link has the latency of the machine, some ten microseconds.
+Limits: link latency is emulated only if the kernel has netem (`has_delay`). Otherwise a link has
+the machine's own latency, tens of microseconds.
 """
 
 from __future__ import annotations
@@ -23,54 +23,60 @@ from typing import Any, Self
 import numpy as np
 
 import rehearsal
-from rehearsal.calibration.emulation.blueprint import HOME, address_of, cable_name, chambers
+from rehearsal.calibration.emulation.capabilities import (
+    UNSHARE_FLAGS,
+    find_command,
+    require_support,
+)
 from rehearsal.calibration.emulation.errors import EmulationError
-from rehearsal.calibration.emulation.host_process import Inside
-from rehearsal.calibration.emulation.machine import NAMESPACES, command, require
-from rehearsal.calibration.emulation.namespace_entry import Entrance
-from rehearsal.calibration.emulation.shape import Shape
-from rehearsal.topologies.graphs.arrays import Integers
-from rehearsal.topologies.graphs.wiring import Wiring
+from rehearsal.calibration.emulation.host_process import HostProcess
+from rehearsal.calibration.emulation.namespace_config import (
+    HOST_INTERFACE,
+    build_namespace_configs,
+    cable_name,
+    node_address,
+)
+from rehearsal.calibration.emulation.setns import NamespacePaths
+from rehearsal.calibration.emulation.traffic_shaping import TrafficShaping
+from rehearsal.topologies.graphs.ragged_arrays import IntArray
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from rehearsal.topologies.units import Seconds
 
 _ROOT = Path(rehearsal.__file__).parents[1]
-_CLOSED = "the emulated network is closed; use it inside its `with` block"
-_LEAVE: Seconds = 10.0  # for processes to end, before an error says they did not
+_CLOSED_MESSAGE = "the emulated network is closed; use it inside its `with` block"
+_EXIT_TIMEOUT: Seconds = 10.0  # before a process is killed
 
 
 class EmulatedNetwork:
-    """A network of namespaces; a context manager, and gone when it is left.
+    """A context manager that builds a network of namespaces and destroys it on exit.
 
-    All processes in it end when it is left, and also if this process is killed.
+    All processes inside end on exit, and also if this process is killed.
 
     Fields:
-        wiring: what was built: the one given, with one path for each pair.
-        shape: of its cables.
-        has_delay: whether links have their latency.
+        wiring: The given network, restricted to one path per pair of hosts.
+        has_delay: Whether link latency is emulated.
     """
 
-    def __init__(self, wiring: Wiring, shape: Shape | None = None) -> None:
-        """Check that such a network can be built here; nothing is started yet.
+    def __init__(self, wiring: RoutedNetwork, shaping: TrafficShaping | None = None) -> None:
+        """Check that the network can be built. Nothing is started yet.
 
         Raises:
-            EmulationUnavailable: this machine cannot do it.
-            EmulationError: the routes cannot be those of one table for each node.
+            EmulationUnavailable: This machine does not support it.
+            EmulationError: The routes do not fit one routing table per node.
         """
         self.wiring = replace(wiring, spread="one")
-        self.shape = shape or Shape()
-        self.has_delay = require(self.shape.queueing).has_delay
-        self._chambers = chambers(self.wiring, self.shape, with_delay=self.has_delay)
+        self.shaping = shaping or TrafficShaping()
+        self.has_delay = require_support(self.shaping.queueing).has_delay
+        self._namespace_configs = build_namespace_configs(
+            self.wiring, self.shaping, with_delay=self.has_delay
+        )
         self._supervisor: subprocess.Popen[str] | None = None
-        self._asking = Lock()  # one question and its answer at a time
-        self._processes: list[Inside] = []
-        self._entrances: list[Entrance] = []  # of all nodes
+        self._request_lock = Lock()  # one request at a time
+        self._processes: list[HostProcess] = []
+        self._namespace_paths: list[NamespacePaths] = []  # by node
 
     def __enter__(self) -> Self:
-        """Build the network.
-
-        Raises:
-            EmulationError: some part of it could not be set up.
-        """
+        """Build the network, or raise `EmulationError`."""
         try:
             self._start()
         except BaseException:
@@ -78,69 +84,65 @@ class EmulatedNetwork:
             raise
         return self
 
-    def __exit__(self, *error: object) -> None:
-        """End all processes in it, and the network."""
+    def __exit__(self, *exc_info: object) -> None:
+        """Terminate all processes in the network and destroy it."""
         self.close()
 
     @property
     def hosts(self) -> range:
-        """Numbers of the hosts."""
+        """The host indices."""
         return range(self.wiring.network.num_hosts)
 
     def address(self, host: int) -> str:
-        """IPv4 address of a host."""
-        return address_of(self._host(host))
+        """Return the IPv4 address of a host."""
+        return node_address(self._check_host(host))
 
     def interface(self, host: int) -> str:
-        """Name of the interface that has a host's address."""
-        self._host(host)
-        return HOME
+        """Return the name of the interface that has a host's address."""
+        self._check_host(host)
+        return HOST_INTERFACE
 
     def run(
-        self, host: int, argv: Sequence[str], env: Mapping[str, str] | None = None, **options: Any
-    ) -> Inside:
-        """Start a process inside a host; it sees the files of this machine.
+        self,
+        host: int,
+        argv: Sequence[str],
+        env: Mapping[str, str] | None = None,
+        **popen_kwargs: Any,
+    ) -> HostProcess:
+        """Start `argv` inside a host, which shares this machine's file system.
 
-        Args:
-            host: where.
-            argv: the command and its arguments.
-            env: environment; that of this process if left out.
-            options: of `subprocess.Popen`.
+        `env` defaults to the environment of this process.
         """
-        users, processes, network = self.entrance(host)
-        spaces = [f"--user={users}", f"--pid={processes}", f"--net={network}"]
-        words = [command("nsenter"), "--preserve-credentials", *spaces, "--"]
-        words += [command("setpriv"), "--pdeathsig", "KILL", "--", *argv]
-        process = Inside(words, env=env, **options)
+        user_ns, pid_ns, net_ns = self.namespace_paths(host)
+        namespace_flags = [f"--user={user_ns}", f"--pid={pid_ns}", f"--net={net_ns}"]
+        full_argv = [find_command("nsenter"), "--preserve-credentials", *namespace_flags, "--"]
+        full_argv += [find_command("setpriv"), "--pdeathsig", "KILL", "--", *argv]
+        process = HostProcess(full_argv, env=env, **popen_kwargs)
         self._processes.append(process)
         return process
 
-    def entrance(self, host: int) -> Entrance:
-        """Entrance by which a process that runs already can `enter` a host."""
-        self._host(host)
-        if not self._entrances:
-            raise EmulationError(_CLOSED)
-        return self._entrances[host]
+    def namespace_paths(self, host: int) -> NamespacePaths:
+        """Return the paths that `enter_namespaces` needs to join a host."""
+        self._check_host(host)
+        if not self._namespace_paths:
+            raise EmulationError(_CLOSED_MESSAGE)
+        return self._namespace_paths[host]
 
     def set_link(self, link: int, *, up: bool) -> None:
-        """Plug the cable of a link in, or unplug it: it is gone in both directions.
+        """Connect or disconnect both directions of a link.
 
-        Routes do not change. TCP over an unplugged cable waits for it to come back,
-        and gives up after `shape.num_retries`.
-
-        Args:
-            link: either direction of the cable.
-            up: whether it is plugged in.
+        Routes do not change. TCP waits for a disconnected link to come back, and gives up after
+        `shaping.num_retries` retries.
         """
-        first = link - link % 2  # the same end, whichever direction is named
-        node, name = int(self.wiring.network.source[first]), cable_name(first)
-        is_down = [f"link set {name} down"]
-        lines = self._chambers[node].cables[name] if up else is_down
-        self._ask(do="configure", node=node, lines=lines)
+        even_link = link - link % 2  # the same end, whichever direction is named
+        node, name = int(self.wiring.network.source[even_link]), cable_name(even_link)
+        down_commands = [f"link set {name} down"]
+        commands = self._namespace_configs[node].link_up_commands[name] if up else down_commands
+        self._request(do="configure", node=node, lines=commands)
 
     def links_down(self) -> tuple[int, ...]:
-        """Links that carry nothing now, both directions of a cable."""
-        flags = self._ask(do="flags")
+        """Return the disconnected links, in both directions."""
+        flags = self._request(do="flags")
         source = self.wiring.network.source
         return tuple(
             link
@@ -148,93 +150,98 @@ class EmulatedNetwork:
             if "LOWER_UP" not in flags[node][cable_name(link)]
         )
 
-    def carried(self) -> Integers:
-        """Bytes that each link has carried, headers included [B]."""
-        sent = self._ask(do="counters")
+    def bytes_sent(self) -> IntArray:
+        """Return the bytes sent over each link, headers included."""
+        sent = self._request(do="counters")
         source = self.wiring.network.source.tolist()
         return np.array(
             [sent[node][cable_name(link)] for link, node in enumerate(source)], np.int64
         )
 
     def close(self) -> None:
-        """End all processes in the network, and the network; harmless if repeated."""
-        self._entrances = []
+        """Terminate all processes in the network and destroy it. Idempotent."""
+        self._namespace_paths = []
         supervisor, self._supervisor = self._supervisor, None
         if supervisor is not None:
-            # An empty line says so even if a forked child holds the pipe open.
-            with suppress(BrokenPipeError), _opened(supervisor.stdin) as requests:
+            # An empty line stops it even if a forked child keeps the pipe open.
+            with suppress(BrokenPipeError), _require_pipe(supervisor.stdin) as requests:
                 requests.write("\n")
-            _opened(supervisor.stdout).close()
-            _end(supervisor)
+            _require_pipe(supervisor.stdout).close()
+            _wait_or_kill(supervisor)
         for process in self._processes:
-            _end(process)
+            _wait_or_kill(process)
         self._processes.clear()
 
     def _start(self) -> None:
-        """Start the process that holds the namespaces, and have it build them."""
-        parent = os.pidfd_open(os.getpid())
+        """Start the supervisor process and have it create the namespaces."""
+        parent_pidfd = os.pidfd_open(os.getpid())
         try:
             self._supervisor = subprocess.Popen(  # noqa: S603 - our own words
-                [*_supervising(), str(parent)],
+                [*_supervisor_argv(), str(parent_pidfd)],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 text=True,
-                pass_fds=[parent],
+                pass_fds=[parent_pidfd],
                 env={**os.environ, "PYTHONPATH": str(_ROOT)},
-                start_new_session=True,  # control-C is for us: it ends with us
+                start_new_session=True,  # shield it from Ctrl-C; it exits with us
             )
         finally:
-            os.close(parent)
-        built = self._ask(do="build", chambers=self._chambers)
-        place = f"/proc/{built['process']}"
-        self._entrances = [
-            Entrance(f"{place}/ns/user", f"{place}/ns/pid", f"{place}/fd/{file}")
-            for file in built["files"]
+            os.close(parent_pidfd)
+        response = self._request(do="build", chambers=self._namespace_configs)
+        proc_dir = f"/proc/{response['process']}"
+        self._namespace_paths = [
+            NamespacePaths(f"{proc_dir}/ns/user", f"{proc_dir}/ns/pid", f"{proc_dir}/fd/{fd}")
+            for fd in response["files"]
         ]
 
-    def _ask(self, **request: Any) -> Any:
-        """Answer of the supervisor.
+    def _request(self, **request: Any) -> Any:
+        """Send a request to the supervisor and return the result.
 
         Raises:
-            EmulationError: it cannot do that, or is gone.
+            EmulationError: The request failed, or the supervisor has exited.
         """
         if self._supervisor is None:
-            raise EmulationError(_CLOSED)
+            raise EmulationError(_CLOSED_MESSAGE)
         line = ""
-        with self._asking, suppress(BrokenPipeError):
-            file = _opened(self._supervisor.stdin)
+        with self._request_lock, suppress(BrokenPipeError):
+            file = _require_pipe(self._supervisor.stdin)
             file.write(json.dumps(request) + "\n")
             file.flush()
-            line = _opened(self._supervisor.stdout).readline()
+            line = _require_pipe(self._supervisor.stdout).readline()
         if not line:
             raise EmulationError("the emulated network's supervisor process has exited")
-        answer = json.loads(line)
-        if "error" in answer:
-            raise EmulationError(f"network emulation failed: {answer['error']}")
-        return answer["result"]
+        response = json.loads(line)
+        if "error" in response:
+            raise EmulationError(f"network emulation failed: {response['error']}")
+        return response["result"]
 
-    def _host(self, host: int) -> int:
+    def _check_host(self, host: int) -> int:
         if host not in self.hosts:
-            last = self.hosts[-1]
-            raise EmulationError(f"host {host} does not exist; valid hosts are 0 … {last}")
+            last_host = self.hosts[-1]
+            raise EmulationError(f"host {host} does not exist; valid hosts are 0 … {last_host}")
         return host
 
 
-def _supervising() -> list[str]:
-    """Command that holds namespaces, up to its parent's process file."""
-    python = [sys.executable, "-m", "rehearsal.calibration.emulation.supervisor"]
-    return [command("unshare"), *NAMESPACES, *python, command("ip"), command("tc")]
+def _supervisor_argv() -> list[str]:
+    """Return the supervisor's command line, without the final pidfd argument."""
+    python_argv = [sys.executable, "-m", "rehearsal.calibration.emulation.supervisor"]
+    return [
+        find_command("unshare"),
+        *UNSHARE_FLAGS,
+        *python_argv,
+        find_command("ip"),
+        find_command("tc"),
+    ]
 
 
-def _opened(file: Any) -> Any:
+def _require_pipe(file: Any) -> Any:
     assert file is not None, "asked for a pipe"
     return file
 
 
-def _end(process: subprocess.Popen[Any]) -> None:
-    """Wait for a process that was told to end; kill one that does not."""
+def _wait_or_kill(process: subprocess.Popen[Any]) -> None:
     try:
-        process.wait(_LEAVE)
+        process.wait(_EXIT_TIMEOUT)
     except subprocess.TimeoutExpired:
         process.kill()
         process.wait()

@@ -1,4 +1,4 @@
-"""What the fluid network predicts of flows, with constants of a two-host network."""
+"""Predict flow completion times with the fluid model and a calibrated link."""
 
 from __future__ import annotations
 
@@ -6,85 +6,86 @@ from collections.abc import Sequence
 from statistics import median
 from typing import NamedTuple
 
-from rehearsal.calibration.emulation.exchange import Flow, exchange
 from rehearsal.calibration.emulation.network import EmulatedNetwork
-from rehearsal.calibration.emulation.shape import Shape
+from rehearsal.calibration.emulation.traffic import Flow, run_flows
+from rehearsal.calibration.emulation.traffic_shaping import TrafficShaping
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network.fluid import FluidNetwork
-from rehearsal.topologies.graphs.direct import ring
-from rehearsal.topologies.graphs.wiring import Wiring
+from rehearsal.topologies.graphs.direct_networks import ring
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Ratio, Seconds
 
 
-class Constants(NamedTuple):
-    """What one cable gives to a flow: a time of latency + size / (share · bandwidth).
+class LinkParams(NamedTuple):
+    """The link model: time = latency + size / (efficiency · bandwidth).
 
     Fields:
-        share: of the shaped rate that is payload [1].
-        latency: of a flow of no bytes [s].
+        efficiency: Payload throughput as a fraction of the shaped rate.
+        latency: The time of an empty flow [s].
     """
 
-    share: Ratio
+    efficiency: Ratio
     latency: Seconds
 
 
-def measure_constants(
+def measure_link_params(
     bandwidth: BytesPerSecond,
-    shape: Shape | None = None,
+    shaping: TrafficShaping | None = None,
     *,
     sizes: tuple[int, int] = (250_000, 2_500_000),
     repeats: int = 5,
-) -> Constants:
-    """Constants of two hosts with one cable, from medians of two sizes.
+) -> LinkParams:
+    """Fit the link model on two hosts, from the median times of two flow sizes.
 
     Args:
-        bandwidth: of the cable [B/s].
-        shape: of the cable.
-        sizes: a small and a large one [B].
-        repeats: of each size [1].
+        bandwidth: Link bandwidth [B/s].
+        shaping: Traffic shaping of the link.
+        sizes: A small and a large flow size [B].
+        repeats: Measurements per size.
     """
-    cable = Wiring(network=ring(hosts=2, bandwidth=bandwidth, latency=0.0))
-    with EmulatedNetwork(cable, shape) as network:
-        small, large = (
-            median(exchange(network, [Flow(0, 1, size)])[0] for _ in range(repeats))
+    two_hosts = RoutedNetwork(network=ring(hosts=2, bandwidth=bandwidth, latency=0.0))
+    with EmulatedNetwork(two_hosts, shaping) as network:
+        small_time, large_time = (
+            median(run_flows(network, [Flow(0, 1, size)])[0] for _ in range(repeats))
             for size in sizes
         )
-    rate = (sizes[1] - sizes[0]) / (large - small)
-    return Constants(rate / bandwidth, max(small - sizes[0] / rate, 0.0))
+    rate = (sizes[1] - sizes[0]) / (large_time - small_time)
+    return LinkParams(rate / bandwidth, max(small_time - sizes[0] / rate, 0.0))
 
 
-def predict(wiring: Wiring, flows: Sequence[Flow], constants: Constants) -> list[Seconds]:
-    """Time of each flow if links are shared at max-min fair rates [s].
+def predict_flow_times(
+    wiring: RoutedNetwork, flows: Sequence[Flow], link_params: LinkParams
+) -> list[Seconds]:
+    """Return each flow's completion time under max-min fair link sharing [s].
 
-    Args:
-        wiring: a network, and routes over one path for each pair.
-        flows: each between two different hosts.
-        constants: of its cables.
+    `wiring` must have single-path routes.
     """
     clock = Clock()
-    network = FluidNetwork(clock, wiring.bandwidth * constants.share)
+    network = FluidNetwork(clock, wiring.bandwidth * link_params.efficiency)
     routes = wiring.routes([flow[:2] for flow in flows])
-    ends: dict[int, Seconds] = {}
-    for number, flow in enumerate(flows):
-        start = _Start(network, number, flow.size, routes.of(number)[0].tolist(), ends)
-        clock.timeout(flow.start + constants.latency).callbacks.append(start.begin)
+    end_times: dict[int, Seconds] = {}
+    for flow_id, flow in enumerate(flows):
+        pending_flow = _PendingFlow(
+            network, flow_id, flow.size, routes.for_pair(flow_id)[0].tolist(), end_times
+        )
+        clock.timeout(flow.start_time + link_params.latency).callbacks.append(pending_flow.start)
     clock.run()
-    return [ends[number] - flow.start for number, flow in enumerate(flows)]
+    return [end_times[flow_id] - flow.start_time for flow_id, flow in enumerate(flows)]
 
 
-class _Start(NamedTuple):
-    """What happens when a flow's first byte moves."""
+class _PendingFlow(NamedTuple):
+    """The SimPy callbacks that start a flow and record its end."""
 
     network: FluidNetwork
-    number: int
+    flow_id: int
     size: Bytes
     links: list[int]
-    ends: dict[int, Seconds]
+    end_times: dict[int, Seconds]
 
-    def begin(self, _: object) -> None:
-        """Start the flow, and note the time at its end."""
+    def start(self, _: object) -> None:
+        """Start the flow and record the time when it completes."""
         done = self.network.start(self.links, self.size)
-        done.callbacks.append(self._note)
+        done.callbacks.append(self._record_end)
 
-    def _note(self, _: object) -> None:
-        self.ends[self.number] = self.network.clock.now
+    def _record_end(self, _: object) -> None:
+        self.end_times[self.flow_id] = self.network.clock.now

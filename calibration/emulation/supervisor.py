@@ -1,10 +1,8 @@
-"""The process that holds an emulated network: first in its own process namespace.
+"""The process that owns an emulated network, PID 1 of its own PID namespace.
 
-It is started inside new user, network and process namespaces, makes one network
-namespace for every node, and answers requests, one line of JSON each, until an empty
-line, the end of the file, or the end of the process that asked for it. When it ends,
-the kernel ends every process in its process namespace, and with them all networks
-vanish: there is nothing to clean up, so nothing can be left.
+It starts in new user, network and PID namespaces and creates one network namespace per node. It
+serves one-line JSON requests until an empty line, EOF or the exit of its parent. When it exits, the
+kernel kills every process in its PID namespace and the networks disappear, so no cleanup is needed.
 """
 
 from __future__ import annotations
@@ -20,96 +18,95 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from rehearsal.calibration.emulation.namespace_entry import NETWORK
+from rehearsal.calibration.emulation.setns import CLONE_NEWNET
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
 
-def enter_network(file: int) -> None:
-    """Move this thread to the network namespace of an open file."""
-    if _LIBC.setns(file, NETWORK):
+def enter_network(fd: int) -> None:
+    """Move this thread into the network namespace of a file descriptor."""
+    if _LIBC.setns(fd, CLONE_NEWNET):
         raise OSError(ctypes.get_errno(), "setns")
 
 
 class Supervisor:
-    """All namespaces of one emulated network, as open files."""
+    """The namespaces of one emulated network, held open as file descriptors.
 
-    def __init__(self, ip: str, tc: str) -> None:
-        """Begin with no namespace.
+    Requests refer to the public methods and their arguments by name.
+    """
 
-        Args:
-            ip, tc: full paths of the commands.
-        """
-        # The number that processes outside see; in here it is 1.
-        self.process = int(Path("/proc/self").readlink().name)
-        self._ip, self._tc = ip, tc
-        self._files: list[int] = []
+    def __init__(self, ip_path: str, tc_path: str) -> None:
+        """Start with no namespaces."""
+        # The PID as seen from outside. Inside the namespace it is 1.
+        self.outer_pid = int(Path("/proc/self").readlink().name)
+        self._ip_path, self._tc_path = ip_path, tc_path
+        self._namespace_fds: list[int] = []
         self._labels: list[str] = []
 
     def build(self, chambers: list[list[Any]]) -> dict[str, Any]:
-        """Make the namespaces of `blueprint.chambers`; say where they are."""
-        for label, settings, *_ in chambers:
+        """Create a namespace for each `NamespaceConfig` and return their locations."""
+        for label, sysctls, *_ in chambers:
             self._labels.append(label)
-            self._files.append(_new_network())
-            for name, value in settings.items():
-                _set(name, value)
-        for node, chamber in enumerate(chambers):
-            lines = [self._veth(name, peer) for name, peer in chamber[2]]
-            self._batch(self._ip, node, lines)
-        for node, chamber in enumerate(chambers):
-            self._batch(self._ip, node, chamber[3])
-        for node, chamber in enumerate(chambers):
-            self._batch(self._tc, node, chamber[4])
-        return {"process": self.process, "files": self._files}
+            self._namespace_fds.append(_create_network_namespace())
+            for name, value in sysctls.items():
+                _set_sysctl(name, value)
+        for node, config in enumerate(chambers):
+            commands = [self._veth_command(name, peer) for name, peer in config[2]]
+            self._run_batch(self._ip_path, node, commands)
+        for node, config in enumerate(chambers):
+            self._run_batch(self._ip_path, node, config[3])
+        for node, config in enumerate(chambers):
+            self._run_batch(self._tc_path, node, config[4])
+        return {"process": self.outer_pid, "files": self._namespace_fds}
 
     def configure(self, node: int, lines: list[str]) -> None:
-        """Run lines of `ip -batch` in the namespace of a node."""
-        self._batch(self._ip, node, lines)
+        """Run `ip -batch` commands in a node's namespace."""
+        self._run_batch(self._ip_path, node, lines)
 
     def counters(self) -> list[dict[str, int]]:
-        """Of every node the bytes sent by each of its interfaces."""
-        return [self._sent(file) for file in self._files]
+        """Return the bytes sent per interface for every node."""
+        return [self._read_bytes_sent(fd) for fd in self._namespace_fds]
 
     def flags(self) -> list[dict[str, list[str]]]:
-        """Of every node the flags of each of its interfaces."""
-        flags_of = []
-        for file in self._files:
-            enter_network(file)
-            text = _run([self._ip, "-json", "link", "show"], "")
-            flags_of.append(
+        """Return the flags of each interface for every node."""
+        flags_by_node = []
+        for fd in self._namespace_fds:
+            enter_network(fd)
+            text = _run_command([self._ip_path, "-json", "link", "show"], "")
+            flags_by_node.append(
                 {interface["ifname"]: interface["flags"] for interface in json.loads(text)}
             )
-        return flags_of
+        return flags_by_node
 
-    def _sent(self, file: int) -> dict[str, int]:
-        enter_network(file)
-        lines = Path("/proc/thread-self/net/dev").read_text(encoding="ascii")
-        rows = [line.split(":") for line in lines.splitlines()[2:]]
-        return {name.strip(): int(numbers.split()[8]) for name, numbers in rows}
+    def _read_bytes_sent(self, fd: int) -> dict[str, int]:
+        enter_network(fd)
+        text = Path("/proc/thread-self/net/dev").read_text(encoding="ascii")
+        rows = [line.split(":") for line in text.splitlines()[2:]]
+        return {name.strip(): int(counters.split()[8]) for name, counters in rows}
 
-    def _veth(self, name: str, peer: int) -> str:
-        place = f"/proc/{self.process}/fd/{self._files[peer]}"
-        return f"link add {name} type veth peer name {name} netns {place}"
+    def _veth_command(self, name: str, peer: int) -> str:
+        peer_namespace = f"/proc/{self.outer_pid}/fd/{self._namespace_fds[peer]}"
+        return f"link add {name} type veth peer name {name} netns {peer_namespace}"
 
-    def _batch(self, command: str, node: int, lines: list[str]) -> None:
-        if lines:
-            enter_network(self._files[node])
+    def _run_batch(self, executable: str, node: int, commands: list[str]) -> None:
+        if commands:
+            enter_network(self._namespace_fds[node])
             try:
-                _run([command, "-batch", "-"], "\n".join(lines) + "\n")
+                _run_command([executable, "-batch", "-"], "\n".join(commands) + "\n")
             except RuntimeError as error:
                 message = f"{self._labels[node]}: {error}"
                 raise RuntimeError(message) from None
 
 
-def _new_network() -> int:
-    """Move to a new network namespace and return a file that keeps it."""
-    if _LIBC.unshare(NETWORK):
+def _create_network_namespace() -> int:
+    """Move into a new network namespace and return an fd that keeps it alive."""
+    if _LIBC.unshare(CLONE_NEWNET):
         raise OSError(ctypes.get_errno(), "unshare")
     return os.open("/proc/thread-self/ns/net", os.O_RDONLY)
 
 
-def _set(name: str, value: str) -> None:
-    """Set a kernel setting of this namespace; one of IPv6 may be missing."""
+def _set_sysctl(name: str, value: str) -> None:
+    """Set a sysctl of this namespace. Missing IPv6 settings are ignored."""
     path = Path("/proc/sys", name)
     if "ipv6" in name and not path.exists():
         return
@@ -119,55 +116,50 @@ def _set(name: str, value: str) -> None:
         raise RuntimeError(f"{name} = {value}: {error.strerror}") from None
 
 
-def _run(words: list[str], text: str) -> str:
-    """Run a command with lines for it; one that fails is an error with its words."""
-    done = subprocess.run(  # noqa: S603 - our own words, by full path
-        words, input=text, capture_output=True, text=True, check=False
+def _run_command(argv: list[str], stdin_text: str) -> str:
+    """Run a command and return its stdout. Raise `RuntimeError` on failure."""
+    completed = subprocess.run(  # noqa: S603 - our own words, by full path
+        argv, input=stdin_text, capture_output=True, text=True, check=False
     )
-    if done.returncode:
-        raise RuntimeError(f"{Path(words[0]).name}: {' '.join(done.stderr.split())}")
-    return done.stdout
+    if completed.returncode:
+        raise RuntimeError(f"{Path(argv[0]).name}: {' '.join(completed.stderr.split())}")
+    return completed.stdout
 
 
-def serve(supervisor: Supervisor, parent: int) -> None:
-    """Answer requests until an empty one, or until they or the parent end.
-
-    Args:
-        supervisor: that has the methods asked for.
-        parent: a process file of the process that asks.
-    """
-    requests = sys.stdin.fileno()
-    waiting = b""
+def serve(supervisor: Supervisor, parent_pidfd: int) -> None:
+    """Serve requests until an empty line, EOF or the exit of the parent."""
+    stdin_fd = sys.stdin.fileno()
+    buffer = b""
     while True:
-        ready, _, _ = select.select([requests, parent], [], [], 1.0)
-        _reap()
-        if parent in ready:
+        ready, _, _ = select.select([stdin_fd, parent_pidfd], [], [], 1.0)
+        _reap_orphans()
+        if parent_pidfd in ready:
             return
-        if requests in ready:
-            more = os.read(requests, 65_536)
-            if not more:
+        if stdin_fd in ready:
+            chunk = os.read(stdin_fd, 65_536)
+            if not chunk:
                 return
-            *lines, waiting = (waiting + more).split(b"\n")
+            *lines, buffer = (buffer + chunk).split(b"\n")
             for line in lines:
                 if not line:
                     return
-                _answer(supervisor, line)
+                _handle_request(supervisor, line)
 
 
-def _answer(supervisor: Supervisor, line: bytes) -> None:
-    """Do what a line asks and write the result, or the error, as a line."""
+def _handle_request(supervisor: Supervisor, line: bytes) -> None:
+    """Execute one request and write its result or error as a line of JSON."""
     request = json.loads(line)
     method: Callable[..., Any] = getattr(supervisor, request.pop("do"))
     try:
-        answer = {"result": method(**request)}
+        response = {"result": method(**request)}
     except (RuntimeError, OSError) as error:
-        answer = {"error": str(error)}
-    sys.stdout.write(json.dumps(answer) + "\n")
+        response = {"error": str(error)}
+    sys.stdout.write(json.dumps(response) + "\n")
     sys.stdout.flush()
 
 
-def _reap() -> None:
-    """Take leave of processes whose parents are gone: they are ours now."""
+def _reap_orphans() -> None:
+    """Reap orphaned processes, which PID 1 inherits."""
     with suppress(ChildProcessError):
         while os.waitpid(-1, os.WNOHANG)[0]:
             pass

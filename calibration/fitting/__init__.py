@@ -1,1 +1,1 @@
-"""Constants of profiles, fitted to the measured rows that files mark for it."""
+"""Fit profile constants to measurements."""

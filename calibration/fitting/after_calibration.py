@@ -1,14 +1,14 @@
-"""Measure `calibrate --from-run` on the published transformer runs.
+"""Evaluate `calibrate --from-run` on the published transformer runs.
 
     python -m rehearsal.calibration.fitting.after_calibration
 
 writes `calibration/fits/after-calibration.json` in about two CPU minutes, and prints
 the table of `docs/calibration.md`. `fitting.joint` runs it too.
 
-The rows of one table on one device stand for one user. Their three smallest runs, by
-GPUs and then by parameters times tokens per step, calibrate the parameters that were
-fitted without the table's organisation. Up to eight evenly spaced others are predicted.
-A table with fewer than four rows keeps its largest for the test.
+The rows of one table on one device represent one user's site. Its three smallest runs, by GPU count
+and then by parameters times tokens per step, calibrate the parameters that were fitted without that
+table's organisation. Up to eight evenly spaced other runs are then predicted. A site with fewer
+than four runs keeps its largest for the test.
 """
 
 from __future__ import annotations
@@ -20,108 +20,134 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from statistics import fmean, geometric_mean, median
 
-from rehearsal.calibration.fitting.observations import Observation, is_quick, observations
-from rehearsal.calibration.from_run.posterior import measured_run, update
-from rehearsal.calibration.score_files.files import read_score_files
+from rehearsal.calibration.fitting.observations import (
+    Observation,
+    is_fast_to_simulate,
+    iter_observations,
+)
+from rehearsal.calibration.from_run.posterior import fit_posterior, make_measured_run
+from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.score_files.records import ScoreFile
-from rehearsal.calibration.scoring.calibrated import FILE, FORMAT, Calibrated, calibrated_rows
-from rehearsal.calibration.scoring.coverage import of_others
-from rehearsal.calibration.scoring.folds import left_out_values
-from rehearsal.simulator.prediction.intervals.calibrated import narrowing
-from rehearsal.simulator.prediction.intervals.probing import effects, profile_at, time_at
+from rehearsal.calibration.scoring.calibrated_errors import (
+    CALIBRATED_ERRORS_FILE,
+    FORMAT_VERSION,
+    CalibratedError,
+    load_calibrated_errors,
+)
+from rehearsal.calibration.scoring.coverage import interval_without_source
+from rehearsal.calibration.scoring.folds import held_out_values
+from rehearsal.simulator.prediction.intervals.calibrated import narrowing_factor
 from rehearsal.simulator.prediction.intervals.published import published
-from rehearsal.simulator.prediction.intervals.regimes import regime_of
-from rehearsal.simulator.prediction.step.job import staged
-from rehearsal.simulator.process.collector import collector_paused
+from rehearsal.simulator.prediction.intervals.regimes import classify_regime
+from rehearsal.simulator.prediction.intervals.sensitivity import (
+    compute_sensitivities,
+    profile_with_parameters,
+    step_time_with_profile,
+)
+from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.process.atomic_write import write_text
+from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.simulator.process.progress import Progress
-from rehearsal.simulator.process.writing import write_text
 
-_PUBLISHED = Path(__file__).parents[1] / "published"
-_RUNS = 3
-_TESTS = 8
+_PUBLISHED_DIR = Path(__file__).parents[1] / "published"
+_NUM_CALIBRATION_RUNS = 3
+_MAX_TEST_RUNS = 8
 _DIGITS = 3
 
 
-def sites(files: Iterable[ScoreFile]) -> Iterator[list[Observation]]:
-    """The runs of each table on each device, smallest first; at least two."""
+def group_by_site(files: Iterable[ScoreFile]) -> Iterator[list[Observation]]:
+    """Yield the runs of each table and device, smallest first, if at least two."""
     for file in files:
         by_device: dict[str, list[Observation]] = defaultdict(list)
-        for each in filter(is_quick, observations(file)):
-            by_device[each.plan.cluster.device].append(each)
-        yield from (sorted(own, key=_size) for own in by_device.values() if own[1:])
+        for observation in filter(is_fast_to_simulate, iter_observations(file)):
+            by_device[observation.plan.cluster.device].append(observation)
+        yield from (sorted(runs, key=_run_size) for runs in by_device.values() if runs[1:])
 
 
-def _size(run: Observation) -> tuple[int, float]:
+def _run_size(run: Observation) -> tuple[int, float]:
     plan, model = run.plan, run.plan.build_model()
     tokens = model.tokens_per_sample * plan.batch.global_
     return plan.world_size, model.parameters * tokens
 
 
-def tested(runs: Sequence[Observation]) -> Iterator[Calibrated]:
-    """Errors on the larger runs of a site, after calibration on its smallest."""
-    seen = runs[: min(_RUNS, len(runs) - 1)]
-    others, start = runs[len(seen) :], left_out_values(runs[0].file) or {}
-    times = [each.measured() for each in seen]
-    given = [measured_run(run.plan, t) for run, t in zip(seen, times, strict=True)]
-    found = update(given, start)
-    scale = geometric_mean(times) / geometric_mean(found.before)
-    count = min(_TESTS, len(others))
-    for run in (others[int((k + 0.5) * len(others) / count)] for k in range(count)):
-        plan, values, measured = run.plan, {**start, **found.values}, run.measured()
-        before = time_at(plan, profile_at(plan, start))
-        after, own = effects(plan, values)
-        regime = regime_of(staged(plan, profile_at(plan, values)))
-        interval = of_others(published().intervals[regime], run.source)
-        interval = interval.calibrated(narrowing(plan, own, found.runs))
-        errors = (time / measured - 1 for time in (before, scale * before, after))
-        numbers = (round(x, _DIGITS) for x in (*errors, interval.low, interval.high))
-        yield Calibrated(run.table, run.source, found.runs.device, regime, *numbers)
+def evaluate_site(runs: Sequence[Observation]) -> Iterator[CalibratedError]:
+    """Calibrate on a site's smallest runs and yield the errors on larger ones."""
+    calibration_runs = runs[: min(_NUM_CALIBRATION_RUNS, len(runs) - 1)]
+    test_runs, initial_values = runs[len(calibration_runs) :], held_out_values(runs[0].file) or {}
+    measured_times = [run.measured_time() for run in calibration_runs]
+    measurements = [
+        make_measured_run(run.plan, measured_time)
+        for run, measured_time in zip(calibration_runs, measured_times, strict=True)
+    ]
+    posterior = fit_posterior(measurements, initial_values)
+    scale = geometric_mean(measured_times) / geometric_mean(posterior.prior_times)
+    num_tests = min(_MAX_TEST_RUNS, len(test_runs))
+    for run in (test_runs[int((k + 0.5) * len(test_runs) / num_tests)] for k in range(num_tests)):
+        plan, values, measured = (
+            run.plan,
+            {**initial_values, **posterior.values},
+            run.measured_time(),
+        )
+        time_before = step_time_with_profile(plan, profile_with_parameters(plan, initial_values))
+        time_after, sensitivities = compute_sensitivities(plan, values)
+        regime = classify_regime(partition_plan(plan, profile_with_parameters(plan, values)))
+        interval = interval_without_source(published().intervals[regime], run.source)
+        interval = interval.narrow_by_calibration(
+            narrowing_factor(plan, sensitivities, posterior.runs)
+        )
+        errors = (time / measured - 1 for time in (time_before, scale * time_before, time_after))
+        rounded = (round(value, _DIGITS) for value in (*errors, interval.low, interval.high))
+        yield CalibratedError(run.table_name, run.source, posterior.runs.device, regime, *rounded)
 
 
-def by_source(rows: Iterable[Calibrated], value: Callable[[Calibrated], float]) -> list[float]:
-    """Each source's mean of a value, with its tables and devices weighted equally."""
-    found: dict[str, dict[tuple[str, str], list[float]]] = defaultdict(dict)
+def mean_by_source(
+    rows: Iterable[CalibratedError], metric: Callable[[CalibratedError], float]
+) -> list[float]:
+    """Return each source's mean of `metric`, weighting its sites equally."""
+    values_by_source: dict[str, dict[tuple[str, str], list[float]]] = defaultdict(dict)
     for row in rows:
-        found[row.source].setdefault((row.table, row.device), []).append(value(row))
-    return [fmean(map(fmean, own.values())) for own in found.values()]
+        values_by_source[row.source].setdefault((row.table, row.device), []).append(metric(row))
+    return [
+        fmean(map(fmean, values_by_site.values())) for values_by_site in values_by_source.values()
+    ]
 
 
-def table_text(rows: Sequence[Calibrated]) -> str:
-    """Table for `docs/calibration.md`."""
+def format_table(rows: Sequence[CalibratedError]) -> str:
+    """Format the Markdown table for `docs/calibration.md`."""
     lines = ["| step-time error | median source | mean source |", "| --- | --- | --- |"]
-    methods: dict[str, Callable[[Calibrated], float]] = {
+    methods: dict[str, Callable[[CalibratedError], float]] = {
         "without calibration": lambda row: abs(row.before),
         "rescaled by the same runs": lambda row: abs(row.rescaled),
         "calibrated": lambda row: abs(row.error),
     }
-    for name, value in methods.items():
-        errors = by_source(rows, value)
+    for name, metric in methods.items():
+        errors = mean_by_source(rows, metric)
         cells = (f"{100 * average(errors):.1f} %" for average in (median, fmean))
         lines.append(f"| {name} | {' | '.join(cells)} |")
-    inside = by_source(rows, lambda row: row.is_inside)
-    width = fmean(by_source(rows, lambda row: row.high - row.low))
+    coverage = mean_by_source(rows, lambda row: row.is_inside)
+    width = fmean(mean_by_source(rows, lambda row: row.high - row.low))
     summary = (
-        f"The test has {len(rows)} runs of {len(inside)} sources. The calibrated 90 %"
-        f" intervals hold {100 * fmean(inside):.0f} % of them, and are"
+        f"The test has {len(rows)} runs of {len(coverage)} sources. The calibrated 90 %"
+        f" intervals hold {100 * fmean(coverage):.0f} % of them, and are"
         f" {100 * width:.0f} points wide on average."
     )
     return "\n".join([*lines, "", summary, ""])
 
 
 def main() -> None:
-    """Write the file, and print the table."""
-    found = list(sites(read_score_files([_PUBLISHED])))
+    """Write the results file and print the table."""
+    site_runs = list(group_by_site(read_score_files([_PUBLISHED_DIR])))
     rows: list[str] = []
-    with Progress("calibrating", len(found)) as progress:
-        for done, runs in enumerate(found):
-            progress.show(done, runs[0].table)
-            with collector_paused():
-                rows += map(json.dumps, tested(runs))
-    head = f'"format": {FORMAT}, "columns": {json.dumps(Calibrated._fields)}'
+    with Progress("calibrating", len(site_runs)) as progress:
+        for num_done, runs in enumerate(site_runs):
+            progress.update(num_done, runs[0].table_name)
+            with gc_disabled():
+                rows += map(json.dumps, evaluate_site(runs))
+    header = f'"format": {FORMAT_VERSION}, "columns": {json.dumps(CalibratedError._fields)}'
     body = ",\n".join(rows)
-    write_text(FILE, f'{{{head}, "rows": [\n{body}\n]}}\n')
-    calibrated_rows.cache_clear()
-    sys.stdout.write(table_text(calibrated_rows()))
+    write_text(CALIBRATED_ERRORS_FILE, f'{{{header}, "rows": [\n{body}\n]}}\n')
+    load_calibrated_errors.cache_clear()
+    sys.stdout.write(format_table(load_calibrated_errors()))
 
 
 if __name__ == "__main__":

@@ -1,11 +1,10 @@
-"""Fitting what convolutions without tensor cores have in common on all devices.
+"""Fit the convolution constants shared by all devices without tensor cores.
 
     python -m rehearsal.calibration.fitting.convolutions
 
-prints the constants of `Shared` that suit the fitted rows best, beside those in use,
-and the errors of both on the other rows. `calibration/fits/shared/convolutions.toml`
-names the rows. Each device has a rate and a start of its own, fitted at once; those in
-its profile are from a fit by itself.
+prints the fitted and the current shared constants, and the held-out errors of both.
+`calibration/fits/shared/convolutions.toml` lists the measurements. Each device's rate and kernel
+overhead are fitted along with them; the values in its profile come from a separate fit.
 """
 
 from __future__ import annotations
@@ -19,104 +18,117 @@ from typing import Any, NamedTuple
 import numpy as np
 from scipy.optimize import least_squares
 
-from rehearsal.calibration.fitting.kernels import Timed, read_kernels
-from rehearsal.calibration.fitting.repricing import Numbers
-from rehearsal.calibration.scoring.kernels import LIBRARIES
-from rehearsal.simulator.cost_models.convolutions.choice import fastest
-from rehearsal.simulator.cost_models.convolutions.rates import Rates, Shared
-from rehearsal.simulator.pricing.kernels import Achieved
-from rehearsal.topologies.catalogue import device
+from rehearsal.calibration.fitting.kernels import MeasuredKernel, load_kernel_problem
+from rehearsal.calibration.fitting.retiming import FloatArray
+from rehearsal.calibration.scoring.kernels import ALGORITHMS_BY_DEVICE
+from rehearsal.simulator.cost_models.convolutions.rates import ConvEfficiencies, ConvRates
+from rehearsal.simulator.cost_models.convolutions.selection import select_conv_algorithm
+from rehearsal.simulator.pricing.kernels import DeviceRates
+from rehearsal.topologies.catalogue import get_device
 from rehearsal.topologies.units import FlopPerSecond
 
-FILE = Path(__file__).parents[1] / "fits" / "shared" / "convolutions.toml"
-_STEP = 1e-2  # relative, since the fastest algorithm changes
+CONFIG_FILE = Path(__file__).parents[1] / "fits" / "shared" / "convolutions.toml"
+_DIFF_STEP = 1e-2  # relative; large because the fastest algorithm switches
 
 
-class Board(NamedTuple):
-    """Convolutions of one device.
+class DeviceConvolutions(NamedTuple):
+    """The measured convolutions of one device.
 
     Fields:
-        name: of the device.
-        peak: in the format of the rows [FLOP/s].
-        rates: in use.
-        rows: measured.
+        peak: Peak rate in the dtype of the measurements [FLOP/s].
+        rates: The current constants.
     """
 
     name: str
     peak: FlopPerSecond
-    rates: Rates
-    rows: tuple[Timed, ...]
+    rates: ConvRates
+    kernels: tuple[MeasuredKernel, ...]
 
 
-def read_boards(table: Mapping[str, Any]) -> list[Board]:
-    """Devices that a declaration names by their fits."""
-    boards = []
-    for fit in table["on"]:
-        problem = read_kernels(fit)
-        known = device(problem.table["device"])
-        peak = known.peak[problem.table["precision"]]
-        rates = Achieved(known, problem.profile, peak, peak).convolution_rates
-        rows = tuple(row for row in problem.kernels if row.kind == "convolution")
-        boards.append(Board(known.name, peak, rates, rows))
-    return boards
+def load_devices(config: Mapping[str, Any]) -> list[DeviceConvolutions]:
+    """Load the measurements of the devices that `config` lists."""
+    devices = []
+    for fit_name in config["on"]:
+        problem = load_kernel_problem(fit_name)
+        datasheet = get_device(problem.config["device"])
+        peak = datasheet.peak[problem.config["precision"]]
+        rates = DeviceRates(datasheet, problem.profile, peak, peak).convolution_rates
+        kernels = tuple(kernel for kernel in problem.kernels if kernel.kind == "convolution")
+        devices.append(DeviceConvolutions(datasheet.name, peak, rates, kernels))
+    return devices
 
 
-def in_use(table: Mapping[str, Any], boards: Sequence[Board]) -> Numbers:
-    """Constants as they stand: shared ones, then rate and start of each device."""
-    shared = [getattr(Shared(), name) for name in table["shared"]]
-    own = [(each.rates.product / each.peak, each.rates.kernel_time) for each in boards]
-    return np.array([*shared, *np.ravel(own)])
+def current_constants(
+    config: Mapping[str, Any], devices: Sequence[DeviceConvolutions]
+) -> FloatArray:
+    """Return the shared constants, then each device's rate and kernel overhead."""
+    shared = [getattr(ConvEfficiencies(), name) for name in config["shared"]]
+    per_device = [
+        (device_data.rates.gemm_rate / device_data.peak, device_data.rates.kernel_time)
+        for device_data in devices
+    ]
+    return np.array([*shared, *np.ravel(per_device)])
 
 
-def fit(table: Mapping[str, Any], boards: Sequence[Board]) -> Numbers:
-    """Constants that suit the fitted rows best, in the order of `in_use`."""
-    given = [*table["shared"].values(), *[*table["each"].values()] * len(boards)]
+def fit_constants(config: Mapping[str, Any], devices: Sequence[DeviceConvolutions]) -> FloatArray:
+    """Return the best-fitting constants, in the order of `current_constants`."""
+    bounds = [*config["shared"].values(), *[*config["each"].values()] * len(devices)]
     solution = least_squares(
-        lambda logs: np.concatenate(residuals(table, boards, np.exp(logs))),
-        np.log(in_use(table, boards)),
-        bounds=[np.log([each[end] for each in given]) for end in ("low", "high")],
+        lambda log_values: np.concatenate(residuals(config, devices, np.exp(log_values))),
+        np.log(current_constants(config, devices)),
+        bounds=[np.log([bound[side] for bound in bounds]) for side in ("low", "high")],
         loss="soft_l1",
-        f_scale=table["loss_scale"],
-        diff_step=_STEP,
+        f_scale=config["loss_scale"],
+        diff_step=_DIFF_STEP,
     )
     return np.asarray(np.exp(solution.x))
 
 
 def residuals(
-    table: Mapping[str, Any], boards: Sequence[Board], values: Numbers, *, is_fit: bool = True
-) -> list[Numbers]:
-    """Log(predicted ÷ measured) of each device's rows, of those fitted on or others."""
-    given = iter(map(float, values))
-    shared = Shared(**{name: next(given) for name in table["shared"]})
-    found = []
-    for board in boards:
-        rate = next(given) * board.peak
-        rates = board.rates._replace(
-            product=rate, vector=rate, kernel_time=next(given), shared=shared
+    config: Mapping[str, Any],
+    devices: Sequence[DeviceConvolutions],
+    values: FloatArray,
+    *,
+    is_fit: bool = True,
+) -> list[FloatArray]:
+    """Return log(predicted / measured) per device, on fitted or held-out rows."""
+    value_iter = iter(map(float, values))
+    shared = ConvEfficiencies(**{name: next(value_iter) for name in config["shared"]})
+    log_ratios = []
+    for device_data in devices:
+        rate = next(value_iter) * device_data.peak
+        rates = device_data.rates._replace(
+            gemm_rate=rate, fp32_rate=rate, kernel_time=next(value_iter), efficiencies=shared
         )
-        offered = LIBRARIES.get(board.name, ())
+        algorithms = ALGORITHMS_BY_DEVICE.get(device_data.name, ())
         ratios = [
-            fastest(row.works[0], rates, offered).time / row.time
-            for row in board.rows
-            if row.is_fit == is_fit
+            select_conv_algorithm(kernel.kernel_works[0], rates, algorithms).time / kernel.time
+            for kernel in device_data.kernels
+            if kernel.is_fit == is_fit
         ]
-        found.append(np.log(ratios))
-    return found
+        log_ratios.append(np.log(ratios))
+    return log_ratios
 
 
 def main() -> int:
     """Print constants and errors."""
-    table = tomllib.loads(FILE.read_text("utf-8"))
-    boards = read_boards(table)
-    old, new = in_use(table, boards), fit(table, boards)
+    config = tomllib.loads(CONFIG_FILE.read_text("utf-8"))
+    devices = load_devices(config)
+    current_values, fitted_values = (
+        current_constants(config, devices),
+        fit_constants(config, devices),
+    )
     lines = [f"{'':16} {'found':>6} {'in use':>6}"]
-    for name, found, used in zip(table["shared"], new, old, strict=False):
-        lines.append(f"{name:16} {found:6.3f} {used:6.3f}")
+    for name, fitted, current in zip(config["shared"], fitted_values, current_values, strict=False):
+        lines.append(f"{name:16} {fitted:6.3f} {current:6.3f}")
     lines.append("median held-out error")
-    errors = [residuals(table, boards, values, is_fit=False) for values in (new, old)]
-    for board, found, used in zip(boards, *errors, strict=True):
-        medians = [np.median(np.abs(np.expm1(each))) for each in (found, used)]
-        lines.append(f"{board.name:16} {medians[0]:6.1%} {medians[1]:6.1%}")
+    errors = [
+        residuals(config, devices, values, is_fit=False)
+        for values in (fitted_values, current_values)
+    ]
+    for device_data, fitted, current in zip(devices, *errors, strict=True):
+        medians = [np.median(np.abs(np.expm1(log_ratios))) for log_ratios in (fitted, current)]
+        lines.append(f"{device_data.name:16} {medians[0]:6.1%} {medians[1]:6.1%}")
     print("\n".join(lines))  # noqa: T201 - what it is for
     return 0
 

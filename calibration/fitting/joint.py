@@ -1,10 +1,9 @@
-"""Fit the software and site layers on all published step times, and cross-validate.
+"""Fit the software and site layers to all published step times.
 
     python -m rehearsal.calibration.fitting.joint
 
-writes the values in `topologies/layers`, `calibration/fits/cross-validation.json`, the
-intervals and the errors after calibration, in about five CPU minutes.
-Nothing is random.
+writes the values in `topologies/layers`, `calibration/fits/cross-validation.json`, the prediction
+intervals and the errors after calibration. It is deterministic and takes about five CPU minutes.
 """
 
 from __future__ import annotations
@@ -19,125 +18,145 @@ from typing import Any
 import click
 
 from rehearsal.calibration.fitting import after_calibration
-from rehearsal.calibration.fitting.observations import Observation, representative
-from rehearsal.calibration.fitting.sensitivity import linearised, step_time
-from rehearsal.calibration.fitting.surrogate import Measured, Surrogate, fitted_names
+from rehearsal.calibration.fitting.observations import Observation, sample_observations
+from rehearsal.calibration.fitting.sensitivity import linearize, step_time
+from rehearsal.calibration.fitting.surrogate import (
+    LinearizedStep,
+    Surrogate,
+    fitted_parameter_names,
+)
 from rehearsal.calibration.program import run_program
-from rehearsal.calibration.score_files.files import read_score_files
+from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.scoring import folds, intervals
-from rehearsal.simulator.process.collector import collector_paused
+from rehearsal.simulator.process.atomic_write import write_text
+from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.simulator.process.progress import Progress
-from rehearsal.simulator.process.writing import write_text
 from rehearsal.topologies import layers
-from rehearsal.topologies.layers import Values, parameters
+from rehearsal.topologies.layers import ParameterValues, layer_parameters
 from rehearsal.topologies.units import Ratio
 
-PUBLISHED = Path(__file__).parents[1] / "published"
-_TOLERANCE: Ratio = 0.015  # of the tangents against a true prediction
-_PASSES = 4
-_SLOW_HOST = 2.5  # times the priors' host times, at which most kinks have been passed
+PUBLISHED_DIR = Path(__file__).parents[1] / "published"
+_TOLERANCE: Ratio = 0.015  # error of the linearization against a full prediction
+_MAX_REFINEMENT_PASSES = 4
+_SLOW_HOST_FACTOR = 2.5  # on host times; puts most runs in the launch-bound regime
 
 
-def measured_rows(found: Sequence[Observation]) -> tuple[list[Measured], Ratio]:
-    """Rows with tangents that hold where the fits end, and their last worst error."""
-    priors = {name: parameters()[name].prior for name in fitted_names()}
-    # A fit cannot find a launch-bound path that no tangent has seen.
-    slow_host = {n: v * _SLOW_HOST ** (".host_" in n) for n, v in priors.items()}
+def linearize_observations(
+    observations: Sequence[Observation],
+) -> tuple[list[LinearizedStep], Ratio]:
+    """Linearize each step time until the tangents are accurate at the optimum.
+
+    Also return the largest linearization error of the last pass.
+    """
+    priors = {name: layer_parameters()[name].prior for name in fitted_parameter_names()}
+    # Without a tangent in the launch-bound regime, the fit could not discover it.
+    slow_host_values = {
+        name: prior * _SLOW_HOST_FACTOR ** (".host_" in name) for name, prior in priors.items()
+    }
     rows = []
-    with Progress("linearising", len(found)) as progress:
-        for done, each in enumerate(found):
-            progress.show(done, each.table)
-            row = Measured(each.table, each.source, each.measured())
-            row.tangents.append(linearised(each.plan, priors, fitted_names()))
-            _refine(row, each, slow_host)
+    with Progress("linearising", len(observations)) as progress:
+        for num_done, observation in enumerate(observations):
+            progress.update(num_done, observation.table_name)
+            row = LinearizedStep(
+                observation.table_name, observation.source, observation.measured_time()
+            )
+            row.tangents.append(linearize(observation.plan, priors, fitted_parameter_names()))
+            _refine(row, observation, slow_host_values)
             rows.append(row)
-    worst = 0.0
-    for _ in range(_PASSES):
-        worst = _refine_all(rows, found, Surrogate(rows).folds().__getitem__)
-        if worst < 2 * _TOLERANCE:
+    max_error = 0.0
+    for _ in range(_MAX_REFINEMENT_PASSES):
+        max_error = _refine_all(rows, observations, Surrogate(rows).fit_folds().__getitem__)
+        if max_error < 2 * _TOLERANCE:
             break
-    return rows, worst
+    return rows, max_error
 
 
 def _refine_all(
-    rows: Sequence[Measured], found: Sequence[Observation], values_of: Callable[[str], Values]
+    rows: Sequence[LinearizedStep],
+    observations: Sequence[Observation],
+    values_for_source: Callable[[str], ParameterValues],
 ) -> Ratio:
-    """Refine every row at its source's values; the worst error before that [1]."""
+    """Refine every row at its source's values. Return the largest prior error."""
     errors = []
     with Progress("checking", len(rows)) as progress:
-        for done, (row, each) in enumerate(zip(rows, found, strict=True)):
-            progress.show(done, each.table)
-            errors.append(_refine(row, each, values_of(row.source)))
+        for num_done, (row, observation) in enumerate(zip(rows, observations, strict=True)):
+            progress.update(num_done, observation.table_name)
+            errors.append(_refine(row, observation, values_for_source(row.source)))
     return max(errors)
 
 
-def _refine(row: Measured, observation: Observation, values: Values) -> Ratio:
-    """Add a tangent if the others miss the true prediction; their error [1]."""
+def _refine(row: LinearizedStep, observation: Observation, values: ParameterValues) -> Ratio:
+    """Return the linearization error at `values`, and add a tangent if it is large."""
     time = step_time(observation.plan, values)
-    error = abs(row.approximated(values) / time - 1)
+    error = abs(row.approximate_time(values) / time - 1)
     if error > _TOLERANCE:
-        # Products of parameters are not convex, so a distant tangent can lie above.
-        most = (1 + _TOLERANCE) * time
-        row.tangents[:] = [each for each in row.tangents if each.at(values) < most]
-        row.tangents.append(linearised(observation.plan, values, fitted_names()))
+        # Step time is not convex in the parameters, so a distant tangent can overshoot.
+        max_time = (1 + _TOLERANCE) * time
+        row.tangents[:] = [
+            tangent for tangent in row.tangents if tangent.evaluate(values) < max_time
+        ]
+        row.tangents.append(linearize(observation.plan, values, fitted_parameter_names()))
     return error
 
 
-def record(surrogate: Surrogate, worst: Ratio) -> dict[str, Any]:
-    """Content of the cross-validation file."""
+def build_cross_validation_report(surrogate: Surrogate, max_error: Ratio) -> dict[str, Any]:
+    """Return the content of the cross-validation file."""
 
-    def error(*off: str) -> Ratio:
-        return round(surrogate.mean_error(surrogate.left_out_errors(off)), 4)
+    def mean_error(*frozen_names: str) -> Ratio:
+        return round(surrogate.mean_error(surrogate.held_out_errors(frozen_names)), 4)
 
     return {
-        "format": folds.FORMAT,
-        "rows": len(surrogate.tables),
-        "tables": len(set(surrogate.tables)),
-        "worst_linearisation_error": round(worst, 4),
-        "mean_error": error(),
-        "mean_error_without": {name: error(name) for name in surrogate.names},
-        "folds": surrogate.folds(),
+        "format": folds.FORMAT_VERSION,
+        "rows": len(surrogate.table_names),
+        "tables": len(set(surrogate.table_names)),
+        "worst_linearisation_error": round(max_error, 4),
+        "mean_error": mean_error(),
+        "mean_error_without": {name: mean_error(name) for name in surrogate.names},
+        "folds": surrogate.fit_folds(),
     }
 
 
-def with_values(text: str, layer: str, values: Values) -> str:
-    """A layer's file with other values, and all else as it was."""
+def replace_layer_values(text: str, layer: str, values: ParameterValues) -> str:
+    """Replace the values in a layer's TOML text, preserving everything else."""
     for name, value in values.items():
-        table = re.escape(f"[parameters.{name.removeprefix(f'{layer}.')}]")
-        line = re.compile(rf"({table}.*?^value = )\S+", re.DOTALL | re.MULTILINE)
-        text = line.sub(rf"\g<1>{value!r}", text, count=1)
+        table_header = re.escape(f"[parameters.{name.removeprefix(f'{layer}.')}]")
+        pattern = re.compile(rf"({table_header}.*?^value = )\S+", re.DOTALL | re.MULTILINE)
+        text = pattern.sub(rf"\g<1>{value!r}", text, count=1)
     return text
 
 
-def write(surrogate: Surrogate, worst: Ratio) -> None:
+def write_results(surrogate: Surrogate, max_error: Ratio) -> None:
     """Write the layers' values and the cross-validation file."""
     values = surrogate.fit()
     for layer in layers.LAYERS:
-        path = layers.FOLDER / f"{layer}.toml"
-        write_text(path, with_values(path.read_text("utf-8"), layer, values))
-    write_text(folds.FILE, json.dumps(record(surrogate, worst), indent=1) + "\n")
-    folds.cross_validation.cache_clear()
+        path = layers.LAYERS_DIR / f"{layer}.toml"
+        write_text(path, replace_layer_values(path.read_text("utf-8"), layer, values))
+    write_text(
+        folds.FOLDS_FILE,
+        json.dumps(build_cross_validation_report(surrogate, max_error), indent=1) + "\n",
+    )
+    folds.load_cross_validation.cache_clear()
 
 
 @click.command("fitting.joint")
 @click.option("--dry-run", is_flag=True, help="Print the values and write nothing.")
-def _fit(dry_run: bool) -> None:
+def _fit_command(dry_run: bool) -> None:
     """Fit the software and site layers on all published step times."""
-    with collector_paused():
-        found = list(representative(read_score_files([PUBLISHED])))
-        rows, worst = measured_rows(found)
+    with gc_disabled():
+        observations = list(sample_observations(read_score_files([PUBLISHED_DIR])))
+        rows, max_error = linearize_observations(observations)
     surrogate = Surrogate(rows)
     for name, value in surrogate.fit().items():
         click.echo(f"{name} = {value:g}")
     if not dry_run:
-        write(surrogate, worst)
+        write_results(surrogate, max_error)
         intervals.main()
         after_calibration.main()
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line and return the exit code."""
-    return run_program(_fit, arguments)
+    return run_program(_fit_command, arguments)
 
 
 if __name__ == "__main__":

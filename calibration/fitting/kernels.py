@@ -1,19 +1,17 @@
-"""Fitting what a device gives single kernels to published timings of kernels.
+"""Fit a device's kernel constants to published kernel benchmarks.
 
     python -m rehearsal.calibration.fitting.kernels b200
 
-A file in `calibration/fits/kernels` names a device, a table of kernels beside the score
-files, and the constants of a profile that the kernels show, with bounds. Least squares
-on log(predicted ÷ measured) over every n-th row of a kind, as in `profile.py`; the
-other rows are reported apart. The values go to `[constants]` of the profile's file in
-`calibration/fits/links` by hand, where a test compares them.
+A config in `calibration/fits/kernels` names a device, a benchmark table and the profile constants
+to fit, with bounds. The fit is least squares on log(predicted / measured) over every n-th row of
+each kernel type; the other rows are held out. Copy the results by hand to `[constants]` of the
+profile's config in `calibration/fits/links`, where a test compares them.
 
-What single kernels do not show, such as how much longer they take within a step, is
-fitted on the steps that a file names under `[steps]`, with the others as they are
-(`steps.py`); how far each constant moves if a row is left out is printed beside it.
+Effects that single kernels do not show, such as their slowdown within a training step, are fitted
+afterwards to the steps listed under `[steps]`, and printed with their leave-one-out ranges.
 
-Limits: a call from Python takes longer than a short kernel, so that rows below the
-shortest time are neither fitted nor reported.
+Limits: Python call overhead dominates short kernels, so rows below the config's `shortest` time are
+ignored.
 """
 
 from __future__ import annotations
@@ -31,106 +29,109 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.optimize import least_squares
 
-from rehearsal.calibration.fitting.steps import fit_steps, left_out, step_rows
+from rehearsal.calibration.fitting.step_fit import (
+    fit_steps,
+    leave_one_out_ranges,
+    load_step_dataset,
+)
 from rehearsal.calibration.program import run_program
-from rehearsal.calibration.scoring.kernels import LIBRARIES
-from rehearsal.calibration.scoring.kernels import kernels as convolutions
-from rehearsal.calibration.scoring.statistics import Errors, summarize
+from rehearsal.calibration.scoring.kernels import ALGORITHMS_BY_DEVICE
+from rehearsal.calibration.scoring.kernels import read_deepbench as convolutions
+from rehearsal.calibration.scoring.statistics import ErrorStats, summarize
 from rehearsal.models.flash_attention import FlashAttention
-from rehearsal.models.work import Share, Work, matrix_work
-from rehearsal.simulator.lowering.formats import element_bytes
-from rehearsal.simulator.pricing.pricer import Pricer
-from rehearsal.simulator.primitives.mesh import Degrees
-from rehearsal.topologies.catalogue import device, link
+from rehearsal.models.kernel_work import KernelWork, ShardSpec, gemm_kernel
+from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.pricing.cost_model import CostModel
+from rehearsal.simulator.primitives.mesh import ParallelDims
+from rehearsal.topologies.catalogue import get_device, get_link
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import Bytes, Flop, Seconds, parse_quantity
 
-FOLDER = Path(__file__).parents[1] / "fits" / "kernels"
-PUBLISHED = Path(__file__).parents[1] / "published"
-_LOSS_SCALE = {"convolution": 0.1}  # residuals beyond count linearly
-_CLOSE = 0.02  # the same of other kernels
-_SUM_BYTES = {"": 0.0, "bf16": 2.0, "fp32": 6.0}
+KERNEL_FITS_DIR = Path(__file__).parents[1] / "fits" / "kernels"
+PUBLISHED_DIR = Path(__file__).parents[1] / "published"
+_LOSS_SCALE_BY_KIND = {"convolution": 0.1}  # larger residuals count linearly
+_DEFAULT_LOSS_SCALE = 0.02
+_ACCUMULATION_BYTES = {"": 0.0, "bf16": 2.0, "fp32": 6.0}
 """More than a fresh 16-bit output, by the format of a sum read and written [B]."""
-_BACKWARD_FLOP = 2.5
+_BACKWARD_FLOP_RATIO = 2.5
 """Of an attention's backward over its forward, by the convention of the tables."""
-Numbers = NDArray[np.float64]
+FloatArray = NDArray[np.float64]
 
 
-class Timed(NamedTuple):
-    """One measured kernel.
+class MeasuredKernel(NamedTuple):
+    """One row of a kernel benchmark.
 
     Fields:
-        id: of the row.
-        kind: product, grouped product, attention or convolution.
-        is_fit: whether constants are fitted on it.
-        works: what it does; forward and backward where they were timed together.
-        time: measured [s].
+        kind: `product` (GEMM), `grouped`, `attention` or `convolution`.
+        is_fit: Whether the row is fitted rather than held out.
+        kernel_works: Both forward and backward if they were timed together.
+        time: Measured time [s].
     """
 
     id: str
     kind: str
     is_fit: bool
-    works: tuple[Work, ...]
+    kernel_works: tuple[KernelWork, ...]
     time: Seconds
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class KernelProblem:
-    """A fit that is asked for.
+class KernelFitProblem:
+    """A kernel fit: its config, the base profile and the measurements."""
 
-    Fields:
-        table: the declaration.
-        profile: whose constants are replaced.
-        kernels: measured.
-    """
-
-    table: Mapping[str, Any]
+    config: Mapping[str, Any]
     profile: Profile
-    kernels: tuple[Timed, ...]
+    kernels: tuple[MeasuredKernel, ...]
 
-    def constants(self, kind: str) -> list[str]:
-        """Names of the constants that kernels of a kind show."""
-        fitted = self.table.get("fitted", {})
-        return [name for name, given in fitted.items() if given["on"] == kind]
+    def constant_names(self, kind: str) -> list[str]:
+        """Return the constants that are fitted to this kind of kernel."""
+        fitted = self.config.get("fitted", {})
+        return [name for name, bounds in fitted.items() if bounds["on"] == kind]
 
     def with_constants(self, values: Mapping[str, float]) -> Profile:
-        """Profile with these constants."""
+        """Return the base profile with these constants replaced."""
         return replace(self.profile, **values)  # type: ignore[arg-type]  # floats
 
-    def times(self, kernels: Sequence[Timed], values: Mapping[str, float]) -> Numbers:
-        """Predicted times of kernels under these constants [s]."""
+    def predict_times(
+        self, kernels: Sequence[MeasuredKernel], values: Mapping[str, float]
+    ) -> FloatArray:
+        """Predict the kernels' times with these constants [s]."""
         profile = self.with_constants(values)
-        offered = LIBRARIES.get(self.table["device"], profile.convolutions)
-        profile = replace(profile, in_step=1.0, convolutions=offered)
-        pricer = _pricer(self.table, profile)
-        return np.array([float(sum(map(pricer.kernel_time, kernel.works))) for kernel in kernels])
+        algorithms = ALGORITHMS_BY_DEVICE.get(self.config["device"], profile.convolutions)
+        # Benchmarks time kernels in a loop, so the in-step slowdown does not apply.
+        profile = replace(profile, in_step=1.0, convolutions=algorithms)
+        cost_model = _single_device_cost_model(self.config, profile)
+        return np.array(
+            [float(sum(map(cost_model.kernel_time, kernel.kernel_works))) for kernel in kernels]
+        )
 
     def fit(self, kind: str) -> dict[str, float]:
-        """Constants that suit the fitted rows of a kind best."""
-        names = self.constants(kind)
+        """Fit the constants of one kind of kernel."""
+        names = self.constant_names(kind)
         rows = [kernel for kernel in self.kernels if kernel.kind == kind and kernel.is_fit]
         measured = np.array([kernel.time for kernel in rows])
-        start, low, high = (
-            np.log([float(self.table["fitted"][name][key]) for name in names])
+        initial, low, high = (
+            np.log([float(self.config["fitted"][name][key]) for name in names])
             for key in ("start", "low", "high")
         )
 
         solution = least_squares(
-            lambda logs: np.log(
-                self.times(rows, dict(zip(names, np.exp(logs), strict=True))) / measured
+            lambda log_values: np.log(
+                self.predict_times(rows, dict(zip(names, np.exp(log_values), strict=True)))
+                / measured
             ),
-            start,
+            initial,
             bounds=(low, high),
             loss="soft_l1",
-            f_scale=_LOSS_SCALE.get(kind, _CLOSE),
+            f_scale=_LOSS_SCALE_BY_KIND.get(kind, _DEFAULT_LOSS_SCALE),
         )
         return dict(zip(names, map(float, np.exp(solution.x)), strict=True))
 
-    def errors(self, values: Mapping[str, float]) -> dict[tuple[str, bool], Errors]:
-        """Errors by kind, and by whether rows were fitted on."""
-        times = self.times(self.kernels, values)
+    def errors(self, values: Mapping[str, float]) -> dict[tuple[str, bool], ErrorStats]:
+        """Return error statistics by `(kind, is_fit)`."""
+        times = self.predict_times(self.kernels, values)
         groups: dict[tuple[str, bool], list[tuple[str, float]]] = {}
         for kernel, time in zip(self.kernels, times, strict=True):
             group = groups.setdefault((kernel.kind, kernel.is_fit), [])
@@ -139,123 +140,136 @@ class KernelProblem:
         return {key: summary for key, summary in summaries if summary}
 
 
-def read_kernels(name: str) -> KernelProblem:
-    """Fit that `calibration/fits/kernels/NAME.toml` asks for."""
-    table = tomllib.loads((FOLDER / f"{name}.toml").read_text("utf-8"))
-    kernels = (*_kernels(table), *_convolutions(table)) if "table" in table else ()
-    return KernelProblem(table, load_profile(table["profile"]), kernels)
+def load_kernel_problem(name: str) -> KernelFitProblem:
+    """Load the fit described by `calibration/fits/kernels/NAME.toml`."""
+    config = tomllib.loads((KERNEL_FITS_DIR / f"{name}.toml").read_text("utf-8"))
+    kernels = (
+        (*_read_benchmark_table(config), *_read_convolutions(config)) if "table" in config else ()
+    )
+    return KernelFitProblem(config, load_profile(config["profile"]), kernels)
 
 
-def fit_all(problem: KernelProblem) -> dict[str, float]:
-    """All constants of a problem, each kind of kernels by itself."""
-    kinds = dict.fromkeys(bounds["on"] for bounds in problem.table.get("fitted", {}).values())
+def fit_all(problem: KernelFitProblem) -> dict[str, float]:
+    """Fit the constants of each kind of kernel in turn, then those of whole steps."""
+    kinds = dict.fromkeys(bounds["on"] for bounds in problem.config.get("fitted", {}).values())
     values: dict[str, float] = {}
     for kind in kinds:
         values |= problem.fit(kind)
-    if "steps" in problem.table:
-        steps = problem.table["steps"]
+    if "steps" in problem.config:
+        steps_config = problem.config["steps"]
         profile = problem.with_constants(values)
-        values |= fit_steps(steps, profile, step_rows(steps, profile))
+        values |= fit_steps(steps_config, profile, load_step_dataset(steps_config, profile))
     return values
 
 
-def _kernels(table: Mapping[str, Any]) -> Iterator[Timed]:
-    """Kernels of a problem's table that are not too short."""
-    shortest = parse_quantity(table["shortest"], "s")
-    longer = parse_quantity(table.get("fit_from", table["shortest"]), "s")
-    lines = (PUBLISHED / table["table"]).read_text("utf-8").splitlines()
-    fitted = {given["on"] for given in table.get("fitted", {}).values()}
-    seen: dict[str, int] = {}
-    element = element_bytes(table["precision"])
-    chosen = {"device": table["device"], "peak": table["precision"], "element": f"{element:g}"}
+def _read_benchmark_table(config: Mapping[str, Any]) -> Iterator[MeasuredKernel]:
+    """Yield the kernels of the config's table, skipping very short ones."""
+    min_time = parse_quantity(config["shortest"], "s")
+    min_fit_time = parse_quantity(config.get("fit_from", config["shortest"]), "s")
+    lines = (PUBLISHED_DIR / config["table"]).read_text("utf-8").splitlines()
+    fitted_kinds = {bounds["on"] for bounds in config.get("fitted", {}).values()}
+    index_by_kind: dict[str, int] = {}
+    dtype_bytes = get_dtype_bytes(config["precision"])
+    row_filter = {
+        "device": config["device"],
+        "peak": config["precision"],
+        "element": f"{dtype_bytes:g}",
+    }
     for row in csv.DictReader(line for line in lines if not line.startswith("#")):
-        if any(row.get(key, value) != value for key, value in chosen.items()):
+        if any(row.get(key, value) != value for key, value in row_filter.items()):
             continue
         kind = row.get("kind", "product")
         is_attention = kind == "attention"
-        works, flop = attention_works(row) if is_attention else product_works(row, element)
+        kernel_works, flop = (
+            parse_attention_row(row) if is_attention else parse_gemm_row(row, dtype_bytes)
+        )
         time = measured_time(row, flop)
-        if time < shortest:
+        if time < min_time:
             continue
-        seen[kind] = seen.get(kind, -1) + 1
-        is_fit = kind in fitted and seen[kind] % table["fit_every"] == 0
-        if is_fit and time < longer:
+        index_by_kind[kind] = index_by_kind.get(kind, -1) + 1
+        is_fit = kind in fitted_kinds and index_by_kind[kind] % config["fit_every"] == 0
+        if is_fit and time < min_fit_time:
             continue
-        yield Timed(row["id"], kind, is_fit, works, time)
+        yield MeasuredKernel(row["id"], kind, is_fit, kernel_works, time)
 
 
-def _convolutions(table: Mapping[str, Any]) -> Iterator[Timed]:
-    """Convolutions of DeepBench on a problem's device, if constants rest on them."""
-    if "convolution" not in {given["on"] for given in table.get("fitted", {}).values()}:
+def _read_convolutions(config: Mapping[str, Any]) -> Iterator[MeasuredKernel]:
+    """Yield the device's DeepBench convolutions, if any constant is fitted to them."""
+    if "convolution" not in {bounds["on"] for bounds in config.get("fitted", {}).values()}:
         return
-    precision = table["precision"]
-    chosen = (table["device"], f"{element_bytes(precision):g}", precision)
-    found = [kernel for kernel in convolutions() if kernel.group[:3] == chosen]
-    rows = list(dict.fromkeys(kernel.name.split()[0] for kernel in found))
-    for kernel in found:  # up to three directions of a row
-        is_fit = rows.index(kernel.name.split()[0]) % table["fit_every"] == 0
-        yield Timed(kernel.name, "convolution", is_fit, (kernel.work,), kernel.measured)
+    precision = config["precision"]
+    group_key = (config["device"], f"{get_dtype_bytes(precision):g}", precision)
+    device_kernels = [kernel for kernel in convolutions() if kernel.group[:3] == group_key]
+    row_ids = list(dict.fromkeys(kernel.name.split()[0] for kernel in device_kernels))
+    for kernel in device_kernels:  # forward, dgrad and wgrad of a row stay in one split
+        is_fit = row_ids.index(kernel.name.split()[0]) % config["fit_every"] == 0
+        yield MeasuredKernel(
+            kernel.name, "convolution", is_fit, (kernel.kernel_work,), kernel.measured_time
+        )
 
 
 def measured_time(row: Mapping[str, str], flop: Flop) -> Seconds:
-    """Time of a kernel, where a table has it, or from the rate there."""
+    """Return a row's time, given directly or derived from its TFLOP/s."""
     if "ms" in row:
         return parse_quantity(f"{row['ms']} ms", "s")
     return flop / parse_quantity(f"{row['tflops']} TFLOP/s", "FLOP/s")
 
 
-def product_works(row: Mapping[str, str], element: Bytes) -> tuple[tuple[Work], Flop]:
-    """GEMM of a published row, and the FLOP that its rate counts."""
-    rows, columns, inner = (float(row[key]) for key in ("rows", "columns", "inner"))
+def parse_gemm_row(row: Mapping[str, str], dtype_bytes: Bytes) -> tuple[tuple[KernelWork], Flop]:
+    """Return a row's GEMM and the FLOP count that its reported rate assumes."""
+    m, n, k = (float(row[key]) for key in ("rows", "columns", "inner"))
     batch = float(row.get("batch", "1"))
-    work = matrix_work(
-        row["id"], rows=rows, columns=columns, inner=inner, batch=batch, element=element
+    kernel = gemm_kernel(
+        row["id"], rows=m, columns=n, inner=k, batch=batch, dtype_bytes=dtype_bytes
     )
     if row.get("kind") == "grouped":
-        work = replace(work, kind="grouped")
-    more = _SUM_BYTES[row.get("sum", "")] * batch * rows * columns
-    return (replace(work, size=work.size + more),), work.flop
+        kernel = replace(kernel, kind="grouped")
+    extra_bytes = _ACCUMULATION_BYTES[row.get("sum", "")] * batch * m * n
+    return (replace(kernel, bytes_accessed=kernel.bytes_accessed + extra_bytes),), kernel.flop
 
 
-def attention_works(row: Mapping[str, str]) -> tuple[tuple[Work, ...], Flop]:
-    """Attention kernels of a published row, and the FLOP that its rate counts."""
-    heads, tokens, width, value_width, kv_heads = (
+def parse_attention_row(row: Mapping[str, str]) -> tuple[tuple[KernelWork, ...], Flop]:
+    """Return a row's attention kernels and the FLOP that its reported rate assumes."""
+    num_heads, seq_len, key_dim, value_dim, num_kv_heads = (
         int(row[key]) for key in ("heads", "tokens", "key_width", "value_width", "kv_heads")
     )
     causal = row.get("causal", "true") == "true"
-    kernel = FlashAttention(row["id"], heads, tokens, width, causal, value_width, kv_heads)
-    share = Share(float(row["batch"]))
-    full = 2.0 * share.samples * heads * tokens * tokens * (width + value_width)
-    forward, backward = kernel.forward(share), kernel.backward_input(share)
+    attention = FlashAttention(
+        row["id"], num_heads, seq_len, key_dim, causal, value_dim, num_kv_heads
+    )
+    shard = ShardSpec(float(row["batch"]))
+    forward_flop = 2.0 * shard.samples * num_heads * seq_len * seq_len * (key_dim + value_dim)
+    forward, backward = attention.forward(shard), attention.backward_input(shard)
     if row["direction"] == "both":
-        return (*forward, *backward), (1 + _BACKWARD_FLOP) * full
+        return (*forward, *backward), (1 + _BACKWARD_FLOP_RATIO) * forward_flop
     if row["direction"] == "forward":
-        return forward, full
-    return backward, _BACKWARD_FLOP * full
+        return forward, forward_flop
+    return backward, _BACKWARD_FLOP_RATIO * forward_flop
 
 
-def _pricer(table: Mapping[str, Any], profile: Profile) -> Pricer:
-    """Pricer of kernels on a single device."""
-    board = device(table["device"])
-    fabric = link(board.fabric)
-    alone = Cluster(
-        device=board,
+def _single_device_cost_model(config: Mapping[str, Any], profile: Profile) -> CostModel:
+    datasheet = get_device(config["device"])
+    fabric = get_link(datasheet.fabric)
+    cluster = Cluster(
+        device=datasheet,
         num_nodes=1,
         devices_per_node=1,
         fabric=fabric,
         network=fabric,
         adapters_per_node=1,
     )
-    degrees = Degrees(tensor=1, data=1, pipeline=1)
-    return Pricer(alone, profile, board.peak[table["precision"]], degrees, "ring")
+    dims = ParallelDims(tensor=1, data=1, pipeline=1)
+    return CostModel(cluster, profile, datasheet.peak[config["precision"]], dims, "ring")
 
 
-def _ranges(problem: KernelProblem, values: Mapping[str, float]) -> dict[str, str]:
-    """Remarks beside constants that were fitted on steps."""
-    if "steps" not in problem.table:
+def _format_leave_one_out_ranges(
+    problem: KernelFitProblem, values: Mapping[str, float]
+) -> dict[str, str]:
+    """Return a TOML comment for each constant fitted to whole steps."""
+    if "steps" not in problem.config:
         return {}
-    steps, profile = problem.table["steps"], problem.with_constants(values)
-    ranges = left_out(steps, profile, step_rows(steps, profile))
+    steps_config, profile = problem.config["steps"], problem.with_constants(values)
+    ranges = leave_one_out_ranges(steps_config, profile, load_step_dataset(steps_config, profile))
     return {
         name: f"  # leave-one-out range {low:.4g} to {high:.4g}"
         for name, (low, high) in ranges.items()
@@ -264,25 +278,25 @@ def _ranges(problem: KernelProblem, values: Mapping[str, float]) -> dict[str, st
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line and return the exit code."""
-    return run_program(_fit, arguments)
+    return run_program(_fit_command, arguments)
 
 
-_NAMES = sorted(path.stem for path in FOLDER.glob("*.toml"))
+_FIT_NAMES = sorted(path.stem for path in KERNEL_FITS_DIR.glob("*.toml"))
 
 
-@click.command("fitting.kernels", epilog="\b\nNAME:\n  " + "\n  ".join(_NAMES))
-@click.argument("name", metavar="NAME", type=click.Choice(_NAMES))
-def _fit(name: str) -> None:
+@click.command("fitting.kernels", epilog="\b\nNAME:\n  " + "\n  ".join(_FIT_NAMES))
+@click.argument("name", metavar="NAME", type=click.Choice(_FIT_NAMES))
+def _fit_command(name: str) -> None:
     """Fit the kernel model NAME, and print its constants and errors."""
-    problem = read_kernels(name)
+    problem = load_kernel_problem(name)
     values = fit_all(problem)
-    ranges = _ranges(problem, values)
+    ranges = _format_leave_one_out_ranges(problem, values)
     lines = [
         f'{constant} = "{value:.4g}"{ranges.get(constant, "")}'
         for constant, value in values.items()
     ]
-    errors_of = problem.errors(values) if problem.kernels else {}
-    for (kind, is_fit), errors in errors_of.items():
+    errors_by_kind = problem.errors(values) if problem.kernels else {}
+    for (kind, is_fit), errors in errors_by_kind.items():
         lines.append(
             f"{kind}, {'fitted' if is_fit else 'held out'}: {errors.rows} rows, MAPE "
             f"{errors.mape:.1%}, bias {errors.bias:+.1%}"

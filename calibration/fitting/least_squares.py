@@ -11,154 +11,167 @@ from dataclasses import dataclass
 import numpy as np
 from scipy.optimize import OptimizeResult, least_squares
 
-from rehearsal.calibration.fitting.declaration import Declaration
-from rehearsal.calibration.fitting.repricing import Numbers, with_constants
-from rehearsal.calibration.fitting.rows import Chosen, Rows
+from rehearsal.calibration.fitting.dataset import FitDataset, RowMask
+from rehearsal.calibration.fitting.fit_config import FitConfig
+from rehearsal.calibration.fitting.retiming import FloatArray, with_constants
 
-_STEP = 1e-4  # of a log, for derivatives
-_MARGIN = 0.0002  # of a log: the solver wants to begin inside the bounds
-_LARGEST_CHANGE = 0.0005  # of a log, at which the fit has converged
-_SOLVED = 1e-8  # the same of each round
-_REACH = 0.5  # of a log, within which lines are taken to be straight
+_DIFF_STEP = 1e-4  # in log space, like the four constants below
+_BOUND_MARGIN = 0.0002  # the solver must start strictly inside the bounds
+_CONVERGENCE_TOLERANCE = 0.0005  # between rounds
+_SOLVER_TOLERANCE = 1e-8  # within a round
+_TRUST_RADIUS = 0.5  # of the linearization
 _MAX_ROUNDS = 12
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Near:
-    """Logs of all rows' step times near some constants, as straight lines.
+class LogLinearModel:
+    """Log step times as a linear function of the log constants.
 
     Fields:
-        logs: of those constants.
-        times: logs of the step times there.
-        slopes: of `times`, a column a constant.
+        log_values: The point of linearization.
+        slopes: Derivatives of `log_times`, one column per constant.
     """
 
-    logs: Numbers
-    times: Numbers
-    slopes: Numbers
+    log_values: FloatArray
+    log_times: FloatArray
+    slopes: FloatArray
 
-    def step_times(self, logs: Numbers, used: Chosen) -> Numbers:
-        """Step times of the rows in `used`, a column for each row of `logs` [s]."""
-        moved = self.slopes[used] @ (logs - self.logs).T
-        return np.asarray(np.exp(self.times[used][:, np.newaxis] + moved))
+    def step_times(self, log_values: FloatArray, mask: RowMask) -> FloatArray:
+        """Return step times of the selected rows, one column per point [s]."""
+        delta = self.slopes[mask] @ (log_values - self.log_values).T
+        return np.asarray(np.exp(self.log_times[mask][:, np.newaxis] + delta))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
-class Solution:
-    """Fitted constants.
+class LeastSquaresSolution:
+    """The optimum of a profile fit.
 
     Fields:
-        logs: of the constants, in the order of the declaration.
-        cost: half the weighted loss, in units of the loss scale [1].
-        jacobian: of the weighted residuals, a column a constant.
-        near: step times around them.
-        evaluations: of all rows [1].
+        log_values: In the order of the config's fitted constants.
+        cost: Half the weighted loss, in units of the loss scale.
+        jacobian: Of the weighted residuals, one column per constant.
+        num_evaluations: How often all rows were predicted.
     """
 
-    logs: Numbers
+    log_values: FloatArray
     cost: float
-    jacobian: Numbers
-    near: Near
-    evaluations: int
+    jacobian: FloatArray
+    linear_model: LogLinearModel
+    num_evaluations: int
 
 
-class Problem:
-    """The weighted residuals as a function of the logs of the constants."""
+class LeastSquaresProblem:
+    """The weighted residuals as a function of the log constants."""
 
     def __init__(
-        self, declaration: Declaration, rows: Rows, used: Chosen, near: Near | None = None
+        self,
+        config: FitConfig,
+        rows: FitDataset,
+        mask: RowMask,
+        linear_model: LogLinearModel | None = None,
     ) -> None:
-        self._declaration, self._rows, self._used = declaration, rows, used
-        self._near = near
-        self._base = declaration.start_profile()
-        self._weights = np.sqrt(rows.weights(used)[used])
-        self._logs: Numbers | None = None
-        self._residuals = np.empty(0)
-        self.evaluations = 0
+        self._config, self._rows, self._mask = config, rows, mask
+        self._linear_model = linear_model
+        self._base_profile = config.initial_profile()
+        self._weights = np.sqrt(rows.weights(mask)[mask])
+        self._cached_log_values: FloatArray | None = None
+        self._cached_residuals = np.empty(0)
+        self.num_evaluations = 0
 
-    def step_times(self, logs: Numbers) -> Numbers:
-        """Step times, a column for each row of `logs` [s]."""
-        if self._near is not None:
-            return self._near.step_times(logs, self._used)
-        names = [fitted.name for fitted in self._declaration.fitted]
-        values = dict(zip(names, np.exp(logs).T, strict=True))
-        profile = with_constants(self._base, self._declaration.values(values))
-        self.evaluations += len(logs)
-        return self._rows.step_times(profile, len(logs), self._used)
+    def step_times(self, log_values: FloatArray) -> FloatArray:
+        """Return step times, one column per row of `log_values` [s]."""
+        if self._linear_model is not None:
+            return self._linear_model.step_times(log_values, self._mask)
+        names = [fitted.name for fitted in self._config.fitted]
+        values = dict(zip(names, np.exp(log_values).T, strict=True))
+        profile = with_constants(self._base_profile, self._config.all_values(values))
+        self.num_evaluations += len(log_values)
+        return self._rows.step_times(profile, len(log_values), self._mask)
 
-    def near(self, logs: Numbers) -> Near:
-        """Straight lines through the step times at one set of constants."""
-        at = np.vstack([logs, logs + _STEP * np.eye(len(logs))])
-        times = np.log(self.step_times(at))
-        return Near(logs, times[:, 0], (times[:, 1:] - times[:, :1]) / _STEP)
+    def linearize(self, log_values: FloatArray) -> LogLinearModel:
+        """Linearize the log step times at `log_values` by finite differences."""
+        points = np.vstack([log_values, log_values + _DIFF_STEP * np.eye(len(log_values))])
+        log_times = np.log(self.step_times(points))
+        return LogLinearModel(
+            log_values, log_times[:, 0], (log_times[:, 1:] - log_times[:, :1]) / _DIFF_STEP
+        )
 
-    def weighted(self, logs: Numbers) -> Numbers:
-        """Sign(u) √(w ρ(u)), ρ(u) = 2 (√(1 + u²) - 1), u = residual / scale."""
-        times = self.step_times(logs)
-        measured = self._rows.measured[self._used][:, np.newaxis]
-        u = np.log(times / measured) / self._declaration.loss_scale
+    def weighted_residuals(self, log_values: FloatArray) -> FloatArray:
+        """Return sign(u) √(w ρ(u)), whose square is the weighted soft_l1 loss.
+
+        Here ρ(u) = 2 (√(1 + u²) - 1) and u = residual / loss scale.
+        """
+        times = self.step_times(log_values)
+        measured = self._rows.measured_times[self._mask][:, np.newaxis]
+        u = np.log(times / measured) / self._config.loss_scale
         loss = 2 * (np.sqrt(1 + u**2) - 1)
-        weighted: Numbers = self._weights[:, np.newaxis] * np.sign(u) * np.sqrt(loss)
+        weighted: FloatArray = self._weights[:, np.newaxis] * np.sign(u) * np.sqrt(loss)
         return weighted
 
-    def residuals(self, logs: Numbers) -> Numbers:
-        """Weighted residuals of one set of constants."""
-        if self._logs is None or not np.array_equal(logs, self._logs):
-            self._logs = logs.copy()
-            self._residuals = self.weighted(logs[np.newaxis])[:, 0]
-        return self._residuals
+    def residuals(self, log_values: FloatArray) -> FloatArray:
+        """Return the weighted residuals at one point, cached for `jacobian`."""
+        if self._cached_log_values is None or not np.array_equal(
+            log_values, self._cached_log_values
+        ):
+            self._cached_log_values = log_values.copy()
+            self._cached_residuals = self.weighted_residuals(log_values[np.newaxis])[:, 0]
+        return self._cached_residuals
 
-    def jacobian(self, logs: Numbers) -> Numbers:
-        """Derivatives of the weighted residuals, a column a constant."""
-        base = self.residuals(logs)
-        moved = logs + _STEP * np.eye(len(logs))
-        return (self.weighted(moved) - base[:, np.newaxis]) / _STEP
+    def jacobian(self, log_values: FloatArray) -> FloatArray:
+        """Return the Jacobian of the weighted residuals, one column per constant."""
+        base = self.residuals(log_values)
+        perturbed = log_values + _DIFF_STEP * np.eye(len(log_values))
+        return (self.weighted_residuals(perturbed) - base[:, np.newaxis]) / _DIFF_STEP
 
 
-def solve(declaration: Declaration, rows: Rows, start: Numbers) -> Solution:
-    """The least-squares constants on all rows, from a first guess.
+def solve(config: FitConfig, rows: FitDataset, initial: FloatArray) -> LeastSquaresSolution:
+    """Fit the constants to all rows, starting from `initial`.
 
-    The logs of step times are nearly straight lines in those of the constants. So each
-    round solves for straight lines through the constants of the last one, within reach
-    of them, until they stay where they are.
+    Log step times are almost linear in the log constants. Each round therefore solves a linearized
+    problem within a trust region, until the constants converge.
     """
-    everything = np.ones(len(rows.ids), dtype=bool)
-    low, high = bounds(declaration)
-    problem = Problem(declaration, rows, everything)
-    near = problem.near(np.clip(start, low + _MARGIN, high - _MARGIN))
-    found = solve_near(declaration, rows, everything, near)
+    all_rows = np.ones(len(rows.ids), dtype=bool)
+    low, high = log_bounds(config)
+    problem = LeastSquaresProblem(config, rows, all_rows)
+    linear_model = problem.linearize(np.clip(initial, low + _BOUND_MARGIN, high - _BOUND_MARGIN))
+    optimum = solve_linearized(config, rows, all_rows, linear_model)
     for _ in range(_MAX_ROUNDS):
-        if np.abs(found.x - near.logs).max() < _LARGEST_CHANGE:
+        if np.abs(optimum.x - linear_model.log_values).max() < _CONVERGENCE_TOLERANCE:
             break
-        near = problem.near(found.x)
-        found = solve_near(declaration, rows, everything, near)
-    return Solution(
-        logs=found.x,
-        cost=float(found.cost),
-        jacobian=found.jac,
-        near=near,
-        evaluations=problem.evaluations,
+        linear_model = problem.linearize(optimum.x)
+        optimum = solve_linearized(config, rows, all_rows, linear_model)
+    return LeastSquaresSolution(
+        log_values=optimum.x,
+        cost=float(optimum.cost),
+        jacobian=optimum.jac,
+        linear_model=linear_model,
+        num_evaluations=problem.num_evaluations,
     )
 
 
-def solve_near(declaration: Declaration, rows: Rows, used: Chosen, near: Near) -> OptimizeResult:
-    """The constants that suit the rows in `used` best, if step times are as `near`."""
-    low, high = bounds(declaration)
-    problem = Problem(declaration, rows, used, near)
+def solve_linearized(
+    config: FitConfig, rows: FitDataset, mask: RowMask, linear_model: LogLinearModel
+) -> OptimizeResult:
+    """Fit the constants to the selected rows under `linear_model`."""
+    low, high = log_bounds(config)
+    problem = LeastSquaresProblem(config, rows, mask, linear_model)
     return least_squares(
         problem.residuals,
-        near.logs,
+        linear_model.log_values,
         jac=problem.jacobian,
-        bounds=(np.maximum(low, near.logs - _REACH), np.minimum(high, near.logs + _REACH)),
+        bounds=(
+            np.maximum(low, linear_model.log_values - _TRUST_RADIUS),
+            np.minimum(high, linear_model.log_values + _TRUST_RADIUS),
+        ),
         method="trf",
         x_scale=1.0,
-        xtol=_SOLVED,
-        ftol=_SOLVED,
+        xtol=_SOLVER_TOLERANCE,
+        ftol=_SOLVER_TOLERANCE,
     )
 
 
-def bounds(declaration: Declaration) -> tuple[Numbers, Numbers]:
-    """Logs of the lowest and highest values of the fitted constants."""
-    low: Numbers = np.array([math.log(one.low) for one in declaration.fitted])
-    high: Numbers = np.array([math.log(one.high) for one in declaration.fitted])
+def log_bounds(config: FitConfig) -> tuple[FloatArray, FloatArray]:
+    """Return the logs of the lower and upper bounds of the fitted constants."""
+    low: FloatArray = np.array([math.log(constant.low) for constant in config.fitted])
+    high: FloatArray = np.array([math.log(constant.high) for constant in config.fitted])
     return low, high

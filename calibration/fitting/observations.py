@@ -1,4 +1,4 @@
-"""The measured step times that the software and site layers are fitted on."""
+"""Select the measured step times for fitting the software and site layers."""
 
 from __future__ import annotations
 
@@ -7,42 +7,40 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
-from rehearsal.calibration.score_files.records import Row, ScoreFile
-from rehearsal.calibration.scoring.coverage import source_of
+from rehearsal.calibration.score_files.records import ScoreFile, ScoreRow
+from rehearsal.calibration.scoring.coverage import get_source
 from rehearsal.calibration.scoring.predictions import predict_training
-from rehearsal.calibration.scoring.score import row_plan
-from rehearsal.calibration.scoring.scores import Comparison, timed_quantity
+from rehearsal.calibration.scoring.report import Comparison, timed_quantity
+from rehearsal.calibration.scoring.score import build_row_plan
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.step.job import plan_profile
+from rehearsal.simulator.prediction.step.job import resolve_plan_profile
 from rehearsal.topologies.units import Seconds
 
-_ROWS = 6  # of a table; more of its rows add little, as it has a fixed weight
-_SWEEP = 5  # a larger table gives every fifth row,
-_MOST = 20  # up to this many
-_FEWEST = 2  # of a table with long pipelines
-_LONG = 200  # virtual stages x pipeline ranks, from which a row is slow to reprice
-_LONGEST = 1100
+_DEFAULT_ROWS_PER_TABLE = 6  # more add little, as each table has a fixed weight
+_LARGE_TABLE_STRIDE = 5  # a larger table contributes every fifth row
+_MAX_ROWS_PER_TABLE = 20
+_ROWS_PER_SLOW_TABLE = 2  # for tables with long pipelines
+_SLOW_PIPELINE_SIZE = 200  # virtual stages x pipeline ranks
+_MAX_PIPELINE_SIZE = 1100
 
 
 class Observation(NamedTuple):
-    """A row with a measured step time.
+    """A score file row with a measured step time.
 
     Fields:
-        table: name of its score file.
-        source: organisation that measured it.
-        file, row: as read.
-        plan: of the row.
+        table_name: The stem of the score file.
+        source: The organisation that measured it.
     """
 
-    table: str
+    table_name: str
     source: str
     file: ScoreFile
-    row: Row
+    row: ScoreRow
     plan: Plan
 
-    def measured(self) -> Seconds:
-        """Its step time, whichever time or rate the source reports [s]."""
+    def measured_time(self) -> Seconds:
+        """Return the step time, converted from the reported time or throughput [s]."""
         quantity = timed_quantity(self.file, self.row)
         assert quantity is not None
         if quantity == "step_time_s":
@@ -57,38 +55,43 @@ class Observation(NamedTuple):
         return (1 + error) * predicted.step_time_s
 
 
-def observations(file: ScoreFile) -> Iterator[Observation]:
-    """A file's timed rows that the layers price; refused rows are skipped."""
+def iter_observations(file: ScoreFile) -> Iterator[Observation]:
+    """Yield a file's valid, timed training rows that use a layered profile."""
     for row in () if file.composed else file.rows:
         if timed_quantity(file, row) is None:
             continue
         try:
-            plan = row_plan(file, row)
+            plan = build_row_plan(file, row)
         except PlanError:
             continue
         if not isinstance(plan, Plan) or plan.is_run:
             continue
-        if plan_profile(plan, plan.build_cluster()).is_layered:
-            yield Observation(Path(file.path).stem, source_of(file), file, row, plan)
+        if resolve_plan_profile(plan, plan.build_cluster()).is_layered:
+            yield Observation(Path(file.path).stem, get_source(file), file, row, plan)
 
 
-def representative(files: Iterable[ScoreFile]) -> Iterator[Observation]:
-    """Evenly spaced observations of each file, chosen without their measurements."""
+def sample_observations(files: Iterable[ScoreFile]) -> Iterator[Observation]:
+    """Yield evenly spaced observations of each file, regardless of their times."""
     for file in files:
-        found = list(observations(file))
-        found = list(filter(is_quick, found)) or found
-        count = min(max(_ROWS, len(found) // _SWEEP), _MOST)
-        if found and median(map(_size, found)) >= _LONG:
-            count = _FEWEST
-        count = min(count, len(found))
-        yield from (found[int((k + 0.5) * len(found) / count)] for k in range(count))
+        candidates = list(iter_observations(file))
+        candidates = list(filter(is_fast_to_simulate, candidates)) or candidates
+        num_samples = min(
+            max(_DEFAULT_ROWS_PER_TABLE, len(candidates) // _LARGE_TABLE_STRIDE),
+            _MAX_ROWS_PER_TABLE,
+        )
+        if candidates and median(map(_pipeline_size, candidates)) >= _SLOW_PIPELINE_SIZE:
+            num_samples = _ROWS_PER_SLOW_TABLE
+        num_samples = min(num_samples, len(candidates))
+        yield from (
+            candidates[int((k + 0.5) * len(candidates) / num_samples)] for k in range(num_samples)
+        )
 
 
-def is_quick(observation: Observation) -> bool:
-    """Whether its pipeline is short enough to be repriced many times."""
-    return _size(observation) <= _LONGEST
+def is_fast_to_simulate(observation: Observation) -> bool:
+    """Return whether the pipeline is short enough to simulate many times."""
+    return _pipeline_size(observation) <= _MAX_PIPELINE_SIZE
 
 
-def _size(observation: Observation) -> int:
-    mesh = observation.plan.parallelism
-    return mesh.num_stages * mesh.pipeline
+def _pipeline_size(observation: Observation) -> int:
+    parallelism = observation.plan.parallelism
+    return parallelism.num_stages * parallelism.pipeline

@@ -8,121 +8,119 @@ from platform import python_version
 
 import numpy as np
 
-from rehearsal.calibration.fitting.declaration import Declaration
-from rehearsal.calibration.fitting.profile_fit import Fit
-from rehearsal.calibration.fitting.repricing import unit_of
-from rehearsal.simulator.planning.text.dumping import Matrix, to_toml
+from rehearsal.calibration.fitting.fit_config import FitConfig
+from rehearsal.calibration.fitting.profile_fit import ProfileFit
+from rehearsal.calibration.fitting.retiming import constant_unit
+from rehearsal.simulator.planning.text.toml_writer import TomlMatrix, to_toml
 from rehearsal.topologies.profile_file import parse_profile
 from rehearsal.topologies.units import format_quantity
 
 PROGRAM = "python -m rehearsal.calibration.fitting.profile"
 _DIGITS = 4
-_MANY = 3  # tables, whose names are then only in the record of the fit
+_TOO_MANY_TO_NAME = 3  # from this many tables on, `basis` gives only their count
 
 
-def summary(fitted: Fit) -> str:
-    """Summary, for the terminal, of how well the constants suit the rows."""
+def format_summary(profile_fit: ProfileFit) -> str:
+    """Format the fitted constants and their errors for the terminal."""
     lines = []
-    for number, path in enumerate(fitted.declaration.on):
-        member = fitted.rows.groups == number
-        errors = fitted.errors[member]
-        held = 1 / (1 + fitted.held_out[member]) - 1
+    for file_index, path in enumerate(profile_fit.config.score_files):
+        in_file = profile_fit.rows.file_indices == file_index
+        errors = profile_fit.errors[in_file]
+        held_out_errors = 1 / (1 + profile_fit.held_out_errors[in_file]) - 1
         lines.append(
-            f"{path.name}: {member.sum()} rows, MAPE {_percent(np.abs(errors).mean())}"
-            f", bias {_percent(errors.mean())}"
-            f"; held out: MAPE {_percent(np.abs(held).mean())}"
+            f"{path.name}: {in_file.sum()} rows, MAPE {_format_percent(np.abs(errors).mean())}"
+            f", bias {_format_percent(errors.mean())}"
+            f"; held out: MAPE {_format_percent(np.abs(held_out_errors).mean())}"
         )
-    for name, value in fitted.values.items():
-        error = fitted.standard_errors[name]
-        spread = "at its bound" if error is None else f"+- {_percent(error)}"
-        lines.append(f"{name} = {written(name, value)} ({spread})")
-    low, high = fitted.interval()
+    for name, value in profile_fit.values.items():
+        error = profile_fit.standard_errors[name]
+        spread = "at its bound" if error is None else f"+- {_format_percent(error)}"
+        lines.append(f"{name} = {format_constant(name, value)} ({spread})")
+    low, high = profile_fit.interval()
     lines.append(
-        f"held-out interval, measured time relative to predicted: {_percent(low)} to "
-        f"{_percent(high)}; loss {fitted.solution.cost:.2f} after "
-        f"{fitted.solution.evaluations} evaluations"
+        f"held-out interval, measured time relative to predicted: {_format_percent(low)} to "
+        f"{_format_percent(high)}; loss {profile_fit.solution.cost:.2f} after "
+        f"{profile_fit.solution.num_evaluations} evaluations"
     )
     return "\n".join(lines) + "\n"
 
 
-def _percent(value: float) -> str:
+def _format_percent(value: float) -> str:
     return f"{100 * value:.2f} %"
 
 
-def written(name: str, value: float) -> str:
-    """A constant as the profile says it, in four digits."""
-    return format_quantity(value, unit_of(name), _DIGITS)
+def format_constant(name: str, value: float) -> str:
+    """Format a constant with its unit and four significant digits."""
+    return format_quantity(value, constant_unit(name), _DIGITS)
 
 
-def profile_text(fitted: Fit, date: str) -> str:
-    """Profile as TOML text.
-
-    Args:
-        fitted: constants and how they were found.
-        date: of the fit, as 2026-11-21.
-    """
-    declaration = fitted.declaration
-    texts = _constant_texts(fitted)
-    rows, count = len(fitted.rows.ids), len(fitted.values)
-    basis = f"{count} constants fitted on {rows} rows of {_sources(declaration)}"
-    free = [name for name in fitted.values if name not in fitted.at_bound]
-    record = {
+def format_profile(profile_fit: ProfileFit, date: str) -> str:
+    """Format the fitted profile as TOML. `date` is the ISO date of the fit."""
+    config = profile_fit.config
+    texts = _format_constants(profile_fit)
+    num_rows, num_constants = len(profile_fit.rows.ids), len(profile_fit.values)
+    basis = f"{num_constants} constants fitted on {num_rows} rows of {_describe_sources(config)}"
+    free_names = [name for name in profile_fit.values if name not in profile_fit.at_bound]
+    fit_info = {
         "date": date,
-        "rows": rows,
+        "rows": num_rows,
         "on": [
-            f"{path.name}: {(fitted.rows.groups == number).sum()} rows"
-            for number, path in enumerate(declaration.on)
+            f"{path.name}: {(profile_fit.rows.file_indices == file_index).sum()} rows"
+            for file_index, path in enumerate(config.score_files)
         ],
         "loss": ("soft_l1 on log(predicted / measured), with equal total weight per file"),
-        "loss_scale": declaration.loss_scale,
-        "cost": round(fitted.solution.cost, 3),
-        "folds": declaration.folds,
-        "held_out": [round(error, _DIGITS) for error in fitted.interval()],
-        "at_bound": list(fitted.at_bound),
+        "loss_scale": config.loss_scale,
+        "cost": round(profile_fit.solution.cost, 3),
+        "folds": config.num_folds,
+        "held_out": [round(error, _DIGITS) for error in profile_fit.interval()],
+        "at_bound": list(profile_fit.at_bound),
         "engine": "analytical",
-        "versions": _versions(),
+        "versions": _format_versions(),
     }
     tables = {
-        "title": declaration.title,
+        "title": config.title,
         "basis": basis,
-        "algorithms": declaration.algorithms,
-        **declaration.nested(texts),
-        "reasons": declaration.reasons(),
-        "standard_errors_of_logs": _deviations(fitted),
-        "covariance_of_logs": {"names": free, "rows": Matrix(fitted.covariance.tolist(), ".3e")},
-        "fit": record,
+        "algorithms": config.algorithms,
+        **config.to_profile_tables(texts),
+        "reasons": config.reasons(),
+        "standard_errors_of_logs": _standard_errors(profile_fit),
+        "covariance_of_logs": {
+            "names": free_names,
+            "rows": TomlMatrix(profile_fit.covariance.tolist(), ".3e"),
+        },
+        "fit": fit_info,
     }
     heading = (
-        f"Written by `{PROGRAM} {declaration.profile}`;",
-        f"parameter bounds are in calibration/fits/{declaration.profile}.toml.",
+        f"Written by `{PROGRAM} {config.profile_name}`;",
+        f"parameter bounds are in calibration/fits/{config.profile_name}.toml.",
     )
     text = to_toml(tables, heading)
-    parse_profile(declaration.profile, tomllib.loads(text))  # or it is no profile
+    parse_profile(config.profile_name, tomllib.loads(text))  # validates the output
     return text
 
 
-def _constant_texts(fitted: Fit) -> dict[str, str]:
-    """Every constant as text, in the order in which profiles list them."""
-    texts = {fixed.name: fixed.text for fixed in fitted.declaration.fixed}
-    texts |= {name: written(name, value) for name, value in fitted.values.items()}
-    texts |= {name: texts[source] for name, source in fitted.declaration.same.items()}
-    order = fitted.declaration.names()
+def _format_constants(profile_fit: ProfileFit) -> dict[str, str]:
+    """Format every constant, in profile file order."""
+    texts = {fixed.name: fixed.text for fixed in profile_fit.config.fixed}
+    texts |= {name: format_constant(name, value) for name, value in profile_fit.values.items()}
+    texts |= {name: texts[source] for name, source in profile_fit.config.tied.items()}
+    order = profile_fit.config.names()
     return {name: texts[name] for name in order}
 
 
-def _deviations(fitted: Fit) -> dict[str, str | float]:
+def _standard_errors(profile_fit: ProfileFit) -> dict[str, str | float]:
     return {
         name: "at its bound" if error is None else round(error, _DIGITS)
-        for name, error in fitted.standard_errors.items()
+        for name, error in profile_fit.standard_errors.items()
     }
 
 
-def _sources(declaration: Declaration) -> str:
-    names = [path.stem for path in declaration.on]
-    return " and ".join(names) if len(names) < _MANY else f"{len(names)} tables"
+def _describe_sources(config: FitConfig) -> str:
+    names = [path.stem for path in config.score_files]
+    return " and ".join(names) if len(names) < _TOO_MANY_TO_NAME else f"{len(names)} tables"
 
 
-def _versions() -> str:
+def _format_versions() -> str:
     try:
         rehearsal = version("rehearsal")
     except PackageNotFoundError:

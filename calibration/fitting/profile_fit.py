@@ -1,17 +1,15 @@
-"""Fitting the constants of a profile to published step times.
+"""Fit the constants of a profile to published step times.
 
-Least squares on log(predicted ÷ measured), by the exact analytical engine, over the
-rows that score files mark as fitted on. The logs of the constants are moved, so that
-they stay positive, between declared bounds (`calibration/fits`). Each file has the
-same total weight. The loss is soft_l1, so that a row that nobody understands does not
-bend all the others.
+The fit is least squares on log(predicted / measured) with the analytical engine, over the score
+file rows that have `fit = true`. It optimizes the logs of the constants, which keeps them positive,
+within the bounds in `calibration/fits`. Each file has the same total weight, and the soft_l1 loss
+limits the influence of outliers.
 
-The interval of predictions comes from cross-validation within the same rows: each row
-is predicted by constants that were fitted without it, with the logs of step times as
-straight lines through the fit on all.
+The prediction interval comes from cross-validation on the same rows, with log step times linearized
+at the full fit.
 
-Limits: rows of one file resemble each other, so cross-validation is kinder than a new
-cluster would be. Standard errors are from the linearised fit, and indicative.
+Limits: rows of one file resemble each other, so cross-validation underestimates the error on a new
+cluster. Standard errors come from the linearized fit and are only indicative.
 """
 
 from __future__ import annotations
@@ -20,97 +18,103 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from rehearsal.calibration.fitting.declaration import Declaration, read_declaration
-from rehearsal.calibration.fitting.least_squares import Solution, bounds, solve, solve_near
-from rehearsal.calibration.fitting.repricing import Numbers
-from rehearsal.calibration.fitting.rows import Chosen, Rows, folds, lowered_rows
-from rehearsal.calibration.score_files.files import read_score_files
-from rehearsal.calibration.scoring.conformal import interval
+from rehearsal.calibration.fitting.dataset import FitDataset, RowMask, build_dataset, make_folds
+from rehearsal.calibration.fitting.fit_config import FitConfig, read_fit_config
+from rehearsal.calibration.fitting.least_squares import (
+    LeastSquaresSolution,
+    log_bounds,
+    solve,
+    solve_linearized,
+)
+from rehearsal.calibration.fitting.retiming import FloatArray
+from rehearsal.calibration.score_files.parser import read_score_files
+from rehearsal.calibration.scoring.conformal import central_interval
 from rehearsal.topologies.units import Ratio
 
-_AT_BOUND = 0.002  # of a log: a constant so near a bound is said to be at it
+_AT_BOUND_TOLERANCE = 0.002  # in log space
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
-class Fit:
-    """Everything a profile file says.
+class ProfileFit:
+    """The result of a profile fit.
 
     Fields:
-        declaration: what was asked for.
-        values: of the fitted constants, by name.
-        standard_errors: of their logs; None for one at a bound [1].
-        covariance: of the logs of those that have a standard error.
-        at_bound: names of constants that stopped at a bound.
-        errors: predicted ÷ measured - 1 of the rows fitted on [1].
-        held_out: measured ÷ predicted - 1 of each row, by a fit without it [1].
-        rows: fitted on.
-        solution: of the fit on all of them.
+        standard_errors: Of the log values; None for a constant at a bound.
+        covariance: Of the log values that have a standard error.
+        errors: predicted / measured - 1 for each row.
+        held_out_errors: measured / predicted - 1 for each row, when held out.
     """
 
-    declaration: Declaration
+    config: FitConfig
     values: dict[str, float]
     standard_errors: dict[str, Ratio | None]
-    covariance: Numbers
+    covariance: FloatArray
     at_bound: tuple[str, ...]
-    errors: Numbers
-    held_out: Numbers
-    rows: Rows
-    solution: Solution
+    errors: FloatArray
+    held_out_errors: FloatArray
+    rows: FitDataset
+    solution: LeastSquaresSolution
 
     def interval(self) -> tuple[float, float]:
-        """Interval of `held_out` for nine in ten rows; every file counts the same."""
-        groups = self.rows.groups
-        return interval(self.held_out[groups == file] for file in np.unique(groups))
+        """Return the 90 % interval of the held-out errors, weighting files equally."""
+        file_indices = self.rows.file_indices
+        return central_interval(
+            self.held_out_errors[file_indices == file_index]
+            for file_index in np.unique(file_indices)
+        )
 
 
-def fit(declaration: Declaration, rows: Rows) -> Fit:
-    """Constants that suit `rows` best."""
-    everything = np.ones(len(rows.ids), dtype=bool)
-    start = np.log([fitted.start for fitted in declaration.fitted])
-    solution = solve(declaration, rows, start)
-    near = solution.near
-    held_out = np.empty(len(rows.ids))
-    for fold in folds(rows, declaration.folds):
-        one = solve_near(declaration, rows, ~fold, near)
-        times = near.step_times(one.x[np.newaxis], fold)
-        held_out[fold] = rows.measured[fold] / times[:, 0] - 1
-    times = near.step_times(solution.logs[np.newaxis], everything)
-    low, high = bounds(declaration)
-    is_free = (solution.logs > low + _AT_BOUND) & (solution.logs < high - _AT_BOUND)
+def fit(config: FitConfig, rows: FitDataset) -> ProfileFit:
+    """Fit the constants to `rows` and cross-validate them."""
+    all_rows = np.ones(len(rows.ids), dtype=bool)
+    initial = np.log([fitted.initial for fitted in config.fitted])
+    solution = solve(config, rows, initial)
+    linear_model = solution.linear_model
+    held_out_errors = np.empty(len(rows.ids))
+    for fold in make_folds(rows, config.num_folds):
+        fold_optimum = solve_linearized(config, rows, ~fold, linear_model)
+        times = linear_model.step_times(fold_optimum.x[np.newaxis], fold)
+        held_out_errors[fold] = rows.measured_times[fold] / times[:, 0] - 1
+    times = linear_model.step_times(solution.log_values[np.newaxis], all_rows)
+    low, high = log_bounds(config)
+    is_free = (solution.log_values > low + _AT_BOUND_TOLERANCE) & (
+        solution.log_values < high - _AT_BOUND_TOLERANCE
+    )
     covariance = _covariance(solution, is_free)
-    names = [fitted.name for fitted in declaration.fitted]
-    free = [name for name, yes in zip(names, is_free, strict=True) if yes]
-    deviations = dict(zip(free, np.sqrt(np.diag(covariance)), strict=True))
-    return Fit(
-        declaration=declaration,
-        values=dict(zip(names, map(float, np.exp(solution.logs)), strict=True)),
+    names = [fitted.name for fitted in config.fitted]
+    free_names = [name for name, keep in zip(names, is_free, strict=True) if keep]
+    standard_errors = dict(zip(free_names, np.sqrt(np.diag(covariance)), strict=True))
+    return ProfileFit(
+        config=config,
+        values=dict(zip(names, map(float, np.exp(solution.log_values)), strict=True)),
         standard_errors={
-            name: float(deviations[name]) if name in deviations else None for name in names
+            name: float(standard_errors[name]) if name in standard_errors else None
+            for name in names
         },
         covariance=covariance,
-        at_bound=tuple(name for name in names if name not in free),
-        errors=times[:, 0] / rows.measured - 1,
-        held_out=held_out,
+        at_bound=tuple(name for name in names if name not in free_names),
+        errors=times[:, 0] / rows.measured_times - 1,
+        held_out_errors=held_out_errors,
         rows=rows,
         solution=solution,
     )
 
 
-def _covariance(solution: Solution, is_free: Chosen) -> Numbers:
-    """Covariance of the logs of constants that are at no bound.
+def _covariance(solution: LeastSquaresSolution, is_free: RowMask) -> FloatArray:
+    """Return the covariance of the log constants that are not at a bound.
 
     s² (JᵀJ)⁻¹ with s² = 2 · cost / (rows - constants).
     """
     jacobian = solution.jacobian[:, is_free]
-    rows, constants = jacobian.shape
-    variance = 2 * solution.cost / max(1, rows - constants)
+    num_rows, num_constants = jacobian.shape
+    variance = 2 * solution.cost / max(1, num_rows - num_constants)
     inverse = np.linalg.pinv(jacobian.T @ jacobian)
     return np.asarray(variance * inverse, dtype=np.float64)
 
 
-def fit_named(name: str) -> Fit:
-    """Fit that `calibration/fits/NAME.toml` declares."""
-    declaration = read_declaration(name)
-    files = read_score_files(declaration.on)
-    rows = lowered_rows(files, declaration.start_profile())
-    return fit(declaration, rows)
+def fit_named(name: str) -> ProfileFit:
+    """Run the fit described by `calibration/fits/NAME.toml`."""
+    config = read_fit_config(name)
+    files = read_score_files(config.score_files)
+    rows = build_dataset(files, config.initial_profile())
+    return fit(config, rows)

@@ -6,72 +6,75 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.rules.tokens import num_experts
-from rehearsal.simulator.prediction.results.reading import reading_wait
-from rehearsal.simulator.prediction.step.job import plan_profile, staged
-from rehearsal.simulator.prediction.step.steady import analytical_step_time
-from rehearsal.topologies.layers import Parameter, Values, parameters
+from rehearsal.simulator.planning.rules.context_and_expert import num_experts
+from rehearsal.simulator.prediction.results.data_loading import data_loader_wait
+from rehearsal.simulator.prediction.step.job import partition_plan, resolve_plan_profile
+from rehearsal.simulator.prediction.step.steady_state import analytical_step_time
+from rehearsal.topologies.layers import LayerParameter, ParameterValues, layer_parameters
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio, Seconds
 
-_STEP: Ratio = 0.01  # small, so that a difference rarely spans a kink
+_DIFF_STEP: Ratio = 0.01  # small, so that a difference rarely spans a kink
 
 
-class Linear(NamedTuple):
-    """The tangent of a step time at some values of the parameters.
+class Tangent(NamedTuple):
+    """The linearization of a step time at one point in parameter space.
 
     Fields:
-        time: at those values [s].
-        values: of all parameters.
-        shares: d log(time) / d log(value), for parameters that matter [1].
+        time: The step time at `values` [s].
+        elasticities: The nonzero d log(time) / d log(value), by parameter.
     """
 
     time: Seconds
-    values: Values
-    shares: Values
+    values: ParameterValues
+    elasticities: ParameterValues
 
-    def at(self, values: Values) -> Seconds:
-        """Time at other values; exact until the critical path changes [s]."""
+    def evaluate(self, values: ParameterValues) -> Seconds:
+        """Return the time at `values`, exact until the critical path changes [s]."""
         changes = (
-            share * (values.get(name, self.values[name]) / self.values[name] - 1)
-            for name, share in self.shares.items()
+            elasticity * (values.get(name, self.values[name]) / self.values[name] - 1)
+            for name, elasticity in self.elasticities.items()
         )
         return self.time * (1 + sum(changes))
 
 
-def step_time(plan: Plan, values: Values | None = None) -> Seconds:
-    """Step time by the analytical engine, with `values` in place of the plan's own."""
-    profile = plan_profile(plan, plan.build_cluster(), values)
-    time = analytical_step_time(staged(plan, profile))
-    return time + reading_wait(plan, time)
+def step_time(plan: Plan, values: ParameterValues | None = None) -> Seconds:
+    """Return the analytical step time with `values` overriding the parameters."""
+    profile = resolve_plan_profile(plan, plan.build_cluster(), values)
+    time = analytical_step_time(partition_plan(plan, profile))
+    return time + data_loader_wait(plan, time)
 
 
-def linearised(plan: Plan, values: Values | None = None, names: list[str] | None = None) -> Linear:
-    """The tangent by finite differences; the plan is lowered once and repriced.
+def linearize(
+    plan: Plan, values: ParameterValues | None = None, names: list[str] | None = None
+) -> Tangent:
+    """Compute the tangent of the step time by finite differences.
 
     Args:
-        plan: without shares if the layers do not price it.
-        values: in place of the plan's own.
-        names: parameters to vary; all if left out.
+        plan: If its profile is not layered, the tangent is flat.
+        values: Overrides of the plan's parameters.
+        names: The parameters to vary. Defaults to all.
     """
     cluster = plan.build_cluster()
-    profile = plan_profile(plan, cluster, values)
+    profile = resolve_plan_profile(plan, cluster, values)
     time = step_time(plan, values)
-    at, shares = profile.parameters, {}
-    for name in (names or parameters()) if profile.is_layered else ():
-        if not at[name] or not _may_matter(parameters()[name], plan):
+    point, elasticities = profile.parameters, {}
+    for name in (names or layer_parameters()) if profile.is_layered else ():
+        if not point[name] or not _can_affect(layer_parameters()[name], plan):
             continue
-        moved = {**at, name: at[name] * (1 + _STEP)}
-        if _differs(plan_profile(plan, cluster, moved), profile):
-            shares[name] = (step_time(plan, moved) / time - 1) / _STEP
-    return Linear(time, at, {name: share for name, share in shares.items() if share})
+        perturbed = {**point, name: point[name] * (1 + _DIFF_STEP)}
+        if _constants_differ(resolve_plan_profile(plan, cluster, perturbed), profile):
+            elasticities[name] = (step_time(plan, perturbed) / time - 1) / _DIFF_STEP
+    return Tangent(
+        time, point, {name: elasticity for name, elasticity in elasticities.items() if elasticity}
+    )
 
 
-def _differs(one: Profile, other: Profile) -> bool:
-    return replace(one, parameters=other.parameters) != other
+def _constants_differ(profile: Profile, other: Profile) -> bool:
+    return replace(profile, parameters=other.parameters) != other
 
 
-def _may_matter(parameter: Parameter, plan: Plan) -> bool:
+def _can_affect(parameter: LayerParameter, plan: Plan) -> bool:
     match parameter.needs:
         case "gpus":
             return plan.world_size > 1

@@ -1,9 +1,9 @@
-"""Cached tangents of many step times, on which a fit costs milliseconds.
+"""A piecewise-linear surrogate of many step times, which is fast to fit.
 
-A step time is the longest of many paths, each linear in the parameters. So the largest
-of several tangents approximates it, also where a job turns from compute-bound to
-launch-bound. `refine` checks the approximation against true predictions, and adds a
-tangent wherever it is off.
+A step time is the longest of many paths, each linear in the parameters. The maximum of several
+tangents therefore approximates it, even where a job turns from compute-bound to launch-bound. The
+joint fit checks the surrogate against full predictions and adds a tangent wherever it is
+inaccurate.
 """
 
 from __future__ import annotations
@@ -16,135 +16,137 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.optimize import least_squares
 
-from rehearsal.calibration.fitting.sensitivity import Linear
-from rehearsal.topologies.layers import Values, parameters
+from rehearsal.calibration.fitting.sensitivity import Tangent
+from rehearsal.topologies.layers import ParameterValues, layer_parameters
 from rehearsal.topologies.units import Ratio, Seconds
 
-Numbers = NDArray[np.float64]
-Chosen = NDArray[np.bool_]
+FloatArray = NDArray[np.float64]
+RowMask = NDArray[np.bool_]
 
-_NOISE: Ratio = 0.05  # of the log error of a source with one table
-_KNEE: Ratio = 0.08  # log error from which the Cauchy loss discounts a row
-_SHORTEST: Ratio = 0.1  # of the measured time; far from its point a tangent is negative
+_NOISE_STD: Ratio = 0.05  # of the log error of a source with one table
+_CAUCHY_SCALE: Ratio = 0.08  # log error from which the Cauchy loss discounts a row
+_MIN_TIME_RATIO: Ratio = 0.1  # floor: a distant tangent can be negative
 
 
-def fitted_names() -> list[str]:
-    """Names of the parameters that step times determine."""
-    return [name for name, each in parameters().items() if each.spread]
+def fitted_parameter_names() -> list[str]:
+    """Return the names of the parameters that are fitted to step times."""
+    return [name for name, parameter in layer_parameters().items() if parameter.spread]
 
 
 @dataclass(frozen=True, slots=True)
-class Measured:
-    """A measured step, with tangents of its prediction.
+class LinearizedStep:
+    """A measured step time [s] and at least one tangent of its prediction."""
 
-    Fields:
-        table, source: that it belongs to.
-        time: measured [s].
-        tangents: at least one.
-    """
-
-    table: str
+    table_name: str
     source: str
-    time: Seconds
-    tangents: list[Linear] = field(default_factory=list)
+    measured_time: Seconds
+    tangents: list[Tangent] = field(default_factory=list)
 
-    def approximated(self, values: Values) -> Seconds:
-        """The predicted time by the tangents [s]."""
-        return max(tangent.at(values) for tangent in self.tangents)
+    def approximate_time(self, values: ParameterValues) -> Seconds:
+        """Return the step time that the tangents predict [s]."""
+        return max(tangent.evaluate(values) for tangent in self.tangents)
 
 
 class Surrogate:
     """The tangents of all rows as arrays: predicted / measured = max(b + A v)."""
 
-    def __init__(self, rows: Sequence[Measured]) -> None:
-        """Gather the rows' tangents as they are now."""
-        self.names = fitted_names()
-        self.tables = np.array([row.table for row in rows])
+    def __init__(self, rows: Sequence[LinearizedStep]) -> None:
+        """Copy the rows' current tangents into arrays."""
+        self.names = fitted_parameter_names()
+        self.table_names = np.array([row.table_name for row in rows])
         self.sources = np.array([row.source for row in rows])
-        depth = max(len(row.tangents) for row in rows)
-        self._slopes = np.zeros((len(rows), depth, len(self.names)))
-        self._offsets = np.full((len(rows), depth), -np.inf)
+        max_tangents = max(len(row.tangents) for row in rows)
+        self._slopes = np.zeros((len(rows), max_tangents, len(self.names)))
+        self._offsets = np.full((len(rows), max_tangents), -np.inf)
         for i, row in enumerate(rows):
-            for j, (time, values, shares) in enumerate(row.tangents):
-                ratio = time / row.time
-                own = {n: shares[n] for n in self.names if n in shares}
-                self._offsets[i, j] = ratio * (1 - sum(own.values()))
+            for j, (time, values, elasticities) in enumerate(row.tangents):
+                ratio = time / row.measured_time
+                fitted_elasticities = {
+                    name: elasticities[name] for name in self.names if name in elasticities
+                }
+                self._offsets[i, j] = ratio * (1 - sum(fitted_elasticities.values()))
                 self._slopes[i, j] = [
-                    ratio * own[name] / values[name] if name in own else 0.0 for name in self.names
+                    ratio * fitted_elasticities[name] / values[name]
+                    if name in fitted_elasticities
+                    else 0.0
+                    for name in self.names
                 ]
-        self._weights = _weights(rows)
+        self._weights = _row_weights(rows)
 
-    def fit(self, without: str = "", off: Sequence[str] = ()) -> dict[str, float]:
-        """Most probable values under their priors and a Cauchy loss on log errors.
+    def fit(self, held_out_source: str = "", disabled: Sequence[str] = ()) -> dict[str, float]:
+        """Return the MAP parameter values under a Cauchy loss on log errors.
 
         Args:
-            without: source that is left out.
-            off: parameters that are switched off instead of fitted.
+            held_out_source: A source whose rows are excluded.
+            disabled: Parameters that are switched off instead of fitted.
         """
-        declared = [parameters()[name] for name in self.names]
-        is_free = np.array([name not in off for name in self.names])
-        values = np.array([each.off for each in declared], dtype=float)
-        prior = np.log([each.prior for each in declared])[is_free]
-        spread = np.array([each.spread for each in declared])[is_free]
-        scale = np.sqrt(self._weights * (self.sources != without)) * _KNEE / _NOISE
+        definitions = [layer_parameters()[name] for name in self.names]
+        is_free = np.array([name not in disabled for name in self.names])
+        values = np.array([parameter.off for parameter in definitions], dtype=float)
+        log_prior = np.log([parameter.prior for parameter in definitions])[is_free]
+        prior_std = np.array([parameter.spread for parameter in definitions])[is_free]
+        scale = (
+            np.sqrt(self._weights * (self.sources != held_out_source)) * _CAUCHY_SCALE / _NOISE_STD
+        )
 
-        def errors(logs: Numbers) -> tuple[Numbers, Numbers]:
-            values[is_free] = np.exp(logs)
+        def scaled_errors(log_values: FloatArray) -> tuple[FloatArray, FloatArray]:
+            values[is_free] = np.exp(log_values)
             ratios, slopes = self._ratios(values)
-            shares = (slopes * values)[:, is_free] / ratios[:, None]
-            return np.log(ratios) / _KNEE, shares / _KNEE
+            elasticities = (slopes * values)[:, is_free] / ratios[:, None]
+            return np.log(ratios) / _CAUCHY_SCALE, elasticities / _CAUCHY_SCALE
 
-        # The priors stay quadratic, so the loss is in the residuals and not SciPy's.
-        def residuals(logs: Numbers) -> Numbers:
-            error, _ = errors(logs)
-            return np.append(scale * _robust(error), (logs - prior) / spread)
+        # SciPy's `loss` would also apply to the priors, which must stay quadratic.
+        def residuals(log_values: FloatArray) -> FloatArray:
+            error, _ = scaled_errors(log_values)
+            return np.append(scale * _cauchy_residuals(error), (log_values - log_prior) / prior_std)
 
-        def jacobian(logs: Numbers) -> Numbers:
-            error, shares = errors(logs)
-            slope = scale * _robust_slope(error)
-            return np.vstack([slope[:, None] * shares, np.diag(1 / spread)])
+        def jacobian(log_values: FloatArray) -> FloatArray:
+            error, elasticities = scaled_errors(log_values)
+            slope = scale * _cauchy_residual_slope(error)
+            return np.vstack([slope[:, None] * elasticities, np.diag(1 / prior_std)])
 
-        found = least_squares(residuals, prior, jacobian, x_scale=spread, ftol=1e-6)
-        values[is_free] = np.exp(found.x)
+        optimum = least_squares(residuals, log_prior, jacobian, x_scale=prior_std, ftol=1e-6)
+        values[is_free] = np.exp(optimum.x)
         return {name: float(f"{value:.4g}") for name, value in zip(self.names, values, strict=True)}
 
-    def folds(self, off: Sequence[str] = ()) -> dict[str, dict[str, float]]:
-        """Values fitted without each source, by source."""
+    def fit_folds(self, disabled: Sequence[str] = ()) -> dict[str, dict[str, float]]:
+        """Return the values fitted with each source held out, by source."""
         sources = sorted(set(self.sources.tolist()))
-        return {source: self.fit(source, off) for source in sources}
+        return {source: self.fit(source, disabled) for source in sources}
 
-    def left_out_errors(self, off: Sequence[str] = ()) -> Numbers:
-        """Predicted / measured - 1 of each row, with its source left out."""
+    def held_out_errors(self, disabled: Sequence[str] = ()) -> FloatArray:
+        """Return predicted / measured - 1 of each row, with its source held out."""
         errors = np.zeros(len(self.sources))
-        for source, values in self.folds(off).items():
+        for source, values in self.fit_folds(disabled).items():
             ratios, _ = self._ratios(np.array([*values.values()]))
             errors = np.where(self.sources == source, ratios - 1, errors)
         return errors
 
-    def mean_error(self, errors: Numbers) -> Ratio:
-        """Mean absolute error, with rows weighted as in the fit [1]."""
+    def mean_error(self, errors: FloatArray) -> Ratio:
+        """Return the mean absolute error, with rows weighted as in the fit."""
         return float(np.average(np.abs(errors), weights=self._weights))
 
-    def _ratios(self, values: Numbers) -> tuple[Numbers, Numbers]:
-        """Predicted / measured of each row, and its gradient."""
+    def _ratios(self, values: FloatArray) -> tuple[FloatArray, FloatArray]:
+        """Return predicted / measured of each row, and its gradient."""
         planes = self._offsets + self._slopes @ values
-        highest = np.arange(len(planes)), planes.argmax(axis=1)
-        return np.maximum(planes[highest], _SHORTEST), self._slopes[highest]
+        active_planes = np.arange(len(planes)), planes.argmax(axis=1)
+        return np.maximum(planes[active_planes], _MIN_TIME_RATIO), self._slopes[active_planes]
 
 
-def _weights(rows: Sequence[Measured]) -> Numbers:
-    """A source weighs the square root of its number of tables, shared evenly."""
-    sizes = Counter(row.table for row in rows)
-    tables = Counter({row.table: row.source for row in rows}.values())
-    return np.array([1 / sizes[row.table] / tables[row.source] ** 0.5 for row in rows])
+def _row_weights(rows: Sequence[LinearizedStep]) -> FloatArray:
+    """Weight each source by the square root of its table count, split evenly."""
+    rows_per_table = Counter(row.table_name for row in rows)
+    tables_per_source = Counter({row.table_name: row.source for row in rows}.values())
+    return np.array(
+        [1 / rows_per_table[row.table_name] / tables_per_source[row.source] ** 0.5 for row in rows]
+    )
 
 
-def _robust(errors: Numbers) -> Numbers:
-    """Residuals whose squares are the Cauchy loss, log(1 + error²)."""
+def _cauchy_residuals(errors: FloatArray) -> FloatArray:
+    """Return residuals whose squares are the Cauchy loss, log(1 + error²)."""
     return np.asarray(np.sign(errors) * np.sqrt(np.log1p(errors**2)))
 
 
-def _robust_slope(errors: Numbers) -> Numbers:
-    """Derivative of `_robust`."""
-    sizes = np.maximum(np.abs(errors), 1e-6)
-    return np.asarray(sizes / (1 + sizes**2) / _robust(sizes))
+def _cauchy_residual_slope(errors: FloatArray) -> FloatArray:
+    magnitudes = np.maximum(np.abs(errors), 1e-6)
+    return np.asarray(magnitudes / (1 + magnitudes**2) / _cauchy_residuals(magnitudes))

@@ -1,1 +1,1 @@
-"""`simulate calibrate --from-run`: a profile fitted to the user's own training runs."""
+"""Fit a profile to the user's training runs (`simulate calibrate --from-run`)."""

@@ -8,29 +8,38 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from rehearsal.calibration.from_run.causes import likely_causes
+from rehearsal.calibration.from_run.diagnosis import likely_causes
+from rehearsal.calibration.from_run.measurement_reader import MeasurementSource, read_measurement
 from rehearsal.calibration.from_run.memory import fit_memory
-from rehearsal.calibration.from_run.next_run import next_run, scaled_up
-from rehearsal.calibration.from_run.posterior import Run, measured_run, update
-from rehearsal.calibration.from_run.profile_text import profile_name, profile_text, with_links
-from rehearsal.calibration.from_run.reading import Given, read_measurement
+from rehearsal.calibration.from_run.next_run import scale_up_plan, suggest_next_run
+from rehearsal.calibration.from_run.posterior import MeasuredRun, fit_posterior, make_measured_run
+from rehearsal.calibration.from_run.profile_writer import (
+    format_calibrated_profile,
+    get_profile_name,
+    merge_links,
+)
 from rehearsal.calibration.from_run.result import CalibratedStep, Calibration
 from rehearsal.calibration.nccl_tests import links
-from rehearsal.simulator.errors import Fault, PlanError
+from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.intervals.calibrated import runs_on, site_variances
-from rehearsal.simulator.prediction.intervals.probing import effects, link_parameters
+from rehearsal.simulator.prediction.intervals.calibrated import get_calibration_runs, site_variances
+from rehearsal.simulator.prediction.intervals.sensitivity import (
+    compute_sensitivities,
+    link_parameters,
+)
 from rehearsal.topologies.calibrated_runs import CalibratedRuns
-from rehearsal.topologies.layers import Values, default_values
+from rehearsal.topologies.layers import ParameterValues, default_parameter_values
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import Ratio
 
-_MATTERS: Ratio = 0.025  # standard deviation of the target's step time
-_REQUEST = "the request"
+_MIN_RELEVANT_STD: Ratio = 0.025  # relative, in the target's step time
+_ERROR_SOURCE = "the request"
 
 
 def calibrate(
-    runs: Iterable[tuple[Plan | str | os.PathLike[str], Given]], *, target: Plan | None = None
+    runs: Iterable[tuple[Plan | str | os.PathLike[str], MeasurementSource]],
+    *,
+    target: Plan | None = None,
 ) -> Calibration:
     """Fit the software and site parameters of a profile to measured runs.
 
@@ -50,45 +59,52 @@ def calibrate(
 
     >>> calibrate([("plan.toml", "4.1 s")]).save("site.toml")  # doctest: +SKIP
     """
-    pairs = [(p if isinstance(p, Plan) else Plan.load(p), given) for p, given in runs]
-    _check([plan for plan, _ in pairs], target)
-    new, notes = [], []
-    for plan, given in pairs:
-        found = read_measurement(given, plan)
-        name = f"{Path(str(given)).name}: " * (found.origin != "given")
-        peaks = {"reserved": found.reserved, "used": found.used}
-        new.append(measured_run(plan, found.step_time, name + found.origin, **peaks))
-        notes += [name + note for note in found.notes]
-    first = new[0].plan
-    name = profile_name(first)
-    earlier = runs_on(load_profile(name), first.build_cluster().device)
-    plans = {run.record.plan for run in new}
-    kept = [run for run in _stored(earlier, name) if run.record.plan not in plans]
-    return _fitted([*kept, *new], target, notes)
+    pairs = [
+        (plan_or_path if isinstance(plan_or_path, Plan) else Plan.load(plan_or_path), source)
+        for plan_or_path, source in runs
+    ]
+    _check_plans([plan for plan, _ in pairs], target)
+    new_runs, notes = [], []
+    for plan, source in pairs:
+        measurement = read_measurement(source, plan)
+        name = f"{Path(str(source)).name}: " * (measurement.origin != "given")
+        peaks = {"reserved": measurement.reserved_bytes, "used": measurement.used_bytes}
+        new_runs.append(
+            make_measured_run(plan, measurement.step_time, name + measurement.origin, **peaks)
+        )
+        notes += [name + note for note in measurement.notes]
+    first_plan = new_runs[0].plan
+    name = get_profile_name(first_plan)
+    previous_runs = get_calibration_runs(load_profile(name), first_plan.build_cluster().device)
+    new_plans = {run.record.plan for run in new_runs}
+    retained_runs = [
+        run for run in _load_stored_runs(previous_runs, name) if run.record.plan not in new_plans
+    ]
+    return _fit_runs([*retained_runs, *new_runs], target, notes)
 
 
 def refit_with_links(profile: Path, logs: Sequence[Path], changes: Sequence[str]) -> Calibration:
-    """Fit a calibrated profile's links to nccl-tests logs, and then its runs again.
+    """Fit a calibrated profile's links to nccl-tests logs, then refit its runs.
 
-    Otherwise a slow network would count twice: in the links and in the parameters.
+    Without the refit, a slow network would count in both links and parameters.
     """
     with TemporaryDirectory() as folder:
-        fitted, merged = Path(folder, "links.toml"), Path(folder, "merged.toml")
-        links.command(logs, fitted, changes)
-        merged.write_text(with_links(profile, fitted), encoding="utf-8")
-        earlier = load_profile(str(profile)).calibration
-        return _fitted(_stored(earlier, str(merged)), None, [])
+        links_path, merged_path = Path(folder, "links.toml"), Path(folder, "merged.toml")
+        links.command(logs, links_path, changes)
+        merged_path.write_text(merge_links(profile, links_path), encoding="utf-8")
+        previous_runs = load_profile(str(profile)).calibration
+        return _fit_runs(_load_stored_runs(previous_runs, str(merged_path)), None, [])
 
 
-def _fitted(runs: Sequence[Run], target: Plan | None, notes: list[str]) -> Calibration:
-    first = runs[0].plan
-    profile = load_profile(profile_name(first))
-    start = profile.calibration.start if profile.calibration else profile.parameters
-    found, memory = update(runs, start), fit_memory(runs)
-    usual = {**default_values(), **start}
-    values = {**usual, **found.values}
+def _fit_runs(runs: Sequence[MeasuredRun], target: Plan | None, notes: list[str]) -> Calibration:
+    first_plan = runs[0].plan
+    profile = load_profile(get_profile_name(first_plan))
+    prior_means = profile.calibration.start if profile.calibration else profile.parameters
+    posterior, memory = fit_posterior(runs, prior_means), fit_memory(runs)
+    prior_values = {**default_parameter_values(), **prior_means}
+    values = {**prior_values, **posterior.values}
     if target is None:
-        target = scaled_up(max((run.plan for run in runs), key=lambda p: p.world_size))
+        target = scale_up_plan(max((run.plan for run in runs), key=lambda plan: plan.world_size))
     steps = (
         CalibratedStep(
             run.plan.world_size,
@@ -96,65 +112,71 @@ def _fitted(runs: Sequence[Run], target: Plan | None, notes: list[str]) -> Calib
             run.record.step_time_s,
             before,
             after,
-            tuple(likely_causes(run, before, start)),
+            tuple(likely_causes(run, before, prior_means)),
         )
-        for run, before, after in zip(runs, found.before, found.after, strict=True)
+        for run, before, after in zip(
+            runs, posterior.prior_times, posterior.posterior_times, strict=True
+        )
     )
     return Calibration(
         runs=tuple(steps),
-        parameters=found.values,
-        usual={name: usual[name] for name in found.values},
-        unknown=_unknown(target, values, found.runs),
+        parameters=posterior.values,
+        usual={name: prior_values[name] for name in posterior.values},
+        unknown=_uncertain_parameters(target, values, posterior.runs),
         target_gpus=target.world_size,
-        next_run=next_run(target, values, found.runs),
-        memory=memory.lines if memory else (),
+        next_run=suggest_next_run(target, values, posterior.runs),
+        memory=memory.report_lines if memory else (),
         notes=tuple(notes),
-        profile=profile_text(first, found, memory.share if memory else None),
+        profile=format_calibrated_profile(
+            first_plan, posterior, memory.allocator_share if memory else None
+        ),
     )
 
 
-def _unknown(target: Plan, values: Values, runs: CalibratedRuns) -> tuple[str, ...]:
-    """Links that no run shows, then the parameters that leave most uncertainty."""
-    unseen = link_parameters(target.build_cluster()) - set(runs.names)
-    parts = site_variances(effects(target, values)[1], runs)
-    largest = sorted(parts, key=parts.__getitem__, reverse=True)
-    matter = (name for name in largest if parts[name] > _MATTERS**2)
-    return tuple(dict.fromkeys([*sorted(unseen), *matter]))
+def _uncertain_parameters(
+    target: Plan, values: ParameterValues, runs: CalibratedRuns
+) -> tuple[str, ...]:
+    """Return unobserved links, then the parameters that add the most variance."""
+    unobserved_links = link_parameters(target.build_cluster()) - set(runs.names)
+    variances = site_variances(compute_sensitivities(target, values)[1], runs)
+    by_variance = sorted(variances, key=variances.__getitem__, reverse=True)
+    relevant = (name for name in by_variance if variances[name] > _MIN_RELEVANT_STD**2)
+    return tuple(dict.fromkeys([*sorted(unobserved_links), *relevant]))
 
 
-def _stored(earlier: CalibratedRuns | None, profile: str) -> list[Run]:
-    """The runs that a profile keeps, to be priced with the profile of this name."""
+def _load_stored_runs(previous_runs: CalibratedRuns | None, profile_name: str) -> list[MeasuredRun]:
+    """Load the runs stored in a profile, with their plans set to `profile_name`."""
     runs = []
-    for number, record in enumerate(earlier.runs if earlier else (), start=1):
+    for run_number, record in enumerate(previous_runs.runs if previous_runs else (), start=1):
         try:
             tables = tomllib.loads(record.plan)
-            plan = Plan.from_mapping(tables, {"cluster.profile": profile})
+            plan = Plan.from_mapping(tables, {"cluster.profile": profile_name})
         except (tomllib.TOMLDecodeError, PlanError) as error:
             reason = str(error).partition("\n")[0]
-            problem = f"the plan of stored run {number} no longer loads: {reason}"
-            fault = Fault("calibration.runs", problem, "delete that run from the file")
-            raise PlanError([fault], "the profile") from None
-        runs.append(Run(plan, record))
+            message = f"the plan of stored run {run_number} no longer loads: {reason}"
+            issue = PlanIssue("calibration.runs", message, "delete that run from the file")
+            raise PlanError([issue], "the profile") from None
+        runs.append(MeasuredRun(plan, record))
     return runs
 
 
-def _check(plans: Sequence[Plan], target: Plan | None) -> None:
+def _check_plans(plans: Sequence[Plan], target: Plan | None) -> None:
     if not plans:
-        raise PlanError([Fault("runs", "is empty", "give at least one run")], _REQUEST)
-    faults: list[Fault] = []
-    everything = [*plans, target] if target else plans
-    if any(plan.is_run for plan in everything):
-        problem = "asynchronous or heterogeneous workers have no common step time"
-        remedy = "calibrate on a synchronous run on equal nodes, and use its profile"
-        raise PlanError([Fault("synchronization.scheme", problem, remedy)], _REQUEST)
-    named = {
-        "device": {plan.build_cluster().device.name for plan in everything},
-        "profile": {os.path.normpath(profile_name(plan)) for plan in plans},
+        raise PlanError([PlanIssue("runs", "is empty", "give at least one run")], _ERROR_SOURCE)
+    issues: list[PlanIssue] = []
+    all_plans = [*plans, target] if target else plans
+    if any(plan.is_run for plan in all_plans):
+        message = "asynchronous or heterogeneous workers have no common step time"
+        hint = "calibrate on a synchronous run on equal nodes, and use its profile"
+        raise PlanError([PlanIssue("synchronization.scheme", message, hint)], _ERROR_SOURCE)
+    names_by_key = {
+        "device": {plan.build_cluster().device.name for plan in all_plans},
+        "profile": {os.path.normpath(get_profile_name(plan)) for plan in plans},
     }
-    for key, names in named.items():
-        if len(names) > 1 and not faults:
-            problem = f"differs between the plans: {', '.join(sorted(names))}"
-            remedy = f"calibrate one profile for each {key}"
-            faults.append(Fault(f"cluster.{key}", problem, remedy))
-    if faults:
-        raise PlanError(faults, _REQUEST)
+    for key, names in names_by_key.items():
+        if len(names) > 1 and not issues:
+            message = f"differs between the plans: {', '.join(sorted(names))}"
+            hint = f"calibrate one profile for each {key}"
+            issues.append(PlanIssue(f"cluster.{key}", message, hint))
+    if issues:
+        raise PlanError(issues, _ERROR_SOURCE)

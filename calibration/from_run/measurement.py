@@ -1,4 +1,4 @@
-"""What a run measured, and what its record says about the job."""
+"""The measurement of a run, and the job settings that its log states."""
 
 from __future__ import annotations
 
@@ -6,64 +6,64 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from rehearsal.simulator.errors import Fault
+from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies.units import Bytes, Seconds
 
 
-class UnusableError(Exception):
-    """A record without a usable step time; the arguments are problem and remedy."""
+class UnusableMeasurementError(Exception):
+    """The input has no usable step time. The arguments are a message and a hint."""
 
 
-class Stated(NamedTuple):
-    """A setting of the job, and the line of the log that states it."""
+class LoggedSetting(NamedTuple):
+    """A job setting and the log line that states it."""
 
     value: int
-    line: int = 1
+    line_number: int = 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Measurement:
-    """One run.
+class RunMeasurement:
+    """The step time and memory of one run.
 
     Fields:
-        step_time: of one optimizer step in the steady state [s].
-        origin: how it was obtained, in words.
-        reserved: peak memory of PyTorch's allocator on the fullest GPU [B].
-        used: peak memory as `nvidia-smi` shows it [B].
-        settings: of the job, by the keys of `settings_of`.
-        notes: caveats for the user.
+        step_time: One optimizer step in the steady state [s].
+        origin: Describes how the step time was obtained.
+        reserved_bytes: The peak of PyTorch's allocator over all GPUs.
+        used_bytes: The peak that `nvidia-smi` shows.
+        settings: Keyed as in `planned_settings`.
+        notes: Caveats for the user.
     """
 
     step_time: Seconds
     origin: str = "given"
-    reserved: Bytes | None = None
-    used: Bytes | None = None
-    settings: Mapping[str, Stated] = field(default_factory=dict)
+    reserved_bytes: Bytes | None = None
+    used_bytes: Bytes | None = None
+    settings: Mapping[str, LoggedSetting] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
 
 
-def settings_of(plan: Plan) -> dict[str, tuple[str, int]]:
-    """What a log may state about a job: by plan key, its name and the plan's value."""
-    mesh, tokens = plan.parallelism, plan.build_model().tokens_per_sample
+def planned_settings(plan: Plan) -> dict[str, tuple[str, int]]:
+    """Return the label and value of each setting that a log may state, by plan key."""
+    parallelism, seq_len = plan.parallelism, plan.build_model().tokens_per_sample
     return {
         "cluster": ("world size", plan.world_size),
         "batch.global": ("global batch size", plan.batch.global_),
         "batch.micro": ("micro-batch size", plan.batch.micro),
-        "batch": ("tokens per step", plan.batch.global_ * tokens),
-        "model.sequence_length": ("sequence length", tokens),
-        "parallelism.tensor": ("tensor-parallel size", mesh.tensor),
-        "parallelism.pipeline": ("pipeline-parallel size", mesh.pipeline),
+        "batch": ("tokens per step", plan.batch.global_ * seq_len),
+        "model.sequence_length": ("sequence length", seq_len),
+        "parallelism.tensor": ("tensor-parallel size", parallelism.tensor),
+        "parallelism.pipeline": ("pipeline-parallel size", parallelism.pipeline),
     }
 
 
-def contradictions(plan: Plan, measurement: Measurement) -> list[Fault]:
-    """Settings in which a run differs from its plan."""
-    faults = []
-    for key, (name, planned) in settings_of(plan).items():
-        stated = measurement.settings.get(key)
-        if stated and stated.value != planned:
-            problem = f"the run has {name} {stated.value}, but the plan has {planned}"
-            remedy = "the plan must describe the measured run; edit it or use --set"
-            faults.append(Fault(key, problem, remedy, stated.line, 1))
-    return faults
+def find_contradictions(plan: Plan, measurement: RunMeasurement) -> list[PlanIssue]:
+    """Return an issue for each setting in which the run differs from its plan."""
+    issues = []
+    for key, (label, planned) in planned_settings(plan).items():
+        logged = measurement.settings.get(key)
+        if logged and logged.value != planned:
+            message = f"the run has {label} {logged.value}, but the plan has {planned}"
+            hint = "the plan must describe the measured run; edit it or use --set"
+            issues.append(PlanIssue(key, message, hint, logged.line_number, 1))
+    return issues

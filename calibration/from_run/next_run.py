@@ -1,4 +1,4 @@
-"""Which small run would narrow the interval of a larger job most."""
+"""Suggest the small run that would most narrow a larger job's interval."""
 
 from __future__ import annotations
 
@@ -6,82 +6,88 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
-from rehearsal.calibration.from_run.posterior import measured_run, with_run
+from rehearsal.calibration.from_run.posterior import add_run_to_covariance, make_measured_run
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.intervals.calibrated import narrowing
-from rehearsal.simulator.prediction.intervals.probing import effects, profile_at
-from rehearsal.simulator.prediction.memory.fit import fit
-from rehearsal.simulator.prediction.memory.peak import step_peak
-from rehearsal.simulator.prediction.step.job import staged
+from rehearsal.simulator.prediction.intervals.calibrated import narrowing_factor
+from rehearsal.simulator.prediction.intervals.sensitivity import (
+    compute_sensitivities,
+    profile_with_parameters,
+)
+from rehearsal.simulator.prediction.memory.oom_risk import fit_verdict
+from rehearsal.simulator.prediction.memory.peak import find_step_peak
+from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.topologies.calibrated_runs import CalibratedRuns
-from rehearsal.topologies.layers import Values
+from rehearsal.topologies.layers import ParameterValues
 from rehearsal.topologies.units import Ratio
 
-_GROWTH = 32  # of the default target over the largest run
-_MOST_NODES = 512
-_SIZES = 3  # node counts that are tried, each twice the one before
-_WORTH: Ratio = 0.97  # of the width, which a larger run must reach to be preferred
+_DEFAULT_SCALE_UP = 32  # default target's nodes over the largest run's
+_MAX_TARGET_NODES = 512
+_NUM_NODE_COUNTS = 3  # candidates, doubling each time
+_MIN_IMPROVEMENT: Ratio = 0.97  # a larger run must shrink the width by this factor
 
-Changes = dict[str, int]
+PlanOverrides = dict[str, int]
 
 
 class NextRun(NamedTuple):
     """The most informative small run.
 
     Fields:
-        changes: of the plan's keys that give it.
-        width: of the target's interval after that run, over the present one [1].
+        changes: The plan keys to set for this run.
+        width: The target's interval width after the run, relative to now.
     """
 
-    changes: Changes
+    changes: PlanOverrides
     width: Ratio
 
 
-def scaled_up(plan: Plan) -> Plan:
-    """The same job on many more nodes, with the same batch per GPU."""
+def scale_up_plan(plan: Plan) -> Plan:
+    """Return the same job on many more nodes, with the same batch per GPU."""
     nodes = plan.cluster.nodes
     with suppress(RehearsalError):
-        more = nodes * max(min(_GROWTH, _MOST_NODES // nodes), 1)
-        return _changed(plan, _on_nodes(plan, more, plan.num_microbatches))
+        target_nodes = nodes * max(min(_DEFAULT_SCALE_UP, _MAX_TARGET_NODES // nodes), 1)
+        return _apply_overrides(
+            plan, _overrides_for_nodes(plan, target_nodes, plan.num_microbatches)
+        )
     return plan
 
 
-def next_run(target: Plan, values: Values, runs: CalibratedRuns) -> NextRun | None:
-    """The target on a few nodes; None if no such run narrows its interval."""
-    _, wanted = effects(target, values)
-    now, best = narrowing(target, wanted, runs), None
-    for changes, plan in _small_runs(target, values):
-        time, own = effects(plan, values)
-        after = with_run(runs, measured_run(plan, time), own)
-        width = narrowing(target, wanted, after) / now
-        if width < _WORTH * (best.width if best else 1.0):
-            best = NextRun(changes, width)
+def suggest_next_run(target: Plan, values: ParameterValues, runs: CalibratedRuns) -> NextRun | None:
+    """Return the best small version of `target` to measure, or None if none helps."""
+    _, target_effects = compute_sensitivities(target, values)
+    current_width, best = narrowing_factor(target, target_effects, runs), None
+    for overrides, plan in _iter_small_runs(target, values):
+        time, run_effects = compute_sensitivities(plan, values)
+        updated_runs = add_run_to_covariance(runs, make_measured_run(plan, time), run_effects)
+        width = narrowing_factor(target, target_effects, updated_runs) / current_width
+        if width < _MIN_IMPROVEMENT * (best.width if best else 1.0):
+            best = NextRun(overrides, width)
     return best
 
 
-def _small_runs(target: Plan, values: Values) -> Iterator[tuple[Changes, Plan]]:
-    """Smaller jobs that fit in memory; few micro-batches expose communication."""
-    replica = target.world_size // target.parallelism.data
-    nodes, sizes = -(-replica // target.cluster.devices_per_node), 0
-    while nodes < target.cluster.nodes and sizes < _SIZES:
+def _iter_small_runs(target: Plan, values: ParameterValues) -> Iterator[tuple[PlanOverrides, Plan]]:
+    """Yield smaller jobs that fit in memory. Few micro-batches expose communication."""
+    gpus_per_replica = target.world_size // target.parallelism.data
+    nodes, num_sizes_tried = -(-gpus_per_replica // target.cluster.devices_per_node), 0
+    while nodes < target.cluster.nodes and num_sizes_tried < _NUM_NODE_COUNTS:
         plans = []
-        for count in {target.num_microbatches: 0, target.parallelism.pipeline: 0}:
-            changes = _on_nodes(target, nodes, count)
+        # A dict serves as an ordered set.
+        for num_microbatches in {target.num_microbatches: 0, target.parallelism.pipeline: 0}:
+            overrides = _overrides_for_nodes(target, nodes, num_microbatches)
             with suppress(RehearsalError):
-                plan = _changed(target, changes)
-                job = staged(plan, profile_at(plan, values))
-                if fit(step_peak(job).parts, job.cluster.device.memory) != "no":
-                    plans.append((changes, plan))
+                plan = _apply_overrides(target, overrides)
+                job = partition_plan(plan, profile_with_parameters(plan, values))
+                if fit_verdict(find_step_peak(job).breakdown, job.cluster.device.memory) != "no":
+                    plans.append((overrides, plan))
         yield from plans
-        nodes, sizes = 2 * nodes, sizes + bool(plans)
+        nodes, num_sizes_tried = 2 * nodes, num_sizes_tried + bool(plans)
 
 
-def _on_nodes(plan: Plan, nodes: int, microbatches: int) -> Changes:
-    replicas = plan.parallelism.data * nodes // plan.cluster.nodes
-    batch = replicas * plan.batch.micro * microbatches
-    return {"cluster.nodes": nodes, "batch.global": batch}
+def _overrides_for_nodes(plan: Plan, num_nodes: int, num_microbatches: int) -> PlanOverrides:
+    dp_size = plan.parallelism.data * num_nodes // plan.cluster.nodes
+    global_batch = dp_size * plan.batch.micro * num_microbatches
+    return {"cluster.nodes": num_nodes, "batch.global": global_batch}
 
 
-def _changed(plan: Plan, changes: Changes) -> Plan:
-    return plan.replace({**changes, "batch.micro": plan.batch.micro, "parallelism.data": None})
+def _apply_overrides(plan: Plan, overrides: PlanOverrides) -> Plan:
+    return plan.replace({**overrides, "batch.micro": plan.batch.micro, "parallelism.data": None})

@@ -1,8 +1,8 @@
-"""The Bayesian update of the software and site parameters by a few step times.
+"""Bayesian update of the software and site parameters from a few step times.
 
-Each parameter's logarithm has a normal prior around its usual value, with the standard
-deviation `between` of its layer. The error of a run is Student-t, so that one odd run
-does not decide the fit. Gauss-Newton steps on true predictions find the mode.
+Each log parameter has a normal prior around its default, with the between-site standard deviation
+of its layer. Run errors follow a Student-t distribution, so one outlier does not dominate.
+Gauss-Newton steps on full predictions find the mode.
 """
 
 from __future__ import annotations
@@ -17,29 +17,34 @@ from numpy.typing import NDArray
 
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.intervals.calibrated import settings_of, sizes_of
-from rehearsal.simulator.prediction.intervals.probing import Timer, effects, profile_at, time_at
+from rehearsal.simulator.prediction.intervals.calibrated import job_settings, job_sizes
+from rehearsal.simulator.prediction.intervals.sensitivity import (
+    StepTimer,
+    compute_sensitivities,
+    profile_with_parameters,
+    step_time_with_profile,
+)
 from rehearsal.topologies.calibrated_runs import CalibratedRun, CalibratedRuns
-from rehearsal.topologies.layers import Values, default_values, parameters
+from rehearsal.topologies.layers import ParameterValues, default_parameter_values, layer_parameters
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio, Seconds
 
-Numbers = NDArray[np.float64]
+FloatArray = NDArray[np.float64]
 
-NOISE: Ratio = 0.02
+NOISE_SCALE: Ratio = 0.02
 """Scale of log(measured / predicted) at the site's true parameters."""
 
-_FREEDOM = 4  # degrees of freedom of the Student-t distribution
-_REWEIGHTINGS = 9
-_STEPS = 16
-_LONGEST_STEP = 1.5  # in standard deviations between sites, as are the next two
-_STALE = 0.7  # distance after which the effects are probed again
-_SETTLED = 0.02
-_UNDAMPED = 5  # steps; later ones shrink, since a kink can make them oscillate
+_STUDENT_T_DOF = 4
+_NUM_REWEIGHTINGS = 9
+_MAX_ITERATIONS = 16
+_MAX_STEP_LENGTH = 1.5  # in prior standard deviations, like the next two
+_RELINEARIZE_DISTANCE = 0.7
+_CONVERGENCE_TOLERANCE = 0.02
+_NUM_UNDAMPED_STEPS = 5  # later steps shrink, as kinks can cause oscillation
 _DIGITS = 4
 
 
-class Run(NamedTuple):
+class MeasuredRun(NamedTuple):
     """A plan and its measurement."""
 
     plan: Plan
@@ -48,146 +53,149 @@ class Run(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Posterior:
-    """The result of an update.
+    """The result of a Bayesian update.
 
     Fields:
-        values: of the parameters that the runs depend on.
-        runs: with the uncertainty that they leave.
-        before, after: predicted step time of each run [s].
+        values: The parameters that the runs depend on.
+        runs: The runs and the posterior covariance.
+        prior_times, posterior_times: The predicted step time of each run [s].
     """
 
-    values: Values
+    values: ParameterValues
     runs: CalibratedRuns
-    before: tuple[Seconds, ...]
-    after: tuple[Seconds, ...]
+    prior_times: tuple[Seconds, ...]
+    posterior_times: tuple[Seconds, ...]
 
 
-def measured_run(
+def make_measured_run(
     plan: Plan,
     step_time: Seconds,
     origin: str = "",
     *,
     reserved: float | None = None,
     used: float | None = None,
-) -> Run:
-    """A run, with the record that a profile keeps of it."""
+) -> MeasuredRun:
+    """Pair a plan with the record of its measurement that a profile stores."""
     record = CalibratedRun(
         origin=origin,
         step_time_s=step_time,
         reserved_bytes=reserved,
         used_bytes=used,
-        sizes=sizes_of(plan),
-        settings=settings_of(plan),
+        sizes=job_sizes(plan),
+        settings=job_settings(plan),
         plan=plan.replace({"cluster.profile": None}).dump(),
     )
-    return Run(plan, record)
+    return MeasuredRun(plan, record)
 
 
-def update(runs: Sequence[Run], start: Values) -> Posterior:
-    """Most probable parameters given some runs on one kind of device.
+def fit_posterior(runs: Sequence[MeasuredRun], prior_means: ParameterValues) -> Posterior:
+    """Return the most probable parameters given runs on one kind of device.
 
     Args:
-        runs: at least one.
-        start: centres of the priors, where they differ from the defaults.
+        runs: At least one run.
+        prior_means: The means of the priors that differ from the defaults.
     """
-    usual = {**default_values(), **start}
-    names = [name for name, each in parameters().items() if each.between]
+    prior_values = {**default_parameter_values(), **prior_means}
+    names = [name for name, parameter in layer_parameters().items() if parameter.between]
     plans = [run.plan for run in runs]
 
-    def values_at(position: Numbers) -> dict[str, float]:
-        return usual | {
-            name: float(f"{usual[name] * exp(parameters()[name].between * x):.4g}")
+    def values_at(position: FloatArray) -> dict[str, float]:
+        return prior_values | {
+            name: float(f"{prior_values[name] * exp(layer_parameters()[name].between * x):.4g}")
             for name, x in zip(names, position, strict=True)
         }
 
-    position = probed = np.zeros(len(names))
-    times, slopes = _probe(plans, usual, names)
-    before, measured = times, np.array([run.record.step_time_s for run in runs])
-    covariance: Numbers = np.eye(len(names))
-    for count in range(_STEPS):
-        wanted = np.log(measured / times) + slopes @ position
-        mode, covariance = _linear_update(slopes, wanted)
-        length = np.abs(mode - position).max()
-        if length < _SETTLED:
+    position = linearized_at = np.zeros(len(names))
+    times, jacobian = _linearize(plans, prior_values, names)
+    prior_times, measured = times, np.array([run.record.step_time_s for run in runs])
+    covariance: FloatArray = np.eye(len(names))
+    for iteration in range(_MAX_ITERATIONS):
+        targets = np.log(measured / times) + jacobian @ position
+        mode, covariance = _linear_update(jacobian, targets)
+        step_length = np.abs(mode - position).max()
+        if step_length < _CONVERGENCE_TOLERANCE:
             break
-        share = min(1, _LONGEST_STEP / length, _UNDAMPED / (count + 1))
-        position = position + share * (mode - position)
+        step_size = min(1, _MAX_STEP_LENGTH / step_length, _NUM_UNDAMPED_STEPS / (iteration + 1))
+        position = position + step_size * (mode - position)
         values = values_at(position)
-        if np.abs(position - probed).max() > _STALE:
-            probed, (times, slopes) = position, _probe(plans, values, names)
+        if np.abs(position - linearized_at).max() > _RELINEARIZE_DISTANCE:
+            linearized_at, (times, jacobian) = position, _linearize(plans, values, names)
         else:
-            times = np.array([_time(plan, values) for plan in plans])
-    kept = np.flatnonzero(slopes.any(axis=0) | (position != 0))
+            times = np.array([_predict_time(plan, values) for plan in plans])
+    relevant = np.flatnonzero(jacobian.any(axis=0) | (position != 0))
     record = CalibratedRuns(
         device=plans[0].build_cluster().device.name,
         misfit=round(float(np.mean(np.log(measured / times) ** 2)) ** 0.5, _DIGITS),
-        names=[names[k] for k in kept],
-        covariance=covariance[np.ix_(kept, kept)].round(_DIGITS).tolist(),
-        start=dict(start),
+        names=[names[k] for k in relevant],
+        covariance=covariance[np.ix_(relevant, relevant)].round(_DIGITS).tolist(),
+        start=dict(prior_means),
         runs=[run.record for run in runs],
     )
-    found = values_at(position)
+    posterior_values = values_at(position)
     return Posterior(
-        {name: found[name] for name in record.names},
+        {name: posterior_values[name] for name in record.names},
         record,
-        tuple(before.tolist()),
+        tuple(prior_times.tolist()),
         tuple(times.tolist()),
     )
 
 
-def with_run(runs: CalibratedRuns, run: Run, own: Mapping[str, Ratio]) -> CalibratedRuns:
-    """The uncertainty after one more run, which does not depend on its step time.
+def add_run_to_covariance(
+    runs: CalibratedRuns, run: MeasuredRun, run_effects: Mapping[str, Ratio]
+) -> CalibratedRuns:
+    """Return `runs` with the covariance after one more run.
 
-    Args:
-        runs: so far.
-        run: to add.
-        own: effects of the parameters on it.
+    The update needs only the parameters' effects on that run, not its step time.
     """
-    names = [*dict.fromkeys([*runs.names, *own])]
-    covariance, known = np.eye(len(names)), len(runs.names)
-    covariance[:known, :known] = runs.covariance
-    slopes = np.array([own.get(name, 0.0) for name in names])
-    gain = covariance @ slopes
-    covariance -= np.outer(gain, gain) / (slopes @ gain + NOISE**2)
+    names = [*dict.fromkeys([*runs.names, *run_effects])]
+    covariance, num_existing = np.eye(len(names)), len(runs.names)
+    covariance[:num_existing, :num_existing] = runs.covariance
+    jacobian = np.array([run_effects.get(name, 0.0) for name in names])
+    gain = covariance @ jacobian
+    covariance -= np.outer(gain, gain) / (jacobian @ gain + NOISE_SCALE**2)
     changes = {"names": names, "covariance": covariance.tolist()}
     return runs.model_copy(update=changes | {"runs": [*runs.runs, run.record]})
 
 
-def _probe(plans: Sequence[Plan], values: Values, names: Sequence[str]) -> tuple[Numbers, Numbers]:
-    """Step times, and the matrix of the parameters' effects on them."""
-    found = [effects(plan, values, _timer(plan)) for plan in plans]
-    slopes = [[own.get(name, 0.0) for name in names] for _, own in found]
-    return np.array([time for time, _ in found]), np.array(slopes)
+def _linearize(
+    plans: Sequence[Plan], values: ParameterValues, names: Sequence[str]
+) -> tuple[FloatArray, FloatArray]:
+    """Return the step times and the matrix of parameter effects on them."""
+    probes = [compute_sensitivities(plan, values, _select_timer(plan)) for plan in plans]
+    jacobian = [[run_effects.get(name, 0.0) for name in names] for _, run_effects in probes]
+    return np.array([time for time, _ in probes]), np.array(jacobian)
 
 
-def _time(plan: Plan, values: Values) -> Seconds:
-    return _timer(plan)(plan, profile_at(plan, values))
+def _predict_time(plan: Plan, values: ParameterValues) -> Seconds:
+    return _select_timer(plan)(plan, profile_with_parameters(plan, values))
 
 
-def _timer(plan: Plan) -> Timer:
-    """The analytical engine, unless flows share links, which it would ignore."""
-    return _event_time if plan.cluster.has_graph else time_at
+def _select_timer(plan: Plan) -> StepTimer:
+    """Use the analytical engine unless flows share links, which it would ignore."""
+    return _event_engine_time if plan.cluster.has_graph else step_time_with_profile
 
 
-def _event_time(plan: Plan, profile: Profile) -> Seconds:
+def _event_engine_time(plan: Plan, profile: Profile) -> Seconds:
     return simulate(plan, profile=profile).step_time_s
 
 
-def _linear_update(slopes: Numbers, wanted: Numbers) -> tuple[Numbers, Numbers]:
-    """Mean and covariance of x, where wanted = slopes x + noise.
+def _linear_update(jacobian: FloatArray, targets: FloatArray) -> tuple[FloatArray, FloatArray]:
+    """Return the mean and covariance of x, where targets = jacobian x + noise.
 
-    A Student-t variable is a normal one with an unknown variance; each pass estimates
-    these variances from the one before (variational Bayes).
+    A Student-t variable is a normal variable of unknown variance. Each pass estimates these
+    variances from the previous pass (variational Bayes).
     """
-    noise = np.ones(len(wanted))
-    mean: Numbers = np.zeros(slopes.shape[1])
-    covariance: Numbers = np.eye(len(mean))
-    for _ in range(_REWEIGHTINGS):
-        weighted = slopes.T / (noise * NOISE**2)
-        covariance = np.asarray(np.linalg.inv(np.eye(len(mean)) + weighted @ slopes))
-        mean = covariance @ weighted @ wanted
-        squares = (wanted - slopes @ mean) ** 2 + np.diag(slopes @ covariance @ slopes.T)
-        noise = (_FREEDOM + squares / NOISE**2) / (_FREEDOM + 1)
-        # A run is odd only beside others; an unusual site must not discredit them all.
-        noise /= max(noise.min(), 1.0)
+    variance_factors = np.ones(len(targets))
+    mean: FloatArray = np.zeros(jacobian.shape[1])
+    covariance: FloatArray = np.eye(len(mean))
+    for _ in range(_NUM_REWEIGHTINGS):
+        weighted = jacobian.T / (variance_factors * NOISE_SCALE**2)
+        covariance = np.asarray(np.linalg.inv(np.eye(len(mean)) + weighted @ jacobian))
+        mean = covariance @ weighted @ targets
+        squared_errors = (targets - jacobian @ mean) ** 2 + np.diag(
+            jacobian @ covariance @ jacobian.T
+        )
+        variance_factors = (_STUDENT_T_DOF + squared_errors / NOISE_SCALE**2) / (_STUDENT_T_DOF + 1)
+        # Outliers are relative: an unusual site must not downweight all of its runs.
+        variance_factors /= max(variance_factors.min(), 1.0)
     return mean, covariance

@@ -1,4 +1,4 @@
-"""What a calibration found, as data and as text."""
+"""The result of a calibration and its text report."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rehearsal.calibration.from_run.next_run import NextRun
-from rehearsal.simulator.output.reporting.columns import aligned
-from rehearsal.simulator.process.writing import write_text
-from rehearsal.topologies.layers import Values, parameters
+from rehearsal.simulator.output.reporting.columns import align_columns
+from rehearsal.simulator.process.atomic_write import write_text
+from rehearsal.topologies.layers import ParameterValues, layer_parameters
 from rehearsal.topologies.units import Ratio, Seconds, format_quantity
 
-_UNEXPLAINED: Ratio = 0.1
+_MAX_RESIDUAL_ERROR: Ratio = 0.1
 
 
 class CalibratedStep(NamedTuple):
@@ -45,8 +45,8 @@ class Calibration:
     """
 
     runs: tuple[CalibratedStep, ...]
-    parameters: Values
-    usual: Values
+    parameters: ParameterValues
+    usual: ParameterValues
     unknown: tuple[str, ...]
     target_gpus: int
     next_run: NextRun | None
@@ -55,72 +55,73 @@ class Calibration:
     profile: str
 
     def save(self, path: str | os.PathLike[str]) -> None:
-        """Write the profile; name the file as `cluster.profile` to use it."""
+        """Write the profile. Set `cluster.profile` to the file to use it."""
         write_text(Path(path), self.profile)
 
     def text(self) -> str:
-        """The report that `simulate calibrate` prints for `--from-run`."""
+        """Return the report that `simulate calibrate --from-run` prints."""
         memory = [f"Peak memory, {line}" for line in self.memory]
-        parts = (
-            *(self._runs(), self._warnings(), self._parameters(), memory),
-            *(self._outlook(), [f"Note: {note}" for note in self.notes]),
+        sections = (
+            *(self._format_runs(), self._format_warnings(), self._format_parameters(), memory),
+            *(self._format_next_steps(), [f"Note: {note}" for note in self.notes]),
         )
-        return "\n\n".join(text for part in parts if (text := "\n".join(part)))
+        return "\n\n".join(text for section in sections if (text := "\n".join(section)))
 
-    def _runs(self) -> list[str]:
+    def _format_runs(self) -> list[str]:
         rows = [("run", "GPUs", "measured", "predicted", "calibrated")]
-        for number, run in enumerate(self.runs, start=1):
+        for run_number, run in enumerate(self.runs, start=1):
             measured, before, after = (
                 format_quantity(time, "s") for time in (run.measured_s, run.before_s, run.after_s)
             )
-            rows.append((str(number), str(run.gpus), measured, before, after))
+            rows.append((str(run_number), str(run.gpus), measured, before, after))
         origins = ("source", *(run.origin for run in self.runs))
-        lines = zip(aligned(rows, num_left=1), origins, strict=True)
+        lines = zip(align_columns(rows, num_left=1), origins, strict=True)
         return [f"{line}  {origin}" for line, origin in lines]
 
-    def _warnings(self) -> Iterator[str]:
-        for number, run in enumerate(self.runs, start=1):
+    def _format_warnings(self) -> Iterator[str]:
+        for run_number, run in enumerate(self.runs, start=1):
             if run.causes:
                 yield (
-                    f"Warning: run {number} takes {run.measured_s / run.before_s:.2g}"
+                    f"Warning: run {run_number} takes {run.measured_s / run.before_s:.2g}"
                     " times its predicted time. Correct the run or the plan before you"
                     " rely on this profile. Likely causes:"
                 )
                 yield from (f"  - {cause}" for cause in run.causes)
-            elif abs(error := run.after_s / run.measured_s - 1) > _UNEXPLAINED:
+            elif abs(error := run.after_s / run.measured_s - 1) > _MAX_RESIDUAL_ERROR:
                 yield (
-                    f"Warning: the parameters cannot explain run {number} ({error:+.0%}"
+                    f"Warning: the parameters cannot explain run {run_number} ({error:+.0%}"
                     " after calibration), so intervals are wider."
                 )
 
-    def _parameters(self) -> list[str]:
+    def _format_parameters(self) -> list[str]:
         rows = [
             (
                 name,
-                format_quantity(self.usual[name], parameters()[name].unit),
-                format_quantity(value, parameters()[name].unit),
+                format_quantity(self.usual[name], layer_parameters()[name].unit),
+                format_quantity(value, layer_parameters()[name].unit),
             )
             for name, value in self.parameters.items()
         ]
         heading = ("parameter", "before", "after")
-        return aligned([heading, *rows], num_left=1) if rows else []
+        return align_columns([heading, *rows], num_left=1) if rows else []
 
-    def _outlook(self) -> Iterator[str]:
-        job = f"{self.target_gpus:,} GPU{'s' * (self.target_gpus > 1)}"
+    def _format_next_steps(self) -> Iterator[str]:
+        job_size = f"{self.target_gpus:,} GPU{'s' * (self.target_gpus > 1)}"
         if self.unknown:
-            yield f"Still unknown for the job on {job}:"
+            yield f"Still unknown for the job on {job_size}:"
         for name in self.unknown:
-            is_unseen = name not in self.parameters
-            reason = "; no measured run depends on it" * is_unseen
-            yield f"  - {name} ({parameters()[name].meaning}){reason}"
+            is_unobserved = name not in self.parameters
+            reason = "; no measured run depends on it" * is_unobserved
+            yield f"  - {name} ({layer_parameters()[name].meaning}){reason}"
         if self.next_run is None:
             yield (
-                f"No smaller run would narrow the interval on {job} noticeably. Name"
+                f"No smaller run would narrow the interval on {job_size} noticeably. Name"
                 " another job with --target."
             )
             return
         changes, width = self.next_run
         flags = " ".join(f"--set {key}={value}" for key, value in changes.items())
         yield (
-            f"Most useful next run: {flags}. It narrows the interval on {job} by {1 - width:.0%}."
+            f"Most useful next run: {flags}. It narrows the interval on {job_size} by"
+            f" {1 - width:.0%}."
         )

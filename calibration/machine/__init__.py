@@ -1,1 +1,1 @@
-"""What this machine is measured to do, kernel by kernel and link by link."""
+"""Benchmark the kernels and links of this machine."""

@@ -1,8 +1,8 @@
-"""Others at work on the same machine while one is measured.
+"""Keep the other CPU cores busy while kernels are benchmarked.
 
-Cores share caches, memory and the heat that they may give off, so that a kernel takes
-longer while its neighbours compute too, even by the clock of its own thread. Ranks that
-run on all cores at once are predicted from kernels that were measured under such load.
+Cores share caches, memory bandwidth and a thermal budget, so a kernel is slower, even in thread
+time, while other cores compute. Jobs with a rank on every core are predicted from kernels measured
+under such load.
 """
 
 from __future__ import annotations
@@ -12,37 +12,32 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from multiprocessing.synchronize import Semaphore
 
-from rehearsal.calibration.machine.clock import Clock
-from rehearsal.calibration.machine.shapes import GRIDS
-from rehearsal.calibration.machine.sweep import Sweep
-from rehearsal.calibration.measuring_conditions import quieten
-from rehearsal.simulator.process.child_process import deaf_children, run_as_child
+from rehearsal.calibration.environment import reduce_timing_noise
+from rehearsal.calibration.machine.benchmark_grids import GRIDS
+from rehearsal.calibration.machine.kernel_sweep import KernelSweep
+from rehearsal.calibration.machine.timer import BenchmarkTimer
+from rehearsal.simulator.process.child_process import block_termination_signals, run_as_child
 from rehearsal.topologies.units import Count, Seconds
 
-_PATIENCE: Seconds = 60.0  # for torch to be loaded
+_STARTUP_TIMEOUT: Seconds = 60.0  # for importing torch
 
 
 @contextmanager
-def under_load(others: Count, grid: str) -> Iterator[None]:
-    """Have other processes measure the same, over and over, inside a block.
-
-    Args:
-        others: processes beside this one [1].
-        grid: which sizes they compute, a name of `shapes.GRIDS`.
-    """
+def background_load(num_processes: Count, grid: str) -> Iterator[None]:
+    """Run the benchmark grid in a loop in other processes while in the context."""
     context = multiprocessing.get_context("spawn")
-    with deaf_children():
-        begun = context.Semaphore(0)  # whose tracker is a process too
+    with block_termination_signals():
+        started = context.Semaphore(0)  # starts the resource tracker, another child
     processes = [
-        context.Process(target=run_as_child, args=(__name__, "_work", grid, begun), daemon=True)
-        for _ in range(int(others))
+        context.Process(target=run_as_child, args=(__name__, "_work", grid, started), daemon=True)
+        for _ in range(int(num_processes))
     ]
     try:
-        with deaf_children():
+        with block_termination_signals():
             for process in processes:
                 process.start()
         for _ in processes:
-            begun.acquire(timeout=_PATIENCE)
+            started.acquire(timeout=_STARTUP_TIMEOUT)
         yield
     finally:
         for process in processes:
@@ -51,13 +46,13 @@ def under_load(others: Count, grid: str) -> Iterator[None]:
                 process.join()
 
 
-def _work(grid: str, begun: Semaphore) -> None:
-    """Compute until killed."""
-    quieten()
-    begun.release()
+def _work(grid: str, started: Semaphore) -> None:
+    """Run benchmarks until killed."""
+    reduce_timing_noise()
+    started.release()
     while True:
-        Sweep(clock=Clock("cpu"), say=_hear).run(GRIDS[grid])
+        KernelSweep(timer=BenchmarkTimer("cpu"), log=_discard_log).run(GRIDS[grid])
 
 
-def _hear(_: str) -> None:
-    """Say nothing."""
+def _discard_log(_: str) -> None:
+    """Ignore a progress message."""

@@ -1,4 +1,4 @@
-"""`simulate calibrate`: measure this machine, and write what was found as a profile."""
+"""`simulate calibrate`: benchmark this machine and write a profile."""
 
 from __future__ import annotations
 
@@ -9,34 +9,39 @@ from datetime import timedelta
 from itertools import groupby
 from pathlib import Path
 
-from rehearsal.calibration.devices import device_of
-from rehearsal.calibration.machine.background_load import under_load
-from rehearsal.calibration.machine.clock import Clock
+from rehearsal.calibration.devices import get_device
+from rehearsal.calibration.environment import describe_environment, reduce_timing_noise
+from rehearsal.calibration.machine.background_load import background_load
+from rehearsal.calibration.machine.benchmark_grids import GRIDS
+from rehearsal.calibration.machine.kernel_sweep import KernelSweep, LogFn, log_to_stderr
+from rehearsal.calibration.machine.link_benchmark import (
+    TIMEOUT,
+    LinkBenchmarkResults,
+    benchmark_links,
+    build_rank_groups,
+)
 from rehearsal.calibration.machine.link_fitting import (
-    Table,
+    TomlTable,
     assumed_cluster,
     device_links,
-    fitted_tables,
+    fit_link_tables,
 )
-from rehearsal.calibration.machine.links import TIMEOUT, Exchanges, exchanged, groups_of
-from rehearsal.calibration.machine.overheads import Constants, overheads
-from rehearsal.calibration.machine.profile_file import Machine, profile_text
-from rehearsal.calibration.machine.shapes import GRIDS
-from rehearsal.calibration.machine.sweep import Say, Sweep, to_stderr
-from rehearsal.calibration.measuring_conditions import conditions, quieten
+from rehearsal.calibration.machine.overheads import ProfileConstants, measure_overheads
+from rehearsal.calibration.machine.profile_writer import MachineMeasurements, format_machine_profile
+from rehearsal.calibration.machine.timer import BenchmarkTimer
 from rehearsal.calibration.torch_engine.errors import RunError
-from rehearsal.calibration.torch_engine.processes.launch import launch_of
+from rehearsal.calibration.torch_engine.processes.launch import detect_launch
 from rehearsal.calibration.torch_engine.processes.load import busy_warning
 from rehearsal.calibration.torch_engine.processes.torchrun import LaunchedWorld
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.process.writing import Draft, back_up
+from rehearsal.simulator.process.atomic_write import AutosavedFile, back_up
 from rehearsal.topologies.units import Count, Seconds
 
-_KERNELS_AT_MOST = timedelta(days=1)  # for which other ranks wait for rank 0
+_KERNEL_SWEEP_TIMEOUT = timedelta(days=1)  # other ranks wait this long for rank 0
 
 
-class Unavailable(RehearsalError):  # noqa: N818 - says what holds
-    """The device that is asked for is not there."""
+class DeviceUnavailable(RehearsalError):  # noqa: N818 - says what holds
+    """The requested device is not present."""
 
     exit_code = 5
 
@@ -51,152 +56,165 @@ def calibrate(  # noqa: PLR0913 - the options of a command
     with_links: bool = True,
     processes: Count = 1,
     changes: Sequence[str] = (),
-    say: Say = to_stderr,
+    log: LogFn = log_to_stderr,
 ) -> None:
-    """Measure links and then kernels, and write a profile.
+    """Benchmark links, then kernels, and write a profile.
 
-    At the end of the budget it writes what is finished. After an interrupt or an error
-    it does too, but beside an older `out`. That file is also kept up to date meanwhile,
-    in case the process is killed. Under torchrun or srun all ranks measure the links;
-    rank 0 alone measures kernels and writes.
+    When the budget ends, the finished measurements are written. After an interrupt or an error they
+    are written too, but next to an existing `out`. That partial file is updated throughout, in case
+    the process is killed. Under torchrun or srun, all ranks benchmark the links, and only rank 0
+    benchmarks kernels and writes.
 
     Args:
-        out: file of the profile; an existing one is first copied to `NAME.1.bak`.
+        out: The profile path. An existing file is first copied to `NAME.1.bak`.
         device: `cpu` or `cuda`.
-        formats: of numbers, most wanted first; all of the device's if left out.
-        grid: which sizes, a name of `shapes.GRIDS`; those of the device if left out.
-        budget: of the kernels, after which none is begun [s].
-        with_links: whether ranks exchange messages.
-        processes: that measure the same at once on this machine's cores [1].
-        changes: of the assumed links, such as `cluster.network.link=roce-200`.
-        say: told of progress.
+        formats: Dtypes in order of priority. Defaults to all that the device supports.
+        grid: Problem sizes, a key of `GRIDS`. Defaults to the device's grid.
+        budget: No kernel benchmark starts after this time [s].
+        with_links: Whether to benchmark communication.
+        processes: How many processes run the CPU benchmarks concurrently.
+        changes: Overrides of the assumed links, such as `cluster.network.link=roce-200`.
+        log: Receives progress messages.
 
     Raises:
-        KeyboardInterrupt: again, when what is finished is written.
-        OSError: the file cannot be written.
-        Unavailable: there is no GPU.
-        RunError: the links could not be measured; the kernels are written first.
+        KeyboardInterrupt: Re-raised after the finished measurements are written.
+        OSError: The file cannot be written.
+        DeviceUnavailable: There is no GPU.
+        RunError: The link benchmark failed. The kernels are written first.
     """
-    hardware = device_of(device)
-    if not hardware.count():
-        raise Unavailable("torch finds no NVIDIA GPU")
-    quieten()
-    launch = launch_of()
+    hardware = get_device(device)
+    if not hardware.device_count():
+        raise DeviceUnavailable("torch finds no NVIDIA GPU")
+    reduce_timing_noise()
+    launch = detect_launch()
     world = LaunchedWorld(launch, TIMEOUT) if launch else None
-    hardware.select(world.local_rank if world else 0)
-    gpu = None if device == "cpu" else hardware.name()
-    cluster = assumed_cluster(gpu, groups_of(device, world), changes)
-    is_first = launch is None or launch.rank == 0
-    circumstances = conditions(device) | {"processes": str(processes)}
-    if is_first:
-        say(f"this machine: {circumstances}")
-    exchanges, failure = Exchanges(), None
+    hardware.set_device(world.local_rank if world else 0)
+    gpu_name = None if device == "cpu" else hardware.name()
+    cluster = assumed_cluster(gpu_name, build_rank_groups(device, world), changes)
+    is_rank_zero = launch is None or launch.rank == 0
+    environment = describe_environment(device) | {"processes": str(processes)}
+    if is_rank_zero:
+        log(f"this machine: {environment}")
+    link_results, failure = LinkBenchmarkResults(), None
     try:
-        exchanges = exchanged(device, world=world) if with_links else exchanges
+        link_results = benchmark_links(device, world=world) if with_links else link_results
     except RunError as error:
         failure = error
-        say(f"links: not measured: {error}")
-    if is_first:
+        log(f"links: not measured: {error}")
+    if is_rank_zero:
         if with_links and not failure:
-            say(_summary(exchanges))
-        machine = Machine(
+            log(_format_link_summary(link_results))
+        machine = MachineMeasurements(
             name=hardware.name(),
             device=device,
-            memory=hardware.memory(),
+            memory_bytes=hardware.total_memory(),
             sweeps={},
-            conditions=circumstances,
+            environment=environment,
             links={},
-            rows=exchanges.rows,
+            link_timings=link_results.timings,
             is_complete=failure is None,
             device_links=device_links(cluster),
-            overhead=exchanges.overhead,
+            memory_overhead=link_results.memory_overhead,
         )
-        run = _Calibration(machine, out, say)
-        name = grid or ("cpu" if device == "cpu" else "gpu")
-        run.complete(formats or hardware.formats(), name, budget, processes, cluster)
+        calibration = _MachineCalibration(machine, out, log)
+        grid_name = grid or ("cpu" if device == "cpu" else "gpu")
+        calibration.run(
+            formats or hardware.supported_dtypes(), grid_name, budget, processes, cluster
+        )
     if world is not None:
-        world.all_gather(None, _KERNELS_AT_MOST)
-    if failure and is_first:
+        world.all_gather(None, _KERNEL_SWEEP_TIMEOUT)
+    if failure and is_rank_zero:
         raise RunError(f"{out} has kernels but no links: {failure}")
 
 
-def _summary(exchanges: Exchanges) -> str:
-    if not exchanges.rows:
+def _format_link_summary(link_results: LinkBenchmarkResults) -> str:
+    if not link_results.timings:
         return "links: not measured, as there is one rank; use more GPUs or torchrun"
-    last = exchanges.rows[-1]
+    last = link_results.timings[-1]
     return (
-        f"links: {len(exchanges.rows)} {last.backend} timings of up to {last.ranks}"
+        f"links: {len(link_results.timings)} {last.backend} timings of up to {last.ranks}"
         f" ranks on {last.nodes} node{'s' * (last.nodes > 1)}"
     )
 
 
-class _Calibration:
-    """A profile that grows, and is kept on disk while it does."""
+class _MachineCalibration:
+    """A calibration in progress, whose partial profile is saved as it grows."""
 
-    def __init__(self, machine: Machine, out: Path, say: Say) -> None:
-        self._machine, self._out, self._say = machine, out, say
-        self._draft = Draft(out)
-        self._sweeps: dict[str, Sweep] = {}
-        self._links: Table = {}
+    def __init__(self, machine: MachineMeasurements, out: Path, log: LogFn) -> None:
+        self._machine, self._out, self._log = machine, out, log
+        self._partial_file = AutosavedFile(out)
+        self._sweeps: dict[str, KernelSweep] = {}
+        self._link_tables: TomlTable = {}
 
-    def complete(
-        self, formats: Sequence[str], grid: str, budget: Seconds, processes: Count, cluster: Table
+    def run(
+        self,
+        dtypes: Sequence[str],
+        grid: str,
+        budget: Seconds,
+        num_processes: Count,
+        cluster: TomlTable,
     ) -> None:
-        """Measure kernels, fit the links, and write the profile."""
+        """Benchmark kernels, fit the links and write the profile."""
         deadline, device = time.monotonic() + budget, self._machine.device
         try:
-            with under_load(processes - 1, grid):
-                for number_format in formats:
-                    self._sweeps[number_format] = sweep = Sweep(
-                        clock=Clock(device),
-                        number_format=number_format,
+            with background_load(num_processes - 1, grid):
+                for dtype in dtypes:
+                    self._sweeps[dtype] = sweep = KernelSweep(
+                        timer=BenchmarkTimer(device),
+                        dtype_name=dtype,
                         deadline=deadline,
-                        say=self._say_and_keep,
+                        log=self._log_and_save,
                     )
                     sweep.run(GRIDS[grid])
-            if not self._begun():
+            if not self._nonempty_sweeps():
                 raise KeyboardInterrupt  # noqa: TRY301 - the budget allowed nothing
-            if not self._machine.overhead:
-                overhead = device_of(device).memory_overhead()
-                self._machine = self._machine._replace(overhead=overhead)
-            for _, rows in groupby(self._machine.rows, lambda row: row.nodes):
-                self._links |= fitted_tables(list(rows), cluster, self._text(), self._say)
-            is_in_time = time.monotonic() < deadline
-            if is_in_time and processes == 1 and grid != "toy":
+            if not self._machine.memory_overhead:
+                overhead = get_device(device).memory_overhead()
+                self._machine = self._machine._replace(memory_overhead=overhead)
+            for _, rows in groupby(self._machine.link_timings, lambda row: row.nodes):
+                self._link_tables |= fit_link_tables(
+                    list(rows), cluster, self._format_profile(), self._log
+                )
+            has_time_left = time.monotonic() < deadline
+            if has_time_left and num_processes == 1 and grid != "toy":
                 self._measure_overheads()
         except BaseException:  # Ctrl-C or OOM: keep the measured kernels
-            if self._begun():
-                place = self._draft.place(is_whole=False)
-                self._draft.finish(self._text(), is_whole=False)
-                self._say(f"interrupted; completed measurements were written to {place}")
+            if self._nonempty_sweeps():
+                partial_path = self._partial_file.destination(is_complete=False)
+                self._partial_file.finish(self._format_profile(), is_complete=False)
+                self._log(f"interrupted; completed measurements were written to {partial_path}")
             raise
-        is_swept = all(sweep.is_complete for sweep in self._sweeps.values())
-        text = self._text(is_complete=is_swept and self._machine.is_complete)
-        back_up(self._out, self._say)
-        self._draft.finish(text, is_whole=True)
+        all_sweeps_complete = all(sweep.is_complete for sweep in self._sweeps.values())
+        text = self._format_profile(is_complete=all_sweeps_complete and self._machine.is_complete)
+        back_up(self._out, self._log)
+        self._partial_file.finish(text, is_complete=True)
 
     def _measure_overheads(self) -> None:
-        """Add what CPU steps take beyond kernels; it needs two local ranks in fp32."""
-        has_parts = bool(self._links) and "fp32" in self._begun()
-        if self._machine.device != "cpu" or launch_of() or not has_parts:
+        """Measure the host overheads of CPU steps, which needs two local FP32 ranks."""
+        has_prerequisites = bool(self._link_tables) and "fp32" in self._nonempty_sweeps()
+        if self._machine.device != "cpu" or detect_launch() or not has_prerequisites:
             return
         if warning := busy_warning():  # unlike kernels, these need the wall clock
-            self._say(f"warning: {warning}, so host times are not measured")
+            self._log(f"warning: {warning}, so host times are not measured")
             return
-        found = overheads(lambda constants: self._text(measured=constants))
-        self._machine = self._machine._replace(measured=found)
-        self._say(f"host times and contention: {len(found)} constants")
+        constants = measure_overheads(
+            lambda trial_constants: self._format_profile(overheads=trial_constants)
+        )
+        self._machine = self._machine._replace(overhead_constants=constants)
+        self._log(f"host times and contention: {len(constants)} constants")
 
-    def _begun(self) -> dict[str, Sweep]:
-        return {name: sweep for name, sweep in self._sweeps.items() if sweep.measured}
+    def _nonempty_sweeps(self) -> dict[str, KernelSweep]:
+        return {name: sweep for name, sweep in self._sweeps.items() if sweep.measurements}
 
-    def _text(self, *, is_complete: bool = False, measured: Constants | None = None) -> str:
-        machine = self._machine._replace(sweeps=self._begun(), links=self._links)
-        if measured is not None:
-            machine = machine._replace(measured=measured)
-        return profile_text(machine._replace(is_complete=is_complete))
+    def _format_profile(
+        self, *, is_complete: bool = False, overheads: ProfileConstants | None = None
+    ) -> str:
+        machine = self._machine._replace(sweeps=self._nonempty_sweeps(), links=self._link_tables)
+        if overheads is not None:
+            machine = machine._replace(overhead_constants=overheads)
+        return format_machine_profile(machine._replace(is_complete=is_complete))
 
-    def _say_and_keep(self, line: str) -> None:
-        self._say(line)
-        if self._begun():
-            self._draft.keep(self._text)
+    def _log_and_save(self, line: str) -> None:
+        self._log(line)
+        if self._nonempty_sweeps():
+            self._partial_file.autosave(self._format_profile)

@@ -1,4 +1,4 @@
-"""Copies to, from and on a GPU, and products of eight-bit numbers."""
+"""Benchmark host-device and on-device copies, and FP8 GEMMs."""
 
 from __future__ import annotations
 
@@ -9,85 +9,85 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from rehearsal.calibration.devices import device_of
-from rehearsal.calibration.machine.clock import Clock
+from rehearsal.calibration.devices import get_device
+from rehearsal.calibration.machine.timer import BenchmarkTimer
 from rehearsal.topologies.units import BytesPerSecond, format_quantity, parse_quantity
 
-_SIZES = ("4 KiB", "1 MiB", "256 MiB")
-_TOY = ("4 KiB",)
-_SIDES = (1024, 4096, 8192)
+_COPY_SIZES = ("4 KiB", "1 MiB", "256 MiB")
+_TOY_COPY_SIZES = ("4 KiB",)
+_FP8_GEMM_SIZES = (1024, 4096, 8192)
 
 
 @cache
 def copy_bandwidth(device: str) -> BytesPerSecond:
-    """Bytes read and written per second by a copy that exceeds the caches.
+    """Return the read plus write bandwidth of a copy that exceeds the caches.
 
-    The fastest of all kernels would not do: views move nothing, and small kernels run
-    from a cache.
+    The fastest measured kernel would overstate it: views move no data, and small kernels run from
+    the cache.
     """
-    size = int(parse_quantity(_SIZES[-1], "B"))
+    size = int(parse_quantity(_COPY_SIZES[-1], "B"))
     source, target = (torch.ones(size // 4, device=device) for _ in range(2))
-    (timing,) = Clock(device).time([_copy(source, target)])
-    return 2 * size / timing.time
+    (timing,) = BenchmarkTimer(device).measure([_make_copy_fn(source, target)])
+    return 2 * size / timing.device_time
 
 
-def copies(device: str) -> Iterator[dict[str, Any]]:
-    """Timed copies: host to device, back, and on the device.
+def benchmark_copies(device: str) -> Iterator[dict[str, Any]]:
+    """Yield the times of host-to-device, device-to-host and on-device copies.
 
-    On a CPU there is but one memory, so that only the last kind is left.
+    A CPU has only the last kind.
     """
-    clock = Clock(device)
-    for text in _SIZES if device == "cuda" else _TOY:
-        size = int(parse_quantity(text, "B"))
-        for kind, (source, target) in _pairs(device, size).items():
-            (timing,) = clock.time([_copy(source, target)])
+    timer = BenchmarkTimer(device)
+    for size_text in _COPY_SIZES if device == "cuda" else _TOY_COPY_SIZES:
+        size = int(parse_quantity(size_text, "B"))
+        for kind, (source, target) in _allocate_copy_buffers(device, size).items():
+            (timing,) = timer.measure([_make_copy_fn(source, target)])
             yield {
                 "kind": kind,
-                "size": text,
-                "time": format_quantity(timing.time, "s", 4),
-                "rate": format_quantity(size / timing.time, "B/s", 4),
+                "size": size_text,
+                "time": format_quantity(timing.device_time, "s", 4),
+                "rate": format_quantity(size / timing.device_time, "B/s", 4),
             }
 
 
-def _copy(source: Tensor, target: Tensor) -> Callable[[], object]:
+def _make_copy_fn(source: Tensor, target: Tensor) -> Callable[[], object]:
     def call() -> object:
         return target.copy_(source, non_blocking=True)
 
     return call
 
 
-def _pairs(device: str, size: int) -> dict[str, tuple[Tensor, Tensor]]:
-    on_device, second = (torch.zeros(size, dtype=torch.int8, device=device) for _ in "ab")
+def _allocate_copy_buffers(device: str, size: int) -> dict[str, tuple[Tensor, Tensor]]:
+    on_device, on_device_target = (torch.zeros(size, dtype=torch.int8, device=device) for _ in "ab")
     if device == "cpu":
-        return {"on the device": (on_device, second)}
+        return {"on the device": (on_device, on_device_target)}
     pinned = torch.zeros(size, dtype=torch.int8, pin_memory=True)
-    plain = torch.zeros(size, dtype=torch.int8)
+    pageable = torch.zeros(size, dtype=torch.int8)
     return {
         "host to device, pinned": (pinned, on_device),
         "device to host, pinned": (on_device, pinned),
-        "host to device, pageable": (plain, on_device),
-        "on the device": (on_device, second),
+        "host to device, pageable": (pageable, on_device),
+        "on the device": (on_device, on_device_target),
     }
 
 
-def narrow_products(device: str) -> Iterator[dict[str, Any]]:
-    """Timed products of fp8 numbers, where the GPU has them."""
-    if not device_of(device).has_fp8():
+def benchmark_fp8_gemms(device: str) -> Iterator[dict[str, Any]]:
+    """Yield the times of square FP8 GEMMs, if the GPU supports them."""
+    if not get_device(device).has_fp8():
         return
-    clock, one = Clock(device), torch.ones((), device=device)
-    for side in _SIDES:
-        left = torch.randn(side, side, device=device).to(torch.float8_e4m3fn)
-        right = torch.randn(side, side, device=device).to(torch.float8_e4m3fn).t()
+    timer, unit_scale = BenchmarkTimer(device), torch.ones((), device=device)
+    for n in _FP8_GEMM_SIZES:
+        left = torch.randn(n, n, device=device).to(torch.float8_e4m3fn)
+        right = torch.randn(n, n, device=device).to(torch.float8_e4m3fn).t()
 
         def call(left: Tensor = left, right: Tensor = right) -> object:
             return torch._scaled_mm(  # noqa: SLF001 - torch has no other product of fp8
-                left, right, scale_a=one, scale_b=one, out_dtype=torch.bfloat16
+                left, right, scale_a=unit_scale, scale_b=unit_scale, out_dtype=torch.bfloat16
             )
 
-        (timing,) = clock.time([call])
+        (timing,) = timer.measure([call])
         yield {
             "kind": "fp8 product",
-            "size": f"{side} x {side} x {side}",
-            "time": format_quantity(timing.time, "s", 4),
-            "rate": format_quantity(2 * side**3 / timing.time, "FLOP/s", 4),
+            "size": f"{n} x {n} x {n}",
+            "time": format_quantity(timing.device_time, "s", 4),
+            "rate": format_quantity(2 * n**3 / timing.device_time, "FLOP/s", 4),
         }

@@ -1,4 +1,4 @@
-"""The link constants of a machine profile, fitted to its timed exchanges."""
+"""Fit the link constants of a machine profile to its timed collectives."""
 
 from __future__ import annotations
 
@@ -10,130 +10,150 @@ from typing import Any
 
 import numpy as np
 
-from rehearsal.calibration.fitting.links import LinkProblem, fit_links
-from rehearsal.calibration.machine.links import Group, Row
-from rehearsal.calibration.machine.sweep import Say
-from rehearsal.calibration.nccl_tests.cluster import cluster_of, known_device
-from rehearsal.calibration.nccl_tests.links import fitted_links, link_tables
-from rehearsal.calibration.nccl_tests.log import Log
-from rehearsal.calibration.nccl_tests.protocols import Sample, errors, link_of
+from rehearsal.calibration.fitting.links import LinkFitProblem, fit_links
+from rehearsal.calibration.machine.kernel_sweep import LogFn
+from rehearsal.calibration.machine.link_benchmark import CollectiveTiming, RankGroup
+from rehearsal.calibration.nccl_tests.cluster import infer_cluster, match_catalogue_device
+from rehearsal.calibration.nccl_tests.links import fit_all_links, format_link_tables
+from rehearsal.calibration.nccl_tests.log_parser import NcclTestLog
+from rehearsal.calibration.nccl_tests.protocols import (
+    CollectiveSample,
+    bottleneck_link,
+    relative_errors,
+)
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import Ratio, Seconds, format_quantity
 
-Table = dict[str, Any]
+TomlTable = dict[str, Any]
 
 LOOPBACK = "loopback"
-_STAND_IN = "a100-pcie-80gb"  # for a device outside the catalogue; only its links count
-_CPU_LINKS = (
+_PLACEHOLDER_DEVICE = "a100-pcie-80gb"  # for unknown devices; only its links are used
+_CPU_LINK_OVERRIDES = (
     f"cluster.fabric={LOOPBACK}",
     "cluster.network.link=ethernet-100",
     "cluster.network.adapters_per_node=1",
 )
 _DIGITS = 4
-_POOR: Ratio = 0.25
-_BOUNDS = {"efficiency": ["0.001", "1"], "start": ["1 us", "5 ms"], "hop": ["1 us", "5 ms"]}
+_POOR_FIT_ERROR: Ratio = 0.25
+_LOOPBACK_BOUNDS = {
+    "efficiency": ["0.001", "1"],
+    "start": ["1 us", "5 ms"],
+    "hop": ["1 us", "5 ms"],
+}
 
 
-def assumed_cluster(gpu: str | None, groups: Sequence[Group], changes: Sequence[str] = ()) -> Table:
-    """Table `cluster` with the links that the measured ranks are assumed to have.
+def assumed_cluster(
+    gpu_name: str | None, groups: Sequence[RankGroup], overrides: Sequence[str] = ()
+) -> TomlTable:
+    """Return the `[cluster]` table that the benchmarked ranks are assumed to have.
 
     Args:
-        gpu: as the driver names it; None for CPUs.
-        groups: that are timed.
-        changes: from the command line, such as `cluster.network.link=roce-200`.
+        gpu_name: As the driver reports it; None for CPUs.
+        groups: The benchmarked rank groups.
+        overrides: From the command line, such as `cluster.network.link=roce-200`.
 
     Raises:
-        PlanError: the changes describe no cluster.
+        PlanError: The overrides give an invalid cluster.
     """
-    ranks, nodes = (len(groups[-1].ranks), groups[-1].nodes) if groups else (1, 1)
-    device = f"cluster.device={known_device(gpu or '') or _STAND_IN}"
-    links = () if gpu else _CPU_LINKS[: None if nodes > 1 else 1]
+    num_ranks, num_nodes = (len(groups[-1].ranks), groups[-1].num_nodes) if groups else (1, 1)
+    device_override = (
+        f"cluster.device={match_catalogue_device(gpu_name or '') or _PLACEHOLDER_DEVICE}"
+    )
+    link_overrides = () if gpu_name else _CPU_LINK_OVERRIDES[: None if num_nodes > 1 else 1]
     source = "the command line"
-    cluster = cluster_of(Log((), ranks, nodes, ""), (device, *links, *changes), source)
-    _plan("all-reduce", 1, cluster).build_cluster()
+    cluster = infer_cluster(
+        NcclTestLog((), num_ranks, num_nodes, ""),
+        (device_override, *link_overrides, *overrides),
+        source,
+    )
+    _collective_plan("all-reduce", 1, cluster).build_cluster()
     return cluster
 
 
-def device_links(cluster: Table) -> Table:
-    """Keys of a profile's `[device]` that give plans these links by default."""
-    built = _plan("all-reduce", 1, cluster).build_cluster()
-    device, keys = built.device, {}
-    if built.fabric.name != LOOPBACK:
+def device_links(cluster: TomlTable) -> TomlTable:
+    """Return the `[device]` keys that make these links a plan's defaults."""
+    hardware = _collective_plan("all-reduce", 1, cluster).build_cluster()
+    device, keys = hardware.device, {}
+    if hardware.fabric.name != LOOPBACK:
         names = ("host", "pcie", "network", "adapters_per_device", "nvlink_domain")
         keys = {name: value for name in names if (value := getattr(device, name))}
         keys["peer_to_peer"] = cluster.get("peer_to_peer", device.peer_to_peer)
-    if built.num_nodes > 1:
-        nics = built.adapters_per_node / built.devices_per_node
-        keys |= {"network": built.network.name, "adapters_per_device": nics}
+    if hardware.num_nodes > 1:
+        nics_per_gpu = hardware.adapters_per_node / hardware.devices_per_node
+        keys |= {"network": hardware.network.name, "adapters_per_device": nics_per_gpu}
     return {"fabric": cluster.get("fabric", device.fabric), **keys}
 
 
-def fitted_tables(rows: Sequence[Row], cluster: Table, text: str, say: Say) -> Table:
-    """Constants of the link that the rows of one group crossed.
+def fit_link_tables(
+    rows: Sequence[CollectiveTiming], cluster: TomlTable, profile_text: str, log: LogFn
+) -> TomlTable:
+    """Fit the constants of the link that one rank group used.
 
     Args:
-        rows: of one group.
-        cluster: from `assumed_cluster`.
-        text: of the profile so far, with the fit within a node before that between.
-        say: told how well the fit reproduces the rows.
+        rows: The timings of one group.
+        cluster: From `assumed_cluster`.
+        profile_text: The profile so far. Fit intra-node before inter-node links.
+        log: Receives the errors of the fit.
     """
-    nodes = rows[0].nodes
-    if nodes == 1 and cluster.get("fabric") == LOOPBACK:
-        return {LOOPBACK: fitted(rows)}
+    num_nodes = rows[0].nodes
+    if num_nodes == 1 and cluster.get("fabric") == LOOPBACK:
+        return {LOOPBACK: fit_loopback(rows)}
     with TemporaryDirectory(prefix="rehearsal-") as folder:
-        # The fit is made under the very profile that it will be used with.
+        # Fit under the same profile that will use the result.
         path = Path(folder, "machine.toml")
-        path.write_text(text, encoding="utf-8")
-        own = {k: v for k, v in cluster.items() if nodes > 1 or k != "network"}
-        own |= {"device": str(path), "nodes": nodes}
+        path.write_text(profile_text, encoding="utf-8")
+        group_cluster = {k: v for k, v in cluster.items() if num_nodes > 1 or k != "network"}
+        group_cluster |= {"device": str(path), "nodes": num_nodes}
         samples = [
-            Sample(_plan(row.pattern, row.size, own), row.time)
+            CollectiveSample(_collective_plan(row.pattern, row.size, group_cluster), row.time)
             for row in rows
             if row.pattern != "send"
         ]
         profile = load_profile(str(path))
         fits = {
-            name: replace(fit, transfer=_latency(rows))
-            for name, fit in fitted_links(samples, profile).items()
+            name: replace(fit, transfer=_send_latency(rows))
+            for name, fit in fit_all_links(samples, profile).items()
         }
-        off = np.abs(errors(samples, replace(profile, links={**profile.links, **fits})))
-        link = link_of(samples[0].plan).name
-    say(f"{link} fit: median error {np.median(off):.1%}, worst {off.max():.1%}")
-    if np.median(off) > _POOR:
-        key = "network.link" if nodes > 1 else "fabric"
-        say(f"warning: if the link is not {link}, name it with --set cluster.{key}=NAME")
-    return link_tables(fits)
+        abs_errors = np.abs(
+            relative_errors(samples, replace(profile, links={**profile.links, **fits}))
+        )
+        link_name = bottleneck_link(samples[0].plan).name
+    log(f"{link_name} fit: median error {np.median(abs_errors):.1%}, worst {abs_errors.max():.1%}")
+    if np.median(abs_errors) > _POOR_FIT_ERROR:
+        key = "network.link" if num_nodes > 1 else "fabric"
+        log(f"warning: if the link is not {link_name}, name it with --set cluster.{key}=NAME")
+    return format_link_tables(fits)
 
 
-def fitted(rows: Sequence[Row]) -> dict[str, str]:
-    """Constants of loopback: collectives by the all-reduce, transfers by sends."""
-    sums = [row for row in rows if row.pattern == "all-reduce"]
-    first = {
+def fit_loopback(rows: Sequence[CollectiveTiming]) -> dict[str, str]:
+    """Fit the loopback link: collectives to all-reduces, latency to sends."""
+    all_reduces = [row for row in rows if row.pattern == "all-reduce"]
+    initial = {
         "efficiency": "0.3",
         "start": "50 us",
         "hop": "50 us",
-        "transfer": format_quantity(_latency(rows), "s", _DIGITS),
+        "transfer": format_quantity(_send_latency(rows), "s", _DIGITS),
     }
-    table = {
+    config = {
         "base": "generic",
         "basis": "a send and receive between two processes",
-        "links": {LOOPBACK: first},
-        "bounds": {f"links.loopback.{name}": given for name, given in _BOUNDS.items()},
+        "links": {LOOPBACK: initial},
+        "bounds": {f"links.loopback.{name}": bounds for name, bounds in _LOOPBACK_BOUNDS.items()},
     }
-    node = {"device": _STAND_IN, "devices_per_node": rows[0].ranks, "fabric": LOOPBACK}
-    plans = tuple(_plan(row.pattern, row.size, node) for row in sums)
-    problem = LinkProblem(LOOPBACK, table, plans, np.array([r.time for r in sums]))
-    filled = problem.filled(fit_links(problem), _DIGITS)
-    constants: dict[str, str] = filled["links"][LOOPBACK]
+    cluster = {"device": _PLACEHOLDER_DEVICE, "devices_per_node": rows[0].ranks, "fabric": LOOPBACK}
+    plans = tuple(_collective_plan(row.pattern, row.size, cluster) for row in all_reduces)
+    problem = LinkFitProblem(LOOPBACK, config, plans, np.array([row.time for row in all_reduces]))
+    fitted_config = problem.fill_template(fit_links(problem), _DIGITS)
+    constants: dict[str, str] = fitted_config["links"][LOOPBACK]
     return constants
 
 
-def _latency(rows: Sequence[Row]) -> Seconds:
-    """Time of the smallest send."""
-    return min((row for row in rows if row.pattern == "send"), key=lambda r: r.size).time
+def _send_latency(rows: Sequence[CollectiveTiming]) -> Seconds:
+    """Return the time of the smallest send."""
+    return min((row for row in rows if row.pattern == "send"), key=lambda row: row.size).time
 
 
-def _plan(pattern: str, size: int, cluster: Mapping[str, Any]) -> CollectivePlan:
+def _collective_plan(pattern: str, size: int, cluster: Mapping[str, Any]) -> CollectivePlan:
     collective = {"pattern": pattern, "size": f"{size} B"}
     return CollectivePlan.from_mapping({"collective": collective, "cluster": cluster})

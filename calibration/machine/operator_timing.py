@@ -1,4 +1,4 @@
-"""A replayed operator, timed forward and backward, as points of measured kernels."""
+"""Time the forward and backward passes of a replayed operator, per kernel."""
 
 from __future__ import annotations
 
@@ -11,158 +11,169 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from rehearsal.calibration.machine.clock import Clock, Function, Timing
-from rehearsal.calibration.machine.replay import Replay, tensors
+from rehearsal.calibration.machine.replay import OperatorReplay, flatten_tensors
+from rehearsal.calibration.machine.timer import BenchmarkFn, BenchmarkTimer, CallTiming
+from rehearsal.models.kernel_work import KernelWork, ShardSpec
 from rehearsal.models.operators import Convolution, Linear
-from rehearsal.models.work import Share, Work
-from rehearsal.simulator.pricing.measured_kernels import dims_of, measured_time
-from rehearsal.topologies.kernels import KernelTable, Point
+from rehearsal.simulator.pricing.measured_kernels import interpolate_kernel_time, kernel_dims
+from rehearsal.topologies.measured_kernels import KernelMeasurement, KernelTable
 from rehearsal.topologies.units import Ratio, Seconds
 
-_SINGLE = ("product ", "bias ")  # functions that are measured by themselves
+_STANDALONE_PREFIXES = ("product ", "bias ")  # kernels benchmarked on their own
 
 
-class Measured(NamedTuple):
-    """One kernel that was timed.
+class TimedKernel(NamedTuple):
+    """One timed kernel.
 
     Fields:
-        function: what it computes.
-        point: its dimensions and time.
-        host: time of issuing it [s].
-        spread: of the repetitions [1].
+        function: The name of what it computes.
+        point: Its dimensions and time.
+        host_time: Its launch time [s].
+        spread: The relative spread of the repetitions.
     """
 
     function: str
-    point: Point
-    host: Seconds
+    point: KernelMeasurement
+    host_time: Seconds
     spread: Ratio
 
 
-class Job(NamedTuple):
-    """One call to be timed.
+class OperatorCall(NamedTuple):
+    """A call to time, and the kernels that the model says it runs."""
 
-    Fields:
-        works: kernels that it runs, as the layer table states them.
-        call: the call.
-        is_gradient: whether a backward pass has to be started for it.
+    kernels: tuple[KernelWork, ...]
+    fn: BenchmarkFn
+    is_backward: bool
+
+
+def time_operator_calls(
+    operator_calls: Sequence[OperatorCall], timer: BenchmarkTimer, kernel_table: KernelTable | None
+) -> Iterator[TimedKernel]:
+    """Time the calls round-robin and yield a measurement per kernel.
+
+    `kernel_table` holds earlier measurements, which are subtracted from calls that run several
+    different kernels.
     """
-
-    works: tuple[Work, ...]
-    call: Function
-    is_gradient: bool
-
-
-def timed(jobs: Sequence[Job], clock: Clock, known: KernelTable | None) -> Iterator[Measured]:
-    """Measured times of calls, timed in turn.
-
-    Args:
-        jobs: the calls.
-        clock: to time them with.
-        known: kernels measured before, for operators of several functions.
-    """
-    start = Job((), _start(clock.device), is_gradient=True)
-    gradients = [gradient for gradient in jobs if gradient.is_gradient]
-    # Each beginning after a gradient, as all are: the first of a turn is a cold one.
-    begun = [job for gradient in gradients for job in (gradient, start)]
-    others = [job for job in jobs if not job.is_gradient]
-    calls = [*others, *begun]
-    timings = clock.time([job.call for job in calls])
-    starts = [t for job, t in zip(calls, timings, strict=True) if job is start]
-    for job, timing in zip(calls, timings, strict=True):
-        net = _without(timing, starts) if job.is_gradient else timing
-        if job is not start:
-            yield from _divided(job.works, net, known)
+    empty_backward = OperatorCall((), _make_empty_backward(timer.device), is_backward=True)
+    backward_calls = [
+        backward_call for backward_call in operator_calls if backward_call.is_backward
+    ]
+    # Time autograd's overhead after each backward call: the first of a round is cold.
+    interleaved = [
+        timed_call
+        for backward_call in backward_calls
+        for timed_call in (backward_call, empty_backward)
+    ]
+    forward_calls = [timed_call for timed_call in operator_calls if not timed_call.is_backward]
+    calls = [*forward_calls, *interleaved]
+    timings = timer.measure([timed_call.fn for timed_call in calls])
+    overhead_timings = [
+        timing
+        for timed_call, timing in zip(calls, timings, strict=True)
+        if timed_call is empty_backward
+    ]
+    for timed_call, timing in zip(calls, timings, strict=True):
+        net_timing = (
+            _subtract_overhead(timing, overhead_timings) if timed_call.is_backward else timing
+        )
+        if timed_call is not empty_backward:
+            yield from _split_by_function(timed_call.kernels, net_timing, kernel_table)
 
 
-def passes(replay: Replay, element: float) -> Iterator[Job]:
-    """Passes of one operator.
-
-    Args:
-        replay: the operator and what it reads.
-        element: bytes of a number [B].
-    """
-    share = Share(replay.samples, element=element)
-    if isinstance(replay.operator, Linear):  # its module multiplies by one joined matrix
-        replay = replay._replace(operator=replace(replay.operator, is_apart=False))
-    if works := replay.operator.forward(share):
-        yield Job(works, replay.forward, is_gradient=False)
-    put_out = [tensor for tensor in tensors(replay.forward()) if tensor.requires_grad]
-    for works, wanted in _backward(replay, share) if put_out else ():
-        if works and wanted:
-            ones = [torch.ones_like(tensor) for tensor in put_out]
-            call = partial(_gradient, put_out, wanted, ones)
-            yield Job(works, call, is_gradient=True)
+def iter_operator_calls(replay: OperatorReplay, dtype_bytes: float) -> Iterator[OperatorCall]:
+    """Yield the forward and backward calls of one operator."""
+    shard = ShardSpec(replay.batch_size, dtype_bytes=dtype_bytes)
+    if isinstance(replay.operator, Linear):  # its module uses one fused weight matrix
+        replay = replay._replace(operator=replace(replay.operator, is_unfused=False))
+    if kernels := replay.operator.forward(shard):
+        yield OperatorCall(kernels, replay.forward, is_backward=False)
+    outputs = [tensor for tensor in flatten_tensors(replay.forward()) if tensor.requires_grad]
+    for kernels, grad_targets in _iter_backward_kernels(replay, shard) if outputs else ():
+        if kernels and grad_targets:
+            grad_outputs = [torch.ones_like(tensor) for tensor in outputs]
+            call = partial(_compute_gradients, outputs, grad_targets, grad_outputs)
+            yield OperatorCall(kernels, call, is_backward=True)
 
 
-def _backward(replay: Replay, share: Share) -> Iterator[tuple[tuple[Work, ...], list[Tensor]]]:
-    """Kernels of the backward pass, and whose gradients they compute."""
+def _iter_backward_kernels(
+    replay: OperatorReplay, shard: ShardSpec
+) -> Iterator[tuple[tuple[KernelWork, ...], list[Tensor]]]:
+    """Yield groups of backward kernels and the tensors whose gradients they compute."""
     operator = replay.operator
-    inputs, weights = operator.backward_input(share), operator.backward_weight(share)
+    dgrad_kernels, wgrad_kernels = operator.backward_input(shard), operator.backward_weight(shard)
     if isinstance(operator, Linear | Convolution):
         parameters = replay.parameters()
-        yield inputs, replay.leaves()
-        yield weights[:1], parameters[:1]
-        # For a convolution's bias alone, torch would compute the filters' gradient too.
+        yield dgrad_kernels, replay.inputs_requiring_grad()
+        yield wgrad_kernels[:1], parameters[:1]
+        # Torch cannot compute a convolution's bias gradient without the weight's.
         if isinstance(operator, Linear):
-            yield weights[1:], parameters[1:]
+            yield wgrad_kernels[1:], parameters[1:]
     else:
-        yield (*inputs, *weights), [*replay.leaves(), *replay.parameters()]
+        yield (
+            (*dgrad_kernels, *wgrad_kernels),
+            [*replay.inputs_requiring_grad(), *replay.parameters()],
+        )
 
 
-def _gradient(
-    outputs: list[Tensor], wanted: list[Tensor], ones: list[Tensor]
+def _compute_gradients(
+    outputs: list[Tensor], grad_targets: list[Tensor], grad_outputs: list[Tensor]
 ) -> tuple[Tensor, ...]:
-    """Gradients; what they are computed from stays."""
+    """Compute gradients, retaining the graph for the next repetition."""
     gradients: tuple[Tensor, ...] = torch.autograd.grad(
-        outputs, wanted, ones, retain_graph=True, allow_unused=True
+        outputs, grad_targets, grad_outputs, retain_graph=True, allow_unused=True
     )
     return gradients
 
 
-def _start(device: str) -> Function:
-    """A backward pass that does nothing but begin and end."""
-    empty = torch.zeros(1, device=device, requires_grad=True)
-    return partial(_gradient, [empty.view(1)], [empty], [torch.ones(1, device=device)])
+def _make_empty_backward(device: str) -> BenchmarkFn:
+    """Return a backward pass that does no work, to time autograd's overhead."""
+    scalar = torch.zeros(1, device=device, requires_grad=True)
+    return partial(_compute_gradients, [scalar.view(1)], [scalar], [torch.ones(1, device=device)])
 
 
-def _without(timing: Timing, starts: Sequence[Timing]) -> Timing:
-    """Time of a backward pass, without that of starting one."""
-    nothing = statistics.median(start.time for start in starts)
-    host = statistics.median(start.host for start in starts)
-    return Timing(
-        max(timing.time - nothing, timing.time / 10),
-        max(timing.host - host, timing.host / 10),
+def _subtract_overhead(timing: CallTiming, overhead_timings: Sequence[CallTiming]) -> CallTiming:
+    """Subtract autograd's overhead, keeping at least a tenth of the time."""
+    device_overhead = statistics.median(overhead.device_time for overhead in overhead_timings)
+    host_overhead = statistics.median(overhead.host_time for overhead in overhead_timings)
+    return CallTiming(
+        max(timing.device_time - device_overhead, timing.device_time / 10),
+        max(timing.host_time - host_overhead, timing.host_time / 10),
         timing.spread,
     )
 
 
-def _divided(
-    works: Sequence[Work], timing: Timing, known: KernelTable | None
-) -> Iterator[Measured]:
-    """A point for each function of the kernels that were timed together.
+def _split_by_function(
+    kernels: Sequence[KernelWork], timing: CallTiming, kernel_table: KernelTable | None
+) -> Iterator[TimedKernel]:
+    """Attribute the time of one call to the kernels that it ran.
 
-    Where there are several, those measured before keep their time, and the rest of
-    what was timed is the others', in equal parts.
+    Kernels that were measured before keep their time. The others split the remainder equally.
     """
-    named = [work for work in works if work.function]
-    functions = {work.function for work in named}
+    named_kernels = [kernel for kernel in kernels if kernel.function]
+    functions = {kernel.function for kernel in named_kernels}
     if len(functions) == 1:
-        yield _measured(named[0], timing, len(named))
+        yield _make_measurement(named_kernels[0], timing, len(named_kernels))
         return
-    rest, others = timing.time, []
-    for work in named:
-        is_single = work.function.startswith(_SINGLE)
-        alone = measured_time(work, known) if known and is_single else None
-        if alone is None:
-            others.append(work)
+    remaining_time, unmeasured = timing.device_time, []
+    for kernel in named_kernels:
+        is_standalone = kernel.function.startswith(_STANDALONE_PREFIXES)
+        known_time = (
+            interpolate_kernel_time(kernel, kernel_table)
+            if kernel_table and is_standalone
+            else None
+        )
+        if known_time is None:
+            unmeasured.append(kernel)
         else:
-            rest -= alone
-    if others and len({work.function for work in others}) == 1:
-        rest = max(rest, timing.time / 20)
-        left = Timing(rest, timing.host, timing.spread)
-        yield _measured(others[0], left, len(others))
+            remaining_time -= known_time
+    if unmeasured and len({kernel.function for kernel in unmeasured}) == 1:
+        remaining_time = max(remaining_time, timing.device_time / 20)
+        remaining_timing = CallTiming(remaining_time, timing.host_time, timing.spread)
+        yield _make_measurement(unmeasured[0], remaining_timing, len(unmeasured))
 
 
-def _measured(work: Work, timing: Timing, count: int) -> Measured:
-    point = Point(dims_of(work), work.flop, work.size, timing.time / count)
-    return Measured(work.function, point, timing.host / count, timing.spread)
+def _make_measurement(kernel: KernelWork, timing: CallTiming, num_kernels: int) -> TimedKernel:
+    point = KernelMeasurement(
+        kernel_dims(kernel), kernel.flop, kernel.bytes_accessed, timing.device_time / num_kernels
+    )
+    return TimedKernel(kernel.function, point, timing.host_time / num_kernels, timing.spread)

@@ -1,14 +1,13 @@
-"""What a CPU step takes beyond its kernels and its messages on idle cores.
+"""Measure what a CPU step costs beyond its isolated kernels and collectives.
 
-On a CPU, the thread that computes also runs Python, autograd, DTensor's dispatch and
-FSDP's hooks, so none of that is hidden behind kernels. Ranks also slow each other down
-through shared caches, and Gloo's threads take cores from kernels.
+On a CPU, the compute thread also runs Python, autograd, DTensor dispatch and FSDP hooks, so kernels
+hide none of them. Ranks also contend for shared caches, and Gloo's threads take cores from kernels.
 
-Contention is timed directly. Each host time is what one small probe plan needs beyond
-its prediction, divided by the number of kernels or collectives that cause it. The
-probes are deep and narrow, so that these times are a large part of their steps.
+Contention is timed directly. Each host time is the gap between the measured and predicted step of a
+small probe plan, per kernel or collective. The probes are deep and narrow, so that host time
+dominates.
 
-Limits: two ranks only, and the machine has to be quiet.
+Limits: two ranks only, on an otherwise idle machine.
 """
 
 from __future__ import annotations
@@ -24,26 +23,26 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 
-from rehearsal.calibration.machine.steps import one_step
-from rehearsal.calibration.measuring_conditions import quieten
-from rehearsal.calibration.torch_engine.processes.rank import Member
-from rehearsal.calibration.torch_engine.processes.slots import slots
-from rehearsal.calibration.torch_engine.processes.world import World
-from rehearsal.calibration.torch_engine.running import Options, as_run, run
+from rehearsal.calibration.environment import reduce_timing_noise
+from rehearsal.calibration.machine.step_benchmark import build_step_fn
+from rehearsal.calibration.torch_engine.processes.rank import RankContext
+from rehearsal.calibration.torch_engine.processes.slots import local_slots
+from rehearsal.calibration.torch_engine.processes.world import LocalWorld
+from rehearsal.calibration.torch_engine.runner import RunOptions, apply_backend_overrides, run
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies.units import Ratio, Seconds, parse_quantity
 
-Constants = Mapping[str, float]
+ProfileConstants = Mapping[str, float]
 """Profile constants by name, in SI units."""
 
-_OPTIONS = Options(steps=15, is_profiled=False)
-_ROUNDS = 9
-_MESSAGE = int(parse_quantity("32 MiB", "B"))  # above the noise, shorter than a step
-_MOST_EXPOSED: Ratio = 0.95  # of a message; all of it would be an infinite slowdown
-_TRIAL: Seconds = 1e-3  # long enough to be on the critical path
+_RUN_OPTIONS = RunOptions(steps=15, is_profiled=False)
+_NUM_ROUNDS = 9
+_ALL_REDUCE_BYTES = int(parse_quantity("32 MiB", "B"))  # above the noise, shorter than a step
+_MAX_EXPOSED_FRACTION: Ratio = 0.95  # 100 % would be an infinite slowdown
+_INITIAL_HOST_TIME: Seconds = 1e-3  # long enough to be on the critical path
 _SECANT_STEPS = 2  # overlap makes a step slightly nonlinear in a host time
-_MODEL = {
+_PROBE_MODEL = {
     "family": "llama",
     "layers": 6,
     "hidden": 96,
@@ -56,83 +55,85 @@ _MODEL = {
 
 
 class Probe(NamedTuple):
-    """Keys of a probe plan, and the constants that it adds to the probes before it."""
+    """A probe's plan overrides, and the constants that it determines."""
 
-    keys: Mapping[str, Any]
+    overrides: Mapping[str, Any]
     constants: tuple[str, ...]
 
 
-_TWO = {"cluster.devices_per_node": 2}
-_REPLICAS = _TWO | {"batch.global": 6}
+_TWO_RANKS = {"cluster.devices_per_node": 2}
+_DATA_PARALLEL = _TWO_RANKS | {"batch.global": 6}
 PROBES = (
     Probe({}, ("host_forward", "host_backward")),
-    Probe(_REPLICAS | {"synchronization.bucket": "200 kB"}, ("host_message",)),
-    Probe(_TWO | {"parallelism.tensor": 2}, ("host_collective",)),
-    Probe(_REPLICAS | {"parallelism.zero": 3}, ("host_sharded",)),
+    Probe(_DATA_PARALLEL | {"synchronization.bucket": "200 kB"}, ("host_message",)),
+    Probe(_TWO_RANKS | {"parallelism.tensor": 2}, ("host_collective",)),
+    Probe(_DATA_PARALLEL | {"parallelism.zero": 3}, ("host_sharded",)),
 )
 
 
-def probe_plan(profile: Path, keys: Mapping[str, Any]) -> Plan:
-    """A probe as it runs."""
+def build_probe_plan(profile: Path, overrides: Mapping[str, Any]) -> Plan:
+    """Build a probe's plan in the form in which it is executed."""
     tables = {
-        "model": _MODEL,
+        "model": _PROBE_MODEL,
         "batch": {"global": 3, "micro": 3},
         "training": {"precision": "fp32", "optimizer": "momentum"},
         "cluster": {"device": str(profile)},
     }
-    return as_run(Plan.from_mapping(tables, keys))
+    return apply_backend_overrides(Plan.from_mapping(tables, overrides))
 
 
-def overheads(text_with: Callable[[Constants], str]) -> dict[str, float]:
+def measure_overheads(format_profile: Callable[[ProfileConstants], str]) -> dict[str, float]:
     """Measure contention and host times.
 
     Args:
-        text_with: the profile so far, with further constants.
+        format_profile: Returns the profile so far with the given extra constants.
 
     Raises:
-        RankError: a rank failed.
+        RankError: A rank failed.
     """
     with TemporaryDirectory(prefix="rehearsal-") as folder:
         path = Path(folder, "machine.toml")
-        path.write_text(text_with({}), encoding="utf-8")
-        plans = [probe_plan(path, probe.keys) for probe in PROBES]
-        larger = probe_plan(path, {"batch.global": 12, "batch.micro": 12})
-        with World(slots(2)) as world:
-            contention = world.run(partial(_contention, larger))[0]
-        times = [run(plan, _OPTIONS).step_time_s for plan in plans]
-    return host_times(times, contention, text_with)
+        path.write_text(format_profile({}), encoding="utf-8")
+        plans = [build_probe_plan(path, probe.overrides) for probe in PROBES]
+        contention_plan = build_probe_plan(path, {"batch.global": 12, "batch.micro": 12})
+        with LocalWorld(local_slots(2)) as world:
+            contention = world.run(partial(_measure_contention, contention_plan))[0]
+        times = [run(plan, _RUN_OPTIONS).step_time_s for plan in plans]
+    return fit_host_times(times, contention, format_profile)
 
 
-def host_times(
-    times: list[Seconds], known: Constants, text_with: Callable[[Constants], str]
+def fit_host_times(
+    times: list[Seconds],
+    fixed_constants: ProfileConstants,
+    format_profile: Callable[[ProfileConstants], str],
 ) -> dict[str, float]:
-    """`known`, and the host times with which the probes take their measured `times`."""
-    found = dict(known)
+    """Return `fixed_constants` plus host times that reproduce the probes' `times`."""
+    constants = dict(fixed_constants)
     for probe, measured in zip(PROBES, times, strict=True):
-        without = predicted(probe, text_with(found))
-        value = _TRIAL if measured > without else 0.0
+        baseline = predict_probe_time(probe, format_profile(constants))
+        value = _INITIAL_HOST_TIME if measured > baseline else 0.0
         for _ in range(_SECANT_STEPS if value else 0):
-            trial = text_with(found | dict.fromkeys(probe.constants, value))
-            value *= (measured - without) / (predicted(probe, trial) - without)
-        found |= dict.fromkeys(probe.constants, value)
-    return found
+            trial_profile = format_profile(constants | dict.fromkeys(probe.constants, value))
+            value *= (measured - baseline) / (predict_probe_time(probe, trial_profile) - baseline)
+        constants |= dict.fromkeys(probe.constants, value)
+    return constants
 
 
-def predicted(probe: Probe, profile_text: str) -> Seconds:
-    """Step time of a probe under a profile."""
+def predict_probe_time(probe: Probe, profile_text: str) -> Seconds:
+    """Predict the step time of a probe under a profile."""
     with TemporaryDirectory(prefix="rehearsal-") as folder:
         path = Path(folder, "machine.toml")
         path.write_text(profile_text, encoding="utf-8")
-        return simulate(probe_plan(path, probe.keys)).step_time_s
+        return simulate(build_probe_plan(path, probe.overrides)).step_time_s
 
 
-def _contention(plan: Plan, member: Member) -> dict[str, float]:
-    """Time a step alone, beside another rank's, and beside an all-reduce."""
-    quieten()
-    step = one_step(plan, "cpu")
-    buffer = torch.zeros(_MESSAGE // torch.float32.itemsize)
+def _measure_contention(plan: Plan, member: RankContext) -> dict[str, float]:
+    """Time a step alone, concurrently on two ranks, and overlapping an all-reduce."""
+    reduce_timing_noise()
+    step = build_step_fn(plan, "cpu")
+    buffer = torch.zeros(_ALL_REDUCE_BYTES // torch.float32.itemsize)
 
-    def overlapped() -> None:
+    def overlapped_step() -> None:
         work = dist.all_reduce(buffer, async_op=True)
         step()
         work.wait()
@@ -140,21 +141,29 @@ def _contention(plan: Plan, member: Member) -> dict[str, float]:
     calls: list[Callable[[], object]] = [
         step if member.rank == 0 else list,
         step,
-        overlapped,
+        overlapped_step,
         lambda: dist.all_reduce(buffer),
     ]
     step()
     # Interleaved and compared within a round, because a machine's speed drifts.
-    rounds = [[_until_all_end(call) for call in calls] for _ in range(_ROUNDS)]
-    crowding = statistics.median(both / alone for alone, both, _, _ in rounds)
-    exposed = statistics.median((all_ - both) / m for _, both, all_, m in rounds)
-    exposed = min(max(exposed, 0.0), _MOST_EXPOSED)
-    return {"crowding": max(crowding, 1.0), "overlap_slowdown": exposed / (1.0 - exposed)}
+    rounds = [[_time_between_barriers(call) for call in calls] for _ in range(_NUM_ROUNDS)]
+    contention = statistics.median(
+        concurrent_time / solo_time for solo_time, concurrent_time, _, _ in rounds
+    )
+    exposed_fraction = statistics.median(
+        (overlapped_time - concurrent_time) / all_reduce_time
+        for _, concurrent_time, overlapped_time, all_reduce_time in rounds
+    )
+    exposed_fraction = min(max(exposed_fraction, 0.0), _MAX_EXPOSED_FRACTION)
+    return {
+        "crowding": max(contention, 1.0),
+        "overlap_slowdown": exposed_fraction / (1.0 - exposed_fraction),
+    }
 
 
-def _until_all_end(call: Callable[[], object]) -> Seconds:
+def _time_between_barriers(call: Callable[[], object]) -> Seconds:
     dist.barrier()
-    begin = time.perf_counter()
+    start = time.perf_counter()
     call()
     dist.barrier()
-    return time.perf_counter() - begin
+    return time.perf_counter() - start

@@ -1,4 +1,4 @@
-"""Single operators of a network, with what they read, to be run again by themselves."""
+"""Record each operator of a model with its inputs, to replay it in isolation."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from rehearsal.calibration.machine.steps import in_format
-from rehearsal.calibration.modules import build, example_batch, loss
+from rehearsal.calibration.machine.step_benchmark import cast_inputs
+from rehearsal.calibration.modules import build_module, get_loss_function, make_random_batch
 from rehearsal.calibration.modules.layer import LayerModule
 from rehearsal.calibration.torch_engine.task import DROPOUT
 from rehearsal.models.functions import Loss
@@ -18,96 +18,93 @@ from rehearsal.models.model import Model
 from rehearsal.models.operators import Elementwise, Operator
 
 
-class Replay(NamedTuple):
-    """One operator.
-
-    Fields:
-        operator: its row of the layer table.
-        module: what executes it.
-        arguments: copies of what it read.
-        samples: of the batch [1].
-    """
+class OperatorReplay(NamedTuple):
+    """An operator, the module that executes it, and copies of its arguments."""
 
     operator: Operator
     module: Any
     arguments: tuple[Any, ...]
-    samples: int
+    batch_size: int
 
     def forward(self) -> Any:
-        """Output of the network."""
+        """Run the operator on its recorded arguments."""
         return self.module(*self.arguments)
 
-    def leaves(self) -> list[Tensor]:
-        """Inputs that a gradient is wanted of."""
-        return [tensor for tensor in tensors(self.arguments) if tensor.requires_grad]
+    def inputs_requiring_grad(self) -> list[Tensor]:
+        """Return the input tensors that require gradients."""
+        return [tensor for tensor in flatten_tensors(self.arguments) if tensor.requires_grad]
 
     def parameters(self) -> list[Tensor]:
-        """Trainable parameters."""
+        """Return the module's parameters."""
         is_module = isinstance(self.module, nn.Module)
         return list(self.module.parameters()) if is_module else []
 
 
-def replays(model: Model, samples: int, *, dtype: torch.dtype, device: str) -> Iterator[Replay]:
-    """Every operator of a network, equal layers once, and the loss."""
-    network = build(model, dtype=dtype, device=device, dropout=DROPOUT)
-    recorded: list[Replay] = []
+def record_operators(
+    model: Model, batch_size: int, *, dtype: torch.dtype, device: str
+) -> Iterator[OperatorReplay]:
+    """Yield a replay of every operator and of the loss. Equal layers count once."""
+    root_module = build_module(model, dtype=dtype, device=device, dropout=DROPOUT)
+    recorded: list[OperatorReplay] = []
     hooks = [
-        module.register_forward_pre_hook(partial(_keep, recorded, operator, samples))
-        for operator, module in _modules(network)
+        module.register_forward_pre_hook(partial(_record_inputs, recorded, operator, batch_size))
+        for operator, module in _iter_operator_modules(root_module)
     ]
-    inputs, targets = example_batch(model, samples, device=device)
+    inputs, targets = make_random_batch(model, batch_size, device=device)
     with torch.no_grad():
-        outputs = network(*in_format(inputs, dtype))
+        outputs = root_module(*cast_inputs(inputs, dtype))
     for hook in hooks:
         hook.remove()
     yield from recorded
-    last = model.layers[-1].operators[-1]
-    if isinstance(last, Elementwise) and isinstance(last.function, Loss):
-        loss_call = partial(_loss_of, loss(model), targets)
-        yield Replay(last, loss_call, _copied((outputs,), is_input=False), samples)
+    last_op = model.layers[-1].operators[-1]
+    if isinstance(last_op, Elementwise) and isinstance(last_op.function, Loss):
+        loss_fn = partial(_call_loss, get_loss_function(model), targets)
+        yield OperatorReplay(
+            last_op, loss_fn, _clone_tensors((outputs,), is_model_input=False), batch_size
+        )
 
 
-def _loss_of(loss_call: Any, targets: Any, outputs: Any) -> Any:
-    return loss_call(outputs, targets)
+def _call_loss(loss_fn: Any, targets: Any, outputs: Any) -> Any:
+    return loss_fn(outputs, targets)
 
 
-def _modules(network: nn.Module) -> Iterator[tuple[Operator, nn.Module]]:
-    """Operators with their modules, equal layers once."""
+def _iter_operator_modules(root_module: nn.Module) -> Iterator[tuple[Operator, nn.Module]]:
+    """Yield each operator with its module, skipping repeated layers."""
     seen: set[int] = set()
-    for layer in network.modules():
+    for layer in root_module.modules():
         if isinstance(layer, LayerModule) and id(layer.layer) not in seen:
             seen.add(id(layer.layer))
             for step in layer.steps:
-                yield step.operator, layer.get_submodule(step.module)
+                yield step.operator, layer.get_submodule(step.module_name)
 
 
-def _keep(
-    recorded: list[Replay],
+def _record_inputs(
+    recorded: list[OperatorReplay],
     operator: Operator,
-    samples: int,
+    batch_size: int,
     module: nn.Module,
     arguments: tuple[Any, ...],
 ) -> None:
-    is_input = not getattr(operator, "needs_input_gradient", True)
-    copies = _copied(arguments, is_input=is_input)
-    recorded.append(Replay(operator, module, copies, samples))
+    is_model_input = not getattr(operator, "needs_input_gradient", True)
+    copies = _clone_tensors(arguments, is_model_input=is_model_input)
+    recorded.append(OperatorReplay(operator, module, copies, batch_size))
 
 
-def _copied(values: Any, *, is_input: bool) -> Any:
-    """Values with tensors of their own, of which gradients may be wanted."""
+def _clone_tensors(values: Any, *, is_model_input: bool) -> Any:
+    """Clone nested tensors as leaves that require grad, except for model inputs."""
     if isinstance(values, Tensor):
         copy = values.detach().clone(memory_format=torch.preserve_format)
-        return copy.requires_grad_(values.is_floating_point() and not is_input)
+        return copy.requires_grad_(values.is_floating_point() and not is_model_input)
     if isinstance(values, tuple):
-        parts = [_copied(value, is_input=is_input) for value in values]
-        return type(values)(*parts) if hasattr(values, "_fields") else tuple(parts)
+        clones = [_clone_tensors(value, is_model_input=is_model_input) for value in values]
+        return type(values)(*clones) if hasattr(values, "_fields") else tuple(clones)
     return values
 
 
-def tensors(values: Any) -> list[Tensor]:
-    """All tensors in nested tuples."""
+def flatten_tensors(values: Any) -> list[Tensor]:
+    """Return all tensors in nested tuples."""
     if isinstance(values, Tensor):
         return [values]
     if isinstance(values, tuple):
-        return [tensor for value in values for tensor in tensors(value)]
+        return [tensor for value in values for tensor in flatten_tensors(value)]
     return []

@@ -1,11 +1,10 @@
-"""Whole training steps, predicted from measured kernels alone, beside measured ones.
+"""Compare measured training steps with predictions from measured kernels alone.
 
     python -m rehearsal.calibration.machine.study PROFILE.toml RESULTS.toml
 
-times the steps of many small plans in the conditions of `simulate calibrate`, and
-predicts them twice, neither time with anything fitted to a step: from PROFILE.toml,
-whose kernels were timed in other networks and at other sizes; and from a profile of the
-plans' own operators, each timed by itself just before.
+times the steps of many small plans under the conditions of `simulate calibrate`. Each step is
+predicted twice, with nothing fitted to step times: from PROFILE.toml, whose kernels came from other
+models and sizes, and from the plan's own operators, each benchmarked just before.
 """
 
 from __future__ import annotations
@@ -20,102 +19,105 @@ from typing import Any, NamedTuple
 
 import click
 
-from rehearsal.calibration.machine.clock import Clock
-from rehearsal.calibration.machine.steps import Step, measured_step
-from rehearsal.calibration.machine.studied_networks import STUDIES
-from rehearsal.calibration.machine.sweep import Say, Sweep, to_stderr
-from rehearsal.calibration.measuring_conditions import conditions, quieten
+from rehearsal.calibration.environment import describe_environment, reduce_timing_noise
+from rehearsal.calibration.machine.kernel_sweep import KernelSweep, LogFn, log_to_stderr
+from rehearsal.calibration.machine.step_benchmark import StepMeasurement, measure_step
+from rehearsal.calibration.machine.study_models import STUDIES
+from rehearsal.calibration.machine.timer import BenchmarkTimer
 from rehearsal.calibration.program import run_program
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.cli.options import FILE
+from rehearsal.simulator.cli.options import OUTPUT_FILE
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.text.dumping import to_toml
-from rehearsal.simulator.prediction.step.job import prepare
-from rehearsal.simulator.process.writing import Draft
+from rehearsal.simulator.planning.text.toml_writer import to_toml
+from rehearsal.simulator.prediction.step.job import build_job
+from rehearsal.simulator.process.atomic_write import AutosavedFile
 from rehearsal.topologies.units import Ratio, Seconds, format_quantity
 
-_ROUNDS = 1  # of operators and steps, in turn; the mean counts
+_NUM_ROUNDS = 1  # of operator and step benchmarks, which are averaged
 
 
-class Row(NamedTuple):
-    """One plan.
+class StepComparison(NamedTuple):
+    """The measured step of one plan and its two predictions.
 
     Fields:
-        name: of the network.
-        samples: of the batch [1].
-        general: predicted from kernels of other networks [s].
-        own: predicted from the plan's own operators, timed one by one [s].
-        step: as measured.
+        general_time: Predicted from the kernels of other models [s].
+        specific_time: Predicted from the plan's own operators [s].
     """
 
-    name: str
-    samples: int
-    general: Seconds
-    own: Seconds
-    step: Step
+    model_name: str
+    batch_size: int
+    general_time: Seconds
+    specific_time: Seconds
+    step: StepMeasurement
 
     @property
     def errors(self) -> tuple[Ratio, Ratio]:
-        """Predicted / measured - 1 of both predictions."""
-        return self.general / self.step.time - 1, self.own / self.step.time - 1
+        """Predicted / measured - 1 of the general and of the specific prediction."""
+        return self.general_time / self.step.time - 1, self.specific_time / self.step.time - 1
 
 
-def plan_of(model: Mapping[str, Any], samples: int, profile: Path, **training: Any) -> Plan:
-    """Plan of one device, that of a profile."""
+def build_single_device_plan(
+    model: Mapping[str, Any], batch_size: int, profile: Path, **training: Any
+) -> Plan:
+    """Build a plan that trains `model` on the device of `profile`."""
     return Plan.from_mapping(
         {
             "model": dict(model),
-            "batch": {"global": samples, "micro": samples},
+            "batch": {"global": batch_size, "micro": batch_size},
             "training": {"precision": "fp32", "optimizer": "adam", **training},
             "cluster": {"device": str(profile.absolute())},
         }
     )
 
 
-class Study:
-    """A study under way: operators and steps are timed in turn, under one load."""
+class StepStudy:
+    """Benchmarks operators and steps alternately, so both see the same load."""
 
-    def __init__(self, profile: Path, *, device: str = "cpu", say: Say = to_stderr) -> None:
+    def __init__(self, profile: Path, *, device: str = "cpu", log: LogFn = log_to_stderr) -> None:
         self.profile, self.device = profile, device
-        self.sweep = Sweep(clock=Clock(device), say=say)
+        self.sweep = KernelSweep(timer=BenchmarkTimer(device), log=log)
 
-    def row(self, model: Mapping[str, Any], samples: int) -> Row:
-        """One plan, measured and predicted."""
-        plan = plan_of(model, samples, self.profile)
-        general = simulate(plan).step_time_s
-        self.sweep.measured, steps = [], []
-        for _ in range(_ROUNDS):
-            self.sweep.network(model, samples)
-            steps.append(measured_step(plan, self.device, steps=5))
-        step = Step(
-            statistics.fmean(measured.time for measured in steps),
-            statistics.fmean(measured.wall for measured in steps),
-            max(measured.spread for measured in steps),
-            steps[0].peak,
+    def compare_step(self, model: Mapping[str, Any], batch_size: int) -> StepComparison:
+        """Measure one plan's step and predict it from both profiles."""
+        plan = build_single_device_plan(model, batch_size, self.profile)
+        general_time = simulate(plan).step_time_s
+        self.sweep.measurements, steps = [], []
+        for _ in range(_NUM_ROUNDS):
+            self.sweep.benchmark_model(model, batch_size)
+            steps.append(measure_step(plan, self.device, num_steps=5))
+        step = StepMeasurement(
+            statistics.fmean(measurement.time for measurement in steps),
+            statistics.fmean(measurement.wall_time for measurement in steps),
+            max(measurement.spread for measurement in steps),
+            steps[0].peak_memory,
         )
-        kernels = {"fp32": self.sweep.table()}
-        job = prepare(plan)
-        single = replace(job.profile, kernels=kernels)
-        specific = simulate(plan, profile=single).step_time_s
-        return Row(named(model), samples, general, specific, step)
+        kernels = {"fp32": self.sweep.build_kernel_table()}
+        job = build_job(plan)
+        specific_profile = replace(job.profile, kernels=kernels)
+        specific_time = simulate(plan, profile=specific_profile).step_time_s
+        return StepComparison(
+            format_model_name(model), batch_size, general_time, specific_time, step
+        )
 
 
-def results(rows: Sequence[Row], profile: Path, seconds: Seconds) -> dict[str, Any]:
-    """Results as tables."""
+def build_results(
+    rows: Sequence[StepComparison], profile: Path, elapsed: Seconds
+) -> dict[str, Any]:
+    """Return the tables of the results file."""
     return {
         "profile": profile.name,
-        "conditions": conditions("cpu"),
-        "took": format_quantity(seconds, "s"),
-        "general": summary(rows, 0),
-        "own": summary(rows, 1),
+        "conditions": describe_environment("cpu"),
+        "took": format_quantity(elapsed, "s"),
+        "general": summarize_errors(rows, 0),
+        "own": summarize_errors(rows, 1),
         "rows": [
             {
-                "model": row.name,
-                "samples": row.samples,
-                "general": format_quantity(row.general, "s", 4),
-                "own": format_quantity(row.own, "s", 4),
+                "model": row.model_name,
+                "samples": row.batch_size,
+                "general": format_quantity(row.general_time, "s", 4),
+                "own": format_quantity(row.specific_time, "s", 4),
                 "measured": format_quantity(row.step.time, "s", 4),
-                "on_the_wall": format_quantity(row.step.wall, "s", 4),
+                "on_the_wall": format_quantity(row.step.wall_time, "s", 4),
                 "spread": round(row.step.spread, 4),
                 "general_error": round(row.errors[0], 4),
                 "own_error": round(row.errors[1], 4),
@@ -125,61 +127,63 @@ def results(rows: Sequence[Row], profile: Path, seconds: Seconds) -> dict[str, A
     }
 
 
-def summary(rows: Sequence[Row], which: int) -> dict[str, Any]:
-    """Errors of one of both predictions."""
-    errors = [row.errors[which] for row in rows]
-    worst = max(rows, key=lambda row: abs(row.errors[which]))
+def summarize_errors(rows: Sequence[StepComparison], prediction_index: int) -> dict[str, Any]:
+    """Summarize the errors of the general (0) or specific (1) prediction."""
+    errors = [row.errors[prediction_index] for row in rows]
+    worst = max(rows, key=lambda row: abs(row.errors[prediction_index]))
     return {
         "rows": len(rows),
         "median_error": round(statistics.median(map(abs, errors)), 4),
         "bias": round(statistics.median(errors), 4),
-        "worst_error": round(worst.errors[which], 4),
-        "worst": f"{worst.name}, {worst.samples} samples",
+        "worst_error": round(worst.errors[prediction_index], 4),
+        "worst": f"{worst.model_name}, {worst.batch_size} samples",
     }
 
 
-def named(model: Mapping[str, Any]) -> str:
-    """Name of a network of the study."""
+def format_model_name(model: Mapping[str, Any]) -> str:
+    """Return a short label for a `[model]` table."""
     if "name" in model:
         return f"{model['name']} of {model['image']} pixels"
     sizes = (value for key, value in model.items() if key != "family")
     return f"{model['family']} {'x'.join(str(size) for size in sizes)}"
 
 
-def line(row: Row) -> str:
-    """A row for people: measured, then both predictions with their errors."""
-    general, specific = row.errors
+def format_comparison(row: StepComparison) -> str:
+    """Format the measured time, then both predictions and their errors."""
+    general_error, specific_error = row.errors
     return (
-        f"{row.name:42} {row.samples:5} {row.step.time * 1e3:9.2f} ms"
-        f" {row.general * 1e3:9.2f} ms {general:+7.1%}"
-        f" {row.own * 1e3:9.2f} ms {specific:+7.1%}  spread {row.step.spread:.1%}"
+        f"{row.model_name:42} {row.batch_size:5} {row.step.time * 1e3:9.2f} ms"
+        f" {row.general_time * 1e3:9.2f} ms {general_error:+7.1%}"
+        f" {row.specific_time * 1e3:9.2f} ms {specific_error:+7.1%}  spread {row.step.spread:.1%}"
     )
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line and return the exit code."""
-    return run_program(_measure, arguments)
+    return run_program(_study_command, arguments)
 
 
 @click.command("machine.study")
 @click.argument("profile", type=click.Path(path_type=Path))
-@click.argument("out", type=FILE)
+@click.argument("out", type=OUTPUT_FILE)
 @click.argument("name", type=click.Choice(sorted(STUDIES)), default="cpu")
-def _measure(profile: Path, out: Path, name: str) -> None:
+def _study_command(profile: Path, out: Path, name: str) -> None:
     """Time full training steps, compare with PROFILE's predictions, and write OUT."""
     if out.exists() and profile.exists() and out.samefile(profile):
         raise click.UsageError(f"cannot write {out}: it is the input profile")
-    quieten()
-    begin, rows = time.monotonic(), []
-    study, draft = Study(profile, say=lambda _: None), Draft(out)
-    cases = [(model, samples) for model, sizes in STUDIES[name] for samples in sizes]
+    reduce_timing_noise()
+    start, rows = time.monotonic(), []
+    study, partial_file = StepStudy(profile, log=lambda _: None), AutosavedFile(out)
+    cases = [
+        (model, batch_size) for model, batch_sizes in STUDIES[name] for batch_size in batch_sizes
+    ]
     summary = {}
-    for model, samples in cases:
-        rows.append(study.row(model, samples))
-        summary = results(rows, profile, time.monotonic() - begin)
-        draft.save(to_toml(summary))
-        click.echo(line(rows[-1]))
-    draft.finish(to_toml(summary), is_whole=True)
+    for model, batch_size in cases:
+        rows.append(study.compare_step(model, batch_size))
+        summary = build_results(rows, profile, time.monotonic() - start)
+        partial_file.save_partial(to_toml(summary))
+        click.echo(format_comparison(rows[-1]))
+    partial_file.finish(to_toml(summary), is_complete=True)
     click.echo(f"general: {summary['general']}\nown: {summary['own']}")
 
 

@@ -8,35 +8,39 @@ from functools import partial
 import torch
 from torch import nn
 
-from rehearsal.calibration.devices import device_of
-from rehearsal.calibration.machine.operator_timing import Job
-from rehearsal.calibration.machine.steps import optimizer_of
-from rehearsal.calibration.modules import build
-from rehearsal.calibration.torch_engine.splits.step_end import gradient_norm
+from rehearsal.calibration.devices import get_device
+from rehearsal.calibration.machine.operator_timing import OperatorCall
+from rehearsal.calibration.machine.step_benchmark import build_optimizer
+from rehearsal.calibration.modules import build_module
+from rehearsal.calibration.torch_engine.parallelism.gradient_reduction import compute_gradient_norm
+from rehearsal.models.kernel_work import memory_kernel
 from rehearsal.models.model import Model
-from rehearsal.models.work import memory_work
-from rehearsal.simulator.lowering.formats import optimizer_traffic
+from rehearsal.simulator.lowering.dtype_sizes import optimizer_bytes_accessed
 
 OPTIMIZERS = ("sgd", "momentum", "adam")
 
 
-def updates(model: Model, number_format: str, dtype: torch.dtype, device: str) -> Iterator[Job]:
-    """One update of a network by every optimizer."""
-    network = build(model, dtype=dtype, device=device)
-    parameters = list(network.parameters())
-    held = sum(weight.numel() for weight in parameters)
+def iter_optimizer_calls(
+    model: Model, dtype_name: str, dtype: torch.dtype, device: str
+) -> Iterator[OperatorCall]:
+    """Yield one optimizer step of the model for each optimizer."""
+    module = build_module(model, dtype=dtype, device=device)
+    parameters = list(module.parameters())
+    num_params = sum(parameter.numel() for parameter in parameters)
     for parameter in parameters:
         parameter.grad = torch.full_like(parameter, 1e-3)
     for name in OPTIMIZERS:
-        size = held * optimizer_traffic(name, number_format, number_format)
-        work = memory_work("optimizer", size, function=f"{name} optimizer")
-        call = partial(_update, optimizer_of(name, parameters), parameters, device)
-        yield Job((work,), call, is_gradient=False)
+        bytes_accessed = num_params * optimizer_bytes_accessed(name, dtype_name, dtype_name)
+        kernel = memory_kernel("optimizer", bytes_accessed, function=f"{name} optimizer")
+        call = partial(_optimizer_step, build_optimizer(name, parameters), parameters, device)
+        yield OperatorCall((kernel,), call, is_backward=False)
 
 
-def _update(optimizer: torch.optim.Optimizer, parameters: list[nn.Parameter], device: str) -> None:
-    """The end of a run's step; on a GPU without the norm, for which the host waits."""
-    if not device_of(device).is_asynchronous:
-        gradients = [each.grad for each in parameters if each.grad is not None]
-        gradient_norm(gradients, (), device)
+def _optimizer_step(
+    optimizer: torch.optim.Optimizer, parameters: list[nn.Parameter], device: str
+) -> None:
+    """Step the optimizer. A GPU skips the gradient norm, which would sync the host."""
+    if not get_device(device).is_asynchronous:
+        gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
+        compute_gradient_norm(gradients, (), device)
     optimizer.step()

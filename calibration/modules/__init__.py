@@ -1,28 +1,28 @@
-"""The layer table as torch modules: what is predicted is what is executed."""
+"""Torch modules built from a `Model`, so that real runs execute what is predicted."""
 
-from rehearsal.calibration.modules.batch import example_batch, loss
-from rehearsal.calibration.modules.initial import initialise
+from rehearsal.calibration.modules.batch import get_loss_function, make_random_batch
+from rehearsal.calibration.modules.initialization import initialize_parameters
 from rehearsal.calibration.modules.layer import LayerModule
-from rehearsal.calibration.modules.network import (
-    Network,
-    Part,
-    build,
-    materialise,
-    place_tokens,
-    tie,
+from rehearsal.calibration.modules.model_module import (
+    ModelModule,
+    StageModule,
+    build_module,
+    materialize_module,
+    set_token_positions,
+    tie_weights,
 )
-from rehearsal.calibration.modules.table import Uncovered
+from rehearsal.calibration.modules.registry import UnsupportedOperatorError
 
 __all__ = [
     "LayerModule",
-    "Network",
-    "Part",
-    "Uncovered",
-    "build",
-    "example_batch",
-    "initialise",
-    "loss",
-    "materialise",
-    "place_tokens",
-    "tie",
+    "ModelModule",
+    "StageModule",
+    "UnsupportedOperatorError",
+    "build_module",
+    "get_loss_function",
+    "initialize_parameters",
+    "make_random_batch",
+    "materialize_module",
+    "set_token_positions",
+    "tie_weights",
 ]

@@ -1,7 +1,6 @@
-"""The core of attention and the layout of its heads, as torch modules.
+"""Core attention and the QKV layout as torch modules.
 
-Nothing here knows how many heads there are: a rank that holds some of them runs the
-same module over fewer columns.
+No module stores the number of heads, so a TP rank runs the same module on its shard.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from typing_extensions import override
 
-from rehearsal.calibration.modules.products import places_of
+from rehearsal.calibration.modules.matmul import get_position_ids
 from rehearsal.calibration.modules.tensor_options import TensorOptions
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.functions import HeadGains, HeadNorm, Heads, LatentHeads
@@ -20,23 +19,25 @@ from rehearsal.models.softmax import MaskedSoftmax
 ROTARY_BASE = 10_000.0
 """Of the angles by which positions rotate: Su et al., arXiv:2104.09864 (memory)."""
 
-HeadTensors = tuple[Tensor, Tensor, Tensor]
+QkvTensors = tuple[Tensor, Tensor, Tensor]
 """Queries, keys and values: samples x heads x tokens x width."""
 
 
-def rotated(heads: Tensor, positions: Tensor) -> Tensor:
-    """Heads (samples x tokens x heads x width) rotated by the tokens' places."""
+def apply_rope(heads: Tensor, positions: Tensor) -> Tensor:
+    """Apply RoPE to a tensor of shape (batch, tokens, heads, head_dim)."""
     half = heads.shape[-1] // 2
     exponents = torch.arange(half, device=heads.device, dtype=torch.float32) / half
     angles = positions.float()[:, None] * ROTARY_BASE**-exponents
     cosine = angles.cos()[:, None, :].to(heads.dtype)
     sine = angles.sin()[:, None, :].to(heads.dtype)
-    first, second = heads[..., :half], heads[..., half : 2 * half]
-    return torch.cat((first * cosine - second * sine, second * cosine + first * sine), dim=-1)
+    first_half, second_half = heads[..., :half], heads[..., half : 2 * half]
+    return torch.cat(
+        (first_half * cosine - second_half * sine, second_half * cosine + first_half * sine), dim=-1
+    )
 
 
-class HeadLayout(nn.Module):
-    """Queries, keys and values of all heads out of the columns of one product."""
+class QkvLayout(nn.Module):
+    """Splits a fused QKV projection into heads, and applies RoPE."""
 
     def __init__(self, function: Heads) -> None:
         super().__init__()
@@ -44,24 +45,24 @@ class HeadLayout(nn.Module):
         self.positions: Tensor | None = None
 
     @override
-    def forward(self, columns: Tensor) -> HeadTensors:
-        """Q, k and v of the heads that the columns hold."""
+    def forward(self, qkv: Tensor) -> QkvTensors:
+        """Return q, k and v of the local heads."""
         function = self.function
-        per_group = function.per_group
-        groups = torch.unflatten(columns, -1, (-1, per_group + 2, function.width))
-        queries = groups[..., :per_group, :].flatten(2, 3)
-        keys, values = groups[..., per_group, :], groups[..., per_group + 1, :]
+        heads_per_group = function.heads_per_group
+        groups = torch.unflatten(qkv, -1, (-1, heads_per_group + 2, function.head_dim))
+        queries = groups[..., :heads_per_group, :].flatten(2, 3)
+        keys, values = groups[..., heads_per_group, :], groups[..., heads_per_group + 1, :]
         if function.is_rotary:
-            places = places_of(columns, self.positions)
-            queries, keys = rotated(queries, places), rotated(keys, places)
-        if per_group > 1:
-            keys = keys.repeat_interleave(per_group, dim=2)
-            values = values.repeat_interleave(per_group, dim=2)
+            position_ids = get_position_ids(qkv, self.positions)
+            queries, keys = apply_rope(queries, position_ids), apply_rope(keys, position_ids)
+        if heads_per_group > 1:
+            keys = keys.repeat_interleave(heads_per_group, dim=2)
+            values = values.repeat_interleave(heads_per_group, dim=2)
         return queries.transpose(1, 2), keys.transpose(1, 2), values.transpose(1, 2)
 
 
-class LatentLayout(nn.Module):
-    """Queries, keys and values of latent attention."""
+class MlaLayout(nn.Module):
+    """Assembles the queries, keys and values of multi-head latent attention."""
 
     def __init__(self, function: LatentHeads) -> None:
         super().__init__()
@@ -69,61 +70,65 @@ class LatentLayout(nn.Module):
         self.positions: Tensor | None = None
 
     @override
-    def forward(self, queries: Tensor, keys_values: Tensor, down: Tensor) -> HeadTensors:
-        """Q, k and v of the heads that the columns hold."""
-        plain, rotary, value = (self.function.plain, self.function.rotary, self.function.value)
-        places = places_of(queries, self.positions)
-        heads = torch.unflatten(queries, -1, (-1, plain + rotary))
-        both = torch.unflatten(keys_values, -1, (-1, plain + value))
-        shared = rotated(down[..., None, -rotary:], places)
-        shared = shared.expand(-1, -1, heads.shape[2], -1)
-        turned = rotated(heads[..., plain:], places)
-        q = torch.cat((heads[..., :plain], turned), dim=-1)
-        k = torch.cat((both[..., :plain], shared), dim=-1)
-        v = both[..., plain:]
+    def forward(self, queries: Tensor, keys_values: Tensor, down_projection: Tensor) -> QkvTensors:
+        """Return q, k and v of the local heads."""
+        nope_dim, rope_dim, v_dim = (
+            self.function.qk_nope_head_dim,
+            self.function.qk_rope_head_dim,
+            self.function.v_head_dim,
+        )
+        position_ids = get_position_ids(queries, self.positions)
+        query_heads = torch.unflatten(queries, -1, (-1, nope_dim + rope_dim))
+        kv_heads = torch.unflatten(keys_values, -1, (-1, nope_dim + v_dim))
+        shared_rope_key = apply_rope(down_projection[..., None, -rope_dim:], position_ids)
+        shared_rope_key = shared_rope_key.expand(-1, -1, query_heads.shape[2], -1)
+        rope_queries = apply_rope(query_heads[..., nope_dim:], position_ids)
+        q = torch.cat((query_heads[..., :nope_dim], rope_queries), dim=-1)
+        k = torch.cat((kv_heads[..., :nope_dim], shared_rope_key), dim=-1)
+        v = kv_heads[..., nope_dim:]
         return q.transpose(1, 2), k.transpose(1, 2), v.transpose(1, 2)
 
 
-class JoinHeads(nn.Module):
-    """The heads of a token side by side."""
+class MergeHeads(nn.Module):
+    """Concatenates the attention heads of each token."""
 
     @override
     def forward(self, context: Tensor) -> Tensor:
-        """Samples x tokens x columns."""
+        """Return a tensor of shape (batch, tokens, heads · head_dim)."""
         return context.transpose(1, 2).flatten(2)
 
 
-class HeadNormed(nn.Module):
-    """RMS normalisation of queries and keys, head by head; values pass."""
+class QkNorm(nn.Module):
+    """Per-head RMSNorm of queries and keys, which leaves the values unchanged."""
 
     def __init__(self, function: HeadNorm) -> None:
         super().__init__()
         self.function = function
-        self.heads = function.per_group + 2
+        self.slots_per_group = function.heads_per_group + 2
 
     @override
-    def forward(self, columns: Tensor) -> Tensor:
-        """Columns of a `HeadLayout`, normalised."""
-        width = self.function.width
-        groups = torch.unflatten(columns, -1, (-1, self.heads, width))
-        normalised = functional.rms_norm(groups[..., :-1, :], (width,))
+    def forward(self, qkv: Tensor) -> Tensor:
+        """Return the fused QKV tensor with normalised queries and keys."""
+        head_dim = self.function.head_dim
+        groups = torch.unflatten(qkv, -1, (-1, self.slots_per_group, head_dim))
+        normalised = functional.rms_norm(groups[..., :-1, :], (head_dim,))
         return torch.cat((normalised, groups[..., -1:, :]), dim=-2).flatten(-3)
 
 
-class HeadGained(nn.Module):
-    """The gains of normalised queries and keys, which every rank holds whole."""
+class QkNormWeights(nn.Module):
+    """The weights of `QkNorm`, which are replicated on all TP ranks."""
 
-    def __init__(self, function: HeadGains, place: TensorOptions) -> None:
+    def __init__(self, function: HeadGains, tensor_options: TensorOptions) -> None:
         super().__init__()
-        self.heads = function.per_group + 2
-        self.queries = nn.Parameter(torch.empty(function.width, **place._asdict()))
-        self.keys = nn.Parameter(torch.empty(function.width, **place._asdict()))
+        self.slots_per_group = function.heads_per_group + 2
+        self.queries = nn.Parameter(torch.empty(function.head_dim, **tensor_options._asdict()))
+        self.keys = nn.Parameter(torch.empty(function.head_dim, **tensor_options._asdict()))
 
     @override
-    def forward(self, columns: Tensor) -> Tensor:
-        """Columns of a `HeadLayout`, scaled."""
-        width = self.queries.shape[0]
-        groups = torch.unflatten(columns, -1, (-1, self.heads, width))
+    def forward(self, qkv: Tensor) -> Tensor:
+        """Return the fused QKV tensor with scaled queries and keys."""
+        head_dim = self.queries.shape[0]
+        groups = torch.unflatten(qkv, -1, (-1, self.slots_per_group, head_dim))
         scaled = (
             groups[..., :-2, :] * self.queries,
             groups[..., -2:-1, :] * self.keys,
@@ -132,8 +137,8 @@ class HeadGained(nn.Module):
         return torch.cat(scaled, dim=-2).flatten(-3)
 
 
-class Softmax(nn.Module):
-    """Masked softmax over squares of scores."""
+class MaskedSoftmaxModule(nn.Module):
+    """The masked softmax over attention scores."""
 
     def __init__(self, operator: MaskedSoftmax) -> None:
         super().__init__()
@@ -141,25 +146,25 @@ class Softmax(nn.Module):
 
     @override
     def forward(self, scores: Tensor) -> Tensor:
-        """Probabilities."""
+        """Return the attention probabilities."""
         if self.operator.is_causal:
-            square = scores.shape[-2:]
-            above = torch.ones(square, dtype=torch.bool, device=scores.device).triu(1)
-            scores = scores.masked_fill(above, float("-inf"))
+            mask_shape = scores.shape[-2:]
+            causal_mask = torch.ones(mask_shape, dtype=torch.bool, device=scores.device).triu(1)
+            scores = scores.masked_fill(causal_mask, float("-inf"))
         return scores.softmax(-1)
 
 
-class Flash(nn.Module):
-    """Attention in one kernel."""
+class FlashAttentionModule(nn.Module):
+    """Fused attention through `scaled_dot_product_attention`."""
 
     def __init__(self, operator: FlashAttention) -> None:
         super().__init__()
         self.operator = operator
 
     @override
-    def forward(self, heads: HeadTensors) -> Tensor:
-        """Context, samples x heads x tokens x width."""
-        queries, keys, values = heads
+    def forward(self, qkv: QkvTensors) -> Tensor:
+        """Return the output, of shape (batch, heads, tokens, head_dim)."""
+        queries, keys, values = qkv
         return functional.scaled_dot_product_attention(
             queries, keys, values, is_causal=self.operator.is_causal
         )

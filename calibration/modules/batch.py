@@ -1,4 +1,4 @@
-"""Synthetic samples and the loss, as the first and the last operators ask for them."""
+"""Synthetic batches and the loss function that fit a model's inputs and outputs."""
 
 from __future__ import annotations
 
@@ -9,79 +9,75 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from rehearsal.models.dlrm import num_dense_features
+from rehearsal.models.input_output import first_operator, logits_shape, loss_kind, sample_shape
 from rehearsal.models.model import Model
 from rehearsal.models.operators import Embedding, EmbeddingBag
-from rehearsal.models.recommendation import dense_features
-from rehearsal.models.samples import first_operator, loss_kind, rows_and_classes, sample_shape
 
 Batch = tuple[Any, Any]
 """Inputs and targets: tensors, or tuples of them."""
 
 
-def example_batch(
-    model: Model, samples: int, *, seed: int = 0, device: torch.device | str = "cpu"
+def make_random_batch(
+    model: Model, batch_size: int, *, seed: int = 0, device: torch.device | str = "cpu"
 ) -> Batch:
-    """Random inputs and targets, the same for the same seed.
-
-    Args:
-        model: the layer table.
-        samples: of the batch [1].
-        seed: of the numbers.
-        device: where they go.
-    """
+    """Return random inputs and targets that depend only on `seed`."""
     generator = torch.Generator().manual_seed(seed)
-    inputs = _inputs(model, samples, generator)
-    targets = _targets(model, samples, generator)
-    return _moved(inputs, device), _moved(targets, device)
+    inputs = _random_inputs(model, batch_size, generator)
+    targets = _random_targets(model, batch_size, generator)
+    return _to_device(inputs, device), _to_device(targets, device)
 
 
-def _moved(values: Any, device: torch.device | str) -> Any:
+def _to_device(values: Any, device: torch.device | str) -> Any:
     if isinstance(values, tuple):
         return tuple(value.to(device) for value in values)
     return values.to(device)
 
 
-def _inputs(model: Model, samples: int, generator: torch.Generator) -> Any:
-    first = first_operator(model)
-    match first:
+def _random_inputs(model: Model, batch_size: int, generator: torch.Generator) -> Any:
+    first_op = first_operator(model)
+    match first_op:
         case Embedding():
-            shape = samples, first.rows
-            return torch.randint(first.entries, shape, generator=generator)
+            shape = batch_size, first_op.num_lookups
+            return torch.randint(first_op.num_embeddings, shape, generator=generator)
         case EmbeddingBag():
-            bags = [
-                torch.randint(bag.entries, (samples, bag.rows), generator=generator)
+            sparse_ids = [
+                torch.randint(
+                    bag.num_embeddings, (batch_size, bag.num_lookups), generator=generator
+                )
                 for bag in model.layers[0].operators
                 if isinstance(bag, EmbeddingBag)
             ]
-            dense = samples, dense_features(model)
-            return (torch.randn(dense, generator=generator), *bags)
-    numbers = sample_shape(model)
-    assert numbers is not None, first
-    return torch.randn((samples, *numbers), generator=generator)
+            dense_shape = batch_size, num_dense_features(model)
+            return (torch.randn(dense_shape, generator=generator), *sparse_ids)
+    input_shape = sample_shape(model)
+    assert input_shape is not None, first_op
+    return torch.randn((batch_size, *input_shape), generator=generator)
 
 
-def _targets(model: Model, samples: int, generator: torch.Generator) -> Any:
-    """A class a row of logits, or a number each where the loss is binary."""
-    last = model.layers[-1]
+def _random_targets(model: Model, batch_size: int, generator: torch.Generator) -> Any:
+    """Return a class per row of logits, or a probability per binary output."""
+    last_layer = model.layers[-1]
     kind = loss_kind(model)
     if kind is None:
-        return torch.zeros(samples)
+        return torch.zeros(batch_size)
     if kind == "binary cross entropy":
-        pixels = last.output_elements
-        return torch.rand((samples, pixels), generator=generator)
-    rows, classes = rows_and_classes(model)
-    shape = (samples, rows) if rows > 1 else (samples,)
-    targets = torch.randint(max(classes, 2), shape, generator=generator)
-    if not last.leaves:
+        num_outputs = last_layer.output_elements
+        return torch.rand((batch_size, num_outputs), generator=generator)
+    rows, num_classes = logits_shape(model)
+    shape = (batch_size, rows) if rows > 1 else (batch_size,)
+    targets = torch.randint(max(num_classes, 2), shape, generator=generator)
+    if not last_layer.skip_outputs:
         return targets
-    return targets, torch.randint(2, (samples,), generator=generator)
+    # BERT has a second output, for next-sentence prediction.
+    return targets, torch.randint(2, (batch_size,), generator=generator)
 
 
-def loss(model: Model) -> Callable[[Any, Any], Tensor]:
-    """Loss of a batch from outputs and targets, a mean over its samples.
+def get_loss_function(model: Model) -> Callable[[Any, Any], Tensor]:
+    """Return a function of outputs and targets that gives the mean loss.
 
-    A network without a loss gets half the mean square of what it puts out, so that
-    the gradient at its top is that output.
+    A model without a loss gets half the mean square of its output, whose gradient is proportional
+    to that output.
     """
     match loss_kind(model):
         case "cross entropy":
@@ -89,31 +85,31 @@ def loss(model: Model) -> Callable[[Any, Any], Tensor]:
         case "binary cross entropy":
             return _binary_cross_entropy
         case "distance":
-            return _distance
-    return _half_square
+            return _distance_loss
+    return _half_mean_square
 
 
 def _cross_entropy(outputs: Any, targets: Any) -> Tensor:
-    """Cross entropy, summed over the heads if there are several."""
+    """Return the cross-entropy, summed over the heads if there are several."""
     if isinstance(outputs, tuple):
         return torch.stack(
             [_cross_entropy(*pair) for pair in zip(outputs, targets, strict=True)]
         ).sum()
-    rows = outputs.flatten(0, -2).float()
-    if rows.shape[1] == 1:  # a binary classifier: the softmax of one logit is constant
-        return _binary_cross_entropy(rows, targets.reshape(-1, 1).float())
-    return functional.cross_entropy(rows, targets.flatten())
+    logits = outputs.flatten(0, -2).float()
+    if logits.shape[1] == 1:  # a binary classifier: the softmax of one logit is constant
+        return _binary_cross_entropy(logits, targets.reshape(-1, 1).float())
+    return functional.cross_entropy(logits, targets.flatten())
 
 
 def _binary_cross_entropy(outputs: Tensor, targets: Tensor) -> Tensor:
     return functional.binary_cross_entropy_with_logits(outputs.flatten(1).float(), targets)
 
 
-def _distance(outputs: Tensor, targets: Tensor) -> Tensor:
-    """Distance to the code of the right class (LeCun et al., 1998)."""
+def _distance_loss(outputs: Tensor, targets: Tensor) -> Tensor:
+    """Return the distance to the target class's code (LeCun et al., 1998)."""
     return outputs.float().gather(1, targets[:, None]).mean()
 
 
-def _half_square(outputs: Tensor, targets: Tensor) -> Tensor:
+def _half_mean_square(outputs: Tensor, targets: Tensor) -> Tensor:
     del targets
     return outputs.float().square().mean() / 2

@@ -1,4 +1,4 @@
-"""One layer of the table as a torch module: its operators, wired as the table says."""
+"""One `Layer` as a torch module that runs its operators in data-flow order."""
 
 from __future__ import annotations
 
@@ -9,155 +9,155 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint, set_checkpoint_early_stop
 from typing_extensions import override
 
-from rehearsal.calibration.modules.adapters import Adapter, adapter_role, columns_of
-from rehearsal.calibration.modules.table import Recipe, module_of
+from rehearsal.calibration.modules.lora import LoraAdapter, adapter_role, find_adapter_columns
+from rehearsal.calibration.modules.registry import ModuleOptions, build_operator_module
+from rehearsal.models.dataflow import (
+    FIRST_TOKEN,
+    LAST_TOKEN,
+    LAYER_INPUT,
+    PREVIOUS_OUTPUT,
+    skip_input,
+)
 from rehearsal.models.functions import Loss
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Elementwise, Operator
-from rehearsal.models.wiring import FIRST_TOKEN, INPUT, LAST_TOKEN, PREVIOUS, carried
 
-Values = dict[str, Any]
+NamedOutputs = dict[str, Any]
 """What operators put out, by their names: tensors, or tuples of them."""
 
 
-class Step(NamedTuple):
-    """One operator in its turn.
-
-    Fields:
-        operator: its row of the table, which says how tensor ranks split it.
-        module: name of the module that executes it.
-        reads: values in the order of the module's arguments.
-        adapters: LoRA adapters that add to its output.
-    """
+class OperatorStep(NamedTuple):
+    """An operator, the submodule that executes it, its inputs and its LoRA adapters."""
 
     operator: Operator
-    module: str
-    reads: tuple[str, ...]
-    adapters: list[Adapter]
+    module_name: str
+    input_names: tuple[str, ...]
+    adapters: list[LoraAdapter]
 
 
 class LayerModule(nn.Module):
     """The operators of a layer.
 
-    Takes and puts out one tensor, or a tuple whose first goes to the next layer and
-    whose others are the stack of values left for later ones.
+    Inputs and outputs are one tensor, or a tuple of that tensor and the stack of skip connections.
 
     Fields:
-        layer: its row of the table.
-        steps: its operators and their modules, in forward order.
-        recomputes_core: whether the core of attention is computed again in backward
-            instead of kept.
-        stops: whether what is computed again ends where no gradient needs more.
-        autocast: dtype of compute and activations, if the parameters are wider.
+        recomputes_attention: Whether core attention is checkpointed.
+        checkpoint_early_stop: Whether recomputation stops after the last saved tensor.
+        autocast_dtype: The compute dtype, if the parameters have higher precision.
     """
 
-    def __init__(self, layer: Layer, recipe: Recipe, model: Model) -> None:
+    def __init__(self, layer: Layer, options: ModuleOptions, model: Model) -> None:
         super().__init__()
         self.layer = layer
-        self.recomputes_core = False
-        self.stops = True
-        self.autocast: torch.dtype | None = None
-        self.steps: list[Step] = []
-        named = (name for names in layer.reads.values() for name in names)
-        self._read_by_name = {*named, *layer.leaves, layer.puts_out}
-        down = ""
+        self.recomputes_attention = False
+        self.checkpoint_early_stop = True
+        self.autocast_dtype: torch.dtype | None = None
+        self.steps: list[OperatorStep] = []
+        named_inputs = (name for names in layer.operator_inputs.values() for name in names)
+        self._named_outputs = {*named_inputs, *layer.skip_outputs, layer.output_name}
+        lora_a_name = ""
         for index, operator in enumerate(layer.operators):
             role = adapter_role(operator)
             if role == "down":
-                down = self._add(operator, recipe)
+                lora_a_name = self._register_operator(operator, options)
             elif role == "up":
-                base, later = self.steps[-1], layer.operators[index:]
-                columns = columns_of(operator, base.operator, later, model)
-                base.adapters.append(Adapter(down, self._add(operator, recipe), columns))
+                base_step, later_operators = self.steps[-1], layer.operators[index:]
+                columns = find_adapter_columns(operator, base_step.operator, later_operators, model)
+                base_step.adapters.append(
+                    LoraAdapter(lora_a_name, self._register_operator(operator, options), columns)
+                )
             elif not role and not _is_loss(operator):
-                name = self._add(operator, recipe)
-                reads = layer.reads.get(operator.name, (PREVIOUS,))
-                self.steps.append(Step(operator, name, reads, []))
+                name = self._register_operator(operator, options)
+                input_names = layer.operator_inputs.get(operator.name, (PREVIOUS_OUTPUT,))
+                self.steps.append(OperatorStep(operator, name, input_names, []))
                 self.get_submodule(name).requires_grad_(not _is_frozen(layer))
 
-    def _add(self, operator: Operator, recipe: Recipe) -> str:
+    def _register_operator(self, operator: Operator, options: ModuleOptions) -> str:
         """Register the module of an operator, and return its name."""
         name = operator.name.replace(" ", "_").replace(".", "_")
         while hasattr(self, name):
             name += "_again"
-        self.add_module(name, module_of(operator, recipe))
+        self.add_module(name, build_operator_module(operator, options))
         return name
 
     @override
     def forward(self, *inputs: Tensor) -> Tensor | tuple[Tensor, ...]:
-        """Input of the next layer, and behind it the stack."""
-        first, *stack = inputs
-        values: Values = {INPUT: first, PREVIOUS: first}
-        left_alone = len(stack) - self.layer.takes
-        for number, value in enumerate(stack[left_alone:], start=1):
-            values[carried(number)] = value
-        for core, steps in self._runs():
-            if core and self.recomputes_core:
-                put_out = self.again(self._run, steps, values)
+        """Return the next layer's input, followed by the skip connections."""
+        hidden, *skip_stack = inputs
+        values: NamedOutputs = {LAYER_INPUT: hidden, PREVIOUS_OUTPUT: hidden}
+        num_untouched = len(skip_stack) - self.layer.num_skip_inputs
+        for position, value in enumerate(skip_stack[num_untouched:], start=1):
+            values[skip_input(position)] = value
+        for is_core_attention, steps in self._group_by_core_attention():
+            if is_core_attention and self.recomputes_attention:
+                outputs = self.run_checkpointed(self._run_steps, steps, values)
             else:
-                put_out = self._run(steps, values)
-            values = values | put_out
-        stack = [*stack[:left_alone], *(values[name] for name in self.layer.leaves)]
-        result: Tensor = values[self.layer.puts_out]
-        return (result, *stack) if stack else result
+                outputs = self._run_steps(steps, values)
+            values = values | outputs
+        skip_stack = [
+            *skip_stack[:num_untouched],
+            *(values[name] for name in self.layer.skip_outputs),
+        ]
+        result: Tensor = values[self.layer.output_name]
+        return (result, *skip_stack) if skip_stack else result
 
-    def again(self, forward: Any, *inputs: Any) -> Any:
-        """Run a part of the layer that keeps nothing but its inputs."""
-        with set_checkpoint_early_stop(enable=self.stops):
+    def run_checkpointed(self, forward: Any, *inputs: Any) -> Any:
+        """Run `forward` under activation checkpointing."""
+        with set_checkpoint_early_stop(enable=self.checkpoint_early_stop):
             return checkpoint(forward, *inputs, use_reentrant=False)
 
-    def _runs(self) -> list[tuple[bool, list[Step]]]:
-        """Steps, those of the core of attention together."""
-        runs: list[tuple[bool, list[Step]]] = []
+    def _group_by_core_attention(self) -> list[tuple[bool, list[OperatorStep]]]:
+        """Split the steps into consecutive groups inside and outside core attention."""
+        groups: list[tuple[bool, list[OperatorStep]]] = []
         for step in self.steps:
             is_core = step.operator.is_core_attention
-            if not runs or runs[-1][0] != is_core:
-                runs.append((is_core, []))
-            runs[-1][1].append(step)
-        return runs
+            if not groups or groups[-1][0] != is_core:
+                groups.append((is_core, []))
+            groups[-1][1].append(step)
+        return groups
 
-    def _run(self, steps: list[Step], values: Values) -> Values:
-        """Outputs of some steps, as far as a later one reads them."""
-        put_out = Values()
+    def _run_steps(self, steps: list[OperatorStep], values: NamedOutputs) -> NamedOutputs:
+        """Run `steps` and return the outputs that later steps read."""
+        outputs = NamedOutputs()
         for step in steps:
-            module = self.get_submodule(step.module)
-            arguments = [_read(values | put_out, name) for name in step.reads]
-            output = self._call(module, *arguments)
+            module = self.get_submodule(step.module_name)
+            arguments = [_resolve_input(values | outputs, name) for name in step.input_names]
+            output = self._call_module(module, *arguments)
             for adapter in step.adapters:
-                narrow = self._call(self.get_submodule(adapter.down), arguments[0])
-                update = self._call(self.get_submodule(adapter.up), narrow)
+                low_rank = self._call_module(self.get_submodule(adapter.down), arguments[0])
+                update = self._call_module(self.get_submodule(adapter.up), low_rank)
                 output = adapter.add(output, update)
-            put_out[PREVIOUS] = output
-            if step.operator.name in self._read_by_name:
-                put_out[step.operator.name] = put_out[PREVIOUS]
-        return put_out
+            outputs[PREVIOUS_OUTPUT] = output
+            if step.operator.name in self._named_outputs:
+                outputs[step.operator.name] = outputs[PREVIOUS_OUTPUT]
+        return outputs
 
-    def _call(self, module: nn.Module, *arguments: Any) -> Any:
-        """Output of one operator; one with parameters runs under autocast.
+    def _call_module(self, module: nn.Module, *arguments: Any) -> Any:
+        """Run one operator, under autocast if it has parameters.
 
         Its output is cast too, since autocast leaves norms in fp32 and the plan's
         activations and messages are in the compute precision.
         """
-        if self.autocast is None or next(module.parameters(), None) is None:
+        if self.autocast_dtype is None or next(module.parameters(), None) is None:
             return module(*arguments)
-        with torch.autocast(arguments[0].device.type, self.autocast):
-            return module(*arguments).to(self.autocast)
+        with torch.autocast(arguments[0].device.type, self.autocast_dtype):
+            return module(*arguments).to(self.autocast_dtype)
 
 
 def _is_frozen(layer: Layer) -> bool:
-    """Whether only the adapters of a layer are trained; a tied head owns no weight."""
-    is_marked = any(getattr(each, "is_frozen", False) for each in layer.operators)
-    return bool(layer.frozen) or is_marked
+    """Return whether only a layer's adapters train; a tied head owns no weight."""
+    has_frozen_operator = any(getattr(op, "is_frozen", False) for op in layer.operators)
+    return bool(layer.frozen_operators) or has_frozen_operator
 
 
 def _is_loss(operator: Operator) -> bool:
     return isinstance(operator, Elementwise) and isinstance(operator.function, Loss)
 
 
-def _read(values: Values, name: str) -> Any:
-    """Value that a step reads by a word of `rehearsal.models.wiring`."""
+def _resolve_input(values: NamedOutputs, name: str) -> Any:
+    """Return the value for an input name of `Layer.operator_inputs`."""
     if name == FIRST_TOKEN:
-        return values[INPUT][:, 0]
+        return values[LAYER_INPUT][:, 0]
     if name == LAST_TOKEN:
-        return values[INPUT][:, -1]
+        return values[LAYER_INPUT][:, -1]
     return values[name]

@@ -1,4 +1,4 @@
-"""What stands between the products: activations, norms, sums, dropouts, routes."""
+"""Torch modules for activations, norms, additions, dropout and MoE routing."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from torch import Tensor, nn
 from torch.nn import functional
 from typing_extensions import override
 
-from rehearsal.calibration.modules.products import Routes
+from rehearsal.calibration.modules.matmul import TokenRoutes
 from rehearsal.calibration.modules.tensor_options import TensorOptions
 from rehearsal.models.functions import Activation, Normalisation, Routing
-from rehearsal.models.mixture import TokenExchange
+from rehearsal.models.moe import TokenExchange
 
-_LEAK = 0.01  # slope below zero, torch's default
+_LEAKY_RELU_SLOPE = 0.01  # torch's default
 
 
-class Activate(nn.Module):
-    """A function of every number by itself."""
+class ActivationModule(nn.Module):
+    """A pointwise activation function."""
 
     def __init__(self, function: Activation) -> None:
         super().__init__()
@@ -24,97 +24,97 @@ class Activate(nn.Module):
 
     @override
     def forward(self, inputs: Tensor) -> Tensor:
-        """Input after the function, with as many numbers."""
+        """Apply the activation function."""
         match self.kind:
             case "relu":
                 return inputs.relu()
             case "leaky relu":
-                return functional.leaky_relu(inputs, _LEAK)
+                return functional.leaky_relu(inputs, _LEAKY_RELU_SLOPE)
             case "gelu":
                 return functional.gelu(inputs)
             case "tanh":
                 return inputs.tanh()
 
 
-class Gated(nn.Module):
-    """silu(gate) · up, of features that hold both in alternating blocks."""
+class SwiGluModule(nn.Module):
+    """silu(gate) · up, for an input that holds both in alternating blocks."""
 
-    def __init__(self, block: int) -> None:
+    def __init__(self, block_size: int) -> None:
         super().__init__()
-        self.block = block
+        self.block_size = block_size
 
     @override
-    def forward(self, both: Tensor, routes: Routes | None = None) -> Tensor:
-        """Half as many features, of rows scaled by their routes."""
-        gate, up = torch.unflatten(both, -1, (-1, 2, self.block)).unbind(-2)
-        product = (functional.silu(gate) * up).flatten(-2)
-        return product if routes is None else product * routes.weights[:, None]
+    def forward(self, gate_up: Tensor, routes: TokenRoutes | None = None) -> Tensor:
+        """Apply the gate and, inside experts, the routing weights."""
+        gate, up = torch.unflatten(gate_up, -1, (-1, 2, self.block_size)).unbind(-2)
+        gated = (functional.silu(gate) * up).flatten(-2)
+        return gated if routes is None else gated * routes.weights[:, None]
 
 
-class LayerNormed(nn.LayerNorm):
-    """Layer norm over the features of a token."""
+class LayerNormModule(nn.LayerNorm):
+    """LayerNorm over the last dimension."""
 
-    def __init__(self, function: Normalisation, place: TensorOptions) -> None:
-        super().__init__(function.width, **place._asdict())
+    def __init__(self, function: Normalisation, tensor_options: TensorOptions) -> None:
+        super().__init__(function.width, **tensor_options._asdict())
 
 
-class RmsNormed(nn.RMSNorm):
-    """RMS norm over some features of a token."""
+class RmsNormModule(nn.RMSNorm):
+    """RMSNorm over a slice of the last dimension."""
 
-    def __init__(self, function: Normalisation, place: TensorOptions) -> None:
-        super().__init__(function.width, eps=1e-6, **place._asdict())
+    def __init__(self, function: Normalisation, tensor_options: TensorOptions) -> None:
+        super().__init__(function.width, eps=1e-6, **tensor_options._asdict())
         self.function = function
 
     @override
     def forward(self, inputs: Tensor) -> Tensor:
-        """Features that the norm reads, normalised."""
+        """Select the norm's slice of the features and normalise it."""
         if inputs.shape[-1] != self.function.width:
             inputs = inputs.narrow(-1, self.function.start, self.function.width)
-        return super().forward(inputs.to(self.weight.dtype))  # wider under autocast
+        return super().forward(inputs.to(self.weight.dtype))  # fp32 under autocast
 
 
-class Sum(nn.Module):
-    """The sum of its arguments, the first dropped out before."""
+class AdditionModule(nn.Module):
+    """The sum of the inputs, with optional dropout on the first."""
 
     def __init__(self, dropout: float) -> None:
         super().__init__()
         self.dropout = dropout
 
     @override
-    def forward(self, first: Tensor, *others: Tensor) -> Tensor:
-        """Sum."""
+    def forward(self, total: Tensor, *addends: Tensor) -> Tensor:
+        """Add the inputs."""
         if self.dropout:
-            first = torch.native_dropout(first, self.dropout, self.training)[0]
-        for addend in others:
-            first = first + addend
-        return first
+            total = torch.native_dropout(total, self.dropout, self.training)[0]
+        for addend in addends:
+            total = total + addend
+        return total
 
 
-class Dropped(nn.Module):
-    """Zeros at random places, or in random maps as a whole."""
+class DropoutModule(nn.Module):
+    """Dropout of single elements or of entire channels."""
 
-    def __init__(self, probability: float, *, of_maps: bool) -> None:
+    def __init__(self, probability: float, *, is_channelwise: bool) -> None:
         super().__init__()
         self.probability = probability
-        self.of_maps = of_maps
+        self.is_channelwise = is_channelwise
 
     @override
     def forward(self, inputs: Tensor) -> Tensor:
-        """Inputs, some of them zero and the others scaled."""
+        """Apply dropout."""
         if not self.probability:
             return inputs
-        if self.of_maps:
+        if self.is_channelwise:
             return functional.dropout2d(inputs, self.probability, self.training)
         # The kernel that CUDA uses; on a CPU, `dropout` would save a float mask.
         return torch.native_dropout(inputs, self.probability, self.training)[0]
 
 
-class Route(nn.Module):
-    """The choice of experts: balanced by construction, as the layer table assumes.
+class BalancedRouter(nn.Module):
+    """Top-k routing that is perfectly balanced, as the prediction assumes.
 
-    Copy j of token i goes to expert (i k + j) mod E, whatever its scores; the softmax
-    over the scores of a token's experts weighs them, so that the router learns. The
-    choice depends on nothing but the token's place, so no split changes it.
+    Copy j of token i goes to expert (i k + j) mod E, whatever its scores. A softmax over those
+    experts' scores gives the weights, so the router still gets gradients. The assignment depends
+    only on the token's position, so no parallel layout changes it.
     """
 
     def __init__(self, function: Routing) -> None:
@@ -123,43 +123,43 @@ class Route(nn.Module):
         self.positions: Tensor | None = None
 
     @override
-    def forward(self, scores: Tensor) -> Routes:
-        """Order of all copies by expert, and their weights."""
-        experts, copies = self.function.experts, self.function.top_k
-        places = self.positions
-        if places is None:
-            places = torch.arange(scores.shape[1], device=scores.device)
-        numbers = torch.arange(copies, device=scores.device)
-        chosen = (places[:, None] * copies + numbers) % experts
-        chosen = chosen.expand(scores.shape[0], -1, -1)
-        weights = scores.gather(-1, chosen).softmax(-1).flatten()
-        order = chosen.flatten().argsort(stable=True)
-        return Routes(order, weights[order], scores.shape[0])
+    def forward(self, scores: Tensor) -> TokenRoutes:
+        """Return the permutation that sorts token copies by expert, and the weights."""
+        num_experts, top_k = self.function.num_experts, self.function.top_k
+        position_ids = self.positions
+        if position_ids is None:
+            position_ids = torch.arange(scores.shape[1], device=scores.device)
+        slots = torch.arange(top_k, device=scores.device)
+        expert_indices = (position_ids[:, None] * top_k + slots) % num_experts
+        expert_indices = expert_indices.expand(scores.shape[0], -1, -1)
+        weights = scores.gather(-1, expert_indices).softmax(-1).flatten()
+        order = expert_indices.flatten().argsort(stable=True)
+        return TokenRoutes(order, weights[order], scores.shape[0])
 
 
-class Dispatch(nn.Module):
-    """Copies tokens to the rows of their experts."""
-
-    def __init__(self, operator: TokenExchange) -> None:
-        super().__init__()
-        self.operator = operator
-
-    @override
-    def forward(self, tokens: Tensor, routes: Routes) -> Tensor:
-        """Rows of all experts, one expert after the other."""
-        return tokens.flatten(0, 1)[routes.order // self.operator.copies]
-
-
-class Combine(nn.Module):
-    """Sums the rows of every token."""
+class DispatchModule(nn.Module):
+    """Copies each token to its experts."""
 
     def __init__(self, operator: TokenExchange) -> None:
         super().__init__()
         self.operator = operator
 
     @override
-    def forward(self, rows: Tensor, routes: Routes) -> Tensor:
-        """Samples x tokens x width."""
-        copies = torch.empty_like(rows).index_copy(0, routes.order, rows)
-        summed = torch.unflatten(copies, 0, (-1, self.operator.copies)).sum(1)
-        return torch.unflatten(summed, 0, (routes.samples, -1))
+    def forward(self, tokens: Tensor, routes: TokenRoutes) -> Tensor:
+        """Return the routed rows, sorted by expert."""
+        return tokens.flatten(0, 1)[routes.order // self.operator.top_k]
+
+
+class CombineModule(nn.Module):
+    """Sums the expert outputs of each token."""
+
+    def __init__(self, operator: TokenExchange) -> None:
+        super().__init__()
+        self.operator = operator
+
+    @override
+    def forward(self, rows: Tensor, routes: TokenRoutes) -> Tensor:
+        """Return a tensor of shape (batch, tokens, features)."""
+        unsorted_rows = torch.empty_like(rows).index_copy(0, routes.order, rows)
+        summed = torch.unflatten(unsorted_rows, 0, (-1, self.operator.top_k)).sum(1)
+        return torch.unflatten(summed, 0, (routes.batch_size, -1))

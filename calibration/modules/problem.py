@@ -1,4 +1,4 @@
-"""A torch module and its data, as a problem that the workers of a plan learn.
+"""A torch module and its data set, as a training problem for `rehearsal.learn`.
 
 problem = ModuleProblem(module, inputs, targets, target=0.3)
 rehearsal.learn("plan.toml", problem=problem)
@@ -14,15 +14,15 @@ import torch
 from torch.nn.functional import cross_entropy
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
-from rehearsal.topologies.graphs.arrays import Floats, Integers
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
 
-_BLOCK = 1000  # samples at once, so that a large data set needs little memory
+_EVAL_BATCH_SIZE = 1000  # bounds the memory for a large data set
 
 
 class ModuleProblem:
-    """Mean loss of a module over samples; see `simulator.learning.problems.problem`.
+    """The mean loss of a torch module over a data set, as a `Problem`.
 
-    The module's parameters change while workers learn; `start` has the first ones.
+    Training overwrites the module's parameters. `start` holds their initial values.
     """
 
     def __init__(  # noqa: PLR0913 - a module, its data, and what is asked of them
@@ -36,19 +36,19 @@ class ModuleProblem:
         target: float,
         name: str = "module",
     ) -> None:
-        """Take a module as it is.
+        """Wrap a module and its data set.
 
         Args:
-            module: whose answer to some inputs the loss compares with their targets.
-            inputs: a row for each sample.
-            targets: the same.
-            loss: mean over the samples that it is given.
-            rate: of plain SGD, near the highest at which whole batches learn [1].
-            target: a loss that is worth waiting for [1].
-            name: for tables and pictures.
+            module: Maps a batch of inputs to the outputs that `loss` reads.
+            inputs: One row per sample.
+            targets: One row per sample.
+            loss: Returns the mean loss of a batch, given outputs and targets.
+            rate: Learning rate of plain SGD, near the highest that converges with full batches.
+            target: The loss at which training counts as converged.
+            name: Shown in tables and plots.
 
         Raises:
-            ValueError: there are no samples, or not as many inputs as targets.
+            ValueError: There are no samples, or the numbers of inputs and targets differ.
         """
         if not len(inputs) or len(inputs) != len(targets):
             raise ValueError(
@@ -57,50 +57,49 @@ class ModuleProblem:
             )
         self.name, self.rate, self.target = name, rate, target
         self.samples = len(inputs)
-        self._module, self._mean_loss = module, loss
+        self._module, self._loss_fn = module, loss
         self._inputs, self._targets = inputs, targets
-        self._learnt = [each for each in module.parameters() if each.requires_grad]
-        self.start: Floats = _numbers(self._learnt)
+        self._trainable = [
+            parameter for parameter in module.parameters() if parameter.requires_grad
+        ]
+        self.start: FloatArray = _flatten_to_numpy(self._trainable)
 
-    def loss(self, parameters: Floats) -> float:
-        """Loss over all samples [1]."""
+    def loss(self, parameters: FloatArray) -> float:
+        """Return the mean loss over the full data set."""
         total = 0.0
-        with _one_thread(), torch.no_grad():
-            self._take(parameters)
-            for first in range(0, self.samples, _BLOCK):
-                block = torch.arange(first, min(first + _BLOCK, self.samples))
-                total += float(self._loss_of(block)) * len(block)
+        with _single_threaded(), torch.no_grad():
+            self._load_parameters(parameters)
+            for start in range(0, self.samples, _EVAL_BATCH_SIZE):
+                indices = torch.arange(start, min(start + _EVAL_BATCH_SIZE, self.samples))
+                total += float(self._batch_loss(indices)) * len(indices)
         return total / self.samples
 
-    def gradient(self, parameters: Floats, samples: Integers) -> Floats:
-        """Gradient of the mean loss over some samples."""
-        with _one_thread():
-            self._take(parameters)
-            value = self._loss_of(torch.from_numpy(samples))
-            return _numbers(torch.autograd.grad(value, self._learnt))
+    def gradient(self, parameters: FloatArray, samples: IntArray) -> FloatArray:
+        """Return the gradient of the mean loss over the given sample indices."""
+        with _single_threaded():
+            self._load_parameters(parameters)
+            batch_loss = self._batch_loss(torch.from_numpy(samples))
+            return _flatten_to_numpy(torch.autograd.grad(batch_loss, self._trainable))
 
-    def _take(self, parameters: Floats) -> None:
-        """Give the module parameters."""
-        vector = torch.from_numpy(np.asarray(parameters)).to(self._learnt[0])
-        vector_to_parameters(vector, self._learnt)
+    def _load_parameters(self, parameters: FloatArray) -> None:
+        vector = torch.from_numpy(np.asarray(parameters)).to(self._trainable[0])
+        vector_to_parameters(vector, self._trainable)
 
-    def _loss_of(self, samples: torch.Tensor) -> torch.Tensor:
-        """Mean loss over some samples."""
-        return self._mean_loss(self._module(self._inputs[samples]), self._targets[samples])
+    def _batch_loss(self, indices: torch.Tensor) -> torch.Tensor:
+        return self._loss_fn(self._module(self._inputs[indices]), self._targets[indices])
 
 
 @contextmanager
-def _one_thread() -> Iterator[None]:
-    """Let torch compute in one thread, as waiting for others takes longer here."""
-    usual = torch.get_num_threads()
+def _single_threaded() -> Iterator[None]:
+    """Run torch on one thread, since synchronizing threads costs more here."""
+    previous_threads = torch.get_num_threads()
     torch.set_num_threads(1)
     try:
         yield
     finally:
-        torch.set_num_threads(usual)
+        torch.set_num_threads(previous_threads)
 
 
-def _numbers(tensors: list[torch.nn.Parameter] | tuple[torch.Tensor, ...]) -> Floats:
-    """All numbers of some tensors, one after the other."""
-    found: Floats = parameters_to_vector(tensors).detach().double().cpu().numpy()
-    return found
+def _flatten_to_numpy(tensors: list[torch.nn.Parameter] | tuple[torch.Tensor, ...]) -> FloatArray:
+    vector: FloatArray = parameters_to_vector(tensors).detach().double().cpu().numpy()
+    return vector

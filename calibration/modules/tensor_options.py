@@ -1,4 +1,4 @@
-"""Where and in which format a module's parameters are made."""
+"""The device and dtype in which a module's parameters are created."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import torch
 
 
 class TensorOptions(NamedTuple):
-    """Device and format, by the names that torch's modules give them."""
+    """The `device` and `dtype` keyword arguments of torch's modules."""
 
     device: torch.device
     dtype: torch.dtype

@@ -1,1 +1,1 @@
-"""Links fitted from logs of nccl-tests."""
+"""Fit link constants to nccl-tests logs."""

@@ -1,4 +1,4 @@
-"""The cluster on which a log of nccl-tests was written."""
+"""Infer the cluster on which an nccl-tests log was recorded."""
 
 from __future__ import annotations
 
@@ -6,119 +6,127 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from rehearsal.calibration.nccl_tests.log import PER_NODE, Log
-from rehearsal.simulator.errors import Fault, PlanError
+from rehearsal.calibration.nccl_tests.log_parser import DEFAULT_GPUS_PER_NODE, NcclTestLog
+from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.text.overrides import parse_override
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.device_file import UnknownName
+from rehearsal.topologies.device_file import UnknownHardwareError
 
-# Words of a driver's name that do not tell GPUs apart.
-_NOISE = re.compile(r"nvidia|tesla|quadro|geforce|amd|instinct|oam|hbm\d\w?")
-_NETWORK = "infiniband-hdr"  # of GPUs that are not sold with a usual one
-_DEVICE = (
+# Words in a driver's GPU name that do not distinguish models.
+_IGNORED_NAME_WORDS = re.compile(r"nvidia|tesla|quadro|geforce|amd|instinct|oam|hbm\d\w?")
+_DEFAULT_NETWORK = "infiniband-hdr"  # for GPUs without a typical network
+_DEVICE_HINT = (
     "add --set cluster.device=NAME with the closest entry of `simulate list devices`,"
     " or with a device TOML file"
 )
-_RANKS = "add --set cluster.nodes=N --set cluster.devices_per_node=N"
+_RANKS_HINT = "add --set cluster.nodes=N --set cluster.devices_per_node=N"
 
 
-def cluster_of(log: Log, changes: Sequence[str], source: str) -> dict[str, Any]:
-    """Table `cluster` of a log's plans.
-
-    Args:
-        log: what the header and the rows say.
-        changes: of the cluster, from the command line.
-        source: name of the log, for errors.
+def infer_cluster(log: NcclTestLog, overrides: Sequence[str], source: str) -> dict[str, Any]:
+    """Build the `[cluster]` table from a log and command-line overrides.
 
     Raises:
-        PlanError: neither says the GPU or the number of ranks.
+        PlanError: Neither gives the GPU or the number of ranks. The error names `source`.
     """
-    table = _given(changes)
-    faults = []
+    table = _parse_cluster_overrides(overrides)
+    issues = []
     if "device" not in table:
-        table["device"] = known_device(log.device)
+        table["device"] = match_catalogue_device(log.gpu_name)
         if not table["device"]:
-            problem = f"the log's GPU, {log.device!r}, is not in the device catalogue"
-            remedy = _DEVICE
-            if not log.device:
-                problem = "the log has no header with the GPU name and the number of ranks"
-                remedy = f"{_RANKS} --set cluster.device=NAME"
-            faults.append(Fault("cluster.device", problem, remedy))
-    if not faults and not log.ranks and not {"nodes", "devices_per_node"} <= table.keys():
-        problem = "the log does not state the number of ranks"
-        faults.append(Fault("cluster.nodes", problem, _RANKS))
-    if faults:
-        raise PlanError(faults, source)
-    per_node = table.get("devices_per_node")
-    usual = log.nodes or _parts(log.ranks, PER_NODE)
-    nodes = table.setdefault("nodes", _parts(log.ranks, per_node) if per_node else usual)
-    table.setdefault("devices_per_node", _parts(log.ranks, nodes))
-    if nodes != 1:
-        table["network"] = _usual_network(table) | table.get("network", {})
+            message = f"the log's GPU, {log.gpu_name!r}, is not in the device catalogue"
+            hint = _DEVICE_HINT
+            if not log.gpu_name:
+                message = "the log has no header with the GPU name and the number of ranks"
+                hint = f"{_RANKS_HINT} --set cluster.device=NAME"
+            issues.append(PlanIssue("cluster.device", message, hint))
+    if not issues and not log.num_ranks and not {"nodes", "devices_per_node"} <= table.keys():
+        message = "the log does not state the number of ranks"
+        issues.append(PlanIssue("cluster.nodes", message, _RANKS_HINT))
+    if issues:
+        raise PlanError(issues, source)
+    gpus_per_node = table.get("devices_per_node")
+    default_nodes = log.num_nodes or _num_groups(log.num_ranks, DEFAULT_GPUS_PER_NODE)
+    num_nodes = table.setdefault(
+        "nodes", _num_groups(log.num_ranks, gpus_per_node) if gpus_per_node else default_nodes
+    )
+    table.setdefault("devices_per_node", _num_groups(log.num_ranks, num_nodes))
+    if num_nodes != 1:
+        table["network"] = _default_network(table) | table.get("network", {})
     return table
 
 
-def _parts(ranks: int, each: object) -> int:
-    """Parts of at most `each` ranks; 1 for a value that the plan will refuse."""
-    return -(-ranks // each) if isinstance(each, int) and each > 0 else 1
+def _num_groups(num_ranks: int, group_size: object) -> int:
+    """Return ceil(num_ranks / group_size), or 1 for a size that plans reject."""
+    return -(-num_ranks // group_size) if isinstance(group_size, int) and group_size > 0 else 1
 
 
-def _given(changes: Sequence[str]) -> dict[str, Any]:
+def _parse_cluster_overrides(overrides: Sequence[str]) -> dict[str, Any]:
     table: dict[str, Any] = {}
-    for change in map(parse_override, changes):
-        *path, name = change.key.split(".")
-        is_table = change.key == "cluster.network"
+    for override in map(parse_override, overrides):
+        *path, name = override.key.split(".")
+        is_table = override.key == "cluster.network"
         if path[:1] != ["cluster"] or len(path) > 2 or is_table:
-            remedy = "only cluster.* keys can describe where nccl-tests ran"
-            fault = Fault(change.key, "cannot be set here", remedy, given=change.given)
-            raise PlanError([fault], "the command line")
-        inner = table if len(path) == 1 else table.setdefault(path[1], {})
-        inner[name] = change.value
+            hint = "only cluster.* keys can describe where nccl-tests ran"
+            issue = PlanIssue(override.key, "cannot be set here", hint, override=override.origin)
+            raise PlanError([issue], "the command line")
+        subtable = table if len(path) == 1 else table.setdefault(path[1], {})
+        subtable[name] = override.value
     return table
 
 
-def _usual_network(table: Mapping[str, Any]) -> dict[str, Any]:
-    """The network that a plan gets by default, or else one NIC per GPU."""
+def _default_network(table: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the device's default network, or else one NIC per GPU."""
     try:
-        device = catalogue.device(str(table["device"]))
-    except (UnknownName, ValueError):
-        return {"link": _NETWORK}  # the plan is refused for its device
-    per_node = table["devices_per_node"]
-    nics = device.adapters_per_device * per_node if isinstance(per_node, int) else 1
-    return {"link": device.network or _NETWORK, "adapters_per_node": max(round(nics), 1)}
+        device = catalogue.get_device(str(table["device"]))
+    except (UnknownHardwareError, ValueError):
+        return {"link": _DEFAULT_NETWORK}  # plan validation will reject the device
+    gpus_per_node = table["devices_per_node"]
+    num_nics = device.adapters_per_device * gpus_per_node if isinstance(gpus_per_node, int) else 1
+    return {
+        "link": device.network or _DEFAULT_NETWORK,
+        "adapters_per_node": max(round(num_nics), 1),
+    }
 
 
-def known_device(name: str) -> str:
-    """Catalogue name of the GPU that a driver calls so; empty if there is none.
+def match_catalogue_device(name: str) -> str:
+    """Return the catalogue name for a driver's GPU name, or "" if there is none.
 
-    >>> known_device("NVIDIA H100 80GB HBM3"), known_device("NVIDIA A100 80GB PCIe")
-    ('h100-sxm5-80gb', 'a100-pcie-80gb')
+    >>> match_catalogue_device("NVIDIA H100 80GB HBM3")
+    'h100-sxm5-80gb'
+    >>> match_catalogue_device("NVIDIA A100 80GB PCIe")
+    'a100-pcie-80gb'
     """
-    words = [w for w in re.findall(r"[a-z0-9]+", name.lower()) if not _NOISE.fullmatch(w)]
-    # Drivers of some GPUs name memory that the catalogue does not, such as a host's.
-    for said in (words, [word for word in words if not word.endswith("gb")]):
-        if not said:
+    words = [
+        word
+        for word in re.findall(r"[a-z0-9]+", name.lower())
+        if not _IGNORED_NAME_WORDS.fullmatch(word)
+    ]
+    # Retry without the memory size, which for some GPUs includes host memory.
+    for query_words in (words, [word for word in words if not word.endswith("gb")]):
+        if not query_words:
             break
         try:
-            return catalogue.device("-".join(said)).name
-        except UnknownName:
+            return catalogue.get_device("-".join(query_words)).name
+        except UnknownHardwareError:
             names = catalogue.device_names()
-        found = [each for each in names if _is_named(each.split("-"), said)]
-        if found:
-            return min(found, key=lambda each: "pcie" in each)
+        matches = [
+            candidate for candidate in names if _matches_name(candidate.split("-"), query_words)
+        ]
+        if matches:
+            return min(matches, key=lambda candidate: "pcie" in candidate)
     return ""
 
 
-def _is_named(own: Sequence[str], said: Sequence[str]) -> bool:
-    """Whether a catalogue name adds only a form factor or memory to a driver's."""
-    added = set(own) - set(said)
-    is_form = all(re.fullmatch(r"pcie|sxm\d?|\d+gb", word) for word in added)
-    return is_form and set(said) <= set(own)
+def _matches_name(catalogue_words: Sequence[str], driver_words: Sequence[str]) -> bool:
+    """Return whether a catalogue name adds only a form factor or a memory size."""
+    added = set(catalogue_words) - set(driver_words)
+    adds_only_variant = all(re.fullmatch(r"pcie|sxm\d?|\d+gb", word) for word in added)
+    return adds_only_variant and set(driver_words) <= set(catalogue_words)
 
 
-def described(cluster: Mapping[str, Any]) -> str:
-    """Where a log is taken to have been written."""
-    nodes, device = cluster["nodes"], cluster["device"]
-    place = f"{nodes} x {cluster['devices_per_node']} {device}"
+def describe_cluster(cluster: Mapping[str, Any]) -> str:
+    """Describe the assumed cluster in one line."""
+    num_nodes, device = cluster["nodes"], cluster["device"]
+    description = f"{num_nodes} x {cluster['devices_per_node']} {device}"
     network = cluster.get("network")
-    return f"{place}, {network.get('link')} between nodes" if network else place
+    return f"{description}, {network.get('link')} between nodes" if network else description

@@ -1,8 +1,8 @@
-"""The protocols of one link, fitted to rows of nccl-tests.
+"""Fit the NCCL protocols of one link to nccl-tests results.
 
-NCCL changes its algorithm with the size, and each algorithm has a few protocols: a
-latency and a share of the bandwidth, of which the fastest counts. So each algorithm
-that the rows ran gets protocols of its own, and one more while rows are missed.
+NCCL selects an algorithm by message size. Each algorithm has a few protocols, each with a latency
+and a bandwidth efficiency, and the fastest is used. Every algorithm in the results gets its own
+protocols, added one by one until the fit is accurate.
 """
 
 from __future__ import annotations
@@ -17,167 +17,198 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.optimize import least_squares
 
-from rehearsal.simulator.cost_models.collectives.table import TABLE
+from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
-from rehearsal.simulator.pricing.link_fits import link_fits
+from rehearsal.simulator.pricing.link_fits import get_protocol_fits
 from rehearsal.topologies.hardware import Link
 from rehearsal.topologies.profile import LinkFit, Profile
 from rehearsal.topologies.units import Count, Ratio, Seconds, parse_quantity
 
-Numbers = NDArray[np.float64]
+FloatArray = NDArray[np.float64]
 
-_OWN = ("double-binary-tree", "nvls-tree", "in-network", "pat")  # the rest: as rings
-_NEAR: Ratio = 0.02  # error from which another protocol is tried
-_MOST_PROTOCOLS = 3
-_MOST_TRIALS = 25
-_PULL = 0.01  # weight of the first guess, which decides what the rows leave open
-_LOSS_SCALE = 0.1  # residuals beyond count linearly
-_SPARE: Ratio = 1.02  # of a NIC's usual rate, before a further NIC is needed
-_SLOWER: Ratio = 0.8  # predicted over measured time, below which NICs may be idle
-_LEAST_TIME = parse_quantity("1 ns", "s")
-_LEAST = (1e-5, _LEAST_TIME, _LEAST_TIME)  # efficiency, start and hop
-_MOST = (1.0, 1.0, 1.0)
-_SLOW: Ratio = 1e-3  # efficiency at which nothing but the link counts
+_SEPARATELY_FITTED = (
+    "double-binary-tree",
+    "nvls-tree",
+    "in-network",
+    "pat",
+)  # others use the ring's
+_TARGET_ERROR: Ratio = 0.02  # above it, another protocol is tried
+_MAX_PROTOCOLS = 3
+_MAX_EVALUATIONS = 25
+_PRIOR_WEIGHT = 0.01  # pulls underdetermined values to the initial guess
+_LOSS_SCALE = 0.1  # larger residuals count linearly
+_NIC_RATE_MARGIN: Ratio = 1.02  # over its nominal rate, before another NIC is needed
+_IDLE_NIC_THRESHOLD: Ratio = 0.8  # of predicted / measured time
+_MIN_LATENCY = parse_quantity("1 ns", "s")
+_LOWER_BOUNDS = (1e-5, _MIN_LATENCY, _MIN_LATENCY)  # efficiency, start and hop
+_UPPER_BOUNDS = (1.0, 1.0, 1.0)
+_PROBE_EFFICIENCY: Ratio = 1e-3  # so low that only the link's bandwidth matters
 
 
-class Sample(NamedTuple):
-    """A row of a log as a plan, and its measured time [s]."""
+class CollectiveSample(NamedTuple):
+    """A log row as a plan, with its measured time [s]."""
 
     plan: CollectivePlan
     time: Seconds
 
 
-def errors(samples: Sequence[Sample], profile: Profile) -> Numbers:
-    """Predicted ÷ measured time, minus one [1]."""
+def relative_errors(samples: Sequence[CollectiveSample], profile: Profile) -> FloatArray:
+    """Return predicted / measured - 1 for each sample."""
     return np.array([predict_collective(plan, profile).time_s / time - 1 for plan, time in samples])
 
 
-def link_of(plan: CollectivePlan) -> Link:
-    """Link that bounds a collective: between nodes, or inside its only node."""
+def bottleneck_link(plan: CollectivePlan) -> Link:
+    """Return the network for a multi-node collective, else the intra-node link."""
     cluster = plan.build_cluster()
     return cluster.network if cluster.num_nodes > 1 else cluster.fabric
 
 
-def needed_share(sample: Sample, profile: Profile) -> Ratio:
-    """Share of the line rate of all its links that a sample's time needs [1]."""
-    nics = sample.plan.build_cluster().adapters_per_node
-    return _Problem(link_of(sample.plan), profile, nics).efficiency(sample)
+def required_line_rate_fraction(sample: CollectiveSample, profile: Profile) -> Ratio:
+    """Return the fraction of the total line rate that a sample's time implies."""
+    num_nics = sample.plan.build_cluster().adapters_per_node
+    return _ProtocolFitter(bottleneck_link(sample.plan), profile, num_nics).implied_efficiency(
+        sample
+    )
 
 
-def fit_link(samples: Sequence[Sample], profile: Profile) -> dict[str, LinkFit]:
-    """Fits of the link that bounds all samples, by their names in `Profile.links`."""
-    problem = _Problem(link_of(samples[0].plan), profile)
-    longest = max(samples, key=lambda sample: sample.plan.collective.size)
-    problem = problem.with_nics(longest, min(sample.time for sample in samples))
-    efficiency = problem.efficiency(longest)
-    guess = replace(problem.own[0], efficiency=min(efficiency, 1.0))
-    groups: dict[str, list[Sample]] = {}
+def fit_link(samples: Sequence[CollectiveSample], profile: Profile) -> dict[str, LinkFit]:
+    """Fit the samples' bottleneck link. The keys are those of `Profile.links`."""
+    problem = _ProtocolFitter(bottleneck_link(samples[0].plan), profile)
+    largest = max(samples, key=lambda sample: sample.plan.collective.size)
+    problem = problem.with_inferred_nics(largest, min(sample.time for sample in samples))
+    efficiency = problem.implied_efficiency(largest)
+    guess = replace(problem.current_protocols[0], efficiency=min(efficiency, 1.0))
+    samples_by_algorithm: dict[str, list[CollectiveSample]] = {}
     for sample in sorted(samples, key=lambda sample: sample.time):
-        groups.setdefault(problem.algorithm(sample), []).append(sample)
-    fitted = {name: problem.fitted(rows, guess) for name, rows in groups.items()}
-    fitted.setdefault("", fitted[problem.algorithm(longest)])
-    return problem.links(fitted)
+        samples_by_algorithm.setdefault(problem.selected_algorithm(sample), []).append(sample)
+    protocols_by_algorithm = {
+        algorithm: problem.fit_protocols(algorithm_samples, guess)
+        for algorithm, algorithm_samples in samples_by_algorithm.items()
+    }
+    protocols_by_algorithm.setdefault(
+        "", protocols_by_algorithm[problem.selected_algorithm(largest)]
+    )
+    return problem.to_link_fits(protocols_by_algorithm)
 
 
-class _Problem(NamedTuple):
-    """A link, the profile that it has so far, and the NICs that carry traffic."""
+class _ProtocolFitter(NamedTuple):
+    """A link, its current profile and the number of NICs in use."""
 
     link: Link
     profile: Profile
-    nics: Count = math.inf
+    num_nics: Count = math.inf
 
     @property
-    def own(self) -> list[LinkFit]:
-        return link_fits(self.link, self.profile)
+    def current_protocols(self) -> list[LinkFit]:
+        return get_protocol_fits(self.link, self.profile)
 
-    def with_nics(self, longest: Sample, latency: Seconds) -> _Problem:
-        """With the fewest NICs per node that carry the longest message so fast.
+    def with_inferred_nics(self, largest: CollectiveSample, latency: Seconds) -> _ProtocolFitter:
+        """Return a fitter with the fewest NICs that explain the largest message.
 
-        All are kept unless the message is clearly slower than expected, and not for its
-        latency: something else may bound it, and the NICs then have more to give.
+        All NICs are kept unless that message is clearly slower than expected and not latency-bound,
+        since the bottleneck may be elsewhere.
         """
-        cluster = longest.plan.build_cluster()
+        cluster = largest.plan.build_cluster()
         if cluster.num_nodes == 1:
             return self
-        every = self._replace(nics=cluster.adapters_per_node)
-        is_usual = errors([longest], self.profile)[0] > _SLOWER - 1
-        if is_usual or longest.time < 2 * latency:
-            return every
-        sending = longest._replace(time=longest.time - latency)
-        for nics in range(1, int(cluster.adapters_per_node)):
-            fewer = self._replace(nics=nics)
-            if fewer.efficiency(sending) <= self.link.efficiency * _SPARE:
-                return fewer
-        return every
+        all_nics = self._replace(num_nics=cluster.adapters_per_node)
+        is_as_expected = relative_errors([largest], self.profile)[0] > _IDLE_NIC_THRESHOLD - 1
+        if is_as_expected or largest.time < 2 * latency:
+            return all_nics
+        transfer_only = largest._replace(time=largest.time - latency)
+        for num_nics in range(1, int(cluster.adapters_per_node)):
+            candidate = self._replace(num_nics=num_nics)
+            if (
+                candidate.implied_efficiency(transfer_only)
+                <= self.link.efficiency * _NIC_RATE_MARGIN
+            ):
+                return candidate
+        return all_nics
 
-    def trial(self, protocols: Sequence[LinkFit]) -> Profile:
-        """The profile, with these protocols for every algorithm."""
-        others = {
+    def trial_profile(self, protocols: Sequence[LinkFit]) -> Profile:
+        """Return the profile with these protocols for every algorithm."""
+        other_links = {
             name: fit
             for name, fit in self.profile.links.items()
             if not name.startswith(f"{self.link.name}.")
         }
-        every = tuple(dict.fromkeys(name for _, name in TABLE))
-        # A single protocol would leave short messages to NCCL's own estimates.
+        all_algorithms = tuple(dict.fromkeys(name for _, name in COLLECTIVE_ALGORITHMS))
+        # Repeat the first protocol: with only one, small messages use NCCL's defaults.
         fits = [
-            replace(fit, algorithms=every, nics=self.nics) for fit in (protocols[0], *protocols)
+            replace(fit, algorithms=all_algorithms, nics=self.num_nics)
+            for fit in (protocols[0], *protocols)
         ]
-        names = [self.link.name, *(f"{self.link.name}.{n}" for n in range(len(protocols)))]
-        return replace(self.profile, links=others | dict(zip(names, fits, strict=True)))
+        names = [self.link.name, *(f"{self.link.name}.{index}" for index in range(len(protocols)))]
+        return replace(self.profile, links=other_links | dict(zip(names, fits, strict=True)))
 
-    def algorithm(self, sample: Sample) -> str:
-        """Algorithm that the library takes; empty for those fitted as rings."""
-        (part,) = predict_collective(sample.plan, self.trial(self.own[:1])).parts
-        return part.algorithm if part.algorithm in _OWN else ""
+    def selected_algorithm(self, sample: CollectiveSample) -> str:
+        """Return the algorithm that NCCL selects, or "" if it is fitted as a ring."""
+        (phase,) = predict_collective(
+            sample.plan, self.trial_profile(self.current_protocols[:1])
+        ).parts
+        return phase.algorithm if phase.algorithm in _SEPARATELY_FITTED else ""
 
-    def efficiency(self, sample: Sample) -> Ratio:
-        """Share of the bandwidth that a sample needs if it has no latency [1]."""
-        slow = _protocol(self.own[0], (_SLOW, 0.0, 0.0))
-        return _SLOW * (1 + float(errors([sample], self.trial([slow]))[0]))
+    def implied_efficiency(self, sample: CollectiveSample) -> Ratio:
+        """Return the bandwidth efficiency that a sample implies at zero latency."""
+        slow_protocol = _make_protocol(self.current_protocols[0], (_PROBE_EFFICIENCY, 0.0, 0.0))
+        return _PROBE_EFFICIENCY * (
+            1 + float(relative_errors([sample], self.trial_profile([slow_protocol]))[0])
+        )
 
-    def fitted(self, samples: Sequence[Sample], guess: LinkFit) -> list[LinkFit]:
-        """Protocols for the samples of one algorithm, which ascend in time."""
+    def fit_protocols(self, samples: Sequence[CollectiveSample], guess: LinkFit) -> list[LinkFit]:
+        """Fit the protocols of one algorithm to samples sorted by time."""
         best: list[LinkFit] = []
-        missed = math.inf
-        most = max(1, min(_MOST_PROTOCOLS, len(samples) // 2))
-        for number in range(1, most + 1):
-            parts = np.array_split(np.arange(len(samples)), number)
-            first = [self._guess(samples[p[0]], samples[p[-1]], guess) for p in parts]
+        best_error = math.inf
+        max_protocols = max(1, min(_MAX_PROTOCOLS, len(samples) // 2))
+        for num_protocols in range(1, max_protocols + 1):
+            segments = np.array_split(np.arange(len(samples)), num_protocols)
+            initial = [
+                self._initial_protocol(samples[segment[0]], samples[segment[-1]], guess)
+                for segment in segments
+            ]
             if len(samples) == 1 or samples[-1].time < 2 * samples[0].time:
-                first = [replace(fit, efficiency=guess.efficiency) for fit in first]
-            protocols = self._solved(samples, first)
-            off = errors(samples, self.trial(protocols))
-            if np.linalg.norm(off) < missed - _NEAR:
-                best, missed = protocols, float(np.linalg.norm(off))
-            if np.abs(off).max() < _NEAR:
+                initial = [replace(fit, efficiency=guess.efficiency) for fit in initial]
+            protocols = self._solve(samples, initial)
+            sample_errors = relative_errors(samples, self.trial_profile(protocols))
+            if np.linalg.norm(sample_errors) < best_error - _TARGET_ERROR:
+                best, best_error = protocols, float(np.linalg.norm(sample_errors))
+            if np.abs(sample_errors).max() < _TARGET_ERROR:
                 break
         return sorted(best, key=lambda fit: -fit.efficiency)
 
-    def _guess(self, short: Sample, long: Sample, guess: LinkFit) -> LinkFit:
-        """A protocol near the line through two samples."""
-        sent = [self.efficiency(each) * each.time for each in (short, long)]
+    def _initial_protocol(
+        self, small: CollectiveSample, large: CollectiveSample, guess: LinkFit
+    ) -> LinkFit:
+        """Return a protocol close to the line through two samples."""
+        ideal_times = [self.implied_efficiency(sample) * sample.time for sample in (small, large)]
         efficiency = guess.efficiency
-        if long.time > short.time and sent[1] > sent[0]:
-            efficiency = min((sent[1] - sent[0]) / (long.time - short.time), 1.0)
-        latency = max(short.time - sent[0] / efficiency, short.time / 20)
-        (part,) = predict_collective(short.plan, self.trial([guess])).parts
-        scale = latency / (guess.start + part.steps * guess.hop)
-        return _protocol(guess, (efficiency, scale * guess.start, scale * guess.hop))
+        if large.time > small.time and ideal_times[1] > ideal_times[0]:
+            efficiency = min((ideal_times[1] - ideal_times[0]) / (large.time - small.time), 1.0)
+        latency = max(small.time - ideal_times[0] / efficiency, small.time / 20)
+        (phase,) = predict_collective(small.plan, self.trial_profile([guess])).parts
+        scale = latency / (guess.start + phase.steps * guess.hop)
+        return _make_protocol(guess, (efficiency, scale * guess.start, scale * guess.hop))
 
-    def _solved(self, samples: Sequence[Sample], first: Sequence[LinkFit]) -> list[LinkFit]:
-        """Protocols with the least squares of log(predicted ÷ measured)."""
-        low, high = (np.log(np.tile(each, len(first))) for each in (_LEAST, _MOST))
-        values = np.ravel([(fit.efficiency, fit.start, fit.hop) for fit in first])
+    def _solve(
+        self, samples: Sequence[CollectiveSample], initial: Sequence[LinkFit]
+    ) -> list[LinkFit]:
+        """Fit protocols by least squares on log(predicted / measured)."""
+        low, high = (
+            np.log(np.tile(bounds, len(initial))) for bounds in (_LOWER_BOUNDS, _UPPER_BOUNDS)
+        )
+        values = np.ravel([(fit.efficiency, fit.start, fit.hop) for fit in initial])
         guess = np.log(np.clip(values, np.exp(low), np.exp(high))).clip(low, high)
 
-        def protocols(logs: Numbers) -> list[LinkFit]:
-            rows = np.exp(logs).reshape(-1, len(_LEAST)).tolist()
-            return [_protocol(first[0], row) for row in rows]
+        def to_protocols(log_values: FloatArray) -> list[LinkFit]:
+            rows = np.exp(log_values).reshape(-1, len(_LOWER_BOUNDS)).tolist()
+            return [_make_protocol(initial[0], row) for row in rows]
 
-        def residuals(logs: Numbers) -> Numbers:
-            off = np.log1p(errors(samples, self.trial(protocols(logs))))
-            return np.append(off, _PULL * (logs - guess))
+        def residuals(log_values: FloatArray) -> FloatArray:
+            log_errors = np.log1p(
+                relative_errors(samples, self.trial_profile(to_protocols(log_values)))
+            )
+            return np.append(log_errors, _PRIOR_WEIGHT * (log_values - guess))
 
         solution = least_squares(
             residuals,
@@ -186,44 +217,59 @@ class _Problem(NamedTuple):
             loss="soft_l1",
             f_scale=_LOSS_SCALE,
             ftol=1e-3,
-            max_nfev=_MOST_TRIALS,
+            max_nfev=_MAX_EVALUATIONS,
         )
-        return protocols(solution.x)
+        return to_protocols(solution.x)
 
-    def links(self, fitted: Mapping[str, Sequence[LinkFit]]) -> dict[str, LinkFit]:
-        """Protocols by name. They replace all that the profile had for the link.
+    def to_link_fits(
+        self, protocols_by_algorithm: Mapping[str, Sequence[LinkFit]]
+    ) -> dict[str, LinkFit]:
+        """Name the fitted protocols, which replace all of the link's existing ones.
 
-        Args:
-            fitted: by algorithm; under the empty name those of all other algorithms.
+        The key "" of `protocols_by_algorithm` stands for all other algorithms.
         """
-        first, *further = self.own
-        names: dict[str, list[str]] = {name: [] for name in fitted}
-        found: dict[str, LinkFit] = {}
-        for fit in further:
-            served = [name for name in fit.algorithms if name in fitted]
-            if served or not set(fit.algorithms) & set(_OWN):
-                names[served[0] if served else ""].append(fit.protocol)
-            else:  # an algorithm that no row ran loses what the others have lost
-                usual = max(each.efficiency for each in self.own if each is not fit)
-                loss = min(fitted[""][0].efficiency / usual, 1.0)
-                found[fit.protocol] = replace(fit, efficiency=loss * fit.efficiency)
-        taken = {*fitted, *(name for fit in found.values() for name in fit.algorithms)}
-        rest = tuple(dict.fromkeys(name for _, name in TABLE if name not in taken))
-        for name, protocols in fitted.items():
-            algorithms = (name,) if name else rest
+        primary, *secondary = self.current_protocols
+        labels_by_algorithm: dict[str, list[str]] = {name: [] for name in protocols_by_algorithm}
+        fit_by_label: dict[str, LinkFit] = {}
+        for fit in secondary:
+            fitted_algorithms = [name for name in fit.algorithms if name in protocols_by_algorithm]
+            if fitted_algorithms or not set(fit.algorithms) & set(_SEPARATELY_FITTED):
+                labels_by_algorithm[fitted_algorithms[0] if fitted_algorithms else ""].append(
+                    fit.protocol
+                )
+            else:  # scale an unmeasured algorithm like the measured ones
+                prior_efficiency = max(
+                    protocol.efficiency
+                    for protocol in self.current_protocols
+                    if protocol is not fit
+                )
+                slowdown = min(protocols_by_algorithm[""][0].efficiency / prior_efficiency, 1.0)
+                fit_by_label[fit.protocol] = replace(fit, efficiency=slowdown * fit.efficiency)
+        assigned = {
+            *protocols_by_algorithm,
+            *(name for fit in fit_by_label.values() for name in fit.algorithms),
+        }
+        remaining_algorithms = tuple(
+            dict.fromkeys(name for _, name in COLLECTIVE_ALGORITHMS if name not in assigned)
+        )
+        for name, protocols in protocols_by_algorithm.items():
+            algorithms = (name,) if name else remaining_algorithms
             fits = [replace(fit, algorithms=algorithms) for fit in protocols]
             if not name:
-                found[""] = replace(fits[0], protocol=first.protocol, nics=self.nics)
+                fit_by_label[""] = replace(fits[0], protocol=primary.protocol, nics=self.num_nics)
                 fits = fits[1:] or fits
-            new = (f"{name or 'ring'}-{number}" for number in count(2))
-            labels = [*names[name], *islice(new, max(len(fits) - len(names[name]), 0))]
-            for place, label in enumerate(labels):
-                found[label] = replace(fits[min(place, len(fits) - 1)], protocol=label)
-        link = self.link.name
-        return {f"{link}.{key}".rstrip("."): found[key] for key in sorted(found)}
+            new_labels = (f"{name or 'ring'}-{suffix}" for suffix in count(2))
+            labels = [
+                *labels_by_algorithm[name],
+                *islice(new_labels, max(len(fits) - len(labels_by_algorithm[name]), 0)),
+            ]
+            for index, label in enumerate(labels):
+                fit_by_label[label] = replace(fits[min(index, len(fits) - 1)], protocol=label)
+        link_name = self.link.name
+        return {f"{link_name}.{key}".rstrip("."): fit_by_label[key] for key in sorted(fit_by_label)}
 
 
-def _protocol(like: LinkFit, values: Sequence[float]) -> LinkFit:
-    """A protocol of an efficiency, a start and a hop; sends keep their latency."""
+def _make_protocol(template: LinkFit, values: Sequence[float]) -> LinkFit:
+    """Build a protocol from (efficiency, start, hop) and `template`'s send latency."""
     efficiency, start, hop = values
-    return LinkFit(efficiency=efficiency, start=start, hop=hop, transfer=like.transfer)
+    return LinkFit(efficiency=efficiency, start=start, hop=hop, transfer=template.transfer)

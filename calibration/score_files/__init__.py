@@ -1,1 +1,1 @@
-"""Measurements of others, read: rows, each beside the plan that it was made with."""
+"""Parse score files: published measurements together with their plans."""

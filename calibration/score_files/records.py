@@ -1,4 +1,4 @@
-"""Published measurements as records, each beside the plan that it was made with."""
+"""The records of a score file: measurements, baselines and their base plan."""
 
 from __future__ import annotations
 
@@ -35,21 +35,21 @@ CONSTANT_MFU = "constant-mfu"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Row:
+class ScoreRow:
     """One published measurement.
 
     Fields:
-        id: unique in its file.
-        place: file:line:column where it stands.
-        overrides: dotted plan keys and their values.
-        measured: positive numbers in SI units, by quantity.
-        is_fit: whether constants were fitted on it.
-        relative_to: id of the row that a speedup refers to; empty if none.
-        is_oom: whether the run ran out of memory, so that nothing was measured.
+        id: Unique within its file.
+        location: file:line:column.
+        overrides: Values by dotted plan key.
+        measured: Positive values in SI units, by quantity.
+        is_fit: Whether constants were fitted to this row.
+        relative_to: The ID of the baseline row of a speedup, or empty.
+        is_oom: Whether the run ran out of memory, so that nothing was measured.
     """
 
     id: str
-    place: str
+    location: str
     overrides: Mapping[str, Any]
     measured: Mapping[str, float]
     is_fit: bool
@@ -59,20 +59,18 @@ class Row:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Baseline:
-    """What another predictor reaches on such rows.
+    """The accuracy of another predictor on these measurements.
 
     Fields:
-        name: the predictor.
-        mape: its mean absolute error, published or measured elsewhere; None if it is
-            computed here [1].
-        rows: on how many rows; None if not said [1].
-        source: where the number stands.
+        mape: Its reported mean absolute error, or None if it is computed here.
+        num_rows: The number of rows behind `mape`, if stated.
+        source: Where `mape` was reported.
         compute: `constant-mfu`, or empty.
     """
 
     name: str
     mape: float | None = None
-    rows: int | None = None
+    num_rows: int | None = None
     source: str = ""
     compute: str = ""
 
@@ -82,28 +80,22 @@ class ScoreFile:
     """A file of published measurements.
 
     Fields:
-        path: as it was named.
-        title: for the report.
-        plan: tables that all rows share.
-        rows: measurements in the order of the file.
-        quantity: main quantity of rows that have it; empty if not said.
-        baselines: predictors to compare with.
-        notes: worst rows and why, by row id.
-        text: of the file.
-        organisation: that measured the rows; cross-validation leaves out all of its
-            files together.
-        url: where the source is.
-        seen: what was chosen with its rows in sight, even those outside the fit: the
-            `form` of the model, `settings` of their plans, or `nothing`.
-        chosen: what that was, and what the fitted rows were used for.
-        composed: why its times were put together from parts, not measured as wholes;
-            empty if they were measured. Such a file counts in no mean of files.
+        plan: The base plan's tables, shared by all rows.
+        quantity: The main quantity, if stated.
+        notes: Explanations of the worst rows, by row ID.
+        text: The file's TOML source.
+        organisation: Who measured. Cross-validation holds out all its files together.
+        seen: What was tuned with these rows visible, including held-out ones: the model's `form`,
+            the plans' `settings`, or `nothing`.
+        chosen: Describes that tuning, and what the fitted rows determined.
+        composed: If nonempty, why the times are sums of separately measured parts. Such a file is
+            excluded from all averages.
     """
 
     path: str
     title: str
     plan: Mapping[str, Any]
-    rows: tuple[Row, ...]
+    rows: tuple[ScoreRow, ...]
     quantity: str
     baselines: tuple[Baseline, ...]
     notes: Mapping[str, str]

@@ -6,84 +6,90 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from rehearsal.calibration.score_files.reading import Reading
-from rehearsal.calibration.score_files.records import QUANTITIES, Row
-from rehearsal.calibration.score_files.values import positive
-from rehearsal.simulator.planning.tables.value_types import shown
-from rehearsal.simulator.planning.text.hints import choices, nearest
+from rehearsal.calibration.score_files.context import ParseContext
+from rehearsal.calibration.score_files.records import QUANTITIES, ScoreRow
+from rehearsal.calibration.score_files.values import parse_positive
+from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.text.positions import KeyPath
+from rehearsal.simulator.planning.text.suggestions import closest_name, format_choices
 
-_KEYS = ("id", "set", "measured", "fit", "relative_to")
-_HEADING = re.compile(r"^[ \t]*\[\[[ \t]*row[ \t]*\]\]", re.MULTILINE)
+_ROW_ENTRY_KEYS = ("id", "set", "measured", "fit", "relative_to")
+_ROW_HEADER = re.compile(r"^[ \t]*\[\[[ \t]*row[ \t]*\]\]", re.MULTILINE)
 
 
-def entry_rows(reading: Reading) -> list[Row]:
-    """The [[row]] entries of a file, in order."""
-    given = reading.mapping["row"]
-    if not isinstance(given, list) or not all(isinstance(r, dict) for r in given):
-        reading.fault(("row",), "must be an array of tables", "start each row with [[row]]")
+def parse_row_entries(context: ParseContext) -> list[ScoreRow]:
+    """Parse a file's [[row]] entries, in order."""
+    entries = context.mapping["row"]
+    if not isinstance(entries, list) or not all(isinstance(entry, dict) for entry in entries):
+        context.add_issue(("row",), "must be an array of tables", "start each row with [[row]]")
         return []
-    text = reading.faults.text
-    lines = [text.count("\n", 0, heading.start()) + 1 for heading in _HEADING.finditer(text)]
-    if len(lines) != len(given):  # written another way, such as row = [{...}]
-        lines = [1] * len(given)
+    text = context.collector.text
+    line_numbers = [
+        text.count("\n", 0, header.start()) + 1 for header in _ROW_HEADER.finditer(text)
+    ]
+    if len(line_numbers) != len(entries):  # inline syntax, such as row = [{...}]
+        line_numbers = [1] * len(entries)
     return [
-        _row(reading, index, row, f"{reading.source}:{line}:1")
-        for index, (row, line) in enumerate(zip(given, lines, strict=True))
+        _parse_row_entry(context, index, entry, f"{context.source}:{line_number}:1")
+        for index, (entry, line_number) in enumerate(zip(entries, line_numbers, strict=True))
     ]
 
 
-def _row(reading: Reading, index: int, row: dict[str, Any], place: str) -> Row:
+def _parse_row_entry(
+    context: ParseContext, index: int, entry: dict[str, Any], location: str
+) -> ScoreRow:
     path = ("row", index)
-    for key, value in row.items():
-        if key in _KEYS or (isinstance(value, str) and not nearest(key, _KEYS)):
-            continue  # text beside the known keys is a remark
-        remedy = f"{choices(key, _KEYS)}; other keys must be text remarks"
-        reading.fault((*path, key), f"unknown key {shown(key)}", remedy)
-    overrides = dict(_flattened(reading.table((*path, "set"))))
+    for key, value in entry.items():
+        if key in _ROW_ENTRY_KEYS or (
+            isinstance(value, str) and not closest_name(key, _ROW_ENTRY_KEYS)
+        ):
+            continue  # other keys with text values are remarks
+        hint = f"{format_choices(key, _ROW_ENTRY_KEYS)}; other keys must be text remarks"
+        context.add_issue((*path, key), f"unknown key {format_value(key)}", hint)
+    overrides = dict(_flatten_keys(context.get_table((*path, "set"))))
     for key in overrides:
-        reading.check_plan_key(key, (*path, "set", key))
+        context.check_plan_key(key, (*path, "set", key))
     # Any other text under `outcome` is a remark, as it was before the key existed.
-    is_oom = str(row.get("outcome")).lower() == "oom"
-    if "measured" not in row and not is_oom:
-        remedy = 'add measured = { step_time_s = ... }, or outcome = "oom"'
-        reading.fault((*path, "measured"), "is missing", remedy)
-    measured = reading.table((*path, "measured"))
-    reference = row.get("relative_to", measured.get("relative_to"))
-    is_fit = row.get("fit", False)
+    is_oom = str(entry.get("outcome")).lower() == "oom"
+    if "measured" not in entry and not is_oom:
+        hint = 'add measured = { step_time_s = ... }, or outcome = "oom"'
+        context.add_issue((*path, "measured"), "is missing", hint)
+    measured = context.get_table((*path, "measured"))
+    baseline_id = entry.get("relative_to", measured.get("relative_to"))
+    is_fit = entry.get("fit", False)
     if not isinstance(is_fit, bool):
-        problem = f"must be true or false, got {shown(is_fit)}"
-        reading.fault((*path, "fit"), problem)
-    return Row(
-        id=str(row.get("id", f"row {index + 1}")),
-        place=place,
+        message = f"must be true or false, got {format_value(is_fit)}"
+        context.add_issue((*path, "fit"), message)
+    return ScoreRow(
+        id=str(entry.get("id", f"row {index + 1}")),
+        location=location,
         overrides=overrides,
         measured={
-            name: _measured(reading, name, value, (*path, "measured", name))
+            name: _parse_measured_value(context, name, value, (*path, "measured", name))
             for name, value in measured.items()
             if name != "relative_to"
         },
         is_fit=is_fit is True,
-        relative_to=str(reference or reading.mapping.get("relative_to", "")),
+        relative_to=str(baseline_id or context.mapping.get("relative_to", "")),
         is_oom=is_oom,
     )
 
 
-def _measured(reading: Reading, name: str, value: object, path: KeyPath) -> float:
-    """A measured number in SI units; 1 with a fault if it is none."""
-    if not reading.is_quantity(name, path):
+def _parse_measured_value(context: ParseContext, name: str, value: object, path: KeyPath) -> float:
+    """Parse a measurement in SI units, or record an issue and return 1."""
+    if not context.check_quantity(name, path):
         return 1.0
     try:
-        return positive(value, QUANTITIES.get(name, "s"))
+        return parse_positive(value, QUANTITIES.get(name, "s"))
     except ValueError as error:
-        reading.fault(path, str(error))
+        context.add_issue(path, str(error))
         return 1.0
 
 
-def _flattened(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    """Dotted keys and values: `parallelism.tensor` and "parallelism.tensor"."""
+def _flatten_keys(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield (dotted key, value) pairs from nested or already dotted tables."""
     for key, value in table.items():
         if isinstance(value, Mapping):
-            yield from _flattened(value, f"{prefix}{key}.")
+            yield from _flatten_keys(value, f"{prefix}{key}.")
         else:
             yield f"{prefix}{key}", value

@@ -1,29 +1,29 @@
-"""Numbers in score files: written plainly or with a unit, and what counts as one."""
+"""Parse the numbers of score files, with or without a unit."""
 
 from __future__ import annotations
 
 import math
 import re
 
-from rehearsal.simulator.planning.tables.value_types import shown
+from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.topologies.units import UnitError, parse_quantity
 
 _NUMBER = re.compile(r"[\d._]+(?:[eE][-+]?\d+)?")
 
 
-def positive(value: object, unit: str) -> float:
-    """A number above zero in SI units, written as one or with its unit.
+def parse_positive(value: object, unit: str) -> float:
+    """Parse a positive number, with or without a unit, in SI units.
 
     Raises:
-        ValueError: it is none; the message says what is wrong.
+        ValueError: The value is not a positive number.
 
-    >>> positive(2, "s"), positive("2 ms", "s"), positive("2", "s")
+    >>> parse_positive(2, "s"), parse_positive("2 ms", "s"), parse_positive("2", "s")
     (2.0, 0.002, 2.0)
     """
-    number = _plain_number(value)
+    number = _parse_unitless(value)
     if number is None:
         if not isinstance(value, str):
-            raise ValueError(f"must be a number, got {shown(value)}")
+            raise ValueError(f"must be a number, got {format_value(value)}")
         if not value.strip():
             raise ValueError("is empty")
         try:
@@ -31,48 +31,48 @@ def positive(value: object, unit: str) -> float:
         except UnitError as error:
             raise ValueError(str(error)) from None
     if not math.isfinite(number) or number <= 0:
-        raise ValueError(f"must be positive, got {shown(value)}")
+        raise ValueError(f"must be positive, got {format_value(value)}")
     return number
 
 
-def scaled(cell: str, unit: str, scale: float) -> float:
-    """A measured cell in SI units; `scale` converts the cells that have no unit.
+def parse_scaled(cell: str, unit: str, scale: float) -> float:
+    """Parse a measured cell in SI units. `scale` applies to cells without a unit.
 
     Raises:
-        ValueError: it is no positive number, or its unit contradicts the scale.
+        ValueError: The cell is not positive, or its unit contradicts `scale`.
 
-    >>> scaled("9", "s", 0.5), scaled("9 ms", "s", 0.001)
+    >>> parse_scaled("9", "s", 0.5), parse_scaled("9 ms", "s", 0.001)
     (4.5, 0.009)
     """
-    number = positive(cell, unit)
-    if scale == 1 or _plain_number(cell) is not None:
+    number = parse_positive(cell, unit)
+    if scale == 1 or _parse_unitless(cell) is not None:
         return scale * number
     one_unit = _NUMBER.sub("1", cell, count=1)
-    if not math.isclose(positive(one_unit, unit), scale):
-        problem = f"{shown(cell)} has a unit, but its column also has scale = {scale:g}"
-        raise ValueError(f"{problem}; remove the unit or the scale")
+    if not math.isclose(parse_positive(one_unit, unit), scale):
+        message = f"{format_value(cell)} has a unit, but its column also has scale = {scale:g}"
+        raise ValueError(f"{message}; remove the unit or the scale")
     return number
 
 
-def _plain_number(value: object) -> float | None:
+def _parse_unitless(value: object) -> float | None:
     if isinstance(value, str):
         try:
             return float(value)
         except ValueError:
             return None
-    return float(value) if is_number(value) else None  # type: ignore[arg-type]  # just asked
+    return float(value) if is_number(value) else None  # type: ignore[arg-type]  # checked by is_number
 
 
 def is_number(value: object) -> bool:
-    """Whether a value is a number; `true` is none."""
+    """Return whether a value is an int or a float, but not a bool."""
     return isinstance(value, int | float) and not isinstance(value, bool)
 
 
-def is_whole(value: object) -> bool:
-    """Whether a value is a whole number; `true` is none."""
+def is_integer(value: object) -> bool:
+    """Return whether a value is an int, but not a bool."""
     return isinstance(value, int) and not isinstance(value, bool)
 
 
-def is_near_whole(value: float) -> bool:
-    """Whether a value is whole but for rounding, as 3 x (1 / 3) is."""
+def is_nearly_integer(value: float) -> bool:
+    """Return whether a value is an integer up to floating-point error."""
     return math.isclose(value, round(value), rel_tol=1e-9)

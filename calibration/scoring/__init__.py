@@ -1,1 +1,1 @@
-"""How far off predictions are, row by row and file by file."""
+"""Score predictions against measurements, per row and per file."""

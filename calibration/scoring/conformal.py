@@ -1,8 +1,8 @@
-"""Intervals from the errors of others: conformal prediction by sources.
+"""Conformal prediction intervals from errors that are grouped by source.
 
-Rows of one source err alike, so each source counts as much as any other, however many
-rows it has: its distribution of errors is one of those that are averaged (CDF pooling,
-Dunn, Wasserman and Ramdas, arXiv:1809.07441). That needs no law of errors.
+Rows of one source have correlated errors, so every source has the same weight regardless of its row
+count: the sources' error distributions are averaged (CDF pooling; Dunn, Wasserman and Ramdas,
+arXiv:1809.07441). No distribution is assumed.
 """
 
 from __future__ import annotations
@@ -14,94 +14,118 @@ from numpy.typing import NDArray
 
 from rehearsal.topologies.units import Ratio
 
-Numbers = NDArray[np.float64]
+FloatArray = NDArray[np.float64]
 
-Sources = Mapping[str, Sequence[float]]
+ErrorsBySource = Mapping[str, Sequence[float]]
 """Errors by source."""
 
-_ENOUGH = 12  # sources, for an interval of their own
+_MIN_SOURCES = 12  # with fewer, a class borrows from the pool
 
-LEVEL: Ratio = 0.9
+COVERAGE_LEVEL: Ratio = 0.9
 """Share of new rows that an interval is to hold."""
 
 
-def interval(
-    sources: Iterable[Sequence[float] | Numbers], level: Ratio = LEVEL
+def central_interval(
+    error_groups: Iterable[Sequence[float] | FloatArray], level: Ratio = COVERAGE_LEVEL
 ) -> tuple[float, float]:
-    """Both ends of the interval for a row of a new source.
+    """Return the equal-tailed interval for a row of a new source.
 
-    As many rows are left out above it as below. The quantiles are those of split
-    conformal prediction, (1 + level) / 2 · (1 + 1 / n), where n is the effective number
-    of rows, (Σ w)² / Σ w². That takes rows of a source as independent: where sources
-    differ twice as much as their rows do, a dozen of them give 87 % instead of 90 %.
+    The quantile is that of split conformal prediction, (1 + level) / 2 · (1 + 1 / n), where n = (Σ
+    w)² / Σ w² is the effective number of rows. This treats a source's rows as independent. If
+    sources vary twice as much as their rows, twelve sources give 87 % coverage instead of 90 %.
 
     Args:
-        sources: errors of each, at least one.
-        level: share of new rows that it is to hold [1].
+        error_groups: The errors of each source; at least one source.
+        level: The target coverage.
     """
-    groups = [np.asarray(errors, dtype=float) for errors in sources]
+    groups = [np.asarray(errors, dtype=float) for errors in error_groups]
     errors = np.concatenate(groups)
-    weights = np.concatenate([np.full(len(g), 1 / len(g)) for g in groups])
+    weights = np.concatenate([np.full(len(group), 1 / len(group)) for group in groups])
     weights /= weights.sum()
-    part = min(1.0, (1 + level) / 2 * (1 + float((weights**2).sum())))
-    return -_quantile(-errors, weights, part), _quantile(errors, weights, part)
+    quantile = min(1.0, (1 + level) / 2 * (1 + float((weights**2).sum())))
+    return -_weighted_quantile(-errors, weights, quantile), _weighted_quantile(
+        errors, weights, quantile
+    )
 
 
-def _quantile(values: Numbers, weights: Numbers, part: Ratio) -> float:
-    """Least value that, with all below, has at least `part` of the weights."""
+def _weighted_quantile(values: FloatArray, weights: FloatArray, quantile: Ratio) -> float:
+    """Return the smallest value whose cumulative weight reaches `quantile`."""
     order = np.argsort(values)
-    reached = np.cumsum(weights[order])
-    place = int(np.searchsorted(reached, part - 1e-9))  # sums of weights are rounded
-    return float(values[order][min(place, len(values) - 1)])
+    cumulative = np.cumsum(weights[order])
+    index = int(np.searchsorted(cumulative, quantile - 1e-9))  # allow for rounding
+    return float(values[order][min(index, len(values) - 1)])
 
 
-def left_out(sources: Mapping[str, Sequence[float]], name: str) -> list[Sequence[float]]:
-    """Errors of all sources but one; of all if it is none of them, or the only one."""
-    return [errors for each, errors in sources.items() if each != name] or [*sources.values()]
+def exclude_source(
+    errors_by_source: Mapping[str, Sequence[float]], held_out: str
+) -> list[Sequence[float]]:
+    """Return the errors of all other sources, or of all if there is no other."""
+    return [errors for source, errors in errors_by_source.items() if source != held_out] or [
+        *errors_by_source.values()
+    ]
 
 
-def shortest(sources: Sources, pool: Sources) -> tuple[float, float]:
-    """The shortest interval with `LEVEL` of the weight, for skewed errors.
+def shortest_interval(
+    errors_by_source: ErrorsBySource, pool: ErrorsBySource
+) -> tuple[float, float]:
+    """Return the shortest interval with `COVERAGE_LEVEL` of the weight.
 
     Args:
-        sources: errors of a class, each source with the same weight.
-        pool: errors of a wider class. They make up the weight of a dozen sources, so
-            that a class with few sources does not get too narrow an interval.
+        errors_by_source: The possibly skewed errors of one class of predictions.
+        pool: The errors of a wider class. They fill the total weight up to twelve sources, so that
+            a small class does not get too narrow an interval.
     """
-    missing = max(_ENOUGH - len(sources), 0) / len(pool)
-    groups = [(1.0, each) for each in sources.values()]
-    groups += [(missing, each) for each in pool.values() if missing]
-    errors = np.concatenate([each for _, each in groups])
-    weights = np.concatenate([np.full(len(e), w / len(e)) for w, e in groups])
+    pool_weight = max(_MIN_SOURCES - len(errors_by_source), 0) / len(pool)
+    groups = [(1.0, source_errors) for source_errors in errors_by_source.values()]
+    groups += [(pool_weight, source_errors) for source_errors in pool.values() if pool_weight]
+    errors = np.concatenate([source_errors for _, source_errors in groups])
+    weights = np.concatenate(
+        [
+            np.full(len(source_errors), weight / len(source_errors))
+            for weight, source_errors in groups
+        ]
+    )
     order = np.argsort(errors, kind="stable")
     errors, weights = errors[order], weights[order] / weights.sum()
-    reached = np.cumsum(weights)
+    cumulative = np.cumsum(weights)
     # Half the conformal correction for n sources, as a source's rows differ too.
-    part = LEVEL * (1 + 0.5 / max(len(sources), _ENOUGH))
-    last = np.searchsorted(reached, reached - weights + part - 1e-9)
-    (first,) = np.nonzero(last < len(errors))
-    best = first[np.argmin(errors[last[first]] - errors[first])]
-    return float(errors[best]), float(errors[last[best]])
+    target_weight = COVERAGE_LEVEL * (1 + 0.5 / max(len(errors_by_source), _MIN_SOURCES))
+    upper_indices = np.searchsorted(cumulative, cumulative - weights + target_weight - 1e-9)
+    (lower_indices,) = np.nonzero(upper_indices < len(errors))
+    best = lower_indices[np.argmin(errors[upper_indices[lower_indices]] - errors[lower_indices])]
+    return float(errors[best]), float(errors[upper_indices[best]])
 
 
-def ends(sources: Sources, pool: Sources) -> tuple[float, float]:
-    """The interval of a class: `shortest` if it has a pool, else the central one."""
-    return shortest(sources, pool) if pool else interval(sources.values())
-
-
-def without(sources: Sources, name: str, pool: Sources) -> tuple[float, float]:
-    """The same from all sources but one."""
-    others, rest = (
-        {source: errors for source, errors in each.items() if source != name}
-        for each in (sources, pool)
+def class_interval(errors_by_source: ErrorsBySource, pool: ErrorsBySource) -> tuple[float, float]:
+    """Return the shortest interval if there is a pool, else the central one."""
+    return (
+        shortest_interval(errors_by_source, pool)
+        if pool
+        else central_interval(errors_by_source.values())
     )
-    return shortest(others, rest) if rest else interval(left_out(sources, name))
 
 
-def coverage(sources: Sources, pool: Sources | None = None) -> Ratio:
-    """Share of a source's rows in the interval of the others, averaged over sources."""
-    shares = []
-    for name, errors in sources.items():
-        low, high = without(sources, name, pool or {})
-        shares.append(sum(low <= error <= high for error in errors) / len(errors))
-    return sum(shares) / len(shares)
+def held_out_interval(
+    errors_by_source: ErrorsBySource, held_out: str, pool: ErrorsBySource
+) -> tuple[float, float]:
+    """Return `class_interval` computed without one source."""
+    other_sources, other_pool = (
+        {source: errors for source, errors in group.items() if source != held_out}
+        for group in (errors_by_source, pool)
+    )
+    return (
+        shortest_interval(other_sources, other_pool)
+        if other_pool
+        else central_interval(exclude_source(errors_by_source, held_out))
+    )
+
+
+def held_out_coverage(
+    errors_by_source: ErrorsBySource, pool: ErrorsBySource | None = None
+) -> Ratio:
+    """Return the mean coverage of each source by the interval of the others."""
+    coverages = []
+    for source, errors in errors_by_source.items():
+        low, high = held_out_interval(errors_by_source, source, pool or {})
+        coverages.append(sum(low <= error <= high for error in errors) / len(errors))
+    return sum(coverages) / len(coverages)

@@ -1,4 +1,4 @@
-"""How many measured rows lie in the intervals that their predictions come with."""
+"""Count the measured rows that fall inside their prediction intervals."""
 
 from __future__ import annotations
 
@@ -9,71 +9,78 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from rehearsal.calibration.score_files.records import ScoreFile
-from rehearsal.calibration.scoring.conformal import Sources, without
-from rehearsal.simulator.output.reporting.columns import aligned
-from rehearsal.simulator.prediction.intervals.kinds import WORDS, Kind
+from rehearsal.calibration.scoring.conformal import ErrorsBySource, held_out_interval
+from rehearsal.simulator.output.reporting.columns import align_columns
+from rehearsal.simulator.prediction.intervals.kinds import WORDS, IntervalKind
 from rehearsal.simulator.prediction.intervals.published import Interval, published
 from rehearsal.simulator.prediction.intervals.regimes import REGIMES
 from rehearsal.topologies.units import Ratio
 
 if TYPE_CHECKING:
-    from rehearsal.calibration.scoring.scores import FileScore
+    from rehearsal.calibration.scoring.report import FileScore
 
 
-class Covered(NamedTuple):
-    """Rows of a kind, and how many of them lie in their intervals."""
+class IntervalCoverage(NamedTuple):
+    """The number of rows inside their intervals, and the total number of rows."""
 
     inside: int
     rows: int
 
     @property
     def share(self) -> Ratio:
-        """Of the rows [1]."""
+        """The fraction of rows inside their intervals."""
         return self.inside / self.rows
 
 
-def covered_by_kind(files: Iterable[FileScore]) -> Mapping[Kind, Covered]:
-    """Coverage of times outside the fit, by kind of prediction."""
-    rows: Counter[Kind] = Counter()
-    inside: Counter[Kind] = Counter()
+def covered_by_kind(files: Iterable[FileScore]) -> Mapping[IntervalKind, IntervalCoverage]:
+    """Return the interval coverage of held-out times, by kind of prediction."""
+    num_rows: Counter[IntervalKind] = Counter()
+    num_inside: Counter[IntervalKind] = Counter()
     for file in files:
         for row in file.rows:
             if row.interval and row.time_error is not None and not row.row.is_fit:
-                rows[row.interval.kind] += 1
-                inside[row.interval.kind] += row.interval.holds(row.time_error)
-    return {kind: Covered(inside[kind], rows[kind]) for kind in WORDS if rows[kind]}
+                num_rows[row.interval.kind] += 1
+                num_inside[row.interval.kind] += row.interval.contains(row.time_error)
+    return {
+        kind: IntervalCoverage(num_inside[kind], num_rows[kind]) for kind in WORDS if num_rows[kind]
+    }
 
 
-def coverage_text(covered: Mapping[Kind, Covered]) -> str:
-    """Table of the kinds; empty if there are none."""
-    rows = [(WORDS[kind], str(each.rows), f"{each.share:.0%}") for kind, each in covered.items()]
-    heading = ("coverage of 90 % prediction intervals", "rows", "inside")
-    return "\n".join(aligned([heading, *rows], num_left=1)) if rows else ""
+def format_coverage(coverage_by_kind: Mapping[IntervalKind, IntervalCoverage]) -> str:
+    """Format the coverage table, or return "" if there are no rows."""
+    rows = [
+        (WORDS[kind], str(coverage.rows), f"{coverage.share:.0%}")
+        for kind, coverage in coverage_by_kind.items()
+    ]
+    header = ("coverage of 90 % prediction intervals", "rows", "inside")
+    return "\n".join(align_columns([header, *rows], num_left=1)) if rows else ""
 
 
-def source_of(file: ScoreFile) -> str:
-    """Who measured the rows of a file: its organisation, or else its address."""
+def get_source(file: ScoreFile) -> str:
+    """Return who measured a file: its organisation, or else its URL or name."""
     return file.organisation or file.url or Path(file.path).stem
 
 
-def of_others(given: Interval, source: str) -> Interval:
-    """An interval without what a source says, so that its rows can judge it."""
-    if given.kind in {"profile", "calibrated"}:
-        return given
-    ends = _of_others(given.kind, source)
-    return Interval(given.kind, *ends, given.is_measured).widened(given.widening)
+def interval_without_source(interval: Interval, source: str) -> Interval:
+    """Recompute an interval without one source, so that its rows can test it."""
+    if interval.kind in {"profile", "calibrated"}:
+        return interval
+    bounds = _bounds_without_source(interval.kind, source)
+    return Interval(interval.kind, *bounds, interval.is_measured).widen(interval.widening)
 
 
 @cache
-def _of_others(kind: Kind, source: str) -> tuple[float, float]:
+def _bounds_without_source(kind: IntervalKind, source: str) -> tuple[float, float]:
     errors = published().errors
-    return without(errors[kind], source, pool_of(kind, errors))
+    return held_out_interval(errors[kind], source, pooled_errors(kind, errors))
 
 
-def pool_of(kind: Kind, errors: Mapping[Kind, Sources]) -> Sources:
-    """Errors of all regimes by source, for a regime; none for another kind."""
+def pooled_errors(
+    kind: IntervalKind, errors: Mapping[IntervalKind, ErrorsBySource]
+) -> ErrorsBySource:
+    """Return the errors of all regimes by source, or none if `kind` is no regime."""
     pool: dict[str, list[float]] = defaultdict(list)
     for regime in REGIMES if kind in REGIMES else ():
-        for source, own in errors.get(regime, {}).items():
-            pool[source] += own
+        for source, source_errors in errors.get(regime, {}).items():
+            pool[source] += source_errors
     return pool

@@ -1,4 +1,4 @@
-"""The layers' parameters as they are fitted without each source.
+"""The stored cross-validation folds: parameters fitted without each source.
 
 `python -m rehearsal.calibration.fitting.joint` writes the file.
 """
@@ -11,20 +11,20 @@ from pathlib import Path
 from typing import Any
 
 from rehearsal.calibration.score_files.records import ScoreFile
-from rehearsal.topologies.layers import Values
+from rehearsal.topologies.layers import ParameterValues
 
-FILE = Path(__file__).parents[1] / "fits" / "cross-validation.json"
-FORMAT = 1
+FOLDS_FILE = Path(__file__).parents[1] / "fits" / "cross-validation.json"
+FORMAT_VERSION = 1
 
 
 @cache
-def cross_validation() -> dict[str, Any]:
-    """Content of the file."""
-    content: dict[str, Any] = json.loads(FILE.read_text("utf-8"))
+def load_cross_validation() -> dict[str, Any]:
+    """Load the cross-validation file."""
+    content: dict[str, Any] = json.loads(FOLDS_FILE.read_text("utf-8"))
     return content
 
 
-def left_out_values(file: ScoreFile) -> Values | None:
-    """Values fitted without a file's organisation; None if the fit never saw it."""
-    values: Values | None = cross_validation()["folds"].get(file.organisation)
+def held_out_values(file: ScoreFile) -> ParameterValues | None:
+    """Return the values fitted without a file's organisation, if it was fitted."""
+    values: ParameterValues | None = load_cross_validation()["folds"].get(file.organisation)
     return values

@@ -1,11 +1,10 @@
-"""How far are single convolutions off? DeepBench's rows, kernel by kernel.
+"""Score the convolution model on DeepBench, kernel by kernel.
 
     python -m rehearsal.calibration.single_kernels
 
-prints, for each device, format and direction, the errors of the matrix product alone
-and of the fastest algorithm, under the profile of the device. Profiles of P100, V100
-and Titan X have constants that were fitted on every third row in fp32.
-A plan cannot say a single kernel, so that this is no score file.
+prints the errors of implicit GEMM alone and of the fastest algorithm, by device, dtype and pass.
+The P100, V100 and Titan X profiles were fitted to every third FP32 row. This table is not a score
+file, because a plan cannot describe a single kernel.
 """
 
 from __future__ import annotations
@@ -16,98 +15,98 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from rehearsal.calibration.scoring.statistics import Errors, summarize
+from rehearsal.calibration.scoring.statistics import ErrorStats, summarize
+from rehearsal.models.kernel_work import Direction, KernelWork, ShardSpec
 from rehearsal.models.operators import Convolution
-from rehearsal.models.work import Direction, Share, Work
-from rehearsal.simulator.cost_models.convolutions.choice import BEFORE_5_1, fastest
-from rehearsal.simulator.cost_models.convolutions.rates import Rates
-from rehearsal.simulator.pricing.kernels import Achieved
-from rehearsal.topologies.catalogue import device
+from rehearsal.simulator.cost_models.convolutions.rates import ConvRates
+from rehearsal.simulator.cost_models.convolutions.selection import (
+    CUDNN_5_0_ALGORITHMS,
+    select_conv_algorithm,
+)
+from rehearsal.simulator.pricing.kernels import DeviceRates
+from rehearsal.topologies.catalogue import get_device
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import Seconds, parse_quantity
 
-FILE = Path(__file__).parents[1] / "published" / "deepbench-convolution.csv"
-PRODUCT = ("implicit-gemm",)
-LIBRARIES = {"titan-x-maxwell": BEFORE_5_1, "m40": BEFORE_5_1}
+DEEPBENCH_FILE = Path(__file__).parents[1] / "published" / "deepbench-convolution.csv"
+_IMPLICIT_GEMM_ONLY = ("implicit-gemm",)
+ALGORITHMS_BY_DEVICE = {"titan-x-maxwell": CUDNN_5_0_ALGORITHMS, "m40": CUDNN_5_0_ALGORITHMS}
 """Algorithms of tables that were made before others came.
 
 No convolution of 3x3 in them is faster than F(2x2, 3x3) allows.
 """
-_LOADED = 8
+_CHANNEL_ALIGNMENT = 8
 """Channels are rounded up to so many for tensor cores (conv_bench.cu @da81ba7)."""
 _DIRECTIONS: tuple[Direction, ...] = ("forward", "input", "weight")
 
 
-class Kernel(NamedTuple):
-    """One measured convolution.
+class MeasuredConvolution(NamedTuple):
+    """One pass of a DeepBench convolution.
 
     Fields:
-        name: row and direction.
-        group: device, bytes of a number, format of the multiplications, direction.
-        work: what it does.
-        rates: what its device achieves.
-        measured: time [s].
+        name: The row ID and the pass.
+        group: (device, dtype bytes, compute dtype, pass).
     """
 
     name: str
     group: tuple[str, str, str, str]
-    work: Work
-    rates: Rates
-    measured: Seconds
+    kernel_work: KernelWork
+    rates: ConvRates
+    measured_time: Seconds
 
 
-def kernels(path: Path = FILE) -> Iterator[Kernel]:
-    """Every measured direction of every row."""
+def read_deepbench(path: Path = DEEPBENCH_FILE) -> Iterator[MeasuredConvolution]:
+    """Yield every measured pass of every row."""
     lines = path.read_text("utf-8").splitlines()
     for row in csv.DictReader(line for line in lines if not line.startswith("#")):
-        rates = _rates(row["device"], row["peak"])
-        operator = _operator(row, _LOADED if rates.is_on_tensor_cores else 1)
-        share = Share(float(row["samples"]), element=float(row["element"]))
-        works = (
-            operator.forward(share),
-            operator.backward_input(share),
-            operator.backward_weight(share),
+        rates = _convolution_rates(row["device"], row["peak"])
+        operator = _build_convolution(row, _CHANNEL_ALIGNMENT if rates.uses_tensor_cores else 1)
+        shard = ShardSpec(float(row["samples"]), dtype_bytes=float(row["element"]))
+        kernels_by_pass = (
+            operator.forward(shard),
+            operator.backward_input(shard),
+            operator.backward_weight(shard),
         )
-        for direction, (work,) in zip(_DIRECTIONS, works, strict=True):
+        for direction, (kernel_work,) in zip(_DIRECTIONS, kernels_by_pass, strict=True):
             if time := row[f"{direction}_ms"]:
-                yield Kernel(
+                yield MeasuredConvolution(
                     f"{row['id']} {direction}",
                     (row["device"], row["element"], row["peak"], direction),
-                    work,
+                    kernel_work,
                     rates,
                     parse_quantity(f"{time} ms", "s"),
                 )
 
 
-def errors(offered: Sequence[str] = ()) -> dict[tuple[str, ...], Errors]:
-    """Errors of each group when `offered` algorithms may be chosen."""
-    by_group: dict[tuple[str, ...], list[tuple[str, float]]] = defaultdict(list)
-    for kernel in kernels():
-        known = offered or LIBRARIES.get(kernel.group[0], ())
-        time = fastest(kernel.work, kernel.rates, known).time
-        by_group[kernel.group].append((kernel.name, time / kernel.measured - 1))
-    summaries = ((group, summarize(values)) for group, values in by_group.items())
+def convolution_errors(algorithms: Sequence[str] = ()) -> dict[tuple[str, ...], ErrorStats]:
+    """Return each group's errors when only `algorithms` are available."""
+    errors_by_group: dict[tuple[str, ...], list[tuple[str, float]]] = defaultdict(list)
+    for kernel in read_deepbench():
+        available = algorithms or ALGORITHMS_BY_DEVICE.get(kernel.group[0], ())
+        time = select_conv_algorithm(kernel.kernel_work, kernel.rates, available).time
+        errors_by_group[kernel.group].append((kernel.name, time / kernel.measured_time - 1))
+    summaries = ((group, summarize(values)) for group, values in errors_by_group.items())
     return {group: summary for group, summary in summaries if summary}
 
 
-def table() -> str:
-    """Errors of the product alone and of the fastest, group by group."""
-    product, best = errors(PRODUCT), errors()
-    head = f"{'device':16} {'B':>2} {'rate':5} {'direction':9} {'rows':>4}"
-    errors_of = f"{'product: MAPE':>14} {'bias':>6} {'fastest: MAPE':>14} {'bias':>6}"
-    lines = [f"{head} {errors_of} {'median':>7}"]
-    for (name, element, peak, direction), old in product.items():
-        new = best[name, element, peak, direction]
+def format_convolution_errors() -> str:
+    """Format the errors of implicit GEMM and of the fastest algorithm, by group."""
+    gemm_errors, best_errors = convolution_errors(_IMPLICIT_GEMM_ONLY), convolution_errors()
+    header = f"{'device':16} {'B':>2} {'rate':5} {'direction':9} {'rows':>4}"
+    error_header = f"{'product: MAPE':>14} {'bias':>6} {'fastest: MAPE':>14} {'bias':>6}"
+    lines = [f"{header} {error_header} {'median':>7}"]
+    for (device_name, dtype_bytes, peak, direction), gemm_stats in gemm_errors.items():
+        best_stats = best_errors[device_name, dtype_bytes, peak, direction]
         lines.append(
-            f"{name:16} {element:>2} {peak:5} {direction:9} {old.rows:4}"
-            f" {old.mape:14.0%} {old.bias:+6.0%} {new.mape:14.0%} {new.bias:+6.0%}"
-            f" {new.median:7.0%}"
+            f"{device_name:16} {dtype_bytes:>2} {peak:5} {direction:9} {gemm_stats.rows:4}"
+            f" {gemm_stats.mape:14.0%} {gemm_stats.bias:+6.0%} {best_stats.mape:14.0%} {best_stats.bias:+6.0%}"
+            f" {best_stats.median:7.0%}"
         )
     return "\n".join(lines)
 
 
-def _operator(row: dict[str, str], step: int) -> Convolution:
-    height, width, kernel_height, kernel_width, stride, padding, inner, outer = (
+def _build_convolution(row: dict[str, str], alignment: int) -> Convolution:
+    height, width, kernel_height, kernel_width, stride, padding, in_channels, out_channels = (
         int(row[name])
         for name in (
             "height",
@@ -120,21 +119,23 @@ def _operator(row: dict[str, str], step: int) -> Convolution:
             "channels_out",
         )
     )
-    inner, outer = (step * -(-each // step) for each in (inner, outer))
+    in_channels, out_channels = (
+        alignment * -(-channels // alignment) for channels in (in_channels, out_channels)
+    )
     return Convolution(
         row["id"],
-        inner,
-        outer,
-        kernel=(kernel_height, kernel_width),
-        output=(
+        in_channels,
+        out_channels,
+        kernel_size=(kernel_height, kernel_width),
+        output_size=(
             (height + 2 * padding - kernel_height) // stride + 1,
             (width + 2 * padding - kernel_width) // stride + 1,
         ),
-        inputs=inner * height * width,
+        input_elements=in_channels * height * width,
     )
 
 
-def _rates(name: str, peak: str) -> Rates:
-    board = device(name)
-    profile, rate = load_profile(board.profile), board.peak[peak]
-    return Achieved(board, profile, rate, rate).convolution_rates
+def _convolution_rates(device_name: str, peak_dtype: str) -> ConvRates:
+    datasheet = get_device(device_name)
+    profile, rate = load_profile(datasheet.profile), datasheet.peak[peak_dtype]
+    return DeviceRates(datasheet, profile, rate, rate).convolution_rates

@@ -1,8 +1,8 @@
-"""How good the memory verdicts are, and the interval that drives them.
+"""Score the OOM verdicts and the peak memory interval behind them.
 
-The interval runs from the 5 % to the 95 % quantile of measured / predicted peaks. The
-rows of one source err alike, so a source counts as at most `_MOST_ROWS` rows. Equal
-weights are not used, because then a source with a single row would set either end.
+The interval spans the 5 % to 95 % quantiles of measured / predicted peaks. Rows of one source are
+correlated, so a source counts as at most `_MAX_ROWS_PER_SOURCE` rows. With equal weights, a source
+with a single row could set either end.
 """
 
 from __future__ import annotations
@@ -15,37 +15,36 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from rehearsal.calibration.score_files.records import QUANTITIES
-from rehearsal.calibration.scoring.coverage import source_of
-from rehearsal.calibration.scoring.predictions import Prediction
-from rehearsal.simulator.output.reporting.columns import aligned
-from rehearsal.simulator.prediction.memory.fit import PEAK_ERROR
+from rehearsal.calibration.scoring.coverage import get_source
+from rehearsal.calibration.scoring.predictions import TrainingPrediction
+from rehearsal.simulator.output.reporting.columns import align_columns
+from rehearsal.simulator.prediction.memory.oom_risk import PEAK_ERROR
 from rehearsal.topologies.units import Ratio
 
 if TYPE_CHECKING:
-    from rehearsal.calibration.scoring.scores import FileScore
+    from rehearsal.calibration.scoring.report import FileScore
 
-_MOST_ROWS = 10
-_FEWEST_SOURCES = 5
+_MAX_ROWS_PER_SOURCE = 10
+_MIN_SOURCES = 5
 """With fewer, the others say too little about the one that is left out."""
 
-Ratios = Mapping[str, Sequence[Ratio]]
+RatiosBySource = Mapping[str, Sequence[Ratio]]
 """Measured / predicted peaks, by source."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemoryScore:
-    """Verdicts against outcomes, and measured peaks against their intervals [1 each].
+    """Row counts that compare memory predictions with outcomes and measured peaks.
 
     Fields:
-        ran: rows that ran.
-        ran_above_capacity: those whose predicted peak exceeds the device's memory.
-        ran_called_oom: those whose whole interval does.
-        oom: rows that ran out of memory.
-        oom_called_safe: those whose whole interval fits.
-        peaks: measured peaks.
-        peaks_inside: those in the interval that predictions come with.
-        left_out_coverage: share of a source's peaks in the interval of all other
-            sources, as the mean over sources; None if there are too few.
+        ran: Rows that ran.
+        ran_above_capacity: Those whose predicted peak exceeds the capacity.
+        ran_called_oom: Those whose entire interval exceeds the capacity.
+        oom: Rows that ran out of memory.
+        oom_called_safe: Those whose entire interval fits.
+        peaks: Rows with a measured peak.
+        peaks_inside: Those inside the prediction interval.
+        left_out_coverage: Mean leave-one-source-out coverage; None with too few sources.
     """
 
     ran: int
@@ -58,75 +57,85 @@ class MemoryScore:
     left_out_coverage: Ratio | None
 
     def text(self) -> str:
-        """A table of the rates; empty if no row says anything about memory."""
+        """Format the rates as a table, or return "" if no row has memory data."""
         counts = (
             ("ran, but called OOM", self.ran_called_oom, self.ran),
             ("ran, but peak predicted above capacity", self.ran_above_capacity, self.ran),
             ("out of memory, but called a safe fit", self.oom_called_safe, self.oom),
             ("measured peak inside the 90 % interval", self.peaks_inside, self.peaks),
         )
-        rows = [(name, f"{n} of {of}", f"{n / of:.1%}") for name, n, of in counts if of]
+        rows = [
+            (name, f"{count} of {total}", f"{count / total:.1%}")
+            for name, count, total in counts
+            if total
+        ]
         if self.left_out_coverage is not None:
             name = "the same with its source left out, mean over sources"
             rows.append((name, "", f"{self.left_out_coverage:.1%}"))
         if not rows:
             return ""
-        return "\n".join(aligned([("memory", "rows", "share"), *rows], num_left=1))
+        return "\n".join(align_columns([("memory", "rows", "share"), *rows], num_left=1))
 
 
-def memory_score(files: Sequence[FileScore]) -> MemoryScore:
-    """Score of all rows that have a memory prediction."""
+def score_memory(files: Sequence[FileScore]) -> MemoryScore:
+    """Score all rows that have a memory prediction."""
     rows = [
         (score.row.is_oom, score.prediction)
         for file in files
         for score in file.rows
-        if isinstance(score.prediction, Prediction)
+        if isinstance(score.prediction, TrainingPrediction)
     ]
-    ran = [prediction for is_oom, prediction in rows if not is_oom]
-    oom = [prediction for is_oom, prediction in rows if is_oom]
+    ran_predictions = [prediction for is_oom, prediction in rows if not is_oom]
+    oom_predictions = [prediction for is_oom, prediction in rows if is_oom]
     ratios = peak_ratios(files)
-    peaks = [ratio for each in ratios.values() for ratio in each]
-    has_enough = len(ratios) >= _FEWEST_SOURCES
+    all_ratios = [ratio for source_ratios in ratios.values() for ratio in source_ratios]
+    has_enough_sources = len(ratios) >= _MIN_SOURCES
     return MemoryScore(
-        ran=len(ran),
-        ran_above_capacity=sum(not each.fits for each in ran),
-        ran_called_oom=sum(each.verdict == "no" for each in ran),
-        oom=len(oom),
-        oom_called_safe=sum(each.verdict == "yes" for each in oom),
-        peaks=len(peaks),
-        peaks_inside=sum(PEAK_ERROR[0] <= each <= PEAK_ERROR[1] for each in peaks),
-        left_out_coverage=left_out_coverage(ratios) if has_enough else None,
+        ran=len(ran_predictions),
+        ran_above_capacity=sum(not prediction.fits for prediction in ran_predictions),
+        ran_called_oom=sum(prediction.verdict == "no" for prediction in ran_predictions),
+        oom=len(oom_predictions),
+        oom_called_safe=sum(prediction.verdict == "yes" for prediction in oom_predictions),
+        peaks=len(all_ratios),
+        peaks_inside=sum(PEAK_ERROR[0] <= ratio <= PEAK_ERROR[1] for ratio in all_ratios),
+        left_out_coverage=held_out_peak_coverage(ratios) if has_enough_sources else None,
     )
 
 
-def peak_ratios(files: Iterable[FileScore]) -> Ratios:
-    """One ratio for each row with a measured peak: that of its largest quantity."""
+def peak_ratios(files: Iterable[FileScore]) -> RatiosBySource:
+    """Return measured / predicted for each row's largest measured memory value."""
     ratios: dict[str, list[Ratio]] = {}
     for file in files:
         for score in file.rows:
-            compared = (score.main, *score.others)
-            peaks = [c for c in compared if c and QUANTITIES[c.quantity] == "B"]
+            comparisons = (score.main, *score.others)
+            peaks = [
+                comparison
+                for comparison in comparisons
+                if comparison and QUANTITIES[comparison.quantity] == "B"
+            ]
             if peaks:
-                peak = max(peaks, key=lambda each: each.measured)
-                of_source = ratios.setdefault(source_of(file.file), [])
-                of_source.append(peak.measured / peak.predicted)
+                peak = max(peaks, key=lambda comparison: comparison.measured)
+                source_ratios = ratios.setdefault(get_source(file.file), [])
+                source_ratios.append(peak.measured / peak.predicted)
     return ratios
 
 
-def peak_error(sources: Iterable[Sequence[Ratio]]) -> tuple[Ratio, Ratio]:
-    """The 90 % interval of measured / predicted peaks."""
-    groups = list(sources)
-    weights = [min(1.0, _MOST_ROWS / len(group)) for group in groups for _ in group]
+def peak_error_interval(ratio_groups: Iterable[Sequence[Ratio]]) -> tuple[Ratio, Ratio]:
+    """Return the 90 % interval of measured / predicted peaks."""
+    groups = list(ratio_groups)
+    weights = [min(1.0, _MAX_ROWS_PER_SOURCE / len(group)) for group in groups for _ in group]
     low, high = np.quantile(
         np.concatenate(groups), [0.05, 0.95], method="inverted_cdf", weights=weights
     )
     return float(low), float(high)
 
 
-def left_out_coverage(ratios: Ratios) -> Ratio:
-    """Mean over sources of the share of their peaks in the interval of the others."""
-    shares = []
-    for name, own in ratios.items():
-        low, high = peak_error(each for key, each in ratios.items() if key != name)
-        shares.append(fmean(low <= ratio <= high for ratio in own))
-    return fmean(shares)
+def held_out_peak_coverage(ratios: RatiosBySource) -> Ratio:
+    """Return the mean coverage of each source by the interval of the others."""
+    coverages = []
+    for source, source_ratios in ratios.items():
+        low, high = peak_error_interval(
+            other_ratios for other_source, other_ratios in ratios.items() if other_source != source
+        )
+        coverages.append(fmean(low <= ratio <= high for ratio in source_ratios))
+    return fmean(coverages)

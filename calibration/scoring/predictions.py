@@ -1,7 +1,7 @@
-"""What is compared with a measurement: one plan's predicted quantities, and no more.
+"""Predict only the quantities that score files compare.
 
-The analytical engine is asked for the step time alone. That is the step time of
-`simulate(plan, engine="analytical")`, without the spans and the report around it.
+The analytical path returns the same step time as `simulate(plan, engine="analytical")`, but skips
+the timeline and the report.
 """
 
 from __future__ import annotations
@@ -13,76 +13,74 @@ from rehearsal.simulator.api import Result, simulate
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
-from rehearsal.simulator.prediction.defaults import offloaded_if_needed
+from rehearsal.simulator.prediction.defaults import offload_if_needed
 from rehearsal.simulator.prediction.intervals.published import Interval, step_interval
-from rehearsal.simulator.prediction.memory.fit import Fit, fit
-from rehearsal.simulator.prediction.memory.peak import step_peak
+from rehearsal.simulator.prediction.memory.oom_risk import FitVerdict, fit_verdict
+from rehearsal.simulator.prediction.memory.peak import find_step_peak
+from rehearsal.simulator.prediction.results.data_loading import data_loader_wait
 from rehearsal.simulator.prediction.results.prediction import Engine
-from rehearsal.simulator.prediction.results.reading import reading_wait
 from rehearsal.simulator.prediction.results.utilization import (
     hardware_flop,
     model_flop,
     model_flop_utilization,
     peak_flop_rate,
 )
-from rehearsal.simulator.prediction.step.job import ScheduledPlan, plan_profile, staged
-from rehearsal.simulator.prediction.step.steady import analytical_step_time
-from rehearsal.topologies.layers import Values
+from rehearsal.simulator.prediction.step.job import (
+    ScheduledPlan,
+    partition_plan,
+    resolve_plan_profile,
+)
+from rehearsal.simulator.prediction.step.steady_state import analytical_step_time
+from rehearsal.topologies.layers import ParameterValues
 from rehearsal.topologies.units import Bytes, Count, Flop, Ratio, Seconds
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Prediction:
-    """Of one plan.
+class TrainingPrediction:
+    """The predicted quantities of a training plan.
 
     Fields:
-        step_time_s: of one optimizer step [s].
-        ideal_time_s: of its FLOP, recomputation included, at peak [s].
-        model_flop: of a step, recomputation apart [FLOP].
-        samples, tokens: of a step, over all replicas [1].
-        devices: that take part [1].
-        mfu: model FLOP/s over peak [1].
-        memory_peak_bytes: on the fullest device, with context and libraries [B].
-        memory_allocated_bytes, memory_reserved_bytes: as torch reports them [B].
-        staleness_mean: updates by which gradients come late [1].
-        fits: whether the peak is no more than the device has.
-        verdict: the same, given the peak's 90 % interval.
-        interval: of the measured time; None if nobody asks.
+        ideal_time_s: The time of its FLOP at peak rate, including recomputation.
+        model_flop: Per step, excluding recomputation.
+        memory_peak_bytes: The maximum over devices, including context and libraries.
+        memory_allocated_bytes, memory_reserved_bytes: As torch reports them.
+        staleness_mean: Mean gradient staleness, in updates.
+        fits: Whether the predicted peak is within the device's capacity.
+        verdict: Whether it fits, given the peak's 90 % interval.
+        interval: The step time's prediction interval, if requested.
     """
 
     step_time_s: Seconds
     ideal_time_s: Seconds
     model_flop: Flop
-    samples: int
-    tokens: int
-    devices: int
+    samples_per_step: int
+    tokens_per_step: int
+    world_size: int
     mfu: Ratio
     memory_peak_bytes: Bytes
     memory_allocated_bytes: Bytes
     memory_reserved_bytes: Bytes
     staleness_mean: Count
     fits: bool
-    verdict: Fit
+    verdict: FitVerdict
     interval: Interval | None
 
     @property
     def quantities(self) -> tuple[str, ...]:
-        """What can be asked for; a speedup takes two predictions."""
+        """The names of the available quantities. A speedup needs two predictions."""
         return tuple(name for name in QUANTITIES if name != "collective_time_s")
 
     def quantity(self, name: str, step_time: Seconds | None = None) -> float:
-        """Quantity that a score file calls `name`, in SI units.
+        """Return a score file quantity other than a speedup, in SI units.
 
-        Args:
-            name: one of `quantities`, but for a speedup.
-            step_time: to work it out from; the predicted one if left out.
+        Rates are derived from `step_time`, which defaults to the predicted one.
         """
         time = self.step_time_s if step_time is None else step_time
         values = {
             "step_time_s": time,
-            "samples_per_s": self.samples / time,
-            "tokens_per_s": self.tokens / time,
-            "tokens_per_s_per_device": self.tokens / time / self.devices,
+            "samples_per_s": self.samples_per_step / time,
+            "tokens_per_s": self.tokens_per_step / time,
+            "tokens_per_s_per_device": self.tokens_per_step / time / self.world_size,
             "flop_per_s": self.model_flop / time,
             "mfu": self.mfu * self.step_time_s / time,
             "memory_peak_bytes": self.memory_peak_bytes,
@@ -95,13 +93,7 @@ class Prediction:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CollectivePrediction:
-    """Of one plan of a collective.
-
-    Fields:
-        collective_time_s: of all its parts [s].
-        interval: of the measured time; None if nobody asks.
-        fits: that it runs; nothing is said about memory.
-    """
+    """The predicted time of a collective. Memory is not modelled, so it always fits."""
 
     collective_time_s: Seconds
     interval: Interval | None
@@ -109,11 +101,11 @@ class CollectivePrediction:
 
     @property
     def quantities(self) -> tuple[str, ...]:
-        """What can be asked for."""
+        """The names of the available quantities."""
         return ("collective_time_s",)
 
     def quantity(self, name: str) -> float:
-        """Quantity that a score file calls `name`, in SI units."""
+        """Return a score file quantity, in SI units."""
         return {"collective_time_s": self.collective_time_s}[name]
 
 
@@ -122,12 +114,12 @@ def predict(
     engine: Engine = "analytical",
     *,
     has_interval: bool = True,
-    values: Values | None = None,
-) -> Prediction | CollectivePrediction:
-    """Prediction of a plan of either kind; see `predict_training`.
+    values: ParameterValues | None = None,
+) -> TrainingPrediction | CollectivePrediction:
+    """Predict a training plan or a collective; see `predict_training`.
 
     Raises:
-        DeadlockError: the schedule cannot run.
+        DeadlockError: The schedule cannot run.
     """
     if isinstance(plan, CollectivePlan):
         result = predict_collective(plan)
@@ -142,52 +134,52 @@ def predict_training(
     engine: Engine = "analytical",
     *,
     has_interval: bool = True,
-    values: Values | None = None,
-) -> Prediction:
-    """Prediction of the training plan `plan`.
+    values: ParameterValues | None = None,
+) -> TrainingPrediction:
+    """Predict a training plan.
 
     Args:
-        plan: to predict.
-        engine: that predicts.
-        has_interval: whether the stored intervals are asked, which are measured with
-            predictions that do without.
-        values: of the software and site parameters, in place of the plan's own.
+        plan: The plan to predict.
+        engine: The simulation engine.
+        has_interval: Whether to look up the stored intervals. Must be false while those are being
+            computed.
+        values: Overrides of the software and site parameters.
 
     Raises:
-        DeadlockError: the schedule cannot run.
+        DeadlockError: The schedule cannot run.
     """
-    plan = offloaded_if_needed(plan)
+    plan = offload_if_needed(plan)
     staleness = 0.0
     job: ScheduledPlan
     result: Result | None = None
     profile = None
     if values and not plan.is_run:
-        profile = plan_profile(plan, plan.build_cluster(), values)
+        profile = resolve_plan_profile(plan, plan.build_cluster(), values)
     if engine == "analytical" and not plan.is_run:
-        job = staged(plan, profile)
-        time = analytical_step_time(job)
-        time += reading_wait(plan, time)
-        parts = step_peak(job).parts
+        job = partition_plan(plan, profile)
+        step_time = analytical_step_time(job)
+        step_time += data_loader_wait(plan, step_time)
+        memory = find_step_peak(job).breakdown
     else:
         result = simulate(plan, engine=engine, profile=profile)
-        job, time, parts = result.job, result.step_time_s, result.memory
+        job, step_time, memory = result.job, result.step_time_s, result.memory
         if result.run is not None:
             staleness = result.run.all_staleness.mean
-    workers = plan.batch.global_ / job.plan.batch.global_  # a run's job is one worker's
-    return Prediction(
-        step_time_s=time,
+    num_workers = plan.batch.global_ / job.plan.batch.global_  # an async job is one worker's
+    return TrainingPrediction(
+        step_time_s=step_time,
         ideal_time_s=hardware_flop(job) / peak_flop_rate(job),
-        model_flop=workers * model_flop(job),
-        samples=plan.batch.global_,
-        tokens=plan.batch.global_ * job.model.tokens_per_sample,
-        devices=plan.world_size,
-        mfu=model_flop_utilization(job, time),
-        memory_peak_bytes=parts.total,
-        memory_allocated_bytes=parts.allocated,
-        memory_reserved_bytes=parts.reserved,
+        model_flop=num_workers * model_flop(job),
+        samples_per_step=plan.batch.global_,
+        tokens_per_step=plan.batch.global_ * job.model.tokens_per_sample,
+        world_size=plan.world_size,
+        mfu=model_flop_utilization(job, step_time),
+        memory_peak_bytes=memory.total,
+        memory_allocated_bytes=memory.allocated,
+        memory_reserved_bytes=memory.reserved,
         staleness_mean=staleness,
-        fits=parts.total <= job.cluster.device.memory,
-        verdict=fit(parts, job.cluster.device.memory),
+        fits=memory.total <= job.cluster.device.memory,
+        verdict=fit_verdict(memory, job.cluster.device.memory),
         interval=step_interval(
             plan, job, lambda: (result or simulate(plan, engine=engine, profile=profile)).breakdown
         )

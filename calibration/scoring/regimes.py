@@ -8,52 +8,50 @@ from pathlib import Path
 from statistics import fmean, median
 from typing import TYPE_CHECKING, NamedTuple
 
-from rehearsal.calibration.scoring.calibrated import calibrated_rows
-from rehearsal.calibration.scoring.coverage import source_of
-from rehearsal.calibration.scoring.predictions import Prediction
+from rehearsal.calibration.scoring.calibrated_errors import load_calibrated_errors
+from rehearsal.calibration.scoring.coverage import get_source
+from rehearsal.calibration.scoring.predictions import TrainingPrediction
 from rehearsal.simulator.prediction.intervals.regimes import REGIMES
 from rehearsal.topologies.units import Ratio
 
 if TYPE_CHECKING:
-    from rehearsal.calibration.scoring.scores import FileScore
+    from rehearsal.calibration.scoring.report import FileScore
 
 BASELINE_MFU: Ratio = 0.4
-HEADING = (
+REGIME_HEADER = (
     *("regime", "sources", "rows", "error, source left out"),
     "after calibration",
     *(f"error at {100 * BASELINE_MFU:.0f} % of peak", "inside interval", "width"),
 )
 
 
-class Scored(NamedTuple):
-    """One row of a regime.
+class RegimeRow(NamedTuple):
+    """One scored row of a regime.
 
     Fields:
-        table, source: that it belongs to.
-        error: predicted / measured step time - 1 [1].
-        baseline: the same of the model's FLOPs at `BASELINE_MFU` [1].
-        is_inside: whether the interval of the other sources holds it.
-        width: of that interval, over the prediction [1].
+        error: predicted / measured step time - 1.
+        baseline_error: The error of assuming `BASELINE_MFU`.
+        is_inside: Whether the interval of the other sources contains it.
+        interval_width: Relative to the prediction.
     """
 
     table: str
     source: str
     error: float
-    baseline: float
+    baseline_error: float
     is_inside: bool
-    width: Ratio
+    interval_width: Ratio
 
 
-class Accuracy(NamedTuple):
-    """One line of the table.
+class RegimeAccuracy(NamedTuple):
+    """One line of the accuracy table.
 
     Fields:
-        sources, rows: how many [1].
-        error, baseline: median over tables of the mean absolute error [1].
-        coverage: mean over sources of the share of rows inside the interval [1].
-        width: mean over sources of the interval's width [1].
-        calibrated: `error` on the runs that `fitting.after_calibration` tests; None
-            where it tests none [1].
+        sources, rows: Their counts.
+        error, baseline: Median over tables of the MAPE, ours and at constant MFU.
+        coverage: Mean over sources of the fraction of rows inside the interval.
+        width: Mean over sources of the interval's width.
+        calibrated: `error` after calibration, or None if no run was tested.
     """
 
     sources: int
@@ -65,79 +63,81 @@ class Accuracy(NamedTuple):
     calibrated: Ratio | None
 
 
-def accuracy_by_regime(files: Iterable[FileScore]) -> Mapping[str, Accuracy]:
-    """Lines of the regimes that have rows, then that of `all`."""
-    rows: dict[str, list[Scored]] = defaultdict(list)
+def accuracy_by_regime(files: Iterable[FileScore]) -> Mapping[str, RegimeAccuracy]:
+    """Return the accuracy of each regime that has rows, then of `all`."""
+    rows_by_regime: dict[str, list[RegimeRow]] = defaultdict(list)
     for file in files:
-        for regime, row in _scored(file):
-            rows[regime].append(row)
-            rows["all"].append(row)
+        for regime, row in _iter_regime_rows(file):
+            rows_by_regime[regime].append(row)
+            rows_by_regime["all"].append(row)
     return {
-        name: _accuracy(rows[name], _calibrated(name, rows["all"]))
+        name: _summarize_regime(
+            rows_by_regime[name], _calibrated_error(name, rows_by_regime["all"])
+        )
         for name in (*REGIMES, "all")
-        if name in rows
+        if name in rows_by_regime
     }
 
 
-def regime_cells(lines: Mapping[str, Accuracy]) -> list[tuple[str, ...]]:
-    """Cells under `HEADING`."""
+def regime_cells(accuracies: Mapping[str, RegimeAccuracy]) -> list[tuple[str, ...]]:
+    """Format the table cells under `REGIME_HEADER`."""
     return [
         (
-            *(name, str(line.sources), str(line.rows)),
+            *(name, str(accuracy.sources), str(accuracy.rows)),
             *(
                 "-" if error is None else f"{100 * error:.1f} %"
-                for error in (line.error, line.calibrated, line.baseline)
+                for error in (accuracy.error, accuracy.calibrated, accuracy.baseline)
             ),
-            f"{100 * line.coverage:.0f} %",
-            f"{100 * line.width:.0f} points",
+            f"{100 * accuracy.coverage:.0f} %",
+            f"{100 * accuracy.width:.0f} points",
         )
-        for name, line in lines.items()
+        for name, accuracy in accuracies.items()
     ]
 
 
-def _scored(score: FileScore) -> Iterator[tuple[str, Scored]]:
+def _iter_regime_rows(score: FileScore) -> Iterator[tuple[str, RegimeRow]]:
     file = score.file
     for row in () if file.composed else score.rows:
-        predicted, interval, late = row.prediction, row.interval, row.time_error
-        if not isinstance(predicted, Prediction) or interval is None or late is None:
+        predicted, interval, time_error = row.prediction, row.interval, row.time_error
+        if not isinstance(predicted, TrainingPrediction) or interval is None or time_error is None:
             continue
         if interval.kind in REGIMES:
             yield (
                 interval.kind,
-                Scored(
+                RegimeRow(
                     table=file.path,
-                    source=source_of(file),
-                    error=1 / (1 + late) - 1,
-                    baseline=predicted.mfu / BASELINE_MFU / (1 + late) - 1,
-                    is_inside=interval.holds(late),
-                    width=interval.high - interval.low,
+                    source=get_source(file),
+                    error=1 / (1 + time_error) - 1,
+                    baseline_error=predicted.mfu / BASELINE_MFU / (1 + time_error) - 1,
+                    is_inside=interval.contains(time_error),
+                    interval_width=interval.high - interval.low,
                 ),
             )
 
 
-def _calibrated(regime: str, scored: Iterable[Scored]) -> Ratio | None:
-    """Median over the scored tables of their stored error after calibration [1]."""
-    tables = {(Path(row.table).stem, row.source) for row in scored}
+def _calibrated_error(regime: str, regime_rows: Iterable[RegimeRow]) -> Ratio | None:
+    """Return the median over tables of the stored error after calibration."""
+    tables = {(Path(row.table).stem, row.source) for row in regime_rows}
     errors: dict[str, list[float]] = defaultdict(list)
-    for row in calibrated_rows():
+    for row in load_calibrated_errors():
         if (row.table, row.source) in tables and regime in {row.regime, "all"}:
             errors[row.table].append(abs(row.error))
     return median(map(fmean, errors.values())) if errors else None
 
 
-def _accuracy(rows: Sequence[Scored], calibrated: Ratio | None) -> Accuracy:
-    def means(key: str, value: Callable[[Scored], float]) -> list[float]:
+def _summarize_regime(rows: Sequence[RegimeRow], calibrated_error: Ratio | None) -> RegimeAccuracy:
+    def group_means(key: str, metric: Callable[[RegimeRow], float]) -> list[float]:
         groups: dict[str, list[float]] = defaultdict(list)
         for row in rows:
-            groups[getattr(row, key)].append(value(row))
+            groups[getattr(row, key)].append(metric(row))
         return [fmean(group) for group in groups.values()]
 
-    return Accuracy(
+    return RegimeAccuracy(
         sources=len({row.source for row in rows}),
         rows=len(rows),
-        error=median(means("table", lambda row: abs(row.error))),
-        baseline=median(means("table", lambda row: abs(row.baseline))),
-        coverage=fmean(means("source", lambda row: row.is_inside)),
-        width=fmean(means("source", lambda row: row.width)),
-        calibrated=calibrated,
+        error=median(group_means("table", lambda row: abs(row.error))),
+        baseline=median(group_means("table", lambda row: abs(row.baseline_error))),
+        coverage=fmean(group_means("source", lambda row: row.is_inside)),
+        width=fmean(group_means("source", lambda row: row.interval_width)),
+        calibrated=calibrated_error,
     )

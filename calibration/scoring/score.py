@@ -1,12 +1,11 @@
-"""How good are the predictions? Every row of published measurements, predicted.
+"""Score predictions against every row of published measurements.
 
     report = score_files(["calibration/published"])
     print(report.text())
 
-Errors are signed fractions, predicted ÷ measured - 1. The numbers that count are over
-rows that nothing was fitted on; the fitted rows stand apart. A row whose plan is
-invalid is counted and named, and predicted nowhere. A file whose organisation took part
-in the joint fit is predicted with the parameters that were fitted without it.
+Errors are signed fractions, predicted / measured - 1. Headline statistics use only held-out rows;
+fitted rows are reported separately. Rows with an invalid plan are counted and listed. A file whose
+organisation was in the joint fit is predicted with the parameters fitted without it.
 """
 
 from __future__ import annotations
@@ -15,18 +14,22 @@ import os
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice
 
-from rehearsal.calibration.score_files.files import read_score_files
+from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.score_files.records import (
     CONSTANT_MFU,
     SPEEDUPS,
     Baseline,
-    Row,
     ScoreFile,
+    ScoreRow,
 )
-from rehearsal.calibration.scoring.coverage import of_others, source_of
-from rehearsal.calibration.scoring.folds import left_out_values
-from rehearsal.calibration.scoring.predictions import CollectivePrediction, Prediction, predict
-from rehearsal.calibration.scoring.scores import (
+from rehearsal.calibration.scoring.coverage import get_source, interval_without_source
+from rehearsal.calibration.scoring.folds import held_out_values
+from rehearsal.calibration.scoring.predictions import (
+    CollectivePrediction,
+    TrainingPrediction,
+    predict,
+)
+from rehearsal.calibration.scoring.report import (
     BaselineScore,
     Comparison,
     FileScore,
@@ -34,54 +37,55 @@ from rehearsal.calibration.scoring.scores import (
     ScoreReport,
 )
 from rehearsal.calibration.scoring.statistics import constant_mfu, summarize
-from rehearsal.simulator.errors import Fault, PlanError, RehearsalError
+from rehearsal.simulator.errors import PlanError, PlanIssue, RehearsalError
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.text.positions import finder, key_path
+from rehearsal.simulator.planning.text.positions import build_key_locator, split_key
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan, is_collective
 from rehearsal.simulator.prediction.results.prediction import Engine
-from rehearsal.simulator.process.collector import collector_paused
+from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.simulator.process.progress import Progress
-from rehearsal.topologies.layers import Values
+from rehearsal.topologies.layers import ParameterValues
 
-_Plan = Plan | CollectivePlan
-_Predicted = Prediction | CollectivePrediction | str
+_AnyPlan = Plan | CollectivePlan
+_PredictionOrReason = TrainingPrediction | CollectivePrediction | str
 """A prediction, or why there is none."""
 
 
 def score_files(
     paths: Sequence[str | os.PathLike[str]], *, rows: bool = False, engine: Engine = "analytical"
 ) -> ScoreReport:
-    """Report on score files, folders of them, or patterns.
+    """Score the predictions for score files and return a report.
 
     Args:
-        paths: what to score.
-        rows: list every row.
-        engine: that predicts.
+        paths: Score files, folders or glob patterns.
+        rows: Whether the report lists every row.
+        engine: The simulation engine.
 
     Raises:
-        PlanError: with every fault of every file.
-        KeyboardInterrupt: before any row was done; later ones end the report early.
+        PlanError: Lists every issue of every file.
+        KeyboardInterrupt: Only before the first row is done. A later interrupt returns a partial
+            report.
     """
     files = read_score_files(paths)
-    plans = _checked_plans(files)
-    rows_of_files = [(file, *entry) for file in files for entry in plans[file.path]]
-    predicted: list[_Predicted] = []
+    plans = _build_all_plans(files)
+    all_rows = [(file, *entry) for file in files for entry in plans[file.path]]
+    predictions: list[_PredictionOrReason] = []
     is_interrupted = False
-    with collector_paused(), Progress("scoring", len(rows_of_files)) as progress:
+    with gc_disabled(), Progress("scoring", len(all_rows)) as progress:
         try:
-            for done, (file, row, plan) in enumerate(rows_of_files):
-                progress.show(done, row.id)
-                predicted.append(_predicted(plan, engine, left_out_values(file)))
+            for num_done, (file, row, plan) in enumerate(all_rows):
+                progress.update(num_done, row.id)
+                predictions.append(_try_predict(plan, engine, held_out_values(file)))
         except KeyboardInterrupt:
             is_interrupted = True
-    if is_interrupted and not predicted:
+    if is_interrupted and not predictions:
         raise KeyboardInterrupt
-    rest = iter(predicted)
+    prediction_iter = iter(predictions)
     return ScoreReport(
         files=tuple(
-            _score(file, reached)
+            _score_file(file, file_predictions)
             for file in files
-            if (reached := list(islice(rest, len(file.rows))))
+            if (file_predictions := list(islice(prediction_iter, len(file.rows))))
         ),
         engine=engine,
         has_rows=rows,
@@ -89,56 +93,57 @@ def score_files(
     )
 
 
-def row_plan(file: ScoreFile, row: Row) -> _Plan:
-    """Plan of a row: of training, or of a collective.
+def build_row_plan(file: ScoreFile, row: ScoreRow) -> _AnyPlan:
+    """Build a row's training or collective plan, or raise `PlanError`."""
+    plan_class = CollectivePlan if is_collective(file.plan) else Plan
+    return plan_class.from_mapping(file.plan, row.overrides)
+
+
+def _build_all_plans(
+    files: Iterable[ScoreFile],
+) -> dict[str, list[tuple[ScoreRow, _AnyPlan | str]]]:
+    """Return each row with its plan or an error text, by file path.
 
     Raises:
-        PlanError: it is invalid.
+        PlanError: A file's base plan is invalid.
     """
-    kind = CollectivePlan if is_collective(file.plan) else Plan
-    return kind.from_mapping(file.plan, row.overrides)
-
-
-def _checked_plans(files: Iterable[ScoreFile]) -> dict[str, list[tuple[Row, _Plan | str]]]:
-    """Rows of each file, by path, with their plans or why there is none.
-
-    Raises:
-        PlanError: what all rows share is at fault.
-    """
-    plans: dict[str, list[tuple[Row, _Plan | str]]] = {}
-    shared: list[Fault] = []
+    plans: dict[str, list[tuple[ScoreRow, _AnyPlan | str]]] = {}
+    base_issues: list[PlanIssue] = []
     sources: list[str] = []
     for file in files:
-        row_plans: list[tuple[Row, _Plan | str]] = []
-        common: list[Fault] | None = None
+        row_plans: list[tuple[ScoreRow, _AnyPlan | str]] = []
+        common_issues: list[PlanIssue] | None = None
         for row in file.rows:
-            row_faults: Sequence[Fault] = ()
+            row_issues: Sequence[PlanIssue] = ()
             try:
-                row_plans.append((row, row_plan(file, row)))
+                row_plans.append((row, build_row_plan(file, row)))
             except PlanError as error:
-                row_faults = error.faults
-                row_plans.append((row, "; ".join(fault.text() for fault in row_faults)))
-            of_base = [fault for fault in row_faults if not fault.given]
-            known = of_base if common is None else common
-            common = [fault for fault in known if fault in of_base]
-        if common:
+                row_issues = error.faults
+                row_plans.append((row, "; ".join(issue.format() for issue in row_issues)))
+            # Blame the base plan only for issues that every row has.
+            non_override_issues = [issue for issue in row_issues if not issue.override]
+            candidates = non_override_issues if common_issues is None else common_issues
+            common_issues = [issue for issue in candidates if issue in non_override_issues]
+        if common_issues:
             sources.append(file.path)
-            shared += [_in_base(file, fault) for fault in common]
+            base_issues += [_locate_base_issue(file, issue) for issue in common_issues]
         plans[file.path] = row_plans
-    if shared:
-        raise PlanError(shared, ", ".join(sources))
+    if base_issues:
+        raise PlanError(base_issues, ", ".join(sources))
     return plans
 
 
-def _in_base(file: ScoreFile, fault: Fault) -> Fault:
-    """A fault of the [plan] table at its place in the file."""
-    (line, column), _ = finder(file.text)(("plan", *key_path(fault.key)))
-    return Fault(
-        f"plan.{fault.key}", fault.problem, fault.remedy, given=f"{file.path}:{line}:{column}"
+def _locate_base_issue(file: ScoreFile, issue: PlanIssue) -> PlanIssue:
+    """Return an issue of the `[plan]` table with its location in the file."""
+    (line, column), _ = build_key_locator(file.text)(("plan", *split_key(issue.key)))
+    return PlanIssue(
+        f"plan.{issue.key}", issue.problem, issue.hint, override=f"{file.path}:{line}:{column}"
     )
 
 
-def _predicted(plan: _Plan | str, engine: Engine, values: Values | None) -> _Predicted:
+def _try_predict(
+    plan: _AnyPlan | str, engine: Engine, values: ParameterValues | None
+) -> _PredictionOrReason:
     if isinstance(plan, str):
         return plan
     try:
@@ -147,31 +152,40 @@ def _predicted(plan: _Plan | str, engine: Engine, values: Values | None) -> _Pre
         return f"cannot run: {error}"
 
 
-def _score(file: ScoreFile, predicted: Sequence[_Predicted]) -> FileScore:
-    """A file's rows beside their predictions; there may be fewer of these."""
-    reached = list(zip(file.rows, predicted, strict=False))
-    known = {row.id: p for row, p in reached if isinstance(p, Prediction)}
-    rows = tuple(_row_score(file, row, p, known) for row, p in reached)
-    baselines = [_baseline_score(baseline, rows) for baseline in file.baselines]
+def _score_file(file: ScoreFile, predictions: Sequence[_PredictionOrReason]) -> FileScore:
+    """Score a file's rows. After an interrupt there may be fewer predictions."""
+    pairs = list(zip(file.rows, predictions, strict=False))
+    prediction_by_id = {
+        row.id: prediction
+        for row, prediction in pairs
+        if isinstance(prediction, TrainingPrediction)
+    }
+    rows = tuple(_score_row(file, row, prediction, prediction_by_id) for row, prediction in pairs)
+    baselines = [_score_baseline(baseline, rows) for baseline in file.baselines]
     return FileScore(
         file=file, rows=rows, baselines=tuple(baseline for baseline in baselines if baseline)
     )
 
 
-def _row_score(
-    file: ScoreFile, row: Row, predicted: _Predicted, known: Mapping[str, Prediction]
+def _score_row(
+    file: ScoreFile,
+    row: ScoreRow,
+    predicted: _PredictionOrReason,
+    prediction_by_id: Mapping[str, TrainingPrediction],
 ) -> RowScore:
     if isinstance(predicted, str):
-        return RowScore(row=row, reason=f"{row.place}: {predicted}")
+        return RowScore(row=row, reason=f"{row.location}: {predicted}")
     if row.is_oom:
         return RowScore(row=row, prediction=predicted)
     names = [name for name in predicted.quantities if name in row.measured]
     if file.quantity in names:
         names.sort(key=lambda name: name != file.quantity)
     comparisons = []
-    absent = ", ".join(name for name in row.measured if name not in names)
+    unpredicted = ", ".join(name for name in row.measured if name not in names)
     reason = (
-        f"{absent} is not predicted for this plan" if absent else "the row has no measured value"
+        f"{unpredicted} is not predicted for this plan"
+        if unpredicted
+        else "the row has no measured value"
     )
     for name in names:
         if name not in SPEEDUPS:
@@ -179,40 +193,49 @@ def _row_score(
         elif row.relative_to == row.id:
             reason = "it is the baseline for speedups"
             continue
-        elif row.relative_to not in known:
+        elif row.relative_to not in prediction_by_id:
             reason = f"its baseline row {row.relative_to} has no prediction"
             continue
         else:
-            rate = SPEEDUPS[name]
-            value = predicted.quantity(rate) / known[row.relative_to].quantity(rate)
+            rate_name = SPEEDUPS[name]
+            value = predicted.quantity(rate_name) / prediction_by_id[row.relative_to].quantity(
+                rate_name
+            )
         comparisons.append(Comparison(quantity=name, measured=row.measured[name], predicted=value))
     return RowScore(
         row=row,
         main=comparisons[0] if comparisons else None,
         others=tuple(comparisons[1:]),
         prediction=predicted,
-        interval=predicted.interval and of_others(predicted.interval, source_of(file)),
+        interval=predicted.interval
+        and interval_without_source(predicted.interval, get_source(file)),
         reason="" if comparisons else reason,
     )
 
 
-def _baseline_score(baseline: Baseline, rows: Iterable[RowScore]) -> BaselineScore | None:
-    """A baseline's errors; None if there are no rows to compute them on."""
+def _score_baseline(baseline: Baseline, rows: Iterable[RowScore]) -> BaselineScore | None:
+    """Score a baseline, or return None if it has no rows to be computed on."""
     if baseline.compute != CONSTANT_MFU:
         assert baseline.mape is not None
         return BaselineScore(baseline=baseline, mape=baseline.mape)
-    times = [
+    timed_rows = [
         (score.row, score.prediction, score.row.measured["step_time_s"])
         for score in rows
-        if isinstance(score.prediction, Prediction) and "step_time_s" in score.row.measured
+        if isinstance(score.prediction, TrainingPrediction) and "step_time_s" in score.row.measured
     ]
-    fitted = [(p.ideal_time_s, time) for row, p, time in times if row.is_fit]
-    if not fitted:
+    fit_times = [
+        (prediction.ideal_time_s, time) for row, prediction, time in timed_rows if row.is_fit
+    ]
+    if not fit_times:
         return None
-    constant = constant_mfu(*map(list, zip(*fitted, strict=True)))
+    mfu = constant_mfu(*map(list, zip(*fit_times, strict=True)))
     errors = summarize(
-        [(row.id, p.ideal_time_s / constant / time - 1) for row, p, time in times if not row.is_fit]
+        [
+            (row.id, prediction.ideal_time_s / mfu / time - 1)
+            for row, prediction, time in timed_rows
+            if not row.is_fit
+        ]
     )
     if errors is None:
         return None
-    return BaselineScore(baseline=baseline, mape=errors.mape, errors=errors, constant=constant)
+    return BaselineScore(baseline=baseline, mape=errors.mape, errors=errors, fitted_mfu=mfu)

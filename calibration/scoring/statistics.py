@@ -1,4 +1,4 @@
-"""How far predictions were off: the handful of numbers that every table shows."""
+"""Summary statistics of prediction errors."""
 
 from __future__ import annotations
 
@@ -12,17 +12,15 @@ from rehearsal.topologies.units import Ratio, Seconds
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Errors:
-    """Of relative errors e = predicted ÷ measured - 1.
+class ErrorStats:
+    """Statistics of the relative errors e = predicted / measured - 1.
 
     Fields:
-        rows: how many [1].
-        mape: mean of |e| [1].
-        bias: mean of e [1].
-        median: median of |e| [1].
-        p90: of ten |e|, nine are below [1].
-        worst_id: row with the largest |e|.
-        worst: its e [1].
+        rows: The number of errors.
+        mape: Mean of |e|.
+        bias: Mean of e.
+        median, p90: Percentiles of |e|.
+        worst_id, worst: The row with the largest |e|, and its e.
     """
 
     rows: int
@@ -34,8 +32,8 @@ class Errors:
     worst: float
 
 
-def summarize(errors: Sequence[tuple[str, float]]) -> Errors | None:
-    """Statistics of errors by row id; None if there are none.
+def summarize(errors: Sequence[tuple[str, float]]) -> ErrorStats | None:
+    """Summarize (row ID, error) pairs, or return None if there are none.
 
     >>> summarize([("a", 0.1), ("b", -0.3)]).mape
     0.2
@@ -43,36 +41,37 @@ def summarize(errors: Sequence[tuple[str, float]]) -> Errors | None:
     if not errors:
         return None
     values = np.array([error for _, error in errors])
-    sizes = np.abs(values)
-    worst = int(sizes.argmax())
-    return Errors(
+    abs_errors = np.abs(values)
+    worst_index = int(abs_errors.argmax())
+    return ErrorStats(
         rows=len(errors),
-        mape=float(sizes.mean()),
+        mape=float(abs_errors.mean()),
         bias=float(values.mean()),
-        median=float(np.median(sizes)),
-        p90=float(np.quantile(sizes, 0.9)),
-        worst_id=errors[worst][0],
-        worst=float(values[worst]),
+        median=float(np.median(abs_errors)),
+        p90=float(np.quantile(abs_errors, 0.9)),
+        worst_id=errors[worst_index][0],
+        worst=float(values[worst_index]),
     )
 
 
-def constant_mfu(ideal: Sequence[Seconds], measured: Sequence[Seconds]) -> Ratio:
-    """M for which half of the times ideal / m are too long, half too short.
+def constant_mfu(ideal_times: Sequence[Seconds], measured_times: Sequence[Seconds]) -> Ratio:
+    """Return the median MFU, the constant of the simplest baseline predictor.
 
-    What a predictor without physics reaches: it is fitted on the rows that were fitted
-    on, and judged on the others, as ours is.
+    Like the simulator, it is fitted on the fitted rows and scored on the others.
 
     m = median(ideal / measured)
 
     Args:
-        ideal: times of the FLOP at peak [s].
-        measured: step times of the same rows [s].
+        ideal_times: Times of the FLOP at peak rate [s].
+        measured_times: Step times of the same rows [s].
 
-    Assumes: nothing but FLOP takes time.
+    Assumes: only FLOP take time.
 
     Source: derived above; FLOP as in arXiv:2104.04473, appendix.
 
     >>> constant_mfu([1.0, 1.0, 3.0], [2.0, 4.0, 4.0])
     0.5
     """
-    return median(i / t for i, t in zip(ideal, measured, strict=True))
+    return median(
+        ideal / measured for ideal, measured in zip(ideal_times, measured_times, strict=True)
+    )

@@ -1,1 +1,1 @@
-"""Similarity searches for real, with Faiss on one thread of this machine."""
+"""Run real similarity searches with Faiss, on one thread of this machine."""

@@ -1,1 +1,1 @@
-"""Studies on emulated networks: predicted first, then run; all rows in dated files."""
+"""Validation studies on emulated networks: predict, run and save dated results."""

@@ -1,4 +1,4 @@
-"""Measure a cable, this machine, plans drawn at random, and orders of rings.
+"""Run the validation studies on emulated networks.
 
     python -m rehearsal.calibration.studies links
     python -m rehearsal.calibration.studies study --seed 1 --plans 40
@@ -9,10 +9,10 @@
     python -m rehearsal.calibration.studies capacity
     python -m rehearsal.calibration.studies again real
 
-The first needs `python -m rehearsal.calibration.fitting.links gloo-emulated` after it;
-`all` does everything in this order. A study keeps every row that has run; `--resume`
-goes on with those that have not. Without `--resume`, an existing file is first copied
-to `NAME.1.bak`. `again` predicts the rows of a file anew, and runs nothing.
+After `links`, run `python -m rehearsal.calibration.fitting.links gloo-emulated`. `all` runs the
+studies in this order. Every finished row is saved, and `--resume` runs the rest. Without
+`--resume`, an existing file is first copied to `NAME.1.bak`. `again` recomputes a file's
+predictions without running anything.
 """
 
 from __future__ import annotations
@@ -28,39 +28,39 @@ from typing import Any
 import click
 
 from rehearsal.calibration.fitting import links
-from rehearsal.calibration.program import keep_backup, run_program
+from rehearsal.calibration.program import back_up_results, run_program
 from rehearsal.calibration.studies import (
-    apart_plans,
+    async_plans,
     capacity,
+    comm_cpu_cost,
     learning_curves,
     real_plans,
     results,
     ring_orders,
-    sending_cost,
     timed_plans,
     two_hosts,
 )
 from rehearsal.calibration.studies.rows import (
-    Row,
-    contended,
-    errors_of,
+    StudyRow,
+    count_contended,
+    load_rows,
+    merge_for_resume,
     plan_key,
-    resumed,
-    stored_rows,
+    summarize_rows,
 )
 from rehearsal.calibration.torch_engine.errors import RankError
-from rehearsal.simulator.cli.options import FILE
+from rehearsal.simulator.cli.options import OUTPUT_FILE
 
-_LINKS = "gloo-emulated"
-_LATER = "# These predictions were recomputed after the runs, by the `again` command."
-_KINDS = {"study": timed_plans, "real": real_plans, "apart": apart_plans}
-_COUNT = click.IntRange(min=1)
+_LINK_PROFILE = "gloo-emulated"
+_RECOMPUTED_REMARK = "# These predictions were recomputed after the runs, by the `again` command."
+_STUDY_MODULES = {"study": timed_plans, "real": real_plans, "apart": async_plans}
+_POSITIVE_INT = click.IntRange(min=1)
 _LINK_REPEATS, _STUDY_REPEATS, _ORDER_REPEATS = 9, 3, 5
 
 
-def main(words: Sequence[str] | None = None) -> int:
-    """Do what is asked and return the exit code."""
-    return run_program(_studies, words)
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run the command line and return the exit code."""
+    return run_program(_studies, arguments)
 
 
 @click.group("studies")
@@ -74,13 +74,13 @@ def _studies() -> None:
 def _study_options(command: Callable[..., None]) -> Callable[..., None]:
     options = (
         click.option("--seed", type=int, default=1, help="Random seed for generating plans."),
-        click.option("--plans", type=_COUNT, default=40, help="Number of plans."),
+        click.option("--plans", type=_POSITIVE_INT, default=40, help="Number of plans."),
         click.option(
-            "--repeats", type=_COUNT, default=_STUDY_REPEATS, help="Number of steps to time."
+            "--repeats", type=_POSITIVE_INT, default=_STUDY_REPEATS, help="Number of steps to time."
         ),
         click.option("--predict", is_flag=True, help="Predict the plans without running them."),
         click.option("--resume", is_flag=True, help="Keep the rows already in the results file."),
-        click.option("--write", type=FILE, help="Results file."),
+        click.option("--write", type=OUTPUT_FILE, help="Results file."),
     )
     for option in reversed(options):
         command = option(command)
@@ -88,46 +88,50 @@ def _study_options(command: Callable[..., None]) -> Callable[..., None]:
 
 
 @_studies.command("links")
-@click.option("--repeats", type=_COUNT, default=_LINK_REPEATS, help="Runs per case.")
+@click.option("--repeats", type=_POSITIVE_INT, default=_LINK_REPEATS, help="Runs per case.")
 def _links(repeats: int) -> None:
     """Measure one emulated link between two hosts."""
-    for row in two_hosts.write(repeats):
+    for row in two_hosts.measure_and_write(repeats):
         _print(f"{row['id']:40} {row['time_s']}")
-    spent = []
-    for sending in sending_cost.measure():
-        spent.append(sending)
-        case = f"{sending.pattern}-{sending.size}-{sending.rate}"
-        _print(f"{case}: {sending.cores:.3f} s of CPU time")
-    results.write(sending_cost.NAME, sending_cost.report(spent))
+    cpu_costs = []
+    for cpu_cost in comm_cpu_cost.measure_cpu_costs():
+        cpu_costs.append(cpu_cost)
+        case = f"{cpu_cost.pattern}-{cpu_cost.size}-{cpu_cost.rate}"
+        _print(f"{case}: {cpu_cost.cpu_time:.3f} s of CPU time")
+    results.write(comm_cpu_cost.NAME, comm_cpu_cost.format_report(cpu_costs))
 
 
 @_studies.command("orders")
-@click.option("--repeats", type=_COUNT, default=_ORDER_REPEATS, help="Number of steps to time.")
+@click.option(
+    "--repeats", type=_POSITIVE_INT, default=_ORDER_REPEATS, help="Number of steps to time."
+)
 def _orders(repeats: int) -> None:
     """Run ring all-reduce with topology-aware and mismatched rank orders."""
-    factors = ring_orders.measure(ring_orders.CASES, repeats, _say_factor)
-    results.write("ring-orders", ring_orders.report(factors))
+    slowdowns = ring_orders.measure_slowdowns(ring_orders.CASES, repeats, _print_slowdown)
+    results.write("ring-orders", ring_orders.format_report(slowdowns))
 
 
-def _say_factor(factor: ring_orders.Factor) -> None:
-    _print(f"{factor.case.name:42}{factor.predicted_factor:8.3f}{factor.measured_factor:8.3f}")
+def _print_slowdown(slowdown: ring_orders.OrderSlowdown) -> None:
+    _print(
+        f"{slowdown.case.name:42}{slowdown.predicted_factor:8.3f}{slowdown.measured_factor:8.3f}"
+    )
 
 
 @_studies.command("capacity")
 def _capacity() -> None:
     """Measure this machine's total packet forwarding rate."""
     points = []
-    for point in capacity.measure():
+    for point in capacity.measure_capacity():
         points.append(point)
-        _print(f"{point.hosts:3} hosts at {point.rate} Mbit/s {point.reached:8.1%}")
-    results.write("emulated-capacity", capacity.report(points))
+        _print(f"{point.num_hosts:3} hosts at {point.rate_mbps} Mbit/s {point.efficiency:8.1%}")
+    results.write("emulated-capacity", capacity.format_report(points))
 
 
 @_studies.command("study")
 @_study_options
 def _timed(**options: Any) -> None:
     """Predict random plans, then run them with sleeps in place of kernels."""
-    _study(timed_plans, **options)
+    _run_study(timed_plans, **options)
 
 
 @_studies.command("real")
@@ -135,59 +139,65 @@ def _timed(**options: Any) -> None:
 def _real(**options: Any) -> None:
     """Predict random plans, then run them with real kernels."""
     if not (options["resume"] or options["predict"]):
-        real_plans.profile()
-    _study(real_plans, **options)
+        real_plans.write_profile()
+    _run_study(real_plans, **options)
 
 
 @_studies.command("apart")
 @_study_options
 def _apart(**options: Any) -> None:
     """Predict random plans of asynchronous schemes, then run them."""
-    _study(apart_plans, **options)
+    _run_study(async_plans, **options)
 
 
 @_studies.command("curves")
-@click.option("--seeds", type=_COUNT, default=10, help="Seeds per scheme.")
+@click.option("--seeds", type=_POSITIVE_INT, default=10, help="Seeds per scheme.")
 @click.option("--resume", is_flag=True, help="Keep the runs already in the results file.")
 def _curves(seeds: int, resume: bool) -> None:
     """Compare simulated loss curves with real ones."""
-    path = results.FOLDER / f"{learning_curves.NAME}.toml"
-    runs = learning_curves.recorded_runs(path) if resume else []
+    path = results.RESULTS_DIR / f"{learning_curves.NAME}.toml"
+    runs = learning_curves.load_runs(path) if resume else []
     if not resume:
-        keep_backup(path)
-    writing = Lock()
+        back_up_results(path)
+    write_lock = Lock()
 
-    def keep(run: learning_curves.Run) -> None:
-        with writing:
+    def save_run(run: learning_curves.TimeToLoss) -> None:
+        with write_lock:
             runs.append(run)
-            results.write(path, learning_curves.report(runs, seeds))
+            results.write(path, learning_curves.format_report(runs, seeds))
             _print(f"{run.scheme:24}seed {run.seed}{run.error:+8.1%}")
 
-    learning_curves.measure(seeds, tuple(runs), keep)
+    learning_curves.run_all_schemes(seeds, tuple(runs), save_run)
     for scheme, error in learning_curves.median_errors(runs).items():
         _print(f"{scheme:24}median error {error:.1%}")
 
 
 @_studies.command("again")
-@click.argument("which", type=click.Choice(tuple(_KINDS)))
+@click.argument("which", type=click.Choice(tuple(_STUDY_MODULES)))
 @click.option("--file", type=click.Path(path_type=Path), help="Results file.")
 @click.option("--update", is_flag=True, help="Write the new predictions to the file.")
 def _again(which: str, file: Path | None, update: bool) -> None:
     """Predict the measured rows again; print errors for each half and overall."""
-    kind = _KINDS[which]
-    path = file or results.FOLDER / f"{kind.NAME}.toml"
-    every = [
-        replace(kind.predicted(row.drawn), seen=row.seen, stored=row.stored) if row.seen else row
-        for row in stored_rows(path, kind.FIGURES)
+    study = _STUDY_MODULES[which]
+    path = file or results.RESULTS_DIR / f"{study.NAME}.toml"
+    all_rows = [
+        replace(
+            study.predicted(row.sampled_plan),
+            measurement=row.measurement,
+            stored_keys=row.stored_keys,
+        )
+        if row.measurement
+        else row
+        for row in load_rows(path, study.FIGURES)
     ]
     if update:
         seed = results.read(path).get("seed", 1)
-        results.write(path, [_LATER, *kind.report(every, seed)])
-    rows = [row for row in every if row.seen]
+        results.write(path, [_RECOMPUTED_REMARK, *study.report(all_rows, seed)])
+    rows = [row for row in all_rows if row.measurement]
     for row in rows:
-        _print(f"{row.drawn.name:44}{row.predicted:8.3f}{row.error:+8.1%}")
-    for name, some in (("even", rows[::2]), ("odd", rows[1::2]), ("all", rows)):
-        errors = errors_of(some)
+        _print(f"{row.sampled_plan.name:44}{row.predicted_time:8.3f}{row.error:+8.1%}")
+    for name, subset in (("even", rows[::2]), ("odd", rows[1::2]), ("all", rows)):
+        errors = summarize_rows(subset)
         if errors is not None:
             _print(
                 f"{name:5}{errors.rows:3} plans, median error {errors.median:.1%}, "
@@ -195,8 +205,8 @@ def _again(which: str, file: Path | None, update: bool) -> None:
             )
 
 
-def _study(  # noqa: PLR0913 - the options of a command
-    kind: ModuleType,
+def _run_study(  # noqa: PLR0913 - the options of a command
+    study: ModuleType,
     *,
     seed: int,
     plans: int,
@@ -205,68 +215,70 @@ def _study(  # noqa: PLR0913 - the options of a command
     resume: bool,
     write: Path | None,
 ) -> None:
-    """Predict all plans of a study, then run those that have not run."""
-    path = write or results.FOLDER / f"{kind.NAME}.toml"
-    drawn: list[Row] = kind.predicted_rows(seed, plans)
+    """Predict all plans of a study, then run those that have no measurement yet."""
+    path = write or results.RESULTS_DIR / f"{study.NAME}.toml"
+    sampled_rows: list[StudyRow] = study.predicted_rows(seed, plans)
     if predict:
-        for row in drawn:
-            _print(f"{row.drawn.name:44}{_figures(row)}")
+        for row in sampled_rows:
+            _print(f"{row.sampled_plan.name:44}{_format_predictions(row)}")
         return
-    rows, remarks = list(drawn), []
+    rows, remarks = list(sampled_rows), []
     if resume and path.exists():
-        rows = resumed(stored_rows(path, kind.FIGURES), drawn)
-        remarks = [_LATER] if _LATER in path.read_text("utf-8") else []
+        rows = merge_for_resume(load_rows(path, study.FIGURES), sampled_rows)
+        remarks = [_RECOMPUTED_REMARK] if _RECOMPUTED_REMARK in path.read_text("utf-8") else []
     else:
-        keep_backup(path)
-    wanted = set(map(plan_key, drawn))
-    if others := sum(plan_key(row) not in wanted for row in rows):
-        _print(f"kept {others} rows of plans that are not part of this study")
-    for place, row in enumerate(rows):
-        if row.seen is None and plan_key(row) in wanted:
+        back_up_results(path)
+    plan_keys = set(map(plan_key, sampled_rows))
+    if num_foreign := sum(plan_key(row) not in plan_keys for row in rows):
+        _print(f"kept {num_foreign} rows of plans that are not part of this study")
+    for index, row in enumerate(rows):
+        if row.measurement is None and plan_key(row) in plan_keys:
             # The prediction is on disk before the run, and the result right after it.
-            results.write(path, [*remarks, *kind.report(rows, seed)])
-            rows[place] = _measured(kind, row, repeats)
-            results.write(path, [*remarks, *kind.report(rows, seed)])
-    _say_errors(rows)
+            results.write(path, [*remarks, *study.report(rows, seed)])
+            rows[index] = _run_plan(study, row, repeats)
+            results.write(path, [*remarks, *study.report(rows, seed)])
+    _print_summary(rows)
 
 
-def _measured(kind: ModuleType, row: Row, repeats: int) -> Row:
-    """Run one plan; one that fails is said, and stays in the file for --resume."""
+def _run_plan(study: ModuleType, row: StudyRow, repeats: int) -> StudyRow:
+    """Run one plan. A failure is printed, and its row is kept for --resume."""
     try:
-        done: Row = kind.measured(row, repeats)
+        measured_row: StudyRow = study.measured(row, repeats)
     except RankError as error:
-        _print(f"{row.drawn.name:44} FAILED: {error}")
+        _print(f"{row.sampled_plan.name:44} FAILED: {error}")
         return row
-    _say(done, is_as_predicted=kind.is_as_predicted(done))
-    return done
+    _print_row(measured_row, is_as_predicted=study.is_as_predicted(measured_row))
+    return measured_row
 
 
-def _figures(row: Row) -> str:
-    others = (each for each in row.others.values() if isinstance(each, float))
-    figures = [row.predicted, *others]
-    return "".join(f"{figure:10.3f}" for figure in figures)
+def _format_predictions(row: StudyRow) -> str:
+    extra_predictions = (
+        value for value in row.extra_predictions.values() if isinstance(value, float)
+    )
+    predictions = [row.predicted_time, *extra_predictions]
+    return "".join(f"{prediction:10.3f}" for prediction in predictions)
 
 
-def _say(row: Row, *, is_as_predicted: bool) -> None:
-    done = row.seen
-    assert done is not None, "it has run"
+def _print_row(row: StudyRow, *, is_as_predicted: bool) -> None:
+    measurement = row.measurement
+    assert measurement is not None, "it has run"
     _print(
-        f"{row.drawn.name:44}{row.predicted:8.3f}{done.time:8.3f}{row.error:+8.1%}"
-        f"{done.others['load']:6.1f}{'' if is_as_predicted else ' OTHER BYTES'}"
+        f"{row.sampled_plan.name:44}{row.predicted_time:8.3f}{measurement.median_time:8.3f}{row.error:+8.1%}"
+        f"{measurement.metrics['load']:6.1f}{'' if is_as_predicted else ' OTHER BYTES'}"
     )
 
 
-def _say_errors(rows: Sequence[Row]) -> None:
-    errors, counted = errors_of(rows), contended(rows)
+def _print_summary(rows: Sequence[StudyRow]) -> None:
+    errors, contention_counts = summarize_rows(rows), count_contended(rows)
     if errors is None:
         return
-    if left := sum(row.seen is None for row in rows):
-        _print(f"{left} plans did not finish; continue with --resume")
+    if num_unfinished := sum(row.measurement is None for row in rows):
+        _print(f"{num_unfinished} plans did not finish; continue with --resume")
     _print(
         f"{errors.rows} plans, median error {errors.median:.1%}, "
         f"p90 {errors.p90:.1%}, bias {errors.bias:+.1%}, worst {errors.worst:+.1%} "
-        f"({errors.worst_id}); {counted['contended']} contended, "
-        f"{counted['contended_between_ops']} between ops"
+        f"({errors.worst_id}); {contention_counts['contended']} contended, "
+        f"{contention_counts['contended_between_ops']} between ops"
     )
 
 
@@ -282,7 +294,7 @@ def _all(context: click.Context, /, **options: Any) -> None:
     """Run the subcommands links, study, real, apart, orders and capacity."""
     if not options["predict"]:
         context.invoke(_links)
-        if code := links.main([_LINKS]):
+        if code := links.main([_LINK_PROFILE]):
             context.exit(code)
     for name, command in (("study", _timed), ("real", _real), ("apart", _apart)):
         path = options["write"]

@@ -11,96 +11,102 @@ from collections.abc import Callable
 from math import sqrt
 from random import Random
 
-from rehearsal.calibration.studies.networks import TOPOLOGIES, drawn_network
-from rehearsal.calibration.studies.rows import Drawn, Keys
+from rehearsal.calibration.studies.networks import TOPOLOGIES, sample_network
+from rehearsal.calibration.studies.rows import PlanTable, SampledPlan
 from rehearsal.topologies.units import format_quantity
 
-_ELEMENT = 4  # bytes of fp32
-_LAYERS = 3
-_MOST_OF_ALL = 300  # Mbit/s that all hosts together may send
+_FP32_BYTES = 4
+_NUM_LAYERS = 3
+_MAX_TOTAL_MBPS = 300  # summed over all hosts
 
 
-def draw(rng: Random, kind: str) -> Drawn:
-    """A plan of a scheme; some cannot be built, and are to be drawn again."""
+def sample_plan(rng: Random, scheme: str) -> SampledPlan:
+    """Sample a plan for a scheme. It may be invalid, and must then be resampled."""
     topology = rng.choice((*TOPOLOGIES, "switch"))
-    hosts = rng.randrange(3, 6)
-    network = drawn_network(rng, topology, hosts, _MOST_OF_ALL)
-    step = rng.uniform(0.25, 0.5)
-    keys = _SCHEMES[kind](rng, hosts)
-    # The more rarely workers exchange, the more they send at once.
-    size = network.bytes_in(rng.uniform(0.15, 0.6) * step * sqrt(keys.get("period", 1)))
-    width = max(32, 8 * round(sqrt(size / _ELEMENT / _LAYERS) / 8))
-    cluster: Keys = {
+    num_hosts = rng.randrange(3, 6)
+    network = sample_network(rng, topology, num_hosts, _MAX_TOTAL_MBPS)
+    step_time = rng.uniform(0.25, 0.5)
+    scheme_keys = _SCHEME_SAMPLERS[scheme](rng, num_hosts)
+    # Schemes that communicate less often get larger messages.
+    model_bytes = network.bytes_in_time(
+        rng.uniform(0.15, 0.6) * step_time * sqrt(scheme_keys.get("period", 1))
+    )
+    width = max(32, 8 * round(sqrt(model_bytes / _FP32_BYTES / _NUM_LAYERS) / 8))
+    cluster: PlanTable = {
         "device": "gtx-580",
         "profile": "gloo-emulated",
-        "nodes": hosts,
-        "network": network.keys,
+        "nodes": num_hosts,
+        "network": network.config,
     }
     if rng.random() < 0.5:
         cluster["jitter"] = rng.choice((0.05, 0.1, 0.2))
     if rng.random() < 0.25:
-        slowest = {"nodes": [hosts - 1], "slowdown": round(rng.uniform(1.2, 2), 2)}
-        cluster["stragglers"] = [slowest]
+        straggler = {"nodes": [num_hosts - 1], "slowdown": round(rng.uniform(1.2, 2), 2)}
+        cluster["stragglers"] = [straggler]
     plan = {
-        "model": {"family": "mlp", "widths": [width] * (_LAYERS + 1)},
-        "batch": {"global": keys.get("portions", hosts), "micro": 1},
+        "model": {"family": "mlp", "widths": [width] * (_NUM_LAYERS + 1)},
+        "batch": {"global": scheme_keys.get("portions", num_hosts), "micro": 1},
         "training": {"precision": "fp32", "optimizer": "sgd"},
-        "synchronization": {"scheme": kind, **keys},
-        "device_step": {"time": format_quantity(step, "s")},
+        "synchronization": {"scheme": scheme, **scheme_keys},
+        "device_step": {"time": format_quantity(step_time, "s")},
         "cluster": cluster,
     }
-    return Drawn(f"{kind} on {topology} of {hosts}", kind, plan)
+    return SampledPlan(f"{scheme} on {topology} of {num_hosts}", scheme, plan)
 
 
-def _servers(rng: Random, hosts: int) -> Keys:
-    return {"servers": rng.choice((1, 2, hosts))}
+def _sample_servers(rng: Random, num_hosts: int) -> PlanTable:
+    return {"servers": rng.choice((1, 2, num_hosts))}
 
 
-def _downpour(rng: Random, hosts: int) -> Keys:
+def _sample_downpour(rng: Random, num_hosts: int) -> PlanTable:
     periods = {"n_push": rng.randrange(1, 4), "n_fetch": rng.randrange(1, 4)}
-    return _servers(rng, hosts) | periods
+    return _sample_servers(rng, num_hosts) | periods
 
 
-def _sandblaster(rng: Random, hosts: int) -> Keys:
-    portions = hosts * rng.randrange(2, 5)
-    return _servers(rng, hosts) | {
-        "portions": portions,
+def _sample_sandblaster(rng: Random, num_hosts: int) -> PlanTable:
+    num_portions = num_hosts * rng.randrange(2, 5)
+    return _sample_servers(rng, num_hosts) | {
+        "portions": num_portions,
         "backup_portions": rng.randrange(2),
         "n_push": rng.randrange(1, 3),
     }
 
 
-def _asynchronous_diloco(rng: Random, hosts: int) -> Keys:
-    quorum = {"period": rng.randrange(2, 6), "quorum": rng.randrange(1, hosts)}
-    return _servers(rng, hosts) | quorum
+def _sample_async_diloco(rng: Random, num_hosts: int) -> PlanTable:
+    quorum_keys = {"period": rng.randrange(2, 6), "quorum": rng.randrange(1, num_hosts)}
+    return _sample_servers(rng, num_hosts) | quorum_keys
 
 
-def _means(rng: Random, _: int) -> Keys:
+def _sample_period(rng: Random, _: int) -> PlanTable:
     return {"period": rng.randrange(2, 8)}
 
 
-def _fragments(rng: Random, _: int) -> Keys:
-    fragments = rng.randrange(1, 4)
-    return {"period": 2 * fragments, "fragments": fragments}
+def _sample_diloco(rng: Random, _: int) -> PlanTable:
+    num_fragments = rng.randrange(1, 4)
+    return {"period": 2 * num_fragments, "fragments": num_fragments}
 
 
-def _neighbors(rng: Random, _: int) -> Keys:
+def _sample_neighbors(rng: Random, _: int) -> PlanTable:
     return {"neighbors": rng.choice(("ring", "complete"))}
 
 
-_SCHEMES: dict[str, Callable[[Random, int], Keys]] = {
-    "asynchronous": _servers,
-    "local-sgd": _means,
-    "gossip": _neighbors,
-    "elastic-averaging": lambda rng, hosts: _servers(rng, hosts) | _means(rng, hosts),
-    "stale-synchronous": lambda rng, hosts: _servers(rng, hosts) | {"bound": rng.randrange(4)},
-    "downpour": _downpour,
-    "diloco": _fragments,
-    "sandblaster": _sandblaster,
-    "backup-workers": lambda rng, hosts: _servers(rng, hosts) | {"backups": 1},
-    "asynchronous-diloco": _asynchronous_diloco,
-    "ad-psgd": lambda rng, hosts: (
-        _neighbors(rng, hosts) | {"scheme": "gossip", "exchange": "ad-psgd"}
+_SCHEME_SAMPLERS: dict[str, Callable[[Random, int], PlanTable]] = {
+    "asynchronous": _sample_servers,
+    "local-sgd": _sample_period,
+    "gossip": _sample_neighbors,
+    "elastic-averaging": lambda rng, num_hosts: (
+        _sample_servers(rng, num_hosts) | _sample_period(rng, num_hosts)
+    ),
+    "stale-synchronous": lambda rng, num_hosts: (
+        _sample_servers(rng, num_hosts) | {"bound": rng.randrange(4)}
+    ),
+    "downpour": _sample_downpour,
+    "diloco": _sample_diloco,
+    "sandblaster": _sample_sandblaster,
+    "backup-workers": lambda rng, num_hosts: _sample_servers(rng, num_hosts) | {"backups": 1},
+    "asynchronous-diloco": _sample_async_diloco,
+    "ad-psgd": lambda rng, num_hosts: (
+        _sample_neighbors(rng, num_hosts) | {"scheme": "gossip", "exchange": "ad-psgd"}
     ),
 }
-KINDS = tuple(_SCHEMES)
+SCHEME_NAMES = tuple(_SCHEME_SAMPLERS)

@@ -1,6 +1,6 @@
-"""What this machine can forward in all: the limit of what a study may draw.
+"""Measure this machine's total forwarding rate, which limits the studies.
 
-Every host of a ring sends to the next, all at once, at growing rates of the cables.
+All hosts of a ring send to their successors at once, at increasing link rates.
 """
 
 from __future__ import annotations
@@ -9,64 +9,57 @@ import os
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from rehearsal.calibration.emulation.exchange import Flow, exchange
 from rehearsal.calibration.emulation.network import EmulatedNetwork
+from rehearsal.calibration.emulation.traffic import Flow, run_flows
 from rehearsal.calibration.studies import results
-from rehearsal.calibration.torch_engine.timed.running import shape_at
-from rehearsal.topologies.graphs.direct import ring
-from rehearsal.topologies.graphs.wiring import Wiring
+from rehearsal.calibration.torch_engine.timed.runner import default_link_shape
+from rehearsal.topologies.graphs.direct_networks import ring
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from rehearsal.topologies.units import Count, Ratio, Seconds, parse_quantity
 
-_HOSTS = (4, 6, 8, 12)
-_RATES = (200, 300, 400, 500)  # Mbit/s
-_LONG: Seconds = 0.8  # of a flow
+_HOST_COUNTS = (4, 6, 8, 12)
+_RATES_MBPS = (200, 300, 400, 500)
+_FLOW_TIME: Seconds = 0.8  # at full rate
 
 
-class Point(NamedTuple):
-    """A ring whose hosts all send.
+class CapacityPoint(NamedTuple):
+    """One measurement. `efficiency` is the slowest flow's fraction of full rate."""
 
-    Fields:
-        hosts: how many [1].
-        rate: of every cable, in Mbit/s.
-        reached: of the rate that the slowest flow had, headers apart [1].
-        load: of the machine, as `uptime` shows it [1].
-    """
-
-    hosts: Count
-    rate: int
-    reached: Ratio
-    load: float
+    num_hosts: Count
+    rate_mbps: int
+    efficiency: Ratio
+    load_average: float
 
 
-def measure() -> Iterator[Point]:
-    """Bandwidth that rings of all sizes and rates reach."""
-    for hosts in _HOSTS:
-        for rate in _RATES:
-            yield _point(hosts, rate)
+def measure_capacity() -> Iterator[CapacityPoint]:
+    """Yield the measurement of every ring size and link rate."""
+    for num_hosts in _HOST_COUNTS:
+        for rate_mbps in _RATES_MBPS:
+            yield _measure_ring(num_hosts, rate_mbps)
 
 
-def _point(hosts: int, rate: int) -> Point:
-    bandwidth = parse_quantity(f"{rate} Mbit/s", "B/s")
-    wiring = Wiring(network=ring(hosts=hosts, bandwidth=bandwidth, latency=0.0))
-    shape = shape_at(bandwidth)
-    size = round(_LONG * bandwidth * shape.payload_share)
-    flows = [Flow(host, (host + 1) % hosts, size) for host in range(hosts)]
-    with EmulatedNetwork(wiring, shape) as network:
-        slowest = max(exchange(network, flows))
-    return Point(hosts, rate, _LONG / slowest, os.getloadavg()[0])
+def _measure_ring(num_hosts: int, rate_mbps: int) -> CapacityPoint:
+    bandwidth = parse_quantity(f"{rate_mbps} Mbit/s", "B/s")
+    wiring = RoutedNetwork(network=ring(hosts=num_hosts, bandwidth=bandwidth, latency=0.0))
+    shaping = default_link_shape(bandwidth)
+    size = round(_FLOW_TIME * bandwidth * shaping.payload_fraction)
+    flows = [Flow(host, (host + 1) % num_hosts, size) for host in range(num_hosts)]
+    with EmulatedNetwork(wiring, shaping) as network:
+        max_time = max(run_flows(network, flows))
+    return CapacityPoint(num_hosts, rate_mbps, _FLOW_TIME / max_time, os.getloadavg()[0])
 
 
-def report(points: list[Point]) -> list[str]:
-    """Lines of a file."""
+def format_report(points: list[CapacityPoint]) -> list[str]:
+    """Format the results file."""
     title = "Total forwarding rate of this machine, with all hosts of a ring sending at once."
     entries = (
         {
-            "hosts": int(point.hosts),
-            "rate": f"{point.rate} Mbit/s",
-            "all": f"{int(point.hosts) * point.rate} Mbit/s",
-            "reached": round(point.reached, 3),
-            "load": round(point.load, 2),
+            "hosts": int(point.num_hosts),
+            "rate": f"{point.rate_mbps} Mbit/s",
+            "all": f"{int(point.num_hosts) * point.rate_mbps} Mbit/s",
+            "reached": round(point.efficiency, 3),
+            "load": round(point.load_average, 2),
         }
         for point in points
     )
-    return [*results.head(title, "capacity"), *results.rows(entries)]
+    return [*results.format_header(title, "capacity"), *results.format_rows(entries)]

@@ -1,7 +1,7 @@
-"""Networks drawn at random: a graph, its hosts and the rate of its cables.
+"""Sample random networks: a topology, a host count and a link rate.
 
-Rates are held so that all hosts together send no more than the machine can forward;
-what that is, `python -m rehearsal.calibration.studies capacity` measures.
+Rates are capped so that the total stays within this machine's forwarding rate, which `python -m
+rehearsal.calibration.studies capacity` measures.
 """
 
 from __future__ import annotations
@@ -9,62 +9,51 @@ from __future__ import annotations
 from random import Random
 from typing import NamedTuple
 
-from rehearsal.calibration.studies.rows import Keys
+from rehearsal.calibration.studies.rows import PlanTable
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds, parse_quantity
 
 TOPOLOGIES = ("ring", "wheel", "star", "random")
-_RATES = (50, 500)  # Mbit/s
+_RATE_RANGE_MBPS = (50, 500)
 
 
-class Network(NamedTuple):
-    """The network of a drawn plan.
+class SampledNetwork(NamedTuple):
+    """The network of a sampled plan. `config` is its `[cluster.network]` table."""
 
-    Fields:
-        hosts: how many [1].
-        rate: of every link, in Mbit/s.
-        keys: of `[cluster.network]`.
-    """
+    num_hosts: Count
+    rate_mbps: int
+    config: PlanTable
 
-    hosts: Count
-    rate: int
-    keys: Keys
-
-    def bytes_in(self, time: Seconds) -> Bytes:
-        """Bytes that a link carries in a time [B]."""
+    def bytes_in_time(self, time: Seconds) -> Bytes:
+        """Return the bytes that one link carries in `time`."""
         return time * self.bandwidth
 
     @property
     def bandwidth(self) -> BytesPerSecond:
-        """Of every link [B/s]."""
-        return parse_quantity(f"{self.rate} Mbit/s", "B/s")
+        """The bandwidth of every link [B/s]."""
+        return parse_quantity(f"{self.rate_mbps} Mbit/s", "B/s")
 
 
-def drawn_network(rng: Random, topology: str, hosts: int, most: int) -> Network:
-    """A network of a family.
-
-    Args:
-        rng: of the draws.
-        topology: the family.
-        hosts: how many [1].
-        most: that all hosts together may send, in Mbit/s.
-    """
-    low, high = _RATES[0], min(_RATES[1], most // hosts)
-    rate = round(low * (high / low) ** rng.random() / 10) * 10
-    keys: Keys = {
+def sample_network(
+    rng: Random, topology: str, num_hosts: int, max_total_mbps: int
+) -> SampledNetwork:
+    """Sample a network with a log-uniform link rate."""
+    low, high = _RATE_RANGE_MBPS[0], min(_RATE_RANGE_MBPS[1], max_total_mbps // num_hosts)
+    rate_mbps = round(low * (high / low) ** rng.random() / 10) * 10
+    config: PlanTable = {
         "topology": topology,
         "link": "ethernet-1",
-        "bandwidth": f"{rate} Mbit/s",
+        "bandwidth": f"{rate_mbps} Mbit/s",
         "multipath": "one",
     }
     if topology == "random":
-        keys |= {"probability": rng.choice((0.3, 0.4, 0.5)), "seed": rng.randrange(99)}
-    return Network(hosts, rate, keys)
+        config |= {"probability": rng.choice((0.3, 0.4, 0.5)), "seed": rng.randrange(99)}
+    return SampledNetwork(num_hosts, rate_mbps, config)
 
 
-def times_sent(algorithm: str, hosts: Count) -> float:
-    """Sends of an all-reduce's buffer by the busiest port, approximately [1]."""
+def traffic_factor(algorithm: str, num_hosts: Count) -> float:
+    """Return roughly how many all-reduce buffers the busiest port sends."""
     if algorithm == "parameter-server":
-        return 2 * (hosts - 1)
+        return 2 * (num_hosts - 1)
     if algorithm == "tree":
-        return 2 * (int(hosts) - 1).bit_length()
-    return 2 * (hosts - 1) / hosts
+        return 2 * (int(num_hosts) - 1).bit_length()
+    return 2 * (num_hosts - 1) / num_hosts

@@ -1,7 +1,7 @@
-"""What the workers of a real run learn, and when.
+"""Record the loss curve of a real run.
 
-Every process notes the parameters that it has after each period, or as a server after
-each update. Kernels are replaced by waiting, and real gradients computed meanwhile.
+Workers snapshot their parameters after each period, and servers after each update. Kernels are
+replaced by sleeps, during which real gradients are computed.
 """
 
 from __future__ import annotations
@@ -16,165 +16,168 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from rehearsal.calibration.torch_engine.apart.exchange import read
-from rehearsal.calibration.torch_engine.apart.plans import own_plan
-from rehearsal.calibration.torch_engine.apart.servers import Server
-from rehearsal.calibration.torch_engine.apart.timing import step_paces
-from rehearsal.calibration.torch_engine.apart.training import member_of
-from rehearsal.calibration.torch_engine.parameter_servers.host import Host
-from rehearsal.calibration.torch_engine.processes.rank import Member
-from rehearsal.calibration.torch_engine.processes.world import World
-from rehearsal.calibration.torch_engine.task import Assignment, assign
-from rehearsal.calibration.torch_engine.training import choose_device, runner_of
-from rehearsal.simulator.analyses.learning.batches import Batches
+from rehearsal.calibration.torch_engine.async_training.flat_parameters import flatten_parameters
+from rehearsal.calibration.torch_engine.async_training.rank_main import build_worker_or_server
+from rehearsal.calibration.torch_engine.async_training.server import AsyncParameterServer
+from rehearsal.calibration.torch_engine.async_training.step_timing import sample_step_times
+from rehearsal.calibration.torch_engine.async_training.worker_plans import build_local_plan
+from rehearsal.calibration.torch_engine.parameter_servers.host import HostProcess
+from rehearsal.calibration.torch_engine.processes.rank import RankContext
+from rehearsal.calibration.torch_engine.processes.world import LocalWorld
+from rehearsal.calibration.torch_engine.task import TrainingTask, build_task
+from rehearsal.calibration.torch_engine.trainer import build_trainer, select_device
 from rehearsal.simulator.analyses.learning.problems.digits import read_digits
 from rehearsal.simulator.analyses.learning.problems.problem import Problem
-from rehearsal.simulator.planning.node_devices import EVEN
+from rehearsal.simulator.analyses.learning.sampler import BatchSampler
+from rehearsal.simulator.planning.node_devices import HOMOGENEOUS_OVERRIDES
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.step.job import prepare
-from rehearsal.topologies.graphs.arrays import Floats, Integers
+from rehearsal.simulator.prediction.step.job import build_job
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
 from rehearsal.topologies.units import Count, Seconds
 
 
-class Moment(NamedTuple):
-    """Parameters that a process had.
-
-    Fields:
-        time: of the machine's clock, which all its processes share [s].
-        parameters: at that time.
-    """
+class ParameterSnapshot(NamedTuple):
+    """A process's parameters at a time on the clock that all processes share."""
 
     time: Seconds
-    parameters: Floats
+    parameters: FloatArray
 
 
-class Point(NamedTuple):
-    """Loss of what workers share.
-
-    Fields:
-        time: since all began [s].
-        loss: over all samples [1].
-    """
+class LossPoint(NamedTuple):
+    """The global model's loss on all samples, at a time since the start [s]."""
 
     time: Seconds
     loss: float
 
 
 @dataclass(frozen=True)
-class Digits:
-    """Samples of a real run, at the places where the simulator has them.
+class DigitSamples:
+    """The digits data set in the order in which the simulator consumes it."""
 
-    Fields:
-        order: numbers of the samples, batch after batch.
+    sample_indices: IntArray
+
+    def inputs(self, positions: Sequence[int]) -> Any:
+        """Return the images at these positions."""
+        return read_digits()[0][self.sample_indices[positions]].astype(np.float32)
+
+    def targets(self, positions: Sequence[int]) -> Any:
+        """Return the labels at these positions."""
+        return read_digits()[1][self.sample_indices[positions]]
+
+
+def measure_real_curve(  # noqa: PLR0913, PLR0917 - all describe the run
+    plan: Plan,
+    problem: Problem,
+    batches: BatchSampler,
+    seed: int,
+    num_steps: Count,
+    world: LocalWorld,
+) -> list[LossPoint]:
+    """Run a plan for real and return its loss over time.
+
+    `num_steps` counts steps per worker, or global batches if the scheme hands out work items.
+    `seed` determines the initial parameters and the step time jitter.
     """
-
-    order: Integers
-
-    def inputs(self, places: Sequence[int]) -> Any:
-        """Images."""
-        return read_digits()[0][self.order[places]].astype(np.float32)
-
-    def targets(self, places: Sequence[int]) -> Any:
-        """What they show."""
-        return read_digits()[1][self.order[places]]
-
-
-def real_curve(  # noqa: PLR0913, PLR0917 - a run, and what it is of
-    plan: Plan, problem: Problem, batches: Batches, seed: int, steps: Count, world: World
-) -> list[Point]:
-    """Loss against time of a real run.
-
-    Args:
-        plan: of all workers.
-        problem: that they learn.
-        batches: of its samples.
-        seed: of first parameters, and of unlike times.
-        steps: of each worker, or batches of all where they take portions [1].
-        world: that runs it.
-    """
-    is_apart, count = plan.synchronization.spec.is_relaxed, int(steps)
-    parts = plan.synchronization.portions or plan.world_size
-    each = [batches.of(k % parts, k // parts) for k in range((count + 1) * parts)]
-    task = assign(
-        prepare(own_plan(plan) if is_apart else plan.replace(EVEN)),
+    is_async, step_count = plan.synchronization.spec.has_independent_workers, int(num_steps)
+    num_shards = plan.synchronization.portions or plan.world_size
+    batch_indices = [
+        batches.sample(k % num_shards, k // num_shards)
+        for k in range((step_count + 1) * num_shards)
+    ]
+    task = build_task(
+        build_job(build_local_plan(plan) if is_async else plan.replace(HOMOGENEOUS_OVERRIDES)),
         seed=seed,
-        samples=Digits(np.concatenate(each)),
-        pace=step_paces(plan, seed, 2 * steps, has_messages=is_apart),
+        samples=DigitSamples(np.concatenate(batch_indices)),
+        target_step_times=sample_step_times(
+            plan, seed, 2 * num_steps, includes_communication=is_async
+        ),
     )
-    periods = -(-count // plan.synchronization.cycle_steps)
-    work = _apart if is_apart else _in_step
-    found = world.run(partial(_noted, work, task, plan, periods))
-    return list(_points(plan, problem, found))
+    num_periods = -(-step_count // plan.synchronization.cycle_steps)
+    worker_fn = _run_async_process if is_async else _run_sync_process
+    snapshots = world.run(partial(_record_snapshots, worker_fn, task, plan, num_periods))
+    return list(_iter_loss_points(plan, problem, snapshots))
 
 
-def _noted(
-    work: Callable[..., list[Moment]], task: Assignment, whole: Plan, periods: int, member: Member
-) -> list[Moment]:
-    """Moments of a process."""
-    choose_device(task, member, whole.world_size)
-    read_digits()  # which takes as long as some steps
-    return work(task, whole, periods, member)
+def _record_snapshots(
+    worker_fn: Callable[..., list[ParameterSnapshot]],
+    task: TrainingTask,
+    global_plan: Plan,
+    num_periods: int,
+    member: RankContext,
+) -> list[ParameterSnapshot]:
+    """Set up this process, then run `worker_fn` and return its snapshots."""
+    select_device(task, member, global_plan.world_size)
+    read_digits()  # load now; it takes as long as several steps
+    return worker_fn(task, global_plan, num_periods, member)
 
 
-def _apart(task: Assignment, whole: Plan, periods: int, member: Member) -> list[Moment]:
-    """Moments of a worker that does not wait for all others, or of its server."""
-    own = member_of(task, whole, member)
-    found: list[Moment] = []
-    if isinstance(own, Server):
-        own.watch = lambda numbers: found.append(_now(numbers))
-        own.serve()
-        return found
-    parameters = list(own.parameters.values())
-    own.meet()
-    found.append(_now(read(parameters)))
-    for number in range(periods):
-        own.ready(number)()
-        found.append(_now(read(parameters)))
-    own.close()
-    return found
+def _run_async_process(
+    task: TrainingTask, global_plan: Plan, num_periods: int, member: RankContext
+) -> list[ParameterSnapshot]:
+    """Run an asynchronous worker or a server, taking snapshots."""
+    runner = build_worker_or_server(task, global_plan, member)
+    snapshots: list[ParameterSnapshot] = []
+    if isinstance(runner, AsyncParameterServer):
+        runner.on_update = lambda flat_params: snapshots.append(_take_snapshot(flat_params))
+        runner.serve()
+        return snapshots
+    parameters = list(runner.parameters.values())
+    runner.barrier()
+    snapshots.append(_take_snapshot(flatten_parameters(parameters)))
+    for period in range(num_periods):
+        runner.prepare_step(period)()
+        snapshots.append(_take_snapshot(flatten_parameters(parameters)))
+    runner.close()
+    return snapshots
 
 
-def _in_step(task: Assignment, _: Plan, periods: int, member: Member) -> list[Moment]:
-    """Moments of a worker that waits for all others, or of a host's servers.
+def _run_sync_process(
+    task: TrainingTask, _: Plan, num_periods: int, member: RankContext
+) -> list[ParameterSnapshot]:
+    """Run a synchronous worker or a host's servers, taking snapshots.
 
-    It waits before it computes, as its messages follow its gradients at once.
+    A worker sleeps before it computes, because its messages follow its gradients immediately.
     """
-    own = runner_of(task, member)
-    own.meet()
-    if isinstance(own, Host):
-        for number in range(periods):
-            own.ready(number)()
+    runner = build_trainer(task, member)
+    runner.barrier()
+    if isinstance(runner, HostProcess):
+        for period in range(num_periods):
+            runner.prepare_step(period)()
         return []
-    parameters = list(own.parameters.values())
-    found = [_now(read(parameters))]
-    pace = cycle(task.pace[member.rank])
-    for number in range(periods):
-        step = own.ready(number)
-        time.sleep(next(pace))
+    parameters = list(runner.parameters.values())
+    snapshots = [_take_snapshot(flatten_parameters(parameters))]
+    step_times = cycle(task.target_step_times[member.rank])
+    for period in range(num_periods):
+        step = runner.prepare_step(period)
+        time.sleep(next(step_times))
         step()
-        found.append(_now(read(parameters)))
-    own.close()
-    return found
+        snapshots.append(_take_snapshot(flatten_parameters(parameters)))
+    runner.close()
+    return snapshots
 
 
-def _now(numbers: torch.Tensor) -> Moment:
-    moment = time.monotonic()
-    return Moment(moment, numbers.detach().double().numpy().copy())
+def _take_snapshot(flat_params: torch.Tensor) -> ParameterSnapshot:
+    now = time.monotonic()
+    return ParameterSnapshot(now, flat_params.detach().double().numpy().copy())
 
 
-def _points(plan: Plan, problem: Problem, found: Sequence[Sequence[Moment]]) -> Iterator[Point]:
-    """Loss of what servers have, of threads' common weights, or of workers' mean."""
-    workers, servers = found[: plan.world_size], found[plan.world_size :]
-    begin = min(moments[0].time for moments in workers)
-    yield Point(0.0, problem.loss(problem.start))
-    keys = plan.synchronization
-    if keys.has_central_servers or keys.spec.shares_memory:
-        common = servers or [moments[1:] for moments in workers]
-        merged = [moment for moments in common for moment in moments]
-        for moment in sorted(merged, key=lambda moment: moment.time):
-            yield Point(moment.time - begin, problem.loss(moment.parameters))
+def _iter_loss_points(
+    plan: Plan, problem: Problem, snapshots_by_rank: Sequence[Sequence[ParameterSnapshot]]
+) -> Iterator[LossPoint]:
+    """Yield the loss of the server's, the shared, or the workers' mean parameters."""
+    workers, servers = snapshots_by_rank[: plan.world_size], snapshots_by_rank[plan.world_size :]
+    start_time = min(worker_snapshots[0].time for worker_snapshots in workers)
+    yield LossPoint(0.0, problem.loss(problem.start))
+    sync = plan.synchronization
+    if sync.has_central_servers or sync.spec.shares_memory:
+        global_snapshots = servers or [worker_snapshots[1:] for worker_snapshots in workers]
+        merged = [
+            snapshot for worker_snapshots in global_snapshots for snapshot in worker_snapshots
+        ]
+        for snapshot in sorted(merged, key=lambda snapshot: snapshot.time):
+            yield LossPoint(snapshot.time - start_time, problem.loss(snapshot.parameters))
         return
-    for moments in list(zip(*workers, strict=True))[1:]:
-        last = max(moment.time for moment in moments)
-        mean = np.mean([moment.parameters for moment in moments], axis=0)
-        yield Point(last - begin, problem.loss(mean))
+    for worker_snapshots in list(zip(*workers, strict=True))[1:]:
+        latest_time = max(snapshot.time for snapshot in worker_snapshots)
+        mean_params = np.mean([snapshot.parameters for snapshot in worker_snapshots], axis=0)
+        yield LossPoint(latest_time - start_time, problem.loss(mean_params))

@@ -13,24 +13,35 @@ from math import ceil, sqrt
 from random import Random
 from typing import Any, NamedTuple
 
-from rehearsal.calibration.studies.networks import TOPOLOGIES, Network, drawn_network, times_sent
-from rehearsal.calibration.studies.rows import Drawn, Keys
+from rehearsal.calibration.studies.networks import (
+    TOPOLOGIES,
+    SampledNetwork,
+    sample_network,
+    traffic_factor,
+)
+from rehearsal.calibration.studies.rows import PlanTable, SampledPlan
 from rehearsal.topologies.units import Count, Flop, Ratio, Seconds, parse_quantity
 
-PROFILE = "emulated-cpu.toml"
+PROFILE_FILE = "emulated-cpu.toml"
 """What plans call the profile of the machine, a file beside those of results."""
 
-_ELEMENT = 4  # bytes of fp32
-_TOKENS = 64
-_WORDS = 500
-_RESNET = parse_quantity("10.9 GFLOP", "FLOP")  # a sample of 224 pixels, both passes
-_MANY = parse_quantity("24 MB", "B") / _ELEMENT  # parameters; resnet18 has twice that
-_MAX_WIDTH = 960  # within the widths of kernels that are measured
-_MAX_DEPTH = 6  # layers of a stage
-_MOST_SAMPLES = {"mlp": 8192, "gpt": 192, "resnet18": 48}  # as kernels are measured
-_MOST_OF_ALL = 2_000  # Mbit/s that all hosts together may send, beside kernels
-_EMPHASIS: tuple[tuple[Ratio, Ratio], ...] = ((1, 1), (1, 1), (1, 1), (0.3, 1), (1, 0.3))
-_RATE = {
+_FP32_BYTES = 4
+_SEQ_LEN = 64
+_VOCAB_SIZE = 500
+_RESNET_FLOP = parse_quantity("10.9 GFLOP", "FLOP")  # per 224-pixel image, forward and backward
+_MIN_RESNET_PARAMS = parse_quantity("24 MB", "B") / _FP32_BYTES  # resnet18 has twice as many
+_MAX_WIDTH = 960  # within the benchmarked sizes
+_MAX_DEPTH = 6  # layers per stage
+_MAX_MICRO_BATCH_SIZE = {"mlp": 8192, "gpt": 192, "resnet18": 48}  # as benchmarked
+_MAX_TOTAL_MBPS = 2_000  # summed over all hosts, while kernels run too
+_COMPUTE_COMM_WEIGHTS: tuple[tuple[Ratio, Ratio], ...] = (
+    (1, 1),
+    (1, 1),
+    (1, 1),
+    (0.3, 1),
+    (1, 0.3),
+)
+_ROUGH_FLOP_RATES = {
     name: parse_quantity(rate, "FLOP/s")
     for name, rate in {
         "mlp": "250 GFLOP/s",
@@ -40,95 +51,99 @@ _RATE = {
 }
 
 
-class Wanted(NamedTuple):
-    """What a step is to be made of.
+class StepBudget(NamedTuple):
+    """The target communication and compute times of a sampled step.
 
     Fields:
-        network: between the hosts.
-        cores: that they share [1].
-        sending: time of all messages, one after the other [s].
-        computing: time of all kernels of a rank among its peers [s].
+        num_cores: The cores that all hosts share.
+        comm_time: The time of all messages, sent back to back [s].
+        compute_time: One rank's kernel time while the other ranks also run [s].
     """
 
-    network: Network
-    cores: Count
-    sending: Seconds
-    computing: Seconds
+    network: SampledNetwork
+    num_cores: Count
+    comm_time: Seconds
+    compute_time: Seconds
 
     def flop(self, family: str) -> Flop:
-        """Approximate FLOP that a rank can compute in its time."""
-        return self.computing * min(1.0, self.cores / self.network.hosts) * _RATE[family]
+        """Return roughly how many FLOP a rank can compute in `compute_time`."""
+        return (
+            self.compute_time
+            * min(1.0, self.num_cores / self.network.num_hosts)
+            * _ROUGH_FLOP_RATES[family]
+        )
 
 
-def draw(rng: Random, kind: str, cores: Count) -> Drawn:
-    """A plan of a kind; some cannot be built, and are to be drawn again.
-
-    Args:
-        rng: of the draws.
-        kind: of split.
-        cores: of the machine [1].
-    """
+def sample_plan(rng: Random, layout: str, num_cores: Count) -> SampledPlan:
+    """Sample a plan for a layout. It may be invalid, and must then be resampled."""
     topology = rng.choice(TOPOLOGIES)
-    hosts = rng.choice((4, 5, 6, 8, 9, 12))
-    if kind in {"pipeline", "pipeline-data", "tensor-data"}:
-        hosts = rng.choice((4, 6, 8) if kind == "pipeline" else (4, 6, 8, 12))
-    network = drawn_network(rng, topology, hosts, _MOST_OF_ALL)
-    time = rng.uniform(0.3, 0.9)
-    computing, sending = (time * weight for weight in rng.choice(_EMPHASIS))
-    plan = _KINDS[kind](rng, Wanted(network, cores, sending, computing))
+    num_hosts = rng.choice((4, 5, 6, 8, 9, 12))
+    if layout in {"pipeline", "pipeline-data", "tensor-data"}:
+        num_hosts = rng.choice((4, 6, 8) if layout == "pipeline" else (4, 6, 8, 12))
+    network = sample_network(rng, topology, num_hosts, _MAX_TOTAL_MBPS)
+    step_time = rng.uniform(0.3, 0.9)
+    compute_time, comm_time = (step_time * weight for weight in rng.choice(_COMPUTE_COMM_WEIGHTS))
+    plan = _LAYOUT_SAMPLERS[layout](rng, StepBudget(network, num_cores, comm_time, compute_time))
     plan["training"] = {"precision": "fp32", "optimizer": "momentum"}
     plan["cluster"] = {
-        "device": PROFILE,
-        "profile": PROFILE,
-        "shared_cores": cores,
-        "nodes": network.hosts,
-        "network": network.keys,
+        "device": PROFILE_FILE,
+        "profile": PROFILE_FILE,
+        "shared_cores": num_cores,
+        "nodes": network.num_hosts,
+        "network": network.config,
     }
     family = plan["model"].get("family") or plan["model"]["name"]
-    return Drawn(f"{kind} of {family} on {topology} of {hosts}", kind, plan)
+    return SampledPlan(f"{layout} of {family} on {topology} of {num_hosts}", layout, plan)
 
 
-def _data(rng: Random, wanted: Wanted, algorithm: str) -> Keys:
-    """Data parallelism: gradients in buckets, during or after the backward passes."""
-    hosts = int(wanted.network.hosts)
-    size = wanted.network.bytes_in(wanted.sending) / times_sent(algorithm, hosts)
-    model, per_sample = _model(rng, size / _ELEMENT, stages=1)
-    micro = round(wanted.flop(_family(model)) / per_sample)
-    micro = min(max(1, micro), _MOST_SAMPLES[_family(model)])
+def _sample_data_parallel(rng: Random, budget: StepBudget, algorithm: str) -> PlanTable:
+    """Sample data parallelism with bucketed gradients, with or without overlap."""
+    num_hosts = int(budget.network.num_hosts)
+    num_bytes = budget.network.bytes_in_time(budget.comm_time) / traffic_factor(
+        algorithm, num_hosts
+    )
+    model, flop_per_sample = _sample_model(rng, num_bytes / _FP32_BYTES, num_stages=1)
+    micro_batch_size = round(budget.flop(_model_family(model)) / flop_per_sample)
+    micro_batch_size = min(max(1, micro_batch_size), _MAX_MICRO_BATCH_SIZE[_model_family(model)])
     return {
         "model": model,
-        "batch": {"global": micro * hosts, "micro": micro},
+        "batch": {"global": micro_batch_size * num_hosts, "micro": micro_batch_size},
         "synchronization": {
             "algorithm": algorithm,
             "overlap": rng.random() < 0.5,
-            "bucket": f"{round(size) // rng.randrange(1, 4)} B",
+            "bucket": f"{round(num_bytes) // rng.randrange(1, 4)} B",
             "ring_order": rng.choice(("auto", "rank")),
         },
     }
 
 
-def _staged(rng: Random, wanted: Wanted, *, has_replicas: bool) -> Keys:
-    """A pipeline over all hosts, or pipelines side by side."""
-    hosts = int(wanted.network.hosts)
-    depths = [p for p in (2, 3, 4) if hosts % p == 0 and hosts // p > 1]
-    stages = rng.choice(depths) if has_replicas else hosts
-    replicas, count = hosts // stages, rng.randrange(2, 7)
-    share = 0.5 if has_replicas else 1.0  # of the sending, between stages
-    in_a_row = 2 * (count + stages - 2)
-    message = wanted.network.bytes_in(share * wanted.sending / in_a_row)
+def _sample_pipeline(rng: Random, budget: StepBudget, *, has_replicas: bool) -> PlanTable:
+    """Sample one pipeline over all hosts, or several data-parallel pipelines."""
+    num_hosts = int(budget.network.num_hosts)
+    stage_counts = [p for p in (2, 3, 4) if num_hosts % p == 0 and num_hosts // p > 1]
+    num_stages = rng.choice(stage_counts) if has_replicas else num_hosts
+    dp_size, num_microbatches = num_hosts // num_stages, rng.randrange(2, 7)
+    pipeline_fraction = 0.5 if has_replicas else 1.0  # of the communication time
+    num_serial_sends = 2 * (num_microbatches + num_stages - 2)
+    message_bytes = budget.network.bytes_in_time(
+        pipeline_fraction * budget.comm_time / num_serial_sends
+    )
     if has_replicas:
-        size = wanted.network.bytes_in(wanted.sending / 2) * stages / 2
-        model, _ = _model(rng, size / _ELEMENT, stages)
+        num_bytes = budget.network.bytes_in_time(budget.comm_time / 2) * num_stages / 2
+        model, _ = _sample_model(rng, num_bytes / _FP32_BYTES, num_stages)
     else:
-        # Of a width w a message carries S / 4w samples, 6 w² FLOP each and layer.
-        width = _ELEMENT * wanted.flop("mlp") / (6 * message * count)
-        model, _ = _model(rng, stages * width * _MAX_WIDTH, stages)
-    micro = max(1, round(message / (_ELEMENT * _boundary(model))))
+        # At width w, S bytes carry S / 4w samples, each of 6 w² FLOP per layer.
+        width = _FP32_BYTES * budget.flop("mlp") / (6 * message_bytes * num_microbatches)
+        model, _ = _sample_model(rng, num_stages * width * _MAX_WIDTH, num_stages)
+    micro_batch_size = max(1, round(message_bytes / (_FP32_BYTES * _activation_elements(model))))
     schedule = rng.choice(("1f1b", "gpipe", "zb-h1"))
     return {
         "model": model,
-        "batch": {"global": micro * count * replicas, "micro": micro},
-        "parallelism": {"pipeline": stages, "schedule": schedule},
+        "batch": {
+            "global": micro_batch_size * num_microbatches * dp_size,
+            "micro": micro_batch_size,
+        },
+        "parallelism": {"pipeline": num_stages, "schedule": schedule},
         "synchronization": {
             "algorithm": rng.choice(("ring", "halving-doubling", "tree")),
             "overlap": schedule != "zb-h1" and rng.random() < 0.5,
@@ -138,78 +153,72 @@ def _staged(rng: Random, wanted: Wanted, *, has_replicas: bool) -> Keys:
     }
 
 
-def _tensor_data(rng: Random, wanted: Wanted) -> Keys:
-    """Matrices divided over two hosts, and replicas of such pairs."""
-    replicas = int(wanted.network.hosts) // 2
-    size = wanted.network.bytes_in(wanted.sending / 2)
-    model, per_sample = _model(rng, 2 * size / _ELEMENT, 2)
-    sums = 4 * model["layers"] if "layers" in model else len(model["widths"]) - 1
-    by_link = size / (_ELEMENT * _boundary(model) * sums)
-    by_core = 2 * wanted.flop(_family(model)) / per_sample
-    micro = max(1, round(min(by_link, by_core)))
+def _sample_tensor_data(rng: Random, budget: StepBudget) -> PlanTable:
+    """Sample TP size 2 combined with data parallelism."""
+    dp_size = int(budget.network.num_hosts) // 2
+    num_bytes = budget.network.bytes_in_time(budget.comm_time / 2)
+    model, flop_per_sample = _sample_model(rng, 2 * num_bytes / _FP32_BYTES, 2)
+    num_all_reduces = 4 * model["layers"] if "layers" in model else len(model["widths"]) - 1
+    comm_limit = num_bytes / (_FP32_BYTES * _activation_elements(model) * num_all_reduces)
+    compute_limit = 2 * budget.flop(_model_family(model)) / flop_per_sample
+    micro_batch_size = max(1, round(min(comm_limit, compute_limit)))
     return {
         "model": model,
-        "batch": {"global": micro * replicas, "micro": micro},
+        "batch": {"global": micro_batch_size * dp_size, "micro": micro_batch_size},
         "parallelism": {"tensor": 2},
         "synchronization": {
             "algorithm": rng.choice(("ring", "halving-doubling", "parameter-server")),
             "overlap": rng.random() < 0.5,
-            "bucket": f"{max(1, round(size) // 3)} B",
+            "bucket": f"{max(1, round(num_bytes) // 3)} B",
             "ring_order": "rank",
         },
     }
 
 
-def _boundary(model: Keys) -> Count:
-    """Numbers of a sample between two layers [1]."""
-    is_chain = "widths" in model
-    return float(model["widths"][0] if is_chain else _TOKENS * model["hidden"])
+def _activation_elements(model: PlanTable) -> Count:
+    """Return the activation elements per sample between two layers."""
+    is_mlp = "widths" in model
+    return float(model["widths"][0] if is_mlp else _SEQ_LEN * model["hidden"])
 
 
-def _model(rng: Random, parameters: Count, stages: int) -> tuple[Keys, Flop]:
-    """A network of about so many parameters, and its FLOP of a sample.
-
-    Args:
-        rng: of the draws.
-        parameters: wanted [1].
-        stages: into which its layers are cut, or divided [1].
-    """
-    has_room = stages == 1 and parameters > _MANY
-    kind = rng.choice(("mlp", "gpt", *(("resnet18",) if has_room else ())))
-    if kind == "resnet18":
+def _sample_model(rng: Random, num_params: Count, num_stages: int) -> tuple[PlanTable, Flop]:
+    """Sample a model of about `num_params` parameters, with its FLOP per sample."""
+    allows_resnet = num_stages == 1 and num_params > _MIN_RESNET_PARAMS
+    family = rng.choice(("mlp", "gpt", *(("resnet18",) if allows_resnet else ())))
+    if family == "resnet18":
         image = rng.choice((32, 48, 64))
-        return {"name": kind, "image": image}, _RESNET * (image / 224) ** 2
-    if kind == "mlp":
-        least = max(1, round(rng.uniform(3, 6) / stages))
-        full = ceil(parameters / stages / _MAX_WIDTH**2)
-        layers = stages * min(max(least, full), _MAX_DEPTH)
-        width = 16 * round(sqrt(parameters / layers) / 16)
+        return {"name": family, "image": image}, _RESNET_FLOP * (image / 224) ** 2
+    if family == "mlp":
+        min_depth = max(1, round(rng.uniform(3, 6) / num_stages))
+        depth_at_max_width = ceil(num_params / num_stages / _MAX_WIDTH**2)
+        num_layers = num_stages * min(max(min_depth, depth_at_max_width), _MAX_DEPTH)
+        width = 16 * round(sqrt(num_params / num_layers) / 16)
         width = min(max(128, width), _MAX_WIDTH)
-        return {"family": kind, "widths": [width] * (layers + 1)}, 6 * layers * width**2
-    hidden = 64 * rng.randrange(2, 6)
-    layers = max(1, round(parameters / (12 * hidden**2) / stages))
-    layers = stages * min(layers, _MAX_DEPTH)
+        return {"family": family, "widths": [width] * (num_layers + 1)}, 6 * num_layers * width**2
+    hidden_size = 64 * rng.randrange(2, 6)
+    num_layers = max(1, round(num_params / (12 * hidden_size**2) / num_stages))
+    num_layers = num_stages * min(num_layers, _MAX_DEPTH)
     model = {
-        "family": kind,
-        "layers": layers,
-        "hidden": hidden,
-        "heads": hidden // 32,
-        "sequence_length": _TOKENS,
-        "vocabulary": _WORDS,
+        "family": family,
+        "layers": num_layers,
+        "hidden": hidden_size,
+        "heads": hidden_size // 32,
+        "sequence_length": _SEQ_LEN,
+        "vocabulary": _VOCAB_SIZE,
     }
-    return model, 6 * _TOKENS * (12 * layers * hidden**2 + _WORDS * hidden)
+    return model, 6 * _SEQ_LEN * (12 * num_layers * hidden_size**2 + _VOCAB_SIZE * hidden_size)
 
 
-def _family(model: Keys) -> str:
+def _model_family(model: PlanTable) -> str:
     return str(model.get("family") or model["name"])
 
 
-_KINDS: dict[str, Callable[[Random, Wanted], Any]] = {
-    "ring": partial(_data, algorithm="ring"),
-    "tree": partial(_data, algorithm="tree"),
-    "halving-doubling": partial(_data, algorithm="halving-doubling"),
-    "parameter-server": partial(_data, algorithm="parameter-server"),
-    "pipeline": partial(_staged, has_replicas=False),
-    "pipeline-data": partial(_staged, has_replicas=True),
-    "tensor-data": _tensor_data,
+_LAYOUT_SAMPLERS: dict[str, Callable[[Random, StepBudget], Any]] = {
+    "ring": partial(_sample_data_parallel, algorithm="ring"),
+    "tree": partial(_sample_data_parallel, algorithm="tree"),
+    "halving-doubling": partial(_sample_data_parallel, algorithm="halving-doubling"),
+    "parameter-server": partial(_sample_data_parallel, algorithm="parameter-server"),
+    "pipeline": partial(_sample_pipeline, has_replicas=False),
+    "pipeline-data": partial(_sample_pipeline, has_replicas=True),
+    "tensor-data": _sample_tensor_data,
 }

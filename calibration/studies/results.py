@@ -1,4 +1,4 @@
-"""Results of our own measurements as dated TOML files."""
+"""Read and write study results as dated TOML files."""
 
 from __future__ import annotations
 
@@ -12,31 +12,26 @@ from pathlib import Path
 from typing import Any
 
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.planning.text.dumping import toml_lines
-from rehearsal.simulator.process.writing import write_text
+from rehearsal.simulator.planning.text.toml_writer import toml_lines
+from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.simulator.version import VERSION
 
-FOLDER = Path(__file__).parents[1] / "measured"
-FORMAT = 1  # of these files; earlier ones name none
+RESULTS_DIR = Path(__file__).parents[1] / "measured"
+FORMAT_VERSION = 1  # earlier files have no `format` key
 PROGRAM = "python -m rehearsal.calibration.studies"
-_CONDITIONS = ("date", "rehearsal", "python", "torch", "kernel", "cores")
+_ENVIRONMENT_KEYS = ("date", "rehearsal", "python", "torch", "kernel", "cores")
 
 
 class ResultsError(RehearsalError):
-    """A file of results that cannot be read."""
+    """A results file cannot be read."""
 
     exit_code = 2
 
 
-def head(title: str, arguments: str) -> list[str]:
-    """The first lines of a file: what it is, when, and on what.
-
-    Args:
-        title: a sentence.
-        arguments: of the program that writes it anew.
-    """
-    made = {
-        "format": FORMAT,
+def format_header(title: str, arguments: str) -> list[str]:
+    """Format a file's title, the command that regenerates it, and the environment."""
+    environment = {
+        "format": FORMAT_VERSION,
         "date": datetime.now(tz=UTC).date().isoformat(),
         "rehearsal": VERSION,
         "python": sys.version.split()[0],
@@ -44,36 +39,31 @@ def head(title: str, arguments: str) -> list[str]:
         "kernel": os.uname().release.partition("-")[0],
         "cores": len(os.sched_getaffinity(0)),
     }
-    return [f"# {title}", f"# `{PROGRAM} {arguments}` writes this file.", *keys(made)]
+    return [f"# {title}", f"# `{PROGRAM} {arguments}` writes this file.", *format_keys(environment)]
 
 
-def keys(values: Mapping[str, object]) -> list[str]:
-    """Lines of keys and values."""
+def format_keys(values: Mapping[str, object]) -> list[str]:
+    """Format key-value pairs as TOML lines."""
     return list(toml_lines(values))
 
 
-def rows(entries: Iterable[Mapping[str, object]]) -> list[str]:
-    """Lines of an array of tables."""
-    listed = list(entries)
-    return keys({"row": listed}) if listed else []
+def format_rows(entries: Iterable[Mapping[str, object]]) -> list[str]:
+    """Format entries as a `[[row]]` array of tables."""
+    row_list = list(entries)
+    return format_keys({"row": row_list}) if row_list else []
 
 
 def write(path: str | Path, lines: Iterable[str]) -> None:
-    """Write a file of results.
-
-    Args:
-        path: of the file, or its name in the folder of measurements.
-        lines: of it.
-    """
-    target = path if isinstance(path, Path) else FOLDER / f"{path}.toml"
+    """Write a results file, given its path or its name in `RESULTS_DIR`."""
+    target = path if isinstance(path, Path) else RESULTS_DIR / f"{path}.toml"
     write_text(target, "\n".join(lines) + "\n")
 
 
 def read(path: Path) -> dict[str, Any]:
-    """Content of a file that `write` wrote, of this version or an earlier one.
+    """Read a results file of the current or an earlier format.
 
     Raises:
-        ResultsError: it cannot be read, has no rows, or has a later format.
+        ResultsError: The file is unreadable, has no rows, or has a newer format.
     """
     try:
         tables = tomllib.loads(path.read_text("utf-8"))
@@ -81,19 +71,19 @@ def read(path: Path) -> dict[str, Any]:
         raise ResultsError(f"{path}: {error.strerror or error}") from None
     except ValueError as error:
         raise ResultsError(f"{path}: not valid TOML: {error}") from None
-    if tables.get("format", FORMAT) not in range(FORMAT + 1):
-        problem = f"its format is {tables['format']!r}; this version reads {FORMAT}"
-        raise ResultsError(f"{path}: {problem}")
+    if tables.get("format", FORMAT_VERSION) not in range(FORMAT_VERSION + 1):
+        message = f"its format is {tables['format']!r}; this version reads {FORMAT_VERSION}"
+        raise ResultsError(f"{path}: {message}")
     if not isinstance(tables.get("row"), list):
         raise ResultsError(f"{path}: not a study results file: it has no [[row]]")
     return tables
 
 
 def read_rows(path: Path) -> list[dict[str, Any]]:
-    """Rows of a file; see `read`."""
+    """Return the rows of a results file; see `read`."""
     return list(read(path)["row"])
 
 
-def conditions(tables: Mapping[str, Any]) -> str:
-    """Date, versions and machine in the header of a file, on one line."""
-    return ", ".join(f"{key} {tables[key]}" for key in _CONDITIONS if key in tables)
+def format_environment(tables: Mapping[str, Any]) -> str:
+    """Format the date, versions and machine of a file's header on one line."""
+    return ", ".join(f"{key} {tables[key]}" for key in _ENVIRONMENT_KEYS if key in tables)

@@ -1,10 +1,9 @@
-"""What a wrong order of a ring costs, predicted and for real.
+"""Predict and measure the slowdown of a ring all-reduce with a bad rank order.
 
-On a wheel of equal cables no order is worse than another: in each round every host
-sends once and receives once, and what does not go along the rim has a spoke out and
-a spoke in to itself. So the wheel is tried as it is, where the factor is 1, and with
-all but two spokes at a part of their rate; and beside it the ring, where a wrong order
-puts several messages on every cable.
+On a wheel with equal links, order does not matter: each host sends and receives once per round, and
+traffic off the rim has its own spokes. The study therefore covers the plain wheel (factor 1), a
+wheel with all but two spokes slowed down, and a ring topology, where a bad order puts several
+messages on every link.
 """
 
 from __future__ import annotations
@@ -13,135 +12,121 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 from rehearsal.calibration.studies import results
-from rehearsal.calibration.torch_engine.timed.running import run_timed
+from rehearsal.calibration.torch_engine.timed.runner import run_timed
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.results.of_step import run
-from rehearsal.simulator.prediction.step.job import Job, prepare
+from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
+from rehearsal.simulator.prediction.step.job import Job, build_job
 from rehearsal.topologies.units import Count, Ratio, Seconds
 
-_RATE = "100 Mbit/s"
-_WIDTH = 512  # four layers of 1 MB: a ring of eight takes about half a second
+_LINK_RATE = "100 Mbit/s"
+_LAYER_WIDTH = 512  # four layers of 1 MB: a ring of eight takes about half a second
 
 
-class Case(NamedTuple):
-    """A graph on which a ring has a right order and a wrong one.
+class RingOrderCase(NamedTuple):
+    """A topology with a good and a bad ring order.
 
     Fields:
-        topology: family.
-        hosts: how many [1].
-        stride: of the wrong order: all hosts in steps of so many [1].
-        spokes: what is left of the rate of all spokes but two, on a wheel [1].
+        stride: The bad order visits the hosts with this stride.
+        spoke_factor: The relative bandwidth of all but two spokes of a wheel.
     """
 
     topology: str
-    hosts: int
+    num_hosts: int
     stride: int
-    spokes: Ratio = 1.0
+    spoke_factor: Ratio = 1.0
 
     @property
     def name(self) -> str:
-        """What a table calls it."""
-        slow = f", spokes at {self.spokes:g}" if self.spokes < 1 else ""
-        return f"{self.topology} of {self.hosts}{slow}, strides of {self.stride}"
+        """The label in reports."""
+        spoke_note = f", spokes at {self.spoke_factor:g}" if self.spoke_factor < 1 else ""
+        return f"{self.topology} of {self.num_hosts}{spoke_note}, strides of {self.stride}"
 
     @property
-    def wrong(self) -> list[int]:
-        """The wrong order."""
-        return sorted(range(self.hosts), key=lambda host: (host % self.stride, host))
+    def bad_order(self) -> list[int]:
+        """The strided host order."""
+        return sorted(range(self.num_hosts), key=lambda host: (host % self.stride, host))
 
-    def job(self, order: str | list[int]) -> Job:
-        """Job of a ring all-reduce after a short backward pass.
-
-        Args:
-            order: of the ring, `auto` for the right one.
-        """
+    def build_job(self, order: str | list[int]) -> Job:
+        """Build a short step with a ring all-reduce. `auto` is the good order."""
         network: dict[str, Any] = {
             "topology": self.topology,
             "link": "ethernet-1",
-            "bandwidth": _RATE,
+            "bandwidth": _LINK_RATE,
             "multipath": "one",
         }
-        if self.spokes < 1:
+        if self.spoke_factor < 1:
             network["degraded"] = [
-                {"link": [0, rim], "factor": self.spokes} for rim in range(3, self.hosts)
+                {"link": [0, rim_host], "factor": self.spoke_factor}
+                for rim_host in range(3, self.num_hosts)
             ]
-        mapping = {
-            "model": {"family": "mlp", "widths": [_WIDTH] * 5},
-            "batch": {"global": self.hosts, "micro": 1},
+        tables = {
+            "model": {"family": "mlp", "widths": [_LAYER_WIDTH] * 5},
+            "batch": {"global": self.num_hosts, "micro": 1},
             "training": {"precision": "fp32", "optimizer": "sgd"},
             "synchronization": {"algorithm": "ring", "overlap": False, "ring_order": order},
             "cluster": {
                 "device": "gtx-580",
                 "profile": "gloo-emulated",
-                "nodes": self.hosts,
+                "nodes": self.num_hosts,
                 "network": network,
             },
         }
-        return prepare(Plan.from_mapping(mapping), is_folded=False)
+        return build_job(Plan.from_mapping(tables), is_folded=False)
 
 
 CASES = (
-    Case("wheel", 8, 2),
-    Case("wheel", 8, 2, 0.5),
-    Case("wheel", 6, 3, 0.4),
-    Case("ring", 8, 2),
-    Case("ring", 7, 3),
+    RingOrderCase("wheel", 8, 2),
+    RingOrderCase("wheel", 8, 2, 0.5),
+    RingOrderCase("wheel", 6, 3, 0.4),
+    RingOrderCase("ring", 8, 2),
+    RingOrderCase("ring", 7, 3),
 )
 
 
-class Factor(NamedTuple):
-    """How much slower a wrong order is.
+class OrderSlowdown(NamedTuple):
+    """The step times of the good and of the bad order [s]."""
 
-    Fields:
-        case: of the graph.
-        predicted, measured: times of the right and of the wrong order [s].
-    """
-
-    case: Case
-    predicted: tuple[Seconds, Seconds]
-    measured: tuple[Seconds, Seconds]
+    case: RingOrderCase
+    predicted_times: tuple[Seconds, Seconds]
+    measured_times: tuple[Seconds, Seconds]
 
     @property
     def predicted_factor(self) -> Ratio:
-        """Wrong over right, as predicted."""
-        return self.predicted[1] / self.predicted[0]
+        """The predicted slowdown of the bad order."""
+        return self.predicted_times[1] / self.predicted_times[0]
 
     @property
     def measured_factor(self) -> Ratio:
-        """Wrong over right, for real."""
-        return self.measured[1] / self.measured[0]
+        """The measured slowdown of the bad order."""
+        return self.measured_times[1] / self.measured_times[0]
 
 
-def measure(cases: Sequence[Case], repeats: Count, show: Callable[[Factor], None]) -> list[Factor]:
-    """Factors of some cases.
-
-    Args:
-        cases: graphs.
-        repeats: steps of each order [1].
-        show: called after each.
-    """
-    factors = []
+def measure_slowdowns(
+    cases: Sequence[RingOrderCase], repeats: Count, on_result: Callable[[OrderSlowdown], None]
+) -> list[OrderSlowdown]:
+    """Predict each case, and measure it with `repeats` steps per order."""
+    slowdowns = []
     for case in cases:
-        jobs = [case.job("auto"), case.job(case.wrong)]
-        right, wrong = (run(job, "event").step_time for job in jobs)
+        jobs = [case.build_job("auto"), case.build_job(case.bad_order)]
+        good_time, bad_time = (simulate_timeline(job, "event").step_time for job in jobs)
         times = [run_timed(job, repeats=repeats).step_time for job in jobs]
-        factors.append(Factor(case, (right, wrong), (times[0], times[1])))
-        show(factors[-1])
-    return factors
+        slowdowns.append(OrderSlowdown(case, (good_time, bad_time), (times[0], times[1])))
+        on_result(slowdowns[-1])
+    return slowdowns
 
 
-def report(factors: Iterable[Factor]) -> list[str]:
-    """Lines of a file."""
+def format_report(slowdowns: Iterable[OrderSlowdown]) -> list[str]:
+    """Format the results file."""
     title = "Ring all-reduce with topology-aware and mismatched rank orders: predicted, then run."
     entries = (
         {
-            "name": factor.case.name,
-            "order": factor.case.wrong,
-            "predicted_s": [round(time, 5) for time in factor.predicted],
-            "measured_s": [round(time, 5) for time in factor.measured],
-            "predicted_factor": round(factor.predicted_factor, 4),
-            "measured_factor": round(factor.measured_factor, 4),
+            "name": slowdown.case.name,
+            "order": slowdown.case.bad_order,
+            "predicted_s": [round(time, 5) for time in slowdown.predicted_times],
+            "measured_s": [round(time, 5) for time in slowdown.measured_times],
+            "predicted_factor": round(slowdown.predicted_factor, 4),
+            "measured_factor": round(slowdown.measured_factor, 4),
         }
-        for factor in factors
+        for slowdown in slowdowns
     )
-    return [*results.head(title, "orders"), *results.rows(entries)]
+    return [*results.format_header(title, "orders"), *results.format_rows(entries)]

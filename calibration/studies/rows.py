@@ -1,7 +1,7 @@
-"""Rows of a study: a plan, what was predicted of it, and what came of its run.
+"""The rows of a study: a sampled plan, its prediction and its measurement.
 
-A file has every prediction before the first plan runs, and is written anew after each
-that has run. Resuming matches rows by plan and never drops one.
+All predictions are saved before the first run, and the file is rewritten after each run. Resuming
+matches rows by plan and never drops one.
 """
 
 from __future__ import annotations
@@ -14,134 +14,121 @@ from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
 
-from rehearsal.calibration.scoring.statistics import Errors, summarize
+from rehearsal.calibration.scoring.statistics import ErrorStats, summarize
 from rehearsal.calibration.studies import results
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.topologies.units import Count, Ratio, Seconds
 
-_DIGITS = 5  # of times in files
-_CONTENDED: Ratio = 1.05
-_BASELINES = ("unshared_s", "alone_s")  # predictions that contention is judged by
+_DIGITS = 5
+_CONTENTION_THRESHOLD: Ratio = 1.05
+_UNCONTENDED_KEYS = ("unshared_s", "alone_s")
 
-Keys = dict[str, Any]
+PlanTable = dict[str, Any]
 """A table of a plan."""
 
 
-class Drawn(NamedTuple):
-    """A plan of a study.
-
-    Fields:
-        name: kind, graph and hosts.
-        kind: of split.
-        plan: as a mapping.
-    """
+class SampledPlan(NamedTuple):
+    """A sampled plan's label, its layout or scheme, and its tables."""
 
     name: str
     kind: str
-    plan: Keys
+    tables: PlanTable
 
 
-class Seen(NamedTuple):
-    """What was measured of a row.
+class StudyMeasurement(NamedTuple):
+    """The timed steps of a run [s], and further metrics by their file keys."""
 
-    Fields:
-        times: of the steps that count [s].
-        others: further figures, by their names in the file.
-    """
-
-    times: tuple[Seconds, ...]
-    others: Mapping[str, Any]
+    step_times: tuple[Seconds, ...]
+    metrics: Mapping[str, Any]
 
     @property
-    def time(self) -> Seconds:
-        """The median step [s]."""
-        return median(self.times)
+    def median_time(self) -> Seconds:
+        """The median step time [s]."""
+        return median(self.step_times)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
-class Row:
-    """A plan of a study.
+class StudyRow:
+    """One plan of a study.
 
     Fields:
-        drawn: the plan.
-        predicted: step time, by the event engine [s].
-        others: what else was predicted, by names in the file: `unshared_s` with a
-            cable between every two hosts, `alone_s` with every message alone [s].
-        seen: what came of the run; None before it.
-        stored: all its keys in the file that it was read from; they are written back.
+        predicted_time: The event engine's step time [s].
+        extra_predictions: By file key. `unshared_s` assumes a link between every pair of hosts, and
+            `alone_s` no contention between ops.
+        measurement: None until the plan has run.
+        stored_keys: All keys of the row as read from its file, to be written back.
     """
 
-    drawn: Drawn
-    predicted: Seconds
-    others: Mapping[str, Any] = field(default_factory=dict)
-    seen: Seen | None = None
-    stored: Mapping[str, Any] = field(default_factory=dict)
+    sampled_plan: SampledPlan
+    predicted_time: Seconds
+    extra_predictions: Mapping[str, Any] = field(default_factory=dict)
+    measurement: StudyMeasurement | None = None
+    stored_keys: Mapping[str, Any] = field(default_factory=dict)
 
     @property
     def error(self) -> float:
-        """Relative error of the prediction."""
-        assert self.seen is not None, "it has run"
-        return self.predicted / self.seen.time - 1
+        """The relative error of the prediction."""
+        assert self.measurement is not None, "it has run"
+        return self.predicted_time / self.measurement.median_time - 1
 
     @property
     def is_contended(self) -> bool:
-        """Whether messages slow each other."""
-        return self._is_beyond("unshared_s")
+        """Whether messages slow each other down."""
+        return self._exceeds_baseline("unshared_s")
 
     @property
     def is_contended_between_ops(self) -> bool:
-        """Whether those of different ops do."""
-        return self._is_beyond("alone_s")
+        """Whether messages of different ops slow each other down."""
+        return self._exceeds_baseline("alone_s")
 
-    def _is_beyond(self, name: str) -> bool:
-        figure = self.others.get(name)
-        return figure is not None and self.predicted > _CONTENDED * figure
+    def _exceeds_baseline(self, name: str) -> bool:
+        baseline = self.extra_predictions.get(name)
+        return baseline is not None and self.predicted_time > _CONTENTION_THRESHOLD * baseline
 
 
-def drawn_rows(
-    draw: Callable[[str], Drawn],
+def iter_sampled_rows(
+    sample: Callable[[str], SampledPlan],
     kinds: Iterable[str],
-    predicted: Callable[[Drawn], Row],
-    between: tuple[Seconds, Seconds],
-) -> Iterator[Row]:
-    """Plans that can be built, and are neither too short nor too long to run.
+    predict: Callable[[SampledPlan], StudyRow],
+    step_time_range: tuple[Seconds, Seconds],
+) -> Iterator[StudyRow]:
+    """Yield predicted rows forever, cycling through `kinds`.
 
-    Args:
-        draw: a plan of a kind.
-        kinds: taken in turn, for ever.
-        predicted: a plan with its predictions.
-        between: the shortest and the longest step [s].
+    A plan is resampled until it is valid and its step time is within the range.
     """
-    shortest, longest = between
+    min_time, max_time = step_time_range
     for kind in cycle(kinds):
         while True:
             try:
-                row = predicted(draw(kind))
+                row = predict(sample(kind))
             except RehearsalError:
                 continue
-            if shortest <= row.predicted <= longest:
+            if min_time <= row.predicted_time <= max_time:
                 yield row
                 break
 
 
-def errors_of(rows: Iterable[Row]) -> Errors | None:
-    """Errors of those rows that have run."""
-    return summarize([(row.drawn.name, row.error) for row in rows if row.seen])
+def summarize_rows(rows: Iterable[StudyRow]) -> ErrorStats | None:
+    """Return the error statistics of the measured rows."""
+    return summarize([(row.sampled_plan.name, row.error) for row in rows if row.measurement])
 
 
-def error_tables(rows: Sequence[Row]) -> Iterable[str]:
-    """Tables of errors: all rows, those with contention, those of each kind."""
-    seen = [row for row in rows if row.seen]
-    parts = {"all": seen, "contended": [row for row in seen if row.is_contended]}
-    for row in seen:
-        parts.setdefault(row.drawn.kind, []).append(row)
-    for name, some in parts.items():
-        if seen:
-            yield from ("", f"[errors.{name}]", *results.keys(_summary(some)))
+def format_error_tables(rows: Sequence[StudyRow]) -> Iterable[str]:
+    """Yield the error tables of all rows, of contended rows and of each kind."""
+    measured_rows = [row for row in rows if row.measurement]
+    subsets = {
+        "all": measured_rows,
+        "contended": [row for row in measured_rows if row.is_contended],
+    }
+    for row in measured_rows:
+        subsets.setdefault(row.sampled_plan.kind, []).append(row)
+    for name, subset in subsets.items():
+        if measured_rows:
+            yield from ("", f"[errors.{name}]", *results.format_keys(_error_table(subset)))
 
 
-def _summary(rows: Sequence[Row]) -> dict[str, object]:
-    errors = errors_of(rows)
+def _error_table(rows: Sequence[StudyRow]) -> dict[str, object]:
+    errors = summarize_rows(rows)
     if errors is None:
         return {"rows": 0}
     return {
@@ -154,92 +141,87 @@ def _summary(rows: Sequence[Row]) -> dict[str, object]:
     }
 
 
-def entry(row: Row) -> dict[str, object]:
-    """Row as a file has it; its plan is JSON."""
+def serialize_row(row: StudyRow) -> dict[str, object]:
+    """Convert a row to its table in the results file. The plan is stored as JSON."""
     values: dict[str, object] = {
-        **row.stored,
-        "name": row.drawn.name,
-        "kind": row.drawn.kind,
-        "plan": json.dumps(row.drawn.plan),
-        "predicted_s": round(row.predicted, _DIGITS),
-        **{name: _short(value) for name, value in row.others.items()},
+        **row.stored_keys,
+        "name": row.sampled_plan.name,
+        "kind": row.sampled_plan.kind,
+        "plan": json.dumps(row.sampled_plan.tables),
+        "predicted_s": round(row.predicted_time, _DIGITS),
+        **{name: _round_floats(value) for name, value in row.extra_predictions.items()},
     }
-    if row.seen is not None:
+    if row.measurement is not None:
         values |= {
-            "measured_s": round(row.seen.time, _DIGITS),
-            "steps_s": [round(time, _DIGITS) for time in row.seen.times],
+            "measured_s": round(row.measurement.median_time, _DIGITS),
+            "steps_s": [round(time, _DIGITS) for time in row.measurement.step_times],
             "error": round(row.error, 4),
-            **row.seen.others,
+            **row.measurement.metrics,
         }
     return values
 
 
-def _short(value: Any) -> Any:
+def _round_floats(value: Any) -> Any:
     return round(value, _DIGITS) if isinstance(value, float) else value
 
 
-def resumed(stored: Sequence[Row], drawn: Iterable[Row]) -> list[Row]:
-    """All stored rows in their order, then the drawn plans that are not among them.
+def merge_for_resume(stored: Sequence[StudyRow], sampled: Iterable[StudyRow]) -> list[StudyRow]:
+    """Return the stored rows in order, followed by newly sampled plans.
 
-    A measured row keeps the prediction that was made before its run. A row that has
-    not run takes the current prediction.
+    A measured row keeps the prediction made before its run. Other rows take the current prediction.
     """
-    fresh = {plan_key(row): row for row in drawn}
-    known = {plan_key(row) for row in stored}
+    sampled_by_key = {plan_key(row): row for row in sampled}
+    stored_keys = {plan_key(row) for row in stored}
     return [
-        *(row if row.seen else fresh.get(plan_key(row), row) for row in stored),
-        *(row for key, row in fresh.items() if key not in known),
+        *(row if row.measurement else sampled_by_key.get(plan_key(row), row) for row in stored),
+        *(row for key, row in sampled_by_key.items() if key not in stored_keys),
     ]
 
 
-def plan_key(row: Row) -> str:
-    """Identity of a row: its plan, whatever the order of its keys."""
-    return json.dumps(row.drawn.plan, sort_keys=True)
+def plan_key(row: StudyRow) -> str:
+    """Return a key that identifies a row's plan regardless of key order."""
+    return json.dumps(row.sampled_plan.tables, sort_keys=True)
 
 
-def stored_rows(path: Path, names: Sequence[str]) -> list[Row]:
-    """All rows of a file, with the predictions that it holds.
-
-    Args:
-        path: of a file that `entry` wrote.
-        names: of further figures of a run.
+def load_rows(path: Path, metric_names: Sequence[str]) -> list[StudyRow]:
+    """Load all rows of a results file, with their stored predictions.
 
     Raises:
-        ResultsError: the file or one of its rows cannot be read.
+        ResultsError: The file or one of its rows cannot be read.
     """
     tables, rows = results.read(path), []
-    for number, values in enumerate(tables["row"], start=1):
+    for row_number, values in enumerate(tables["row"], start=1):
         try:
-            rows.append(_stored_row(values, names, results.conditions(tables)))
+            rows.append(_deserialize_row(values, metric_names, results.format_environment(tables)))
         except (KeyError, TypeError, ValueError) as error:
-            problem = f"missing key {error}" if isinstance(error, KeyError) else error
-            raise results.ResultsError(f"{path}: row {number}: {problem}") from None
+            message = f"missing key {error}" if isinstance(error, KeyError) else error
+            raise results.ResultsError(f"{path}: row {row_number}: {message}") from None
     return rows
 
 
-def _stored_row(values: Keys, names: Sequence[str], conditions: str) -> Row:
-    row = Row(
-        drawn=Drawn(values["name"], values["kind"], json.loads(values["plan"])),
-        predicted=float(values["predicted_s"]),
-        others={name: values[name] for name in _BASELINES if name in values},
-        stored=values,
+def _deserialize_row(values: PlanTable, metric_names: Sequence[str], environment: str) -> StudyRow:
+    row = StudyRow(
+        sampled_plan=SampledPlan(values["name"], values["kind"], json.loads(values["plan"])),
+        predicted_time=float(values["predicted_s"]),
+        extra_predictions={name: values[name] for name in _UNCONTENDED_KEYS if name in values},
+        stored_keys=values,
     )
     if "steps_s" not in values:
         return row
-    others = {name: values[name] for name in names if name in values}
-    seen = Seen(tuple(map(float, values["steps_s"])), others)
-    # Rewriting the file renews its header, so the row takes its conditions along.
-    stored = {**values, "conditions": values.get("conditions", conditions)}
-    return replace(row, seen=seen, stored=stored)
+    metrics = {name: values[name] for name in metric_names if name in values}
+    measurement = StudyMeasurement(tuple(map(float, values["steps_s"])), metrics)
+    # Rewriting the file updates its header, so each row keeps its own environment.
+    stored_keys = {**values, "conditions": values.get("conditions", environment)}
+    return replace(row, measurement=measurement, stored_keys=stored_keys)
 
 
-def recorded(path: Path, names: Sequence[str]) -> list[Row]:
-    """The measured ones of `stored_rows`."""
-    return [row for row in stored_rows(path, names) if row.seen]
+def load_measured_rows(path: Path, metric_names: Sequence[str]) -> list[StudyRow]:
+    """Load the rows of a results file that have a measurement."""
+    return [row for row in load_rows(path, metric_names) if row.measurement]
 
 
-def contended(rows: Sequence[Row]) -> Mapping[str, Count]:
-    """Number of contended rows, in both meanings [1]."""
+def count_contended(rows: Sequence[StudyRow]) -> Mapping[str, Count]:
+    """Count the rows with any contention, and with contention between ops."""
     return {
         "contended": sum(row.is_contended for row in rows),
         "contended_between_ops": sum(row.is_contended_between_ops for row in rows),

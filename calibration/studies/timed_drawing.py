@@ -12,85 +12,95 @@ from math import sqrt
 from random import Random
 from typing import Any
 
-from rehearsal.calibration.studies.networks import TOPOLOGIES, Network, drawn_network, times_sent
-from rehearsal.calibration.studies.rows import Drawn, Keys
+from rehearsal.calibration.studies.networks import (
+    TOPOLOGIES,
+    SampledNetwork,
+    sample_network,
+    traffic_factor,
+)
+from rehearsal.calibration.studies.rows import PlanTable, SampledPlan
 from rehearsal.topologies.units import Bytes, parse_quantity
 
-_ELEMENT = 4  # bytes of fp32
-_FLOP_RATE = parse_quantity(
-    "1 TFLOP/s", "FLOP/s"
-)  # about that of the device below, to make compute worth a part
-_MOST_OF_ALL = 2_400  # Mbit/s that all hosts together may send (`capacity`)
+_FP32_BYTES = 4
+_FLOP_RATE = parse_quantity("1 TFLOP/s", "FLOP/s")  # roughly a GTX 580; only used to choose sizes
+_MAX_TOTAL_MBPS = 2_400  # summed over all hosts; see the `capacity` study
 
 
-def draw(rng: Random, kind: str) -> Drawn:
-    """A plan of a kind; some cannot be built, and are to be drawn again."""
+def sample_plan(rng: Random, layout: str) -> SampledPlan:
+    """Sample a plan for a layout. It may be invalid, and must then be resampled."""
     topology = rng.choice(TOPOLOGIES)
-    hosts = rng.choice((4, 6, 8) if kind == "pipeline" else (4, 5, 6, 8, 9, 10, 12))
-    if kind in {"pipeline-data", "tensor-data"}:
-        hosts = rng.choice((4, 6, 8, 10, 12))
-    network = drawn_network(rng, topology, int(hosts), _MOST_OF_ALL)
-    plan = _KINDS[kind](rng, network)
+    num_hosts = rng.choice((4, 6, 8) if layout == "pipeline" else (4, 5, 6, 8, 9, 10, 12))
+    if layout in {"pipeline-data", "tensor-data"}:
+        num_hosts = rng.choice((4, 6, 8, 10, 12))
+    network = sample_network(rng, topology, int(num_hosts), _MAX_TOTAL_MBPS)
+    plan = _LAYOUT_SAMPLERS[layout](rng, network)
     plan["training"] = {"precision": "fp32", "optimizer": "sgd"}
     plan["cluster"] = {
         "device": "gtx-580",
         "profile": "gloo-emulated",
-        "nodes": network.hosts,
-        "network": network.keys,
+        "nodes": network.num_hosts,
+        "network": network.config,
     }
-    return Drawn(f"{kind} on {topology} of {hosts}", kind, plan)
+    return SampledPlan(f"{layout} on {topology} of {num_hosts}", layout, plan)
 
 
-def _data(rng: Random, network: Network, algorithm: str) -> Keys:
-    """Data parallelism: gradients in buckets, during or after the backward passes."""
-    time = rng.uniform(0.5, 1.4)
-    layers = rng.randrange(3, 7)
-    size = network.bytes_in(time) / times_sent(algorithm, network.hosts)
-    width = _width(size / layers)
-    parameters = layers * width**2
-    compute = rng.uniform(0.1, 0.8) * time
-    micro = max(1, int(compute * _FLOP_RATE / (6 * parameters)))
+def _sample_data_parallel(rng: Random, network: SampledNetwork, algorithm: str) -> PlanTable:
+    """Sample data parallelism with bucketed gradients, with or without overlap."""
+    comm_time = rng.uniform(0.5, 1.4)
+    num_layers = rng.randrange(3, 7)
+    num_bytes = network.bytes_in_time(comm_time) / traffic_factor(algorithm, network.num_hosts)
+    width = _layer_width(num_bytes / num_layers)
+    num_params = num_layers * width**2
+    compute_time = rng.uniform(0.1, 0.8) * comm_time
+    micro_batch_size = max(1, int(compute_time * _FLOP_RATE / (6 * num_params)))
     order: Any = rng.choice(("auto", "rank", "shuffled"))
     if order == "shuffled":
-        order = rng.sample(range(int(network.hosts)), int(network.hosts))
+        order = rng.sample(range(int(network.num_hosts)), int(network.num_hosts))
     return {
-        "model": {"family": "mlp", "widths": [width] * (layers + 1)},
-        "batch": {"global": micro * int(network.hosts), "micro": micro},
+        "model": {"family": "mlp", "widths": [width] * (num_layers + 1)},
+        "batch": {"global": micro_batch_size * int(network.num_hosts), "micro": micro_batch_size},
         "synchronization": {
             "algorithm": algorithm,
             "overlap": rng.random() < 0.6,
-            "bucket": f"{_ELEMENT * parameters // rng.randrange(1, 4)} B",
+            "bucket": f"{_FP32_BYTES * num_params // rng.randrange(1, 4)} B",
             "ring_order": order,
         },
     }
 
 
-def _pipeline(rng: Random, network: Network) -> Keys:
-    """A pipeline over all hosts."""
-    return _staged(rng, network, stages=int(network.hosts), replicas=1)
+def _sample_pipeline(rng: Random, network: SampledNetwork) -> PlanTable:
+    """Sample one pipeline over all hosts."""
+    return _sample_pipeline_tables(rng, network, num_stages=int(network.num_hosts), dp_size=1)
 
 
-def _pipeline_data(rng: Random, network: Network) -> Keys:
-    """Pipelines side by side, with gradients between them."""
-    hosts = int(network.hosts)
-    stages = rng.choice([p for p in (2, 3, 4) if hosts % p == 0 and hosts // p > 1])
-    return _staged(rng, network, stages=stages, replicas=hosts // stages)
+def _sample_pipeline_data(rng: Random, network: SampledNetwork) -> PlanTable:
+    """Sample several data-parallel pipelines."""
+    num_hosts = int(network.num_hosts)
+    num_stages = rng.choice([p for p in (2, 3, 4) if num_hosts % p == 0 and num_hosts // p > 1])
+    return _sample_pipeline_tables(
+        rng, network, num_stages=num_stages, dp_size=num_hosts // num_stages
+    )
 
 
-def _staged(rng: Random, network: Network, *, stages: int, replicas: int) -> Keys:
-    layers = stages * rng.randrange(1, 3)
-    if replicas > 1:
-        size = network.bytes_in(rng.uniform(0.4, 1.0)) * stages / 2
-        width = _width(size / layers)
+def _sample_pipeline_tables(
+    rng: Random, network: SampledNetwork, *, num_stages: int, dp_size: int
+) -> PlanTable:
+    num_layers = num_stages * rng.randrange(1, 3)
+    if dp_size > 1:
+        num_bytes = network.bytes_in_time(rng.uniform(0.4, 1.0)) * num_stages / 2
+        width = _layer_width(num_bytes / num_layers)
     else:
         width = 8 * rng.randrange(64, 400)
-    count = rng.randrange(2, 7)
-    sent = rng.uniform(0.03, 0.15) if replicas > 1 else rng.uniform(0.05, 0.2)
-    micro = max(1, int(network.bytes_in(sent) / (_ELEMENT * width)))
+    num_microbatches = rng.randrange(2, 7)
+    send_time = rng.uniform(0.03, 0.15) if dp_size > 1 else rng.uniform(0.05, 0.2)
+    micro_batch_size = max(1, int(network.bytes_in_time(send_time) / (_FP32_BYTES * width)))
     return {
-        "model": {"family": "mlp", "widths": [width] * (layers + 1)},
-        "batch": {"global": micro * count * replicas, "micro": micro},
-        "parallelism": {"pipeline": stages, "schedule": rng.choice(("1f1b", "gpipe", "zb-h1"))},
+        "model": {"family": "mlp", "widths": [width] * (num_layers + 1)},
+        "batch": {
+            "global": micro_batch_size * num_microbatches * dp_size,
+            "micro": micro_batch_size,
+        },
+        "parallelism": {"pipeline": num_stages, "schedule": rng.choice(("1f1b", "gpipe", "zb-h1"))},
         "synchronization": {
             "algorithm": rng.choice(("ring", "halving-doubling", "tree")),
             "overlap": rng.random() < 0.5,
@@ -100,38 +110,38 @@ def _staged(rng: Random, network: Network, *, stages: int, replicas: int) -> Key
     }
 
 
-def _tensor_data(rng: Random, network: Network) -> Keys:
-    """Matrices divided over two hosts, and replicas of such pairs."""
-    layers = 2 * rng.randrange(1, 3)
-    size = network.bytes_in(rng.uniform(0.4, 1.0))
-    width = _width(2 * size / layers)
-    sent = rng.uniform(0.03, 0.12)
-    micro = max(1, int(network.bytes_in(sent) / (_ELEMENT * width)))
-    replicas = int(network.hosts) // 2
+def _sample_tensor_data(rng: Random, network: SampledNetwork) -> PlanTable:
+    """Sample TP size 2 combined with data parallelism."""
+    num_layers = 2 * rng.randrange(1, 3)
+    num_bytes = network.bytes_in_time(rng.uniform(0.4, 1.0))
+    width = _layer_width(2 * num_bytes / num_layers)
+    send_time = rng.uniform(0.03, 0.12)
+    micro_batch_size = max(1, int(network.bytes_in_time(send_time) / (_FP32_BYTES * width)))
+    dp_size = int(network.num_hosts) // 2
     return {
-        "model": {"family": "mlp", "widths": [width] * (layers + 1)},
-        "batch": {"global": micro * replicas, "micro": micro},
+        "model": {"family": "mlp", "widths": [width] * (num_layers + 1)},
+        "batch": {"global": micro_batch_size * dp_size, "micro": micro_batch_size},
         "parallelism": {"tensor": 2},
         "synchronization": {
             "algorithm": rng.choice(("ring", "halving-doubling", "parameter-server")),
             "overlap": rng.random() < 0.7,
-            "bucket": f"{_ELEMENT * layers * width**2 // 4} B",
+            "bucket": f"{_FP32_BYTES * num_layers * width**2 // 4} B",
             "ring_order": "rank",
         },
     }
 
 
-def _width(size: Bytes) -> int:
-    """Width of a square layer of some bytes; 16 divides it."""
-    return max(16, 16 * round(sqrt(size / _ELEMENT) / 16))
+def _layer_width(num_bytes: Bytes) -> int:
+    """Return the width of a square layer of `num_bytes`, as a multiple of 16."""
+    return max(16, 16 * round(sqrt(num_bytes / _FP32_BYTES) / 16))
 
 
-_KINDS: dict[str, Callable[[Random, Network], Keys]] = {
-    "ring": partial(_data, algorithm="ring"),
-    "tree": partial(_data, algorithm="tree"),
-    "halving-doubling": partial(_data, algorithm="halving-doubling"),
-    "parameter-server": partial(_data, algorithm="parameter-server"),
-    "pipeline": _pipeline,
-    "pipeline-data": _pipeline_data,
-    "tensor-data": _tensor_data,
+_LAYOUT_SAMPLERS: dict[str, Callable[[Random, SampledNetwork], PlanTable]] = {
+    "ring": partial(_sample_data_parallel, algorithm="ring"),
+    "tree": partial(_sample_data_parallel, algorithm="tree"),
+    "halving-doubling": partial(_sample_data_parallel, algorithm="halving-doubling"),
+    "parameter-server": partial(_sample_data_parallel, algorithm="parameter-server"),
+    "pipeline": _sample_pipeline,
+    "pipeline-data": _sample_pipeline_data,
+    "tensor-data": _sample_tensor_data,
 }

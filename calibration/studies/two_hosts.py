@@ -1,11 +1,10 @@
-"""What a cable between two hosts gives messages of gloo: the only thing calibrated.
+"""Time Gloo collectives between two emulated hosts, to calibrate the link.
 
     python -m rehearsal.calibration.studies links
     python -m rehearsal.calibration.fitting.links gloo-emulated
 
-The first writes `calibration/measured/gloo-two-hosts.csv`, a row for every rate,
-collective and size; the second fits the constants of a profile on these rows. No
-network of more than two hosts is looked at.
+The first command writes `calibration/measured/gloo-two-hosts.csv`, with a row per rate, collective
+and size. The second fits a profile to these rows. Larger networks are never used for calibration.
 """
 
 from __future__ import annotations
@@ -21,35 +20,30 @@ from typing import NamedTuple
 import torch
 
 from rehearsal.calibration.emulation.network import EmulatedNetwork
-from rehearsal.calibration.torch_engine.collectives import Peers, perform
-from rehearsal.calibration.torch_engine.processes.rank import Member
-from rehearsal.calibration.torch_engine.processes.slots import in_hosts
-from rehearsal.calibration.torch_engine.processes.world import World
+from rehearsal.calibration.torch_engine.collectives import P2PCommunicator, run_collective_algorithm
+from rehearsal.calibration.torch_engine.processes.rank import RankContext
+from rehearsal.calibration.torch_engine.processes.slots import emulated_slots
+from rehearsal.calibration.torch_engine.processes.world import LocalWorld
 from rehearsal.calibration.torch_engine.timed.clock import sleep_until
-from rehearsal.calibration.torch_engine.timed.running import shape_at
-from rehearsal.calibration.torch_engine.timed.task import common_moment
-from rehearsal.simulator.cost_models.collectives.table import TABLE
-from rehearsal.simulator.process.writing import whole_file
-from rehearsal.topologies.graphs.direct import ring
-from rehearsal.topologies.graphs.wiring import Wiring
+from rehearsal.calibration.torch_engine.timed.runner import default_link_shape
+from rehearsal.calibration.torch_engine.timed.task import agree_on_start_time
+from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.process.atomic_write import atomic_write
+from rehearsal.topologies.graphs.direct_networks import ring
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from rehearsal.topologies.units import BytesPerSecond, Count, Seconds, parse_quantity
 
-ROWS = Path(__file__).parents[1] / "measured" / "gloo-two-hosts.csv"
+CSV_PATH = Path(__file__).parents[1] / "measured" / "gloo-two-hosts.csv"
 _RATES = ("50 Mbit/s", "100 Mbit/s", "200 Mbit/s", "500 Mbit/s")
 _COLLECTIVES = (("broadcast", "binomial"), ("all-reduce", "ring"))
-# Below these the time of a message is that of the scheduler.
+# OS scheduling dominates the time of smaller messages.
 _SIZES = ("64 kB", "250 kB", "500 kB", "2 MB", "8 MB")
-_LONGEST: Seconds = 0.8  # of one message
-_ELEMENT = 4  # bytes of a number
+_MAX_MESSAGE_TIME: Seconds = 0.8
+_FP32_BYTES = 4
 
 
-class Case(NamedTuple):
-    """A collective between two hosts.
-
-    Fields:
-        pattern, algorithm: of the table.
-        size: in NCCL's convention, with its unit.
-    """
+class CollectiveCase(NamedTuple):
+    """A collective between two hosts. `size` is in NCCL's convention, with a unit."""
 
     pattern: str
     algorithm: str
@@ -57,55 +51,54 @@ class Case(NamedTuple):
 
     @property
     def num_bytes(self) -> int:
-        """Its size [B]."""
+        """The message size in bytes."""
         return int(parse_quantity(self.size, "B"))
 
 
-def measure(rate: BytesPerSecond, repeats: Count) -> list[tuple[Case, Seconds]]:
-    """Median time of every case on a cable of a rate.
-
-    Args:
-        rate: of the cable, as it is shaped [B/s].
-        repeats: of each case [1].
-    """
+def measure_link(rate: BytesPerSecond, repeats: Count) -> list[tuple[CollectiveCase, Seconds]]:
+    """Return the median time of every case on a link shaped to `rate` [B/s]."""
     cases = [
         case
-        for case in (Case(*collective, size) for collective in _COLLECTIVES for size in _SIZES)
-        if case.num_bytes < _LONGEST * rate
+        for case in (
+            CollectiveCase(*collective, size) for collective in _COLLECTIVES for size in _SIZES
+        )
+        if case.num_bytes < _MAX_MESSAGE_TIME * rate
     ]
-    cable = Wiring(network=ring(hosts=2, bandwidth=rate, latency=0.0))
+    two_hosts = RoutedNetwork(network=ring(hosts=2, bandwidth=rate, latency=0.0))
     with (
-        EmulatedNetwork(cable, shape_at(rate)) as network,
-        World(in_hosts(network, (0, 1))) as world,
+        EmulatedNetwork(two_hosts, default_link_shape(rate)) as network,
+        LocalWorld(emulated_slots(network, (0, 1))) as world,
     ):
-        answers = world.run(partial(_timed, cases=cases, repeats=repeats))
-    by_case = zip(*answers, strict=True)  # by case, then by rank
+        times_by_rank = world.run(partial(_time_cases, cases=cases, repeats=repeats))
+    times_by_case = zip(*times_by_rank, strict=True)  # by case, then by rank
     return [
-        (case, median(map(max, zip(*ends, strict=True))))
-        for case, ends in zip(cases, by_case, strict=True)
+        (case, median(map(max, zip(*rank_times, strict=True))))
+        for case, rank_times in zip(cases, times_by_case, strict=True)
     ]
 
 
-def _timed(member: Member, cases: Sequence[Case], repeats: Count) -> list[list[Seconds]]:
-    """Times of every case on this rank, one a repetition [s]."""
+def _time_cases(
+    member: RankContext, cases: Sequence[CollectiveCase], repeats: Count
+) -> list[list[Seconds]]:
+    """Return this rank's times for every case, without the first repetition [s]."""
     return [
-        [_once(member, case, 2 * number) for _ in range(int(repeats) + 1)][1:]
-        for number, case in enumerate(cases)
+        [_time_once(member, case, 2 * case_index) for _ in range(int(repeats) + 1)][1:]
+        for case_index, case in enumerate(cases)
     ]
 
 
-def _once(member: Member, case: Case, tag: int) -> Seconds:
-    row = TABLE[case.pattern, case.algorithm]  # type: ignore[index]  # of our own names
-    tensor = torch.zeros(case.num_bytes // _ELEMENT)
-    peers = Peers(members=(0, 1), place=member.rank, tag=tag)
-    begin = common_moment(member)
-    sleep_until(begin)
-    perform(row, tensor, peers, member.size)
-    return time.monotonic() - begin
+def _time_once(member: RankContext, case: CollectiveCase, tag: int) -> Seconds:
+    algorithm = COLLECTIVE_ALGORITHMS[case.pattern, case.algorithm]  # type: ignore[index]  # known keys
+    tensor = torch.zeros(case.num_bytes // _FP32_BYTES)
+    peers = P2PCommunicator(group_ranks=(0, 1), rank=member.rank, tag=tag)
+    start = agree_on_start_time(member)
+    sleep_until(start)
+    run_collective_algorithm(algorithm, tensor, peers, member.world_size)
+    return time.monotonic() - start
 
 
-def table(rates: Iterable[str], repeats: Count) -> list[dict[str, str]]:
-    """Rows of all rates, as the file has them."""
+def measure_rows(rates: Iterable[str], repeats: Count) -> list[dict[str, str]]:
+    """Measure every rate and return the CSV rows."""
     return [
         {
             "id": f"{case.pattern}-{case.size}-{rate}".replace(" ", ""),
@@ -113,21 +106,20 @@ def table(rates: Iterable[str], repeats: Count) -> list[dict[str, str]]:
             "pattern": case.pattern,
             "algorithm": case.algorithm,
             "size": case.size,
-            "time_s": f"{taken:.6f}",
+            "time_s": f"{median_time:.6f}",
         }
         for rate in rates
-        for case, taken in measure(parse_quantity(rate, "B/s"), repeats)
+        for case, median_time in measure_link(parse_quantity(rate, "B/s"), repeats)
     ]
 
 
-def write(repeats: Count) -> list[dict[str, str]]:
-    """Measure at all rates, write the file and return its rows.
-
-    Args:
-        repeats: of each case [1].
-    """
-    rows = table(_RATES, repeats)
-    with whole_file(ROWS) as new, new.open("w", encoding="utf-8", newline="") as file:
+def measure_and_write(repeats: Count) -> list[dict[str, str]]:
+    """Measure every rate, write the CSV file and return its rows."""
+    rows = measure_rows(_RATES, repeats)
+    with (
+        atomic_write(CSV_PATH) as temporary,
+        temporary.open("w", encoding="utf-8", newline="") as file,
+    ):
         writer = csv.DictWriter(file, list(rows[0]), lineterminator="\n")
         writer.writeheader()
         writer.writerows(rows)

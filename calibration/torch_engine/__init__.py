@@ -1,5 +1,5 @@
-"""The torch engine: a plan run for real by processes of torch.distributed.
+"""Run a plan on real torch.distributed processes.
 
-Ranks are processes (`processes.world`), forked from one that has loaded torch
+Each rank is a process (`processes.world`), forked from a server that has already imported torch
 (`processes.fork_server`).
 """

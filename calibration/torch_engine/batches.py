@@ -1,4 +1,4 @@
-"""A replica's samples of a step, the same whatever the split."""
+"""Build each rank's batch; the global batch does not depend on the parallel layout."""
 
 from __future__ import annotations
 
@@ -6,76 +6,76 @@ from typing import Any
 
 import torch
 
-from rehearsal.calibration.modules import example_batch
+from rehearsal.calibration.modules import make_random_batch
 from rehearsal.calibration.modules.batch import Batch
-from rehearsal.calibration.torch_engine.building import FORMATS, Local, token_places
-from rehearsal.calibration.torch_engine.groups import Groups
-from rehearsal.calibration.torch_engine.task import Assignment
+from rehearsal.calibration.torch_engine.local_model import (
+    TORCH_DTYPES,
+    LocalModel,
+    get_cp_token_indices,
+)
+from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
+from rehearsal.calibration.torch_engine.task import TrainingTask
 from rehearsal.models.model import Model
 
 
-def own_batch(task: Assignment, local: Local, groups: Groups, number: int) -> tuple[Any, Any]:
-    """This rank's samples of a step, and what it should have put out.
-
-    Args:
-        task: of the run.
-        local: this rank's part of the model.
-        groups: of this rank.
-        number: of the step.
-    """
+def get_local_batch(
+    task: TrainingTask, local_model: LocalModel, groups: ProcessGroups, step: int
+) -> tuple[Any, Any]:
+    """Return this rank's inputs and targets for a training step."""
     plan = task.plan
-    replicas = plan.parallelism.data
+    dp_size = plan.parallelism.data
     if task.samples is None:
-        batch = whole_batch(task, local.model, number)
-        inputs, targets = (cut(values, replicas)[groups.data] for values in batch)
+        batch = get_global_batch(task, local_model.model, step)
+        inputs, targets = (split_batch(tensor, dp_size)[groups.dp_rank] for tensor in batch)
         all_targets = batch[1]
     else:
-        places = _places(task, number)
-        samples = cut(torch.tensor(places), replicas)[groups.data].tolist()
+        global_indices = _sample_indices(task, step)
+        local_indices = split_batch(torch.tensor(global_indices), dp_size)[groups.dp_rank].tolist()
         inputs, targets = (
-            torch.from_numpy(values(samples)).to(task.device)
-            for values in (task.samples.inputs, task.samples.targets)
+            torch.from_numpy(read(local_indices)).to(task.device)
+            for read in (task.samples.inputs, task.samples.targets)
         )
-        all_targets = torch.from_numpy(task.samples.targets(places)).to(task.device)
-    if local.neurons is not None:
-        targets = of_all(all_targets, replicas, plan.num_microbatches)
+        all_targets = torch.from_numpy(task.samples.targets(global_indices)).to(task.device)
+    # Neuron-sharded layers compute the loss on the samples of every replica.
+    if local_model.neuron_sharded_layers is not None:
+        targets = group_by_microbatch(all_targets, dp_size, plan.num_microbatches)
     if plan.parallelism.context > 1:
-        tokens = token_places(plan, task.device)[groups.context]
-        inputs, targets = inputs[:, tokens], targets[:, tokens]
-    return in_format(inputs, FORMATS[plan.training.precision]), targets
+        token_indices = get_cp_token_indices(plan, task.device)[groups.cp_rank]
+        inputs, targets = inputs[:, token_indices], targets[:, token_indices]
+    return cast_inputs(inputs, TORCH_DTYPES[plan.training.precision]), targets
 
 
-def whole_batch(task: Assignment, model: Model, number: int) -> Batch:
-    """Samples of all replicas in a step, and what they should give."""
+def get_global_batch(task: TrainingTask, model: Model, step: int) -> Batch:
+    """Return the inputs and targets of all data-parallel ranks for a step."""
     if task.samples is None:
-        size, seed = task.plan.batch.global_, task.seed + number
-        return example_batch(model, size, seed=seed, device=task.device)
-    places = _places(task, number)
-    arrays = task.samples.inputs(places), task.samples.targets(places)
-    inputs, targets = (torch.from_numpy(values).to(task.device) for values in arrays)
+        batch_size, seed = task.plan.batch.global_, task.seed + step
+        return make_random_batch(model, batch_size, seed=seed, device=task.device)
+    indices = _sample_indices(task, step)
+    arrays = task.samples.inputs(indices), task.samples.targets(indices)
+    inputs, targets = (torch.from_numpy(array).to(task.device) for array in arrays)
     return inputs, targets
 
 
-def _places(task: Assignment, number: int) -> list[int]:
-    """Positions of a step's samples among those of the run."""
-    size = task.plan.batch.global_
-    return list(range(number * size, (number + 1) * size))
+def _sample_indices(task: TrainingTask, step: int) -> list[int]:
+    """Return the positions of a step's samples in the run's sample order."""
+    batch_size = task.plan.batch.global_
+    return list(range(step * batch_size, (step + 1) * batch_size))
 
 
-def cut(values: Any, count: int) -> list[Any]:
-    """Equal parts of a batch."""
-    if isinstance(values, tuple):
-        return list(zip(*(cut(part, count) for part in values), strict=True))
-    return list(values.chunk(count))
+def split_batch(batch: Any, num_chunks: int) -> list[Any]:
+    """Split a tensor, or a tuple of tensors, into equal chunks along dimension 0."""
+    if isinstance(batch, tuple):
+        return list(zip(*(split_batch(tensor, num_chunks) for tensor in batch), strict=True))
+    return list(batch.chunk(num_chunks))
 
 
-def of_all(values: torch.Tensor, replicas: int, count: int) -> torch.Tensor:
-    """A batch as micro-batches x replicas x samples of each."""
-    return torch.unflatten(values, 0, (replicas, count, -1)).transpose(0, 1)
+def group_by_microbatch(batch: torch.Tensor, dp_size: int, num_microbatches: int) -> torch.Tensor:
+    """Reshape a global batch to (micro-batch, data-parallel rank, sample, ...)."""
+    return torch.unflatten(batch, 0, (dp_size, num_microbatches, -1)).transpose(0, 1)
 
 
-def in_format(values: Any, dtype: torch.dtype) -> Any:
-    """Inputs in a number format; whole numbers stay what they are."""
-    if isinstance(values, tuple):
-        return tuple(in_format(value, dtype) for value in values)
-    return values.to(dtype) if values.is_floating_point() else values
+def cast_inputs(inputs: Any, dtype: torch.dtype) -> Any:
+    """Cast floating-point inputs to `dtype`; integer inputs are unchanged."""
+    if isinstance(inputs, tuple):
+        return tuple(cast_inputs(tensor, dtype) for tensor in inputs)
+    return inputs.to(dtype) if inputs.is_floating_point() else inputs

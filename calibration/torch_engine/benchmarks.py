@@ -1,4 +1,4 @@
-"""`simulate validate` for plans that train nothing: collectives and searches."""
+"""`simulate validate` for collective and similarity search plans."""
 
 from __future__ import annotations
 
@@ -6,101 +6,105 @@ from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from typing import Any, Protocol
 
-from rehearsal.calibration.similarity_search.running import MeasuredSearch, run_search
-from rehearsal.calibration.similarity_search.text import search_text
-from rehearsal.calibration.torch_engine.collective_benchmark.running import run_collective
+from rehearsal.calibration.similarity_search.faiss_runner import MeasuredSearch, run_search
+from rehearsal.calibration.similarity_search.report import format_search_report
+from rehearsal.calibration.torch_engine.collective_benchmark.runner import run_collective
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
-from rehearsal.calibration.torch_engine.running import Options
-from rehearsal.calibration.torch_engine.validation import Comparison, Validation, compare
+from rehearsal.calibration.torch_engine.runner import RunOptions
+from rehearsal.calibration.torch_engine.validation import RunComparison, Validation, predict_and_run
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
 
-_OF_TRAINING = {"network", "compute", "data", "checkpoint", "resume"}
+_TRAINING_ONLY_OPTIONS = {"network", "compute", "data", "checkpoint", "resume"}
 
 
-class Benchmarked(Protocol):
-    """A measured plan with its prediction."""
+class BenchmarkResult(Protocol):
+    """The measurement and the prediction of a plan that does not train a model."""
 
     @property
-    def is_ledger_equal(self) -> bool:
-        """Whether the communication was as predicted."""
+    def is_comm_as_predicted(self) -> bool:
+        """Whether the measured communication equals the prediction."""
 
     def to_json(self) -> dict[str, Any]:
-        """Plain data."""
+        """Return the result as JSON-serializable data."""
 
     def text(self) -> str:
-        """The report of `simulate run`."""
+        """Format the report of `simulate run`."""
 
-    def comparison(self) -> str:
-        """The report of `simulate validate`."""
+    def format_comparison(self) -> str:
+        """Format the report of `simulate validate`."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Search:
-    """A search in one process, which has no communication to compare."""
+class _SimilaritySearchBenchmark:
+    """A single-process similarity search, which has no communication to compare."""
 
     measured: MeasuredSearch
-    is_ledger_equal: bool = True
+    is_comm_as_predicted: bool = True
 
     def to_json(self) -> dict[str, Any]:
         return self.measured.to_json()
 
     def text(self) -> str:
-        return search_text(self.measured)
+        return format_search_report(self.measured)
 
-    def comparison(self) -> str:
+    def format_comparison(self) -> str:
         return self.text()
 
 
-def run_benchmark(plan: PlanFile, options: Options) -> Benchmarked:
+def run_benchmark(plan: PlanFile, options: RunOptions) -> BenchmarkResult:
     """Run a `[collective]` or `[similarity_search]` plan.
 
     Raises:
         UnrunnableError: an option applies only to training plans.
     """
     if isinstance(plan, SimilaritySearchPlan):
-        return _Search(run_search(plan, repeats=options.steps, seed=options.seed))
+        return _SimilaritySearchBenchmark(
+            run_search(plan, repeats=options.steps, seed=options.seed)
+        )
     assert isinstance(plan, CollectivePlan), "training plans have their own path"
     for field in fields(options):
-        if field.name in _OF_TRAINING and getattr(options, field.name) != field.default:
+        if field.name in _TRAINING_ONLY_OPTIONS and getattr(options, field.name) != field.default:
             raise UnrunnableError(f"--{field.name} applies only to training plans")
     return run_collective(plan, options)
 
 
 @dataclass(frozen=True, slots=True)
-class Benchmarks:
-    """Plans of any kind by name; the counterpart of `Validation`."""
+class BenchmarkValidation:
+    """Named results for plans of any kind; the counterpart of `Validation`."""
 
-    results: Sequence[tuple[str, Benchmarked | Comparison]]
+    results: Sequence[tuple[str, BenchmarkResult | RunComparison]]
 
     @property
-    def is_ledger_equal(self) -> bool:
-        """Whether all plans sent what was predicted."""
-        return all(result.is_ledger_equal for _, result in self.results)
+    def is_comm_as_predicted(self) -> bool:
+        """Whether every plan's communication equals its prediction."""
+        return all(result.is_comm_as_predicted for _, result in self.results)
 
     def to_json(self) -> dict[str, Any]:
-        """Plain data."""
+        """Return the results as JSON-serializable data."""
         plans = [{"plan": name, **result.to_json()} for name, result in self.results]
-        return {"ledger_equal": self.is_ledger_equal, "plans": plans}
+        return {"ledger_equal": self.is_comm_as_predicted, "plans": plans}
 
     def text(self) -> str:
-        """One report per plan."""
+        """Format one report per plan."""
         return "\n\n".join(
-            Validation([each]).text()
-            if isinstance(each, Comparison)
-            else f"{name}\n\n{each.comparison()}"
-            for name, each in self.results
+            Validation([result]).text()
+            if isinstance(result, RunComparison)
+            else f"{name}\n\n{result.format_comparison()}"
+            for name, result in self.results
         )
 
 
-def validate_benchmarks(plans: Sequence[tuple[str, PlanFile]], options: Options) -> Benchmarks:
-    """Predict and run plans one after the other."""
-    results: list[tuple[str, Benchmarked | Comparison]] = []
+def validate_benchmarks(
+    plans: Sequence[tuple[str, PlanFile]], options: RunOptions
+) -> BenchmarkValidation:
+    """Predict and run each plan in order."""
+    results: list[tuple[str, BenchmarkResult | RunComparison]] = []
     for name, plan in plans:
         if isinstance(plan, Plan):
-            results.append((name, compare(name, plan, options)))
+            results.append((name, predict_and_run(name, plan, options)))
         else:
             results.append((name, run_benchmark(plan, options)))
-    return Benchmarks(results)
+    return BenchmarkValidation(results)

@@ -18,48 +18,56 @@ from typing_extensions import override
 from rehearsal.calibration.modules import LayerModule
 
 
-def chunked_loss(head: LayerModule, chunks: int) -> Callable[[Tensor, Tensor], Tensor]:
+def build_chunked_loss(head: LayerModule, num_chunks: int) -> Callable[[Tensor, Tensor], Tensor]:
     """Move a head's last GEMM into the loss; the head then returns hidden states."""
-    logits = head.get_submodule(head.steps.pop().module)
+    output_projection = head.get_submodule(head.steps.pop().module_name)
 
-    def loss(hidden: Tensor, targets: Tensor) -> Tensor:
+    def loss_fn(hidden: Tensor, targets: Tensor) -> Tensor:
         # Read at each call: FSDP swaps the parameters, and keeps the head's gathered.
-        weights = (each.to(hidden.dtype) for each in logits.parameters())
-        rows = hidden.flatten(0, -2)
-        value: Tensor = _Chunked.apply(chunks, targets.flatten(), rows, *weights)
-        return value
+        weights = (parameter.to(hidden.dtype) for parameter in output_projection.parameters())
+        flat_hidden = hidden.flatten(0, -2)
+        loss: Tensor = _ChunkedCrossEntropy.apply(
+            num_chunks, targets.flatten(), flat_hidden, *weights
+        )
+        return loss
 
-    return loss
+    return loss_fn
 
 
-class _Chunked(torch.autograd.Function):
+class _ChunkedCrossEntropy(torch.autograd.Function):
     """Mean cross-entropy of `linear(hidden, *weights)`."""
 
     @staticmethod
     @override
-    def forward(ctx: Any, chunks: int, targets: Tensor, hidden: Tensor, *weights: Tensor) -> Tensor:
-        """The loss; its gradients are saved for the backward pass."""
-        is_trained = ctx.needs_input_grad[3]
-        own = [weight.detach().requires_grad_(is_trained) for weight in weights]
-        total = hidden.new_zeros((), dtype=torch.float32)
-        of_hidden = []
-        for chunk, wanted in zip(hidden.chunk(chunks), targets.chunk(chunks), strict=True):
-            rows = chunk.detach().requires_grad_()
+    def forward(
+        ctx: Any, num_chunks: int, targets: Tensor, hidden: Tensor, *weights: Tensor
+    ) -> Tensor:
+        """Return the loss, and save its gradients for the backward pass."""
+        is_trainable = ctx.needs_input_grad[3]
+        leaf_weights = [weight.detach().requires_grad_(is_trainable) for weight in weights]
+        total_loss = hidden.new_zeros((), dtype=torch.float32)
+        hidden_grads = []
+        for chunk, chunk_targets in zip(
+            hidden.chunk(num_chunks), targets.chunk(num_chunks), strict=True
+        ):
+            leaf_chunk = chunk.detach().requires_grad_()
             with torch.enable_grad():
                 loss = functional.cross_entropy(
-                    functional.linear(rows, *own).float(), wanted, reduction="sum"
+                    functional.linear(leaf_chunk, *leaf_weights).float(),
+                    chunk_targets,
+                    reduction="sum",
                 ) / len(targets)
             loss.backward()
-            total += loss
-            of_hidden.append(rows.grad)
-        ctx.gradients = [torch.cat(of_hidden), *(weight.grad for weight in own)]
-        return total
+            total_loss += loss
+            hidden_grads.append(leaf_chunk.grad)
+        ctx.gradients = [torch.cat(hidden_grads), *(weight.grad for weight in leaf_weights)]
+        return total_loss
 
     @staticmethod
     @override
     @once_differentiable
-    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
-        """The saved gradients, scaled."""
-        saved, ctx.gradients = ctx.gradients, None
-        scaled = (None if each is None else each.mul_(gradient) for each in saved)
-        return None, None, *scaled
+    def backward(ctx: Any, grad_output: Tensor) -> tuple[Tensor | None, ...]:
+        """Return the saved gradients, scaled by `grad_output`."""
+        saved_grads, ctx.gradients = ctx.gradients, None
+        scaled_grads = (None if grad is None else grad.mul_(grad_output) for grad in saved_grads)
+        return None, None, *scaled_grads

@@ -1,4 +1,4 @@
-"""`simulate validate --dry-run`: a plan's collectives and memory, without hardware."""
+"""`simulate validate --dry-run`: check collectives and memory on fake tensors."""
 
 from __future__ import annotations
 
@@ -9,37 +9,38 @@ from importlib import import_module
 from typing import Any, NamedTuple
 
 from rehearsal.calibration.torch_engine.errors import require_torch
-from rehearsal.calibration.torch_engine.plan_keys import Change, as_run, change_lines, removed_keys
-from rehearsal.calibration.torch_engine.refusals import refuse
-from rehearsal.calibration.torch_engine.task import DROPOUT, assign, ledger_of
-from rehearsal.calibration.torch_engine.validation import ledger_lines, unequal_rows
+from rehearsal.calibration.torch_engine.plan_checks import check_runnable
+from rehearsal.calibration.torch_engine.plan_keys import (
+    KeyChange,
+    apply_backend_overrides,
+    format_key_changes,
+    list_backend_overrides,
+)
+from rehearsal.calibration.torch_engine.task import DROPOUT, build_comm_table, build_task
+from rehearsal.calibration.torch_engine.validation import find_comm_mismatches, format_comm_table
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.errors import Fault, PlanError
+from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.defaults import automatic_values
-from rehearsal.simulator.prediction.memory.peak import peak
-from rehearsal.simulator.prediction.results.metrics import LedgerRow
-from rehearsal.simulator.prediction.step.job import prepare
+from rehearsal.simulator.prediction.memory.peak import find_peak
+from rehearsal.simulator.prediction.results.metrics import CommTableRow
+from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.topologies.units import Bytes, format_memory
 
 
-class Sizes(NamedTuple):
-    """Memory of one rank.
-
-    Fields:
-        predicted, measured: bytes of tensors [B].
-    """
+class MemoryComparison(NamedTuple):
+    """Predicted and measured tensor memory of one rank [B]."""
 
     predicted: Bytes
     measured: Bytes
 
     @property
     def error(self) -> float:
-        """Predicted / measured - 1 [1]."""
+        """Relative error, `predicted / measured - 1`."""
         return self.predicted / self.measured - 1
 
     def to_json(self) -> dict[str, float]:
-        """Plain data."""
+        """Return the comparison as JSON-serializable data."""
         return {
             "predicted_bytes": self.predicted,
             "measured_bytes": self.measured,
@@ -47,97 +48,103 @@ class Sizes(NamedTuple):
         }
 
     def __str__(self) -> str:
-        """Three columns of the report."""
+        """Format the predicted, measured and error columns of the report."""
         predicted, measured = map(format_memory, self)
         return f"{predicted:>12}{measured:>12}{100 * self.error:>+8.1f} %"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DryRun:
-    """A plan's prediction beside one step on fake tensors.
+    """A plan's prediction compared with one step on fake tensors.
 
     Fields:
-        name: of the plan, as it was given.
-        predicted, measured: the ledgers of all ranks.
-        states: of each pipeline rank, during the optimizer step.
-        peaks: of each pipeline rank, all tensors.
-        changes: to the plan, on both sides.
+        predicted, measured: Communication tables, summed over all ranks.
+        model_state_memory: For each pipeline rank, during the optimizer step.
+        peak_memory: Peak tensor memory of each pipeline rank.
+        changes: Plan keys replaced in both the run and the prediction.
     """
 
     name: str
-    predicted: tuple[LedgerRow, ...]
-    measured: tuple[LedgerRow, ...]
-    states: tuple[Sizes, ...]
-    peaks: tuple[Sizes, ...]
-    changes: tuple[Change, ...]
+    predicted: tuple[CommTableRow, ...]
+    measured: tuple[CommTableRow, ...]
+    model_state_memory: tuple[MemoryComparison, ...]
+    peak_memory: tuple[MemoryComparison, ...]
+    changes: tuple[KeyChange, ...]
 
     @property
-    def is_ledger_equal(self) -> bool:
-        """Whether bytes and counts are the same in every row."""
-        return not unequal_rows(self.predicted, self.measured)
+    def is_comm_as_predicted(self) -> bool:
+        """Whether bytes and call counts equal the prediction in every row."""
+        return not find_comm_mismatches(self.predicted, self.measured)
 
     def to_json(self) -> dict[str, Any]:
-        """Plain data."""
+        """Return the result as JSON-serializable data."""
         return {
             "plan": self.name,
-            "ledger_equal": self.is_ledger_equal,
+            "ledger_equal": self.is_comm_as_predicted,
             "predicted": {"ledger": [asdict(row) for row in self.predicted]},
             "measured": {"ledger": [asdict(row) for row in self.measured]},
             "pipeline_ranks": [
-                {"states": states.to_json(), "peak": most.to_json()}
-                for states, most in zip(self.states, self.peaks, strict=True)
+                {"states": states.to_json(), "peak": peak_memory.to_json()}
+                for states, peak_memory in zip(
+                    self.model_state_memory, self.peak_memory, strict=True
+                )
             ],
             "changed_keys": [change._asdict() for change in self.changes],
         }
 
     def text(self) -> str:
-        """Memory by pipeline rank, the changes, and the ledger."""
+        """Format memory by pipeline rank, the changed keys and the communication."""
         columns = f"{'predicted':>12}{'measured':>12}{'error':>10}"
-        ranks = enumerate(zip(self.states, self.peaks, strict=True))
+        memory_by_rank = enumerate(zip(self.model_state_memory, self.peak_memory, strict=True))
         return "\n".join(
             [
                 f"{self.name}: dry run on fake tensors, one rank per pipeline stage",
                 "",
                 f"{'':<8}{'model states':>34}{'peak tensor memory':>34}",
                 f"{'PP rank':<8}{columns}{columns}",
-                *(f"{rank:<8}{states}{most}" for rank, (states, most) in ranks),
+                *(
+                    f"{rank:<8}{states}{peak_memory}"
+                    for rank, (states, peak_memory) in memory_by_rank
+                ),
                 "error = predicted / measured - 1",
                 "",
-                *change_lines(self.changes),
-                *ledger_lines(self.measured, unequal_rows(self.predicted, self.measured)),
+                *format_key_changes(self.changes),
+                *format_comm_table(
+                    self.measured, find_comm_mismatches(self.predicted, self.measured)
+                ),
             ]
         )
 
 
 @dataclass(frozen=True, slots=True)
-class DryRuns:
+class DryRunValidation:
     """The dry runs of several plans."""
 
     runs: Sequence[DryRun]
 
     @property
-    def is_ledger_equal(self) -> bool:
+    def is_comm_as_predicted(self) -> bool:
         """Whether all plans issued the predicted collectives."""
-        return all(run.is_ledger_equal for run in self.runs)
+        return all(run.is_comm_as_predicted for run in self.runs)
 
     def to_json(self) -> dict[str, Any]:
-        """Plain data."""
+        """Return the results as JSON-serializable data."""
         return {
-            "ledger_equal": self.is_ledger_equal,
+            "ledger_equal": self.is_comm_as_predicted,
             "dry_run": True,
             "plans": [run.to_json() for run in self.runs],
         }
 
     def text(self) -> str:
-        """One report after the other."""
+        """Format one report per plan."""
         return "\n\n".join(run.text() for run in self.runs)
 
 
-def dry_runs(plans: Sequence[tuple[str, Plan]]) -> DryRuns:
-    """Dry-run named plans; an unsupported one is reported before any runs."""
+def dry_run_plans(plans: Sequence[tuple[str, Plan]]) -> DryRunValidation:
+    """Dry-run named plans, after checking that all of them are supported."""
     for _, plan in plans:
-        _runnable(plan)
-    return DryRuns([dry_run(name, plan) for name, plan in plans])
+        _resolve_and_check(plan)
+    return DryRunValidation([dry_run(name, plan) for name, plan in plans])
 
 
 def dry_run(name: str, plan: Plan) -> DryRun:
@@ -148,66 +155,76 @@ def dry_run(name: str, plan: Plan) -> DryRun:
         PlanError: something in the plan cannot be run.
     """
     require_torch()
-    whole = _runnable(plan)
-    short = _shortened(whole)
-    changes = removed_keys(plan)
-    if short.batch != whole.batch:
+    full_plan = _resolve_and_check(plan)
+    short_plan = _with_fewest_microbatches(full_plan)
+    changes = list_backend_overrides(plan)
+    if short_plan.batch != full_plan.batch:
         reason = (
-            f"{short.num_microbatches} of {whole.num_microbatches} micro-batches,"
+            f"{short_plan.num_microbatches} of {full_plan.num_microbatches} micro-batches,"
             " with the same predicted memory"
         )
-        cut = Change("batch.global", whole.batch.global_, short.batch.global_, reason)
-        changes = (*changes, cut)
-    job = prepare(short)
-    ranks = import_module("rehearsal.calibration.torch_engine.fake_ranks")
-    task = replace(assign(job, is_dry=True, dropout=DROPOUT), ways=())
-    task = ranks.with_boundaries(task)
-    width = int(short.parallelism.degrees.plane)
-    stages = range(short.parallelism.pipeline)
-    steps = [ranks.fake_step(task, stage * width) for stage in stages]
-    pairs = [(peak(job, ranks=(stage,)).parts, steps[stage]) for stage in stages]
+        batch_change = KeyChange(
+            "batch.global", full_plan.batch.global_, short_plan.batch.global_, reason
+        )
+        changes = (*changes, batch_change)
+    job = build_job(short_plan)
+    fake_ranks = import_module("rehearsal.calibration.torch_engine.fake_ranks")
+    task = replace(build_task(job, is_dry_run=True, dropout=DROPOUT), all_reduce_specs=())
+    task = fake_ranks.with_boundaries(task)
+    ranks_per_stage = int(short_plan.parallelism.parallel_dims.ranks_per_stage)
+    stages = range(short_plan.parallelism.pipeline)
+    steps = [fake_ranks.fake_step(task, stage * ranks_per_stage) for stage in stages]
+    memory_and_steps = [
+        (find_peak(job, ranks=(stage,)).breakdown, steps[stage]) for stage in stages
+    ]
+    # The one rank that ran in each stage stands for all ranks of that stage.
     return DryRun(
         name=name,
-        predicted=tuple(simulate(short).ledger),
-        measured=ledger_of([step.report for step in steps] * width),
-        states=tuple(Sizes(parts.states, step.states) for parts, step in pairs),
-        peaks=tuple(
-            Sizes(parts.allocated - parts.workspace, step.report.memory_peak)
-            for parts, step in pairs
+        predicted=tuple(simulate(short_plan).ledger),
+        measured=build_comm_table([step.report for step in steps] * ranks_per_stage),
+        model_state_memory=tuple(
+            MemoryComparison(memory.states, step.model_state_bytes)
+            for memory, step in memory_and_steps
+        ),
+        peak_memory=tuple(
+            MemoryComparison(memory.allocated - memory.workspace, step.report.memory_peak)
+            for memory, step in memory_and_steps
         ),
         changes=changes,
     )
 
 
-def _runnable(plan: Plan) -> Plan:
-    """The plan as it runs, with its automatic choices written out."""
+def _resolve_and_check(plan: Plan) -> Plan:
+    """Return the plan as it will run, with its automatic choices made explicit."""
     if plan.synchronization.scheme != "all-reduce":
         problem = f"--dry-run needs all-reduce, not {plan.synchronization.scheme}"
-        remedy = "remove --dry-run, or change the scheme"
-        raise PlanError([Fault("synchronization.scheme", problem, remedy)])
+        hint = "remove --dry-run, or change the scheme"
+        raise PlanError([PlanIssue("synchronization.scheme", problem, hint)])
     if plan.build_model().is_captured:
         problem = "--dry-run builds the model itself, and a capture holds no code"
-        remedy = "use --module FILE.py:FUNCTION instead"
-        raise PlanError([Fault("model.file", problem, remedy)])
-    plan = as_run(plan)
+        hint = "use --module FILE.py:FUNCTION instead"
+        raise PlanError([PlanIssue("model.file", problem, hint)])
+    plan = apply_backend_overrides(plan)
     plan = plan.replace(automatic_values(plan))
-    refuse(plan)
+    check_runnable(plan)
     return plan
 
 
-def _shortened(plan: Plan) -> Plan:
-    """The plan with the fewest micro-batches that have the same predicted memory."""
-    mesh, wanted = plan.parallelism, _peaks(plan)
-    fixed = {"training.gradient_precision": plan.training.gradient_precision}
-    for count in range(max(mesh.pipeline, 2), plan.num_microbatches, mesh.pipeline):
+def _with_fewest_microbatches(plan: Plan) -> Plan:
+    """Reduce the number of micro-batches as far as predicted memory is unchanged."""
+    parallelism, target_peaks = plan.parallelism, _predict_peak_memory(plan)
+    pinned_keys = {"training.gradient_precision": plan.training.gradient_precision}
+    for num_microbatches in range(
+        max(parallelism.pipeline, 2), plan.num_microbatches, parallelism.pipeline
+    ):
         with suppress(PlanError):  # too few for the schedule
-            samples = count * plan.batch.micro * mesh.data
-            short = plan.replace({"batch.global": samples, **fixed})
-            if _peaks(short) == wanted:
-                return short
+            global_batch_size = num_microbatches * plan.batch.micro * parallelism.data
+            short_plan = plan.replace({"batch.global": global_batch_size, **pinned_keys})
+            if _predict_peak_memory(short_plan) == target_peaks:
+                return short_plan
     return plan
 
 
-def _peaks(plan: Plan) -> list[Bytes]:
-    job, ranks = prepare(plan), range(plan.parallelism.pipeline)
-    return [round(peak(job, ranks=(rank,)).parts.allocated) for rank in ranks]
+def _predict_peak_memory(plan: Plan) -> list[Bytes]:
+    job, ranks = build_job(plan), range(plan.parallelism.pipeline)
+    return [round(find_peak(job, ranks=(rank,)).breakdown.allocated) for rank in ranks]

@@ -1,4 +1,4 @@
-"""What goes wrong when a plan runs for real."""
+"""Errors of real torch.distributed runs."""
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ from rehearsal.simulator.errors import MissingOptional, RehearsalError
 
 
 class RunError(RehearsalError):
-    """Processes that were to run a plan could not, or one of them failed."""
+    """The processes of a run could not start, or one of them failed."""
 
 
 class UnrunnableError(RehearsalError):
-    """A plan that cannot be run in the way asked for; the message says why."""
+    """A plan cannot be run with the requested options."""
 
     exit_code: ClassVar[int] = 2
 
 
 class RankError(RunError):
-    """A rank failed; the message names it and says what it said.
+    """A rank failed; the message names the rank and quotes its error.
 
     Fields:
-        rank: the first that failed; None if they failed together.
-        trace: where, as Python prints it; empty if it could not say.
+        rank: The first rank that failed, or None if several failed together.
+        trace: Its Python traceback, or empty if it reported none.
     """
 
     def __init__(self, message: str, rank: int | None, trace: str = "") -> None:
@@ -33,17 +33,13 @@ class RankError(RunError):
 
 
 def require_torch() -> None:
-    """Refuse to go on without torch.
-
-    Raises:
-        MissingOptional: it is not installed.
-    """
+    """Raise `MissingOptional` if torch is not installed."""
     if not has_torch():
         raise MissingOptional("torch", "pip install 'rehearsal[run]'")
 
 
 def has_torch() -> bool:
-    """Whether torch is installed, without loading it."""
-    module = find_spec("torch")
-    # A folder of that name on the path has no file of its own.
-    return module is not None and module.origin is not None
+    """Return whether torch is installed, without importing it."""
+    module_spec = find_spec("torch")
+    # A directory named `torch` on the path is a namespace package, without origin.
+    return module_spec is not None and module_spec.origin is not None

@@ -22,110 +22,120 @@ from torch.utils._pytree import tree_map_only
 from typing_extensions import override
 
 from rehearsal.calibration.modules import LayerModule
-from rehearsal.calibration.torch_engine.carried import count
+from rehearsal.calibration.torch_engine.comm_accounting import record_message
 from rehearsal.calibration.torch_engine.compression.codecs import as_bytes, from_bytes
-from rehearsal.calibration.torch_engine.compression.reductions import Pending, Steps, by_owners
+from rehearsal.calibration.torch_engine.compression.reductions import (
+    PendingReduction,
+    ReductionSteps,
+    sum_by_all_to_all,
+)
 from rehearsal.simulator.planning.plan import Plan
 
-WORDS = {"fixed16": torch.int16, "fixed8": torch.int8}
+FIXED_POINT_DTYPES = {"fixed16": torch.int16, "fixed8": torch.int8}
 
 
 @dataclass(frozen=True, slots=True)
-class FixedPoint:
-    """A number format and its rounding; also a `Codec` of whole words.
+class FixedPointFormat:
+    """A fixed-point format with its rounding mode; also a `Codec`.
 
     Fields:
-        word: the integer type that would hold a value.
-        fraction: bits after the point [1].
-        generator: of stochastic rounding; None rounds to the nearest value.
+        int_dtype: The integer type that would store a value.
+        fraction_bits: Number of bits after the binary point.
+        generator: RNG for stochastic rounding. None rounds to nearest.
     """
 
-    word: torch.dtype
-    fraction: int
+    int_dtype: torch.dtype
+    fraction_bits: int
     generator: torch.Generator | None
 
     def __call__(self, values: Tensor) -> Tensor:
-        """Rounded values, in their own dtype."""
-        return self._integers(values) / (1 << self.fraction)
+        """Round `values` to this format, keeping their dtype."""
+        return self._quantize(values) / (1 << self.fraction_bits)
 
     def encode(self, values: Tensor) -> Tensor:
-        """The bytes of the rounded words."""
-        return as_bytes(self._integers(values).to(self.word))
+        """Round `values` and return the bytes of the resulting integers."""
+        return as_bytes(self._quantize(values).to(self.int_dtype))
 
     def decode(self, message: Tensor, length: int) -> Tensor:
-        """The values of the words."""
-        return from_bytes(message, self.word)[:length].float() / (1 << self.fraction)
+        """Convert the bytes of `length` integers back to fp32 values."""
+        return from_bytes(message, self.int_dtype)[:length].float() / (1 << self.fraction_bits)
 
-    def _integers(self, values: Tensor) -> Tensor:
-        scaled = values * (1 << self.fraction)
+    def _quantize(self, values: Tensor) -> Tensor:
+        scaled = values * (1 << self.fraction_bits)
         if self.generator is None:
-            whole = scaled.round()
+            rounded = scaled.round()
         else:
             noise = torch.empty_like(scaled).uniform_(generator=self.generator)
-            whole = scaled.floor()
-            whole += noise < scaled - whole
-        limits = torch.iinfo(self.word)
-        return whole.clamp_(limits.min, limits.max)
+            rounded = scaled.floor()
+            rounded += noise < scaled - rounded
+        limits = torch.iinfo(self.int_dtype)
+        return rounded.clamp_(limits.min, limits.max)
 
 
-def fixed_point_of(plan: Plan, device: str, seed: int) -> FixedPoint:
-    """The plan's format; by default, half of the bits are after the point."""
-    word, fraction = WORDS[plan.training.precision], plan.training.fraction
+def build_fixed_point_format(plan: Plan, device: str, seed: int) -> FixedPointFormat:
+    """Build the plan's format; by default, half of the bits are fractional."""
+    int_dtype, fraction_bits = FIXED_POINT_DTYPES[plan.training.precision], plan.training.fraction
     generator = torch.Generator(device).manual_seed(seed)
-    half = torch.iinfo(word).bits // 2
-    return FixedPoint(word, half if fraction is None else fraction, generator)
+    default_bits = torch.iinfo(int_dtype).bits // 2
+    return FixedPointFormat(
+        int_dtype, default_bits if fraction_bits is None else fraction_bits, generator
+    )
 
 
-def round_passes(layers: Iterable[LayerModule], rounding: FixedPoint) -> None:
-    """Round every operator's output, and the gradient that arrives there."""
+def register_activation_rounding(layers: Iterable[LayerModule], rounding: FixedPointFormat) -> None:
+    """Round every operator's output and the gradient of that output."""
     for layer in layers:
         for module in layer.children():
             module.register_forward_hook(partial(_round_output, rounding))
 
 
-def round_updates(optimizer: torch.optim.Optimizer, rounding: FixedPoint) -> None:
+def register_update_rounding(optimizer: torch.optim.Optimizer, rounding: FixedPointFormat) -> None:
     """Round weights and optimizer state, now and after every step.
 
     Replicas stay identical if their `rounding` has the same seed.
     """
-    parameters = [each for group in optimizer.param_groups for each in group["params"]]
+    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
     @torch.no_grad()
-    def round_all(*_: Any) -> None:
+    def round_weights_and_state(*_: Any) -> None:
         for parameter in parameters:
             for tensor in (parameter, *optimizer.state.get(parameter, {}).values()):
                 tensor.copy_(rounding(tensor))
 
     @torch.no_grad()
     def round_gradients(*_: Any) -> None:
-        for gradient in (each.grad for each in parameters if each.grad is not None):
+        for gradient in (parameter.grad for parameter in parameters if parameter.grad is not None):
             gradient.copy_(rounding(gradient))
 
-    round_all()
+    round_weights_and_state()
     optimizer.register_step_pre_hook(round_gradients)
-    optimizer.register_step_post_hook(round_all)
+    optimizer.register_step_post_hook(round_weights_and_state)
 
 
-def fixed_sum(rounding: FixedPoint, group: dist.ProcessGroup, values: Tensor) -> Steps:
-    """An all-reduce of words; NCCL and Gloo cannot reduce 16-bit integers."""
-    count("all-reduce", "data", group.size(), len(values) * rounding.word.itemsize)
-    steps = by_owners([rounding] * group.size(), rounding, group, values)
-    yield Pending(steps, carrier=group)
+def fixed_point_all_reduce(
+    rounding: FixedPointFormat, group: dist.ProcessGroup, values: Tensor
+) -> ReductionSteps:
+    """All-reduce in fixed point; NCCL and Gloo cannot reduce 16-bit integers."""
+    record_message("all-reduce", "data", group.size(), len(values) * rounding.int_dtype.itemsize)
+    steps = sum_by_all_to_all([rounding] * group.size(), rounding, group, values)
+    yield PendingReduction(steps, transport_group=group)
 
 
-def _round_output(rounding: FixedPoint, _: nn.Module, __: Any, output: Any) -> Any:
-    def rounded(tensor: Tensor) -> Tensor:
-        return _Round.apply(tensor, rounding) if tensor.is_floating_point() else tensor
+def _round_output(rounding: FixedPointFormat, _: nn.Module, __: Any, output: Any) -> Any:
+    def round_tensor(tensor: Tensor) -> Tensor:
+        return (
+            _StraightThroughRound.apply(tensor, rounding) if tensor.is_floating_point() else tensor
+        )
 
-    return tree_map_only(Tensor, rounded, output)
+    return tree_map_only(Tensor, round_tensor, output)
 
 
-class _Round(torch.autograd.Function):
+class _StraightThroughRound(torch.autograd.Function):
     """Rounds in both passes; the gradient passes straight through the rounding."""
 
     @staticmethod
     @override
-    def forward(ctx: Any, values: Tensor, rounding: FixedPoint) -> Tensor:
+    def forward(ctx: Any, values: Tensor, rounding: FixedPointFormat) -> Tensor:
         ctx.rounding = rounding
         return rounding(values)
 

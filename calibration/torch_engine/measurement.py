@@ -1,4 +1,4 @@
-"""What a real run measured, as records and as JSON; the counterpart of a prediction."""
+"""The measured result of a real run, the counterpart of a prediction."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ from itertools import accumulate
 from statistics import harmonic_mean, median
 from typing import Any, NamedTuple
 
-from rehearsal.calibration.torch_engine.apart.plans import devices_each
-from rehearsal.calibration.torch_engine.plan_keys import Change
-from rehearsal.calibration.torch_engine.processes.failures import Death
-from rehearsal.calibration.torch_engine.task import Report, Spans, ledger_of
+from rehearsal.calibration.torch_engine.async_training.worker_plans import devices_per_worker
+from rehearsal.calibration.torch_engine.plan_keys import KeyChange
+from rehearsal.calibration.torch_engine.processes.failures import WorkerExit
+from rehearsal.calibration.torch_engine.task import ProfiledSpans, RankReport, build_comm_table
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.results.metrics import LedgerRow
+from rehearsal.simulator.prediction.results.metrics import CommTableRow
 from rehearsal.topologies.units import Bytes, Count, Flop, PerSecond, Ratio, Seconds
 
 
-class Parts(NamedTuple):
-    """Where a step's time went, averaged over ranks; the parts add up to it [s each].
+class MeasuredBreakdown(NamedTuple):
+    """Step time by activity, averaged over ranks; the fields add up to the step.
 
     Fields:
-        compute_s: torch computes.
-        exposed_communication_s: it does not, and something of this rank is on its way:
-            a collective, or what it sends. What it waits to receive is not.
-        other_s: neither: Python, a bubble, or waiting for others.
+        compute_s: Time in which a torch operator runs.
+        exposed_communication_s: Time without compute in which a collective or a send of this rank
+            is in flight. Waiting for a receive does not count.
+        other_s: Python overhead, pipeline bubbles and waiting for other ranks.
     """
 
     compute_s: Seconds
@@ -34,65 +34,62 @@ class Parts(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Measured:
-    """A plan that ran.
+class RunMeasurement:
+    """The measurements of one real run.
 
     Fields:
-        times: of every timed step, until the last rank had ended it; of workers that
-            are apart, in which all together did as many steps as there are workers, in
-            every timed period [s].
-        warm_up: steps before them [1].
-        world_size: ranks [1].
-        samples, tokens: of one step [1].
-        ledger: what was sent in one step, or in a period of workers that are apart.
-        flop: of all ranks in one step; None where nothing computed [FLOP].
-        parameters: that all ranks hold [1].
-        memory_peak_bytes: of the fullest rank: the allocator's peak on a GPU, the sum
-            of live tensors on a CPU; None as above [B].
-        memory_reserved_bytes: the allocator's peak with its cache; None on a CPU [B].
-        environment: device name, backend and library versions, as rank 0 saw them.
-        parts: of the median step, None if not taken apart [s].
-        losses: of every step.
-        spans: of one step, by rank.
-        period: steps of workers that are apart, from one exchange to the next [1].
-        deaths: of workers that the others went on without.
-        rates: steps that each worker does in a second, until the first has ended.
-        staleness: how often servers applied a gradient so many updates after its
-            parameters were read.
-        lost: share of steps whose gradients servers refused [1].
-        changes: plan keys that the backend replaced.
+        step_times: Duration of each timed step on the slowest rank. For asynchronous and
+            local-update schemes, one value per period: the time in which the workers together
+            complete one step per worker.
+        warm_up: Number of untimed steps at the start.
+        samples, tokens: Size of the global batch.
+        comm_table: Communication of one step, or of one period.
+        flop: FLOPs of all ranks in one step. None if no kernels ran.
+        parameters: Parameter count, summed over all ranks.
+        memory_peak_bytes: Maximum over ranks of the allocator's peak (GPU) or of the live tensors
+            (CPU). None if no kernels ran.
+        memory_reserved_bytes: The allocator's peak including its cache. None on CPU.
+        environment: Device name, backend and library versions on rank 0.
+        breakdown: Breakdown of the median step. None if it was not profiled.
+        spans: Timeline of one step, by rank.
+        period: Steps between parameter exchanges.
+        failed_workers: Workers that died while the others continued.
+        worker_steps_per_s: Throughput of each worker until the first one finishes.
+        staleness: Histogram of the server updates between a pull and its push.
+        dropped_fraction: Fraction of steps whose gradients the servers dropped.
+        changes: Plan keys that the backend replaced.
     """
 
-    times: tuple[Seconds, ...]
+    step_times: tuple[Seconds, ...]
     warm_up: int
     world_size: int
     samples: Count
     tokens: Count
-    ledger: tuple[LedgerRow, ...]
+    comm_table: tuple[CommTableRow, ...]
     flop: Flop | None = None
     parameters: Count | None = None
     memory_peak_bytes: Bytes | None = None
     memory_reserved_bytes: Bytes | None = None
     environment: Mapping[str, str] = field(default_factory=dict)
-    parts: Parts | None = None
+    breakdown: MeasuredBreakdown | None = None
     losses: tuple[float, ...] = ()
-    spans: tuple[Spans, ...] = ()
+    spans: tuple[ProfiledSpans, ...] = ()
     period: int = 1
-    deaths: tuple[Death, ...] = ()
-    rates: tuple[PerSecond, ...] = ()
+    failed_workers: tuple[WorkerExit, ...] = ()
+    worker_steps_per_s: tuple[PerSecond, ...] = ()
     staleness: Mapping[int, int] = field(default_factory=dict)
-    lost: Ratio = 0.0
-    changes: tuple[Change, ...] = ()
+    dropped_fraction: Ratio = 0.0
+    changes: tuple[KeyChange, ...] = ()
 
     @property
     def step_time_s(self) -> Seconds:
-        """The median step [s]."""
-        return median(self.times)
+        """The median step time [s]."""
+        return median(self.step_times)
 
     @property
     def interval_s(self) -> tuple[Seconds, Seconds]:
-        """The fastest and the slowest step [s]."""
-        return min(self.times), max(self.times)
+        """The fastest and the slowest step time [s]."""
+        return min(self.step_times), max(self.step_times)
 
     @property
     def samples_per_s(self) -> PerSecond:
@@ -100,13 +97,13 @@ class Measured:
         return self.samples / self.step_time_s
 
     def to_json(self) -> dict[str, Any]:
-        """Plain data, every number in SI base units."""
+        """Return the measurements as JSON-serializable data, in SI base units."""
         return {
             "status": "completed",
             "engine": "torch",
             "step_time_s": self.step_time_s,
             "interval_s": list(self.interval_s),
-            "step_times_s": list(self.times),
+            "step_times_s": list(self.step_times),
             "warm_up_steps": self.warm_up,
             "samples_per_s": self.samples_per_s,
             "tokens_per_s": self.tokens / self.step_time_s,
@@ -116,112 +113,138 @@ class Measured:
             "environment": dict(self.environment),
             "flop": self.flop,
             "parameters": self.parameters,
-            "breakdown": self.parts._asdict() if self.parts else None,
+            "breakdown": self.breakdown._asdict() if self.breakdown else None,
             "changed_keys": [change._asdict() for change in self.changes],
             "losses": list(self.losses),
-            "ledger": [asdict(row) for row in self.ledger],
+            "ledger": [asdict(row) for row in self.comm_table],
             **({"period": self.period} if self.period > 1 else {}),
-            **({"deaths": [death._asdict() for death in self.deaths]} if self.deaths else {}),
-            **({"steps_per_s": list(self.rates)} if self.rates else {}),
-            **({"lost": self.lost} if self.lost else {}),
             **(
-                {"staleness": {str(n): k for n, k in sorted(self.staleness.items())}}
+                {"deaths": [worker._asdict() for worker in self.failed_workers]}
+                if self.failed_workers
+                else {}
+            ),
+            **({"steps_per_s": list(self.worker_steps_per_s)} if self.worker_steps_per_s else {}),
+            **({"lost": self.dropped_fraction} if self.dropped_fraction else {}),
+            **(
+                {
+                    "staleness": {
+                        str(staleness): count for staleness, count in sorted(self.staleness.items())
+                    }
+                }
                 if self.staleness
                 else {}
             ),
         }
 
 
-def measured_of(plan: Plan, warm_up: int, answers: Sequence[Report | Death]) -> Measured:
-    """Measurement that the reports of all ranks add up to.
+def aggregate_reports(
+    plan: Plan, warm_up: int, rank_results: Sequence[RankReport | WorkerExit]
+) -> RunMeasurement:
+    """Combine the reports of all ranks into one measurement.
 
-    Of hosts that serve devices only their times and what they sent count.
+    Parameter-server hosts contribute only their step times and communication.
 
     Args:
-        plan: that ran.
-        warm_up: steps before any was timed [1].
-        answers: reports of all processes, devices first; of workers that others went on
-            without, how they ended.
+        warm_up: Number of untimed steps at the start.
+        answers: One result per process, workers first.
     """
-    deaths = tuple(each for each in answers if isinstance(each, Death))
-    reports = [each for each in answers if not isinstance(each, Death)]
-    left = plan.world_size - len(deaths)
-    devices = reports[:left]
-    is_apart = plan.synchronization.spec.is_relaxed
-    staleness = next((each.staleness for each in reports if each.staleness), {})
-    dropped = max(report.dropped for report in reports)
-    lost = dropped / (dropped + sum(staleness.values())) if dropped else 0.0
-    if is_apart:
-        together = zip(*(report.times for report in devices), strict=True)
-        useful = (1 - lost) * left / plan.world_size
-        times = tuple(harmonic_mean(each) / useful for each in together)
+    failed_workers = tuple(result for result in rank_results if isinstance(result, WorkerExit))
+    reports = [result for result in rank_results if not isinstance(result, WorkerExit)]
+    num_alive = plan.world_size - len(failed_workers)
+    worker_reports = reports[:num_alive]
+    is_async = plan.synchronization.spec.has_independent_workers
+    staleness = next((report.staleness for report in reports if report.staleness), {})
+    num_dropped = max(report.num_dropped for report in reports)
+    dropped_fraction = num_dropped / (num_dropped + sum(staleness.values())) if num_dropped else 0.0
+    if is_async:
+        times_by_step = zip(*(report.times for report in worker_reports), strict=True)
+        useful_fraction = (1 - dropped_fraction) * num_alive / plan.world_size
+        # Independent workers add their rates, hence the harmonic mean.
+        times = tuple(
+            harmonic_mean(worker_times) / useful_fraction for worker_times in times_by_step
+        )
     else:
-        together = zip(*(report.times for report in reports), strict=True)
-        times = tuple(max(step) for step in together)
+        times_by_step = zip(*(report.times for report in reports), strict=True)
+        times = tuple(max(rank_times) for rank_times in times_by_step)
     losses = next((report.losses for report in reports if report.losses), ())
-    return Measured(
-        times=times,
+    return RunMeasurement(
+        step_times=times,
         warm_up=warm_up,
         world_size=plan.world_size,
         samples=plan.batch.global_,
         tokens=plan.batch.global_ * plan.build_model().tokens_per_sample,
-        ledger=ledger_of(reports),
-        flop=sum(report.flop for report in devices),
-        parameters=sum(report.parameters for report in devices),
-        memory_peak_bytes=max(each.allocated_peak or each.memory_peak for each in devices),
-        memory_reserved_bytes=max(each.reserved_peak or 0 for each in devices) or None,
-        environment=devices[0].environment,
-        parts=_parts([report.spans for report in devices], median(times)),
+        comm_table=build_comm_table(reports),
+        flop=sum(report.flop for report in worker_reports),
+        parameters=sum(report.parameters for report in worker_reports),
+        memory_peak_bytes=max(
+            report.allocated_peak or report.memory_peak for report in worker_reports
+        ),
+        memory_reserved_bytes=max(report.reserved_peak or 0 for report in worker_reports) or None,
+        environment=worker_reports[0].environment,
+        breakdown=_compute_breakdown([report.spans for report in worker_reports], median(times)),
         losses=losses,
-        spans=tuple(report.spans for report in devices),
+        spans=tuple(report.spans for report in worker_reports),
         period=plan.synchronization.cycle_steps,
-        deaths=deaths,
-        rates=_rates([own.times for own in devices[:: devices_each(plan)]]) if is_apart else (),
+        failed_workers=failed_workers,
+        worker_steps_per_s=_worker_step_rates(
+            [report.times for report in worker_reports[:: devices_per_worker(plan)]]
+        )
+        if is_async
+        else (),
         staleness=staleness,
-        lost=lost,
+        dropped_fraction=dropped_fraction,
     )
 
 
-def _rates(times: Sequence[Sequence[Seconds]]) -> tuple[PerSecond, ...]:
-    """Steps a second of each worker while all are at work.
+def _worker_step_rates(times: Sequence[Sequence[Seconds]]) -> tuple[PerSecond, ...]:
+    """Return each worker's steps per second while all workers are still running.
 
     Args:
-        times: of a step in each period of each worker, all of which began at once [s].
+        times: Step time in each period, by worker. All workers start together.
     """
-    end = min(map(sum, times))
-    return tuple(_done(own, end) / end for own in times)
+    first_finish = min(map(sum, times))
+    return tuple(
+        _periods_completed(worker_times, first_finish) / first_finish for worker_times in times
+    )
 
 
-def _done(times: Sequence[Seconds], moment: Seconds) -> Count:
-    """Steps done by a moment, if periods were steps [1]."""
-    ends = list(accumulate(times, initial=0.0))
-    whole = bisect_right(ends, moment) - 1
-    if whole == len(times):
-        return whole
-    return whole + (moment - ends[whole]) / times[whole]
+def _periods_completed(times: Sequence[Seconds], deadline: Seconds) -> Count:
+    """Return how many consecutive `times` fit before `deadline`, with the fraction."""
+    end_times = list(accumulate(times, initial=0.0))
+    num_complete = bisect_right(end_times, deadline) - 1
+    if num_complete == len(times):
+        return num_complete
+    return num_complete + (deadline - end_times[num_complete]) / times[num_complete]
 
 
-def _parts(ranks: Sequence[Spans], step_time: Seconds) -> Parts:
-    """Parts of the median step, in the proportions of the step taken apart.
+def _compute_breakdown(
+    spans_by_rank: Sequence[ProfiledSpans], step_time: Seconds
+) -> MeasuredBreakdown:
+    """Split the median step time in the proportions of the profiled step.
 
-    Looking at it slowed that one down.
+    Only the proportions are used, because profiling slows that step down.
     """
-    sums = [0.0, 0.0]
-    for spans in ranks:
-        end = max((span.end for span in spans), default=1.0)
-        compute = [(s.begin, s.end) for s in spans if s.stream == "compute"]
-        moved = [(s.begin, s.end) for s in spans if s.stream == "communication"]
-        busy, either = _length(compute), _length([*compute, *moved])
-        sums[0] += busy / end
-        sums[1] += (either - busy) / end
-    computed, sent = (step_time * share / len(ranks) for share in sums)
-    return Parts(computed, sent, step_time - computed - sent)
+    fraction_sums = [0.0, 0.0]
+    for spans in spans_by_rank:
+        profiled_time = max((span.end for span in spans), default=1.0)
+        compute = [(span.start, span.end) for span in spans if span.stream == "compute"]
+        communication = [(span.start, span.end) for span in spans if span.stream == "communication"]
+        compute_time, active_time = (
+            _union_length(compute),
+            _union_length([*compute, *communication]),
+        )
+        fraction_sums[0] += compute_time / profiled_time
+        fraction_sums[1] += (active_time - compute_time) / profiled_time
+    compute_s, exposed_s = (
+        step_time * fraction_sum / len(spans_by_rank) for fraction_sum in fraction_sums
+    )
+    return MeasuredBreakdown(compute_s, exposed_s, step_time - compute_s - exposed_s)
 
 
-def _length(intervals: Sequence[tuple[Seconds, Seconds]]) -> Seconds:
-    """Length of the union of some intervals [s]."""
-    covered, reached = 0.0, 0.0
-    for begin, end in sorted(intervals):
-        covered += max(0.0, end - max(begin, reached))
-        reached = max(reached, end)
+def _union_length(intervals: Sequence[tuple[Seconds, Seconds]]) -> Seconds:
+    """Return the total length of the union of time intervals [s]."""
+    covered, max_end = 0.0, 0.0
+    for start, end in sorted(intervals):
+        covered += max(0.0, end - max(start, max_end))
+        max_end = max(max_end, end)
     return covered

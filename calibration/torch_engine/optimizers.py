@@ -1,4 +1,4 @@
-"""The plan's optimizer in torch, with the rates that all runs learn with."""
+"""Build the plan's torch optimizer, with the fixed learning rates of real runs."""
 
 from __future__ import annotations
 
@@ -10,82 +10,80 @@ import torch
 from torch import nn
 from typing_extensions import override
 
-from rehearsal.calibration.torch_engine.mixed_precision import LossScale, MixedPrecision
-from rehearsal.simulator.lowering.formats import is_mixed
-from rehearsal.simulator.lowering.replicas.states import kept_precision
+from rehearsal.calibration.torch_engine.mixed_precision import LossScaler, MixedPrecisionOptimizer
+from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
+from rehearsal.simulator.lowering.dtype_sizes import is_mixed_precision
 from rehearsal.simulator.planning.plan import Plan
 
-_RATE = 0.05  # of learning; small, so that a few steps of any small network are stable
+_LEARNING_RATE = 0.05  # small enough to keep a few steps of any small model stable
 
-Kind = tuple[Callable[..., torch.optim.Optimizer], dict[str, Any]]
+OptimizerSpec = tuple[Callable[..., torch.optim.Optimizer], dict[str, Any]]
 
 
 def make_optimizer(
     plan: Plan,
     parameters: list[nn.Parameter],
-    scale: LossScale | None = None,
+    loss_scaler: LossScaler | None = None,
     *,
     is_fused: bool = False,
 ) -> torch.optim.Optimizer:
-    """The plan's optimizer.
+    """Build the plan's optimizer for `parameters`.
 
     Args:
-        plan: that names it.
-        parameters: that it updates.
-        scale: of the loss, if it is scaled.
-        is_fused: whether Adam without `training.foreach` is the fused kernel, which
-            has no temporaries.
+        is_fused: Use fused Adam, which has no temporaries, unless `training.foreach` is set.
     """
-    kind, settings = optimizer_kind(plan, scale)
+    optimizer_class, optimizer_kwargs = get_optimizer_spec(plan, loss_scaler)
     if is_fused and plan.training.optimizer == "adam" and not plan.training.foreach:
-        settings["fused"] = True
-    return kind(_by_type(parameters), **settings)
+        optimizer_kwargs["fused"] = True
+    return optimizer_class(_group_by_tensor_type(parameters), **optimizer_kwargs)
 
 
-def _by_type(parameters: list[nn.Parameter]) -> list[dict[str, Any]]:
-    """A parameter group per tensor type: CUDA's foreach kernels refuse a mix."""
+def _group_by_tensor_type(parameters: list[nn.Parameter]) -> list[dict[str, Any]]:
+    """Make one parameter group per tensor type; CUDA's foreach kernels need that."""
     groups: dict[type, list[nn.Parameter]] = {}
     for parameter in parameters:
         groups.setdefault(type(parameter), []).append(parameter)
     return [{"params": group} for group in groups.values()]
 
 
-def optimizer_kind(plan: Plan, scale: LossScale | None = None) -> Kind:
-    """Constructor of the plan's optimizer, with master weights, and its settings."""
-    kind, settings = _plain_kind(plan)
-    if scale is None and not is_mixed(kept_precision(plan)):
-        return kind, settings
+def get_optimizer_spec(plan: Plan, loss_scaler: LossScaler | None = None) -> OptimizerSpec:
+    """Return the optimizer's constructor, with master weights, and its arguments."""
+    optimizer_class, optimizer_kwargs = _base_optimizer_spec(plan)
+    if loss_scaler is None and not is_mixed_precision(param_storage_precision(plan)):
+        return optimizer_class, optimizer_kwargs
     has_masters = plan.training.master_weights
-    return partial(MixedPrecision, kind, scale, has_masters=has_masters), settings
+    return partial(
+        MixedPrecisionOptimizer, optimizer_class, loss_scaler, has_masters=has_masters
+    ), optimizer_kwargs
 
 
-def _plain_kind(plan: Plan) -> Kind:
+def _base_optimizer_spec(plan: Plan) -> OptimizerSpec:
     match plan.training.optimizer:
         case "adam":
             foreach = plan.training.foreach or None
-            return torch.optim.Adam, {"lr": _RATE / 10, "foreach": foreach}
+            return torch.optim.Adam, {"lr": _LEARNING_RATE / 10, "foreach": foreach}
         case "adagrad":
-            return torch.optim.Adagrad, {"lr": _RATE / 10}
+            return torch.optim.Adagrad, {"lr": _LEARNING_RATE / 10}
         case "momentum":
-            return torch.optim.SGD, {"lr": _RATE, "momentum": 0.9}
+            return torch.optim.SGD, {"lr": _LEARNING_RATE, "momentum": 0.9}
         case "sgd":
-            return torch.optim.SGD, {"lr": _RATE}
+            return torch.optim.SGD, {"lr": _LEARNING_RATE}
         case "lbfgs":
             history = plan.training.history
-            settings = {"lr": _RATE, "max_iter": 1, "history_size": history}
-            return GradientLbfgs, settings
-        case other:
-            raise AssertionError(f"{other} is refused before")
+            optimizer_kwargs = {"lr": _LEARNING_RATE, "max_iter": 1, "history_size": history}
+            return ClosureFreeLbfgs, optimizer_kwargs
+        case unsupported:
+            raise AssertionError(f"{unsupported} is refused before")
 
 
-class GradientLbfgs(torch.optim.LBFGS):
-    """L-BFGS by the gradients that are there: of the loss it makes nothing."""
+class ClosureFreeLbfgs(torch.optim.LBFGS):
+    """L-BFGS that steps on the existing gradients and ignores the loss."""
 
     @override
     def step(self, closure: Callable[[], float] | None = None) -> Any:
-        """Change parameters once."""
-        return super().step(closure or _unknown)
+        """Update the parameters once."""
+        return super().step(closure or _dummy_closure)
 
 
-def _unknown() -> float:
+def _dummy_closure() -> float:
     return 0.0

@@ -15,8 +15,12 @@ from rehearsal.models.operators import Elementwise
 from rehearsal.simulator.planning.plan import Plan
 
 
-def is_balanced(plan: Plan) -> bool:
-    """Whether every rank has as many rows for each expert."""
+def is_routing_balanced(plan: Plan) -> bool:
+    """Return whether every rank routes equally many tokens to each expert.
+
+    In a real run, copy j of token i goes to expert (i k + j) mod E, so the balance depends on which
+    sequence positions a rank holds.
+    """
     model = plan.build_model()
     routings = {
         operator.function
@@ -24,30 +28,38 @@ def is_balanced(plan: Plan) -> bool:
         for operator in layer.operators
         if isinstance(operator, Elementwise) and isinstance(operator.function, Routing)
     }
-    return all(_is_even(places, routing) for routing in routings for places in _places(plan, model))
+    return all(
+        _routes_evenly(token_indices, routing)
+        for routing in routings
+        for token_indices in _token_indices_by_rank(plan, model)
+    )
 
 
-def _places(plan: Plan, model: Model) -> Iterator[list[int]]:
-    """Places in a sample of each rank's tokens."""
-    mesh = plan.parallelism
-    tokens, context = model.tokens_per_sample, mesh.context
-    is_causal = mesh.context_balanced and model.attention == "causal"
-    pieces = 2 * context if context > 1 and is_causal else context
-    length = tokens // pieces
-    cut = [list(range(n * length, (n + 1) * length)) for n in range(pieces)]
-    parts = mesh.tensor if mesh.sequence else 1
-    for rank in range(context):
-        tokens_of_rank = cut[rank] + (cut[-1 - rank] if pieces > context else [])
-        for part in range(parts):
-            yield tokens_of_rank[
-                part * len(tokens_of_rank) // parts : (part + 1) * len(tokens_of_rank) // parts
+def _token_indices_by_rank(plan: Plan, model: Model) -> Iterator[list[int]]:
+    """Yield the sequence positions of each context- and sequence-parallel rank."""
+    parallelism = plan.parallelism
+    seq_len, cp_size = model.tokens_per_sample, parallelism.context
+    is_load_balanced = parallelism.context_balanced and model.attention == "causal"
+    num_chunks = 2 * cp_size if cp_size > 1 and is_load_balanced else cp_size
+    chunk_length = seq_len // num_chunks
+    chunks = [list(range(n * chunk_length, (n + 1) * chunk_length)) for n in range(num_chunks)]
+    sp_size = parallelism.tensor if parallelism.sequence else 1
+    for cp_rank in range(cp_size):
+        local_tokens = chunks[cp_rank] + (chunks[-1 - cp_rank] if num_chunks > cp_size else [])
+        for sp_rank in range(sp_size):
+            yield local_tokens[
+                sp_rank * len(local_tokens) // sp_size : (sp_rank + 1)
+                * len(local_tokens)
+                // sp_size
             ]
 
 
-def _is_even(places: list[int], routing: Routing) -> bool:
-    rows = Counter(
-        (place * routing.top_k + copy) % routing.experts
-        for place in places
-        for copy in range(routing.top_k)
+def _routes_evenly(token_indices: list[int], routing: Routing) -> bool:
+    tokens_per_expert = Counter(
+        (token * routing.top_k + choice) % routing.num_experts
+        for token in token_indices
+        for choice in range(routing.top_k)
     )
-    return len(rows) == routing.experts and len(set(rows.values())) == 1
+    return (
+        len(tokens_per_expert) == routing.num_experts and len(set(tokens_per_expert.values())) == 1
+    )

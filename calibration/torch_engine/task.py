@@ -1,4 +1,4 @@
-"""What ranks are told of a plan, and what they report: plain data both ways."""
+"""The picklable task that is sent to each rank, and the report that it returns."""
 
 from __future__ import annotations
 
@@ -9,25 +9,25 @@ from itertools import accumulate, pairwise
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, cast
 
-from rehearsal.calibration.torch_engine.apart.checkpoint import Checkpoint
-from rehearsal.calibration.torch_engine.data.choosing import Samples
-from rehearsal.simulator.engines.mapping.traffic_builder import Arrangement
+from rehearsal.calibration.torch_engine.async_training.checkpoint import TrainingCheckpoint
+from rehearsal.calibration.torch_engine.data.sampler import DiskDataset
+from rehearsal.simulator.engines.mapping.traffic_builder import MessageLayout
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.results.metrics import LedgerRow
+from rehearsal.simulator.prediction.results.metrics import CommTableRow
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.primitives.schedules.actions import Schedule
 from rehearsal.simulator.primitives.workload import Axis, Pattern
 from rehearsal.topologies.units import Bytes, Flop, Seconds
 
-Device = Literal["cpu", "cuda"]
+DeviceName = Literal["cpu", "cuda"]
 
 DROPOUT = 0.1
 """Probability wherever a model has dropout, as in GPT-2 and BERT."""
 
-Boundary = tuple[tuple[tuple[int, ...], Any], ...]
+StageBoundary = tuple[tuple[tuple[int, ...], Any], ...]
 """Shape and torch dtype of each tensor that one pipeline stage hands to the next."""
 
-TORCH_FORMATS = {
+TORCH_DTYPE_NAMES = {
     "fp32": "float32",
     "tf32": "float32",
     "fp16": "float16",
@@ -39,134 +39,122 @@ TORCH_FORMATS = {
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Assignment:
-    """A plan, ready to run.
+class TrainingTask:
+    """A plan with everything that a rank needs to run it.
 
     Fields:
-        plan: what to train and how to split it.
-        rows: of the schedule, as it was simulated.
-        layers: numbers of the layers of every virtual stage.
-        device: what computes.
-        warm_up: steps before anything is recorded [1].
-        steps: that are timed [1].
-        seed: of parameters and data.
-        samples: from disk; None if they are random numbers.
-        patience: of a rank for another [s].
-        keeps_parameters: whether ranks report what they have learnt.
-        is_profiled: whether a further step is taken apart.
-        begun: what earlier workers have learnt, with which these go on.
-        kept: file for what these learn.
-        ways: how gradients of each size are summed; by torch if there are none.
-        periods: steps of each worker before it exchanges parameters, where these are
-            unlike [1].
-        pace: times that steps of each worker should take, over and over, where kernels
-            are replaced by waiting [s].
-        dropout: probability; masks depend on the layout, so only runs without it can
-            be compared with a single process [1].
-        is_dry: whether tensors are fake, so that nothing may read their values.
-        boundaries: inputs of all virtual stages and the last output, in a dry run.
+        schedule: The pipeline schedule that was simulated.
+        stage_layer_ranges: Start and end layer of every virtual stage.
+        warm_up, steps: Numbers of untimed and timed steps.
+        samples: Dataset on disk. None means synthetic data.
+        timeout: How long a rank waits for another [s].
+        return_parameters: Whether reports include the trained parameters.
+        is_profiled: Whether an extra step runs under the profiler.
+        all_reduce_specs: Algorithm and rank order for each gradient message size. If empty, the
+            backend chooses.
+        periods: Each worker's steps between parameter exchanges, if they differ.
+        target_step_times: Step times that each worker cycles through by sleeping [s].
+        dropout: Dropout probability. Masks depend on the parallel layout, so only runs without
+            dropout can be compared with a single process.
+        is_dry_run: Whether tensors are fake, so that their values must not be read.
+        boundaries: Inputs of all virtual stages and the last output, in a dry run.
     """
 
     plan: Plan
-    rows: Schedule
-    layers: tuple[tuple[int, int], ...]
-    device: Device = "cpu"
+    schedule: Schedule
+    stage_layer_ranges: tuple[tuple[int, int], ...]
+    device: DeviceName = "cpu"
     warm_up: int = 3
     steps: int = 5
     seed: int = 0
-    samples: Samples | None = None
-    patience: Seconds = 60.0
-    keeps_parameters: bool = False
+    samples: DiskDataset | None = None
+    timeout: Seconds = 60.0
+    return_parameters: bool = False
     is_profiled: bool = False
-    begun: Checkpoint | None = None
-    kept: Path | None = None
-    ways: tuple[Arrangement, ...] = ()
+    resume_checkpoint: TrainingCheckpoint | None = None
+    checkpoint_path: Path | None = None
+    all_reduce_specs: tuple[MessageLayout, ...] = ()
     periods: tuple[int, ...] = ()
-    pace: tuple[tuple[Seconds, ...], ...] = ()
+    target_step_times: tuple[tuple[Seconds, ...], ...] = ()
     dropout: float = 0.0
-    is_dry: bool = False
-    boundaries: tuple[Boundary, ...] = ()
+    is_dry_run: bool = False
+    boundaries: tuple[StageBoundary, ...] = ()
 
 
-def num_steps(warm_up: int, steps: int) -> int:
-    """Number of steps, with those recorded and profiled [1]."""
+def total_num_steps(warm_up: int, steps: int) -> int:
+    """Return the number of steps, including the recorded and the profiled one."""
     return warm_up + 1 + steps + 1
 
 
-class Span(NamedTuple):
-    """Something that a rank did.
+class ProfiledSpan(NamedTuple):
+    """One operator or collective in a profiled step.
 
     Fields:
-        name: such as `addmm`.
         stream: `compute` or `communication`.
-        begin, end: since the step's start [s].
+        start, end: Seconds since the start of the step.
     """
 
     name: str
     stream: str
-    begin: Seconds
+    start: Seconds
     end: Seconds
 
 
-Spans = tuple[Span, ...]
+ProfiledSpans = tuple[ProfiledSpan, ...]
 
 
-class Calls(NamedTuple):
-    """Messages of one kind that a rank took part in.
+class CommStats(NamedTuple):
+    """Totals of one rank's messages with the same pattern and mesh axis.
 
     Fields:
-        pattern: which collective; for a send, that of the sender only.
-        axis: whose group.
-        members: ranks that count the same call [1].
-        bytes: message sizes summed over calls [B].
-        calls: how many [1].
+        pattern: The collective. A point-to-point message counts only on its sender.
+        group_size: Number of ranks that record the same call.
     """
 
     pattern: str
     axis: Axis
-    members: int
-    bytes: int | Fraction
-    calls: int
+    group_size: int
+    total_bytes: int | Fraction
+    num_calls: int
 
 
-def ledger_of(reports: Iterable[Report]) -> tuple[LedgerRow, ...]:
-    """Messages of all ranks, each group's call once."""
+def build_comm_table(reports: Iterable[RankReport]) -> tuple[CommTableRow, ...]:
+    """Sum the communication of all ranks, counting each collective once per group."""
     rows: dict[tuple[str, Axis], list[Fraction]] = {}
     for report in reports:
-        for call in report.calls:
-            sums = rows.setdefault((call.pattern, call.axis), [Fraction(), Fraction()])
-            sums[0] += Fraction(call.bytes, call.members)
-            sums[1] += Fraction(call.calls, call.members)
+        for stats in report.comm_stats:
+            totals = rows.setdefault((stats.pattern, stats.axis), [Fraction(), Fraction()])
+            totals[0] += Fraction(stats.total_bytes, stats.group_size)
+            totals[1] += Fraction(stats.num_calls, stats.group_size)
     return tuple(
-        LedgerRow(cast("Pattern", pattern), axis, float(size), int(count))
-        for (pattern, axis), (size, count) in sorted(rows.items())
+        CommTableRow(cast("Pattern", pattern), axis, float(num_bytes), int(num_calls))
+        for (pattern, axis), (num_bytes, num_calls) in sorted(rows.items())
     )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Report:
-    """What one rank saw.
+class RankReport:
+    """The measurements of one rank.
 
     Fields:
-        calls: what it took part in sending, in one step.
-        carried: bytes of sends that carried out pushes and pulls, in one step [B].
-        flop: of one step, its own [FLOP].
-        parameters: that it holds [1].
-        memory_peak: bytes of live tensors at most, in one step [B].
-        allocated_peak, reserved_peak: of a GPU's allocator in the timed steps [B].
-        environment: device name, backend and library versions.
-        times: of the timed steps [s].
-        spans: of one step, which is not timed.
-        losses: of every step, mean over the micro-batches; empty where none is known.
-        gradient_norm: of the last step, over the whole model but for experts and
-            neurons on other ranks [1].
-        trained: parameters after the last step, by their names in the whole model.
-        staleness: how often a server applied a gradient so many updates after its
-            parameters were read; None of others.
-        dropped: gradients that a server refused [1].
+        comm_stats: Communication of one step.
+        transport_bytes: Bytes of the sends that implement one step's pushes and pulls.
+        flop: This rank's FLOPs in one step.
+        parameters: Local parameter count.
+        memory_peak: Peak bytes of live tensors in one step.
+        times: Duration of each timed step [s].
+        allocated_peak, reserved_peak: GPU allocator peaks in the timed steps [B].
+        environment: Device name, backend and library versions.
+        spans: Timeline of one untimed step.
+        losses: Mean loss of each step; empty on ranks that compute no loss.
+        gradient_norm: Global norm in the last step, without the experts and neuron shards of other
+            ranks.
+        trained_parameters: Final parameters, by their names in the full model.
+        staleness: On a server, a histogram of the updates between a pull and its push.
+        num_dropped: Gradients that a server dropped.
     """
 
-    calls: tuple[Calls, ...]
+    comm_stats: tuple[CommStats, ...]
     flop: Flop
     parameters: int
     memory_peak: Bytes
@@ -174,40 +162,41 @@ class Report:
     allocated_peak: Bytes | None = None
     reserved_peak: Bytes | None = None
     environment: Mapping[str, str] = field(default_factory=dict)
-    carried: Bytes = 0
-    spans: Spans = ()
+    transport_bytes: Bytes = 0
+    spans: ProfiledSpans = ()
     losses: tuple[float, ...] = ()
     gradient_norm: float = 0.0
-    trained: Mapping[str, Any] = field(default_factory=dict)
+    trained_parameters: Mapping[str, Any] = field(default_factory=dict)
     staleness: Mapping[int, int] | None = None
-    dropped: int = 0
+    num_dropped: int = 0
 
 
-def assign(job: Job, **options: Any) -> Assignment:
-    """Assignment for the ranks of a prepared job.
+def build_task(job: Job, **task_fields: Any) -> TrainingTask:
+    """Build the task for a job's ranks; `task_fields` set its other fields."""
+    layer_offsets = accumulate((len(lowered.stage.layers) for lowered in job.stages), initial=0)
+    layer_ranges = tuple(pairwise(layer_offsets))
+    all_reduce_specs = tuple(iter_all_reduce_specs(job))
+    return TrainingTask(
+        plan=job.plan,
+        schedule=job.schedule,
+        stage_layer_ranges=layer_ranges,
+        all_reduce_specs=all_reduce_specs,
+        **task_fields,
+    )
 
-    Args:
-        job: of a plan, with the order of its schedule.
-        options: further fields of the assignment.
-    """
-    ends = accumulate((len(low.stage.layers) for low in job.stages), initial=0)
-    layers = tuple(pairwise(ends))
-    ways = tuple(sums_of(job))
-    return Assignment(plan=job.plan, rows=job.rows, layers=layers, ways=ways, **options)
 
+def iter_all_reduce_specs(job: Job) -> Iterator[MessageLayout]:
+    """Yield the algorithm and rank order of each routed data-parallel all-reduce.
 
-def sums_of(job: Job) -> Iterator[Arrangement]:
-    """Arrangements by which replicas sum gradients, where the plan's graph says it.
-
-    A buffer that several rings share at once is torch's to sum.
+    An all-reduce that runs on several rings at once is left to the backend.
     """
     if job.routed is None:
         return
     builder = job.routed.builder
-    for sent in job.routed.sent.values():
-        message = sent.message
+    for routed_message in job.routed.messages.values():
+        message = routed_message.message
         if (message.pattern, message.axis) == ("all-reduce", "data"):
-            arrangement = builder.arrangement(sent)
+            arrangement = builder.message_layout(routed_message)
             ranks = [rank for group in arrangement.groups for rank in group] if arrangement else []
             if arrangement and len(set(ranks)) == len(ranks) > 1:
                 yield arrangement

@@ -1,4 +1,4 @@
-"""Parameters that a rank has trained, and which of it no other rank counts."""
+"""Gather a rank's trained parameters, and select those in the gradient norm."""
 
 from __future__ import annotations
 
@@ -8,44 +8,46 @@ import torch
 import torch.distributed as dist
 from torch.distributed.tensor import DTensor
 
-from rehearsal.calibration.modules.initial import window_of
-from rehearsal.calibration.torch_engine.building import Local
-from rehearsal.calibration.torch_engine.groups import Groups
+from rehearsal.calibration.modules.initialization import get_window
+from rehearsal.calibration.torch_engine.local_model import LocalModel
+from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
 
 
-def counted(local: Local, groups: Groups) -> set[int]:
-    """Parameters, by `id`, that no other rank counts in the norm."""
-    is_copy = local.table is not None and groups.pipeline > 0
-    if groups.has("copies") and 2 * groups.pipeline >= groups.degrees.pipeline:
+def grad_norm_parameter_ids(local_model: LocalModel, groups: ProcessGroups) -> set[int]:
+    """Return the `id` of each parameter that only this rank adds to the norm."""
+    has_embedding_copy = local_model.tied_embedding_name is not None and groups.pp_rank > 0
+    if groups.has_group("copies") and 2 * groups.pp_rank >= groups.dims.pipeline:
         return set()
-    undivided = {id(parameter) for layer in local.undivided for parameter in layer}
-    is_counting = not undivided or dist.get_rank(groups.group("shard")) == 0
+    unsharded_ids = {
+        id(parameter) for layer in local_model.unsharded_parameters for parameter in layer
+    }
+    counts_unsharded = not unsharded_ids or dist.get_rank(groups.group("shard")) == 0
     return {
         id(parameter)
-        for name, parameter in local.parameters().items()
-        if (name in local.divided or groups.tensor == 0)
-        and not (is_copy and name == local.table)
-        and (is_counting or id(parameter) not in undivided)
+        for name, parameter in local_model.parameters().items()
+        if (name in local_model.shard_dims or groups.tp_rank == 0)
+        and not (has_embedding_copy and name == local_model.tied_embedding_name)
+        and (counts_unsharded or id(parameter) not in unsharded_ids)
     }
 
 
-def trained_parameters(local: Local, groups: Groups) -> dict[str, Any]:
-    """Whole parameters by name."""
-    trained = {}
-    for name, parameter in local.parameters().items():
+def gather_full_parameters(local_model: LocalModel, groups: ProcessGroups) -> dict[str, Any]:
+    """Gather the unsharded parameters as NumPy arrays, by name."""
+    arrays_by_name = {}
+    for name, parameter in local_model.parameters().items():
         full = parameter.detach()
         if isinstance(full, DTensor):
             full = full.full_tensor()
-        divisions, window = local.divided.get(name, ()), window_of(parameter)
+        shard_dims, window = local_model.shard_dims.get(name, ()), get_window(parameter)
         if window.rows is not None:  # a patch of a locally connected layer
             patch, full = full[: len(window.rows)], full.new_zeros(window.shape)
             full[list(window.rows)] = patch
             dist.all_reduce(full, group=groups.group("tensor"))
-            divisions = ()
-        for axis, dim in reversed(divisions):
+            shard_dims = ()
+        for axis, dim in reversed(shard_dims):
             group = groups.group(axis)
-            parts = [torch.empty_like(full) for _ in range(group.size())]
-            dist.all_gather(parts, full.contiguous(), group=group)
-            full = torch.cat(parts, dim)
-        trained[name] = full.float().cpu().numpy()
-    return trained
+            shards = [torch.empty_like(full) for _ in range(group.size())]
+            dist.all_gather(shards, full.contiguous(), group=group)
+            full = torch.cat(shards, dim)
+        arrays_by_name[name] = full.float().cpu().numpy()
+    return arrays_by_name

@@ -1,4 +1,4 @@
-"""`simulate validate`: a prediction and a real run of the same plan, side by side."""
+"""`simulate validate`: compare a plan's prediction with a real run."""
 
 from __future__ import annotations
 
@@ -6,38 +6,43 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
-from rehearsal.calibration.torch_engine.measurement import Measured
-from rehearsal.calibration.torch_engine.plan_keys import change_lines
-from rehearsal.calibration.torch_engine.running import Options, as_run, run
-from rehearsal.calibration.torch_engine.text import environment_lines
+from rehearsal.calibration.torch_engine.measurement import RunMeasurement
+from rehearsal.calibration.torch_engine.plan_keys import format_key_changes
+from rehearsal.calibration.torch_engine.run_report import format_environment
+from rehearsal.calibration.torch_engine.runner import RunOptions, apply_backend_overrides, run
 from rehearsal.simulator.api import Result, simulate
-from rehearsal.simulator.output.reporting.terms import counted
+from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.results.metrics import LedgerRow
+from rehearsal.simulator.prediction.results.metrics import CommTableRow
 from rehearsal.topologies.units import Bytes, Ratio, format_quantity
 
-_ROUNDING = 1e-13  # of sums in another order
+_RELATIVE_TOLERANCE = 1e-13  # floating-point error from the order of summation
 
-Unequal = list[tuple[LedgerRow | None, LedgerRow | None]]
+CommMismatches = list[tuple[CommTableRow | None, CommTableRow | None]]
 """Ledger rows that differ: predicted and measured, None where one is missing."""
 
 
-def unequal_rows(predicted: Iterable[LedgerRow], measured: Iterable[LedgerRow]) -> Unequal:
-    """The rows in which two ledgers differ."""
-    ours, theirs = (
-        {(row.op, row.axis): row for row in ledger if row.count} for ledger in (predicted, measured)
+def find_comm_mismatches(
+    predicted: Iterable[CommTableRow], measured: Iterable[CommTableRow]
+) -> CommMismatches:
+    """Return the rows in which two communication tables differ."""
+    predicted_rows, measured_rows = (
+        {(row.op, row.axis): row for row in comm_table if row.count}
+        for comm_table in (predicted, measured)
     )
-    pairs = ((ours.get(key), theirs.get(key)) for key in sorted({*ours, *theirs}))
+    pairs = (
+        (predicted_rows.get(key), measured_rows.get(key))
+        for key in sorted({*predicted_rows, *measured_rows})
+    )
     return [pair for pair in pairs if pair[0] != pair[1]]
 
 
-class Row(NamedTuple):
-    """One figure, predicted and measured.
+class MetricComparison(NamedTuple):
+    """One metric, predicted and measured.
 
     Fields:
-        name: as in JSON.
-        predicted, measured: in SI base units; None where it was not measured.
-        unit: of both.
+        name: The metric's JSON key.
+        predicted, measured: Values in SI base units; None if it was not measured.
     """
 
     name: str
@@ -47,152 +52,166 @@ class Row(NamedTuple):
 
     @property
     def error(self) -> Ratio | None:
-        """(predicted - measured) / measured; None without a measurement [1]."""
+        """Relative error of the prediction; None without a measurement."""
         if not self.measured:
             return None
         return (self.predicted - self.measured) / self.measured
 
 
 @dataclass(frozen=True, slots=True)
-class Comparison:
-    """A plan, its prediction and its run.
-
-    Fields:
-        name: of the plan, as it was given.
-        predicted: under the rules of what ran.
-        measured: what ran.
-    """
+class RunComparison:
+    """A plan's prediction, with backend overrides applied, and its real run."""
 
     name: str
     predicted: Result
-    measured: Measured
+    measured: RunMeasurement
 
     @property
-    def is_ledger_equal(self) -> bool:
-        """Whether bytes and counts are the same in every row."""
-        return not self.unequal
+    def is_comm_as_predicted(self) -> bool:
+        """Whether bytes and call counts equal the prediction in every row."""
+        return not self.comm_mismatches
 
     @property
-    def unequal(self) -> Unequal:
-        """Rows that differ: predicted and measured; those left to chance do not."""
-        return unequal_rows(
-            map(self._of_the_living, _messages(self.predicted)),
-            (row for row in self.measured.ledger if row not in self.by_chance),
+    def comm_mismatches(self) -> CommMismatches:
+        """The `(predicted, measured)` rows that differ, except randomized ones."""
+        return find_comm_mismatches(
+            map(self._scale_to_survivors, _predicted_comm_table(self.predicted)),
+            (row for row in self.measured.comm_table if row not in self.randomized_rows),
         )
 
-    def _of_the_living(self, row: LedgerRow) -> LedgerRow:
-        """Predicted messages without those of workers that ended."""
-        deaths, count = len(self.measured.deaths), self.measured.world_size
-        if not deaths:
+    def _scale_to_survivors(self, row: CommTableRow) -> CommTableRow:
+        """Remove the messages of failed workers from a predicted row."""
+        num_failed, world_size = len(self.measured.failed_workers), self.measured.world_size
+        if not num_failed:
             return row
-        left = 1 - deaths / count
-        return replace(row, bytes=left * row.bytes, count=round(left * row.count))
+        alive_fraction = 1 - num_failed / world_size
+        return replace(
+            row, bytes=alive_fraction * row.bytes, count=round(alive_fraction * row.count)
+        )
 
     @property
-    def by_chance(self) -> dict[LedgerRow, Bytes]:
-        """What was sent in numbers left to chance, with the mean that is predicted."""
+    def randomized_rows(self) -> dict[CommTableRow, Bytes]:
+        """Measured rows whose volume is random, with their predicted mean bytes."""
         run = self.predicted.run
         if run is None:
             return {}
-        keys = run.plan.synchronization
-        rows = (row for row in self.measured.ledger if row.op in keys.spec.variable_messages(keys))
+        sync = run.plan.synchronization
+        rows = (
+            row for row in self.measured.comm_table if row.op in sync.spec.variable_messages(sync)
+        )
         steps = float(self.measured.period)
-        if keys.portions:
-            steps *= keys.portions / run.workers.count
-        return {row: run.mean_bytes(row.op) * steps for row in rows}
+        if sync.portions:
+            steps *= sync.portions / run.workers.num_workers
+        return {row: run.bytes_per_step(row.op) * steps for row in rows}
 
     @property
-    def rows(self) -> list[Row]:
-        """The figures side by side."""
-        ours, theirs = self.predicted, self.measured
-        parts = theirs.parts
-        cut = ours.breakdown
-        waiting = cut.bubble_s + cut.synchronization_s + cut.host_s + cut.other_s
-        waiting = waiting if waiting > _ROUNDING * ours.step_time_s else 0.0
-        exposed = parts.exposed_communication_s if parts else None
+    def metrics(self) -> list[MetricComparison]:
+        """The compared metrics, step time first."""
+        predicted, measured = self.predicted, self.measured
+        measured_breakdown = measured.breakdown
+        breakdown = predicted.breakdown
+        other_time = (
+            breakdown.bubble_s + breakdown.synchronization_s + breakdown.host_s + breakdown.other_s
+        )
+        other_time = other_time if other_time > _RELATIVE_TOLERANCE * predicted.step_time_s else 0.0
+        exposed = measured_breakdown.exposed_communication_s if measured_breakdown else None
         return [
-            Row("step_time_s", ours.step_time_s, theirs.step_time_s, "s"),
-            Row("compute_s", cut.compute_s, parts and parts.compute_s, "s"),
-            Row("exposed_communication_s", cut.exposed_communication_s, exposed, "s"),
-            Row("other_s", waiting, parts and parts.other_s, "s"),
-            Row("samples_per_s", ours.samples_per_s, theirs.samples_per_s, "1"),
+            MetricComparison("step_time_s", predicted.step_time_s, measured.step_time_s, "s"),
+            MetricComparison(
+                "compute_s",
+                breakdown.compute_s,
+                measured_breakdown and measured_breakdown.compute_s,
+                "s",
+            ),
+            MetricComparison(
+                "exposed_communication_s", breakdown.exposed_communication_s, exposed, "s"
+            ),
+            MetricComparison(
+                "other_s", other_time, measured_breakdown and measured_breakdown.other_s, "s"
+            ),
+            MetricComparison("samples_per_s", predicted.samples_per_s, measured.samples_per_s, "1"),
         ]
 
     def to_json(self) -> dict[str, Any]:
-        """Plain data."""
+        """Return the comparison as JSON-serializable data."""
         predicted = self.predicted.to_json()
         return {
             "plan": self.name,
-            "ledger_equal": self.is_ledger_equal,
+            "ledger_equal": self.is_comm_as_predicted,
             "predicted": predicted,
             "measured": self.measured.to_json(),
-            "error": {row.name: row.error for row in self.rows},
+            "error": {metric.name: metric.error for metric in self.metrics},
         }
 
 
-def _messages(predicted: Result) -> Iterable[LedgerRow]:
-    """Messages of a step; of a period, if workers exchange parameters.
+def _predicted_comm_table(predicted: Result) -> Iterable[CommTableRow]:
+    """Return the communication of one step, or of one period of local updates.
 
-    Then those of a worker's own devices are predicted for one worker and step.
+    In the latter case, traffic inside a worker is predicted per worker and step.
     """
     run = predicted.run
-    if run is None or not run.plan.synchronization.spec.is_relaxed:
+    if run is None or not run.plan.synchronization.spec.has_independent_workers:
         return predicted.ledger
-    steps = run.plan.synchronization.portions or run.period
-    sums = {(row.op, row.axis): row for row in run.exchanged}
+    steps = run.plan.synchronization.portions or run.steps_per_period
+    rows_by_key = {(row.op, row.axis): row for row in run.exchanges_per_period}
     for row in predicted.ledger:
-        beside = sums.get((row.op, row.axis), replace(row, bytes=0.0, count=0))
-        size, count = steps * row.bytes + beside.bytes, steps * row.count + beside.count
-        sums[row.op, row.axis] = replace(row, bytes=size, count=count)
-    return sums.values()
+        exchange_row = rows_by_key.get((row.op, row.axis), replace(row, bytes=0.0, count=0))
+        num_bytes, count = (
+            steps * row.bytes + exchange_row.bytes,
+            steps * row.count + exchange_row.count,
+        )
+        rows_by_key[row.op, row.axis] = replace(row, bytes=num_bytes, count=count)
+    return rows_by_key.values()
 
 
-def compare(name: str, plan: Plan, options: Options) -> Comparison:
+def predict_and_run(name: str, plan: Plan, options: RunOptions) -> RunComparison:
     """Predict a plan, then run it."""
-    is_real = options.compute == "real" or plan.synchronization.spec.is_relaxed
-    predicted = simulate(as_run(plan) if is_real else plan, is_folded=is_real, seed=options.seed)
-    return Comparison(name, predicted, run(plan, options))
+    is_real = options.compute == "real" or plan.synchronization.spec.has_independent_workers
+    predicted = simulate(
+        apply_backend_overrides(plan) if is_real else plan, is_folded=is_real, seed=options.seed
+    )
+    return RunComparison(name, predicted, run(plan, options))
 
 
 @dataclass(frozen=True, slots=True)
 class Validation:
-    """Several plans, predicted and run."""
+    """The comparisons of several training plans."""
 
-    comparisons: Sequence[Comparison]
+    comparisons: Sequence[RunComparison]
 
     @property
-    def is_ledger_equal(self) -> bool:
-        """Whether all plans sent what was predicted."""
-        return all(comparison.is_ledger_equal for comparison in self.comparisons)
+    def is_comm_as_predicted(self) -> bool:
+        """Whether every plan's communication equals its prediction."""
+        return all(comparison.is_comm_as_predicted for comparison in self.comparisons)
 
     def to_json(self) -> dict[str, Any]:
-        """Plain data."""
+        """Return the comparisons as JSON-serializable data."""
         return {
-            "ledger_equal": self.is_ledger_equal,
+            "ledger_equal": self.is_comm_as_predicted,
             "plans": [comparison.to_json() for comparison in self.comparisons],
         }
 
     def text(self) -> str:
-        """A table a plan, or one line each of many."""
+        """Format a detailed table for a single plan, or one line per plan."""
         if len(self.comparisons) == 1:
-            return _table(self.comparisons[0])
+            return _format_comparison_table(self.comparisons[0])
         width = max(len(comparison.name) for comparison in self.comparisons)
-        head = f"{'plan':<{width}}  {'predicted':>11}  {'measured':>11}  {'error':>8}"
+        header = f"{'plan':<{width}}  {'predicted':>11}  {'measured':>11}  {'error':>8}"
         return "\n".join(
             [
-                f"{head}  communication",
-                *(_line(comparison, width) for comparison in self.comparisons),
+                f"{header}  communication",
+                *(_format_summary_line(comparison, width) for comparison in self.comparisons),
                 *(
                     line
-                    for each in self.comparisons
-                    for line in change_lines(
-                        each.measured.changes, f"the run and prediction of {each.name}"
+                    for comparison in self.comparisons
+                    for line in format_key_changes(
+                        comparison.measured.changes, f"the run and prediction of {comparison.name}"
                     )
                 ),
                 *dict.fromkeys(
                     line
                     for comparison in self.comparisons
-                    for line in environment_lines(comparison.measured)
+                    for line in format_environment(comparison.measured)
                 ),
             ]
         )
@@ -200,101 +219,99 @@ class Validation:
 
 def validate(
     plans: Sequence[tuple[str, Plan]],
-    options: Options,
-    each_done: Callable[[Comparison], None] = lambda _: None,
+    options: RunOptions,
+    on_result: Callable[[RunComparison], None] = lambda _: None,
 ) -> Validation:
-    """Predict and run plans one after the other.
-
-    Args:
-        plans: with their names.
-        options: of all runs.
-        each_done: told of each that has ended.
-    """
+    """Predict and run named plans in order, calling `on_result` after each."""
     comparisons = []
     for name, plan in plans:
-        comparisons.append(compare(name, plan, options))
-        each_done(comparisons[-1])
+        comparisons.append(predict_and_run(name, plan, options))
+        on_result(comparisons[-1])
     return Validation(comparisons)
 
 
-def _line(comparison: Comparison, width: int) -> str:
-    row = comparison.rows[0]
-    figures = f"{_said(row.predicted, 's'):>11}  {_said(row.measured, 's'):>11}"
-    word = "equal" if comparison.is_ledger_equal else "UNEQUAL"
-    return f"{comparison.name:<{width}}  {figures}  {_percent(row.error):>8}  {word}"
+def _format_summary_line(comparison: RunComparison, width: int) -> str:
+    step_time = comparison.metrics[0]
+    columns = f"{_format_value(step_time.predicted, 's'):>11}  {_format_value(step_time.measured, 's'):>11}"
+    verdict = "equal" if comparison.is_comm_as_predicted else "UNEQUAL"
+    return (
+        f"{comparison.name:<{width}}  {columns}  {_format_percent(step_time.error):>8}  {verdict}"
+    )
 
 
-def _table(comparison: Comparison) -> str:
-    """Figures of one plan, its intervals and its ledger."""
-    head = f"{'':<24}{'predicted':>14}{'measured':>14}{'error':>10}"
-    lines = [comparison.name, "", head]
-    for row in comparison.rows:
-        name = row.name.removesuffix("_s").replace("_", " ")
-        if row.name == "samples_per_s":
+def _format_comparison_table(comparison: RunComparison) -> str:
+    """Format one plan's metrics, intervals and communication."""
+    header = f"{'':<24}{'predicted':>14}{'measured':>14}{'error':>10}"
+    lines = [comparison.name, "", header]
+    for metric in comparison.metrics:
+        name = metric.name.removesuffix("_s").replace("_", " ")
+        if metric.name == "samples_per_s":
             name = "samples/s"
-        figures = f"{_said(row.predicted, row.unit):>14}{_said(row.measured, row.unit):>14}"
-        lines.append(f"{name:<24}{figures}{_percent(row.error):>10}")
-    both = (comparison.predicted.interval_s, comparison.measured.interval_s)
-    spans = [" … ".join(format_quantity(end, "s") for end in interval) for interval in both]
-    num_steps = len(comparison.measured.times) * comparison.measured.period
-    worth = "90 % interval" if comparison.predicted.is_interval_measured else "assumed"
+        columns = f"{_format_value(metric.predicted, metric.unit):>14}{_format_value(metric.measured, metric.unit):>14}"
+        lines.append(f"{name:<24}{columns}{_format_percent(metric.error):>10}")
+    intervals = (comparison.predicted.interval_s, comparison.measured.interval_s)
+    interval_texts = [
+        " … ".join(format_quantity(end, "s") for end in interval) for interval in intervals
+    ]
+    num_steps = len(comparison.measured.step_times) * comparison.measured.period
+    interval_kind = "90 % interval" if comparison.predicted.is_interval_measured else "assumed"
     lines += [
         "error = predicted / measured - 1",
         "",
-        f"predicted interval      {spans[0]} ({worth})",
-        f"measured interval       {spans[1]} ({num_steps} steps)",
-        *environment_lines(comparison.measured),
+        f"predicted interval      {interval_texts[0]} ({interval_kind})",
+        f"measured interval       {interval_texts[1]} ({num_steps} steps)",
+        *format_environment(comparison.measured),
         "",
-        *change_lines(comparison.measured.changes),
-        *_ledger_lines(comparison),
+        *format_key_changes(comparison.measured.changes),
+        *_format_comm_comparison(comparison),
     ]
     lines += [
-        f"rank {death.rank} {death.how}; the other ranks continued"
-        for death in comparison.measured.deaths
+        f"rank {worker.rank} {worker.how}; the other ranks continued"
+        for worker in comparison.measured.failed_workers
     ]
     return "\n".join(lines)
 
 
-def _ledger_lines(comparison: Comparison) -> list[str]:
-    by_chance = comparison.by_chance
-    exact = [row for row in comparison.measured.ledger if row not in by_chance]
-    lines = ledger_lines(exact, comparison.unequal)
-    if by_chance and comparison.is_ledger_equal:
+def _format_comm_comparison(comparison: RunComparison) -> list[str]:
+    randomized_rows = comparison.randomized_rows
+    deterministic_rows = [
+        row for row in comparison.measured.comm_table if row not in randomized_rows
+    ]
+    lines = format_comm_table(deterministic_rows, comparison.comm_mismatches)
+    if randomized_rows and comparison.is_comm_as_predicted:
         lines.append("randomized communication (not compared exactly):")
         lines += [
-            f"{_sent(row)}, {format_quantity(mean, 'B')} predicted on average"
-            for row, mean in by_chance.items()
+            f"{_format_comm_row(row)}, {format_quantity(mean, 'B')} predicted on average"
+            for row, mean in randomized_rows.items()
         ]
     return lines
 
 
-def ledger_lines(measured: Iterable[LedgerRow], unequal: Unequal) -> list[str]:
-    """A measured ledger for a report, or the rows that differ from the prediction."""
-    if not unequal:
-        head = "communication: equal to the prediction in bytes and call counts"
-        return [head, *map(_sent, measured)]
+def format_comm_table(measured: Iterable[CommTableRow], mismatches: CommMismatches) -> list[str]:
+    """Format the measured communication, or only its mismatched rows."""
+    if not mismatches:
+        header = "communication: equal to the prediction in bytes and call counts"
+        return [header, *map(_format_comm_row, measured)]
     lines = ["communication: UNEQUAL to the prediction"]
-    for ours, theirs in unequal:
-        row = ours or theirs
+    for predicted_row, measured_row in mismatches:
+        row = predicted_row or measured_row
         assert row is not None, "one of them is there"
-        said = [
-            f"{ledger_row.bytes:.0f} B in {counted(ledger_row.count, 'call')}"
-            if ledger_row
-            else "none"
-            for ledger_row in (ours, theirs)
+        descriptions = [
+            f"{comm_row.bytes:.0f} B in {pluralize(comm_row.count, 'call')}" if comm_row else "none"
+            for comm_row in (predicted_row, measured_row)
         ]
-        lines.append(f"  {row.op} {row.axis}: predicted {said[0]}, sent {said[1]}")
+        lines.append(f"  {row.op} {row.axis}: predicted {descriptions[0]}, sent {descriptions[1]}")
     return lines
 
 
-def _sent(row: LedgerRow) -> str:
+def _format_comm_row(row: CommTableRow) -> str:
     size = format_quantity(row.bytes, "B")
     return f"  {row.op:<20}{row.axis:<14}{row.count:>6}{size:>12}"
 
 
-def _said(value: float | None, unit: str) -> str:
+def _format_value(value: float | None, unit: str) -> str:
     return "-" if value is None else format_quantity(value, unit)
 
 
-def _percent(error: Ratio | None) -> str:
+def _format_percent(error: Ratio | None) -> str:
     return "-" if error is None else f"{100 * error:+.1f} %"

@@ -1,8 +1,8 @@
 """Operators of captured layers.
 
-Linear layers, attention, experts and embeddings extend the usual operators, so that
-tensor, context and expert parallelism apply to them. They add nothing that the capture
-recorded as a call of its own.
+Linear layers, attention, experts and embeddings subclass the built-in operators, so that tensor,
+context and expert parallelism apply to them. They omit the kernels that the capture recorded as
+separate calls.
 """
 
 from __future__ import annotations
@@ -13,167 +13,164 @@ from typing import NamedTuple
 
 from typing_extensions import override
 
-from rehearsal.models.captured.kernels import Kernel
-from rehearsal.models.captured.sizes import Size
+from rehearsal.models.captured.kernels import RecordedCall
+from rehearsal.models.captured.symbolic_size import SymbolicSize
 from rehearsal.models.flash_attention import FlashAttention
-from rehearsal.models.mixture import ExpertLinear, TokenExchange
-from rehearsal.models.operators import Embedding, Linear, Split, degree
-from rehearsal.models.work import Share, Work, WorkKind, memory_work
+from rehearsal.models.kernel_work import KernelKind, KernelWork, ShardSpec, memory_kernel
+from rehearsal.models.moe import ExpertLinear, TokenExchange
+from rehearsal.models.operators import Embedding, Linear, Split, num_shards
 
-Shapes = tuple[tuple[int, ...], ...]
-UNPRICED = "unpriced "
+ParameterShapes = tuple[tuple[int, ...], ...]
+UNMODELLED_PREFIX = "unpriced "
 """Prefix of the `Work.function` of an operator that has no cost model."""
 
 
-class Traffic(NamedTuple):
-    """Memory-bound kernels that are priced as one.
+class MemoryTraffic(NamedTuple):
+    """The total of several memory-bound kernels of one kind on one GPU.
 
     Fields:
-        size: bytes read and written on one GPU [B].
-        launches: kernels [1].
-        kind: which memory-bound kernels they are.
-        unpriced: PyTorch's name of the operator if it has no cost model.
+        unmodelled_op: PyTorch's name of the operator, if it has no cost model.
     """
 
-    size: Size
-    launches: Size
-    kind: WorkKind
-    unpriced: str = ""
+    bytes_accessed: SymbolicSize
+    launches: SymbolicSize
+    kind: KernelKind
+    unmodelled_op: str = ""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Calls:
+class CapturedCalls:
     """Consecutive recorded calls of one module, and the tensors that they save."""
 
     name: str
     split: Split = Split.NONE
-    forward_calls: tuple[Traffic | Kernel, ...] = ()
-    input_calls: tuple[Traffic | Kernel, ...] = ()
-    saved: Size = Size()  # noqa: RUF009 - immutable
+    forward_calls: tuple[MemoryTraffic | RecordedCall, ...] = ()
+    backward_calls: tuple[MemoryTraffic | RecordedCall, ...] = ()
+    saved: SymbolicSize = SymbolicSize()  # noqa: RUF009 - immutable
     is_core_attention: bool = False
 
     parameters = 0
 
-    def _works(
-        self, calls: tuple[Traffic | Kernel, ...], letter: str, share: Share
-    ) -> tuple[Work, ...]:
-        works: list[Work] = []
+    def _build_kernels(
+        self, calls: tuple[MemoryTraffic | RecordedCall, ...], pass_letter: str, shard: ShardSpec
+    ) -> tuple[KernelWork, ...]:
+        kernels: list[KernelWork] = []
         for call in calls:
-            if isinstance(call, Kernel):
-                name = f"{self.name} {call.op} {letter}"
-                works += call.works(name, share, degree(self.split, share))
+            if isinstance(call, RecordedCall):
+                name = f"{self.name} {call.op} {pass_letter}"
+                kernels += call.compute_kernels(name, shard, num_shards(self.split, shard))
                 continue
-            works.append(
-                memory_work(
-                    f"{self.name} {letter}",
-                    call.size.at(share),
-                    launches=call.launches.at(share),
+            kernels.append(
+                memory_kernel(
+                    f"{self.name} {pass_letter}",
+                    call.bytes_accessed.evaluate(shard),
+                    launches=call.launches.evaluate(shard),
                     kind=call.kind,
-                    function=call.unpriced and UNPRICED + call.unpriced,
+                    function=call.unmodelled_op and UNMODELLED_PREFIX + call.unmodelled_op,
                 )
             )
-        return tuple(works)
+        return tuple(kernels)
 
-    def forward(self, share: Share) -> tuple[Work, ...]:
-        """Kernels of the forward pass."""
-        return self._works(self.forward_calls, "F", share)
+    def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return the kernels of the forward pass."""
+        return self._build_kernels(self.forward_calls, "F", shard)
 
-    def backward_input(self, share: Share) -> tuple[Work, ...]:
-        """Kernels of the backward pass, those of weight gradients included."""
-        return self._works(self.input_calls, "I", share)
+    def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return the kernels of the backward pass, including weight gradients."""
+        return self._build_kernels(self.backward_calls, "I", shard)
 
-    def backward_weight(self, share: Share) -> tuple[Work, ...]:
-        """Nothing: only linear layers, experts and embeddings defer theirs."""
-        del share
+    def backward_weight(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return no kernels; only linear layers, experts and embeddings defer wgrad."""
+        del shard
         return ()
 
-    def saved_bytes(self, share: Share) -> float:
-        """Bytes saved for backward [B]."""
-        return self.saved.at(share)
+    def saved_bytes(self, shard: ShardSpec) -> float:
+        """Return the activation bytes saved for backward."""
+        return self.saved.evaluate(shard)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Weight(Calls):
+class CapturedParameter(CapturedCalls):
     """A parameter that no linear layer, expert or embedding owns, or a frozen one."""
 
-    shapes: Shapes = ()
+    shapes: ParameterShapes = ()
 
     @property
     @override
     def parameters(self) -> int:  # type: ignore[override]
-        """Its elements [1]."""
+        """Number of elements in the parameter."""
         return sum(map(prod, self.shapes))
 
 
 @dataclass(frozen=True, slots=True)
 class CapturedLinear(Linear):
-    """Linear layers that read one input. `shapes` are the weights that it owns."""
+    """Linear layers that read the same input. `shapes` lists the owned weights."""
 
-    shapes: Shapes = ()
-    saved: Size = Size()  # noqa: RUF009 - immutable
+    shapes: ParameterShapes = ()
+    saved: SymbolicSize = SymbolicSize()  # noqa: RUF009 - immutable
 
     @property
     @override
     def parameters(self) -> int:
-        """Trained weights that it owns [1]."""
+        """Number of trainable weights that the operator owns."""
         return sum(map(prod, self.shapes))
 
     @override
-    def backward_input(self, share: Share) -> tuple[Work, ...]:
-        """One GEMM per matrix; the sum of their results is a recorded call."""
-        works = Linear.backward_input(self, share)
-        return works[:-1] if len(self.parts) > 1 and self.is_apart else works
+    def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return one GEMM per weight; the sum of their results is a recorded call."""
+        kernels = Linear.backward_input(self, shard)
+        return kernels[:-1] if len(self.split_sizes) > 1 and self.is_unfused else kernels
 
     @override
-    def saved_bytes(self, share: Share) -> float:
-        """Bytes saved for backward [B]."""
-        return self.saved.at(share)
+    def saved_bytes(self, shard: ShardSpec) -> float:
+        """Return the activation bytes saved for backward."""
+        return self.saved.evaluate(shard)
 
 
 @dataclass(frozen=True, slots=True)
 class CapturedExperts(ExpertLinear):
     """A grouped GEMM over stacked expert weights."""
 
-    shapes: Shapes = ()
-    saved: Size = Size()  # noqa: RUF009 - immutable
+    shapes: ParameterShapes = ()
+    saved: SymbolicSize = SymbolicSize()  # noqa: RUF009 - immutable
     needs_input_gradient: bool = True
 
     @property
     @override
     def parameters(self) -> int:
-        """Trained weights that it owns [1]."""
+        """Number of trainable weights that the operator owns."""
         return sum(map(prod, self.shapes))
 
     @property
     @override
     def active_parameters(self) -> int:
-        """Of those, the ones that a token uses [1]."""
-        return self.parameters * self.active // self.experts
+        """Number of parameters used per token."""
+        return self.parameters * self.top_k // self.num_experts
 
     @override
-    def backward_input(self, share: Share) -> tuple[Work, ...]:
-        """The grouped GEMM of the input gradient, if there is one."""
-        works = ExpertLinear.backward_input(self, share)
-        return works if self.needs_input_gradient else ()
+    def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return the grouped GEMM of the input gradient, if one is needed."""
+        kernels = ExpertLinear.backward_input(self, shard)
+        return kernels if self.needs_input_gradient else ()
 
     @override
-    def saved_bytes(self, share: Share) -> float:
-        """Bytes saved for backward [B]."""
-        return self.saved.at(share)
+    def saved_bytes(self, shard: ShardSpec) -> float:
+        """Return the activation bytes saved for backward."""
+        return self.saved.evaluate(shard)
 
 
 @dataclass(frozen=True, slots=True)
 class CapturedExchange(TokenExchange):
-    """Where tokens go to the experts or return. The copies are recorded calls."""
+    """Marks a dispatch or combine. Its copies are separate recorded calls."""
 
     @override
-    def forward(self, share: Share) -> tuple[Work, ...]:
-        """No kernel."""
+    def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return no kernels, because the copies are recorded calls."""
         return ()
 
     @override
-    def backward_input(self, share: Share) -> tuple[Work, ...]:
-        """No kernel."""
+    def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return no kernels, because the copies are recorded calls."""
         return ()
 
 
@@ -181,37 +178,37 @@ class CapturedExchange(TokenExchange):
 class CapturedAttention(FlashAttention):
     """Fused self-attention within each sample."""
 
-    saved: Size = Size()  # noqa: RUF009 - immutable
+    saved: SymbolicSize = SymbolicSize()  # noqa: RUF009 - immutable
     has_backward: bool = True
 
     @override
-    def backward_input(self, share: Share) -> tuple[Work, ...]:
-        """The backward kernel, if a gradient flows through it."""
-        return FlashAttention.backward_input(self, share) if self.has_backward else ()
+    def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return the backward kernel, if a gradient flows through the operator."""
+        return FlashAttention.backward_input(self, shard) if self.has_backward else ()
 
     @override
-    def saved_bytes(self, share: Share) -> float:
-        """Bytes of the softmax statistics [B]."""
-        return self.saved.at(share)
+    def saved_bytes(self, shard: ShardSpec) -> float:
+        """Return the bytes of the softmax statistics."""
+        return self.saved.evaluate(shard)
 
 
 @dataclass(frozen=True, slots=True)
 class CapturedEmbedding(Embedding):
     """A lookup in an embedding table."""
 
-    shapes: Shapes = ()
-    saved: Size = Size()  # noqa: RUF009 - immutable
+    shapes: ParameterShapes = ()
+    saved: SymbolicSize = SymbolicSize()  # noqa: RUF009 - immutable
 
     @property
     @override
     def parameters(self) -> int:
-        """The table, if it owns and trains it [1]."""
+        """Number of trainable weights that the operator owns."""
         return sum(map(prod, self.shapes))
 
     @override
-    def saved_bytes(self, share: Share) -> float:
-        """Bytes saved for backward [B]."""
-        return self.saved.at(share)
+    def saved_bytes(self, shard: ShardSpec) -> float:
+        """Return the activation bytes saved for backward."""
+        return self.saved.evaluate(shard)
 
 
-WithWeights = Weight | CapturedLinear | CapturedExperts | CapturedEmbedding
+CapturedWithWeights = CapturedParameter | CapturedLinear | CapturedExperts | CapturedEmbedding

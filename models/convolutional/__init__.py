@@ -1,6 +1,6 @@
-"""Convolutional networks for images, as tables of layers.
+"""Convolutional image models.
 
-Every layer has the role `block`: a pipeline may cut between any two.
+Every layer has the role `block`, so a pipeline can be split between any two.
 """
 
 from rehearsal.models.convolutional.alexnet import alexnet

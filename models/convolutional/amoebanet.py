@@ -1,16 +1,15 @@
-"""AmoebaNet-D for ImageNet as torchgpipe built it after GPipe: cells of two inputs.
+"""AmoebaNet-D for ImageNet, as torchgpipe implements it after GPipe.
 
-`amoebanet_d(18, 256)` is its AmoebaNet-D (L, D) = (18, 256): three groups of L / 3
-normal cells with a reduction cell between them, behind a stem of one convolution and
-two reduction cells.
+AmoebaNet-D (L, D) has a stem of one convolution and two reduction cells, and then three groups of L
+/ 3 normal cells with a reduction cell between them.
 
-A cell reads the outputs of the two cells before it, so a cut behind it carries its
-output and the one before: `output_elements` counts both, as torchgpipe sends both.
+A cell reads the outputs of the two preceding cells. `output_elements` counts both, since torchgpipe
+sends both. A ReLU precedes each convolution and is not in place, so the convolution saves its
+output.
 
-Source: Real et al., arXiv:1802.01548; cells from kakaobrain/torchgpipe
-    benchmarks/models/amoebanet, where a pooling named maximum of 3x3 is a mean and the
-    normal cell joins states 0, 3, 4 and 6; parameters and FLOP equal those of that
-    code, which the tests hold.
+Source: Real et al., arXiv:1802.01548; kakaobrain/torchgpipe benchmarks/models/amoebanet, whose 3x3
+"max" pooling is an average and whose normal cell concatenates states 0, 3, 4 and 6. Tests compare
+parameters and FLOP with that code.
 """
 
 from __future__ import annotations
@@ -26,48 +25,50 @@ from rehearsal.models.convolutional.amoebanet_operations import (
     MAX_POOL,
     MEAN_POOL,
     POOLS,
-    factorized_reduce,
-    operation,
-    relu_conv_norm,
+    _build_operation,
+    _factorized_reduce,
+    _relu_conv_norm,
 )
-from rehearsal.models.convolutional.blocks import Maps
-from rehearsal.models.convolutional.path import Path
+from rehearsal.models.convolutional.elementwise_ops import FeatureMapShape
+from rehearsal.models.convolutional.layer_builder import LayerBuilder
+from rehearsal.models.dataflow import LAYER_INPUT, skip_input
 from rehearsal.models.functions import Addition, Concatenation
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Elementwise
-from rehearsal.models.wiring import INPUT, carried
 
-IMAGE = Maps(3, 224, 224)
-_CLASSES = 1000
+IMAGE_SHAPE = FeatureMapShape(3, 224, 224)
+_NUM_CLASSES = 1000
 
 
 class Genotype(NamedTuple):
-    """What a cell computes.
+    """The structure of a cell.
 
-    States 0 and 1 are its two inputs, narrowed; every pair of steps adds one state, the
-    sum of both.
+    States 0 and 1 are the two projected inputs. Each pair of steps adds a state, the sum of their
+    results.
 
     Fields:
-        steps: (state read, operation), in pairs.
-        joined: states that the output puts side by side.
-        stride: of steps that read a state below 2 [1].
+        steps: `(input state, operation)`, in pairs.
+        concatenated: States that form the output.
+        stride: Applies to steps that read state 0 or 1.
     """
 
     steps: tuple[tuple[int, str], ...]
-    joined: tuple[int, ...]
+    concatenated: tuple[int, ...]
     stride: int
 
     def num_readers(self, state: int) -> int:
-        """Number of operations that read `state` [1]."""
-        return sum(read == state for read, _ in self.steps) + (state in self.joined)
+        """Return the number of operations that read `state`."""
+        return sum(input_state == state for input_state, _ in self.steps) + (
+            state in self.concatenated
+        )
 
-    def is_kept_by(self, step: int) -> bool:
-        """Whether `step` is the first pooling that reads its state."""
-        pooled = [state for state, kind in self.steps[:step] if kind in POOLS]
-        return self.steps[step][0] not in pooled
+    def is_first_pool_of_state(self, step: int) -> bool:
+        """Return whether no pooling before `step` reads the same state."""
+        pooled_states = [state for state, kind in self.steps[:step] if kind in POOLS]
+        return self.steps[step][0] not in pooled_states
 
 
-NORMAL = Genotype(
+NORMAL_CELL = Genotype(
     (
         (1, CONV_1X1),
         (1, MEAN_POOL),
@@ -80,10 +81,10 @@ NORMAL = Genotype(
         (1, MEAN_POOL),
         (5, CONV_1X1),
     ),
-    joined=(0, 3, 4, 6),
+    concatenated=(0, 3, 4, 6),
     stride=1,
 )
-REDUCTION = Genotype(
+REDUCTION_CELL = Genotype(
     (
         (0, MAX_POOL),
         (0, MEAN_POOL),
@@ -96,58 +97,58 @@ REDUCTION = Genotype(
         (2, MEAN_POOL),
         (3, CONV_1X1),
     ),
-    joined=(4, 5, 6),
+    concatenated=(4, 5, 6),
     stride=2,
 )
 
 
-class Inputs(NamedTuple):
-    """What a cell reads.
+class CellInputs(NamedTuple):
+    """The shapes of the outputs of the two layers before a cell.
 
     Fields:
-        last: output of the layer before.
-        before: output of the layer before that.
-        is_reduced: whether `last` is half as high and wide as `before`.
-        is_stem: whether both are the one output of the stem.
+        is_reduced: Whether `previous` has half the resolution of `second_previous`.
+        is_stem: Whether both are the output of the stem.
     """
 
-    last: Maps
-    before: Maps
+    previous: FeatureMapShape
+    second_previous: FeatureMapShape
     is_reduced: bool
     is_stem: bool = False
 
 
 def amoebanet_d(num_layers: int, num_filters: int) -> Model:
-    """AmoebaNet-D (L, D) over images of 224 x 224.
+    """Build AmoebaNet-D (L, D) for 224 x 224 images.
 
     Args:
-        num_layers: L, normal cells, a multiple of three [1].
-        num_filters: D, four times the channels of the first convolution [1].
+        num_layers: L, the number of normal cells, a multiple of three.
+        num_filters: D, four times the channels of the first convolution.
     """
     if num_layers % 3:
         raise ValueError(f"layers: {num_layers} is not a multiple of 3")
     channels = num_filters // 4
-    stem = Path(IMAGE).relu("relu")
+    stem = LayerBuilder(IMAGE_SHAPE).relu("relu")
     stem = stem.conv("conv", channels, 3, stride=2, padding=1, needs_input_gradient=False)
-    stem = stem.norm("norm")
-    layers = [stem.layer("stem 1")]
-    inputs = Inputs(stem.maps, stem.maps, is_reduced=False, is_stem=True)
-    built: dict[tuple[Inputs, bool, int], tuple[Layer, Inputs]] = {}
-    for name, is_reduction in _cells(num_layers // 3):
+    stem = stem.batch_norm("norm")
+    layers = [stem.to_layer("stem 1")]
+    inputs = CellInputs(stem.shape, stem.shape, is_reduced=False, is_stem=True)
+    cell_cache: dict[tuple[CellInputs, bool, int], tuple[Layer, CellInputs]] = {}
+    for name, is_reduction in _list_cells(num_layers // 3):
         channels *= 2 if is_reduction else 1
         key = (inputs, is_reduction, channels)
-        if key not in built:
-            built[key] = _cell(name, inputs, channels, is_reduction=is_reduction)
-        layer, inputs = built[key]
+        if key not in cell_cache:
+            cell_cache[key] = _build_cell(name, inputs, channels, is_reduction=is_reduction)
+        layer, inputs = cell_cache[key]
         layers.append(layer)
-    head = Path(inputs.last).average_pool("average", inputs.last.height, keeps_input=True)
-    classify = head.linear("fc", _CLASSES).loss().layer("classify")
-    layers.append(replace(classify, takes=1))
+    head = LayerBuilder(inputs.previous).average_pool(
+        "average", inputs.previous.height, saves_input=True
+    )
+    classifier = head.linear("fc", _NUM_CLASSES).loss().to_layer("classify")
+    layers.append(replace(classifier, num_skip_inputs=1))
     return Model(f"amoebanet-d-{num_layers}-{num_filters}", tuple(layers), 1)
 
 
-def _cells(num_normal: int) -> list[tuple[str, bool]]:
-    """Names of the cells behind the stem, and whether each is a reduction."""
+def _list_cells(num_normal: int) -> list[tuple[str, bool]]:
+    """Return `(name, is_reduction)` for each cell after the stem convolution."""
     cells = [("stem 2", True), ("stem 3", True)]
     for group in (1, 3, 5):
         cells += [(f"cells {group} normal", False)] * num_normal
@@ -156,80 +157,101 @@ def _cells(num_normal: int) -> list[tuple[str, bool]]:
     return cells
 
 
-def _cell(name: str, inputs: Inputs, channels: int, *, is_reduction: bool) -> tuple[Layer, Inputs]:
-    """A cell as one layer, and what the next cell reads."""
-    genotype = REDUCTION if is_reduction else NORMAL
-    first = relu_conv_norm(Path(inputs.last), "narrow 1", channels)
-    second = _second(inputs, channels)
-    before = INPUT if inputs.is_stem else carried(1)
-    path = Path(inputs.last).beside(first, INPUT)
-    ends = [path.end]
-    if second.operators:
-        path = path.beside(second, before)
-    ends.append(path.end if second.operators else before)
-    states = [first.maps, second.maps]
+def _build_cell(
+    name: str, inputs: CellInputs, channels: int, *, is_reduction: bool
+) -> tuple[Layer, CellInputs]:
+    """Build a cell as one layer, and return it with the next cell's inputs."""
+    genotype = REDUCTION_CELL if is_reduction else NORMAL_CELL
+    first_input = _relu_conv_norm(LayerBuilder(inputs.previous), "narrow 1", channels)
+    second_input = _project_second_input(inputs, channels)
+    second_input_name = LAYER_INPUT if inputs.is_stem else skip_input(1)
+    builder = LayerBuilder(inputs.previous).append_branch(first_input, LAYER_INPUT)
+    state_names = [builder.output_name]
+    if second_input.operators:
+        builder = builder.append_branch(second_input, second_input_name)
+    state_names.append(builder.output_name if second_input.operators else second_input_name)
+    states = [first_input.shape, second_input.shape]
     steps = iter(genotype.steps)
-    for number, pair in enumerate(zip(steps, steps, strict=True), start=2):
-        sides = [
-            operation(
-                f"state {number} {side} {kind}",
+    for state_index, step_pair in enumerate(zip(steps, steps, strict=True), start=2):
+        branches = [
+            _build_operation(
+                f"state {state_index} {branch_number} {kind}",
                 states[state],
                 kind,
                 genotype.stride if state < 2 else 1,
-                keeps_input=genotype.is_kept_by(2 * (number - 2) + side - 1),
+                saves_input=genotype.is_first_pool_of_state(
+                    2 * (state_index - 2) + branch_number - 1
+                ),
             )
-            for side, (state, kind) in enumerate(pair, start=1)
+            for branch_number, (state, kind) in enumerate(step_pair, start=1)
         ]
-        summed: list[str] = []
-        for side, (state, _) in zip(sides, pair, strict=True):
-            path = path.beside(side, ends[state]) if side.operators else path
-            summed.append(path.end if side.operators else ends[state])
-        outputs = sides[0].maps
-        total = Elementwise(
-            f"state {number} sum", 6.0 * outputs.elements, 0.0, launches=(1, 0), function=Addition()
+        summand_names: list[str] = []
+        for branch, (state, _) in zip(branches, step_pair, strict=True):
+            builder = (
+                builder.append_branch(branch, state_names[state]) if branch.operators else builder
+            )
+            summand_names.append(builder.output_name if branch.operators else state_names[state])
+        state_shape = branches[0].shape
+        addition = Elementwise(
+            f"state {state_index} sum",
+            6.0 * state_shape.elements,
+            0.0,
+            launches=(1, 0),
+            function=Addition(),
         )
-        path = path.then(total, outputs, tuple(summed))
-        states.append(outputs)
-        ends.append(path.end)
-    joined = states[genotype.joined[-1]]
-    output = Maps(len(genotype.joined) * channels, joined.height, joined.width)
-    join = _join(output, genotype, states, inputs)
-    path = path.then(join, output, tuple(ends[joined_state] for joined_state in genotype.joined))
-    layer = replace(
-        path.layer(name),
-        output_elements=output.elements + inputs.last.elements,
-        passed_by=inputs.last.elements,
-        takes=0 if inputs.is_stem else 1,
-        leaves=(INPUT,),
+        builder = builder.append(addition, state_shape, tuple(summand_names))
+        states.append(state_shape)
+        state_names.append(builder.output_name)
+    last_state = states[genotype.concatenated[-1]]
+    output = FeatureMapShape(
+        len(genotype.concatenated) * channels, last_state.height, last_state.width
     )
-    return layer, Inputs(output, inputs.last, is_reduced=is_reduction)
+    concatenation = _build_cell_concatenation(output, genotype, states, inputs)
+    builder = builder.append(
+        concatenation,
+        output,
+        tuple(state_names[concatenated_state] for concatenated_state in genotype.concatenated),
+    )
+    layer = replace(
+        builder.to_layer(name),
+        output_elements=output.elements + inputs.previous.elements,
+        passthrough_elements=inputs.previous.elements,
+        num_skip_inputs=0 if inputs.is_stem else 1,
+        skip_outputs=(LAYER_INPUT,),
+    )
+    return layer, CellInputs(output, inputs.previous, is_reduced=is_reduction)
 
 
-def _second(inputs: Inputs, channels: int) -> Path:
-    """Input of two cells ago, brought to the size of the other one."""
-    path = Path(inputs.before)
+def _project_second_input(inputs: CellInputs, channels: int) -> LayerBuilder:
+    """Project the output of two cells back to the shape of the other input."""
+    builder = LayerBuilder(inputs.second_previous)
     if inputs.is_reduced:
-        return factorized_reduce(path, "narrow 2", channels)
-    if inputs.before.channels != channels:
-        return relu_conv_norm(path, "narrow 2", channels)
-    return path
+        return _factorized_reduce(builder, "narrow 2", channels)
+    if inputs.second_previous.channels != channels:
+        return _relu_conv_norm(builder, "narrow 2", channels)
+    return builder
 
 
-def _join(output: Maps, genotype: Genotype, states: list[Maps], inputs: Inputs) -> Elementwise:
-    """Concatenation, and all sums of gradients in the cell.
+def _build_cell_concatenation(
+    output: FeatureMapShape, genotype: Genotype, states: list[FeatureMapShape], inputs: CellInputs
+) -> Elementwise:
+    """Build the cell's concatenation, which also accounts for its gradient sums.
 
-    Forward reads the joined states and writes them side by side. Backward takes views,
-    but a tensor read n times costs n - 1 additions, each reading two and writing one:
-    of every state, and of the cell's last input, which the next cell reads too (and
-    this one twice, where it is both inputs).
+    Forward copies the states. Backward takes views, but a tensor with n readers needs n - 1
+    gradient additions. That applies to every state, and to the previous cell's output, which the
+    next cell also reads (and this one twice after the stem).
     """
-    added = [(genotype.num_readers(number) - 1, maps) for number, maps in enumerate(states)]
-    added = [(count, maps) for count, maps in added if count > 0]
-    added.append((2 if inputs.is_stem else 1, inputs.last))
+    gradient_sums = [
+        (genotype.num_readers(state_index) - 1, feature_map)
+        for state_index, feature_map in enumerate(states)
+    ]
+    gradient_sums = [(count, feature_map) for count, feature_map in gradient_sums if count > 0]
+    gradient_sums.append((2 if inputs.is_stem else 1, inputs.previous))
     return Elementwise(
         "concatenation",
         forward_bytes=4.0 * output.elements,
-        backward_bytes=6.0 * sum(count * maps.elements for count, maps in added),
-        launches=(1, sum(count for count, _ in added)),
+        backward_bytes=6.0
+        * sum(count * feature_map.elements for count, feature_map in gradient_sums),
+        launches=(1, sum(count for count, _ in gradient_sums)),
         function=Concatenation(),
     )

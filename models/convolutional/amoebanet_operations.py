@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from rehearsal.models.convolutional.blocks import Maps
-from rehearsal.models.convolutional.path import Path
+from rehearsal.models.convolutional.elementwise_ops import FeatureMapShape
+from rehearsal.models.convolutional.layer_builder import LayerBuilder
 from rehearsal.models.functions import Concatenation, Shift
 from rehearsal.models.operators import Elementwise
 
@@ -20,8 +20,8 @@ MAX_POOL = "maximum 2x2"
 CONV_1X1 = "1x1"
 CONV_3X3 = "3x3"
 CONV_1X7_7X1 = "1x7 and 7x1"
-# Filters inside the operations that narrow to a quarter of the channels and widen back.
-_INSIDE: dict[str, tuple[tuple[int, int], ...]] = {
+# Kernel sizes inside the bottleneck operations, which use a quarter of the channels.
+_BOTTLENECK_KERNELS: dict[str, tuple[tuple[int, int], ...]] = {
     CONV_3X3: ((3, 3),),
     CONV_1X7_7X1: ((1, 7), (7, 1)),
 }
@@ -30,76 +30,78 @@ _INSIDE: dict[str, tuple[tuple[int, int], ...]] = {
 POOLS = (MEAN_POOL, MAX_POOL)
 
 
-def operation(name: str, maps: Maps, kind: str, stride: int, *, keeps_input: bool) -> Path:
-    """Operation `kind` on `maps`, which keeps their number of channels.
+def _build_operation(
+    name: str, feature_map: FeatureMapShape, kind: str, stride: int, *, saves_input: bool
+) -> LayerBuilder:
+    """Build one operation of a cell, which preserves the number of channels.
 
-    Args:
-        name: of its operators.
-        maps: the state read.
-        kind: one of the names above.
-        stride: 1, or 2 to halve height and width [1].
-        keeps_input: whether a pooling keeps the state. PyTorch keeps it for a mean
-            too, though only its size is needed.
+    `saves_input` applies to poolings. PyTorch saves the input even of an average pooling, which
+    needs only its size.
     """
-    path = Path(maps)
+    builder = LayerBuilder(feature_map)
     if kind == IDENTITY:
         assert stride == 1
-        return path
+        return builder
     if kind == MEAN_POOL:
-        return path.average_pool(name, 3, stride=stride, padding=1, keeps_input=keeps_input)
+        return builder.average_pool(name, 3, stride=stride, padding=1, saves_input=saves_input)
     if kind == MAX_POOL:
-        return path.max_pool(name, 2, stride=stride, keeps_input=keeps_input)
+        return builder.max_pool(name, 2, stride=stride, saves_input=saves_input)
     if kind == CONV_1X1:
-        return relu_conv_norm(path, name, maps.channels, stride=stride)
-    narrow = maps.channels // 4
-    path = relu_conv_norm(path, f"{name} narrow", narrow)
-    for kernel in _INSIDE[kind]:
-        path = relu_conv_norm(path, name, narrow, kernel, stride=stride)
-    return relu_conv_norm(path, f"{name} wide", maps.channels)
+        return _relu_conv_norm(builder, name, feature_map.channels, stride=stride)
+    bottleneck_channels = feature_map.channels // 4
+    builder = _relu_conv_norm(builder, f"{name} narrow", bottleneck_channels)
+    for kernel_size in _BOTTLENECK_KERNELS[kind]:
+        builder = _relu_conv_norm(builder, name, bottleneck_channels, kernel_size, stride=stride)
+    return _relu_conv_norm(builder, f"{name} wide", feature_map.channels)
 
 
-def relu_conv_norm(
-    path: Path, name: str, channels: int, kernel: tuple[int, int] = (1, 1), *, stride: int = 1
-) -> Path:
-    """The path and a ReLU, a convolution and a batch normalisation."""
-    padding = (kernel[0] // 2, kernel[1] // 2)
-    path = path.relu(f"{name} relu")
-    path = path.conv(name, channels, kernel, stride=stride, padding=padding)
-    return path.norm(f"{name} norm")
+def _relu_conv_norm(
+    builder: LayerBuilder,
+    name: str,
+    channels: int,
+    kernel_size: tuple[int, int] = (1, 1),
+    *,
+    stride: int = 1,
+) -> LayerBuilder:
+    """Append a ReLU, a convolution and a batch norm."""
+    padding = (kernel_size[0] // 2, kernel_size[1] // 2)
+    builder = builder.relu(f"{name} relu")
+    builder = builder.conv(name, channels, kernel_size, stride=stride, padding=padding)
+    return builder.batch_norm(f"{name} norm")
 
 
-def factorized_reduce(path: Path, name: str, channels: int) -> Path:
-    """The path halved in height and width by two 1x1 filters of stride 2.
+def _factorized_reduce(builder: LayerBuilder, name: str, channels: int) -> LayerBuilder:
+    """Halve the height and width with two 1x1 convolutions of stride 2.
 
-    One reads the even pixels, the other a copy that is shifted by one and padded.
+    One reads the even pixels, and the other a copy that is shifted by one and padded.
     """
-    path = path.relu(f"{name} relu")
-    maps = path.maps
-    even = Path(maps).conv(f"{name} even", channels // 2, 1, stride=2)
-    odd = Path(maps, (_shift(name, maps),))
+    builder = builder.relu(f"{name} relu")
+    feature_map = builder.shape
+    even = LayerBuilder(feature_map).conv(f"{name} even", channels // 2, 1, stride=2)
+    odd = LayerBuilder(feature_map, (_build_shift(name, feature_map),))
     odd = odd.conv(f"{name} odd", channels // 2, 1, stride=2)
-    outputs = replace(even.maps, channels=channels)
-    # Forward copies both side by side; backward takes views.
-    join = Elementwise(
+    output_shape = replace(even.shape, channels=channels)
+    # Forward copies both halves. Backward takes views.
+    concatenation = Elementwise(
         f"{name} concatenation",
-        4.0 * outputs.elements,
+        4.0 * output_shape.elements,
         0.0,
         launches=(1, 0),
         function=Concatenation(),
     )
-    start = path.end
-    path = path.beside(even, start).beside(odd, start)
-    path = path.then(join, outputs, (even.end, odd.end))
-    return path.norm(f"{name} norm")
+    input_name = builder.output_name
+    builder = builder.append_branch(even, input_name).append_branch(odd, input_name)
+    builder = builder.append(concatenation, output_shape, (even.output_name, odd.output_name))
+    return builder.batch_norm(f"{name} norm")
 
 
-def _shift(name: str, maps: Maps) -> Elementwise:
-    """A shift by one pixel with padding: reads and writes once.
+def _build_shift(name: str, feature_map: FeatureMapShape) -> Elementwise:
+    """Build a padded shift by one pixel, which reads and writes once.
 
-    Backward copies the gradient without its padding (4 bytes an element), writes it
-    into zeros once a dimension (6 each), and adds it to that of the even pixels (6).
+    Per element, backward copies the gradient without padding (4 bytes), scatters it into zeros once
+    per dimension (6 each), and adds the even pixels' gradient (6).
     """
-    elements = maps.elements
+    elements = feature_map.elements
     return Elementwise(
         f"{name} shift", 4.0 * elements, 22.0 * elements, launches=(1, 6), function=Shift()
     )

@@ -1,7 +1,6 @@
-"""GoogLeNet (Inception v1), with or without the two auxiliary classifiers of training.
+"""GoogLeNet (Inception v1), with or without its two auxiliary classifiers.
 
-It is torchvision's: batch normalisation behind every convolution, and 3x3 filters where
-the paper has 5x5.
+As in torchvision, a batch norm follows every convolution, and 3x3 filters replace the paper's 5x5.
 
 Source: Szegedy et al., arXiv:1409.4842; dimensions from pytorch/vision googlenet.py.
 """
@@ -11,85 +10,87 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import NamedTuple
 
-from rehearsal.models.convolutional.blocks import Maps, auxiliary_join
-from rehearsal.models.convolutional.inception_modules import (
-    MAXIMUM_SAME,
-    Branch,
-    Conv,
-    conv_norm_relu,
-    module,
-    stem,
+from rehearsal.models.convolutional.elementwise_ops import (
+    FeatureMapShape,
+    build_auxiliary_gradient_sum,
 )
-from rehearsal.models.convolutional.path import Path
+from rehearsal.models.convolutional.inception_modules import (
+    SAME_SIZE_MAX_POOL,
+    Branch,
+    ConvSpec,
+    build_googlenet_stem,
+    build_inception_module,
+    conv_norm_relu,
+)
+from rehearsal.models.convolutional.layer_builder import LayerBuilder
 from rehearsal.models.model import Model
 from rehearsal.models.operators import Operator
 
-IMAGE = Maps(3, 224, 224)
+IMAGE_SHAPE = FeatureMapShape(3, 224, 224)
 
 
-class Module(NamedTuple):
-    """One module, and what stands behind it.
+class GoogLeNetModule(NamedTuple):
+    """One inception module, as in table 1 of the paper.
 
     Fields:
-        name: of the paper's table 1.
-        channels: of the 1x1; of the narrowing 1x1 and the 3x3 behind it, twice; of the
-            1x1 behind the pooling [1].
-        pool: window of the pooling that follows with stride 2; 0 for none [1].
-        has_auxiliary: whether an auxiliary classifier reads its output.
+        channels: Of the 1x1; of the 1x1 reduction and the 3x3, twice; and of the pool projection.
+        pool_size: Window of the stride-2 pooling that follows; 0 for none.
+        has_auxiliary: Whether an auxiliary classifier reads the output.
     """
 
     name: str
     channels: tuple[int, int, int, int, int, int]
-    pool: int = 0
+    pool_size: int = 0
     has_auxiliary: bool = False
 
 
 _MODULES = (
-    Module("3a", (64, 96, 128, 16, 32, 32)),
-    Module("3b", (128, 128, 192, 32, 96, 64), pool=3),
-    Module("4a", (192, 96, 208, 16, 48, 64), has_auxiliary=True),
-    Module("4b", (160, 112, 224, 24, 64, 64)),
-    Module("4c", (128, 128, 256, 24, 64, 64)),
-    Module("4d", (112, 144, 288, 32, 64, 64), has_auxiliary=True),
-    Module("4e", (256, 160, 320, 32, 128, 128), pool=2),
-    Module("5a", (256, 160, 320, 32, 128, 128)),
-    Module("5b", (384, 192, 384, 48, 128, 128)),
+    GoogLeNetModule("3a", (64, 96, 128, 16, 32, 32)),
+    GoogLeNetModule("3b", (128, 128, 192, 32, 96, 64), pool_size=3),
+    GoogLeNetModule("4a", (192, 96, 208, 16, 48, 64), has_auxiliary=True),
+    GoogLeNetModule("4b", (160, 112, 224, 24, 64, 64)),
+    GoogLeNetModule("4c", (128, 128, 256, 24, 64, 64)),
+    GoogLeNetModule("4d", (112, 144, 288, 32, 64, 64), has_auxiliary=True),
+    GoogLeNetModule("4e", (256, 160, 320, 32, 128, 128), pool_size=2),
+    GoogLeNetModule("5a", (256, 160, 320, 32, 128, 128)),
+    GoogLeNetModule("5b", (384, 192, 384, 48, 128, 128)),
 )
 
 
 def googlenet(*, has_auxiliary: bool = True) -> Model:
-    """GoogLeNet; an auxiliary head is part of the module that it reads."""
-    layers, maps = stem(IMAGE)
+    """Build GoogLeNet. An auxiliary head belongs to the module that it reads."""
+    layers, feature_map = build_googlenet_stem(IMAGE_SHAPE)
     for inception in _MODULES:
-        path = module(maps, _branches(inception.channels))
+        builder = build_inception_module(feature_map, _build_branches(inception.channels))
         if inception.has_auxiliary and has_auxiliary:
-            path = replace(path, operators=path.operators + _auxiliary(path.maps))
-        if inception.pool:
-            path = path.max_pool("pool", inception.pool, stride=2, is_ceiled=True)
-        layers.append(path.layer(f"inception {inception.name}"))
-        maps = path.maps
-    pooled = Path(maps).average_pool("average", maps.height)
-    head = pooled.dropout("dropout", keeps_input=False).linear("fc", 1000).loss()
-    layers.append(head.layer("head"))
+            builder = replace(
+                builder, operators=builder.operators + _build_auxiliary_classifier(builder.shape)
+            )
+        if inception.pool_size:
+            builder = builder.max_pool("pool", inception.pool_size, stride=2, ceil_mode=True)
+        layers.append(builder.to_layer(f"inception {inception.name}"))
+        feature_map = builder.shape
+    pooled = LayerBuilder(feature_map).average_pool("average", feature_map.height)
+    head = pooled.dropout("dropout", saves_input=False).linear("fc", 1000).loss()
+    layers.append(head.to_layer("head"))
     name = "googlenet" if has_auxiliary else "googlenet-no-aux"
     return Model(name, tuple(layers), 1)
 
 
-def _branches(channels: tuple[int, int, int, int, int, int]) -> tuple[Branch, ...]:
-    single, narrow, wide, narrower, small, pooled = channels
+def _build_branches(channels: tuple[int, int, int, int, int, int]) -> tuple[Branch, ...]:
+    ch1x1, ch3x3_reduce, ch3x3, ch5x5_reduce, ch5x5, pool_proj = channels
     return (
-        (Conv(single),),
-        (Conv(narrow), Conv(wide, 3)),
-        (Conv(narrower), Conv(small, 3)),
-        (MAXIMUM_SAME, Conv(pooled)),
+        (ConvSpec(ch1x1),),
+        (ConvSpec(ch3x3_reduce), ConvSpec(ch3x3, 3)),
+        (ConvSpec(ch5x5_reduce), ConvSpec(ch5x5, 3)),
+        (SAME_SIZE_MAX_POOL, ConvSpec(pool_proj)),
     )
 
 
-def _auxiliary(maps: Maps) -> tuple[Operator, ...]:
-    """Auxiliary classifier over `maps`."""
-    path = Path(maps).average_pool("auxiliary average", 5, stride=3)
-    path = conv_norm_relu(path, "auxiliary conv", Conv(128))
-    path = path.linear("auxiliary fc1", 1024).relu("auxiliary relu")
-    path = path.dropout("auxiliary dropout").linear("auxiliary fc2", 1000)
-    path = path.loss("auxiliary cross entropy")
-    return (*path.operators, auxiliary_join(maps))
+def _build_auxiliary_classifier(feature_map: FeatureMapShape) -> tuple[Operator, ...]:
+    builder = LayerBuilder(feature_map).average_pool("auxiliary average", 5, stride=3)
+    builder = conv_norm_relu(builder, "auxiliary conv", ConvSpec(128))
+    builder = builder.linear("auxiliary fc1", 1024).relu("auxiliary relu")
+    builder = builder.dropout("auxiliary dropout").linear("auxiliary fc2", 1000)
+    builder = builder.loss("auxiliary cross entropy")
+    return (*builder.operators, build_auxiliary_gradient_sum(feature_map))

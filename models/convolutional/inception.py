@@ -7,23 +7,26 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from rehearsal.models.convolutional.blocks import Maps, auxiliary_join
+from rehearsal.models.convolutional.elementwise_ops import (
+    FeatureMapShape,
+    build_auxiliary_gradient_sum,
+)
 from rehearsal.models.convolutional.inception_modules import (
     MODULE_B,
     MODULE_D,
     MODULE_E,
     Branch,
-    Conv,
+    ConvSpec,
+    build_inception_module,
     conv_norm_relu,
-    module,
     module_a,
     module_c,
 )
-from rehearsal.models.convolutional.path import Path
+from rehearsal.models.convolutional.layer_builder import LayerBuilder
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Operator
 
-IMAGE = Maps(3, 299, 299)
+IMAGE_SHAPE = FeatureMapShape(3, 299, 299)
 _MODULES: tuple[tuple[str, tuple[Branch, ...]], ...] = (
     ("5b", module_a(32)),
     ("5c", module_a(64)),
@@ -37,55 +40,62 @@ _MODULES: tuple[tuple[str, tuple[Branch, ...]], ...] = (
     ("7b", MODULE_E),
     ("7c", MODULE_E),
 )
-_READ_BY_AUXILIARY = "6e"
+_AUXILIARY_INPUT_MODULE = "6e"
 
 
 def inception_v3(*, has_auxiliary: bool = True) -> Model:
-    """Inception-v3; the auxiliary head is part of the module it reads, 6e."""
-    layers, maps = _stem()
-    built: dict[tuple[Maps, tuple[Branch, ...]], tuple[Layer, Maps]] = {}
+    """Build Inception-v3. The auxiliary head belongs to module 6e, which it reads."""
+    layers, feature_map = _build_stem()
+    module_cache: dict[
+        tuple[FeatureMapShape, tuple[Branch, ...]], tuple[Layer, FeatureMapShape]
+    ] = {}
     for name, branches in _MODULES:
-        key = (maps, branches)
-        if key not in built:
-            path = module(maps, branches)
-            if name == _READ_BY_AUXILIARY and has_auxiliary:
-                path = replace(path, operators=path.operators + _auxiliary(path.maps))
-            built[key] = path.layer(f"mixed {name}"), path.maps
-        layer, maps = built[key]
+        key = (feature_map, branches)
+        if key not in module_cache:
+            builder = build_inception_module(feature_map, branches)
+            if name == _AUXILIARY_INPUT_MODULE and has_auxiliary:
+                builder = replace(
+                    builder,
+                    operators=builder.operators + _build_auxiliary_classifier(builder.shape),
+                )
+            module_cache[key] = builder.to_layer(f"mixed {name}"), builder.shape
+        layer, feature_map = module_cache[key]
         layers.append(layer)
-    pooled = Path(maps).average_pool("average", maps.height)
-    head = pooled.dropout("dropout", keeps_input=False).linear("fc", 1000).loss()
-    layers.append(head.layer("head"))
+    pooled = LayerBuilder(feature_map).average_pool("average", feature_map.height)
+    head = pooled.dropout("dropout", saves_input=False).linear("fc", 1000).loss()
+    layers.append(head.to_layer("head"))
     name = "inception-v3" if has_auxiliary else "inception-v3-no-aux"
     return Model(name, tuple(layers), 1)
 
 
-def _stem() -> tuple[list[Layer], Maps]:
-    """Five convolutions and two poolings, a layer each convolution."""
+def _build_stem() -> tuple[list[Layer], FeatureMapShape]:
+    """Build five convolutions and two poolings, with one layer per convolution."""
     layers: list[Layer] = []
-    path = Path(IMAGE)
+    builder = LayerBuilder(IMAGE_SHAPE)
     # The last column says whether a pooling follows.
-    rows = (
-        ("1a", Conv(32, 3, stride=2), False),
-        ("2a", Conv(32, 3, padding=0), False),
-        ("2b", Conv(64, 3), True),
-        ("3b", Conv(80), False),
-        ("4a", Conv(192, 3, padding=0), True),
+    stem_convs = (
+        ("1a", ConvSpec(32, 3, stride=2), False),
+        ("2a", ConvSpec(32, 3, padding=0), False),
+        ("2b", ConvSpec(64, 3), True),
+        ("3b", ConvSpec(80), False),
+        ("4a", ConvSpec(192, 3, padding=0), True),
     )
-    for name, conv, is_pooled in rows:
-        path = conv_norm_relu(
-            path.fresh(), f"conv {name}", conv, needs_input_gradient=path.maps != IMAGE
+    for name, conv, is_pooled in stem_convs:
+        builder = conv_norm_relu(
+            builder.start_next(),
+            f"conv {name}",
+            conv,
+            needs_input_gradient=builder.shape != IMAGE_SHAPE,
         )
         if is_pooled:
-            path = path.max_pool(f"pool {name}", 3, stride=2)
-        layers.append(path.layer(f"conv {name}"))
-    return layers, path.maps
+            builder = builder.max_pool(f"pool {name}", 3, stride=2)
+        layers.append(builder.to_layer(f"conv {name}"))
+    return layers, builder.shape
 
 
-def _auxiliary(maps: Maps) -> tuple[Operator, ...]:
-    """Auxiliary classifier over `maps`."""
-    path = Path(maps).average_pool("auxiliary average", 5, stride=3)
-    path = conv_norm_relu(path, "auxiliary conv1", Conv(128))
-    path = conv_norm_relu(path, "auxiliary conv2", Conv(768, 5, padding=0))
-    path = path.linear("auxiliary fc", 1000).loss("auxiliary cross entropy")
-    return (*path.operators, auxiliary_join(maps))
+def _build_auxiliary_classifier(feature_map: FeatureMapShape) -> tuple[Operator, ...]:
+    builder = LayerBuilder(feature_map).average_pool("auxiliary average", 5, stride=3)
+    builder = conv_norm_relu(builder, "auxiliary conv1", ConvSpec(128))
+    builder = conv_norm_relu(builder, "auxiliary conv2", ConvSpec(768, 5, padding=0))
+    builder = builder.linear("auxiliary fc", 1000).loss("auxiliary cross entropy")
+    return (*builder.operators, build_auxiliary_gradient_sum(feature_map))

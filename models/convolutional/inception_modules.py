@@ -1,6 +1,6 @@
-"""Inception modules: branches side by side, each a row of convolutions.
+"""Inception modules: parallel branches of convolutions, concatenated.
 
-The functions and tables that name a module are those of Inception-v3.
+The modules A to E are those of Inception-v3.
 
 Source: Szegedy et al., arXiv:1512.00567; dimensions from pytorch/vision inception.py.
 """
@@ -10,170 +10,204 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import NamedTuple
 
-from rehearsal.models.convolutional.blocks import Maps, concatenation, pair
-from rehearsal.models.convolutional.path import Pair, Path
+from rehearsal.models.convolutional.elementwise_ops import (
+    FeatureMapShape,
+    build_concatenation,
+    to_pair,
+)
+from rehearsal.models.convolutional.layer_builder import IntOrPair, LayerBuilder
+from rehearsal.models.dataflow import LAYER_INPUT
 from rehearsal.models.model import Layer
-from rehearsal.models.wiring import INPUT
 
 
-class Conv(NamedTuple):
-    """One convolution, and the batch normalisation and ReLU behind it.
+class ConvSpec(NamedTuple):
+    """A convolution that is followed by a batch norm and a ReLU.
 
-    Without a `padding`, stride 1 keeps height and width and stride 2 has none.
+    By default, stride 1 uses "same" padding and stride 2 uses none.
     """
 
     channels: int
-    kernel: Pair = 1
+    kernel_size: IntOrPair = 1
     stride: int = 1
-    padding: Pair | None = None
+    padding: IntOrPair | None = None
 
 
-# A branch is a chain of convolutions, perhaps behind a pooling that keeps the size
-# (`AVERAGE`, `MAXIMUM_SAME`) or a pooling alone that halves it (`MAXIMUM`), perhaps
-# ending in two filters side by side (`FORK`).
-Branch = tuple[Conv | str, ...]
-FORK = "1x3 and 3x1"
-AVERAGE = "average"
-MAXIMUM = "maximum"
-MAXIMUM_SAME = "maximum of the same size"
+# A branch is a chain of convolutions. It may start with a pooling that preserves the size, consist
+# only of a strided pooling, or end in `PARALLEL_CONVS`.
+Branch = tuple[ConvSpec | str, ...]
+PARALLEL_CONVS = "1x3 and 3x1"
+AVERAGE_POOL = "average"
+STRIDED_MAX_POOL = "maximum"
+SAME_SIZE_MAX_POOL = "maximum of the same size"
 
 
-def module_a(pooled: int) -> tuple[Branch, ...]:
-    """35x35 module whose pooled branch has `pooled` channels."""
+def module_a(pool_channels: int) -> tuple[Branch, ...]:
+    """Return the branches of a 35x35 module."""
     return (
-        (Conv(64),),
-        (Conv(48), Conv(64, 5)),
-        (Conv(64), Conv(96, 3), Conv(96, 3)),
-        (AVERAGE, Conv(pooled)),
+        (ConvSpec(64),),
+        (ConvSpec(48), ConvSpec(64, 5)),
+        (ConvSpec(64), ConvSpec(96, 3), ConvSpec(96, 3)),
+        (AVERAGE_POOL, ConvSpec(pool_channels)),
     )
 
 
-def module_c(width: int) -> tuple[Branch, ...]:
-    """17x17 module of factorised 7x7 filters, `width` channels inside."""
-    wide, tall = (1, 7), (7, 1)
+def module_c(inner_channels: int) -> tuple[Branch, ...]:
+    """Return the branches of a 17x17 module with factorised 7x7 filters."""
+    kernel_1x7, kernel_7x1 = (1, 7), (7, 1)
     return (
-        (Conv(192),),
-        (Conv(width), Conv(width, wide), Conv(192, tall)),
-        (Conv(width), Conv(width, tall), Conv(width, wide), Conv(width, tall), Conv(192, wide)),
-        (AVERAGE, Conv(192)),
+        (ConvSpec(192),),
+        (ConvSpec(inner_channels), ConvSpec(inner_channels, kernel_1x7), ConvSpec(192, kernel_7x1)),
+        (
+            ConvSpec(inner_channels),
+            ConvSpec(inner_channels, kernel_7x1),
+            ConvSpec(inner_channels, kernel_1x7),
+            ConvSpec(inner_channels, kernel_7x1),
+            ConvSpec(192, kernel_1x7),
+        ),
+        (AVERAGE_POOL, ConvSpec(192)),
     )
 
 
 MODULE_B: tuple[Branch, ...] = (
-    (Conv(384, 3, 2),),
-    (Conv(64), Conv(96, 3), Conv(96, 3, 2)),
-    (MAXIMUM,),
+    (ConvSpec(384, 3, 2),),
+    (ConvSpec(64), ConvSpec(96, 3), ConvSpec(96, 3, 2)),
+    (STRIDED_MAX_POOL,),
 )
 MODULE_D: tuple[Branch, ...] = (
-    (Conv(192), Conv(320, 3, 2)),
-    (Conv(192), Conv(192, (1, 7)), Conv(192, (7, 1)), Conv(192, 3, 2)),
-    (MAXIMUM,),
+    (ConvSpec(192), ConvSpec(320, 3, 2)),
+    (ConvSpec(192), ConvSpec(192, (1, 7)), ConvSpec(192, (7, 1)), ConvSpec(192, 3, 2)),
+    (STRIDED_MAX_POOL,),
 )
 MODULE_E: tuple[Branch, ...] = (
-    (Conv(320),),
-    (Conv(384), FORK),
-    (Conv(448), Conv(384, 3), FORK),
-    (AVERAGE, Conv(192)),
+    (ConvSpec(320),),
+    (ConvSpec(384), PARALLEL_CONVS),
+    (ConvSpec(448), ConvSpec(384, 3), PARALLEL_CONVS),
+    (AVERAGE_POOL, ConvSpec(192)),
 )
 
 
-def stem(image: Maps) -> tuple[list[Layer], Maps]:
-    """Three convolutions and two poolings of GoogLeNet, a layer each convolution."""
+def build_googlenet_stem(image: FeatureMapShape) -> tuple[list[Layer], FeatureMapShape]:
+    """Build three convolutions and two poolings, with one layer per convolution."""
     layers: list[Layer] = []
-    path = Path(image)
+    builder = LayerBuilder(image)
     # The last column says whether a pooling follows.
-    rows = (
-        ("conv1", Conv(64, 7, stride=2, padding=3), True),
-        ("conv2", Conv(64), False),
-        ("conv3", Conv(192, 3), True),
+    stem_convs = (
+        ("conv1", ConvSpec(64, 7, stride=2, padding=3), True),
+        ("conv2", ConvSpec(64), False),
+        ("conv3", ConvSpec(192, 3), True),
     )
-    for name, conv, is_pooled in rows:
-        is_first = path.maps == image
-        path = conv_norm_relu(path.fresh(), name, conv, needs_input_gradient=not is_first)
+    for name, conv, is_pooled in stem_convs:
+        is_first = builder.shape == image
+        builder = conv_norm_relu(
+            builder.start_next(), name, conv, needs_input_gradient=not is_first
+        )
         if is_pooled:
-            path = path.max_pool(f"{name} pool", 3, stride=2, is_ceiled=True)
-        layers.append(path.layer(name))
-    return layers, path.maps
+            builder = builder.max_pool(f"{name} pool", 3, stride=2, ceil_mode=True)
+        layers.append(builder.to_layer(name))
+    return layers, builder.shape
 
 
-def module(maps: Maps, branches: tuple[Branch, ...]) -> Path:
-    """Branches over `maps` and their concatenation.
+def build_inception_module(
+    feature_map: FeatureMapShape, branches: tuple[Branch, ...]
+) -> LayerBuilder:
+    """Build the branches and their concatenation.
 
-    All branches read the same input; the first operator of the first one keeps it.
+    All branches read the same input, which the first operator of the first one saves.
     """
-    joined_path = Path(maps)
-    outputs: list[Maps] = []
-    ends: list[str] = []
-    saved = 0
-    for number, branch in enumerate(branches, start=1):
-        path = _branch(Path(maps), f"branch {number}", branch, is_first=number == 1)
-        joined_path = joined_path.beside(path, INPUT)
-        outputs.append(path.maps)
-        ends.append(path.end)
-        if branch[-1] not in {FORK, MAXIMUM}:
-            saved += path.maps.elements
-    joined = _side_by_side(outputs)
-    join = concatenation("concatenation", joined, kept=saved, fork=maps, num_readers=len(branches))
-    return joined_path.then(join, joined, tuple(ends))
-
-
-def _branch(path: Path, name: str, branch: Branch, *, is_first: bool) -> Path:
-    keeps_input = is_first
-    for number, step in enumerate(branch, start=1):
-        conv_name = f"{name} conv{number}"
-        if step == AVERAGE:
-            path = path.average_pool(f"{name} average", 3, padding=1)
-        elif step == MAXIMUM:
-            path = path.max_pool(f"{name} maximum", 3, stride=2, is_ceiled=True, keeps_input=False)
-        elif step == MAXIMUM_SAME:
-            path = path.max_pool(f"{name} maximum", 3, stride=1, padding=1, keeps_input=False)
-        elif step == FORK:
-            path = _fork(path, conv_name)
-        elif isinstance(step, Conv):
-            path = conv_norm_relu(path, conv_name, step, keeps_input=keeps_input)
-        keeps_input = True
-    return path
-
-
-def _fork(path: Path, name: str) -> Path:
-    """Two filters over the same maps, side by side, as module E ends."""
-    channels = path.maps.channels
-    start = path.fresh()
-    wide = conv_norm_relu(start, f"{name} 1x3", Conv(channels, (1, 3)))
-    tall = conv_norm_relu(start, f"{name} 3x1", Conv(channels, (3, 1)), keeps_input=False)
-    outputs = _side_by_side([wide.maps, tall.maps])
-    join = concatenation(
-        f"{name} concatenation", outputs, kept=outputs.elements, fork=path.maps, num_readers=2
+    module_builder = LayerBuilder(feature_map)
+    branch_shapes: list[FeatureMapShape] = []
+    branch_outputs: list[str] = []
+    saved_elements = 0
+    for branch_number, branch in enumerate(branches, start=1):
+        branch_builder = _append_branch(
+            LayerBuilder(feature_map),
+            f"branch {branch_number}",
+            branch,
+            is_first=branch_number == 1,
+        )
+        module_builder = module_builder.append_branch(branch_builder, LAYER_INPUT)
+        branch_shapes.append(branch_builder.shape)
+        branch_outputs.append(branch_builder.output_name)
+        if branch[-1] not in {PARALLEL_CONVS, STRIDED_MAX_POOL}:
+            saved_elements += branch_builder.shape.elements
+    output_shape = _concatenate_shapes(branch_shapes)
+    concatenation = build_concatenation(
+        "concatenation",
+        output_shape,
+        saved_elements=saved_elements,
+        branch_input=feature_map,
+        num_readers=len(branches),
     )
-    start_name = path.end
-    path = path.beside(wide, start_name).beside(tall, start_name)
-    return path.then(join, outputs, (wide.end, tall.end))
+    return module_builder.append(concatenation, output_shape, tuple(branch_outputs))
+
+
+def _append_branch(
+    builder: LayerBuilder, name: str, branch: Branch, *, is_first: bool
+) -> LayerBuilder:
+    saves_input = is_first
+    for step_number, step in enumerate(branch, start=1):
+        conv_name = f"{name} conv{step_number}"
+        if step == AVERAGE_POOL:
+            builder = builder.average_pool(f"{name} average", 3, padding=1)
+        elif step == STRIDED_MAX_POOL:
+            builder = builder.max_pool(
+                f"{name} maximum", 3, stride=2, ceil_mode=True, saves_input=False
+            )
+        elif step == SAME_SIZE_MAX_POOL:
+            builder = builder.max_pool(f"{name} maximum", 3, stride=1, padding=1, saves_input=False)
+        elif step == PARALLEL_CONVS:
+            builder = _append_parallel_convs(builder, conv_name)
+        elif isinstance(step, ConvSpec):
+            builder = conv_norm_relu(builder, conv_name, step, saves_input=saves_input)
+        saves_input = True
+    return builder
+
+
+def _append_parallel_convs(builder: LayerBuilder, name: str) -> LayerBuilder:
+    """Append the parallel 1x3 and 3x1 convolutions that end a branch of module E."""
+    channels = builder.shape.channels
+    branch_start = builder.start_next()
+    conv_1x3 = conv_norm_relu(branch_start, f"{name} 1x3", ConvSpec(channels, (1, 3)))
+    conv_3x1 = conv_norm_relu(
+        branch_start, f"{name} 3x1", ConvSpec(channels, (3, 1)), saves_input=False
+    )
+    output_shape = _concatenate_shapes([conv_1x3.shape, conv_3x1.shape])
+    concatenation = build_concatenation(
+        f"{name} concatenation",
+        output_shape,
+        saved_elements=output_shape.elements,
+        branch_input=builder.shape,
+        num_readers=2,
+    )
+    input_name = builder.output_name
+    builder = builder.append_branch(conv_1x3, input_name).append_branch(conv_3x1, input_name)
+    return builder.append(concatenation, output_shape, (conv_1x3.output_name, conv_3x1.output_name))
 
 
 def conv_norm_relu(
-    path: Path,
+    builder: LayerBuilder,
     name: str,
-    conv: Conv,
+    conv: ConvSpec,
     *,
-    keeps_input: bool = True,
+    saves_input: bool = True,
     needs_input_gradient: bool = True,
-) -> Path:
-    """The path and a convolution, batch normalisation and ReLU."""
+) -> LayerBuilder:
+    """Append a convolution, a batch norm and a ReLU."""
     padding = conv.padding
     if padding is None:
-        height, width = pair(conv.kernel)
+        height, width = to_pair(conv.kernel_size)
         padding = (height // 2, width // 2) if conv.stride == 1 else 0
-    path = path.conv(
+    builder = builder.conv(
         name,
         conv.channels,
-        conv.kernel,
+        conv.kernel_size,
         stride=conv.stride,
         padding=padding,
-        keeps_input=keeps_input,
+        saves_input=saves_input,
         needs_input_gradient=needs_input_gradient,
     )
-    return path.norm(f"{name} norm").relu(f"{name} relu")
+    return builder.batch_norm(f"{name} norm").relu(f"{name} relu")
 
 
-def _side_by_side(outputs: list[Maps]) -> Maps:
-    return replace(outputs[0], channels=sum(maps.channels for maps in outputs))
+def _concatenate_shapes(shapes: list[FeatureMapShape]) -> FeatureMapShape:
+    return replace(shapes[0], channels=sum(feature_map.channels for feature_map in shapes))

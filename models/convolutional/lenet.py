@@ -1,110 +1,103 @@
-"""LeNet-5 of 1998, with its trained subsampling and its sparse third layer.
+"""LeNet-5 of 1998, with trainable subsampling and a sparsely connected C3.
 
-A map of C3 reads three, four or all six maps of S2, which makes it three convolutions
-over the same input: six groups of three maps, nine of four, and one of six. The output
-compares 84 features with ten fixed codes, which are not trained.
+A feature map of C3 reads three, four or all six maps of S2. C3 is therefore three grouped
+convolutions over the same input. The output layer compares 84 features with ten fixed codes.
 
-Limits: multiply-adds of subsampling and of the comparison are element-wise, so that
-their 8,720 connections are no FLOP.
+Limits: subsampling and the comparison are elementwise here, so their 8,720 connections add no FLOP.
 
-Source: LeCun et al., Gradient-based learning applied to document recognition,
-    Proceedings of the IEEE, 1998, section II.B (from memory; its counts of parameters
-    and connections, layer by layer, are what the tests hold).
+Source: LeCun et al., Gradient-based learning applied to document recognition, Proceedings of the
+IEEE, 1998, section II.B (from memory). Tests check its parameters and connections per layer.
 """
 
 from __future__ import annotations
 
-from rehearsal.models.convolutional.blocks import Maps
-from rehearsal.models.convolutional.path import Path
+from rehearsal.models.convolutional.elementwise_ops import FeatureMapShape
+from rehearsal.models.convolutional.layer_builder import LayerBuilder
+from rehearsal.models.dataflow import LAYER_INPUT
 from rehearsal.models.functions import Activation, Distances, Pool
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Convolution, Elementwise
-from rehearsal.models.wiring import INPUT
 
-IMAGE = Maps(1, 32, 32)
-# Maps of C3 by how many maps of S2 each reads: table I.
-_READS = ((6, 3), (9, 4), (1, 6))
+IMAGE_SHAPE = FeatureMapShape(1, 32, 32)
+# (feature maps of C3, feature maps of S2 that each reads), from table I.
+_C3_CONNECTIONS = ((6, 3), (9, 4), (1, 6))
 
 
 def lenet5() -> Model:
-    """LeNet-5: C1 with S2, C3 with S4, C5, F6 with the output."""
+    """Build LeNet-5 as four layers: C1 and S2, C3 and S4, C5, F6 and the output."""
     layers: list[Layer] = []
-    path = Path(IMAGE).conv("C1", 6, 5, bias=True, needs_input_gradient=False)
-    path = _squash(_subsample(path, "S2"), "S2 tanh")
-    layers.append(path.layer("C1 S2"))
-    path = _squash(_subsample(_sparse(path.fresh()), "S4"), "S4 tanh")
-    layers.append(path.layer("C3 S4"))
-    path = _squash(path.fresh().conv("C5", 120, 5, bias=True), "C5 tanh")
-    layers.append(path.layer("C5"))
-    path = _squash(path.fresh().linear("F6", 84), "F6 tanh")
-    layers.append(_compared(path, 10).layer("F6 output"))
+    builder = LayerBuilder(IMAGE_SHAPE).conv("C1", 6, 5, bias=True, needs_input_gradient=False)
+    builder = _append_tanh(_append_subsampling(builder, "S2"), "S2 tanh")
+    layers.append(builder.to_layer("C1 S2"))
+    builder = _append_tanh(_append_subsampling(_append_c3(builder.start_next()), "S4"), "S4 tanh")
+    layers.append(builder.to_layer("C3 S4"))
+    builder = _append_tanh(builder.start_next().conv("C5", 120, 5, bias=True), "C5 tanh")
+    layers.append(builder.to_layer("C5"))
+    builder = _append_tanh(builder.start_next().linear("F6", 84), "F6 tanh")
+    layers.append(_append_rbf_output(builder, 10).to_layer("F6 output"))
     return Model("lenet-5", tuple(layers), 1)
 
 
-def _sparse(path: Path) -> Path:
-    """C3: 16 maps, of which none but the last reads all six.
-
-    The first convolution keeps the input that all three read.
-    """
-    inputs = path.maps
-    outputs = inputs.slide(5, 1, 0, 16)
-    for number, (num_maps, num_read) in enumerate(_READS):
+def _append_c3(builder: LayerBuilder) -> LayerBuilder:
+    """Append C3 as three convolutions, of which the first saves the input."""
+    input_shape = builder.shape
+    output_shape = input_shape.after_window(5, 1, 0, 16)
+    for index, (out_channels, channels_per_group) in enumerate(_C3_CONNECTIONS):
         convolution = Convolution(
-            f"C3 of {num_read}",
-            num_maps * num_read,
-            num_maps,
-            kernel=(5, 5),
-            output=(outputs.height, outputs.width),
-            inputs=inputs.elements,
-            groups=num_maps,
+            f"C3 of {channels_per_group}",
+            out_channels * channels_per_group,
+            out_channels,
+            kernel_size=(5, 5),
+            output_size=(output_shape.height, output_shape.width),
+            input_elements=input_shape.elements,
+            groups=out_channels,
             bias=True,
-            keeps_input=number == 0,
+            saves_input=index == 0,
         )
-        path = path.then(convolution, outputs, (INPUT,))
-    return path
+        builder = builder.append(convolution, output_shape, (LAYER_INPUT,))
+    return builder
 
 
-def _subsample(path: Path, name: str) -> Path:
-    """Sums over 2x2 windows, with a trained factor and bias a map.
+def _append_subsampling(builder: LayerBuilder, name: str) -> LayerBuilder:
+    """Append a 2x2 sum pooling with a trainable weight and bias per channel.
 
-    Its input are the maps of all convolutions before it, side by side. Forward reads
-    it and writes a quarter of it. Backward reads the sums (for
-    the factor) and their gradient, and writes a gradient of the input's size.
+    Its input is the concatenation of the preceding convolutions. Backward reads the sums and their
+    gradient, and writes the input gradient.
     """
-    outputs = path.maps.slide(2, 2, 0)
+    output_shape = builder.shape.after_window(2, 2, 0)
     operator = Elementwise(
         name,
-        forward_bytes=2.0 * (path.maps.elements + outputs.elements),
-        backward_bytes=2.0 * (path.maps.elements + 2 * outputs.elements),
-        kept_bytes=2.0 * outputs.elements,
-        parameters=2 * path.maps.channels,
-        function=Pool("scaled", 2, 2, channels=path.maps.channels),
+        forward_bytes=2.0 * (builder.shape.elements + output_shape.elements),
+        backward_bytes=2.0 * (builder.shape.elements + 2 * output_shape.elements),
+        activation_bytes=2.0 * output_shape.elements,
+        parameters=2 * builder.shape.channels,
+        function=Pool("scaled", 2, 2, channels=builder.shape.channels),
     )
-    convolutions = tuple(convolution.name for convolution in path.operators)
-    return path.then(operator, outputs, convolutions)
+    input_names = tuple(convolution.name for convolution in builder.operators)
+    return builder.append(operator, output_shape, input_names)
 
 
-def _squash(path: Path, name: str) -> Path:
-    """A tanh; its output is kept as the next layer's input."""
-    elements = path.maps.elements
+def _append_tanh(builder: LayerBuilder, name: str) -> LayerBuilder:
+    """Append a tanh, whose output the next layer saves."""
+    elements = builder.shape.elements
     tanh = Activation("tanh")
     operator = Elementwise(name, 4.0 * elements, 6.0 * elements, function=tanh)
-    return path.then(operator)
+    return builder.append(operator)
 
 
-def _compared(path: Path, classes: int) -> Path:
-    """Squared distances of the features to a fixed code a class.
+def _append_rbf_output(builder: LayerBuilder, num_classes: int) -> LayerBuilder:
+    """Append the squared distances between the features and each class's code.
 
-    Forward reads features and codes; backward reads them again with one gradient a
-    class, and writes a gradient a feature.
+    Forward reads the features and codes. Backward also reads one gradient per class, and writes one
+    per feature.
     """
-    features = path.maps.elements
-    codes = classes * features
+    features = builder.shape.elements
+    code_elements = num_classes * features
     operator = Elementwise(
         "distances",
-        forward_bytes=2.0 * (features + codes + classes),
-        backward_bytes=2.0 * (2 * features + codes + classes),
-        kept_bytes=2.0 * features,
-        function=Distances(classes),
+        forward_bytes=2.0 * (features + code_elements + num_classes),
+        backward_bytes=2.0 * (2 * features + code_elements + num_classes),
+        activation_bytes=2.0 * features,
+        function=Distances(num_classes),
     )
-    return path.then(operator, Maps(classes, 1, 1))
+    return builder.append(operator, FeatureMapShape(num_classes, 1, 1))

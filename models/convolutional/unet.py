@@ -1,18 +1,15 @@
-"""U-Net as torchgpipe simplified it: an encoder, a bottleneck, and a decoder.
+"""torchgpipe's simplified U-Net: an encoder, a bottleneck and a decoder.
 
-`unet(5, 64)` is its U-Net (B, C) = (5, 64): five convolutions a cell, 64 channels at
-the first of five levels; each halves height and width and doubles the channels.
+U-Net (B, C) has B convolutions per cell and C channels at the first of five levels. Each level
+halves the resolution and doubles the channels.
 
-Every module of torchgpipe's sequence is a layer here, so that its balances apply: a
-convolution, its dropout, its normalisation and its leaky ReLU can be cut apart.
+Every module of torchgpipe's `Sequential` is a layer here, so that its published partitions apply.
+`output_elements` includes all live skip connections.
 
-Skip connections: what an encoder stores for its decoder is live from one to the other.
-A cut between two layers carries the main path and all skips that are live there, and
-`output_elements` counts both. (torchgpipe sends a skip straight to where it is read,
-and so over fewer links where a skip spans several stages.)
+Limits: skip connections pass through every stage in between, while torchgpipe sends them directly.
 
-Source: kakaobrain/torchgpipe benchmarks/models/unet and benchmarks/unet-speed (images
-    of 192 x 192); parameters and FLOP equal those of that code, which the tests hold.
+Source: kakaobrain/torchgpipe benchmarks/models/unet and benchmarks/unet-speed (192 x 192 images).
+Tests compare parameters and FLOP with that code.
 """
 
 from __future__ import annotations
@@ -21,8 +18,9 @@ from collections.abc import Iterator
 from dataclasses import replace
 from itertools import chain
 
-from rehearsal.models.convolutional.blocks import Maps, batch_norm
-from rehearsal.models.convolutional.path import Path
+from rehearsal.models.convolutional.elementwise_ops import FeatureMapShape, build_batch_norm
+from rehearsal.models.convolutional.layer_builder import LayerBuilder
+from rehearsal.models.dataflow import LAYER_INPUT, skip_input
 from rehearsal.models.functions import (
     Activation,
     Concatenation,
@@ -34,145 +32,179 @@ from rehearsal.models.functions import (
 )
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Elementwise
-from rehearsal.models.wiring import INPUT, carried
 
-IMAGE = Maps(3, 192, 192)
+IMAGE_SHAPE = FeatureMapShape(3, 192, 192)
 _DEPTH = 5
-_KERNEL = 3
+_KERNEL_SIZE = 3
 
 
 def unet(num_convs: int, channels: int) -> Model:
-    """U-Net (B, C) over images of 192 x 192.
-
-    Args:
-        num_convs: B, convolutions a cell [1].
-        channels: C, feature maps of the first level [1].
-    """
+    """Build U-Net (B, C) = (`num_convs`, `channels`) for 192 x 192 images."""
     layers: list[Layer] = []
-    maps, skips = IMAGE, list[Maps]()
+    feature_map, skips = IMAGE_SHAPE, list[FeatureMapShape]()
     for level in range(_DEPTH):
         width = channels * 2**level
-        live = _elements(skips)
-        cell = _cell(f"encoder {level + 1}", maps, [width] * num_convs, live)
+        live_skip_elements = _total_elements(skips)
+        cell = _build_cell(
+            f"encoder {level + 1}", feature_map, [width] * num_convs, live_skip_elements
+        )
         layers += cell
-        stored = _sized(maps, width)
-        skips.append(stored)
-        layers += _stored(stored, _elements(skips))
-        maps = stored.slide(2, 2, 0)
-    inside = channels * 2**_DEPTH
-    widths = [inside] * (num_convs - 1) + [inside // 2]
-    layers += _cell("bottleneck", maps, widths, _elements(skips))
-    maps = _sized(maps, inside // 2)
+        encoder_output = _with_channels(feature_map, width)
+        skips.append(encoder_output)
+        layers += _build_downsampling(encoder_output, _total_elements(skips))
+        feature_map = encoder_output.after_window(2, 2, 0)
+    bottleneck_channels = channels * 2**_DEPTH
+    widths = [bottleneck_channels] * (num_convs - 1) + [bottleneck_channels // 2]
+    layers += _build_cell("bottleneck", feature_map, widths, _total_elements(skips))
+    feature_map = _with_channels(feature_map, bottleneck_channels // 2)
     for level in reversed(range(_DEPTH)):
         skip = skips.pop()
-        joined = Maps(maps.channels + skip.channels, skip.height, skip.width)
-        layers += _restored(maps, joined, _elements(skips), skip)
+        concatenated = FeatureMapShape(
+            feature_map.channels + skip.channels, skip.height, skip.width
+        )
+        layers += _build_upsampling(feature_map, concatenated, _total_elements(skips), skip)
         width = channels * 2**level // 2
-        cell = _cell(f"decoder {level + 1}", joined, [width] * num_convs, _elements(skips))
+        cell = _build_cell(
+            f"decoder {level + 1}", concatenated, [width] * num_convs, _total_elements(skips)
+        )
         layers += cell
-        maps = _sized(joined, width)
-    return Model(f"unet-{num_convs}-{channels}", (*layers, _segment(maps)), 1)
-
-
-def _elements(skips: list[Maps]) -> int:
-    return sum(maps.elements for maps in skips)
-
-
-def _sized(maps: Maps, channels: int) -> Maps:
-    return Maps(channels, maps.height, maps.width)
-
-
-def _layer(path: Path, name: str, live: int) -> Layer:
-    """A layer that hands on its own output and the skips that are live."""
-    handed_on = path.maps.elements + live
-    return replace(path.layer(name), output_elements=handed_on, passed_by=live)
-
-
-def _cell(name: str, maps: Maps, widths: list[int], live: int) -> Iterator[Layer]:
-    """Modules of stacked convolutions; equal ones are one object."""
-    built: dict[tuple[Maps, int], tuple[Layer, ...]] = {}
-    rows: list[tuple[Layer, ...]] = []
-    for width in widths:
-        key = (maps, width)
-        if key not in built:
-            built[key] = tuple(_modules(name, maps, width, live))
-        rows.append(built[key])
-        maps = _sized(maps, width)
-    return chain.from_iterable(rows)
-
-
-def _modules(name: str, maps: Maps, width: int, live: int) -> Iterator[Layer]:
-    """Convolution, dropout of whole maps, normalisation and leaky ReLU.
-
-    The dropout keeps one factor a map, which two small kernels draw and scale. The
-    normalisation, over each map of a sample, is cuDNN's batch normalisation without
-    gain and bias. The ReLU is not in place: it keeps its input.
-    """
-    path = Path(maps).conv("conv", width, _KERNEL, padding=1, needs_input_gradient=maps != IMAGE)
-    yield _layer(path, f"{name} conv", live)
-    outputs = path.maps
-    elements = outputs.elements
-    moved = 4.0 * elements
-    dropout = Elementwise(
-        "dropout", moved, moved, 2.0 * width, launches=(3, 1), function=Dropout(of_maps=True)
+        feature_map = _with_channels(concatenated, width)
+    return Model(
+        f"unet-{num_convs}-{channels}", (*layers, _build_segmentation_head(feature_map)), 1
     )
-    yield _layer(Path(outputs, (dropout,)), f"{name} dropout", live)
-    yield _layer(Path(outputs, (_instance_norm(outputs),)), f"{name} norm", live)
+
+
+def _total_elements(skips: list[FeatureMapShape]) -> int:
+    return sum(feature_map.elements for feature_map in skips)
+
+
+def _with_channels(feature_map: FeatureMapShape, channels: int) -> FeatureMapShape:
+    return FeatureMapShape(channels, feature_map.height, feature_map.width)
+
+
+def _build_layer(builder: LayerBuilder, name: str, live_skip_elements: int) -> Layer:
+    """Build a layer that passes on its output and the live skip connections."""
+    output_elements = builder.shape.elements + live_skip_elements
+    return replace(
+        builder.to_layer(name),
+        output_elements=output_elements,
+        passthrough_elements=live_skip_elements,
+    )
+
+
+def _build_cell(
+    name: str, feature_map: FeatureMapShape, widths: list[int], live_skip_elements: int
+) -> Iterator[Layer]:
+    """Return the layers of stacked convolutions. Equal ones are the same object."""
+    layer_cache: dict[tuple[FeatureMapShape, int], tuple[Layer, ...]] = {}
+    conv_blocks: list[tuple[Layer, ...]] = []
+    for width in widths:
+        key = (feature_map, width)
+        if key not in layer_cache:
+            layer_cache[key] = tuple(
+                _build_conv_block(name, feature_map, width, live_skip_elements)
+            )
+        conv_blocks.append(layer_cache[key])
+        feature_map = _with_channels(feature_map, width)
+    return chain.from_iterable(conv_blocks)
+
+
+def _build_conv_block(
+    name: str, feature_map: FeatureMapShape, width: int, live_skip_elements: int
+) -> Iterator[Layer]:
+    """Yield a convolution, channel dropout, instance norm and leaky ReLU.
+
+    The dropout saves one factor per channel, which two small kernels draw and scale. The norm is
+    cuDNN's batch norm without parameters. The ReLU is not in place and saves its input.
+    """
+    builder = LayerBuilder(feature_map).conv(
+        "conv", width, _KERNEL_SIZE, padding=1, needs_input_gradient=feature_map != IMAGE_SHAPE
+    )
+    yield _build_layer(builder, f"{name} conv", live_skip_elements)
+    output_shape = builder.shape
+    elements = output_shape.elements
+    bytes_accessed = 4.0 * elements
+    dropout = Elementwise(
+        "dropout",
+        bytes_accessed,
+        bytes_accessed,
+        2.0 * width,
+        launches=(3, 1),
+        function=Dropout(is_channelwise=True),
+    )
+    yield _build_layer(
+        LayerBuilder(output_shape, (dropout,)), f"{name} dropout", live_skip_elements
+    )
+    yield _build_layer(
+        LayerBuilder(output_shape, (_build_instance_norm(output_shape),)),
+        f"{name} norm",
+        live_skip_elements,
+    )
     relu = Elementwise(
         "relu", 4.0 * elements, 6.0 * elements, 2.0 * elements, function=Activation("leaky relu")
     )
-    yield _layer(Path(outputs, (relu,)), f"{name} relu", live)
+    yield _build_layer(LayerBuilder(output_shape, (relu,)), f"{name} relu", live_skip_elements)
 
 
-def _instance_norm(maps: Maps) -> Elementwise:
-    function = Normalisation("instance", maps.channels)
-    return replace(batch_norm("norm", maps), parameters=0, function=function)
+def _build_instance_norm(feature_map: FeatureMapShape) -> Elementwise:
+    function = Normalisation("instance", feature_map.channels)
+    return replace(build_batch_norm("norm", feature_map), parameters=0, function=function)
 
 
-def _stored(maps: Maps, live: int) -> Iterator[Layer]:
-    """Storing of a skip, and the pooling behind it.
+def _build_downsampling(feature_map: FeatureMapShape, live_skip_elements: int) -> Iterator[Layer]:
+    """Yield the layer that stashes a skip connection, and the pooling after it.
 
-    Storing moves nothing, but the gradients that come back from the decoder and from
-    the pooling are added: reads two, writes one.
+    Stashing is free in forward. Backward adds the gradients from the decoder and the pooling.
     """
-    added = 6.0 * maps.elements
-    join = Elementwise("skip", 0.0, added, launches=(0, 1), function=Identity())
-    yield replace(_layer(Path(maps, (join,)), "skip", live), leaves=(INPUT,))
-    yield _layer(Path(maps).max_pool("down", 2, stride=2), "down", live)
-
-
-def _restored(maps: Maps, joined: Maps, live: int, skip: Maps) -> Iterator[Layer]:
-    """Doubling of height and width, and the concatenation with the skip.
-
-    Doubling reads its input and writes four times as much; the way back adds four
-    gradients. Concatenation reads both and writes them side by side; its gradients are
-    views.
-    """
-    larger = _sized(joined, maps.channels)
-    moved = 2.0 * (maps.elements + larger.elements)
-    up = Path(larger, (Elementwise("up", moved, moved, function=Doubling()),))
-    yield _layer(up, "up", live + skip.elements)
-    copied = Elementwise(
-        "concatenation", 4.0 * joined.elements, 0.0, launches=(1, 0), function=Concatenation()
+    gradient_sum_bytes = 6.0 * feature_map.elements
+    stash = Elementwise("skip", 0.0, gradient_sum_bytes, launches=(0, 1), function=Identity())
+    yield replace(
+        _build_layer(LayerBuilder(feature_map, (stash,)), "skip", live_skip_elements),
+        skip_outputs=(LAYER_INPUT,),
     )
-    path = Path(joined).then(copied, reads=(INPUT, carried(1)))
-    yield replace(_layer(path, "concatenation", live), takes=1)
+    yield _build_layer(
+        LayerBuilder(feature_map).max_pool("down", 2, stride=2), "down", live_skip_elements
+    )
 
 
-def _segment(maps: Maps) -> Layer:
-    """The last 1x1 convolution with a binary cross-entropy a pixel.
+def _build_upsampling(
+    feature_map: FeatureMapShape,
+    concatenated: FeatureMapShape,
+    live_skip_elements: int,
+    skip: FeatureMapShape,
+) -> Iterator[Layer]:
+    """Yield the 2x upsampling and the concatenation with the skip connection.
 
-    The loss reads logits and targets of four bytes, backward reads them again and
-    writes a gradient; it keeps the logits.
+    Each reads its inputs and writes its output once. The concatenation's gradients are views.
     """
-    path = Path(maps).conv("segment", 1, 1)
-    pixels = path.maps.elements
+    upsampled_shape = _with_channels(concatenated, feature_map.channels)
+    bytes_accessed = 2.0 * (feature_map.elements + upsampled_shape.elements)
+    upsample = LayerBuilder(
+        upsampled_shape, (Elementwise("up", bytes_accessed, bytes_accessed, function=Doubling()),)
+    )
+    yield _build_layer(upsample, "up", live_skip_elements + skip.elements)
+    concatenation = Elementwise(
+        "concatenation", 4.0 * concatenated.elements, 0.0, launches=(1, 0), function=Concatenation()
+    )
+    builder = LayerBuilder(concatenated).append(
+        concatenation, input_names=(LAYER_INPUT, skip_input(1))
+    )
+    yield replace(_build_layer(builder, "concatenation", live_skip_elements), num_skip_inputs=1)
+
+
+def _build_segmentation_head(feature_map: FeatureMapShape) -> Layer:
+    """Build the final 1x1 convolution and a per-pixel binary cross-entropy.
+
+    The loss reads fp32 logits and targets in both passes, and saves the logits.
+    """
+    builder = LayerBuilder(feature_map).conv("segment", 1, 1)
+    pixels = builder.shape.elements
     loss = Elementwise(
         "binary cross entropy",
         forward_bytes=8.0 * pixels,
         backward_bytes=12.0 * pixels,
-        kept_bytes=4.0 * pixels,
-        scales=False,
+        activation_bytes=4.0 * pixels,
+        scales_with_dtype=False,
         function=Loss("binary cross entropy"),
     )
-    return path.then(loss).layer("segment")
+    return builder.append(loss).to_layer("segment")

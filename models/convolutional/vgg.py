@@ -8,45 +8,43 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from rehearsal.models.convolutional.blocks import Maps, thinned
-from rehearsal.models.convolutional.path import Path
+from rehearsal.models.convolutional.elementwise_ops import FeatureMapShape, scale_channels
+from rehearsal.models.convolutional.layer_builder import LayerBuilder
 from rehearsal.models.model import Layer, Model
 
 _CHANNELS = (64, 128, 256, 512, 512)
 # Convolutions in each of the five groups that end in a pooling.
-_GROUPS = {11: (1, 1, 2, 2, 2), 16: (2, 2, 3, 3, 3), 19: (2, 2, 4, 4, 4)}
+_CONVS_PER_GROUP = {11: (1, 1, 2, 2, 2), 16: (2, 2, 3, 3, 3), 19: (2, 2, 4, 4, 4)}
 
 
 def vgg(depth: int, image: int = 224, thinning: int = 1) -> Model:
-    """VGG of `depth` weight layers: 11, 16 or 19.
-
-    Args:
-        depth: weight layers [1].
-        image: height and width of a sample [1].
-        thinning: by what channels and hidden features are divided [1].
-    """
-    maps = Maps(3, image, image)
+    """Build VGG-11, 16 or 19 for square images, with widths divided by `thinning`."""
+    feature_map = FeatureMapShape(3, image, image)
     layers: list[Layer] = []
-    groups = zip(_GROUPS[depth], _CHANNELS, strict=True)
-    for number, (num_convs, channels) in enumerate(groups, start=1):
-        width = thinned(channels, thinning)
-        group, maps = _group(f"conv{number}", maps, width, num_convs)
+    groups = zip(_CONVS_PER_GROUP[depth], _CHANNELS, strict=True)
+    for group_number, (num_convs, channels) in enumerate(groups, start=1):
+        width = scale_channels(channels, thinning)
+        group, feature_map = _build_conv_group(f"conv{group_number}", feature_map, width, num_convs)
         layers += group
-    return Model(f"vgg{depth}", (*layers, *_classifier(maps, thinned(4096, thinning))), 1)
+    return Model(
+        f"vgg{depth}", (*layers, *_build_classifier(feature_map, scale_channels(4096, thinning))), 1
+    )
 
 
-def _group(name: str, maps: Maps, channels: int, num_convs: int) -> tuple[list[Layer], Maps]:
-    """Convolutions of one group; equal ones are one object."""
+def _build_conv_group(
+    name: str, feature_map: FeatureMapShape, channels: int, num_convs: int
+) -> tuple[list[Layer], FeatureMapShape]:
+    """Build the convolutions before one pooling. Equal ones are the same object."""
     layers: list[Layer] = []
-    path = Path(maps)
-    middle: Layer | None = None
-    for number in range(1, num_convs + 1):
-        is_middle = 1 < number < num_convs
-        if is_middle and middle:
-            layers.append(middle)
+    builder = LayerBuilder(feature_map)
+    middle_layer: Layer | None = None
+    for layer_number in range(1, num_convs + 1):
+        is_middle = 1 < layer_number < num_convs
+        if is_middle and middle_layer:
+            layers.append(middle_layer)
             continue
-        conv_name = f"{name}_{number}"
-        path = path.conv(
+        conv_name = f"{name}_{layer_number}"
+        builder = builder.conv(
             conv_name,
             channels,
             3,
@@ -54,24 +52,24 @@ def _group(name: str, maps: Maps, channels: int, num_convs: int) -> tuple[list[L
             bias=True,
             needs_input_gradient=conv_name != "conv1_1",
         ).relu(f"{conv_name} relu")
-        if number == num_convs:
-            path = path.max_pool(f"{conv_name} pool", 2, stride=2)
-        layers.append(path.layer(conv_name))
-        middle = layers[-1] if is_middle else None
-        path = path.fresh()
-    return layers, path.maps
+        if layer_number == num_convs:
+            builder = builder.max_pool(f"{conv_name} pool", 2, stride=2)
+        layers.append(builder.to_layer(conv_name))
+        middle_layer = layers[-1] if is_middle else None
+        builder = builder.start_next()
+    return layers, builder.shape
 
 
-def _classifier(maps: Maps, hidden: int) -> tuple[Layer, ...]:
-    """Three fully connected layers; a dropout reads the ReLU before it."""
-    features = (maps.elements, hidden, hidden, 1000)
+def _build_classifier(feature_map: FeatureMapShape, hidden: int) -> tuple[Layer, ...]:
+    """Build three fully connected layers with ReLU and dropout between them."""
+    features = (feature_map.elements, hidden, hidden, 1000)
     layers: list[Layer] = []
-    for number, (inner, outer) in enumerate(pairwise(features), start=1):
-        name = f"fc{number}"
-        path = Path(Maps(inner, 1, 1))
-        if number > 1:
-            path = path.dropout(f"{name} dropout")
-        path = path.linear(name, outer)
-        path = path.loss() if number == 3 else path.relu(f"{name} relu")
-        layers.append(path.layer(name))
+    for layer_number, (in_features, out_features) in enumerate(pairwise(features), start=1):
+        name = f"fc{layer_number}"
+        builder = LayerBuilder(FeatureMapShape(in_features, 1, 1))
+        if layer_number > 1:
+            builder = builder.dropout(f"{name} dropout")
+        builder = builder.linear(name, out_features)
+        builder = builder.loss() if layer_number == 3 else builder.relu(f"{name} relu")
+        layers.append(builder.to_layer(name))
     return tuple(layers)

@@ -1,20 +1,19 @@
-"""Any transformer from a `config.json` of Hugging Face.
+"""Build a transformer from a Hugging Face `config.json`.
 
     build_from_config(text, {"sequence_length": 4096})
 
-Keys that are left out have the default of their configuration class, where that is
-not a dimension of one published model.
+Missing keys get the default of their configuration class, unless that default is the dimension of
+one particular model.
 
-Limits: the tokens of a sample are no property of most networks: they are read only
-where a learned position table fixes them. Soft caps are not modelled, nor windows where
-scores are stored; multi-token prediction and what looks at pictures become notes of the
-model. BERT has its pre-training heads. Attention is `materialized` where there is a
-learned position table and `flash` elsewhere, unless `attention` says otherwise.
+Limits: the sequence length is read only if a learned position table fixes it. Soft caps are not
+modelled, nor are sliding windows with materialized scores. Multi-token prediction and vision
+encoders only produce notes. BERT has its pre-training heads. Attention defaults to `materialized`
+with a learned position table and to `flash` without.
 
-Source: the configuration classes of huggingface/transformers 5.27; the tests compare
-what is counted with the models that it builds, and with published checkpoints.
+Source: the configuration classes of huggingface/transformers 5.27. Tests compare the counts with
+the models that it builds, and with published checkpoints.
 """
 
-from rehearsal.models.huggingface.reading import MODEL_TYPES, build_from_config
+from rehearsal.models.huggingface.config_parser import MODEL_TYPES, build_from_config
 
 __all__ = ["MODEL_TYPES", "build_from_config"]

@@ -1,4 +1,4 @@
-"""Architectures that read one text and write another: T5, BART and their kin."""
+"""Parse the configs of encoder-decoder models: T5, BART and their variants."""
 
 from __future__ import annotations
 
@@ -6,133 +6,144 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
-from rehearsal.models.huggingface.draft import Draft, drafted
-from rehearsal.models.huggingface.layer_kinds import Changes, with_kinds
-from rehearsal.models.huggingface.values import ConfigValues
-from rehearsal.models.transformer_shape import Experts
-from rehearsal.models.transformer_traits import TRAITS, Traits
+from rehearsal.models.huggingface.common_keys import ParsedConfig, parse_common_keys
+from rehearsal.models.huggingface.config import HfConfig
+from rehearsal.models.huggingface.layer_kinds import BlockOverrides, apply_block_overrides
+from rehearsal.models.transformer_shape import MoeShape
+from rehearsal.models.transformer_traits import TRAITS_BY_FAMILY, TransformerTraits
 
 
-class Ends(NamedTuple):
-    """What a kin of BART has before its first blocks, and after the last.
+class BartVariant(NamedTuple):
+    """The position embeddings and outer norms of a BART-like architecture."""
 
-    Fields:
-        has_table: whether positions are learned.
-        is_normalised_first, is_normalised_last: what blocks read, and what they give.
-    """
-
-    has_table: bool = False
-    is_normalised_first: bool = False
-    is_normalised_last: bool = False
+    has_learned_positions: bool = False
+    has_embedding_norm: bool = False
+    has_final_norm: bool = False
 
 
-BART_KIN: Mapping[str, Ends] = {
-    "bart": Ends(has_table=True, is_normalised_first=True),
-    "m2m_100": Ends(is_normalised_last=True),
-    "marian": Ends(),
-    "mbart": Ends(has_table=True, is_normalised_first=True, is_normalised_last=True),
-    "pegasus": Ends(is_normalised_last=True),
-    "plbart": Ends(has_table=True, is_normalised_first=True),
+BART_VARIANTS: Mapping[str, BartVariant] = {
+    "bart": BartVariant(has_learned_positions=True, has_embedding_norm=True),
+    "m2m_100": BartVariant(has_final_norm=True),
+    "marian": BartVariant(),
+    "mbart": BartVariant(has_learned_positions=True, has_embedding_norm=True, has_final_norm=True),
+    "pegasus": BartVariant(has_final_norm=True),
+    "plbart": BartVariant(has_learned_positions=True, has_embedding_norm=True),
 }
-_ROWS_AHEAD = 2
+_BART_POSITION_OFFSET = 2
 """Rows of BART's position table that no token has."""
 
 
-def bart(name: str, values: ConfigValues) -> Draft:
-    """A BART or one of its kin, with GPT's blocks."""
-    ends, heads = BART_KIN[name], values.integer("encoder_attention_heads")
-    encoder = values.integer("encoder_layers")
-    decoder = values.integer("decoder_layers", encoder)
+def parse_bart(model_type: str, config: HfConfig) -> ParsedConfig:
+    """Parse the config of a BART variant, whose blocks are GPT's."""
+    variant, heads = BART_VARIANTS[model_type], config.get_int("encoder_attention_heads")
+    encoder_layers = config.get_int("encoder_layers")
+    decoder_layers = config.get_int("decoder_layers", encoder_layers)
     traits = replace(
-        TRAITS["gpt"],
+        TRAITS_BY_FAMILY["gpt"],
         label="bart",
-        has_embedding_norm=ends.is_normalised_first,
-        has_final_norm=ends.is_normalised_last,
+        has_embedding_norm=variant.has_embedding_norm,
+        has_final_norm=variant.has_final_norm,
     )
-    draft = drafted(
-        _counted(values, encoder + decoder, heads),
+    parsed = parse_common_keys(
+        _with_standard_keys(config, encoder_layers + decoder_layers, heads),
         family="gpt",
         traits=traits,
         kv_heads=heads,
-        feed_forward=values.integer("encoder_ffn_dim"),
+        ffn_hidden=config.get_int("encoder_ffn_dim"),
         is_tied=True,
-        extra_positions=_ROWS_AHEAD if ends.has_table else None,
+        extra_positions=_BART_POSITION_OFFSET if variant.has_learned_positions else None,
     )
-    others = values.integer("decoder_attention_heads", heads)
-    widths = {
-        "feed_forward": values.integer("decoder_ffn_dim", draft.shape.feed_forward),
-        "heads": others,
-        "kv_heads": others,
+    decoder_heads = config.get_int("decoder_attention_heads", heads)
+    decoder_overrides = {
+        "feed_forward": config.get_int("decoder_ffn_dim", parsed.shape.feed_forward),
+        "heads": decoder_heads,
+        "kv_heads": decoder_heads,
     }
-    own: list[Changes] = [{}] * encoder + [widths] * decoder
-    shape = replace(draft.shape, attention="materialized")
-    return draft._replace(shape=with_kinds(shape, _sides(encoder, decoder, traits), own))
+    block_overrides: list[BlockOverrides] = [{}] * encoder_layers + [
+        decoder_overrides
+    ] * decoder_layers
+    shape = replace(parsed.shape, attention="materialized")
+    return parsed._replace(
+        shape=apply_block_overrides(
+            shape,
+            _encoder_decoder_overrides(encoder_layers, decoder_layers, traits),
+            block_overrides,
+        )
+    )
 
 
-def t5(values: ConfigValues) -> Draft:
-    """A T5, whose scores depend on the distance of two tokens.
+def parse_t5(config: HfConfig) -> ParsedConfig:
+    """Parse the config of a T5, which has a relative position bias.
 
-    One table of them serves all blocks of a side; each of a UMT5 has its own. Whether
-    the output shares the embedding is what the file says, as in published checkpoints:
-    transformers 5 builds all of them with one table.
+    The encoder and decoder each have one bias table; in UMT5 every block has one. Weight tying
+    follows the config, as in published checkpoints, although transformers 5 always ties.
     """
-    kind = values.text("model_type")
-    heads, encoder = values.integer("num_heads"), values.integer("num_layers")
-    decoder = values.integer("num_decoder_layers", encoder)
-    usual = "gated-gelu" if kind in {"umt5", "mt5"} else "relu"
-    function = values.text("feed_forward_proj") or usual
+    model_type = config.get_str("model_type")
+    heads, encoder_layers = config.get_int("num_heads"), config.get_int("num_layers")
+    decoder_layers = config.get_int("num_decoder_layers", encoder_layers)
+    default_activation = "gated-gelu" if model_type in {"umt5", "mt5"} else "relu"
+    activation = config.get_str("feed_forward_proj") or default_activation
     traits = replace(
-        TRAITS["llama"],
+        TRAITS_BY_FAMILY["llama"],
         label="t5",
-        is_gated=function.startswith("gated"),
+        is_gated=activation.startswith("gated"),
         is_rotary=False,
         has_dropout=True,
     )
-    draft = drafted(
-        _counted(values, encoder + decoder, heads),
+    parsed = parse_common_keys(
+        _with_standard_keys(config, encoder_layers + decoder_layers, heads),
         family="llama",
         traits=traits,
         kv_heads=heads,
-        feed_forward=values.integer("d_ff"),
-        head_width=values.integer("d_kv", 64),
+        ffn_hidden=config.get_int("d_ff"),
+        head_dim=config.get_int("d_kv", 64),
         is_tied=True,
     )
-    buckets = values.integer("relative_attention_num_buckets", 32)
-    owners = range(encoder + decoder) if kind == "umt5" else (0, encoder)
-    changes: list[list[Changes]] = [
-        _sides(encoder, decoder, traits),
-        [{"buckets": buckets * (i in owners)} for i in range(encoder + decoder)],
+    buckets = config.get_int("relative_attention_num_buckets", 32)
+    bias_owners = (
+        range(encoder_layers + decoder_layers) if model_type == "umt5" else (0, encoder_layers)
+    )
+    block_overrides: list[list[BlockOverrides]] = [
+        _encoder_decoder_overrides(encoder_layers, decoder_layers, traits),
+        [{"buckets": buckets * (i in bias_owners)} for i in range(encoder_layers + decoder_layers)],
     ]
-    shape = replace(draft.shape, attention="materialized")
-    if kind == "switch_transformers":
-        count, width = values.integer("num_experts"), shape.feed_forward
-        switch = Experts(experts=count, top_k=1, expert_feed_forward=width)
-        shape = replace(shape, experts=switch)
-        changes.append(
-            _dense(encoder, values.integer("num_sparse_encoder_layers", 3, least=0))
-            + _dense(decoder, values.integer("num_sparse_decoder_layers", 3, least=0))
+    shape = replace(parsed.shape, attention="materialized")
+    if model_type == "switch_transformers":
+        num_experts, ffn_hidden = config.get_int("num_experts"), shape.feed_forward
+        moe = MoeShape(experts=num_experts, top_k=1, expert_feed_forward=ffn_hidden)
+        shape = replace(shape, experts=moe)
+        block_overrides.append(
+            _dense_block_overrides(
+                encoder_layers, config.get_int("num_sparse_encoder_layers", 3, minimum=0)
+            )
+            + _dense_block_overrides(
+                decoder_layers, config.get_int("num_sparse_decoder_layers", 3, minimum=0)
+            )
         )
-    return draft._replace(shape=with_kinds(shape, *changes))
+    return parsed._replace(shape=apply_block_overrides(shape, *block_overrides))
 
 
-def _counted(values: ConfigValues, layers: int, heads: int) -> ConfigValues:
-    """Values with the names that most architectures have."""
-    numbers = {"num_hidden_layers": layers, "num_attention_heads": heads}
-    return values.renamed({"hidden_size": "d_model"}).changed(numbers)
+def _with_standard_keys(config: HfConfig, layers: int, heads: int) -> HfConfig:
+    """Return the config with the key names that most architectures use."""
+    counts = {"num_hidden_layers": layers, "num_attention_heads": heads}
+    return config.with_aliases({"hidden_size": "d_model"}).with_values(counts)
 
 
-def _sides(encoder: int, decoder: int, traits: Traits) -> list[Changes]:
-    """What the blocks of both sides differ in."""
-    source = {"side": "source", "variant": replace(traits, is_causal=False)}
-    return [*[source] * encoder, {"side": "first target"}, *[{"side": "target"}] * (decoder - 1)]
+def _encoder_decoder_overrides(
+    encoder_layers: int, decoder_layers: int, traits: TransformerTraits
+) -> list[BlockOverrides]:
+    """Return the overrides that mark each block as encoder or decoder."""
+    encoder_overrides = {"side": "source", "variant": replace(traits, is_causal=False)}
+    return [
+        *[encoder_overrides] * encoder_layers,
+        {"side": "first target"},
+        *[{"side": "target"}] * (decoder_layers - 1),
+    ]
 
 
-def _dense(layers: int, sparse: int) -> list[Changes]:
-    """Changes of the blocks of a side of which some have experts.
-
-    Args:
-        layers: of the side [1].
-        sparse: of them with experts, evenly spread [1].
-    """
-    step = layers // sparse if sparse else layers
-    return [{} if step == 1 or index % step == 1 else {"experts": None} for index in range(layers)]
+def _dense_block_overrides(num_layers: int, num_moe_layers: int) -> list[BlockOverrides]:
+    """Return overrides that leave experts in only some evenly spaced blocks."""
+    step = num_layers // num_moe_layers if num_moe_layers else num_layers
+    return [
+        {} if step == 1 or index % step == 1 else {"experts": None} for index in range(num_layers)
+    ]

@@ -1,227 +1,267 @@
-"""Architectures whose blocks differ: states, or keys that earlier blocks made."""
+"""Parse the configs of state-space models and models with mixed block types."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
 
-from rehearsal.models.huggingface.draft import Draft, drafted, num_heads
-from rehearsal.models.huggingface.layer_kinds import Changes, layer_types, with_kinds
-from rehearsal.models.huggingface.rows import LLAMA, of_row, read_experts
-from rehearsal.models.huggingface.values import ConfigError, ConfigValues
-from rehearsal.models.recurrence import Recurrence, SelectiveScan
-from rehearsal.models.transformer_shape import Compression, Indexer, Kind
+from rehearsal.models.huggingface.common_keys import ParsedConfig, num_heads, parse_common_keys
+from rehearsal.models.huggingface.config import ConfigError, HfConfig
+from rehearsal.models.huggingface.layer_kinds import (
+    BlockOverrides,
+    apply_block_overrides,
+    parse_layer_types,
+)
+from rehearsal.models.huggingface.llama_like import LLAMA_TRAITS, parse_llama_variant, parse_moe
+from rehearsal.models.state_space import ChunkedScanShape, SelectiveScanShape
+from rehearsal.models.transformer_shape import BlockKind, CompressedAttentionShape, IndexerShape
 
-_PATTERN = {"M": "mamba", "*": "attention", "-": "mlp", "E": "moe"}
-_SAME = {"linear_attention": "mamba", "full_attention": "attention"}
+_LAYER_TYPE_BY_SYMBOL = {"M": "mamba", "*": "attention", "-": "mlp", "E": "moe"}
+_LAYER_TYPE_ALIASES = {"linear_attention": "mamba", "full_attention": "attention"}
 
 
-def nemotron_h(values: ConfigValues) -> Draft:
-    """A Nemotron-H: each block is a Mamba-2, attention, an MLP or experts."""
-    pattern = [_PATTERN.get(c, c) for c in values.text("hybrid_override_pattern")]
-    names = values.names("layers_block_type", "layer_types") or pattern
-    types = [_SAME.get(name, name) for name in names]
-    state = Recurrence(
+def parse_nemotron_h(config: HfConfig) -> ParsedConfig:
+    """Parse a Nemotron-H, whose blocks are Mamba-2, attention, an MLP or MoE."""
+    pattern = [
+        _LAYER_TYPE_BY_SYMBOL.get(symbol, symbol)
+        for symbol in config.get_str("hybrid_override_pattern")
+    ]
+    names = config.get_str_list("layers_block_type", "layer_types") or pattern
+    layer_types = [_LAYER_TYPE_ALIASES.get(name, name) for name in names]
+    recurrence = ChunkedScanShape(
         rule="decay",
-        heads=values.integer("mamba_num_heads"),
-        width=values.integer("mamba_head_dim"),
-        groups=values.integer(values.first("n_groups", "mamba_n_groups"), 8),
-        state=values.integer("ssm_state_size"),
-        taps=values.integer(values.first("conv_kernel", "mamba_d_conv"), 4),
-        has_bias=values.flag("use_conv_bias", default=True),
-        projection_bias=values.flag("use_bias", default=False),
-        chunk=values.integer(values.first("chunk_size", "mamba_chunk_size"), 128),
+        heads=config.get_int("mamba_num_heads"),
+        head_dim=config.get_int("mamba_head_dim"),
+        num_groups=config.get_int(config.resolve_key("n_groups", "mamba_n_groups"), 8),
+        state_dim=config.get_int("ssm_state_size"),
+        conv_kernel=config.get_int(config.resolve_key("conv_kernel", "mamba_d_conv"), 4),
+        has_conv_bias=config.get_bool("use_conv_bias", default=True),
+        projection_bias=config.get_bool("use_bias", default=False),
+        chunk_size=config.get_int(config.resolve_key("chunk_size", "mamba_chunk_size"), 128),
     )
-    kinds: Mapping[str, Changes] = {
-        "mamba": {"half": "mixer", "recurrence": state},
+    overrides_by_type: Mapping[str, BlockOverrides] = {
+        "mamba": {"half": "mixer", "recurrence": recurrence},
         "attention": {"half": "mixer"},
         "mlp": {"half": "feed forward", "experts": None},
         "moe": {"half": "feed forward"},
     }
-    if unknown := sorted(set(types) - kinds.keys()):
-        raise ConfigError(f"layers_block_type: {unknown[0]!r} is not one of {list(kinds)}")
-    if not types:
+    if unknown := sorted(set(layer_types) - overrides_by_type.keys()):
+        raise ConfigError(
+            f"layers_block_type: {unknown[0]!r} is not one of {list(overrides_by_type)}"
+        )
+    if not layer_types:
         raise ConfigError("layers_block_type: is missing")
     traits = replace(
-        LLAMA,
+        LLAMA_TRAITS,
         label="nemotron_h",
         is_gated=False,
         is_rotary=False,
-        feed_forward_bias=values.flag("mlp_bias", default=False),
+        feed_forward_bias=config.get_bool("mlp_bias", default=False),
     )
-    draft = drafted(
-        values.changed({"num_hidden_layers": len(types)}),
+    parsed = parse_common_keys(
+        config.with_values({"num_hidden_layers": len(layer_types)}),
         family="llama",
         traits=traits,
-        kv_heads=values.integer("num_key_value_heads", num_heads(values)),
-        head_width=values.integer(values.first("head_dim", "attention_head_dim"), 128),
+        kv_heads=config.get_int("num_key_value_heads", num_heads(config)),
+        head_dim=config.get_int(config.resolve_key("head_dim", "attention_head_dim"), 128),
     )
-    shape = draft.shape
-    if "moe" in types:
-        width = values.integer("moe_latent_size", 0, least=0)
-        shape = replace(shape, experts=read_experts(values, latent=width))
-    return draft._replace(shape=with_kinds(shape, [kinds[name] for name in types]))
+    shape = parsed.shape
+    if "moe" in layer_types:
+        latent_size = config.get_int("moe_latent_size", 0, minimum=0)
+        shape = replace(shape, experts=parse_moe(config, latent=latent_size))
+    return parsed._replace(
+        shape=apply_block_overrides(shape, [overrides_by_type[name] for name in layer_types])
+    )
 
 
-def mamba2(values: ConfigValues) -> Draft:
-    """A Mamba-2."""
-    state = Recurrence(
+def parse_mamba2(config: HfConfig) -> ParsedConfig:
+    """Parse a Mamba-2 config."""
+    recurrence = ChunkedScanShape(
         rule="decay",
-        heads=values.integer("num_heads"),
-        width=values.integer("head_dim"),
-        groups=values.integer("n_groups", 8),
-        state=values.integer("state_size"),
-        taps=values.integer("conv_kernel", 4),
-        has_bias=values.flag("use_conv_bias", default=True),
-        projection_bias=values.flag("use_bias", default=False),
-        chunk=values.integer("chunk_size", 256),
+        heads=config.get_int("num_heads"),
+        head_dim=config.get_int("head_dim"),
+        num_groups=config.get_int("n_groups", 8),
+        state_dim=config.get_int("state_size"),
+        conv_kernel=config.get_int("conv_kernel", 4),
+        has_conv_bias=config.get_bool("use_conv_bias", default=True),
+        projection_bias=config.get_bool("use_bias", default=False),
+        chunk_size=config.get_int("chunk_size", 256),
     )
-    return _of_states(values, state, is_tied=False)
+    return _parse_state_space_model(config, recurrence, is_tied=False)
 
 
-def mamba(values: ConfigValues) -> Draft:
-    """A Mamba, the first."""
-    hidden = values.integer("hidden_size")
-    inner = values.integer("expand", 2) * hidden
-    rank = values.content.get("time_step_rank")
-    state = SelectiveScan(
-        inner=values.integer("intermediate_size", inner),
-        state=values.integer("state_size", 16),
-        rank=-(-hidden // 16) if rank == "auto" else values.integer("time_step_rank"),
-        taps=values.integer("conv_kernel", 4),
-        has_bias=values.flag("use_conv_bias", default=True),
-        projection_bias=values.flag("use_bias", default=False),
+def parse_mamba(config: HfConfig) -> ParsedConfig:
+    """Parse a Mamba-1 config."""
+    hidden = config.get_int("hidden_size")
+    inner_dim = config.get_int("expand", 2) * hidden
+    dt_rank = config.content.get("time_step_rank")
+    recurrence = SelectiveScanShape(
+        inner_dim=config.get_int("intermediate_size", inner_dim),
+        state_dim=config.get_int("state_size", 16),
+        dt_rank=-(-hidden // 16) if dt_rank == "auto" else config.get_int("time_step_rank"),
+        conv_kernel=config.get_int("conv_kernel", 4),
+        has_conv_bias=config.get_bool("use_conv_bias", default=True),
+        projection_bias=config.get_bool("use_bias", default=False),
     )
-    return _of_states(values, state, is_tied=True)
+    return _parse_state_space_model(config, recurrence, is_tied=True)
 
 
-def _of_states(values: ConfigValues, state: Recurrence | SelectiveScan, *, is_tied: bool) -> Draft:
-    """A network of nothing but states."""
-    draft = drafted(
-        values.over({"num_attention_heads": 1}),
+def _parse_state_space_model(
+    config: HfConfig, recurrence: ChunkedScanShape | SelectiveScanShape, *, is_tied: bool
+) -> ParsedConfig:
+    """Parse a model whose blocks consist only of a state-space mixer."""
+    parsed = parse_common_keys(
+        config.with_defaults({"num_attention_heads": 1}),
         family="llama",
-        traits=replace(LLAMA, label="mamba"),
+        traits=replace(LLAMA_TRAITS, label="mamba"),
         kv_heads=1,
-        feed_forward=1,
+        ffn_hidden=1,
         is_tied=is_tied,
     )
-    shape = replace(draft.shape, recurrence=state, half="mixer")
-    return draft._replace(shape=shape)
+    shape = replace(parsed.shape, recurrence=recurrence, half="mixer")
+    return parsed._replace(shape=shape)
 
 
-def mimo_v2(values: ConfigValues) -> Draft:
-    """A MiMo-V2: blocks with a window have more keys, and sinks."""
-    draft = of_row("mimo_v2_flash", values)
-    shape, kv_heads = draft.shape, draft.shape.kv_heads
-    narrow = {
+def parse_mimo_v2(config: HfConfig) -> ParsedConfig:
+    """Parse a MiMo-V2, whose sliding-window blocks have more KV heads and sinks."""
+    parsed = parse_llama_variant("mimo_v2_flash", config)
+    shape, kv_heads = parsed.shape, parsed.shape.kv_heads
+    windowed_overrides = {
         "window": shape.window,
         "windowed": 1.0,
-        "kv_heads": values.integer("swa_num_key_value_heads", 2 * kv_heads),
+        "kv_heads": config.get_int("swa_num_key_value_heads", 2 * kv_heads),
         "variant": replace(shape.traits, has_sinks=True),
     }
-    types = layer_types(values, shape.layers)
-    if not values.names("layer_types"):
-        listed = values.numbers("hybrid_layer_pattern")
-        every = [bool(i and (i + 1) % 6) for i in range(shape.layers)]
-        types = ["local" if is_local else "full_attention" for is_local in listed or every]
-    changes = [narrow if name != "full_attention" else {} for name in types]
+    layer_types = parse_layer_types(config, shape.layers)
+    if not config.get_str_list("layer_types"):
+        local_flags = config.get_int_list("hybrid_layer_pattern")
+        default_local_flags = [bool(i and (i + 1) % 6) for i in range(shape.layers)]
+        layer_types = [
+            "local" if is_local else "full_attention"
+            for is_local in local_flags or default_local_flags
+        ]
+    block_overrides = [
+        windowed_overrides if name != "full_attention" else {} for name in layer_types
+    ]
     num_dense = shape.experts.dense_layers if shape.experts else 0
-    dense: list[Changes] = [{"experts": None}] * num_dense
-    sparse: list[Changes] = [{}] * (shape.layers - num_dense)
-    whole = replace(shape, window=0, value_width=values.integer("v_head_dim", shape.head))
-    return draft._replace(shape=with_kinds(whole, changes, dense + sparse))
+    dense_overrides: list[BlockOverrides] = [{"experts": None}] * num_dense
+    moe_overrides: list[BlockOverrides] = [{}] * (shape.layers - num_dense)
+    base_shape = replace(shape, window=0, value_width=config.get_int("v_head_dim", shape.head_dim))
+    return parsed._replace(
+        shape=apply_block_overrides(base_shape, block_overrides, dense_overrides + moe_overrides)
+    )
 
 
-def gemma4(values: ConfigValues) -> Draft:
-    """A Gemma 4: wider heads where attention is full, and inputs for every layer.
+def parse_gemma4(config: HfConfig) -> ParsedConfig:
+    """Parse a Gemma 4, which has larger global heads and per-layer embeddings.
 
-    Its last blocks may use the keys and values of earlier ones.
+    Its last blocks may reuse the keys and values of earlier ones.
     """
-    values = values.over({"head_dim": 256, "tie_word_embeddings": True})
-    experts = ("num_experts", "top_k_experts", "moe_intermediate_size")
-    has_experts = values.flag("enable_moe_block", default=False)
-    plain = {k: v for k, v in values.content.items() if k not in experts}
-    draft = of_row("gemma4", ConfigValues(plain))
+    config = config.with_defaults({"head_dim": 256, "tie_word_embeddings": True})
+    expert_keys = ("num_experts", "top_k_experts", "moe_intermediate_size")
+    has_experts = config.get_bool("enable_moe_block", default=False)
+    dense_config = {k: v for k, v in config.content.items() if k not in expert_keys}
+    parsed = parse_llama_variant("gemma4", HfConfig(dense_config))
     shape = replace(
-        draft.shape,
+        parsed.shape,
         window=0,
         windowed=1.0,
-        layer_inputs=values.integer("hidden_size_per_layer_input", 256, least=0),
-        layer_vocabulary=values.integer("vocab_size_per_layer_input", 262_144),
+        layer_inputs=config.get_int("hidden_size_per_layer_input", 256, minimum=0),
+        layer_vocabulary=config.get_int("vocab_size_per_layer_input", 262_144),
     )
     if has_experts:
-        both = {"shared_width": shape.feed_forward, "has_norms": True}
-        shape = replace(shape, experts=read_experts(values, **both))
-    types = layer_types(values, shape.layers, 6)
-    types[-1] = "full_attention"
-    same = values.flag("attention_k_eq_v", default=False)
-    few = values.integer("num_global_key_value_heads", shape.kv_heads)
-    local = {"window": draft.shape.window}
-    whole = {
-        "head_width": values.integer("global_head_dim", 512),
-        "kv_heads": few if same else shape.kv_heads,
-        "kv_products": 1 if same else 2,
+        moe_fields = {"shared_width": shape.feed_forward, "has_norms": True}
+        shape = replace(shape, experts=parse_moe(config, **moe_fields))
+    layer_types = parse_layer_types(config, shape.layers, 6)
+    layer_types[-1] = "full_attention"
+    shares_key_value = config.get_bool("attention_k_eq_v", default=False)
+    global_kv_heads = config.get_int("num_global_key_value_heads", shape.kv_heads)
+    local_overrides = {"window": parsed.shape.window}
+    global_overrides = {
+        "head_width": config.get_int("global_head_dim", 512),
+        "kv_heads": global_kv_heads if shares_key_value else shape.kv_heads,
+        "kv_products": 1 if shares_key_value else 2,
     }
-    own = values.part("per_layer_config")
-    first_shared = shape.layers - values.integer("num_kv_shared_layers", 0, least=0)
-    wide = 2 if values.flag("use_double_wide_mlp", default=False) else 1
-    shared = {"kv_products": 0, "feed_forward": wide * shape.feed_forward}
-    changes = [whole if name == "full_attention" else local for name in types]
-    return draft._replace(
-        shape=with_kinds(
+    per_layer_config = config.get_subconfig("per_layer_config")
+    first_kv_shared_layer = shape.layers - config.get_int("num_kv_shared_layers", 0, minimum=0)
+    ffn_multiplier = 2 if config.get_bool("use_double_wide_mlp", default=False) else 1
+    kv_shared_overrides = {"kv_products": 0, "feed_forward": ffn_multiplier * shape.feed_forward}
+    block_overrides = [
+        global_overrides if name == "full_attention" else local_overrides for name in layer_types
+    ]
+    return parsed._replace(
+        shape=apply_block_overrides(
             shape,
-            changes,
-            [_own(own, index) for index in range(shape.layers)],
-            [shared if index >= first_shared else {} for index in range(shape.layers)],
+            block_overrides,
+            [_per_layer_overrides(per_layer_config, index) for index in range(shape.layers)],
+            [
+                kv_shared_overrides if index >= first_kv_shared_layer else {}
+                for index in range(shape.layers)
+            ],
         )
     )
 
 
-_RATES = {"compressed_sparse_attention": 4, "heavily_compressed_attention": 128}
+_DEFAULT_COMPRESSION_RATIOS = {
+    "compressed_sparse_attention": 4,
+    "heavily_compressed_attention": 128,
+}
 
 
-def deepseek_v4(values: ConfigValues) -> Draft:
-    """A DeepSeek-V4: compressed attention, and several residual streams."""
-    of_indexer = {"index_topk", "index_n_heads", "kv_lora_rank", "layer_types"}
-    plain = {k: v for k, v in values.content.items() if k not in of_indexer}
-    draft = of_row("deepseek_v4", ConfigValues(plain))
-    indexer = Indexer(values.integer("index_n_heads"), values.integer("index_head_dim"))
-    whole = Compression(
-        query_rank=values.integer("q_lora_rank"),
-        output_groups=values.integer("o_groups"),
-        output_rank=values.integer("o_lora_rank"),
+def parse_deepseek_v4(config: HfConfig) -> ParsedConfig:
+    """Parse a DeepSeek-V4, which has compressed attention and hyper-connections."""
+    attention_keys = {"index_topk", "index_n_heads", "kv_lora_rank", "layer_types"}
+    base_config = {k: v for k, v in config.content.items() if k not in attention_keys}
+    parsed = parse_llama_variant("deepseek_v4", HfConfig(base_config))
+    indexer = IndexerShape(config.get_int("index_n_heads"), config.get_int("index_head_dim"))
+    compression = CompressedAttentionShape(
+        query_rank=config.get_int("q_lora_rank"),
+        output_groups=config.get_int("o_groups"),
+        output_rank=config.get_int("o_lora_rank"),
     )
-    given = values.part("compress_rates")
-    rates = {name: given.integer(name, rate) for name, rate in _RATES.items()}
-    types = values.names("layer_types")
-    ratios = [rates.get(name, 0) for name in types] or values.numbers("compress_ratios")
-    layers = draft.shape.layers
-    if len(ratios) < layers:
-        raise ConfigError(f"compress_ratios: has {len(ratios)} entries for {layers} layers")
-    chosen = values.integer("index_topk")
-    least = min((ratio for ratio in ratios if ratio), default=0)
-    kinds = {
-        ratio: whole._replace(
-            rate=ratio,
-            chosen=chosen if ratio == least else 0,
-            indexer=indexer if ratio == least else None,
+    rate_config = config.get_subconfig("compress_rates")
+    ratio_by_type = {
+        name: rate_config.get_int(name, rate) for name, rate in _DEFAULT_COMPRESSION_RATIOS.items()
+    }
+    layer_types = config.get_str_list("layer_types")
+    ratios = [ratio_by_type.get(name, 0) for name in layer_types] or config.get_int_list(
+        "compress_ratios"
+    )
+    num_layers = parsed.shape.layers
+    if len(ratios) < num_layers:
+        raise ConfigError(f"compress_ratios: has {len(ratios)} entries for {num_layers} layers")
+    top_k = config.get_int("index_topk")
+    min_ratio = min((ratio for ratio in ratios if ratio), default=0)
+    compression_by_ratio = {
+        ratio: compression._replace(
+            compression_ratio=ratio,
+            top_k=top_k if ratio == min_ratio else 0,
+            indexer=indexer if ratio == min_ratio else None,
         )
         for ratio in set(ratios)
     }
-    changes: list[Changes] = [{"compression": kinds[r]} for r in ratios[:layers]]
-    shape = replace(draft.shape, windowed=1.0, streams=values.integer("hc_mult", 4), kinds=())
-    shape = with_kinds(shape, changes)
-    if not shape.kinds:  # whose layers pass several streams on
-        shape = replace(shape, kinds=(Kind("block"),))
-    return draft._replace(shape=shape)
+    block_overrides: list[BlockOverrides] = [
+        {"compression": compression_by_ratio[ratio]} for ratio in ratios[:num_layers]
+    ]
+    shape = replace(parsed.shape, windowed=1.0, streams=config.get_int("hc_mult", 4), kinds=())
+    shape = apply_block_overrides(shape, block_overrides)
+    if not shape.kinds:  # only blocks with a kind output several streams
+        shape = replace(shape, kinds=(BlockKind("block"),))
+    return parsed._replace(shape=shape)
 
 
-def _own(layers: ConfigValues, index: int) -> Changes:
-    """What a file of transformers 5 says of one layer."""
-    fields = {"head_dim": "head_width", "num_key_value_heads": "kv_heads"}
-    layer = layers.part(next((k for k in layers.content if k in _keys(index)), ""))
-    return {fields[key]: layer.integer(key) for key in fields if key in layer.content}
+def _per_layer_overrides(per_layer_config: HfConfig, index: int) -> BlockOverrides:
+    """Return the overrides that a transformers 5 config lists for one layer."""
+    field_by_key = {"head_dim": "head_width", "num_key_value_heads": "kv_heads"}
+    layer_config = per_layer_config.get_subconfig(
+        next((k for k in per_layer_config.content if k in _layer_index_keys(index)), "")
+    )
+    return {
+        field_by_key[key]: layer_config.get_int(key)
+        for key in field_by_key
+        if key in layer_config.content
+    }
 
 
-def _keys(index: int) -> tuple[str, str]:
+def _layer_index_keys(index: int) -> tuple[str, str]:
     return f"{index}", f"{index:02d}"

@@ -1,7 +1,7 @@
-"""What blocks of one network differ in, read from lists and patterns of its file.
+"""Parse how the blocks of one model differ from each other.
 
-Each reader gives the changes that a block has over the shape, by the shape's fields;
-`with_kinds` joins them to the fewest kinds of blocks.
+Each block gets overrides of the shape's fields. `apply_block_overrides` merges them into as few
+kinds of blocks as possible.
 """
 
 from __future__ import annotations
@@ -10,101 +10,99 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from rehearsal.models.huggingface.values import ConfigError, ConfigValues
-from rehearsal.models.transformer_shape import Experts, Kind, TransformerShape
+from rehearsal.models.huggingface.config import ConfigError, HfConfig
+from rehearsal.models.transformer_shape import BlockKind, MoeShape, TransformerShape
 
-Changes = Mapping[str, Any]
-_DENSE: Changes = {"experts": None}
-_WORDS = {"recurrence": "state", "experts": "dense", "window": "windowed"}
-_SIDES = {"source": "encoder", "first target": "decoder", "target": "decoder"}
+BlockOverrides = Mapping[str, Any]
+_DENSE_OVERRIDES: BlockOverrides = {"experts": None}
+_NAME_BY_FIELD = {"recurrence": "state", "experts": "dense", "window": "windowed"}
+_NAME_BY_SIDE = {"source": "encoder", "first target": "decoder", "target": "decoder"}
 """Names of blocks that differ in a field; others are called `other`."""
 
 
-def layer_types(values: ConfigValues, layers: int, period: int = 0) -> list[str]:
-    """Kind of attention of each block.
+def parse_layer_types(config: HfConfig, num_layers: int, period: int = 0) -> list[str]:
+    """Return the attention type of each block.
 
-    Args:
-        values: of the file.
-        layers: blocks [1].
-        period: blocks from one with full attention to the next, where the file does not
-            say; 0 where all are full [1].
+    `period` is the default interval between full-attention blocks; 0 if all are full.
     """
-    names = values.names("layer_types", "layers_block_type")
+    names = config.get_str_list("layer_types", "layers_block_type")
     if names:
-        return names[:layers] + names[-1:] * (layers - len(names))
-    if values.flag("use_sliding_window", default=False):
-        first = values.integer("max_window_layers", 0, least=0)
-        return ["full_attention" if i < first else "local" for i in range(layers)]
-    period = values.integer(values.first(*_PERIODS), period, least=0)
-    every = range(1, layers + 1)
-    return ["local" if period and i % period else "full_attention" for i in every]
+        return names[:num_layers] + names[-1:] * (num_layers - len(names))
+    if config.get_bool("use_sliding_window", default=False):
+        first_local_layer = config.get_int("max_window_layers", 0, minimum=0)
+        return ["full_attention" if i < first_local_layer else "local" for i in range(num_layers)]
+    period = config.get_int(config.resolve_key(*_PERIOD_KEYS), period, minimum=0)
+    layer_numbers = range(1, num_layers + 1)
+    return ["local" if period and i % period else "full_attention" for i in layer_numbers]
 
 
-_PERIODS = ("sliding_window_pattern", "_sliding_window_pattern", "full_attention_interval")
+_PERIOD_KEYS = ("sliding_window_pattern", "_sliding_window_pattern", "full_attention_interval")
 
 
-def sparse_layers(values: ConfigValues, layers: int) -> list[bool]:
-    """Whether each block has experts: by a list, a first one, or a step."""
-    names = values.names("mlp_layer_types")
+def parse_moe_layers(config: HfConfig, num_layers: int) -> list[bool]:
+    """Return whether each block has experts, from a list, a start or an interval."""
+    names = config.get_str_list("mlp_layer_types")
     if names:
-        return [name != "dense" for name in names[:layers]]
-    listed = values.content.get("moe_layer_freq")
-    if isinstance(listed, list):
-        return [bool(is_sparse) for is_sparse in listed[:layers]]
-    chosen = values.numbers("moe_layers", "moe_layers_enum")
-    if chosen:
-        return [index in chosen for index in range(layers)]
-    first = values.integer("first_k_dense_replace", 0, least=0)
-    step = values.integer("decoder_sparse_step", 1)
-    step = values.integer("interleave_moe_layer_step", step)
-    step = values.integer("moe_layer_freq", step)
-    dense = values.numbers("mlp_only_layers")
+        return [name != "dense" for name in names[:num_layers]]
+    layer_flags = config.content.get("moe_layer_freq")
+    if isinstance(layer_flags, list):
+        return [bool(is_moe) for is_moe in layer_flags[:num_layers]]
+    moe_indices = config.get_int_list("moe_layers", "moe_layers_enum")
+    if moe_indices:
+        return [index in moe_indices for index in range(num_layers)]
+    first_moe_layer = config.get_int("first_k_dense_replace", 0, minimum=0)
+    step = config.get_int("decoder_sparse_step", 1)
+    step = config.get_int("interleave_moe_layer_step", step)
+    step = config.get_int("moe_layer_freq", step)
+    dense_indices = config.get_int_list("mlp_only_layers")
     return [
-        index >= first and (index + 1) % step == 0 and index not in dense for index in range(layers)
+        index >= first_moe_layer and (index + 1) % step == 0 and index not in dense_indices
+        for index in range(num_layers)
     ]
 
 
-def dense_changes(
-    shape: TransformerShape, sparse: Sequence[bool], feed_forward: int = 0
-) -> list[Changes]:
-    """Changes of the blocks without experts.
+def dense_block_overrides(
+    shape: TransformerShape, is_moe_layer: Sequence[bool], ffn_hidden: int = 0
+) -> list[BlockOverrides]:
+    """Return overrides that remove the experts from the dense blocks.
 
-    Args:
-        shape: with experts.
-        sparse: whether each block has them.
-        feed_forward: inner width of the others; 0 for that of the shape [1].
+    `ffn_hidden` is the size of their MLP; 0 keeps that of the shape.
     """
-    own = {"feed_forward": feed_forward} if feed_forward else {}
-    dense: Changes = {**_DENSE, **own}
-    if len(sparse) != shape.layers:
-        raise ConfigError(f"mlp_layer_types: has {len(sparse)} entries for {shape.layers} layers")
-    return [{} if is_sparse else dense for is_sparse in sparse]
+    ffn_override = {"feed_forward": ffn_hidden} if ffn_hidden else {}
+    dense_overrides: BlockOverrides = {**_DENSE_OVERRIDES, **ffn_override}
+    if len(is_moe_layer) != shape.layers:
+        raise ConfigError(
+            f"mlp_layer_types: has {len(is_moe_layer)} entries for {shape.layers} layers"
+        )
+    return [{} if is_moe else dense_overrides for is_moe in is_moe_layer]
 
 
-def with_kinds(shape: TransformerShape, *changes: Sequence[Changes]) -> TransformerShape:
-    """The shape with blocks that differ.
+def apply_block_overrides(
+    shape: TransformerShape, *override_lists: Sequence[BlockOverrides]
+) -> TransformerShape:
+    """Return the shape with per-block overrides applied.
 
-    Args:
-        shape: of all blocks.
-        changes: lists with an entry for each block; later ones go first.
+    Each list has one entry per block. Later lists take precedence.
     """
     merged = [
-        tuple(sorted({k: v for each in of_block for k, v in each.items()}.items()))
-        for of_block in zip(*changes, strict=True)
+        tuple(sorted({k: v for overrides in block_overrides for k, v in overrides.items()}.items()))
+        for block_overrides in zip(*override_lists, strict=True)
     ]
     if len(set(merged)) == 1:
         return replace(shape, **dict(merged[0]))
-    num_dense = next((i for i, change in enumerate(merged) if not change), 0)
-    dense = (tuple(_DENSE.items()),) * num_dense
-    if shape.experts and merged == [*dense, *[()] * (shape.layers - num_dense)]:
-        experts: Experts = replace(shape.experts, dense_layers=num_dense)
+    num_dense = next((i for i, overrides in enumerate(merged) if not overrides), 0)
+    dense_prefix = (tuple(_DENSE_OVERRIDES.items()),) * num_dense
+    if shape.experts and merged == [*dense_prefix, *[()] * (shape.layers - num_dense)]:
+        experts: MoeShape = replace(shape.experts, dense_layers=num_dense)
         return replace(shape, experts=experts)
-    return replace(shape, kinds=tuple(Kind(_named(each), each) for each in merged))
+    return replace(
+        shape, kinds=tuple(BlockKind(_block_name(overrides), overrides) for overrides in merged)
+    )
 
 
-def _named(changes: tuple[tuple[str, Any], ...]) -> str:
-    fields = [name for name, _ in changes]
-    words = [_WORDS[name] for name in _WORDS if name in fields]
-    if side := dict(changes).get("side"):
-        words = [_SIDES[side], *words]
+def _block_name(overrides: tuple[tuple[str, Any], ...]) -> str:
+    fields = [name for name, _ in overrides]
+    words = [_NAME_BY_FIELD[name] for name in _NAME_BY_FIELD if name in fields]
+    if side := dict(overrides).get("side"):
+        words = [_NAME_BY_SIDE[side], *words]
     return " ".join([*(words or ["other"] * bool(fields)), "block"])

@@ -1,37 +1,41 @@
-"""The operators that layers are made of: dimensions in, `Work` out.
+"""The operators that layers are made of, which turn dimensions into kernels.
 
-An operator states its dimensions for one sample and before any split.
-From those follow, by formula and for any `Share` of a device: the kernels of its
-forward pass (F), of the gradient of its inputs (I) and of its weights (W), its
-parameters, and the activation bytes that it keeps for the backward pass.
+An operator holds its unsharded dimensions for one sample. For any `ShardSpec` it returns the
+kernels of its forward pass (F), input gradient (I) and weight gradient (W), and the activation
+bytes that it saves for backward.
 
 Source of the saved activations: Korthikanti et al., arXiv:2205.05198, section 4.
 """
 
 from rehearsal.models.operators.convolution import Convolution
 from rehearsal.models.operators.elementwise import Elementwise
-from rehearsal.models.operators.embedding import Embedding, EmbeddingBag, VectorExchange
-from rehearsal.models.operators.local import LocallyConnected
-from rehearsal.models.operators.operator import Operator, Split, degree
-from rehearsal.models.operators.products import BatchedProduct, Linear
+from rehearsal.models.operators.embedding import Embedding, EmbeddingAllToAll, EmbeddingBag
+from rehearsal.models.operators.locally_connected import LocallyConnected
+from rehearsal.models.operators.matmul import BatchedMatmul, Linear
+from rehearsal.models.operators.operator import Operator, Split, num_shards
 from rehearsal.models.operators.recurrent import Lstm
-from rehearsal.models.operators.windows import RankGrid, Sliding, Window, rank_grid
+from rehearsal.models.operators.spatial_sharding import (
+    RankGrid,
+    SlidingWindow,
+    Window,
+    build_rank_grid,
+)
 
 __all__ = [
-    "BatchedProduct",
+    "BatchedMatmul",
     "Convolution",
     "Elementwise",
     "Embedding",
+    "EmbeddingAllToAll",
     "EmbeddingBag",
     "Linear",
     "LocallyConnected",
     "Lstm",
     "Operator",
     "RankGrid",
-    "Sliding",
+    "SlidingWindow",
     "Split",
-    "VectorExchange",
     "Window",
-    "degree",
-    "rank_grid",
+    "build_rank_grid",
+    "num_shards",
 ]

@@ -1,101 +1,103 @@
-"""Operators without a product: their time is the bytes that they move."""
+"""Memory-bound operators, whose time depends only on their memory traffic."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from rehearsal.models.functions import Function, label
-from rehearsal.models.operators.operator import Split, degree
-from rehearsal.models.operators.windows import Sliding
-from rehearsal.models.work import Share, Work, WorkKind, memory_work
+from rehearsal.models.functions import ElementwiseFunction, function_label
+from rehearsal.models.kernel_work import KernelKind, KernelWork, ShardSpec, memory_kernel
+from rehearsal.models.operators.operator import Split, num_shards
+from rehearsal.models.operators.spatial_sharding import SlidingWindow
 
 
 @dataclass(frozen=True, slots=True)
 class Elementwise:
-    """Any operator whose time is the bytes that it moves.
+    """A memory-bound operator: activation, dropout, add, softmax, pooling or norm.
 
-    Activations, dropout, residual additions, softmax, pooling, normalisation.
+    Byte counts are per sample, for a 16-bit dtype.
 
     Fields:
-        forward_bytes: bytes moved forward, a sample, at two bytes an element [B].
-        backward_bytes: the same for the backward pass [B].
-        kept_bytes: activation bytes kept for backward, same convention [B].
-        mask_bytes: further bytes of a mask or of indices, written forward, kept, and
-            read backward; they do not scale with the element size [B].
-        parameters: trainable parameters, such as gain and bias [1].
-        launches: device kernels forward and backward; a direction without any costs
-            nothing [1].
-        scales: whether the bytes scale with the element size (fp32 logits do not).
-        kind: which memory-bound kernel it is.
-        cast_elements: of the output that products alone read, and that this kernel
-            writes in their format where writers cast [1].
-        sliding: what places of a grid read of the input, by which it is then divided;
-            None where each reads its own place only.
-        function: what it computes; None where nothing executes it yet.
-        temporary_bytes: live during the backward besides what is kept, in the
-            convention of `kept_bytes` [B].
+        forward_bytes, backward_bytes: Memory traffic of each pass.
+        activation_bytes: Saved for backward.
+        mask_bytes: A mask or indices that forward writes and backward reads. They do not scale with
+            the dtype.
+        launches: Kernels in forward and in backward. A pass without kernels is free.
+        scales_with_dtype: False for tensors that are always fp32, such as logits.
+        cast_elements: Output elements that only GEMMs read, and that fused casts therefore write in
+            the quantized format.
+        sliding_window: The input window of each output position, for spatial sharding; None for
+            pointwise operators.
+        function: What the operator computes; None if it has no torch implementation.
+        temporary_bytes: Allocated only during backward.
     """
 
     name: str
     forward_bytes: float
     backward_bytes: float
-    kept_bytes: float = 0.0
+    activation_bytes: float = 0.0
     parameters: int = 0
     split: Split = Split.NONE
     launches: tuple[int, int] = (1, 1)
     is_core_attention: bool = False
-    scales: bool = True
+    scales_with_dtype: bool = True
     mask_bytes: float = 0.0
-    kind: WorkKind = "memory"
+    kind: KernelKind = "memory"
     cast_elements: float = 0.0
-    sliding: Sliding | None = None
-    function: Function | None = None
+    sliding_window: SlidingWindow | None = None
+    function: ElementwiseFunction | None = None
     temporary_bytes: float = 0.0
 
-    def _bytes(self, size: float, share: Share) -> float:
-        scale = share.element / 2.0 if self.scales else 1.0
-        size = size * scale + self.mask_bytes
-        if self.sliding is not None and self.split is Split.PLACES:
-            return size * share.samples * self.sliding.share(share.tensor)
-        return size * share.samples / degree(self.split, share)
+    def _local_bytes(self, num_bytes: float, shard: ShardSpec) -> float:
+        scale = shard.dtype_bytes / 2.0 if self.scales_with_dtype else 1.0
+        num_bytes = num_bytes * scale + self.mask_bytes
+        if self.sliding_window is not None and self.split is Split.SPATIAL:
+            return num_bytes * shard.samples * self.sliding_window.max_patch_fraction(shard.tp_size)
+        return num_bytes * shard.samples / num_shards(self.split, shard)
 
-    def _work(self, letter: str, direction: str, size: float, launches: int) -> Work:
-        return memory_work(
-            f"{self.name} {letter}",
-            size,
+    def _kernel(
+        self, pass_letter: str, direction: str, num_bytes: float, launches: int
+    ) -> KernelWork:
+        return memory_kernel(
+            f"{self.name} {pass_letter}",
+            num_bytes,
             launches=launches,
             kind=self.kind,
-            function=label(self.function, direction),
+            function=function_label(self.function, direction),
         )
 
-    def forward(self, share: Share) -> tuple[Work, ...]:
-        """One memory-bound kernel, or several fused into one price."""
-        size = self._bytes(self.forward_bytes, share)
-        if self.cast_elements and share.is_cast_by_writers:
-            narrowed = (share.element - share.factor) * self.cast_elements
-            size = size - narrowed * share.samples / degree(self.split, share)
+    def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return the forward kernels, combined into one `KernelWork`."""
+        num_bytes = self._local_bytes(self.forward_bytes, shard)
+        if self.cast_elements and shard.has_fused_casts:
+            bytes_saved_by_cast = (
+                shard.dtype_bytes - shard.gemm_input_dtype_bytes
+            ) * self.cast_elements
+            num_bytes = num_bytes - bytes_saved_by_cast * shard.samples / num_shards(
+                self.split, shard
+            )
         launches = self.launches[0]
         if launches == 0:
             return ()
-        return (self._work("F", "forward", size, launches),)
+        return (self._kernel("F", "forward", num_bytes, launches),)
 
-    def backward_input(self, share: Share) -> tuple[Work, ...]:
-        """Kernel of the input's gradient (and of gain and bias)."""
-        size = self._bytes(self.backward_bytes, share)
+    def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return the backward kernels, which also compute the parameter gradients."""
+        num_bytes = self._local_bytes(self.backward_bytes, shard)
         launches = self.launches[1]
         if launches == 0:
             return ()
-        return (self._work("I", "backward", size, launches),)
+        return (self._kernel("I", "backward", num_bytes, launches),)
 
-    def backward_weight(self, share: Share) -> tuple[Work, ...]:
-        """Nothing: gain and bias are computed with the input's gradient."""
-        del share
+    def backward_weight(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return no kernels, because `backward_input` covers the parameters."""
+        del shard
         return ()
 
-    def temporaries(self, share: Share) -> float:
-        """Bytes that only the backward holds [B]."""
-        return self._bytes(self.temporary_bytes, share) - self._bytes(0.0, share)
+    def transient_bytes(self, shard: ShardSpec) -> float:
+        """Return the bytes that are allocated only during backward."""
+        # The second term cancels the mask bytes, which `_local_bytes` always adds.
+        return self._local_bytes(self.temporary_bytes, shard) - self._local_bytes(0.0, shard)
 
-    def saved_bytes(self, share: Share) -> float:
-        """Kept bytes [B]."""
-        return self._bytes(self.kept_bytes, share)
+    def saved_bytes(self, shard: ShardSpec) -> float:
+        """Return the activation bytes saved for backward."""
+        return self._local_bytes(self.activation_bytes, shard)

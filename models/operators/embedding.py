@@ -1,32 +1,29 @@
-"""Tables of which a sample reads a few rows."""
+"""Embedding tables with dense or sparse gradients."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from rehearsal.models.operators.operator import Split, degree
-from rehearsal.models.work import Share, Work, memory_work
+from rehearsal.models.kernel_work import KernelWork, ShardSpec, memory_kernel
+from rehearsal.models.operators.operator import Split, num_shards
 
-_ROW_ELEMENT = 4.0
+_SPARSE_TABLE_DTYPE_BYTES = 4.0
 """Bytes of a number of a table with sparse gradients."""
 
 
 @dataclass(frozen=True, slots=True)
 class Embedding:
-    """A table look-up.
+    """An embedding lookup with a dense gradient.
 
     Fields:
-        entries: rows of the table, such as the vocabulary [1].
-        width: features of a row [1].
-        rows: look-ups a sample, such as tokens [1].
-        is_frozen: whether the table does not learn [bool].
-        owns_table: False where the table is another layer's [bool].
+        num_lookups: Per sample, such as the number of tokens.
+        owns_table: False if the table belongs to another layer.
     """
 
     name: str
-    entries: int
-    width: int
-    rows: int
+    num_embeddings: int
+    embedding_dim: int
+    num_lookups: int
     split: Split = Split.VOCABULARY
     is_frozen: bool = False
     owns_table: bool = True
@@ -35,104 +32,108 @@ class Embedding:
 
     @property
     def parameters(self) -> int:
-        """The table, if it is its own and learns [1]."""
+        """Number of trainable weights that the operator owns."""
         is_counted = self.owns_table and not self.is_frozen
-        return self.entries * self.width if is_counted else 0
+        return self.num_embeddings * self.embedding_dim if is_counted else 0
 
-    def _size(self, share: Share) -> float:
-        return 2.0 * share.element * share.samples * self.rows * self.width
+    def _lookup_bytes(self, shard: ShardSpec) -> float:
+        return 2.0 * shard.dtype_bytes * shard.samples * self.num_lookups * self.embedding_dim
 
-    def forward(self, share: Share) -> tuple[Work, ...]:
-        """Gather of the rows looked up.
+    def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return the gather kernels.
 
-        A divided table masks and clamps its indices before, and clears the rows of
-        other ranks after.
+        A vocabulary-parallel table also masks and clamps the indices, and zeroes the rows of other
+        ranks.
         """
         launches = 4 if self.split is Split.VOCABULARY else 1
         return (
-            memory_work(
-                f"{self.name} F", self._size(share), launches=launches, function="embedding forward"
+            memory_kernel(
+                f"{self.name} F",
+                self._lookup_bytes(shard),
+                launches=launches,
+                function="embedding forward",
             ),
         )
 
-    def backward_input(self, share: Share) -> tuple[Work, ...]:
-        """Nothing: indices have no gradient."""
-        del share
+    def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return no kernels, because indices have no gradient."""
+        del shard
         return ()
 
-    def backward_weight(self, share: Share) -> tuple[Work, ...]:
-        """Scatter-add of the gradients into a dense table."""
+    def backward_weight(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return the scatter-add into the dense gradient."""
         if self.is_frozen:
             return ()
-        table = share.element * self.entries * self.width / degree(self.split, share)
-        size = self._size(share) + table
-        return (memory_work(f"{self.name} W", size, function="embedding weight"),)
+        table_bytes = (
+            shard.dtype_bytes
+            * self.num_embeddings
+            * self.embedding_dim
+            / num_shards(self.split, shard)
+        )
+        bytes_accessed = self._lookup_bytes(shard) + table_bytes
+        return (memory_kernel(f"{self.name} W", bytes_accessed, function="embedding weight"),)
 
-    def saved_bytes(self, share: Share) -> float:
-        """Indices, 8 bytes each [B]."""
-        return 8.0 * share.samples * self.rows
+    def saved_bytes(self, shard: ShardSpec) -> float:
+        """Return the bytes of the int64 indices."""
+        return 8.0 * shard.samples * self.num_lookups
 
 
 @dataclass(frozen=True, slots=True)
 class EmbeddingBag:
-    """A table of which a sample reads a few rows and adds them up.
+    """An embedding table whose lookups are summed, as in `nn.EmbeddingBag`.
 
-    Its gradient is sparse: the rows that the samples read, and no table. The table is
-    kept in fp32, whatever the format of compute.
+    The gradient is sparse. The table is always stored in fp32.
 
     Fields:
-        entries: rows of the table [1].
-        width: features of a row [1].
-        rows: look-ups a sample, summed to one vector [1].
-        replicas: devices for whose samples one looks up [1].
+        num_lookups: Rows per sample that are summed into one vector.
+        num_replicas: Data-parallel ranks whose samples this GPU looks up.
     """
 
     name: str
-    entries: int
-    width: int
-    rows: int = 1
-    replicas: int = 1
+    num_embeddings: int
+    embedding_dim: int
+    num_lookups: int = 1
+    num_replicas: int = 1
 
     split = Split.NONE
     is_core_attention = False
 
     @property
     def parameters(self) -> int:
-        """The table [1]."""
-        return self.entries * self.width
+        """Number of weights in the table."""
+        return self.num_embeddings * self.embedding_dim
 
-    def _moved(self, share: Share) -> float:
-        """Bytes of a row for every look-up, and of a vector for every sample [B]."""
-        row_bytes = _ROW_ELEMENT * self.rows + share.element
-        return share.samples * self.replicas * self.width * row_bytes
+    def _bytes_accessed(self, shard: ShardSpec) -> float:
+        """Return the bytes of one row per lookup and one vector per sample."""
+        row_bytes = _SPARSE_TABLE_DTYPE_BYTES * self.num_lookups + shard.dtype_bytes
+        return shard.samples * self.num_replicas * self.embedding_dim * row_bytes
 
-    def forward(self, share: Share) -> tuple[Work, ...]:
-        """Gather and sum: reads the rows, writes one vector a sample."""
-        return (memory_work(f"{self.name} F", self._moved(share)),)
+    def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return the kernel that gathers the rows and sums them per sample."""
+        return (memory_kernel(f"{self.name} F", self._bytes_accessed(shard)),)
 
-    def backward_input(self, share: Share) -> tuple[Work, ...]:
-        """Nothing: indices have no gradient."""
-        del share
+    def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return no kernels, because indices have no gradient."""
+        del shard
         return ()
 
-    def backward_weight(self, share: Share) -> tuple[Work, ...]:
-        """Sparse gradient: reads a vector a sample, writes it a look-up."""
-        return (memory_work(f"{self.name} W", self._moved(share)),)
+    def backward_weight(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return the kernel that writes one gradient row per lookup."""
+        return (memory_kernel(f"{self.name} W", self._bytes_accessed(shard)),)
 
-    def saved_bytes(self, share: Share) -> float:
-        """Indices, 8 bytes each [B]."""
-        return 8.0 * share.samples * self.replicas * self.rows
+    def saved_bytes(self, shard: ShardSpec) -> float:
+        """Return the bytes of the int64 indices."""
+        return 8.0 * shard.samples * self.num_replicas * self.num_lookups
 
 
 @dataclass(frozen=True, slots=True)
-class VectorExchange:
-    """Vectors looked up, on their way from the devices with tables to the samples.
+class EmbeddingAllToAll:
+    """The all-to-all that sends embeddings from the tables' GPUs to the samples' GPUs.
 
-    Their gradients take the opposite way.
+    Gradients travel in the opposite direction.
 
     Fields:
-        elements: that the device with most tables looks up, for a sample of each
-            replica [1].
+        elements: Looked up by the GPU with the most tables, for one sample per replica.
     """
 
     name: str
@@ -142,26 +143,26 @@ class VectorExchange:
     parameters = 0
     is_core_attention = False
 
-    def forward(self, share: Share) -> tuple[Work, ...]:
-        """No kernel."""
-        del share
+    def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return no kernels, because the operator only communicates."""
+        del shard
         return ()
 
-    def backward_input(self, share: Share) -> tuple[Work, ...]:
-        """No kernel."""
-        del share
+    def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return no kernels, because the operator only communicates."""
+        del shard
         return ()
 
-    def backward_weight(self, share: Share) -> tuple[Work, ...]:
-        """Nothing: there is no weight."""
-        del share
+    def backward_weight(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return no kernels, because there is no weight."""
+        del shard
         return ()
 
-    def saved_bytes(self, share: Share) -> float:
-        """Nothing [B]."""
-        del share
+    def saved_bytes(self, shard: ShardSpec) -> float:
+        """Return 0, because nothing is saved for backward."""
+        del shard
         return 0.0
 
-    def exchanged_bytes(self, share: Share) -> float:
-        """Buffer of the fullest device in an all-to-all [B]."""
-        return share.element * share.samples * self.elements
+    def exchanged_bytes(self, shard: ShardSpec) -> float:
+        """Return the largest per-GPU buffer of the all-to-all, in bytes."""
+        return shard.dtype_bytes * shard.samples * self.elements

@@ -1,7 +1,6 @@
-"""What an operator is, and how tensor parallelism divides it.
+"""The operator protocol, and the ways in which TP shards an operator.
 
-`Split` says how tensor parallelism divides an operator; which collectives that
-costs is decided in the lowering, not here.
+Lowering derives the collectives from each operator's `Split`.
 
 Source of the splits: Megatron-LM, arXiv:1909.08053, section 3.
 """
@@ -11,17 +10,16 @@ from __future__ import annotations
 from enum import Enum
 from typing import Protocol
 
-from rehearsal.models.work import Share, Work
+from rehearsal.models.kernel_work import KernelWork, ShardSpec
 
 
 class Split(Enum):
-    """How tensor parallelism divides an operator.
+    """How tensor parallelism shards an operator.
 
-    `NONE` is replicated on every tensor rank (and divided by sequence parallelism);
-    `COLUMN` divides the weight's outputs; `ROW` divides its inputs, so its output is a
-    partial sum; `INNER` works on activations that a column split already divided;
-    `VOCABULARY` divides the rows of an embedding table; `PLACES` divides the places of
-    a grid, and with them the neurons, their weights and what they read.
+    `NONE` is replicated, and sharded only by sequence parallelism. `COLUMN` shards the output
+    features. `ROW` shards the input features, so its output is a partial sum. `INNER` runs on the
+    sharded activations between those two. `VOCABULARY` shards the rows of an embedding table.
+    `SPATIAL` shards the positions of a feature map.
     """
 
     NONE = "none"
@@ -29,12 +27,12 @@ class Split(Enum):
     ROW = "row"
     INNER = "inner"
     VOCABULARY = "vocabulary"
-    PLACES = "places"
+    SPATIAL = "places"
 
 
-def degree(split: Split, share: Share) -> float:
-    """Degree by which `split` divides the elements of an operator on `share`."""
-    return share.sequence if split is Split.NONE else share.tensor
+def num_shards(split: Split, shard: ShardSpec) -> float:
+    """Return the number of shards into which `split` cuts an operator's elements."""
+    return shard.sp_size if split is Split.NONE else shard.tp_size
 
 
 class Operator(Protocol):
@@ -46,24 +44,24 @@ class Operator(Protocol):
 
     @property
     def split(self) -> Split:
-        """How tensor parallelism divides it."""
+        """How tensor parallelism shards the operator."""
 
     @property
     def parameters(self) -> int:
-        """Trainable parameters before any split [1]."""
+        """Number of trainable parameters before sharding."""
 
     @property
     def is_core_attention(self) -> bool:
-        """Whether selective recomputation drops and repeats it."""
+        """Whether selective activation checkpointing recomputes the operator."""
 
-    def forward(self, share: Share) -> tuple[Work, ...]:
-        """Kernels of the forward pass."""
+    def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return the kernels of the forward pass."""
 
-    def backward_input(self, share: Share) -> tuple[Work, ...]:
-        """Kernels of the gradients of the inputs."""
+    def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return the kernels that compute the input gradients."""
 
-    def backward_weight(self, share: Share) -> tuple[Work, ...]:
-        """Kernels of the gradients of the weights."""
+    def backward_weight(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return the kernels that compute the weight gradients."""
 
-    def saved_bytes(self, share: Share) -> float:
-        """Activation bytes kept for the backward pass [B]."""
+    def saved_bytes(self, shard: ShardSpec) -> float:
+        """Return the activation bytes saved for backward."""

@@ -1,22 +1,19 @@
-"""A layer of long short-term memory over a sequence.
+"""The LSTM operator.
 
-The product with the inputs is one for all steps. The product with the state of the step
-before cannot be: every step is a small product and a kernel over its gates, one after
-the other, and the backward pass the same in reverse.
+One GEMM projects the inputs of all time steps. The hidden-state projection is sequential: each step
+runs a small GEMM and a pointwise kernel for the gates.
 
-In a stack, a layer's step waits for the same step below and for its own step before.
-cuDNN runs all steps that are ready at once: of L layers, L steps take the time of one.
+In a stack, a step depends on the same step of the layer below and on its own previous step. cuDNN
+runs all ready steps concurrently, so L layers take about the time of one.
 
-Programs without a fused cell multiply inputs and state of every step together, and
-have a kernel for each operation on the gates.
+Without a fused cell, each step multiplies the concatenated input and hidden state, and each gate
+operation is a kernel.
 
-Limits: cuDNN's persistent kernels, which keep weights on the device's units, are not
-modelled.
+Limits: cuDNN's persistent kernels, which keep the weights on chip, are not modelled.
 
-Source: Appleyard et al., arXiv:1604.01946, section 3 (from memory); FLOP equal those of
-    torch.nn.LSTM, which the tests hold. The kernels of a cell that is not fused:
-    TensorFlow 1, `BasicLSTMCell.call`, and the gradients of its operations (from
-    memory).
+Source: Appleyard et al., arXiv:1604.01946, section 3 (from memory); tests compare the FLOP with
+torch.nn.LSTM. The unfused cell: TensorFlow 1, `BasicLSTMCell.call`, and its gradients (from
+memory).
 """
 
 from __future__ import annotations
@@ -24,43 +21,40 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from rehearsal.models.kernel_work import KernelWork, ShardSpec, gemm_kernel, memory_kernel
 from rehearsal.models.operators.operator import Split
-from rehearsal.models.work import Share, Work, matrix_work, memory_work
 
-# Elements a unit and step. Forward reads the four sums of the inputs, the four of the
-# states and a cell, and writes four gates, cell and output.
+# Elements accessed per hidden unit and step. Forward reads eight gate pre-activations and the cell
+# state, and writes four gates, the cell state and the output.
 _FORWARD_ELEMENTS = 15
 # Backward reads four gates, two cells, two gradients of the output and one of the cell,
 # and writes four gradients of the gates and one of the cell.
 _BACKWARD_ELEMENTS = 14
-# The same where each operation has a kernel, and how many these are.
-_FORWARD_APART, _FORWARD_KERNELS = 44, 13
-_BACKWARD_APART, _BACKWARD_KERNELS = 52, 16
-_GATES = 4
-_DIRECTION = {"F": "forward", "I": "input", "W": "weight"}
-# Gates, cell and output are kept, beside the input.
-_KEPT_ELEMENTS = 6
+# The same for an unfused cell, and its number of kernels.
+_UNFUSED_FORWARD_ELEMENTS, _UNFUSED_FORWARD_KERNELS = 44, 13
+_UNFUSED_BACKWARD_ELEMENTS, _UNFUSED_BACKWARD_KERNELS = 52, 16
+_NUM_GATES = 4
+_DIRECTION_BY_LETTER = {"F": "forward", "I": "input", "W": "weight"}
+# The gates, cell state and output are saved, in addition to the input.
+_SAVED_ELEMENTS = 6
 
 
 @dataclass(frozen=True, slots=True)
 class Lstm:
-    """Long short-term memory over the steps of a sequence.
+    """One LSTM layer over a sequence.
 
     Fields:
-        steps: of the sequence [1].
-        inner: features of the input of a step [1].
-        hidden: h, units [1].
-        needs_input_gradient: False where the input is the sample itself [bool].
-        beside: layers of the stack whose steps run at once [1].
-        is_fused: whether one kernel does all that a step has between products [bool].
+        needs_input_gradient: False if the input is the training sample.
+        num_concurrent_layers: Layers of the stack whose steps run concurrently.
+        is_fused: Whether one kernel runs all pointwise operations of a step.
     """
 
     name: str
-    steps: int
-    inner: int
-    hidden: int
+    num_steps: int
+    input_size: int
+    hidden_size: int
     needs_input_gradient: bool = True
-    beside: int = 1
+    num_concurrent_layers: int = 1
     is_fused: bool = True
 
     split = Split.NONE
@@ -68,93 +62,100 @@ class Lstm:
 
     @property
     def parameters(self) -> int:
-        """Weights of inputs and states, a bias for each: 4 h (inner + h + 2) [1]."""
-        return _GATES * self.hidden * (self.inner + self.hidden + 2)
+        """Number of weights and biases: 4 h (input_size + h + 2)."""
+        return _NUM_GATES * self.hidden_size * (self.input_size + self.hidden_size + 2)
 
-    def _product(
-        self, name: str, share: Share, dims: tuple[float, float, float], beside: int = 1
-    ) -> Work:
+    def _gemm_kernel(
+        self, name: str, shard: ShardSpec, dims: tuple[float, float, float], num_concurrent: int = 1
+    ) -> KernelWork:
         rows, columns, inner = dims
-        return matrix_work(
+        return gemm_kernel(
             f"{self.name} {name}",
             rows=rows,
             columns=columns,
             inner=inner,
-            batch=beside,
-            element=share.element,
-            function=f"product {_DIRECTION[name[-1]]}",
+            batch=num_concurrent,
+            dtype_bytes=shard.dtype_bytes,
+            function=f"product {_DIRECTION_BY_LETTER[name[-1]]}",
         )
 
-    def _gates(self, name: str, share: Share, beside: int) -> Work:
+    def _gate_kernel(self, name: str, shard: ShardSpec, num_concurrent: int) -> KernelWork:
         is_forward = name.endswith("F")
         elements, launches = _FORWARD_ELEMENTS if is_forward else _BACKWARD_ELEMENTS, 1
         if not self.is_fused:
-            elements = _FORWARD_APART if is_forward else _BACKWARD_APART
-            launches = _FORWARD_KERNELS if is_forward else _BACKWARD_KERNELS
-        return memory_work(
+            elements = _UNFUSED_FORWARD_ELEMENTS if is_forward else _UNFUSED_BACKWARD_ELEMENTS
+            launches = _UNFUSED_FORWARD_KERNELS if is_forward else _UNFUSED_BACKWARD_KERNELS
+        return memory_kernel(
             f"{self.name} {name}",
-            beside * share.element * share.samples * self.hidden * elements,
+            num_concurrent * shard.dtype_bytes * shard.samples * self.hidden_size * elements,
             launches=launches,
             function=f"lstm gates {'forward' if is_forward else 'backward'}",
         )
 
-    def _steps(self, step: Callable[[int], tuple[Work, ...]]) -> tuple[Work, ...]:
-        """Kernels of all steps: the layer's part of those that run at once.
+    def _unroll(
+        self, step_kernels: Callable[[int], tuple[KernelWork, ...]]
+    ) -> tuple[KernelWork, ...]:
+        """Return this layer's kernels for all time steps.
 
-        What does not fill a group runs alone, as at both ends of a sequence.
-
-        Args:
-            step: kernels of so many steps at once.
+        `step_kernels(n)` returns the kernels of n concurrent steps. Steps that do not fill a group
+        run one by one, as at both ends of a sequence.
         """
-        groups, alone = divmod(self.steps, self.beside)
-        return (*step(self.beside) * groups, *step(1) * alone)
+        num_groups, remainder = divmod(self.num_steps, self.num_concurrent_layers)
+        return (
+            *step_kernels(self.num_concurrent_layers) * num_groups,
+            *step_kernels(1) * remainder,
+        )
 
-    def forward(self, share: Share) -> tuple[Work, ...]:
-        """Product of all inputs, then a product and gates every step."""
-        samples, gates = share.samples, _GATES * self.hidden
-        inner = self.hidden if self.is_fused else self.inner + self.hidden
+    def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return one GEMM for all inputs, then a GEMM and a gate kernel per step."""
+        batch_size, gate_features = shard.samples, _NUM_GATES * self.hidden_size
+        inner = self.hidden_size if self.is_fused else self.input_size + self.hidden_size
 
-        def step(beside: int) -> tuple[Work, ...]:
-            state = self._product("state F", share, (samples, gates, inner), beside)
-            return state, self._gates("gates F", share, beside)
+        def step_kernels(num_concurrent: int) -> tuple[KernelWork, ...]:
+            hidden_gemm = self._gemm_kernel(
+                "state F", shard, (batch_size, gate_features, inner), num_concurrent
+            )
+            return hidden_gemm, self._gate_kernel("gates F", shard, num_concurrent)
 
         if not self.is_fused:
-            return self._steps(step)
-        rows = samples * self.steps
-        inputs = self._product("inputs F", share, (rows, gates, self.inner))
-        return (inputs, *self._steps(step))
+            return self._unroll(step_kernels)
+        rows = batch_size * self.num_steps
+        input_gemm = self._gemm_kernel("inputs F", shard, (rows, gate_features, self.input_size))
+        return (input_gemm, *self._unroll(step_kernels))
 
-    def backward_input(self, share: Share) -> tuple[Work, ...]:
-        """Gates and the product of states every step, then that of all inputs.
+    def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return a gate kernel and a GEMM per step, then one GEMM for all inputs.
 
-        The gradient of the very first state is computed too, as cuDNN does.
+        Like cuDNN, this also computes the gradient of the initial state.
         """
-        samples, gates = share.samples, _GATES * self.hidden
-        is_joined = self.needs_input_gradient and not self.is_fused
-        columns = self.hidden + self.inner * is_joined
+        batch_size, gate_features = shard.samples, _NUM_GATES * self.hidden_size
+        is_concatenated = self.needs_input_gradient and not self.is_fused
+        columns = self.hidden_size + self.input_size * is_concatenated
 
-        def step(beside: int) -> tuple[Work, ...]:
-            state = self._product("state I", share, (samples, columns, gates), beside)
-            return self._gates("gates I", share, beside), state
+        def step_kernels(num_concurrent: int) -> tuple[KernelWork, ...]:
+            hidden_gemm = self._gemm_kernel(
+                "state I", shard, (batch_size, columns, gate_features), num_concurrent
+            )
+            return self._gate_kernel("gates I", shard, num_concurrent), hidden_gemm
 
-        steps = self._steps(step)
-        if is_joined or not self.needs_input_gradient:
-            return steps
-        dims = (samples * self.steps, self.inner, gates)
-        return (*steps, self._product("inputs I", share, dims))
+        kernels = self._unroll(step_kernels)
+        if is_concatenated or not self.needs_input_gradient:
+            return kernels
+        dims = (batch_size * self.num_steps, self.input_size, gate_features)
+        return (*kernels, self._gemm_kernel("inputs I", shard, dims))
 
-    def backward_weight(self, share: Share) -> tuple[Work, ...]:
-        """Both weights' gradients over all steps, and that of the biases."""
-        rows, gates = share.samples * self.steps, _GATES * self.hidden
-        weights = (
-            self._product("inputs W", share, (self.inner, gates, rows)),
-            self._product("state W", share, (self.hidden, gates, rows)),
+    def backward_weight(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return both weight-gradient GEMMs and the bias-gradient reduction."""
+        rows, gate_features = shard.samples * self.num_steps, _NUM_GATES * self.hidden_size
+        gemms = (
+            self._gemm_kernel("inputs W", shard, (self.input_size, gate_features, rows)),
+            self._gemm_kernel("state W", shard, (self.hidden_size, gate_features, rows)),
         )
-        summed = share.element * rows * gates
+        reduced_bytes = shard.dtype_bytes * rows * gate_features
         name = f"{self.name} bias W"
-        return (*weights, memory_work(name, summed, function="bias weight"))
+        return (*gemms, memory_kernel(name, reduced_bytes, function="bias weight"))
 
-    def saved_bytes(self, share: Share) -> float:
-        """Bytes of inputs, gates, cells and outputs of all steps [B]."""
-        elements = self.inner + _KEPT_ELEMENTS * self.hidden
-        return share.element * share.samples * self.steps * elements
+    def saved_bytes(self, shard: ShardSpec) -> float:
+        """Return the bytes of all steps' inputs, gates, cell states and outputs."""
+        elements = self.input_size + _SAVED_ELEMENTS * self.hidden_size
+        return shard.dtype_bytes * shard.samples * self.num_steps * elements

@@ -1,1 +1,1 @@
-"""Questions that take many predictions: search, scaling, comparison and learning."""
+"""Analyses that run many predictions: search, scaling, comparison, convergence."""

@@ -13,8 +13,8 @@ import click
 
 import rehearsal
 from rehearsal.simulator.analyses.learning import Learning
-from rehearsal.simulator.analyses.traces.beside import TraceComparison
-from rehearsal.simulator.interop.importing.importing import Imported
+from rehearsal.simulator.analyses.traces.trace_comparison import TraceComparison
+from rehearsal.simulator.interop.importing.importer import Imported
 from rehearsal.simulator.prediction.results.prediction import Prediction
 
 _INTRODUCTION = """\
@@ -26,66 +26,68 @@ Import these names from `rehearsal`; `Imported`, `Learning` and `TraceComparison
 are only returned by functions. Quantities are in SI base units (seconds, bytes, \
 FLOPs), and `[1]` marks a count or a ratio.
 """
-_RETURNED = (Imported, Learning, TraceComparison)
+_RETURN_ONLY_CLASSES = (Imported, Learning, TraceComparison)
 # Members without an underscore that exist for the simulator's own packages.
-_INTERNAL = {
+_INTERNAL_MEMBERS = {
     *("from_text", "has_files", "has_grpc", "is_run", "known_from", "made"),
     *("model_post_init", "routed", "with_derived", "with_divided_states"),
     *("with_micro_batches", "with_recomputation", "written"),
 }
-_WIDTH = 88
+_LINE_WIDTH = 88
 
 
 def api_reference() -> str:
     """Return a Markdown page of the public functions, then the public classes."""
-    public = [*(getattr(rehearsal, name) for name in rehearsal.__all__), *_RETURNED]
-    public.sort(key=lambda each: (inspect.isclass(each), each.__name__))
-    links = [f"[`{each.__name__}`](#{each.__name__.lower()})" for each in public]
+    public = [*(getattr(rehearsal, name) for name in rehearsal.__all__), *_RETURN_ONLY_CLASSES]
+    public.sort(key=lambda member: (inspect.isclass(member), member.__name__))
+    links = [f"[`{member.__name__}`](#{member.__name__.lower()})" for member in public]
     blocks = [_INTRODUCTION.strip(), ", ".join(links)]
-    for each in public:
-        blocks.append(f"## {each.__name__}")
-        blocks += _class(each) if inspect.isclass(each) else _function(each)
+    for member in public:
+        blocks.append(f"## {member.__name__}")
+        blocks += (
+            _iter_class_blocks(member) if inspect.isclass(member) else _iter_function_blocks(member)
+        )
     return "\n\n".join(blocks) + "\n"
 
 
-def _class(cls: type) -> Iterator[str]:
-    yield from _docstring(cls)
+def _iter_class_blocks(cls: type) -> Iterator[str]:
+    yield from _iter_docstring_blocks(cls)
     if issubclass(cls, Prediction):  # which declares the fields of `Result`
-        yield from list(_docstring(Prediction))[1:]
+        yield from list(_iter_docstring_blocks(Prediction))[1:]
     members: dict[str, Any] = {}
     for base in reversed(cls.__mro__):
         if base.__module__.startswith("rehearsal."):
             members |= vars(base)
     for name, member in sorted(members.items()):
-        if name.startswith("_") or name in _INTERNAL:
+        if name.startswith("_") or name in _INTERNAL_MEMBERS:
             continue
         if isinstance(member, property | cached_property):
             yield f"### {cls.__name__}.{name}"
-            yield from _docstring(member)
+            yield from _iter_docstring_blocks(member)
         elif inspect.isfunction(member) or isinstance(member, classmethod):
             yield f"### {cls.__name__}.{name}()"
-            yield from _function(getattr(cls, name))
+            yield from _iter_function_blocks(getattr(cls, name))
 
 
-def _function(function: Any) -> Iterator[str]:
+def _iter_function_blocks(function: Any) -> Iterator[str]:
     signature = inspect.signature(function)
     parameters: list[str] = []
-    for each in signature.parameters.values():
-        is_starred = any(text.startswith("*") for text in parameters)
-        if each.kind is each.KEYWORD_ONLY and not is_starred:
+    for parameter in signature.parameters.values():
+        has_star = any(text.startswith("*") for text in parameters)
+        if parameter.kind is parameter.KEYWORD_ONLY and not has_star:
             parameters.append("*")
-        if each.name != "self":
-            parameters.append(_parameter(each))
-    name, returns = function.__name__, signature.return_annotation
-    text = f"{name}({', '.join(parameters)}) -> {returns}"
-    if len(text) > _WIDTH:
-        lines = "".join(f"    {each},\n" for each in parameters)
-        text = f"{name}(\n{lines}) -> {returns}"
+        if parameter.name != "self":
+            parameters.append(_format_parameter(parameter))
+    name, return_type = function.__name__, signature.return_annotation
+    text = f"{name}({', '.join(parameters)}) -> {return_type}"
+    if len(text) > _LINE_WIDTH:
+        lines = "".join(f"    {parameter_text},\n" for parameter_text in parameters)
+        text = f"{name}(\n{lines}) -> {return_type}"
     yield f"```text\n{text}\n```"
-    yield from _docstring(function)
+    yield from _iter_docstring_blocks(function)
 
 
-def _parameter(parameter: inspect.Parameter) -> str:
+def _format_parameter(parameter: inspect.Parameter) -> str:
     name = str(parameter).partition(":")[0]  # with its stars
     text = f"{name}: {parameter.annotation}"
     if is_dataclass(parameter.default):
@@ -95,20 +97,20 @@ def _parameter(parameter: inspect.Parameter) -> str:
     return f"{text} = {parameter.default!r}"
 
 
-def _docstring(documented: object) -> Iterator[str]:
+def _iter_docstring_blocks(obj: object) -> Iterator[str]:
     """Convert a Google-style docstring to Markdown blocks."""
-    for paragraph in (inspect.getdoc(documented) or "").split("\n\n"):
+    for paragraph in (inspect.getdoc(obj) or "").split("\n\n"):
         heading, _, body = paragraph.partition("\n")
         if paragraph.startswith(">>>"):
             yield f"```pycon\n{re.sub(r' +# doctest:.*', '', paragraph)}\n```"
         elif re.fullmatch(r"\w+:", heading):
             yield heading
-            yield "\n".join(map(_item, re.split(r"\n(?= {4}\S)", body)))
+            yield "\n".join(map(_format_list_item, re.split(r"\n(?= {4}\S)", body)))
         else:
             yield " ".join(paragraph.split())
 
 
-def _item(text: str) -> str:
+def _format_list_item(text: str) -> str:
     line = " ".join(text.split())
     return "* " + re.sub(r"^([\w, ]+):", r"`\1`:", line)
 

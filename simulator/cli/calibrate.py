@@ -14,12 +14,17 @@ from typing import Any
 
 import click
 
-from rehearsal.simulator.cli.options import FILE, Aliased, check_outputs, debug_option
-from rehearsal.simulator.cli.plans_and_results import announced, load_training, print_result, say
+from rehearsal.simulator.cli.options import OUTPUT_FILE, AliasedOption, check_outputs, debug_option
+from rehearsal.simulator.cli.plan_io import (
+    load_training_plan,
+    print_result,
+    print_stderr,
+    report_write,
+)
 from rehearsal.simulator.errors import MissingOptional
 
-_FROM_RUN = "rehearsal.calibration.from_run.calibrating"
-_KERNELS, _RUNS, _LINKS = b"[kernels.", b"[[calibration.runs]]", b"[links."
+_RUN_CALIBRATION_MODULE = "rehearsal.calibration.from_run.calibrating"
+_KERNELS_HEADER, _RUNS_HEADER, _LINKS_HEADER = b"[kernels.", b"[[calibration.runs]]", b"[links."
 
 
 @click.command()
@@ -68,7 +73,7 @@ _KERNELS, _RUNS, _LINKS = b"[kernels.", b"[[calibration.runs]]", b"[links."
 )
 @click.option(
     "--out",
-    type=FILE,
+    type=OUTPUT_FILE,
     show_default="machine.toml; site.toml with --from-run; links.toml with --from-nccl-tests",
     help="Output file. Use a machine profile in a plan as cluster.device, and the"
     " others as cluster.profile.",
@@ -77,7 +82,7 @@ _KERNELS, _RUNS, _LINKS = b"[kernels.", b"[[calibration.runs]]", b"[links."
     "--format",
     "--dtype",
     "formats",
-    cls=Aliased,
+    cls=AliasedOption,
     multiple=True,
     show_default="fp32 on a CPU, all that a GPU supports",
     type=click.Choice(["fp32", "tf32", "fp16", "bf16"]),
@@ -122,70 +127,76 @@ def calibrate(  # noqa: PLR0913, PLR0917 - one parameter an option
     if target and not runs:
         raise click.UsageError("--target requires --from-run")
     if runs:
-        _from_runs(runs, target, changes, out or Path("site.toml"))
+        _calibrate_from_runs(runs, target, changes, out or Path("site.toml"))
         return
     if logs:
-        _from_nccl_tests(logs, changes, out or Path("links.toml"))
+        _calibrate_from_nccl_tests(logs, changes, out or Path("links.toml"))
         return
     out = out or Path("machine.toml")
     if find_spec("torch") is None:
         raise MissingOptional("torch", "pip install torch")
-    # By name: imports run one way, and calibration is the last.
-    measure = import_module("rehearsal.calibration.machine.calibrate").calibrate
-    limit = math.inf if budget is None else budget
-    short = "quick" if options["device"] == "cpu" else "quick-gpu"
+    # Imported by name, because `calibration` is a layer above `simulator`.
+    calibrate_machine = import_module("rehearsal.calibration.machine.calibrate").calibrate
+    time_budget = math.inf if budget is None else budget
+    quick_grid = "quick" if options["device"] == "cpu" else "quick-gpu"
     launch = import_module("rehearsal.calibration.torch_engine.processes.launch")
-    with announced(out) if launch.is_first_process() else nullcontext():
-        grid = short if quick else None
-        measure(out, grid=grid, budget=limit, changes=changes, **options)
+    with report_write(out) if launch.is_first_process() else nullcontext():
+        grid = quick_grid if quick else None
+        calibrate_machine(out, grid=grid, budget=time_budget, changes=changes, **options)
 
 
-def _from_runs(
+def _calibrate_from_runs(
     runs: Sequence[tuple[str, str]], target: str | None, changes: Sequence[str], out: Path
 ) -> None:
     from rehearsal.simulator.process.progress import Heartbeat
 
     check_outputs([name for run in runs for name in run] + [target or ""], out)
-    pairs = [(load_training(plan, changes, "calibrate"), given) for plan, given in runs]
-    wanted = load_training(target, (), "calibrate") if target else None
+    measured_runs = [
+        (load_training_plan(plan, changes, "calibrate"), measurement) for plan, measurement in runs
+    ]
+    target_plan = load_training_plan(target, (), "calibrate") if target else None
     with Heartbeat("calibrating"):
-        found = import_module(_FROM_RUN).calibrate(pairs, target=wanted)
-    _save(found, out, pairs[0][0].cluster.profile)
+        calibration = import_module(_RUN_CALIBRATION_MODULE).calibrate(
+            measured_runs, target=target_plan
+        )
+    _save_calibration(calibration, out, measured_runs[0][0].cluster.profile)
 
 
-def _from_nccl_tests(logs: Sequence[Path], changes: Sequence[str], out: Path) -> None:
+def _calibrate_from_nccl_tests(logs: Sequence[Path], changes: Sequence[str], out: Path) -> None:
     from rehearsal.simulator.planning.text.overrides import parse_override
 
     check_outputs(logs, out)
-    given = {each.key: each.value for each in map(parse_override, changes)}
-    base = Path(str(given.get("cluster.profile")))
-    if _has(base, _RUNS):
-        found = import_module(_FROM_RUN).refit_with_links(base, logs, changes)
-        _save(found, out, str(base))
+    overrides = {override.key: override.value for override in map(parse_override, changes)}
+    base_profile = Path(str(overrides.get("cluster.profile")))
+    if _contains_any(base_profile, _RUNS_HEADER):
+        calibration = import_module(_RUN_CALIBRATION_MODULE).refit_with_links(
+            base_profile, logs, changes
+        )
+        _save_calibration(calibration, out, str(base_profile))
         return
-    with announced(out):
-        _keep_measurements(out, _KERNELS, _RUNS)
+    with report_write(out):
+        _back_up_measurements(out, _KERNELS_HEADER, _RUNS_HEADER)
         command = import_module("rehearsal.calibration.nccl_tests.links").command
         command(logs, out, changes)
 
 
-def _save(calibration: Any, out: Path, base: str | None) -> None:
-    """Print a calibration and write its profile, which includes the file `base`."""
+def _save_calibration(calibration: Any, out: Path, base_profile: str | None) -> None:
+    """Print a calibration and write its profile, which includes `base_profile`."""
     print_result(calibration.text())
-    with announced(out):
-        if out.resolve() != Path(base or "").resolve():
-            _keep_measurements(out, _KERNELS, _RUNS, _LINKS)
+    with report_write(out):
+        if out.resolve() != Path(base_profile or "").resolve():
+            _back_up_measurements(out, _KERNELS_HEADER, _RUNS_HEADER, _LINKS_HEADER)
         calibration.save(out)
 
 
-def _keep_measurements(out: Path, *tables: bytes) -> None:
-    """Back up a profile with measurements that its replacement will lack."""
-    from rehearsal.simulator.process.writing import back_up
+def _back_up_measurements(out: Path, *headers: bytes) -> None:
+    """Back up a profile that has measurements which its replacement will lack."""
+    from rehearsal.simulator.process.atomic_write import back_up
 
-    if _has(out, *tables):
-        back_up(out, say)
+    if _contains_any(out, *headers):
+        back_up(out, print_stderr)
 
 
-def _has(profile: Path, *tables: bytes) -> bool:
+def _contains_any(profile: Path, *headers: bytes) -> bool:
     content = profile.read_bytes() if profile.is_file() else b""
-    return any(table in content for table in tables)
+    return any(header in content for header in headers)

@@ -8,15 +8,15 @@ from typing import Any
 
 import click
 
-from rehearsal.simulator.cli.options import FILE, check_outputs, debug_option
-from rehearsal.simulator.cli.plans_and_results import print_result, writing
+from rehearsal.simulator.cli.options import OUTPUT_FILE, check_outputs, debug_option
+from rehearsal.simulator.cli.plan_io import output_file, print_result
 
 _PRECISIONS = ("bf16", "autocast", "fp32")
 
 
 @click.command()
 @click.argument("source")
-@click.option("--out", type=FILE, required=True, help="The capture file to write (JSON).")
+@click.option("--out", type=OUTPUT_FILE, required=True, help="The capture file to write (JSON).")
 @click.option(
     "--batch-size",
     type=click.IntRange(min=1),
@@ -68,9 +68,9 @@ def capture(source: str, out: Path, **options: Any) -> None:
     are needed.
     """
     check_outputs([source.partition(".py:")[0] + ".py" * (".py:" in source)], out)
-    # By name: imports run one way, and calibration is the last.
+    # Imported by name, because `calibration` is a layer above `simulator`.
     capturing = import_module("rehearsal.calibration.capture.capturing")
     captured = capturing.capture(source, **options)
-    with writing(out) as file:
+    with output_file(out) as file:
         file.write_text(captured.text, encoding="utf-8")
     print_result(repr(captured))

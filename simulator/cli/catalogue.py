@@ -1,4 +1,4 @@
-"""`check`, `schema`, `list`: what a plan may say, and whether one does."""
+"""The `check`, `schema` and `list` commands."""
 
 # ruff: noqa: PLC0415 - bodies import what they need when they run
 
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from rehearsal.simulator.cli.options import debug_option, json_option, set_option
-from rehearsal.simulator.cli.plans_and_results import load_any, print_json
+from rehearsal.simulator.cli.plan_io import load_plan, print_json
 from rehearsal.simulator.errors import PlanError
 
 if TYPE_CHECKING:
@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
     from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
 
-# Written out, because what lists them is not loaded for `--help`.
-_KINDS = {
+# Spelled out here so that `--help` need not import the catalogues.
+_CATEGORIES = {
     "models": "model presets, for model.name",
     "devices": "GPUs and other accelerators, for cluster.device",
     "links": "interconnects, for cluster.fabric and cluster.network.link",
@@ -30,7 +30,7 @@ _KINDS = {
 }
 
 # Columns that are too wide for a terminal or redundant; --json has them.
-_LONG = frozenset(
+_JSON_ONLY_COLUMNS = frozenset(
     {"source", "topology", "parameters", "bisection is"}
     | {"memory_bytes", "memory_bandwidth_bytes_per_s", "peak_flop_per_s", "power_w"}
 )
@@ -43,27 +43,27 @@ _LONG = frozenset(
 @click.pass_context
 def check(ctx: click.Context, plans: Sequence[str], changes: Sequence[str]) -> None:
     """Check plans for errors without running a prediction."""
-    faulty = 0
+    num_invalid = 0
     for path in plans:
         try:
-            plan = load_any(path, changes)
+            plan = load_plan(path, changes)
         except PlanError as error:
             click.echo(str(error), err=True)
-            faulty += 1
+            num_invalid += 1
         else:
-            click.echo(f"{path}: no errors; {_in_short(plan)}")
-    if faulty:
+            click.echo(f"{path}: no errors; {_summarize_plan(plan)}")
+    if num_invalid:
         ctx.exit(PlanError.exit_code)
 
 
-def _in_short(plan: Plan | CollectivePlan | SimilaritySearchPlan) -> str:
-    """Title of a plan, or the start of its description."""
+def _summarize_plan(plan: Plan | CollectivePlan | SimilaritySearchPlan) -> str:
+    """Describe a plan's workload and hardware in one phrase."""
     from rehearsal.simulator.planning.plan import Plan
     from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 
     if isinstance(plan, Plan):
-        where = f"{plan.world_size} x {plan.cluster.device}"
-        return f"{plan.build_model().name} on {where}"
+        hardware = f"{plan.world_size} x {plan.cluster.device}"
+        return f"{plan.build_model().name} on {hardware}"
     if isinstance(plan, CollectivePlan):
         return f"{plan.collective.pattern} on {plan.num_ranks} x {plan.cluster.device}"
     vectors = f"{plan.similarity_search.vectors:,.0f} vectors"
@@ -89,45 +89,45 @@ def schema(markdown: bool) -> None:
 
 
 @click.command(name="list")
-@click.argument("kind", type=click.Choice(tuple(_KINDS)), required=False)
+@click.argument("kind", type=click.Choice(tuple(_CATEGORIES)), required=False)
 @json_option
 def list_(kind: str | None, as_json: bool) -> None:
     """List the built-in models, devices, links and other presets.
 
     Without an argument, list the categories.
     """
-    from rehearsal.simulator.output.reporting.listing import rows_of, table
+    from rehearsal.simulator.output.reporting.listing import format_catalogue, get_catalogue_rows
 
-    rows = rows_of(kind) if kind else _kinds()
+    rows = get_catalogue_rows(kind) if kind else _category_rows()
     kind = kind or "kinds"
     if as_json:
         print_json({"kind": kind, kind: rows})
     else:
-        shown = [_with_size(row) for row in rows] if kind == "models" else rows
-        click.echo(table(shown, without=_LONG))
+        display_rows = [_with_parameter_count(row) for row in rows] if kind == "models" else rows
+        click.echo(format_catalogue(display_rows, omit=_JSON_ONLY_COLUMNS))
 
 
-def _with_size(row: dict[str, Any]) -> dict[str, Any]:
+def _with_parameter_count(row: dict[str, Any]) -> dict[str, Any]:
     """Add a model's parameter count, as in `8.03 B`, after its name."""
     from rehearsal.topologies.units import format_count
 
     return {"name": row["name"], "params": format_count(row["parameters"]), **row}
 
 
-def _kinds() -> list[dict[str, Any]]:
-    """A row for each kind of thing that can be listed."""
+def _category_rows() -> list[dict[str, Any]]:
+    """Return one row for each category that can be listed."""
     from typing import get_args
 
-    from rehearsal.simulator.output.reporting.listing import rows_of
+    from rehearsal.simulator.output.reporting.listing import get_catalogue_rows
     from rehearsal.simulator.planning.tables.network_value_types import NodeTopology, Topology
 
-    # Rows of topologies have figures, which take a second to compute.
-    topologies = len(get_args(Topology)) + len(get_args(NodeTopology))
+    # Count topologies by name, since building their rows takes a second.
+    num_topologies = len(get_args(Topology)) + len(get_args(NodeTopology))
     return [
         {
             "name": kind,
-            "entries": topologies if kind == "topologies" else len(rows_of(kind)),
-            "holds": holds,
+            "entries": num_topologies if kind == "topologies" else len(get_catalogue_rows(kind)),
+            "holds": description,
         }
-        for kind, holds in _KINDS.items()
+        for kind, description in _CATEGORIES.items()
     ]

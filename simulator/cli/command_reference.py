@@ -24,32 +24,32 @@ def command_reference() -> str:
     """Return a Markdown page with the usage and options of every command."""
     lines = [_INTRODUCTION, "| command | purpose |", "| --- | --- |"]
     for name, command in cli.commands.items():
-        summary = _paragraphs(command)[0]
-        lines.append(f"| [{name}](#simulate-{name}) | {_cell(summary)} |")
+        summary = _help_paragraphs(command)[0]
+        lines.append(f"| [{name}](#simulate-{name}) | {_escape_cell(summary)} |")
     for name, command in cli.commands.items():
-        lines += ["", *_section(name, command)]
+        lines += ["", *_iter_command_section(name, command)]
     return "\n".join([*lines, ""])
 
 
-def _section(name: str, command: click.Command) -> Iterator[str]:
+def _iter_command_section(name: str, command: click.Command) -> Iterator[str]:
     context = click.Context(command, info_name=name)
     usage = " ".join(command.collect_usage_pieces(context))
     yield f"## simulate {name}\n\n```text\nsimulate {name} {usage}\n```"
-    yield from (f"\n{paragraph}" for paragraph in _paragraphs(command))
+    yield from (f"\n{paragraph}" for paragraph in _help_paragraphs(command))
     yield "\n| option | description |\n| --- | --- |"
     for option in command.params:
         record = option.get_help_record(context)  # None for hidden options
         if record and isinstance(option, click.Option):
             flags, description = record
-            yield f"| `{_cell(flags)}` | {_cell(description)} |"
+            yield f"| `{_escape_cell(flags)}` | {_escape_cell(description)} |"
 
 
-def _paragraphs(command: click.Command) -> list[str]:
+def _help_paragraphs(command: click.Command) -> list[str]:
     paragraphs = cleandoc(command.help or "").split("\n\n")
     return [" ".join(paragraph.split()) for paragraph in paragraphs]
 
 
-def _cell(text: str) -> str:
+def _escape_cell(text: str) -> str:
     return " ".join(text.split()).replace("|", r"\|")
 
 

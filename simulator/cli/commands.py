@@ -1,4 +1,4 @@
-"""All commands, and what their group says."""
+"""The `simulate` command group with all its subcommands."""
 
 from __future__ import annotations
 
@@ -12,23 +12,23 @@ from rehearsal.simulator.cli.capture import capture
 from rehearsal.simulator.cli.catalogue import check, list_, schema
 from rehearsal.simulator.cli.compare import compare
 from rehearsal.simulator.cli.export import export
-from rehearsal.simulator.cli.group import PlanFirst
+from rehearsal.simulator.cli.group import DefaultCommandGroup
 from rehearsal.simulator.cli.import_ import import_
 from rehearsal.simulator.cli.init import init
 from rehearsal.simulator.cli.learn import learn
 from rehearsal.simulator.cli.predict import predict
-from rehearsal.simulator.cli.real import run, validate
+from rehearsal.simulator.cli.run import run, validate
 from rehearsal.simulator.cli.scale import scale
 from rehearsal.simulator.cli.score import score
 from rehearsal.simulator.cli.search import search
 from rehearsal.simulator.version import VERSION
 
 # BLAS threads only spin in these commands. Those that run PyTorch keep their threads.
-_SMALL_MATRICES = frozenset({"predict", "scale", "search", "compare", "learn"})
+_SINGLE_THREADED_COMMANDS = frozenset({"predict", "scale", "search", "compare", "learn"})
 
 
 @click.group(
-    cls=PlanFirst,
+    cls=DefaultCommandGroup,
     commands=[
         init,
         capture,
@@ -59,19 +59,19 @@ def cli(context: click.Context) -> None:
     """
     from rehearsal.simulator.process.progress import Heartbeat  # noqa: PLC0415
 
-    if context.invoked_subcommand in _SMALL_MATRICES:
+    if context.invoked_subcommand in _SINGLE_THREADED_COMMANDS:
         os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # read when NumPy loads
     context.with_resource(Heartbeat(f"simulate {context.invoked_subcommand}"))
 
 
-def run_command(words: Sequence[str]) -> int:
-    """Run a command, and return the exit code.
+def run_command(args: Sequence[str]) -> int:
+    """Run a command and return its exit code.
 
     Raises:
-        KeyboardInterrupt: it was interrupted.
+        KeyboardInterrupt: the command was interrupted.
     """
     try:
-        code = cli.main(args=words, prog_name="simulate", standalone_mode=False)
+        exit_code = cli.main(args=args, prog_name="simulate", standalone_mode=False)
     except click.Abort:
         raise KeyboardInterrupt from None
-    return code if isinstance(code, int) else 0
+    return exit_code if isinstance(exit_code, int) else 0

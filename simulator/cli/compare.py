@@ -1,4 +1,4 @@
-"""`simulate compare`: what each difference between two plans moves."""
+"""`simulate compare`: compare two plans, or a plan with a profiler trace."""
 
 # ruff: noqa: PLC0415 - bodies import what they need when they run
 
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from rehearsal.simulator.cli.options import debug_option, engine_option, json_option, set_option
-from rehearsal.simulator.cli.plans_and_results import load_training, print_json, print_result
+from rehearsal.simulator.cli.plan_io import load_training_plan, print_json, print_result
 
 if TYPE_CHECKING:
     from rehearsal.simulator.prediction.results.prediction import Engine
@@ -45,14 +45,14 @@ def compare(  # noqa: PLR0913, PLR0917 - one parameter an option
     predicted times are shown side by side.
     """
     if second is not None and is_trace(second):
-        plan = load_training(first, changes, "compare")
+        plan = load_training_plan(first, changes, "compare")
         from rehearsal.simulator.analyses.traces import compare_trace
 
-        beside = compare_trace(plan, second, num_steps=steps, engine=engine)
+        trace_comparison = compare_trace(plan, second, num_steps=steps, engine=engine)
         if as_json:
-            print_json(beside.to_json())
+            print_json(trace_comparison.to_json())
         else:
-            print_result(beside.text())
+            print_result(trace_comparison.text())
         return
     if steps:
         raise click.UsageError("--steps requires a trace file")
@@ -60,17 +60,17 @@ def compare(  # noqa: PLR0913, PLR0917 - one parameter an option
         raise click.UsageError(
             "nothing to compare: pass a second plan, a trace, or --set KEY=VALUE"
         )
-    before = load_training(first, changes if second else (), "compare")
-    after = load_training(second or first, changes, "compare")
+    before = load_training_plan(first, changes if second else (), "compare")
+    after = load_training_plan(second or first, changes, "compare")
     from rehearsal.simulator.analyses.comparing import compare as compared
 
-    found = compared(before, after, engine)
+    comparison = compared(before, after, engine)
     if as_json:
-        print_json(found.to_json())
+        print_json(comparison.to_json())
     else:
-        click.echo(found.text())
+        click.echo(comparison.text())
 
 
 def is_trace(path: str) -> bool:
-    """Whether a file is a trace or a log, by its name; plans are TOML."""
+    """Whether a file name has the extension of a trace or log."""
     return path.removesuffix(".gz").endswith((".json", ".log", ".out", ".txt"))

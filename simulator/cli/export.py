@@ -1,4 +1,4 @@
-"""`simulate export PLAN`: the launch script or configuration file of a plan."""
+"""`simulate export`: convert a plan to a launch script or config file."""
 
 # ruff: noqa: PLC0415 - bodies import what they need when they run
 
@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import click
 
 from rehearsal.simulator.cli.options import debug_option, set_option
-from rehearsal.simulator.cli.plans_and_results import load_training, print_result
+from rehearsal.simulator.cli.plan_io import load_training_plan, print_result
 
 
 @click.command("export")
@@ -35,12 +35,12 @@ def export(plan: str, to: str | None, changes: Sequence[str], *, slurm: bool) ->
     """
     from rehearsal.simulator.errors import PlanError
     from rehearsal.simulator.interop.exporting import export_plan
-    from rehearsal.simulator.planning.text.files import read_text
-    from rehearsal.simulator.planning.text.reading import located
+    from rehearsal.simulator.planning.text.file_reader import read_text
+    from rehearsal.simulator.planning.text.parser import locate_issues
 
-    loaded = load_training(plan, changes, "export")
+    loaded_plan = load_training_plan(plan, changes, "export")
     try:
-        text = export_plan(loaded, to, slurm=slurm)
+        text = export_plan(loaded_plan, to, slurm=slurm)
     except PlanError as error:
-        raise PlanError(located(error.faults, read_text(plan)), plan) from None
+        raise PlanError(locate_issues(error.faults, read_text(plan)), plan) from None
     print_result(text.removesuffix("\n"))

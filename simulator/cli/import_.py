@@ -1,4 +1,4 @@
-"""`simulate import FILE`: a plan from the file of a training library."""
+"""`simulate import`: convert a training library's script or config to a plan."""
 
 # ruff: noqa: PLC0415 - bodies import what they need when they run
 
@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import click
 
 from rehearsal.simulator.cli.options import debug_option
-from rehearsal.simulator.cli.plans_and_results import print_result
+from rehearsal.simulator.cli.plan_io import print_result
 
 
 @click.command("import")
@@ -44,9 +44,9 @@ def import_(
     from rehearsal.simulator.errors import PlanError
     from rehearsal.simulator.interop.importing import import_plan
 
-    found = import_plan(file, changes, arguments, others=others)
-    print_result(found.text.removesuffix("\n"))
-    for warning in found.warnings:
+    imported = import_plan(file, changes, arguments, others=others)
+    print_result(imported.text.removesuffix("\n"))
+    for warning in imported.warnings:
         click.echo(f"warning: {warning}", err=True)
-    if found.faults:
-        raise PlanError(found.faults, f"the plan from {file}")
+    if imported.faults:
+        raise PlanError(imported.faults, f"the plan from {file}")

@@ -1,4 +1,4 @@
-"""`simulate init`: an example plan to begin with."""
+"""`simulate init`: write an example plan to start from."""
 
 # ruff: noqa: PLC0415 - bodies import what they need when they run
 
@@ -8,10 +8,10 @@ from pathlib import Path
 
 import click
 
-from rehearsal.simulator.cli.plans_and_results import announced
+from rehearsal.simulator.cli.plan_io import report_write
 
-_PLANS = Path(__file__).parents[2] / "plans"
-_DEFAULT = "llama3-70b-64gpu"  # the job of the README and the tutorial
+_EXAMPLES_DIR = Path(__file__).parents[2] / "plans"
+_DEFAULT_EXAMPLE = "llama3-70b-64gpu"  # the job of the README and the tutorial
 
 
 @click.command()
@@ -19,55 +19,55 @@ _DEFAULT = "llama3-70b-64gpu"  # the job of the README and the tutorial
 @click.option("--list", "is_list", is_flag=True, help="List the available examples and exit.")
 def init(name: str | None, is_list: bool) -> None:
     """Write an example plan to the current directory."""
-    examples = {path.stem: path for path in sorted(_PLANS.glob("*.toml"))}
+    examples = {path.stem: path for path in sorted(_EXAMPLES_DIR.glob("*.toml"))}
     if is_list:
         if name:
             raise click.UsageError("--list does not take an example name")
-        click.echo(_titles(examples))
+        click.echo(_format_example_list(examples))
         return
-    stem = _DEFAULT if name is None else name.removesuffix(".toml")
+    stem = _DEFAULT_EXAMPLE if name is None else name.removesuffix(".toml")
     if stem not in examples:
-        from rehearsal.simulator.planning.text.hints import nearest
+        from rehearsal.simulator.planning.text.suggestions import closest_name
 
-        near = nearest(stem, examples)
-        guess = f"did you mean '{near}'? " if near else ""
+        closest = closest_name(stem, examples)
+        suggestion = f"did you mean '{closest}'? " if closest else ""
         raise click.UsageError(
-            f"unknown example '{name}'; {guess}`simulate init --list` lists the examples"
+            f"unknown example '{name}'; {suggestion}`simulate init --list` lists the examples"
         )
     plan = Path(f"{stem}.toml")
     if plan.exists() or plan.is_symlink():
         raise click.UsageError(f"{plan} already exists and was not overwritten")
-    for file in _named_in(examples[stem]):
-        _copy(file)
-    _copy(examples[stem])
+    for file in _referenced_files(examples[stem]):
+        _copy_example_file(file)
+    _copy_example_file(examples[stem])
     click.echo(f"next: simulate {plan}", err=True)
 
 
-def _titles(examples: dict[str, Path]) -> str:
-    """A line for each example: its name and its title."""
+def _format_example_list(examples: dict[str, Path]) -> str:
+    """List the name and title of each example."""
     import tomllib
 
-    from rehearsal.simulator.output.reporting.columns import aligned
+    from rehearsal.simulator.output.reporting.columns import align_columns
 
     rows = [
         (name, tomllib.loads(path.read_text("utf-8"))["title"]) for name, path in examples.items()
     ]
-    return "\n".join(aligned([("name", "title"), *rows], num_left=2))
+    return "\n".join(align_columns([("name", "title"), *rows], num_left=2))
 
 
-def _named_in(plan: Path) -> list[Path]:
-    """Files that a plan needs beside it: profiles, and the schema for editors."""
+def _referenced_files(plan: Path) -> list[Path]:
+    """Return the bundled files that a plan refers to, such as profiles and schema."""
     text = plan.read_text("utf-8")
     return [
         path
-        for path in sorted(_PLANS.rglob("*.*"))
-        if path != plan and path.relative_to(_PLANS).as_posix() in text
+        for path in sorted(_EXAMPLES_DIR.rglob("*.*"))
+        if path != plan and path.relative_to(_EXAMPLES_DIR).as_posix() in text
     ]
 
 
-def _copy(source: Path) -> None:
-    """Write a shipped file to its place in this folder, unless one is there."""
-    target = source.relative_to(_PLANS)
+def _copy_example_file(source: Path) -> None:
+    """Copy a bundled file to the current directory, never overwriting a file."""
+    target = source.relative_to(_EXAMPLES_DIR)
     content = source.read_bytes()
     if target.is_file():
         if target.read_bytes() != content:
@@ -75,7 +75,7 @@ def _copy(source: Path) -> None:
                 (f"kept the existing {target}, which differs from the example's version"), err=True
             )
         return
-    with announced(target):
+    with report_write(target):
         target.parent.mkdir(exist_ok=True)
-        with target.open("xb") as file:  # never over what came in the meantime
+        with target.open("xb") as file:  # fails if the file appeared in the meantime
             file.write(content)

@@ -1,4 +1,4 @@
-"""`simulate learn`: does it pay to synchronise less, in loss against time?"""
+"""`simulate learn`: compare the convergence of synchronization schemes."""
 
 # ruff: noqa: PLC0415 - bodies import what they need when they run
 
@@ -11,15 +11,21 @@ from typing import TYPE_CHECKING
 
 import click
 
-from rehearsal.simulator.cli.options import FILE, Aliased, debug_option, json_option, set_option
-from rehearsal.simulator.cli.plans_and_results import (
-    check_picture,
-    load_training,
+from rehearsal.simulator.cli.options import (
+    OUTPUT_FILE,
+    AliasedOption,
+    debug_option,
+    json_option,
+    set_option,
+)
+from rehearsal.simulator.cli.plan_io import (
+    check_plot_path,
+    load_training_plan,
+    output_file,
     print_json,
     print_result,
-    writing,
 )
-from rehearsal.simulator.cli.ranges import ranges
+from rehearsal.simulator.cli.sweep_arguments import parse_over_options
 
 if TYPE_CHECKING:
     from rehearsal.simulator.planning.plan import Plan
@@ -62,7 +68,7 @@ _PROBLEMS = ("digits", "quadratic", "logistic", "completion")
     "--rate",
     "--lr",
     "rates",
-    cls=Aliased,
+    cls=AliasedOption,
     type=click.FloatRange(min=0, min_open=True),
     multiple=True,
     help="Learning rate. If repeated, each plan is reported at its best learning rate.",
@@ -89,7 +95,7 @@ _PROBLEMS = ("digits", "quadratic", "logistic", "completion")
 @click.option(
     "--seed", type=click.IntRange(min=0), default=0, show_default=True, help="Random seed."
 )
-@click.option("--plot", type=FILE, help="Save a plot of loss against simulated time.")
+@click.option("--plot", type=OUTPUT_FILE, help="Save a plot of loss against simulated time.")
 def learn(  # noqa: PLR0913, PLR0917 - one parameter an option
     plans: Sequence[str],
     changes: Sequence[str],
@@ -110,54 +116,56 @@ def learn(  # noqa: PLR0913, PLR0917 - one parameter an option
     Simulated workers compute real gradients of the task, at the step and communication
     times predicted for each plan. The result is loss against simulated time.
     """
-    values = ranges(over)
-    loaded = [
-        plan for path in plans for plan in _variants(load_training(path, changes, "learn"), schemes)
+    sweep_values = parse_over_options(over)
+    loaded_plans = [
+        plan
+        for path in plans
+        for plan in _scheme_variants(load_training_plan(path, changes, "learn"), schemes)
     ]
-    check_picture(plot)
+    check_plot_path(plot)
     from rehearsal.simulator.analyses.learning import Hyperparameters
     from rehearsal.simulator.analyses.learning import learn as learnt
 
-    others = Hyperparameters(is_divided=by_staleness, outer_momentum=outer_momentum)
-    found = learnt(
-        loaded,
-        over=values,
+    hyperparameters = Hyperparameters(is_divided=by_staleness, outer_momentum=outer_momentum)
+    result = learnt(
+        loaded_plans,
+        over=sweep_values,
         problem=problem,
         target=target,
         rates=rates,
-        others=others,
+        others=hyperparameters,
         batches=batches,
         seed=seed,
     )
     if as_json:
-        print_json(found.to_json())
+        print_json(result.to_json())
     else:
-        print_result(found.text())
+        print_result(result.text())
     if plot:
-        with writing(plot) as file:
-            found.plot(file)
+        with output_file(plot) as file:
+            result.plot(file)
 
 
-def _variants(plan: Plan, schemes: Sequence[str]) -> list[Plan]:
-    """A plan under each of some schemes, as `--scheme` gives them; itself without."""
+def _scheme_variants(plan: Plan, schemes: Sequence[str]) -> list[Plan]:
+    """Return one variant of `plan` per `--scheme` option, or else `plan` itself."""
     import shlex
 
     from rehearsal.simulator.errors import PlanError
     from rehearsal.simulator.planning.text.overrides import parse_override
 
-    found = []
+    variants = []
     for text in schemes:
         try:
-            name, *words = shlex.split(text)
+            name, *assignments = shlex.split(text)
         except ValueError:
             example = "use e.g. --scheme 'local-sgd period=16'"
             raise click.UsageError(f"--scheme {text!r} does not name a scheme; {example}") from None
-        keys = [parse_override(word, "--scheme") for word in words]
-        section = {"scheme": name, **{each.key: each.value for each in keys}}
+        overrides = [parse_override(assignment, "--scheme") for assignment in assignments]
+        section = {"scheme": name, **{override.key: override.value for override in overrides}}
         try:
-            found.append(plan.replace({"title": text, "synchronization": section}))
+            variants.append(plan.replace({"title": text, "synchronization": section}))
         except PlanError as error:
-            given = f"--scheme {text}"
-            faults = [replace(fault, given=given) for fault in error.faults]
-            raise PlanError(faults, "the command line") from None
-    return found or [plan]
+            option_text = f"--scheme {text}"
+            issues = [replace(issue, override=option_text) for issue in error.faults]
+            raise PlanError(issues, "the command line") from None
+    return variants or [plan]

@@ -13,26 +13,26 @@ _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
 class _OutputFile(click.Path):
-    """A file to write, refused before the work begins if it cannot be."""
+    """An output path that is checked for write access before any work starts."""
 
     def convert(  # type: ignore[explicit-override]  # of typing from Python 3.12 on
         self, value: Any, param: click.Parameter | None, ctx: click.Context | None
     ) -> Path:
-        """Path, or refuse it as every other wrong argument."""
+        """Return the path, or raise a usage error if it cannot be written."""
         path = Path(str(super().convert(value, param, ctx)))
-        place = path if path.exists() else path.parent
-        if not place.exists():
-            raise click.UsageError(f"cannot write {path}: directory {place} does not exist")
-        if not os.access(place, os.W_OK):
+        checked_path = path if path.exists() else path.parent
+        if not checked_path.exists():
+            raise click.UsageError(f"cannot write {path}: directory {checked_path} does not exist")
+        if not os.access(checked_path, os.W_OK):
             raise click.UsageError(f"cannot write {path}: permission denied")
         return path
 
 
-FILE = _OutputFile(dir_okay=False, path_type=Path)
+OUTPUT_FILE = _OutputFile(dir_okay=False, path_type=Path)
 
 
-class Aliased(click.Option):
-    """An option with several flags; its help names the aliases after the text."""
+class AliasedOption(click.Option):
+    """An option with several flags, whose help lists the aliases after the text."""
 
     def get_help_record(  # type: ignore[explicit-override]  # as above
         self, ctx: click.Context
@@ -42,23 +42,25 @@ class Aliased(click.Option):
         if record is None:
             return None
         flag, *aliases = self.opts
-        value = self.make_metavar(ctx)
-        return f"{flag} {value}", f"{record[1]}  [alias: {', '.join(aliases)}]"
+        metavar = self.make_metavar(ctx)
+        return f"{flag} {metavar}", f"{record[1]}  [alias: {', '.join(aliases)}]"
 
 
 def check_outputs(inputs: Iterable[str | Path], *outputs: Path | None) -> None:
-    """Refuse an output that would replace an input or another output."""
-    taken = {os.path.realpath(path): "an input" for path in inputs}
+    """Reject an output path that would overwrite an input or another output."""
+    role_by_path = {os.path.realpath(path): "an input" for path in inputs}
     for path in outputs:
         if path is None or (path.exists() and not path.is_file()):  # pipes, devices
             continue
-        real = os.path.realpath(path)
-        if real in taken:
-            raise click.UsageError(f"cannot write {path}: the same path is used as {taken[real]}")
-        taken[real] = "another output"
+        real_path = os.path.realpath(path)
+        if real_path in role_by_path:
+            raise click.UsageError(
+                f"cannot write {path}: the same path is used as {role_by_path[real_path]}"
+            )
+        role_by_path[real_path] = "another output"
 
 
-# `program` looks for the word itself: an error can come before options are parsed.
+# `program` scans the arguments for this flag, since an error can precede parsing.
 debug_option = click.option(
     "--debug", is_flag=True, expose_value=False, help="Print the Python traceback on errors."
 )

@@ -1,4 +1,4 @@
-"""`simulate PLAN.toml`: one plan, one report."""
+"""`simulate PLAN.toml`: predict one plan and print its report."""
 
 from __future__ import annotations
 
@@ -6,22 +6,32 @@ from typing import Any
 
 import click
 
-from rehearsal.simulator.cli.group import DEFAULT
-from rehearsal.simulator.cli.options import FILE, Aliased, check_outputs, json_option, plan_options
-from rehearsal.simulator.cli.prediction import locating_refusals, predict_plan
+from rehearsal.simulator.cli.group import DEFAULT_COMMAND
+from rehearsal.simulator.cli.options import (
+    OUTPUT_FILE,
+    AliasedOption,
+    check_outputs,
+    json_option,
+    plan_options,
+)
+from rehearsal.simulator.cli.prediction import locate_limit_errors, predict_plan
 
 
-@click.command(name=DEFAULT)
+@click.command(name=DEFAULT_COMMAND)
 @plan_options
 @json_option
 @click.option(
-    "--trace", type=FILE, help="Save the simulated timeline as a Chrome trace (opens in Perfetto)."
+    "--trace",
+    type=OUTPUT_FILE,
+    help="Save the simulated timeline as a Chrome trace (opens in Perfetto).",
 )
-@click.option("--plot", type=FILE, help="Save a plot of the step time and memory breakdown.")
-@click.option("--html", type=FILE, help="Save the full report as a self-contained HTML page.")
+@click.option("--plot", type=OUTPUT_FILE, help="Save a plot of the step time and memory breakdown.")
+@click.option(
+    "--html", type=OUTPUT_FILE, help="Save the full report as a self-contained HTML page."
+)
 @click.option(
     "--plot-network",
-    type=FILE,
+    type=OUTPUT_FILE,
     help="Save a plot of the network topology with the load on each link.",
 )
 @click.option(
@@ -39,7 +49,7 @@ from rehearsal.simulator.cli.prediction import locating_refusals, predict_plan
     "--replicas",
     "--trials",
     "replicas",
-    cls=Aliased,
+    cls=AliasedOption,
     type=click.IntRange(min=1),
     help="Number of Monte Carlo trials, each with its own seed; reports the spread.",
 )
@@ -59,5 +69,5 @@ def predict(**options: Any) -> None:
     """Predict one plan and print a report (the default command)."""
     outputs = (options[name] for name in ("trace", "plot", "html", "plot_network"))
     check_outputs([options["plan"]], *outputs)
-    with locating_refusals(options["plan"], options["changes"]):
+    with locate_limit_errors(options["plan"], options["changes"]):
         predict_plan(**options)

@@ -1,4 +1,4 @@
-"""The program: what it runs, and what becomes of an error."""
+"""The program entry point: run a command and map errors to exit codes."""
 
 from __future__ import annotations
 
@@ -14,76 +14,76 @@ from typing import NoReturn
 from click import ClickException
 
 from rehearsal.simulator.cli.commands import run_command
-from rehearsal.simulator.cli.endings import Endings, listening
-from rehearsal.simulator.cli.plans_and_results import say
+from rehearsal.simulator.cli.plan_io import print_stderr
+from rehearsal.simulator.cli.signals import TerminationHandler, handle_termination_signals
 from rehearsal.simulator.errors import RehearsalError, TooExpensive
-from rehearsal.simulator.output.reporting.plain import write_plainly
+from rehearsal.simulator.output.reporting.text_encoding import register_ascii_fallback
 from rehearsal.simulator.version import VERSION
 
 
 def run_program(arguments: Sequence[str]) -> NoReturn:
     """Run the command line and exit with its code."""
-    words = list(arguments)
-    # Pydantic would look through every installed package for plugins: 20 ms.
+    args = list(arguments)
+    # Pydantic would scan all installed packages for plugins, which takes 20 ms.
     os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "1")
-    # Hundreds of thousands of ops, none of them garbage, are not worth looking through.
+    # Plans create many ops but no cyclic garbage, so collect rarely.
     gc.set_threshold(200_000, 50, 50)
-    # Nor is all that torch has loaded, when the program ends: a second of its core.
+    # Skip the collection at exit, which takes a second once torch is loaded.
     atexit.register(gc.freeze)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper) and "utf" not in stream.encoding:
-            stream.reconfigure(errors=write_plainly())
-    with listening() as endings:
-        code = _run(words, endings)
+            stream.reconfigure(errors=register_ascii_fallback())
+    with handle_termination_signals() as termination:
+        exit_code = _run(args, termination)
     for stream in (sys.stdout, sys.stderr):
         try:
             if stream is not None:  # a shell may have closed it
                 stream.flush()
         except OSError:
-            # Said already; python would say it again when it flushes at exit.
+            # Already reported. Python would report it again when it flushes at exit.
             os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
-    # An interrupt within `exec`, as of imports that write dataclasses, is remembered
-    # until text is run again, and `python -m` would end by SIGINT whatever the code.
+    # CPython remembers an interrupt inside `exec` (which dataclasses use) until it next evaluates a
+    # string. Without this, `python -m` would exit by SIGINT.
     eval("0")  # noqa: S307 - a constant
-    sys.exit(code)
+    sys.exit(exit_code)
 
 
-def _run(words: Sequence[str], endings: Endings) -> int:
+def _run(args: Sequence[str], termination: TerminationHandler) -> int:
     try:
-        return run_command(words)
+        return run_command(args)
     except SystemExit:
-        return 0  # click's answer to a pipe whose reader has left
+        return 0  # click exits this way on a broken pipe
     except KeyboardInterrupt:
-        say("interrupted")
-        return endings.exit_code
+        print_stderr("interrupted")
+        return termination.exit_code
     except Exception as error:  # noqa: BLE001 - the last resort of a program
-        if endings.number is not None:  # its processes may have ended before it
-            say("interrupted")
-            return endings.exit_code
-        if "--debug" in words:
+        if termination.signum is not None:  # the signal may have killed a child first
+            print_stderr("interrupted")
+            return termination.exit_code
+        if "--debug" in args:
             print_exc()
-        return _explained(error, words)
+        return _report_error(error, args)
 
 
-def _explained(error: Exception, words: Sequence[str]) -> int:
-    """Say on stderr what went wrong, and return the exit code."""
+def _report_error(error: Exception, args: Sequence[str]) -> int:
+    """Print an error to stderr and return its exit code."""
     if isinstance(error, RehearsalError):
-        say(str(error))
+        print_stderr(str(error))
         return error.exit_code
     if isinstance(error, ClickException):
         error.show()
         return error.exit_code
     if isinstance(error, MemoryError):
-        say(
+        print_stderr(
             "this machine has too little RAM for the request; use fewer nodes, layers"
             ' or micro-batches, or cluster.network.topology = "switch"'
         )
         return TooExpensive.exit_code
     if isinstance(error, OSError):
-        say(f"cannot write the output: {error.strerror}")
+        print_stderr(f"cannot write the output: {error.strerror}")
         return RehearsalError.exit_code
-    command = " ".join(["simulate", *words])
-    say(
+    command = " ".join(["simulate", *args])
+    print_stderr(
         f"internal error: {type(error).__name__}: {error}\n"
         f"Please report it with this command and version: {command} "
         f"({VERSION}); --debug shows the traceback"

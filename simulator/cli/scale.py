@@ -1,4 +1,4 @@
-"""`simulate scale`: one plan over ranges of its keys, or several over the same."""
+"""`simulate scale`: sweep plan keys for one or several plans."""
 
 # ruff: noqa: PLC0415 - bodies import what they need when they run
 
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from rehearsal.simulator.cli.options import (
-    FILE,
+    OUTPUT_FILE,
     check_outputs,
     debug_option,
     engine_option,
@@ -20,19 +20,19 @@ from rehearsal.simulator.cli.options import (
     on_option,
     set_option,
 )
-from rehearsal.simulator.cli.plans_and_results import (
-    announced,
-    check_picture,
-    load_training,
+from rehearsal.simulator.cli.plan_io import (
+    check_plot_path,
+    load_training_plan,
+    output_file,
     print_json,
     print_result,
-    writing,
+    report_write,
 )
-from rehearsal.simulator.cli.ranges import GRAMMAR, ranges
+from rehearsal.simulator.cli.sweep_arguments import RANGE_HELP, parse_over_options
 from rehearsal.simulator.errors import Infeasible
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.analyses.scaling import Scaling, Study
+    from rehearsal.simulator.analyses.scaling import Scaling, ScalingStudy
     from rehearsal.simulator.prediction.results.prediction import Engine
 
 
@@ -47,14 +47,14 @@ if TYPE_CHECKING:
     metavar="KEY=V1,V2,...",
     multiple=True,
     required=True,
-    help=f"Values to sweep for a plan key; {GRAMMAR}. Repeat --over to sweep all"
+    help=f"Values to sweep for a plan key; {RANGE_HELP}. Repeat --over to sweep all"
     " combinations. Join keys with + to vary them together: A+B=1+2,3+4.",
 )
 @click.option(
     "--weak", is_flag=True, help="Weak scaling: grow the global batch size with the number of GPUs."
 )
-@click.option("--csv", type=FILE, help="Save the table as CSV.")
-@click.option("--plot", type=FILE, help="Save a plot of the scaling curves.")
+@click.option("--csv", type=OUTPUT_FILE, help="Save the table as CSV.")
+@click.option("--plot", type=OUTPUT_FILE, help="Save a plot of the scaling curves.")
 @on_option
 @fresh_option
 def scale(  # noqa: PLR0913, PLR0917 - one parameter an option
@@ -73,38 +73,42 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter an option
 
     Several plans share one CSV table and one plot, which has a row of panels per plan.
     """
-    values, loaded = (
-        ranges(over, together=True),
-        [load_training(plan, changes, "scale") for plan in plans],
+    sweep_values, loaded_plans = (
+        parse_over_options(over, allow_joined_keys=True),
+        [load_training_plan(plan, changes, "scale") for plan in plans],
     )
-    check_picture(plot)
+    check_plot_path(plot)
     check_outputs(plans, csv, plot)
+    from rehearsal.simulator.analyses.scaling import run_study
     from rehearsal.simulator.analyses.scaling import scale as scaled
-    from rehearsal.simulator.analyses.scaling import study
-    from rehearsal.simulator.process.writing import Draft
+    from rehearsal.simulator.process.atomic_write import AutosavedFile
 
-    draft = Draft(csv)
+    csv_file = AutosavedFile(csv)
 
-    def keep(found: Scaling | Study) -> None:
-        draft.keep(found.to_csv)
+    def autosave(partial_result: Scaling | ScalingStudy) -> None:
+        csv_file.autosave(partial_result.to_csv)
 
-    scaling: Scaling | Study
-    if len(loaded) == 1:
-        scaling = scaled(loaded[0], values, engine, weak=weak, on=on, fresh=fresh, keep=keep)
+    scaling: Scaling | ScalingStudy
+    if len(loaded_plans) == 1:
+        scaling = scaled(
+            loaded_plans[0], sweep_values, engine, weak=weak, on=on, fresh=fresh, keep=autosave
+        )
         points = scaling.points
     else:
-        scaling = study(loaded, values, engine, weak=weak, on=on, fresh=fresh, keep=keep)
-        points = tuple(point for each in scaling.scalings for point in each.points)
+        scaling = run_study(
+            loaded_plans, sweep_values, engine, weak=weak, on=on, fresh=fresh, on_progress=autosave
+        )
+        points = tuple(point for plan_scaling in scaling.scalings for point in plan_scaling.points)
     if as_json:
         print_json(scaling.to_json())
     else:
         print_result(scaling.text())
-    is_whole = not scaling.is_interrupted
+    is_complete = not scaling.is_interrupted
     if csv and points:
-        with announced(draft.place(is_whole=is_whole)):
-            draft.finish(scaling.to_csv(), is_whole=is_whole)
+        with report_write(csv_file.destination(is_complete=is_complete)):
+            csv_file.finish(scaling.to_csv(), is_complete=is_complete)
     if plot:
-        with writing(plot, is_whole=is_whole) as file:
+        with output_file(plot, is_complete=is_complete) as file:
             scaling.plot(file)
     if scaling.is_interrupted:
         raise KeyboardInterrupt

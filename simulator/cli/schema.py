@@ -1,4 +1,4 @@
-"""Generates the JSON Schema of a plan file from the pydantic tables.
+"""Generate the JSON Schema of plan files from the pydantic models.
 
 Editors use it for completion and validation: `simulate schema > plans/plan.schema.json`
 writes it, and `#:schema ./plan.schema.json` on a plan's first line selects it.
@@ -17,20 +17,20 @@ from pydantic.json_schema import GenerateJsonSchema
 from rehearsal.models import catalogue as networks
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
-from rehearsal.simulator.planning.tables.aliases import ALIASES, BOOLEANS
+from rehearsal.simulator.planning.tables.aliases import ALIASES, BOOLEAN_ALIASES
 from rehearsal.simulator.planning.tables.index import SECTIONS
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
 from rehearsal.topologies import catalogue
+from rehearsal.topologies.price_and_carbon import region_names
 from rehearsal.topologies.profile_file import profile_names
-from rehearsal.topologies.rates import region_names
 
 
 def json_schema() -> dict[str, Any]:
-    """Schema, draft 2020-12, with the catalogue's names as enumerations."""
+    """Return the schema (draft 2020-12), with catalogue names as enumerations."""
     schema = Plan.model_json_schema()
-    _add_others(schema, CollectivePlan, SimilaritySearchPlan)
-    _name_values(schema)
+    _add_plan_kinds(schema, CollectivePlan, SimilaritySearchPlan)
+    _expand_catalogues(schema)
     _add_aliases(schema["$defs"])
     model = schema["$defs"]["ModelSection"]
     sources = ("name", "family", "file")
@@ -43,17 +43,17 @@ def json_schema() -> dict[str, Any]:
     }
 
 
-def _add_others(schema: dict[str, Any], *kinds: type[PlanFile]) -> None:
-    """Let a plan be of another kind than a training run."""
+def _add_plan_kinds(schema: dict[str, Any], *plan_classes: type[PlanFile]) -> None:
+    """Extend the schema to plans other than training plans."""
     schema["required"].remove("cluster")
-    schema["oneOf"] = [_only(Plan, schema.pop("required"))]
+    schema["oneOf"] = [_exclusive_schema(Plan, schema.pop("required"))]
     schema["required"] = ["cluster"]
-    for kind in kinds:
-        other = kind.model_json_schema()
-        schema["$defs"].update(other["$defs"])
-        name, _ = kind.kind.required  # and the cluster
-        schema["properties"][name] = other["properties"][name]
-        schema["oneOf"].append(_only(kind, [name]))
+    for plan_class in plan_classes:
+        kind_schema = plan_class.model_json_schema()
+        schema["$defs"].update(kind_schema["$defs"])
+        name, _ = plan_class.kind.required_tables  # and the cluster
+        schema["properties"][name] = kind_schema["properties"][name]
+        schema["oneOf"].append(_exclusive_schema(plan_class, [name]))
 
 
 def _add_aliases(definitions: dict[str, Any]) -> None:
@@ -62,68 +62,68 @@ def _add_aliases(definitions: dict[str, Any]) -> None:
         table, _, name = key.rpartition(".")
         section = definitions[SECTIONS[table].__name__]
         value = section["properties"][name]
-        if key in BOOLEANS:
-            words = {"enum": value.pop("enum"), "type": value.pop("type")}
-            value["anyOf"] = [words, {"type": "boolean"}]
+        if key in BOOLEAN_ALIASES:
+            enum_schema = {"enum": value.pop("enum"), "type": value.pop("type")}
+            value["anyOf"] = [enum_schema, {"type": "boolean"}]
         for alias in aliases:
             section["properties"][alias] = {**value, "description": f"Alias of {name}."}
         names = [name, *aliases]
-        for number, alias in enumerate(aliases, start=1):
-            earlier = dict.fromkeys(names[:number], False)
-            section.setdefault("dependentSchemas", {})[alias] = {"properties": earlier}
+        for index, alias in enumerate(aliases, start=1):
+            forbidden_names = dict.fromkeys(names[:index], False)
+            section.setdefault("dependentSchemas", {})[alias] = {"properties": forbidden_names}
         if name in section.get("required", ()):
             section["required"].remove(name)
-            required = [{"required": [each]} for each in names]
+            required = [{"required": [spelling]} for spelling in names]
             section.setdefault("allOf", []).append({"anyOf": required})
 
 
-def _only(kind: type[PlanFile], required: list[str]) -> dict[str, Any]:
-    """Schema of a plan with these tables, and none of another kind."""
-    foreign = [{"required": [name]} for name in kind.kind.foreign]
+def _exclusive_schema(plan_class: type[PlanFile], required: list[str]) -> dict[str, Any]:
+    """Return a schema that requires these tables and forbids those of other kinds."""
+    foreign = [{"required": [name]} for name in plan_class.kind.forbidden_tables]
     return {"required": required, "not": {"anyOf": foreign}}
 
 
-_IN_FILES = ("devices", "profiles")  # what a file may hold that the plan names
-_FILE = {"pattern": r"\.toml$"}
+_FILE_CATALOGUES = ("devices", "profiles")  # these entries can also be given as files
+_TOML_FILE_SCHEMA = {"pattern": r"\.toml$"}
 
 
-def _name_values(node: object) -> None:
-    """Replace each `catalogue` mark below `node` by the names that are allowed."""
+def _expand_catalogues(node: object) -> None:
+    """Replace each `catalogue` marker below `node` with the allowed names."""
     if isinstance(node, list):
         for item in node:
-            _name_values(item)
+            _expand_catalogues(item)
     elif isinstance(node, dict):
-        _without_noise(node)
+        _strip_titles_and_nulls(node)
         kind = node.pop("catalogue", None)
         if kind is not None:
-            names = {"enum": _NAMES[kind]()}
-            node |= {"anyOf": [names, _FILE]} if kind in _IN_FILES else names
+            names = {"enum": _CATALOGUE_NAMES[kind]()}
+            node |= {"anyOf": [names, _TOML_FILE_SCHEMA]} if kind in _FILE_CATALOGUES else names
             node["type"] = "string"
         for value in node.values():
-            _name_values(value)
+            _expand_catalogues(value)
 
 
-def _without_noise(node: dict[str, Any]) -> None:
-    """Take out class names, and the null that TOML does not have."""
+def _strip_titles_and_nulls(node: dict[str, Any]) -> None:
+    """Remove class names, and the null type that TOML lacks."""
     if isinstance(node.get("title"), str):
         del node["title"]
     if "default" in node and node["default"] is None:
         del node["default"]
-    choices = [c for c in node.get("anyOf", []) if c != {"type": "null"}]
+    choices = [choice for choice in node.get("anyOf", []) if choice != {"type": "null"}]
     if len(choices) == 1:
         del node["anyOf"]
         node.update({**choices[0], **node})
 
 
-def _with_aliases(rows: list[dict[str, str]]) -> list[str]:
+def _names_with_aliases(rows: list[dict[str, str]]) -> list[str]:
     names = [row["name"] for row in rows]
-    return names + [a for row in rows for a in row["also"].split(", ") if a]
+    return names + [alias for row in rows for alias in row["also"].split(", ") if alias]
 
 
-_NAMES: dict[str, Callable[[], list[str]]] = {
-    "models": lambda: list(networks.names()),
-    "devices": lambda: _with_aliases(catalogue.describe_devices()),
-    "links": lambda: _with_aliases(catalogue.describe_links()),
+_CATALOGUE_NAMES: dict[str, Callable[[], list[str]]] = {
+    "models": lambda: list(networks.model_names()),
+    "devices": lambda: _names_with_aliases(catalogue.describe_devices()),
+    "links": lambda: _names_with_aliases(catalogue.describe_links()),
     "profiles": lambda: list(profile_names()),
     "regions": lambda: list(region_names()),
 }

@@ -1,4 +1,4 @@
-"""`simulate score`: predictions beside published measurements."""
+"""`simulate score`: compare predictions with published measurements."""
 
 # ruff: noqa: PLC0415 - bodies import what they need when they run
 
@@ -13,9 +13,9 @@ from typing import Any
 import click
 
 from rehearsal.simulator.cli.options import debug_option, json_option, on_option
-from rehearsal.simulator.cli.plans_and_results import print_json
+from rehearsal.simulator.cli.plan_io import print_json
 
-_PUBLISHED = Path(__file__).parents[2] / "calibration" / "published"
+_PUBLISHED_DIR = Path(__file__).parents[2] / "calibration" / "published"
 
 
 @click.command()
@@ -35,7 +35,7 @@ def score(files: Sequence[Path], as_json: bool, rows: bool, markdown: bool, on: 
     overestimated. Bundled transformer tables are cross-validated: each is predicted
     with parameters that were fitted without its organisation.
     """
-    report = _scored(files, rows) if files else _shipped_scored(rows, on)
+    report = _score_files(files, rows) if files else _score_bundled_files(rows, on)
     if as_json:
         print_json(report.to_json())
     elif markdown:
@@ -43,37 +43,37 @@ def score(files: Sequence[Path], as_json: bool, rows: bool, markdown: bool, on: 
     elif files or rows:
         click.echo(report.text())
     else:
-        click.echo(_medians(report))
+        click.echo(_format_medians(report))
     if report.is_interrupted:
         raise KeyboardInterrupt
 
 
-def _scored(files: Sequence[Path] | Path, rows: bool) -> Any:
-    """Report on files, or on one."""
-    # By name: imports run one way, and calibration is the last.
+def _score_files(files: Sequence[Path] | Path, rows: bool) -> Any:
+    """Score one file or several."""
+    # Imported by name, because `calibration` is a layer above `simulator`.
     scoring = import_module("rehearsal.calibration.scoring.score")
     return scoring.score_files([files] if isinstance(files, Path) else files, rows=rows)
 
 
-def _shipped_scored(rows: bool, on: str | None) -> Any:
-    """Report on all shipped files, of which every core takes one after the other.
+def _score_bundled_files(rows: bool, on: str | None) -> Any:
+    """Score all bundled files in parallel.
 
-    Each is said on stderr when it is finished, and stays there whatever comes.
+    Each result is printed to stderr as it completes, so an interrupt loses nothing.
     """
     from contextlib import suppress
     from functools import partial
 
-    from rehearsal.simulator.prediction.sweeping.cores import Cores
+    from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 
-    paths = sorted(_PUBLISHED.glob("*.toml"))
+    paths = sorted(_PUBLISHED_DIR.glob("*.toml"))
     reports: dict[Path, Any] = {}
     is_interrupted = True
-    with suppress(KeyboardInterrupt), Cores(on, are_long=True) as cores:
-        for place, report in cores.each(partial(_scored, rows=rows), paths):
-            reports[paths[place]] = report
-            name, median, count, _ = _cells(report.files[0])
-            done = f"{len(reports)} of {len(paths)}"
-            click.echo(f"{done}: {name}, median {median}, rows {count}", err=True)
+    with suppress(KeyboardInterrupt), SweepExecutor(on, start_parallel=True) as worker_pool:
+        for index, report in worker_pool.map_unordered(partial(_score_files, rows=rows), paths):
+            reports[paths[index]] = report
+            name, median, num_rows, _ = _summary_cells(report.files[0])
+            progress_text = f"{len(reports)} of {len(paths)}"
+            click.echo(f"{progress_text}: {name}, median {median}, rows {num_rows}", err=True)
         is_interrupted = False
     if not reports:
         raise KeyboardInterrupt
@@ -82,14 +82,14 @@ def _shipped_scored(rows: bool, on: str | None) -> Any:
     return replace(report, files=files, is_interrupted=is_interrupted)
 
 
-def _medians(report: Any) -> str:
-    """Median error on each file, and where the files are."""
-    from rehearsal.simulator.output.reporting.columns import aligned
+def _format_medians(report: Any) -> str:
+    """Format the median error of each file, and say where the files are."""
+    from rehearsal.simulator.output.reporting.columns import align_columns
 
     heading = ("file", "median", "rows", "measurements")
-    cells = [heading, *map(_cells, report.files)]
-    # The last column is to the left, like the first.
-    table = aligned([row[:3] for row in cells], num_left=1)
+    cells = [heading, *map(_summary_cells, report.files)]
+    # The last column is left-aligned, like the first.
+    table = align_columns([row[:3] for row in cells], num_left=1)
     lines = [f"{line}  {row[3]}" for line, row in zip(table, cells, strict=True)]
     return "\n".join(
         [
@@ -99,13 +99,13 @@ def _medians(report: Any) -> str:
             report.coverage_text(),
             "",
             ("median: median of |predicted / measured - 1| over rows not used for fitting."),
-            f"For details, run `simulate score FILE` on a file in {_PUBLISHED}",
+            f"For details, run `simulate score FILE` on a file in {_PUBLISHED_DIR}",
         ]
     )
 
 
-def _cells(file: Any) -> tuple[str, str, str, str]:
-    """Name, median error, number of rows and title of a scored file."""
+def _summary_cells(file: Any) -> tuple[str, str, str, str]:
+    """Return the name, median error, row count and title of a scored file."""
     errors = file.errors
     median, rows = (f"{errors.median:.1%}", errors.rows) if errors else ("-", 0)
     return Path(file.file.path).stem, median, str(rows), file.file.title

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from rehearsal.simulator.cli.options import (
-    FILE,
+    OUTPUT_FILE,
     check_outputs,
     debug_option,
     fresh_option,
@@ -19,17 +19,17 @@ from rehearsal.simulator.cli.options import (
     on_option,
     set_option,
 )
-from rehearsal.simulator.cli.plans_and_results import (
-    load_training,
+from rehearsal.simulator.cli.plan_io import (
+    load_training_plan,
+    output_file,
     print_json,
     print_result,
-    writing,
 )
-from rehearsal.simulator.cli.ranges import GRAMMAR, numbers, ranges
-from rehearsal.simulator.errors import Fault, Infeasible, PlanError
+from rehearsal.simulator.cli.sweep_arguments import RANGE_HELP, parse_int_range, parse_over_options
+from rehearsal.simulator.errors import Infeasible, PlanError, PlanIssue
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.analyses.search import Machines, Search
+    from rehearsal.simulator.analyses.search import HardwareSearch, Search
     from rehearsal.simulator.analyses.search.request import Objective
 
 
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     multiple=True,
     help="A limit on the whole run: days=30, money=250000 or energy='500 MWh'.",
 )
-@click.option("--nodes", metavar="N1,N2,...", help=f"Node counts to try; {GRAMMAR}.")
+@click.option("--nodes", metavar="N1,N2,...", help=f"Node counts to try; {RANGE_HELP}.")
 @click.option(
     "--over",
     metavar="KEY=V1,V2,...",
@@ -84,8 +84,8 @@ if TYPE_CHECKING:
 @click.option(
     "--any-library", is_flag=True, help="Also consider layouts that training.library cannot launch."
 )
-@click.option("--write", type=FILE, help="Write the plan with the best layout.")
-@click.option("--csv", type=FILE, help="Write the table as CSV.")
+@click.option("--write", type=OUTPUT_FILE, help="Write the plan with the best layout.")
+@click.option("--csv", type=OUTPUT_FILE, help="Write the table as CSV.")
 @on_option
 @fresh_option
 def search(  # noqa: PLR0913, PLR0917 - one parameter per option
@@ -113,62 +113,62 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
     """
     check_outputs([plan], csv)
     check_outputs([], csv, write)  # --write may update the plan itself
-    counts = None if nodes is None else _numbers(nodes)
-    values = ranges(over, together=True)
+    node_counts = None if nodes is None else _parse_node_counts(nodes)
+    sweep_values = parse_over_options(over, allow_joined_keys=True)
     from rehearsal.simulator.analyses.search import search as searched
-    from rehearsal.simulator.analyses.search import search_machines
-    from rehearsal.simulator.analyses.search.job import Job
+    from rehearsal.simulator.analyses.search import search_hardware
+    from rehearsal.simulator.analyses.search.search_input import SearchInput
     from rehearsal.simulator.planning.text.overrides import parse_override
-    from rehearsal.simulator.planning.text.reading import TRAINING, read_mapping
+    from rehearsal.simulator.planning.text.parser import TRAINING_PLAN, load_toml
 
     overrides = [parse_override(change) for change in changes]
-    text, content = read_mapping(plan)
-    if content.keys() & set(TRAINING.foreign):
-        load_training(plan, changes, "search")  # refuses other kinds of plan
-    loaded = Job.from_text(text, content, plan, overrides, keep)
-    options: dict[str, Any] = {"nodes": counts, "keep": keep, "margin": margin}
-    options |= {"on": on, "fresh": fresh, "within": _limits(within)}
+    text, content = load_toml(plan)
+    if content.keys() & set(TRAINING_PLAN.forbidden_tables):
+        load_training_plan(plan, changes, "search")  # refuses other kinds of plan
+    search_input = SearchInput.from_text(text, content, plan, overrides, keep)
+    options: dict[str, Any] = {"nodes": node_counts, "keep": keep, "margin": margin}
+    options |= {"on": on, "fresh": fresh, "within": _parse_within(within)}
     options |= {"budget": budget, "any_library": any_library}
-    settings = {each.key: each.value for each in overrides}
-    found: Search | Machines
-    if values:
-        found = search_machines(loaded, values, objective, **options)
-        settings |= found.best_settings
+    settings = {override.key: override.value for override in overrides}
+    result: Search | HardwareSearch
+    if sweep_values:
+        result = search_hardware(search_input, sweep_values, objective, **options)
+        settings |= result.best_settings
     else:
-        found = searched(loaded, objective, **options)
+        result = searched(search_input, objective, **options)
     if as_json:
-        print_json(found.to_json())
+        print_json(result.to_json())
     else:
-        print_result(found.text())
-    is_whole = not found.is_interrupted
+        print_result(result.text())
+    is_complete = not result.is_interrupted
     if csv:
-        with writing(csv, is_whole=is_whole) as file:
-            file.write_text(found.to_csv(), encoding="utf-8")
-    if write and found.best:
-        from rehearsal.simulator.analyses.search.plan_text import with_layout
+        with output_file(csv, is_complete=is_complete) as file:
+            file.write_text(result.to_csv(), encoding="utf-8")
+    if write and result.best:
+        from rehearsal.simulator.analyses.search.plan_editing import apply_layout_to_text
 
-        written = with_layout(text, found.best, settings, Path(plan), write)
-        with writing(write, is_whole=is_whole) as file:
-            file.write_text(written, encoding="utf-8", newline="")
-    if found.is_interrupted:
+        new_text = apply_layout_to_text(text, result.best, settings, Path(plan), write)
+        with output_file(write, is_complete=is_complete) as file:
+            file.write_text(new_text, encoding="utf-8", newline="")
+    if result.is_interrupted:
         raise KeyboardInterrupt
-    if not found.best:
+    if not result.best:
         raise Infeasible("no layout of this plan fits")
 
 
-def _limits(texts: Sequence[str]) -> dict[str, str]:
-    """Limits on the whole run, by name."""
+def _parse_within(texts: Sequence[str]) -> dict[str, str]:
+    """Parse the `--within NAME=VALUE` options."""
     for text in texts:
         if "=" not in text:
             raise click.UsageError(f"--within {text}: expected NAME=VALUE, such as days=30")
     return dict(text.split("=", 1) for text in texts)
 
 
-def _numbers(text: str) -> list[int]:
-    """The node counts in `4,8,16` or `4..16`."""
-    parts = [numbers(part) for part in text.split(",")]
-    found = [number for part in parts for number in part or ()]
-    if not all(parts) or not all(found):
-        fault = Fault("", "expects node counts", "write 4,8,16", given=f"--nodes {text}")
-        raise PlanError([fault], "the command line")
-    return found
+def _parse_node_counts(text: str) -> list[int]:
+    """Parse node counts such as `4,8,16` or `4..16`."""
+    ranges = [parse_int_range(item) for item in text.split(",")]
+    node_counts = [number for int_range in ranges for number in int_range or ()]
+    if not all(ranges) or not all(node_counts):
+        issue = PlanIssue("", "expects node counts", "write 4,8,16", override=f"--nodes {text}")
+        raise PlanError([issue], "the command line")
+    return node_counts

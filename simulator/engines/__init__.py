@@ -1,1 +1,1 @@
-"""Engines turn a priced workload into start and end times."""
+"""Engines that schedule a timed workload, giving each op a start and an end time."""

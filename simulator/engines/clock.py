@@ -1,4 +1,4 @@
-"""SimPy's environment, with callbacks that need no process."""
+"""A SimPy environment with callbacks that need no process."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from rehearsal.topologies.units import Seconds
 
 
 class Clock(simpy.Environment):
-    """The clock of every simulation.
+    """The SimPy environment of every simulation.
 
-    `call(delay, then, value)` does what
-    `timeout(delay).callbacks.append(lambda _: then(value))` does, in half the time.
+    `call(delay, callback, value)` is equivalent to `timeout(delay).callbacks.append(lambda _:
+    callback(value))`, and twice as fast.
     """
 
     def __init__(self, initial_time: Seconds = 0) -> None:
@@ -24,20 +24,20 @@ class Clock(simpy.Environment):
         # SimPy binds these once per environment, but in a subclass on every call.
         vars(self).update(timeout=self.timeout, event=self.event, process=self.process)
 
-    def call(self, delay: Seconds, then: Callable[[Any], None], value: Any) -> None:
-        """Call a function after a delay, behind the events already due by then."""
-        self.call_at(self._now + delay, then, value)
+    def call(self, delay: Seconds, callback: Callable[[Any], None], value: Any) -> None:
+        """Call `callback(value)` after a delay, after other events due at that time."""
+        self.call_at(self._now + delay, callback, value)
 
-    def call_at(self, time: Seconds, then: Callable[[Any], None], value: Any) -> None:
-        """Call a function at a time, behind the events already due by then."""
-        event = _new(_Call)
-        event.callbacks, event.then, event.argument = _CALLBACKS, then, value
-        # `schedule` takes a delay, and now + (time - now) can differ from time in the
-        # last bit. The engines compare the clock with the times that they asked for.
+    def call_at(self, time: Seconds, callback: Callable[[Any], None], value: Any) -> None:
+        """Call `callback(value)` at `time`, after other events due at that time."""
+        event = _allocate(_CallbackEvent)
+        event.callbacks, event.then, event.argument = _CALLBACKS, callback, value
+        # `schedule` takes a delay, and now + (time - now) can differ from time in the last bit. The
+        # engines compare the clock with the exact times that they requested.
         heappush(self._queue, (time, NORMAL, next(self._eid), event))
 
 
-class _Call(simpy.Event):
+class _CallbackEvent(simpy.Event):
     """An event that calls one function. No process waits for it."""
 
     __slots__ = ("argument", "callbacks", "then")
@@ -46,5 +46,5 @@ class _Call(simpy.Event):
     argument: Any
 
 
-_new = object.__new__  # `Event.__init__` would make a list of callbacks for each call
+_allocate = object.__new__  # `Event.__init__` would make a list of callbacks for each call
 _CALLBACKS: Any = (lambda event: event.then(event.argument),)

@@ -1,11 +1,10 @@
-"""The event engine: the same graph on a clock, one event per op.
+"""The event engine, which simulates the op graph on a SimPy clock.
 
-An op starts when the last thing before it ends and its host has issued it, and ends
-one event later. Times are read off the clock, never computed ahead, so whatever
-shares a resource can be put between start and end: a message with links of its own
-ends when the network says so (`shared_network.py`), and kernels slow down while
-messages of their rank are under way, or others are on their cores (`slowdown.py`,
-`crowding.py`).
+An op starts once its predecessors have ended and its host has launched it, and ends one event
+later. Times are read from the clock instead of being computed ahead, so shared resources can act
+between start and end. A routed message ends when the network delivers it (`shared_network.py`).
+Kernels slow down while their rank communicates (`slowdown.py`) or while others use their cores
+(`core_sharing.py`).
 """
 
 from __future__ import annotations
@@ -17,208 +16,223 @@ from operator import not_
 from typing import Any
 
 from rehearsal.simulator.engines.clock import Clock
-from rehearsal.simulator.engines.crowding import Crowding
-from rehearsal.simulator.engines.graph import Graph, Times
-from rehearsal.simulator.engines.longest_path import are_beside
-from rehearsal.simulator.engines.slowdown import Pacing
+from rehearsal.simulator.engines.core_sharing import SharedCoreTracker
+from rehearsal.simulator.engines.graph import OpGraph, OpTimes
+from rehearsal.simulator.engines.longest_path import has_overlap
+from rehearsal.simulator.engines.slowdown import OverlapTracker
 from rehearsal.topologies.units import Seconds
 
-Carry = Callable[[], Any]
+SendFn = Callable[[], Any]
 """Begins to send a message, and returns the event that it has arrived."""
 
 
-def simulate_events(graph: Graph) -> Times:
-    """Ready and end times of every op; an op that cannot run ends at -1.
+def simulate_events(graph: OpGraph) -> OpTimes:
+    """Return the ready and end time of every op; a deadlocked op ends at -1.
 
-    Where kernels and messages of a rank take turns, they are run as if none slowed the
-    other, which is so unless two of them are under way at once after all.
+    If the kernels and messages of each rank are serialized, the step is first simulated without
+    overlap slowdown. That result is exact unless some overlap after all.
     """
-    pace = graph.pace
-    if pace is not None and pace.is_in_turn and pace.cores == inf:
-        alone = _run(replace(graph, pace=None))
-        if not are_beside(graph, alone.ready, alone.host_start, alone.end, pace):
-            return alone.times()
-    return _run(graph).times()
+    overlap = graph.overlap
+    if overlap is not None and overlap.is_serialized and overlap.shared_cores == inf:
+        without_overlap = _simulate(replace(graph, overlap=None))
+        if not has_overlap(
+            graph, without_overlap.ready, without_overlap.host_start, without_overlap.end, overlap
+        ):
+            return without_overlap.to_times()
+    return _simulate(graph).to_times()
 
 
-def _run(graph: Graph) -> Run:
-    run = Run(Clock(), graph, {})
-    run.begin()
-    run.clock.run()
-    return run
+def _simulate(graph: OpGraph) -> StepSimulation:
+    simulation = StepSimulation(Clock(), graph, {})
+    simulation.start()
+    simulation.clock.run()
+    return simulation
 
 
-class Run:
-    """The mutable state of one step, on a clock that others may share.
+class StepSimulation:
+    """The mutable state of one training step, on a clock that may be shared.
 
-    The graph's lists are named here again, which saves a look-up per event.
+    The graph's lists are also stored as attributes, which saves a lookup per event.
     """
 
     __slots__ = (
-        "busy",
-        "carry",
+        "blocks_host",
         "clock",
-        "complete",
+        "device_time",
         "end",
-        "finish",
+        "end_if_idle",
+        "end_op",
         "graph",
         "host_free",
         "host_start",
-        "host_waits",
-        "issued",
-        "missing",
-        "pacing",
-        "place",
+        "network_time",
+        "num_open_sinks",
+        "num_pending",
+        "on_complete",
+        "overlap_tracker",
+        "program_counter",
         "ready",
-        "sinks",
+        "send_fns",
         "successors",
-        "under_way",
     )
 
     def __init__(
         self,
         clock: Clock,
-        graph: Graph,
-        carry: Mapping[int, Carry],
-        complete: Callable[[], None] | None = None,
+        graph: OpGraph,
+        send_fns: Mapping[int, SendFn],
+        on_complete: Callable[[], None] | None = None,
     ) -> None:
-        """Prepare to run a step.
+        """Prepare to simulate a step.
 
         Args:
-            clock: that the step runs on.
-            graph: priced ops.
-            carry: what sends an op's message, for the ops that share links; their
-                `busy` and `issued` only say when they can begin.
-            complete: called when the last op has ended.
+            send_fns: Functions that send the message of each routed op. The graph's times for these
+                ops only determine when the send starts.
+            on_complete: Called when the last op has ended.
         """
         self.clock = clock
         self.graph = graph
-        self.carry = carry
-        self.complete = complete
-        self.sinks = sum(map(not_, graph.successors)) if complete else 0
-        self.busy, self.issued = graph.busy, graph.issued
-        self.successors, self.host_waits = graph.successors, graph.host_waits
-        self.missing = graph.missing()
+        self.send_fns = send_fns
+        self.on_complete = on_complete
+        self.num_open_sinks = sum(map(not_, graph.successors)) if on_complete else 0
+        self.device_time, self.end_if_idle = graph.device_time, graph.end_if_idle
+        self.successors, self.blocks_host = graph.successors, graph.blocks_host
+        self.num_pending = graph.count_dependencies()
         now = clock.now
-        self.ready = [now] * len(graph.busy)
-        self.end = [-1.0] * len(graph.busy)
-        self.host_start = [now] * len(graph.busy)
-        self.host_free = [now] * len(graph.programs)
-        self.place = [0] * len(graph.programs)
-        self.under_way: dict[int, Seconds] = {}
-        self.finish = self.end_now if complete is None else self.end_and_count
-        pace = graph.pace
-        self.pacing: Pacing | None = None
-        if pace is not None:
-            kind = Pacing if pace.cores == inf else Crowding
-            self.pacing = kind(clock, graph, pace, self.finish)
+        self.ready = [now] * len(graph.device_time)
+        self.end = [-1.0] * len(graph.device_time)
+        self.host_start = [now] * len(graph.device_time)
+        self.host_free = [now] * len(graph.ops_by_rank)
+        self.program_counter = [0] * len(graph.ops_by_rank)
+        self.network_time: dict[int, Seconds] = {}
+        self.end_op = self.record_end if on_complete is None else self.record_end_and_count
+        overlap = graph.overlap
+        self.overlap_tracker: OverlapTracker | None = None
+        if overlap is not None:
+            tracker_class = OverlapTracker if overlap.shared_cores == inf else SharedCoreTracker
+            self.overlap_tracker = tracker_class(clock, graph, overlap, self.end_op)
 
-    def begin(self) -> None:
-        """Let all hosts begin."""
-        for rank in range(len(self.graph.programs)):
-            self.issue(rank)
+    def start(self) -> None:
+        """Start launching ops on all ranks."""
+        for rank in range(len(self.graph.ops_by_rank)):
+            self.launch_ops(rank)
 
-    def times(self) -> Times:
-        """Times that the clock has shown so far."""
-        slowed, crowded = {}, {}
-        if self.pacing is not None:
-            slowed, crowded = self.pacing.slowed, self.pacing.crowded
-        return Times(self.ready, self.end, self.under_way, slowed, crowded, self.host_start)
+    def to_times(self) -> OpTimes:
+        """Return the times recorded so far."""
+        overlap_delay, contention_delay = {}, {}
+        if self.overlap_tracker is not None:
+            overlap_delay, contention_delay = (
+                self.overlap_tracker.overlap_delay,
+                self.overlap_tracker.contention_delay,
+            )
+        return OpTimes(
+            self.ready,
+            self.end,
+            self.network_time,
+            overlap_delay,
+            contention_delay,
+            self.host_start,
+        )
 
-    def issue(self, rank: int) -> None:
-        """Let a host run ahead up to the first op that it must wait for."""
-        graph, missing, host_start = self.graph, self.missing, self.host_start
-        program = graph.programs[rank]
-        position, free = self.place[rank], self.host_free[rank]
+    def launch_ops(self, rank: int) -> None:
+        """Let a rank's host launch ops until it reaches one that blocks it."""
+        graph, num_pending, host_start = self.graph, self.num_pending, self.host_start
+        program = graph.ops_by_rank[rank]
+        position, free_time = self.program_counter[rank], self.host_free[rank]
         while position < len(program):
-            index = program[position]
-            missing[index] -= 1
-            if graph.host_waits[index]:
-                self.place[rank], self.host_free[rank] = position, free
-                if missing[index] == 0:
-                    self.start(index)
+            op_index = program[position]
+            num_pending[op_index] -= 1
+            if graph.blocks_host[op_index]:
+                self.program_counter[rank], self.host_free[rank] = position, free_time
+                if num_pending[op_index] == 0:
+                    self.start_op(op_index)
                 return
-            if free > host_start[index]:  # noqa: PLR1730 - faster than max
-                host_start[index] = free
-            free += graph.host[index]
+            if free_time > host_start[op_index]:  # noqa: PLR1730 - faster than max
+                host_start[op_index] = free_time
+            free_time += graph.host_time[op_index]
             position += 1
-            if missing[index] == 0:
-                self.start(index)
-        self.place[rank], self.host_free[rank] = position, free
+            if num_pending[op_index] == 0:
+                self.start_op(op_index)
+        self.program_counter[rank], self.host_free[rank] = position, free_time
 
-    def start(self, index: int) -> None:
-        """Begin an op now and schedule its end."""
-        is_waited_for = self.host_waits[index]
-        host_begin = self.wait(index) if is_waited_for else self.host_start[index]
-        finish = self.ready[index] + self.busy[index]
-        issued = host_begin + self.issued[index]
-        if issued > finish:  # noqa: PLR1730 - faster than max
-            finish = issued
-        pacing = self.pacing
-        if self.carry and index in self.carry:
-            self.clock.call_at(finish, self.send, index)
-        elif pacing is None:
-            self.clock.call_at(finish, self.finish, index)
-        elif pacing.kernels[index]:
-            pacing.compute(index, max(self.ready[index], host_begin), finish)
-        elif self.busy[index]:
-            self.clock.call_at(finish, pacing.end, index)
-            begin = finish - self.busy[index]
-            if begin > self.clock.now:
-                self.clock.call_at(begin, pacing.begin, index)
+    def start_op(self, op_index: int) -> None:
+        """Start an op now and schedule its end."""
+        blocks_host = self.blocks_host[op_index]
+        launch_time = (
+            self.launch_blocking_op(op_index) if blocks_host else self.host_start[op_index]
+        )
+        end_time = self.ready[op_index] + self.device_time[op_index]
+        launch_bound_end = launch_time + self.end_if_idle[op_index]
+        if launch_bound_end > end_time:  # noqa: PLR1730 - faster than max
+            end_time = launch_bound_end
+        overlap_tracker = self.overlap_tracker
+        if self.send_fns and op_index in self.send_fns:
+            self.clock.call_at(end_time, self.send, op_index)
+        elif overlap_tracker is None:
+            self.clock.call_at(end_time, self.end_op, op_index)
+        elif overlap_tracker.compute_fraction[op_index]:
+            overlap_tracker.start_compute(
+                op_index, max(self.ready[op_index], launch_time), end_time
+            )
+        elif self.device_time[op_index]:
+            self.clock.call_at(end_time, overlap_tracker.end_message, op_index)
+            # A message is in flight for the last `device_time` seconds of its op.
+            start_time = end_time - self.device_time[op_index]
+            if start_time > self.clock.now:
+                self.clock.call_at(start_time, overlap_tracker.start_message, op_index)
             else:
-                pacing.begin(index, finish)
+                overlap_tracker.start_message(op_index, end_time)
         else:
-            self.clock.call_at(finish, self.finish, index)
-        if is_waited_for:
-            for rank in self.graph.ranks[index]:
-                self.issue(rank)
+            self.clock.call_at(end_time, self.end_op, op_index)
+        if blocks_host:
+            for rank in self.graph.ranks[op_index]:
+                self.launch_ops(rank)
 
-    def send(self, index: int) -> None:
-        """Hand an op's message to the network; the op ends when it has arrived."""
-        begun = self.clock.now
-        if self.pacing is not None:
-            self.pacing.begin(index)
-        arrived = self.carry[index]()
-        arrived.callbacks.append(lambda _: self.arrive(index, begun))
+    def send(self, op_index: int) -> None:
+        """Hand an op's message to the network; the op ends when it arrives."""
+        start_time = self.clock.now
+        if self.overlap_tracker is not None:
+            self.overlap_tracker.start_message(op_index)
+        arrived = self.send_fns[op_index]()
+        arrived.callbacks.append(lambda _: self.on_arrival(op_index, start_time))
 
-    def arrive(self, index: int, begun: Seconds) -> None:
+    def on_arrival(self, op_index: int, start_time: Seconds) -> None:
         """End an op whose message has arrived."""
-        self.under_way[index] = self.clock.now - begun
-        if self.pacing is not None:
-            self.pacing.end(index)
+        self.network_time[op_index] = self.clock.now - start_time
+        if self.overlap_tracker is not None:
+            self.overlap_tracker.end_message(op_index)
         else:
-            self.finish(index)
+            self.end_op(op_index)
 
-    def end_and_count(self, index: int) -> None:
-        """End an op now, and perhaps the step."""
-        self.end_now(index)
-        if not self.successors[index]:
-            self.sinks -= 1
-            if not self.sinks and self.complete:
-                self.complete()
+    def record_end_and_count(self, op_index: int) -> None:
+        """End an op, and complete the step if it was the last sink."""
+        self.record_end(op_index)
+        if not self.successors[op_index]:
+            self.num_open_sinks -= 1
+            if not self.num_open_sinks and self.on_complete:
+                self.on_complete()
 
-    def wait(self, index: int) -> float:
-        """Free the hosts that waited for an op, and return when they issue it."""
-        graph, host_free, place = self.graph, self.host_free, self.place
-        ranks = graph.ranks[index]
-        host_begin = self.ready[index]
+    def launch_blocking_op(self, op_index: int) -> float:
+        """Advance the hosts that waited for an op, and return its launch time."""
+        graph, host_free, program_counter = self.graph, self.host_free, self.program_counter
+        ranks = graph.ranks[op_index]
+        launch_time = self.ready[op_index]
         for rank in ranks:
-            if host_free[rank] > host_begin:  # noqa: PLR1730 - faster than max
-                host_begin = host_free[rank]
+            if host_free[rank] > launch_time:  # noqa: PLR1730 - faster than max
+                launch_time = host_free[rank]
         for rank in ranks:
-            host_free[rank] = host_begin + graph.host[index]
-            place[rank] += 1
-        self.host_start[index] = host_begin
-        return host_begin
+            host_free[rank] = launch_time + graph.host_time[op_index]
+            program_counter[rank] += 1
+        self.host_start[op_index] = launch_time
+        return launch_time
 
-    def end_now(self, index: int) -> None:
-        """Record an op's end and start whatever waited only for it."""
-        missing, ready = self.missing, self.ready
-        now = self.end[index] = self.clock.now
-        for other in self.successors[index]:
-            ready[other] = now
-            left = missing[other] - 1
-            missing[other] = left
-            if left == 0:
-                self.start(other)
+    def record_end(self, op_index: int) -> None:
+        """Record an op's end and start the successors that waited only for it."""
+        num_pending, ready = self.num_pending, self.ready
+        now = self.end[op_index] = self.clock.now
+        for successor in self.successors[op_index]:
+            ready[successor] = now
+            remaining = num_pending[successor] - 1
+            num_pending[successor] = remaining
+            if remaining == 0:
+                self.start_op(successor)

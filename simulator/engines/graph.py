@@ -1,19 +1,18 @@
-"""The priced workload as flat lists, read by both engines.
+"""The timed workload as flat lists, which both engines read.
 
-Both engines answer the same recursion. For op i with rank set R(i):
+Both engines solve the same recurrence. For op i on the ranks R(i):
 
-    ready_i = max over everything before it (its streams and `after`) of end
-    host_i  = max over R(i) of the host's free time (and ready_i, if the host waits)
-    end_i   = max(ready_i + busy_i, host_i + issued_i)
-    the host of each rank in R(i) is then free its host time of i later: after host_i
-    if it waits, else after it was free before; it does not wait for other ranks
+    ready_i = latest end of its predecessors (stream order and `after`)
+    host_i  = latest host free time over R(i), and ready_i if the op blocks the host
+    end_i   = max(ready_i + device_time_i, host_i + end_if_idle_i)
 
-Where messages slow the kernels beside them (`Pace`), `busy_i` of kernels is stretched:
-they begin at max(ready_i, host_i), and progress at 1 / (1 + κ) of their rate while a
-message of another stream of their rank is under way, be it one or several. Where
-devices are threads that share C cores, of which messages under way need D, the k
-kernels under way progress at (C - D) / k of that when they are more; this is of the
-event engine only, as is all that ranks share.
+Each host in R(i) is then free host_time_i later. That counts from host_i if the op blocks it, and
+otherwise from its own free time: it does not wait for other ranks.
+
+With an `OverlapModel`, kernels start at max(ready_i, host_i) and run at 1 / (1 + κ) of their rate
+while any message on another stream of their rank is in flight. If devices are threads that share C
+cores, of which messages use D, then k > C - D running kernels slow down further to (C - D) / k.
+Only the event engine models shared resources.
 """
 
 from __future__ import annotations
@@ -24,162 +23,153 @@ from math import inf
 from operator import add
 from typing import NamedTuple
 
-from rehearsal.simulator.engines.order import Run, order_of
+from rehearsal.simulator.engines.dependencies import MessageBurst, get_workload_order
 from rehearsal.simulator.errors import Infeasible
-from rehearsal.simulator.pricing.price import Price
-from rehearsal.simulator.primitives.workload import Body, Workload
+from rehearsal.simulator.pricing.price import OpTiming
+from rehearsal.simulator.primitives.workload import KernelSequence, Workload
 from rehearsal.topologies.units import Count, Ratio, Seconds
 
 
-class Pace(NamedTuple):
-    """How messages slow the kernels beside them, and kernels each other.
+class OverlapModel(NamedTuple):
+    """How overlapped messages and shared CPU cores slow kernels down.
 
-    A message is under way for the last `busy` seconds before its end. Kernels and
-    messages in a row on one stream are taken to be mixed evenly: such an op is slowed
-    by the kernels' share.
+    A message is in flight for the last `device_time` seconds of its op. Kernels and messages within
+    one op are assumed to be evenly mixed, so the op is slowed in proportion to its kernels.
 
-    Limits: kernels do not slow messages; where a host is late, gaps between kernels
-    are taken to absorb what they lose. A folded op says less of either than its parts,
-    so that folding changes answers, by a fraction of a percent.
+    Limits: kernels do not slow messages. In a launch-bound op, the gaps between kernels absorb the
+    slowdown. A folded op carries less detail than its parts, so folding changes results by a
+    fraction of a percent.
 
     Fields:
-        slowdown: κ [1].
-        kernels: share of an op's device time that messages beside it slow [1].
-        is_message: whether the op slows kernels of its ranks; pushes and pulls do not,
-            which engines copy and no kernels do.
-        cores: that all ranks share; infinite where each device is one of its own [1].
-        is_in_turn: whether kernels and messages of a rank wait for each other, so that
-            there may be nothing to slow.
-        runs: of messages for which that does not say it; see `Dependencies`.
+        slowdown: κ.
+        compute_fraction: Fraction of each op's device time that overlap slows.
+        is_message: Whether each op slows the kernels of its ranks. Pushes and pulls do not, because
+            they run on copy engines.
+        shared_cores: CPU cores that all ranks share; infinite for dedicated devices.
+        is_serialized, message_bursts: See `Dependencies`.
     """
 
     slowdown: Ratio
-    kernels: list[Ratio]
+    compute_fraction: list[Ratio]
     is_message: list[bool]
-    cores: Count = inf
-    is_in_turn: bool = False
-    runs: Sequence[Run] = ()
+    shared_cores: Count = inf
+    is_serialized: bool = False
+    message_bursts: Sequence[MessageBurst] = ()
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Graph:
-    """Index-based dependencies and durations; op i is `workload.ops[i]`.
+class OpGraph:
+    """Dependencies and durations by op index; op i is `workload.ops[i]`.
 
     Fields:
-        busy, issued, host: the three numbers of each op's price [s].
-        successors: ops that wait for the end of op i.
-        num_before: how many ends op i waits for [1].
-        programs: ops of each rank in the order its host issues them.
-        ranks: ranks of each op.
-        host_waits: whether the host blocks on op i.
-        pace: how messages slow kernels; None if they do not.
-        visits: the ops in a topological order that contains each program, as far as
-            there is one. It holds for any prices; the longest path fills it in.
+        device_time, end_if_idle, host_time: See `OpTiming`.
+        ops_by_rank: The ops of each rank in launch order.
+        overlap: None if nothing slows kernels down.
+        topological_order: An op order that also respects each launch order; incomplete if there is
+            none. It is independent of the timings, and `longest_path` fills it in.
     """
 
-    busy: list[float]
-    issued: list[float]
-    host: list[float]
+    device_time: list[float]
+    end_if_idle: list[float]
+    host_time: list[float]
     successors: Sequence[Sequence[int]]
-    num_before: list[int]
-    programs: list[list[int]]
+    num_predecessors: list[int]
+    ops_by_rank: list[list[int]]
     ranks: list[tuple[int, ...]]
-    host_waits: list[bool]
-    pace: Pace | None = None
-    visits: list[int] = field(default_factory=list)
+    blocks_host: list[bool]
+    overlap: OverlapModel | None = None
+    topological_order: list[int] = field(default_factory=list)
 
-    def missing(self) -> list[int]:
-        """Number of ends that each op still waits for, its hosts' too [1]."""
-        return list(map(add, self.num_before, map(len, self.ranks)))
+    def count_dependencies(self) -> list[int]:
+        """Return, for each op, its predecessors plus the hosts that must launch it."""
+        return list(map(add, self.num_predecessors, map(len, self.ranks)))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Times:
-    """When each op was ready and when it ended; index i is op i.
+class OpTimes:
+    """The simulated times of each op, by op index.
 
     Fields:
-        ready: everything before it finished [s].
-        end: finished [s].
-        under_way: how long messages on shared links took, host apart, by op [s].
-        slowed: how much later ops ended for the messages beside them, by op [s].
-        crowded: how much later for the kernels that shared their cores, by op [s].
-        host_start: when the last of its hosts began to issue it [s].
+        ready: When all its predecessors had ended.
+        network_time: How long a routed message was in flight, without host time.
+        overlap_delay: Delay caused by overlapped messages.
+        contention_delay: Delay caused by other kernels on shared cores.
+        host_start: When the last of its hosts started to launch it.
     """
 
     ready: list[float]
     end: list[float]
-    under_way: Mapping[int, Seconds] = field(default_factory=dict)
-    slowed: Mapping[int, Seconds] = field(default_factory=dict)
-    crowded: Mapping[int, Seconds] = field(default_factory=dict)
+    network_time: Mapping[int, Seconds] = field(default_factory=dict)
+    overlap_delay: Mapping[int, Seconds] = field(default_factory=dict)
+    contention_delay: Mapping[int, Seconds] = field(default_factory=dict)
     host_start: Sequence[Seconds] = ()
 
 
 class DeadlockError(Infeasible):
-    """No op can start although some have not run; names of the first few."""
+    """Raised if some ops can never start; the message names the first few."""
 
 
 def build_graph(
-    workload: Workload, prices: dict[Body, Price], slowdown: Ratio = 0.0, cores: Count = inf
-) -> Graph:
-    """Graph of `workload`, with stream order written out as edges.
+    workload: Workload,
+    timings: dict[KernelSequence, OpTiming],
+    slowdown: Ratio = 0.0,
+    shared_cores: Count = inf,
+) -> OpGraph:
+    """Build the graph of a workload, with stream order as explicit edges.
 
-    Args:
-        workload: the ops.
-        prices: of their bodies.
-        slowdown: κ, of kernels while a message of their rank is under way [1].
-        cores: that all ranks share [1].
+    `slowdown` is the overlap slowdown κ of kernels.
     """
-    order = order_of(workload)
-    wiring = order.dependencies
-    of_bodies = [prices[body] for body in order.bodies]
-    busy = [float(price.busy) for price in of_bodies]
-    issued = [float(price.issued) for price in of_bodies]
-    host = [float(price.host) for price in of_bodies]
-    return Graph(
-        order.by_op(busy),
-        order.by_op(issued),
-        order.by_op(host),
-        wiring.successors,
-        wiring.num_before,
-        wiring.programs,
-        wiring.ranks,
-        wiring.host_waits,
-        make_pace(workload, of_bodies, slowdown, cores),
-        wiring.visits,
+    order = get_workload_order(workload)
+    dependencies = order.dependencies
+    sequence_timings = [timings[body] for body in order.sequences]
+    device_time = [float(timing.device_time) for timing in sequence_timings]
+    end_if_idle = [float(timing.end_if_idle) for timing in sequence_timings]
+    host_time = [float(timing.host_time) for timing in sequence_timings]
+    return OpGraph(
+        order.by_op(device_time),
+        order.by_op(end_if_idle),
+        order.by_op(host_time),
+        dependencies.successors,
+        dependencies.num_predecessors,
+        dependencies.ops_by_rank,
+        dependencies.ranks,
+        dependencies.blocks_host,
+        build_overlap_model(workload, sequence_timings, slowdown, shared_cores),
+        dependencies.topological_order,
     )
 
 
-def make_pace(
-    workload: Workload, prices: Sequence[Price], slowdown: Ratio, cores: Count = inf
-) -> Pace | None:
-    """Slowdown of a workload's kernels, or None if nothing slows them.
+def build_overlap_model(
+    workload: Workload, timings: Sequence[OpTiming], slowdown: Ratio, shared_cores: Count = inf
+) -> OverlapModel | None:
+    """Build the overlap model of a workload; None if nothing slows its kernels.
 
-    Args:
-        workload: the ops.
-        prices: of every body, in their order.
-        slowdown: κ [1].
-        cores: that all ranks share [1].
+    `timings` has one entry per kernel sequence of the workload.
     """
-    order = order_of(workload)
-    wiring = order.dependencies
-    if not slowdown and cores == inf:
+    order = get_workload_order(workload)
+    dependencies = order.dependencies
+    if not slowdown and shared_cores == inf:
         return None
-    kernels = order.by_kernel([_slowed_share(price) for price in prices])
-    return Pace(slowdown, kernels, order.is_message, cores, wiring.is_in_turn, wiring.runs)
+    compute_fraction = order.by_compute_op([_slowable_fraction(timing) for timing in timings])
+    return OverlapModel(
+        slowdown,
+        compute_fraction,
+        order.is_message,
+        shared_cores,
+        dependencies.is_serialized,
+        dependencies.message_bursts,
+    )
 
 
-def _slowed_share(price: Price) -> Ratio:
-    """Share of a run's device time that messages beside it would slow.
-
-    Its kernels, but for those that a message of its own slows already.
-    """
-    if not price.busy:
+def _slowable_fraction(timing: OpTiming) -> Ratio:
+    """Return the fraction of device time in kernels that are not yet overlapped."""
+    if not timing.device_time:
         return 0.0
-    return float((price.compute - price.hidden) / price.busy)
+    return float((timing.compute_time - timing.overlapped_time) / timing.device_time)
 
 
 def raise_deadlock(workload: Workload, end: list[float]) -> None:
-    """Raise DeadlockError naming ops that never ran (their end is negative)."""
-    stuck = [op.name for op, time in zip(workload.ops, end, strict=True) if time < 0]
-    shown = ", ".join(stuck[:5])
-    raise DeadlockError(f"{len(stuck)} ops can never start (deadlock); the first are {shown}")
+    """Raise `DeadlockError` with the names of ops whose end time is negative."""
+    stuck_ops = [op.name for op, time in zip(workload.ops, end, strict=True) if time < 0]
+    names = ", ".join(stuck_ops[:5])
+    raise DeadlockError(f"{len(stuck_ops)} ops can never start (deadlock); the first are {names}")

@@ -1,14 +1,12 @@
-"""The analytical engine for one plan: the exact longest path, without a clock.
+"""The analytical engine, which computes the exact longest path without a clock.
 
-Ops are visited in a topological order that contains each rank's program. The answer is
-the same in any such order, because nothing is shared; and an order that was found once
-does for the same ops with other prices.
+Ops are visited in a topological order that respects each rank's launch order. No resources are
+shared, so any such order gives the same result and can be reused for other timings.
 
-Where messages slow the kernels beside them, ops end in order of time, which needs a
-heap: what a kernel ran beside is known when its end comes up (`stretch.py`). That takes
-three times as long, so where ops of a rank wait for each other, it is first seen
-whether any kernel is beside a message at all. The heap also serves a graph in which an
-op waits for one that its host issues later.
+With overlap slowdown, ops must be finished in time order, which needs a heap and takes three times
+as long. If the ops of each rank are serialized, the engine thus first checks whether any kernel
+overlaps a message at all. The heap also handles graphs in which an op waits for one that its host
+launches later.
 """
 
 from __future__ import annotations
@@ -18,247 +16,272 @@ from heapq import heappop, heappush
 from itertools import islice
 from math import inf
 
-from rehearsal.simulator.engines.graph import Graph, Pace, Times
-from rehearsal.simulator.engines.order import Run
-from rehearsal.simulator.engines.stretch import Stretch
+from rehearsal.simulator.engines.dependencies import MessageBurst
+from rehearsal.simulator.engines.graph import OpGraph, OpTimes, OverlapModel
+from rehearsal.simulator.engines.stretch import MessageIntervals
 from rehearsal.topologies.units import Ratio, Seconds
 
-_ROUNDING: Ratio = 1e-13  # of a step, in the time of an op
+_TIME_TOLERANCE: Ratio = 1e-13  # relative to the step time
 
 
-def longest_path(graph: Graph) -> Times:
-    """Ready and end times of every op; an op that cannot run ends at -1."""
-    pace, count = graph.pace, len(graph.busy)
-    if pace is None or pace.is_in_turn:
-        if not graph.visits:
-            graph.visits.extend(_visits(graph))
-        if len(graph.visits) == count:
-            alone = _alone(graph)
-            if pace is None or not are_beside(
-                graph, alone.ready, alone.host_start, alone.end, pace
+def longest_path(graph: OpGraph) -> OpTimes:
+    """Return the ready and end time of every op; a deadlocked op ends at -1."""
+    overlap, num_ops = graph.overlap, len(graph.device_time)
+    if overlap is None or overlap.is_serialized:
+        if not graph.topological_order:
+            graph.topological_order.extend(_topological_order(graph))
+        if len(graph.topological_order) == num_ops:
+            without_overlap = _times_without_overlap(graph)
+            if overlap is None or not has_overlap(
+                graph,
+                without_overlap.ready,
+                without_overlap.host_start,
+                without_overlap.end,
+                overlap,
             ):
-                return alone
-    walk = _SlowedWalk(graph, pace or Pace(0.0, [0.0] * count, [False] * count))
+                return without_overlap
+    walk = _OverlapWalk(graph, overlap or OverlapModel(0.0, [0.0] * num_ops, [False] * num_ops))
     walk.run()
-    return Times(walk.ready, walk.end, slowed=walk.slowed, host_start=walk.host_start)
+    return OpTimes(
+        walk.ready, walk.end, overlap_delay=walk.overlap_delay, host_start=walk.host_start
+    )
 
 
-def _visits(graph: Graph) -> list[int]:
-    """Ops behind all that they wait for, and behind those issued before them."""
-    missing, visits = graph.missing(), list[int]()
+def _topological_order(graph: OpGraph) -> list[int]:
+    """Order ops after their predecessors and after the ops launched before them."""
+    num_pending, order = graph.count_dependencies(), list[int]()
     successors, ranks = graph.successors, graph.ranks
-    programs = [iter(program) for program in graph.programs]
+    programs = [iter(program) for program in graph.ops_by_rank]
     for program in programs:
-        for first in islice(program, 1):
-            missing[first] -= 1
-            if not missing[first]:
-                visits.append(first)
-    for index in visits:  # which grows meanwhile
-        for other in successors[index]:
-            missing[other] = left = missing[other] - 1
-            if not left:
-                visits.append(other)
-        for rank in ranks[index]:
-            for other in programs[rank]:
-                missing[other] = left = missing[other] - 1
-                if not left:
-                    visits.append(other)
+        for first_op in islice(program, 1):
+            num_pending[first_op] -= 1
+            if not num_pending[first_op]:
+                order.append(first_op)
+    for op_index in order:  # the list grows during the iteration
+        for next_op in successors[op_index]:
+            num_pending[next_op] = remaining = num_pending[next_op] - 1
+            if not remaining:
+                order.append(next_op)
+        for rank in ranks[op_index]:
+            for next_op in programs[rank]:
+                num_pending[next_op] = remaining = num_pending[next_op] - 1
+                if not remaining:
+                    order.append(next_op)
                 break
-    return visits
+    return order
 
 
-def _alone(graph: Graph) -> Times:
-    """When ops are ready, issued and through, if no message slows any kernel."""
-    busy, issued, host = graph.busy, graph.issued, graph.host
-    successors, ranks, host_waits = graph.successors, graph.ranks, graph.host_waits
-    ready, end, host_start = [0.0] * len(busy), [-1.0] * len(busy), [0.0] * len(busy)
-    host_free = [0.0] * len(graph.programs)
-    for index in graph.visits:
-        begin, on = ready[index], ranks[index]
-        if len(on) > 1:
-            host_begin = _issue_together(graph, index, begin, host_free)
+def _times_without_overlap(graph: OpGraph) -> OpTimes:
+    """Return the op times if no message slows any kernel."""
+    device_time, end_if_idle, host_time = graph.device_time, graph.end_if_idle, graph.host_time
+    successors, ranks, blocks_host = graph.successors, graph.ranks, graph.blocks_host
+    ready, end, host_start = (
+        [0.0] * len(device_time),
+        [-1.0] * len(device_time),
+        [0.0] * len(device_time),
+    )
+    host_free = [0.0] * len(graph.ops_by_rank)
+    for op_index in graph.topological_order:
+        start_time, op_ranks = ready[op_index], ranks[op_index]
+        if len(op_ranks) > 1:
+            launch_time = _launch_on_all_ranks(graph, op_index, start_time, host_free)
         else:
-            rank = on[0]
-            host_begin = host_free[rank]
-            if begin > host_begin and host_waits[index]:
-                host_begin = begin
-            host_free[rank] = host_begin + host[index]
-        host_start[index] = host_begin
-        finish, launched = begin + busy[index], host_begin + issued[index]
-        if launched > finish:  # noqa: PLR1730 - faster than max
-            finish = launched
-        end[index] = finish
-        for other in successors[index]:
-            if finish > ready[other]:  # noqa: PLR1730 - same
-                ready[other] = finish
-    return Times(ready, end, host_start=host_start)
+            rank = op_ranks[0]
+            launch_time = host_free[rank]
+            if start_time > launch_time and blocks_host[op_index]:
+                launch_time = start_time
+            host_free[rank] = launch_time + host_time[op_index]
+        host_start[op_index] = launch_time
+        end_time, launch_bound_end = (
+            start_time + device_time[op_index],
+            launch_time + end_if_idle[op_index],
+        )
+        if launch_bound_end > end_time:  # noqa: PLR1730 - faster than max
+            end_time = launch_bound_end
+        end[op_index] = end_time
+        for successor in successors[op_index]:
+            if end_time > ready[successor]:  # noqa: PLR1730 - faster than max
+                ready[successor] = end_time
+    return OpTimes(ready, end, host_start=host_start)
 
 
-def _issue_together(graph: Graph, index: int, ready: Seconds, host_free: list[Seconds]) -> Seconds:
-    """Advance the hosts of an op on several ranks; return when the last begins it."""
-    ranks, waits = graph.ranks[index], graph.host_waits[index]
-    begin = max(ready if waits else 0.0, *(host_free[rank] for rank in ranks))
+def _launch_on_all_ranks(
+    graph: OpGraph, op_index: int, ready: Seconds, host_free: list[Seconds]
+) -> Seconds:
+    """Advance the hosts of a multi-rank op; return when the last one launches it."""
+    ranks, blocks_host = graph.ranks[op_index], graph.blocks_host[op_index]
+    launch_time = max(ready if blocks_host else 0.0, *(host_free[rank] for rank in ranks))
     for rank in ranks:
-        host_free[rank] = (begin if waits else host_free[rank]) + graph.host[index]
-    return begin
+        host_free[rank] = (launch_time if blocks_host else host_free[rank]) + graph.host_time[
+            op_index
+        ]
+    return launch_time
 
 
-def are_beside(
-    graph: Graph,
+def has_overlap(
+    graph: OpGraph,
     ready: Sequence[Seconds],
     host_start: Sequence[Seconds],
     end: Sequence[Seconds],
-    pace: Pace,
+    overlap: OverlapModel,
 ) -> bool:
-    """Whether a message and a kernel of its rank are under way at once, if alone.
+    """Return whether any message overlaps a kernel of its rank.
 
-    If not, neither slows the other, and no time is another than this.
-
-    Args:
-        graph: of the ops.
-        ready: when each has all before it, with nothing slowed [s].
-        host_start: when its host issues it [s].
-        end: when it is through [s].
-        pace: what messages would slow.
+    The times are those without overlap slowdown. If nothing overlaps, they are final.
     """
-    if pace.is_in_turn and all(_is_apart(run, ready, end) for run in pace.runs):
+    if overlap.is_serialized and all(
+        _is_burst_exposed(burst, ready, end) for burst in overlap.message_bursts
+    ):
         return False
-    busy = graph.busy
-    rounding = _ROUNDING * max(end, default=0.0)
-    for program in graph.programs:
-        sent = sorted(
-            (end[i] - busy[i] + rounding, end[i] - rounding)
+    device_time = graph.device_time
+    tolerance = _TIME_TOLERANCE * max(end, default=0.0)
+    for program in graph.ops_by_rank:
+        message_intervals = sorted(
+            (end[i] - device_time[i] + tolerance, end[i] - tolerance)
             for i in program
-            if pace.is_message[i] and busy[i] > 0
+            if overlap.is_message[i] and device_time[i] > 0
         )
-        if not sent:
+        if not message_intervals:
             continue
-        sent.append((inf, inf))
-        later = iter(sent)
-        low, high = next(later)
-        for index in program:
-            if pace.kernels[index]:
-                begin = max(ready[index], host_start[index])
-                while high <= begin:
-                    low, high = next(later)
-                if low < end[index]:
+        message_intervals.append((inf, inf))
+        remaining_intervals = iter(message_intervals)
+        message_start, message_end = next(remaining_intervals)
+        for op_index in program:
+            if overlap.compute_fraction[op_index]:
+                start_time = max(ready[op_index], host_start[op_index])
+                while message_end <= start_time:
+                    message_start, message_end = next(remaining_intervals)
+                if message_start < end[op_index]:
                     return True
     return False
 
 
-def _is_apart(run: Run, ready: Sequence[Seconds], end: Sequence[Seconds]) -> bool:
-    """Whether messages between two kernels are all behind one and before the other."""
-    earliest = 0.0 if run.before is None else end[run.before]
-    latest = inf if run.behind is None else ready[run.behind]
-    return all(ready[i] >= earliest and end[i] <= latest for i in run.messages)
+def _is_burst_exposed(
+    burst: MessageBurst, ready: Sequence[Seconds], end: Sequence[Seconds]
+) -> bool:
+    """Return whether a burst of messages lies entirely between its two kernels."""
+    earliest = 0.0 if burst.previous_kernel is None else end[burst.previous_kernel]
+    latest = inf if burst.next_kernel is None else ready[burst.next_kernel]
+    return all(ready[i] >= earliest and end[i] <= latest for i in burst.messages)
 
 
-class _SlowedWalk:
-    """The same in order of time, with kernels as slow as messages beside them say."""
+class _OverlapWalk:
+    """A traversal in time order that applies the overlap slowdown."""
 
-    def __init__(self, graph: Graph, pace: Pace) -> None:
+    def __init__(self, graph: OpGraph, overlap: OverlapModel) -> None:
         self.graph = graph
-        self.work: list[int] = []
-        self.missing = graph.missing()
-        self.ready = [0.0] * len(graph.busy)
-        self.end = [-1.0] * len(graph.busy)
-        self.host_start = [0.0] * len(graph.busy)
-        self.host_free = [0.0] * len(graph.programs)
-        self.place = [0] * len(graph.programs)
-        self.slowed: dict[int, Seconds] = {}
-        self.kernels = pace.kernels
-        self.stretch = Stretch(graph, pace)
-        self.begun: list[int] = []  # kernels that are not in the heap yet
-        self.due: list[tuple[Seconds, int]] = []
+        self.startable: list[int] = []
+        self.num_pending = graph.count_dependencies()
+        self.ready = [0.0] * len(graph.device_time)
+        self.end = [-1.0] * len(graph.device_time)
+        self.host_start = [0.0] * len(graph.device_time)
+        self.host_free = [0.0] * len(graph.ops_by_rank)
+        self.program_counter = [0] * len(graph.ops_by_rank)
+        self.overlap_delay: dict[int, Seconds] = {}
+        self.compute_fraction = overlap.compute_fraction
+        self.intervals = MessageIntervals(graph, overlap)
+        self.started: list[int] = []  # compute ops that are not in the heap yet
+        self.end_heap: list[tuple[Seconds, int]] = []
 
     def run(self) -> None:
-        """Go from the first ops of all ranks to the last."""
-        for rank in range(len(self.graph.programs)):
-            self.issue(rank)
+        """Compute the times of all ops."""
+        for rank in range(len(self.graph.ops_by_rank)):
+            self.launch_ops(rank)
         self.visit_all()
 
-    def issue(self, rank: int) -> None:
-        """Let a host run ahead up to the first op that it must wait for."""
-        graph, missing, host_start = self.graph, self.missing, self.host_start
-        program, waits, host = graph.programs[rank], graph.host_waits, graph.host
-        position, free = self.place[rank], self.host_free[rank]
+    def launch_ops(self, rank: int) -> None:
+        """Let a rank's host launch ops until it reaches one that blocks it."""
+        graph, num_pending, host_start = self.graph, self.num_pending, self.host_start
+        program, blocks_host, host_time = (
+            graph.ops_by_rank[rank],
+            graph.blocks_host,
+            graph.host_time,
+        )
+        position, free_time = self.program_counter[rank], self.host_free[rank]
         while position < len(program):
-            index = program[position]
-            missing[index] -= 1
-            if missing[index] == 0:
-                self.work.append(index)
-            if waits[index]:
+            op_index = program[position]
+            num_pending[op_index] -= 1
+            if num_pending[op_index] == 0:
+                self.startable.append(op_index)
+            if blocks_host[op_index]:
                 break
-            if free > host_start[index]:  # noqa: PLR1730 - faster than max
-                host_start[index] = free
-            free += host[index]
+            if free_time > host_start[op_index]:  # noqa: PLR1730 - faster than max
+                host_start[op_index] = free_time
+            free_time += host_time[op_index]
             position += 1
-        self.place[rank], self.host_free[rank] = position, free
+        self.program_counter[rank], self.host_free[rank] = position, free_time
 
     def visit_all(self) -> None:
-        """Begin what can begin and end what is due, until nothing is left."""
-        graph, work, due, missing = self.graph, self.work, self.due, self.missing
-        ready, successors, begun = self.ready, graph.successors, self.begun
+        """Start ready ops and end the earliest one, until none is left."""
+        graph, startable, end_heap, num_pending = (
+            self.graph,
+            self.startable,
+            self.end_heap,
+            self.num_pending,
+        )
+        ready, successors, started = self.ready, graph.successors, self.started
         while True:
-            while work:
-                self.begin(work.pop())
-            while begun:  # now that the messages which begin with them are known
-                index = begun.pop()
-                heappush(due, (self.slowed_end(index), index))
-            if not due:
+            while startable:
+                self.start_op(startable.pop())
+            while started:  # the messages that start with them are known by now
+                op_index = started.pop()
+                heappush(end_heap, (self.slowed_end(op_index), op_index))
+            if not end_heap:
                 return
-            finish, index = heappop(due)
-            if self.kernels[index]:
-                is_final = self.stretch.changed.isdisjoint(graph.ranks[index])
-                if not is_final and (later := self.slowed_end(index)) > finish:
-                    heappush(due, (later, index))
+            end_time, op_index = heappop(end_heap)
+            if self.compute_fraction[op_index]:
+                is_final = self.intervals.changed_ranks.isdisjoint(graph.ranks[op_index])
+                if not is_final and (new_end := self.slowed_end(op_index)) > end_time:
+                    heappush(end_heap, (new_end, op_index))
                     continue
-                self.slowed[index] = finish - self.slowed[index]
-            self.end[index] = finish
-            for other in successors[index]:
-                if finish > ready[other]:  # noqa: PLR1730 - faster than max
-                    ready[other] = finish
-                left = missing[other] - 1
-                missing[other] = left
-                if left == 0:
-                    work.append(other)
+                self.overlap_delay[op_index] = end_time - self.overlap_delay[op_index]
+            self.end[op_index] = end_time
+            for successor in successors[op_index]:
+                if end_time > ready[successor]:  # noqa: PLR1730 - faster than max
+                    ready[successor] = end_time
+                remaining = num_pending[successor] - 1
+                num_pending[successor] = remaining
+                if remaining == 0:
+                    startable.append(successor)
 
-    def wait(self, index: int) -> float:
-        """Start of a blocking op, once the hosts of all its ranks have arrived."""
-        host_free, ranks = self.host_free, self.graph.ranks[index]
-        host_begin = self.ready[index]
+    def launch_blocking_op(self, op_index: int) -> float:
+        """Advance the hosts that waited for an op, and return its launch time."""
+        host_free, ranks = self.host_free, self.graph.ranks[op_index]
+        launch_time = self.ready[op_index]
         for rank in ranks:
-            if host_free[rank] > host_begin:  # noqa: PLR1730 - faster than max
-                host_begin = host_free[rank]
+            if host_free[rank] > launch_time:  # noqa: PLR1730 - faster than max
+                launch_time = host_free[rank]
         for rank in ranks:
-            host_free[rank] = host_begin + self.graph.host[index]
-            self.place[rank] += 1
-        self.host_start[index] = host_begin
-        return host_begin
+            host_free[rank] = launch_time + self.graph.host_time[op_index]
+            self.program_counter[rank] += 1
+        self.host_start[op_index] = launch_time
+        return launch_time
 
-    def begin(self, index: int) -> None:
-        """Begin an op, and say when it is due if nothing slows it."""
+    def start_op(self, op_index: int) -> None:
+        """Start an op and record when it would end without slowdown."""
         graph = self.graph
-        is_waited_for = graph.host_waits[index]
-        host_begin = self.wait(index) if is_waited_for else self.host_start[index]
-        finish = self.ready[index] + graph.busy[index]
-        if host_begin + graph.issued[index] > finish:  # noqa: PLR1730 - faster than max
-            finish = host_begin + graph.issued[index]
-        if self.kernels[index]:
-            self.begun.append(index)
-            self.slowed[index] = finish  # alone, until it ends
+        blocks_host = graph.blocks_host[op_index]
+        launch_time = (
+            self.launch_blocking_op(op_index) if blocks_host else self.host_start[op_index]
+        )
+        end_time = self.ready[op_index] + graph.device_time[op_index]
+        if launch_time + graph.end_if_idle[op_index] > end_time:  # noqa: PLR1730 - faster than max
+            end_time = launch_time + graph.end_if_idle[op_index]
+        if self.compute_fraction[op_index]:
+            self.started.append(op_index)
+            self.overlap_delay[op_index] = end_time  # holds the unslowed end until the op ends
         else:
-            heappush(self.due, (finish, index))
-            self.stretch.send(index, finish)
-        if is_waited_for:
-            for rank in graph.ranks[index]:
-                self.issue(rank)
+            heappush(self.end_heap, (end_time, op_index))
+            self.intervals.add_message(op_index, end_time)
+        if blocks_host:
+            for rank in graph.ranks[op_index]:
+                self.launch_ops(rank)
 
-    def slowed_end(self, index: int) -> Seconds:
-        """End of a kernel beside the messages so far; no earlier than without them."""
-        graph, ready, host_begin = self.graph, self.ready[index], self.host_start[index]
-        lost = self.stretch.time_lost(index, max(ready, host_begin))
-        if not lost:
-            return self.slowed[index]
-        busy = graph.busy[index] + lost
-        return max(ready + busy, host_begin + max(graph.issued[index], busy))
+    def slowed_end(self, op_index: int) -> Seconds:
+        """Return the end of a compute op, given the messages known so far."""
+        graph, ready, launch_time = self.graph, self.ready[op_index], self.host_start[op_index]
+        delay = self.intervals.overlap_delay(op_index, max(ready, launch_time))
+        if not delay:
+            return self.overlap_delay[op_index]
+        device_time = graph.device_time[op_index] + delay
+        return max(ready + device_time, launch_time + max(graph.end_if_idle[op_index], device_time))

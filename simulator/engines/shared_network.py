@@ -1,9 +1,8 @@
-"""Steps on a network that they share: messages contend with each other and others'.
+"""Simulate a step on a shared network, where messages contend for links.
 
-One clock and one fluid network carry the step that is asked about, other jobs that
-repeat theirs until it is over, and streams of a constant rate. Where a graph says so,
-messages slow the kernels of the ranks that they start from (`slowdown.py`), not those
-of devices that they pass through.
+One clock and one fluid network carry the step of interest, other jobs that repeat their steps until
+it ends, and background traffic. Messages slow the kernels of their own ranks, but not those of
+devices that forward them.
 """
 
 from __future__ import annotations
@@ -15,138 +14,138 @@ from math import inf
 from typing import Any, Protocol
 
 from rehearsal.simulator.engines.clock import Clock
-from rehearsal.simulator.engines.crowding import Crowding
-from rehearsal.simulator.engines.event import Carry, Run
-from rehearsal.simulator.engines.graph import Graph, Times
+from rehearsal.simulator.engines.core_sharing import SharedCoreTracker
+from rehearsal.simulator.engines.event import SendFn, StepSimulation
+from rehearsal.simulator.engines.graph import OpGraph, OpTimes
 from rehearsal.simulator.engines.network import FluidNetwork
 from rehearsal.simulator.engines.network.binding_links import BindingLinks
-from rehearsal.simulator.engines.network.fair import Flows
-from rehearsal.topologies.graphs.arrays import Floats
+from rehearsal.simulator.engines.network.fair_rates import Flows
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 
-class Sendable(Protocol):
-    """What a message does to the network: `engines.network.Traffic`."""
+class NetworkTraffic(Protocol):
+    """The interface of a routed message; `Traffic` implements it."""
 
     def run(self, network: FluidNetwork, *, expanded: bool = False) -> Any:
-        """Send it, and return the event that it has arrived.
+        """Send the message and return the event of its arrival.
 
-        Args:
-            network: that carries it.
-            expanded: message by message in any case.
+        `expanded` forces a message-by-message simulation.
         """
 
     def flows(self, *, expanded: bool = False) -> Iterable[Flows]:
-        """What that puts on the network, each kind at least once."""
+        """Return each distinct set of flows that `run` starts."""
 
-    def is_in_turn(self, *, expanded: bool = False) -> bool:
-        """Whether only one of these flows is under way at a time."""
+    def is_sequential(self, *, expanded: bool = False) -> bool:
+        """Return whether only one of these flow sets is active at a time."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Tenant:
-    """One job's step, and which of its ops go through the network.
+class NetworkTenant:
+    """One job's step, with the traffic of the ops that use the network.
 
     Fields:
-        graph: priced ops.
-        sent: what the op of an index sends.
-        is_exact: if not, links other than those of the worst collisions are left out.
+        is_exact: If false, only the links with the worst collisions are simulated.
     """
 
-    graph: Graph
-    sent: Mapping[int, Sendable]
+    graph: OpGraph
+    traffic_by_op: Mapping[int, NetworkTraffic]
     is_exact: bool = True
 
 
-class Source(Protocol):
-    """Background traffic: those of `rehearsal.simulator.engines.network.background`."""
+class BackgroundSource(Protocol):
+    """The interface of a source of background traffic."""
 
     @property
     def flow(self) -> Flows:
-        """What it puts on the network."""
+        """The flow that the source puts on the network."""
 
-    def begin(self, network: FluidNetwork, goes_on: Callable[[], bool]) -> None:
-        """Begin to send, and go on while told so."""
+    def start(self, network: FluidNetwork, is_running: Callable[[], bool]) -> None:
+        """Start sending, and continue while `is_running()` holds."""
 
 
-def simulate_shared(
-    tenant: Tenant, bandwidth: Floats, others: Sequence[Tenant] = (), sources: Sequence[Source] = ()
-) -> Times:
-    """Ready and end times of every op of a step among others.
+def simulate_on_shared_network(
+    tenant: NetworkTenant,
+    bandwidth: FloatArray,
+    other_tenants: Sequence[NetworkTenant] = (),
+    sources: Sequence[BackgroundSource] = (),
+) -> OpTimes:
+    """Return the op times of a step that shares the network with other traffic.
 
     Args:
-        tenant: the step that is asked about; it can run to its end.
-        bandwidth: of every link [B/s].
-        others: jobs that begin with it and repeat their steps until it is over.
-        sources: of background traffic.
+        tenant: The step of interest, which must be free of deadlocks.
+        bandwidth: Bandwidth of every link [B/s].
+        other_tenants: Jobs that start with it and repeat their steps until it ends.
     """
     clock = Clock()
-    binding = _binding((tenant, *others), sources, bandwidth)
+    binding = _find_binding_links((tenant, *other_tenants), sources, bandwidth)
     network = FluidNetwork(clock, bandwidth, binding)
-    scene = _Scene(clock, network)
+    shared = _SharedSimulation(clock, network)
     for source in sources:
-        source.begin(network, scene.goes_on)
-    for other in others:
-        scene.repeat(other)
-    run = scene.run(tenant, scene.stop)
-    if isinstance(run.pacing, Crowding):
-        network.on_demand = run.pacing.demand
-    run.begin()
-    clock.run(until=scene.over)
-    return run.times()
+        source.start(network, shared.is_running)
+    for other_tenant in other_tenants:
+        shared.repeat(other_tenant)
+    simulation = shared.prepare_step(tenant, shared.stop)
+    if isinstance(simulation.overlap_tracker, SharedCoreTracker):
+        network.on_cpu_demand = simulation.overlap_tracker.set_cpu_demand
+    simulation.start()
+    clock.run(until=shared.done)
+    return simulation.to_times()
 
 
-def _binding(
-    tenants: Sequence[Tenant], sources: Sequence[Source], bandwidth: Floats
+def _find_binding_links(
+    tenants: Sequence[NetworkTenant], sources: Sequence[BackgroundSource], bandwidth: FloatArray
 ) -> BindingLinks | None:
-    """Links that can hold anybody back; None where processors feel every byte."""
-    pace = tenants[0].graph.pace
-    if pace is not None and pace.cores < inf:
+    """Return the links that can limit a flow; None if every link costs CPU time."""
+    overlap = tenants[0].graph.overlap
+    if overlap is not None and overlap.shared_cores < inf:
         return None
-    at_once, in_turn = [source.flow for source in sources], []
-    sent = [each for tenant in tenants for each in tenant.sent.values()]
-    times = Counter(map(id, sent))
-    for each in {id(each): each for each in sent}.values():
-        if times[id(each)] == 1 and each.is_in_turn():
-            in_turn.append(list(each.flows()))
+    concurrent, sequential = [source.flow for source in sources], []
+    all_traffic = [traffic for tenant in tenants for traffic in tenant.traffic_by_op.values()]
+    use_counts = Counter(map(id, all_traffic))
+    for traffic in {id(traffic): traffic for traffic in all_traffic}.values():
+        # Traffic that several ops share can overlap with itself.
+        if use_counts[id(traffic)] == 1 and traffic.is_sequential():
+            sequential.append(list(traffic.flows()))
         else:
-            at_once += each.flows()
-    return BindingLinks(at_once, in_turn, bandwidth, is_exact=tenants[0].is_exact)
+            concurrent += traffic.flows()
+    return BindingLinks(concurrent, sequential, bandwidth, is_exact=tenants[0].is_exact)
 
 
-class _Scene:
-    """The clock, the network, and whether the step that counts is over."""
+class _SharedSimulation:
+    """The clock, the network, and the event that ends the step of interest."""
 
     def __init__(self, clock: Clock, network: FluidNetwork) -> None:
         self.clock = clock
         self.network = network
-        self.over = clock.event()
+        self.done = clock.event()
 
-    def goes_on(self) -> bool:
-        """Whether the step that counts is still running."""
-        return not self.over.triggered
+    def is_running(self) -> bool:
+        return not self.done.triggered
 
     def stop(self) -> None:
         """End the simulation, after the events that are due now."""
-        self.over.succeed()
+        self.done.succeed()
 
-    def run(self, tenant: Tenant, complete: Callable[[], None]) -> Run:
-        """A step that is to begin now."""
-        carry: dict[int, Carry] = {
-            index: lambda sent=sent: sent.run(self.network)  # type: ignore[misc]
-            for index, sent in tenant.sent.items()
+    def prepare_step(
+        self, tenant: NetworkTenant, on_complete: Callable[[], None]
+    ) -> StepSimulation:
+        """Build the simulation of a step that starts now."""
+        send_fns: dict[int, SendFn] = {
+            op_index: lambda traffic=traffic: traffic.run(self.network)  # type: ignore[misc]
+            for op_index, traffic in tenant.traffic_by_op.items()
         }
-        return Run(self.clock, _only_issued(tenant), carry, complete)
+        return StepSimulation(self.clock, _launch_only_graph(tenant), send_fns, on_complete)
 
-    def repeat(self, tenant: Tenant) -> None:
-        """Begin a job's step now, and again whenever it ends, until all is over."""
-        if self.goes_on():
-            self.run(tenant, lambda: self.repeat(tenant)).begin()
+    def repeat(self, tenant: NetworkTenant) -> None:
+        """Start a job's step now, and again whenever it ends, until the simulation stops."""
+        if self.is_running():
+            self.prepare_step(tenant, lambda: self.repeat(tenant)).start()
 
 
-def _only_issued(tenant: Tenant) -> Graph:
-    """Graph in which what the network carries only has to be issued."""
+def _launch_only_graph(tenant: NetworkTenant) -> OpGraph:
+    """Return the graph with only the launch time left for routed ops."""
     graph = tenant.graph
-    busy, issued = list(graph.busy), list(graph.issued)
-    for index in tenant.sent:
-        busy[index], issued[index] = 0.0, graph.host[index]
-    return replace(graph, busy=busy, issued=issued)
+    device_time, end_if_idle = list(graph.device_time), list(graph.end_if_idle)
+    for op_index in tenant.traffic_by_op:
+        device_time[op_index], end_if_idle[op_index] = 0.0, graph.host_time[op_index]
+    return replace(graph, device_time=device_time, end_if_idle=end_if_idle)

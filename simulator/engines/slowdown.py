@@ -1,9 +1,8 @@
-"""Kernels that slow down and speed up on a clock, as messages beside them come and go.
+"""Overlap slowdown for the event engine: kernels change rate as messages come and go.
 
-An op with kernels ends when it says unless a message of its rank is under way. When the
-first such message begins, or the last one ends, the work done so far is written off,
-and what is left goes on at another rate. An end that moves back is looked at again when
-the clock gets to where it was.
+A compute op ends at its nominal time unless a message of its rank is in flight. When the first such
+message starts or the last one ends, the op's progress is recorded and the rest continues at a new
+rate. A postponed end is checked again when the clock reaches the old end time.
 """
 
 from __future__ import annotations
@@ -12,183 +11,166 @@ from collections.abc import Callable
 from math import inf
 
 from rehearsal.simulator.engines.clock import Clock
-from rehearsal.simulator.engines.graph import Graph, Pace
+from rehearsal.simulator.engines.graph import OpGraph, OverlapModel
 from rehearsal.topologies.units import Ratio, Seconds
 
-NOBODY = -1
-_OVER = -1.0
+NO_OP = -1
+_FINISHED = -1.0
 
 
-class Pacing:
-    """Who sends, and what is computed meanwhile: the part of a `Run` that is slowed.
+class OverlapTracker:
+    """Tracks the messages in flight and the compute ops that they slow down.
 
-    All lists but those by rank are by op.
+    Lists are indexed by op unless noted.
 
     Fields:
-        kernels: share of an op's device time that is slowed [1].
-        slowed: how much later ops ended for the messages beside them, by op [s].
-        crowded: how much later for kernels that shared their cores, by op [s].
-        _sending: messages under way, by rank [1].
-        _until: when the one message of each rank ends, if that is known [s].
-        _on_rank: op with kernels under way, by rank.
-        _alone: when each would end with no message beside it [s].
-        _due: when it ends, as things are; below 0 once it has [s].
-        _looked: when the clock gets to it next [s].
-        _left, _since: device time that is left, at full rate, and from when on [s].
-        _rate: of its progress from then on [1].
+        _num_in_flight, _running_op: Messages in flight and running compute op, by rank.
+        _message_end: End of each rank's only message, if known.
+        _nominal_end: End time without any slowdown.
+        _expected_end: End time at the current rate; negative once the op has ended.
+        _next_check: When `check_completion` is next scheduled.
+        _remaining_time: Device time left at full rate, as of `_last_update`.
     """
 
     __slots__ = (
-        "_alone",
         "_clock",
-        "_due",
-        "_end",
+        "_expected_end",
         "_is_message",
-        "_left",
-        "_looked",
-        "_on_rank",
+        "_last_update",
+        "_message_end",
+        "_next_check",
+        "_nominal_end",
+        "_num_in_flight",
+        "_on_op_end",
         "_ranks",
         "_rate",
-        "_sending",
-        "_since",
+        "_remaining_time",
+        "_running_op",
         "_slowdown",
-        "_until",
-        "crowded",
-        "kernels",
-        "slowed",
+        "compute_fraction",
+        "contention_delay",
+        "overlap_delay",
     )
 
-    def __init__(self, clock: Clock, graph: Graph, pace: Pace, end: Callable[[int], None]) -> None:
-        """Prepare to pace a step's kernels.
+    def __init__(
+        self, clock: Clock, graph: OpGraph, overlap: OverlapModel, on_op_end: Callable[[int], None]
+    ) -> None:
+        """Prepare for a step; `on_op_end` is called with the index of each ended op."""
+        self._clock, self._on_op_end = clock, on_op_end
+        self._ranks, self._slowdown = graph.ranks, overlap.slowdown
+        self.compute_fraction, self._is_message = overlap.compute_fraction, overlap.is_message
+        self._num_in_flight = [0] * len(graph.ops_by_rank)
+        self._message_end = [inf] * len(graph.ops_by_rank)
+        self._running_op = [NO_OP] * len(graph.ops_by_rank)
+        num_ops = len(graph.device_time)
+        self._remaining_time, self._rate = list(graph.device_time), [1.0] * num_ops
+        self._last_update, self._nominal_end = [0.0] * num_ops, [0.0] * num_ops
+        self._expected_end, self._next_check = [0.0] * num_ops, [inf] * num_ops
+        self.overlap_delay: dict[int, Seconds] = {}
+        self.contention_delay: dict[int, Seconds] = {}
 
-        Args:
-            clock: of the step.
-            graph: of its ops.
-            pace: how they slow each other.
-            end: called for each op that has ended.
-        """
-        self._clock, self._end = clock, end
-        self._ranks, self._slowdown = graph.ranks, pace.slowdown
-        self.kernels, self._is_message = pace.kernels, pace.is_message
-        self._sending = [0] * len(graph.programs)
-        self._until = [inf] * len(graph.programs)
-        self._on_rank = [NOBODY] * len(graph.programs)
-        number = len(graph.busy)
-        self._left, self._rate = list(graph.busy), [1.0] * number
-        self._since, self._alone = [0.0] * number, [0.0] * number
-        self._due, self._looked = [0.0] * number, [inf] * number
-        self.slowed: dict[int, Seconds] = {}
-        self.crowded: dict[int, Seconds] = {}
-
-    def compute(self, index: int, begin: Seconds, finish: Seconds) -> None:
-        """Begin an op with kernels, and let it end when they are through.
-
-        Args:
-            index: of the op.
-            begin: when the device can begin it, now or later [s].
-            finish: when it ends with no message beside it [s].
-        """
-        self._since[index] = begin
-        self._alone[index] = self._due[index] = finish
-        ranks = self._ranks[index]
+    def start_compute(self, op_index: int, start_time: Seconds, end_time: Seconds) -> None:
+        """Start a compute op, now or later, that ends at `end_time` without slowdown."""
+        self._last_update[op_index] = start_time
+        self._nominal_end[op_index] = self._expected_end[op_index] = end_time
+        ranks = self._ranks[op_index]
         slowdown = 0.0
         for rank in ranks:
-            self._on_rank[rank] = index
-            if self._sending[rank]:
+            self._running_op[rank] = op_index
+            if self._num_in_flight[rank]:
                 slowdown = self._slowdown
         if not slowdown:
-            self._looked[index] = finish
-            self._clock.call_at(finish, self.look, index)
-        elif len(ranks) == 1 and self._until[ranks[0]] <= finish:
-            # Nobody has to look before the message ends, which lets the op go on.
-            self._rate[index] = rate = 1.0 / (1.0 + slowdown * self.kernels[index])
-            self._due[index] = max(begin + self._left[index] / rate, finish)
+            self._next_check[op_index] = end_time
+            self._clock.call_at(end_time, self.check_completion, op_index)
+        elif len(ranks) == 1 and self._message_end[ranks[0]] <= end_time:
+            # No check is needed: the message ends first, and its end updates the op.
+            self._rate[op_index] = rate = 1.0 / (1.0 + slowdown * self.compute_fraction[op_index])
+            self._expected_end[op_index] = max(
+                start_time + self._remaining_time[op_index] / rate, end_time
+            )
         else:
-            self.go_on(index, slowdown)
-            self.look_at(index)
+            self.update_rate(op_index, slowdown)
+            self.schedule_check(op_index)
 
-    def look(self, index: int) -> None:
-        """End an op with kernels, unless something has kept them."""
-        now, due = self._clock.now, self._due[index]
-        if due > now:
-            if self._looked[index] <= now:  # else that is still to come
-                self._looked[index] = due
-                self._clock.call_at(due, self.look, index)
-        elif due != _OVER:
-            self._due[index] = _OVER
-            for rank in self._ranks[index]:
-                self._on_rank[rank] = NOBODY
-            if due > self._alone[index]:
-                self.slowed[index] = due - self._alone[index]
-            self._end(index)
+    def check_completion(self, op_index: int) -> None:
+        """End a compute op, or check again later if it has been delayed."""
+        now, expected_end = self._clock.now, self._expected_end[op_index]
+        if expected_end > now:
+            if self._next_check[op_index] <= now:  # otherwise a check is already pending
+                self._next_check[op_index] = expected_end
+                self._clock.call_at(expected_end, self.check_completion, op_index)
+        elif expected_end != _FINISHED:
+            self._expected_end[op_index] = _FINISHED
+            for rank in self._ranks[op_index]:
+                self._running_op[rank] = NO_OP
+            if expected_end > self._nominal_end[op_index]:
+                self.overlap_delay[op_index] = expected_end - self._nominal_end[op_index]
+            self._on_op_end(op_index)
 
-    def look_at(self, index: int) -> None:
-        """Look at an op when it is due, if nobody does before."""
-        due = self._due[index]
-        if due < self._looked[index]:
-            self._looked[index] = due
-            self._clock.call_at(due, self.look, index)
+    def schedule_check(self, op_index: int) -> None:
+        """Schedule a check at an op's expected end, unless an earlier one is pending."""
+        expected_end = self._expected_end[op_index]
+        if expected_end < self._next_check[op_index]:
+            self._next_check[op_index] = expected_end
+            self._clock.call_at(expected_end, self.check_completion, op_index)
 
-    def begin(self, index: int, until: Seconds = inf) -> None:
-        """Slow the kernels on the ranks of a message, which begins now.
+    def start_message(self, op_index: int, end_time: Seconds = inf) -> None:
+        """Slow the kernels on the ranks of a message that starts now."""
+        if self._is_message[op_index]:
+            num_in_flight, running_op = self._num_in_flight, self._running_op
+            for rank in self._ranks[op_index]:
+                num_in_flight[rank] += 1
+                if num_in_flight[rank] == 1:
+                    self._message_end[rank] = end_time
+                    if running_op[rank] != NO_OP:
+                        self.update_rate(running_op[rank], self._slowdown)
 
-        Args:
-            index: of its op.
-            until: when it ends, if that is known [s].
-        """
-        if self._is_message[index]:
-            sending, on_rank = self._sending, self._on_rank
-            for rank in self._ranks[index]:
-                sending[rank] += 1
-                if sending[rank] == 1:
-                    self._until[rank] = until
-                    if on_rank[rank] != NOBODY:
-                        self.go_on(on_rank[rank], self._slowdown)
-
-    def end(self, index: int) -> None:
+    def end_message(self, op_index: int) -> None:
         """End a message, and speed up the kernels on its ranks."""
-        if self._is_message[index]:
-            sending, on_rank = self._sending, self._on_rank
-            for rank in self._ranks[index]:
-                sending[rank] -= 1
-                other = on_rank[rank]
-                if sending[rank]:
-                    self._until[rank] = inf
-                    if other != NOBODY:
-                        self.look_at(other)
-                elif other != NOBODY:
-                    is_one = len(self._ranks[other]) == 1
-                    self.go_on(other, 0.0 if is_one else self.slowdown_of(other))
-        self._end(index)
+        if self._is_message[op_index]:
+            num_in_flight, running_op = self._num_in_flight, self._running_op
+            for rank in self._ranks[op_index]:
+                num_in_flight[rank] -= 1
+                compute_op = running_op[rank]
+                if num_in_flight[rank]:
+                    self._message_end[rank] = inf
+                    if compute_op != NO_OP:
+                        self.schedule_check(compute_op)
+                elif compute_op != NO_OP:
+                    is_single_rank = len(self._ranks[compute_op]) == 1
+                    self.update_rate(
+                        compute_op, 0.0 if is_single_rank else self.current_slowdown(compute_op)
+                    )
+        self._on_op_end(op_index)
 
-    def slowdown_of(self, index: int) -> Ratio:
-        """Slowdown of an op's kernels by the messages of now [1]."""
-        for rank in self._ranks[index]:
-            if self._sending[rank]:
+    def current_slowdown(self, op_index: int) -> Ratio:
+        """Return the slowdown of an op's kernels from the messages now in flight."""
+        for rank in self._ranks[op_index]:
+            if self._num_in_flight[rank]:
                 return self._slowdown
         return 0.0
 
-    def go_on(self, index: int, slowdown: Ratio) -> None:
-        """Write off the work that an op has done, and let it go on at another rate."""
-        rate = 1.0 / (1.0 + slowdown * self.kernels[index])
-        before = self._rate[index]
-        if rate == before:
-            self.look_at(index)
+    def update_rate(self, op_index: int, slowdown: Ratio) -> None:
+        """Record an op's progress and continue it at a new rate."""
+        rate = 1.0 / (1.0 + slowdown * self.compute_fraction[op_index])
+        old_rate = self._rate[op_index]
+        if rate == old_rate:
+            self.schedule_check(op_index)
             return
-        now, since = self._clock.now, self._since[index]
-        if now > since:
-            left = self._left[index] - (now - since) * before
-            if left < 0.0:  # noqa: PLR1730 - faster than max
-                left = 0.0
-            self._left[index] = left
-            self._since[index] = since = now
+        now, last_update = self._clock.now, self._last_update[op_index]
+        if now > last_update:
+            remaining_time = self._remaining_time[op_index] - (now - last_update) * old_rate
+            if remaining_time < 0.0:  # noqa: PLR1730 - faster than max
+                remaining_time = 0.0
+            self._remaining_time[op_index] = remaining_time
+            self._last_update[op_index] = last_update = now
         else:
-            left = self._left[index]
-        self._rate[index] = rate
-        due = since + left / rate
-        if due < self._alone[index]:  # noqa: PLR1730 - faster than max
-            due = self._alone[index]
-        self._due[index] = due
-        if due < self._looked[index]:
-            self._looked[index] = due
-            self._clock.call_at(due, self.look, index)
+            remaining_time = self._remaining_time[op_index]
+        self._rate[op_index] = rate
+        expected_end = last_update + remaining_time / rate
+        if expected_end < self._nominal_end[op_index]:  # noqa: PLR1730 - faster than max
+            expected_end = self._nominal_end[op_index]
+        self._expected_end[op_index] = expected_end
+        if expected_end < self._next_check[op_index]:
+            self._next_check[op_index] = expected_end
+            self._clock.call_at(expected_end, self.check_completion, op_index)

@@ -14,93 +14,92 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from rehearsal.simulator.engines.graph import Graph, Pace
+from rehearsal.simulator.engines.graph import OpGraph, OverlapModel
 from rehearsal.topologies.units import Ratio, Seconds
 
-Interval = tuple[Seconds, Seconds]
+TimeInterval = tuple[Seconds, Seconds]
 
 
-class Stretch:
-    """Messages of each rank so far, and what they do to its kernels.
+class MessageIntervals:
+    """The intervals in which each rank communicates, and the delay that they cause.
+
+    A kernel's end is first computed from the messages known at its start, and is final once no
+    other message has started before it. Work w that starts at t and is slowed by x = κ · compute
+    fraction ends at
+
+        t + w + x / (1 + x) · (time of [t, end] within the rank's intervals)
 
     Fields:
-        changed: ranks on which a message began since `time_lost` last looked at them.
+        changed_ranks: Ranks with a new message since the last call of `overlap_delay`.
     """
 
-    __slots__ = ("_graph", "_pace", "_sent", "changed")
+    __slots__ = ("_by_rank", "_graph", "_overlap", "changed_ranks")
 
-    def __init__(self, graph: Graph, pace: Pace) -> None:
-        """Prepare for a step.
-
-        Args:
-            graph: with the device times of ops alone.
-            pace: how messages slow kernels.
-        """
+    def __init__(self, graph: OpGraph, overlap: OverlapModel) -> None:
+        """Start without messages."""
         self._graph = graph
-        self._pace = pace
-        self._sent: list[list[Interval]] = [[] for _ in graph.programs]
-        self.changed: set[int] = set()
+        self._overlap = overlap
+        self._by_rank: list[list[TimeInterval]] = [[] for _ in graph.ops_by_rank]
+        self.changed_ranks: set[int] = set()
 
-    def send(self, index: int, end: Seconds) -> None:
-        """Note when a message is under way.
+    def add_message(self, op_index: int, end: Seconds) -> None:
+        """Record the interval of an op that ends at `end`, if it is a message."""
+        device_time = self._graph.device_time[op_index]
+        if device_time > 0 and self._overlap.is_message[op_index]:
+            for rank in self._graph.ranks[op_index]:
+                self._by_rank[rank].append((end - device_time, end))
+                self.changed_ranks.add(rank)
 
-        Args:
-            index: of its op; others are left out.
-            end: of that op [s].
+    def overlap_delay(self, op_index: int, start_time: Seconds) -> Seconds:
+        """Return the extra device time of an op, given the messages so far.
+
+        Intervals before `start_time` are dropped, so calls for a rank must be in time order.
         """
-        busy = self._graph.busy[index]
-        if busy > 0 and self._pace.is_message[index]:
-            for rank in self._graph.ranks[index]:
-                self._sent[rank].append((end - busy, end))
-                self.changed.add(rank)
-
-    def time_lost(self, index: int, begin: Seconds) -> Seconds:
-        """Extra device time of an op among the messages so far [s].
-
-        Args:
-            index: of the op, whose ranks compute nothing that began before it.
-            begin: when the device can begin it [s].
-        """
-        beside: list[Interval] = []
-        for rank in self._graph.ranks[index]:
-            self.changed.discard(rank)
-            sent = self._sent[rank]
-            while sent and sent[0][1] <= begin:
-                del sent[0]
-            beside += sent
-        if not beside:
+        intervals: list[TimeInterval] = []
+        for rank in self._graph.ranks[op_index]:
+            self.changed_ranks.discard(rank)
+            rank_intervals = self._by_rank[rank]
+            while rank_intervals and rank_intervals[0][1] <= start_time:
+                del rank_intervals[0]
+            intervals += rank_intervals
+        if not intervals:
             return 0.0
-        if len(beside) > 1:
-            beside = _merged(one for one in beside if one[1] > begin)
-        slowdown = self._pace.slowdown * self._pace.kernels[index]
-        return _extra(begin, self._graph.busy[index], slowdown, beside)
+        if len(intervals) > 1:
+            intervals = _merge_intervals(
+                interval for interval in intervals if interval[1] > start_time
+            )
+        slowdown = self._overlap.slowdown * self._overlap.compute_fraction[op_index]
+        return _delay_from_intervals(
+            start_time, self._graph.device_time[op_index], slowdown, intervals
+        )
 
 
-def _extra(begin: Seconds, work: Seconds, slowdown: Ratio, beside: Sequence[Interval]) -> Seconds:
-    """Extra time of work that begins at a time among messages [s]."""
-    now, left, extra = begin, work, 0.0
-    lost = slowdown / (1.0 + slowdown)
-    for low, high in beside:
-        if high <= now:
+def _delay_from_intervals(
+    start_time: Seconds, duration: Seconds, slowdown: Ratio, intervals: Sequence[TimeInterval]
+) -> Seconds:
+    """Return the delay of work that runs through sorted, disjoint intervals."""
+    now, remaining, delay = start_time, duration, 0.0
+    lost_fraction = slowdown / (1.0 + slowdown)
+    for interval_start, interval_end in intervals:
+        if interval_end <= now:
             continue
-        if low > now:
-            left -= low - now
-            now = low
-        if left <= 0:
+        if interval_start > now:
+            remaining -= interval_start - now
+            now = interval_start
+        if remaining <= 0:
             break
-        slowed = min(high - now, left * (1.0 + slowdown))
-        extra += lost * slowed
-        left -= slowed - lost * slowed
-        now = high
-    return extra
+        overlap_time = min(interval_end - now, remaining * (1.0 + slowdown))
+        delay += lost_fraction * overlap_time
+        remaining -= overlap_time - lost_fraction * overlap_time
+        now = interval_end
+    return delay
 
 
-def _merged(intervals: Iterable[Interval]) -> list[Interval]:
-    """The same times as ascending, disjoint intervals."""
-    merged: list[Interval] = []
-    for low, high in sorted(intervals):
-        if merged and low <= merged[-1][1]:
-            merged[-1] = (merged[-1][0], max(high, merged[-1][1]))
+def _merge_intervals(intervals: Iterable[TimeInterval]) -> list[TimeInterval]:
+    merged: list[TimeInterval] = []
+    for start, end in sorted(intervals):
+        if merged and start <= merged[-1][1]:
+            merged[-1] = (merged[-1][0], max(end, merged[-1][1]))
         else:
-            merged.append((low, high))
+            merged.append((start, end))
     return merged

@@ -1,4 +1,4 @@
-"""The models of torchtitan by name and flavor. Import and export share this.
+"""The models of torchtitan by name and flavor, shared by import and export.
 
 Source: `torchtitan/models/*/__init__.py` of pytorch/torchtitan, February 2026 and, for
 Llama 2, May 2024.
@@ -12,8 +12,8 @@ from typing import Any
 from rehearsal.models import catalogue
 from rehearsal.models.transformer_shape import TransformerShape
 
-_Shape = Mapping[str, Any]
-PUBLISHED: Mapping[str, tuple[str, int]] = {
+_ModelTable = Mapping[str, Any]
+CATALOGUE_FLAVORS: Mapping[str, tuple[str, int]] = {
     "llama2 7b": ("llama2-7b", 32),
     "llama2 13b": ("llama2-13b", 40),
     "llama2 70b": ("llama2-70b", 80),
@@ -35,55 +35,65 @@ PUBLISHED: Mapping[str, tuple[str, int]] = {
 """Names in the catalogue, and their layer counts."""
 
 
-def _llama(layers: int, hidden: int, heads: int, groups: int, inner: int) -> _Shape:
+def _llama_table(
+    num_layers: int, hidden_size: int, num_heads: int, num_kv_heads: int, ffn_hidden_size: int
+) -> _ModelTable:
     return {
         "family": "llama",
-        "layers": layers,
-        "hidden": hidden,
-        "heads": heads,
-        "kv_heads": groups,
-        "feed_forward": inner,
+        "layers": num_layers,
+        "hidden": hidden_size,
+        "heads": num_heads,
+        "kv_heads": num_kv_heads,
+        "feed_forward": ffn_hidden_size,
         "vocabulary": 128256,
     }
 
 
-def _mixture(shape: _Shape, experts: int, top_k: int, width: int, shared: int) -> _Shape:
-    own = {"experts": experts, "top_k": top_k, "expert_feed_forward": width}
-    return {**shape, **own, "shared_experts": shared}
+def _moe_table(
+    dense_table: _ModelTable,
+    num_experts: int,
+    top_k: int,
+    expert_hidden_size: int,
+    num_shared_experts: int,
+) -> _ModelTable:
+    moe_keys = {"experts": num_experts, "top_k": top_k, "expert_feed_forward": expert_hidden_size}
+    return {**dense_table, **moe_keys, "shared_experts": num_shared_experts}
 
 
-DEBUG = {**_llama(6, 256, 16, 16, 768), "vocabulary": 2048}
-DEBUG_MOE = _mixture(DEBUG, 8, 2, 256, 1)
-_LLAMA4 = {**_llama(48, 5120, 40, 8, 16384), "vocabulary": 202048}
-_GPT_OSS = {**_llama(24, 2880, 64, 8, 2880), "head_width": 64, "vocabulary": 201088}
-SHAPES: Mapping[str, _Shape] = {
-    "llama2 271m": {**_llama(16, 1024, 8, 8, 2816), "vocabulary": 32000},
-    "llama2 1b": {**_llama(18, 2048, 16, 16, 5632), "vocabulary": 32000},
-    "llama2 26b": {**_llama(80, 5120, 40, 40, 13824), "vocabulary": 32000},
-    "llama4 17bx16e": _mixture(_LLAMA4, 16, 1, 8192, 1),
-    "llama4 17bx128e": _mixture(_LLAMA4, 128, 1, 8192, 1),
-    "gpt_oss 20b": _mixture(_GPT_OSS, 32, 4, 2880, 0),
-    "gpt_oss 120b": _mixture({**_GPT_OSS, "layers": 36}, 128, 4, 2880, 0),
+DEBUG_MODEL = {**_llama_table(6, 256, 16, 16, 768), "vocabulary": 2048}
+DEBUG_MOE_MODEL = _moe_table(DEBUG_MODEL, 8, 2, 256, 1)
+_LLAMA4 = {**_llama_table(48, 5120, 40, 8, 16384), "vocabulary": 202048}
+_GPT_OSS = {**_llama_table(24, 2880, 64, 8, 2880), "head_width": 64, "vocabulary": 201088}
+CUSTOM_FLAVORS: Mapping[str, _ModelTable] = {
+    "llama2 271m": {**_llama_table(16, 1024, 8, 8, 2816), "vocabulary": 32000},
+    "llama2 1b": {**_llama_table(18, 2048, 16, 16, 5632), "vocabulary": 32000},
+    "llama2 26b": {**_llama_table(80, 5120, 40, 40, 13824), "vocabulary": 32000},
+    "llama4 17bx16e": _moe_table(_LLAMA4, 16, 1, 8192, 1),
+    "llama4 17bx128e": _moe_table(_LLAMA4, 128, 1, 8192, 1),
+    "gpt_oss 20b": _moe_table(_GPT_OSS, 32, 4, 2880, 0),
+    "gpt_oss 120b": _moe_table({**_GPT_OSS, "layers": 36}, 128, 4, 2880, 0),
 }
 
 
-def flavor_of(shape: TransformerShape) -> tuple[str, str] | None:
-    """The name and flavor of the torchtitan 0.2.2 model with these dimensions."""
-    for key in (*PUBLISHED, *SHAPES):
+def find_flavor(shape: TransformerShape) -> tuple[str, str] | None:
+    """Return the name and flavor of the torchtitan 0.2.2 model with this shape."""
+    for key in (*CATALOGUE_FLAVORS, *CUSTOM_FLAVORS):
         name, flavor = key.split()
         if name == "llama2":  # removed before that release
             continue
-        if key in PUBLISHED:
-            known = catalogue.build(PUBLISHED[key][0]).shape
+        if key in CATALOGUE_FLAVORS:
+            flavor_shape = catalogue.create_model(CATALOGUE_FLAVORS[key][0]).shape
         else:
-            known = catalogue.build(name, {**SHAPES[key], "sequence_length": 1}).shape
-        if known is not None and _dimensions(known) == _dimensions(shape):
+            flavor_shape = catalogue.create_model(
+                name, {**CUSTOM_FLAVORS[key], "sequence_length": 1}
+            ).shape
+        if flavor_shape is not None and _dimensions(flavor_shape) == _dimensions(shape):
             return name, flavor if name in {"llama4", "gpt_oss"} else flavor.upper()
     return None
 
 
 def _dimensions(shape: TransformerShape) -> tuple[object, ...]:
     moe = shape.experts
-    width = (moe.experts, moe.top_k, moe.expert_feed_forward) if moe else shape.feed_forward
+    mlp_size = (moe.experts, moe.top_k, moe.expert_feed_forward) if moe else shape.feed_forward
     sizes = (shape.layers, shape.hidden, shape.heads, shape.kv_heads, shape.vocabulary)
-    return (*sizes, width, shape.latent or shape.head)
+    return (*sizes, mlp_size, shape.latent or shape.head_dim)

@@ -1,1 +1,1 @@
-"""From a plan to a workload: schedules, collectives, gradient synchronisation."""
+"""Lower a plan to a workload: schedules, collectives and gradient synchronization."""

@@ -1,13 +1,13 @@
-"""Recomputation as GPipe does it: early, and not of the first backward pass.
+"""GPipe-style recomputation, which starts early and skips one micro-batch.
 
-A stage needs nobody to compute its forward again, so it may do so while it waits for
-the gradient of its output. One micro-batch's activations may be there when backward
-passes begin: with GPipe, which takes them in reverse, the last to have gone forward; in
-our schedules, which keep the order, the first. Times and memory are the same.
+Recomputation has no dependency on other ranks, so a stage can run it while it waits for its output
+gradient. One micro-batch may keep its activations. In GPipe, which runs the backward passes in
+reverse order, that is the last one. The schedules here keep the forward order, so it is the first
+one. Time and memory are the same.
 
-Limits: where gradients are summed during the last backward passes, those recompute as
-others do; of backward passes in two parts, the activations of a micro-batch that was
-not dropped are counted until the first.
+Limits: backward passes that overlap with gradient reduction use ordinary recomputation. With a
+split backward pass, the activations of the saved micro-batch are counted until the input-gradient
+pass.
 
 Source: Huang et al., arXiv:1811.06965, section 2.3, figure 2; kakaobrain/torchgpipe,
 torchgpipe/checkpoint.py, for the checkpoint modes.
@@ -17,85 +17,95 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from rehearsal.simulator.lowering.emitter import Emitter
-from rehearsal.simulator.lowering.stage_work import LoweredStage, computed_share, plan_passes
+from rehearsal.simulator.lowering.emitter import OpEmitter
+from rehearsal.simulator.lowering.stage_lowering import (
+    LoweredStage,
+    build_timing_shard_spec,
+    lower_layer,
+)
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.primitives.schedules.actions import Action
-from rehearsal.simulator.primitives.workload import Body, Item, Repeat
+from rehearsal.simulator.primitives.workload import KernelSequence, Repeat, SequenceItem
 
 
-class Backward(NamedTuple):
-    """What a backward pass does.
+class BackwardWork(NamedTuple):
+    """The work of one backward pass.
 
     Fields:
-        body: once the gradient of its output is there.
-        before: what it need not wait for; None for nothing.
+        sequence: Runs once the output gradient has arrived.
+        recompute: Early recomputation, which does not wait for that gradient.
     """
 
-    body: Body
-    before: Body | None = None
+    sequence: KernelSequence
+    recompute: KernelSequence | None = None
 
 
-def backward_of(emitter: Emitter, plan: Plan, lowered: LoweredStage, action: Action) -> Backward:
-    """Work of a backward pass whose stage may recompute early or not at all."""
-    if not recomputes_apart(plan, action):
-        return Backward(lowered.bodies[action.kind])
+def build_backward(
+    emitter: OpEmitter, plan: Plan, lowered: LoweredStage, action: Action
+) -> BackwardWork:
+    """Build a backward pass that may recompute early or skip recomputation."""
+    if not has_special_recompute(plan, action):
+        return BackwardWork(lowered.sequences[action.kind])
     stage = lowered.stage.index
-    plain = emitter.made(
+    backward = emitter.get_or_build_sequence(
         ("plain", action.kind, stage),
-        lambda: Body(
-            f"backward of stage {stage}", "backward", _without_recomputation(plan, lowered, action)
+        lambda: KernelSequence(
+            f"backward of stage {stage}",
+            "backward",
+            _backward_without_recompute(plan, lowered, action),
         ),
     )
-    if _is_kept(plan, action):
-        return Backward(plain)
-    again = emitter.made(("again", stage), lambda: _again(lowered))
-    return Backward(plain, again)
+    if _skips_recompute(plan, action):
+        return BackwardWork(backward)
+    recompute = emitter.get_or_build_sequence(("again", stage), lambda: _build_recompute(lowered))
+    return BackwardWork(backward, recompute)
 
 
-def _again(lowered: LoweredStage) -> Body:
-    """Recomputation of a stage's blocks."""
-    runs = lowered.passes, lowered.stage.runs()
+def _build_recompute(lowered: LoweredStage) -> KernelSequence:
+    """Build the recomputation of a stage's blocks."""
+    runs = lowered.layer_passes, lowered.stage.layer_runs()
     items = (
         Repeat(passes.forward, count)
         for (passes, count), (layer, _) in zip(*runs, strict=True)
         if layer.role == "block"
     )
     name = f"recomputation of stage {lowered.stage.index}"
-    return Body(name, "forward", tuple(items))
+    return KernelSequence(name, "forward", tuple(items))
 
 
-def recomputes_apart(plan: Plan, action: Action) -> bool:
-    """Whether a pass recomputes at a time of its own, or not at all."""
-    if action.kind not in {"B", "I"} or not may_recompute_apart(plan):
+def has_special_recompute(plan: Plan, action: Action) -> bool:
+    """Return whether a pass recomputes early or skips recomputation."""
+    if action.kind not in {"B", "I"} or not uses_special_recompute(plan):
         return False
-    return plan.parallelism.recompute_early or _is_kept(plan, action)
+    return plan.parallelism.recompute_early or _skips_recompute(plan, action)
 
 
-def may_recompute_apart(plan: Plan) -> bool:
-    """Whether any pass of a plan does."""
-    mesh = plan.parallelism
-    if mesh.recompute != "full" or plan.stage_times:
+def uses_special_recompute(plan: Plan) -> bool:
+    """Return whether any pass of the plan recomputes early or skips it."""
+    parallelism = plan.parallelism
+    if parallelism.recompute != "full" or plan.stage_times:
         return False
-    return mesh.recompute_early or is_first_kept(plan)
+    return parallelism.recompute_early or first_microbatch_skips_recompute(plan)
 
 
-def _is_kept(plan: Plan, action: Action) -> bool:
-    return is_first_kept(plan) and action.microbatch == 0
+def _skips_recompute(plan: Plan, action: Action) -> bool:
+    return first_microbatch_skips_recompute(plan) and action.microbatch == 0
 
 
-def is_first_kept(plan: Plan) -> bool:
-    """Whether the first micro-batch to go back keeps its activations."""
-    mesh = plan.parallelism
-    return mesh.recompute == "full" and not mesh.recompute_all
+def first_microbatch_skips_recompute(plan: Plan) -> bool:
+    """Return whether the first micro-batch keeps all of its activations."""
+    parallelism = plan.parallelism
+    return parallelism.recompute == "full" and not parallelism.recompute_all
 
 
-def _without_recomputation(plan: Plan, lowered: LoweredStage, action: Action) -> tuple[Item, ...]:
-    """Items of a backward pass whose activations are there."""
-    share, is_whole = computed_share(plan), action.kind == "B"
-    items: list[Item] = [*lowered.before_backward]
-    for layer, count in reversed(lowered.stage.runs()):
-        passes = plan_passes(plan, layer, share, "none")
-        items_of_layer = passes.backward if is_whole else passes.backward_input
-        items.append(Repeat(items_of_layer, count))
+def _backward_without_recompute(
+    plan: Plan, lowered: LoweredStage, action: Action
+) -> tuple[SequenceItem, ...]:
+    """Return the items of a backward pass whose activations are in memory."""
+    shard, is_full_backward = build_timing_shard_spec(plan), action.kind == "B"
+    items: list[SequenceItem] = [*lowered.backward_prologue]
+    for layer, count in reversed(lowered.stage.layer_runs()):
+        passes = lower_layer(plan, layer, shard, "none")
+        layer_items = passes.backward if is_full_backward else passes.backward_input
+        items.append(Repeat(layer_items, count))
     return tuple(items)

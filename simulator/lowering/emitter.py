@@ -1,4 +1,4 @@
-"""Collecting ops whose dependencies are still names."""
+"""Collect ops with symbolic dependencies and resolve them into a workload."""
 
 from __future__ import annotations
 
@@ -7,113 +7,125 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import NamedTuple
 
-from rehearsal.simulator.lowering.plain_passes import Numbers, OutlinedOp, PlainPasses
+from rehearsal.simulator.lowering.pass_graph import ComputeOnlyPasses, OpIndices, OpTableRow
 from rehearsal.simulator.primitives.workload import (
-    Body,
-    Item,
-    Outline,
+    KernelSequence,
+    OpTable,
     Phase,
-    Role,
+    SequenceItem,
+    SimulatedRank,
     Stream,
     Workload,
 )
 
-_LONGEST = 20_000  # ops of an outline that is worth caching
+_MAX_CACHED_OPS = 20_000  # a larger op table is not cached
 
 
-class Draft(NamedTuple):
-    """An op whose dependencies are keys; the fields are those of `Op`."""
+class PendingOp(NamedTuple):
+    """An `Op` whose dependencies are still keys instead of op indices."""
 
     name: str
     ranks: tuple[int, ...]
     stream: Stream
-    body: Body
-    after: tuple[Hashable, ...] = ()
+    sequence: KernelSequence
+    deps: tuple[Hashable, ...] = ()
     host_waits: bool = False
 
 
-_Single = tuple[Hashable, str, tuple[int, ...], Stream, int, tuple[Hashable, ...], bool]
+_OpEntry = tuple[Hashable, str, tuple[int, ...], Stream, int, tuple[Hashable, ...], bool]
 """The key of a draft and its fields, with the index of its body."""
 
 
-class _Plain(NamedTuple):
-    """Plain passes, and the indices of their bodies."""
+class _ComputeOnlyEntry(NamedTuple):
+    """A run of compute-only passes and the indices of their kernel sequences."""
 
-    passes: PlainPasses
-    places: tuple[int, ...]
+    passes: ComputeOnlyPasses
+    sequence_indices: tuple[int, ...]
 
 
 @dataclass(slots=True)
-class Emitter:
-    """Collects ops in program order; makes each keyed body once.
+class OpEmitter:
+    """Collects ops in program order and builds each keyed kernel sequence once.
 
     Fields:
-        drafts: the ops that were emitted one by one, by key.
-        bodies: by key.
-        between_ranks: keys of the sums over pipeline ranks.
+        pending_ops: The ops that were emitted individually, by key.
+        cross_stage_keys: Keys of the all-reduces across pipeline ranks.
     """
 
-    drafts: dict[Hashable, Draft] = field(default_factory=dict)
-    bodies: dict[Hashable, Body] = field(default_factory=dict)
-    between_ranks: list[Hashable] = field(default_factory=list)
-    _entries: list[_Single | _Plain] = field(default_factory=list)
-    _places: dict[Body, int] = field(default_factory=dict)
-    _items: dict[Hashable, tuple[Item, ...]] = field(default_factory=dict)
-    _num_plain: int = 0
+    pending_ops: dict[Hashable, PendingOp] = field(default_factory=dict)
+    sequences: dict[Hashable, KernelSequence] = field(default_factory=dict)
+    cross_stage_keys: list[Hashable] = field(default_factory=list)
+    _entries: list[_OpEntry | _ComputeOnlyEntry] = field(default_factory=list)
+    _sequence_indices: dict[KernelSequence, int] = field(default_factory=dict)
+    _items: dict[Hashable, tuple[SequenceItem, ...]] = field(default_factory=dict)
+    _num_compute_only: int = 0
 
-    def emit(self, key: Hashable, draft: Draft) -> None:
-        """Append a draft, which others may name by `key`."""
-        self.drafts[key] = draft
-        name, ranks, stream, body, after, waits = draft
-        place = self._places.setdefault(body, len(self._places))
-        self._entries.append((key, name, ranks, stream, place, after, waits))
+    def emit(self, key: Hashable, op: PendingOp) -> None:
+        """Append an op. Other ops can depend on it through `key`."""
+        self.pending_ops[key] = op
+        name, ranks, stream, sequence, deps, host_waits = op
+        sequence_index = self._sequence_indices.setdefault(sequence, len(self._sequence_indices))
+        self._entries.append((key, name, ranks, stream, sequence_index, deps, host_waits))
 
-    def emit_plain(self, passes: PlainPasses, bodies: Iterable[Body]) -> None:
-        """Append plain passes and their sends, given their distinct bodies in order."""
-        known = self._places
-        places = [known.setdefault(body, len(known)) for body in bodies]
-        self._entries.append(_Plain(passes, tuple(places)))
-        self._num_plain += passes.stop - passes.start
+    def emit_compute_only(
+        self, passes: ComputeOnlyPasses, sequences: Iterable[KernelSequence]
+    ) -> None:
+        """Append compute-only passes and sends, given their distinct sequences."""
+        index_by_sequence = self._sequence_indices
+        indices = [
+            index_by_sequence.setdefault(sequence, len(index_by_sequence)) for sequence in sequences
+        ]
+        self._entries.append(_ComputeOnlyEntry(passes, tuple(indices)))
+        self._num_compute_only += passes.stop - passes.start
 
-    def body(self, key: Hashable, name: str, phase: Phase, *items: Item) -> Body:
-        """The one body of `key`, made at its first use."""
-        return self.made(key, lambda: Body(name, phase, items))
+    def get_sequence(
+        self, key: Hashable, name: str, phase: Phase, *items: SequenceItem
+    ) -> KernelSequence:
+        """Return the kernel sequence cached under `key`, creating it on first use."""
+        return self.get_or_build_sequence(key, lambda: KernelSequence(name, phase, items))
 
-    def shared(self, key: Hashable, make: Callable[[], tuple[Item, ...]]) -> tuple[Item, ...]:
-        """The one tuple of items of `key`, so that they are made and priced once."""
+    def get_or_build_items(
+        self, key: Hashable, build: Callable[[], tuple[SequenceItem, ...]]
+    ) -> tuple[SequenceItem, ...]:
+        """Return the items cached under `key`, so they are built and timed once."""
         if key not in self._items:
-            self._items[key] = make()
+            self._items[key] = build()
         return self._items[key]
 
-    def made(self, key: Hashable, make: Callable[[], Body]) -> Body:
-        """The same where it takes work to say what the body does."""
-        if key not in self.bodies:
-            self.bodies[key] = make()
-        return self.bodies[key]
+    def get_or_build_sequence(
+        self, key: Hashable, build: Callable[[], KernelSequence]
+    ) -> KernelSequence:
+        """Return the kernel sequence cached under `key`, calling `build` on a miss."""
+        if key not in self.sequences:
+            self.sequences[key] = build()
+        return self.sequences[key]
 
-    def resolve(self, roles: tuple[Role, ...]) -> Workload:
-        """The workload, with every key replaced by the op that it names."""
-        is_long = len(self.drafts) + 2 * self._num_plain > _LONGEST
-        outline = (_outline.__wrapped__ if is_long else _outline)(tuple(self._entries))
-        return Workload.outlined(roles, outline, tuple(self._places))
+    def resolve(self, sim_ranks: tuple[SimulatedRank, ...]) -> Workload:
+        """Build the workload, replacing each dependency key with an op index."""
+        is_too_large = len(self.pending_ops) + 2 * self._num_compute_only > _MAX_CACHED_OPS
+        op_table = (_build_op_table.__wrapped__ if is_too_large else _build_op_table)(
+            tuple(self._entries)
+        )
+        return Workload.from_op_table(sim_ranks, op_table, tuple(self._sequence_indices))
 
 
 @lru_cache(maxsize=32)
-def _outline(entries: tuple[_Single | _Plain, ...]) -> Outline:
-    numbers, count = Numbers(), 0
+def _build_op_table(entries: tuple[_OpEntry | _ComputeOnlyEntry, ...]) -> OpTable:
+    # Number all ops first: an op can depend on one that a later rank emits.
+    op_indices, num_ops = OpIndices(), 0
     for entry in entries:
-        if isinstance(entry, _Plain):
-            count = entry.passes.number(numbers, count)
+        if isinstance(entry, _ComputeOnlyEntry):
+            num_ops = entry.passes.assign_indices(op_indices, num_ops)
         else:
-            numbers[entry[0]] = count
-            count += 1
-    number_of = numbers.__getitem__
-    ops: list[OutlinedOp] = []
+            op_indices[entry[0]] = num_ops
+            num_ops += 1
+    get_index = op_indices.__getitem__
+    ops: list[OpTableRow] = []
     for entry in entries:
-        if isinstance(entry, _Plain):
-            entry.passes.append_to(ops, entry.places, numbers)
+        if isinstance(entry, _ComputeOnlyEntry):
+            entry.passes.append_to(ops, entry.sequence_indices, op_indices)
         else:
-            _, name, ranks, stream, place, after, waits = entry
-            before = tuple(map(number_of, after))
-            ops.append((name, ranks, stream, place, before, waits))
-    return Outline(*zip(*ops, strict=True))
+            _, name, ranks, stream, sequence_index, deps, host_waits = entry
+            dep_indices = tuple(map(get_index, deps))
+            ops.append((name, ranks, stream, sequence_index, dep_indices, host_waits))
+    return OpTable(*zip(*ops, strict=True))

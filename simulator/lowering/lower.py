@@ -1,54 +1,55 @@
-"""Lowering: from a plan to the ops of one training step.
+"""Lower a plan to the ops of one training step.
 
-One rank is emitted per pipeline rank; it stands for the tensor x data ranks that do
-the same. The way of a step: forward and backward passes in the schedule's order, with
-transfers between stages; replicas agreeing, by the plan's scheme, in buckets during the
-last backward passes or at the end; tied embeddings summed; the gradient norm agreed on;
-the optimizer.
+One simulated rank per pipeline rank represents all of its tensor- and data-parallel ranks. A step
+consists of:
+
+1. Forward and backward passes in schedule order, with sends between stages.
+2. Gradient synchronization, in buckets during the last backward passes or after them.
+3. The all-reduces of tied embeddings and of the gradient norm.
+4. The optimizer step.
 """
 
 from __future__ import annotations
 
-from rehearsal.simulator.lowering.emitter import Emitter
-from rehearsal.simulator.lowering.pipeline import emit_passes, make_step
-from rehearsal.simulator.lowering.plan_schedule import rows_of
-from rehearsal.simulator.lowering.replicas.scheme import scheme_of
-from rehearsal.simulator.lowering.replicas.step_end import (
-    emit_copies,
+from rehearsal.simulator.lowering.data_parallel.optimizer_step import (
     emit_gradient_norm,
     emit_gradient_sync,
-    emit_optimizers,
-    emit_tied_embedding,
+    emit_mirrored_stage_all_reduces,
+    emit_optimizer_steps,
+    emit_tied_embedding_all_reduce,
 )
-from rehearsal.simulator.lowering.stage_work import LoweredStage
+from rehearsal.simulator.lowering.data_parallel.scheme import select_scheme
+from rehearsal.simulator.lowering.emitter import OpEmitter
+from rehearsal.simulator.lowering.pipeline import build_step_context, emit_passes
+from rehearsal.simulator.lowering.plan_schedule import build_plan_schedule
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.primitives.schedules.actions import Schedule
-from rehearsal.simulator.primitives.workload import Role, Workload
+from rehearsal.simulator.primitives.workload import SimulatedRank, Workload
 
 
-def lower(plan: Plan, stages: tuple[LoweredStage, ...], rows: Schedule | None = None) -> Workload:
-    """Workload of one training step, folded to one pipeline rank each.
+def lower(
+    plan: Plan, stages: tuple[LoweredStage, ...], schedule: Schedule | None = None
+) -> Workload:
+    """Build the workload of one step, with one simulated rank per pipeline rank.
 
-    Args:
-        plan: of the step.
-        stages: of the model.
-        rows: of the schedule; left out, what the plan alone says.
+    `schedule` defaults to the plan's own.
     """
-    if rows is None:
-        rows = rows_of(plan)
-    step = make_step(plan, stages, rows)
-    emitter = Emitter()
-    scheme = scheme_of(plan)
-    for rank in range(len(rows)):
-        passes = scheme.passes(step, rank)
-        emit_passes(emitter, step, rank, passes)
-        emit_gradient_sync(emitter, scheme, step, rank, passes.last_sums)
-    if scheme.updates_on_devices:  # else servers add the gradients of copies
-        emit_copies(emitter, scheme, step)
-        emit_tied_embedding(emitter, scheme, plan, stages)
+    if schedule is None:
+        schedule = build_plan_schedule(plan)
+    step = build_step_context(plan, stages, schedule)
+    emitter = OpEmitter()
+    scheme = select_scheme(plan)
+    for rank in range(len(schedule)):
+        pass_emitter = scheme.build_pass_emitter(step, rank)
+        emit_passes(emitter, step, rank, pass_emitter)
+        emit_gradient_sync(emitter, scheme, step, rank, pass_emitter.final_reduction_keys)
+    if scheme.updates_on_devices:  # otherwise the servers sum these
+        emit_mirrored_stage_all_reduces(emitter, scheme, step)
+        emit_tied_embedding_all_reduce(emitter, scheme, plan, stages)
     if not plan.training.post_validation:
         emit_gradient_norm(emitter, scheme, plan)
-    emit_optimizers(emitter, scheme, plan, stages)
-    multiplicity = int(plan.parallelism.degrees.plane)
-    roles = tuple(Role(0, rank, 0, multiplicity) for rank in range(len(rows)))
-    return emitter.resolve(roles)
+    emit_optimizer_steps(emitter, scheme, plan, stages)
+    ranks_per_stage = int(plan.parallelism.parallel_dims.ranks_per_stage)
+    sim_ranks = tuple(SimulatedRank(0, rank, 0, ranks_per_stage) for rank in range(len(schedule)))
+    return emitter.resolve(sim_ranks)

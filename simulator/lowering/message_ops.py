@@ -1,13 +1,12 @@
-"""Messages as ops of their own, each at its place on the mesh.
+"""Split messages out of kernel sequences into separate ops, for network routing.
 
-On a network whose links are shared it matters who sends, and when. Messages between
-kernels are taken out of their bodies, and every op with a message gets a body that no
-op at another place shares, so that it can have its own price and its own links.
-Ranks stay folded or unfolded as they were.
+On shared links it matters which rank sends, and when. Each message op gets a kernel sequence that
+is unique to its ranks, so it can have its own timing and route. Ranks stay folded or unfolded as
+they were.
 
-Repetitions, such as the equal layers of a pass, are written out or merged. Merged,
-n × (kernels, message) becomes n × kernels and then n × message: two ops instead of 2 n,
-which keep the GPU as busy and use the links for the same share of the time.
+Repeats, such as the identical layers of a pass, are either unrolled or merged. Merging turns n ×
+(kernels, message) into n × kernels followed by n × message. These two ops replace 2 n ops and keep
+the same GPU and link utilization.
 """
 
 from __future__ import annotations
@@ -21,233 +20,254 @@ from weakref import WeakKeyDictionary
 
 from rehearsal.simulator.primitives.workload import (
     Axis,
-    Beside,
-    Body,
-    Item,
+    KernelSequence,
     Message,
     Op,
+    OverlappedMessage,
     Phase,
     Repeat,
-    Role,
+    SequenceItem,
+    SimulatedRank,
     Stream,
     Workload,
-    leaves,
+    iter_leaf_items,
 )
 
 
-class Sent(NamedTuple):
-    """A message where it is sent.
+class SentMessage(NamedTuple):
+    """A message and the simulated ranks that send it.
 
     Fields:
-        message: all that its body does.
-        roles: that start it.
-        calls: back to back; more than one where repetitions are merged [1].
+        num_calls: Back-to-back calls; more than one if repeats are merged.
     """
 
     message: Message
-    roles: tuple[Role, ...]
-    calls: int = 1
+    sim_ranks: tuple[SimulatedRank, ...]
+    num_calls: int = 1
 
 
-class Merged(NamedTuple):
-    """A body whose repetitions are merged, at one place.
+class MergedSequence(NamedTuple):
+    """A kernel sequence whose repeats are merged, on one set of ranks.
 
     Fields:
-        body: as it was lowered.
-        parts: of its ops, in order, and of no others; the first and last send nothing.
+        sequence: The sequence as lowered.
+        parts: The sequences of its ops, in order. No other op shares them, and the first and last
+            contain no message.
     """
 
-    body: Body
-    parts: tuple[Body, ...]
+    sequence: KernelSequence
+    parts: tuple[KernelSequence, ...]
 
 
-class Written(NamedTuple):
-    """A workload with messages as ops.
+class SplitWorkload(NamedTuple):
+    """A workload whose messages are separate ops.
 
     Fields:
-        workload: with a body of its own for each message at each place.
-        sent: what each of these bodies sends.
-        merged: the bodies whose repetitions are merged.
+        messages: The message of each communication op's kernel sequence.
+        merged: The sequences whose repeats are merged.
     """
 
     workload: Workload
-    sent: Mapping[Body, Sent]
-    merged: Sequence[Merged]
+    messages: Mapping[KernelSequence, SentMessage]
+    merged: Sequence[MergedSequence]
 
 
-class _Leaf(NamedTuple):
-    """An item that is not taken apart, and how often it runs back to back."""
+class _FlatItem(NamedTuple):
+    """An indivisible item and its number of back-to-back calls."""
 
-    is_sent: bool
+    is_routed: bool
     phase: Phase
-    calls: int
-    item: Item
+    num_calls: int
+    item: SequenceItem
 
 
-class _Part(NamedTuple):
-    """What becomes one op; the stream is None for that of the whole."""
+class _OpPart(NamedTuple):
+    """The content of one new op; a `stream` of None means the original op's."""
 
-    body: Body
+    sequence: KernelSequence
     stream: Stream | None = None
 
 
-_Step = tuple[_Part, ...]  # parts that begin together
+_ConcurrentParts = tuple[_OpPart, ...]  # parts that start together
 # Variants of a plan that differ in hardware share one workload.
-_KNOWN: WeakKeyDictionary[Workload, dict[tuple[object, ...], Written]] = WeakKeyDictionary()
+_SPLIT_CACHE: WeakKeyDictionary[Workload, dict[tuple[object, ...], SplitWorkload]] = (
+    WeakKeyDictionary()
+)
 
 
-def written_out(
-    workload: Workload, inline: tuple[Axis, ...], *, is_merged: bool = False
-) -> Written:
-    """Workload with messages as ops, and where each of them is sent.
+def split_message_ops(
+    workload: Workload, inline_axes: tuple[Axis, ...], *, merge_repeats: bool = False
+) -> SplitWorkload:
+    """Return the workload with its messages split into separate ops.
 
-    Args:
-        workload: to write out.
-        inline: axes whose messages stay between kernels, as they share no link.
-        is_merged: whether repetitions are merged.
+    Messages on `inline_axes` share no link, so they stay between the kernels.
     """
-    known, key = _KNOWN.setdefault(workload, {}), (inline, is_merged)
-    if key not in known:
-        known[key] = _written_out(workload, _Writer(inline, is_merged))
-    return known[key]
+    cache, key = _SPLIT_CACHE.setdefault(workload, {}), (inline_axes, merge_repeats)
+    if key not in cache:
+        cache[key] = _split_workload(workload, _MessageSplitter(inline_axes, merge_repeats))
+    return cache[key]
 
 
-def _written_out(workload: Workload, writer: _Writer) -> Written:
-    steps = {body: writer.steps(body) for body in {op.body for op in workload.ops}}
-    counts = [sum(map(len, steps[op.body])) for op in workload.ops]
-    ends = list(accumulate(counts))
-    lasts = [
-        tuple(range(end - len(steps[op.body][-1]), end))
-        for op, end in zip(workload.ops, ends, strict=True)
+def _split_workload(workload: Workload, splitter: _MessageSplitter) -> SplitWorkload:
+    steps_by_sequence = {
+        sequence: splitter.split(sequence) for sequence in {op.sequence for op in workload.ops}
+    }
+    num_parts = [sum(map(len, steps_by_sequence[op.sequence])) for op in workload.ops]
+    end_indices = list(accumulate(num_parts))
+    final_parts = [
+        tuple(range(end - len(steps_by_sequence[op.sequence][-1]), end))
+        for op, end in zip(workload.ops, end_indices, strict=True)
     ]
     ops: list[Op] = []
-    placed: dict[tuple[Body, tuple[int, ...]], list[_Step]] = {}
-    # A part on another stream still keeps the order of its whole op's stream.
-    tails: dict[tuple[int, Stream], tuple[int, ...]] = {}
-    for op, last in zip(workload.ops, lasts, strict=True):
-        after = tuple(index for other in op.after for index in lasts[other])
+    placed_steps: dict[tuple[KernelSequence, tuple[int, ...]], list[_ConcurrentParts]] = {}
+    # A part that moves to another stream must keep the original op's stream order.
+    stream_tails: dict[tuple[int, Stream], tuple[int, ...]] = {}
+    for op, final_indices in zip(workload.ops, final_parts, strict=True):
+        deps = tuple(index for dep in op.dependencies for index in final_parts[dep])
         for rank in op.ranks:
-            tail = tails.get((rank, op.stream), ())
-            if len(tail) > 1 or len(steps[op.body][0]) > 1:
-                after += tuple(index for index in tail if index not in after)
-            tails[rank, op.stream] = last
-        host_waits = op.host_waits
-        key = (op.body, op.ranks)
-        if key not in placed:
-            placed[key] = writer.placed(op.body, steps[op.body], op.ranks)
-        for step in placed[key]:
-            first = len(ops)
-            for body, stream in step:
-                ops.append(Op(op.name, op.ranks, stream or op.stream, body, after, host_waits))
-            after, host_waits = tuple(range(first, len(ops))), False
-    sent = {
-        body: _sent(body, tuple(workload.roles[rank] for rank in ranks))
-        for body, ranks in writer.senders.items()
+            stream_tail = stream_tails.get((rank, op.stream), ())
+            if len(stream_tail) > 1 or len(steps_by_sequence[op.sequence][0]) > 1:
+                deps += tuple(index for index in stream_tail if index not in deps)
+            stream_tails[rank, op.stream] = final_indices
+        host_waits = op.blocks_host
+        key = (op.sequence, op.ranks)
+        if key not in placed_steps:
+            placed_steps[key] = splitter.bind_to_ranks(
+                op.sequence, steps_by_sequence[op.sequence], op.ranks
+            )
+        for step in placed_steps[key]:
+            first_index = len(ops)
+            for sequence, stream in step:
+                ops.append(Op(op.name, op.ranks, stream or op.stream, sequence, deps, host_waits))
+            deps, host_waits = tuple(range(first_index, len(ops))), False
+    messages = {
+        sequence: _to_sent_message(sequence, tuple(workload.sim_ranks[rank] for rank in ranks))
+        for sequence, ranks in splitter.ranks_by_sequence.items()
     }
-    return Written(Workload(workload.roles, tuple(ops)), sent, writer.merged)
+    return SplitWorkload(Workload(workload.sim_ranks, tuple(ops)), messages, splitter.merged)
 
 
 @dataclass(slots=True)
-class _Writer:
-    """Takes messages out of bodies; of what recurs it makes one body."""
+class _MessageSplitter:
+    """Splits messages out of kernel sequences and deduplicates the parts."""
 
-    inline: tuple[Axis, ...]
-    is_merged: bool
-    _runs: dict[tuple[object, ...], Body] = field(default_factory=dict)
-    _places: dict[tuple[int, tuple[int, ...]], Body] = field(default_factory=dict)
-    _repeating: set[Body] = field(default_factory=set)
-    senders: dict[Body, tuple[int, ...]] = field(default_factory=dict)
-    merged: list[Merged] = field(default_factory=list)
+    inline_axes: tuple[Axis, ...]
+    merge_repeats: bool
+    _sequence_cache: dict[tuple[object, ...], KernelSequence] = field(default_factory=dict)
+    _placed_messages: dict[tuple[int, tuple[int, ...]], KernelSequence] = field(
+        default_factory=dict
+    )
+    _merged_sequences: set[KernelSequence] = field(default_factory=set)
+    ranks_by_sequence: dict[KernelSequence, tuple[int, ...]] = field(default_factory=dict)
+    merged: list[MergedSequence] = field(default_factory=list)
 
-    def steps(self, body: Body) -> list[_Step]:
-        """A body's steps: runs of kernels, messages, or one beside others."""
-        parts: list[_Step] = []
-        walk = list(self._walk(body.items, body.phase))
-        for (is_sent, phase), run in groupby(walk, lambda leaf: leaf[:2]):
-            if is_sent:
-                parts += (self._step(leaf, body.name) for leaf in run)
+    def split(self, sequence: KernelSequence) -> list[_ConcurrentParts]:
+        """Split a sequence into kernel runs, messages and overlapped messages."""
+        steps: list[_ConcurrentParts] = []
+        flat_items = list(self._flatten(sequence.items, sequence.phase))
+        for (is_routed, phase), run in groupby(flat_items, lambda flat_item: flat_item[:2]):
+            if is_routed:
+                steps += (self._build_message_step(flat_item, sequence.name) for flat_item in run)
             else:
-                items = [(leaf.item, leaf.calls) for leaf in run]
-                parts.append((_Part(self._run(body.name, phase, items)),))
-        if any(leaf.calls > 1 for leaf in walk):
-            self._repeating.add(body)
-            empty = [(_Part(self._run(body.name, body.phase, [])),)]
-            return empty * walk[0].is_sent + parts + empty * walk[-1].is_sent
-        return parts or [(_Part(body),)]
+                items = [(flat_item.item, flat_item.num_calls) for flat_item in run]
+                steps.append((_OpPart(self._get_sequence(sequence.name, phase, items)),))
+        if any(flat_item.num_calls > 1 for flat_item in flat_items):
+            self._merged_sequences.add(sequence)
+            # The first and last part carry the pass's CPU time, so they cannot be messages.
+            empty = [(_OpPart(self._get_sequence(sequence.name, sequence.phase, [])),)]
+            return empty * flat_items[0].is_routed + steps + empty * flat_items[-1].is_routed
+        return steps or [(_OpPart(sequence),)]
 
-    def placed(self, body: Body, steps: list[_Step], ranks: tuple[int, ...]) -> list[_Step]:
-        """A body's steps at a place, where each message has a body of its own."""
-        if body not in self._repeating:
-            return [tuple(self._at(part, ranks) for part in step) for step in steps]
-        own = [
-            tuple(_Part(self._copy(part, ranks), stream) for part, stream in step) for step in steps
+    def bind_to_ranks(
+        self, sequence: KernelSequence, steps: list[_ConcurrentParts], ranks: tuple[int, ...]
+    ) -> list[_ConcurrentParts]:
+        """Give each message in `steps` a kernel sequence that is unique to `ranks`."""
+        if sequence not in self._merged_sequences:
+            return [tuple(self._bind_part(part, ranks) for part in step) for step in steps]
+        copied_steps = [
+            tuple(_OpPart(self._copy_sequence(part, ranks), stream) for part, stream in step)
+            for step in steps
         ]
-        parts = tuple(part.body for step in own for part in step)
-        self.merged.append(Merged(body, parts))
-        return own
+        parts = tuple(part.sequence for step in copied_steps for part in step)
+        self.merged.append(MergedSequence(sequence, parts))
+        return copied_steps
 
-    def _at(self, part: _Part, ranks: tuple[int, ...]) -> _Part:
-        """A message with one body for all its ops at a place; others as they are."""
-        body = part.body
-        if len(body.items) != 1 or not self._is_sent(body.items[0]):
+    def _bind_part(self, part: _OpPart, ranks: tuple[int, ...]) -> _OpPart:
+        """Return a message's sequence for `ranks`, or any other part unchanged."""
+        sequence = part.sequence
+        if len(sequence.items) != 1 or not self._is_routed(sequence.items[0]):
             return part
-        key = (id(body.items[0]), ranks)
-        if key not in self._places:
-            self._places[key] = self._copy(body, ranks)
-        return _Part(self._places[key], part.stream)
+        key = (id(sequence.items[0]), ranks)
+        if key not in self._placed_messages:
+            self._placed_messages[key] = self._copy_sequence(sequence, ranks)
+        return _OpPart(self._placed_messages[key], part.stream)
 
-    def _copy(self, body: Body, ranks: tuple[int, ...]) -> Body:
-        """A body that can have its own price, and its own links if it is a message."""
-        copy = Body(body.name, body.phase, body.items)
-        if any(self._is_sent(item) for item, _, _ in leaves(body.items, body.phase)):
-            self.senders[copy] = ranks
+    def _copy_sequence(self, sequence: KernelSequence, ranks: tuple[int, ...]) -> KernelSequence:
+        """Copy a sequence so that it can have its own timing and route."""
+        copy = KernelSequence(sequence.name, sequence.phase, sequence.items)
+        if any(
+            self._is_routed(item) for item, _, _ in iter_leaf_items(sequence.items, sequence.phase)
+        ):
+            self.ranks_by_sequence[copy] = ranks
         return copy
 
-    def _walk(self, items: tuple[Item, ...], phase: Phase, calls: int = 1) -> Iterator[_Leaf]:
-        """Items in order; repetitions with messages are written out or merged."""
+    def _flatten(
+        self, items: tuple[SequenceItem, ...], phase: Phase, num_calls: int = 1
+    ) -> Iterator[_FlatItem]:
+        """Yield items in order, unrolling or merging repeats that contain messages."""
         for item in items:
-            if not (isinstance(item, Repeat) and self._has_sent(item)):
-                yield _Leaf(self._is_sent(item), phase, calls, item)
+            if not (isinstance(item, Repeat) and self._contains_routed_message(item)):
+                yield _FlatItem(self._is_routed(item), phase, num_calls, item)
                 continue
             count = int(item.count)
-            turns, each = (min(count, 1), count) if self.is_merged else (count, 1)
-            for _ in range(turns):
-                yield from self._walk(item.items, item.phase or phase, calls * each)
+            num_unrolled, calls_per_copy = (
+                (min(count, 1), count) if self.merge_repeats else (count, 1)
+            )
+            for _ in range(num_unrolled):
+                yield from self._flatten(
+                    item.items, item.phase or phase, num_calls * calls_per_copy
+                )
 
-    def _has_sent(self, item: Repeat) -> bool:
+    def _contains_routed_message(self, item: Repeat) -> bool:
         return any(
-            self._has_sent(inner) if isinstance(inner, Repeat) else self._is_sent(inner)
+            self._contains_routed_message(inner)
+            if isinstance(inner, Repeat)
+            else self._is_routed(inner)
             for inner in item.items
         )
 
-    def _is_sent(self, item: Item) -> bool:
-        """Whether an item has a message that is to be an op of its own."""
-        message = item.message if isinstance(item, Beside) else item
-        return isinstance(message, Message) and message.axis not in self.inline
+    def _is_routed(self, item: SequenceItem) -> bool:
+        """Return whether an item has a message that must become a separate op."""
+        message = item.message if isinstance(item, OverlappedMessage) else item
+        return isinstance(message, Message) and message.axis not in self.inline_axes
 
-    def _step(self, leaf: _Leaf, name: str) -> _Step:
-        """Step of a message, or of one with kernels beside it."""
-        _, phase, calls, item = leaf
-        if isinstance(item, Beside):
-            works = self._run(name, phase, [(work, calls) for work in item.works])
-            message = self._run(item.message.name, phase, [(item.message, calls)])
-            return _Part(message, "tensor"), _Part(works)
+    def _build_message_step(self, flat_item: _FlatItem, name: str) -> _ConcurrentParts:
+        """Build the step of a message and of any kernels that overlap with it."""
+        _, phase, num_calls, item = flat_item
+        if isinstance(item, OverlappedMessage):
+            kernels = self._get_sequence(
+                name, phase, [(kernel, num_calls) for kernel in item.kernels]
+            )
+            message = self._get_sequence(item.message.name, phase, [(item.message, num_calls)])
+            return _OpPart(message, "tensor"), _OpPart(kernels)
         assert isinstance(item, Message)
-        return (_Part(self._run(item.name, phase, [(item, calls)])),)
+        return (_OpPart(self._get_sequence(item.name, phase, [(item, num_calls)])),)
 
-    def _run(self, name: str, phase: Phase, items: Sequence[tuple[Item, int]]) -> Body:
-        """Body of items with their calls; of equal layers, one is priced for all."""
-        key = (name, phase, *((id(item), calls) for item, calls in items))
-        if key not in self._runs:
-            parts: list[Item] = []
-            for calls, run in groupby(items, itemgetter(1)):
-                once = tuple(item for item, _ in run)
-                parts += once if calls == 1 else [Repeat(once, calls)]
-            self._runs[key] = Body(name, phase, tuple(parts))
-        return self._runs[key]
+    def _get_sequence(
+        self, name: str, phase: Phase, items: Sequence[tuple[SequenceItem, int]]
+    ) -> KernelSequence:
+        """Return the sequence of `items`; identical layers share it and its timing."""
+        key = (name, phase, *((id(item), num_calls) for item, num_calls in items))
+        if key not in self._sequence_cache:
+            parts: list[SequenceItem] = []
+            for num_calls, run in groupby(items, itemgetter(1)):
+                run_items = tuple(item for item, _ in run)
+                parts += run_items if num_calls == 1 else [Repeat(run_items, num_calls)]
+            self._sequence_cache[key] = KernelSequence(name, phase, tuple(parts))
+        return self._sequence_cache[key]
 
 
-def _sent(body: Body, roles: tuple[Role, ...]) -> Sent:
-    ((message, _, calls),) = leaves(body.items, body.phase)
+def _to_sent_message(sequence: KernelSequence, sim_ranks: tuple[SimulatedRank, ...]) -> SentMessage:
+    ((message, _, num_calls),) = iter_leaf_items(sequence.items, sequence.phase)
     assert isinstance(message, Message)
-    return Sent(message, roles, int(calls))
+    return SentMessage(message, sim_ranks, int(num_calls))

@@ -1,24 +1,25 @@
-"""A forward and a backward pass that run as one: they take turns at their messages.
+"""Overlap a forward and a backward pass by alternating their chunks.
 
-A device computes a chunk of the backward, one of the forward, and so on; when one pass
-is through, the rest of the other follows. What a chunk sends goes on a stream of its
-own, one message after the other, while the other pass computes. Of mixture layers that
-is what DeepSeek-V3 does:
+Each pass is split at its messages. A chunk consists of kernels, the messages that depend on them,
+and weight-gradient kernels that overlap with these messages. The GPU alternates between the chunks
+of both passes until one finishes, and then runs the rest of the other. Messages run in order on a
+separate stream. For MoE layers this is the schedule of DeepSeek-V3:
 
     compute    B sum | F attention | B experts | F experts | B attention, sum | F sum …
     exchange         | B combine   | F dispatch| B dispatch| F combine        | B …
 
-The backward is first, as its block begins with what it sends back to the experts. A
-pass begins when what it receives is there and the chunks ahead of it are done; a host
-that waits for receives waits for both before it issues either. What a pass sends to the
-next stage leaves when the pass is through.
+The backward pass goes first, because its block starts with a message to the experts. A pass starts
+when its input has arrived and earlier chunks are done. With blocking receives, the host waits for
+both inputs before it launches either pass. A pass sends its output to the next stage when it
+finishes.
 
-Assumes: chunks alternate, however long they are; all messages of either pass take part,
-those of tensor ranks too. The order is the host's, and nothing changes it at run time.
-A pass that sends nothing by itself runs in one chunk, behind the first of the other.
+Assumes: chunks alternate regardless of their length, in a fixed host order. All messages take part,
+including tensor-parallel ones. A pass without messages is a single chunk that runs after the first
+chunk of the other pass. Weight gradients are deferred to the next message of any kind, whereas
+Megatron-LM ends a layer with those of its attention.
 
-Limits: passes that gather parameters or sum gradients between their layers, or compute
-again at a time of their own, are not cut further: such a pair runs one after the other.
+Limits: a pair runs sequentially if either pass all-gathers parameters, reduces gradients between
+layers or recomputes early.
 
 Source: DeepSeek-V3, arXiv:2412.19437, section 3.2.1, from memory; the same order is in
 NVIDIA/Megatron-LM, megatron/core/models/common/model_chunk_schedule_plan.py
@@ -32,135 +33,135 @@ from collections.abc import Hashable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from rehearsal.simulator.lowering.emitter import Draft, Emitter
-from rehearsal.simulator.lowering.layers.fp8_scales import agreed_scales
-from rehearsal.simulator.lowering.pass_segments import Chunk, Cutter, Run, items_of
-from rehearsal.simulator.lowering.stage_work import LoweredStage
+from rehearsal.simulator.lowering.emitter import OpEmitter, PendingOp
+from rehearsal.simulator.lowering.layers.fp8_scales import build_amax_all_reduces
+from rehearsal.simulator.lowering.pass_segments import (
+    PassChunk,
+    PassChunker,
+    PhasedKernels,
+    iter_phased_items,
+)
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.primitives.schedules.actions import Action
-from rehearsal.simulator.primitives.workload import Body, Phase
+from rehearsal.simulator.primitives.workload import KernelSequence, Phase
 
 
 class OverlappedPass(NamedTuple):
-    """One of the two passes.
-
-    Fields:
-        action: the pass.
-        after: what its first chunk waits for.
-        chunks: in order.
-    """
+    """One pass of an overlapped pair; `deps` are those of its first chunk."""
 
     action: Action
-    after: tuple[Hashable, ...]
-    chunks: tuple[Chunk, ...]
+    deps: tuple[Hashable, ...]
+    chunks: tuple[PassChunk, ...]
 
     @property
     def phase(self) -> Phase:
-        """Whose host costs apply."""
+        """The phase that selects the host overheads."""
         return "forward" if self.action.kind == "F" else "backward"
 
 
 @dataclass(frozen=True, slots=True)
-class PassChunks:
-    """Cuts passes of a rank; each kind of each stage once.
-
-    Fields:
-        plan: of the step.
-        stages: all of them.
-        known: chunks by stage, and by whether they are of a forward.
-    """
+class PassChunkCache:
+    """Splits passes into chunks, once per stage and direction."""
 
     plan: Plan
     stages: tuple[LoweredStage, ...]
-    known: dict[tuple[int, bool], tuple[Chunk, ...]] = field(default_factory=dict)
+    cache: dict[tuple[int, bool], tuple[PassChunk, ...]] = field(default_factory=dict)
 
-    def of(self, action: Action) -> tuple[Chunk, ...]:
-        """Turns of a forward or a whole backward."""
+    def get_chunks(self, action: Action) -> tuple[PassChunk, ...]:
+        """Return the chunks of a forward or a full backward pass."""
         key = (action.stage, action.kind == "F")
-        if key not in self.known:
-            low = self.stages[action.stage]
-            cut = _forward if action.kind == "F" else _backward
-            self.known[key] = cut(self.plan, low)
-        return self.known[key]
+        if key not in self.cache:
+            lowered = self.stages[action.stage]
+            split_pass = _split_forward if action.kind == "F" else _split_backward
+            self.cache[key] = split_pass(self.plan, lowered)
+        return self.cache[key]
 
-    def are_several(self, *actions: Action) -> bool:
-        """Whether any of some passes sends something."""
-        return any(len(self.of(action)) > 1 for action in actions)
-
-
-def _forward(_: Plan, low: LoweredStage) -> tuple[Chunk, ...]:
-    cutter = Cutter("forward")
-    cutter.add(low.bodies["F"].items)
-    return cutter.finish()
+    def has_messages(self, *actions: Action) -> bool:
+        """Return whether any of the passes contains a message."""
+        return any(len(self.get_chunks(action)) > 1 for action in actions)
 
 
-def _backward(plan: Plan, low: LoweredStage) -> tuple[Chunk, ...]:
-    cutter = Cutter("backward")
+def _split_forward(_: Plan, lowered: LoweredStage) -> tuple[PassChunk, ...]:
+    chunker = PassChunker("forward")
+    chunker.add(lowered.sequences["F"].items)
+    return chunker.finish()
+
+
+def _split_backward(plan: Plan, lowered: LoweredStage) -> tuple[PassChunk, ...]:
+    chunker = PassChunker("backward")
     if plan.stage_times is not None:
-        cutter.add(low.bodies["B"].items)
-        return cutter.finish()
-    cutter.add(low.before_backward)
-    for passes, count in reversed(low.passes):
+        chunker.add(lowered.sequences["B"].items)
+        return chunker.finish()
+    chunker.add(lowered.backward_prologue)
+    for passes, count in reversed(lowered.layer_passes):
         for _ in range(count):
-            cutter.add_gradients(passes.parts)
-    _, scales = agreed_scales(plan, low.stage)
-    cutter.add(scales)
-    return cutter.finish()
+            chunker.add_gradients(passes.operator_backwards)
+    _, amax_messages = build_amax_all_reduces(plan, lowered.stage)
+    chunker.add(amax_messages)
+    return chunker.finish()
 
 
-def emit_pair(
-    emitter: Emitter, rank: int, forward: OverlappedPass, backward: OverlappedPass, *, waits: bool
+def emit_overlapped_pair(
+    emitter: OpEmitter,
+    rank: int,
+    forward: OverlappedPass,
+    backward: OverlappedPass,
+    *,
+    host_waits: bool,
 ) -> Iterator[Action]:
-    """Emit two passes in turns, and yield each of them when it is through.
+    """Emit the chunks of two passes alternately, yielding each finished pass.
 
-    Args:
-        emitter: of the step.
-        rank: of the pipeline.
-        forward, backward: the passes.
-        waits: whether the host issues neither before what both wait for.
+    With `host_waits`, the host launches neither pass until both are ready.
     """
     pair = [backward, forward] if len(backward.chunks) > 1 else [forward, backward]
-    if waits:
+    if host_waits:
         first, second = pair
-        pair[0] = first._replace(after=(*first.after, *second.after))
-    for number in range(max(len(overlapped.chunks) for overlapped in pair)):
+        pair[0] = first._replace(deps=(*first.deps, *second.deps))
+    for chunk_index in range(max(len(overlapped.chunks) for overlapped in pair)):
         for overlapped in pair:
-            if number < len(overlapped.chunks):
-                is_first = number == 0 and overlapped is pair[0]
-                _emit_chunk(emitter, rank, overlapped, number, waits=waits and is_first)
-            if number == len(overlapped.chunks) - 1:
+            if chunk_index < len(overlapped.chunks):
+                is_first = chunk_index == 0 and overlapped is pair[0]
+                _emit_chunk(
+                    emitter, rank, overlapped, chunk_index, host_waits=host_waits and is_first
+                )
+            if chunk_index == len(overlapped.chunks) - 1:
                 yield overlapped.action
 
 
 def _emit_chunk(
-    emitter: Emitter, rank: int, overlapped: OverlappedPass, number: int, *, waits: bool
+    emitter: OpEmitter, rank: int, overlapped: OverlappedPass, chunk_index: int, *, host_waits: bool
 ) -> None:
-    """Emit a chunk; the last one has the key of its pass."""
-    action, chunk, where = overlapped.action, overlapped.chunks[number], (rank,)
-    is_last = number == len(overlapped.chunks) - 1
-    key: Hashable = action if is_last else (action, number)
-    after = overlapped.after if number == 0 else (("sent", action, number - 1),)
-    body = _run_body(emitter, chunk.works, overlapped.phase)
+    """Emit one chunk. The last chunk takes the key of its pass."""
+    action, chunk, ranks = overlapped.action, overlapped.chunks[chunk_index], (rank,)
+    is_last = chunk_index == len(overlapped.chunks) - 1
+    key: Hashable = action if is_last else (action, chunk_index)
+    deps = overlapped.deps if chunk_index == 0 else (("sent", action, chunk_index - 1),)
+    sequence = _get_kernel_sequence(emitter, chunk.kernels, overlapped.phase)
     name = str(action)
-    emitter.emit(key, Draft(name, where, "compute", body, after, waits))
+    emitter.emit(key, PendingOp(name, ranks, "compute", sequence, deps, host_waits))
     if chunk.messages:
-        first = chunk.messages[0].name
-        of_messages = ("messages", *chunk.messages)
-        body = emitter.body(of_messages, first, "message", *chunk.messages)
-        sent = Draft(f"{first} of {action}", where, "exchange", body, (key,))
-        emitter.emit(("sent", action, number), sent)
-    if chunk.beside:
-        body = _run_body(emitter, chunk.beside, overlapped.phase)
-        emitter.emit(("beside", action, number), Draft(name, where, "compute", body))
+        message_name = chunk.messages[0].name
+        sequence_key = ("messages", *chunk.messages)
+        sequence = emitter.get_sequence(sequence_key, message_name, "message", *chunk.messages)
+        message_op = PendingOp(f"{message_name} of {action}", ranks, "exchange", sequence, (key,))
+        emitter.emit(("sent", action, chunk_index), message_op)
+    if chunk.overlapped_kernels:
+        sequence = _get_kernel_sequence(emitter, chunk.overlapped_kernels, overlapped.phase)
+        emitter.emit(("beside", action, chunk_index), PendingOp(name, ranks, "compute", sequence))
 
 
-def _run_body(emitter: Emitter, run: Run, phase: Phase) -> Body:
-    """Body of some kernels; of equal layers, one is priced for all.
+def _get_kernel_sequence(
+    emitter: OpEmitter, kernels: PhasedKernels, phase: Phase
+) -> KernelSequence:
+    """Return the sequence of `kernels`; identical layers share it and its timing.
 
-    They are known by identity, which lasts as long as the body that holds them.
+    Keying by `id` is safe because the cached sequence keeps the items alive.
     """
-    key = ("run", phase, *((id(item), item_phase) for item, item_phase in run))
-    if key not in emitter.bodies:
+    key = ("run", phase, *((id(item), item_phase) for item, item_phase in kernels))
+    if key not in emitter.sequences:
         name = f"part of a {phase} pass"
-        emitter.bodies[key] = Body(name, phase, tuple(items_of(run, phase)))
-    return emitter.bodies[key]
+        emitter.sequences[key] = KernelSequence(
+            name, phase, tuple(iter_phased_items(kernels, phase))
+        )
+    return emitter.sequences[key]

@@ -23,87 +23,91 @@ from itertools import groupby
 from operator import itemgetter
 from typing import NamedTuple
 
-from rehearsal.simulator.lowering.layers.passes import Gradients
-from rehearsal.simulator.primitives.workload import Beside, Item, Message, Phase, Repeat
+from rehearsal.simulator.lowering.layers.layer_passes import OperatorBackward
+from rehearsal.simulator.primitives.workload import (
+    Message,
+    OverlappedMessage,
+    Phase,
+    Repeat,
+    SequenceItem,
+)
 
-Run = tuple[tuple[Item, Phase], ...]
+PhasedKernels = tuple[tuple[SequenceItem, Phase], ...]
 """Kernels in a row, each with its phase."""
 
 
-class Chunk(NamedTuple):
-    """What a pass does until it has to wait for messages, and beside those.
+class PassChunk(NamedTuple):
+    """The part of a pass up to and including its next messages.
 
     Fields:
-        works: kernels.
-        messages: that wait for them; none in the last chunk of a pass.
-        beside: kernels that do not wait for the messages.
+        messages: Depend on `kernels`. The last chunk of a pass has none.
+        overlapped_kernels: Run concurrently with the messages.
     """
 
-    works: Run
+    kernels: PhasedKernels
     messages: tuple[Message, ...] = ()
-    beside: Run = ()
+    overlapped_kernels: PhasedKernels = ()
 
 
 @dataclass(slots=True)
-class Cutter:
-    """Cuts what it is given, in the order of a pass.
+class PassChunker:
+    """Splits the items of a pass into chunks, in execution order.
 
     Fields:
-        phase: of the pass.
-        chunks: so far.
-        works, messages: of the present chunk.
-        weights: gradients that wait for the next messages.
+        kernels, messages: Contents of the open chunk.
+        deferred_kernels: Weight gradients to overlap with the next messages.
     """
 
     phase: Phase
-    chunks: list[Chunk] = field(default_factory=list)
-    works: list[tuple[Item, Phase]] = field(default_factory=list)
+    chunks: list[PassChunk] = field(default_factory=list)
+    kernels: list[tuple[SequenceItem, Phase]] = field(default_factory=list)
     messages: list[Message] = field(default_factory=list)
-    weights: list[tuple[Item, Phase]] = field(default_factory=list)
+    deferred_kernels: list[tuple[SequenceItem, Phase]] = field(default_factory=list)
 
-    def add(self, items: Iterable[Item], phase: Phase | None = None) -> None:
-        """Add what the rest of the pass waits for."""
+    def add(self, items: Iterable[SequenceItem], phase: Phase | None = None) -> None:
+        """Add items that the rest of the pass depends on."""
         current_phase = phase or self.phase
         for item in items:
-            if isinstance(item, Repeat) and _has_message(item):
+            if isinstance(item, Repeat) and _contains_message(item):
                 for _ in range(int(item.count)):
                     self.add(item.items, item.phase or current_phase)
             elif isinstance(item, Message):
                 self.messages.append(item)
-            elif isinstance(item, Beside):
-                self._close()
+            elif isinstance(item, OverlappedMessage):
+                self._close_chunk()
                 self.messages.append(item.message)
-                self.weights[:0] = [(work, current_phase) for work in item.works]
-                self._close()
+                self.deferred_kernels[:0] = [(kernel, current_phase) for kernel in item.kernels]
+                self._close_chunk()
             else:
-                self._close()
-                self.works.append((item, current_phase))
+                self._close_chunk()
+                self.kernels.append((item, current_phase))
 
-    def add_gradients(self, parts: Iterable[Gradients]) -> None:
-        """Add a layer's backward; what was gathered, gradients of weights need too."""
-        for inputs, weights in parts:
-            self.add(inputs)
+    def add_gradients(self, operator_backwards: Iterable[OperatorBackward]) -> None:
+        """Add a layer's backward pass, deferring its weight-gradient kernels."""
+        for dgrad_items, wgrad_kernels in operator_backwards:
+            self.add(dgrad_items)
+            # Weight gradients read the all-gather's result, so they cannot overlap it.
             if any(message.pattern == "all-gather" for message in self.messages):
-                self._close()
-            self.weights += ((work, self.phase) for work in weights)
+                self._close_chunk()
+            self.deferred_kernels += ((kernel, self.phase) for kernel in wgrad_kernels)
 
-    def finish(self) -> tuple[Chunk, ...]:
-        """Chunks; the last one ends the pass."""
-        self._close()
-        last = (*self.works, *self.weights)
-        return (*self.chunks, Chunk(last))
+    def finish(self) -> tuple[PassChunk, ...]:
+        """Close the last chunk and return all chunks."""
+        self._close_chunk()
+        final_kernels = (*self.kernels, *self.deferred_kernels)
+        return (*self.chunks, PassChunk(final_kernels))
 
-    def _close(self) -> None:
-        """End the present chunk if it has messages."""
+    def _close_chunk(self) -> None:
+        """Close the open chunk if it has messages."""
         if self.messages:
-            beside = tuple(self.weights)
-            self.chunks.append(Chunk(tuple(self.works), tuple(self.messages), beside))
-            self.works, self.messages, self.weights = [], [], []
+            overlapped = tuple(self.deferred_kernels)
+            self.chunks.append(PassChunk(tuple(self.kernels), tuple(self.messages), overlapped))
+            self.kernels, self.messages, self.deferred_kernels = [], [], []
 
 
-def items_of(run: Run, phase: Phase) -> Iterator[Item]:
-    """Kernels as items of a body, those of another phase said to be so."""
-    for run_phase, run_items in groupby(run, key=itemgetter(1)):
+def iter_phased_items(kernels: PhasedKernels, phase: Phase) -> Iterator[SequenceItem]:
+    """Yield the kernels, wrapping those of another phase in a `Repeat`."""
+    for run_phase, run_items in groupby(kernels, key=itemgetter(1)):
         items = tuple(item for item, _ in run_items)
         if run_phase == phase:
             yield from items
@@ -111,8 +115,10 @@ def items_of(run: Run, phase: Phase) -> Iterator[Item]:
             yield Repeat(items, 1, run_phase)
 
 
-def _has_message(item: Repeat) -> bool:
+def _contains_message(item: Repeat) -> bool:
     return any(
-        _has_message(inner) if isinstance(inner, Repeat) else isinstance(inner, Message | Beside)
+        _contains_message(inner)
+        if isinstance(inner, Repeat)
+        else isinstance(inner, Message | OverlappedMessage)
         for inner in item.items
     )

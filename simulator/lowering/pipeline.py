@@ -1,4 +1,4 @@
-"""A rank's forward and backward passes in the order of its schedule, and its sends."""
+"""Emit a pipeline rank's passes and point-to-point sends in schedule order."""
 
 from __future__ import annotations
 
@@ -7,240 +7,274 @@ from collections.abc import Hashable, Iterator, Sequence
 from typing import NamedTuple, Protocol
 
 from rehearsal.models.model import Layer
-from rehearsal.simulator.lowering.emitter import Draft, Emitter
-from rehearsal.simulator.lowering.formats import element_bytes
-from rehearsal.simulator.lowering.overlapped_passes import OverlappedPass, PassChunks, emit_pair
-from rehearsal.simulator.lowering.plain_passes import Links, PlainPasses, links_of, stream_of
-from rehearsal.simulator.lowering.plan_schedule import pairs_of
-from rehearsal.simulator.lowering.replicas.divided_neurons import emit_portions, left_portions
-from rehearsal.simulator.lowering.stage_work import LoweredStage, sends_parts
+from rehearsal.simulator.lowering.data_parallel.model_parallel_dense import (
+    dense_chunk_deps,
+    emit_dense_chunks,
+)
+from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.lowering.emitter import OpEmitter, PendingOp
+from rehearsal.simulator.lowering.overlapped_passes import (
+    OverlappedPass,
+    PassChunkCache,
+    emit_overlapped_pair,
+)
+from rehearsal.simulator.lowering.pass_graph import (
+    ComputeOnlyPasses,
+    PassGraph,
+    get_pass_graph,
+    get_send_stream,
+)
+from rehearsal.simulator.lowering.plan_schedule import find_overlapped_pairs
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage, sends_activation_shards
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.sample_lengths import computed_fill
 from rehearsal.simulator.primitives.schedules.actions import Action, Schedule
-from rehearsal.simulator.primitives.schedules.pairs import Pairs
-from rehearsal.simulator.primitives.schedules.table import SCHEDULES
-from rehearsal.simulator.primitives.workload import Body, Item, Message
+from rehearsal.simulator.primitives.schedules.overlap_pairs import OverlapPairs
+from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
+from rehearsal.simulator.primitives.workload import KernelSequence, Message, SequenceItem
 from rehearsal.topologies.units import Bytes
 
 
-class Step(NamedTuple):
-    """What the passes of all ranks are emitted from.
+class StepContext(NamedTuple):
+    """The state from which the passes of all ranks are emitted.
 
     Fields:
-        plan: of the step.
-        stages: of all ranks.
-        rows: of the schedule.
-        links: what its passes receive and send.
-        pairs: passes that run as one.
-        is_plain: whether no passes run as one, and no replicas divide neurons.
-        sends: the items of sends so far, by ranks, direction and the layer that sends.
-        sizes: of what each such layer sends [B].
+        allows_compute_only: True if there are neither overlapped pairs nor model-parallel dense
+            layers.
+        send_cache: Send messages by rank pair, direction and boundary layer.
     """
 
     plan: Plan
     stages: tuple[LoweredStage, ...]
-    rows: Schedule
-    links: Links
-    pairs: Pairs
-    is_plain: bool
-    sends: dict[Hashable, tuple[Item, ...]]
-    sizes: dict[Layer, Bytes]
+    schedule: Schedule
+    pass_graph: PassGraph
+    overlapped_pairs: OverlapPairs
+    allows_compute_only: bool
+    send_cache: dict[Hashable, tuple[SequenceItem, ...]]
+    boundary_bytes_by_layer: dict[Layer, Bytes]
 
 
-def make_step(plan: Plan, stages: tuple[LoweredStage, ...], rows: Schedule) -> Step:
-    """A step in the order of a schedule."""
-    pairs = pairs_of(plan, rows)
-    is_plain = not pairs and not any(low.portions for low in stages)
-    return Step(plan, stages, rows, links_of(rows), pairs, is_plain, {}, {})
+def build_step_context(
+    plan: Plan, stages: tuple[LoweredStage, ...], schedule: Schedule
+) -> StepContext:
+    """Build the context for emitting a step under `schedule`."""
+    overlapped_pairs = find_overlapped_pairs(plan, schedule)
+    allows_compute_only = not overlapped_pairs and not any(
+        lowered.dense_chunks for lowered in stages
+    )
+    return StepContext(
+        plan,
+        stages,
+        schedule,
+        get_pass_graph(schedule),
+        overlapped_pairs,
+        allows_compute_only,
+        {},
+        {},
+    )
 
 
-class Passes(Protocol):
-    """What emits the passes of one rank, in the order of its schedule."""
+class PassEmitter(Protocol):
+    """Emits the passes of one rank in schedule order."""
 
-    def skip_plain(self, start: int) -> int:
-        """Skip the passes that only compute, from an index of the rank's row on.
+    def skip_compute_only(self, start: int) -> int:
+        """Skip compute-only passes from index `start` and return the next index.
 
-        The caller emits them. Returns the index of the first other pass.
+        The caller emits the skipped passes.
         """
 
     def emit(
-        self, emitter: Emitter, action: Action, after: tuple[Hashable, ...], *, waits: bool
+        self, emitter: OpEmitter, action: Action, deps: tuple[Hashable, ...], *, host_waits: bool
     ) -> None:
-        """Emit a pass, under its own name as key.
+        """Emit a pass under the key `action`.
 
-        Args:
-            emitter: of the step.
-            action: the pass.
-            after: what it waits for.
-            waits: whether the host does not issue it before that.
+        With `host_waits`, the host does not launch it until `deps` have finished.
         """
 
-    def go_past(self, forward: Action, backward: Action) -> Sequence[Hashable] | None:
-        """Extra dependencies if the next forward and backward can overlap, else None.
+    def try_skip_pair(self, forward: Action, backward: Action) -> Sequence[Hashable] | None:
+        """Skip the next two passes if they can overlap, and return their extra deps.
 
-        None if either does more between its layers than to compute and to send.
+        Return None if either pass has data-parallel work between its layers.
         """
 
 
-def emit_passes(emitter: Emitter, step: Step, rank: int, passes: Passes) -> None:
-    """Emit a rank's forward and backward passes with the sends that follow them.
+def emit_passes(
+    emitter: OpEmitter, step: StepContext, rank: int, pass_emitter: PassEmitter
+) -> None:
+    """Emit a rank's forward and backward passes and the sends that follow them.
 
-    Synchronous sends are those of Megatron until 2022: the rank's next pass waits for
-    its last send, and the host for both ends of each transfer. Others follow one
-    another on a stream of their own, and the host runs ahead. Without a pipeline the
-    host waits once per micro-batch, to read its loss. What comes after a backward that
-    ends with its sums waits for those.
+    Blocking sends follow Megatron-LM before 2022: the next pass waits for the last send, and the
+    host waits for both ends of each transfer. Overlapped sends queue on their own stream while the
+    host runs ahead. Without a pipeline, the host synchronizes once per micro-batch to read the
+    loss.
     """
-    mesh, chunks = step.plan.parallelism, PassChunks(step.plan, step.stages)
-    is_waiting = mesh.pipeline > 1 and not mesh.sends_overlap
-    is_single = mesh.pipeline == 1
-    program = _Program(emitter, step, rank, passes, chunks, is_waiting, is_single)
-    row, place = step.rows[rank], 0
-    before: tuple[Hashable, ...] = ()  # what the next pass waits for
-    while place < len(row):
-        if step.is_plain and (stop := passes.skip_plain(place)) > place:
-            before, place = program.emit_plain(place, stop, before), stop
+    parallelism, chunk_cache = step.plan.parallelism, PassChunkCache(step.plan, step.stages)
+    has_blocking_sends = parallelism.pipeline > 1 and not parallelism.overlaps_sends
+    is_only_rank = parallelism.pipeline == 1
+    rank_emitter = _RankEmitter(
+        emitter, step, rank, pass_emitter, chunk_cache, has_blocking_sends, is_only_rank
+    )
+    rank_schedule, position = step.schedule[rank], 0
+    prior_deps: tuple[Hashable, ...] = ()  # dependencies of the next pass
+    while position < len(rank_schedule):
+        if (
+            step.allows_compute_only
+            and (stop := pass_emitter.skip_compute_only(position)) > position
+        ):
+            prior_deps, position = rank_emitter.emit_compute_only(position, stop, prior_deps), stop
             continue
-        action = row[place]
-        place += 1
-        backward = step.pairs.get(action)
-        through = backward and program.emit_pair(action, backward, before)
-        if through:
-            place += 1  # the backward of the pair
-            follow = [program.emit_what_follows(one) for one in through]
-            before = tuple(itertools.chain(*follow))
+        action = rank_schedule[position]
+        position += 1
+        backward = step.overlapped_pairs.get(action)
+        finished = backward and rank_emitter.try_emit_pair(action, backward, prior_deps)
+        if finished:
+            position += 1  # the backward of the pair
+            deps_by_pass = [rank_emitter.emit_send(finished_action) for finished_action in finished]
+            prior_deps = tuple(itertools.chain(*deps_by_pass))
         else:
-            program.emit_alone(action, before)
-            before = program.emit_what_follows(action)
+            rank_emitter.emit_single_pass(action, prior_deps)
+            prior_deps = rank_emitter.emit_send(action)
 
 
-class _Program(NamedTuple):
-    """What the passes of a rank are emitted from.
+class _RankEmitter(NamedTuple):
+    """Emits the passes and sends of one pipeline rank."""
 
-    Fields:
-        emitter, step: of all ranks.
-        rank: of the pipeline.
-        passes: that emit what a pass does.
-        pass_chunks: that cut passes which run as one.
-        is_waiting: whether the rank goes on only when what it sends has arrived.
-        is_single: whether there is no other rank.
-    """
-
-    emitter: Emitter
-    step: Step
+    emitter: OpEmitter
+    step: StepContext
     rank: int
-    passes: Passes
-    pass_chunks: PassChunks
-    is_waiting: bool
-    is_single: bool
+    pass_emitter: PassEmitter
+    chunk_cache: PassChunkCache
+    has_blocking_sends: bool
+    is_only_rank: bool
 
-    def emit_plain(
-        self, start: int, stop: int, before: tuple[Hashable, ...]
+    def emit_compute_only(
+        self, start: int, stop: int, prior_deps: tuple[Hashable, ...]
     ) -> tuple[Hashable, ...]:
-        """Emit a slice of the rank's row; return what the next pass waits for."""
-        step, links = self.step, self.step.links
-        bodies = []
-        for action, receiver in links.distinct(self.rank, start, stop).items():
-            bodies.append(step.stages[action.stage].bodies[action.kind])
+        """Emit a slice of the schedule and return the next pass's dependencies."""
+        step, pass_graph = self.step, self.step.pass_graph
+        sequences = []
+        for action, receiver in pass_graph.distinct_passes(self.rank, start, stop).items():
+            sequences.append(step.stages[action.stage].sequences[action.kind])
             if receiver is not None:
-                bodies.append(self._send_body(action, receiver))
-        plain = PlainPasses(links, self.rank, start, stop, before, self.is_waiting, self.is_single)
-        self.emitter.emit_plain(plain, bodies)
-        return plain.behind
+                sequences.append(self._get_send_sequence(action, receiver))
+        passes = ComputeOnlyPasses(
+            pass_graph,
+            self.rank,
+            start,
+            stop,
+            prior_deps,
+            self.has_blocking_sends,
+            self.is_only_rank,
+        )
+        self.emitter.emit_compute_only(passes, sequences)
+        return passes.next_deps
 
-    def emit_alone(self, action: Action, before: tuple[Hashable, ...]) -> None:
-        """Emit a pass that runs by itself behind some ops."""
+    def emit_single_pass(self, action: Action, prior_deps: tuple[Hashable, ...]) -> None:
+        """Emit a pass that is not part of an overlapped pair."""
         step, is_forward = self.step, action.kind == "F"
-        after = (*step.links.source(action, self.rank), *before)
-        waits = self.is_waiting or (self.is_single and is_forward)
-        portions = step.stages[action.stage].portions
-        if portions is None:
-            self.passes.emit(self.emitter, action, after, waits=waits)
+        deps = (*step.pass_graph.input_deps(action, self.rank), *prior_deps)
+        host_waits = self.has_blocking_sends or (self.is_only_rank and is_forward)
+        dense_chunks = step.stages[action.stage].dense_chunks
+        if dense_chunks is None:
+            self.pass_emitter.emit(self.emitter, action, deps, host_waits=host_waits)
             return
         if action.kind in {"B", "I"}:
-            after = (*after, *left_portions(portions, action))
-        self.passes.emit(self.emitter, action, after, waits=waits)
+            deps = (*deps, *dense_chunk_deps(dense_chunks, action))
+        self.pass_emitter.emit(self.emitter, action, deps, host_waits=host_waits)
         if is_forward:
-            emit_portions(self.emitter, portions, action, self.rank)
+            emit_dense_chunks(self.emitter, dense_chunks, action, self.rank)
 
-    def emit_pair(
-        self, forward: Action, backward: Action, before: tuple[Hashable, ...]
+    def try_emit_pair(
+        self, forward: Action, backward: Action, prior_deps: tuple[Hashable, ...]
     ) -> Iterator[Action] | None:
-        """Emit a forward with its backward, and yield each when it is through.
+        """Emit an overlapped pair and yield each pass when it finishes.
 
-        None if there is nothing to cut in either.
+        Return None if the two passes cannot overlap.
         """
-        if not self.pass_chunks.are_several(forward, backward):
+        if not self.chunk_cache.has_messages(forward, backward):
             return None
-        more = self.passes.go_past(forward, backward)
-        if more is None:
+        extra_deps = self.pass_emitter.try_skip_pair(forward, backward)
+        if extra_deps is None:
             return None
         first, second = (
             OverlappedPass(
                 action,
-                (*self.step.links.source(action, self.rank), *before, *more),
-                self.pass_chunks.of(action),
+                (*self.step.pass_graph.input_deps(action, self.rank), *prior_deps, *extra_deps),
+                self.chunk_cache.get_chunks(action),
             )
             for action in (forward, backward)
         )
-        return emit_pair(self.emitter, self.rank, first, second, waits=self.is_waiting)
+        return emit_overlapped_pair(
+            self.emitter, self.rank, first, second, host_waits=self.has_blocking_sends
+        )
 
-    def emit_what_follows(self, action: Action) -> tuple[Hashable, ...]:
-        """Emit a pass's send; return what the rank's next pass waits for."""
-        sums = _sums_within(self.emitter, self.step.plan, action)
-        receiver = self.step.links.receiver(action)
+    def emit_send(self, action: Action) -> tuple[Hashable, ...]:
+        """Emit a pass's send and return the dependencies of the rank's next pass."""
+        bucket_deps = _ddp_bucket_deps(self.emitter, self.step.plan, action)
+        receiver = self.step.pass_graph.receiver_rank(action)
         if receiver is None:
-            return sums
-        key, body = ("send", action), self._send_body(action, receiver)
-        name, after = f"send {action}", (action, *sums)
-        self.emitter.emit(key, Draft(name, (self.rank,), stream_of(action), body, after))
-        return (*sums, key) if self.is_waiting else sums
+            return bucket_deps
+        key, sequence = ("send", action), self._get_send_sequence(action, receiver)
+        name, deps = f"send {action}", (action, *bucket_deps)
+        self.emitter.emit(
+            key, PendingOp(name, (self.rank,), get_send_stream(action), sequence, deps)
+        )
+        return (*bucket_deps, key) if self.has_blocking_sends else bucket_deps
 
-    def _send_body(self, action: Action, receiver: int) -> Body:
-        """What all sends from one of the rank's stages in one direction do."""
+    def _get_send_sequence(self, action: Action, receiver: int) -> KernelSequence:
+        """Return the sequence shared by all sends of a stage in one direction."""
         step, is_forward = self.step, action.kind == "F"
         key = ("send", is_forward, action.stage, self.rank)
-        if body := self.emitter.bodies.get(key):
-            return body
+        if sequence := self.emitter.sequences.get(key):
+            return sequence
         name = "send F" if is_forward else "send B"
         boundary = action.stage if is_forward else action.stage - 1
-        low, pair = step.stages[boundary], (self.rank, receiver)
-        # The virtual stages of a rank send the same message, which is priced once.
-        layer = low.stage.layers[-1]
-        items = step.sends.get((pair, name, layer))
+        lowered, rank_pair = step.stages[boundary], (self.rank, receiver)
+        # The virtual stages of a rank send the same message, so it is timed once.
+        layer = lowered.stage.layers[-1]
+        items = step.send_cache.get((rank_pair, name, layer))
         if items is None:
-            if layer not in step.sizes:
-                step.sizes[layer] = boundary_bytes(step.plan, low)
-            times = step.plan.stage_times
-            time = None if times is None else times.transfer
-            items = (Message(name, "send", "pipeline", step.sizes[layer], pair, time),)
-            step.sends[pair, name, layer] = items
+            if layer not in step.boundary_bytes_by_layer:
+                step.boundary_bytes_by_layer[layer] = boundary_bytes(step.plan, lowered)
+            stage_times = step.plan.stage_times
+            transfer_time = None if stage_times is None else stage_times.transfer
+            items = (
+                Message(
+                    name,
+                    "send",
+                    "pipeline",
+                    step.boundary_bytes_by_layer[layer],
+                    rank_pair,
+                    transfer_time,
+                ),
+            )
+            step.send_cache[rank_pair, name, layer] = items
         name = f"{name} between stages {boundary} and {boundary + 1}"
-        body = self.emitter.bodies[key] = Body(name, "message", items)
-        return body
+        sequence = self.emitter.sequences[key] = KernelSequence(name, "message", items)
+        return sequence
 
 
-def _sums_within(emitter: Emitter, plan: Plan, action: Action) -> tuple[Hashable, ...]:
-    """Sums of buckets without which a backward pass does not end.
+def _ddp_bucket_deps(emitter: OpEmitter, plan: Plan, action: Action) -> tuple[Hashable, ...]:
+    """Return the bucket all-reduces that a backward pass must wait for.
 
-    A backward of torch's DDP returns when its buckets are summed, so that a pipeline
-    hands its gradients on after that. Passes in two parts are not DDP's.
+    Under DDP, `backward` returns only once its buckets are reduced, so a pipeline sends its
+    gradients after that. Split backward passes do not use DDP.
 
     Source: torch 2.13, distributed/pipelining/stage.py, backward_maybe_with_nosync,
         and, from memory, c10/d/reducer.cpp, finalize_backward.
     """
     if action.kind != "B" or plan.training.framework != "torch":
         return ()
-    mesh = plan.parallelism
-    if mesh.pipeline == 1 or SCHEDULES[mesh.schedule].has_parts:
+    parallelism = plan.parallelism
+    if parallelism.pipeline == 1 or SCHEDULES[parallelism.schedule].splits_backward:
         return ()
-    keys = (("bucket", action, number) for number in itertools.count())
-    return tuple(itertools.takewhile(emitter.drafts.__contains__, keys))
+    keys = (("bucket", action, bucket_index) for bucket_index in itertools.count())
+    return tuple(itertools.takewhile(emitter.pending_ops.__contains__, keys))
 
 
 def boundary_bytes(plan: Plan, lowered: LoweredStage) -> Bytes:
-    """Activations that a tensor rank hands to the next stage [B]."""
-    samples = plan.batch.micro / plan.parallelism.context * computed_fill(plan).tokens
+    """Return the activation bytes that a TP rank sends to the next stage."""
+    samples = plan.batch.micro / plan.parallelism.context * computed_fill(plan).token_fraction
     elements = lowered.stage.layers[-1].output_elements * samples
-    size = element_bytes(plan.training.precision) * elements
-    return size / plan.parallelism.tensor if sends_parts(plan) else size
+    size = get_dtype_bytes(plan.training.precision) * elements
+    return size / plan.parallelism.tensor if sends_activation_shards(plan) else size

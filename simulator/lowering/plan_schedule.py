@@ -1,62 +1,69 @@
-"""The schedule of a plan."""
+"""Build the pipeline schedule that a plan specifies."""
 
 from __future__ import annotations
 
 from functools import lru_cache
 
 from rehearsal.models.model import Model
+from rehearsal.simulator.lowering.layers.layer_shard_spec import layer_shard_spec
 from rehearsal.simulator.lowering.layers.saved_activations import (
     saved_activation_bytes,
-    saved_for_weights,
+    wgrad_saved_bytes,
 )
-from rehearsal.simulator.lowering.layers.shares import layer_share
-from rehearsal.simulator.lowering.stage_work import computed_share
-from rehearsal.simulator.planning.layer_settings import layer_settings
+from rehearsal.simulator.lowering.stage_lowering import build_timing_shard_spec
+from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.primitives.schedules.actions import Schedule
-from rehearsal.simulator.primitives.schedules.automatic import Times
-from rehearsal.simulator.primitives.schedules.pairs import Pairs
-from rehearsal.simulator.primitives.schedules.table import SCHEDULES, schedule
+from rehearsal.simulator.primitives.schedules.overlap_pairs import OverlapPairs
+from rehearsal.simulator.primitives.schedules.registry import SCHEDULES, build_schedule
+from rehearsal.simulator.primitives.schedules.zero_bubble_search import PassTimes
 from rehearsal.topologies.units import Ratio
 
-_LONGEST = 20_000  # passes forward of a schedule that is worth its memory
-_known_schedule = lru_cache(maxsize=32)(schedule)
+_MAX_CACHED_FORWARDS = 20_000  # a longer schedule is not cached
+_cached_schedule = lru_cache(maxsize=32)(build_schedule)
 
 
-def rows_of(plan: Plan, times: Times | None = None, *, microbatches: int | None = None) -> Schedule:
-    """The plan's schedule, one row per pipeline rank.
+def build_plan_schedule(
+    plan: Plan, pass_times: PassTimes | None = None, *, num_microbatches: int | None = None
+) -> Schedule:
+    """Build the plan's schedule, with one action list per pipeline rank.
 
-    Args:
-        plan: whose schedule it is.
-        times: that an automatic schedule goes by; left out, equal ones.
-        microbatches: of a step; left out, the plan's [1].
+    An automatic schedule is optimized for `pass_times`, which are equal by default.
+    `num_microbatches` overrides the plan's count.
     """
-    mesh = plan.parallelism
-    number = microbatches or plan.num_microbatches
-    is_long = number * mesh.num_stages > _LONGEST
-    return (schedule if is_long else _known_schedule)(
-        mesh.schedule,
-        mesh.pipeline,
-        number,
-        mesh.virtual_stages,
-        times=times or Times(),
-        limit=mesh.memory_limit,
-        is_paired=mesh.passes_overlap,
+    parallelism = plan.parallelism
+    count = num_microbatches or plan.num_microbatches
+    is_too_large = count * parallelism.num_stages > _MAX_CACHED_FORWARDS
+    return (build_schedule if is_too_large else _cached_schedule)(
+        parallelism.schedule,
+        parallelism.pipeline,
+        count,
+        parallelism.virtual_stages,
+        times=pass_times or PassTimes(),
+        memory_limit=parallelism.memory_limit,
+        is_overlapped=parallelism.overlaps_passes,
     )
 
 
-def pairs_of(plan: Plan, rows: Schedule) -> Pairs:
-    """Passes of a plan's schedule that run as one."""
-    mesh = plan.parallelism
-    pairs = SCHEDULES[mesh.schedule].pairs
-    return pairs(rows) if pairs is not None and mesh.passes_overlap else {}
+def find_overlapped_pairs(plan: Plan, pipeline_schedule: Schedule) -> OverlapPairs:
+    """Return the forward and backward passes that overlap in a schedule."""
+    parallelism = plan.parallelism
+    find_pairs = SCHEDULES[parallelism.schedule].find_pairs
+    return (
+        find_pairs(pipeline_schedule)
+        if find_pairs is not None and parallelism.overlaps_passes
+        else {}
+    )
 
 
-def weight_share(plan: Plan, model: Model) -> Ratio:
-    """Fraction of a block's activations that stays from I to W."""
+def wgrad_activation_fraction(plan: Plan, model: Model) -> Ratio:
+    """Return the fraction of a block's activations that stays from I to W."""
     block = next(layer for layer in model.layers if layer.role == "block")
-    mesh = plan.parallelism
-    share, recompute = computed_share(plan), layer_settings(mesh, block).recompute
-    share = layer_share(mesh, block, share)
-    kept = saved_activation_bytes(block, share, recompute)
-    return min(saved_for_weights(block, share) / kept, 1.0) if kept else 1.0
+    parallelism = plan.parallelism
+    shard, recompute = (
+        build_timing_shard_spec(plan),
+        resolve_layer_settings(parallelism, block).recompute,
+    )
+    shard = layer_shard_spec(parallelism, block, shard)
+    saved_bytes = saved_activation_bytes(block, shard, recompute)
+    return min(wgrad_saved_bytes(block, shard) / saved_bytes, 1.0) if saved_bytes else 1.0

@@ -6,13 +6,13 @@ others; nobody says which, and the middle one is taken.
 
 from __future__ import annotations
 
-from rehearsal.simulator.lowering.stages import Stage
+from rehearsal.simulator.lowering.stage_partition import PipelineStage
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.primitives.schedules.actions import Kind
-from rehearsal.simulator.primitives.workload import Body, Measured, Phase
+from rehearsal.simulator.primitives.schedules.actions import PassKind
+from rehearsal.simulator.primitives.workload import KernelSequence, MeasuredKernels, Phase
 from rehearsal.topologies.units import Seconds
 
-_NAMES: dict[Kind, str] = {
+_PASS_NAMES: dict[PassKind, str] = {
     "F": "forward",
     "B": "backward",
     "I": "input gradients",
@@ -20,20 +20,24 @@ _NAMES: dict[Kind, str] = {
 }
 
 
-def profiled_pass(plan: Plan, stage: Stage, kind: Kind) -> Body:
-    """Body of a stage's pass, of a plan that states its time."""
-    times = plan.stage_times
-    assert times is not None
-    seconds: dict[Kind, Seconds] = {
-        "F": times.forward,
-        "B": times.backward_input + times.backward_weight,
-        "I": times.backward_input,
-        "W": times.backward_weight,
+def build_profiled_pass(plan: Plan, stage: PipelineStage, kind: PassKind) -> KernelSequence:
+    """Build a pass from the profiled times in the plan's `stage_times`.
+
+    A rank's time is split evenly across its virtual stages. The plan does not say which rank is the
+    slowest, so the middle one is assumed.
+    """
+    stage_times = plan.stage_times
+    assert stage_times is not None
+    time_by_kind: dict[PassKind, Seconds] = {
+        "F": stage_times.forward,
+        "B": stage_times.backward_input + stage_times.backward_weight,
+        "I": stage_times.backward_input,
+        "W": stage_times.backward_weight,
     }
-    mesh = plan.parallelism
-    time = seconds[kind] * mesh.pipeline / mesh.num_stages
-    if mesh.pipeline // 2 in mesh.placement[stage.index]:
-        time *= times.slowest
-    name = f"{_NAMES[kind]} of stage {stage.index}"
+    parallelism = plan.parallelism
+    time = time_by_kind[kind] * parallelism.pipeline / parallelism.num_stages
+    if parallelism.pipeline // 2 in parallelism.placement[stage.index]:
+        time *= stage_times.slowest
+    name = f"{_PASS_NAMES[kind]} of stage {stage.index}"
     phase: Phase = "forward" if kind == "F" else "backward"
-    return Body(name, phase, (Measured(name, time),))
+    return KernelSequence(name, phase, (MeasuredKernels(name, time),))

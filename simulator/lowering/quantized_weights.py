@@ -1,34 +1,43 @@
-"""Block-scaled copies of weights, which Transformer Engine keeps during a step.
+"""Block-scaled weight copies that Transformer Engine caches during a step.
 
-Blocks run along the dimension that a GEMM sums over, so the forward and the backward
-pass each need their own copy. torchao quantizes at every use and keeps nothing.
+Blocks run along the GEMM's reduction dimension, so the forward and the backward pass each need
+their own copy. torchao quantizes at every use and caches nothing.
 
-Limits: the copies are spread evenly over all parameters. Parameters that are stored
-only in the narrow format (`--fp8-param-gather`) are not modelled.
+Limits: the copies are spread evenly over all parameters. Parameters stored only in low precision
+(`--fp8-param-gather`) are not modelled.
 """
 
 from __future__ import annotations
 
-from rehearsal.simulator.planning.narrow_formats import NARROW_FORMATS
+from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies.units import Bytes
 
 
-def caches_quantized(plan: Plan) -> bool:
-    """Whether quantized weights are kept for the whole step."""
+def caches_quantized_weights(plan: Plan) -> bool:
+    """Return whether quantized weights are cached for the whole step."""
     kernels = plan.model.kernels
-    is_usual = kernels in {None, "library"} and plan.training.framework == "megatron"
-    return kernels == "engine" or is_usual
+    is_megatron_default = kernels in {None, "library"} and plan.training.framework == "megatron"
+    return kernels == "engine" or is_megatron_default
 
 
 def quantized_copy_bytes(plan: Plan) -> Bytes:
-    """Size of the block-scaled copies per parameter of the model [B]."""
-    narrow = NARROW_FORMATS.get(plan.training.precision)
-    if narrow is None or not narrow.block or not caches_quantized(plan):
+    """Return the size of the block-scaled copies per model parameter [B]."""
+    quant_format = LOW_PRECISION_FORMATS.get(plan.training.precision)
+    if quant_format is None or not quant_format.block_size or not caches_quantized_weights(plan):
         return 0.0
     model = plan.build_model()
     blocks = [layer for layer in model.layers if layer.role == "block"]
-    experts = sum(layer.expert_parameters for layer in blocks)
-    total = sum(layer.parameters for layer in blocks)
-    counts = {"all": total, "experts": experts, "dense": total - experts}
-    return 2 * narrow.size * counts[plan.training.quantized] / model.parameters
+    expert_params = sum(layer.expert_parameters for layer in blocks)
+    block_params = sum(layer.parameters for layer in blocks)
+    params_by_scope = {
+        "all": block_params,
+        "experts": expert_params,
+        "dense": block_params - expert_params,
+    }
+    return (
+        2
+        * quant_format.bytes_per_element
+        * params_by_scope[plan.training.quantized]
+        / model.parameters
+    )

@@ -1,9 +1,9 @@
-"""Unfolding: every real rank simulated by itself, every collective a joint op.
+"""Unfold a workload so that every rank is simulated separately.
 
-Lowering emits one rank per pipeline stage, because tensor and data ranks of a stage
-do the same at the same time. This pass writes them all out: inline messages become
-ops that all ranks of their group start together. It must not change any answer; a
-test compares. What breaks the symmetry (noise, stragglers, faults) needs it.
+Lowering emits one rank per pipeline stage, because the tensor- and data-parallel ranks of a stage
+run in lockstep. Unfolding expands them, and turns inline messages into ops that all ranks of a
+process group start together. It is needed when noise, stragglers or failures break the symmetry.
+Otherwise it must not change any result.
 """
 
 from __future__ import annotations
@@ -14,148 +14,164 @@ from dataclasses import dataclass
 from itertools import chain, groupby
 from operator import itemgetter
 
-from rehearsal.models.work import Work
-from rehearsal.simulator.primitives.mesh import Degrees, Span, members
+from rehearsal.models.kernel_work import KernelWork
+from rehearsal.simulator.primitives.mesh import GroupLayout, ParallelDims, list_groups
 from rehearsal.simulator.primitives.workload import (
     Axis,
-    Beside,
-    Body,
-    Leaf,
+    KernelSequence,
+    LeafItem,
     Message,
     Op,
+    OverlappedMessage,
     Phase,
     Stream,
     Workload,
-    flatten,
+    flatten_items,
 )
 
 
 @dataclass(frozen=True, slots=True)
 class _Branch:
-    """Part of a body that is an op of its own.
+    """A part of a kernel sequence that becomes a separate op.
 
     Fields:
-        body: what it does.
-        axis: whose ranks start it together; None if each runs it alone.
-        stream: where it runs; None for the folded op's own.
+        axis: The process group that starts it together; None for local work.
+        stream: None for the stream of the folded op.
     """
 
-    body: Body
+    sequence: KernelSequence
     axis: Axis | None
     stream: Stream | None = None
 
 
 @dataclass(slots=True)
-class _Piece:
+class _UnfoldedOp:
     """An unfolded op whose dependencies are not yet resolved."""
 
-    folded: int
+    folded_index: int
     ranks: tuple[int, ...]
     branch: _Branch
-    after: set[int]
+    deps: set[int]
     is_first: bool
 
 
-def unfold(workload: Workload, degrees: Degrees) -> Workload:
-    """The same step with all ranks that a role stands for written out."""
-    mesh = _Mesh(degrees)
-    roles = tuple(rank for role in workload.roles for rank in degrees.roles(role.pipeline))
-    steps = {body: _split(body) for body in {op.body for op in workload.ops}}
-    pieces: list[_Piece] = []
-    finals: list[dict[int, set[int]]] = []  # per folded op: rank -> its last pieces
-    # A piece on another stream still keeps the order of its folded op's stream.
-    tails: dict[tuple[int, Stream], set[int]] = defaultdict(set)
-    for folded, op in enumerate(workload.ops):
-        latest: dict[int, set[int]] = defaultdict(set)
-        forks = len(steps[op.body][0]) > 1
-        for rank in chain.from_iterable(mesh.groups(op.ranks, None)):
-            if forks or len(tails[rank, op.stream]) > 1:
-                latest[rank] = tails[rank, op.stream]
-        for number, step in enumerate(steps[op.body]):
-            now: dict[int, set[int]] = defaultdict(set)
+def unfold_workload(workload: Workload, dims: ParallelDims) -> Workload:
+    """Expand each simulated rank into all the real ranks that it represents."""
+    rank_map = _UnfoldedRanks(dims)
+    sim_ranks = tuple(
+        rank for sim_rank in workload.sim_ranks for rank in dims.stage_ranks(sim_rank.pipeline)
+    )
+    steps_by_sequence = {
+        sequence: _split_sequence(sequence) for sequence in {op.sequence for op in workload.ops}
+    }
+    unfolded_ops: list[_UnfoldedOp] = []
+    final_ops: list[dict[int, set[int]]] = []  # per folded op: last ops by rank
+    # A branch that moves to another stream must keep the folded op's stream order.
+    stream_tails: dict[tuple[int, Stream], set[int]] = defaultdict(set)
+    for folded_index, op in enumerate(workload.ops):
+        previous_ops: dict[int, set[int]] = defaultdict(set)
+        has_branches = len(steps_by_sequence[op.sequence][0]) > 1
+        for rank in chain.from_iterable(rank_map.process_groups(op.ranks, None)):
+            if has_branches or len(stream_tails[rank, op.stream]) > 1:
+                previous_ops[rank] = stream_tails[rank, op.stream]
+        for step_index, step in enumerate(steps_by_sequence[op.sequence]):
+            current_ops: dict[int, set[int]] = defaultdict(set)
             for branch in step:
-                for ranks in mesh.groups(op.ranks, branch.axis):
-                    after = {index for rank in ranks for index in latest[rank]}
+                for ranks in rank_map.process_groups(op.ranks, branch.axis):
+                    deps = {index for rank in ranks for index in previous_ops[rank]}
                     for rank in ranks:
-                        now[rank].add(len(pieces))
-                    pieces.append(_Piece(folded, ranks, branch, after, number == 0))
-            latest = now
-        finals.append(latest)
-        tails.update({(rank, op.stream): last for rank, last in latest.items()})
-    for piece in pieces:
-        if piece.is_first:
-            befores = (finals[other] for other in workload.ops[piece.folded].after)
-            piece.after |= mesh.same_replicas(piece.ranks, befores)
-    ops = (_op(workload.ops[piece.folded], piece) for piece in pieces)
-    return Workload(roles, tuple(ops))
+                        current_ops[rank].add(len(unfolded_ops))
+                    unfolded_ops.append(
+                        _UnfoldedOp(folded_index, ranks, branch, deps, step_index == 0)
+                    )
+            previous_ops = current_ops
+        final_ops.append(previous_ops)
+        stream_tails.update(
+            {(rank, op.stream): last_ops for rank, last_ops in previous_ops.items()}
+        )
+    for unfolded in unfolded_ops:
+        if unfolded.is_first:
+            dep_final_ops = (
+                final_ops[dep] for dep in workload.ops[unfolded.folded_index].dependencies
+            )
+            unfolded.deps |= rank_map.same_replica_deps(unfolded.ranks, dep_final_ops)
+    ops = (_to_op(workload.ops[unfolded.folded_index], unfolded) for unfolded in unfolded_ops)
+    return Workload(sim_ranks, tuple(ops))
 
 
-def _op(folded: Op, piece: _Piece) -> Op:
-    """A piece of a folded op as an op."""
+def _to_op(folded: Op, unfolded: _UnfoldedOp) -> Op:
     return Op(
         folded.name,
-        piece.ranks,
-        piece.branch.stream or folded.stream,
-        piece.branch.body,
-        tuple(sorted(piece.after)),
-        folded.host_waits and piece.is_first,
+        unfolded.ranks,
+        unfolded.branch.stream or folded.stream,
+        unfolded.branch.sequence,
+        tuple(sorted(unfolded.deps)),
+        folded.blocks_host and unfolded.is_first,
     )
 
 
 @dataclass(frozen=True, slots=True)
-class _Mesh:
-    """Numbers unfolded ranks: role, then place in its plane."""
+class _UnfoldedRanks:
+    """Numbers the unfolded ranks by pipeline rank, then by rank within the stage."""
 
-    degrees: Degrees
+    dims: ParallelDims
 
     @property
-    def size(self) -> int:
-        return int(self.degrees.plane)
+    def ranks_per_stage(self) -> int:
+        return int(self.dims.ranks_per_stage)
 
-    def same_replicas(
-        self, ranks: tuple[int, ...], befores: Iterable[dict[int, set[int]]]
+    def same_replica_deps(
+        self, ranks: tuple[int, ...], dep_final_ops: Iterable[dict[int, set[int]]]
     ) -> set[int]:
-        """The last pieces of other ops on the replicas of `ranks`."""
-        replicas = {rank % self.size for rank in ranks}
+        """Return the final ops of the dependencies on the same replicas as `ranks`."""
+        replicas = {rank % self.ranks_per_stage for rank in ranks}
         return {
             index
-            for finals in befores
-            for rank, indices in finals.items()
-            if rank % self.size in replicas
+            for final_ops in dep_final_ops
+            for rank, indices in final_ops.items()
+            if rank % self.ranks_per_stage in replicas
             for index in indices
         }
 
-    def groups(self, roles: tuple[int, ...], axis: Axis | None) -> list[tuple[int, ...]]:
-        """Rank sets that run an item together."""
-        span = self.degrees.span(axis) if axis else Span(1, 1)
+    def process_groups(
+        self, folded_ranks: tuple[int, ...], axis: Axis | None
+    ) -> list[tuple[int, ...]]:
+        """Return the groups of ranks that run an item together."""
+        span = self.dims.group_layout(axis) if axis else GroupLayout(1, 1)
         return [
-            tuple(role * self.size + place for role in roles for place in group)
-            for group in members(span, self.size)
+            tuple(
+                folded_rank * self.ranks_per_stage + local_rank
+                for folded_rank in folded_ranks
+                for local_rank in group
+            )
+            for group in list_groups(span, self.ranks_per_stage)
         ]
 
 
-def _split(body: Body) -> list[tuple[_Branch, ...]]:
-    """A body's steps: runs of kernels, single messages, or one beside others."""
+def _split_sequence(sequence: KernelSequence) -> list[tuple[_Branch, ...]]:
+    """Split a sequence into kernel runs, messages and overlapped messages."""
     steps: list[tuple[_Branch, ...]] = []
-    for phase, run in groupby(flatten(body.items, body.phase), key=itemgetter(1)):
-        for kind, same in groupby(run, key=lambda one: _kind(one[0])):
-            items = [item for item, _ in same]
-            if kind is Work:
-                steps.append((_Branch(Body(body.name, phase, tuple(items)), None),))
+    for phase, run in groupby(flatten_items(sequence.items, sequence.phase), key=itemgetter(1)):
+        for kind, group in groupby(run, key=lambda entry: _item_type(entry[0])):
+            items = [item for item, _ in group]
+            if kind is KernelWork:
+                steps.append((_Branch(KernelSequence(sequence.name, phase, tuple(items)), None),))
             else:
-                steps += [_branches(item, body.name, phase) for item in items]
-    return steps or [(_Branch(body, None),)]
+                steps += [_message_branches(item, sequence.name, phase) for item in items]
+    return steps or [(_Branch(sequence, None),)]
 
 
-def _kind(item: Leaf | Beside) -> type:
-    return type(item) if isinstance(item, Message | Beside) else Work
+def _item_type(item: LeafItem | OverlappedMessage) -> type:
+    return type(item) if isinstance(item, Message | OverlappedMessage) else KernelWork
 
 
-def _branches(item: Leaf | Beside, name: str, phase: Phase) -> tuple[_Branch, ...]:
-    """Branches of a step with a message in it, the message first."""
-    if isinstance(item, Beside):
-        works = _Branch(Body(name, phase, item.works), None)
-        (sent,) = _branches(item.message, name, phase)
-        return _Branch(sent.body, sent.axis, "tensor"), works
+def _message_branches(
+    item: LeafItem | OverlappedMessage, name: str, phase: Phase
+) -> tuple[_Branch, ...]:
+    """Return the branches of a communication step, the message first."""
+    if isinstance(item, OverlappedMessage):
+        kernel_branch = _Branch(KernelSequence(name, phase, item.kernels), None)
+        (message_branch,) = _message_branches(item.message, name, phase)
+        return _Branch(message_branch.sequence, message_branch.axis, "tensor"), kernel_branch
     assert isinstance(item, Message)
-    return (_Branch(Body(item.name, phase, (item,)), item.axis),)
+    return (_Branch(KernelSequence(item.name, phase, (item,)), item.axis),)

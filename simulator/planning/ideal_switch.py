@@ -1,4 +1,4 @@
-"""A plan with its topology graph replaced by a non-blocking switch."""
+"""Replace a plan's topology graph with a non-blocking switch."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from typing import Any
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.plan import Plan
 
-_OF_NICS = {"link", "adapters_per_node", "bandwidth", "latency"}
+_NIC_KEYS = {"link", "adapters_per_node", "bandwidth", "latency"}
 
 
-def on_a_switch(plan: Plan) -> Plan:
-    """The plan on a switch without cross traffic; unchanged if that is not valid."""
+def with_ideal_switch(plan: Plan) -> Plan:
+    """Return the plan on a switch without background traffic, if that is valid."""
     changes: dict[str, Any] = {"cluster.node": None, "cluster.background": None}
     if network := plan.cluster.network:
-        changes["cluster.network"] = network.model_dump(include=_OF_NICS, exclude_none=True)
+        changes["cluster.network"] = network.model_dump(include=_NIC_KEYS, exclude_none=True)
     try:
         return plan.replace(changes)
     except RehearsalError:

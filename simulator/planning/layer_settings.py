@@ -1,4 +1,4 @@
-"""What a plan says of one layer: the first of its tables that matches and has the key.
+"""Resolve per-layer overrides; the first matching rule that sets a key wins.
 
 [[parallelism.layers]]
 match = "fc*"
@@ -20,31 +20,27 @@ T = TypeVar("T")
 
 
 class LayerSettings(NamedTuple):
-    """How one layer is divided, and what of it is computed again.
+    """The parallelism and recomputation settings of one layer.
 
     Fields:
-        expert: replicas that divide its experts [1].
-        context: devices that divide its tokens [1].
-        context_method: by which its attention meets keys and values of others.
-        zero: states that the replicas divide, 0 to 3 of ZeRO.
-        reshard: whether gathered parameters are dropped after forward.
-        recompute: activations that are computed again in backward.
-        neurons: table that has the replicas divide its neurons, if any does.
+        reshard: Whether gathered parameters are freed after the forward pass.
+        neuron_split_rule: The rule, if any, that shards the layer's output neurons across the
+            data-parallel ranks.
     """
 
-    expert: int
-    context: int
+    ep_size: int
+    cp_size: int
     context_method: ContextMethod
-    zero: int
+    zero_stage: int
     reshard: bool
     recompute: Recompute
-    neurons: LayerSection | None
+    neuron_split_rule: LayerSection | None
 
 
-def layer_settings(parallelism: ParallelismSection, layer: Layer) -> LayerSettings:
-    """Settings of a layer: of the first table that has each, or else of all layers."""
+def resolve_layer_settings(parallelism: ParallelismSection, layer: Layer) -> LayerSettings:
+    """Return the plan-wide settings with the layer's overrides applied."""
     settings = LayerSettings(
-        parallelism.expert_ranks,
+        parallelism.ep_replicas,
         parallelism.context,
         parallelism.context_method,
         parallelism.zero,
@@ -53,81 +49,89 @@ def layer_settings(parallelism: ParallelismSection, layer: Layer) -> LayerSettin
         None,
     )
     if parallelism.layers:
-        numbered = enumerate(parallelism.layers)
-        tables = [table for place, table in numbered if holds(table, place, layer)]
-        settings = _stated(tables, settings)
-    # A portion of samples goes back at once, while all that it needs is there.
-    if settings.neurons or (layer.recorded and not layer.recorded.can_recompute):
+        indexed_rules = enumerate(parallelism.layers)
+        rules = [
+            rule for rule_index, rule in indexed_rules if rule_matches(rule, rule_index, layer)
+        ]
+        settings = _apply_overrides(rules, settings)
+    # A neuron-split layer runs backward right after forward on each slice of samples, so it has
+    # nothing to recompute.
+    if settings.neuron_split_rule or (layer.measurements and not layer.measurements.can_recompute):
         return settings._replace(recompute="none")
     return settings
 
 
-def _stated(tables: list[LayerSection], usual: LayerSettings) -> LayerSettings:
-    """Settings with the values that some tables state."""
-    split = next((table for table in tables if table.split is not None), None)
+def _apply_overrides(rules: list[LayerSection], defaults: LayerSettings) -> LayerSettings:
+    split_rule = next((rule for rule in rules if rule.split is not None), None)
     return LayerSettings(
-        expert=_first(tables, "expert", usual.expert),
-        context=_first(tables, "context", usual.context),
-        context_method=_first(tables, "context_method", usual.context_method),
-        zero=_first(tables, "zero", usual.zero),
-        reshard=_first(tables, "reshard", usual.reshard),
-        recompute=_first(tables, "recompute", usual.recompute),
-        neurons=split if split is not None and split.split == "neurons" else None,
+        ep_size=_first_value(rules, "expert", defaults.ep_size),
+        cp_size=_first_value(rules, "context", defaults.cp_size),
+        context_method=_first_value(rules, "context_method", defaults.context_method),
+        zero_stage=_first_value(rules, "zero", defaults.zero_stage),
+        reshard=_first_value(rules, "reshard", defaults.reshard),
+        recompute=_first_value(rules, "recompute", defaults.recompute),
+        neuron_split_rule=split_rule
+        if split_rule is not None and split_rule.split == "neurons"
+        else None,
     )
 
 
-def _first(tables: Iterable[LayerSection], name: str, default: T) -> T:
-    """First value of a key that is stated."""
-    for table in tables:
-        value: T | None = getattr(table, name)
+def _first_value(rules: Iterable[LayerSection], name: str, default: T) -> T:
+    """Return the value of key `name` in the first rule that sets it."""
+    for rule in rules:
+        value: T | None = getattr(rule, name)
         if value is not None:
             return value
     return default
 
 
-def named_by(rule: LayerSection, place: int, model: Model) -> list[Layer]:
-    """Layers of a model that a table is for, in order."""
-    return [layer for layer in model.layers if holds(rule, place, layer)]
+def matching_layers(rule: LayerSection, rule_index: int, model: Model) -> list[Layer]:
+    """Return the layers that a rule applies to, in forward order."""
+    return [layer for layer in model.layers if rule_matches(rule, rule_index, layer)]
 
 
-def holds(rule: LayerSection, place: int, layer: Layer) -> bool:
-    """Whether a table, the `place`-th of a plan, holds for a layer."""
+def rule_matches(rule: LayerSection, rule_index: int, layer: Layer) -> bool:
+    """Return whether the rule at `rule_index` of the plan applies to a layer."""
     if not fnmatchcase(layer.name, rule.match):
         return False
-    return not rule.counts_blocks or place in layer.choices
+    return not rule.selects_blocks or rule_index in layer.rule_indices
 
 
-def layers_by_neurons(parallelism: ParallelismSection, model: Model) -> tuple[Layer, ...]:
-    """Layers whose neurons the replicas divide, in forward order."""
+def neuron_split_layers(parallelism: ParallelismSection, model: Model) -> tuple[Layer, ...]:
+    """Return the layers whose neurons are sharded across DP ranks, in forward order."""
     if not parallelism.layers:
         return ()
-    return tuple(layer for layer in model.layers if layer_settings(parallelism, layer).neurons)
+    return tuple(
+        layer
+        for layer in model.layers
+        if resolve_layer_settings(parallelism, layer).neuron_split_rule
+    )
 
 
-def portion_rule(parallelism: ParallelismSection, model: Model) -> LayerSection | None:
-    """Table by which layers split by neurons get their samples, if any."""
-    layers = layers_by_neurons(parallelism, model)
-    return layer_settings(parallelism, layers[0]).neurons if layers else None
+def first_neuron_split_rule(parallelism: ParallelismSection, model: Model) -> LayerSection | None:
+    """Return the rule that sets how neuron-split layers exchange samples, if any."""
+    layers = neuron_split_layers(parallelism, model)
+    return resolve_layer_settings(parallelism, layers[0]).neuron_split_rule if layers else None
 
 
-def described(rule: LayerSection) -> str:
-    """Table in words, such as `layers fc*: split neurons, scheme in-turn`."""
-    which = {"match", "blocks", "stage_blocks"}
-    said = rule.model_dump(exclude_none=True, exclude=which).items()
-    numbers = [] if rule.blocks is None else [f"blocks {rule.blocks}"]
+def format_layer_rule(rule: LayerSection) -> str:
+    """Format a rule for reports, as in `layers fc*: split neurons, scheme in-turn`."""
+    selector_keys = {"match", "blocks", "stage_blocks"}
+    overrides = rule.model_dump(exclude_none=True, exclude=selector_keys).items()
+    block_ranges = [] if rule.blocks is None else [f"blocks {rule.blocks}"]
     if rule.stage_blocks is not None:
-        numbers.append(f"blocks {rule.stage_blocks} of each stage")
-    names = f"layers {rule.match}" + (f" ({', '.join(numbers)})" if numbers else "")
-    values = (f"{key} {str(value).lower()}" for key, value in said)
-    return f"{names}: {', '.join(values)}"
+        block_ranges.append(f"blocks {rule.stage_blocks} of each stage")
+    selection = f"layers {rule.match}" + (f" ({', '.join(block_ranges)})" if block_ranges else "")
+    assignments = (f"{key} {str(value).lower()}" for key, value in overrides)
+    return f"{selection}: {', '.join(assignments)}"
 
 
-def product_of(layer: Layer) -> Linear | None:
-    """The one matrix of a dense layer; None if it is no such layer.
+def get_dense_linear(layer: Layer) -> Linear | None:
+    """Return the linear operator of a dense layer, or None for any other layer.
 
-    A dense layer has one matrix, applied to a whole sample, and no other parameters.
+    A dense layer has one weight matrix, applied once per sample, and no other parameters.
     """
-    products = [op for op in layer.operators if op.parameters]
-    if len(products) != 1 or not isinstance(products[0], Linear):
+    weighted_ops = [op for op in layer.operators if op.parameters]
+    if len(weighted_ops) != 1 or not isinstance(weighted_ops[0], Linear):
         return None
-    return products[0] if products[0].rows == 1 else None
+    return weighted_ops[0] if weighted_ops[0].num_lookups == 1 else None

@@ -1,7 +1,7 @@
-"""Sizes of micro-batches, for plans that give none.
+"""Choose a micro-batch size for plans that do not set one.
 
-Limits: a pipeline gets four micro-batches a rank or more, which leaves it idle for less
-than a quarter of its work; whether another number is faster is not tried.
+Limits: a pipeline gets at least four micro-batches per rank, which keeps the bubble below a quarter
+of the compute time. Other counts are not tried for speed.
 """
 
 from __future__ import annotations
@@ -9,52 +9,54 @@ from __future__ import annotations
 from collections.abc import Iterator
 from math import isqrt
 
-from rehearsal.simulator.planning.rules.pipeline import batch_faults
+from rehearsal.simulator.planning.rules.pipeline import check_batch
 from rehearsal.simulator.planning.tables.index import BatchSection, ParallelismSection
 
-_PER_RANK = 4  # beyond which a bubble hardly counts: Huang et al., arXiv:1811.06965
+_MIN_MICROBATCHES_PER_RANK = (
+    4  # The bubble is negligible from here on: Huang et al., arXiv:1811.06965.
+)
 
 
-def possible_sizes(
-    batch: BatchSection, parallelism: ParallelismSection, data: int
+def iter_micro_batch_sizes(
+    batch: BatchSection, parallelism: ParallelismSection, dp_size: int
 ) -> Iterator[int]:
-    """Sizes that suit the mesh and its schedule, the largest first.
-
-    Args:
-        batch: whose global size is given.
-        parallelism: the mesh and its schedule.
-        data: replicas [1].
-    """
-    samples, rest = divmod(batch.global_, data)
-    if rest:
+    """Yield the micro-batch sizes that suit the layout and schedule, largest first."""
+    samples_per_rank, remainder = divmod(batch.global_, dp_size)
+    if remainder:
         return
-    pipeline = parallelism.pipeline
-    most = samples // (_PER_RANK * pipeline) if pipeline > 1 else samples
-    for size in _divisors(samples):
-        if size <= most and not any(batch_faults(with_size(batch, size), parallelism, data)):
+    pp_size = parallelism.pipeline
+    max_size = (
+        samples_per_rank // (_MIN_MICROBATCHES_PER_RANK * pp_size)
+        if pp_size > 1
+        else samples_per_rank
+    )
+    for size in _divisors(samples_per_rank):
+        if size <= max_size and not any(
+            check_batch(with_micro_batch_size(batch, size), parallelism, dp_size)
+        ):
             yield size
 
 
-def with_size(batch: BatchSection, size: int) -> BatchSection:
-    """A batch with such micro-batches, which count as left out where they were."""
+def with_micro_batch_size(batch: BatchSection, size: int) -> BatchSection:
+    """Set the micro-batch size without marking it as set by the user."""
     return batch.with_derived(micro=size)
 
 
-def settled_batch(
-    batch: BatchSection, parallelism: ParallelismSection, data: int | None
+def resolve_micro_batch_size(
+    batch: BatchSection, parallelism: ParallelismSection, dp_size: int | None
 ) -> BatchSection:
-    """A batch whose micro-batches are the largest possible, if none are given."""
+    """Use the largest valid micro-batch size, unless the plan sets one."""
     if "micro" in batch.model_fields_set:
         return batch
-    sizes = possible_sizes(batch, parallelism, data) if data else iter(())
-    return with_size(batch, next(sizes, 1))
+    sizes = iter_micro_batch_sizes(batch, parallelism, dp_size) if dp_size else iter(())
+    return with_micro_batch_size(batch, next(sizes, 1))
 
 
 def _divisors(number: int) -> list[int]:
-    """Divisors of a number, the largest first.
+    """Return the divisors of a number, largest first.
 
     >>> _divisors(12)
     [12, 6, 4, 3, 2, 1]
     """
-    small = [d for d in range(1, isqrt(number) + 1) if number % d == 0]
-    return sorted({*small, *(number // d for d in small)}, reverse=True)
+    small_divisors = [d for d in range(1, isqrt(number) + 1) if number % d == 0]
+    return sorted({*small_divisors, *(number // d for d in small_divisors)}, reverse=True)

@@ -1,33 +1,33 @@
-"""Finds what `model.name` or `model.file` refers to."""
+"""Resolve `model.name` or `model.file` to a catalogue entry or a file's text."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import NamedTuple
 
-from rehearsal.models.captured.file import LARGEST, is_capture
-from rehearsal.models.huggingface.checkpoint_format import CheckpointFormat, checkpoint_format
-from rehearsal.models.huggingface.hub import CONFIG, config_path
+from rehearsal.models.captured.file_format import MAX_FILE_SIZE, is_capture
+from rehearsal.models.huggingface.checkpoint_format import CheckpointFormat, parse_checkpoint_format
+from rehearsal.models.huggingface.hub import CONFIG_FILE, fetch_config
 from rehearsal.models.repositories import (
     catalogue_name,
+    guess_catalogue_name,
     is_repository_id,
     is_stored_in_4_bits,
-    resembled_name,
 )
 from rehearsal.simulator.planning.tables.index import ModelSection
-from rehearsal.topologies.text_files import TooLarge, decoded, read_bytes
+from rehearsal.topologies.text_files import FileTooLargeError, decode_text, read_bytes
 from rehearsal.topologies.units import parse_quantity
 
-_LARGEST = "1 MB"
+_MAX_CONFIG_SIZE = "1 MB"
 
 
 class ModelSource(NamedTuple):
     """A catalogue model or family, a `config.json`, or a capture.
 
     Fields:
-        name: in the catalogue, or what messages call the file.
-        config: text of the file; None for the catalogue.
-        repository: the Hugging Face repository id, if the plan gives one.
+        name: The catalogue name, or the file name that error messages show.
+        config: The text of the file; None for a catalogue model.
+        repository: The Hugging Face repository id, if the plan gives one.
     """
 
     name: str
@@ -40,67 +40,69 @@ class ModelSource(NamedTuple):
         return self.config is not None and is_capture(self.config)
 
     @property
-    def stored(self) -> CheckpointFormat | None:
+    def checkpoint_quantization(self) -> CheckpointFormat | None:
         """The quantization of the checkpoint, if it has any."""
         if self.config is not None:
-            return checkpoint_format(self.config)
+            return parse_checkpoint_format(self.config)
         if is_stored_in_4_bits(self.repository):
-            return CheckpointFormat("bitsandbytes", "nf4", is_double=True)
+            return CheckpointFormat("bitsandbytes", "nf4", is_double_quantized=True)
         return None
 
 
-def model_source(section: ModelSection) -> ModelSource:
-    """The source of a plan's model; a file is read anew, because it may change.
+def resolve_model_source(section: ModelSection) -> ModelSource:
+    """Return the source of a plan's model; files are read again on every call.
 
     Raises:
-        ValueError: it cannot be read; the message begins with the key.
+        ValueError: If the source cannot be read. The message starts with the plan key.
     """
     if section.file is not None:
-        path = Path(config_file(section.file))
-        return ModelSource(path.name, _text(path, f"file: {_shown(section.file)}"))
+        path = Path(resolve_config_path(section.file))
+        return ModelSource(
+            path.name, _read_config_text(path, f"file: {_display_name(section.file)}")
+        )
     name = section.name or section.family
     assert name is not None
     if not is_repository_id(name):
         return ModelSource(name)
-    if known := catalogue_name(name):
-        return ModelSource(known, repository=name)
+    if builtin_name := catalogue_name(name):
+        return ModelSource(builtin_name, repository=name)
     try:
-        path = Path(config_path(name))
+        path = Path(fetch_config(name))
     except ValueError as error:
-        if similar := resembled_name(name):
-            hint = f'its name resembles "{similar}", which is available offline'
+        if similar_name := guess_catalogue_name(name):
+            hint = f'its name resembles "{similar_name}", which is available offline'
             raise ValueError(f"{error}; {hint}") from None
         raise
-    text = _text(path, f"name: the {CONFIG} of {name}")
+    text = _read_config_text(path, f"name: the {CONFIG_FILE} of {name}")
     return ModelSource(name, text, name)
 
 
-def config_file(file: str) -> str:
-    """The path itself, or that of the `config.json` in a checkpoint folder."""
+def resolve_config_path(file: str) -> str:
+    """Return the path of the `config.json` in a checkpoint folder, or `file` itself."""
     try:
         is_folder = Path(file).is_dir()
     except (OSError, ValueError):  # reading it reports the reason
         return file
-    return str(Path(file) / CONFIG) if is_folder else file
+    return str(Path(file) / CONFIG_FILE) if is_folder else file
 
 
-def _shown(file: str) -> str:
+def _display_name(file: str) -> str:
     name = Path(file).name
-    return name if config_file(file) == file else f"{name}/{CONFIG}"
+    return name if resolve_config_path(file) == file else f"{name}/{CONFIG_FILE}"
 
 
-def _text(path: Path, subject: str) -> str:
+def _read_config_text(path: Path, error_prefix: str) -> str:
     try:
-        content = read_bytes(path, LARGEST)
-    except TooLarge:
-        raise ValueError(f"{subject} is larger than {LARGEST}") from None
+        content = read_bytes(path, MAX_FILE_SIZE)
+    except FileTooLargeError:
+        raise ValueError(f"{error_prefix} is larger than {MAX_FILE_SIZE}") from None
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else str(error)
-        raise ValueError(f"{subject} cannot be read: {reason}") from None
+        raise ValueError(f"{error_prefix} cannot be read: {reason}") from None
     try:
-        text = decoded(content)
+        text = decode_text(content)
     except UnicodeDecodeError:
-        raise ValueError(f"{subject} is not UTF-8 text") from None
-    if len(content) > parse_quantity(_LARGEST, "B") and not is_capture(text):
-        raise ValueError(f"{subject} is larger than {_LARGEST}")
+        raise ValueError(f"{error_prefix} is not UTF-8 text") from None
+    if len(content) > parse_quantity(_MAX_CONFIG_SIZE, "B") and not is_capture(text):
+        raise ValueError(f"{error_prefix} is larger than {_MAX_CONFIG_SIZE}")
     return text

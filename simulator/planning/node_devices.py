@@ -1,4 +1,4 @@
-"""Which device each node has, where `cluster.stragglers` gives some nodes another."""
+"""The device type of each node, which `cluster.stragglers` can override."""
 
 from __future__ import annotations
 
@@ -6,86 +6,88 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from rehearsal.simulator.planning.hardware import build_cluster
-from rehearsal.simulator.planning.narrow_formats import peak_rate
+from rehearsal.simulator.planning.cluster_builder import build_cluster
+from rehearsal.simulator.planning.low_precision import peak_flops
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection, StragglerSection
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.units import FlopPerSecond
 
-EVEN = {"cluster.stragglers": None, "cluster.jitter": None, "cluster.pauses": None}
+HOMOGENEOUS_OVERRIDES = {"cluster.stragglers": None, "cluster.jitter": None, "cluster.pauses": None}
 """Changes to a plan that make all of its nodes identical."""
 
 
-def straggler_nodes(cluster: ClusterSection) -> Iterator[tuple[StragglerSection, Sequence[int]]]:
-    """Each straggler entry with its nodes; a `share` takes the last unclaimed nodes."""
-    free = list(range(cluster.nodes))
-    for each in cluster.stragglers:
-        nodes = each.nodes or free[-max(round((each.share or 0) * cluster.nodes), 1) :]
-        taken = set(nodes)
-        free = [node for node in free if node not in taken]
-        yield each, nodes
+def iter_straggler_nodes(
+    cluster: ClusterSection,
+) -> Iterator[tuple[StragglerSection, Sequence[int]]]:
+    """Yield each straggler entry with its nodes; `share` takes the last free nodes."""
+    free_nodes = list(range(cluster.nodes))
+    for straggler in cluster.stragglers:
+        nodes = (
+            straggler.nodes or free_nodes[-max(round((straggler.share or 0) * cluster.nodes), 1) :]
+        )
+        claimed_nodes = set(nodes)
+        free_nodes = [node for node in free_nodes if node not in claimed_nodes]
+        yield straggler, nodes
 
 
-def has_other_devices(cluster: ClusterSection) -> bool:
-    """Whether any node names a device of its own."""
-    return any(each.device is not None for each in cluster.stragglers)
+def has_mixed_devices(cluster: ClusterSection) -> bool:
+    """Return whether any straggler entry sets its own device type."""
+    return any(straggler.device is not None for straggler in cluster.stragglers)
 
 
-def node_devices(cluster: ClusterSection) -> list[str]:
-    """The device of every node, as the plan names it."""
+def node_device_names(cluster: ClusterSection) -> list[str]:
+    """Return the device name of every node."""
     names = [cluster.device] * cluster.nodes
-    for each, nodes in straggler_nodes(cluster):
+    for straggler, nodes in iter_straggler_nodes(cluster):
         for node in nodes:
-            names[node] = each.device or names[node]
+            names[node] = straggler.device or names[node]
     return names
 
 
-def device_named(cluster: ClusterSection, name: str) -> Device:
-    """Data sheet of a device in this cluster, with `cluster.cores` applied."""
+def build_device(cluster: ClusterSection, name: str) -> Device:
+    """Build the data sheet of device `name`, with `cluster.cores` applied."""
     return build_cluster(cluster.model_copy(update={"device": name})).device
 
 
-def device_counts(cluster: ClusterSection) -> list[tuple[Device, int]]:
-    """Each device type in use, and the number of nodes that have it."""
-    if not has_other_devices(cluster):
+def count_nodes_by_device(cluster: ClusterSection) -> list[tuple[Device, int]]:
+    """Return each device type in use with its number of nodes."""
+    if not has_mixed_devices(cluster):
         return [(build_cluster(cluster).device, cluster.nodes)]
-    counts = Counter(node_devices(cluster))
-    return [(device_named(cluster, name), nodes) for name, nodes in counts.items()]
+    counts = Counter(node_device_names(cluster))
+    return [(build_device(cluster, name), num_nodes) for name, num_nodes in counts.items()]
 
 
-def mean_peak(plan: Plan) -> FlopPerSecond:
-    """Peak FLOP/s per device in the plan's precision, averaged over all nodes."""
+def mean_peak_flops(plan: Plan) -> FlopPerSecond:
+    """Return the peak FLOP/s per device, averaged over all nodes."""
     cluster, precision = plan.cluster, plan.training.precision
     return sum(
-        peak_rate(device, precision) * (nodes / cluster.nodes)
-        for device, nodes in device_counts(cluster)
+        peak_flops(device, precision) * (num_nodes / cluster.nodes)
+        for device, num_nodes in count_nodes_by_device(cluster)
     )
 
 
-def on_device(plan: Plan, name: str, like: Plan | None = None) -> Plan:
-    """A plan on identical nodes of one device type, configured as it was.
+def with_uniform_device(plan: Plan, device_name: str, reference_plan: Plan | None = None) -> Plan:
+    """Return the plan on identical nodes of one device type, with the same settings.
 
-    All nodes run one job, so defaults that depend on the memory size (micro-batch
-    size, ZeRO stage, recomputation) must not be chosen again for each device type.
+    All nodes run one job, so defaults that depend on the memory size (micro-batch size, ZeRO stage,
+    recomputation) must not be chosen again for each device type.
 
     Args:
-        plan: with those defaults resolved.
-        name: of the device.
-        like: the plan to take them from instead.
+        reference_plan: The plan whose resolved defaults are kept. Defaults to `plan`.
     """
-    source = like or plan
-    mesh = source.parallelism
+    source_plan = reference_plan or plan
+    parallelism = source_plan.parallelism
     changes: dict[str, Any] = {
-        **EVEN,
-        "cluster.device": name,
-        "batch.micro": source.batch.micro,
-        "parallelism.recompute": mesh.recompute,
+        **HOMOGENEOUS_OVERRIDES,
+        "cluster.device": device_name,
+        "batch.micro": source_plan.batch.micro,
+        "parallelism.recompute": parallelism.recompute,
     }
-    if mesh.zero:
-        # Left out, the group is all replicas of a worker, however many those are.
-        shard = None if mesh.shard == mesh.replicas else mesh.shard
-        changes |= {"parallelism.zero": mesh.zero, "parallelism.shard": shard}
+    if parallelism.zero:
+        # If unset, the shard group is all DP ranks of a worker, whatever their number.
+        shard_size = None if parallelism.shard == parallelism.num_replicas else parallelism.shard
+        changes |= {"parallelism.zero": parallelism.zero, "parallelism.shard": shard_size}
     network = plan.cluster.network
     if network and "network" not in plan.cluster.model_fields_set:
         # The default network is that of `cluster.device`; another may have none.
@@ -96,15 +98,18 @@ def on_device(plan: Plan, name: str, like: Plan | None = None) -> Plan:
     return plan.replace(changes)
 
 
-def with_smallest_devices(worker: Plan, cluster: ClusterSection) -> Plan:
-    """A worker's plan with, on each node, the smallest device any worker has there.
+def with_smallest_devices(worker_plan: Plan, cluster: ClusterSection) -> Plan:
+    """Give each node of a worker the smallest-memory device that any worker has there.
 
     Args:
-        worker: plan of one worker, on identical nodes.
-        cluster: of all workers, which fill consecutive nodes.
+        worker_plan: The plan of one worker, on identical nodes.
+        cluster: The cluster of all workers, which occupy consecutive nodes.
     """
-    names, span = node_devices(cluster), worker.cluster.nodes
-    memory = {name: device_named(cluster, name).memory for name in set(names)}
-    smallest = [min(names[node::span], key=memory.__getitem__) for node in range(span)]
-    entries = [{"nodes": [node], "device": name} for node, name in enumerate(smallest)]
-    return worker.replace({"cluster.stragglers": entries})
+    names, nodes_per_worker = node_device_names(cluster), worker_plan.cluster.nodes
+    memory_by_device = {name: build_device(cluster, name).memory for name in set(names)}
+    smallest_devices = [
+        min(names[node::nodes_per_worker], key=memory_by_device.__getitem__)
+        for node in range(nodes_per_worker)
+    ]
+    stragglers = [{"nodes": [node], "device": name} for node, name in enumerate(smallest_devices)]
+    return worker_plan.replace({"cluster.stragglers": stragglers})

@@ -16,22 +16,26 @@ from pydantic import Field
 from typing_extensions import override
 
 from rehearsal.models.model import Model
-from rehearsal.models.recomputed_modules import with_recomputed_modules
+from rehearsal.models.selective_recompute import set_recompute_modules
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.planning.building import build_model, with_usual_kernels
-from rehearsal.simulator.planning.chosen_blocks import with_chosen_blocks
-from rehearsal.simulator.planning.dispatcher import with_dispatcher
-from rehearsal.simulator.planning.gradient_formats import settled_formats
-from rehearsal.simulator.planning.hardware import build_cluster
+from rehearsal.simulator.planning.block_selection import with_block_selection
+from rehearsal.simulator.planning.cluster_builder import build_cluster
+from rehearsal.simulator.planning.gradient_precision import resolve_gradient_precision
 from rehearsal.simulator.planning.libraries import (
+    annotate_library_defaults,
     library_defaults,
-    with_library,
-    with_library_named,
+    with_library_defaults,
 )
-from rehearsal.simulator.planning.micro_batches import settled_batch, with_size
+from rehearsal.simulator.planning.micro_batches import (
+    resolve_micro_batch_size,
+    with_micro_batch_size,
+)
+from rehearsal.simulator.planning.model_builder import build_model, with_default_kernels
+from rehearsal.simulator.planning.moe_dispatcher import with_moe_dispatcher
 from rehearsal.simulator.planning.nvlink_domains import host_level_key
 from rehearsal.simulator.planning.plan_file import PlanFile
-from rehearsal.simulator.planning.rules.checks import faults_between, settled
+from rehearsal.simulator.planning.replicated_layers import with_replicated_layers
+from rehearsal.simulator.planning.rules.validation import resolve_parallelism, validate_sections
 from rehearsal.simulator.planning.tables.index import (
     BatchSection,
     ClusterSection,
@@ -44,10 +48,9 @@ from rehearsal.simulator.planning.tables.index import (
     SynchronizationSection,
     TrainingSection,
 )
-from rehearsal.simulator.planning.text.dumping import to_toml
-from rehearsal.simulator.planning.text.file_references import fingerprinted, has_files
-from rehearsal.simulator.planning.text.reading import TRAINING
-from rehearsal.simulator.planning.whole_layers import with_whole_layers
+from rehearsal.simulator.planning.text.file_references import has_files, with_file_digests
+from rehearsal.simulator.planning.text.parser import TRAINING_PLAN
+from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.topologies.hardware import Cluster
 
 __all__ = ["Plan"]
@@ -72,7 +75,7 @@ class Plan(PlanFile):
         expect: assertions on the prediction.
     """
 
-    kind: ClassVar = TRAINING
+    kind: ClassVar = TRAINING_PLAN
     model: ModelSection
     batch: BatchSection
     parallelism: ParallelismSection = Field(default_factory=ParallelismSection)
@@ -85,28 +88,29 @@ class Plan(PlanFile):
     expect: ExpectSection = Field(default_factory=ExpectSection)
 
     @override
-    def _settle(self) -> None:
+    def _derive_values(self) -> None:
         """Validate the sections against each other, and derive unset values."""
         tables = dict(vars(self))
         object.__setattr__(self, "read_tables", tables)
-        sections = with_dispatcher(with_library(tables))
-        faults = faults_between(sections)
-        if faults:
-            raise PlanError(with_library_named(faults, sections))
-        # The record is frozen for everyone else; nobody has seen it yet.
+        sections = with_moe_dispatcher(with_library_defaults(tables))
+        issues = validate_sections(sections)
+        if issues:
+            raise PlanError(annotate_library_defaults(issues, sections))
+        # Bypassing the frozen model is safe: no caller has seen the instance yet.
         for name, section in sections.items():
             object.__setattr__(self, name, section)
-        complete = settled(self.parallelism, self.cluster, self.synchronization)
-        object.__setattr__(self, "parallelism", complete)
-        batch = settled_batch(self.batch, complete, complete.data)
+        # Each step needs the previous one: DP size, micro-batch size, gradient dtype.
+        parallelism = resolve_parallelism(self.parallelism, self.cluster, self.synchronization)
+        object.__setattr__(self, "parallelism", parallelism)
+        batch = resolve_micro_batch_size(self.batch, parallelism, parallelism.data)
         object.__setattr__(self, "batch", batch)
-        training = settled_formats(self.training, batch, complete)
+        training = resolve_gradient_precision(self.training, batch, parallelism)
         object.__setattr__(self, "training", training)
 
     @property
     def is_run(self) -> bool:
-        """Whether workers run out of lockstep: relaxed schemes or uneven nodes."""
-        return self.synchronization.spec.is_relaxed or self.cluster.is_uneven
+        """Whether workers run out of lockstep: asynchronous schemes or stragglers."""
+        return self.synchronization.spec.has_independent_workers or self.cluster.has_uneven_nodes
 
     @property
     def moe_dispatcher(self) -> str:
@@ -116,13 +120,13 @@ class Plan(PlanFile):
 
     @property
     def world_size(self) -> int:
-        """Number of GPUs in the job: TP x CP x DP x PP [1]."""
-        degrees = self.parallelism.degrees
-        return int(degrees.plane) * self.parallelism.pipeline
+        """Number of GPUs in the job: TP x CP x DP x PP."""
+        dims = self.parallelism.parallel_dims
+        return int(dims.ranks_per_stage) * self.parallelism.pipeline
 
     @property
     def num_microbatches(self) -> int:
-        """Micro-batches per data-parallel rank and optimizer step [1]."""
+        """Micro-batches per data-parallel rank and optimizer step."""
         return self.batch.global_ // (self.batch.micro * self.parallelism.data)
 
     @property
@@ -131,55 +135,57 @@ class Plan(PlanFile):
 
         Setting such a key, even to its default value, can change the prediction.
         """
-        mesh, library = self.parallelism, self.training.library
-        is_sized = "micro" not in self.batch.model_fields_set
-        is_open = {
+        parallelism, library = self.parallelism, self.training.library
+        is_auto_micro_batch = "micro" not in self.batch.model_fields_set
+        is_automatic = {
             "batch.micro": True,
-            "training.gradient_precision": is_sized,
-            "parallelism.zero": is_sized
-            and mesh.zero == 0
-            and mesh.replicas > 1
+            "training.gradient_precision": is_auto_micro_batch,
+            "parallelism.zero": is_auto_micro_batch
+            and parallelism.zero == 0
+            and parallelism.num_replicas > 1
             and library is None
             and not self.synchronization.spec.pushes_in_step,
             "parallelism.recompute": library is not None
-            and mesh.recompute == "none"
-            and not mesh.layers,
+            and parallelism.recompute == "none"
+            and not parallelism.layers,
             "training.offload_activations": library == "maxtext",
         }
-        return frozenset(k for k in is_open if is_open[k] and not self.is_written(k))
+        return frozenset(
+            key for key in is_automatic if is_automatic[key] and not self.is_written(key)
+        )
 
     def is_written(self, key: str) -> bool:
-        """Whether a dotted key was set explicitly rather than defaulted."""
+        """Return whether a dotted key was set explicitly rather than defaulted."""
         table: Any = self
         *path, name = key.split(".")
-        for part in path:
-            table = getattr(table, part)
+        for table_name in path:
+            table = getattr(table, table_name)
         return table is not None and name in table.model_fields_set
 
     @override
     def __eq__(self, other: object) -> bool:
-        """Whether both have the same values and leave the same ones automatic."""
+        """Compare the values and the set of automatic keys."""
         if not isinstance(other, Plan):
             return NotImplemented
         return vars(self) == vars(other) and self.automatic_keys == other.automatic_keys
 
     @override
     def __hash__(self) -> int:
-        """Hash of the values."""
+        """Hash the values of all sections."""
         return hash(tuple(vars(self).values()))
 
     def with_micro_batches(self, size: int) -> Self:
-        """A copy with another micro-batch size, which still counts as unset."""
-        batch = with_size(self.batch, size)
-        training = settled_formats(self.training, batch, self.parallelism)
+        """Return a copy with another micro-batch size, which still counts as unset."""
+        batch = with_micro_batch_size(self.batch, size)
+        training = resolve_gradient_precision(self.training, batch, self.parallelism)
         return self.model_copy(update={"batch": batch, "training": training})
 
     def with_divided_states(self, stage: int, group: int | None = None) -> Self:
-        """A copy with ZeRO sharding enabled, which still counts as unset.
+        """Return a copy with ZeRO sharding enabled, which still counts as unset.
 
         Args:
             stage: ZeRO stage.
-            group: shard group size; by default all data-parallel ranks [1].
+            group: shard group size; by default all data-parallel ranks.
 
         Raises:
             PlanError: another setting is incompatible with that sharding.
@@ -187,28 +193,30 @@ class Plan(PlanFile):
         changes = {"parallelism.zero": stage}
         if group is not None:
             changes["parallelism.shard"] = group
-        mesh = self.replace(changes).parallelism
-        given = set(mesh.model_fields_set) - {"zero", "shard"}
-        divided = type(mesh).model_construct(_fields_set=given, **dict(mesh))
-        return self.model_copy(update={"parallelism": divided})
+        parallelism = self.replace(changes).parallelism
+        explicit_keys = set(parallelism.model_fields_set) - {"zero", "shard"}
+        sharded = type(parallelism).model_construct(_fields_set=explicit_keys, **dict(parallelism))
+        return self.model_copy(update={"parallelism": sharded})
 
     def with_recomputation(self) -> Self:
-        """A copy with full activation checkpointing, which still counts as unset.
+        """Return a copy with full checkpointing, which still counts as unset.
 
         Raises:
             PlanError: another setting is incompatible with checkpointing.
         """
-        mesh = self.replace({"parallelism.recompute": "full"}).parallelism
-        given = set(mesh.model_fields_set) - {"recompute"}
-        changed = type(mesh).model_construct(_fields_set=given, **dict(mesh))
-        return self.model_copy(update={"parallelism": changed})
+        parallelism = self.replace({"parallelism.recompute": "full"}).parallelism
+        explicit_keys = set(parallelism.model_fields_set) - {"recompute"}
+        checkpointed = type(parallelism).model_construct(
+            _fields_set=explicit_keys, **dict(parallelism)
+        )
+        return self.model_copy(update={"parallelism": checkpointed})
 
     def build_model(self) -> Model:
-        """The model's layers and operators, with per-layer overrides applied.
+        """Build the model's layers and operators, with per-layer overrides applied.
 
         Plans with equal `[model]` tables share one cached base model.
         """
-        model = with_usual_kernels(
+        model = with_default_kernels(
             build_model(self.model),
             self.model,
             self.training,
@@ -216,18 +224,18 @@ class Plan(PlanFile):
             self.parallelism.num_stages,
         )
         if modules := self.parallelism.recompute_modules:
-            model = with_recomputed_modules(model, modules)
-        model = with_chosen_blocks(model, self.parallelism)
-        return with_whole_layers(model, self.parallelism.layers)
+            model = set_recompute_modules(model, modules)
+        model = with_block_selection(model, self.parallelism)
+        return with_replicated_layers(model, self.parallelism.layers)
 
     def build_cluster(self) -> Cluster:
-        """The hardware, with the plan's overrides; a node is an NVLink domain."""
+        """Build the hardware, with the plan's overrides; a node is an NVLink domain."""
         by_host = self.host_level_key is not None
         return build_cluster(self.cluster, has_grpc=self.has_grpc, by_host=by_host)
 
     @property
     def host_level_key(self) -> str | None:
-        """The key, if any, because of which NVLink is modelled only within hosts."""
+        """The key, if any, that restricts the NVLink model to single hosts."""
         if self.synchronization.scheme != "all-reduce":
             return "synchronization.scheme"
         if self.synchronization.compression_between_nodes:
@@ -241,11 +249,11 @@ class Plan(PlanFile):
         return self.synchronization.whole_variables and not is_torch
 
     def dump(self) -> str:
-        """The plan as TOML text with canonical keys, including defaults.
+        """Return the plan as TOML text with canonical keys, including defaults.
 
         Derived values are omitted, so the text loads back as an equal plan.
         """
-        return to_toml(self._given())
+        return to_toml(self._tables_without_derived_values())
 
     @property
     def content_hash(self) -> str:
@@ -255,9 +263,10 @@ class Plan(PlanFile):
         excluded, so a key added in a later release does not change existing hashes.
         """
         tables = self.model_dump(by_alias=True, exclude_none=True, exclude_defaults=True)
+        # An algorithm that the user did not set is not part of the hash.
         if "algorithm" not in self.synchronization.model_fields_set:
             tables.get("synchronization", {}).pop("algorithm", None)
-        text = to_toml(fingerprinted(self.written(tables)))
+        text = to_toml(with_file_digests(self.written(tables)))
         return hashlib.sha256(text.encode()).hexdigest()
 
     @property
@@ -271,8 +280,8 @@ class Plan(PlanFile):
         }
         return bool(cluster.stragglers or cluster.background) or has_files(tables)
 
-    def _given(self) -> dict[str, Any]:
-        """The tables with defaults, but without derived values."""
+    def _tables_without_derived_values(self) -> dict[str, Any]:
+        """Return the tables with their defaults, but without derived values."""
         tables = self.model_dump(by_alias=True, exclude_none=True)
         for section, key in (
             ("parallelism", "data"),
@@ -287,13 +296,13 @@ class Plan(PlanFile):
         ):
             if key not in getattr(self, section).model_fields_set:
                 tables[section].pop(key, None)
-        mesh = self.parallelism
-        if mesh.zero and "zero" not in mesh.model_fields_set:
+        parallelism = self.parallelism
+        if parallelism.zero and "zero" not in parallelism.model_fields_set:
             tables["parallelism"].pop("zero", None)
-        if mesh.recompute != "none" and "recompute" not in mesh.model_fields_set:
+        if parallelism.recompute != "none" and "recompute" not in parallelism.model_fields_set:
             tables["parallelism"].pop("recompute", None)
         network = self.cluster.network
-        is_open = network and "adapters_per_node" not in network.model_fields_set
-        if self.training.library and is_open:
+        has_default_nics = network and "adapters_per_node" not in network.model_fields_set
+        if self.training.library and has_default_nics:
             tables["cluster"].get("network", {}).pop("adapters_per_node", None)
         return self.written(tables)

@@ -9,25 +9,34 @@ from typing import Any, ClassVar, Self
 
 from pydantic import Field, PrivateAttr
 
-from rehearsal.simulator.errors import Fault, PlanError
-from rehearsal.simulator.planning.tables.aliases import canonical_tables, spellings
-from rehearsal.simulator.planning.tables.index import TEXTS, plan_keys
-from rehearsal.simulator.planning.tables.section import Section, SettledSection
-from rehearsal.simulator.planning.text.dumping import without_empty
-from rehearsal.simulator.planning.text.file_references import anchored, files_of, held_files
-from rehearsal.simulator.planning.text.hints import unknown_path
+from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.planning.tables.aliases import canonical_tables, key_and_aliases
+from rehearsal.simulator.planning.tables.index import TEXT_KEYS, plan_keys
+from rehearsal.simulator.planning.tables.section import DerivingSection, Section
+from rehearsal.simulator.planning.text.file_references import (
+    resolve_paths,
+    section_files,
+    snapshot_files,
+)
 from rehearsal.simulator.planning.text.overrides import (
     Override,
-    given_by,
-    overrides_from,
+    attribute_to_overrides,
+    overrides_from_mapping,
     parse_override,
 )
-from rehearsal.simulator.planning.text.python_values import builtin
-from rehearsal.simulator.planning.text.reading import Kind, located, read_mapping, read_sections
-from rehearsal.topologies.text_files import HeldFile, from_disk
+from rehearsal.simulator.planning.text.parser import (
+    PlanKind,
+    load_toml,
+    locate_issues,
+    parse_sections,
+)
+from rehearsal.simulator.planning.text.python_values import to_builtin_types
+from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
+from rehearsal.simulator.planning.text.toml_writer import drop_empty_arrays
+from rehearsal.topologies.text_files import PinnedFile, ignore_pinned_files
 
 
-class PlanFile(SettledSection):
+class PlanFile(DerivingSection):
     """Base class of all plan types; every number is in SI base units.
 
     Fields:
@@ -35,12 +44,12 @@ class PlanFile(SettledSection):
         title, description: free text shown in reports.
     """
 
-    # The tables before they were settled, which `replace` reuses. Unlike a private
+    # The tables before derived values were filled in, which `replace` reuses. Unlike a private
     # attribute, a slot is neither compared nor passed on to an updated copy.
     __slots__ = ("read_tables",)
 
-    _files: tuple[HeldFile, ...] = PrivateAttr(default=())
-    kind: ClassVar[Kind]
+    _files: tuple[PinnedFile, ...] = PrivateAttr(default=())
+    kind: ClassVar[PlanKind]
     title: str = Field(default="", description="Title shown in reports.")
     description: str = Field(default="", description="Free-form description of the plan.")
 
@@ -58,8 +67,8 @@ class PlanFile(SettledSection):
         Raises:
             PlanError: with every error and its line in the file.
         """
-        requests = [parse_override(text) for text in overrides]
-        return cls.from_text(*read_mapping(path), path, requests)
+        parsed_overrides = [parse_override(text) for text in overrides]
+        return cls.from_text(*load_toml(path), path, parsed_overrides)
 
     @classmethod
     def from_text(
@@ -71,12 +80,12 @@ class PlanFile(SettledSection):
     ) -> Self:
         """Build a plan from a file's `text` and its already parsed `content`."""
         try:
-            with from_disk():
-                tables = anchored(canonical_tables(content), Path(path).parent)
-                return cls._read(tables, requests)
+            with ignore_pinned_files():
+                tables = resolve_paths(canonical_tables(content), Path(path).parent)
+                return cls._from_tables(tables, requests)
         except PlanError as error:
-            faults = located(error.faults, text)
-            raise PlanError(faults, os.fspath(path)) from None
+            issues = locate_issues(error.faults, text)
+            raise PlanError(issues, os.fspath(path)) from None
 
     @classmethod
     def from_mapping(
@@ -91,17 +100,19 @@ class PlanFile(SettledSection):
         Raises:
             PlanError: with every error.
         """
-        with from_disk():
-            return cls._read(builtin(mapping), overrides_from(overrides or {}))
+        with ignore_pinned_files():
+            return cls._from_tables(
+                to_builtin_types(mapping), overrides_from_mapping(overrides or {})
+            )
 
     @classmethod
-    def _read(cls, mapping: Mapping[str, Any], requests: list[Override]) -> Self:
-        sections = read_sections(mapping, requests, cls.kind)
+    def _from_tables(cls, mapping: Mapping[str, Any], overrides: list[Override]) -> Self:
+        sections = parse_sections(mapping, overrides, cls.kind)
         try:
             plan = cls(**sections)
         except PlanError as error:
-            raise PlanError(given_by(requests, error.faults)) from None
-        if files := held_files(vars(plan)):
+            raise PlanError(attribute_to_overrides(overrides, error.faults)) from None
+        if files := snapshot_files(vars(plan)):
             plan._files = files
         return plan
 
@@ -121,49 +132,55 @@ class PlanFile(SettledSection):
         >>> plan.replace({"cluster.nodes": 4})  # doctest: +SKIP
         >>> plan.replace(nodes=4, gpus_per_node=8)  # doctest: +SKIP
         """
-        faults: list[Fault] = []
+        issues: list[PlanIssue] = []
         changes = dict(overrides or {})
         for name, value in named.items():
-            keys = self._keys_named(name.removesuffix("_"))
+            keys = self._find_keys_by_name(name.removesuffix("_"))
             if len(keys) == 1:
                 changes[keys[0]] = value
             elif keys:
-                remedy = f'use the dotted key, as in replace({{"{keys[0]}": ...}})'
-                faults.append(Fault(name, f"is ambiguous: it could be {' or '.join(keys)}", remedy))
+                hint = f'use the dotted key, as in replace({{"{keys[0]}": ...}})'
+                issues.append(
+                    PlanIssue(name, f"is ambiguous: it could be {' or '.join(keys)}", hint)
+                )
             else:
-                faults.append(unknown_path(name))
-        if faults:
-            raise PlanError(faults, "the request")
-        return self._read(self._given_but(changes), overrides_from(changes))
+                issues.append(unknown_dotted_key_issue(name))
+        if issues:
+            raise PlanError(issues, "the request")
+        return self._from_tables(self._tables_to_override(changes), overrides_from_mapping(changes))
 
-    def _given_but(self, changes: Iterable[str]) -> dict[str, Any]:
-        """What the plan gives; tables as they are where no change is in them.
+    def _tables_to_override(self, changed_keys: Iterable[str]) -> dict[str, Any]:
+        """Return the plan's explicit tables, reusing those that no changed key touches.
 
-        Files are read again: what they say may have changed.
+        Tables that refer to files are not reused, because the files may have changed.
         """
-        unchanged = self.model_fields_set - {key.partition(".")[0] for key in changes}
-        tables = {
+        unchanged = self.model_fields_set - {key.partition(".")[0] for key in changed_keys}
+        reused_tables = {
             name: table
             for name, table in getattr(self, "read_tables", {}).items()
-            if name in unchanged and isinstance(table, Section) and not files_of(name, table)
+            if name in unchanged and isinstance(table, Section) and not section_files(name, table)
         }
-        given = self.model_dump(
-            by_alias=True, exclude=set(tables), exclude_unset=True, exclude_none=True
+        dumped_tables = self.model_dump(
+            by_alias=True, exclude=set(reused_tables), exclude_unset=True, exclude_none=True
         )
-        known = {**given, **tables}
-        return {name: known[name] for name in type(self).model_fields if name in known}
+        all_tables = {**dumped_tables, **reused_tables}
+        return {name: all_tables[name] for name in type(self).model_fields if name in all_tables}
 
-    def _keys_named(self, name: str) -> list[str]:
-        """Dotted keys and aliases of this plan type whose last part is `name`."""
+    def _find_keys_by_name(self, name: str) -> list[str]:
+        """Return the dotted keys and aliases of this plan type that end in `name`."""
         tables = type(self).model_fields
         return [
             key
             for canonical in plan_keys()
-            for key in spellings(canonical)
+            for key in key_and_aliases(canonical)
             if key.rpartition(".")[2] == name and key.partition(".")[0] in tables
         ]
 
     def written(self, tables: Mapping[str, Any]) -> dict[str, Any]:
-        """The tables in file order: title and description first, no empty ones."""
-        filled = {k: without_empty(v) for k, v in tables.items() if v not in ({}, "")}
-        return {key: filled[key] for key in (*TEXTS, *filled) if key in filled}
+        """Return the non-empty tables in file order, title and description first."""
+        non_empty = {
+            name: drop_empty_arrays(table)
+            for name, table in tables.items()
+            if table not in ({}, "")
+        }
+        return {key: non_empty[key] for key in (*TEXT_KEYS, *non_empty) if key in non_empty}

@@ -1,4 +1,4 @@
-"""Workers of a relaxed scheme: how many there are, and how they lie on the nodes."""
+"""The number and placement of the workers of an asynchronous or local-update scheme."""
 
 from __future__ import annotations
 
@@ -10,35 +10,42 @@ from rehearsal.topologies.hardware import Cluster
 
 
 @dataclass(frozen=True, slots=True)
-class Workers:
-    """Groups of neighbouring devices that agree in every step.
+class WorkerLayout:
+    """The placement of workers, each a group of adjacent, synchronous devices.
 
     Fields:
-        count: of the groups [1].
-        devices: of each; 1 if it is a core of one [1].
-        nodes: that each fills; 1 if several share a node [1].
-        per_node: groups on one node; 1 if each fills some [1].
+        devices_per_worker: 1 if a worker is a CPU core.
+        nodes_per_worker: 1 if several workers share a node.
+        workers_per_node: 1 if a worker spans several nodes.
     """
 
-    count: int
-    devices: int
-    nodes: int
-    per_node: int
+    num_workers: int
+    devices_per_worker: int
+    nodes_per_worker: int
+    workers_per_node: int
 
 
-def is_model_parallel(mesh: ParallelismSection) -> bool:
-    """Whether a worker of several devices is more than plain data parallel."""
-    return mesh.tensor * mesh.pipeline * mesh.context * mesh.expert > 1 or mesh.zero > 0
+def is_model_parallel(parallelism: ParallelismSection) -> bool:
+    """Return whether a worker uses ZeRO or any parallelism other than DP."""
+    return (
+        parallelism.tensor * parallelism.pipeline * parallelism.context * parallelism.expert > 1
+        or parallelism.zero > 0
+    )
 
 
-def threads_on(cluster: Cluster) -> Workers:
-    """Layout of workers that are one core each, on one machine."""
-    count = cluster.num_devices * cluster.device.num_units
-    return Workers(count, 1, 1, count)
+def thread_worker_layout(cluster: Cluster) -> WorkerLayout:
+    """Return the layout with one worker per CPU core of a single machine."""
+    num_workers = cluster.num_devices * cluster.device.num_units
+    return WorkerLayout(num_workers, 1, 1, num_workers)
 
 
-def workers_on(cluster: ClusterSection, count: int) -> Workers:
-    """Layout of workers that divide a cluster evenly."""
-    devices = cluster.num_devices // count
-    nodes = max(devices // cluster.devices_per_node, 1)
-    return Workers(count, devices, nodes, max(cluster.devices_per_node // devices, 1))
+def even_worker_layout(cluster: ClusterSection, num_workers: int) -> WorkerLayout:
+    """Return the layout of `num_workers` workers that split a cluster evenly."""
+    devices_per_worker = cluster.num_devices // num_workers
+    nodes_per_worker = max(devices_per_worker // cluster.devices_per_node, 1)
+    return WorkerLayout(
+        num_workers,
+        devices_per_worker,
+        nodes_per_worker,
+        max(cluster.devices_per_node // devices_per_worker, 1),
+    )

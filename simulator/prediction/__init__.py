@@ -1,1 +1,1 @@
-"""Predictions of a plan: step time, memory, intervals, cost and sweeps."""
+"""Predict a plan's step time, memory, intervals and cost, alone or in sweeps."""

@@ -1,7 +1,7 @@
 """Automatic defaults: micro-batch size, ZeRO stage and recomputation.
 
-A plan without `batch.micro` gets the fastest of these candidates that fits safely,
-which is without the verdict "OOM RISK". If none does, it gets the fastest that fits.
+A plan without `batch.micro` gets the fastest candidate that fits without the verdict "OOM RISK". If
+there is none, it gets the fastest that fits at all. The candidates are:
 
 * Every micro-batch size. The largest is not always the fastest: it means a larger
   pipeline bubble, for example.
@@ -9,13 +9,12 @@ which is without the verdict "OOM RISK". If none does, it gets the fastest that 
   (HSDP) or across all replicas, or ZeRO-1 with a pipeline, as in Megatron-LM.
 * With a library, no recomputation or full recomputation.
 
-The candidates do not depend on the device, so more memory only adds to those that fit
-safely and cannot make a safe step slower. Small jobs are the exception. One that fits
-in 16 GiB at its largest micro-batch keeps that size, and one that does at its smallest
-is only sharded or recomputed on a device where it does not fit otherwise.
+The candidates do not depend on the GPU, so more memory cannot make a safe step slower. Small jobs
+are the exception. A job that fits in 16 GiB at its largest micro-batch keeps that size. One that
+does so at its smallest is sharded or recomputed only if it would otherwise run out of memory.
 
-With `batch.micro` given, only recomputation is automatic: libraries on devices without
-fp8 recompute all blocks if the job does not fit otherwise, as published runs did.
+If `batch.micro` is set, only recomputation is automatic. On GPUs without FP8, libraries recompute
+all blocks if the job would otherwise not fit, as published runs did.
 
 MaxText offloads its saved activations to the host if the job only fits that way, as
 nearly all of Google's TPU recipes do (`remat_policy=custom`).
@@ -32,165 +31,181 @@ from math import inf
 from typing import Any
 
 from rehearsal.simulator.errors import PlanError, RehearsalError
-from rehearsal.simulator.planning.micro_batches import possible_sizes
+from rehearsal.simulator.planning.micro_batches import iter_micro_batch_sizes
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.memory.devices import fullest_device
-from rehearsal.simulator.prediction.memory.fit import PEAK_ERROR, fit
-from rehearsal.simulator.prediction.memory.peak import step_peak
+from rehearsal.simulator.prediction.memory.device_peaks import find_worst_device
+from rehearsal.simulator.prediction.memory.oom_risk import PEAK_ERROR, fit_verdict
+from rehearsal.simulator.prediction.memory.peak import find_step_peak
 from rehearsal.simulator.prediction.results.timed_step import time_step
-from rehearsal.simulator.prediction.step.job import staged
+from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.units import Seconds, parse_quantity
 
-_SMALL_JOB = parse_quantity("16 GiB", "B")  # fits every data-centre GPU since the P100
-_OFFLOAD = "training.offload_activations"
+_SMALL_JOB_BYTES = parse_quantity("16 GiB", "B")  # fits every data-centre GPU since the P100
+_OFFLOAD_KEY = "training.offload_activations"
 
 
-def with_micro_batches(plan: Plan) -> Plan:
-    """The plan with its automatic defaults chosen; they still count as not written."""
+def apply_auto_defaults(plan: Plan) -> Plan:
+    """Return the plan with its automatic defaults, which still count as unset."""
     if "micro" in plan.batch.model_fields_set:
-        return offloaded_if_needed(_recomputed_if_needed(plan))
-    written = plan.model_dump_json(exclude_unset=True)
-    key = _Written(written, plan.has_files and plan.content_hash, plan)
-    return offloaded_if_needed(_fastest(key))
+        return offload_if_needed(_recompute_if_needed(plan))
+    explicit_json = plan.model_dump_json(exclude_unset=True)
+    key = _PlanKey(explicit_json, plan.has_files and plan.content_hash, plan)
+    return offload_if_needed(_find_fastest(key))
 
 
-def offloaded_if_needed(plan: Plan) -> Plan:
-    """The plan with activation offloading, if that is automatic and makes it fit."""
-    if _OFFLOAD not in plan.automatic_keys or fits(plan):
+def offload_if_needed(plan: Plan) -> Plan:
+    """Enable activation offloading if it is automatic and makes the plan fit."""
+    if _OFFLOAD_KEY not in plan.automatic_keys or fits_in_memory(plan):
         return plan
     try:
-        plan.replace({_OFFLOAD: True})
+        # Only validate here: `replace` would mark the key as explicitly set.
+        plan.replace({_OFFLOAD_KEY: True})
     except PlanError:
         return plan
     training = plan.training.with_derived(offload_activations=True)
     offloaded = plan.model_copy(update={"training": training})
-    return plan if _is_too_large(offloaded) else offloaded
+    return plan if _is_certain_oom(offloaded) else offloaded
 
 
 def automatic_values(plan: Plan) -> dict[str, Any]:
-    """What `with_micro_batches` chooses, by dotted key, as a user would write it."""
-    chosen = with_micro_batches(plan)
-    mesh, usual = chosen.parallelism, plan.replace().parallelism
-    values: dict[str, Any] = {"batch.micro": chosen.batch.micro}
+    """Return the choices of `apply_auto_defaults` as values by dotted plan key."""
+    resolved = apply_auto_defaults(plan)
+    parallelism, base_parallelism = resolved.parallelism, plan.replace().parallelism
+    values: dict[str, Any] = {"batch.micro": resolved.batch.micro}
     for name in ("zero", "shard", "recompute"):
-        if getattr(mesh, name) != getattr(usual, name):
-            values[f"parallelism.{name}"] = getattr(mesh, name)
-    if chosen.training.offload_activations and not plan.is_written(_OFFLOAD):
-        values[_OFFLOAD] = True
+        if getattr(parallelism, name) != getattr(base_parallelism, name):
+            values[f"parallelism.{name}"] = getattr(parallelism, name)
+    if resolved.training.offload_activations and not plan.is_written(_OFFLOAD_KEY):
+        values[_OFFLOAD_KEY] = True
     return values
 
 
 @dataclass(frozen=True, slots=True)
-class _Written:
-    """Cache key of a plan: the keys that it writes, and the content of its files."""
+class _PlanKey:
+    """Cache key of a plan: its explicit keys and the content of its files."""
 
-    text: str
-    files: str | bool
+    explicit_json: str
+    files_hash: str | bool
     plan: Plan = field(compare=False)
 
 
 @lru_cache(maxsize=64)
-def _fastest(written: _Written) -> Plan:
-    """The fastest candidate that fits; if none does, the smallest micro-batch."""
-    plan = written.plan.replace()  # drops what an earlier call has chosen
+def _find_fastest(key: _PlanKey) -> Plan:
+    """Return the fastest candidate that fits, or else the smallest micro-batch."""
+    plan = key.plan.replace()  # drops what an earlier call has chosen
     if _is_small(plan) and _fits_safely(plan):
         return plan
-    sizes = list(possible_sizes(plan.batch, plan.parallelism, plan.parallelism.data))
-    sizes = sizes or [plan.batch.micro]
-    smallest = plan.with_micro_batches(sizes[-1])
-    savers = list(_memory_savers(plan))
-    for accepts in (_fits_safely, fits):
-        found = _fitting(plan, sizes, accepts)
-        if savers and (not found or not _is_small(smallest)):
-            found += [x for saver in savers for x in _fitting(saver, sizes, accepts)]
-        if found:
-            return min(found, key=_step_time) if len(found) > 1 else found[0]
-    return _recomputed_if_needed(smallest)
+    microbatch_sizes = list(
+        iter_micro_batch_sizes(plan.batch, plan.parallelism, plan.parallelism.data)
+    )
+    microbatch_sizes = microbatch_sizes or [plan.batch.micro]
+    smallest = plan.with_micro_batches(microbatch_sizes[-1])
+    variants = list(_iter_low_memory_variants(plan))
+    for accepts in (_fits_safely, fits_in_memory):
+        candidates = _fitting_candidates(plan, microbatch_sizes, accepts)
+        if variants and (not candidates or not _is_small(smallest)):
+            candidates += [
+                candidate
+                for variant in variants
+                for candidate in _fitting_candidates(variant, microbatch_sizes, accepts)
+            ]
+        if candidates:
+            return min(candidates, key=_ideal_step_time) if len(candidates) > 1 else candidates[0]
+    return _recompute_if_needed(smallest)
 
 
-def _memory_savers(plan: Plan) -> Iterator[Plan]:
-    """Sharded or recomputed variants of a plan, as far as it leaves that open."""
-    mesh, per_node = plan.parallelism, plan.cluster.devices_per_node
+def _iter_low_memory_variants(plan: Plan) -> Iterator[Plan]:
+    """Yield the sharded or recomputed variants that the plan leaves open."""
+    parallelism, devices_per_node = plan.parallelism, plan.cluster.devices_per_node
     if _may_recompute(plan):
         with suppress(PlanError):
             yield plan.with_recomputation()
-    # Under a relaxed scheme, each worker's own plan chooses its sharding.
-    is_relaxed = plan.synchronization.spec.is_relaxed
-    if "parallelism.zero" not in plan.automatic_keys or is_relaxed:
+    # In asynchronous and local-update schemes, each worker chooses its own sharding.
+    is_asynchronous = plan.synchronization.spec.has_independent_workers
+    if "parallelism.zero" not in plan.automatic_keys or is_asynchronous:
         return
-    layouts: list[tuple[int, int | None]] = [(1 if mesh.pipeline > 1 else 3, None)]
-    if mesh.degrees.plane * mesh.pipeline == mesh.data > per_node > 1:
-        layouts.insert(0, (3, per_node))
-    for stage, group in layouts:
+    layouts: list[tuple[int, int | None]] = [(1 if parallelism.pipeline > 1 else 3, None)]
+    if (
+        parallelism.parallel_dims.ranks_per_stage * parallelism.pipeline
+        == parallelism.data
+        > devices_per_node
+        > 1
+    ):
+        layouts.insert(0, (3, devices_per_node))
+    for zero_stage, shard_size in layouts:
         with suppress(PlanError):
-            yield plan.with_divided_states(stage, group)
+            yield plan.with_divided_states(zero_stage, shard_size)
 
 
-def _fitting(plan: Plan, sizes: list[int], accepts: Callable[[Plan], bool]) -> list[Plan]:
-    """The plan at each of `sizes` whose memory is accepted, the largest first.
+def _fitting_candidates(
+    plan: Plan, sizes: list[int], accepts: Callable[[Plan], bool]
+) -> list[Plan]:
+    """Return the plan at each accepted micro-batch size, largest first.
 
-    Memory grows with the size, so bisection finds the first one. The largest is tried
-    on its own: without accumulation, gradients may be absent at the peak.
+    Memory grows with the size, so bisection finds the first one. The largest is tested separately:
+    without accumulation, gradients may be unallocated at the peak.
     """
-    largest, *others = (plan.with_micro_batches(size) for size in sizes)
-    fitting = others[bisect_left(others, True, key=accepts) :]
+    largest, *smaller = (plan.with_micro_batches(size) for size in sizes)
+    fitting = smaller[bisect_left(smaller, True, key=accepts) :]
     return [largest, *fitting] if accepts(largest) else fitting
 
 
-def _step_time(plan: Plan) -> Seconds:
-    """Step time on identical nodes behind a non-blocking switch [s].
+def _ideal_step_time(plan: Plan) -> Seconds:
+    """Return the step time on identical nodes and a non-blocking switch [s].
 
-    That is quick to predict, and gives all topologies the same defaults.
+    That is fast to predict and gives all topologies the same defaults.
     """
-    if plan.synchronization.spec.is_relaxed:
+    if plan.synchronization.spec.has_independent_workers:
         return inf
     network = plan.cluster.network
     switch = network and network.model_copy(update={"topology": "switch"})
-    even = {"stragglers": (), "jitter": 0.0, "pauses": None, "background": ()}
-    cluster = plan.cluster.model_copy(update={"network": switch, "node": None, **even})
-    simple = plan.model_copy(update={"cluster": cluster})
+    no_noise = {"stragglers": (), "jitter": 0.0, "pauses": None, "background": ()}
+    cluster = plan.cluster.model_copy(update={"network": switch, "node": None, **no_noise})
+    ideal_plan = plan.model_copy(update={"cluster": cluster})
     try:
-        return time_step(staged(simple)).step_time
+        return time_step(partition_plan(ideal_plan)).step_time
     except RehearsalError:
         return inf
 
 
-def _recomputed_if_needed(plan: Plan) -> Plan:
-    """The plan with full recomputation, if it only fits that way."""
+def _recompute_if_needed(plan: Plan) -> Plan:
+    """Enable full recomputation if the plan fits only with it."""
     if (
         not _may_recompute(plan)
-        or "fp8" in catalogue.device(plan.cluster.device).peak
-        or not _is_too_large(plan)
+        or "fp8" in catalogue.get_device(plan.cluster.device).peak
+        or not _is_certain_oom(plan)
     ):
         return plan
     try:
-        again = plan.with_recomputation().with_micro_batches(plan.batch.micro)
+        recomputed = plan.with_recomputation().with_micro_batches(plan.batch.micro)
     except PlanError:
         return plan
-    return plan if _is_too_large(again) else again
+    return plan if _is_certain_oom(recomputed) else recomputed
 
 
 def _may_recompute(plan: Plan) -> bool:
-    is_open = "parallelism.recompute" in plan.automatic_keys
-    return is_open and plan.build_model().attention != "none"
+    is_automatic = "parallelism.recompute" in plan.automatic_keys
+    return is_automatic and plan.build_model().attention != "none"
 
 
 def _is_small(plan: Plan) -> bool:
-    return step_peak(staged(plan), _SMALL_JOB).parts.total <= _SMALL_JOB
+    return (
+        find_step_peak(partition_plan(plan), _SMALL_JOB_BYTES).breakdown.total <= _SMALL_JOB_BYTES
+    )
 
 
-def _is_too_large(plan: Plan) -> bool:
-    """Whether a plan would not fit if its memory were as small as it may be."""
-    peak, device = fullest_device(plan)
-    return fit(peak.parts, device.memory) == "no"
+def _is_certain_oom(plan: Plan) -> bool:
+    """Return whether a plan runs out of memory even if its peak is overestimated."""
+    peak, device = find_worst_device(plan)
+    return fit_verdict(peak.breakdown, device.memory) == "no"
 
 
 def _fits_safely(plan: Plan) -> bool:
-    """Whether a plan also fits if its memory is underestimated."""
-    return fullest_device(plan, stops_at_oom=True).share * PEAK_ERROR[1] <= 1
+    """Return whether a plan fits even if its peak is underestimated."""
+    return find_worst_device(plan, stops_at_oom=True).utilization * PEAK_ERROR[1] <= 1
 
 
-def fits(plan: Plan) -> bool:
-    """Whether the fullest device of a plan has enough memory."""
-    return fullest_device(plan, stops_at_oom=True).share <= 1
+def fits_in_memory(plan: Plan) -> bool:
+    """Return whether the predicted peak fits on every GPU."""
+    return find_worst_device(plan, stops_at_oom=True).utilization <= 1

@@ -1,17 +1,17 @@
-"""Chooses between the prediction of one step and the simulation of many workers."""
+"""Dispatch a plan to the single-step prediction or the multi-worker simulation."""
 
 from __future__ import annotations
 
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.defaults import with_micro_batches
-from rehearsal.simulator.prediction.effort import check_effort
-from rehearsal.simulator.prediction.results.of_step import predict_step
+from rehearsal.simulator.prediction.defaults import apply_auto_defaults
 from rehearsal.simulator.prediction.results.prediction import ENGINES, Engine, Prediction
-from rehearsal.simulator.process.collector import collector_paused
+from rehearsal.simulator.prediction.results.step_prediction import predict_step
+from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
+from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.topologies.profile import Profile
 
 
-@collector_paused()
+@gc_disabled()
 def predict(  # noqa: PLR0913 - a plan and five options
     plan: Plan,
     *,
@@ -24,10 +24,10 @@ def predict(  # noqa: PLR0913 - a plan and five options
     """Predict a plan; `simulate` documents the arguments."""
     if engine not in ENGINES:
         raise ValueError(f"unknown engine '{engine}'; allowed: {', '.join(ENGINES)}")
-    check_effort(plan)
-    plan = with_micro_batches(plan)
+    check_simulation_cost(plan)
+    plan = apply_auto_defaults(plan)
     if plan.is_run:
-        from rehearsal.simulator.prediction.runs.simulate import simulate_run  # noqa: PLC0415 - NumPy
+        from rehearsal.simulator.prediction.runs.run_prediction import simulate_run  # noqa: PLC0415 - NumPy
 
         return simulate_run(plan, engine=engine, seed=seed, profile=profile)
     return predict_step(

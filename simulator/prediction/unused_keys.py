@@ -1,12 +1,12 @@
-"""Finds the keys that a plan writes and that do not change its prediction.
+"""Find the keys that a plan sets but that do not affect its prediction.
 
-Every written key whose value is not the default goes through three stages:
+Every key with an explicit non-default value goes through three checks:
 
-1. `_REQUIREMENTS` names features that the key needs. Without one, the key is unused.
+1. `_REQUIREMENTS` lists the features that a key needs. Without one, the key is unused.
 2. `_ALWAYS_USED` keys define the job, so they are not examined further.
-3. Any other key, including one added to the schema later, is left out and the plan is
-   predicted again. Where that takes long (`_is_quick`), only keys of `[model]` and
-   `[training]` are tried, on a switch, and none if that takes long too.
+3. Any other key, including one added to the schema later, is removed and the plan is
+   predicted again. If that is slow (`_is_quick`), only `[model]` and `[training]` keys
+   are tried, on an ideal switch. If that is slow too, none are.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from typing import Any, Literal, NamedTuple, TypeVar, get_args, get_origin
 
 from rehearsal.models.operators.convolution import Convolution
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.planning.ideal_switch import on_a_switch
-from rehearsal.simulator.planning.narrow_formats import NARROW_FORMATS
+from rehearsal.simulator.planning.ideal_switch import with_ideal_switch
+from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.index import ARRAYS, SECTIONS
+from rehearsal.simulator.planning.tables.index import ARRAY_TABLES, SECTIONS
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.prediction import Engine
 
@@ -31,18 +31,18 @@ _AnyPlan = TypeVar("_AnyPlan", bound=PlanFile)
 _Outcome = tuple[PlanFile, tuple[Callable[[], object], ...]]
 """The plan as it was predicted, and lazy figures of the prediction, cheapest first."""
 
-_SAME_WITHOUT = "the prediction is the same without it"
+_NO_EFFECT_REASON = "the prediction is the same without it"
 
-_MOST_TRIALS = 64  # keys of one plan that are left out in turn
-_MOST_PASSES = 4096  # stages x micro-batches in flight
-_PER_PAIRED_LAYER = 3  # passes that cost as much
-_MOST_LAYERS = 1000
-_MOST_DEVICES = 32  # where links or workers are simulated one by one
-_MOST_STEPS = 64  # of a worker between two exchanges
+_MAX_TRIALS = 64  # keys removed per plan
+_MAX_PASSES = 4096  # stages x micro-batches in flight
+_PASSES_PER_OVERLAPPED_LAYER = 3  # equivalent simulation cost
+_MAX_LAYERS = 1000
+_MAX_DEVICES = 32  # where links or workers are simulated one by one
+_MAX_LOCAL_STEPS = 64  # per worker between two exchanges
 
 
 class _Requirement(NamedTuple):
-    """A feature, what to say if a plan lacks it, and the keys that need it."""
+    """A feature, the message if a plan lacks it, and the keys that need it."""
 
     is_met: Callable[[Plan], bool]
     reason: str
@@ -79,7 +79,7 @@ _REQUIREMENTS = (
         {"training": "dispatch_precision moe_dispatcher"},
     ),
     _Requirement(
-        lambda plan: plan.training.precision in NARROW_FORMATS,
+        lambda plan: plan.training.precision in LOW_PRECISION_FORMATS,
         "the precision is not FP8 or FP4",
         {"training": "quantized"},
     ),
@@ -149,8 +149,8 @@ _ALWAYS_USED = {
 }
 
 
-class _Key(NamedTuple):
-    """A written value, or a whole entry of an array of tables (`field` is None)."""
+class _PlanEntry(NamedTuple):
+    """An explicit value, or a whole entry of an array of tables (`field` is None)."""
 
     path: tuple[str | int, ...]
     field: Any  # pydantic's description of the key
@@ -158,151 +158,166 @@ class _Key(NamedTuple):
     @property
     def name(self) -> str:
         """Dotted key, such as `cluster.stragglers[0].slowdown`."""
-        parts = (f"[{p}]" if isinstance(p, int) else f".{p}" for p in self.path)
+        parts = (f"[{part}]" if isinstance(part, int) else f".{part}" for part in self.path)
         return "".join(parts)[1:]
 
     def is_in(self, keys: Mapping[str, str]) -> bool:
-        """Whether a mapping of tables to blank-separated names lists it."""
+        """Return whether `keys`, space-separated names by table, lists this key."""
         table, _, name = self.name.rpartition(".")
         return name in keys.get(table, "").split()
 
 
-def unused_keys(plan: Plan, engine: Engine = "event", seed: int = 0) -> dict[str, str]:
-    """Written keys that do not change the prediction, each with the reason."""
+def find_unused_keys(plan: Plan, engine: Engine = "event", seed: int = 0) -> dict[str, str]:
+    """Return the explicit keys that do not affect the prediction, with reasons."""
     unused, uncertain = {}, []
-    for key in _written(plan):
-        needs = (need for need in _REQUIREMENTS if key.is_in(need.keys))
-        if missing := next((need for need in needs if not need.is_met(plan)), None):
+    for key in _iter_explicit_keys(plan):
+        requirements = (requirement for requirement in _REQUIREMENTS if key.is_in(requirement.keys))
+        if missing := next(
+            (requirement for requirement in requirements if not requirement.is_met(plan)), None
+        ):
             unused[key.name] = missing.reason
         elif not key.is_in(_ALWAYS_USED):
             uncertain.append(key)
     if not _is_quick(plan):
         # What these keys do is independent of the topology.
         uncertain = [key for key in uncertain if key.path[0] in {"model", "training"}]
-        plan = on_a_switch(plan) if uncertain else plan
+        plan = with_ideal_switch(plan) if uncertain else plan
         if not _is_quick(plan):
             return unused
 
-    def outcome(changed: Plan) -> _Outcome:
-        found = predict(changed, engine=engine, seed=seed)
-        return found.plan, (
-            lambda: found.step_time_s,
-            lambda: found.memory.parts(),  # noqa: PLW0108 - memory is computed lazily
-            found.to_json,
+    def predict_outcome(variant: Plan) -> _Outcome:
+        prediction = predict(variant, engine=engine, seed=seed)
+        return prediction.plan, (
+            lambda: prediction.step_time_s,
+            lambda: prediction.memory.parts(),  # noqa: PLW0108 - memory is computed lazily
+            prediction.to_json,
         )
 
-    return unused | _tried(plan, uncertain, outcome)
+    return unused | _try_removing_keys(plan, uncertain, predict_outcome)
 
 
-def unused_keys_of(plan: _AnyPlan, to_json: Callable[[_AnyPlan], dict[str, Any]]) -> dict[str, str]:
-    """The same for a collective or a similarity search, which `to_json` predicts."""
-    keys = [key for key in _written(plan) if not key.is_in(_ALWAYS_USED)]
+def find_unused_keys_with(
+    plan: _AnyPlan, to_json: Callable[[_AnyPlan], dict[str, Any]]
+) -> dict[str, str]:
+    """Like `find_unused_keys`, for a benchmark plan that `to_json` predicts."""
+    keys = [key for key in _iter_explicit_keys(plan) if not key.is_in(_ALWAYS_USED)]
     cluster: ClusterSection = vars(plan)["cluster"]
-    if cluster.has_graph and cluster.num_devices > _MOST_DEVICES:
+    if cluster.has_graph and cluster.num_devices > _MAX_DEVICES:
         return {}
-    return _tried(plan, keys, lambda each: (each, (to_json(each).copy,)))
+    return _try_removing_keys(plan, keys, lambda variant: (variant, (to_json(variant).copy,)))
 
 
-def _written(table: Any, path: tuple[str | int, ...] = ()) -> Iterator[_Key]:
-    """Keys of a table and of those in it that are written with no default value."""
+def _iter_explicit_keys(table: Any, path: tuple[str | int, ...] = ()) -> Iterator[_PlanEntry]:
+    """Yield the keys of a table and its subtables that have non-default values."""
     for attribute, field in type(table).model_fields.items():
         if attribute not in table.model_fields_set:
             continue
-        value, key = (getattr(table, attribute), _Key((*path, field.alias or attribute), field))
-        if key.name in ARRAYS:
+        value, key = (
+            getattr(table, attribute),
+            _PlanEntry((*path, field.alias or attribute), field),
+        )
+        if key.name in ARRAY_TABLES:
             for index, entry in enumerate(value):
-                yield _Key((*key.path, index), None)
-                yield from _written(entry, (*key.path, index))
+                yield _PlanEntry((*key.path, index), None)
+                yield from _iter_explicit_keys(entry, (*key.path, index))
         elif key.name in SECTIONS and value is not None:
-            yield from _written(value, key.path)
+            yield from _iter_explicit_keys(value, key.path)
         elif path and value != field.default:
             yield key
 
 
 def _is_quick(plan: Plan) -> bool:
-    """Whether a prediction takes about a tenth of a second or less.
+    """Return whether a prediction takes about a tenth of a second or less.
 
-    Sizes decide, not a clock, so that a plan always gets the same notes.
+    Sizes decide instead of a clock, so a plan always gets the same notes.
     """
-    mesh, blocks = plan.parallelism, plan.build_model().num_blocks
-    # Paired passes are simulated layer by layer.
-    parts = _PER_PAIRED_LAYER * blocks if mesh.passes_overlap else mesh.num_stages
-    in_flight = min(plan.num_microbatches, 4 * mesh.pipeline)
-    if blocks > _MOST_LAYERS or parts * in_flight > _MOST_PASSES:
+    parallelism, num_blocks = plan.parallelism, plan.build_model().num_blocks
+    # Overlapped passes are simulated layer by layer.
+    passes_per_microbatch = (
+        _PASSES_PER_OVERLAPPED_LAYER * num_blocks
+        if parallelism.overlaps_passes
+        else parallelism.num_stages
+    )
+    in_flight = min(plan.num_microbatches, 4 * parallelism.pipeline)
+    if num_blocks > _MAX_LAYERS or passes_per_microbatch * in_flight > _MAX_PASSES:
         return False
     if not (plan.is_run or plan.cluster.has_graph or plan.cluster.shared_cores):
         return True
     sync = plan.synchronization
     period = max(sync.period * sync.global_period, sync.n_push, sync.n_fetch, sync.bound)
     steps = period * plan.num_microbatches
-    return plan.world_size <= _MOST_DEVICES and steps <= _MOST_STEPS
+    return plan.world_size <= _MAX_DEVICES and steps <= _MAX_LOCAL_STEPS
 
 
-def _tried(
-    plan: _AnyPlan, keys: list[_Key], outcome: Callable[[_AnyPlan], _Outcome]
+def _try_removing_keys(
+    plan: _AnyPlan, keys: list[_PlanEntry], predict_outcome: Callable[[_AnyPlan], _Outcome]
 ) -> dict[str, str]:
-    """Those of `keys` without which the plan has the same outcome."""
+    """Return the `keys` whose removal does not change the outcome."""
 
-    def changed(key: _Key, value: Any) -> _Outcome | None:
+    def outcome_with(key: _PlanEntry, value: Any) -> _Outcome | None:
         try:
-            return outcome(_with(plan, key, value))
+            return predict_outcome(_with_value(plan, key, value))
         except RehearsalError:
             return None
 
     if not keys:
         return {}
     try:
-        own = outcome(plan)
-    except RehearsalError:  # which the prediction itself reports
+        baseline = predict_outcome(plan)
+    except RehearsalError:  # the prediction itself reports it
         return {}
     unused: dict[str, str] = {}
-    for key in keys[:_MOST_TRIALS]:
+    for key in keys[:_MAX_TRIALS]:
         is_in_unused_entry = key.name.rpartition(".")[0] in unused
-        if not is_in_unused_entry and _is_unused(key, own, partial(changed, key)):
-            unused[key.name] = _SAME_WITHOUT
+        if not is_in_unused_entry and _is_unused(key, baseline, partial(outcome_with, key)):
+            unused[key.name] = _NO_EFFECT_REASON
     return unused
 
 
-def _is_unused(key: _Key, own: _Outcome, changed: Callable[[Any], _Outcome | None]) -> bool:
-    """Whether the outcome is the same without a key.
+def _is_unused(
+    key: _PlanEntry, baseline: _Outcome, outcome_with: Callable[[Any], _Outcome | None]
+) -> bool:
+    """Return whether the outcome is the same without a key.
 
-    A key that states the value that is derived anyway counts as used.
+    A key whose value equals the derived default counts as used.
     """
-    without = changed(None)
-    if without is None:
+    outcome_without = outcome_with(None)
+    if outcome_without is None:
         return False
     if key.field is None:
-        return _are_same(own, without)
-    value = _value(own[0], key)
+        return _are_same(baseline, outcome_without)
+    value = _get_value(baseline[0], key)
     # Values first: equal outcomes are only known after every figure is computed.
-    if value == _value(without[0], key) or not _are_same(own, without):
+    if value == _get_value(outcome_without[0], key) or not _are_same(baseline, outcome_without):
         return False
     if key.field.default not in {None, "auto"}:
         return True
     # The plan does not record what is derived here, so try whether any value matters.
     is_number = type(value) in {int, float}
     values = [2 * value] if is_number else _choices(key.field.annotation)
-    return all(_are_same(own, other) for other in map(changed, values) if other)
+    return all(
+        _are_same(baseline, alternative) for alternative in map(outcome_with, values) if alternative
+    )
 
 
-def _with(plan: _AnyPlan, key: _Key, value: Any) -> _AnyPlan:
-    """The plan with another value of a key; None leaves the key out."""
-    top, *inner, last = key.path
-    changed = table = getattr(plan, str(top)).model_dump(
+def _with_value(plan: _AnyPlan, key: _PlanEntry, value: Any) -> _AnyPlan:
+    """Return the plan with another value for a key; None removes the key."""
+    section, *inner_path, leaf = key.path
+    section_data = table = getattr(plan, str(section)).model_dump(
         mode="json", by_alias=True, exclude_unset=True, exclude_none=True
     )
-    for part in inner:
+    for part in inner_path:
         table = table[part]
     if value is None:
-        del table[last]
+        del table[leaf]
     else:
-        table[last] = value
-    if inner == ["node"] and not table:
-        del changed["node"]  # even an empty one asks for a graph inside the node
-    return plan.replace({str(top): changed})
+        table[leaf] = value
+    if inner_path == ["node"] and not table:
+        del section_data["node"]  # even an empty one asks for a graph inside the node
+    return plan.replace({str(section): section_data})
 
 
-def _value(plan: PlanFile, key: _Key) -> Any:
+def _get_value(plan: PlanFile, key: _PlanEntry) -> Any:
     value: Any = plan.model_dump(by_alias=True)
     for part in key.path:
         value = value and value[part]
@@ -310,7 +325,7 @@ def _value(plan: PlanFile, key: _Key) -> Any:
 
 
 def _choices(annotation: Any) -> list[Any]:
-    """All values of a Boolean or enumerated type; none of other types."""
+    """Return all values of a Boolean or enumerated type, and none for other types."""
     if annotation is bool:
         return [False, True]
     if get_origin(annotation) is Literal:
@@ -321,12 +336,15 @@ def _choices(annotation: Any) -> list[Any]:
 
 
 def _are_same(first: _Outcome, second: _Outcome) -> bool:
-    """Whether all figures agree to nine digits."""
+    """Return whether all metrics agree to nine significant digits."""
     pairs = zip(first[1], second[1], strict=True)
-    return all(_rounded(one()) == _rounded(other()) for one, other in pairs)
+    return all(
+        _rounded(first_metric()) == _rounded(second_metric())
+        for first_metric, second_metric in pairs
+    )
 
 
 def _rounded(data: object) -> object:
     if isinstance(data, dict):
-        data = {**data, "provenance": None}  # which has the hash of the plan
+        data = {**data, "provenance": None}  # it contains the plan's hash
     return json.loads(json.dumps(data), parse_float=lambda text: f"{float(text):.9g}")

@@ -1,1 +1,1 @@
-"""What an op costs here: kernels and messages of a body, as a `Price`."""
+"""Time estimates for the kernels and messages of each op on a cluster."""

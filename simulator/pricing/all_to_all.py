@@ -1,12 +1,11 @@
-"""What an all-to-all has of the links: some of it stays in the node, the rest leaves.
+"""Effective bandwidth and latency of an all-to-all.
 
-A ring leaves a node once, an all-to-all from every rank. Of what a rank sends,
-(g - 1) / (n - 1) goes to the g ranks of its group in its node; the rest shares the
-node's adapters with what all other devices of the node send, as all groups exchange at
-once.
+A ring leaves a node once, but an all-to-all leaves it from every rank. With g of its n ranks per
+node, a fraction (g - 1) / (n - 1) of each rank's traffic stays in the node. The rest shares the
+NICs with all other devices of the node, because all groups communicate at once.
 
-Limits: libraries send the parts as messages of their own, under one protocol; sends
-inside a node and between nodes go on beside each other.
+Limits: libraries send each block as a separate message, with one protocol. Intra-node and
+inter-node sends overlap.
 """
 
 from __future__ import annotations
@@ -14,54 +13,62 @@ from __future__ import annotations
 from dataclasses import replace
 
 from rehearsal.simulator.cost_models.formulas.elementwise import maximum, minimum
-from rehearsal.simulator.pricing.link_fits import link_fit, link_fits, long_rate, node_rate
-from rehearsal.simulator.pricing.placement import Group, group, ranks_per_node
-from rehearsal.simulator.primitives.mesh import Degrees, Span
+from rehearsal.simulator.pricing.link_fits import (
+    get_link_fit,
+    get_protocol_fits,
+    large_message_bandwidth,
+    node_bandwidth,
+)
+from rehearsal.simulator.pricing.placement import CommGroup, build_axis_group, group_ranks_per_node
+from rehearsal.simulator.primitives.mesh import GroupLayout, ParallelDims
 from rehearsal.simulator.primitives.workload import Axis
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Count
 
 
-def exchange_group(axis: Axis, degrees: Degrees, cluster: Cluster, profile: Profile) -> Group:
-    """Worst-placed group of an axis, all exchanging everything at once.
+def build_all_to_all_group(
+    axis: Axis, dims: ParallelDims, cluster: Cluster, profile: Profile
+) -> CommGroup:
+    """Build the worst-placed group of an axis while all groups run an all-to-all.
 
-    1 / bandwidth = max(1 / rate of the fabric, leaves / rate of the adapters)
+    1 / bandwidth = max(1 / fabric rate, inter-node fraction / NIC rate)
 
-    What a GPU sends to a NIC also passes through its port of the fabric.
-
-    Args:
-        axis: of the mesh.
-        degrees: ranks of each axis.
-        cluster: nodes and links.
-        profile: fits of the links.
+    Traffic from a GPU to a NIC also passes through the GPU's fabric port.
     """
-    ring = group(axis, degrees, cluster, profile)
-    span, per_node = degrees.placed(axis), cluster.devices_per_node
-    count = span.ranks
-    if count <= 1:
+    ring = build_axis_group(axis, dims, cluster, profile)
+    span, devices_per_node = dims.device_layout(axis), cluster.devices_per_node
+    group_size = span.ranks
+    if group_size <= 1:
         return ring
-    inside = _inside(span, degrees, per_node)
-    leaves = (count - inside) / (count - 1)
+    num_local_ranks = _min_ranks_per_node(span, dims, devices_per_node)
+    inter_node_fraction = (group_size - num_local_ranks) / (group_size - 1)
     network = cluster.network
-    own = node_rate(cluster, profile, is_collective=True) / per_node
-    own = own / profile.all_to_all_slowdown
-    fits = link_fits(cluster.fabric, profile)
-    fit = next((each for each in fits if "all-to-all" in each.algorithms), fits[0])
+    nic_rate = node_bandwidth(cluster, profile, is_collective=True) / devices_per_node
+    nic_rate = nic_rate / profile.all_to_all_slowdown
+    fits = get_protocol_fits(cluster.fabric, profile)
+    fit = next((candidate for candidate in fits if "all-to-all" in candidate.algorithms), fits[0])
     if fit is not fits[0]:
-        start = ring.start if leaves > 0 else fit.start
-        ring = replace(ring, start=start, hop=fit.hop)
-    fabric = minimum(long_rate(fit, cluster.fabric), cluster.fabric.copy_rate)
-    sending = 1 + fit.own_part / (count - 1)
-    slowest = maximum(sending / fabric, leaves / own)
-    hop = link_fit(network, profile).hop if leaves > 0 else ring.hop
-    return replace(ring, bandwidth=1 / slowest, hop=hop, lanes=(), nics=None)
+        start = ring.base_latency if inter_node_fraction > 0 else fit.start
+        ring = replace(ring, base_latency=start, hop_latency=fit.hop)
+    fabric_rate = minimum(large_message_bandwidth(fit, cluster.fabric), cluster.fabric.copy_rate)
+    traffic_factor = 1 + fit.own_part / (group_size - 1)
+    time_per_byte = maximum(traffic_factor / fabric_rate, inter_node_fraction / nic_rate)
+    hop_latency = (
+        get_link_fit(network, profile).hop if inter_node_fraction > 0 else ring.hop_latency
+    )
+    return replace(
+        ring, bandwidth=1 / time_per_byte, hop_latency=hop_latency, protocol_params=(), nics=None
+    )
 
 
-def _inside(span: Span, degrees: Degrees, per_node: int) -> Count:
-    """Number of a group's ranks that share a node, in the group with fewest."""
-    count, stride = span
-    if degrees.plane * degrees.pipeline <= per_node or per_node % (count * stride) == 0:
-        return count
-    inside = ranks_per_node(span, per_node)
-    return inside if inside < count else 1
+def _min_ranks_per_node(span: GroupLayout, dims: ParallelDims, devices_per_node: int) -> Count:
+    """Return the ranks per node of the group that has the fewest."""
+    group_size, stride = span
+    if (
+        dims.ranks_per_stage * dims.pipeline <= devices_per_node
+        or devices_per_node % (group_size * stride) == 0
+    ):
+        return group_size
+    num_local_ranks = group_ranks_per_node(span, devices_per_node)
+    return num_local_ranks if num_local_ranks < group_size else 1

@@ -20,13 +20,13 @@ from typing import NamedTuple
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.profile_file import general_host
+from rehearsal.topologies.profile_file import default_host_fit
 from rehearsal.topologies.units import BytesPerSecond, Ratio, parse_quantity
 
 _OPTIMIZER_EFFICIENCY: Ratio = 0.5
 
 
-class _Socket(NamedTuple):
+class _CpuSocket(NamedTuple):
     """A CPU socket: peak memory bandwidth, and the GPUs per socket and per uplink."""
 
     bandwidth: str
@@ -35,12 +35,12 @@ class _Socket(NamedTuple):
 
 
 _SOCKETS = {
-    "pcie-2-x16": _Socket("51.2 GB/s", gpus_per_uplink=2),  # 4 x DDR3-1600
-    "pcie-3-x16": _Socket("128 GB/s", gpus_per_uplink=2),  # 6 x DDR4-2666
-    "pcie-4-x16": _Socket("204.8 GB/s", gpus_per_uplink=2),  # 8 x DDR4-3200
-    "pcie-5-x16": _Socket("307.2 GB/s"),  # 8 x DDR5-4800
-    "pcie-6-x16": _Socket("409.6 GB/s"),  # 8 x DDR5-6400
-    "nvlink-c2c": _Socket("512 GB/s", gpus=2),  # LPDDR5X
+    "pcie-2-x16": _CpuSocket("51.2 GB/s", gpus_per_uplink=2),  # 4 x DDR3-1600
+    "pcie-3-x16": _CpuSocket("128 GB/s", gpus_per_uplink=2),  # 6 x DDR4-2666
+    "pcie-4-x16": _CpuSocket("204.8 GB/s", gpus_per_uplink=2),  # 8 x DDR4-3200
+    "pcie-5-x16": _CpuSocket("307.2 GB/s"),  # 8 x DDR5-4800
+    "pcie-6-x16": _CpuSocket("409.6 GB/s"),  # 8 x DDR5-6400
+    "nvlink-c2c": _CpuSocket("512 GB/s", gpus=2),  # LPDDR5X
 }
 
 
@@ -48,23 +48,23 @@ class HostRates(NamedTuple):
     """Rates per GPU while all GPUs of a node offload at once.
 
     Fields:
-        copy: between the GPU and host memory, in each direction [B/s].
-        update: bytes that the CPU optimizer reads and writes [B/s].
+        copy_bandwidth: Between the GPU and host memory, per direction.
+        optimizer_bandwidth: Memory traffic of the CPU optimizer.
     """
 
-    copy: BytesPerSecond
-    update: BytesPerSecond
+    copy_bandwidth: BytesPerSecond
+    optimizer_bandwidth: BytesPerSecond
 
 
-def host_rates(cluster: Cluster, profile: Profile) -> HostRates:
-    """The rates of a cluster's hosts."""
-    gpus, host = cluster.devices_per_node, profile.host
+def estimate_host_rates(cluster: Cluster, profile: Profile) -> HostRates:
+    """Return the offload rates of a cluster's hosts."""
+    num_gpus, host = cluster.devices_per_node, profile.host
     socket = _SOCKETS.get(cluster.device.host)
-    if socket is None or host != general_host():
-        copy = min(host.device, host.root / min(gpus, host.per_root))
-        return HostRates(copy, host.sum / gpus)
-    link = catalogue.link(cluster.device.host)
-    sharing = socket.gpus_per_uplink if gpus > socket.gpus else 1
-    memory = parse_quantity(socket.bandwidth, "B/s") / min(gpus, socket.gpus)
-    copy = min(link.bandwidth * link.efficiency / sharing, memory)
-    return HostRates(copy, _OPTIMIZER_EFFICIENCY * memory)
+    if socket is None or host != default_host_fit():
+        copy_bandwidth = min(host.device, host.root / min(num_gpus, host.per_root))
+        return HostRates(copy_bandwidth, host.sum / num_gpus)
+    link = catalogue.get_link(cluster.device.host)
+    gpus_per_uplink = socket.gpus_per_uplink if num_gpus > socket.gpus else 1
+    memory_bandwidth = parse_quantity(socket.bandwidth, "B/s") / min(num_gpus, socket.gpus)
+    copy_bandwidth = min(link.bandwidth * link.efficiency / gpus_per_uplink, memory_bandwidth)
+    return HostRates(copy_bandwidth, _OPTIMIZER_EFFICIENCY * memory_bandwidth)

@@ -1,6 +1,6 @@
-"""What does a kernel take on a device, by the formula of its kind?
+"""Analytical kernel times, with one formula per kind of kernel.
 
-Where a plan's device has measured kernels, those go before (`measured_kernels.py`).
+Kernels that were measured on the device take precedence (`measured_kernels.py`).
 """
 
 from __future__ import annotations
@@ -10,15 +10,15 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 
-from rehearsal.models.work import Attended, Work
-from rehearsal.simulator.cost_models.convolutions.choice import (
-    fastest_time as fastest_convolution_time,
+from rehearsal.models.kernel_work import AttentionWork, KernelWork
+from rehearsal.simulator.cost_models.convolutions.rates import ConvRates
+from rehearsal.simulator.cost_models.convolutions.selection import (
+    conv_time as fastest_convolution_time,
 )
-from rehearsal.simulator.cost_models.convolutions.rates import Rates
 from rehearsal.simulator.cost_models.formulas.attention import attention_time
 from rehearsal.simulator.cost_models.formulas.compute import (
-    grouped_time,
-    matrix_time,
+    best_gemm_time,
+    grouped_gemm_time,
     memory_time,
     roofline_time,
 )
@@ -34,244 +34,249 @@ from rehearsal.topologies.units import (
     Seconds,
 )
 
-_PRODUCTS = frozenset({"matrix", "grouped", "attention"})
-_PACKED = 2  # numbers of 16 bits that units for fp32 may take at once
-_EARLY = frozenset({"volta", "turing"})  # architectures with the first tensor cores
-_NARROW = _EARLY | {"cdna-2"}  # with 64 lanes for fp32 a multiprocessor
-_ALIGNED = 8  # numbers of two bytes in 16 B, which tensor cores load at once
-_OF_GA100 = 8  # its tensor cores do 16 times what its lanes do, other Ampere's 4 times
+_GEMM_KINDS = frozenset({"matrix", "grouped", "attention"})
+_HALF2_PACKING = 2  # 16-bit values that an fp32 lane may process at once
+_FIRST_TENSOR_CORE_ARCHS = frozenset({"volta", "turing"})
+_64_LANE_ARCHS = _FIRST_TENSOR_CORE_ARCHS | {"cdna-2"}  # 64 fp32 lanes per SM
+_ALIGNMENT_ELEMENTS = 8  # 2-byte elements in one 16 B tensor-core load
+_GA100_MIN_FP16_RATIO = 8  # fp16 / fp32 peak is 16 on GA100 and 4 on other Ampere GPUs
 
 
 @dataclass(frozen=True, eq=False)
-class Achieved:
-    """A device under a profile, in a plan's number format.
+class DeviceRates:
+    """The rates that a device achieves with a profile, in a plan's dtype.
 
     Fields:
-        device: its data sheet.
-        profile: what of the sheet is achieved.
-        peak: dense rate of the number format [FLOP/s].
-        narrow_peak: that of products whose factors are cast to a narrower one
-            [FLOP/s].
+        peak_flops: Dense peak of the plan's dtype.
+        low_precision_peak_flops: Dense peak of GEMMs with quantized inputs, such as FP8.
     """
 
     device: Device
     profile: Profile
-    peak: FlopPerSecond
-    narrow_peak: FlopPerSecond
+    peak_flops: FlopPerSecond
+    low_precision_peak_flops: FlopPerSecond
 
     @cached_property
     def bandwidth(self) -> BytesPerSecond:
-        """What large kernels between products reach of the memory's [B/s]."""
+        """The memory bandwidth that large non-GEMM kernels achieve."""
         return self.profile.memory_efficiency * self.device.memory_bandwidth
 
     @cached_property
-    def maps_bandwidth(self) -> BytesPerSecond:
-        """What kernels over feature maps reach of the memory's [B/s]."""
-        share = self.profile.maps_efficiency or self.profile.memory_efficiency
-        return share * self.device.memory_bandwidth
+    def feature_map_bandwidth(self) -> BytesPerSecond:
+        """The memory bandwidth that kernels over feature maps achieve."""
+        efficiency = self.profile.maps_efficiency or self.profile.memory_efficiency
+        return efficiency * self.device.memory_bandwidth
 
     @cached_property
-    def num_units(self) -> Count:
-        """Streaming multiprocessors, or 1 for a device without [1]."""
+    def num_sms(self) -> Count:
+        """The number of SMs, or 1 for a device without any."""
         return max(self.device.num_units, 1)
 
     @cached_property
-    def product_efficiency(self) -> Ratio:
-        """Share of the format's peak that large products reach [1]."""
+    def gemm_efficiency(self) -> Ratio:
+        """The fraction of the dtype's peak that large GEMMs achieve."""
         profile = self.profile
-        return profile.matrix_efficiency * (profile.vector_efficiency**self.is_vector)
+        return profile.matrix_efficiency * (profile.vector_efficiency**self.uses_cuda_cores)
 
     @cached_property
-    def is_vector(self) -> bool:
-        """Whether no tensor cores help with the format.
+    def uses_cuda_cores(self) -> bool:
+        """Whether GEMMs in the plan's dtype run without tensor cores.
 
-        Those of the data centre are eight times as fast as fp32, and those of GeForce
-        twice, as is packed fp16 without any. A device that lists tf32 has some.
+        Tensor cores reach 8 times the fp32 peak on data-centre GPUs and twice on GeForce. Packed
+        fp16 without tensor cores also reaches twice, so a listed tf32 peak decides.
         """
         peaks = self.device.peak
-        packed = 1 if "tf32" in peaks else _PACKED
-        return self.peak <= packed * peaks.get("fp32", 0.0)
+        packing = 1 if "tf32" in peaks else _HALF2_PACKING
+        return self.peak_flops <= packing * peaks.get("fp32", 0.0)
 
     @cached_property
     def _has_tensor_cores(self) -> bool:
-        """Whether the device multiplies any format faster than vector units do."""
+        """Whether any dtype is faster than the CUDA cores allow."""
         peaks = self.device.peak
-        return "tf32" in peaks or max(peaks.values()) > _PACKED * peaks.get("fp32", 0.0)
+        return "tf32" in peaks or max(peaks.values()) > _HALF2_PACKING * peaks.get("fp32", 0.0)
 
     @cached_property
-    def vector_rate(self) -> FlopPerSecond:
-        """What large products reach without tensor cores [FLOP/s]."""
-        share = self.profile.matrix_efficiency * self.profile.vector_efficiency
-        return share * self.device.peak.get("fp32", self.peak)
+    def fp32_gemm_rate(self) -> FlopPerSecond:
+        """The rate of large GEMMs without tensor cores."""
+        efficiency = self.profile.matrix_efficiency * self.profile.vector_efficiency
+        return efficiency * self.device.peak.get("fp32", self.peak_flops)
 
     @cached_property
-    def function_rate(self) -> PerSecond:
-        """Exponentials and the like that all units compute [1/s].
+    def exp_rate(self) -> PerSecond:
+        """The exponentials per second of all special function units.
 
-        A multiprocessor has 16 units for them beside its lanes for fp32, each of which
-        does two FLOP at a time: 64 up to A100, 128 since. A device without fp32 is
-        taken to hide them.
+        An SM has 16 such units. It has 64 fp32 lanes up to the A100 and 128 since, each doing 2
+        FLOP per cycle. A device without an fp32 peak is assumed to hide them.
 
         Source: NVIDIA, CUDA C++ Programming Guide, throughput of native arithmetic.
         """
-        device, rate = self.device, self.device.peak.get("fp32", math.inf)
+        device, fp32_peak = self.device, self.device.peak.get("fp32", math.inf)
         is_ga100 = device.architecture == "ampere" and (
-            device.peak.get("fp16", 0.0) > _OF_GA100 * rate
+            device.peak.get("fp16", 0.0) > _GA100_MIN_FP16_RATIO * fp32_peak
         )
-        lanes = 64 if is_ga100 or device.architecture in _NARROW else 128
-        return 16 * rate / (2 * lanes)
+        lanes = 64 if is_ga100 or device.architecture in _64_LANE_ARCHS else 128
+        return 16 * fp32_peak / (2 * lanes)
 
     @cached_property
-    def convolution_rates(self) -> Rates:
-        """What the device achieves on the products and copies of a convolution."""
-        is_in_order = self.profile.has_channels_last
-        if is_in_order is None:
-            is_in_order = self.peak != self.device.peak.get("tf32")
+    def convolution_rates(self) -> ConvRates:
+        """The rates of the GEMMs and copies in a convolution."""
+        is_channels_last = self.profile.has_channels_last
+        if is_channels_last is None:
+            is_channels_last = self.peak_flops != self.device.peak.get("tf32")
         profile = self.profile
-        vector = self.vector_rate
-        own = (
+        fp32_rate = self.fp32_gemm_rate
+        conv_efficiency = (
             profile.vector_convolutions
             if self._has_tensor_cores
             else profile.convolution_efficiency
         )
-        if own:
-            vector = own * self.device.peak.get("fp32", self.peak)
-        if not self.is_vector:
-            own = profile.convolution_efficiency
-        has_own = self.is_vector and profile.convolution_time > 0
-        is_packed = has_own and self.peak > self.device.peak.get("fp32", self.peak)
-        starting = profile.convolution_time if has_own else profile.kernel_time
-        return Rates(
-            num_units=self.num_units,
-            product=(own or self.product_efficiency) * self.peak,
-            vector=vector,
-            bandwidth=self.maps_bandwidth,
-            kernel_time=starting,
-            is_timed=has_own,
-            has_vector="fp32" in self.device.peak,
-            is_reordered=not self.is_vector and not is_in_order,
-            is_old=not self._has_tensor_cores,
-            tiles=_PACKED if is_packed else 1,
-            is_on_tensor_cores=not self.is_vector,
-            has_image_kernels=self.is_vector or (is_in_order and self.profile.has_image_kernels),
-            is_early=not self.is_vector and self.device.architecture in _EARLY,
+        if conv_efficiency:
+            fp32_rate = conv_efficiency * self.device.peak.get("fp32", self.peak_flops)
+        if not self.uses_cuda_cores:
+            conv_efficiency = profile.convolution_efficiency
+        is_conv_calibrated = self.uses_cuda_cores and profile.convolution_time > 0
+        is_packed = is_conv_calibrated and self.peak_flops > self.device.peak.get(
+            "fp32", self.peak_flops
+        )
+        launch_time = profile.convolution_time if is_conv_calibrated else profile.kernel_time
+        return ConvRates(
+            num_sms=self.num_sms,
+            gemm_rate=(conv_efficiency or self.gemm_efficiency) * self.peak_flops,
+            fp32_rate=fp32_rate,
+            bandwidth=self.feature_map_bandwidth,
+            kernel_time=launch_time,
+            is_conv_calibrated=is_conv_calibrated,
+            has_fp32="fp32" in self.device.peak,
+            needs_layout_transpose=not self.uses_cuda_cores and not is_channels_last,
+            is_pre_volta=not self._has_tensor_cores,
+            tiles_per_sm=_HALF2_PACKING if is_packed else 1,
+            uses_tensor_cores=not self.uses_cuda_cores,
+            has_few_channel_kernels=self.uses_cuda_cores
+            or (is_channels_last and self.profile.has_image_kernels),
+            is_volta_or_turing=not self.uses_cuda_cores
+            and self.device.architecture in _FIRST_TENSOR_CORE_ARCHS,
         )
 
 
-def formula_time(work: Work, achieved: Achieved) -> Seconds:
-    """Device time of a kernel, or of the several that `work` names.
-
-    Args:
-        work: what it does.
-        achieved: the device and the rates that it reaches.
-    """
-    profile = achieved.profile
-    if work.filtering and work.kind in _PRODUCTS:
-        offered = profile.convolutions
-        return fastest_convolution_time(work, achieved.convolution_rates, offered)
-    starting = work.launches * profile.kernel_time
-    if work.attended:
-        return starting + _attention_time(work, work.attended, achieved)
-    if work.kind in _PRODUCTS:
-        return starting + _product_time(work, achieved)
-    if work.kind == "local":
-        rate = achieved.product_efficiency * achieved.peak
-        return starting + roofline_time(
-            work.flop, work.size, rate=rate, bandwidth=achieved.bandwidth
+def analytical_kernel_time(kernel: KernelWork, device_rates: DeviceRates) -> Seconds:
+    """Return the device time of a kernel, including all its launches."""
+    profile = device_rates.profile
+    if kernel.conv_shape and kernel.kind in _GEMM_KINDS:
+        algorithms = profile.convolutions
+        return fastest_convolution_time(kernel, device_rates.convolution_rates, algorithms)
+    launch_time = kernel.launches * profile.kernel_time
+    if kernel.attention:
+        return launch_time + _fused_attention_time(kernel, kernel.attention, device_rates)
+    if kernel.kind in _GEMM_KINDS:
+        return launch_time + _gemm_time(kernel, device_rates)
+    if kernel.kind == "local":
+        rate = device_rates.gemm_efficiency * device_rates.peak_flops
+        return launch_time + roofline_time(
+            kernel.flop, kernel.bytes_accessed, rate=rate, bandwidth=device_rates.bandwidth
         )
-    if work.kind == "maps":
-        return starting + memory_time(work.size, achieved.maps_bandwidth)
+    if kernel.kind == "maps":
+        return launch_time + memory_time(kernel.bytes_accessed, device_rates.feature_map_bandwidth)
     efficiency = profile.memory_efficiency
-    if work.kind != "memory":
-        is_loss = work.kind == "loss"
+    if kernel.kind != "memory":
+        is_loss = kernel.kind == "loss"
         efficiency = profile.loss_efficiency if is_loss else profile.scores_efficiency
-    return starting + memory_time(work.size, efficiency * achieved.device.memory_bandwidth)
-
-
-def _attention_time(work: Work, attended: Attended, achieved: Achieved) -> Seconds:
-    """Time of flash attention."""
-    profile = achieved.profile
-    backward = profile.attention_backward if attended.is_backward else 1.0
-    forward = profile.attention_efficiency
-    sustained = backward * profile.attention_sustained
-    efficiency = minimum(forward * backward, maximum(forward, 1.0))
-    return attention_time(
-        work.rows,
-        work.columns,
-        attended.heads,
-        attended.filled,
-        flop=attended.flop,
-        functions=attended.functions * (1 - profile.hidden_functions),
-        size=attended.moved,
-        num_units=achieved.num_units,
-        rate=efficiency * achieved.peak,
-        function_rate=backward * achieved.function_rate,
-        bandwidth=achieved.bandwidth,
-        sustained_rate=where(sustained > 0, sustained * achieved.peak, math.inf),
-        ramp=profile.attention_ramp,
-        tail=profile.attention_tail,
+    return launch_time + memory_time(
+        kernel.bytes_accessed, efficiency * device_rates.device.memory_bandwidth
     )
 
 
-def _product_time(work: Work, achieved: Achieved) -> Seconds:
-    """Time of a product, of many small ones, or of scores by which keys are chosen."""
-    profile = achieved.profile
-    peak = achieved.peak
-    if work.is_narrow:
-        peak = achieved.narrow_peak * profile.narrow_efficiency
-    if work.kind == "attention":
+def _fused_attention_time(
+    kernel: KernelWork, attention: AttentionWork, device_rates: DeviceRates
+) -> Seconds:
+    profile = device_rates.profile
+    backward_factor = profile.attention_backward if attention.is_backward else 1.0
+    forward_efficiency = profile.attention_efficiency
+    sustained_efficiency = backward_factor * profile.attention_sustained
+    efficiency = minimum(forward_efficiency * backward_factor, maximum(forward_efficiency, 1.0))
+    return attention_time(
+        kernel.rows,
+        kernel.columns,
+        attention.heads,
+        attention.unmasked_fraction,
+        flop_per_score=attention.flop,
+        exps_per_score=attention.special_ops * (1 - profile.hidden_functions),
+        size=attention.exposed_bytes,
+        num_units=device_rates.num_sms,
+        rate=efficiency * device_rates.peak_flops,
+        exp_rate=backward_factor * device_rates.exp_rate,
+        bandwidth=device_rates.bandwidth,
+        sustained_rate=where(
+            sustained_efficiency > 0, sustained_efficiency * device_rates.peak_flops, math.inf
+        ),
+        ramp_tiles=profile.attention_ramp,
+        tail_fraction=profile.attention_tail,
+    )
+
+
+def _gemm_time(kernel: KernelWork, device_rates: DeviceRates) -> Seconds:
+    """Return the time of a GEMM, a grouped GEMM, or the scores that select keys."""
+    profile = device_rates.profile
+    peak = device_rates.peak_flops
+    if kernel.is_low_precision:
+        peak = device_rates.low_precision_peak_flops * profile.narrow_efficiency
+    if kernel.kind == "attention":
         rate = peak * profile.attention_efficiency
-        limit = profile.attention_sustained
-        sustained = where(limit > 0, limit, 1.0)
+        attention_limit = profile.attention_sustained
+        sustained_efficiency = where(attention_limit > 0, attention_limit, 1.0)
     else:
-        rate, sustained = (peak * achieved.product_efficiency, profile.sustained_efficiency)
-    if work.kind == "matrix":
-        rate = where(_is_misaligned(work), achieved.vector_rate, rate)
-    formula = grouped_time if work.kind == "grouped" else matrix_time
-    dimensions = (work.rows, work.columns, work.inner, work.batch)
-    rates = {
-        "size": work.size,
-        "num_units": achieved.num_units,
+        rate, sustained_efficiency = (
+            peak * device_rates.gemm_efficiency,
+            profile.sustained_efficiency,
+        )
+    if kernel.kind == "matrix":
+        rate = where(_is_unaligned_bmm(kernel), device_rates.fp32_gemm_rate, rate)
+    formula = grouped_gemm_time if kernel.kind == "grouped" else best_gemm_time
+    dimensions = (kernel.rows, kernel.columns, kernel.inner, kernel.batch)
+    formula_kwargs = {
+        "size": kernel.bytes_accessed,
+        "num_units": device_rates.num_sms,
         "rate": rate,
-        "bandwidth": achieved.bandwidth,
-        "sustained_rate": peak * sustained,
+        "bandwidth": device_rates.bandwidth,
+        "sustained_rate": peak * sustained_efficiency,
         "tile_time": profile.tile_time,
         "wave_rounding": profile.wave_rounding,
     }
-    if work.is_narrow:
-        own = profile.narrow_tile_time
-        rates["tile_time"] = where(own > 0, own, profile.tile_time)
-        rates["sustained_rate"] = peak * sustained * profile.narrow_sustained
-    if work.kind == "grouped":
-        rates["rate"] = rate * profile.grouped_efficiency
-        rates["overlap"] = profile.grouped_overlap
-    if work.kind == "matrix" and achieved.is_vector and profile.small_tiles:
-        rates["small_tiles"] = profile.small_tiles
+    if kernel.is_low_precision:
+        low_precision_tile_time = profile.narrow_tile_time
+        formula_kwargs["tile_time"] = where(
+            low_precision_tile_time > 0, low_precision_tile_time, profile.tile_time
+        )
+        formula_kwargs["sustained_rate"] = peak * sustained_efficiency * profile.narrow_sustained
+    if kernel.kind == "grouped":
+        formula_kwargs["rate"] = rate * profile.grouped_efficiency
+        formula_kwargs["overlap"] = profile.grouped_overlap
+    if kernel.kind == "matrix" and device_rates.uses_cuda_cores and profile.small_tiles:
+        formula_kwargs["small_tiles"] = profile.small_tiles
     try:
-        return _known_time(formula, *dimensions, **rates)
-    except TypeError:  # the arrays of a fit have no hash
-        return _time(formula, *dimensions, **rates)
+        return _cached_formula_time(formula, *dimensions, **formula_kwargs)
+    except TypeError:  # a fit passes arrays, which are unhashable
+        return _call_formula(formula, *dimensions, **formula_kwargs)
 
 
-def _time(formula: Callable[..., Seconds], *dimensions: Count, **rates: float) -> float:
-    """Time by a formula that tries all tiles."""
-    return formula(*dimensions, **rates)
+def _call_formula(formula: Callable[..., Seconds], *dimensions: Count, **kwargs: float) -> float:
+    return formula(*dimensions, **kwargs)
 
 
-_known_time = lru_cache(maxsize=4096)(_time)
+_cached_formula_time = lru_cache(maxsize=4096)(_call_formula)
 """The same for one plan, whose products come back in the next."""
 
 
-def _is_misaligned(work: Work) -> Count:
-    """Whether a batched product is one that tensor cores are not used for.
+def _is_unaligned_bmm(kernel: KernelWork) -> Count:
+    """Return whether a batched GEMM is too unaligned for tensor cores.
 
-    The rows of each matrix begin at multiples of 16 B if they are of multiples of eight
-    numbers of two bytes, which heads of 108 are not.
+    Rows start at multiples of 16 B only if their length is a multiple of eight 2-byte elements. A
+    head dimension of 108, for example, is not.
 
-    Source: NVIDIA/cutlass, issue 75 (kernels for tensor cores load 128 aligned bits).
-        That batched products then run as if on vector units of fp32 is inferred from
-        BigScience's trials of heads (chronicles-prequel.md); single products, which
-        libraries pad or split, are left alone.
+    Source: NVIDIA/cutlass, issue 75 (tensor-core kernels load 128 aligned bits). That batched GEMMs
+    then run at the fp32 CUDA-core rate is inferred from BigScience's head-size trials
+    (chronicles-prequel.md). Libraries pad or split single GEMMs, so these are exempt.
     """
-    of_eight = (work.columns % _ALIGNED == 0) * (work.inner % _ALIGNED == 0)
-    return (work.batch > 1) * (1 - of_eight)
+    is_aligned = (kernel.columns % _ALIGNMENT_ELEMENTS == 0) * (
+        kernel.inner % _ALIGNMENT_ELEMENTS == 0
+    )
+    return (kernel.batch > 1) * (1 - is_aligned)

@@ -1,4 +1,4 @@
-"""What is a link worth under a profile: its protocols, latencies and long messages?"""
+"""Effective latencies and bandwidths of links, from a profile's fits."""
 
 from __future__ import annotations
 
@@ -12,94 +12,95 @@ from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.topologies.profile import LinkFit, Profile
 from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, parse_quantity
 
-REMOTE = frozenset({"infiniband", "rdma"})
+RDMA_KINDS = frozenset({"infiniband", "rdma"})
 """Kinds of links over which adapters read and write the memory of other nodes."""
 
-_LANES = "nvlink"  # kind of links that devices have more or fewer of
+_NVLINK = "nvlink"
 
-_SEND_BUFFER = parse_quantity("4 MiB", "B")  # of TCP; Linux's net.ipv4.tcp_wmem
-_GENERAL = "rdma"  # entry of every profile for those that were not fitted
+_TCP_SEND_BUFFER_BYTES = parse_quantity("4 MiB", "B")  # Linux's net.ipv4.tcp_wmem
+_GENERIC_RDMA_FIT = "rdma"  # every profile has this entry, for links without their own fit
 
 
-def link_fit(link: Link, profile: Profile) -> LinkFit:
-    """The profile's fit of a link, or its data sheet where there is none.
+def get_link_fit(link: Link, profile: Profile) -> LinkFit:
+    """Return the profile's fit of a link, or one derived from its data sheet.
 
-    A sheet's latency is that of the wire. What a library adds to it between nodes is as
-    on a link of the same kind that was fitted, or else what NCCL reckons with. A plan's
-    own latency replaces the sheet's: a fit's times move by the difference.
+    A data sheet gives the wire latency. The library's overhead between nodes is taken from a fitted
+    link of the same kind, or else from NCCL's model. If a plan overrides the latency, the fit's
+    times shift by the difference.
     """
-    fitted = profile.links.get(_fitted_name(link, profile))
-    if fitted is None and link.kind in REMOTE and (likely := _likely(profile)):
-        added = maximum(2 * link.plugin_latency, link.long_latency)
+    fitted = profile.links.get(_fit_name(link, profile))
+    if fitted is None and link.kind in RDMA_KINDS and (fallback := _fallback_rdma_fit(profile)):
+        extra_latency = maximum(2 * link.plugin_latency, link.long_latency)
         fitted = replace(
-            likely,
+            fallback,
             efficiency=link.efficiency,
             nics=inf,
             algorithms=(),
-            hop=likely.hop + added,
-            transfer=likely.transfer + added,
+            hop=fallback.hop + extra_latency,
+            transfer=fallback.transfer + extra_latency,
         )
     if fitted is None:
         latency = link.latency
         fit = LinkFit(efficiency=link.efficiency, start=latency, hop=latency, transfer=latency)
-        return _in_training(fit, link, profile)
-    return _in_training(_moved(fitted, link), link, profile)
+        return _apply_site_slowdown(fit, link, profile)
+    return _apply_site_slowdown(_apply_latency_override(fitted, link), link, profile)
 
 
-def _in_training(fit: LinkFit, link: Link, profile: Profile) -> LinkFit:
-    """A benchmark's fit with the bandwidth that the site achieves in training."""
+def _apply_site_slowdown(fit: LinkFit, link: Link, profile: Profile) -> LinkFit:
+    """Derate a benchmark's fit to the bandwidth that the site achieves in training."""
     slowdown = profile.fabric_slowdown
-    if link.kind in REMOTE:
+    if link.kind in RDMA_KINDS:
         # A site's losses were fitted on fast networks; a slow one nears its line rate.
-        speed = min(link.bandwidth / profile.fast_network, 1.0)
-        slowdown = 1 + speed * (profile.network_slowdown - 1)
-    elif link.kind == _LANES:
+        relative_speed = min(link.bandwidth / profile.fast_network, 1.0)
+        slowdown = 1 + relative_speed * (profile.network_slowdown - 1)
+    elif link.kind == _NVLINK:
         slowdown = profile.nvlink_slowdown
     elif link.kind == "tcp":
         slowdown = profile.tcp_slowdown
     return fit if slowdown == 1 else replace(fit, efficiency=fit.efficiency / slowdown)
 
 
-def _fitted_name(link: Link, profile: Profile) -> str:
-    """Name of the link whose fit holds for `link`: itself, or NVLink of other width.
+def _fit_name(link: Link, profile: Profile) -> str:
+    """Return the name of the link's fit: its own, or an NVLink of another width.
 
-    An A800 has eight of an A100's twelve NVLinks, and the same protocols on each.
+    An A800 has eight of an A100's twelve NVLinks, with the same protocols on each.
     """
-    if link.name in profile.links or link.kind != _LANES:
+    if link.name in profile.links or link.kind != _NVLINK:
         return link.name
-    return _fitted_of({_LANES}, profile) or link.name
+    return _first_fitted_link({_NVLINK}, profile) or link.name
 
 
-def _likely(profile: Profile) -> LinkFit | None:
-    """Times of a library's messages over some network of direct memory access."""
-    return profile.links.get(_fitted_of(REMOTE, profile) or _GENERAL)
+def _fallback_rdma_fit(profile: Profile) -> LinkFit | None:
+    return profile.links.get(_first_fitted_link(RDMA_KINDS, profile) or _GENERIC_RDMA_FIT)
 
 
-def _fitted_of(kinds: Collection[str], profile: Profile) -> str:
-    """Name of the first link of these kinds that has a fit; empty where none has."""
-    known = catalogue.link_names()  # a host's memory may have a fit, and is not there
-    fitted = (name for name in profile.links if name in known)
-    return next((name for name in fitted if catalogue.link(name).kind in kinds), "")
+def _first_fitted_link(kinds: Collection[str], profile: Profile) -> str:
+    """Return the first fitted link of one of these kinds, or an empty string."""
+    catalogue_links = (
+        catalogue.link_names()
+    )  # host memory may be fitted but is not in the catalogue
+    fitted = (name for name in profile.links if name in catalogue_links)
+    return next((name for name in fitted if catalogue.get_link(name).kind in kinds), "")
 
 
-def link_fits(link: Link, profile: Profile) -> list[LinkFit]:
-    """Result of `link_fit`, and the fits of the link's further protocols."""
-    fitted = _fitted_name(link, profile)
-    further = (
-        _in_training(_moved(fit, link), link, profile)
+def get_protocol_fits(link: Link, profile: Profile) -> list[LinkFit]:
+    """Return the link's main fit, followed by the fits of its other protocols."""
+    fit_name = _fit_name(link, profile)
+    extra_fits = (
+        _apply_site_slowdown(_apply_latency_override(fit, link), link, profile)
         for name, fit in profile.links.items()
-        if name.startswith(f"{fitted}.")
+        if name.startswith(f"{fit_name}.")
     )
-    return [link_fit(link, profile), *further]
+    return [get_link_fit(link, profile), *extra_fits]
 
 
-def adapter_rate(link: Link, profile: Profile) -> BytesPerSecond:
-    """Bandwidth of one adapter for a long message, its host's copying included."""
-    return minimum(long_rate(link_fit(link, profile), link), link.copy_rate)
+def nic_bandwidth(link: Link, profile: Profile) -> BytesPerSecond:
+    """Return one NIC's bandwidth for large messages, limited by host copies."""
+    return minimum(large_message_bandwidth(get_link_fit(link, profile), link), link.copy_rate)
 
 
-def as_measured(cluster: Cluster, profile: Profile) -> Cluster:
-    """A cluster with only the NICs that carried traffic in a fitted benchmark.
+def with_benchmarked_nics(cluster: Cluster, profile: Profile) -> Cluster:
+    """Limit a cluster to the NICs that carried traffic in the fitted benchmark.
 
     Such a fit also replaces the catalogue's limit for NCCL over TCP.
     """
@@ -113,50 +114,49 @@ def as_measured(cluster: Cluster, profile: Profile) -> Cluster:
     )
 
 
-def host_rate(cluster: Cluster, profile: Profile, *, is_collective: bool) -> BytesPerSecond:
-    """Most that a node sends, or receives, however fast its cables are [B/s].
+def host_bandwidth_limit(
+    cluster: Cluster, profile: Profile, *, is_collective: bool
+) -> BytesPerSecond:
+    """Return the rate at which a node can send or receive, however fast its links.
 
-    Over TCP, collectives of several GPUs per node get less than a link carries, and
-    those of one GPU per node do not (NVIDIA/nccl#209). NCCL has threads for each NIC,
-    so each is taken to get as much as the single NIC of published nodes.
+    Over TCP, collectives with several GPUs per node stay below the line rate, and those with one
+    GPU per node do not (NVIDIA/nccl#209). NCCL has threads per NIC, so each NIC is assumed to reach
+    the rate of the single NIC in published runs.
 
     Args:
-        cluster: nodes and links.
-        profile: fits of the links.
-        is_collective: false for point-to-point messages and parameter servers.
+        is_collective: False for point-to-point messages and parameter servers.
     """
-    measured = as_measured(cluster, profile)
-    network, nics = measured.network, measured.adapters_per_node
+    measured = with_benchmarked_nics(cluster, profile)
+    network, num_nics = measured.network, measured.adapters_per_node
     rate = minimum(network.copy_rate, network.slot_rate)
-    if nics < cluster.adapters_per_node:
-        rate = minimum(rate, nics * adapter_rate(network, profile))
+    if num_nics < cluster.adapters_per_node:
+        rate = minimum(rate, num_nics * nic_bandwidth(network, profile))
     if not is_collective or cluster.devices_per_node == 1:
         return rate
-    return minimum(rate, nics * network.collective_rate / profile.tcp_slowdown)
+    return minimum(rate, num_nics * network.collective_rate / profile.tcp_slowdown)
 
 
-def node_rate(cluster: Cluster, profile: Profile, *, is_collective: bool) -> BytesPerSecond:
-    """Bandwidth of all NICs of a node in one direction, within `host_rate` [B/s]."""
-    nics = cluster.adapters_per_node * adapter_rate(cluster.network, profile)
-    return minimum(nics, host_rate(cluster, profile, is_collective=is_collective))
+def node_bandwidth(cluster: Cluster, profile: Profile, *, is_collective: bool) -> BytesPerSecond:
+    """Return the one-way bandwidth of a node's NICs, within the host limit."""
+    nic_total = cluster.adapters_per_node * nic_bandwidth(cluster.network, profile)
+    return minimum(nic_total, host_bandwidth_limit(cluster, profile, is_collective=is_collective))
 
 
-def connection_rate(link: Link, profile: Profile) -> BytesPerSecond:
-    """Bandwidth of one connection: send buffer / (2 · latency) over TCP.
+def connection_bandwidth(link: Link, profile: Profile) -> BytesPerSecond:
+    """Return the bandwidth of one connection: send buffer / (2 · latency) for TCP.
 
-    What was sent stays in the buffer until the other side's reply is back. A fitted
-    link has shown what its connections reach.
+    Data stays in the send buffer until it is acknowledged. A fitted link has no such limit, because
+    the fit already reflects it.
     """
     if link.kind != "tcp" or link.name in profile.links or not link.latency:
         return float("inf")
-    return _SEND_BUFFER / (2 * link.latency)
+    return _TCP_SEND_BUFFER_BYTES / (2 * link.latency)
 
 
-def long_rate(fit: LinkFit, link: Link) -> BytesPerSecond:
-    """Bandwidth of one adapter for a long message.
+def large_message_bandwidth(fit: LinkFit, link: Link) -> BytesPerSecond:
+    """Return min(efficiency · bandwidth, window / latency) for one link.
 
-    min(efficiency · bandwidth, window / latency): no more than a window of bytes may
-    be under way.
+    At most one window of bytes can be in flight.
     """
     rate = fit.efficiency * link.bandwidth
     if fit.window == float("inf"):
@@ -164,26 +164,26 @@ def long_rate(fit: LinkFit, link: Link) -> BytesPerSecond:
     return minimum(rate, fit.window / link.latency) if link.latency else rate
 
 
-def cable_share(link: Link, num_ranks: Count) -> Ratio:
-    """Share of cables to neighbours that a group uses: those to its own ranks."""
-    return minimum(maximum(num_ranks - 1, 1), link.cables) / link.cables
+def usable_link_fraction(link: Link, num_ranks: Count) -> Ratio:
+    """Return the fraction of a device's direct links that stay in its group."""
+    return minimum(maximum(num_ranks - 1, 1), link.num_cables) / link.num_cables
 
 
-def _moved(fitted: LinkFit, link: Link) -> LinkFit:
-    """A fit whose times have moved with the plan's own latency.
+def _apply_latency_override(fitted: LinkFit, link: Link) -> LinkFit:
+    """Shift a fit's times by the plan's override of the link latency.
 
-    In a stream the messages of a collective follow each other without waiting to
-    arrive, so that the latency is waited for at its start, and not in its steps.
+    On a stream, the messages of a collective are pipelined without waiting for their arrival. The
+    latency is then paid at the start instead of in every step.
     """
-    if not link.moved and not fitted.waits:
+    if not link.latency_offset and not fitted.waits:
         return fitted
-    transfer = maximum(fitted.transfer + link.moved, 0.0)
+    p2p_latency = maximum(fitted.transfer + link.latency_offset, 0.0)
     if fitted.waits:
-        start = fitted.start + fitted.waits * link.latency
-        return replace(fitted, start=start, transfer=transfer)
+        base_latency = fitted.start + fitted.waits * link.latency
+        return replace(fitted, start=base_latency, transfer=p2p_latency)
     return replace(
         fitted,
-        start=maximum(fitted.start + link.moved, 0.0),
-        hop=maximum(fitted.hop + link.moved, 0.0),
-        transfer=transfer,
+        start=maximum(fitted.start + link.latency_offset, 0.0),
+        hop=maximum(fitted.hop + link.latency_offset, 0.0),
+        transfer=p2p_latency,
     )

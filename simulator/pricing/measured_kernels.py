@@ -1,11 +1,11 @@
-"""How long does a kernel take where the machine's own kernels were measured?
+"""Kernel times interpolated from measurements on the device.
 
-The nearest measured kernels of the same function say how much longer than its roofline
-such a kernel takes; distances are those of the logarithms of all dimensions. What has
-one dimension only, bytes, is interpolated between its two neighbours.
+The nearest measured kernels of the same function give the ratio of actual time to roofline time.
+Distance is Euclidean in the logarithms of all dimensions. A kernel whose only dimension is its
+bytes is interpolated between its two neighbours.
 
-Limits: a kernel beyond the measured ones keeps the ratio of the nearest; whether its
-data are in a cache is that of the measurement.
+Limits: outside the measured range, the nearest ratio is kept. Cache residency is that of the
+measurement.
 """
 
 from __future__ import annotations
@@ -13,83 +13,90 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 
-from rehearsal.models.work import Work
-from rehearsal.topologies.kernels import KernelTable, Point
+from rehearsal.models.kernel_work import KernelWork
+from rehearsal.topologies.measured_kernels import KernelMeasurement, KernelTable
 from rehearsal.topologies.units import Bytes, Flop, Ratio, Seconds
 
-NEAREST = 5
+NUM_NEIGHBOURS = 5
 """Measured kernels that are asked."""
 
-_NEAR = 0.05  # of a log: points nearer than this are taken as they are
+_DISTANCE_OFFSET = 0.05  # in log space; keeps the weight of an exact match finite
 
 
-def measured_time(work: Work, table: KernelTable) -> Seconds | None:
-    """Time of a kernel by its measured like; None where there is none.
+def interpolate_kernel_time(kernel: KernelWork, table: KernelTable) -> Seconds | None:
+    """Return the interpolated time of a kernel; None if its function is unmeasured.
 
     T = roofline(F, S) · exp Σ w ln(measured ÷ roofline),  w ∝ 1 / distance²
 
-    Args:
-        work: the kernel.
-        table: of the plan's number format.
-
     Source: inverse distance weighting, Shepard 1968 (from memory).
     """
-    points = table.points.get(work.function)
+    points = table.points.get(kernel.function)
     if not points:
         return None
-    return _time((*dims_of(work), work.flop, work.size), points, table)
+    return _interpolate((*kernel_dims(kernel), kernel.flop, kernel.bytes_accessed), points, table)
 
 
-def dims_of(work: Work) -> tuple[float, ...]:
-    """Dimensions that tell a kernel from others of its function [1]."""
-    if shape := work.filtering:
-        (height, width), (across, down) = shape.output, shape.kernel
-        pixels, taps = height * width, across * down
-        maps = (shape.groups, shape.channels_in, shape.channels_out)
-        return (shape.samples, *maps, taps, shape.stride, pixels)
-    if work.kind in {"matrix", "attention", "local"}:
-        return (work.rows, work.columns, work.inner, work.batch)
-    return (work.size,)
+def kernel_dims(kernel: KernelWork) -> tuple[float, ...]:
+    """Return the dimensions that distinguish kernels of the same function."""
+    if shape := kernel.conv_shape:
+        (height, width), (filter_height, filter_width) = shape.output_size, shape.kernel_size
+        num_pixels, num_taps = height * width, filter_height * filter_width
+        channel_dims = (shape.groups, shape.channels_in, shape.channels_out)
+        return (shape.samples, *channel_dims, num_taps, shape.stride, num_pixels)
+    if kernel.kind in {"matrix", "attention", "local"}:
+        return (kernel.rows, kernel.columns, kernel.inner, kernel.batch)
+    return (kernel.bytes_accessed,)
 
 
-def roofline(flop: Flop, size: Bytes, table: KernelTable) -> Seconds:
-    """Start + max(F / rate, S / bandwidth) [s]."""
+def table_roofline_time(flop: Flop, size: Bytes, table: KernelTable) -> Seconds:
+    """Return launch time + max(F / rate, S / bandwidth) with the table's constants."""
     return table.start + max(flop / table.rate, size / table.bandwidth)
 
 
-def _time(sizes: Sequence[float], points: Sequence[Point], table: KernelTable) -> Seconds:
-    """Time of one kernel, from its dimensions, FLOP and bytes."""
+def _interpolate(
+    sizes: Sequence[float], points: Sequence[KernelMeasurement], table: KernelTable
+) -> Seconds:
+    """Interpolate a kernel's time from its dimensions, FLOP and bytes."""
     *dims, flop, size = sizes
-    expected = roofline(flop, size, table)
-    known = [
-        (_distance(dims, p.dims), math.log(p.time / roofline(p.flop, p.size, table)))
-        for p in points
+    roofline = table_roofline_time(flop, size, table)
+    neighbours = [
+        (
+            _log_distance(dims, point.dims),
+            math.log(point.time / table_roofline_time(point.flop, point.bytes_accessed, table)),
+        )
+        for point in points
     ]
     if len(dims) == 1:
-        return expected * math.exp(_between(dims[0], points, [log for _, log in known]))
-    return expected * math.exp(_weighted(known))
+        return roofline * math.exp(
+            _interpolate_1d(dims[0], points, [log_ratio for _, log_ratio in neighbours])
+        )
+    return roofline * math.exp(_inverse_distance_mean(neighbours))
 
 
-def _weighted(known: Iterable[tuple[float, float]]) -> float:
-    """Mean of the logs of the nearest, by 1 / distance²."""
-    nearest = sorted(known)[:NEAREST]
-    weights = [1 / (distance + _NEAR) ** 2 for distance, _ in nearest]
-    logs = [log for _, log in nearest]
-    return math.fsum(map(math.prod, zip(weights, logs, strict=True))) / sum(weights)
+def _inverse_distance_mean(neighbours: Iterable[tuple[float, float]]) -> float:
+    """Average the log ratios of the nearest neighbours, weighted by 1 / distance²."""
+    nearest = sorted(neighbours)[:NUM_NEIGHBOURS]
+    weights = [1 / (distance + _DISTANCE_OFFSET) ** 2 for distance, _ in nearest]
+    log_ratios = [log_ratio for _, log_ratio in nearest]
+    return math.fsum(map(math.prod, zip(weights, log_ratios, strict=True))) / sum(weights)
 
 
-def _between(size: float, points: Sequence[Point], logs: Sequence[float]) -> Ratio:
-    """Log at `size`, on the line between the two sizes around it."""
-    line = sorted((p.dims[0], log) for p, log in zip(points, logs, strict=True))
-    below = [pair for pair in line if pair[0] <= size]
-    above = [pair for pair in line if pair[0] > size]
+def _interpolate_1d(
+    size: float, points: Sequence[KernelMeasurement], log_ratios: Sequence[float]
+) -> Ratio:
+    """Interpolate the log ratio linearly in log size between the two nearest sizes."""
+    curve = sorted(
+        (point.dims[0], log_ratio) for point, log_ratio in zip(points, log_ratios, strict=True)
+    )
+    below = [pair for pair in curve if pair[0] <= size]
+    above = [pair for pair in curve if pair[0] > size]
     if not below or not above:
         return (below[-1] if below else above[0])[1]
-    (low, first), (high, last) = below[-1], above[0]
-    part = math.log(size / low) / math.log(high / low)
-    return first + part * (last - first)
+    (low, low_ratio), (high, high_ratio) = below[-1], above[0]
+    fraction = math.log(size / low) / math.log(high / low)
+    return low_ratio + fraction * (high_ratio - low_ratio)
 
 
-def _distance(dims: Sequence[float], others: Sequence[float]) -> float:
-    pairs = zip(dims, others, strict=True)
-    return math.hypot(*(math.log(one / other) for one, other in pairs))
+def _log_distance(dims: Sequence[float], other_dims: Sequence[float]) -> float:
+    pairs = zip(dims, other_dims, strict=True)
+    return math.hypot(*(math.log(dim / other_dim) for dim, other_dim in pairs))

@@ -1,11 +1,10 @@
-"""How fast are kernels, where a plan says what one device alone was measured to take?
+"""Scale kernel times to the single-device step time that a plan reports.
 
-The measured step is shared among layers and passes as they are priced, so that it has
-to be right only as a whole; what remains to be predicted is how it scales.
+The measured time is distributed over layers and passes in proportion to their estimates. Only the
+total must be right, and only the scaling is left to predict.
 
-Limits: the host's part of the measured step is taken to grow and shrink with the
-kernels. What the one device pulled from its own host before it began is taken out of
-the measured step; what it pushed is taken to have been hidden.
+Limits: host time in the measured step scales with the kernels. The device's initial parameter pull
+from its host is subtracted; its push is assumed to be overlapped.
 """
 
 from __future__ import annotations
@@ -14,107 +13,128 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
+from rehearsal.models.kernel_work import ShardSpec, memory_kernel
 from rehearsal.models.model import Layer
-from rehearsal.models.work import Share, memory_work
 from rehearsal.simulator.cost_models.formulas.servers import host_copy_time
-from rehearsal.simulator.errors import Fault, PlanError
-from rehearsal.simulator.lowering.formats import element_bytes, optimizer_traffic
-from rehearsal.simulator.lowering.layers.passes import Passes
-from rehearsal.simulator.lowering.stage_work import make_share, plan_passes
+from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes, optimizer_bytes_accessed
+from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses
+from rehearsal.simulator.lowering.stage_lowering import build_shard_spec, lower_layer
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.pricing.pricer import Pricer
-from rehearsal.simulator.primitives.mesh import Degrees
+from rehearsal.simulator.pricing.cost_model import CostModel
+from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.topologies.units import Ratio, Seconds
 
 
-def paced(plan: Plan, pricer: Pricer) -> Pricer:
-    """Pricer at the pace of the plan's measured step, if it has one.
+def scale_to_measured_step(plan: Plan, cost_model: CostModel) -> CostModel:
+    """Return a cost model scaled to the plan's measured step, if there is one.
 
-    pace = (measured - pulled before) · crowding / priced, with crowding where a node
-    has others.
+    scale = (measured time - initial pull) · node contention / estimated time
 
     Raises:
-        PlanError: the pull alone takes longer than was measured.
+        PlanError: The pull alone takes longer than the measured step.
     """
     measured = plan.device_step
     if measured is None:
-        return pricer
-    hostless = replace(
-        pricer.profile, host_forward=0.0, host_backward=0.0, host_pass=0.0, host_step=0.0
+        return cost_model
+    no_host_profile = replace(
+        cost_model.profile, host_forward=0.0, host_backward=0.0, host_pass=0.0, host_step=0.0
     )
-    alone = replace(pricer, lateness=1.0)  # as it was measured
-    time = measured.time - _pulled_before(plan, alone)
-    if time <= 0:
+    single_device_model = replace(
+        cost_model, straggler_factor=1.0
+    )  # a single device has no stragglers
+    compute_time = measured.time - _initial_pull_time(plan, single_device_model)
+    if compute_time <= 0:
         problem = "is shorter than the parameter pull that it must include"
-        raise PlanError([Fault("device_step.time", problem)])
-    pace = time * plan_crowding(plan) / priced_step(plan, alone)
-    return replace(pricer, profile=hostless, pace=pace)
+        raise PlanError([PlanIssue("device_step.time", problem)])
+    scale = (
+        compute_time
+        * node_contention_slowdown(plan)
+        / estimate_single_device_step(plan, single_device_model)
+    )
+    return replace(cost_model, profile=no_host_profile, measured_scale=scale)
 
 
-def plan_crowding(plan: Plan) -> Ratio:
-    """Time of kernels while the other devices of a node work, over that alone [1]."""
+def node_contention_slowdown(plan: Plan) -> Ratio:
+    """Return the kernel slowdown while the node's other devices are also busy."""
     measured = plan.device_step
     if measured is None or plan.cluster.devices_per_node == 1:
         return 1.0
     return measured.crowding
 
 
-def _pulled_before(plan: Plan, pricer: Pricer) -> Seconds:
-    """Time in which one device alone pulls from its host before its forward."""
-    sync, servers = plan.synchronization, pricer.servers
+def _initial_pull_time(plan: Plan, cost_model: CostModel) -> Seconds:
+    """Return the time of one device's parameter pull before its forward pass."""
+    sync, servers = plan.synchronization, cost_model.servers
     if servers is None or sync.sum_on != "host" or sync.pull != "before-forward":
         return 0.0
-    size = element_bytes(plan.training.precision) * plan.build_model().parameters
-    host = pricer.profile.host
+    size = get_dtype_bytes(plan.training.precision) * plan.build_model().parameters
+    host = cost_model.profile.host
     return host_copy_time(size, 1, host.device, host.root)
 
 
-def priced_step(plan: Plan, pricer: Pricer) -> Seconds:
-    """Device time of the measured step's micro-batches and an update on one device.
+def estimate_single_device_step(plan: Plan, cost_model: CostModel) -> Seconds:
+    """Return the device time of the measured step's micro-batches and optimizer.
 
     T = m Σ over layers (forward + backward) + optimizer
     """
-    share_of_step = make_share(plan)
-    share = Share(plan.batch.micro, element=share_of_step.element, gradient=share_of_step.gradient)
+    plan_shard = build_shard_spec(plan)
+    shard = ShardSpec(
+        plan.batch.micro,
+        dtype_bytes=plan_shard.dtype_bytes,
+        grad_dtype_bytes=plan_shard.grad_dtype_bytes,
+    )
     model = plan.build_model()
-    passes = {layer: plan_passes(plan, layer, share) for layer in set(model.layers)}
-    times = _layer_times(passes, pricer)
+    passes = {layer: lower_layer(plan, layer, shard) for layer in set(model.layers)}
+    times = _layer_times(passes, cost_model)
     training = plan.training
-    traffic = optimizer_traffic(training.optimizer, training.precision, training.gradient_precision)
-    update = pricer.kernel_time(memory_work("optimizer", traffic * model.parameters))
+    bytes_per_parameter = optimizer_bytes_accessed(
+        training.optimizer, training.precision, training.gradient_precision
+    )
+    optimizer_time = cost_model.kernel_time(
+        memory_kernel("optimizer", bytes_per_parameter * model.parameters)
+    )
     num_microbatches = plan.device_step.micro_batches if plan.device_step else 1
-    return num_microbatches * sum(times[layer] for layer in model.layers) + update
+    return num_microbatches * sum(times[layer] for layer in model.layers) + optimizer_time
 
 
-class _Known(NamedTuple):
-    """Times of layers, and all that they follow from."""
+class _CachedLayerTimes(NamedTuple):
+    """Layer times, with all the inputs that determine them."""
 
-    passes: Mapping[Layer, Passes]
+    passes: Mapping[Layer, LayerPasses]
     constants: tuple[object, ...]
     times: Mapping[Layer, Seconds]
 
 
-_KNOWN: dict[int, _Known] = {}
-_MOST = 64  # networks
+_LAYER_TIME_CACHE: dict[int, _CachedLayerTimes] = {}
+_MAX_CACHED_MODELS = 64
 
 
-def _layer_times(passes: Mapping[Layer, Passes], pricer: Pricer) -> Mapping[Layer, Seconds]:
-    """Device times of layers, which rows of one device and network share [s]."""
+def _layer_times(
+    passes: Mapping[Layer, LayerPasses], cost_model: CostModel
+) -> Mapping[Layer, Seconds]:
+    """Return the device time of each layer, cached per device and model."""
+    # An id can be reused after garbage collection, so a hit is verified below.
     key = min(map(id, passes))
     constants = (
-        *(pricer.profile, pricer.cluster.device, pricer.kernels),
-        *(pricer.peak, pricer.narrow_peak, pricer.pace, pricer.lateness),
+        *(cost_model.profile, cost_model.cluster.device, cost_model.kernel_table),
+        *(
+            cost_model.peak_flops,
+            cost_model.low_precision_peak_flops,
+            cost_model.measured_scale,
+            cost_model.straggler_factor,
+        ),
     )
-    known = _KNOWN.get(key)
-    if known and known.constants == constants and known.passes == passes:
-        return known.times
-    alone = replace(pricer, degrees=Degrees(1, 1, 1))
+    cached = _LAYER_TIME_CACHE.get(key)
+    if cached and cached.constants == constants and cached.passes == passes:
+        return cached.times
+    single_device_model = replace(cost_model, dims=ParallelDims(1, 1, 1))
     times = {
-        layer: alone.items(layer_passes.forward, "forward").busy
-        + alone.items(layer_passes.backward, "backward").busy
+        layer: single_device_model.items_timing(layer_passes.forward, "forward").device_time
+        + single_device_model.items_timing(layer_passes.backward, "backward").device_time
         for layer, layer_passes in passes.items()
     }
-    if len(_KNOWN) == _MOST:
-        _KNOWN.clear()
-    _KNOWN[key] = _Known(passes, constants, times)
+    if len(_LAYER_TIME_CACHE) == _MAX_CACHED_MODELS:
+        _LAYER_TIME_CACHE.clear()
+    _LAYER_TIME_CACHE[key] = _CachedLayerTimes(passes, constants, times)
     return times

@@ -1,17 +1,13 @@
-"""Where the ranks sit, and what each group's links are worth there.
+"""Placement of process groups on nodes, and the link rates that each group gets.
 
-Ranks fill the nodes in the order that `primitives.mesh` says. A group is then
-described by its size, by how many of its ranks share a node, and by what the narrowest
-hop of its ring gives.
+Ranks fill the nodes in mesh order. A group is described by its size, its ranks per node and the
+bottleneck hop of its ring. Profile constants may be NumPy arrays with one entry per profile of a
+calibration fit.
 
-A library has several protocols on a link; what each gives a group is a `Lane`.
-
-Constants of the profile may be NumPy arrays, one entry per profile of a fit.
-
-Limits: equal nodes on a non-blocking switch. All groups of one axis communicate at
-the same time, and those that leave a node share its adapters evenly; different axes
-do not contend with each other. A piece of a collective goes around its ring, so that a
-step costs the mean latency of the ring's hops, in a node and between nodes.
+Limits: identical nodes on a non-blocking switch. All groups of an axis communicate at once, and
+those that leave a node share its NICs evenly. Different axes do not contend. Each chunk travels
+around the whole ring, so a step costs the mean latency of the ring's intra-node and inter-node
+hops.
 """
 
 from __future__ import annotations
@@ -25,408 +21,437 @@ from typing import NamedTuple
 
 from rehearsal.simulator.cost_models.formulas.elementwise import maximum, minimum
 from rehearsal.simulator.pricing.link_fits import (
-    as_measured,
-    cable_share,
-    host_rate,
-    link_fits,
-    long_rate,
+    get_protocol_fits,
+    host_bandwidth_limit,
+    large_message_bandwidth,
+    usable_link_fraction,
+    with_benchmarked_nics,
 )
-from rehearsal.simulator.pricing.nccl.places import place_of, posting_time
-from rehearsal.simulator.pricing.nccl.search import Place
-from rehearsal.simulator.primitives.mesh import Degrees, Span
+from rehearsal.simulator.pricing.nccl.channel_search import NcclTopology
+from rehearsal.simulator.pricing.nccl.topology import build_nccl_topology, net_overhead_time
+from rehearsal.simulator.primitives.mesh import GroupLayout, ParallelDims
 from rehearsal.simulator.primitives.workload import Axis
 from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.topologies.profile import LinkFit, Profile
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
 
-_TRANSFERS: frozenset[Axis] = frozenset({"pipeline", "embedding"})
+_P2P_AXES: frozenset[Axis] = frozenset({"pipeline", "embedding"})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Lane:
-    """What one protocol gives a group.
+class ProtocolParams:
+    """The latencies and bandwidth that one protocol gives a group.
 
     Fields:
-        link: that it runs on.
-        protocol: what a report calls it.
-        algorithms: that it serves; empty for all that need no help from the switch.
-        start: time of a collective beside its steps [s].
-        hop: latency of one step [s].
-        outer_hop: latency of a step between nodes [s].
-        bandwidth: what the narrowest hop of the ring gives this group [B/s].
-        largest: message for which it is used at most [B].
-        reach: how many ends of its links share a switch [1].
-        across: share of the bandwidth that is left between those switches [1].
-        num_ends: ends of its links in the group [1].
-        own_part: time for a rank's own part of the buffer, over that to send it [1].
+        algorithms: Algorithms that it serves; empty for all that need no reducing switch.
+        base_latency: Fixed time of a collective, in addition to its steps.
+        bandwidth: The group's bandwidth on the bottleneck hop of its ring.
+        cross_switch_efficiency: Fraction of the bandwidth that is left between switches.
+        local_copy_ratio: Time to copy a rank's own shard, relative to sending it.
     """
 
     link: str
     protocol: str
     algorithms: tuple[str, ...]
-    start: Seconds
-    hop: Seconds
-    outer_hop: Seconds
+    base_latency: Seconds
+    hop_latency: Seconds
+    inter_node_latency: Seconds
     bandwidth: BytesPerSecond
-    largest: Bytes
-    reach: Count
-    across: Ratio
-    num_ends: Count
-    own_part: Ratio = 0.0
+    max_message_bytes: Bytes
+    endpoints_per_switch: Count
+    cross_switch_efficiency: Ratio
+    num_endpoints: Count
+    local_copy_ratio: Ratio = 0.0
 
 
-class Spread(NamedTuple):
-    """How a group lies on nodes.
+class NodeSpread(NamedTuple):
+    """How the groups of an axis are spread over nodes.
 
     Fields:
-        size: ranks [1].
-        crosses: whether any such group leaves a node.
-        flows: groups, itself included, that leave or enter a node at once and so
-            share its adapters [1].
+        crosses_nodes: Whether any group of the axis leaves a node.
+        num_flows: Groups that leave or enter a node at once and so share its NICs.
     """
 
-    size: Count
-    crosses: bool
-    flows: Count
+    group_size: Count
+    crosses_nodes: bool
+    num_flows: Count
 
 
-class Placement(NamedTuple):
-    """All that a group's links depend on besides the cluster; meshes share these.
+class GroupPlacement(NamedTuple):
+    """The cache key of a group: all that its link rates depend on but the cluster.
 
     Fields:
-        axis: of the mesh.
-        size: ranks [1].
-        num_nodes: that have them [1].
-        crosses: whether any such group leaves a node.
-        sharing: groups that share a node's NICs [1].
-        leaving: share of the ring's hops that leave a node, if any does [1].
-        senders: adjacent GPUs that hold the same rank of their groups; 0 for groups
-            that join pipeline stages [1].
+        groups_per_node: Groups that share a node's NICs.
+        inter_node_fraction: Fraction of the ring's hops that leave a node, if any does.
+        num_adjacent_senders: Adjacent GPUs with the same rank in their groups; 0 for groups that
+            connect pipeline stages.
     """
 
     axis: Axis
-    size: Count
+    group_size: Count
     num_nodes: Count
-    crosses: bool
-    sharing: Count
-    leaving: Ratio
-    senders: Count
+    crosses_nodes: bool
+    groups_per_node: Count
+    inter_node_fraction: Ratio
+    num_adjacent_senders: Count
 
 
-class Inside(NamedTuple):
-    """What ranks of a node have of each other.
+class IntraNodeLinks(NamedTuple):
+    """The latency and bandwidth between the ranks of a node.
 
     Fields:
-        hop: latency of one step [s].
-        bandwidth: of a rank [B/s].
-        adding: rate at which all get the sum of what each has [B/s].
+        all_reduce_bandwidth: Algorithm bandwidth of an intra-node all-reduce.
     """
 
-    hop: Seconds
+    hop_latency: Seconds
     bandwidth: BytesPerSecond
-    adding: BytesPerSecond
+    all_reduce_bandwidth: BytesPerSecond
 
 
-class Nics(NamedTuple):
-    """What the NICs of a node carry for one group, per direction.
+class NicBandwidths(NamedTuple):
+    """The bandwidth that a node's NICs give one group, per direction.
 
     Fields:
-        node: for all of the group's ranks on the node [B/s].
-        rank: for one of them, through its own NICs [B/s].
-        adapters: NICs that are the group's [1].
-        fabric: what a rank sends inside the node, to those NICs as well [B/s].
-        transfer: for one point-to-point message, while all groups send theirs [B/s].
-        lockstep: for one rank, while the same rank of every group sends [B/s].
+        per_node: For all of the group's ranks on the node.
+        per_rank: For one rank, through its own NICs.
+        num_nics: The group's fraction of the node's NICs.
+        fabric: For one rank within the node, which includes its traffic to the NICs.
+        p2p: For one point-to-point message, while all groups send theirs.
+        lockstep: For one rank, while the same rank of every group sends.
     """
 
-    node: BytesPerSecond
-    rank: BytesPerSecond
-    adapters: Count
+    per_node: BytesPerSecond
+    per_rank: BytesPerSecond
+    num_nics: Count
     fabric: BytesPerSecond
-    transfer: BytesPerSecond
+    p2p: BytesPerSecond
     lockstep: BytesPerSecond
 
 
 @dataclass(frozen=True, slots=True)
-class Group:
-    """The ring of one axis's ranks, under the first protocol of its links.
+class CommGroup:
+    """A process group with the latencies and bandwidth of its default protocol.
 
     Fields:
-        num_ranks: n [1].
-        start: time of a collective beside its steps [s].
-        hop: latency of one step, the mean over the ring's hops [s].
-        bandwidth: what the narrowest hop of the ring gives this group [B/s].
-        transfer: latency of one point-to-point message [s].
-        num_nodes: that have its ranks [1].
-        inside: what its ranks in a node have of each other.
-        outer_hop: latency of a step between nodes [s].
-        place: what NCCL knows of it; None where another library runs.
-        lanes: what each protocol gives it; empty where there is only that one, and
-            nothing to say of it beside the above.
-        backend: MPI library that runs its collectives; empty for that of the devices.
-        nics: its share of a node's NICs; None if it stays in a node, or if `bandwidth`
-            already allows for all ranks sending at once.
+        base_latency: Fixed time of a collective, in addition to its steps.
+        hop_latency: Latency of one step, averaged over the ring's hops.
+        bandwidth: The group's bandwidth on the bottleneck hop of its ring.
+        nccl_topology: What NCCL sees of the group; None if another library runs.
+        protocol_params: One entry per protocol; empty if the fields above suffice.
+        backend: MPI library that runs the collectives; empty for the device's library.
+        nics: None if the group stays in a node, or if `bandwidth` already accounts for all ranks
+            sending at once.
     """
 
     num_ranks: Count
-    start: Seconds
-    hop: Seconds
+    base_latency: Seconds
+    hop_latency: Seconds
     bandwidth: BytesPerSecond
-    transfer: Seconds
+    p2p_latency: Seconds
     num_nodes: Count
-    inside: Inside
-    outer_hop: Seconds
-    place: Place | None
-    lanes: tuple[Lane, ...] = ()
+    intra_node: IntraNodeLinks
+    inter_node_latency: Seconds
+    nccl_topology: NcclTopology | None
+    protocol_params: tuple[ProtocolParams, ...] = ()
     backend: str = ""
-    nics: Nics | None = None
+    nics: NicBandwidths | None = None
 
 
-def group(
-    axis: Axis, degrees: Degrees, cluster: Cluster, profile: Profile, pair: tuple[int, int] = (0, 1)
-) -> Group:
-    """Ring of the worst-placed group of `axis`, all communicating at once.
+def build_axis_group(
+    axis: Axis,
+    dims: ParallelDims,
+    cluster: Cluster,
+    profile: Profile,
+    pair: tuple[int, int] = (0, 1),
+) -> CommGroup:
+    """Build the worst-placed group of `axis` while all its groups communicate.
 
-    Args:
-        axis: of the mesh.
-        degrees: ranks of each axis.
-        cluster: nodes and links.
-        profile: fits of the links.
-        pair: pipeline ranks of sender and receiver, for `pipeline`.
+    For the `pipeline` axis, `pair` holds the PP ranks of sender and receiver.
     """
-    per_node = cluster.devices_per_node
-    over = spread(axis, degrees, per_node, pair)
-    return placed_group(placement(axis, degrees, per_node, over), cluster, profile)
+    devices_per_node = cluster.devices_per_node
+    spread = compute_node_spread(axis, dims, devices_per_node, pair)
+    return build_comm_group(
+        compute_placement(axis, dims, devices_per_node, spread), cluster, profile
+    )
 
 
-def placement(axis: Axis, degrees: Degrees, per_node: int, over: Spread) -> Placement:
-    """Placement of the worst-placed group of an axis, given its spread."""
-    size, crosses, flows = over
-    joins_stages = axis in _TRANSFERS or axis == "model"
-    return Placement(
+def compute_placement(
+    axis: Axis, dims: ParallelDims, devices_per_node: int, spread: NodeSpread
+) -> GroupPlacement:
+    """Return the placement of the worst-placed group of an axis."""
+    group_size, crosses_nodes, num_flows = spread
+    joins_stages = axis in _P2P_AXES or axis == "model"
+    return GroupPlacement(
         axis,
-        size,
-        _num_nodes(axis, degrees, per_node, size) if crosses else 1,
-        crosses,
-        min(flows, per_node),
-        _leaving(axis, degrees, per_node),
-        0 if joins_stages else min(degrees.placed(axis).stride, per_node),
+        group_size,
+        _count_nodes(axis, dims, devices_per_node, group_size) if crosses_nodes else 1,
+        crosses_nodes,
+        min(num_flows, devices_per_node),
+        _inter_node_hop_fraction(axis, dims, devices_per_node),
+        0 if joins_stages else min(dims.device_layout(axis).stride, devices_per_node),
     )
 
 
-def placed_group(placed: Placement, cluster: Cluster, profile: Profile) -> Group:
-    """Ring of a group whose placement is known.
+def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profile) -> CommGroup:
+    """Build a group from its placement.
 
-    If the group stays in a node, nothing of the network is in the answer, so that it is
-    the same whatever joins the nodes.
+    A group within one node contains no network parameters, so it compares equal on any network.
     """
-    cluster = as_measured(cluster, profile)
-    axis, size, num_nodes, crosses, sharing, leaving, senders = placed
-    adapters = _adapters(cluster, axis, sharing)
-    fabrics = [_along_axes(fit, cluster.fabric, size) for fit in link_fits(cluster.fabric, profile)]
-    networks = link_fits(cluster.network, profile)
-    reached = cable_share(cluster.fabric, size)
-    inside = long_rate(fabrics[0], cluster.fabric)
-    copied = host_rate(cluster, profile, is_collective=axis != "pipeline") / sharing
-    carried = [minimum(long_rate(fit, cluster.network) * adapters, copied) for fit in networks]
-    outside = [minimum(inside, rate) for rate in carried]
-    fabric, network = fabrics[0], networks[0]
-    near = maximum(fabric.hop, posting_time(cluster))
-    if network.nics < float("inf"):  # a benchmark's hop is the mean over its whole ring
-        leaving = 1.0
-    lanes: list[Lane] = []
-    if not _are_plain(fabrics) or (crosses and not _are_plain(networks)):
-        if cluster.fabric.bandwidth < float("inf") and not crosses:
-            for fit in fabrics:
-                rate = reached * long_rate(fit, cluster.fabric)
-                lanes.append(_lane(fit, fit.hop, rate, cluster.fabric.name, size))
-        if cluster.network.bandwidth < float("inf") and crosses:
-            name, hosts = cluster.network.name, min(size, cluster.num_nodes)
-            for fit, rate in zip(networks, outside, strict=True):
-                hop = _mean_hop(fit, leaving, near)
-                lanes.append(_lane(fit, hop, rate, name, hosts))
-    nic = long_rate(network, cluster.network)
-    lockstep = own = minimum(carried[0], _own_nics(cluster) * nic)
-    if senders:
-        lockstep = minimum(own, _nearest_nics(cluster, senders) * nic)
-    transfer = lockstep if axis == "context" else own
-    nics = Nics(carried[0], own, adapters, inside, transfer, lockstep)
-    first = network if crosses else fabric
-    return Group(
-        size,
-        first.start,
-        _mean_hop(network, leaving, near) if crosses else fabric.hop,
-        outside[0] if crosses else reached * inside,
-        first.transfer,
+    cluster = with_benchmarked_nics(cluster, profile)
+    (
+        axis,
+        group_size,
         num_nodes,
-        _inside(cluster.fabric, fabrics),
-        first.hop,
-        place_of(cluster, size, num_nodes, adapters, carried[0]),
-        tuple(lanes),
+        crosses_nodes,
+        groups_per_node,
+        inter_node_fraction,
+        num_adjacent_senders,
+    ) = placement
+    num_nics = _nics_per_group(cluster, axis, groups_per_node)
+    fabric_fits = [
+        _scale_torus_latency(fit, cluster.fabric, group_size)
+        for fit in get_protocol_fits(cluster.fabric, profile)
+    ]
+    network_fits = get_protocol_fits(cluster.network, profile)
+    usable_fraction = usable_link_fraction(cluster.fabric, group_size)
+    fabric_bandwidth = large_message_bandwidth(fabric_fits[0], cluster.fabric)
+    host_limit = (
+        host_bandwidth_limit(cluster, profile, is_collective=axis != "pipeline") / groups_per_node
+    )
+    nic_bandwidths = [
+        minimum(large_message_bandwidth(fit, cluster.network) * num_nics, host_limit)
+        for fit in network_fits
+    ]
+    inter_node_bandwidths = [minimum(fabric_bandwidth, rate) for rate in nic_bandwidths]
+    fabric_fit, network_fit = fabric_fits[0], network_fits[0]
+    intra_node_latency = maximum(fabric_fit.hop, net_overhead_time(cluster))
+    if network_fit.nics < float("inf"):  # a benchmark's hop is the mean over its whole ring
+        inter_node_fraction = 1.0
+    protocol_params: list[ProtocolParams] = []
+    if not _is_single_protocol(fabric_fits) or (
+        crosses_nodes and not _is_single_protocol(network_fits)
+    ):
+        if cluster.fabric.bandwidth < float("inf") and not crosses_nodes:
+            for fit in fabric_fits:
+                rate = usable_fraction * large_message_bandwidth(fit, cluster.fabric)
+                protocol_params.append(
+                    _make_protocol_params(fit, fit.hop, rate, cluster.fabric.name, group_size)
+                )
+        if cluster.network.bandwidth < float("inf") and crosses_nodes:
+            name, num_hosts = cluster.network.name, min(group_size, cluster.num_nodes)
+            for fit, rate in zip(network_fits, inter_node_bandwidths, strict=True):
+                hop_latency = _mean_hop_latency(fit, inter_node_fraction, intra_node_latency)
+                protocol_params.append(
+                    _make_protocol_params(fit, hop_latency, rate, name, num_hosts)
+                )
+    nic_rate = large_message_bandwidth(network_fit, cluster.network)
+    lockstep_bandwidth = rank_bandwidth = minimum(
+        nic_bandwidths[0], _nics_per_gpu(cluster) * nic_rate
+    )
+    if num_adjacent_senders:
+        lockstep_bandwidth = minimum(
+            rank_bandwidth, _nics_per_adjacent_sender(cluster, num_adjacent_senders) * nic_rate
+        )
+    p2p_bandwidth = lockstep_bandwidth if axis == "context" else rank_bandwidth
+    nics = NicBandwidths(
+        nic_bandwidths[0],
+        rank_bandwidth,
+        num_nics,
+        fabric_bandwidth,
+        p2p_bandwidth,
+        lockstep_bandwidth,
+    )
+    default_fit = network_fit if crosses_nodes else fabric_fit
+    return CommGroup(
+        group_size,
+        default_fit.start,
+        _mean_hop_latency(network_fit, inter_node_fraction, intra_node_latency)
+        if crosses_nodes
+        else fabric_fit.hop,
+        inter_node_bandwidths[0] if crosses_nodes else usable_fraction * fabric_bandwidth,
+        default_fit.transfer,
+        num_nodes,
+        _intra_node_links(cluster.fabric, fabric_fits),
+        default_fit.hop,
+        build_nccl_topology(cluster, group_size, num_nodes, num_nics, nic_bandwidths[0]),
+        tuple(protocol_params),
         cluster.backend,
-        nics if crosses else None,
+        nics if crosses_nodes else None,
     )
 
 
-def _own_nics(cluster: Cluster) -> Count:
-    """NICs that one GPU sends through: one, unless it has several of its own [1]."""
+def _nics_per_gpu(cluster: Cluster) -> Count:
+    """Return the NICs that one GPU sends through: one, unless it owns several."""
     return max(cluster.adapters_per_node / cluster.devices_per_node, 1.0)
 
 
-def _adapters(cluster: Cluster, axis: Axis, sharing: Count) -> Count:
-    """Adapters of a node for each of the groups that share them [1].
+def _nics_per_group(cluster: Cluster, axis: Axis, groups_per_node: Count) -> Count:
+    """Return the NICs for each of the groups that share a node.
 
-    One transfer uses one adapter, unless each device has several of its own. The
-    senders are neighbours, and share an adapter even while others of the node are idle.
+    A point-to-point transfer uses one NIC unless each GPU owns several. Adjacent senders share
+    their nearest NIC even while the node's other NICs are idle.
     """
-    adapters = cluster.adapters_per_node / sharing
-    if axis not in _TRANSFERS:
-        return adapters
-    return min(adapters, _nearest_nics(cluster, sharing))
+    num_nics = cluster.adapters_per_node / groups_per_node
+    if axis not in _P2P_AXES:
+        return num_nics
+    return min(num_nics, _nics_per_adjacent_sender(cluster, groups_per_node))
 
 
-def _nearest_nics(cluster: Cluster, senders: Count) -> Count:
-    """NICs for each of some adjacent GPUs, which all use their nearest [1]."""
-    return max(cluster.adapters_per_node / cluster.devices_per_node, 1 / senders)
+def _nics_per_adjacent_sender(cluster: Cluster, num_adjacent_senders: Count) -> Count:
+    """Return the NICs per GPU when adjacent GPUs all use their nearest NIC."""
+    return max(cluster.adapters_per_node / cluster.devices_per_node, 1 / num_adjacent_senders)
 
 
-def _along_axes(fit: LinkFit, fabric: Link, num_ranks: Count) -> LinkFit:
-    """Fit of a fabric, with steps that rings along all axes of a torus take at once.
+def _scale_torus_latency(fit: LinkFit, fabric: Link, num_ranks: Count) -> LinkFit:
+    """Scale the hop latency of a TPU torus, whose rings run on all axes at once.
 
-    Both ways around each of a axes that is Σ|Xᵢ| / 2 hops, a n^(1/a) / 2 where they are
-    alike, and not the n - 1 of one ring. They are spread over those here.
+    Bidirectional rings on a axes take Σ|Xᵢ| / 2 hops, or a n^(1/a) / 2 if the axes are equal. That
+    latency is spread over the n - 1 steps of a single ring.
 
     Source: jax-ml/scaling-book, sharding.md @0819a7d.
     """
     if fabric.kind != "ici":
         return fit
-    axes = fabric.cables / 2
-    hops = axes * num_ranks ** (1 / axes) / 2
-    share = min(hops / max(num_ranks - 1, 1), 1)
-    return replace(fit, hop=share * fit.hop)
+    num_axes = fabric.num_cables / 2
+    num_hops = num_axes * num_ranks ** (1 / num_axes) / 2
+    scale = min(num_hops / max(num_ranks - 1, 1), 1)
+    return replace(fit, hop=scale * fit.hop)
 
 
-def _inside(fabric: Link, fits: Sequence[LinkFit]) -> Inside:
-    """Links inside a node; ranks send all twice where no switch adds."""
-    adds = [long_rate(fit, fabric) for fit in fits if "in-network" in fit.algorithms]
-    sends = [long_rate(fit, fabric) for fit in fits if "in-network" not in fit.algorithms]
-    rate = reduce(maximum, sends or adds)
-    return Inside(fits[0].hop, rate, reduce(maximum, adds) if adds else rate / 2)
+def _intra_node_links(fabric: Link, fits: Sequence[LinkFit]) -> IntraNodeLinks:
+    """Build the intra-node rates; without NVLS an all-reduce sends its data twice."""
+    in_switch_rates = [
+        large_message_bandwidth(fit, fabric) for fit in fits if "in-network" in fit.algorithms
+    ]
+    send_rates = [
+        large_message_bandwidth(fit, fabric) for fit in fits if "in-network" not in fit.algorithms
+    ]
+    rate = reduce(maximum, send_rates or in_switch_rates)
+    return IntraNodeLinks(
+        fits[0].hop, rate, reduce(maximum, in_switch_rates) if in_switch_rates else rate / 2
+    )
 
 
-def _num_nodes(axis: Axis, degrees: Degrees, per_node: int, size: Count) -> Count:
-    """Number of nodes that have the ranks of a group which leaves a node."""
-    if axis == "model" and not degrees.has_near_stages:
-        apart = degrees.pipeline * ceil(degrees.tensor / per_node)
-        filled = ceil(degrees.plane * degrees.pipeline / per_node)
-        return max(min(apart, filled), 2)
-    if axis in _TRANSFERS:
-        return min(size, 2)
-    count, stride = degrees.placed(axis)
-    return min(count, max(ceil(count * stride / per_node), 2))
+def _count_nodes(axis: Axis, dims: ParallelDims, devices_per_node: int, group_size: Count) -> Count:
+    """Return the number of nodes of a group that crosses nodes."""
+    if axis == "model" and not dims.is_pp_before_dp:
+        nodes_if_separate = dims.pipeline * ceil(dims.tensor / devices_per_node)
+        total_nodes = ceil(dims.ranks_per_stage * dims.pipeline / devices_per_node)
+        return max(min(nodes_if_separate, total_nodes), 2)
+    if axis in _P2P_AXES:
+        return min(group_size, 2)
+    num_ranks, stride = dims.device_layout(axis)
+    return min(num_ranks, max(ceil(num_ranks * stride / devices_per_node), 2))
 
 
-def _leaving(axis: Axis, degrees: Degrees, per_node: int) -> Ratio:
-    """Share of a ring's hops that leave a node, if any does."""
-    if axis in _TRANSFERS or (axis == "model" and not degrees.has_near_stages):
+def _inter_node_hop_fraction(axis: Axis, dims: ParallelDims, devices_per_node: int) -> Ratio:
+    """Return the fraction of a ring's hops that leave a node, if any does."""
+    if axis in _P2P_AXES or (axis == "model" and not dims.is_pp_before_dp):
         return 1.0
-    return 1 / ranks_per_node(degrees.placed(axis), per_node)
+    return 1 / group_ranks_per_node(dims.device_layout(axis), devices_per_node)
 
 
-def _mean_hop(network: LinkFit, leaving: Ratio, near: Seconds) -> Seconds:
-    """Mean hop of rings that leave nodes, with that of their steps inside [s]."""
-    return leaving * network.hop + (1 - leaving) * near
+def _mean_hop_latency(
+    network: LinkFit, inter_node_fraction: Ratio, intra_node_latency: Seconds
+) -> Seconds:
+    return inter_node_fraction * network.hop + (1 - inter_node_fraction) * intra_node_latency
 
 
-def _are_plain(fits: Sequence[LinkFit]) -> bool:
-    """Whether there is one protocol, for all messages and at all distances."""
-    first, *others = fits
-    return not others and first.across == 1 and first.largest == float("inf")
+def _is_single_protocol(fits: Sequence[LinkFit]) -> bool:
+    """Return whether one protocol serves all message sizes and distances."""
+    first, *extra_fits = fits
+    return not extra_fits and first.across == 1 and first.largest == float("inf")
 
 
-def _lane(
-    fit: LinkFit, hop: Seconds, bandwidth: BytesPerSecond, link: str, num_ends: Count
-) -> Lane:
-    return Lane(
+def _make_protocol_params(
+    fit: LinkFit, hop_latency: Seconds, bandwidth: BytesPerSecond, link: str, num_endpoints: Count
+) -> ProtocolParams:
+    return ProtocolParams(
         link=link,
         protocol=fit.protocol,
         algorithms=fit.algorithms,
-        start=fit.start,
-        hop=hop,
-        outer_hop=fit.hop,
+        base_latency=fit.start,
+        hop_latency=hop_latency,
+        inter_node_latency=fit.hop,
         bandwidth=bandwidth,
-        largest=fit.largest,
-        reach=fit.reach,
-        across=fit.across,
-        num_ends=num_ends,
-        own_part=fit.own_part,
+        max_message_bytes=fit.largest,
+        endpoints_per_switch=fit.reach,
+        cross_switch_efficiency=fit.across,
+        num_endpoints=num_endpoints,
+        local_copy_ratio=fit.own_part,
     )
 
 
-def ranks_per_node(span: Span, per_node: Count) -> Count:
-    """Number of a group's ranks that share a node; 1 if nodes are not whole.
+def group_ranks_per_node(span: GroupLayout, devices_per_node: Count) -> Count:
+    """Return a group's ranks per node, or 1 if they are not spread evenly."""
+    group_size, stride = span
+    num_local_ranks = min(max(floor(devices_per_node / stride), 1), group_size)
+    is_uniform = group_size % num_local_ranks == 0 and stride <= devices_per_node
+    return num_local_ranks if is_uniform else 1
 
-    Args:
-        span: of the group.
-        per_node: devices in a node [1].
+
+def compute_node_spread(
+    axis: Axis, dims: ParallelDims, devices_per_node: int, pair: tuple[int, int]
+) -> NodeSpread:
+    """Return how the worst-placed group of an axis is spread over nodes.
+
+    A block of ranks that neither fills whole nodes nor divides one straddles a node boundary
+    somewhere. A node may then have such a block at both ends.
     """
-    count, stride = span
-    inside = min(max(floor(per_node / stride), 1), count)
-    is_whole = count % inside == 0 and stride <= per_node
-    return inside if is_whole else 1
+    tp, pp, ranks_per_stage = dims.tensor, dims.pipeline, dims.ranks_per_stage
+    if axis == "model" and not dims.is_pp_before_dp:
+        last_rank = ranks_per_stage * (pp - 1) + tp - 1
+        return NodeSpread(tp * pp, last_rank >= devices_per_node, devices_per_node)
+    if axis in _P2P_AXES:
+        first, last = (0, pp - 1) if axis == "embedding" else pair
+        num_endpoints = min(pp, 2)
+        if dims.is_pp_before_dp:
+            stages, is_duplex = (int(first), int(last)), axis == "embedding"
+            num_flows = _max_inter_node_flows(stages, dims, devices_per_node, is_duplex=is_duplex)
+            return NodeSpread(num_endpoints, num_flows > 0, max(num_flows, 1))
+        return NodeSpread(
+            num_endpoints,
+            _stages_cross_nodes(first, last, ranks_per_stage, devices_per_node),
+            ranks_per_stage,
+        )
+    group_size, stride = dims.device_layout(axis)
+    block_size = group_size * stride
+    straddles = devices_per_node % block_size != 0 and ranks_per_stage * pp > devices_per_node
+    is_aligned = block_size % devices_per_node == 0 and devices_per_node % stride == 0
+    return NodeSpread(group_size, straddles, (stride if is_aligned else 2 * stride))
 
 
-def spread(axis: Axis, degrees: Degrees, per_node: int, pair: tuple[int, int]) -> Spread:
-    """How the worst-placed group of an axis lies on nodes.
-
-    A block of ranks that neither fills nodes nor divides one
-    straddles a boundary somewhere; a node may then have such a block at either end.
-    """
-    tensor, pipeline, plane = degrees.tensor, degrees.pipeline, degrees.plane
-    if axis == "model" and not degrees.has_near_stages:
-        furthest = plane * (pipeline - 1) + tensor - 1
-        return Spread(tensor * pipeline, furthest >= per_node, per_node)
-    if axis in _TRANSFERS:
-        first, last = (0, pipeline - 1) if axis == "embedding" else pair
-        size = min(pipeline, 2)
-        if degrees.has_near_stages:
-            ends, is_duplex = (int(first), int(last)), axis == "embedding"
-            flows = _num_leaving(ends, degrees, per_node, is_duplex=is_duplex)
-            return Spread(size, flows > 0, max(flows, 1))
-        return Spread(size, _is_apart(first, last, plane, per_node), plane)
-    count, stride = degrees.placed(axis)
-    block = count * stride
-    straddles = per_node % block != 0 and plane * pipeline > per_node
-    is_aligned = block % per_node == 0 and per_node % stride == 0
-    return Spread(count, straddles, (stride if is_aligned else 2 * stride))
-
-
-def _is_apart(first: Count, last: Count, plane: Count, per_node: int) -> bool:
-    """Whether any rank of one stage is on another node than its peer."""
-    one, other = first * plane, last * plane
+def _stages_cross_nodes(
+    first_stage: Count, last_stage: Count, ranks_per_stage: Count, devices_per_node: int
+) -> bool:
+    """Return whether any rank of one stage is on a different node from its peer."""
+    first_rank, peer_rank = first_stage * ranks_per_stage, last_stage * ranks_per_stage
     return (
-        one // per_node != other // per_node
-        or (one + plane - 1) // per_node != (other + plane - 1) // per_node
+        first_rank // devices_per_node != peer_rank // devices_per_node
+        or (first_rank + ranks_per_stage - 1) // devices_per_node
+        != (peer_rank + ranks_per_stage - 1) // devices_per_node
     )
 
 
-def _num_leaving(pair: tuple[int, int], degrees: Degrees, per_node: int, *, is_duplex: bool) -> int:
-    """Most transfers between two stages that leave one node, or that enter one.
+def _max_inter_node_flows(
+    pair: tuple[int, int], dims: ParallelDims, devices_per_node: int, *, is_duplex: bool
+) -> int:
+    """Return the most transfers between two stages that leave or enter one node.
 
-    The placement of replicas repeats after at most as many as a node has GPUs. Two
-    periods also cover a node that holds the end of one and the start of the next.
+    The placement of replicas has a period of at most the GPUs per node. Two periods also cover a
+    node that holds the end of one period and the start of the next.
 
     Args:
-        pair: pipeline ranks of sender and receiver.
-        degrees: ranks of each axis.
-        per_node: GPUs in a node [1].
-        is_duplex: whether both stages send, as in an all-reduce.
+        pair: PP ranks of sender and receiver.
+        is_duplex: Whether both stages send, as in an all-reduce.
     """
-    replicas = min(int(degrees.data), 2 * per_node)
+    num_replicas = min(int(dims.data), 2 * devices_per_node)
     sent: Counter[int] = Counter()
     received = sent if is_duplex else Counter[int]()
-    for place in range(replicas * int(degrees.tensor)):
-        sender, receiver = (degrees.device(end, place) // per_node for end in pair)
+    for stage_rank in range(num_replicas * int(dims.tensor)):
+        sender, receiver = (
+            dims.device_index(stage, stage_rank) // devices_per_node for stage in pair
+        )
         if sender != receiver:
             sent[sender] += 1
             received[receiver] += 1

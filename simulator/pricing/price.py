@@ -1,15 +1,13 @@
-"""What an op costs, in a form that composes: a max-plus pair of device and host.
+"""The timing of an op, in a max-plus form that composes device and host time.
 
-The host issues kernels one after the other; the device runs each when it has been
-issued and the one before is finished. For a run of kernels this collapses to
+The host launches kernels in order. The device runs each kernel once it is launched and the previous
+one has finished. For a sequence of kernels this reduces to
 
-    end = max(device ready + busy, host start + issued),    host end = host start + host
+    device end = max(device ready + device_time, host start + end_if_idle)
+    host end = host start + host_time
 
-where `busy` is the sum of device times and `issued` the end, counted from the host's
-start, on a device that has been idle. Two runs in a row are again such a run, so whole
-stages are priced without simulating their kernels, exactly.
-
-Fields may be NumPy arrays, one entry per profile of a fit.
+Two consecutive sequences have the same form, so a whole stage is timed exactly without simulating
+its kernels. Fields may be NumPy arrays with one entry per profile of a fit.
 """
 
 from __future__ import annotations
@@ -21,114 +19,116 @@ from rehearsal.simulator.cost_models.formulas.elementwise import maximum, minimu
 from rehearsal.topologies.units import Count, Ratio, Seconds
 
 
-# Never changed, but not frozen: that makes a record four times as slow to create.
+# Never mutated, but not frozen: a frozen dataclass is four times slower to create.
 @dataclass(slots=True)
-class Price:
-    """Cost of a run of kernels and messages on one rank.
+class OpTiming:
+    """The timing of a sequence of kernels and messages on one rank.
 
     Fields:
-        busy: device time, sum over the items [s].
-        issued: end on an idle device, from the host's start [s].
-        host: host time to issue all of it [s].
-        compute: the kernels' part of `busy` [s].
-        communication: the rest of `busy`: messages, and how much longer kernels
-            take for those beside them [s].
-        hidden: the part of `compute` that a message of the same run is beside [s].
+        device_time: Sum of the device times of all items.
+        end_if_idle: End on an initially idle device, relative to the host's start.
+        host_time: Host time to launch all items.
+        compute_time: The kernels' part of `device_time`.
+        comm_time: The rest: messages, and the slowdown of kernels that overlap them.
+        overlapped_time: The part of `compute_time` that overlaps one of the messages.
     """
 
-    busy: Seconds
-    issued: Seconds
-    host: Seconds
-    compute: Seconds
-    communication: Seconds
-    hidden: Seconds = 0.0
+    device_time: Seconds
+    end_if_idle: Seconds
+    host_time: Seconds
+    compute_time: Seconds
+    comm_time: Seconds
+    overlapped_time: Seconds = 0.0
 
-    def then(self, other: Price) -> Price:
-        """Price of this run followed by `other`."""
-        return in_a_row((self, other))
+    def followed_by(self, other: OpTiming) -> OpTiming:
+        """Return the timing of this sequence followed by `other`."""
+        return concat_timings((self, other))
 
-    def beside(self, other: Price, slowdown: Ratio = 0.0) -> Price:
-        """Price of this message while `other`, issued after it, runs.
+    def overlapped_with(self, other: OpTiming, slowdown: Ratio = 0.0) -> OpTiming:
+        """Return the timing of this message overlapped with the kernels `other`.
 
-        Both wait for what is before them; what follows waits for both. With κ the
-        slowdown, m the message and c the kernels, kernels have done m / (1 + κ) of
-        their work when a shorter message ends, and go on at their full rate:
+        The kernels are launched after the message, and later work waits for both. With slowdown κ,
+        message time m and kernel time c, the kernels complete m / (1 + κ) of their work during the
+        message and then continue at full rate:
 
-        busy = max(m, m + c - m / (1 + κ)) = max(m, c + m · κ / (1 + κ))
+        device_time = max(m, m + c - m / (1 + κ)) = max(m, c + m · κ / (1 + κ))
         """
-        done = self.busy / (1.0 + slowdown)
-        busy = maximum(self.busy, other.busy + (self.busy - done))
-        issued = maximum(self.issued, self.host + other.issued)
-        return Price(
-            busy,
-            maximum(issued, self.host + busy),
-            self.host + other.host,
-            other.compute,
-            busy - other.compute,
-            minimum(done, other.compute),
+        overlapped_work = self.device_time / (1.0 + slowdown)
+        device_time = maximum(
+            self.device_time, other.device_time + (self.device_time - overlapped_work)
+        )
+        end_if_idle = maximum(self.end_if_idle, self.host_time + other.end_if_idle)
+        return OpTiming(
+            device_time,
+            maximum(end_if_idle, self.host_time + device_time),
+            self.host_time + other.host_time,
+            other.compute_time,
+            device_time - other.compute_time,
+            minimum(overlapped_work, other.compute_time),
         )
 
-    def slowed(self, lateness: Ratio) -> Price:
-        """Price of this run where every kernel takes `lateness` times as long.
+    def with_slowdown(self, slowdown: Ratio) -> OpTiming:
+        """Return the timing with every kernel taking `slowdown` times as long.
 
-        Assumes: the device is busy throughout, as its host is not slowed.
+        Assumes: the device stays busy throughout, because the host is not slowed.
         """
-        more = (lateness - 1.0) * self.compute
+        extra_time = (slowdown - 1.0) * self.compute_time
         return replace(
             self,
-            busy=self.busy + more,
-            issued=self.issued + more,
-            compute=self.compute + more,
-            hidden=self.hidden * lateness,
+            device_time=self.device_time + extra_time,
+            end_if_idle=self.end_if_idle + extra_time,
+            compute_time=self.compute_time + extra_time,
+            overlapped_time=self.overlapped_time * slowdown,
         )
 
-    def repeat(self, count: Count) -> Price:
-        """Price of `count` such runs in a row; `count` at least 1.
+    def repeat(self, count: Count) -> OpTiming:
+        """Return the timing of `count` ≥ 1 consecutive repetitions.
 
-        issued = issued₁ + (count - 1) · max(busy₁, host₁): after each run either the
-        device or the host is the one that lags, and always the same one.
+        Each further repetition delays the end by max(device_time, host_time), because the same one
+        of device and host lags after every repetition.
         """
-        return Price(
-            count * self.busy,
-            self.issued + (count - 1) * maximum(self.busy, self.host),
-            count * self.host,
-            count * self.compute,
-            count * self.communication,
-            count * self.hidden,
+        return OpTiming(
+            count * self.device_time,
+            self.end_if_idle + (count - 1) * maximum(self.device_time, self.host_time),
+            count * self.host_time,
+            count * self.compute_time,
+            count * self.comm_time,
+            count * self.overlapped_time,
         )
 
 
-NOTHING = Price(0.0, 0.0, 0.0, 0.0, 0.0)
+ZERO_TIMING = OpTiming(0.0, 0.0, 0.0, 0.0, 0.0)
 
 
-def in_a_row(prices: Iterable[Price]) -> Price:
-    """Price of runs that follow each other."""
-    busy = issued = host = compute = communication = hidden = 0.0
-    for price in prices:
-        issued = maximum(issued + price.busy, host + price.issued)
-        busy = busy + price.busy
-        host = host + price.host
-        compute = compute + price.compute
-        communication = communication + price.communication
-        hidden = hidden + price.hidden
-    return Price(busy, issued, host, compute, communication, hidden)
+def concat_timings(timings: Iterable[OpTiming]) -> OpTiming:
+    """Return the timing of consecutive sequences."""
+    device_time = end_if_idle = host_time = compute_time = comm_time = overlapped_time = 0.0
+    for timing in timings:
+        # Must come first: it needs the host time before this sequence.
+        end_if_idle = maximum(end_if_idle + timing.device_time, host_time + timing.end_if_idle)
+        device_time = device_time + timing.device_time
+        host_time = host_time + timing.host_time
+        compute_time = compute_time + timing.compute_time
+        comm_time = comm_time + timing.comm_time
+        overlapped_time = overlapped_time + timing.overlapped_time
+    return OpTiming(device_time, end_if_idle, host_time, compute_time, comm_time, overlapped_time)
 
 
-def kernel(busy: Seconds, host: Seconds) -> Price:
-    """Price of one kernel."""
-    return Price(busy, host + busy, host, busy, 0.0)
+def kernel_timing(device_time: Seconds, host_time: Seconds) -> OpTiming:
+    """Return the timing of one kernel."""
+    return OpTiming(device_time, host_time + device_time, host_time, device_time, 0.0)
 
 
-def message(busy: Seconds, host: Seconds) -> Price:
-    """Price of one inline message."""
-    return Price(busy, host + busy, host, 0.0, busy)
+def message_timing(device_time: Seconds, host_time: Seconds) -> OpTiming:
+    """Return the timing of one message on the compute stream."""
+    return OpTiming(device_time, host_time + device_time, host_time, 0.0, device_time)
 
 
-def blocking(price: Price) -> Price:
-    """Price of a kernel or message whose end the host waits for.
+def make_blocking(timing: OpTiming) -> OpTiming:
+    """Return the timing of a kernel or message that the host waits for.
 
-    The host's time is then that of issuing and of running it, so that nothing is
-    issued ahead. Transfers between stages are not priced so: both of their ends wait
-    anyway, and waiting twice overestimates BigScience's step times by 13 %.
+    The host time then includes the device time, so nothing is launched ahead. Pipeline sends are
+    not timed this way: both ends wait anyway, and waiting twice overestimates BigScience's step
+    times by 13 %.
     """
-    return replace(price, host=price.host + price.busy)
+    return replace(timing, host_time=timing.host_time + timing.device_time)

@@ -1,1 +1,1 @@
-"""What a training step is made of: ops, the device mesh and pipeline schedules."""
+"""The building blocks of a step: ops, the device mesh and pipeline schedules."""

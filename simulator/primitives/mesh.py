@@ -1,34 +1,32 @@
-"""The mesh: which ranks take part in what.
+"""The device mesh: which ranks form each process group.
 
-Ranks are numbered tensor-innermost, then context, then data, then pipeline
-(Megatron-Core's order). The ranks of one pipeline stage are its plane; every group
-inside a plane is a `Span`, so that one rule says who its members are:
+Ranks are numbered in Megatron-Core's order: TP innermost, then CP, DP and PP. Within a pipeline
+stage, every group is an evenly strided `GroupLayout`:
 
-=============  ==============  ============  ========================================
-axis           ranks           stride        what its group does together
-=============  ==============  ============  ========================================
-tensor         t               1             divides matrices
-context        c               t             divides the tokens of a sample
-expert         e               t             divides the experts
-expert-inside  g               t             passes tokens on to experts
-expert-across  e / g           t · g         sends tokens to those who pass them on
-data           d · c           t             holds the same dense parameters
-expert-data    d · c / e       t · e         holds the same experts
-shard          s               t             divides states (ZeRO, FSDP)
-expert-shard   s / e           t · e         divides those of the same experts
-replicate      d · c / s       t · s         holds the same part of them
-stage          t · c · d       1             agrees on scales of numbers
-=============  ==============  ============  ========================================
+=============  ==========  ======  ==========================================
+axis           size        stride  purpose
+=============  ==========  ======  ==========================================
+tensor         t           1       tensor parallelism
+context        c           t       context parallelism
+expert         e           t       expert parallelism
+expert-inside  g           t       two-level all-to-all, within a group
+expert-across  e / g       t · g   two-level all-to-all, between groups
+data           d · c       t       replicas of the dense parameters
+expert-data    d · c / e   t · e   replicas of the same experts
+shard          s           t       ZeRO or FSDP sharding
+expert-shard   s / e       t · e   ZeRO or FSDP sharding of the same experts
+replicate      d · c / s   t · s   replicas of the same shard (HSDP)
+stage          t · c · d   1       FP8 amax reduction
+=============  ==========  ======  ==========================================
 
-Across planes, `pipeline` joins two stages, `embedding` the first and the last, and
-`model` all tensor ranks of all stages.
+Across stages, `pipeline` connects two stages, `embedding` the first and the last, and `model` the
+TP ranks of all stages.
 
-Where experts are whole, their ranks are e · t in a row: the strides of `expert` and
-`expert-inside` are 1, that of `expert-across` is g.
+If TP does not shard the experts, e · t consecutive ranks form the EP group. `expert` and
+`expert-inside` then have stride 1, and `expert-across` has stride g.
 
-Ranks sit on devices in their order, unless the stages of a replica are neighbours
-(Megatron-LM's `--use-tp-pp-dp-mapping`). Then devices are numbered tensor-innermost,
-then pipeline, then data, and `Degrees.placed` says where the groups of a stage are.
+Ranks map to devices in order, except with Megatron-LM's `--use-tp-pp-dp-mapping`. See
+`ParallelDims.device_layout`.
 """
 
 from __future__ import annotations
@@ -37,35 +35,29 @@ from dataclasses import dataclass
 from itertools import product
 from typing import NamedTuple
 
-from rehearsal.simulator.primitives.workload import Axis, Role
+from rehearsal.simulator.primitives.workload import Axis, SimulatedRank
 from rehearsal.topologies.units import Count
 
 
-class Span(NamedTuple):
-    """Ranks that take part in something, evenly spaced within a plane.
-
-    Fields:
-        ranks: of the group [1].
-        stride: from one rank to the next [1].
-    """
+class GroupLayout(NamedTuple):
+    """A process group of `ranks` members that are `stride` apart within a stage."""
 
     ranks: Count
     stride: Count
 
 
 @dataclass(frozen=True, slots=True)
-class Degrees:
-    """How many ranks each axis of the mesh has [1].
+class ParallelDims:
+    """The size of each dimension of the device mesh.
 
     Fields:
-        tensor, data, pipeline, context: lengths of the axes.
-        expert: e, neighbours among data x context ranks that divide the experts.
-        has_whole_experts: whether the tensor ranks of these divide experts too, instead
-            of each expert.
-        has_near_stages: whether the stages of a replica are neighbours, and not the
-            replicas of a stage; for plans that divide neither tokens nor experts.
-        shard: s, those that divide states; 0 stands for all of them.
-        neighbours: g, of the expert ranks, to whom a token is sent once.
+        expert: EP size, taken from consecutive DP x CP ranks.
+        shard: Size of the ZeRO or FSDP shard group; 0 for all replicas.
+        dispatch_group_size: EP ranks that share one copy of a dispatched token.
+        has_unsharded_experts: Whether TP ranks act as further EP ranks instead of sharding each
+            expert.
+        is_pp_before_dp: Whether devices are ordered TP, PP, DP, so that the stages of a replica are
+            adjacent. Requires CP and EP sizes of 1.
     """
 
     tensor: Count
@@ -74,104 +66,103 @@ class Degrees:
     context: Count = 1
     expert: Count = 1
     shard: Count = 0
-    neighbours: Count = 1
-    has_whole_experts: bool = False
-    has_near_stages: bool = False
+    dispatch_group_size: Count = 1
+    has_unsharded_experts: bool = False
+    is_pp_before_dp: bool = False
 
     @property
     def replicas(self) -> Count:
-        """Ranks that hold the same dense parameters, d · c [1]."""
+        """Number of ranks that hold the same dense parameters, d · c."""
         return self.data * self.context
 
     @property
-    def plane(self) -> Count:
-        """Ranks of one pipeline stage, t · c · d [1]."""
+    def ranks_per_stage(self) -> Count:
+        """Number of ranks in one pipeline stage, t · c · d."""
         return self.tensor * self.replicas
 
-    def place(self, role: Role) -> int:
-        """Place of a rank in its stage's plane, from 0."""
-        replica = role.data * self.context + role.context
-        return int(replica * self.tensor + role.tensor)
+    def index_in_stage(self, sim_rank: SimulatedRank) -> int:
+        """Return the index of a rank within its pipeline stage."""
+        replica = sim_rank.data * self.context + sim_rank.context
+        return int(replica * self.tensor + sim_rank.tensor)
 
-    def roles(self, pipeline: int) -> list[Role]:
-        """All ranks of one stage, in order."""
-        data, context, tensor = map(int, (self.data, self.context, self.tensor))
+    def stage_ranks(self, pp_rank: int) -> list[SimulatedRank]:
+        """Return all ranks of one pipeline stage, in order."""
+        dp_size, cp_size, tp_size = map(int, (self.data, self.context, self.tensor))
         return [
-            Role(d, pipeline, t, 1, c)
-            for d, c, t in product(range(data), range(context), range(tensor))
+            SimulatedRank(d, pp_rank, t, 1, c)
+            for d, c, t in product(range(dp_size), range(cp_size), range(tp_size))
         ]
 
-    def span(self, axis: Axis) -> Span:
-        """Span of the groups of an axis in a plane.
+    def group_layout(self, axis: Axis) -> GroupLayout:
+        """Return the size and stride of an axis's groups within a stage.
 
-        A group of an axis that joins planes has one rank of each, or, for `model`,
-        the tensor ranks.
+        A group that spans stages has one rank in each, or all TP ranks for `model`.
         """
-        tensor, replicas = self.tensor, self.replicas
-        shard = self.shard or replicas
-        apart = 1 if self.has_whole_experts else tensor
-        experts = self.expert * (tensor // apart)
-        spans: dict[Axis, tuple[Count, Count]] = {
-            "tensor": (tensor, 1),
-            "model": (tensor, 1),
-            "context": (self.context, tensor),
-            "expert": (experts, apart),
-            "expert-inside": (self.neighbours, apart),
-            "expert-across": (experts // self.neighbours, apart * self.neighbours),
-            "data": (replicas, tensor),
-            "expert-data": (replicas // self.expert, tensor * self.expert),
-            "shard": (shard, tensor),
-            "expert-shard": (shard // self.expert, tensor * self.expert),
-            "replicate": (replicas // shard, tensor * shard),
-            "stage": (self.plane, 1),
+        tp_size, replicas = self.tensor, self.replicas
+        shard_size = self.shard or replicas
+        expert_stride = 1 if self.has_unsharded_experts else tp_size
+        ep_group_size = self.expert * (tp_size // expert_stride)
+        layout_by_axis: dict[Axis, tuple[Count, Count]] = {
+            "tensor": (tp_size, 1),
+            "model": (tp_size, 1),
+            "context": (self.context, tp_size),
+            "expert": (ep_group_size, expert_stride),
+            "expert-inside": (self.dispatch_group_size, expert_stride),
+            "expert-across": (
+                ep_group_size // self.dispatch_group_size,
+                expert_stride * self.dispatch_group_size,
+            ),
+            "data": (replicas, tp_size),
+            "expert-data": (replicas // self.expert, tp_size * self.expert),
+            "shard": (shard_size, tp_size),
+            "expert-shard": (shard_size // self.expert, tp_size * self.expert),
+            "replicate": (replicas // shard_size, tp_size * shard_size),
+            "stage": (self.ranks_per_stage, 1),
         }
-        return Span(*spans.get(axis, (1, 1)))
+        return GroupLayout(*layout_by_axis.get(axis, (1, 1)))
 
-    def placed(self, axis: Axis) -> Span:
-        """Devices of the groups of an axis; of groups that join planes as `span`.
+    def device_layout(self, axis: Axis) -> GroupLayout:
+        """Return the size and stride of an axis's groups in device numbers.
 
-        Where stages are near, a group of `model` is a whole replica.
+        This differs from `group_layout` only if `is_pp_before_dp`. A `model` group is then a
+        contiguous replica.
         """
-        span = self.span(axis)
-        if not self.has_near_stages or axis == "tensor":
-            return span
+        layout = self.group_layout(axis)
+        if not self.is_pp_before_dp or axis == "tensor":
+            return layout
         if axis == "model":
-            return Span(self.tensor * self.pipeline, 1)
-        return Span(span.ranks, span.stride * self.pipeline)
+            return GroupLayout(self.tensor * self.pipeline, 1)
+        return GroupLayout(layout.ranks, layout.stride * self.pipeline)
 
-    def device(self, pipeline: int, place: int) -> int:
-        """Device of a rank, from 0, by its stage and its place in that plane."""
-        if not self.has_near_stages:
-            return pipeline * int(self.plane) + place
-        replica, tensor = divmod(place, int(self.tensor))
-        stage = replica * int(self.pipeline) + pipeline
-        return stage * int(self.tensor) + tensor
+    def device_index(self, pp_rank: int, index_in_stage: int) -> int:
+        """Return the device of a rank, given its stage and its index in that stage."""
+        if not self.is_pp_before_dp:
+            return pp_rank * int(self.ranks_per_stage) + index_in_stage
+        replica, tp_rank = divmod(index_in_stage, int(self.tensor))
+        tp_group_index = replica * int(self.pipeline) + pp_rank
+        return tp_group_index * int(self.tensor) + tp_rank
 
 
-def members(span: Span, plane: int) -> list[tuple[int, ...]]:
-    """Ranks of all groups in a plane.
+def list_groups(layout: GroupLayout, ranks_per_stage: int) -> list[tuple[int, ...]]:
+    """Return the ranks of all groups within a stage.
 
-    >>> members(Span(2, 3), 6)
+    >>> list_groups(GroupLayout(2, 3), 6)
     [(0, 3), (1, 4), (2, 5)]
-
-    Args:
-        span: of one group.
-        plane: ranks [1].
     """
-    count, stride = int(span.ranks), int(span.stride)
+    group_size, stride = int(layout.ranks), int(layout.stride)
     return [
-        tuple(range(first, first + count * stride, stride))
-        for first in range(plane)
-        if first // stride % count == 0
+        tuple(range(first, first + group_size * stride, stride))
+        for first in range(ranks_per_stage)
+        if first // stride % group_size == 0
     ]
 
 
-def group_of(span: Span, rank: int) -> tuple[int, ...]:
-    """Group that a rank of a plane is in.
+def find_group(layout: GroupLayout, rank: int) -> tuple[int, ...]:
+    """Return the group that contains a rank of a stage.
 
-    >>> group_of(Span(2, 3), 4)
+    >>> find_group(GroupLayout(2, 3), 4)
     (1, 4)
     """
-    count, stride = int(span.ranks), int(span.stride)
-    first = rank - rank // stride % count * stride
-    return tuple(range(first, first + count * stride, stride))
+    group_size, stride = int(layout.ranks), int(layout.stride)
+    first = rank - rank // stride % group_size * stride
+    return tuple(range(first, first + group_size * stride, stride))

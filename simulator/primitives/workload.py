@@ -1,11 +1,10 @@
-"""The one form in the middle: operations that state work and dependencies, no time.
+"""The intermediate representation: ops with work and dependencies, but no times.
 
-Lowering writes a `Workload`; unfolding rewrites it; engines read it.
-It is plain data: an `Op` names the ranks that take part, the in-order stream it
-occupies on each of them, what it does (a `Body`) and what must be finished before.
+Lowering builds a `Workload`, unfolding expands it to more ranks, and engines read it. An `Op` has
+its ranks, a stream, a `KernelSequence` and its dependencies.
 
-Two orders bind an op besides its `after` list: on every rank, ops of one stream run
-in the order of `Workload.ops`, and the rank's host issues all its ops in that order.
+Two implicit orders also apply on every rank: the ops of one stream run in the order of
+`Workload.ops`, and the host issues all ops in that order.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Literal, NamedTuple
 
-from rehearsal.models.work import Work
+from rehearsal.models.kernel_work import KernelWork
 from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.topologies.units import Bytes, Seconds
 
@@ -48,8 +47,8 @@ Axis = Literal[
     "embedding",
     "model",
 ]
-# All ranks of these agree on a few bytes (norms, scales), for which there is a tree.
-FEW_BYTES: frozenset[Axis] = frozenset({"model", "stage"})
+# These groups all-reduce only a few bytes (norms, scales), using a tree.
+SMALL_MESSAGE_AXES: frozenset[Axis] = frozenset({"model", "stage"})
 Stream = Literal[
     "compute",
     "tensor",
@@ -65,45 +64,35 @@ Phase = Literal["forward", "backward", "step", "message"]
 
 
 class Transfer(NamedTuple):
-    """What one rank of a group sends to another.
-
-    Fields:
-        source, to: places in the group.
-        size: of the message [B].
-    """
+    """A point-to-point transfer of `size` bytes between two indices of a group."""
 
     source: int
-    to: int
+    destination: int
     size: Bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """One collective or transfer, seen from one of the ranks that take part.
+    """One collective or point-to-point transfer, as one participating rank sees it.
 
     Fields:
-        name: what a trace shows.
-        pattern: which collective.
-        axis: whose group takes part, as `mesh` says; `embedding` is
-            the first and last pipeline rank, `model` all tensor and pipeline ranks of a
-            replica.
-        size: message size in NCCL's convention: all-reduce, the buffer per rank;
-            all-gather, the whole output; reduce-scatter, the whole input; broadcast and
-            reduce, the buffer of a rank; all-to-all, the buffer of the fullest rank;
-            neighbour-exchange, what each rank sends to the next around a ring, or all
-            of `sends`; push and pull, a worker's parameters [B].
-        pair: for a send, the pipeline ranks of sender and receiver; for another
-            message on the pipeline's axis, the two that take part; for a push or a
-            pull, twice the rank whose parameters they are.
-        time: as measured on the machine, if it is not to be priced [s].
-        sends: of a neighbour-exchange, all at once.
-        is_compressed: whether it carries compressed gradients.
+        name: Shown in traces.
+        axis: The process group, as defined in `mesh`.
+        size: Bytes in NCCL's convention. All-reduce, broadcast and reduce: the buffer per rank.
+            All-gather: the full output. Reduce-scatter: the full input. All-to-all: the largest
+            buffer of any rank. Neighbour exchange: what each rank sends to the next in a ring, or
+            the total of `sends`. Push and pull: a worker's parameters.
+        pair: PP ranks of the sender and receiver, or of both participants on the pipeline axis. For
+            a push or pull, twice the rank that owns the parameters.
+        time: A measured duration that replaces the estimate [s].
+        sends: The concurrent transfers of a neighbour exchange.
+        is_compressed: Whether it carries compressed gradients.
     """
 
     name: str
     pattern: Pattern
     axis: Axis
-    size: Bytes
+    bytes_accessed: Bytes
     pair: tuple[int, int] = (0, 1)
     time: Seconds | None = None
     sends: tuple[Transfer, ...] = ()
@@ -115,116 +104,101 @@ class Repeat:
     """The same items `count` times in a row, such as the equal blocks of a stage.
 
     Fields:
-        items: what is repeated.
-        count: repetitions [1].
-        phase: whose host costs apply inside, if not the body's: a recomputed
-            forward is issued as a forward.
+        phase: Overrides the sequence's phase for host overhead. Recomputation, for example, is
+            issued as a forward pass.
     """
 
-    items: tuple[Item, ...]
+    items: tuple[SequenceItem, ...]
     count: float
     phase: Phase | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class HostTask:
-    """What the host does by itself, with nothing to issue.
+    """Work on the host that launches no kernels.
 
     Fields:
-        name: what a trace shows.
-        kind: `pass`, data loading and Python around a forward pass; `step`,
-            bookkeeping around an optimizer step; `update`, the step itself, of states
-            that are on the host; `copy`, transfers of offloaded tensors.
-        sent, received: what a device copies to the host, and back [B].
-        moved: what the host's memory moves for a device's part of it [B].
-        overlapped: the items before a `copy`, during which it already runs.
+        name: Shown in traces.
+        kind: `pass` is data loading and Python around a forward pass, `step` the bookkeeping around
+            an optimizer step, `update` an offloaded optimizer step, and `copy` a transfer of
+            offloaded tensors.
+        host_bytes_accessed: Host memory traffic per GPU.
+        overlapped: The preceding items that a `copy` overlaps with.
     """
 
     name: str
     kind: Literal["pass", "step", "update", "copy"]
-    sent: float = 0.0
-    received: float = 0.0
-    moved: float = 0.0
-    overlapped: tuple[Item, ...] = ()
+    d2h_bytes: float = 0.0
+    h2d_bytes: float = 0.0
+    host_bytes_accessed: float = 0.0
+    overlapped: tuple[SequenceItem, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class Measured:
-    """A run of kernels whose time a plan states, as profiled on the machine.
-
-    Fields:
-        name: what a trace shows.
-        time: of all of them, host included [s].
-    """
+class MeasuredKernels:
+    """Kernels whose total time in seconds, host included, comes from the plan."""
 
     name: str
     time: Seconds
 
 
-Leaf = Work | Message | HostTask | Measured
+LeafItem = KernelWork | Message | HostTask | MeasuredKernels
 
 
 @dataclass(frozen=True, slots=True)
-class Beside:
-    """A message on a stream of its own while kernels run; both end before the next.
+class OverlappedMessage:
+    """A message that is issued on its own stream and overlaps with `kernels`.
 
-    Fields:
-        message: issued first.
-        works: the kernels beside it, in order.
+    The next item waits for both.
     """
 
     message: Message
-    works: tuple[Work, ...]
+    kernels: tuple[KernelWork, ...]
 
 
-Item = Leaf | Beside | Repeat
+SequenceItem = LeafItem | OverlappedMessage | Repeat
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Body:
-    """What an op does: items back to back on one stream.
+class KernelSequence:
+    """The kernels and inline messages that an op runs in order on one stream.
 
-    Ops that do the same share one body, so that it is priced once.
+    Equal ops share one sequence, so that its time is estimated once.
 
     Fields:
-        name: such as `forward of stage 2`.
-        phase: decides which host costs apply.
-        items: kernels and inline messages in order.
+        name: Such as `forward of stage 2`.
+        phase: Selects the host overhead.
     """
 
     name: str
     phase: Phase
-    items: tuple[Item, ...]
+    items: tuple[SequenceItem, ...]
 
 
 class Op(NamedTuple):
-    """One step of one or several ranks.
+    """One unit of work on one or several ranks.
 
     Fields:
-        name: `2F0` for stage 2, forward, micro-batch 0; else what it is.
-        ranks: indices into `Workload.roles`; several ranks start together.
-        stream: the in-order queue that it occupies on each of its ranks.
-        body: the work.
-        after: indices of ops that must be finished before it starts.
-        host_waits: the host does not issue it before everything ahead of it on
-            its stream and in `after` is finished, as with a blocking receive.
+        name: Such as `2F0` for stage 2, forward, micro-batch 0.
+        ranks: Indices into `Workload.sim_ranks`. Several ranks start together.
+        stream: The in-order queue that the op occupies on each of its ranks.
+        dependencies: Indices of the ops that must finish first.
+        blocks_host: Whether the host waits for the stream and the dependencies before it issues the
+            op, as with a blocking receive.
     """
 
     name: str
     ranks: tuple[int, ...]
     stream: Stream
-    body: Body
-    after: tuple[int, ...]
-    host_waits: bool
+    sequence: KernelSequence
+    dependencies: tuple[int, ...]
+    blocks_host: bool
 
 
-class Role(NamedTuple):
-    """One simulated rank, standing for `multiplicity` identical real ones.
+class SimulatedRank(NamedTuple):
+    """One simulated rank, which represents `multiplicity` identical real ranks.
 
-    Fields:
-        data, pipeline, tensor, context: coordinates on the mesh; of the first rank
-            it stands for, where ranks are folded.
-        multiplicity: real ranks it stands for [1].
+    The other fields are the mesh coordinates of the first of those ranks.
     """
 
     data: int
@@ -234,29 +208,28 @@ class Role(NamedTuple):
     context: int = 0
 
 
-Label = str | Action | None
+OpLabel = str | Action | None
 """An op's name, or the pass that it is, or None for the send of the op before it."""
 
 
 @dataclass(frozen=True, eq=False)
-class Outline:
-    """The ops of a step without their work, as one column per field of `Op`.
+class OpTable:
+    """The ops of a step without their kernels, as one column per field of `Op`.
 
-    Steps with the same schedule share one outline, whatever their model, TP size or
-    micro-batch size, and with it everything that is derived from it.
+    Steps with the same schedule share one table and everything derived from it, whatever their
+    model, TP size or micro-batch size.
 
     Fields:
-        labels: from which names are made when they are read.
-        ranks, streams, after, host_waits: of each op.
-        places: index of each op's body in `Workload.bodies`.
+        labels: Formatted into names on demand.
+        sequence_indices: Indices into `Workload.sequences`.
     """
 
-    labels: Sequence[Label]
+    labels: Sequence[OpLabel]
     ranks: Sequence[tuple[int, ...]]
     streams: Sequence[Stream]
-    places: Sequence[int]
-    after: Sequence[tuple[int, ...]]
-    host_waits: Sequence[bool]
+    sequence_indices: Sequence[int]
+    dependencies: Sequence[tuple[int, ...]]
+    blocks_host: Sequence[bool]
 
     @cached_property
     def names(self) -> list[str]:
@@ -267,82 +240,79 @@ class Outline:
         return names
 
     @cached_property
-    def calls(self) -> Counter[tuple[int, tuple[int, ...]]]:
-        """Number of ops, by the index of their body and by their ranks [1]."""
-        return Counter(zip(self.places, self.ranks, strict=True))
+    def call_counts(self) -> Counter[tuple[int, tuple[int, ...]]]:
+        """Number of ops, by sequence index and ranks."""
+        return Counter(zip(self.sequence_indices, self.ranks, strict=True))
 
 
 class Workload:
-    """Everything one training step does, as ops or as an outline and its bodies.
+    """Everything one training step does, as ops or as an op table and its sequences.
 
-    Either form is derived from the other on first access. Step time and memory need
-    no `Op` objects.
-
-    Fields:
-        roles: the simulated ranks.
+    Either form is derived from the other on first access. Step time and memory need no `Op`
+    objects.
     """
 
-    def __init__(self, roles: tuple[Role, ...], ops: tuple[Op, ...]) -> None:
-        self.roles, self.ops = roles, ops
+    def __init__(self, sim_ranks: tuple[SimulatedRank, ...], ops: tuple[Op, ...]) -> None:
+        self.sim_ranks, self.ops = sim_ranks, ops
 
     @classmethod
-    def outlined(
-        cls, roles: tuple[Role, ...], outline: Outline, bodies: tuple[Body, ...]
+    def from_op_table(
+        cls,
+        sim_ranks: tuple[SimulatedRank, ...],
+        op_table: OpTable,
+        sequences: tuple[KernelSequence, ...],
     ) -> Workload:
-        """The workload that an outline describes with these bodies."""
+        """Build a workload from an op table and its kernel sequences."""
+        # Bypass `__init__`, which would need the ops. Assignment fills the cached properties.
         workload = cls.__new__(cls)
-        workload.roles, workload.outline, workload.bodies = roles, outline, bodies
+        workload.sim_ranks, workload.op_table, workload.sequences = sim_ranks, op_table, sequences
         return workload
 
     @cached_property
     def ops(self) -> tuple[Op, ...]:
         """All ops, in an order that contains each rank's program order."""
-        outline = self.outline
-        bodies = map(self.bodies.__getitem__, outline.places)
-        columns = outline.names, outline.ranks, outline.streams, bodies
-        return tuple(map(Op, *columns, outline.after, outline.host_waits))
+        op_table = self.op_table
+        sequences = map(self.sequences.__getitem__, op_table.sequence_indices)
+        columns = op_table.names, op_table.ranks, op_table.streams, sequences
+        return tuple(map(Op, *columns, op_table.dependencies, op_table.blocks_host))
 
     @cached_property
-    def bodies(self) -> tuple[Body, ...]:
-        """The distinct bodies, in the order of their first ops."""
-        return tuple(dict.fromkeys(op.body for op in self.ops))
+    def sequences(self) -> tuple[KernelSequence, ...]:
+        """The distinct kernel sequences, in order of first use."""
+        return tuple(dict.fromkeys(op.sequence for op in self.ops))
 
     @cached_property
-    def outline(self) -> Outline:
-        """The ops without their work."""
-        names, ranks, streams, bodies, after, waits = zip(*self.ops, strict=True)
-        numbers = {body: number for number, body in enumerate(self.bodies)}
-        places = tuple(map(numbers.__getitem__, bodies))
-        return Outline(names, ranks, streams, places, after, waits)
+    def op_table(self) -> OpTable:
+        """The ops without their kernels."""
+        names, ranks, streams, sequences, dependencies, blocks_host = zip(*self.ops, strict=True)
+        index_by_sequence = {sequence: index for index, sequence in enumerate(self.sequences)}
+        sequence_indices = tuple(map(index_by_sequence.__getitem__, sequences))
+        return OpTable(names, ranks, streams, sequence_indices, dependencies, blocks_host)
 
-    def calls(self) -> Iterator[tuple[Body, tuple[int, ...], int]]:
-        """Each body, ranks that run it, and how many ops do so."""
-        for (place, ranks), count in self.outline.calls.items():
-            yield self.bodies[place], ranks, count
+    def iter_calls(self) -> Iterator[tuple[KernelSequence, tuple[int, ...], int]]:
+        """Yield each kernel sequence, the ranks that run it, and the number of ops."""
+        for (sequence_index, ranks), count in self.op_table.call_counts.items():
+            yield self.sequences[sequence_index], ranks, count
 
 
-def flatten(items: tuple[Item, ...], phase: Phase) -> Iterator[tuple[Leaf | Beside, Phase]]:
-    """Parts of `items`, repetitions written out, each with its phase."""
+def flatten_items(
+    items: tuple[SequenceItem, ...], phase: Phase
+) -> Iterator[tuple[LeafItem | OverlappedMessage, Phase]]:
+    """Yield each leaf item and its phase, with repeats unrolled."""
     for item in items:
         if isinstance(item, Repeat):
             for _ in range(int(item.count)):
-                yield from flatten(item.items, item.phase or phase)
+                yield from flatten_items(item.items, item.phase or phase)
         else:
             yield item, phase
 
 
-def leaves(
-    items: tuple[Item, ...], phase: Phase, count: float = 1.0
-) -> Iterator[tuple[Leaf | Beside, Phase, float]]:
-    """Parts of `items`, each with its phase and how often it runs.
-
-    Args:
-        items: of a body.
-        phase: of the body.
-        count: how often all of them run [1].
-    """
+def iter_leaf_items(
+    items: tuple[SequenceItem, ...], phase: Phase, count: float = 1.0
+) -> Iterator[tuple[LeafItem | OverlappedMessage, Phase, float]]:
+    """Yield each leaf item, its phase and how often it runs, without unrolling."""
     for item in items:
         if isinstance(item, Repeat):
-            yield from leaves(item.items, item.phase or phase, count * item.count)
+            yield from iter_leaf_items(item.items, item.phase or phase, count * item.count)
         else:
             yield item, phase, count

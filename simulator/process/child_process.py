@@ -1,4 +1,4 @@
-"""Child processes that end when the process that started them does, however it ends."""
+"""Helpers that tie the lifetime of child processes to their parent."""
 
 from __future__ import annotations
 
@@ -12,18 +12,21 @@ from threading import Thread
 from typing import Any
 
 
-def end_with_parent() -> None:
-    """Have this child of `multiprocessing` end as soon as its parent has."""
-    Thread(target=_end_after_parent, daemon=True).start()
+def exit_with_parent() -> None:
+    """Make this `multiprocessing` child exit as soon as its parent exits."""
+    Thread(target=_join_parent_and_exit, daemon=True).start()
 
 
-def run_as_child(module: str, function: str, *arguments: Any) -> None:
-    """Call a function of a module that takes long to load, in a child process."""
-    end_with_parent()
-    getattr(import_module(module), function)(*arguments)
+def run_as_child(module: str, function: str, *args: Any) -> None:
+    """Import `module` in the child process and call its `function`.
+
+    The parent is watched from the start, because the import can be slow.
+    """
+    exit_with_parent()
+    getattr(import_module(module), function)(*args)
 
 
-def _end_after_parent() -> None:
+def _join_parent_and_exit() -> None:
     parent = parent_process()
     if parent is not None:
         parent.join()
@@ -31,18 +34,19 @@ def _end_after_parent() -> None:
 
 
 @contextmanager
-def deaf_children() -> Iterator[None]:
-    """Have processes that start in a block hear no signal that asks them to end.
+def block_termination_signals() -> Iterator[None]:
+    """Block SIGINT, SIGTERM and SIGHUP in child processes started in this context.
 
-    A terminal, `timeout` and batch systems send it to all processes of a program. The
-    parent keeps what is finished and ends the others; it hears the signal afterwards.
+    Terminals, `timeout` and batch schedulers signal the whole process group. Only the parent should
+    react: it saves finished work and stops the children. It receives any pending signal when the
+    context exits.
     """
     if not hasattr(signal, "pthread_sigmask"):  # Windows
         yield
         return
-    ends = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP}
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, ends)
+    signals = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP}
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, signals)
     try:
         yield
     finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)

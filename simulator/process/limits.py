@@ -1,4 +1,4 @@
-"""Limits on CPU time and memory, and the refusal of work that would exceed them."""
+"""CPU time and memory limits, and the check that rejects work above them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from functools import lru_cache
 from math import inf
 from typing import NamedTuple
 
-from rehearsal.simulator.errors import Fault, PlanError, TooExpensive
+from rehearsal.simulator.errors import PlanError, PlanIssue, TooExpensive
 from rehearsal.topologies.units import (
     Bytes,
     Seconds,
@@ -19,70 +19,69 @@ from rehearsal.topologies.units import (
     parse_quantity,
 )
 
-_parsed = lru_cache(maxsize=4)(parse_quantity)
-_TIME = "120 s"
-_LITTLE: Bytes = 1e7  # less than Python itself takes
-_TIME_VARIABLE = "REHEARSAL_MAX_CPU_TIME"
+_parse_quantity_cached = lru_cache(maxsize=4)(parse_quantity)
+_DEFAULT_CPU_TIME_LIMIT = "120 s"
+_NEGLIGIBLE_BYTES: Bytes = 1e7  # less than Python itself takes
+_CPU_TIME_ENV_VAR = "REHEARSAL_MAX_CPU_TIME"
 
 
-class Effort(NamedTuple):
-    """A lower estimate for one part of a simulation.
+class SimulationCost(NamedTuple):
+    """A lower bound on the resources that one part of a simulation needs.
 
     Fields:
-        time: of the CPU [s].
-        key: of the plan that makes it large.
-        cause: what takes that long.
-        remedy: a cheaper request.
-        memory: that it holds at once [B].
+        key: The plan key that drives the cost.
+        cause: Description of the expensive work.
+        hint: How to make the request cheaper.
+        memory_bytes: Peak RAM usage.
     """
 
-    time: Seconds
+    cpu_time: Seconds
     key: str
     cause: str
-    remedy: str
-    memory: Bytes = 0.0
+    hint: str
+    memory_bytes: Bytes = 0.0
 
 
-def check_limits(efforts: Iterable[Effort]) -> None:
-    """Refuse the parts that exceed the CPU time limit or this machine's memory.
-
-    Raises:
-        TooExpensive: with one fault for each.
-    """
-    limit, faults = cpu_time_limit(), []
-    for time, key, cause, remedy, memory in efforts:
-        if time > limit:
+def check_limits(costs: Iterable[SimulationCost]) -> None:
+    """Raise `TooExpensive` if any cost exceeds the CPU time limit or available RAM."""
+    limit, issues = cpu_time_limit(), []
+    for cpu_time, key, cause, hint, memory_bytes in costs:
+        if cpu_time > limit:
             problem = (
-                f"{cause}, which would take about {format_duration(time)} of CPU time"
+                f"{cause}, which would take about {format_duration(cpu_time)} of CPU time"
                 f" or more (limit: {format_duration(limit)})"
             )
-            raising = f"raise the limit, as in {_TIME_VARIABLE}='10 h'"
-            faults.append(Fault(key, problem, f"{remedy}, or {raising}"))
-        elif memory > _LITTLE and memory > (available := memory_limit()):
+            raise_limit_hint = f"raise the limit, as in {_CPU_TIME_ENV_VAR}='10 h'"
+            issues.append(PlanIssue(key, problem, f"{hint}, or {raise_limit_hint}"))
+        elif memory_bytes > _NEGLIGIBLE_BYTES and memory_bytes > (
+            available_bytes := memory_limit()
+        ):
             problem = (
-                f"{cause}, which would take about {format_quantity(memory, 'B')} of RAM"
-                f" or more (this process may use {format_quantity(available, 'B')})"
+                f"{cause}, which would take about {format_quantity(memory_bytes, 'B')} of RAM"
+                f" or more (this process may use {format_quantity(available_bytes, 'B')})"
             )
-            faults.append(Fault(key, problem, remedy))
-    if faults:
-        raise TooExpensive(faults)
+            issues.append(PlanIssue(key, problem, hint))
+    if issues:
+        raise TooExpensive(issues)
 
 
 def cpu_time_limit() -> Seconds:
-    """CPU time that one part of a prediction may take [s].
+    """Return the CPU time that one part of a prediction may take [s].
 
     Raises:
         PlanError: the environment variable is not a time.
     """
     try:
-        return _parsed(os.environ.get(_TIME_VARIABLE) or _TIME, "s")
+        return _parse_quantity_cached(
+            os.environ.get(_CPU_TIME_ENV_VAR) or _DEFAULT_CPU_TIME_LIMIT, "s"
+        )
     except ValueError as error:
-        fault = Fault(_TIME_VARIABLE, str(error), "use a time such as '10 h'")
-        raise PlanError([fault], "the request") from None
+        issue = PlanIssue(_CPU_TIME_ENV_VAR, str(error), "use a time such as '10 h'")
+        raise PlanError([issue], "the request") from None
 
 
 def memory_limit() -> Bytes:
-    """The machine's RAM, or `ulimit -v` if that is lower; unlimited if unknown [B]."""
+    """Return the lower of physical RAM and `ulimit -v`, or infinity if unknown [B]."""
     if sys.platform == "win32":
         return inf
     import resource  # noqa: PLC0415 - not on Windows

@@ -1,8 +1,8 @@
-"""How far a long computation is: one line on stderr, rewritten in place.
+"""A one-line progress indicator on stderr, updated in place.
 
-It appears only on a terminal, only after two seconds, and is wiped at the end, so that
-logs, pipes and quick commands never see it. Every command runs under a `Heartbeat`;
-work that can count its steps shows a `Progress` in its place.
+The line appears only on a terminal and only after two seconds. It is cleared at the end, so logs,
+pipes and quick commands never see it. Every command runs under a `Heartbeat`. Work with a known
+number of steps shows a `Progress` instead.
 """
 
 from __future__ import annotations
@@ -17,152 +17,150 @@ from typing import Self, TextIO, cast
 
 from rehearsal.topologies.units import Seconds, format_quantity
 
-_PATIENCE: Seconds = 2.0  # what is done sooner needs no line
-_REFRESH: Seconds = 0.1
-_BEAT: Seconds = 0.5
-_ROUND = 10  # per second, from which a rate is shown as an integer
-_FALLBACK = (80, 24)  # columns and lines of a terminal that does not say
+_INITIAL_DELAY: Seconds = 2.0  # faster work shows no progress line
+_REFRESH_INTERVAL: Seconds = 0.1
+_HEARTBEAT_INTERVAL: Seconds = 0.5
+_MIN_INTEGER_RATE = 10  # rates [1/s] from here on are shown as integers
+_DEFAULT_TERMINAL_SIZE = (80, 24)  # columns, lines
 
 
 class Progress:
-    """A line such as `scaling: 12 of 40, 1.1 a second, about 25 s left: nodes = 8`.
+    """A line such as `scaling: 12 of 40, 1.1 per second, about 25 s left`.
 
         with Progress("scaling", len(points)) as progress:
-            for done, point in enumerate(points):
-                progress.show(done, str(point))
+            for num_done, point in enumerate(points):
+                progress.update(num_done, str(point))
 
     Args:
-        what: is going on.
-        total: number of things to do [1].
-        stream: where the line goes; stderr if left out.
-        clock: gives the time [s].
+        stream: Output stream. Defaults to stderr.
+        clock: Returns the current time [s].
     """
 
     def __init__(
         self,
-        what: str,
+        label: str,
         total: int,
         *,
         stream: TextIO | None = None,
         clock: Callable[[], Seconds] = time.monotonic,
     ) -> None:
-        self._what, self._total = what, total
+        self._label, self._total = label, total
         self._stream = sys.stderr if stream is None else stream
         self._clock = clock
         self._is_terminal = self._stream.isatty()
-        self._began = self._shown_at = clock()
-        self._width = 0
+        self._start_time = self._last_update_time = clock()
+        self._line_width = 0
 
     def __enter__(self) -> Self:
         """Start the clock."""
-        self._began = self._shown_at = self._clock()
+        self._start_time = self._last_update_time = self._clock()
         return self
 
-    def __exit__(self, *error: object) -> None:
-        """Wipe the line, however the work ended."""
-        if self._width:
+    def __exit__(self, *exc_info: object) -> None:
+        """Clear the line, even after an exception."""
+        if self._line_width:
             self._write("")
             self._stream.write("\r")
             self._stream.flush()
-            self._width = 0
+            self._line_width = 0
 
-    def show(self, done: int, detail: str = "", *, known: int = 0) -> None:
-        """Rewrite the line, if it is time to.
+    def update(self, num_done: int, detail: str = "", *, num_cached: int = 0) -> None:
+        """Redraw the line, at most once per refresh interval.
 
         Args:
-            done: things that are finished [1].
-            detail: the thing that is next.
-            known: of those that are finished, how many took no time [1].
+            num_done: Number of completed items.
+            detail: Description of the current item.
+            num_cached: Completed items that took no time and do not count for the rate.
         """
         now = self._clock()
-        is_early = now - self._began < _PATIENCE or (
-            self._width > 0 and now - self._shown_at < _REFRESH
+        is_too_soon = now - self._start_time < _INITIAL_DELAY or (
+            self._line_width > 0 and now - self._last_update_time < _REFRESH_INTERVAL
         )
-        if not self._is_terminal or is_early:
+        if not self._is_terminal or is_too_soon:
             return
-        line = f"{self._what}: {done} of {self._total}"
-        if done > known:
-            rate = (done - known) / (now - self._began)
-            left = (self._total - done) / rate
-            pace = f"{rate:,.0f}" if rate >= _ROUND else f"{rate:.2g}"
-            line += f", {pace} per second, about {format_quantity(left, 's', 2)} left"
+        line = f"{self._label}: {num_done} of {self._total}"
+        if num_done > num_cached:
+            rate = (num_done - num_cached) / (now - self._start_time)
+            remaining_time = (self._total - num_done) / rate
+            rate_text = f"{rate:,.0f}" if rate >= _MIN_INTEGER_RATE else f"{rate:.2g}"
+            line += (
+                f", {rate_text} per second, about {format_quantity(remaining_time, 's', 2)} left"
+            )
         self._write(f"{line}: {detail}" if detail else line)
-        self._shown_at = now
+        self._last_update_time = now
 
     def _write(self, line: str) -> None:
-        """Write over the line before, of which nothing may remain."""
-        columns = get_terminal_size(_FALLBACK).columns
+        """Overwrite the previous line completely."""
+        columns = get_terminal_size(_DEFAULT_TERMINAL_SIZE).columns
         line = line[: columns - 1]  # a line that wraps cannot be rewritten
-        self._stream.write(f"\r{line.ljust(self._width)}")
+        self._stream.write(f"\r{line.ljust(self._line_width)}")
         self._stream.flush()
-        self._width = len(line) or self._width
+        self._line_width = len(line) or self._line_width
 
 
 class Heartbeat:
-    """A line such as `simulate predict: 5.0 s` while a command runs.
+    """An elapsed-time line such as `simulate predict: 5.0 s`.
 
-    Output to stdout or stderr wipes the line first. It stays away while the cursor is
-    within another line, such as that of a `Progress`.
-
-    Args:
-        what: is running.
+    Any output to stdout or stderr clears the line first. The line is not drawn while the cursor is
+    in the middle of another line, such as that of a `Progress`.
     """
 
-    def __init__(self, what: str) -> None:
-        self._what = what
+    def __init__(self, label: str) -> None:
+        self._label = label
         self._terminal = sys.stderr
-        self._over = threading.Event()
+        self._stop_event = threading.Event()
         self._lock = threading.RLock()
-        self._stack = ExitStack()
-        self._width = 0
-        self._is_line_free = True
+        self._exit_stack = ExitStack()
+        self._line_width = 0
+        self._is_at_line_start = True
 
     def __enter__(self) -> Self:
-        """Start, if stderr is a terminal."""
+        """Start the background thread if stderr is a terminal."""
         if self._terminal is None or not self._terminal.isatty():
             return self
-        stack = self._stack
-        stack.enter_context(redirect_stderr(self._shared(sys.stderr)))
-        if sys.stdout is not None:  # also a pipe may end on the terminal
-            stack.enter_context(redirect_stdout(self._shared(sys.stdout)))
-        thread = threading.Thread(target=self._beat, daemon=True)
+        stack = self._exit_stack
+        stack.enter_context(redirect_stderr(self._wrap_stream(sys.stderr)))
+        if sys.stdout is not None:  # piped output can still reach the terminal
+            stack.enter_context(redirect_stdout(self._wrap_stream(sys.stdout)))
+        thread = threading.Thread(target=self._run, daemon=True)
         thread.start()
-        stack.callback(self._wipe)
+        # Callbacks run in reverse: stop the thread, join it, then clear.
+        stack.callback(self._clear)
         stack.callback(thread.join)
-        stack.callback(self._over.set)
+        stack.callback(self._stop_event.set)
         return self
 
-    def __exit__(self, *error: object) -> None:
-        """Stop, and wipe the line."""
-        self._stack.close()
+    def __exit__(self, *exc_info: object) -> None:
+        """Stop the thread and clear the line."""
+        self._exit_stack.close()
 
-    def _shared(self, stream: TextIO) -> TextIO:
-        """A stream whose output takes precedence over the line."""
+    def _wrap_stream(self, stream: TextIO) -> TextIO:
+        """Wrap `stream` so that each write clears the heartbeat line first."""
 
         def write(text: str) -> int:
             with self._lock:
-                self._wipe()
-                count = stream.write(text)
+                self._clear()
+                num_written = stream.write(text)
                 if text and stream.isatty():
-                    self._is_line_free = text.endswith(("\n", "\r"))
-                return count
+                    self._is_at_line_start = text.endswith(("\n", "\r"))
+                return num_written
 
-        return cast("TextIO", _Intercepted(stream, write))
+        return cast("TextIO", _StreamProxy(stream, write))
 
-    def _beat(self) -> None:
-        began, wait = time.monotonic(), _PATIENCE
-        while not self._over.wait(wait):
-            line = f"{self._what}: {format_quantity(time.monotonic() - began, 's')}"
+    def _run(self) -> None:
+        start_time, timeout = time.monotonic(), _INITIAL_DELAY
+        while not self._stop_event.wait(timeout):
+            line = f"{self._label}: {format_quantity(time.monotonic() - start_time, 's')}"
             with self._lock:
-                if self._is_line_free:
-                    self._width = max(self._width, len(line))
-                    self._draw(line.ljust(self._width))
-            wait = _BEAT
+                if self._is_at_line_start:
+                    self._line_width = max(self._line_width, len(line))
+                    self._draw(line.ljust(self._line_width))
+            timeout = _HEARTBEAT_INTERVAL
 
-    def _wipe(self) -> None:
-        if self._width:
-            self._draw(f"{' ' * self._width}\r")
-            self._width = 0
+    def _clear(self) -> None:
+        if self._line_width:
+            self._draw(f"{' ' * self._line_width}\r")
+            self._line_width = 0
 
     def _draw(self, text: str) -> None:
         with suppress(OSError):  # the terminal may have been closed
@@ -170,8 +168,8 @@ class Heartbeat:
             self._terminal.flush()
 
 
-class _Intercepted:
-    """A stream with another `write`."""
+class _StreamProxy:
+    """A proxy for a stream that replaces its `write` method."""
 
     def __init__(self, stream: TextIO, write: Callable[[str], int]) -> None:
         self._stream, self.write = stream, write

@@ -1,4 +1,4 @@
-"""The stored errors after `calibrate --from-run`, and where they are shown."""
+"""The stored errors after `calibrate --from-run`, and the tables that show them."""
 
 from __future__ import annotations
 
@@ -8,37 +8,41 @@ from statistics import fmean
 import pytest
 
 from rehearsal.calibration.fitting import after_calibration
-from rehearsal.calibration.fitting.after_calibration import by_source, sites, table_text
-from rehearsal.calibration.score_files.files import read_score_files
-from rehearsal.calibration.scoring.calibrated import calibrated_rows
+from rehearsal.calibration.fitting.after_calibration import (
+    format_table,
+    group_by_site,
+    mean_by_source,
+)
+from rehearsal.calibration.score_files.parser import read_score_files
+from rehearsal.calibration.scoring.calibrated_errors import load_calibrated_errors
 from rehearsal.calibration.scoring.score import score_files
 
 ROOT = Path(__file__).parents[2]
-TABLE = ROOT / "calibration" / "published" / "flagperf-llama3.toml"
-STORED = [row for row in calibrated_rows() if row.table == TABLE.stem]
+SCORE_FILE = ROOT / "calibration" / "published" / "flagperf-llama3.toml"
+STORED_ROWS = [row for row in load_calibrated_errors() if row.table == SCORE_FILE.stem]
 
 
 def test_stored_errors_are_reproduced():
     # python -m rehearsal.calibration.fitting.after_calibration
-    found = sites(read_score_files([TABLE]))
-    errors = [row.error for runs in found for row in after_calibration.tested(runs)]
-    assert errors == pytest.approx([row.error for row in STORED], abs=0.02)
+    site_runs = group_by_site(read_score_files([SCORE_FILE]))
+    errors = [row.error for runs in site_runs for row in after_calibration.evaluate_site(runs)]
+    assert errors == pytest.approx([row.error for row in STORED_ROWS], abs=0.02)
 
 
-def test_calibration_beats_rescaling_on_average_and_its_intervals_hold():
-    rows = calibrated_rows()
-    calibrated = fmean(by_source(rows, lambda row: abs(row.error)))
-    assert calibrated < fmean(by_source(rows, lambda row: abs(row.rescaled)))
-    assert 0.85 <= fmean(by_source(rows, lambda row: row.is_inside)) <= 0.95
+def test_calibration_beats_rescaling_and_its_intervals_cover_90_percent():
+    rows = load_calibrated_errors()
+    calibrated_error = fmean(mean_by_source(rows, lambda row: abs(row.error)))
+    assert calibrated_error < fmean(mean_by_source(rows, lambda row: abs(row.rescaled)))
+    assert 0.85 <= fmean(mean_by_source(rows, lambda row: row.is_inside)) <= 0.95
 
 
-def test_manual_has_the_stored_table():
+def test_docs_contain_the_stored_error_table():
     page = (ROOT / "docs" / "calibration.md").read_text("utf-8")
-    assert table_text(calibrated_rows()) in page
+    assert format_table(load_calibrated_errors()) in page
 
 
-def test_accuracy_table_has_the_column():
-    report = score_files([TABLE])
-    error = fmean(abs(row.error) for row in STORED)
+def test_accuracy_table_has_an_after_calibration_column():
+    report = score_files([SCORE_FILE])
+    error = fmean(abs(row.error) for row in STORED_ROWS)
     assert report.regimes["all"].calibrated == pytest.approx(error)
     assert "after calibration" in report.regimes_text()

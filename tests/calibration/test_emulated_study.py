@@ -1,9 +1,7 @@
-"""Golden: plans that really ran on emulated networks are predicted as well as then.
+"""Current predictions still match the committed runs on emulated networks.
 
-The times are those of the committed files; what is checked is today's prediction of
-the same plans. The bounds are those that the study was made to meet: a median error of
-8 % and a 90th percentile of 15 %, 12 % with real kernels, and 10 % for the factor of a
-wrong order.
+The bounds are the study's goals: 8 % median and 15 % p90 error, 12 % median with real kernels, and
+10 % on the slowdown of a bad ring order.
 """
 
 import json
@@ -16,111 +14,123 @@ import pytest
 
 pytest.importorskip("torch.distributed")
 
-from rehearsal.calibration.fitting.links import read_problem
+from rehearsal.calibration.fitting.links import load_link_problem
 from rehearsal.calibration.scoring.statistics import summarize
 from rehearsal.calibration.studies import ring_orders, timed_plans
-from rehearsal.calibration.studies.real_plans import plan_of
-from rehearsal.calibration.studies.rows import Drawn
+from rehearsal.calibration.studies.real_plans import build_plan
+from rehearsal.calibration.studies.rows import SampledPlan
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.prediction.results.of_step import run
+from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import parse_quantity
 
 pytestmark = pytest.mark.xdist_group("emulated-study")  # shares the predictions
 
-MEASURED = Path(__file__).parents[2] / "calibration" / "measured"
-MEDIAN, P90, FACTOR = 0.08, 0.15, 0.10
-MEDIAN_REAL = 0.12
+MEASURED_DIR = Path(__file__).parents[2] / "calibration" / "measured"
+MAX_MEDIAN_ERROR, MAX_P90_ERROR, MAX_SLOWDOWN_ERROR = 0.08, 0.15, 0.10
+MAX_MEDIAN_ERROR_REAL_KERNELS = 0.12
 
 
-def read(name):
-    return tomllib.loads((MEASURED / f"{name}.toml").read_text("utf-8"))
+def read_results(name):
+    return tomllib.loads((MEASURED_DIR / f"{name}.toml").read_text("utf-8"))
 
 
 @pytest.fixture(scope="module")
-def predicted():
-    """Stored rows of the study, each with today's prediction of its plan."""
+def rows_with_predictions():
+    """The study's stored rows, each paired with its current prediction."""
     return [
-        (row, timed_plans.predicted(Drawn(row["name"], "", json.loads(row["plan"]))))
-        for row in read("emulated-plans")["row"]
+        (row, timed_plans.predicted(SampledPlan(row["name"], "", json.loads(row["plan"]))))
+        for row in read_results("emulated-plans")["row"]
     ]
 
 
-def test_every_prediction_of_the_file_still_holds(predicted):
-    for row, now in predicted:
-        # To the digits of the file.
-        assert now.predicted == pytest.approx(row["predicted_s"], abs=6e-6), row["name"]
+def test_stored_predictions_are_reproduced(rows_with_predictions):
+    for row, current in rows_with_predictions:
+        # The file stores five decimals.
+        assert current.predicted_time == pytest.approx(row["predicted_s"], abs=6e-6), row["name"]
 
 
-def test_errors_are_within_the_bounds(predicted):
+def test_median_and_p90_errors_are_within_bounds(rows_with_predictions):
     errors = summarize(
-        [(row["name"], now.predicted / row["measured_s"] - 1) for row, now in predicted]
+        [
+            (row["name"], current.predicted_time / row["measured_s"] - 1)
+            for row, current in rows_with_predictions
+        ]
     )
     assert errors.rows >= 40
-    assert errors.median <= MEDIAN
-    assert errors.p90 <= P90
+    assert errors.median <= MAX_MEDIAN_ERROR
+    assert errors.p90 <= MAX_P90_ERROR
 
 
-@pytest.mark.parametrize(("other", "share"), [("unshared_s", 1 / 3), ("alone_s", 0.3)])
-def test_a_prediction_without_contention_is_too_fast(predicted, other, share):
-    """`unshared_s` has a cable between every two hosts; `alone_s` one op at a time."""
-    missed = [row["measured_s"] > 1.05 * now.others[other] for row, now in predicted]
-    assert sum(missed) >= share * len(missed)
+@pytest.mark.parametrize(
+    ("baseline_key", "min_fraction"), [("unshared_s", 1 / 3), ("alone_s", 0.3)]
+)
+def test_ignoring_contention_underestimates_step_time(
+    rows_with_predictions, baseline_key, min_fraction
+):
+    """`unshared_s` assumes a full mesh; `alone_s` runs each op without contention."""
+    is_underestimated = [
+        row["measured_s"] > 1.05 * current.extra_predictions[baseline_key]
+        for row, current in rows_with_predictions
+    ]
+    assert sum(is_underestimated) >= min_fraction * len(is_underestimated)
 
 
 @pytest.mark.parametrize(
     "kind", ["ring", "wheel", "star", "random", "tree", "halving-doubling", "parameter-server"]
 )
-def test_each_topology_and_algorithm_is_within_the_bound(predicted, kind):
+def test_each_topology_and_algorithm_is_within_the_bound(rows_with_predictions, kind):
     errors = [
-        abs(now.predicted / row["measured_s"] - 1)
-        for row, now in predicted
+        abs(current.predicted_time / row["measured_s"] - 1)
+        for row, current in rows_with_predictions
         if f'"{kind}"' in row["plan"]
     ]
-    assert median(errors) <= MEDIAN
+    assert median(errors) <= MAX_MEDIAN_ERROR
 
 
-def test_predicted_bytes_are_those_that_were_sent(predicted):
-    for row, now in predicted:
-        sent = now.others["sent_bytes"]
-        # Blocks are whole numbers of elements, four bytes each.
-        assert row["measured_bytes"] == pytest.approx(sent, rel=1e-5)
+def test_predicted_bytes_match_measured_bytes(rows_with_predictions):
+    for row, current in rows_with_predictions:
+        predicted_bytes = current.extra_predictions["sent_bytes"]
+        # Chunks are rounded to 4-byte elements.
+        assert row["measured_bytes"] == pytest.approx(predicted_bytes, rel=1e-5)
 
 
-def test_constants_come_from_two_hosts_only():
-    problem = read_problem("gloo-emulated")
+def test_link_constants_are_fitted_on_two_hosts_only():
+    problem = load_link_problem("gloo-emulated")
     assert {plan.cluster.nodes for plan in problem.plans} == {2}
 
 
-def test_a_wrong_order_costs_the_factor_predicted():
-    rows = {row["name"]: row for row in read("ring-orders")["row"]}
+def test_bad_ring_order_slowdown_matches_measurement():
+    rows = {row["name"]: row for row in read_results("ring-orders")["row"]}
     for case in ring_orders.CASES:
-        right, wrong = (run(case.job(order), "event").step_time for order in ("auto", case.wrong))
+        good_time, bad_time = (
+            simulate_timeline(case.build_job(order), "event").step_time
+            for order in ("auto", case.bad_order)
+        )
         measured = rows[case.name]["measured_factor"]
-        assert wrong / right == pytest.approx(measured, rel=FACTOR), case.name
+        assert bad_time / good_time == pytest.approx(measured, rel=MAX_SLOWDOWN_ERROR), case.name
 
 
-def test_plans_with_real_kernels_are_predicted_from_their_profile():
-    """Predictions of the file still hold, and errors are within the bound."""
+def test_real_kernel_predictions_are_reproduced_and_within_bounds():
     errors = []
-    for row in read("emulated-real-plans")["row"]:
-        step_time = simulate(plan_of(json.loads(row["plan"]))).step_time_s
+    for row in read_results("emulated-real-plans")["row"]:
+        step_time = simulate(build_plan(json.loads(row["plan"]))).step_time_s
         assert step_time == pytest.approx(row["predicted_s"], abs=6e-6), row["name"]
         assert row["ledger_equal"], row["name"]
         errors.append((row["name"], step_time / row["measured_s"] - 1))
-    found = summarize(errors)
-    assert found.rows >= 40
-    assert found.median <= MEDIAN_REAL
+    stats = summarize(errors)
+    assert stats.rows >= 40
+    assert stats.median <= MAX_MEDIAN_ERROR_REAL_KERNELS
 
 
-def test_no_step_went_into_the_profile_of_real_kernels():
-    profile = read("emulated-cpu")
+def test_real_kernel_profile_is_not_fitted_to_step_times():
+    profile = read_results("emulated-cpu")
     assert "no whole step was fitted" in profile["basis"]
     assert profile["constants"].get("in_step", "1") == "1"
-    path = str(MEASURED / "emulated-cpu.toml")
-    found = load_profile(path).links["ethernet-1"]
-    constants = read("gloo-two-hosts-cores")["link"]
-    assert found.core_rate == parse_quantity(constants["core_rate"], "B/s")
-    assert found.core_message == parse_quantity(constants["core_message"], "s")
-    cable = load_profile("gloo-emulated").links["ethernet-1"]
-    assert replace(found, core_rate=cable.core_rate, core_message=0.0) == cable
+    path = str(MEASURED_DIR / "emulated-cpu.toml")
+    link_fit = load_profile(path).links["ethernet-1"]
+    constants = read_results("gloo-two-hosts-cores")["link"]
+    assert link_fit.core_rate == parse_quantity(constants["core_rate"], "B/s")
+    assert link_fit.core_message == parse_quantity(constants["core_message"], "s")
+    two_host_fit = load_profile("gloo-emulated").links["ethernet-1"]
+    assert replace(link_fit, core_rate=two_host_fit.core_rate, core_message=0.0) == two_host_fit

@@ -1,11 +1,15 @@
-"""Searches that Faiss runs: one sets the rate of this machine, another is predicted."""
+"""Real Faiss searches: one calibrates the scan rate, which predicts another."""
 
 import sys
 
 import pytest
 
-from rehearsal.calibration.similarity_search.running import MAX_DEVICES, MAX_VECTORS, run_search
-from rehearsal.calibration.similarity_search.text import search_text
+from rehearsal.calibration.similarity_search.faiss_runner import (
+    MAX_DEVICES,
+    MAX_VECTORS,
+    run_search,
+)
+from rehearsal.calibration.similarity_search.report import format_search_report
 from rehearsal.simulator.errors import MissingOptional, PlanError
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
 
@@ -27,28 +31,30 @@ def plan():
     return SimilaritySearchPlan.from_mapping(PLAN)
 
 
-def test_one_search_predicts_another(plan):
+def test_measured_scan_rate_predicts_a_different_search(plan):
     pytest.importorskip("faiss", reason="pip install 'rehearsal[faiss]'")
     rate = run_search(plan).scan_rate
-    others = {"code_bytes": 8, "probes": 48}
-    other = plan.replace({f"similarity_search.{k}": v for k, v in others.items()})
-    other = other.replace({"similarity_search.scan_rate": f"{rate} B/s"})
-    measured = run_search(other)
+    overrides = {"code_bytes": 8, "probes": 48}
+    other_plan = plan.replace({f"similarity_search.{k}": v for k, v in overrides.items()})
+    other_plan = other_plan.replace({"similarity_search.scan_rate": f"{rate} B/s"})
+    measured = run_search(other_plan)
     assert 1 <= measured.imbalance < 3
     # Other tests share the processor's caches, which slows either search.
     assert measured.predicted.query_time_s == pytest.approx(measured.query_time_s, rel=0.6)
-    assert "measured scan rate" in search_text(measured)
+    assert "measured scan rate" in format_search_report(measured)
 
 
-def test_shards_and_replicas_scan_each_query_s_codes_once(plan):
+def test_shards_and_replicas_scan_each_code_once(plan):
     pytest.importorskip("faiss", reason="pip install 'rehearsal[faiss]'")
     plan = plan.replace({"similarity_search.vectors": 5000})
-    four = {"cluster.devices_per_node": 4, "similarity_search.shards": 2}
-    whole, sharded = (run_search(p, repeats=1) for p in (plan, plan.replace(four)))
-    assert sharded.codes == whole.codes
+    four_devices = {"cluster.devices_per_node": 4, "similarity_search.shards": 2}
+    unsharded, sharded = (
+        run_search(variant, repeats=1) for variant in (plan, plan.replace(four_devices))
+    )
+    assert sharded.codes_per_query == unsharded.codes_per_query
 
 
-def test_it_says_what_to_install(plan, monkeypatch):
+def test_missing_faiss_error_names_the_extra_to_install(plan, monkeypatch):
     monkeypatch.setitem(sys.modules, "faiss", None)
     with pytest.raises(MissingOptional, match=r"rehearsal\[faiss\]"):
         run_search(plan)
@@ -63,6 +69,6 @@ def test_it_says_what_to_install(plan, monkeypatch):
         ("cluster.devices_per_node", 2 * MAX_DEVICES),
     ],
 )
-def test_what_is_not_run(plan, key, value):
+def test_unsupported_settings_are_rejected(plan, key, value):
     with pytest.raises(PlanError, match=key):
         run_search(plan.replace({key: value}))

@@ -1,16 +1,16 @@
-"""Kernels that profiles rest on: committed constants are those that the fits find."""
+"""The committed kernel constants are those that the fits produce."""
 
 from dataclasses import replace
 
 import pytest
 
 from rehearsal.calibration import single_kernels
-from rehearsal.calibration.fitting.kernels import fit_all, read_kernels
+from rehearsal.calibration.fitting.kernels import fit_all, load_kernel_problem
 from rehearsal.topologies.profile_file import load_profile
 
-BOUNDS = {  # MAPE of kernels that the fit did not see, by kind
+MAX_HELD_OUT_MAPE = {  # by fit and kind of kernel
     "b200": {"product": 0.08, "attention": 0.11},
-    "generic": {},  # steps alone
+    "generic": {},  # fitted to steps only
     "generic-waiting": {},
     "k40": {},
     "titan-x-maxwell": {"product": 0.2, "convolution": 0.21},
@@ -28,39 +28,39 @@ BOUNDS = {  # MAPE of kernels that the fit did not see, by kind
 }
 
 
-@pytest.fixture(scope="module", params=BOUNDS)
-def problem(request):
-    return request.param, read_kernels(request.param)
+@pytest.fixture(scope="module", params=MAX_HELD_OUT_MAPE)
+def named_problem(request):
+    return request.param, load_kernel_problem(request.param)
 
 
-def test_committed_constants_are_those_that_the_kernels_give(problem):
-    _, kernels = problem
-    committed = load_profile(kernels.table["profile"])
-    for constant, value in fit_all(kernels).items():
+def test_committed_constants_match_a_fresh_fit(named_problem):
+    _, kernel_problem = named_problem
+    committed = load_profile(kernel_problem.config["profile"])
+    for constant, value in fit_all(kernel_problem).items():
         assert getattr(committed, constant) == pytest.approx(value, rel=1e-3)
 
 
-def test_kernels_outside_the_fit_are_near(problem):
-    name, kernels = problem
-    constants = kernels.table.get("fitted", {})
-    values = {key: getattr(kernels.profile, key) for key in constants}
-    for kind, mape in BOUNDS[name].items():
-        assert kernels.errors(values)[kind, False].mape <= mape
+def test_held_out_kernel_errors_are_within_bounds(named_problem):
+    name, kernel_problem = named_problem
+    constants = kernel_problem.config.get("fitted", {})
+    values = {key: getattr(kernel_problem.profile, key) for key in constants}
+    for kind, mape in MAX_HELD_OUT_MAPE[name].items():
+        assert kernel_problem.errors(values)[kind, False].mape <= mape
 
 
-def test_known_constants_come_back():
-    kernels = read_kernels("b200")
+def test_fit_recovers_synthetic_constants():
+    kernel_problem = load_kernel_problem("b200")
     truth = {"attention_efficiency": 0.5}
-    rows = [each for each in kernels.kernels if each.kind == "attention"]
-    times = kernels.times(rows, truth)
-    made = replace(
-        kernels,
+    rows = [kernel for kernel in kernel_problem.kernels if kernel.kind == "attention"]
+    times = kernel_problem.predict_times(rows, truth)
+    synthetic_problem = replace(
+        kernel_problem,
         kernels=tuple(
-            each._replace(time=float(time)) for each, time in zip(rows, times, strict=True)
+            kernel._replace(time=float(time)) for kernel, time in zip(rows, times, strict=True)
         ),
     )
-    assert made.fit("attention") == pytest.approx(truth, rel=1e-3)
+    assert synthetic_problem.fit("attention") == pytest.approx(truth, rel=1e-3)
 
 
-def test_products_of_every_table_have_a_line():
-    assert "v100-sxm2-16gb   fp16  product" in single_kernels.products()
+def test_gemm_error_report_lists_v100_fp16():
+    assert "v100-sxm2-16gb   fp16  product" in single_kernels.format_gemm_errors()

@@ -1,14 +1,14 @@
-"""Fitting links: known constants come back from times that the model made."""
+"""Link fits recover synthetic constants and match the committed profiles."""
 
 from dataclasses import replace
 
 import numpy as np
 import pytest
 
-from rehearsal.calibration.fitting.links import fit_links, profile_text, read_problem
+from rehearsal.calibration.fitting.links import fit_links, format_profile, load_link_problem
 from rehearsal.topologies.profile_file import load_profile
 
-NAMES = [
+PROFILE_NAMES = [
     *("aws-p3-tcp", "b200", "deepbench-knl", "deepbench-plx10", "deepbench-plx8"),
     *("gb200", "h100"),
 ]
@@ -16,42 +16,42 @@ NAMES = [
 
 @pytest.fixture(scope="module")
 def problem():
-    return read_problem("deepbench-plx8")
+    return load_link_problem("deepbench-plx8")
 
 
-def test_known_constants_come_back(problem):
+def test_fit_recovers_synthetic_constants(problem):
     truth = [0.5, 0.4, 0.7, 5e-3]
-    made = replace(problem, measured=problem.times(truth))
-    assert fit_links(made) == pytest.approx(truth, rel=0.02)
+    synthetic_problem = replace(problem, measured_times=problem.predict_times(truth))
+    assert fit_links(synthetic_problem) == pytest.approx(truth, rel=0.02)
 
 
-@pytest.mark.parametrize("name", NAMES)
-def test_every_committed_profile_is_what_its_file_declares(name):
-    declared, committed = read_problem(name), load_profile(name)
-    moved = declared.moved
+@pytest.mark.parametrize("name", PROFILE_NAMES)
+def test_committed_profile_matches_its_fit_config(name):
+    link_problem, committed = load_link_problem(name), load_profile(name)
+    bounds = link_problem.bounds
     values = []
-    for constant, (low, high) in moved.items():
+    for constant, (low, high) in bounds.items():
         link, _, key = constant.removeprefix("links.").rpartition(".")
         values.append(getattr(committed.links[link], key))
         assert low <= values[-1] <= high
-    assert declared.profile(values).links == committed.links
+    assert link_problem.build_profile(values).links == committed.links
 
 
-def test_a_constant_that_follows_another_is_equal_to_it():
+def test_tied_constant_equals_its_source():
     links = load_profile("deepbench-plx10").links
-    other = links["pcie-3-x16.nccl-single"]
-    assert other.efficiency == links["pcie-3-x16"].efficiency
+    tied_link = links["pcie-3-x16.nccl-single"]
+    assert tied_link.efficiency == links["pcie-3-x16"].efficiency
 
 
-def test_the_text_says_what_was_fitted_on_what(problem):
-    values = [np.sqrt(low * high) for low, high in problem.moved.values()]
-    text = profile_text(problem, values)
+def test_profile_text_records_the_fitted_rows(problem):
+    values = [np.sqrt(low * high) for low, high in problem.bounds.values()]
+    text = format_profile(problem, values)
     assert "rows = 28" in text
     assert 'on = "deepbench-allreduce"' in text
 
 
-def test_a_profile_that_adds_links_has_the_rest_of_its_base():
-    added, base = load_profile("aws-p3-tcp"), load_profile("generic")
-    assert added.matrix_efficiency == base.matrix_efficiency
-    assert base.basis in added.basis
-    assert added.name == "aws-p3-tcp"
+def test_link_only_profile_inherits_from_its_base():
+    profile, base = load_profile("aws-p3-tcp"), load_profile("generic")
+    assert profile.matrix_efficiency == base.matrix_efficiency
+    assert base.basis in profile.basis
+    assert profile.name == "aws-p3-tcp"

@@ -1,4 +1,4 @@
-"""Fitting: known constants come back from rows that the model itself has made."""
+"""Profile fits recover known constants from synthetic step times."""
 
 import tomllib
 from dataclasses import replace
@@ -7,27 +7,27 @@ import numpy as np
 import pytest
 
 from rehearsal import Plan, simulate
-from rehearsal.calibration.fitting.declaration import (
-    FITS,
-    Declaration,
-    Fitted,
-    Fixed,
-    read_declaration,
+from rehearsal.calibration.fitting.dataset import FitDataset, build_dataset, make_folds
+from rehearsal.calibration.fitting.fit_config import (
+    FITS_DIR,
+    FitConfig,
+    FittedConstant,
+    FixedConstant,
+    read_fit_config,
 )
 from rehearsal.calibration.fitting.profile import fit
-from rehearsal.calibration.fitting.profile_file import profile_text
-from rehearsal.calibration.fitting.repricing import structure, unit_of, with_constants
-from rehearsal.calibration.fitting.rows import Rows, folds, lowered_rows
-from rehearsal.calibration.score_files.files import read_score_files
+from rehearsal.calibration.fitting.profile_file import format_profile
+from rehearsal.calibration.fitting.retiming import constant_unit, lower_for_retiming, with_constants
+from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.simulator.errors import PlanError
 from rehearsal.topologies.profile_file import (
     UnknownProfileError,
     load_profile,
     parse_profile,
-    rebased,
+    rebase_profile,
 )
 
-GPT = {
+GPT_PLAN = {
     "model": {
         "family": "gpt",
         "layers": 4,
@@ -41,12 +41,15 @@ GPT = {
     "training": {"precision": "fp16"},
     "cluster": {"device": "a100-sxm4-80gb", "devices_per_node": 4, "fabric": "nvlink-3"},
 }
-CHANGES = [
-    {"parallelism.tensor": tensor, "parallelism.pipeline": pipeline, **more}
-    for tensor, pipeline in ((1, 1), (2, 1), (4, 1), (1, 2), (2, 2), (1, 4))
-    for more in ({}, {"model.hidden": 4096, "batch.micro": 4, "model.sequence_length": 2048})
+PLAN_OVERRIDES = [
+    {"parallelism.tensor": tp, "parallelism.pipeline": pp, **size_overrides}
+    for tp, pp in ((1, 1), (2, 1), (4, 1), (1, 2), (2, 2), (1, 4))
+    for size_overrides in (
+        {},
+        {"model.hidden": 4096, "batch.micro": 4, "model.sequence_length": 2048},
+    )
 ]
-MOVED = {
+FREE_CONSTANTS = {
     "matrix_efficiency": (0.7, 0.95, 0.8),
     "host_forward": (20e-6, 120e-6, 40e-6),
     "links.nvlink-3.transfer": (10e-6, 800e-6, 100e-6),
@@ -54,154 +57,177 @@ MOVED = {
 
 
 @pytest.fixture(scope="module")
-def declaration():
-    """The A100's constants fixed where they are, but for three."""
-    real = read_declaration("a100")
-    known = real.values({fitted.name: fitted.start for fitted in real.fitted})
-    return Declaration(
-        profile="synthetic",
+def fit_config():
+    """The A100 fit config with all but three constants fixed."""
+    a100_config = read_fit_config("a100")
+    initial_values = a100_config.all_values(
+        {fitted.name: fitted.initial for fitted in a100_config.fitted}
+    )
+    return FitConfig(
+        profile_name="synthetic",
         title="Synthetic",
-        on=real.on[:1],
+        score_files=a100_config.score_files[:1],
         loss_scale=0.02,
-        folds=3,
+        num_folds=3,
         fitted=tuple(
-            Fitted(name=name, start=start, low=low, high=high, why="a test")
-            for name, (low, high, start) in MOVED.items()
+            FittedConstant(name=name, initial=start, low=low, high=high, reason="a test")
+            for name, (low, high, start) in FREE_CONSTANTS.items()
         ),
         fixed=tuple(
-            Fixed(name=name, text=f"{value!r} {unit_of(name)}".removesuffix(" 1"), why="a test")
-            for name, value in known.items()
-            if name not in MOVED
+            FixedConstant(
+                name=name,
+                text=f"{value!r} {constant_unit(name)}".removesuffix(" 1"),
+                reason="a test",
+            )
+            for name, value in initial_values.items()
+            if name not in FREE_CONSTANTS
         ),
-        same={},
+        tied={},
     )
 
 
 @pytest.fixture(scope="module")
-def structures(declaration):
-    profile = declaration.start_profile()
-    return tuple(structure(Plan.from_mapping(GPT, c), profile) for c in CHANGES)
-
-
-def rows_of(structures, profile):
-    times = np.array([float(one.step_times(profile)[0]) for one in structures])
-    return Rows(
-        ids=tuple(map(str, range(len(times)))),
-        structures=structures,
-        measured=times,
-        groups=np.zeros(len(times), dtype=np.int64),
+def lowered_plans(fit_config):
+    profile = fit_config.initial_profile()
+    return tuple(
+        lower_for_retiming(Plan.from_mapping(GPT_PLAN, overrides), profile)
+        for overrides in PLAN_OVERRIDES
     )
 
 
-TRUTH = {"matrix_efficiency": 0.88, "host_forward": 71e-6, "links.nvlink-3.transfer": 310e-6}
+def synthetic_dataset(lowered_plans, profile):
+    times = np.array([float(lowered_plan.step_times(profile)[0]) for lowered_plan in lowered_plans])
+    return FitDataset(
+        ids=tuple(map(str, range(len(times)))),
+        lowered_plans=lowered_plans,
+        measured_times=times,
+        file_indices=np.zeros(len(times), dtype=np.int64),
+    )
 
 
-def test_known_constants_come_back(declaration, structures):
-    truth = with_constants(declaration.start_profile(), TRUTH)
-    found = fit(declaration, rows_of(structures, truth))
-    assert found.values == {n: pytest.approx(v, rel=1e-3) for n, v in TRUTH.items()}
-    assert found.at_bound == ()
-    assert np.abs(found.errors).max() < 1e-3
-    low, high = found.interval()
+TRUE_CONSTANTS = {
+    "matrix_efficiency": 0.88,
+    "host_forward": 71e-6,
+    "links.nvlink-3.transfer": 310e-6,
+}
+
+
+def test_fit_recovers_synthetic_constants(fit_config, lowered_plans):
+    true_profile = with_constants(fit_config.initial_profile(), TRUE_CONSTANTS)
+    result = fit(fit_config, synthetic_dataset(lowered_plans, true_profile))
+    assert result.values == {
+        name: pytest.approx(value, rel=1e-3) for name, value in TRUE_CONSTANTS.items()
+    }
+    assert result.at_bound == ()
+    assert np.abs(result.errors).max() < 1e-3
+    low, high = result.interval()
     assert -1e-3 < low <= high < 1e-3
 
 
-def test_a_wild_row_bends_little(declaration, structures):
-    truth = with_constants(declaration.start_profile(), TRUTH)
-    rows = rows_of(structures, truth)
-    wild = rows.measured.copy()
-    wild[3] *= 2
-    found = fit(declaration, replace(rows, measured=wild))
-    assert found.values["matrix_efficiency"] == pytest.approx(0.88, rel=0.05)
-    assert found.values["host_forward"] == pytest.approx(71e-6, rel=0.05)
+def test_an_outlier_barely_moves_the_fit(fit_config, lowered_plans):
+    true_profile = with_constants(fit_config.initial_profile(), TRUE_CONSTANTS)
+    rows = synthetic_dataset(lowered_plans, true_profile)
+    with_outlier = rows.measured_times.copy()
+    with_outlier[3] *= 2
+    result = fit(fit_config, replace(rows, measured_times=with_outlier))
+    assert result.values["matrix_efficiency"] == pytest.approx(0.88, rel=0.05)
+    assert result.values["host_forward"] == pytest.approx(71e-6, rel=0.05)
 
 
-def test_the_same_rows_give_the_same_file(declaration, structures):
-    truth = with_constants(declaration.start_profile(), TRUTH)
+def test_profile_text_is_deterministic_and_parses(fit_config, lowered_plans):
+    true_profile = with_constants(fit_config.initial_profile(), TRUE_CONSTANTS)
     texts = [
-        profile_text(fit(declaration, rows_of(structures, truth)), "2026-01-01") for _ in range(2)
+        format_profile(
+            fit(fit_config, synthetic_dataset(lowered_plans, true_profile)), "2026-01-01"
+        )
+        for _ in range(2)
     ]
     assert texts[0] == texts[1]
     table = tomllib.loads(texts[0])
     profile = parse_profile("synthetic", table)
     assert profile.host_forward == pytest.approx(71e-6, rel=1e-3)
-    assert set(table["reasons"]) >= set(TRUTH)
-    assert table["fit"]["rows"] == len(CHANGES)
-    assert len(table["covariance_of_logs"]["rows"]) == len(TRUTH)
+    assert set(table["reasons"]) >= set(TRUE_CONSTANTS)
+    assert table["fit"]["rows"] == len(PLAN_OVERRIDES)
+    assert len(table["covariance_of_logs"]["rows"]) == len(TRUE_CONSTANTS)
 
 
-def test_a_constant_at_its_bound_is_named(declaration, structures):
-    beyond = TRUTH | {"matrix_efficiency": 0.99}
-    truth = with_constants(declaration.start_profile(), beyond)
-    found = fit(declaration, rows_of(structures, truth))
-    assert found.at_bound == ("matrix_efficiency",)
-    assert found.standard_errors["matrix_efficiency"] is None
-    assert found.covariance.shape == (2, 2)
+def test_a_constant_at_its_bound_is_reported(fit_config, lowered_plans):
+    out_of_bounds = TRUE_CONSTANTS | {"matrix_efficiency": 0.99}
+    true_profile = with_constants(fit_config.initial_profile(), out_of_bounds)
+    result = fit(fit_config, synthetic_dataset(lowered_plans, true_profile))
+    assert result.at_bound == ("matrix_efficiency",)
+    assert result.standard_errors["matrix_efficiency"] is None
+    assert result.covariance.shape == (2, 2)
 
 
-def test_repricing_equals_simulating_afresh(structures):
+def test_retiming_a_lowered_plan_matches_a_fresh_simulation(lowered_plans):
     profile = load_profile("a100")
-    other = with_constants(profile, {"host_forward": 50e-6, "links.nvlink-3.hop": 5e-6})
-    for one, changes in zip(structures, CHANGES, strict=True):
-        plan = Plan.from_mapping(GPT, changes)
-        for constants in (profile, other):
-            afresh = simulate(plan, engine="analytical", profile=constants).step_time_s
-            assert one.step_times(constants)[0] == pytest.approx(afresh, rel=1e-12)
+    modified_profile = with_constants(profile, {"host_forward": 50e-6, "links.nvlink-3.hop": 5e-6})
+    for lowered_plan, overrides in zip(lowered_plans, PLAN_OVERRIDES, strict=True):
+        plan = Plan.from_mapping(GPT_PLAN, overrides)
+        for trial_profile in (profile, modified_profile):
+            expected = simulate(plan, engine="analytical", profile=trial_profile).step_time_s
+            assert lowered_plan.step_times(trial_profile)[0] == pytest.approx(expected, rel=1e-12)
 
 
-def test_a_profile_keeps_what_it_adds_to_one_that_is_fitted():
+def test_rebased_profile_keeps_its_own_overrides():
     fitted = replace(load_profile("h100"), attention_efficiency=0.4, host_pass=0.5)
-    found = rebased("h100-llm-foundry", fitted)
-    assert found.host_pass == 0.5
-    assert found.software == load_profile("h100-llm-foundry").software != fitted.software
+    rebased_profile = rebase_profile("h100-llm-foundry", fitted)
+    assert rebased_profile.host_pass == 0.5
+    assert rebased_profile.software == load_profile("h100-llm-foundry").software != fitted.software
     with pytest.raises(UnknownProfileError, match="is not based on 'h100'"):
-        rebased("a100", fitted)
+        rebase_profile("a100", fitted)
 
 
-def test_many_profiles_at_once_equal_each_alone(structures):
+def test_batched_profiles_match_individual_profiles(lowered_plans):
     profile = load_profile("a100")
     values = np.array([0.6, 0.7, 0.8])
-    together = with_constants(profile, {"matrix_efficiency": values})
-    for one in structures:
-        alone = [one.step_times(replace(profile, matrix_efficiency=float(v)))[0] for v in values]
-        assert one.step_times(together, 3) == pytest.approx(alone, rel=1e-12)
+    batched_profile = with_constants(profile, {"matrix_efficiency": values})
+    for lowered_plan in lowered_plans:
+        individual_times = [
+            lowered_plan.step_times(replace(profile, matrix_efficiency=float(value)))[0]
+            for value in values
+        ]
+        assert lowered_plan.step_times(batched_profile, 3) == pytest.approx(
+            individual_times, rel=1e-12
+        )
 
 
-def test_folds_hold_every_row_out_once(declaration, structures):
-    rows = rows_of(structures, declaration.start_profile())
-    held = folds(replace(rows, groups=np.arange(len(CHANGES)) % 2), 3)
-    assert sum(held).tolist() == [1] * len(CHANGES)
+def test_folds_hold_out_every_row_once(fit_config, lowered_plans):
+    rows = synthetic_dataset(lowered_plans, fit_config.initial_profile())
+    masks = make_folds(replace(rows, file_indices=np.arange(len(PLAN_OVERRIDES)) % 2), 3)
+    assert sum(masks).tolist() == [1] * len(PLAN_OVERRIDES)
 
 
-def test_files_have_the_same_weight(declaration, structures):
-    rows = rows_of(structures, declaration.start_profile())
+def test_score_files_have_equal_total_weight(fit_config, lowered_plans):
+    rows = synthetic_dataset(lowered_plans, fit_config.initial_profile())
     groups = np.array([0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1, 1])
-    weights = replace(rows, groups=groups).weights(np.ones(12, dtype=bool))
+    weights = replace(rows, file_indices=groups).weights(np.ones(12, dtype=bool))
     assert weights[:9].sum() == pytest.approx(weights[9:].sum())
     assert weights.sum() == pytest.approx(12)
 
 
-# -- what is committed -----------------------------------------------------------------
+# -- committed fit configs
 
 
-def test_the_declared_fit_is_complete():
-    declaration = read_declaration("a100")
-    assert all(fitted.why for fitted in declaration.fitted)
-    assert all(fixed.why for fixed in declaration.fixed)
-    files = read_score_files(declaration.on)
-    rows = sum(row.is_fit for file in files for row in file.rows)
-    assert rows == 13 + 4 + 2 + 3 + 35 + 21
+def test_a100_fit_config_has_reasons_and_the_expected_rows():
+    config = read_fit_config("a100")
+    assert all(fitted.reason for fitted in config.fitted)
+    assert all(fixed.reason for fixed in config.fixed)
+    files = read_score_files(config.score_files)
+    num_rows = sum(row.is_fit for file in files for row in file.rows)
+    assert num_rows == 13 + 4 + 2 + 3 + 35 + 21
 
 
 def test_only_fit_rows_are_lowered(tmp_path):
-    declaration = read_declaration("a100")
-    source = declaration.on[0]
+    config = read_fit_config("a100")
+    source = config.score_files[0]
     text = source.read_text(encoding="utf-8").replace("fit_every = 3", "fit_rows = [4]")
     (tmp_path / source.name).write_text(text, encoding="utf-8")
     table = source.with_suffix(".csv")
     (tmp_path / table.name).write_bytes(table.read_bytes())
     files = read_score_files([tmp_path])
-    rows = lowered_rows(files, declaration.start_profile())
+    rows = build_dataset(files, config.initial_profile())
     assert [name.rpartition(": ")[2] for name in rows.ids] == ["line 6"]
 
 
@@ -216,14 +242,14 @@ def test_only_fit_rows_are_lowered(tmp_path):
         ('= "links.nvlink-3.start"', '= "nothing"', "neither a fitted nor a fixed"),
     ],
 )
-def test_faults_of_a_declaration(tmp_path, old, new, message):
-    text = read_declaration_text().replace(old, new, 1)
+def test_invalid_fit_config_is_reported(tmp_path, old, new, message):
+    text = read_a100_config_text().replace(old, new, 1)
     (tmp_path / "mine.toml").write_text(text, encoding="utf-8")
     with pytest.raises(PlanError) as error:
-        read_declaration("mine", tmp_path)
+        read_fit_config("mine", tmp_path)
     assert message in str(error.value)
     assert f"{tmp_path / 'mine.toml'}:" in str(error.value)
 
 
-def read_declaration_text():
-    return (FITS / "a100.toml").read_text(encoding="utf-8")
+def read_a100_config_text():
+    return (FITS_DIR / "a100.toml").read_text(encoding="utf-8")

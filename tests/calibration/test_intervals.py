@@ -1,4 +1,4 @@
-"""Intervals hold as many new rows as they say; the stored ones follow from errors."""
+"""Prediction intervals have their nominal coverage and match the stored errors."""
 
 import json
 from pathlib import Path
@@ -7,127 +7,142 @@ import numpy as np
 import pytest
 
 from rehearsal.calibration.scoring import predictions
-from rehearsal.calibration.scoring.conformal import coverage, ends, interval, left_out, shortest
-from rehearsal.calibration.scoring.coverage import pool_of
-from rehearsal.calibration.scoring.intervals import measured_errors, table_text
+from rehearsal.calibration.scoring.conformal import (
+    central_interval,
+    class_interval,
+    exclude_source,
+    held_out_coverage,
+    shortest_interval,
+)
+from rehearsal.calibration.scoring.coverage import pooled_errors
+from rehearsal.calibration.scoring.intervals import collect_errors, format_intervals_table
 from rehearsal.calibration.scoring.score import score_files
 from rehearsal.simulator.prediction.intervals.kinds import WORDS
-from rehearsal.simulator.prediction.intervals.published import FILE, FORMAT, parse, published
+from rehearsal.simulator.prediction.intervals.published import (
+    FORMAT_VERSION,
+    INTERVALS_FILE,
+    parse_intervals,
+    published,
+)
 from rehearsal.simulator.prediction.intervals.regimes import REGIMES
 
 ROOT = Path(__file__).parents[2]
-STORED = json.loads(FILE.read_text("utf-8"))
+STORED = json.loads(INTERVALS_FILE.read_text("utf-8"))
 KINDS = [kind for kind in WORDS if kind not in {"profile", "calibrated"}]
 
 
-def sources(random, count, *, bias=0.1, spread=0.05):
-    """Errors of sources whose biases and rows follow normal laws, unlike in number."""
+def sample_errors_by_source(rng, num_sources, *, bias=0.1, spread=0.05):
+    """Sample normal errors with a normal bias and a random row count per source."""
     return {
-        str(number): random.normal(random.normal(0.05, bias), spread, rows)
-        for number, rows in enumerate(random.integers(1, 80, count))
+        str(i): rng.normal(rng.normal(0.05, bias), spread, num_rows)
+        for i, num_rows in enumerate(rng.integers(1, 80, num_sources))
     }
 
 
-@pytest.mark.parametrize("count", [12, 40])
-def test_nine_in_ten_rows_of_new_sources_are_inside(count):
-    random = np.random.default_rng(0)
-    shares = []
+@pytest.mark.parametrize("num_sources", [12, 40])
+def test_interval_covers_90_percent_of_new_sources(num_sources):
+    rng = np.random.default_rng(0)
+    coverages = []
     for _ in range(200):
-        low, high = interval(sources(random, count).values())
-        new = np.concatenate([*sources(random, 50).values()])
-        shares.append(np.mean((low <= new) & (new <= high)))
-    assert 0.85 <= np.mean(shares) <= 0.95
+        low, high = central_interval(sample_errors_by_source(rng, num_sources).values())
+        new_errors = np.concatenate([*sample_errors_by_source(rng, 50).values()])
+        coverages.append(np.mean((low <= new_errors) & (new_errors <= high)))
+    assert 0.85 <= np.mean(coverages) <= 0.95
 
 
-def test_the_interval_is_that_of_the_known_law():
-    random = np.random.default_rng(1)
-    low, high = interval(sources(random, 4000).values())
-    deviation = np.hypot(0.1, 0.05)
-    exact = 0.05 - 1.645 * deviation, 0.05 + 1.645 * deviation
+def test_central_interval_matches_normal_quantiles():
+    rng = np.random.default_rng(1)
+    low, high = central_interval(sample_errors_by_source(rng, 4000).values())
+    std = np.hypot(0.1, 0.05)
+    exact = 0.05 - 1.645 * std, 0.05 + 1.645 * std
     assert (low, high) == pytest.approx(exact, abs=0.01)
 
 
-def test_the_shortest_interval_of_skewed_errors_is_that_of_the_known_law():
+def test_shortest_interval_matches_exponential_quantiles():
     errors = np.random.default_rng(3).exponential(1.0, (2000, 5))
-    skewed = {str(number): list(own) for number, own in enumerate(errors)}
-    assert shortest(skewed, skewed) == pytest.approx((0, np.log(10)), abs=0.08)
+    skewed = {str(i): list(source_errors) for i, source_errors in enumerate(errors)}
+    assert shortest_interval(skewed, skewed) == pytest.approx((0, np.log(10)), abs=0.08)
 
 
-def test_a_regime_with_few_sources_borrows_from_the_others():
-    random = np.random.default_rng(4)
-    pool = sources(random, 40)
-    low, high = shortest({"only": [0.0, 0.01]}, pool)
+def test_a_regime_with_few_sources_borrows_from_the_pool():
+    rng = np.random.default_rng(4)
+    pool = sample_errors_by_source(rng, 40)
+    low, high = shortest_interval({"only": [0.0, 0.01]}, pool)
     assert high - low > 0.25
 
 
-def test_regimes_hold_nine_in_ten_rows_of_a_source_left_out():
+def test_regime_intervals_cover_90_percent_of_held_out_sources():
     stored = published()
-    shares = [(stored.covered[name], len(stored.errors[name])) for name in REGIMES]
-    covered, weights = zip(*shares, strict=True)
+    coverages = [(stored.covered[name], len(stored.errors[name])) for name in REGIMES]
+    covered, weights = zip(*coverages, strict=True)
     assert 0.85 <= np.average(covered, weights=weights) <= 0.95
 
 
-def test_a_source_counts_once_however_many_rows_it_has():
-    random = np.random.default_rng(2)
-    few = [*sources(random, 30).values()]
-    many = [np.repeat(few[0], 100), *few[1:]]
-    assert interval(many) == pytest.approx(interval(few), abs=0.01)
+def test_source_weight_is_independent_of_its_row_count():
+    rng = np.random.default_rng(2)
+    original = [*sample_errors_by_source(rng, 30).values()]
+    with_repeated_rows = [np.repeat(original[0], 100), *original[1:]]
+    assert central_interval(with_repeated_rows) == pytest.approx(
+        central_interval(original), abs=0.01
+    )
 
 
-def test_few_rows_have_an_interval_as_wide_as_they_are():
-    assert interval([[0.1, 0.2], [-0.1, 0.0]]) == (-0.1, 0.2)
+def test_interval_of_few_rows_spans_their_range():
+    assert central_interval([[0.1, 0.2], [-0.1, 0.0]]) == (-0.1, 0.2)
 
 
-def test_coverage_is_counted_on_sources_left_out():
+def test_coverage_is_computed_with_each_source_held_out():
     near, far = [0.0] * 9, [1.0]
-    assert coverage({"near": near, "far": far}) == 0
-    assert coverage({"near": near, "as near": near, "far": far}) == 2 / 3
-    assert left_out({"only": near}, "only") == [near]
+    assert held_out_coverage({"near": near, "far": far}) == 0
+    assert held_out_coverage({"near": near, "as near": near, "far": far}) == 2 / 3
+    assert exclude_source({"only": near}, "only") == [near]
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_stored_intervals_follow_from_the_stored_errors(kind):
+def test_stored_intervals_match_the_stored_errors(kind):
     table = STORED["kinds"][kind]
     assert table.keys() - {"twice_at"} == {"low", "high", "covered", "errors"}
-    pool = pool_of(kind, published().errors)
-    assert ends(table["errors"], pool) == pytest.approx((table["low"], table["high"]), abs=0.000501)
-    assert table["covered"] == pytest.approx(coverage(table["errors"], pool), abs=0.0006)
-    # Between 0.85 and 0.95 is what is aimed at; new rows may move a kind a little,
-    # and one source moves a regime of five or six by a sixth.
+    pool = pooled_errors(kind, published().errors)
+    assert class_interval(table["errors"], pool) == pytest.approx(
+        (table["low"], table["high"]), abs=0.000501
+    )
+    assert table["covered"] == pytest.approx(held_out_coverage(table["errors"], pool), abs=0.0006)
+    # The target is 0.85 to 0.95. New rows may shift a kind slightly, and one source can shift a
+    # regime with five or six sources by a sixth.
     assert (0.75 if kind in REGIMES else 0.8) <= table["covered"] <= 0.98
 
 
-def test_the_stored_file_has_its_format():
+def test_stored_intervals_file_has_the_expected_schema():
     assert STORED.keys() == {"format", "fitted", "kinds"}
     assert list(STORED["kinds"]) == KINDS
     assert published().intervals.keys() == set(KINDS)
     assert "generic" not in set().union(*published().fitted.values())
     with pytest.raises(ValueError, match="rewrite it with"):
-        parse({**STORED, "format": FORMAT + 1})
+        parse_intervals({**STORED, "format": FORMAT_VERSION + 1})
 
 
-def test_errors_of_measured_steps_are_taken_for_what_they_wait_for(monkeypatch):
+def test_measured_step_errors_are_normalized_by_exposed_communication(monkeypatch):
     path = ROOT / "calibration" / "published" / "pytorch-ddp-v100.toml"
-    (scored,) = score_files([path]).files
+    (file_score,) = score_files([path]).files
 
-    def unread(*_):
+    def fail_if_called(*_):
         raise AssertionError("intervals are measured without those that are stored")
 
-    monkeypatch.setattr(predictions, "step_interval", unread)
-    errors = measured_errors([scored.file], published().fitted)
-    ((found),) = errors["measured-step"].values()
-    rows = [row for row in scored.rows if row.interval.kind == "measured-step"]
+    monkeypatch.setattr(predictions, "step_interval", fail_if_called)
+    errors = collect_errors([file_score.file], published().fitted)
+    ((actual),) = errors["measured-step"].values()
+    rows = [row for row in file_score.rows if row.interval.kind == "measured-step"]
     expected = [row.time_error / row.interval.widening for row in rows]
     assert max(row.interval.widening for row in rows) > 1
-    assert sorted(found) == pytest.approx(sorted(expected))
+    assert sorted(actual) == pytest.approx(sorted(expected))
 
 
-def test_what_is_assumed_is_half_as_wide_as_what_is_not_known_at_all():
-    assumed, unknown = (published().intervals[k] for k in ("assumed", "early-device"))
+def test_assumed_interval_is_at_most_half_the_unknown_device_interval():
+    assumed, unknown = (published().intervals[kind] for kind in ("assumed", "early-device"))
     assert assumed.high - assumed.low <= 0.5 * (unknown.high - unknown.low)
 
 
-def test_the_page_on_accuracy_has_the_stored_intervals():
-    # After `python -m rehearsal.calibration.scoring.intervals`, which prints it.
+def test_accuracy_docs_contain_the_stored_intervals():
+    # `python -m rehearsal.calibration.scoring.intervals` prints the table.
     page = ROOT / "docs" / "accuracy.md"
-    assert table_text() in page.read_text("utf-8")
+    assert format_intervals_table() in page.read_text("utf-8")

@@ -1,81 +1,85 @@
-"""Predicted against published peaks: the interval, and the verdicts that it gives."""
+"""Predicted against published peak memory: the interval and the OOM verdicts."""
 
 from pathlib import Path
 
 import pytest
 
-from rehearsal.calibration.score_files.files import read_score_files
-from rehearsal.calibration.scoring.memory import left_out_coverage, peak_error, peak_ratios
-from rehearsal.calibration.scoring.score import row_plan, score_files
+from rehearsal.calibration.score_files.parser import read_score_files
+from rehearsal.calibration.scoring.memory import (
+    held_out_peak_coverage,
+    peak_error_interval,
+    peak_ratios,
+)
+from rehearsal.calibration.scoring.score import build_row_plan, score_files
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.memory.fit import PEAK_ERROR, fit
-from rehearsal.simulator.prediction.memory.peak import peak
-from rehearsal.simulator.prediction.step.job import arrange
+from rehearsal.simulator.prediction.memory.oom_risk import PEAK_ERROR, fit_verdict
+from rehearsal.simulator.prediction.memory.peak import find_peak
+from rehearsal.simulator.prediction.step.job import schedule_plan
 
 pytestmark = pytest.mark.timeout(1800)
-FOLDER = Path(__file__).parents[2] / "calibration" / "published"
+PUBLISHED_DIR = Path(__file__).parents[2] / "calibration" / "published"
 # Lines 793, 806 and 807 of BigScience's source: 72 blocks of 14336 on 384 A100 ran out
 # of memory with ZeRO-1. Tensor, pipeline, data, micro-batch and global batch.
-RAN_OUT = [(8, 1, 48, 1, 2016), (2, 6, 32, 2, 2048), (2, 6, 32, 1, 2048)]
+OOM_LAYOUTS = [(8, 1, 48, 1, 2016), (2, 6, 32, 2, 2048), (2, 6, 32, 1, 2048)]
 
 
-def test_close_is_as_wide_as_nine_of_ten_errors():
-    paths = [p for p in FOLDER.glob("*.toml") if "memory_" in p.read_text("utf-8")]
+def test_peak_error_interval_matches_the_published_errors():
+    paths = [path for path in PUBLISHED_DIR.glob("*.toml") if "memory_" in path.read_text("utf-8")]
     ratios = peak_ratios(score_files(paths).files)
-    assert peak_error(ratios.values()) == pytest.approx(PEAK_ERROR, abs=0.02)
-    assert left_out_coverage(ratios) >= 0.75
+    assert peak_error_interval(ratios.values()) == pytest.approx(PEAK_ERROR, abs=0.02)
+    assert held_out_peak_coverage(ratios) >= 0.75
 
 
-def test_a_large_source_does_not_set_the_interval_alone():
+def test_no_single_source_dominates_the_interval():
     sources = [[1.0] * 1000, [0.8] * 10, [1.3] * 10]
-    assert peak_error(sources) == (0.8, 1.3)
-    assert peak_error([[1.0] * 10] * 3 + [[2.0]]) == (1.0, 1.0)
+    assert peak_error_interval(sources) == (0.8, 1.3)
+    assert peak_error_interval([[1.0] * 10] * 3 + [[2.0]]) == (1.0, 1.0)
 
 
-@pytest.mark.parametrize(("tensor", "pipeline", "data", "micro", "batch"), RAN_OUT)
-def test_runs_that_ran_out_of_memory_are_not_said_to_fit(tensor, pipeline, data, micro, batch):
-    (file,) = read_score_files([FOLDER / "bigscience-a100.toml"])
+@pytest.mark.parametrize(("tp", "pp", "dp", "micro_batch_size", "global_batch"), OOM_LAYOUTS)
+def test_published_oom_runs_are_not_predicted_to_fit(tp, pp, dp, micro_batch_size, global_batch):
+    (file,) = read_score_files([PUBLISHED_DIR / "bigscience-a100.toml"])
     row = next(row for row in file.rows if row.id == "line 792")
-    mesh = {"tensor": tensor, "pipeline": pipeline, "data": data}
-    split = {f"parallelism.{axis}": degree for axis, degree in mesh.items()}
-    sizes = {"batch.micro": micro, "batch.global": batch}
-    job = arrange(row_plan(file, row).replace({**split, **sizes}))
-    assert fit(peak(job).parts, job.cluster.device.memory) != "yes"
+    parallel_sizes = {"tensor": tp, "pipeline": pp, "data": dp}
+    layout_overrides = {f"parallelism.{axis}": size for axis, size in parallel_sizes.items()}
+    batch_overrides = {"batch.micro": micro_batch_size, "batch.global": global_batch}
+    job = schedule_plan(build_row_plan(file, row).replace({**layout_overrides, **batch_overrides}))
+    assert fit_verdict(find_peak(job).breakdown, job.cluster.device.memory) != "yes"
 
 
 @pytest.mark.parametrize(
-    ("name", "row"),
+    ("name", "row_id"),
     [
         ("large-runs-a100", "opt-175b"),
         ("kempner-h200", "01-1gpu-7b-tp1-dp1"),
         ("llama3-405b-h100", "llama3-405b-8192"),
     ],
 )
-def test_runs_that_ran_are_not_said_not_to_fit(name, row):
-    (file,) = read_score_files([FOLDER / f"{name}.toml"])
-    (entry,) = (each for each in file.rows if each.id == row)
-    job = arrange(row_plan(file, entry))
-    assert fit(peak(job).parts, job.cluster.device.memory) != "no"
+def test_successful_runs_are_not_predicted_oom(name, row_id):
+    (file,) = read_score_files([PUBLISHED_DIR / f"{name}.toml"])
+    (entry,) = (candidate for candidate in file.rows if candidate.id == row_id)
+    job = schedule_plan(build_row_plan(file, entry))
+    assert fit_verdict(find_peak(job).breakdown, job.cluster.device.memory) != "no"
 
 
 @pytest.mark.parametrize(
-    ("memory", "pipeline", "micro", "ran"),
+    ("memory_gb", "pp", "micro_batch_size", "ran"),
     [(32, 2, 8, True), (32, 2, 16, False), (16, 2, 4, True), (16, 4, 8, False)],
 )
-def test_a_pipeline_of_deepspeed_runs_out_of_memory_at_its_logits(memory, pipeline, micro, ran):
+def test_deepspeed_pipeline_oom_accounts_for_retained_logits(memory_gb, pp, micro_batch_size, ran):
     """GPT 1.3B on eight V100: bigscience-workshop/bigscience, experiments/tr3m-1B3.md.
 
-    Its last stage still has the logits of the micro-batches before.
+    The last stage retains the logits of earlier micro-batches.
     """
     tables = {
         "model": {"family": "gpt", "layers": 24, "hidden": 2048, "heads": 16},
-        "batch": {"global": 512, "micro": micro},
-        "parallelism": {"pipeline": pipeline, "recompute": "full"},
+        "batch": {"global": 512, "micro": micro_batch_size},
+        "parallelism": {"pipeline": pp, "recompute": "full"},
         "training": {"precision": "fp16", "library": "deepspeed"},
-        "cluster": {"device": f"v100-sxm2-{memory}gb", "nodes": 2},
+        "cluster": {"device": f"v100-sxm2-{memory_gb}gb", "nodes": 2},
     }
     tables["model"] |= {"sequence_length": 2048, "vocabulary": 50304}
     tables["cluster"] |= {"devices_per_node": 4, "fabric": "nvlink-2"}
-    job = arrange(Plan.from_mapping(tables))
-    answer = fit(peak(job).parts, job.cluster.device.memory)
-    assert answer != ("no" if ran else "yes")
+    job = schedule_plan(Plan.from_mapping(tables))
+    verdict = fit_verdict(find_peak(job).breakdown, job.cluster.device.memory)
+    assert verdict != ("no" if ran else "yes")

@@ -1,4 +1,4 @@
-"""The run is the plan: every key is executed, refused, or removed from both sides."""
+"""Real runs execute, reject or remove every plan key, as does their prediction."""
 
 from pathlib import Path
 from typing import get_args
@@ -7,14 +7,18 @@ import pytest
 from pydantic import BaseModel
 
 from rehearsal import simulate
-from rehearsal.calibration.torch_engine.plan_keys import KEYS, as_run, removed_keys
-from rehearsal.calibration.torch_engine.refusals import refuse
+from rehearsal.calibration.torch_engine.plan_checks import check_runnable
+from rehearsal.calibration.torch_engine.plan_keys import (
+    KEY_HANDLING,
+    apply_backend_overrides,
+    list_backend_overrides,
+)
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.value_types import Library
 
-PLANS = Path(__file__).parents[2] / "plans"
-HOW_TO_ADD = """Add one line for each of these keys to KEYS in
+PLANS_DIR = Path(__file__).parents[2] / "plans"
+MISSING_KEY_HELP = """Add one line for each of these keys to KEYS in
 calibration/torch_engine/plan_keys.py:
     "{key}": Refused("name of the feature"),  # an error unless it has its default
     "{key}": Removed(<value that runs>, "why"),  # reset in run and prediction
@@ -23,72 +27,76 @@ calibration/torch_engine/plan_keys.py:
 Keys without a line: {keys}"""
 
 
-def tables_in(annotation):
+def iter_nested_models(annotation):
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         yield annotation
     for argument in get_args(annotation):
-        yield from tables_in(argument)
+        yield from iter_nested_models(argument)
 
 
-def keys_of(table, prefix=""):
-    """Dotted keys of the schema; a table that has a treatment counts as one key."""
+def iter_schema_keys(table, prefix=""):
+    """Yield the schema's dotted keys. A table with its own rule counts as one key."""
     for name, field in table.model_fields.items():
         key = prefix + (field.alias or name)
-        inner = next(tables_in(field.annotation), None)
-        if inner is None or key in KEYS:
+        nested_model = next(iter_nested_models(field.annotation), None)
+        if nested_model is None or key in KEY_HANDLING:
             yield key
         else:
-            yield from keys_of(inner, f"{key}.")
+            yield from iter_schema_keys(nested_model, f"{key}.")
 
 
-def test_every_key_of_the_schema_has_a_treatment():
-    keys = set(keys_of(Plan))
-    if missing := sorted(keys - set(KEYS)):
-        pytest.fail(HOW_TO_ADD.format(key=missing[0], keys=", ".join(missing)))
-    assert set(KEYS) <= keys
+def test_every_schema_key_has_a_rule_for_real_runs():
+    keys = set(iter_schema_keys(Plan))
+    if missing := sorted(keys - set(KEY_HANDLING)):
+        pytest.fail(MISSING_KEY_HELP.format(key=missing[0], keys=", ".join(missing)))
+    assert set(KEY_HANDLING) <= keys
 
 
-def llama(changes):
-    return Plan.load(PLANS / "llama3-8b-128gpu-fsdp.toml").replace(
-        {"parallelism": None, "training.gradient_precision": None} | changes
+def llama_plan(overrides):
+    return Plan.load(PLANS_DIR / "llama3-8b-128gpu-fsdp.toml").replace(
+        {"parallelism": None, "training.gradient_precision": None} | overrides
     )
 
 
 @pytest.mark.parametrize("library", get_args(Library))
-def test_the_defaults_of_every_library_run(library):
-    plan = as_run(llama({"training.library": library}))
-    refuse(plan)
-    assert removed_keys(plan) == ()
+def test_every_library_default_is_runnable(library):
+    plan = apply_backend_overrides(llama_plan({"training.library": library}))
+    check_runnable(plan)
+    assert list_backend_overrides(plan) == ()
 
 
 @pytest.mark.parametrize("library", ["deepspeed", "torchtitan", "nemo"])
 @pytest.mark.parametrize(
     "layout", [{"zero": 2}, {"zero": 3}, {"tensor": 2}, {"tensor": 2, "pipeline": 2}]
 )
-def test_library_defaults_run_under_other_layouts(library, layout):
-    refuse(as_run(llama({"training.library": library, "parallelism": layout})))
+def test_library_defaults_are_runnable_with_other_layouts(library, layout):
+    check_runnable(
+        apply_backend_overrides(llama_plan({"training.library": library, "parallelism": layout}))
+    )
 
 
-def test_removed_keys_leave_the_prediction_and_are_listed():
-    plain = llama({"parallelism.zero": 3})
-    asked = {"training.offload": True, "training.cuda_graph": True, "model.fused_loss": True}
-    plan = plain.replace(asked)
-    listed = {change.key: change.planned for change in removed_keys(plan)}
-    assert asked.items() <= listed.items()
-    assert listed["model.kernels"] is None
-    times = [simulate(as_run(each)).step_time_s for each in (plain, plan)]
+def test_removed_keys_are_listed_and_do_not_affect_the_prediction():
+    base_plan = llama_plan({"parallelism.zero": 3})
+    overrides = {"training.offload": True, "training.cuda_graph": True, "model.fused_loss": True}
+    plan = base_plan.replace(overrides)
+    removed = {change.key: change.planned for change in list_backend_overrides(plan)}
+    assert overrides.items() <= removed.items()
+    assert removed["model.kernels"] is None
+    times = [
+        simulate(apply_backend_overrides(variant)).step_time_s for variant in (base_plan, plan)
+    ]
     assert times[0] == times[1] != simulate(plan).step_time_s
 
 
 def test_the_run_keeps_the_gradient_precision_of_the_plan():
-    plan = llama({})
+    plan = llama_plan({})
     assert plan.training.gradient_precision == "fp32"
-    assert as_run(plan).training.gradient_precision == "fp32"
-    as_run(plan.replace({"synchronization.compression": "bf16"}))  # needs fp32
+    assert apply_backend_overrides(plan).training.gradient_precision == "fp32"
+    apply_backend_overrides(plan.replace({"synchronization.compression": "bf16"}))  # needs fp32
 
 
 @pytest.mark.parametrize(
-    ("changes", "key"),
+    ("overrides", "key"),
     [
         ({"training.optimizer": "muon"}, "training.optimizer"),
         ({"parallelism.order": "tensor-pipeline-data"}, "parallelism.order"),
@@ -102,7 +110,7 @@ def test_the_run_keeps_the_gradient_precision_of_the_plan():
         ),
     ],
 )
-def test_refusals_name_the_key(changes, key):
-    with pytest.raises(PlanError) as caught:
-        refuse(as_run(llama(changes)))
-    assert [fault.key for fault in caught.value.faults] == [key]
+def test_unsupported_setting_error_names_its_key(overrides, key):
+    with pytest.raises(PlanError) as exc_info:
+        check_runnable(apply_backend_overrides(llama_plan(overrides)))
+    assert [issue.key for issue in exc_info.value.faults] == [key]

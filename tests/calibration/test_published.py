@@ -1,9 +1,8 @@
-"""Golden: the errors on the committed measurements stay as small as they are.
+"""Regression bounds on the errors against the published measurements.
 
-The bounds are a tenth or more above what was reached when they were set, and may be
-tightened by anyone. Transformer tables are predicted with their source left out of the
-fit; what was chosen with a table in view, its file says (`seen`, `chosen`). The bounds
-of GPipe, which no pipeline explains, and of other known misses only notice a change.
+Each bound was set at least a tenth above the error at the time, and may be tightened. Transformer
+tables are predicted with their source held out. Each file states what was tuned on it (`seen`,
+`chosen`). For known misses such as GPipe, the bounds only detect changes.
 """
 
 import re
@@ -12,17 +11,17 @@ from pathlib import Path
 
 import pytest
 
-from rehearsal.calibration.score_files.files import read_score_files
+from rehearsal.calibration.score_files.parser import read_score_files
+from rehearsal.calibration.scoring.report import ScoreReport
 from rehearsal.calibration.scoring.score import score_files
-from rehearsal.calibration.scoring.scores import ScoreReport
 
-# The first test of a file predicts all its rows: a minute of processor time or so. The
-# limit is in real time, of which a busy machine needs many times as much.
+# A file's first test predicts all its rows, in about one CPU minute. The timeout is wall time,
+# which can be many times longer on a busy machine.
 pytestmark = pytest.mark.timeout(1800)
-FOLDER = Path(__file__).parents[2] / "calibration" / "published"
-PAGE = Path(__file__).parents[2] / "docs" / "measurements.md"
+PUBLISHED_DIR = Path(__file__).parents[2] / "calibration" / "published"
+MEASUREMENTS_PAGE = Path(__file__).parents[2] / "docs" / "measurements.md"
 
-BOUNDS = {  # rows outside the fit, MAPE and size of the bias
+ERROR_BOUNDS = {  # held-out rows, MAPE, absolute bias
     "vtrain-a100-multi": (24, 0.117, 0.049),
     "vtrain-a100-single": (240, 0.18, 0.126),
     "megatron-sc21-table1": (6, 0.037, 0.036),
@@ -156,13 +155,13 @@ BOUNDS = {  # rows outside the fit, MAPE and size of the bias
     "litgpt-finetune": (5, 0.041, 0.046),
     "lambda-llama-405b": (1, 0.044, 0.049),
 }
-MEMORY = {  # a quantity; rows outside the fit that have it, MAPE
+MEMORY_BOUNDS = {  # quantity, held-out rows, MAPE
     "simumax-b200": ("memory_allocated_bytes", 6, 0.01),
     "bigscience-a100": ("memory_peak_bytes", 47, 0.09),
     "torchtitan": ("memory_reserved_bytes", 9, 0.035),
 }
 # Rows that ran, predicted up to 7 % above the device's memory; BERT, OLMo 13 %.
-NEARLY_FULL = {
+BORDERLINE_OOM_ROWS = {
     "flagperf-deepspeed": {"baichuan2-13b-h800", "baichuan2-13b-h800-x64"},
     "olmo-core-h100": {"olmo-1b-bf16", "olmo-1b-fp8"},
     "lambda-bert": {"bert-large-v100-1", "bert-large-v100-8"},
@@ -178,7 +177,7 @@ FALSE_OOM = {
     "liger": 1,
     "litgpt-finetune": 1,
 }
-COLLECTIVES = {  # one collective by itself, outside the fit: median and p90 of |error|
+COLLECTIVE_BOUNDS = {  # held-out median and p90 of |error|
     "deepbench-allreduce": (0.035, 0.105),
     "nccl-allreduce-a100": (0.056, 0.37),  # an older NCCL than the links were fitted on
     "nccl-tests": (0.067, 0.2),
@@ -187,99 +186,101 @@ COLLECTIVES = {  # one collective by itself, outside the fit: median and p90 of 
 
 
 @cache
-def score_of(name):
-    """The score of a file, predicted once for all tests of it."""
-    (score,) = score_files([FOLDER / f"{name}.toml"]).files
+def cached_score(name):
+    """Score a file once for all of its tests."""
+    (score,) = score_files([PUBLISHED_DIR / f"{name}.toml"]).files
     return score
 
 
-def each(names):
-    """Parametrize by file; one worker has all tests of a file, and its score."""
+def parametrize_by_file(names):
+    """Parametrize by file, keeping each file's tests on one xdist worker."""
     return pytest.mark.parametrize(
         "name", [pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in names]
     )
 
 
 def test_every_file_has_a_bound():
-    files = read_score_files([FOLDER])
-    assert {Path(file.path).stem for file in files} == BOUNDS.keys()
+    files = read_score_files([PUBLISHED_DIR])
+    assert {Path(file.path).stem for file in files} == ERROR_BOUNDS.keys()
     assert {file.seen for file in files} == {"form", "settings", "nothing"}
 
 
 def lines_by_heading(page):
-    """Lines of a page, each with the heading that it stands under."""
+    """Yield each line of a page with the heading above it."""
     heading = ""
     for line in page.splitlines():
         heading = line if line.startswith("#") else heading
         yield heading, line
 
 
-@each(BOUNDS)
-def test_page_of_measurements_says_what_is_predicted(name):
-    # The line can be pasted from what pytest shows. All of them, in minutes:
-    # simulate score --markdown > docs/measurements.md
-    report = ScoreReport(files=(score_of(name),), engine="analytical", has_rows=False)
-    right = set(lines_by_heading(report.markdown()))
-    page = set(lines_by_heading(PAGE.read_text("utf-8")))
-    assert {pair for pair in page if f"`{name}` |" in pair[1]} | right == right
-    assert right - page == set()
+@parametrize_by_file(ERROR_BOUNDS)
+def test_measurements_page_is_up_to_date(name):
+    # Paste the line from pytest's output, or regenerate the page (several minutes) with `simulate
+    # score --markdown > docs/measurements.md`.
+    report = ScoreReport(files=(cached_score(name),), engine="analytical", has_rows=False)
+    expected = set(lines_by_heading(report.markdown()))
+    page = set(lines_by_heading(MEASUREMENTS_PAGE.read_text("utf-8")))
+    assert {pair for pair in page if f"`{name}` |" in pair[1]} | expected == expected
+    assert expected - page == set()
 
 
-def test_page_of_measurements_has_each_file_once():
-    page = PAGE.read_text("utf-8")
-    assert sorted(re.findall(r"\) \| `([\w.-]+)` \|", page)) == sorted(BOUNDS)
+def test_measurements_page_lists_each_file_once():
+    page = MEASUREMENTS_PAGE.read_text("utf-8")
+    assert sorted(re.findall(r"\) \| `([\w.-]+)` \|", page)) == sorted(ERROR_BOUNDS)
 
 
-@each(BOUNDS)
-def test_errors_stay_small(name):
-    rows, mape, bias = BOUNDS[name]
-    errors = score_of(name).errors
-    assert errors.rows == rows
+@parametrize_by_file(ERROR_BOUNDS)
+def test_errors_are_within_bounds(name):
+    num_rows, mape, bias = ERROR_BOUNDS[name]
+    errors = cached_score(name).errors
+    assert errors.rows == num_rows
     assert errors.mape <= mape
     assert abs(errors.bias) <= bias
 
 
-@each(COLLECTIVES)
-def test_collectives_are_predicted_within_eight_per_cent_at_the_median(name):
-    median, p90 = COLLECTIVES[name]
+@parametrize_by_file(COLLECTIVE_BOUNDS)
+def test_collective_median_error_is_within_8_percent(name):
+    median, p90 = COLLECTIVE_BOUNDS[name]
     assert median <= 0.08
-    assert score_of(name).errors.median <= median
-    assert score_of(name).errors.p90 <= p90
+    assert cached_score(name).errors.median <= median
+    assert cached_score(name).errors.p90 <= p90
 
 
-@each(["nccl-tests-small"])
-def test_small_messages_are_predicted_within_a_quarter(name):
-    assert score_of(name).errors.median <= 0.22
+@parametrize_by_file(["nccl-tests-small"])
+def test_small_message_median_error_is_within_22_percent(name):
+    assert cached_score(name).errors.median <= 0.22
 
 
-@each(BOUNDS)
+@parametrize_by_file(ERROR_BOUNDS)
 def test_every_row_has_a_valid_plan(name):
-    assert score_of(name).invalid == []
+    assert cached_score(name).invalid == []
 
 
-@each(BOUNDS)
-def test_no_row_that_ran_is_said_not_to_fit(name):
-    said = {score.row.id for score in score_of(name).too_large}
-    assert len(said - NEARLY_FULL.get(name, set())) <= FALSE_OOM.get(name, 0)
+@parametrize_by_file(ERROR_BOUNDS)
+def test_successful_runs_are_not_predicted_oom(name):
+    predicted_oom = {score.row.id for score in cached_score(name).false_ooms}
+    assert len(predicted_oom - BORDERLINE_OOM_ROWS.get(name, set())) <= FALSE_OOM.get(name, 0)
 
 
-@each(["vtrain-a100-multi"])
-def test_published_simulators_are_beaten(name):
-    ours = score_of(name).errors.mape
-    others = {b.baseline.name: b.mape for b in score_of(name).baselines}
-    assert others.keys() == {"vTrain, published", "Calculon, stock", "constant MFU"}
-    assert all(ours < mape for mape in others.values())
+@parametrize_by_file(["vtrain-a100-multi"])
+def test_error_is_lower_than_that_of_published_simulators(name):
+    our_mape = cached_score(name).errors.mape
+    baseline_mapes = {
+        baseline.baseline.name: baseline.mape for baseline in cached_score(name).baselines
+    }
+    assert baseline_mapes.keys() == {"vTrain, published", "Calculon, stock", "constant MFU"}
+    assert all(our_mape < mape for mape in baseline_mapes.values())
 
 
-@each(["vtrain-a100-multi"])
-def test_fitting_did_not_memorize(name):
-    score = score_of(name)
+@parametrize_by_file(["vtrain-a100-multi"])
+def test_fit_does_not_overfit(name):
+    score = cached_score(name)
     assert score.errors.mape <= 1.5 * score.fit_errors.mape
 
 
-@each(MEMORY)
-def test_memory_is_near_what_torch_counted(name):
-    quantity, rows, mape = MEMORY[name]
-    errors = score_of(name).other_errors()[quantity]
-    assert errors.rows == rows
+@parametrize_by_file(MEMORY_BOUNDS)
+def test_memory_errors_are_within_bounds(name):
+    quantity, num_rows, mape = MEMORY_BOUNDS[name]
+    errors = cached_score(name).other_errors()[quantity]
+    assert errors.rows == num_rows
     assert errors.mape <= mape

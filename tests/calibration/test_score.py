@@ -1,4 +1,4 @@
-"""Scoring: the arithmetic on hand-made files, and the report's forms."""
+"""Error statistics of small synthetic score files, and the report's formats."""
 
 import json
 
@@ -16,7 +16,7 @@ PLAN = {
     "batch": {"global": 64, "micro": 64},
     "cluster": {"device": "a100-sxm4-80gb"},
 }
-HEAD = """
+SCORE_FILE_HEADER = """
 [meta]
 title = "By hand"
 
@@ -66,31 +66,31 @@ SCHEMA = {
 
 
 @pytest.fixture(scope="module")
-def truth():
+def prediction():
     return simulate(Plan.from_mapping(PLAN), engine="analytical")
 
 
-def row(name, quantity, value, extra=""):
+def row_toml(name, quantity, value, extra=""):
     return f'\n[[row]]\nid = "{name}"\nmeasured = {{ {quantity} = {value!r} }}\n{extra}\n'
 
 
 @pytest.fixture
-def score(tmp_path):
+def score_text(tmp_path):
     def run(text, **options):
         path = tmp_path / "hand.toml"
-        path.write_text(HEAD + text, encoding="utf-8")
+        path.write_text(SCORE_FILE_HEADER + text, encoding="utf-8")
         return score_files([path], **options)
 
     return run
 
 
-def test_errors_are_predicted_over_measured_minus_one(score, truth):
-    time = truth.step_time_s
-    report = score(
-        row("twice", "step_time_s", time / 2)
-        + row("half", "step_time_s", time * 2)
-        + row("equal", "step_time_s", time)
-        + row("fitted", "step_time_s", time / 4, "fit = true")
+def test_errors_are_predicted_over_measured_minus_one(score_text, prediction):
+    time = prediction.step_time_s
+    report = score_text(
+        row_toml("twice", "step_time_s", time / 2)
+        + row_toml("half", "step_time_s", time * 2)
+        + row_toml("equal", "step_time_s", time)
+        + row_toml("fitted", "step_time_s", time / 4, "fit = true")
     )
     file = report.to_json()["files"][0]
     assert (file["rows"], file["fit_rows"], file["scored_rows"]) == (4, 1, 3)
@@ -112,60 +112,67 @@ def test_errors_are_predicted_over_measured_minus_one(score, truth):
         ("memory_peak_bytes", "memory_peak_bytes"),
     ],
 )
-def test_what_is_scored_is_what_simulate_says(score, truth, quantity, attribute):
-    report = score(row("a", quantity, 2 * getattr(truth, attribute)))
+def test_scored_quantities_match_simulate(score_text, prediction, quantity, attribute):
+    report = score_text(row_toml("a", quantity, 2 * getattr(prediction, attribute)))
     assert report.files[0].rows[0].main.error == pytest.approx(-0.5, rel=1e-12)
 
 
 @pytest.mark.parametrize("engine", ["analytical", "event"])
-def test_both_engines_score(score, truth, engine):
-    report = score(row("a", "step_time_s", truth.step_time_s), engine=engine)
+def test_both_engines_can_score(score_text, prediction, engine):
+    report = score_text(row_toml("a", "step_time_s", prediction.step_time_s), engine=engine)
     assert report.files[0].errors.mape < 1e-9
 
 
-def test_a_speedup_is_a_ratio_of_throughputs(score, truth):
-    twice = Plan.from_mapping(PLAN, {"batch.global": 128})
-    ratio = simulate(twice, engine="analytical").samples_per_s / truth.samples_per_s
-    report = score(
-        row("one", "speedup", 1.0, 'relative_to = "one"')
-        + row("two", "speedup", ratio * 2, 'relative_to = "one"\nset = { "batch.global" = 128 }')
+def test_a_speedup_is_a_ratio_of_throughputs(score_text, prediction):
+    double_batch_plan = Plan.from_mapping(PLAN, {"batch.global": 128})
+    ratio = (
+        simulate(double_batch_plan, engine="analytical").samples_per_s / prediction.samples_per_s
     )
-    one, two = report.files[0].rows
-    assert (one.main, one.reason) == (None, "it is the baseline for speedups")
-    assert two.main.error == pytest.approx(-0.5)
+    report = score_text(
+        row_toml("one", "speedup", 1.0, 'relative_to = "one"')
+        + row_toml(
+            "two", "speedup", ratio * 2, 'relative_to = "one"\nset = { "batch.global" = 128 }'
+        )
+    )
+    baseline_row, scaled_row = report.files[0].rows
+    assert (baseline_row.main, baseline_row.reason) == (None, "it is the baseline for speedups")
+    assert scaled_row.main.error == pytest.approx(-0.5)
     assert report.files[0].errors.rows == 1
 
 
-def test_a_flop_speedup_compares_networks_of_different_size(score, truth):
-    """Of one network, it is the speedup; of others, their FLOP count."""
-    change = {"model.widths": [784, 4096, 10]}
-    other = simulate(Plan.from_mapping(PLAN, change), engine="analytical")
+def test_flop_speedup_compares_models_of_different_size(score_text, prediction):
+    """For one model it equals the speedup; across models it weights by FLOP."""
+    overrides = {"model.widths": [784, 4096, 10]}
+    smaller = simulate(Plan.from_mapping(PLAN, overrides), engine="analytical")
     flop = [
         result.job.model.forward_flop() + result.job.model.backward_flop()
-        for result in (truth, other)
+        for result in (prediction, smaller)
     ]
-    rates = [each * result.samples_per_s for each, result in zip(flop, (truth, other), strict=True)]
-    own = 'relative_to = "one"'
-    widths = f'set = {{ "model.widths" = {change["model.widths"]} }}'
-    report = score(
-        row("one", "flop_speedup", 1.0, own)
-        + row("two", "flop_speedup", rates[1] / rates[0], f"{own}\n{widths}")
+    rates = [
+        model_flop * result.samples_per_s
+        for model_flop, result in zip(flop, (prediction, smaller), strict=True)
+    ]
+    relative_to = 'relative_to = "one"'
+    widths = f'set = {{ "model.widths" = {overrides["model.widths"]} }}'
+    report = score_text(
+        row_toml("one", "flop_speedup", 1.0, relative_to)
+        + row_toml("two", "flop_speedup", rates[1] / rates[0], f"{relative_to}\n{widths}")
     )
     assert report.files[0].rows[1].main.error == pytest.approx(0, abs=1e-9)
 
 
-def test_further_quantities_stand_apart(score, truth):
-    measured = f"step_time_s = {truth.step_time_s!r}, memory_peak_bytes"
-    report = score(row("a", measured, truth.memory_peak_bytes / 2))
+def test_secondary_quantities_are_reported_separately(score_text, prediction):
+    measured = f"step_time_s = {prediction.step_time_s!r}, memory_peak_bytes"
+    report = score_text(row_toml("a", measured, prediction.memory_peak_bytes / 2))
     file = report.to_json()["files"][0]
     assert file["mape"] == pytest.approx(0)
     assert file["quantities"]["memory_peak_bytes"]["mape"] == pytest.approx(1)
 
 
-def test_an_invalid_row_is_counted_and_named(score, truth):
-    report = score(
-        row("good", "step_time_s", truth.step_time_s)
-        + row("bad", "step_time_s", 1.0, 'set = { "batch.global" = 65 }'),
+def test_an_invalid_row_is_counted_and_listed(score_text, prediction):
+    report = score_text(
+        row_toml("good", "step_time_s", prediction.step_time_s)
+        + row_toml("bad", "step_time_s", 1.0, 'set = { "batch.global" = 65 }'),
         rows=True,
     )
     file = report.to_json()["files"][0]
@@ -176,26 +183,28 @@ def test_an_invalid_row_is_counted_and_named(score, truth):
     assert "1 row with an invalid plan" in report.text()
 
 
-def test_what_is_not_predicted_of_such_a_plan_is_named(score, truth):
-    both = f"step_time_s = {truth.step_time_s!r}, collective_time_s"
-    report = score(row("both", both, 1.0) + row("one", "collective_time_s", 1.0))
+def test_unpredicted_quantity_is_reported(score_text, prediction):
+    two_quantities = f"step_time_s = {prediction.step_time_s!r}, collective_time_s"
+    report = score_text(
+        row_toml("both", two_quantities, 1.0) + row_toml("one", "collective_time_s", 1.0)
+    )
     file = report.to_json()["files"][0]
     assert (file["rows"], file["scored_rows"], file["invalid_rows"]) == (2, 1, 0)
     assert "one: collective_time_s is not predicted for this plan" in report.text()
 
 
-def test_only_invalid_rows(score):
-    report = score(row("bad", "step_time_s", 1.0, 'set = { "batch.global" = 65 }'))
+def test_file_with_only_invalid_rows_has_no_mape(score_text):
+    report = score_text(row_toml("bad", "step_time_s", 1.0, 'set = { "batch.global" = 65 }'))
     assert report.to_json()["files"][0]["mape"] is None
     assert "bad" in report.text()
 
 
-def test_constant_mfu_is_fitted_on_the_fit_rows(score):
-    # Twice the batch, twice the FLOP: a constant share of peak predicts twice the time.
-    report = score(
+def test_constant_mfu_is_fitted_on_the_fit_rows(score_text):
+    # Twice the batch has twice the FLOP, so constant MFU predicts twice the time.
+    report = score_text(
         '[baselines."constant MFU"]\ncompute = "constant-mfu"\n'
-        + row("fitted", "step_time_s", 1.0, "fit = true")
-        + row("double", "step_time_s", 1.0, 'set = { "batch.global" = 128 }')
+        + row_toml("fitted", "step_time_s", 1.0, "fit = true")
+        + row_toml("double", "step_time_s", 1.0, 'set = { "batch.global" = 128 }')
     )
     file = report.to_json()["files"][0]
     assert file["baselines"] == {"constant MFU": pytest.approx(1.0)}
@@ -207,7 +216,7 @@ def test_constant_mfu_is_fitted_on_the_fit_rows(score):
     assert details["worst"]["id"] == "double"
 
 
-def test_gpt_flop_of_the_baseline_are_the_papers():
+def test_baseline_gpt_flop_match_the_megatron_formula():
     # 96 B s l h^2 (1 + s / 6h + V / 16lh): Narayanan et al., arXiv:2104.04473.
     batch, s, l, h, v = 8, 128, 4, 256, 1024  # noqa: E741
     plan = Plan.from_mapping(
@@ -227,72 +236,74 @@ def test_gpt_flop_of_the_baseline_are_the_papers():
         }
     )
     flop = predict(plan).ideal_time_s * 312e12
-    paper = 96 * batch * s * l * h**2 * (1 + s / (6 * h) + v / (16 * l * h))
-    assert flop == pytest.approx(paper)
+    expected = 96 * batch * s * l * h**2 * (1 + s / (6 * h) + v / (16 * l * h))
+    assert flop == pytest.approx(expected)
 
 
-def test_markdown_has_a_line_a_file_with_signed_errors(score, truth):
-    time = truth.step_time_s
-    report = score(row("twice", "step_time_s", time / 2) + row("half", "step_time_s", time * 2))
-    (line,) = [x for x in report.markdown().splitlines() if "`hand`" in x]
+def test_markdown_has_one_line_per_file_with_signed_errors(score_text, prediction):
+    time = prediction.step_time_s
+    report = score_text(
+        row_toml("twice", "step_time_s", time / 2) + row_toml("half", "step_time_s", time * 2)
+    )
+    (line,) = [text_line for text_line in report.markdown().splitlines() if "`hand`" in text_line]
     cells = [cell.strip() for cell in line.strip("|").split("|")]
-    figures = ["2", "75.0 %", "75.0 %", "95.0 %", "+100.0 %", "+25.0 %"]
-    assert cells[2:] == [*figures, "`step_time_s`", "–"]
+    expected = ["2", "75.0 %", "75.0 %", "95.0 %", "+100.0 %", "+25.0 %"]
+    assert cells[2:] == [*expected, "`step_time_s`", "–"]
 
 
-def test_an_optimistic_throughput_has_a_positive_error(score, truth):
-    report = score(row("a", "samples_per_s", truth.samples_per_s / 2))
+def test_an_optimistic_throughput_has_a_positive_error(score_text, prediction):
+    report = score_text(row_toml("a", "samples_per_s", prediction.samples_per_s / 2))
     assert "| +100.0 % | +100.0 % | `samples_per_s` |" in report.markdown()
 
 
-def test_json_has_the_promised_form(score, truth):
-    text = row("a", "step_time_s", truth.step_time_s)
+def test_json_report_matches_its_schema(score_text, prediction):
+    text = row_toml("a", "step_time_s", prediction.step_time_s)
     for options in ({}, {"rows": True}):
-        content = score(text, **options).to_json()
+        content = score_text(text, **options).to_json()
         jsonschema.validate(content, SCHEMA)
         assert ("rows_detail" in content["files"][0]) == bool(options)
         json.dumps(content, allow_nan=False)
 
 
-def test_text_lists_every_row_if_asked(score, truth):
+def test_text_report_lists_every_row_on_request(score_text, prediction):
     text = "".join(
-        row(f"row-{n}", "step_time_s", truth.step_time_s * (1 + n / 10)) for n in range(8)
+        row_toml(f"row-{n}", "step_time_s", prediction.step_time_s * (1 + n / 10)) for n in range(8)
     )
-    assert "row-0" not in score(text).text()
-    assert "row-0" in score(text, rows=True).text()
+    assert "row-0" not in score_text(text).text()
+    assert "row-0" in score_text(text, rows=True).text()
 
 
-def test_ctrl_c_keeps_what_is_finished(score, truth, monkeypatch):
+def test_interrupt_keeps_the_finished_rows(score_text, prediction, monkeypatch):
     calls = []
     predict = rehearsal.calibration.scoring.score.predict
 
-    def interrupted(plan, engine, values):
+    def interrupt_second_call(plan, engine, values):
         calls.append(plan)
         if len(calls) == 2:
             raise KeyboardInterrupt
         return predict(plan, engine, values=values)
 
-    monkeypatch.setattr(rehearsal.calibration.scoring.score, "predict", interrupted)
-    rows = "".join(row(n, "step_time_s", truth.step_time_s) for n in "abc")
-    report = score(rows)
+    monkeypatch.setattr(rehearsal.calibration.scoring.score, "predict", interrupt_second_call)
+    rows = "".join(row_toml(row_id, "step_time_s", prediction.step_time_s) for row_id in "abc")
+    report = score_text(rows)
     assert report.is_interrupted
-    assert [r.row.id for r in report.files[0].rows] == ["a"]
+    assert [row_score.row.id for row_score in report.files[0].rows] == ["a"]
     assert report.to_json()["interrupted"]
     assert "Interrupted" in report.text()
 
 
-def test_ctrl_c_before_anything_is_finished(score, monkeypatch):
-    def interrupted(plan, engine, values):
+def test_interrupt_before_the_first_row_is_raised(score_text, monkeypatch):
+    def raise_interrupt(plan, engine, values):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(rehearsal.calibration.scoring.score, "predict", interrupted)
+    monkeypatch.setattr(rehearsal.calibration.scoring.score, "predict", raise_interrupt)
     with pytest.raises(KeyboardInterrupt):
-        score(row("a", "step_time_s", 1.0))
+        score_text(row_toml("a", "step_time_s", 1.0))
 
 
-def test_faults_end_with_exit_code_two(score):
+def test_invalid_score_file_has_exit_code_2(score_text):
     with pytest.raises(PlanError) as error:
-        score("")
+        score_text("")
     assert error.value.exit_code == 2
 
 
@@ -313,7 +324,7 @@ result = "outcome"
 """
 
 
-def test_both_rates_of_wrong_memory_verdicts_are_reported(tmp_path):
+def test_false_and_missed_oom_verdicts_are_reported(tmp_path):
     (tmp_path / "runs.csv").write_text(
         "id,micro,seconds,result\na,1,9,ran\nb,32,9,\nc,2,,oom\nd,32,,OOM\ne,32,,oom\n"
     )
@@ -338,7 +349,7 @@ def test_an_oom_entry_needs_no_measurement(tmp_path):
     assert (memory.ran, memory.oom, memory.oom_called_safe) == (0, 1, 0)
 
 
-def test_an_unknown_outcome_is_refused(tmp_path):
+def test_an_unknown_outcome_is_rejected(tmp_path):
     (tmp_path / "runs.csv").write_text("id,micro,seconds,result\na,1,9,crashed\n")
     path = tmp_path / "runs.toml"
     path.write_text(f'table = "runs.csv"\n{MEMORY_PLAN}{MEMORY_COLUMNS}')

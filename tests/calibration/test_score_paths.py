@@ -1,4 +1,4 @@
-"""Files that a score row names are found beside the score file."""
+"""Paths in a score row are resolved relative to the score file."""
 
 import json
 
@@ -7,7 +7,7 @@ from click.testing import CliRunner
 
 from rehearsal.simulator.cli.commands import cli
 
-SCORES = """
+SCORE_FILE = """
 [plan.model]
 sequence_length = 64
 [plan.batch]
@@ -29,14 +29,14 @@ CONFIG = {
 }
 
 
-@pytest.mark.parametrize("place", ["scores", "elsewhere"])
-def test_a_row_finds_its_file_from_any_folder(tmp_path, monkeypatch, place):
+@pytest.mark.parametrize("config_dir", ["scores", "elsewhere"])
+def test_row_file_is_found_from_any_working_directory(tmp_path, monkeypatch, config_dir):
     for name in ("scores", "elsewhere"):
         (tmp_path / name).mkdir()
-    (tmp_path / "scores/runs.toml").write_text(SCORES)
-    (tmp_path / place / "config.json").write_text(json.dumps(CONFIG))
+    (tmp_path / "scores/runs.toml").write_text(SCORE_FILE)
+    (tmp_path / config_dir / "config.json").write_text(json.dumps(CONFIG))
     monkeypatch.chdir(tmp_path / "elsewhere")
 
-    done = CliRunner().invoke(cli, ["score", "../scores/runs.toml", "--json"])
+    result = CliRunner().invoke(cli, ["score", "../scores/runs.toml", "--json"])
 
-    assert json.loads(done.stdout)["files"][0]["scored_rows"] == 1
+    assert json.loads(result.stdout)["files"][0]["scored_rows"] == 1

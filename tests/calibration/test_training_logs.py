@@ -11,8 +11,8 @@ import pytest
 from tqdm import tqdm
 
 from rehearsal import Plan, PlanError
-from rehearsal.calibration.from_run.measurement import Measurement
-from rehearsal.calibration.from_run.reading import read_measurement
+from rehearsal.calibration.from_run.measurement import RunMeasurement
+from rehearsal.calibration.from_run.measurement_reader import read_measurement
 
 PLAN = Plan.from_mapping(
     {
@@ -24,14 +24,14 @@ PLAN = Plan.from_mapping(
 )
 
 
-def read(folder: Path, content: str | dict[str, object]) -> Measurement:
+def read_content(folder: Path, content: str | dict[str, object]) -> RunMeasurement:
     path = folder / "run.log"
     text = content if isinstance(content, str) else json.dumps(content)
     path.write_bytes(text.encode())
     return read_measurement(path, PLAN)
 
 
-def megatron(step: int, ms: float, batch: int = 64) -> str:
+def megatron_line(step: int, ms: float, batch: int = 64) -> str:
     return (
         f" 7: [2026-01-01 10:00:00.1] iteration {step:8d}/{100:8d} | consumed samples:"
         f" {step * batch:12d} | elapsed time per iteration (ms): {ms:.1f} |"
@@ -39,45 +39,50 @@ def megatron(step: int, ms: float, batch: int = 64) -> str:
     )
 
 
-def titan(step: int, seconds: float, word: str = "step") -> str:
+def titan_lines(step: int, seconds: float, label: str = "step") -> str:
     return "".join(
-        f"[rank{rank}]:[titan] 2026-01-01 - root - INFO - \x1b[31m{word}: {step:2}  "
+        f"[rank{rank}]:[titan] 2026-01-01 - root - INFO - \x1b[31m{label}: {step:2}  "
         f"\x1b[32mloss:  7.1  \x1b[36mmemory: {50 + rank}.25GiB(63.1%)  "
         f"\x1b[34mtps: {round(64 * 8192 / 8 / seconds):,}  mfu: 40.1%\x1b[39m\n"
         for rank in range(2)
     )
 
 
-@pytest.mark.parametrize("given", [4.1, "4.1", "4.1 s", "4100ms", "4.1 s, 62 GiB"])
-def test_step_time(given: float | str) -> None:
-    assert read_measurement(given, PLAN).step_time == pytest.approx(4.1)
+@pytest.mark.parametrize("source", [4.1, "4.1", "4.1 s", "4100ms", "4.1 s, 62 GiB"])
+def test_step_time_is_parsed_from_numbers_and_text(source: float | str) -> None:
+    assert read_measurement(source, PLAN).step_time == pytest.approx(4.1)
 
 
-@pytest.mark.parametrize("given", ["0", "-1", "nan", "4 GB", "no.log", "4,1", "1e99"])
-def test_bad_step_time(given: str) -> None:
+@pytest.mark.parametrize("source", ["0", "-1", "nan", "4 GB", "no.log", "4,1", "1e99"])
+def test_invalid_step_time_is_rejected(source: str) -> None:
     with pytest.raises(PlanError, match="allowed"):
-        read_measurement(given, PLAN)
+        read_measurement(source, PLAN)
 
 
-def test_megatron_drops_ramp_up_warm_up_and_checkpoints(tmp_path: Path) -> None:
-    log = "".join(megatron(step, 900, batch=32) for step in range(1, 9))
+def test_megatron_log_excludes_ramp_up_warm_up_and_checkpoints(tmp_path: Path) -> None:
+    log = "".join(megatron_line(step, 900, batch=32) for step in range(1, 9))
     log += "[Rank 0] (after 1 iterations) memory (MB) | max reserved: 2048.0\n"
-    log += megatron(9, 9000) + megatron(10, 3000) + megatron(11, 2000)
+    log += megatron_line(9, 9000) + megatron_line(10, 3000) + megatron_line(11, 2000)
     for step in range(12, 16):
-        log += f"saving checkpoint at iteration {step - 1}\n" + megatron(step, 7000)
-    found = read(tmp_path, log + megatron(16, 2000))
-    assert (found.step_time, found.reserved) == (2.0, 2 * 2**30)
+        log += f"saving checkpoint at iteration {step - 1}\n" + megatron_line(step, 7000)
+    measurement = read_content(tmp_path, log + megatron_line(16, 2000))
+    assert (measurement.step_time, measurement.reserved_bytes) == (2.0, 2 * 2**30)
 
 
-def test_torchtitan_with_colours_and_ranks(tmp_path: Path) -> None:
+def test_torchtitan_log_with_colours_and_ranks_is_parsed(tmp_path: Path) -> None:
     log = "Building 2-D device mesh with ['dp_replicate', 'dp_shard'], [2, 4]\n"
-    log += titan(1, 30) + titan(10, 8) + titan(10, 1, "validate step") + titan(20, 12)
-    found = read(tmp_path, log)
-    assert (found.step_time, found.reserved) == (8.0, 51.25 * 2**30)
+    log += (
+        titan_lines(1, 30)
+        + titan_lines(10, 8)
+        + titan_lines(10, 1, "validate step")
+        + titan_lines(20, 12)
+    )
+    measurement = read_content(tmp_path, log)
+    assert (measurement.step_time, measurement.reserved_bytes) == (8.0, 51.25 * 2**30)
 
 
 @pytest.mark.parametrize(("seconds", "steps"), [(4.1, 30), (0.23, 300)])
-def test_tqdm_bar_with_evaluations(tmp_path: Path, seconds: float, steps: int) -> None:
+def test_tqdm_step_time_excludes_evaluations(tmp_path: Path, seconds: float, steps: int) -> None:
     times = [seconds + 60 * (k == 0) + 20 * (k % 10 == 9) for k in range(steps)]
     log = tqdm.format_meter(4, 4, 900, prefix="Loading checkpoint shards") + "\n"
     smoothed = times[0]
@@ -86,32 +91,35 @@ def test_tqdm_bar_with_evaluations(tmp_path: Path, seconds: float, steps: int) -
         log += "\r" + tqdm.format_meter(step, steps, elapsed, rate=1 / smoothed)
         if step % 10 == 9:
             log += "".join(f"\n{tqdm.format_meter(k, 50, k / 2.5)}" for k in (1, 50))
-    assert read(tmp_path, log).step_time == pytest.approx(seconds, rel=0.1)
+    assert read_content(tmp_path, log).step_time == pytest.approx(seconds, rel=0.1)
 
 
-def test_trainer_summary_without_evaluations(tmp_path: Path) -> None:
+def test_trainer_summary_excludes_evaluation_time(tmp_path: Path) -> None:
     log = "{'eval_runtime': '50'}\n"
     log += "{'train_runtime': '250', 'train_steps_per_second': '0.4'}"
-    assert read(tmp_path, log).step_time == pytest.approx(2.0)
+    assert read_content(tmp_path, log).step_time == pytest.approx(2.0)
 
 
-def test_trainer_state(tmp_path: Path) -> None:
-    clock = {10: 80, 20: 100, 30: 170, 40: 240}  # evaluation at 20, checkpoint at 30
-    history = [{"step": k, "loss": 1, "train_runtime": t} for k, t in clock.items()]
+def test_trainer_state_excludes_evaluations_and_checkpoints(tmp_path: Path) -> None:
+    runtime_by_step = {10: 80, 20: 100, 30: 170, 40: 240}  # evaluation at 20, checkpoint at 30
+    history = [
+        {"step": step, "loss": 1, "train_runtime": runtime}
+        for step, runtime in runtime_by_step.items()
+    ]
     history.append({"step": 20, "eval_runtime": 50})
-    assert read(tmp_path, {"log_history": history, "save_steps": 30}).step_time == 2.0
+    assert read_content(tmp_path, {"log_history": history, "save_steps": 30}).step_time == 2.0
     with pytest.raises(PlanError, match="save_state"):
-        read(tmp_path, {"log_history": [{"step": 10, "loss": 1}]})
+        read_content(tmp_path, {"log_history": [{"step": 10, "loss": 1}]})
 
 
-def test_json_of_a_run_but_not_of_a_prediction(tmp_path: Path) -> None:
+def test_run_json_is_accepted_and_prediction_json_rejected(tmp_path: Path) -> None:
     run = {"step_time_s": 2, "step_times_s": [2], "world_size": 8, "samples_per_s": 32}
-    assert read(tmp_path, {**run, "engine": "torch"}).step_time == 2
+    assert read_content(tmp_path, {**run, "engine": "torch"}).step_time == 2
     with pytest.raises(PlanError, match="is a prediction"):
-        read(tmp_path, {**run, "engine": "event"})
+        read_content(tmp_path, {**run, "engine": "event"})
 
 
-def test_gzipped_trace(tmp_path: Path) -> None:
+def test_gzipped_trace_is_parsed(tmp_path: Path) -> None:
     events = [
         {"ph": "X", "cat": kind, "name": name, "ts": k * 2e6, "dur": 2e6, "pid": 0}
         for k in range(2)
@@ -131,19 +139,19 @@ def test_gzipped_trace(tmp_path: Path) -> None:
         ("Total train batch size (w. parallel) = 1,024", "batch size 1024, but"),
     ],
 )
-def test_log_contradicts_plan(tmp_path: Path, line: str, message: str) -> None:
+def test_log_that_contradicts_the_plan_is_rejected(tmp_path: Path, line: str, message: str) -> None:
     with pytest.raises(PlanError, match=rf"run.log:2:1: .*{message}"):
-        read(tmp_path, f"start\n{line}\n{titan(1, 9)}{titan(2, 2)}")
+        read_content(tmp_path, f"start\n{line}\n{titan_lines(1, 9)}{titan_lines(2, 2)}")
 
 
 @pytest.mark.parametrize(
     ("log", "message"),
     [
         ("", "has no step times"),
-        (megatron(1, 9000), "only one logged step"),
-        (megatron(1, 9000, 32) + megatron(2, 900, 32), "global batch size 32"),
+        (megatron_line(1, 9000), "only one logged step"),
+        (megatron_line(1, 9000, 32) + megatron_line(2, 900, 32), "global batch size 32"),
     ],
 )
-def test_unusable_log(tmp_path: Path, log: str, message: str) -> None:
+def test_unusable_log_is_rejected(tmp_path: Path, log: str, message: str) -> None:
     with pytest.raises(PlanError, match=message):
-        read(tmp_path, log)
+        read_content(tmp_path, log)

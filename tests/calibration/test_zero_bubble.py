@@ -1,4 +1,4 @@
-"""Pipeline schedules against arXiv:2401.10241: stage times in, throughput out."""
+"""Pipeline schedules against arXiv:2401.10241, from its measured stage times."""
 
 from collections import defaultdict
 from itertools import permutations
@@ -8,14 +8,14 @@ import pytest
 
 from rehearsal.calibration.scoring.score import score_files
 
-PATH = Path(__file__).parents[2] / "calibration" / "published" / "zero-bubble.toml"
-TIE = 0.005  # of a step time; the paper prints three digits of its inverse
+SCORE_FILE = Path(__file__).parents[2] / "calibration" / "published" / "zero-bubble.toml"
+TIE_TOLERANCE = 0.005  # relative; the paper prints throughputs with three digits
 
 
 @pytest.fixture(scope="module")
 def rows():
-    """(table and schedule, model, micro-batches), measured, predicted of each row."""
-    (score,) = score_files([PATH]).files
+    """((table and schedule, model, micro-batches), measured, predicted) per row."""
+    (score,) = score_files([SCORE_FILE]).files
     return [
         (row.row.id.rsplit("-", 2), row.main.measured, row.main.predicted)
         for row in score.rows
@@ -23,19 +23,19 @@ def rows():
     ]
 
 
-def test_schedules_are_in_the_right_order_in_every_group(rows):
+def test_schedules_are_ranked_as_measured_in_every_group(rows):
     groups = defaultdict(list)
     for (schedule, model, microbatches), measured, predicted in rows:
         groups[schedule[:2], model, microbatches].append((measured, predicted))
     assert len(groups) == 9 + 9
     for group in groups.values():
-        for (slow, slower), (fast, faster) in permutations(group, 2):
-            if slow > (1 + TIE) * fast:
-                assert slower > faster
+        for (measured_a, predicted_a), (measured_b, predicted_b) in permutations(group, 2):
+            if measured_a > (1 + TIE_TOLERANCE) * measured_b:
+                assert predicted_a > predicted_b
 
 
 @pytest.mark.parametrize("model", ["1.5b", "6.2b", "14.6b"])
-def test_throughput_of_table_4_is_within_two_and_a_half_per_cent(rows, model):
+def test_table_4_throughput_is_within_2_5_percent(rows, model):
     errors = [
         abs(predicted / measured - 1)
         for (schedule, name, _), measured, predicted in rows

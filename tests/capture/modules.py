@@ -1,4 +1,4 @@
-"""Small modules of unlike kinds, each as a `build` function."""
+"""Small modules of different kinds, each with a `build` function."""
 
 import copy
 from importlib import import_module
@@ -8,39 +8,39 @@ from torch import nn
 from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
-WIDTH = 64
-WORDS = 200
+HIDDEN = 64
+VOCAB_SIZE = 200
 
 
 def tokens(batch_size, length):
-    return torch.randint(6, WORDS, (batch_size, length))
+    return torch.randint(6, VOCAB_SIZE, (batch_size, length))
 
 
 class Block(nn.Module):
     def __init__(self):
         super().__init__()
-        self.norms = nn.ModuleList(nn.LayerNorm(WIDTH) for _ in range(2))
-        self.qkv, self.out = nn.Linear(WIDTH, 3 * WIDTH), nn.Linear(WIDTH, WIDTH)
+        self.norms = nn.ModuleList(nn.LayerNorm(HIDDEN) for _ in range(2))
+        self.qkv, self.out = nn.Linear(HIDDEN, 3 * HIDDEN), nn.Linear(HIDDEN, HIDDEN)
         self.mlp = nn.Sequential(
-            nn.Linear(WIDTH, 4 * WIDTH), nn.GELU(), nn.Linear(4 * WIDTH, WIDTH)
+            nn.Linear(HIDDEN, 4 * HIDDEN), nn.GELU(), nn.Linear(4 * HIDDEN, HIDDEN)
         )
 
     def forward(self, x):
-        heads = self.qkv(self.norms[0](x)).unflatten(-1, (3, 4, -1))
-        mixed = functional.scaled_dot_product_attention(
-            *heads.permute(2, 0, 3, 1, 4), is_causal=True
+        qkv = self.qkv(self.norms[0](x)).unflatten(-1, (3, 4, -1))
+        attention_output = functional.scaled_dot_product_attention(
+            *qkv.permute(2, 0, 3, 1, 4), is_causal=True
         )
-        x = x + self.out(mixed.transpose(1, 2).flatten(2))
+        x = x + self.out(attention_output.transpose(1, 2).flatten(2))
         return x + self.mlp(self.norms[1](x))
 
 
 class Gpt(nn.Module):
     def __init__(self, depth=4, run=nn.Module.__call__, *, is_shared=False):
         super().__init__()
-        self.embedding = nn.Embedding(WORDS, WIDTH)
+        self.embedding = nn.Embedding(VOCAB_SIZE, HIDDEN)
         blocks = [Block()] * depth if is_shared else [Block() for _ in range(depth)]
         self.blocks = nn.ModuleList(blocks)
-        self.head = nn.Linear(WIDTH, WORDS, bias=False)
+        self.head = nn.Linear(HIDDEN, VOCAB_SIZE, bias=False)
         self.head.weight = self.embedding.weight
         self.run = run
 
@@ -129,7 +129,7 @@ def unet(batch_size):
 
 
 def mlp(batch_size):
-    layers = [each for _ in range(3) for each in (nn.Linear(128, 128), nn.Tanh())]
+    layers = [layer for _ in range(3) for layer in (nn.Linear(128, 128), nn.Tanh())]
     return nn.Sequential(*layers), torch.randn(batch_size, 128)
 
 
@@ -138,9 +138,9 @@ def linear(batch_size):
 
 
 def encoder_decoder(batch_size, sequence_length=48):
-    model = nn.Transformer(WIDTH, 4, 2, 2, 128, dropout=0.0, batch_first=True)
-    source = torch.randn(batch_size, sequence_length, WIDTH)
-    return model, (source, torch.randn(batch_size, 16, WIDTH))
+    model = nn.Transformer(HIDDEN, 4, 2, 2, 128, dropout=0.0, batch_first=True)
+    source = torch.randn(batch_size, sequence_length, HIDDEN)
+    return model, (source, torch.randn(batch_size, 16, HIDDEN))
 
 
 class Recommender(nn.Module):
@@ -161,9 +161,9 @@ def recommender(batch_size):
 class Recurrent(nn.Module):
     def __init__(self):
         super().__init__()
-        self.embedding = nn.Embedding(WORDS, WIDTH)
-        self.lstm = nn.LSTM(WIDTH, WIDTH, 2, batch_first=True, bidirectional=True)
-        self.head = nn.Linear(2 * WIDTH, WORDS)
+        self.embedding = nn.Embedding(VOCAB_SIZE, HIDDEN)
+        self.lstm = nn.LSTM(HIDDEN, HIDDEN, 2, batch_first=True, bidirectional=True)
+        self.head = nn.Linear(2 * HIDDEN, VOCAB_SIZE)
 
     def forward(self, ids):
         logits = self.head(self.lstm(self.embedding(ids))[0])
@@ -174,16 +174,16 @@ def lstm(batch_size, sequence_length=20):
     return Recurrent(), (tokens(batch_size, sequence_length),)
 
 
-def _pretrained(name, **dimensions):
+def _build_causal_lm(name, **dimensions):
     import transformers  # noqa: PLC0415 - slow, and not needed by the others
 
     config = getattr(transformers, f"{name}Config")(
-        hidden_size=WIDTH,
+        hidden_size=HIDDEN,
         intermediate_size=160,
         num_hidden_layers=3,
         num_attention_heads=4,
         num_key_value_heads=2,
-        vocab_size=WORDS,
+        vocab_size=VOCAB_SIZE,
         use_cache=False,
         **dimensions,
     )
@@ -192,71 +192,71 @@ def _pretrained(name, **dimensions):
 
 def llama(batch_size, sequence_length=64):
     ids = tokens(batch_size, sequence_length)
-    return _pretrained("Llama"), {"input_ids": ids, "labels": ids}
+    return _build_causal_lm("Llama"), {"input_ids": ids, "labels": ids}
 
 
 def qwen3_moe(batch_size, sequence_length=64):
     experts = {"num_experts": 8, "num_experts_per_tok": 2, "moe_intermediate_size": 32}
     ids = tokens(batch_size, sequence_length)
-    return _pretrained("Qwen3Moe", **experts), {"input_ids": ids, "labels": ids}
+    return _build_causal_lm("Qwen3Moe", **experts), {"input_ids": ids, "labels": ids}
 
 
 _SMALL = {
-    "hidden_size": WIDTH,
+    "hidden_size": HIDDEN,
     "intermediate_size": 160,
     "num_hidden_layers": 2,
     "num_attention_heads": 4,
 }
 _VISION = {**_SMALL, "image_size": 48, "patch_size": 8}
-_TEXT = {**_SMALL, "vocab_size": WORDS, "bos_token_id": 1, "eos_token_id": 2}
+_TEXT = {**_SMALL, "vocab_size": VOCAB_SIZE, "bos_token_id": 1, "eos_token_id": 2}
 
 
-def _of_config(batch_size, length, **config):
-    """The model and inputs that `simulate capture` makes of a config.json."""
+def _build_from_config(batch_size, seq_len, **config):
+    """Return the model and inputs that `simulate capture` makes of a config.json."""
     if "_class_name" in config:
-        recipes = import_module("rehearsal.calibration.capture.diffusers_inputs")
-        return recipes.Denoiser(config, length).build(batch_size)
-    recipes = import_module("rehearsal.calibration.capture.transformers_inputs")
-    return recipes.Recipe("", config, length, False).build(batch_size, length)
+        input_builders = import_module("rehearsal.calibration.capture.diffusers_inputs")
+        return input_builders.Denoiser(config, seq_len).build(batch_size)
+    input_builders = import_module("rehearsal.calibration.capture.transformers_inputs")
+    return input_builders.Recipe("", config, seq_len, False).build(batch_size, seq_len)
 
 
 def vit(batch_size):
-    return _of_config(batch_size, None, model_type="vit", **_VISION)
+    return _build_from_config(batch_size, None, model_type="vit", **_VISION)
 
 
 def clip(batch_size, sequence_length=32):
     text = {**_TEXT, "max_position_embeddings": 128}
     towers = {"text_config": text, "vision_config": _VISION, "projection_dim": 32}
-    return _of_config(batch_size, sequence_length, model_type="clip", **towers)
+    return _build_from_config(batch_size, sequence_length, model_type="clip", **towers)
 
 
 def whisper(batch_size, sequence_length=24):
     sizes = {"layers": 2, "attention_heads": 4, "ffn_dim": 160}
-    config = {f"{a}coder_{key}": sizes[key] for a in ("en", "de") for key in sizes}
-    config |= {"d_model": WIDTH, "vocab_size": WORDS, "max_source_positions": 50}
+    config = {f"{prefix}coder_{key}": sizes[key] for prefix in ("en", "de") for key in sizes}
+    config |= {"d_model": HIDDEN, "vocab_size": VOCAB_SIZE, "max_source_positions": 50}
     config |= {f"{name}_token_id": 1 for name in ("pad", "bos", "eos", "decoder_start")}
-    return _of_config(batch_size, sequence_length, model_type="whisper", **config)
+    return _build_from_config(batch_size, sequence_length, model_type="whisper", **config)
 
 
 def llava(batch_size, sequence_length=64):
-    return _of_config(
+    return _build_from_config(
         batch_size,
         sequence_length,
         model_type="llava",
         text_config={"model_type": "llama", **_TEXT},
         vision_config={"model_type": "clip_vision_model", **_VISION},
-        image_token_index=WORDS - 1,
+        image_token_index=VOCAB_SIZE - 1,
     )
 
 
 def dit(batch_size):
     sizes = {"num_layers": 2, "num_attention_heads": 4, "attention_head_dim": 16}
     sizes |= {"sample_size": 16, "num_embeds_ada_norm": 10}
-    return _of_config(batch_size, None, _class_name="DiTTransformer2DModel", **sizes)
+    return _build_from_config(batch_size, None, _class_name="DiTTransformer2DModel", **sizes)
 
 
 def conditional_unet(batch_size):
-    return _of_config(
+    return _build_from_config(
         batch_size,
         8,
         _class_name="UNet2DConditionModel",

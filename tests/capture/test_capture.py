@@ -13,29 +13,29 @@ from torch import nn  # noqa: E402
 
 from rehearsal import PlanError, capture, compare, scale, search, simulate  # noqa: E402
 from rehearsal.calibration.capture.errors import CaptureError  # noqa: E402
-from rehearsal.calibration.capture.recorder import build_without_data, record  # noqa: E402
-from rehearsal.models.work import Share  # noqa: E402
+from rehearsal.calibration.capture.recorder import build_without_data, record_trace  # noqa: E402
+from rehearsal.models.kernel_work import ShardSpec  # noqa: E402
 from rehearsal.simulator.cli import main  # noqa: E402
-from rehearsal.simulator.planning.tables.schemes import SPECS  # noqa: E402
+from rehearsal.simulator.planning.tables.schemes import SCHEME_SPECS  # noqa: E402
 from tests.capture import modules  # noqa: E402
-from tests.capture.real import plan_of  # noqa: E402
+from tests.capture.real_step import make_capture_plan  # noqa: E402
 
 BF16 = {"precision": "bf16"}
 SCHEME_KEYS = {"project-adam": {"server_device": "xeon-8380", "dedicated_servers": True}}
 
 
 @pytest.fixture(scope="module")
-def file_of(tmp_path_factory):
+def capture_file(tmp_path_factory):
     folder = tmp_path_factory.mktemp("captures")
 
-    def file(name):
+    def get_file(name):
         path = folder / f"{name}.json"
         return path if path.exists() else capture(getattr(modules, name)).save(path)
 
-    return file
+    return get_file
 
 
-class Applied(nn.Module):
+class LinearThenFunction(nn.Module):
     """A linear layer, then a function."""
 
     def __init__(self, function):
@@ -46,70 +46,82 @@ class Applied(nn.Module):
         return self.function(self.linear(x))
 
 
-def applying(function):
-    return lambda batch: (nn.Sequential(Applied(function)), torch.randn(batch, 64, 8))
+def build_with_function(function):
+    return lambda batch: (nn.Sequential(LinearThenFunction(function)), torch.randn(batch, 64, 8))
 
 
 def test_autocast_follows_cuda_where_the_cpu_differs():
-    seen = []
+    dtypes = []
 
-    def function(x):
+    def record_dtypes(x):
         results = x, x.softmax(-1), x**2, nn.functional.layer_norm(x, [8]), x.sum(-1)
-        seen.append([each.dtype for each in results])
+        dtypes.append([result.dtype for result in results])
         with torch.autocast("cuda", enabled=False):
             assert (x.float() @ x.float().mT).dtype == torch.float32
         return x
 
-    job = build_without_data(applying(function), 2)
-    record(*job, "autocast")
-    assert seen[0] == [torch.bfloat16, *[torch.float32] * 4]
+    module_and_inputs = build_without_data(build_with_function(record_dtypes), 2)
+    record_trace(*module_and_inputs, "autocast")
+    assert dtypes[0] == [torch.bfloat16, *[torch.float32] * 4]
 
 
-def test_a_plan_selects_the_trace_of_its_precision(file_of):
-    def saved(**training):
-        return simulate(plan_of(file_of("gpt"), 64, training=training)).memory.activations
+def test_a_plan_selects_the_trace_of_its_precision(capture_file):
+    def activation_bytes(**training):
+        return simulate(
+            make_capture_plan(capture_file("gpt"), 64, training=training)
+        ).memory.activations
 
-    assert saved(**BF16) < saved(library="ddp") < saved(precision="fp32")
+    assert (
+        activation_bytes(**BF16)
+        < activation_bytes(library="ddp")
+        < activation_bytes(precision="fp32")
+    )
 
 
 def test_dropout_saves_one_byte_per_element_as_on_cuda():
-    plain, dropped = (
-        sum(record(*build_without_data(applying(function), 2)).saved_bytes())
+    without_dropout, with_dropout = (
+        sum(record_trace(*build_without_data(build_with_function(function), 2)).saved_bytes())
         for function in (nn.Identity(), nn.Dropout(0.5))
     )
-    assert dropped - plain == 2 * 64 * 8
+    assert with_dropout - without_dropout == 2 * 64 * 8
 
 
-def test_an_lstm_has_the_flop_of_its_gates(file_of):
-    model = plan_of(file_of("lstm"), length=50).build_model()
-    width = modules.WIDTH
-    cells = 2 * 4 * width * (width + width) + 2 * 4 * width * (2 * width + width)
-    forward = 2 * 50 * (cells + 2 * width * modules.WORDS)
-    assert model.forward_flop() == pytest.approx(forward)
-    assert model.backward_flop() == pytest.approx(2 * forward)
+def test_an_lstm_has_the_flop_of_its_gates(capture_file):
+    model = make_capture_plan(capture_file("lstm"), seq_len=50).build_model()
+    hidden = modules.WIDTH
+    cell_weights = 2 * 4 * hidden * (hidden + hidden) + 2 * 4 * hidden * (2 * hidden + hidden)
+    forward_flop = 2 * 50 * (cell_weights + 2 * hidden * modules.WORDS)
+    assert model.forward_flop() == pytest.approx(forward_flop)
+    assert model.backward_flop() == pytest.approx(2 * forward_flop)
 
 
-def test_a_module_with_real_weights_is_left_as_it_was():
+def test_capture_leaves_a_module_with_real_weights_unchanged():
     module, (image,) = modules.resnet(2)
-    before = {name: each.clone() for name, each in module.state_dict().items()}
+    before = {name: tensor.clone() for name, tensor in module.state_dict().items()}
     capture(lambda batch: (module, image[:1].repeat(batch, 1, 1, 1)))
-    assert all(each.equal(before[name]) for name, each in module.state_dict().items())
-    assert all(each.grad is None for each in module.parameters())
+    assert all(tensor.equal(before[name]) for name, tensor in module.state_dict().items())
+    assert all(tensor.grad is None for tensor in module.parameters())
 
 
-def test_tensor_parallelism_sends_megatrons_all_reduces_and_shards_the_work(file_of):
-    whole, split = (
-        simulate(plan_of(file_of("gpt"), 2, gpus=t, training=BF16, parallelism={"tensor": t}))
-        for t in (1, 4)
+def test_tensor_parallelism_adds_megatrons_all_reduces_and_shards_the_flop(capture_file):
+    unsharded, sharded = (
+        simulate(
+            make_capture_plan(
+                capture_file("gpt"), 2, gpus=tp_size, training=BF16, parallelism={"tensor": tp_size}
+            )
+        )
+        for tp_size in (1, 4)
     )
-    passes = split.job.stages[0].passes[1][0]
+    passes = sharded.job.stages[0].layer_passes[1][0]
     for items in (passes.forward, passes.backward):
-        sizes = [each.size for each in items if hasattr(each, "pattern")]
+        sizes = [item.bytes_accessed for item in items if hasattr(item, "pattern")]
         assert sizes == [2 * 2 * 64 * modules.WIDTH] * 2
-    block = split.job.model.layers[2]
-    flop = sum(w.flop for op in block.operators for w in op.forward(Share(1, tensor=4)))
+    block = sharded.job.model.layers[2]
+    flop = sum(
+        kernel.flop for op in block.operators for kernel in op.forward(ShardSpec(1, tp_size=4))
+    )
     assert flop == block.forward_flop() / 4
-    assert split.memory.weights < 0.27 * whole.memory.weights
+    assert sharded.memory.weights < 0.27 * unsharded.memory.weights
 
 
 @pytest.mark.parametrize(
@@ -121,30 +133,30 @@ def test_tensor_parallelism_sends_megatrons_all_reduces_and_shards_the_work(file
         ("encoder_decoder", "context", "only fused self-attention"),
     ],
 )
-def test_parallelism_without_a_pattern_is_refused_with_the_reason(file_of, name, key, reason):
+def test_parallelism_without_a_pattern_is_rejected_with_the_reason(capture_file, name, key, reason):
     with pytest.raises(PlanError, match=reason):
-        plan_of(file_of(name), gpus=2, parallelism={key: 2})
+        make_capture_plan(capture_file(name), gpus=2, parallelism={key: 2})
 
 
-def test_pipelines_send_skip_connections_and_encoder_outputs(file_of):
-    def sent(name):
-        layers = plan_of(file_of(name)).build_model().layers
+def test_pipelines_send_skip_connections_and_encoder_outputs(capture_file):
+    def output_elements(name):
+        layers = make_capture_plan(capture_file(name)).build_model().layers
         return [layer.output_elements for layer in layers[1:-1]]
 
-    skip, low = 8 * 32 * 32, 8 * 16 * 16
-    assert sent("unet")[:2] == [skip + low, skip + low]
+    skip, downsampled = 8 * 32 * 32, 8 * 16 * 16
+    assert output_elements("unet")[:2] == [skip + downsampled, skip + downsampled]
     source, target = 48 * modules.WIDTH, 16 * modules.WIDTH
-    assert sent("encoder_decoder") == [source, source, source, source + target, target]
+    assert output_elements("encoder_decoder") == [source, source, source, source + target, target]
 
 
-def test_a_frozen_reference_has_weights_and_a_forward_only(file_of):
-    plan = plan_of(file_of("preference"), parallelism={"recompute": "full"})
+def test_frozen_reference_model_has_weights_and_only_a_forward_pass(capture_file):
+    plan = make_capture_plan(capture_file("preference"), parallelism={"recompute": "full"})
     result = simulate(plan)
     model = result.job.model
     assert model.frozen_parameters == model.parameters
     assert model.backward_flop() == pytest.approx(model.forward_flop())
     assert result.memory.weights == 2 * 4 * model.parameters
-    assert not result.job.stages[0].passes[1][0].backward
+    assert not result.job.stages[0].layer_passes[1][0].backward
 
 
 LAYOUTS = [
@@ -160,36 +172,38 @@ LAYOUTS = [
 
 
 @pytest.mark.parametrize("name", ["preference", "unet", "lstm"])
-def test_every_layout_is_predicted(file_of, name):
-    for tables in LAYOUTS:
-        plan = plan_of(file_of(name), 2, 4, gpus=4, **{"training": BF16, **tables})
-        assert 0 < simulate(plan).mfu < 1, tables
+def test_every_layout_is_predicted(capture_file, name):
+    for sections in LAYOUTS:
+        plan = make_capture_plan(capture_file(name), 2, 4, gpus=4, **{"training": BF16, **sections})
+        assert 0 < simulate(plan).mfu < 1, sections
 
 
-def test_search_scale_and_compare(file_of):
-    plan = plan_of(file_of("gpt"), 2, 4, gpus=2, training=BF16)
+def test_search_scale_and_compare_accept_a_capture(capture_file):
+    plan = make_capture_plan(capture_file("gpt"), 2, 4, gpus=2, training=BF16)
     assert simulate(search(plan).best).step_time_s <= simulate(plan).step_time_s
     assert "devices" in str(scale(plan, {"cluster.devices_per_node": [1, 2, 4]}).to_json())
-    other = plan_of(file_of("unet"), 2, 4, gpus=2, training=BF16)
-    after = compare(plan, other).to_json()["after"]
-    assert after["step_time_s"] == pytest.approx(simulate(other).step_time_s)
+    other_plan = make_capture_plan(capture_file("unet"), 2, 4, gpus=2, training=BF16)
+    after = compare(plan, other_plan).to_json()["after"]
+    assert after["step_time_s"] == pytest.approx(simulate(other_plan).step_time_s)
 
 
-def test_an_operator_without_a_cost_model_is_listed_with_its_share(tmp_path):
-    build = applying(lambda x: torch.fft.rfft(x.float()).abs())
+def test_operator_without_a_cost_model_is_reported_with_its_time_fraction(tmp_path):
+    build = build_with_function(lambda x: torch.fft.rfft(x.float()).abs())
     captured = capture(build, precisions=["bf16"])
     assert "_fft_r2c" in repr(captured)
-    notes = simulate(plan_of(captured.save(tmp_path / "fft.json"))).notes
+    notes = simulate(make_capture_plan(captured.save(tmp_path / "fft.json"))).notes
     assert any("_fft_r2c (" in note and "% of the step" in note for note in notes)
     assert any("has no fp32 trace" in note for note in notes)
 
 
-def test_a_loop_over_samples_scales_in_proportion_and_says_so():
-    model = capture(applying(lambda x: torch.stack([r @ r.T for r in x]))).model
+def test_loop_over_samples_scales_with_the_batch_and_adds_a_note():
+    model = capture(
+        build_with_function(lambda x: torch.stack([sample @ sample.T for sample in x]))
+    ).model
     flop = Counter()
     for samples in (1, 6):
         for op in (op for layer in model.layers for op in layer.operators):
-            flop[samples] += sum(work.flop for work in op.forward(Share(samples)))
+            flop[samples] += sum(kernel.flop for kernel in op.forward(ShardSpec(samples)))
     assert flop[6] == 6 * flop[1] == 6 * 2 * 64 * 8 * (8 + 64)
     assert any("scaled in proportion" in note for note in model.notes)
 
@@ -204,9 +218,9 @@ def test_a_loop_over_samples_scales_in_proportion_and_says_so():
         lambda x: x[torch.rand(x.shape) > 0.5],
     ],
 )
-def test_a_data_dependent_shape_names_the_module_and_a_remedy(function):
+def test_data_dependent_shape_error_names_the_module_and_a_fix(function):
     with pytest.raises(CaptureError, match=r"^0\b.*tensor values.*torch\.where"):
-        capture(applying(function))
+        capture(build_with_function(function))
 
 
 @pytest.mark.parametrize(
@@ -215,38 +229,41 @@ def test_a_data_dependent_shape_names_the_module_and_a_remedy(function):
         (lambda _: nn.Linear(2, 2), "must return a module and"),
         (lambda _: (nn.Linear(2, 2), torch.randn(3, 2)), "do not grow with batch_size"),
         (lambda b: (nn.Linear(2, 2), torch.randn(b, 3)), "Linear: RuntimeError"),
-        (applying(torch.Tensor.detach), "requires a gradient"),
+        (build_with_function(torch.Tensor.detach), "requires a gradient"),
         ("absent.py:build", "no such file"),
     ],
 )
-def test_a_wrong_build_is_one_message(build, message):
+def test_invalid_build_function_raises_capture_error(build, message):
     with pytest.raises(CaptureError, match=message):
         capture(build)
 
 
 @pytest.mark.parametrize(
-    ("change", "message"),
+    ("corrupt", "message"),
     [
-        (lambda c: c.update(version=2), "format version 2, but this release reads"),
-        (lambda c: c.pop("precisions"), r"is damaged \(no key 'precisions'\)"),
-        (lambda c: c["precisions"]["bf16"].update(order=[0] * 20_000), "damaged"),
-        (lambda c: c["precisions"]["bf16"]["layers"][1].update(input="x"), "not a size"),
-        (lambda c: c.update(notes=["x" * 33_000_000]), "larger than 32 MB"),
+        (lambda content: content.update(version=2), "format version 2, but this release reads"),
+        (lambda content: content.pop("precisions"), r"is damaged \(no key 'precisions'\)"),
+        (lambda content: content["precisions"]["bf16"].update(order=[0] * 20_000), "damaged"),
+        (
+            lambda content: content["precisions"]["bf16"]["layers"][1].update(input="x"),
+            "not a size",
+        ),
+        (lambda content: content.update(notes=["x" * 33_000_000]), "larger than 32 MB"),
     ],
 )
-def test_a_wrong_file_is_refused(file_of, tmp_path, change, message):
-    content = json.loads(file_of("mlp").read_text())
-    change(content)
+def test_invalid_capture_file_is_rejected(capture_file, tmp_path, corrupt, message):
+    content = json.loads(capture_file("mlp").read_text())
+    corrupt(content)
     (tmp_path / "wrong.json").write_text(json.dumps(content))
     with pytest.raises(PlanError, match=message):
-        plan_of(tmp_path / "wrong.json")
+        make_capture_plan(tmp_path / "wrong.json")
 
 
-def test_dimensions_cannot_be_overridden(file_of):
+def test_dimensions_cannot_be_overridden(capture_file):
     with pytest.raises(PlanError, match=r"model\.layers: cannot be set"):
-        plan_of(None, model={"file": str(file_of("gpt")), "layers": 2})
+        make_capture_plan(None, model={"file": str(capture_file("gpt")), "layers": 2})
     with pytest.raises(PlanError, match="build has no sequence_length argument"):
-        plan_of(file_of("preference"), length=32)
+        make_capture_plan(capture_file("preference"), seq_len=32)
 
 
 def test_the_command_writes_a_file_that_is_predicted_without_torch(tmp_path, capsys):
@@ -264,13 +281,13 @@ def test_the_command_writes_a_file_that_is_predicted_without_torch(tmp_path, cap
     subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)
 
 
-@pytest.mark.parametrize("scheme", SPECS)
-def test_every_synchronization_scheme_is_predicted(file_of, scheme):
+@pytest.mark.parametrize("scheme", SCHEME_SPECS)
+def test_every_synchronization_scheme_is_predicted(capture_file, scheme):
     cluster = {"device": "h100", "nodes": 4, "network": {"link": "ethernet-100"}}
     keys = {"scheme": scheme, **SCHEME_KEYS.get(scheme, {})}
     if scheme == "hogwild":
         cluster = {"device": "xeon-8380", "nodes": 1}
-    plan = plan_of(file_of("unet"), 2, 40, cluster=cluster, synchronization=keys)
+    plan = make_capture_plan(capture_file("unet"), 2, 40, cluster=cluster, synchronization=keys)
     assert simulate(plan).step_time_s > 0
 
 
@@ -281,6 +298,6 @@ def test_a_loop_over_time_steps_is_stored_once_with_its_count():
             state = (state[:, None] @ step[:, :, None])[:, 0] * step
         return state
 
-    captured = capture(applying(scan), precisions=["bf16"])
+    captured = capture(build_with_function(scan), precisions=["bf16"])
     assert captured.model.forward_flop() == 2 * 64 * 8 * (8 + 1)
     assert captured.text.count('"bmm"') < 10

@@ -1,31 +1,33 @@
-"""`validate --module`: real DDP and FSDP2 send and hold what a capture predicts."""
+"""`validate --module`: real DDP and FSDP2 match a capture's traffic and memory."""
 
 import pytest
 
 pytest.importorskip("torch")
 
 from rehearsal import PlanError, capture
-from rehearsal.calibration.torch_engine.running import Options, run
-from rehearsal.calibration.torch_engine.validation import compare
+from rehearsal.calibration.torch_engine.runner import RunOptions, run
+from rehearsal.calibration.torch_engine.validation import predict_and_run
 from rehearsal.simulator.cli import main
 from tests.capture import modules
-from tests.capture.real import plan_of
+from tests.capture.real_step import make_capture_plan
 
 DDP = {"synchronization": {"bucket": "20 kB"}}
 FSDP = {"parallelism": {"zero": 3}}
 
 
-def validated(name, folder, tables, passes=1):
+def validate_module(name, folder, sections, num_microbatches=1):
     target = f"{modules.__file__}:{name}"
     file = capture(target, device="cpu", precisions=["fp32", "bf16"]).save(folder / "net.json")
-    plan = plan_of(file, micro=3, passes=passes, gpus=2, **tables)
-    options = Options(steps=1, warm_up=2, is_profiled=False, module=target)
-    return compare(name, plan, options)
+    plan = make_capture_plan(
+        file, micro_batch=3, num_microbatches=num_microbatches, gpus=2, **sections
+    )
+    options = RunOptions(steps=1, warm_up=2, is_profiled=False, module=target)
+    return predict_and_run(name, plan, options)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("name", "tables", "passes"),
+    ("name", "sections", "num_microbatches"),
     [
         ("gpt", DDP, 2),
         ("resnet", {"training": {"library": "fsdp"}}, 2),
@@ -34,12 +36,12 @@ def validated(name, folder, tables, passes=1):
         ("dit", FSDP, 2),
     ],
 )
-def test_ledger_and_peak_memory_at_a_micro_batch_that_was_not_captured(
-    name, tables, passes, tmp_path
+def test_collectives_and_peak_memory_at_an_uncaptured_micro_batch_size(
+    name, sections, num_microbatches, tmp_path
 ):
-    comparison = validated(name, tmp_path, tables, passes)
-    assert comparison.measured.ledger
-    assert comparison.unequal == []
+    comparison = validate_module(name, tmp_path, sections, num_microbatches)
+    assert comparison.measured.comm_table
+    assert comparison.comm_mismatches == []
     peak = comparison.measured.memory_peak_bytes
     assert comparison.predicted.memory.allocated == pytest.approx(peak, rel=0.02)
 
@@ -52,25 +54,27 @@ def test_ledger_and_peak_memory_at_a_micro_batch_that_was_not_captured(
         ("tokens", "TypeError"),
     ],
 )
-def test_another_module_than_the_captured_one_is_bad_input(name, message, tmp_path, capsys):
+def test_module_that_differs_from_the_capture_is_rejected(name, message, tmp_path, capsys):
     file = capture(modules.mlp, precisions=["fp32"]).save(tmp_path / "net.json")
     plan = tmp_path / "plan.toml"
-    plan.write_text(plan_of(file, gpus=2).dump())
-    with pytest.raises(SystemExit) as end:
+    plan.write_text(make_capture_plan(file, gpus=2).dump())
+    with pytest.raises(SystemExit) as exit_info:
         main(["validate", str(plan), "--module", f"{modules.__file__}:{name}"])
-    assert end.value.code == 2
+    assert exit_info.value.code == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert message in line
     assert "rank" not in line
 
 
-def test_a_capture_and_its_module_are_run_together_or_not_at_all(tmp_path):
+def test_real_run_requires_both_the_capture_and_its_module(tmp_path):
     target = f"{modules.__file__}:mlp"
     file = capture(target, precisions=["fp32"]).save(tmp_path / "net.json")
     with pytest.raises(PlanError, match="pass --module"):
-        run(plan_of(file))
+        run(make_capture_plan(file))
     with pytest.raises(PlanError, match="DDP and FSDP only"):
-        run(plan_of(file, 2, 2, 2, parallelism={"pipeline": 2}), Options(module=target))
-    other = plan_of(None, model={"family": "mlp", "widths": [4, 4]})
+        run(
+            make_capture_plan(file, 2, 2, 2, parallelism={"pipeline": 2}), RunOptions(module=target)
+        )
+    builtin_plan = make_capture_plan(None, model={"family": "mlp", "widths": [4, 4]})
     with pytest.raises(PlanError, match="needs the module's capture"):
-        run(other, Options(module=target))
+        run(builtin_plan, RunOptions(module=target))

@@ -1,4 +1,4 @@
-"""Captures of transformers and diffusers configs, and against hand-written models."""
+"""Captures of transformers and diffusers configs, compared with built-in models."""
 
 import json
 
@@ -9,59 +9,59 @@ pytest.importorskip("transformers")
 
 from rehearsal import capture, simulate
 from rehearsal.calibration.capture.errors import CaptureError
-from tests.capture.real import plan_of
+from tests.capture.real_step import make_capture_plan
 
 pytestmark = pytest.mark.slow
 
-SMALL = {
+SMALL_CONFIG = {
     "hidden_size": 256,
     "intermediate_size": 512,
     "num_hidden_layers": 2,
     "num_attention_heads": 4,
 }
-TEXT = {**SMALL, "num_key_value_heads": 2, "head_dim": 64, "vocab_size": 1024}
-TEXT |= {"tie_word_embeddings": False, "max_position_embeddings": 512}
-EXPERTS = {"num_experts": 8, "num_experts_per_tok": 2, "moe_intermediate_size": 128}
-VISION = {**SMALL, "image_size": 56, "patch_size": 14}
+TEXT_CONFIG = {**SMALL_CONFIG, "num_key_value_heads": 2, "head_dim": 64, "vocab_size": 1024}
+TEXT_CONFIG |= {"tie_word_embeddings": False, "max_position_embeddings": 512}
+MOE_CONFIG = {"num_experts": 8, "num_experts_per_tok": 2, "moe_intermediate_size": 128}
+VISION_CONFIG = {**SMALL_CONFIG, "image_size": 56, "patch_size": 14}
 
 
-def captured(config, folder, **options):
+def capture_config(config, folder, **options):
     (folder / "config.json").write_text(json.dumps(config))
     return capture(folder, precisions=["bf16"], **options)
 
 
 @pytest.mark.parametrize(
-    ("config", "mesh"),
+    ("config", "parallelism"),
     [
-        ({"model_type": "llama", **TEXT}, {"tensor": 2, "pipeline": 2}),
-        ({"model_type": "llama", **TEXT}, {"tensor": 2, "sequence": True}),
-        ({"model_type": "llama", **TEXT}, {"context": 2}),
-        ({"model_type": "qwen3_moe", **TEXT, **EXPERTS}, {"expert": 4}),
-        ({"model_type": "qwen3_moe", **TEXT, **EXPERTS}, {"tensor": 2, "expert": 2}),
+        ({"model_type": "llama", **TEXT_CONFIG}, {"tensor": 2, "pipeline": 2}),
+        ({"model_type": "llama", **TEXT_CONFIG}, {"tensor": 2, "sequence": True}),
+        ({"model_type": "llama", **TEXT_CONFIG}, {"context": 2}),
+        ({"model_type": "qwen3_moe", **TEXT_CONFIG, **MOE_CONFIG}, {"expert": 4}),
+        ({"model_type": "qwen3_moe", **TEXT_CONFIG, **MOE_CONFIG}, {"tensor": 2, "expert": 2}),
     ],
 )
-def test_a_capture_communicates_as_the_hand_written_model(config, mesh, tmp_path):
-    file = captured(config, tmp_path, sequence_length=128).save(tmp_path / "net.json")
-    tables = {"parallelism": mesh, "training": {"precision": "bf16"}}
-    ours, theirs = (
-        simulate(plan_of(each, 3, 2, gpus=4, length=192, **tables))
-        for each in (file, tmp_path / "config.json")
+def test_capture_has_the_collectives_of_the_built_in_model(config, parallelism, tmp_path):
+    file = capture_config(config, tmp_path, sequence_length=128).save(tmp_path / "net.json")
+    sections = {"parallelism": parallelism, "training": {"precision": "bf16"}}
+    captured, built_in = (
+        simulate(make_capture_plan(model_file, 3, 2, gpus=4, seq_len=192, **sections))
+        for model_file in (file, tmp_path / "config.json")
     )
-    assert ours.ledger == theirs.ledger
-    assert ours.memory.states == theirs.memory.states
-    assert ours.job.model.forward_flop() == theirs.job.model.forward_flop()
+    assert captured.ledger == built_in.ledger
+    assert captured.memory.states == built_in.memory.states
+    assert captured.job.model.forward_flop() == built_in.job.model.forward_flop()
 
 
 @pytest.mark.parametrize(
     "config",
     [
-        {"model_type": "vit", **VISION},
-        {"model_type": "clip", "text_config": SMALL, "vision_config": VISION},
+        {"model_type": "vit", **VISION_CONFIG},
+        {"model_type": "clip", "text_config": SMALL_CONFIG, "vision_config": VISION_CONFIG},
         {"model_type": "whisper", "encoder_layers": 2, "decoder_layers": 2},
         {
             "model_type": "llava",
-            "text_config": {"model_type": "llama", **TEXT},
-            "vision_config": {"model_type": "clip_vision_model", **VISION},
+            "text_config": {"model_type": "llama", **TEXT_CONFIG},
+            "vision_config": {"model_type": "clip_vision_model", **VISION_CONFIG},
             "image_token_index": 1000,
         },
         {"_class_name": "DiTTransformer2DModel", "num_layers": 2},
@@ -78,20 +78,20 @@ def test_a_capture_communicates_as_the_hand_written_model(config, mesh, tmp_path
 def test_a_config_is_captured_with_a_loss_and_runs_in_parallel(config, tmp_path):
     if "_class_name" in config:
         pytest.importorskip("diffusers")
-    found = captured(config, tmp_path)
-    assert (found.model.tokens_per_sample > 1) == (
+    captured = capture_config(config, tmp_path)
+    assert (captured.model.tokens_per_sample > 1) == (
         "text_config" in config or "decoder_layers" in config
     )
-    assert "no loss" not in repr(found)
-    assert "cost model" not in repr(found)
-    tables = {"parallelism": {"tensor": 2, "pipeline": 2}, "training": {}}
-    plan = plan_of(found.save(tmp_path / "net.json"), 3, 2, gpus=4, **tables)
+    assert "no loss" not in repr(captured)
+    assert "cost model" not in repr(captured)
+    sections = {"parallelism": {"tensor": 2, "pipeline": 2}, "training": {}}
+    plan = make_capture_plan(captured.save(tmp_path / "net.json"), 3, 2, gpus=4, **sections)
     assert {row.axis for row in simulate(plan).ledger} >= {"tensor", "pipeline"}
 
 
 def test_remote_code_runs_only_when_it_is_trusted(tmp_path, monkeypatch):
-    modules = "transformers.dynamic_module_utils.HF_MODULES_CACHE"
-    monkeypatch.setattr(modules, str(tmp_path / "modules"))
+    cache_attribute = "transformers.dynamic_module_utils.HF_MODULES_CACHE"
+    monkeypatch.setattr(cache_attribute, str(tmp_path / "modules"))
     monkeypatch.syspath_prepend(tmp_path / "modules")
     marker = tmp_path / "ran"
     (tmp_path / "own.py").write_text(
@@ -100,11 +100,11 @@ def test_remote_code_runs_only_when_it_is_trusted(tmp_path, monkeypatch):
         "class OwnConfig(LlamaConfig):\n    model_type = 'own'\n"
         "class OwnForCausalLM(LlamaForCausalLM):\n    config_class = OwnConfig\n"
     )
-    classes = {"AutoConfig": "own.OwnConfig", "AutoModelForCausalLM": "own.OwnForCausalLM"}
-    config = {"model_type": "own", "auto_map": classes, **TEXT}
+    auto_map = {"AutoConfig": "own.OwnConfig", "AutoModelForCausalLM": "own.OwnForCausalLM"}
+    config = {"model_type": "own", "auto_map": auto_map, **TEXT_CONFIG}
     with pytest.raises(CaptureError, match="--trust-remote-code"):
-        captured(config, tmp_path)
-    assert captured({**config, "model_type": "llama"}, tmp_path).model.num_blocks == 2
+        capture_config(config, tmp_path)
+    assert capture_config({**config, "model_type": "llama"}, tmp_path).model.num_blocks == 2
     assert not marker.exists()
-    assert captured(config, tmp_path, trust_remote_code=True).model.num_blocks == 2
+    assert capture_config(config, tmp_path, trust_remote_code=True).model.num_blocks == 2
     assert marker.exists()

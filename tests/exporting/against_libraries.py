@@ -1,4 +1,4 @@
-"""Exports pass the validators of the libraries that they are for.
+"""Exported files pass the validators of their target libraries.
 
 `make test-export` installs the libraries and runs this file, which pytest does not
 collect by itself. Megatron-LM's argument parser is not on PyPI: its checks run if a
@@ -12,29 +12,29 @@ import pytest
 from transformers import AutoConfig
 
 from rehearsal import export_plan, search
-from rehearsal.simulator.planning.libraries import unsupported
+from rehearsal.simulator.planning.libraries import check_library_support
 from tests.exporting import validators
-from tests.exporting.jobs import plan_of, supported_plans
+from tests.exporting.helpers import make_plan, random_supported_plans
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # about missing GPU libraries
 needs_checkout = pytest.mark.skipif(
     find_spec("megatron").submodule_search_locations is None or not find_spec("megatron.training"),
     reason="MEGATRON_LM is not set",
 )
-COUNT = 60
-SECONDS = 4  # of a search; an early winner has to launch too
-SEARCHED = (
+NUM_RANDOM_PLANS = 60
+SEARCH_BUDGET_SECONDS = 4  # the best plan of a short search must launch too
+SEARCH_JOBS = (
     ({"name": "llama3-8b", "layers": 8, "sequence_length": 2048}, 2),
     ({"name": "llama3-70b"}, 8),
     ({"name": "deepseek-v2-lite"}, 4),
     ({"name": "llama3-8b", "sequence_length": 65536}, 4),
 )
-MEGATRON = ("megatron-lm", "megatron-bridge", "nemo-performance")
-CHECKS = [
-    *((library, validators.check_megatron_core) for library in MEGATRON),
+MEGATRON_LIBRARIES = ("megatron-lm", "megatron-bridge", "nemo-performance")
+LIBRARY_CHECKS = [
+    *((library, validators.check_megatron_core) for library in MEGATRON_LIBRARIES),
     *(
         pytest.param(library, validators.check_megatron_lm, marks=needs_checkout)
-        for library in MEGATRON
+        for library in MEGATRON_LIBRARIES
     ),
     ("torchtitan", validators.check_torchtitan),
     ("torchtitan-compiled", validators.check_torchtitan),
@@ -45,9 +45,9 @@ CHECKS = [
 ]
 
 
-@pytest.mark.parametrize(("library", "check"), CHECKS)
-def test_random_supported_layouts(library, check, tmp_path):
-    for plan in supported_plans(library, COUNT):
+@pytest.mark.parametrize(("library", "check"), LIBRARY_CHECKS)
+def test_random_supported_layouts_pass_library_validation(library, check, tmp_path):
+    for plan in random_supported_plans(library, NUM_RANDOM_PLANS):
         text = export_plan(plan)
         print(text)  # noqa: T201 - pytest shows the last one on failure
 
@@ -74,38 +74,41 @@ def test_random_supported_layouts(library, check, tmp_path):
         },
     ],
 )
-def test_rare_megatron_options(tables, tmp_path):
-    plan = plan_of("nemo", **tables)
+def test_rare_megatron_options_pass_validation(tables, tmp_path):
+    plan = make_plan("nemo", **tables)
 
     validators.check_megatron_lm(plan, export_plan(plan), tmp_path)
 
 
 @needs_checkout
-@pytest.mark.parametrize("kind", ["mistral", "qwen2", "qwen3", "qwen2_moe", "glm4_moe"])
-def test_hugging_face_models_in_megatron(kind, tmp_path):
+@pytest.mark.parametrize("model_type", ["mistral", "qwen2", "qwen3", "qwen2_moe", "glm4_moe"])
+def test_hugging_face_models_pass_megatron_validation(model_type, tmp_path):
     path = tmp_path / "config.json"
-    AutoConfig.for_model(kind).to_json_file(path, use_diff=False)
-    plan = plan_of("nemo", {"file": str(path), "sequence_length": 8192})
+    AutoConfig.for_model(model_type).to_json_file(path, use_diff=False)
+    plan = make_plan("nemo", {"file": str(path), "sequence_length": 8192})
 
     validators.check_megatron_lm(plan, export_plan(plan), tmp_path)
 
 
 @cache
-def winners(library):
-    """The three best layouts of each job that fits under a library."""
+def top_search_plans(library):
+    """Return the three best layouts of each job that fits under a library."""
     plans = []
-    for model, nodes in SEARCHED:
-        job = plan_of(library, model, nodes).replace({"batch.micro": None})
-        plans += [each.plan for each in search(job, budget=SECONDS).ranked[:3]]
+    for model, num_nodes in SEARCH_JOBS:
+        base_plan = make_plan(library, model, num_nodes).replace({"batch.micro": None})
+        plans += [
+            candidate.plan
+            for candidate in search(base_plan, budget=SEARCH_BUDGET_SECONDS).ranked[:3]
+        ]
     return plans
 
 
-@pytest.mark.parametrize(("library", "check"), CHECKS)
-def test_winners_of_a_search(library, check, tmp_path):
-    assert winners(library)
-    for plan in winners(library):
+@pytest.mark.parametrize(("library", "check"), LIBRARY_CHECKS)
+def test_top_search_results_pass_library_validation(library, check, tmp_path):
+    assert top_search_plans(library)
+    for plan in top_search_plans(library):
         text = export_plan(plan)
         print(text)  # noqa: T201 - pytest shows the last one on failure
 
-        assert unsupported(plan) == []
+        assert check_library_support(plan) == []
         check(plan, text, tmp_path)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from rehearsal import Plan, export_plan
-from tests.exporting.jobs import trainer_arguments
+from tests.exporting.helpers import trainer_arguments
 
 PLAN = {
     "model": {
@@ -39,7 +39,7 @@ def free_port():
 
 @pytest.mark.slow
 @pytest.mark.skipif(not find_spec("accelerate"), reason="needs accelerate")
-def test_both_ranks_learn_the_same_weights_from_the_planned_batch(tmp_path):
+def test_exported_accelerate_job_trains_to_equal_weights_on_two_ranks(tmp_path):
     text = export_plan(Plan.from_mapping(PLAN))
     (tmp_path / "config.yaml").write_text(text)
     loopback = "lo" if sys.platform == "linux" else "lo0"
@@ -53,7 +53,7 @@ def test_both_ranks_learn_the_same_weights_from_the_planned_batch(tmp_path):
     ]
     variables = {"GLOO_SOCKET_IFNAME": loopback, "HF_HUB_OFFLINE": "1"}
 
-    done = subprocess.run(
+    process = subprocess.run(
         command,
         cwd=tmp_path,
         env=os.environ | variables | {"OMP_NUM_THREADS": "1"},
@@ -62,10 +62,10 @@ def test_both_ranks_learn_the_same_weights_from_the_planned_batch(tmp_path):
         check=False,
     )
 
-    assert done.returncode == 0, done.stderr
-    first, second = (json.loads((tmp_path / f"rank{rank}.json").read_text()) for rank in (0, 1))
-    assert (first["processes"], first["steps"]) == (2, 20)
-    assert first["epochs"] == 20 * 16 / 64  # the script's dataset has 64 samples
-    assert first["is_checkpointed"]
-    assert first["losses"][-1] < first["losses"][0] / 2
-    assert first["checksum"] == second["checksum"]
+    assert process.returncode == 0, process.stderr
+    rank0, rank1 = (json.loads((tmp_path / f"rank{rank}.json").read_text()) for rank in (0, 1))
+    assert (rank0["processes"], rank0["steps"]) == (2, 20)
+    assert rank0["epochs"] == 20 * 16 / 64  # the script's dataset has 64 samples
+    assert rank0["is_checkpointed"]
+    assert rank0["losses"][-1] < rank0["losses"][0] / 2
+    assert rank0["checksum"] == rank1["checksum"]

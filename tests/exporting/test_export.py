@@ -1,4 +1,4 @@
-"""`simulate export` writes what a library needs to launch a plan."""
+"""`simulate export` writes the files that a library needs to launch a plan."""
 
 import json
 import shutil
@@ -7,18 +7,18 @@ import pytest
 
 from rehearsal import Plan, PlanError, export_plan, import_plan, simulate
 from rehearsal.simulator.cli.commands import run_command
-from rehearsal.simulator.prediction.defaults import fits
-from tests.exporting.jobs import (
+from rehearsal.simulator.prediction.defaults import fits_in_memory
+from tests.exporting.helpers import (
     layers_per_stage,
-    plan_of,
+    make_plan,
+    random_supported_plans,
     run_script,
-    supported_plans,
     trainer_arguments,
 )
 
 needs_bash = pytest.mark.skipif(not shutil.which("bash"), reason="needs bash")
 INTERLEAVED = {"pipeline": 4, "schedule": "interleaved", "virtual_stages": 2}
-LAYOUT = (
+LAYOUT_ATTRIBUTES = (
     *("tensor", "pipeline", "context", "data", "expert", "has_whole_experts", "zero"),
     *("shard", "sequence", "async_tensor", "order", "schedule", "virtual_stages"),
     *("passes_overlap", "recompute", "recompute_divided", "overlap_gather", "layers"),
@@ -26,10 +26,10 @@ LAYOUT = (
 )
 
 
-def layout_of(plan):
-    mesh, training = plan.parallelism, plan.training
-    return {name: getattr(mesh, name) for name in LAYOUT} | {
-        "context_method": mesh.context > 1 and mesh.context_method,
+def layout_summary(plan):
+    parallelism, training = plan.parallelism, plan.training
+    return {name: getattr(parallelism, name) for name in LAYOUT_ATTRIBUTES} | {
+        "context_method": parallelism.context > 1 and parallelism.context_method,
         "stages": layers_per_stage(plan),
         "batch": (plan.batch.global_, plan.batch.micro),
         "cluster": (plan.cluster.nodes, plan.cluster.devices_per_node),
@@ -38,7 +38,7 @@ def layout_of(plan):
     }
 
 
-def imported(text, path, *overrides):
+def import_text(text, path, *overrides):
     path.write_text(text)
     return import_plan(path, overrides).plan
 
@@ -48,34 +48,34 @@ def value_after(words, name):
 
 
 @pytest.mark.parametrize("library", ["megatron-lm", "nemo", "megatron-bridge-performance"])
-def test_importing_a_megatron_script_gives_the_same_layout(library, tmp_path):
-    for index, plan in enumerate(supported_plans(library, 18)):
+def test_megatron_export_round_trips_through_import(library, tmp_path):
+    for index, plan in enumerate(random_supported_plans(library, 18)):
         script = export_plan(plan, slurm=index % 2 == 1)
 
-        again = imported(script, tmp_path / "launch.sh")
+        reimported = import_text(script, tmp_path / "launch.sh")
 
-        assert layout_of(again) == layout_of(plan), script
-        assert again.cluster.device == plan.build_cluster().device.name
+        assert layout_summary(reimported) == layout_summary(plan), script
+        assert reimported.cluster.device == plan.build_cluster().device.name
         # Import has no key for QK norms or position tables, which are tiny.
         expected = pytest.approx(plan.build_model().parameters, rel=1e-5)
-        assert again.build_model().parameters == expected
+        assert reimported.build_model().parameters == expected
 
 
-def test_importing_a_deepspeed_file_gives_the_same_layout(tmp_path):
-    for plan in supported_plans("deepspeed", 30):
-        text, model = export_plan(plan), f"model.name={plan.model.name}"
+def test_deepspeed_export_round_trips_through_import(tmp_path):
+    for plan in random_supported_plans("deepspeed", 30):
+        text, model_override = export_plan(plan), f"model.name={plan.model.name}"
 
-        again = imported(text, tmp_path / "ds.json", model)
+        reimported = import_text(text, tmp_path / "ds.json", model_override)
 
-        if again.parallelism.recompute != plan.parallelism.recompute:
+        if reimported.parallelism.recompute != plan.parallelism.recompute:
             # The file does not decide this, so import adds it to avoid an OOM.
-            assert not fits(plan)
-            again = again.replace(recompute="none")
-        assert layout_of(again) == layout_of(plan), text
+            assert not fits_in_memory(plan)
+            reimported = reimported.replace(recompute="none")
+        assert layout_summary(reimported) == layout_summary(plan), text
 
 
 @pytest.mark.parametrize(
-    "mesh",
+    "parallelism",
     [
         {"pipeline": 4, "stages": [0, 11, 11, 10]},
         {**INTERLEAVED, "overlap_sends": False},
@@ -83,48 +83,48 @@ def test_importing_a_deepspeed_file_gives_the_same_layout(tmp_path):
         {"expert": 16, "expert_neighbours": 8},
     ],
 )
-def test_rare_megatron_layouts_survive_the_round_trip(mesh, tmp_path):
-    model = "qwen3-30b-a3b" if "expert" in mesh else "llama3-8b"
-    plan = plan_of("nemo", model, parallelism=mesh)
+def test_rare_megatron_layouts_survive_the_round_trip(parallelism, tmp_path):
+    model = "qwen3-30b-a3b" if "expert" in parallelism else "llama3-8b"
+    plan = make_plan("nemo", model, parallelism=parallelism)
 
-    again = imported(export_plan(plan), tmp_path / "launch.sh")
+    reimported = import_text(export_plan(plan), tmp_path / "launch.sh")
 
-    assert layout_of(again) == layout_of(plan)
-    assert again.parallelism.sends_overlap == plan.parallelism.sends_overlap
+    assert layout_summary(reimported) == layout_summary(plan)
+    assert reimported.parallelism.overlaps_sends == plan.parallelism.overlaps_sends
 
 
-def test_automatic_values_are_those_of_the_prediction():
-    plan = plan_of(None).replace({"batch.micro": None, "model.sequence_length": 1024})
+def test_export_uses_the_predicted_micro_batch_size():
+    plan = make_plan(None).replace({"batch.micro": None, "model.sequence_length": 1024})
     predicted = simulate(plan).plan
 
-    trainer = trainer_arguments(export_plan(plan, "accelerate"))
+    trainer_args = trainer_arguments(export_plan(plan, "accelerate"))
 
     assert predicted.batch.micro > 1
-    assert value_after(trainer, "--per_device_train_batch_size") == str(predicted.batch.micro)
+    assert value_after(trainer_args, "--per_device_train_batch_size") == str(predicted.batch.micro)
 
 
-def test_another_library_keeps_the_layout():
-    config = json.loads(export_plan(plan_of("fsdp"), "deepspeed"))
+def test_export_to_another_library_keeps_the_layout():
+    config = json.loads(export_plan(make_plan("fsdp"), "deepspeed"))
 
     assert config["zero_optimization"]["stage"] == 3
 
 
-def test_a_plan_without_a_library_keeps_its_overlap_in_megatron():
+def test_plan_without_a_library_exports_overlap_grad_reduce():
     # Megatron-LM's own default does not overlap the gradient reduction.
-    assert "--overlap-grad-reduce" in export_plan(plan_of(None), "megatron-lm")
-    assert "--overlap-grad-reduce" not in export_plan(plan_of("megatron-lm"))
+    assert "--overlap-grad-reduce" in export_plan(make_plan(None), "megatron-lm")
+    assert "--overlap-grad-reduce" not in export_plan(make_plan("megatron-lm"))
 
 
 @needs_bash
-def test_torchtitan_gets_the_layers_of_each_stage(tmp_path):
-    mesh = {"pipeline": 2, "stages": [17, 15], "context": 2, "shard": 8}
+def test_torchtitan_export_lists_the_layers_of_each_stage(tmp_path):
+    parallelism = {"pipeline": 2, "stages": [17, 15], "context": 2, "shard": 8}
 
-    words = run_script(export_plan(plan_of("torchtitan", parallelism=mesh)), tmp_path)
+    words = run_script(export_plan(make_plan("torchtitan", parallelism=parallelism)), tmp_path)
 
     start = words.index("--parallelism.module_fqns_per_model_part")
-    first, last = (word.split(",") for word in words[start + 1 : start + 3])
-    assert first == ["tok_embeddings", *(f"layers.{i}" for i in range(17))]
-    assert last == [*(f"layers.{i}" for i in range(17, 32)), "norm", "output"]
+    first_stage, last_stage = (word.split(",") for word in words[start + 1 : start + 3])
+    assert first_stage == ["tok_embeddings", *(f"layers.{i}" for i in range(17))]
+    assert last_stage == [*(f"layers.{i}" for i in range(17, 32)), "norm", "output"]
     assert value_after(words, "--model.flavor") == "8B"
     assert value_after(words, "--parallelism.data_parallel_shard_degree") == "4"
     assert value_after(words, "--parallelism.data_parallel_replicate_degree") == "2"
@@ -134,10 +134,10 @@ def test_torchtitan_gets_the_layers_of_each_stage(tmp_path):
 @needs_bash
 @pytest.mark.parametrize("library", ["megatron-lm", "torchtitan"])
 @pytest.mark.parametrize("slurm", [False, True])
-def test_a_title_stays_text(library, slurm, tmp_path):
+def test_title_is_not_executed_by_the_shell(library, slurm, tmp_path):
     title = "it's $(touch made)\ntouch made\r#SBATCH --nodes=9 `touch made` \\"
     variables = {"SLURM_JOB_NODELIST": "localhost", "SLURM_JOB_ID": "1"}
-    script = export_plan(plan_of(library, title=title), slurm=slurm)
+    script = export_plan(make_plan(library, title=title), slurm=slurm)
 
     words = run_script(script, tmp_path, "--mine", "a b", **variables)
 
@@ -181,18 +181,18 @@ def test_a_title_stays_text(library, slurm, tmp_path):
         ("maxtext", {}, "to"),
     ],
 )
-def test_what_cannot_be_expressed_is_an_error_that_names_the_key(to, tables, key):
+def test_unsupported_setting_raises_an_error_that_names_the_key(to, tables, key):
     tables = dict(tables)
     model = {"name": "llama3-8b"} | tables.pop("model", {})
-    plan = plan_of(None, model, **tables)
+    plan = make_plan(None, model, **tables)
 
     with pytest.raises(PlanError) as raised:
         export_plan(plan, to)
 
-    assert [fault.key for fault in raised.value.faults] == [key]
+    assert [issue.key for issue in raised.value.faults] == [key]
 
 
-def test_megatron_export_refuses_an_architecture_that_it_would_change(tmp_path):
+def test_megatron_export_rejects_an_unsupported_architecture(tmp_path):
     path = tmp_path / "config.json"
     config = {
         "model_type": "gemma2",
@@ -206,21 +206,21 @@ def test_megatron_export_refuses_an_architecture_that_it_would_change(tmp_path):
         "sliding_window": 128,
     }
     path.write_text(json.dumps(config))
-    plan = plan_of("nemo", {"file": str(path), "sequence_length": 1024})
+    plan = make_plan("nemo", {"file": str(path), "sequence_length": 1024})
 
     with pytest.raises(PlanError, match=r"model.file: .*alternating attention windows"):
         export_plan(plan)
 
 
 @pytest.mark.parametrize("library", ["nemo", "torchtitan", "deepspeed", "hf-fsdp"])
-def test_a_dump_with_all_its_defaults_exports_the_same(library, tmp_path):
-    plan, path = plan_of(library), tmp_path / "plan.toml"
+def test_dumped_plan_exports_identically(library, tmp_path):
+    plan, path = make_plan(library), tmp_path / "plan.toml"
     path.write_text(plan.dump())
 
     assert export_plan(path) == export_plan(plan)
 
 
-def test_the_command_prints_the_export_or_the_line_of_an_error(tmp_path, capsys):
+def test_export_command_prints_the_file_or_a_located_error(tmp_path, capsys):
     path = tmp_path / "plan.toml"
     path.write_text(
         '[model]\nname = "llama3-8b"\n[batch]\nglobal = 8\n[parallelism]\ncontext = 2\n'

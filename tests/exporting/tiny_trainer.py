@@ -18,11 +18,11 @@ if __name__ == "__main__":
             num_attention_heads=2,
         )
     )
-    rows = [(torch.arange(16) + start) % 64 for start in range(64)]
-    data = [{"input_ids": row, "labels": row} for row in rows]
+    sequences = [(torch.arange(16) + start) % 64 for start in range(64)]
+    data = [{"input_ids": row, "labels": row} for row in sequences]
     trainer = Trainer(model=model, args=arguments, train_dataset=data)
     trainer.train()
-    outcome = {
+    summary = {
         "processes": arguments.world_size,
         "steps": trainer.state.global_step,
         "epochs": trainer.state.epoch,
@@ -30,4 +30,4 @@ if __name__ == "__main__":
         "losses": [row["loss"] for row in trainer.state.log_history if "loss" in row],
         "checksum": sum(weight.sum().item() for weight in model.parameters()),
     }
-    Path(f"rank{arguments.process_index}.json").write_text(json.dumps(outcome))
+    Path(f"rank{arguments.process_index}.json").write_text(json.dumps(summary))

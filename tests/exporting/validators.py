@@ -1,4 +1,4 @@
-"""Each library's own checks, applied to an exported text on the CPU."""
+"""Run each library's own validation on an exported file, on the CPU."""
 
 # ruff: noqa: PLC0415 - each check imports only its own library
 
@@ -13,60 +13,62 @@ from unittest.mock import patch
 
 import typing_extensions
 
-from tests.exporting.jobs import layers_per_stage, run_script, trainer_arguments
+from tests.exporting.helpers import layers_per_stage, run_script, trainer_arguments
 
 
 def _program_arguments(script, folder, program):
     words = run_script(script, folder)
-    processes = int(words[1]) * int(words[3])
-    return processes, words[words.index(program) + 1 :]
+    world_size = int(words[1]) * int(words[3])
+    return world_size, words[words.index(program) + 1 :]
 
 
 def _check_megatron_stages(config, plan):
     from megatron.core import parallel_state
     from megatron.core.transformer.transformer_block import get_num_layers_to_build
 
-    ranks, chunks = plan.parallelism.pipeline, plan.parallelism.virtual_stages
-    virtual = config.virtual_pipeline_model_parallel_size
-    parallel_state.set_virtual_pipeline_model_parallel_world_size(virtual)
-    counts = []
-    for chunk, rank in product(range(chunks), range(ranks)):
+    pp_size, num_chunks = plan.parallelism.pipeline, plan.parallelism.virtual_stages
+    vpp_size = config.virtual_pipeline_model_parallel_size
+    parallel_state.set_virtual_pipeline_model_parallel_world_size(vpp_size)
+    layer_counts = []
+    for chunk, rank in product(range(num_chunks), range(pp_size)):
         parallel_state.set_pipeline_model_parallel_rank(rank)
-        counts.append(get_num_layers_to_build(config, chunk if chunks > 1 else None, rank))
-    assert counts == layers_per_stage(plan)
+        layer_counts.append(
+            get_num_layers_to_build(config, chunk if num_chunks > 1 else None, rank)
+        )
+    assert layer_counts == layers_per_stage(plan)
 
 
 def check_megatron_core(plan, script, folder):
-    """`TransformerConfig`, from the options that are named after its fields."""
+    """Build a `TransformerConfig` from the options that are named after its fields."""
     import torch
     from megatron.core.transformer import MLATransformerConfig, TransformerConfig
     from megatron.core.transformer.pipeline_parallel_layer_layout import PipelineParallelLayerLayout
 
     _, words = _program_arguments(script, folder, "pretrain_gpt.py")
-    renamed = {
+    field_by_option = {
         "num_experts": "num_moe_experts",
         "num_virtual_stages_per_pipeline_rank": "virtual_pipeline_model_parallel_size",
     }
-    given = {}
-    for word, following in zip(words, [*words[1:], "--"], strict=True):
+    options = {}
+    for word, next_word in zip(words, [*words[1:], "--"], strict=True):
         if word.startswith("--"):
             name = word[2:].replace("-", "_")
-            value = int(following) if following.isdigit() else following
-            given[renamed.get(name, name)] = following.startswith("--") or value
-    kind = MLATransformerConfig if "kv_lora_rank" in given else TransformerConfig
-    names = {field.name for field in dataclasses.fields(kind)} - {"attention_backend"}
-    values = {name: given[name] for name in names & given.keys()}
+            value = int(next_word) if next_word.isdigit() else next_word
+            options[field_by_option.get(name, name)] = next_word.startswith("--") or value
+    config_class = MLATransformerConfig if "kv_lora_rank" in options else TransformerConfig
+    names = {field.name for field in dataclasses.fields(config_class)} - {"attention_backend"}
+    values = {name: options[name] for name in names & options.keys()}
     if layout := values.get("pipeline_model_parallel_layout"):
-        stages = PipelineParallelLayerLayout.get_num_stages_from_str(layout)
-        chunks = stages // values["pipeline_model_parallel_size"]
-        values["virtual_pipeline_model_parallel_size"] = chunks if chunks > 1 else None
-    has_bias = "disable_bias_linear" not in given
-    config = kind(**values, add_bias_linear=has_bias, pipeline_dtype=torch.bfloat16)
+        num_stages = PipelineParallelLayerLayout.get_num_stages_from_str(layout)
+        num_chunks = num_stages // values["pipeline_model_parallel_size"]
+        values["virtual_pipeline_model_parallel_size"] = num_chunks if num_chunks > 1 else None
+    has_bias = "disable_bias_linear" not in options
+    config = config_class(**values, add_bias_linear=has_bias, pipeline_dtype=torch.bfloat16)
     _check_megatron_stages(config, plan)
 
 
 def check_megatron_lm(plan, script, folder):
-    """The argument parser and `validate_args` of a Megatron-LM checkout."""
+    """Run the argument parser and `validate_args` of a Megatron-LM checkout."""
     if sys.version_info < (3, 12):
         typing.override = typing_extensions.override
     from megatron.training import arguments
@@ -77,9 +79,9 @@ def check_megatron_lm(plan, script, folder):
     parser = arguments.add_megatron_arguments(argparse.ArgumentParser(allow_abbrev=False))
     args = parser.parse_args(words[words.index(program) + 1 :])
     args.rank, args.world_size = 0, int(words[1]) * int(words[3])
-    queues = script.partition("CUDA_DEVICE_MAX_CONNECTIONS=")[2].split()[0]
+    max_connections = script.partition("CUDA_DEVICE_MAX_CONNECTIONS=")[2].split()[0]
     with (
-        patch.dict(os.environ, CUDA_DEVICE_MAX_CONNECTIONS=queues),
+        patch.dict(os.environ, CUDA_DEVICE_MAX_CONNECTIONS=max_connections),
         patch.object(arguments, "get_device_arch_version", return_value=9),  # H100
         patch("torch.cuda.get_device_capability", return_value=(9, 0)),
     ):
@@ -92,67 +94,71 @@ def check_megatron_lm(plan, script, folder):
 
 
 def check_torchtitan(plan, script, folder):
-    """torchtitan's command-line parser and `ParallelDims`."""
+    """Run torchtitan's command-line parser and build its `ParallelDims`."""
     from torch.distributed.pipelining.schedules import get_schedule_class
     from torchtitan.config import ConfigManager
     from torchtitan.distributed import ParallelDims
 
-    processes, words = _program_arguments(script, folder, "torchtitan.train")
+    world_size, words = _program_arguments(script, folder, "torchtitan.train")
     config = ConfigManager().parse_args(words)
-    mesh, training = config.parallelism, config.training
+    parallelism, training = config.parallelism, config.training
     dims = ParallelDims(
-        dp_replicate=mesh.data_parallel_replicate_degree,
-        dp_shard=mesh.data_parallel_shard_degree,
-        cp=mesh.context_parallel_degree,
-        tp=mesh.tensor_parallel_degree,
-        pp=mesh.pipeline_parallel_degree,
-        ep=mesh.expert_parallel_degree,
-        etp=mesh.expert_tensor_parallel_degree,
-        world_size=processes,
+        dp_replicate=parallelism.data_parallel_replicate_degree,
+        dp_shard=parallelism.data_parallel_shard_degree,
+        cp=parallelism.context_parallel_degree,
+        tp=parallelism.tensor_parallel_degree,
+        pp=parallelism.pipeline_parallel_degree,
+        ep=parallelism.expert_parallel_degree,
+        etp=parallelism.expert_tensor_parallel_degree,
+        world_size=world_size,
     )
-    get_schedule_class(mesh.pipeline_parallel_schedule)
-    data = dims.dp_replicate * dims.dp_shard
-    assert data == plan.parallelism.data
-    assert training.global_batch_size % (training.local_batch_size * data) == 0
+    get_schedule_class(parallelism.pipeline_parallel_schedule)
+    dp_size = dims.dp_replicate * dims.dp_shard
+    assert dp_size == plan.parallelism.data
+    assert training.global_batch_size % (training.local_batch_size * dp_size) == 0
     assert training.seq_len % dims.seq_len_divisor == 0
     if dims.fsdp_enabled:
         assert dims.dp_shard * dims.cp == plan.parallelism.shard
     if dims.pp > 1:
-        parts = mesh.module_fqns_per_model_part
-        counts = [sum("layers." in name for name in part) for part in parts]
-        assert counts == layers_per_stage(plan)
+        stage_modules = parallelism.module_fqns_per_model_part
+        layer_counts = [
+            sum("layers." in name for name in module_names) for module_names in stage_modules
+        ]
+        assert layer_counts == layers_per_stage(plan)
 
 
 def check_deepspeed(plan, text, _):
-    """`DeepSpeedConfig`, and the checks of AutoEP."""
+    """Build a `DeepSpeedConfig` and run the checks of AutoEP."""
     from deepspeed.module_inject.auto_ep_config import validate_autoep_config
     from deepspeed.runtime.config import DeepSpeedConfig
 
-    mesh = plan.parallelism
+    parallelism = plan.parallelism
     with (
         patch("deepspeed.comm.get_rank", return_value=0),
-        patch("deepspeed.comm.get_world_size", return_value=mesh.data),
+        patch("deepspeed.comm.get_world_size", return_value=parallelism.data),
     ):
         config = DeepSpeedConfig(json.loads(text))
     validate_autoep_config(
         config.expert_parallel_config,
         world_size=plan.world_size,
-        pp_size=mesh.pipeline,
-        tp_size=mesh.tensor,
+        pp_size=parallelism.pipeline,
+        tp_size=parallelism.tensor,
         sp_size=1,
     )
     # Misspelt top-level keys are ignored, so read the values back.
     assert config.gradient_accumulation_steps == plan.num_microbatches
-    assert config.zero_optimization_stage == mesh.zero
+    assert config.zero_optimization_stage == parallelism.zero
     assert config.bfloat16_config.enabled == (plan.training.precision == "bf16")
     assert config.grad_accum_dtype == plan.training.gradient_precision
-    assert max(1, config.tensor_parallel_config.autotp_size) == mesh.tensor
-    assert config.expert_parallel_config.autoep_size == mesh.expert
-    assert config.pipeline["stages"] == (mesh.pipeline if mesh.pipeline > 1 else "auto")
+    assert max(1, config.tensor_parallel_config.autotp_size) == parallelism.tensor
+    assert config.expert_parallel_config.autoep_size == parallelism.expert
+    assert config.pipeline["stages"] == (
+        parallelism.pipeline if parallelism.pipeline > 1 else "auto"
+    )
 
 
 def check_accelerate(plan, text, folder):
-    """`accelerate launch` up to the start of processes, and the Trainer's parser."""
+    """Run `accelerate launch` up to process creation, and the Trainer's parser."""
     from accelerate import FullyShardedDataParallelPlugin, ParallelismConfig
     from accelerate.commands import launch
     from accelerate.commands.config import load_config_from_file
@@ -166,7 +172,7 @@ def check_accelerate(plan, text, folder):
     # Misspelt nested keys are ignored, so compare them with the parser's options.
     assert {*config.fsdp_config, *config.parallelism_config} <= vars(args).keys()
     args, *_ = launch._validate_launch_command(args)
-    mesh = plan.parallelism
+    parallelism = plan.parallelism
     with patch("accelerate.utils.launch.is_port_in_use", return_value=False):
         environment = launch.prepare_multi_gpu_env(args)
     # Broadcasting the initial weights needs a GPU, and is no part of the export.
@@ -175,11 +181,13 @@ def check_accelerate(plan, text, folder):
     with patch.dict(os.environ, environment):
         if config.fsdp_config:
             plugin = FullyShardedDataParallelPlugin()
-            assert plugin.activation_checkpointing == (mesh.recompute == "full")
+            assert plugin.activation_checkpointing == (parallelism.recompute == "full")
         if config.parallelism_config:
             dims = ParallelismConfig()
             assert dims.total_size == plan.world_size
-            assert dims.dp_replicate_size * dims.dp_shard_size == mesh.data
-    trainer = HfArgumentParser(TrainingArguments).parse_args(trainer_arguments(text))
-    samples = trainer.per_device_train_batch_size * trainer.gradient_accumulation_steps
-    assert samples * mesh.data == plan.batch.global_
+            assert dims.dp_replicate_size * dims.dp_shard_size == parallelism.data
+    training_args = HfArgumentParser(TrainingArguments).parse_args(trainer_arguments(text))
+    samples_per_rank = (
+        training_args.per_device_train_batch_size * training_args.gradient_accumulation_steps
+    )
+    assert samples_per_rank * parallelism.data == plan.batch.global_

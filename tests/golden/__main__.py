@@ -1,9 +1,9 @@
-"""`python -m tests.golden` writes `predictions.toml` anew."""
+"""`python -m tests.golden` regenerates `predictions.toml`."""
 
 from argparse import ArgumentParser
 
-from tests.golden.predictions import FILE, write
+from tests.golden.predictions import GOLDEN_FILE, write_golden_file
 
 ArgumentParser(description=__doc__).parse_args()
-write()
-print(f"wrote {FILE}")  # noqa: T201 - a command
+write_golden_file()
+print(f"wrote {GOLDEN_FILE}")  # noqa: T201 - a command

@@ -1,4 +1,4 @@
-"""Headline numbers of the reference plans: read, predicted, written."""
+"""Load, compute and write the golden predictions of the reference plans."""
 
 import json
 import tomllib
@@ -8,48 +8,48 @@ from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
 
 ROOT = Path(__file__).parents[2]
-FILE = Path(__file__).parent / "predictions.toml"
+GOLDEN_FILE = Path(__file__).parent / "predictions.toml"
 HEADER = """\
 # What the reference plans are predicted to take. The commit that moves a
 # number says why; `python -m tests.golden` then writes it here.
 """
-ASKED = ("name", "plan", "set")
-PARTS = ("compute_s", "exposed_communication_s", "bubble_s", "host_s")
+INPUT_KEYS = ("name", "plan", "set")
+BREAKDOWN_KEYS = ("compute_s", "exposed_communication_s", "bubble_s", "host_s")
 
 
-def committed():
-    """Entries of the file: what was asked, and the numbers it held."""
-    return tomllib.loads(FILE.read_text("utf-8"))["prediction"]
+def load_golden_entries():
+    """Return the file's entries, each with its inputs and expected values."""
+    return tomllib.loads(GOLDEN_FILE.read_text("utf-8"))["prediction"]
 
 
-def asked(entry):
-    return {key: entry[key] for key in ASKED if key in entry}
+def entry_inputs(entry):
+    return {key: entry[key] for key in INPUT_KEYS if key in entry}
 
 
-def predicted(entry):
-    """Numbers of an entry, as they come out now."""
+def predict_entry(entry):
+    """Return the current prediction for an entry."""
     result = simulate(Plan.load(ROOT / entry["plan"], entry.get("set", ())))
     values = result.to_json()
     return {
         "status": values["status"],
-        "step_time_s": _rounded(values["step_time_s"]),
-        "mfu": _rounded(values["mfu"]),
-        "memory_peak_bytes": _rounded(values["memory_peak_bytes"]),
-        "sent_bytes": _rounded(sum(row["bytes"] for row in values["ledger"])),
-        **{part: _rounded(values["breakdown"][part]) for part in PARTS},
+        "step_time_s": _round_to_nine_digits(values["step_time_s"]),
+        "mfu": _round_to_nine_digits(values["mfu"]),
+        "memory_peak_bytes": _round_to_nine_digits(values["memory_peak_bytes"]),
+        "sent_bytes": _round_to_nine_digits(sum(row["bytes"] for row in values["ledger"])),
+        **{key: _round_to_nine_digits(values["breakdown"][key]) for key in BREAKDOWN_KEYS},
     }
 
 
-def write():
-    """Write the file anew; what is asked stays."""
+def write_golden_file():
+    """Rewrite the file with current predictions for the same inputs."""
     blocks = [HEADER]
-    for entry in committed():
-        lines = {**asked(entry), **predicted(entry)}
+    for entry in load_golden_entries():
+        lines = {**entry_inputs(entry), **predict_entry(entry)}
         text = "\n".join(f"{key} = {json.dumps(value)}" for key, value in lines.items())
         blocks.append(f"\n[[prediction]]\n{text}\n")
-    FILE.write_text("".join(blocks), "utf-8")
+    GOLDEN_FILE.write_text("".join(blocks), "utf-8")
 
 
-def _rounded(value):
-    """Value to nine digits: more than the test compares, less than the last bits."""
+def _round_to_nine_digits(value):
+    """Keep more digits than the test compares, but drop the noisy last bits."""
     return float(f"{value:.9g}")

@@ -1,21 +1,21 @@
-"""No prediction moves without an explanation."""
+"""Predictions of the reference plans match their golden values."""
 
 import pytest
 
-from tests.golden.predictions import committed, predicted
+from tests.golden.predictions import load_golden_entries, predict_entry
 
-EXPLAIN = (
+FAILURE_HINT = (
     "a headline number moved. If that is meant, say why in the commit, and run"
     " `python -m tests.golden`"
 )
 
 
-@pytest.mark.parametrize("entry", committed(), ids=lambda entry: entry["name"])
-def test_no_prediction_moves_silently(entry):
-    for name, value in predicted(entry).items():
+@pytest.mark.parametrize("entry", load_golden_entries(), ids=lambda entry: entry["name"])
+def test_prediction_matches_golden_values(entry):
+    for name, value in predict_entry(entry).items():
         expected = entry[name]
         if isinstance(value, float):
-            # Last bits may differ between machines; what a person reads may not.
-            assert value == pytest.approx(expected, rel=1e-6, abs=1e-12), EXPLAIN
+            # Only the last bits may differ between machines.
+            assert value == pytest.approx(expected, rel=1e-6, abs=1e-12), FAILURE_HINT
         else:
-            assert value == expected, EXPLAIN
+            assert value == expected, FAILURE_HINT

@@ -1,13 +1,13 @@
-"""Schedules written out, one row per rank, to be read by eye."""
+"""Pipeline schedules match golden text files with one row per rank."""
 
 from pathlib import Path
 
 import pytest
 
-from rehearsal.simulator.primitives.schedules.table import SCHEDULES, schedule
-from tests.oracles.schedule_text import written
+from rehearsal.simulator.primitives.schedules.registry import SCHEDULES, build_schedule
+from tests.oracles.schedule_text import format_schedule
 
-FOLDER = Path(__file__).parent / "schedules"
+SCHEDULES_DIR = Path(__file__).parent / "schedules"
 SHAPES = {  # ranks, micro-batches, chunks
     "gpipe": (4, 6, 1),
     "1f1b": (4, 6, 1),
@@ -22,10 +22,10 @@ SHAPES = {  # ranks, micro-batches, chunks
 
 
 def test_every_schedule_has_a_file():
-    assert set(SHAPES) == set(SCHEDULES) == {path.stem for path in FOLDER.iterdir()}
+    assert set(SHAPES) == set(SCHEDULES) == {path.stem for path in SCHEDULES_DIR.iterdir()}
 
 
 @pytest.mark.parametrize("name", SHAPES)
-def test_schedules_are_as_written(name):
-    expected = (FOLDER / f"{name}.txt").read_text(encoding="utf-8")
-    assert expected == written(schedule(name, *SHAPES[name]))
+def test_schedule_matches_its_golden_file(name):
+    expected = (SCHEDULES_DIR / f"{name}.txt").read_text(encoding="utf-8")
+    assert expected == format_schedule(build_schedule(name, *SHAPES[name]))

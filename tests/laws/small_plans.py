@@ -1,4 +1,4 @@
-"""Random plans small enough to simulate rank by rank, and machines to run them on."""
+"""Random plans that are small enough to simulate rank by rank, and their hardware."""
 
 from dataclasses import fields, is_dataclass, replace
 from typing import get_args, get_type_hints
@@ -6,13 +6,17 @@ from typing import get_args, get_type_hints
 from hypothesis import strategies as st
 
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.results.of_step import run
-from rehearsal.simulator.prediction.step.job import make_pricer, plan_profile, prepare
+from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
+from rehearsal.simulator.prediction.step.job import (
+    build_cost_model,
+    build_job,
+    resolve_plan_profile,
+)
 
-REMATERIALIZE = ("none", "selective", "full")
+RECOMPUTE_MODES = ("none", "selective", "full")
 
 
-def table(
+def small_plan_tables(
     *,
     tensor=1,
     pipeline=1,
@@ -36,9 +40,9 @@ def table(
     adapters=1,
     device="a100-sxm4-80gb",
 ):
-    """The tables of a small GPT's plan; quantities as in a file."""
-    world = tensor * pipeline * data
-    per_node = per_node or world
+    """Return the TOML tables of a small GPT plan."""
+    world_size = tensor * pipeline * data
+    per_node = per_node or world_size
     return {
         "model": {
             "family": "gpt",
@@ -63,7 +67,7 @@ def table(
         "synchronization": {"overlap": overlap, "bucket": bucket},
         "cluster": {
             "device": device,
-            "nodes": world // per_node,
+            "nodes": world_size // per_node,
             "devices_per_node": per_node,
             "fabric": "nvlink-3",
             "network": {"link": "infiniband-hdr", "adapters_per_node": adapters},
@@ -71,27 +75,27 @@ def table(
     }
 
 
-def plan(**choices):
-    return Plan.from_mapping(table(**choices))
+def make_small_plan(**options):
+    return Plan.from_mapping(small_plan_tables(**options))
 
 
 @st.composite
-def plans(draw, max_degree=4, max_microbatches=6):
-    """Plans of all shapes: every axis, schedule, recomputation, overlap."""
+def random_plans(draw, max_degree=4, max_microbatches=6):
+    """Draw plans over all parallel sizes, schedules and overlap settings."""
     tensor = draw(st.sampled_from([1, 2, 4][: max_degree.bit_length()]))
     pipeline = draw(st.integers(1, max_degree))
     data = draw(st.integers(1, 3))
-    several = ["interleaved", "zb-h1", "zb-h2", "zb-auto"]
-    schedules = ["gpipe", "1f1b"] + (several if pipeline > 1 else [])
+    multi_stage_schedules = ["interleaved", "zb-h1", "zb-h2", "zb-auto"]
+    schedules = ["gpipe", "1f1b"] + (multi_stage_schedules if pipeline > 1 else [])
     schedule = draw(st.sampled_from(schedules))
     is_interleaved = schedule == "interleaved"
     chunks = draw(st.integers(2, 3)) if is_interleaved else 1
     microbatches = draw(st.integers(1, max_microbatches))
     if is_interleaved:
         microbatches = pipeline * draw(st.integers(1, 2))
-    world = tensor * pipeline * data
-    divisors = [n for n in range(1, world + 1) if world % n == 0]
-    return plan(
+    world_size = tensor * pipeline * data
+    divisors = [n for n in range(1, world_size + 1) if world_size % n == 0]
+    return make_small_plan(
         tensor=tensor,
         pipeline=pipeline,
         data=data,
@@ -105,7 +109,7 @@ def plans(draw, max_degree=4, max_microbatches=6):
         length=draw(st.sampled_from([16, 512])),
         vocabulary=draw(st.sampled_from([64, 4096])),
         sequence=tensor > 1 and draw(st.booleans()),
-        recompute=draw(st.sampled_from(REMATERIALIZE)),
+        recompute=draw(st.sampled_from(RECOMPUTE_MODES)),
         overlap=draw(st.booleans()),
         overlap_tensor=tensor > 1 and draw(st.booleans()),
         bucket=draw(st.sampled_from(["40 kB", "2 MB", "1 GB"])),
@@ -116,7 +120,7 @@ def plans(draw, max_degree=4, max_microbatches=6):
     )
 
 
-def networked(
+def make_networked_plan(
     topology,
     *,
     nodes=None,
@@ -126,22 +130,14 @@ def networked(
     link="ethernet-10",
     device="v100-sxm2-16gb",
     network=None,
-    **choices,
+    **options,
 ):
-    """A plan with one device in a node, on Ethernet of 10 Gbit/s.
+    """Build a plan with one GPU per node, by default on 10 Gbit/s Ethernet.
 
-    Args:
-        topology: between its nodes, or "switch".
-        nodes: of its cluster, if the mesh does not say.
-        background: tables of cross traffic.
-        algorithm: of the all-reduce between replicas.
-        order: of the nodes around a ring.
-        link: of one adapter.
-        device: in every node.
-        network: further keys of the network, such as parameters of the family.
-        choices: as for `table`.
+    `order` is the ring order, `network` holds further network keys, and `options` go to
+    `small_plan_tables`.
     """
-    tables = table(**({"per_node": 1} | choices), device=device)
+    tables = small_plan_tables(**({"per_node": 1} | options), device=device)
     tables["cluster"]["network"] = {"topology": topology, "link": link}
     tables["cluster"]["network"] |= network or {}
     tables["synchronization"] |= {"algorithm": algorithm}
@@ -155,11 +151,11 @@ def networked(
 
 
 @st.composite
-def meshes(draw, max_degree=3):
-    """Choices for `networked`: a mesh of at least two ranks, and how it is used."""
+def random_layouts(draw, max_degree=3):
+    """Draw options of `make_networked_plan` with at least two ranks."""
     tensor, pipeline = draw(st.sampled_from([1, 2])), draw(st.integers(1, max_degree))
-    alone = tensor * pipeline == 1
-    data = draw(st.integers(1 + alone, max_degree))
+    is_pure_dp = tensor * pipeline == 1
+    data = draw(st.integers(1 + is_pure_dp, max_degree))
     return {
         "tensor": tensor,
         "pipeline": pipeline,
@@ -172,65 +168,67 @@ def meshes(draw, max_degree=3):
         "overlap": draw(st.booleans()),
         "overlap_tensor": tensor > 1 and draw(st.booleans()),
         "bucket": draw(st.sampled_from(["40 kB", "1 GB"])),
-        "recompute": draw(st.sampled_from(REMATERIALIZE)),
+        "recompute": draw(st.sampled_from(RECOMPUTE_MODES)),
     }
 
 
-def slowed_profile(small, slowdown=0.0, **constants):
-    """The plan's profile, but for what messages do to the kernels beside them."""
-    profile = plan_profile(small, small.build_cluster())
-    return replace(profile, overlap_slowdown=slowdown, **constants)
+def profile_with_slowdown(plan, slowdown=0.0, **overrides):
+    """Return the plan's profile with another overlap slowdown, by default none."""
+    profile = resolve_plan_profile(plan, plan.build_cluster())
+    return replace(profile, overlap_slowdown=slowdown, **overrides)
 
 
 def step_time(job, engine="analytical"):
-    return run(job, engine).step_time
+    return simulate_timeline(job, engine).step_time
 
 
-def on_machine(plan, change):
-    """The plan's job, its device, links and fits changed by `change(record)`."""
-    job = prepare(plan)
-    cluster, profile = change(job.cluster), change(job.profile)
+def build_job_on_hardware(plan, transform):
+    """Build the plan's job after applying `transform` to its cluster and profile."""
+    job = build_job(plan)
+    cluster, profile = transform(job.cluster), transform(job.profile)
     links = (cluster.fabric, cluster.network)
     assert all(link is not None for link in links)
-    pricer = replace(
-        make_pricer(plan, cluster, profile), peak=cluster.device.peak[plan.training.precision]
+    cost_model = replace(
+        build_cost_model(plan, cluster, profile),
+        peak_flops=cluster.device.peak[plan.training.precision],
     )
-    prices = {body: pricer.body(body) for body in job.prices}
-    return replace(job, cluster=cluster, profile=profile, pricer=pricer, prices=prices)
+    timings = {sequence: cost_model.sequence_timing(sequence) for sequence in job.timings}
+    return replace(job, cluster=cluster, profile=profile, cost_model=cost_model, timings=timings)
 
 
-def unit_of(hint):
-    """The unit in an annotation such as `Annotated[float, "s"]`, or None."""
-    extra = getattr(hint, "__metadata__", ())
-    return extra[0] if extra else None
+def get_unit(hint):
+    """Return the unit of an annotation such as `Annotated[float, "s"]`, or None."""
+    metadata = getattr(hint, "__metadata__", ())
+    return metadata[0] if metadata else None
 
 
-def power(unit, bases):
-    """What a value in `unit` is multiplied by when its base units are."""
-    over, _, under = unit.partition("/")
-    factor = 1.0 if over == "1" else bases[over]
-    return factor / bases[under] if under else factor
+def unit_scale_factor(unit, base_factors):
+    """Return the factor by which `unit` scales when its base units are scaled."""
+    numerator, _, denominator = unit.partition("/")
+    factor = 1.0 if numerator == "1" else base_factors[numerator]
+    return factor / base_factors[denominator] if denominator else factor
 
 
-def rescaled(value, hint, bases):
-    """`value` with every quantity in it, by its annotation, in other base units.
+def rescale_quantities(value, hint, base_factors):
+    """Rescale every annotated quantity in a number, dataclass or mapping.
 
-    Args:
-        value: a number, a record, or a mapping of them.
-        hint: its annotation.
-        bases: factor of each base unit, such as {"s": 0.5, "B": 1}.
+    `base_factors` has one factor per base unit, such as `{"s": 0.5, "B": 1}`.
     """
-    unit = unit_of(hint)
+    unit = get_unit(hint)
     if unit is not None:
-        return value * power(unit, bases)
+        return value * unit_scale_factor(unit, base_factors)
     if is_dataclass(value):
         hints = get_type_hints(type(value), include_extras=True)
         changes = {
-            field.name: rescaled(getattr(value, field.name), hints[field.name], bases)
+            field.name: rescale_quantities(
+                getattr(value, field.name), hints[field.name], base_factors
+            )
             for field in fields(value)
         }
         return replace(value, **changes)
     if hasattr(value, "items"):
-        _, inner = get_args(hint)
-        return {key: rescaled(entry, inner, bases) for key, entry in value.items()}
+        _, value_hint = get_args(hint)
+        return {
+            key: rescale_quantities(entry, value_hint, base_factors) for key, entry in value.items()
+        }
     return value

@@ -1,4 +1,4 @@
-"""Compressed gradients: bytes by hand, both engines, and when compressing pays."""
+"""Gradient compression: message sizes, engine agreement and when it pays off."""
 
 from math import ceil
 
@@ -7,206 +7,220 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal import Plan, simulate
-from rehearsal.simulator.prediction.results.metrics import ledger
-from rehearsal.simulator.prediction.results.of_step import run
-from rehearsal.simulator.prediction.step.job import prepare
-from tests.laws.small_plans import plan, plans, slowed_profile
+from rehearsal.simulator.prediction.results.metrics import build_comm_table
+from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
+from rehearsal.simulator.prediction.step.job import build_job
+from tests.laws.small_plans import make_small_plan, profile_with_slowdown, random_plans
 
-BIASES = 48 + 32  # of an MLP 64, 48, 32
-NUMBERS = 64 * 48 + 48 * 32 + BIASES
+NUM_BIASES = 48 + 32  # of an MLP 64, 48, 32
+NUM_PARAMS = 64 * 48 + 48 * 32 + NUM_BIASES
 METHODS = ("fp16", "random-k", "power-sgd", "top-k", "sign", "one-bit")
-OF_SERVERS = tuple(method for method in METHODS if method != "power-sgd")
-SERVED = ("asynchronous", "downpour", "stale-synchronous", "backup-workers")
+SERVER_METHODS = tuple(method for method in METHODS if method != "power-sgd")
+SERVER_SCHEMES = ("asynchronous", "downpour", "stale-synchronous", "backup-workers")
 
 
-def replicas(count, compression=None, link="ethernet-10", **keys):
-    """An MLP on some nodes with a device each."""
+def make_dp_plan(num_nodes, compression=None, link="ethernet-10", **sync_keys):
+    """Build an MLP plan with one GPU per node."""
     return Plan.from_mapping(
         {
             "model": {"family": "mlp", "widths": [64, 48, 32]},
-            "batch": {"global": 8 * count, "micro": 8},
+            "batch": {"global": 8 * num_nodes, "micro": 8},
             "training": {"precision": "fp32", "optimizer": "sgd"},
             "synchronization": {"overlap": False}
             | ({"compression": compression} if compression else {})
-            | keys,
-            "cluster": {"device": "v100-sxm2-16gb", "nodes": count, "network": {"link": link}},
+            | sync_keys,
+            "cluster": {"device": "v100-sxm2-16gb", "nodes": num_nodes, "network": {"link": link}},
         }
     )
 
 
-def of_nodes(nodes, devices, compression="sign", **keys):
-    """The same on nodes of several devices, which alone exchange small gradients."""
-    keys |= {"compression_between_nodes": True}
+def make_hierarchical_plan(nodes, devices, compression="sign", **sync_keys):
+    """Build an MLP plan that compresses only between multi-GPU nodes."""
+    sync_keys |= {"compression_between_nodes": True}
     changes = {"devices_per_node": devices, "fabric": "nvlink-2"}
-    return replicas(nodes, compression, **keys).replace(
+    return make_dp_plan(nodes, compression, **sync_keys).replace(
         {f"cluster.{key}": value for key, value in changes.items()}
         | {"batch.global": 8 * nodes * devices}
     )
 
 
-def sent(given_plan):
-    """The ledger as {pattern: (bytes, count)}."""
-    rows = ledger(prepare(given_plan).workload, given_plan.parallelism.degrees)
+def comm_totals(plan):
+    """Return the communication table as `{pattern: (bytes, count)}`."""
+    rows = build_comm_table(build_job(plan).workload, plan.parallelism.parallel_dims)
     return {row.op: (row.bytes, row.count) for row in rows}
 
 
 @pytest.mark.parametrize("p", [2, 8, 64])
-def test_bytes_are_those_of_the_algorithms(p):
-    share = 0.25
-    assert sent(replicas(p)) == {"all-reduce": (4 * NUMBERS, 1)}
-    assert sent(replicas(p, "fp16")) == {"all-reduce": (2 * NUMBERS, 1)}
-    kept = sent(replicas(p, "random-k", compression_share=share))
-    assert kept == {"all-reduce": (4 * share * NUMBERS, 1)}
-    largest = sent(replicas(p, "top-k", compression_share=share))
-    assert largest == {"all-gather": (p * 8 * share * NUMBERS, 1)}
-    assert sent(replicas(p, "sign")) == {"all-gather": (p * (NUMBERS / 8 + 4), 1)}
-    signs = (p * (ceil(NUMBERS / p / 8) + 4), 1)  # whole bytes and a scale per rank
-    assert sent(replicas(p, "one-bit")) == {"all-to-all": signs, "all-gather": signs}
+def test_message_sizes_match_each_compression_method(p):
+    fraction = 0.25
+    assert comm_totals(make_dp_plan(p)) == {"all-reduce": (4 * NUM_PARAMS, 1)}
+    assert comm_totals(make_dp_plan(p, "fp16")) == {"all-reduce": (2 * NUM_PARAMS, 1)}
+    random_k = comm_totals(make_dp_plan(p, "random-k", compression_share=fraction))
+    assert random_k == {"all-reduce": (4 * fraction * NUM_PARAMS, 1)}
+    top_k = comm_totals(make_dp_plan(p, "top-k", compression_share=fraction))
+    assert top_k == {"all-gather": (p * 8 * fraction * NUM_PARAMS, 1)}
+    assert comm_totals(make_dp_plan(p, "sign")) == {"all-gather": (p * (NUM_PARAMS / 8 + 4), 1)}
+    signs = (p * (ceil(NUM_PARAMS / p / 8) + 4), 1)  # whole bytes and a scale per rank
+    assert comm_totals(make_dp_plan(p, "one-bit")) == {"all-to-all": signs, "all-gather": signs}
 
 
 @pytest.mark.parametrize("rank", [1, 2, 4])
-def test_power_sgd_sends_factors_of_matrices_and_whole_vectors(rank):
-    """r (n + m) numbers a matrix, in two sums; biases apart: Vogels et al., 2019."""
+def test_power_sgd_sends_matrix_factors_and_uncompressed_vectors(rank):
+    """Two all-reduces carry r (n + m) elements per matrix (Vogels et al., 2019)."""
     factors = rank * ((48 + 64) + (32 + 48))
-    given_plan = replicas(4, "power-sgd", compression_rank=rank)
-    assert sent(given_plan) == {"all-reduce": (4 * (factors + BIASES), 3)}
+    plan = make_dp_plan(4, "power-sgd", compression_rank=rank)
+    assert comm_totals(plan) == {"all-reduce": (4 * (factors + NUM_BIASES), 3)}
 
 
-def test_power_sgd_sends_what_its_authors_counted():
-    """ResNet-18 on 16 devices: 4, 8 and 14 MiB an epoch, whole gradients 1023.
+def test_power_sgd_volume_matches_the_paper():
+    """ResNet-18 on 16 GPUs sends 4, 8 and 14 MiB per epoch, or 1023 uncompressed.
 
-    Their last layer has 10 classes, ours 1000: the 513 x 990 numbers between are taken
-    off here, and 990 columns of the factors. 24.4 steps are an epoch of 50,000.
+    The paper has 10 classes and this model 1000, so 513 x 990 gradients or 990 factor columns are
+    subtracted. An epoch of 50,000 samples takes 24.4 steps.
     """
     steps = 50_000 / (16 * 128)
     for rank, measured in ((None, 1023), (1, 4), (2, 8), (4, 14)):
-        keys = {"compression": "power-sgd", "compression_rank": rank} if rank else {}
-        given_plan = replicas(16, **keys).replace({"model": {"name": "resnet18"}, "batch.micro": 8})
-        ((size, _),) = sent(given_plan).values()
+        sync_keys = {"compression": "power-sgd", "compression_rank": rank} if rank else {}
+        plan = make_dp_plan(16, **sync_keys).replace(
+            {"model": {"name": "resnet18"}, "batch.micro": 8}
+        )
+        ((size, _),) = comm_totals(plan).values()
         size -= 4 * 990 * (rank + 1 if rank else 513)
         assert size * steps / 2**20 == pytest.approx(measured, rel=0.05, abs=0.5)
 
 
-@given(plans(max_degree=2, max_microbatches=3), st.sampled_from(METHODS))
+@given(random_plans(max_degree=2, max_microbatches=3), st.sampled_from(METHODS))
 @settings(derandomize=True, deadline=None, max_examples=20)
-def test_engines_and_folding_agree(small, compression):
+def test_engines_and_folding_agree_with_compression(plan, compression):
     changes = {"training.precision": "fp32", "synchronization.compression": compression}
-    small = small.replace(changes)
-    profile = slowed_profile(small)  # with kernels that no message slows
-    answers = []
+    plan = plan.replace(changes)
+    profile = profile_with_slowdown(plan)  # no overlap slowdown
+    step_times = []
     for is_folded in (True, False):
-        job = prepare(small, is_folded=is_folded, profile=profile)
-        answers += [run(job, engine).step_time for engine in ("analytical", "event")]
-    assert answers == pytest.approx([answers[0]] * 4, rel=1e-9)
+        job = build_job(plan, is_folded=is_folded, profile=profile)
+        step_times += [
+            simulate_timeline(job, engine).step_time for engine in ("analytical", "event")
+        ]
+    assert step_times == pytest.approx([step_times[0]] * 4, rel=1e-9)
 
 
 @pytest.mark.parametrize("compression", METHODS)
-def test_what_is_left_out_is_kept_in_memory(compression):
-    whole = simulate(replicas(4)).memory.gradients
+def test_error_feedback_buffers_count_as_gradient_memory(compression):
+    uncompressed = simulate(make_dp_plan(4)).memory.gradients
     copies = {"fp16": 1, "one-bit": 2 + 1 / 4}.get(compression, 2)
-    own = simulate(replicas(4, compression)).memory.gradients
-    assert own == pytest.approx(copies * whole)
+    compressed = simulate(make_dp_plan(4, compression)).memory.gradients
+    assert compressed == pytest.approx(copies * uncompressed)
 
 
 @pytest.mark.parametrize("compression", METHODS)
-def test_compressing_pays_on_slow_links_only(compression):
-    """Its kernels are a floor that no network takes away."""
-    large = {"model": {"name": "bert-base"}, "batch.micro": 1, "batch.global": 4}
+def test_compression_pays_only_on_slow_links(compression):
+    """The compression kernels take time on any network."""
+    bert_overrides = {"model": {"name": "bert-base"}, "batch.micro": 1, "batch.global": 4}
     for bandwidth, pays in (("1 Gbit/s", True), ("100 TB/s", False)):
-        changes = large | {"cluster.network.bandwidth": bandwidth}
-        whole = simulate(replicas(4, link="infiniband-edr").replace(changes))
-        small = replicas(4, compression, link="infiniband-edr").replace(changes)
-        assert (simulate(small).step_time_s < whole.step_time_s) == pays
+        changes = bert_overrides | {"cluster.network.bandwidth": bandwidth}
+        uncompressed = simulate(make_dp_plan(4, link="infiniband-edr").replace(changes))
+        compressed = make_dp_plan(4, compression, link="infiniband-edr").replace(changes)
+        assert (simulate(compressed).step_time_s < uncompressed.step_time_s) == pays
 
 
-def test_gathers_grow_with_replicas_and_sums_do_not():
+def test_all_gather_volume_grows_with_replicas_but_all_reduce_does_not():
     for compression in METHODS:
-        few, many = (
-            sum(size for size, _ in sent(replicas(p, compression)).values()) for p in (8, 16)
+        bytes_on_8, bytes_on_16 = (
+            sum(size for size, _ in comm_totals(make_dp_plan(p, compression)).values())
+            for p in (8, 16)
         )
-        grown = {"top-k": 2, "sign": 2}.get(compression, 1)
-        assert many == pytest.approx(grown * few, rel=0.1)
+        growth = {"top-k": 2, "sign": 2}.get(compression, 1)
+        assert bytes_on_16 == pytest.approx(growth * bytes_on_8, rel=0.1)
 
 
-@pytest.mark.parametrize("scheme", SERVED)
+@pytest.mark.parametrize("scheme", SERVER_SCHEMES)
 def test_workers_push_compressed_gradients(scheme):
     changes = {"synchronization.overlap": None, "synchronization.scheme": scheme}
-    for compression, size in (("sign", NUMBERS / 8 + 4), ("fp16", 2 * NUMBERS)):
-        result = simulate(replicas(4, compression).replace(changes))
+    for compression, size in (("sign", NUM_PARAMS / 8 + 4), ("fp16", 2 * NUM_PARAMS)):
+        result = simulate(make_dp_plan(4, compression).replace(changes))
         rates = result.to_json()["run"]["by_worker"]
         steps, pushed = rates["steps_per_s"][0], rates["sent_bytes_per_s"][0]
         assert pushed / steps == pytest.approx(size, rel=1e-3)
 
 
-@pytest.mark.parametrize("compression", [None, *OF_SERVERS])
-def test_servers_of_a_step_take_as_long_as_those_of_a_run(compression):
-    """Backup workers without backups: their servers add each gradient as it comes."""
-    large = {"model": {"name": "bert-base"}, "batch.micro": 1, "batch.global": 4}
-    keys = large | {"synchronization.scheme": "parameter-server"}
-    step = simulate(replicas(4, compression).replace(keys))
-    keys |= {"synchronization.scheme": "backup-workers", "synchronization.overlap": None}
-    run_ = simulate(replicas(4, compression).replace(keys))
-    assert step.step_time_s == pytest.approx(run_.step_time_s, rel=0.02)
+@pytest.mark.parametrize("compression", [None, *SERVER_METHODS])
+def test_parameter_server_step_matches_backup_workers_without_backups(compression):
+    """In both schemes the servers add each gradient as it arrives."""
+    bert_overrides = {"model": {"name": "bert-base"}, "batch.micro": 1, "batch.global": 4}
+    overrides = bert_overrides | {"synchronization.scheme": "parameter-server"}
+    synchronous = simulate(make_dp_plan(4, compression).replace(overrides))
+    overrides |= {"synchronization.scheme": "backup-workers", "synchronization.overlap": None}
+    backup_workers = simulate(make_dp_plan(4, compression).replace(overrides))
+    assert synchronous.step_time_s == pytest.approx(backup_workers.step_time_s, rel=0.02)
 
 
 @pytest.mark.parametrize("overlap", [False, True])
-@pytest.mark.parametrize("compression", OF_SERVERS)
-def test_servers_get_little_and_give_all(compression, overlap):
-    keys = {"scheme": "parameter-server", "bucket": "1 GB", "overlap": overlap}
-    given_plan = replicas(4, compression, **keys)
-    kept = round(0.01 * NUMBERS)
-    sizes = {"fp16": 2 * NUMBERS, "random-k": 4 * kept, "top-k": 8 * kept}
-    pushed, pulled = (sizes.get(compression, NUMBERS / 8 + 4), 1), (4 * NUMBERS, 1)
-    found = sent(given_plan)
-    assert found == {"push": pytest.approx(pushed), "pull": pulled}
-    profile = slowed_profile(given_plan)
+@pytest.mark.parametrize("compression", SERVER_METHODS)
+def test_pushes_are_compressed_but_pulls_are_not(compression, overlap):
+    sync_keys = {"scheme": "parameter-server", "bucket": "1 GB", "overlap": overlap}
+    plan = make_dp_plan(4, compression, **sync_keys)
+    num_selected = round(0.01 * NUM_PARAMS)
+    sizes = {"fp16": 2 * NUM_PARAMS, "random-k": 4 * num_selected, "top-k": 8 * num_selected}
+    pushed, pulled = (sizes.get(compression, NUM_PARAMS / 8 + 4), 1), (4 * NUM_PARAMS, 1)
+    totals = comm_totals(plan)
+    assert totals == {"push": pytest.approx(pushed), "pull": pulled}
+    profile = profile_with_slowdown(plan)
     times = [
-        simulate(given_plan, engine=engine, profile=profile).step_time_s
+        simulate(plan, engine=engine, profile=profile).step_time_s
         for engine in ("analytical", "event")
     ]
     assert times[0] == pytest.approx(times[1], rel=1e-9)
 
 
-@pytest.mark.parametrize("place", ["host", "device"])
-def test_a_node_with_servers_compresses_its_sum_once(place):
-    """Inside nodes of several devices gradients are whole."""
-    keys = {"scheme": "parameter-server", "sum_on": place}
+@pytest.mark.parametrize("sum_on", ["host", "device"])
+def test_node_compresses_its_gradient_sum_once_before_the_push(sum_on):
+    """Gradients are uncompressed within a multi-GPU node."""
+    sync_keys = {"scheme": "parameter-server", "sum_on": sum_on}
     changes = {"devices_per_node": 4, "fabric": "nvlink-2"}
-    large = {"model": {"name": "bert-base"}, "batch.micro": 1, "batch.global": 16}
-    large |= {f"cluster.{key}": value for key, value in changes.items()}
-    whole, small = (
-        prepare(replicas(4, method, **keys).replace(large)).pricer.servers
+    bert_overrides = {"model": {"name": "bert-base"}, "batch.micro": 1, "batch.global": 16}
+    bert_overrides |= {f"cluster.{key}": value for key, value in changes.items()}
+    uncompressed, compressed = (
+        build_job(make_dp_plan(4, method, **sync_keys).replace(bert_overrides)).cost_model.servers
         for method in (None, "sign")
     )
     size = 2.0**30
-    inside = [whole.time_in_nodes("push", size), small.time_in_nodes("push", size / 32)]
-    passes = small.compressing if place == "host" else 0
-    added = passes * size / small.profile.host.sum
-    assert inside[1] == pytest.approx(inside[0] + added, rel=1e-6)
-    share = {"host": 0, "device": 1 / 4}[place]
-    errors = [
-        simulate(replicas(4, method, **keys).replace(large)).memory.gradients
+    intra_node_times = [
+        uncompressed.intra_node_time("push", size),
+        compressed.intra_node_time("push", size / 32),
+    ]
+    memory_passes = compressed.compression_traffic if sum_on == "host" else 0
+    compression_time = memory_passes * size / compressed.profile.host.sum
+    assert intra_node_times[1] == pytest.approx(intra_node_times[0] + compression_time, rel=1e-6)
+    error_fraction = {"host": 0, "device": 1 / 4}[sum_on]
+    grad_bytes = [
+        simulate(make_dp_plan(4, method, **sync_keys).replace(bert_overrides)).memory.gradients
         for method in (None, "sign")
     ]
-    assert errors[1] == pytest.approx((1 + share) * errors[0])
+    assert grad_bytes[1] == pytest.approx((1 + error_fraction) * grad_bytes[0])
 
 
 @pytest.mark.parametrize("scheme", ["all-reduce", "parameter-server"])
-def test_a_compression_that_leaves_nothing_out_sends_what_a_plain_scheme_does(scheme):
-    plain = replicas(4, scheme=scheme)
-    assert sent(replicas(4, "random-k", compression_share=1, scheme=scheme)) == sent(plain)
+def test_random_k_with_all_elements_sends_as_much_as_no_compression(scheme):
+    uncompressed = make_dp_plan(4, scheme=scheme)
+    assert comm_totals(
+        make_dp_plan(4, "random-k", compression_share=1, scheme=scheme)
+    ) == comm_totals(uncompressed)
 
 
 @pytest.mark.parametrize("zero", [1, 2, 3])
-def test_states_that_are_divided_are_reduced_in_half_the_bytes(zero):
-    whole, small = (
-        replicas(4, method).replace({"parallelism.zero": zero}) for method in (None, "bf16")
+def test_bf16_compression_halves_the_zero_reduce_scatter(zero):
+    uncompressed, compressed = (
+        make_dp_plan(4, method).replace({"parallelism.zero": zero}) for method in (None, "bf16")
     )
-    size, count = sent(whole)["reduce-scatter"]
-    assert sent(small) == sent(whole) | {"reduce-scatter": (size / 2, count)}
-    profile = slowed_profile(small)
+    size, count = comm_totals(uncompressed)["reduce-scatter"]
+    assert comm_totals(compressed) == comm_totals(uncompressed) | {
+        "reduce-scatter": (size / 2, count)
+    }
+    profile = profile_with_slowdown(compressed)
     times = [
-        run(prepare(small, is_folded=is_folded, profile=profile), engine).step_time
+        simulate_timeline(
+            build_job(compressed, is_folded=is_folded, profile=profile), engine
+        ).step_time
         for is_folded in (True, False)
         for engine in ("analytical", "event")
     ]
@@ -214,152 +228,158 @@ def test_states_that_are_divided_are_reduced_in_half_the_bytes(zero):
 
 
 @pytest.mark.parametrize("compression", METHODS)
-def test_owners_of_states_sum_as_other_replicas_do(compression):
-    """Torch's ZeroRedundancyOptimizer beside a hook of DDP."""
-    owned = {"parallelism.zero": 1, "training.framework": "torch"}
-    alone = replicas(4, compression)
-    found = sent(alone.replace(owned))
-    del found["broadcast"]
-    assert found == sent(alone)
+def test_zero_redundancy_optimizer_compresses_like_ddp(compression):
+    """This is torch's ZeroRedundancyOptimizer with a DDP communication hook."""
+    zero1_keys = {"parallelism.zero": 1, "training.framework": "torch"}
+    ddp_plan = make_dp_plan(4, compression)
+    totals = comm_totals(ddp_plan.replace(zero1_keys))
+    del totals["broadcast"]
+    assert totals == comm_totals(ddp_plan)
 
 
-def test_nodes_exchange_factors_of_what_each_device_has():
-    """A device has a fourth of the rows of each matrix, and of the vectors."""
-    given_plan = of_nodes(8, 4, "power-sgd", compression_rank=2)
-    rows = ledger(prepare(given_plan).workload, given_plan.parallelism.degrees)
-    (between,) = (row for row in rows if row.axis == "replicate")
+def test_inter_node_power_sgd_factors_each_gpus_shard():
+    """Each GPU has a quarter of the rows of each matrix, and of the vectors."""
+    plan = make_hierarchical_plan(8, 4, "power-sgd", compression_rank=2)
+    rows = build_comm_table(build_job(plan).workload, plan.parallelism.parallel_dims)
+    (inter_node_row,) = (row for row in rows if row.axis == "replicate")
     factors = 2 * ((48 / 4 + 64) + (32 / 4 + 48))
-    assert between.bytes == pytest.approx(4 * 4 * (factors + BIASES / 4))
+    assert inter_node_row.bytes == pytest.approx(4 * 4 * (factors + NUM_BIASES / 4))
 
 
 def test_one_replica_compresses_nothing():
-    assert sent(replicas(1, "sign")) == {}
-    assert simulate(replicas(1, "sign")).step_time_s == simulate(replicas(1)).step_time_s
+    assert comm_totals(make_dp_plan(1, "sign")) == {}
+    assert simulate(make_dp_plan(1, "sign")).step_time_s == simulate(make_dp_plan(1)).step_time_s
 
 
 @settings(derandomize=True, deadline=None, max_examples=20)
 @given(st.sampled_from(METHODS), st.booleans())
-def test_parts_of_a_step_add_up(compression, overlap):
-    small = plan(data=4, precision="fp32", overlap=overlap, bucket="40 kB")
-    result = simulate(small.replace({"synchronization.compression": compression}))
-    parts = result.breakdown
-    assert parts.total == pytest.approx(result.step_time_s)
-    assert parts.other_s == pytest.approx(0, abs=1e-12)
+def test_breakdown_sums_to_the_step_time_with_compression(compression, overlap):
+    plan = make_small_plan(data=4, precision="fp32", overlap=overlap, bucket="40 kB")
+    result = simulate(plan.replace({"synchronization.compression": compression}))
+    step_breakdown = result.breakdown
+    assert step_breakdown.total == pytest.approx(result.step_time_s)
+    assert step_breakdown.other_s == pytest.approx(0, abs=1e-12)
 
 
 @pytest.mark.parametrize("compression", [*METHODS[:2], *METHODS[3:]])
-def test_nodes_send_what_single_devices_would(compression):
-    given_plan = of_nodes(8, 4, compression)
-    rows = ledger(prepare(given_plan).workload, given_plan.parallelism.degrees)
-    inside = {row.op: row.bytes for row in rows if row.axis == "shard"}
-    whole = 8 * 4 * NUMBERS  # in every node
-    assert inside == {"reduce-scatter": whole, "all-gather": whole}
-    between = sum(row.bytes for row in rows if row.axis == "replicate")
-    alone = sum(size for size, _ in sent(replicas(8, compression)).values())
+def test_inter_node_volume_equals_that_of_single_gpu_nodes(compression):
+    plan = make_hierarchical_plan(8, 4, compression)
+    rows = build_comm_table(build_job(plan).workload, plan.parallelism.parallel_dims)
+    intra_node_bytes = {row.op: row.bytes for row in rows if row.axis == "shard"}
+    uncompressed_bytes = 8 * 4 * NUM_PARAMS  # in every node
+    assert intra_node_bytes == {
+        "reduce-scatter": uncompressed_bytes,
+        "all-gather": uncompressed_bytes,
+    }
+    inter_node_bytes = sum(row.bytes for row in rows if row.axis == "replicate")
+    single_gpu_bytes = sum(size for size, _ in comm_totals(make_dp_plan(8, compression)).values())
     scales = 2 * 8 * 4 * 3  # of three more devices, in two messages
     padding = 2 * 8 * 4  # less than a byte for each chunk of each device
-    assert between == pytest.approx(alone, abs=scales + padding)
+    assert inter_node_bytes == pytest.approx(single_gpu_bytes, abs=scales + padding)
 
 
 @pytest.mark.parametrize("overlap", [False, True])
-def test_nodes_of_one_device_compress_as_replicas_do(overlap):
-    usual = of_nodes(4, 1, overlap=overlap, bucket="10 kB")
-    flat = usual.replace({"synchronization.compression_between_nodes": None})
-    assert simulate(usual).step_time_s == pytest.approx(simulate(flat).step_time_s)
+def test_inter_node_compression_equals_flat_with_one_gpu_per_node(overlap):
+    hierarchical = make_hierarchical_plan(4, 1, overlap=overlap, bucket="10 kB")
+    flat = hierarchical.replace({"synchronization.compression_between_nodes": None})
+    assert simulate(hierarchical).step_time_s == pytest.approx(simulate(flat).step_time_s)
 
 
-def test_one_node_sums_whole_gradients():
-    alone = of_nodes(1, 4)
+def test_inter_node_compression_does_nothing_on_one_node():
+    single_node = make_hierarchical_plan(1, 4)
     names = ("compression", "compression_between_nodes")
-    whole = alone.replace({f"synchronization.{name}": None for name in names})
-    assert sent(alone) == sent(whole) == {"all-reduce": (4 * NUMBERS, 1)}
-    assert simulate(alone).memory == simulate(whole).memory
+    uncompressed = single_node.replace({f"synchronization.{name}": None for name in names})
+    assert (
+        comm_totals(single_node) == comm_totals(uncompressed) == {"all-reduce": (4 * NUM_PARAMS, 1)}
+    )
+    assert simulate(single_node).memory == simulate(uncompressed).memory
 
 
 @pytest.mark.parametrize("compression", ["fp16", "one-bit"])
 @pytest.mark.parametrize("overlap", [False, True])
-def test_engines_agree_on_exchanges_of_nodes(compression, overlap):
-    given_plan = of_nodes(2, 2, compression, overlap=overlap, bucket="10 kB")
-    profile = slowed_profile(given_plan)
+def test_engines_agree_on_inter_node_compression(compression, overlap):
+    plan = make_hierarchical_plan(2, 2, compression, overlap=overlap, bucket="10 kB")
+    profile = profile_with_slowdown(plan)
     times = [
-        run(prepare(given_plan, is_folded=is_folded, profile=profile), engine).step_time
+        simulate_timeline(build_job(plan, is_folded=is_folded, profile=profile), engine).step_time
         for is_folded in (True, False)
         for engine in ("analytical", "event")
     ]
     assert times == pytest.approx([times[0]] * 4, rel=1e-9)
 
 
-def test_a_node_sends_less_than_its_devices_would():
-    """Signs go once around 8 nodes, where they went around 64 devices."""
-    large = {"model": {"name": "bert-base"}, "batch.micro": 1, "batch.global": 64}
-    large["cluster.network.bandwidth"] = "1 Gbit/s"
-    nodes = of_nodes(8, 8).replace(large)
-    flat = nodes.replace({"synchronization.compression_between_nodes": None})
-    times = [simulate(one).breakdown.exposed_communication_s for one in (nodes, flat)]
+def test_inter_node_compression_sends_less_than_flat_compression():
+    """The sign all-gather spans 8 nodes instead of 64 GPUs."""
+    bert_overrides = {"model": {"name": "bert-base"}, "batch.micro": 1, "batch.global": 64}
+    bert_overrides["cluster.network.bandwidth"] = "1 Gbit/s"
+    hierarchical = make_hierarchical_plan(8, 8).replace(bert_overrides)
+    flat = hierarchical.replace({"synchronization.compression_between_nodes": None})
+    times = [simulate(plan).breakdown.exposed_communication_s for plan in (hierarchical, flat)]
     assert times[1] == pytest.approx(63 / 7 * times[0], rel=0.02)
 
 
-def test_a_run_of_one_bit_adam_with_its_warm_up_sends_a_fifth():
+def test_one_bit_adam_with_warmup_sends_a_fifth_of_the_bytes():
     # 15 % of the steps are plain Adam's in 16 bits: 1 / (0.15 + 0.85 / 16) = 4.9.
-    plain, small = (sent(replicas(8, method)) for method in ("fp16", "one-bit"))
-    whole = 2 * plain["all-reduce"][0]  # there and back
-    signs = sum(size for size, _ in small.values())
-    assert whole / (0.15 * whole + 0.85 * signs) == pytest.approx(4.9, rel=0.02)
+    fp16_totals, one_bit_totals = (
+        comm_totals(make_dp_plan(8, method)) for method in ("fp16", "one-bit")
+    )
+    fp16_bytes = 2 * fp16_totals["all-reduce"][0]  # reduce-scatter and all-gather
+    one_bit_bytes = sum(size for size, _ in one_bit_totals.values())
+    assert fp16_bytes / (0.15 * fp16_bytes + 0.85 * one_bit_bytes) == pytest.approx(4.9, rel=0.02)
 
 
 @pytest.mark.parametrize("between_nodes", [False, True])
 def test_every_bucket_pays_the_latency_of_its_whole_exchange(between_nodes):
     """A ring all-gather over p nodes takes p - 1 latencies, an all-to-all one."""
     nodes, latency = 8, 5e-3
-    keys = {"overlap": True, "algorithm": "ring"}
-    given_plan = replicas(nodes, "one-bit", **keys)
+    sync_keys = {"overlap": True, "algorithm": "ring"}
+    plan = make_dp_plan(nodes, "one-bit", **sync_keys)
     if between_nodes:
-        given_plan = of_nodes(nodes, 2, "one-bit", **keys)
-    given_plan = given_plan.replace(
-        {"model": {"name": "bert-base"}, "cluster.network.latency": f"{latency} s"}
-    )
-    result = simulate(given_plan)
+        plan = make_hierarchical_plan(nodes, 2, "one-bit", **sync_keys)
+    plan = plan.replace({"model": {"name": "bert-base"}, "cluster.network.latency": f"{latency} s"})
+    result = simulate(plan)
     rows = [row for row in result.messages[0] if row.kind.axis != "shard"]
-    buckets, gathers = (
+    num_buckets, num_gathers = (
         sum(row.count for row in rows if row.kind.op == op) for op in ("all-to-all", "all-gather")
     )
-    assert gathers == buckets > 10
-    assert result.step_time_s > buckets * nodes * latency
+    assert num_gathers == num_buckets > 10
+    assert result.step_time_s > num_buckets * nodes * latency
 
 
-def with_lora(compression, changes=None, **keys):
-    """GPT-2 with adapters of rank 16, on four nodes."""
+def make_lora_plan(compression, changes=None, **sync_keys):
+    """Build GPT-2 with LoRA rank 16 on four nodes."""
     lora = {"model": {"name": "gpt2", "adapter_rank": 16, "vocabulary": 50304}}
-    return replicas(4, compression, **keys).replace(lora | (changes or {}))
+    return make_dp_plan(4, compression, **sync_keys).replace(lora | (changes or {}))
 
 
 def test_power_sgd_factors_only_the_lora_matrices():
-    """Rank 1 sends n + 16 and 16 + m numbers for an adapted n x m matrix."""
+    """Rank 1 sends n + 16 and 16 + m elements per adapted n x m matrix."""
     width, blocks = 768, 12
     sides = (1 + 3) + (1 + 1) + (1 + 4) + (4 + 1)
-    numbers = blocks * (sides * width + 4 * 2 * 16)
-    assert sent(with_lora("power-sgd")) == {"all-reduce": (4 * numbers, 2)}
+    num_elements = blocks * (sides * width + 4 * 2 * 16)
+    assert comm_totals(make_lora_plan("power-sgd")) == {"all-reduce": (4 * num_elements, 2)}
 
 
 @pytest.mark.parametrize("compression", [*METHODS, "bf16"])
-@pytest.mark.parametrize("split", ["data", "tensor", "pipeline"])
-def test_lora_works_with_every_compression(compression, split):
-    changes = {f"parallelism.{split}": 2, "parallelism.data": 2}
-    changes = {} if split == "data" else changes
-    whole, small = (
-        simulate(with_lora(each, changes, overlap=True)).ledger for each in (None, compression)
+@pytest.mark.parametrize("axis", ["data", "tensor", "pipeline"])
+def test_lora_works_with_every_compression(compression, axis):
+    changes = {f"parallelism.{axis}": 2, "parallelism.data": 2}
+    changes = {} if axis == "data" else changes
+    uncompressed, compressed = (
+        simulate(make_lora_plan(method, changes, overlap=True)).ledger
+        for method in (None, compression)
     )
-    before, after = (
-        sum(row.bytes for row in rows if row.axis == "data") for rows in (whole, small)
+    uncompressed_bytes, compressed_bytes = (
+        sum(row.bytes for row in rows if row.axis == "data") for rows in (uncompressed, compressed)
     )
-    assert 0 < after < before
+    assert 0 < compressed_bytes < uncompressed_bytes
 
 
-@pytest.mark.parametrize(("latency", "epoch"), [(1, 82), (3, 161), (5, 220)])
-def test_one_bit_gradients_slow_down_with_latency_as_under_bagua(latency, epoch):
-    """BaguaSys/tutorials at 45b5c9f2: seconds for 115 steps of BERT-Large with QAdam.
+@pytest.mark.parametrize(("latency", "epoch_time"), [(1, 82), (3, 161), (5, 220)])
+def test_one_bit_latency_sensitivity_matches_bagua(latency, epoch_time):
+    """BaguaSys/tutorials at 45b5c9f2 times 115 steps of BERT-Large with QAdam.
 
-    A regression test: these rows showed that buckets exchange one by one.
+    These measurements showed that buckets are exchanged one at a time.
     """
     changes = {
         "model": {"name": "bert-large"},
@@ -368,6 +388,6 @@ def test_one_bit_gradients_slow_down_with_latency_as_under_bagua(latency, epoch)
         "cluster.network.link": "ethernet-100",
         "cluster.network.latency": f"{latency} ms",
     }
-    given_plan = of_nodes(16, 8, "one-bit", overlap=True, algorithm="ring")
-    step = simulate(given_plan.replace(changes), engine="analytical").step_time_s
-    assert 115 * step == pytest.approx(epoch, rel=0.3)
+    plan = make_hierarchical_plan(16, 8, "one-bit", overlap=True, algorithm="ring")
+    step = simulate(plan.replace(changes), engine="analytical").step_time_s
+    assert 115 * step == pytest.approx(epoch_time, rel=0.3)

@@ -1,4 +1,4 @@
-"""Without contention the longest path and the event engine give one answer."""
+"""Without contention, the longest-path and the event engine agree."""
 
 from pathlib import Path
 
@@ -7,9 +7,9 @@ from hypothesis import given, settings
 
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.results.of_step import run
-from rehearsal.simulator.prediction.step.job import prepare
-from tests.laws.small_plans import plan, plans
+from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
+from rehearsal.simulator.prediction.step.job import build_job
+from tests.laws.small_plans import make_small_plan, random_plans
 
 PLANS = [
     path
@@ -17,61 +17,59 @@ PLANS = [
     if "[model]" in path.read_text("utf-8")
 ]
 
-# The event engine reads its times off a clock, the other adds them along paths: the
-# sums are the same, in another order.
-ROUNDING = 1e-9
+# Both engines add the same durations, but in a different order.
+RTOL = 1e-9
 
 
-@given(plans())
+@given(random_plans())
 @settings(derandomize=True, deadline=None, max_examples=20)
-def test_event_engine_equals_analytical_without_contention(small):
-    job = prepare(small)
-    analytical, event = run(job, "analytical"), run(job, "event")
-    for one, other in zip(analytical.spans, event.spans, strict=True):
-        assert (one.op, one.rank) == (other.op, other.rank)
-        assert other.start == pytest.approx(one.start, rel=ROUNDING)
-        assert other.end == pytest.approx(one.end, rel=ROUNDING)
+def test_event_engine_equals_analytical_without_contention(plan):
+    job = build_job(plan)
+    analytical, event = simulate_timeline(job, "analytical"), simulate_timeline(job, "event")
+    for expected, actual in zip(analytical.spans, event.spans, strict=True):
+        assert (expected.op, expected.rank) == (actual.op, actual.rank)
+        assert actual.start == pytest.approx(expected.start, rel=RTOL)
+        assert actual.end == pytest.approx(expected.end, rel=RTOL)
 
 
-@given(plans(max_degree=3, max_microbatches=3))
+@given(random_plans(max_degree=3, max_microbatches=3))
 @settings(derandomize=True, deadline=None, max_examples=20)
-def test_engines_agree_on_every_rank_written_out(small):
-    job = prepare(small, is_folded=False)
-    analytical, event = run(job, "analytical"), run(job, "event")
-    assert event.step_time == pytest.approx(analytical.step_time, rel=ROUNDING)
+def test_engines_agree_on_unfolded_workloads(plan):
+    job = build_job(plan, is_folded=False)
+    analytical, event = simulate_timeline(job, "analytical"), simulate_timeline(job, "event")
+    assert event.step_time == pytest.approx(analytical.step_time, rel=RTOL)
 
 
 @pytest.mark.parametrize("path", PLANS, ids=lambda path: path.stem)
 def test_engines_agree_on_the_example_plans(path):
-    given_plan = Plan.load(path)
-    pipeline = given_plan.parallelism.pipeline
-    few = pipeline * (1 if given_plan.cluster.has_graph else 2)  # more only repeat
-    if not given_plan.is_run and given_plan.num_microbatches > few:
-        size = given_plan.batch.global_ * few // given_plan.num_microbatches
-        given_plan = given_plan.replace({"batch.global": size})
-    analytical = simulate(given_plan, engine="analytical").to_json()
-    event = simulate(given_plan, engine="event").to_json()
+    plan = Plan.load(path)
+    pipeline = plan.parallelism.pipeline
+    max_microbatches = pipeline * (1 if plan.cluster.has_graph else 2)  # more just repeat
+    if not plan.is_run and plan.num_microbatches > max_microbatches:
+        global_batch = plan.batch.global_ * max_microbatches // plan.num_microbatches
+        plan = plan.replace({"batch.global": global_batch})
+    analytical = simulate(plan, engine="analytical").to_json()
+    event = simulate(plan, engine="event").to_json()
     assert event["ledger"] == analytical["ledger"]
     assert event["memory"] == analytical["memory"]
     step_time = analytical["step_time_s"]
-    if given_plan.cluster.has_graph:  # on which messages may be in each other's way
-        assert event["step_time_s"] >= step_time * (1 - ROUNDING)
+    if plan.cluster.has_graph:  # messages may contend for links
+        assert event["step_time_s"] >= step_time * (1 - RTOL)
         return
-    assert event["step_time_s"] == pytest.approx(step_time, rel=ROUNDING)
-    for part, seconds in analytical["breakdown"].items():
-        margin = ROUNDING * step_time
-        assert event["breakdown"][part] == pytest.approx(seconds, abs=margin)
+    assert event["step_time_s"] == pytest.approx(step_time, rel=RTOL)
+    for component, seconds in analytical["breakdown"].items():
+        margin = RTOL * step_time
+        assert event["breakdown"][component] == pytest.approx(seconds, abs=margin)
 
 
-def test_one_device_takes_the_sum_of_its_parts():
-    # One micro-batch on one device: a queue of kernels and nothing to wait for but
-    # the host, so the step is the price of everything in a row.
-    job = prepare(plan(microbatches=1))
+def test_single_gpu_step_is_the_sum_of_its_op_times():
+    # One micro-batch on one GPU is a queue of kernels that waits only for the host.
+    job = build_job(make_small_plan(microbatches=1))
     total = None
     for op in job.workload.ops:
-        price = job.prices[op.body]
-        total = price if total is None else total.then(price)
-    assert run(job, "event").step_time >= total.busy
-    waits = [op for op in job.workload.ops if op.host_waits]
-    host = sum(float(job.prices[op.body].issued) for op in waits)
-    assert run(job, "event").step_time <= total.issued + host
+        timing = job.timings[op.sequence]
+        total = timing if total is None else total.followed_by(timing)
+    assert simulate_timeline(job, "event").step_time >= total.device_time
+    blocking_ops = [op for op in job.workload.ops if op.blocks_host]
+    host_time = sum(float(job.timings[op.sequence].end_if_idle) for op in blocking_ops)
+    assert simulate_timeline(job, "event").step_time <= total.end_if_idle + host_time

@@ -1,4 +1,4 @@
-"""Folding never changes an answer: one rank for all that do the same, or each."""
+"""Simulating one rank per stage gives the same result as simulating every rank."""
 
 from dataclasses import asdict
 
@@ -6,94 +6,106 @@ import pytest
 from hypothesis import given, settings
 
 from rehearsal import Plan, simulate
-from rehearsal.simulator.prediction.results.metrics import breakdown, ledger
-from rehearsal.simulator.prediction.results.of_step import run
-from rehearsal.simulator.prediction.step.job import prepare
-from tests.laws.small_plans import plan, plans, slowed_profile
-from tests.laws.spread_plans import EXPERTS, spread
+from rehearsal.simulator.prediction.results.metrics import build_comm_table, compute_breakdown
+from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
+from rehearsal.simulator.prediction.step.job import build_job
+from tests.laws.cp_ep_plans import MOE_KEYS, make_cp_ep_plan
+from tests.laws.small_plans import make_small_plan, profile_with_slowdown, random_plans
 
 
-def assert_folding_changes_nothing(given_plan):
-    mesh = given_plan.parallelism
-    profile = slowed_profile(given_plan)
-    folded = prepare(given_plan, profile=profile)
-    unfolded = prepare(given_plan, is_folded=False, profile=profile)
-    assert len(unfolded.workload.roles) == given_plan.world_size
-    one, other = run(folded, "event"), run(unfolded, "event")
-    # Kernels priced together and one by one are summed in another order.
-    assert other.step_time == pytest.approx(one.step_time, rel=1e-9)
-    parts, expected = asdict(breakdown(other)), asdict(breakdown(one))
-    if mesh.overlap_tensor:
-        # Where the host is late, a folded pass cannot say whether the message beside
-        # its kernels was hidden by them or by the host: only their sum is known.
-        for each in (parts, expected):
-            each["exposed_communication_s"] += each.pop("host_s")
-    for part, seconds in expected.items():
-        assert parts[part] == pytest.approx(seconds, abs=1e-9 * one.step_time), part
-    assert ledger(unfolded.workload, mesh.degrees) == ledger(folded.workload, mesh.degrees)
+def assert_folding_changes_nothing(plan):
+    parallelism = plan.parallelism
+    profile = profile_with_slowdown(plan)
+    folded = build_job(plan, profile=profile)
+    unfolded = build_job(plan, is_folded=False, profile=profile)
+    assert len(unfolded.workload.sim_ranks) == plan.world_size
+    folded_timeline, unfolded_timeline = (
+        simulate_timeline(folded, "event"),
+        simulate_timeline(unfolded, "event"),
+    )
+    # Folded and unfolded kernel times are summed in a different order.
+    assert unfolded_timeline.step_time == pytest.approx(folded_timeline.step_time, rel=1e-9)
+    actual, expected = (
+        asdict(compute_breakdown(unfolded_timeline)),
+        asdict(compute_breakdown(folded_timeline)),
+    )
+    if parallelism.overlap_tensor:
+        # In a launch-bound folded pass, it is unknown whether kernels or the host hid an overlapped
+        # message. Only the sum of both is defined.
+        for components in (actual, expected):
+            components["exposed_communication_s"] += components.pop("host_s")
+    for component, seconds in expected.items():
+        assert actual[component] == pytest.approx(seconds, abs=1e-9 * folded_timeline.step_time), (
+            component
+        )
+    assert build_comm_table(unfolded.workload, parallelism.parallel_dims) == build_comm_table(
+        folded.workload, parallelism.parallel_dims
+    )
 
 
-@given(plans(max_degree=3, max_microbatches=4))
+@given(random_plans(max_degree=3, max_microbatches=4))
 @settings(derandomize=True, deadline=None, max_examples=30)
-def test_folding_changes_nothing(small):
-    assert_folding_changes_nothing(small)
+def test_folding_changes_nothing(plan):
+    assert_folding_changes_nothing(plan)
 
 
-@given(plans(max_degree=2, max_microbatches=3))
+@given(random_plans(max_degree=2, max_microbatches=3))
 @settings(derandomize=True, deadline=None, max_examples=30)
-def test_folding_changes_little_where_messages_slow_kernels(small):
-    # Only so much is known of an op: the share of its kernels, not where they are; and
-    # that its host lags, not by how much at each kernel. Of 120 such plans one in ten
-    # differs at all, the worst by 0.23 %.
-    profile = slowed_profile(small, 0.19)
-    one, other = (
-        run(prepare(small, profile=profile, is_folded=is_folded), "analytical")
+def test_folding_changes_little_with_overlap_slowdown(plan):
+    # A folded op knows its compute fraction and host lag, but not their positions. Of 120 such
+    # plans, one in ten differs, by at most 0.23 %.
+    profile = profile_with_slowdown(plan, 0.19)
+    folded, unfolded = (
+        simulate_timeline(build_job(plan, profile=profile, is_folded=is_folded), "analytical")
         for is_folded in (True, False)
     )
-    assert other.step_time == pytest.approx(one.step_time, rel=0.01)
+    assert unfolded.step_time == pytest.approx(folded.step_time, rel=0.01)
 
 
 def test_folding_changes_nothing_over_512_microbatches():
-    assert_folding_changes_nothing(plan(tensor=2, pipeline=4, data=2, microbatches=512, per_node=4))
+    assert_folding_changes_nothing(
+        make_small_plan(tensor=2, pipeline=4, data=2, microbatches=512, per_node=4)
+    )
 
 
 @pytest.mark.parametrize("recompute", ["none", "selective", "full"])
-def test_folding_changes_nothing_with_everything_on(recompute):
-    everything = {
+def test_folding_changes_nothing_with_all_features_enabled(recompute):
+    features = {
         "schedule": "interleaved",
         "chunks": 2,
         "sequence": True,
         "overlap": True,
         "recompute": recompute,
     }
-    given_plan = plan(tensor=2, pipeline=4, data=2, microbatches=8, per_node=2, **everything)
-    assert_folding_changes_nothing(given_plan)
+    plan = make_small_plan(tensor=2, pipeline=4, data=2, microbatches=8, per_node=2, **features)
+    assert_folding_changes_nothing(plan)
 
 
-def test_ledgers_are_equal_to_the_last_bit_where_messages_are_no_whole_bytes():
-    # 1.2 times the mean rows of an expert rank is no whole number of them, and sums in
-    # another order would differ in the last bit.
-    given_plan = spread(
+def test_comm_tables_are_bit_identical_with_fractional_message_sizes():
+    # An imbalance of 1.2 gives fractional sizes, whose sum depends on the order.
+    plan = make_cp_ep_plan(
         tensor=2,
         context=2,
         data=2,
         expert=4,
         imbalance=1.2,
-        experts=EXPERTS,
+        experts=MOE_KEYS,
         schedule="zb-v",
         sequence=True,
         microbatches=4,
         layers=2,
     )
-    rows = [
-        ledger(prepare(given_plan, is_folded=is_folded).workload, given_plan.parallelism.degrees)
+    comm_tables = [
+        build_comm_table(
+            build_job(plan, is_folded=is_folded).workload, plan.parallelism.parallel_dims
+        )
         for is_folded in (True, False)
     ]
-    assert any(row.bytes % 1 for row in rows[0])
-    assert rows[0] == rows[1]
+    assert any(row.bytes % 1 for row in comm_tables[0])
+    assert comm_tables[0] == comm_tables[1]
 
 
-def test_an_overlapped_tensor_collective_at_the_edge_of_a_pass_keeps_its_order():
+def test_overlapped_tp_collective_at_a_pass_boundary_keeps_its_order():
     tables = {
         "model": {"name": "gpt2-medium", "layers": 2, "vocabulary": 51200},
         "batch": {"global": 2, "micro": 1},
@@ -104,7 +116,7 @@ def test_an_overlapped_tensor_collective_at_the_edge_of_a_pass_keeps_its_order()
     assert_folding_changes_nothing(Plan.from_mapping(tables))
 
 
-def test_an_overlapped_tensor_collective_keeps_its_order_on_a_graph():
+def test_overlapped_tp_collective_keeps_its_order_on_a_routed_network():
     tables = {
         "model": {"name": "gpt2-medium", "layers": 2, "vocabulary": 51200},
         "batch": {"global": 2, "micro": 1},
@@ -113,15 +125,15 @@ def test_an_overlapped_tensor_collective_keeps_its_order_on_a_graph():
         "cluster": {"device": "a100", "nodes": 2, "network": {"link": "roce-25"}},
     }
     star = Plan.from_mapping(tables, {"cluster.network.topology": "star"})
-    profile = slowed_profile(star)
+    profile = profile_with_slowdown(star)
     folded, unfolded = (
-        run(prepare(star, profile=profile, is_folded=is_folded), "event").step_time
+        simulate_timeline(build_job(star, profile=profile, is_folded=is_folded), "event").step_time
         for is_folded in (True, False)
     )
     assert folded == pytest.approx(unfolded, rel=1e-9)
 
 
-def test_extrapolation_counts_the_casts_of_compressed_gradients_in_every_micro_batch():
+def test_extrapolation_counts_gradient_casts_in_every_micro_batch():
     tables = {
         "model": {"family": "mlp", "widths": [1536, 3072, 120]},
         "batch": {"global": 2560, "micro": 128},
@@ -129,8 +141,8 @@ def test_extrapolation_counts_the_casts_of_compressed_gradients_in_every_micro_b
         "synchronization": {"compression": "bf16"},
         "cluster": {"device": "a100", "nodes": 2, "network": {"link": "roce-10"}},
     }
-    short, whole = (
+    extrapolated, fully_simulated = (
         simulate(Plan.from_mapping(tables), is_folded=is_folded) for is_folded in (True, False)
     )
-    assert short.rounds.rest > 0
-    assert short.step_time_s == pytest.approx(whole.step_time_s, rel=1e-9)
+    assert extrapolated.rounds.num_extra_rounds > 0
+    assert extrapolated.step_time_s == pytest.approx(fully_simulated.step_time_s, rel=1e-9)

@@ -1,4 +1,4 @@
-"""A forward and a backward as one: on paper, in both engines, and by law."""
+"""Overlapped forward and backward passes: worked examples and invariants."""
 
 from dataclasses import replace
 
@@ -10,132 +10,138 @@ from rehearsal.simulator.api import simulate as predict
 from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.graph import build_graph
 from rehearsal.simulator.engines.longest_path import longest_path
-from rehearsal.simulator.lowering.emitter import Emitter
-from rehearsal.simulator.lowering.overlapped_passes import OverlappedPass, emit_pair
-from rehearsal.simulator.lowering.pass_segments import Cutter
+from rehearsal.simulator.lowering.emitter import OpEmitter
+from rehearsal.simulator.lowering.overlapped_passes import OverlappedPass, emit_overlapped_pair
+from rehearsal.simulator.lowering.pass_segments import PassChunker
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.results.metrics import breakdown, ledger
-from rehearsal.simulator.prediction.results.of_step import run
-from rehearsal.simulator.prediction.step.job import prepare
+from rehearsal.simulator.prediction.results.metrics import build_comm_table, compute_breakdown
+from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
+from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.primitives.schedules.actions import Action
-from rehearsal.simulator.primitives.workload import Measured, Message, Role
-from tests.laws.small_plans import slowed_profile
-from tests.laws.spread_plans import EXPERTS, spread
-from tests.oracles.reference import simulate
+from rehearsal.simulator.primitives.workload import MeasuredKernels, Message, SimulatedRank
+from tests.laws.cp_ep_plans import MOE_KEYS, make_cp_ep_plan
+from tests.laws.small_plans import profile_with_slowdown
+from tests.oracles.reference_engine import simulate_reference
 
 ENGINES = pytest.mark.parametrize("engine", [longest_path, simulate_events])
-ROUNDING = 1e-9  # sums in another order
-HOSTS = ("host_forward", "host_backward", "host_message", "host_pass", "host_step")
-HOSTS += ("host_collective", "host_moe")
-times = st.floats(0.01, 10.0)
+RTOL = 1e-9  # sums in another order
+HOST_OVERHEADS = ("host_forward", "host_backward", "host_message", "host_pass", "host_step")
+HOST_OVERHEADS += ("host_collective", "host_moe")
+durations = st.floats(0.01, 10.0)
 
 
 def kernels(time):
-    return Measured("kernels", time)
+    return MeasuredKernels("kernels", time)
 
 
 def message(time):
     return Message("message", "all-to-all", "expert", 1.0, time=time)
 
 
-def pair(forward, backward):
-    """The ops of two passes as one, and their prices.
+def build_overlapped_pair(forward, backward):
+    """Return the workload, timings and finishing order of an overlapped pair.
 
-    Args:
-        forward: kernels and messages in turn.
-        backward: the same, as parts of layers.
+    `forward` is a list of items, and `backward` a list of (dgrad, wgrad) pairs.
     """
-    cutters = Cutter("forward"), Cutter("backward")
-    cutters[0].add(forward)
-    cutters[1].add_gradients(backward)
-    emitter = Emitter()
-    pair = (
-        OverlappedPass(Action(0, kind, number), (), cutter.finish())
-        for number, (kind, cutter) in enumerate(zip("FB", cutters, strict=True))
+    chunkers = PassChunker("forward"), PassChunker("backward")
+    chunkers[0].add(forward)
+    chunkers[1].add_gradients(backward)
+    emitter = OpEmitter()
+    passes = (
+        OverlappedPass(Action(0, kind, microbatch), (), chunker.finish())
+        for microbatch, (kind, chunker) in enumerate(zip("FB", chunkers, strict=True))
     )
-    through = list(emit_pair(emitter, 0, *pair, waits=False))
-    workload = emitter.resolve((Role(0, 0, 0, 1),))
-    pricer = prepare(spread()).pricer
-    prices = {op.body: pricer.body(op.body) for op in workload.ops}
-    return workload, prices, through
+    finished = list(emit_overlapped_pair(emitter, 0, *passes, host_waits=False))
+    workload = emitter.resolve((SimulatedRank(0, 0, 0, 1),))
+    cost_model = build_job(make_cp_ep_plan()).cost_model
+    timings = {op.sequence: cost_model.sequence_timing(op.sequence) for op in workload.ops}
+    return workload, timings, finished
 
 
 @ENGINES
 @pytest.mark.parametrize(("slowdown", "end"), [(0.0, 9.0), (1.0, 11.5)])
-def test_two_kernels_and_a_message_each_on_paper(engine, slowdown, end):
+def test_overlapped_pair_matches_a_worked_example(engine, slowdown, end):
     """Forward: 2 s, a message of 3 s, 2 s. Backward: 1 s, a message of 2 s, 4 s.
 
-    One after the other they take 14 s. In turns:
+    They take 14 s in sequence. Overlapped:
 
         compute    B 0-1 | F 1-3 | B 3-7 | F 7-9
         exchange         | B 1-3 | F 3-6 |
 
-    Where a message halves the rate of kernels: F does 1 s of its 2 s by 3, where the
-    backward's message ends, and is through at 4. The forward's message runs from there
-    to 7; the backward does 1.5 s of its 4 s by then, and is through at 9.5; F ends at
+    If a message halves the kernel rate, F has done 1 s of work at time 3 and finishes its chunk at
+    4. Its message runs from 4 to 7, during which B does 1.5 s of its 4 s. B ends at 9.5 and F at
     11.5.
     """
     forward = [kernels(2.0), message(3.0), kernels(2.0)]
     backward = [((kernels(1.0), message(2.0), kernels(4.0)), ())]
-    workload, prices, through = pair(forward, backward)
-    assert end == max(engine(build_graph(workload, prices, slowdown)).end)
-    assert [action.kind for action in through] == ["B", "F"]
+    workload, timings, finished = build_overlapped_pair(forward, backward)
+    assert end == max(engine(build_graph(workload, timings, slowdown)).end)
+    assert [action.kind for action in finished] == ["B", "F"]
 
 
 @ENGINES
-def test_gradients_of_weights_run_beside_the_next_message_of_their_pass(engine):
-    """Backward: 1 s of inputs and 2 s of weights, then a message of 5 s; forward: 4 s.
+def test_weight_gradients_overlap_the_next_message_of_their_pass(engine):
+    """Backward: 1 s of dgrad, 2 s of wgrad, then a 5 s message. Forward: 4 s.
 
-    The message leaves at 1; weights run from 1 to 3, the forward from 3 to 7, and the
-    end of the backward, which takes 1 s, from 7.
+    The message starts at 1. The wgrad runs from 1 to 3, the forward pass from 3 to 7, and the last
+    1 s of the backward pass from 7.
     """
     layers = [((kernels(1.0),), (kernels(2.0),)), ((message(5.0), kernels(1.0)), ())]
-    workload, prices, _ = pair([kernels(4.0)], layers)
-    answer = engine(build_graph(workload, prices))
-    spans = {op.name: end for op, end in zip(workload.ops, answer.end, strict=True)}
-    assert spans == {"0F0": 7.0, "0B1": 8.0, "message of 0B1": 6.0}
+    workload, timings, _ = build_overlapped_pair([kernels(4.0)], layers)
+    op_times = engine(build_graph(workload, timings))
+    end_by_op = {op.name: end for op, end in zip(workload.ops, op_times.end, strict=True)}
+    assert end_by_op == {"0F0": 7.0, "0B1": 8.0, "message of 0B1": 6.0}
 
 
-def test_what_was_gathered_is_there_before_gradients_of_weights():
-    gathered = Message("rows", "all-gather", "tensor", 1.0, time=5.0)
-    layers = [((gathered,), (kernels(2.0),)), ((message(1.0),), ())]
-    workload, prices, _ = pair([kernels(1.0)], layers)
-    assert max(longest_path(build_graph(workload, prices)).end) == 7.0
+def test_weight_gradients_wait_for_their_all_gather():
+    all_gather = Message("rows", "all-gather", "tensor", 1.0, time=5.0)
+    layers = [((all_gather,), (kernels(2.0),)), ((message(1.0),), ())]
+    workload, timings, _ = build_overlapped_pair([kernels(1.0)], layers)
+    assert max(longest_path(build_graph(workload, timings)).end) == 7.0
 
 
 @given(
-    st.lists(st.tuples(times, times), max_size=5),
-    st.lists(st.tuples(times, times, times), max_size=5),
+    st.lists(st.tuples(durations, durations), max_size=5),
+    st.lists(st.tuples(durations, durations, durations), max_size=5),
 )
 @settings(derandomize=True, deadline=None, max_examples=30)
-def test_a_pair_is_never_slower_than_its_passes_in_a_row(forward, backward):
-    """The first op that is not through has all before it: something always runs."""
-    ahead = [one for c, m in forward for one in (kernels(c), message(m))]
-    behind = [((kernels(c), message(m)), (kernels(w),)) for c, m, w in backward]
-    workload, prices, _ = pair(ahead, behind)
-    graph = build_graph(workload, prices)
+def test_overlapped_pair_is_never_slower_than_sequential_passes(forward, backward):
+    """The earliest unfinished op is always ready, so the rank never idles."""
+    forward_items = [
+        item for compute, comm in forward for item in (kernels(compute), message(comm))
+    ]
+    backward_parts = [
+        ((kernels(compute), message(comm)), (kernels(wgrad),)) for compute, comm, wgrad in backward
+    ]
+    workload, timings, _ = build_overlapped_pair(forward_items, backward_parts)
+    graph = build_graph(workload, timings)
     end = longest_path(graph).end
-    assert pytest.approx(end) == simulate(workload, prices)
+    assert pytest.approx(end) == simulate_reference(workload, timings)
     assert pytest.approx(end) == simulate_events(graph).end
-    computing = sum(c for c, _ in forward) + sum(c + w for c, _, w in backward)
-    sending = sum(m for _, m in forward) + sum(m for _, m, _ in backward)
-    in_a_row = sum(c + m for c, m in forward), sum(c + m for c, m, _ in backward)
-    assert max(end) <= (computing + sending) * (1 + ROUNDING)
-    assert max(end) >= max(computing, *in_a_row) * (1 - ROUNDING)
+    compute_time = sum(compute for compute, _ in forward) + sum(
+        compute + wgrad for compute, _, wgrad in backward
+    )
+    comm_time = sum(comm for _, comm in forward) + sum(comm for _, comm, _ in backward)
+    pass_times = (
+        sum(compute + comm for compute, comm in forward),
+        sum(compute + comm for compute, comm, _ in backward),
+    )
+    assert max(end) <= (compute_time + comm_time) * (1 + RTOL)
+    assert max(end) >= max(compute_time, *pass_times) * (1 - RTOL)
 
 
-def both(choices, **constants):
-    """The jobs of a plan whose passes run as one, and one after the other."""
+def overlapped_and_sequential_jobs(options, **constants):
+    """Return a plan's jobs with and without `overlap_passes`."""
     jobs = []
-    for is_paired in (True, False):
-        own = spread(**choices).replace({"parallelism.overlap_passes": is_paired})
-        jobs.append(prepare(own, profile=slowed_profile(own, **constants)))
+    for is_overlapped in (True, False):
+        plan = make_cp_ep_plan(**options).replace({"parallelism.overlap_passes": is_overlapped})
+        jobs.append(build_job(plan, profile=profile_with_slowdown(plan, **constants)))
     return jobs
 
 
 @st.composite
-def mixtures(draw):
-    """Choices of small plans with pairs, most with messages in their passes."""
+def random_moe_options(draw):
+    """Draw options of small MoE plans whose schedules have overlapped pairs."""
     schedule = draw(st.sampled_from(["dualpipe", "interleaved"]))
     chunks = 2 if schedule == "interleaved" else 1
     pipeline, tensor = draw(st.sampled_from([2, 4])), draw(st.sampled_from([1, 2]))
@@ -148,7 +154,7 @@ def mixtures(draw):
         "expert": expert,
         "context": draw(st.sampled_from([1, 2])),
         "data": 2,
-        "experts": EXPERTS,
+        "experts": MOE_KEYS,
         "microbatches": pipeline * draw(st.integers(2, 3)),
         "layers": pipeline * chunks * draw(st.integers(1, 2)),
         "hidden": draw(st.sampled_from([64, 1024])),
@@ -159,55 +165,61 @@ def mixtures(draw):
     }
 
 
-@given(mixtures())
+@given(random_moe_options())
 @settings(derandomize=True, deadline=None, max_examples=12)
-def test_pairs_send_and_compute_the_same(choices):
-    jobs = both(choices)
-    degrees = jobs[0].plan.parallelism.degrees
-    sent = [ledger(job.workload, degrees) for job in jobs]
-    assert sent[0] == sent[1]
-    computed = [breakdown(run(job, "analytical")).compute_s for job in jobs]
-    assert computed[0] == pytest.approx(computed[1], rel=ROUNDING)
+def test_overlap_keeps_communication_volume_and_compute_time(options):
+    jobs = overlapped_and_sequential_jobs(options)
+    dims = jobs[0].plan.parallelism.parallel_dims
+    comm_tables = [build_comm_table(job.workload, dims) for job in jobs]
+    assert comm_tables[0] == comm_tables[1]
+    compute_times = [
+        compute_breakdown(simulate_timeline(job, "analytical")).compute_s for job in jobs
+    ]
+    assert compute_times[0] == pytest.approx(compute_times[1], rel=RTOL)
 
 
-@given(mixtures(), st.sampled_from([0.0, 0.3]))
+@given(random_moe_options(), st.sampled_from([0.0, 0.3]))
 @settings(derandomize=True, deadline=None, max_examples=10)
-def test_engines_agree_on_pairs(choices, slowdown):
-    job, _ = both(choices, slowdown=slowdown)
-    one, other = run(job, "analytical"), run(job, "event")
-    assert other.step_time == pytest.approx(one.step_time, rel=ROUNDING)
+def test_engines_agree_on_overlapped_passes(options, slowdown):
+    job, _ = overlapped_and_sequential_jobs(options, slowdown=slowdown)
+    analytical, event = simulate_timeline(job, "analytical"), simulate_timeline(job, "event")
+    assert event.step_time == pytest.approx(analytical.step_time, rel=RTOL)
 
 
-@given(mixtures())
+@given(random_moe_options())
 @settings(derandomize=True, deadline=None, max_examples=5)
-def test_folding_changes_nothing_in_pairs(choices):
-    folded, _ = both(choices)
-    whole = prepare(folded.plan, is_folded=False, profile=folded.profile)
-    one, other = run(folded, "analytical"), run(whole, "analytical")
-    assert other.step_time == pytest.approx(one.step_time, rel=ROUNDING)
+def test_folding_changes_nothing_with_overlapped_passes(options):
+    folded, _ = overlapped_and_sequential_jobs(options)
+    unfolded = build_job(folded.plan, is_folded=False, profile=folded.profile)
+    folded_timeline, unfolded_timeline = (
+        simulate_timeline(folded, "analytical"),
+        simulate_timeline(unfolded, "analytical"),
+    )
+    assert unfolded_timeline.step_time == pytest.approx(folded_timeline.step_time, rel=RTOL)
 
 
-def test_without_messages_nothing_changes():
-    choices = {"schedule": "dualpipe", "pipeline": 4, "microbatches": 10, "data": 2}
-    jobs = both(choices | {"layers": 8})
-    one, other = (run(job, "event") for job in jobs)
-    assert [span[2:] for span in one.spans] == [span[2:] for span in other.spans]
+def test_overlap_changes_nothing_without_messages():
+    options = {"schedule": "dualpipe", "pipeline": 4, "microbatches": 10, "data": 2}
+    jobs = overlapped_and_sequential_jobs(options | {"layers": 8})
+    overlapped, sequential = (simulate_timeline(job, "event") for job in jobs)
+    assert [span[2:] for span in overlapped.spans] == [span[2:] for span in sequential.spans]
 
 
 @pytest.mark.parametrize("schedule", ["dualpipe", "interleaved"])
 @pytest.mark.parametrize("zero", [0, 1])
-def test_pairs_hide_most_of_what_they_send(schedule, zero):
-    """Messages take a seventh of what kernels do, and no host is in the way.
+def test_overlap_hides_most_communication(schedule, zero):
+    """Messages take a seventh of the kernel time, and the host is never the limit.
 
-    What stays in sight is of first forwards and last backwards, and what follows them.
+    Only those of the first forward passes, the last backward passes and the end of the step stay
+    exposed.
     """
-    choices = {
+    options = {
         "schedule": schedule,
         "chunks": 2 if schedule == "interleaved" else 1,
         "pipeline": 2,
         "data": 2,
         "expert": 2,
-        "experts": EXPERTS,
+        "experts": MOE_KEYS,
         "hidden": 2048,
         "length": 1024,
         "microbatches": 20,
@@ -215,64 +227,75 @@ def test_pairs_hide_most_of_what_they_send(schedule, zero):
         "model": {"expert_feed_forward": 2048},
     }
     jobs = [
-        prepare(job.plan.replace({"parallelism.zero": zero}), profile=job.profile)
-        for job in both(choices, **dict.fromkeys(HOSTS, 0.0))
+        build_job(job.plan.replace({"parallelism.zero": zero}), profile=job.profile)
+        for job in overlapped_and_sequential_jobs(options, **dict.fromkeys(HOST_OVERHEADS, 0.0))
     ]
-    exposed = [breakdown(run(job, "event")).exposed_communication_s for job in jobs]
+    exposed = [
+        compute_breakdown(simulate_timeline(job, "event")).exposed_communication_s for job in jobs
+    ]
     assert exposed[0] < 0.5 * exposed[1]
-    steps = [run(job, "event").step_time for job in jobs]
-    assert steps[0] < steps[1]
+    step_times = [simulate_timeline(job, "event").step_time for job in jobs]
+    assert step_times[0] < step_times[1]
 
 
-def test_where_nothing_is_to_hide_the_first_pairs_make_a_larger_bubble():
-    """A pass of a pair is sent on when it is through, behind turns of the other.
+def test_overlap_enlarges_the_bubble_if_messages_are_free():
+    """An overlapped pass finishes and sends later, after chunks of its partner.
 
-    If its messages take no time, that gains nothing, and the bubble of DualPipe is up
-    to (p / 2 - 1) I larger: (p / 2 - 1) (F&B + B - 3 W) with F&B = F + B, against
-    (p / 2 - 1) (F + max(F, B) - 2 W) where the two run one after the other.
+    With free messages that gains nothing, and DualPipe's bubble grows by up to (p / 2 - 1) I. It is
+    (p / 2 - 1) (F&B + B - 3 W) with F&B = F + B, instead of (p / 2 - 1) (F + max(F, B) - 2 W) for
+    sequential passes.
     """
-    choices = {"schedule": "dualpipe", "pipeline": 4, "tensor": 2, "microbatches": 12}
-    choices |= {"layers": 8, "hidden": 2048, "length": 512}
-    jobs = both(choices, **dict.fromkeys(HOSTS, 0.0))
-    ends = []
+    options = {"schedule": "dualpipe", "pipeline": 4, "tensor": 2, "microbatches": 12}
+    options |= {"layers": 8, "hidden": 2048, "length": 512}
+    jobs = overlapped_and_sequential_jobs(options, **dict.fromkeys(HOST_OVERHEADS, 0.0))
+    step_times = []
     for job in jobs:
-        prices = {
-            body: replace(price, busy=price.compute, issued=price.compute)
-            for body, price in job.prices.items()
+        timings = {
+            sequence: replace(
+                timing, device_time=timing.compute_time, end_if_idle=timing.compute_time
+            )
+            for sequence, timing in job.timings.items()
         }
-        ends.append(max(longest_path(build_graph(job.workload, prices)).end))
-    inputs = max(float(job.pricer.body(low.bodies["I"]).compute) for low in job.stages)
-    assert ends[1] < ends[0] <= ends[1] + inputs
+        step_times.append(max(longest_path(build_graph(job.workload, timings)).end))
+    dgrad_time = max(
+        float(job.cost_model.sequence_timing(lowered.sequences["I"]).compute_time)
+        for lowered in job.stages
+    )
+    assert step_times[1] < step_times[0] <= step_times[1] + dgrad_time
 
 
-def test_a_mixture_takes_turns_as_in_the_source():
+def test_moe_all_to_all_order_matches_megatron():
     """Megatron-LM: combine_bwd, dispatch_fwd, dispatch_bwd, combine_fwd by layer."""
-    job, _ = both(
+    job, _ = overlapped_and_sequential_jobs(
         {
             "schedule": "dualpipe",
             "pipeline": 2,
             "data": 2,
             "expert": 2,
-            "experts": EXPERTS,
+            "experts": MOE_KEYS,
             "microbatches": 4,
             "layers": 2,
         }
     )
-    sent = [op.name for op in job.workload.ops if op.stream == "exchange" and op.ranks == (0,)]
-    words = ["combine", "dispatch", "dispatch", "combine"]
-    assert words == [name.split()[0] for name in sent[:4]]
-    forward, backward = sent[1].split()[-1], sent[0].split()[-1]
+    message_names = [
+        op.name for op in job.workload.ops if op.stream == "exchange" and op.ranks == (0,)
+    ]
+    expected_order = ["combine", "dispatch", "dispatch", "combine"]
+    assert expected_order == [name.split()[0] for name in message_names[:4]]
+    forward, backward = message_names[1].split()[-1], message_names[0].split()[-1]
     assert ("F" in forward, "B" in backward) == (True, True)
-    assert [backward, forward, backward, forward] == [n.split()[-1] for n in sent[:4]]
+    assert [backward, forward, backward, forward] == [
+        name.split()[-1] for name in message_names[:4]
+    ]
 
 
-def test_passes_that_gather_between_their_layers_run_one_after_the_other():
-    choices = {"schedule": "interleaved", "chunks": 2, "pipeline": 2, "data": 2}
-    choices |= {"tensor": 2, "microbatches": 6, "layers": 8}
-    job, _ = both(choices)
+def test_zero3_passes_are_not_overlapped():
+    options = {"schedule": "interleaved", "chunks": 2, "pipeline": 2, "data": 2}
+    options |= {"tensor": 2, "microbatches": 6, "layers": 8}
+    job, _ = overlapped_and_sequential_jobs(options)
     assert any(op.stream == "exchange" for op in job.workload.ops)
-    own = job.plan.replace({"parallelism.zero": 3})
-    workload = prepare(own).workload
+    zero3_plan = job.plan.replace({"parallelism.zero": 3})
+    workload = build_job(zero3_plan).workload
     assert not any(op.stream == "exchange" for op in workload.ops)
 
 
@@ -286,7 +309,7 @@ DEEPSEEK = {
         "expert_nodes": 4,
         "zero": 1,
         "schedule": "dualpipe",
-        # As fast at its slowest as balance = "time", but with the shorter stages at the
+        # The slowest stage is as fast as with balance = "time", but the short stages are at the
         # ends of the pipeline, which DualPipe waits for.
         "stages": [5, 3, 3, *[4] * 12, 2],
     },
@@ -302,19 +325,19 @@ DEEPSEEK = {
 
 
 def test_deepseek_v3_hides_most_of_its_all_to_alls():
-    """On 1,024 devices: the figures in docs/accuracy.md, which nothing was fitted to.
+    """The figures for 1,024 GPUs in docs/accuracy.md; nothing was fitted to them.
 
-    Published are 180,000 device hours for a trillion tokens (arXiv:2412.19437, table
-    1), 1,543 tokens a second and device.
+    The paper reports 180,000 GPU hours per trillion tokens (arXiv:2412.19437, table 1), which is
+    1,543 tokens per second per GPU.
     """
-    exposed, speeds = [], []
-    for is_paired in (True, False):
-        given_plan = Plan.from_mapping(DEEPSEEK).replace({"parallelism.overlap_passes": is_paired})
-        result = predict(given_plan, engine="analytical")
+    exposed, tokens_per_gpu_s = [], []
+    for is_overlapped in (True, False):
+        plan = Plan.from_mapping(DEEPSEEK).replace({"parallelism.overlap_passes": is_overlapped})
+        result = predict(plan, engine="analytical")
         rows, _ = result.messages
-        both_ways = [row for row in rows if row.kind.op == "all-to-all"]
-        exposed.append(sum(row.exposed_s for row in both_ways))
-        assert sum(row.alone_s for row in both_ways) == pytest.approx(11.65, rel=0.01)
-        speeds.append(result.tokens_per_s / given_plan.world_size)
+        all_to_alls = [row for row in rows if row.kind.op == "all-to-all"]
+        exposed.append(sum(row.exposed_s for row in all_to_alls))
+        assert sum(row.alone_s for row in all_to_alls) == pytest.approx(11.65, rel=0.01)
+        tokens_per_gpu_s.append(result.tokens_per_s / plan.world_size)
     assert exposed == pytest.approx([2.14, 11.65], rel=0.01)
-    assert speeds == pytest.approx([1320, 947], rel=0.01)
+    assert tokens_per_gpu_s == pytest.approx([1320, 947], rel=0.01)

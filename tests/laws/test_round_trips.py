@@ -1,45 +1,45 @@
-"""Text and back: plans, actions, schedules."""
+"""Plans, actions and schedules survive a round trip through text."""
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.lowering.plan_schedule import rows_of
+from rehearsal.simulator.lowering.plan_schedule import build_plan_schedule
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.primitives.schedules.actions import Action
-from tests.laws.small_plans import plans
-from tests.oracles.schedule_text import read, written
+from tests.laws.small_plans import random_plans
+from tests.oracles.schedule_text import format_schedule, parse_schedule
 
 actions = st.builds(Action, st.integers(0, 9999), st.sampled_from("FBIW"), st.integers(0, 9999))
 
 
-@given(plans())
+@given(random_plans())
 @settings(derandomize=True, deadline=None, max_examples=30)
-def test_a_dumped_plan_loads_as_the_same_plan(tmp_path_factory, small):
+def test_a_dumped_plan_loads_as_the_same_plan(tmp_path_factory, plan):
     path = tmp_path_factory.mktemp("plans") / "plan.toml"
-    path.write_text(small.dump(), encoding="utf-8")
+    path.write_text(plan.dump(), encoding="utf-8")
     loaded = Plan.load(path)
-    assert loaded == small
-    assert loaded.dump() == small.dump()
-    assert loaded.content_hash == small.content_hash
+    assert loaded == plan
+    assert loaded.dump() == plan.dump()
+    assert loaded.content_hash == plan.content_hash
 
 
-@given(plans())
+@given(random_plans())
 @settings(derandomize=True, deadline=None, max_examples=10)
-def test_a_dumped_plan_is_predicted_as_the_same_plan(tmp_path_factory, small):
+def test_a_dumped_plan_is_predicted_as_the_same_plan(tmp_path_factory, plan):
     path = tmp_path_factory.mktemp("plans") / "plan.toml"
-    path.write_text(small.dump(), encoding="utf-8")
-    assert simulate(Plan.load(path)).to_json() == simulate(small).to_json()
+    path.write_text(plan.dump(), encoding="utf-8")
+    assert simulate(Plan.load(path)).to_json() == simulate(plan).to_json()
 
 
 @given(actions)
 @settings(derandomize=True, deadline=None)
-def test_a_written_action_reads_back(action):
+def test_action_survives_a_text_round_trip(action):
     assert Action.parse(str(action)) == action
 
 
-@given(plans())
+@given(random_plans())
 @settings(derandomize=True, deadline=None, max_examples=30)
-def test_a_written_schedule_reads_back(small):
-    rows = rows_of(small)
-    assert read(written(rows)) == rows
+def test_schedule_survives_a_text_round_trip(plan):
+    schedule = build_plan_schedule(plan)
+    assert parse_schedule(format_schedule(schedule)) == schedule

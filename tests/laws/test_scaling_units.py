@@ -1,4 +1,4 @@
-"""What a faster machine does: twice as fast, half the time; faster, never slower."""
+"""Hardware that is twice as fast halves the step, and faster is never slower."""
 
 from dataclasses import replace
 
@@ -6,23 +6,29 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.prediction.results.of_step import run
-from rehearsal.simulator.prediction.step.job import prepare
-from tests.laws.small_plans import on_machine, plan, plans, rescaled, step_time
+from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
+from rehearsal.simulator.prediction.step.job import build_job
+from tests.laws.small_plans import (
+    build_job_on_hardware,
+    make_small_plan,
+    random_plans,
+    rescale_quantities,
+    step_time,
+)
 
-pytestmark = pytest.mark.usefixtures("links_alone")
+pytestmark = pytest.mark.usefixtures("without_nccl_model")
 
 TWICE_AS_FAST = {"s": 0.5, "B": 1.0, "FLOP": 1.0, "W": 1.0}
 
 
 def twice_as_fast(record):
-    """Rates in FLOP/s and B/s doubled, every time constant halved, by annotation."""
-    return rescaled(record, type(record), TWICE_AS_FAST)
+    """Double every rate and halve every time constant, by unit annotation."""
+    return rescale_quantities(record, type(record), TWICE_AS_FAST)
 
 
 def test_twice_as_fast_doubles_rates_and_halves_times():
-    job = prepare(plan(data=2))
-    fast = on_machine(plan(data=2), twice_as_fast)
+    job = build_job(make_small_plan(data=2))
+    fast = build_job_on_hardware(make_small_plan(data=2), twice_as_fast)
     old, new = job.cluster, fast.cluster
     assert new.device.memory_bandwidth == 2 * old.device.memory_bandwidth
     assert new.device.peak["fp16"] == 2 * old.device.peak["fp16"]
@@ -35,48 +41,87 @@ def test_twice_as_fast_doubles_rates_and_halves_times():
         assert fast.profile.links[name].hop == fit.hop / 2
 
 
-@given(plans())
+@given(random_plans())
 @settings(derandomize=True, deadline=None, max_examples=30)
-def test_every_rate_doubled_and_every_latency_halved_halves_the_step(small):
-    slow, fast = prepare(small), on_machine(small, twice_as_fast)
-    # Powers of two: not a bit is lost.
+def test_every_rate_doubled_and_every_latency_halved_halves_the_step(plan):
+    slow, fast = build_job(plan), build_job_on_hardware(plan, twice_as_fast)
+    # Scaling by a power of two is exact.
     assert 2 * step_time(fast) == step_time(slow)
-    halves = (2 * span.end for span in run(fast, "event").spans)
-    wholes = [span.end for span in run(slow, "event").spans]
-    assert list(halves) == pytest.approx(wholes, rel=1e-12)
+    doubled_fast_ends = (2 * span.end for span in simulate_timeline(fast, "event").spans)
+    slow_ends = [span.end for span in simulate_timeline(slow, "event").spans]
+    assert list(doubled_fast_ends) == pytest.approx(slow_ends, rel=1e-12)
 
 
-FASTER = {
-    "peak": lambda c, p, x: (_device(c, peak=_all(c.device.peak, x)), p),
-    "memory": lambda c, p, x: (_device(c, memory_bandwidth=x * c.device.memory_bandwidth), p),
-    "fabric": lambda c, p, x: (_link(c, "fabric", x), p),
-    "network": lambda c, p, x: (_link(c, "network", x), p),
-    "kernel": lambda c, p, x: (c, replace(p, kernel_time=p.kernel_time / x)),
-    "forward host": lambda c, p, x: (c, replace(p, host_forward=p.host_forward / x)),
-    "backward host": lambda c, p, x: (c, replace(p, host_backward=p.host_backward / x)),
-    "message host": lambda c, p, x: (c, replace(p, host_message=p.host_message / x)),
-    "pass host": lambda c, p, x: (c, replace(p, host_pass=p.host_pass / x)),
-    "step host": lambda c, p, x: (c, replace(p, host_step=p.host_step / x)),
-    "hop": lambda c, p, x: (c, _fits(p, "hop", x)),
-    "start": lambda c, p, x: (c, _fits(p, "start", x)),
-    "transfer": lambda c, p, x: (c, _fits(p, "transfer", x)),
+SPEEDUPS = {
+    "peak": lambda cluster, profile, factor: (
+        _with_device(cluster, peak=_scale_values(cluster.device.peak, factor)),
+        profile,
+    ),
+    "memory": lambda cluster, profile, factor: (
+        _with_device(cluster, memory_bandwidth=factor * cluster.device.memory_bandwidth),
+        profile,
+    ),
+    "fabric": lambda cluster, profile, factor: (
+        _with_faster_link(cluster, "fabric", factor),
+        profile,
+    ),
+    "network": lambda cluster, profile, factor: (
+        _with_faster_link(cluster, "network", factor),
+        profile,
+    ),
+    "kernel": lambda cluster, profile, factor: (
+        cluster,
+        replace(profile, kernel_time=profile.kernel_time / factor),
+    ),
+    "forward host": lambda cluster, profile, factor: (
+        cluster,
+        replace(profile, host_forward=profile.host_forward / factor),
+    ),
+    "backward host": lambda cluster, profile, factor: (
+        cluster,
+        replace(profile, host_backward=profile.host_backward / factor),
+    ),
+    "message host": lambda cluster, profile, factor: (
+        cluster,
+        replace(profile, host_message=profile.host_message / factor),
+    ),
+    "pass host": lambda cluster, profile, factor: (
+        cluster,
+        replace(profile, host_pass=profile.host_pass / factor),
+    ),
+    "step host": lambda cluster, profile, factor: (
+        cluster,
+        replace(profile, host_step=profile.host_step / factor),
+    ),
+    "hop": lambda cluster, profile, factor: (
+        cluster,
+        _with_faster_link_fits(profile, "hop", factor),
+    ),
+    "start": lambda cluster, profile, factor: (
+        cluster,
+        _with_faster_link_fits(profile, "start", factor),
+    ),
+    "transfer": lambda cluster, profile, factor: (
+        cluster,
+        _with_faster_link_fits(profile, "transfer", factor),
+    ),
 }
 
 
-def _all(mapping, factor):
+def _scale_values(mapping, factor):
     return {key: factor * value for key, value in mapping.items()}
 
 
-def _device(cluster, **changes):
+def _with_device(cluster, **changes):
     return replace(cluster, device=replace(cluster.device, **changes))
 
 
-def _link(cluster, name, factor):
+def _with_faster_link(cluster, name, factor):
     link = getattr(cluster, name)
     return replace(cluster, **{name: replace(link, bandwidth=factor * link.bandwidth)})
 
 
-def _fits(profile, key, factor):
+def _with_faster_link_fits(profile, key, factor):
     links = {
         name: replace(fit, **{key: getattr(fit, key) / factor})
         for name, fit in profile.links.items()
@@ -84,12 +129,12 @@ def _fits(profile, key, factor):
     return replace(profile, links=links)
 
 
-@given(plans(), st.sampled_from(sorted(FASTER)), st.floats(1, 100))
+@given(random_plans(), st.sampled_from(sorted(SPEEDUPS)), st.floats(1, 100))
 @settings(derandomize=True, deadline=None, max_examples=30)
-def test_a_faster_part_never_hurts_the_analytical_engine(small, part, factor):
-    job = prepare(small)
-    cluster, profile = FASTER[part](job.cluster, job.profile, factor)
+def test_faster_component_never_slows_the_analytical_engine(plan, component, factor):
+    job = build_job(plan)
+    cluster, profile = SPEEDUPS[component](job.cluster, job.profile, factor)
     records = {type(job.cluster): cluster, type(job.profile): profile}
-    fast = on_machine(small, lambda record: records[type(record)])
-    # faster part  =>  no op is longer  =>  no path is longer; up to rounding
+    fast = build_job_on_hardware(plan, lambda record: records[type(record)])
+    # No op gets longer, so no path gets longer, up to rounding.
     assert step_time(fast) <= step_time(job) * (1 + 1e-12)

@@ -1,49 +1,67 @@
-"""What tensor ranks send to the next stage: each its part, or each all of it."""
+"""Pipeline sends under TP, with and without Megatron's scatter/gather."""
 
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.prediction.step.job import prepare
-from tests.laws.small_plans import plan, step_time
+from rehearsal.simulator.prediction.step.job import build_job
+from tests.laws.small_plans import make_small_plan, step_time
 
-T, M = 4, 3
-WHOLE = 32 * 64 * 2  # tokens, width, bytes of fp16
-BOTH = pytest.mark.parametrize("engine", ["analytical", "event"])
-
-
-def pipelined(scatter_sends=None, **changes):
-    choice = {} if scatter_sends is None else {"scatter_sends": scatter_sends}
-    small = plan(tensor=T, pipeline=2, microbatches=M, per_node=T)
-    choices = {f"parallelism.{key}": value for key, value in choice.items()}
-    return small.replace(choices | changes)
+TP_SIZE, MICROBATCHES = 4, 3
+ACTIVATION_BYTES = 32 * 64 * 2  # tokens, width, bytes of fp16
+BOTH_ENGINES = pytest.mark.parametrize("engine", ["analytical", "event"])
 
 
-def sent(small, engine="analytical"):
-    """The ledger as {(pattern, axis): (bytes, count)}."""
-    rows = simulate(small, engine=engine).ledger
+def make_pipeline_plan(scatter_sends=None, **changes):
+    setting = {} if scatter_sends is None else {"scatter_sends": scatter_sends}
+    plan = make_small_plan(tensor=TP_SIZE, pipeline=2, microbatches=MICROBATCHES, per_node=TP_SIZE)
+    overrides = {f"parallelism.{key}": value for key, value in setting.items()}
+    return plan.replace(overrides | changes)
+
+
+def comm_totals(plan, engine="analytical"):
+    """Return the communication table as `{(pattern, axis): (bytes, count)}`."""
+    rows = simulate(plan, engine=engine).ledger
     return {(row.op, row.axis): (row.bytes, row.count) for row in rows}
 
 
-@BOTH
-def test_whole_activations_are_t_times_the_bytes_and_are_not_gathered(engine):
-    """Each of t ranks sends S there and back in each of m micro-batches, 2 m t S, or a
-    t-th of that, and then the ranks of the receiver gather S each time.
+@BOTH_ENGINES
+def test_unscattered_sends_are_tp_times_larger_and_need_no_all_gather(engine):
+    """Unscattered, t ranks send S bytes each way in m micro-batches: 2 m t S.
+
+    Scattered, they send 2 m S, and the receivers all-gather S each time.
     """
-    parts, whole = sent(pipelined(True), engine), sent(pipelined(False), engine)
-    assert parts.pop(("send", "pipeline")) == (2 * M * WHOLE, 2 * M * T)
-    assert whole.pop(("send", "pipeline")) == (2 * M * T * WHOLE, 2 * M * T)
-    assert parts.pop(("all-gather", "tensor")) == (2 * M * WHOLE, 2 * M)
-    assert parts == whole
+    scattered, unscattered = (
+        comm_totals(make_pipeline_plan(True), engine),
+        comm_totals(make_pipeline_plan(False), engine),
+    )
+    assert scattered.pop(("send", "pipeline")) == (
+        2 * MICROBATCHES * ACTIVATION_BYTES,
+        2 * MICROBATCHES * TP_SIZE,
+    )
+    assert unscattered.pop(("send", "pipeline")) == (
+        2 * MICROBATCHES * TP_SIZE * ACTIVATION_BYTES,
+        2 * MICROBATCHES * TP_SIZE,
+    )
+    assert scattered.pop(("all-gather", "tensor")) == (
+        2 * MICROBATCHES * ACTIVATION_BYTES,
+        2 * MICROBATCHES,
+    )
+    assert scattered == unscattered
 
 
-def test_megatron_sends_parts_and_torch_whole_activations():
-    assert sent(pipelined()) == sent(pipelined(True))
-    torch = {"training.framework": "torch"}
-    assert sent(pipelined(**torch)) == sent(pipelined(False, **torch))
+def test_megatron_scatters_pipeline_sends_and_torch_does_not():
+    assert comm_totals(make_pipeline_plan()) == comm_totals(make_pipeline_plan(True))
+    torch_keys = {"training.framework": "torch"}
+    assert comm_totals(make_pipeline_plan(**torch_keys)) == comm_totals(
+        make_pipeline_plan(False, **torch_keys)
+    )
 
 
-def test_ranks_that_share_an_adapter_send_parts_faster():
-    """Two megabytes a rank over the one adapter of a node, t times as many as parts."""
-    wide = {"model.hidden": 2048, "model.sequence_length": 512}
-    parts, whole = (prepare(pipelined(each, **wide)) for each in (True, False))
-    assert step_time(parts) < step_time(whole)
+def test_scattered_sends_are_faster_through_a_shared_nic():
+    """Unscattered, every TP rank sends 2 MB through the node's single NIC."""
+    large_model = {"model.hidden": 2048, "model.sequence_length": 512}
+    scattered, unscattered = (
+        build_job(make_pipeline_plan(scatter_sends, **large_model))
+        for scatter_sends in (True, False)
+    )
+    assert step_time(scattered) < step_time(unscattered)

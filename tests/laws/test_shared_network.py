@@ -1,8 +1,7 @@
-"""Plans on graphs: where nothing contends they are as on a switch; sharing only hurts.
+"""Routed networks equal the switch without contention, and sharing only slows.
 
-In the sums below, n devices, one to a node, agree on S bytes of gradients in one ring
-all-reduce over links of b. Alone each of its 2 (n - 1) rounds puts S / n on each link
-of the ring, so the bytes take 2 (n - 1) / n · S / b.
+Below, n single-GPU nodes all-reduce S bytes around a ring with link bandwidth b. Each of the 2 (n -
+1) rounds puts S / n on every link, which takes 2 (n - 1) / n · S / b.
 """
 
 import math
@@ -14,174 +13,176 @@ from hypothesis import strategies as st
 
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.cost_models.collectives.rounds import Round
-from rehearsal.simulator.engines.graph import Graph
+from rehearsal.simulator.engines.graph import OpGraph
 from rehearsal.simulator.engines.network import Traffic
-from rehearsal.simulator.engines.network.background import pulses, stream
-from rehearsal.simulator.engines.shared_network import Tenant, simulate_shared
-from rehearsal.simulator.lowering.formats import NORM_BYTES
+from rehearsal.simulator.engines.network.background import build_periodic_messages, build_stream
+from rehearsal.simulator.engines.shared_network import NetworkTenant, simulate_on_shared_network
+from rehearsal.simulator.lowering.dtype_sizes import NORM_BYTES
 from rehearsal.simulator.planning.tables.cluster import BackgroundSection
-from rehearsal.simulator.prediction.step.job import prepare
-from rehearsal.topologies.graphs import build
-from rehearsal.topologies.graphs.wiring import Wiring
-from tests.laws.small_plans import meshes, networked, slowed_profile, step_time
+from rehearsal.simulator.prediction.step.job import build_job
+from rehearsal.topologies.graphs import build_topology
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork
+from tests.laws.small_plans import (
+    make_networked_plan,
+    profile_with_slowdown,
+    random_layouts,
+    step_time,
+)
 
-pytestmark = pytest.mark.usefixtures("links_alone")
+pytestmark = pytest.mark.usefixtures("without_nccl_model")
 
-# Two engines, or two ways to the same messages, add the same times in another order.
-ROUNDING = 1e-9
-laws = settings(derandomize=True, deadline=None, max_examples=25, database=None)
-few = settings(laws, max_examples=12)
-LARGE = {"hidden": 512, "data": 4}  # messages that take longer than what is around them
-SYMMETRIC = ("star", "full", "ring")
-
-
-def step(given_plan, engine="analytical", **options):
-    return simulate(given_plan, engine=engine, **options).step_time_s
+# Equivalent simulations add the same times in a different order.
+RTOL = 1e-9
+many_examples = settings(derandomize=True, deadline=None, max_examples=25, database=None)
+few_examples = settings(many_examples, max_examples=12)
+COMM_BOUND = {"hidden": 512, "data": 4}  # communication-bound
+SYMMETRIC_TOPOLOGIES = ("star", "full", "ring")
 
 
-def rate(result):
-    """The bandwidth of the links, if all are equal."""
+def predict_step_time(plan, engine="analytical", **options):
+    return simulate(plan, engine=engine, **options).step_time_s
+
+
+def link_bandwidth(result):
+    """Return the bandwidth that all links have in common."""
     (bandwidth,) = set(result.job.routed.builder.router.bandwidth.tolist())
     return bandwidth
 
 
-def gradients(result):
-    """S: the bytes of all all-reduces between replicas of one stage."""
+def all_reduce_bytes(result):
+    """Return S, the data-parallel all-reduce bytes of one stage."""
     (row,) = [row for row in result.ledger if row.axis == "data"]
     return row.bytes
 
 
-def ring_transfer(result, share=1.0):
-    """2 (n - 1) / n · S / (share · b)."""
+def ring_transfer_time(result, fraction=1.0):
+    """Return 2 (n - 1) / n · S / (fraction · b)."""
     n = result.job.plan.parallelism.data
-    return 2 * (n - 1) / n * gradients(result) / (share * rate(result))
+    return 2 * (n - 1) / n * all_reduce_bytes(result) / (fraction * link_bandwidth(result))
 
 
-def norm_margin(result):
-    """What the 4 bytes of the gradient norm may differ by.
+def grad_norm_tolerance(result):
+    """Return the time by which the 4-byte gradient norm all-reduce may differ.
 
-    On a switch both trees of the formula send them at once; on a graph one tree does,
-    where an inner rank receives from two others: at most 4 times their bytes a level.
+    The switch formula uses two trees. A graph uses one, in which an inner rank receives from two
+    children, so each level carries at most 4 times the bytes.
     """
-    mesh = result.job.plan.parallelism
-    levels = math.ceil(math.log2(mesh.tensor * mesh.pipeline))
-    return 4 * levels * NORM_BYTES / rate(result)
+    parallelism = result.job.plan.parallelism
+    levels = math.ceil(math.log2(parallelism.tensor * parallelism.pipeline))
+    return 4 * levels * NORM_BYTES / link_bandwidth(result)
 
 
-@given(meshes())
-@laws
-def test_a_star_is_a_switch_where_messages_slow_no_kernels(choices):
-    """Kernels between messages of a pass are slowed by their share of it on a switch.
-
-    On a graph those messages are ops of their own, and so are the kernels.
-    """
-    plain = {}
+@given(random_layouts())
+@many_examples
+def test_star_equals_switch_without_overlap_slowdown(options):
+    """The slowdown is off, because only the graph splits a pass at its messages."""
+    time_by_topology = {}
     for topology in ("switch", "star"):
-        small = networked(topology, **choices)
-        job = prepare(small, profile=slowed_profile(small))
-        plain[topology] = step_time(job)
-    star = simulate(networked("star", **choices), engine="analytical")
-    margin = ROUNDING * plain["switch"] + norm_margin(star)
-    assert plain["star"] == pytest.approx(plain["switch"], rel=0, abs=margin)
+        plan = make_networked_plan(topology, **options)
+        job = build_job(plan, profile=profile_with_slowdown(plan))
+        time_by_topology[topology] = step_time(job)
+    star = simulate(make_networked_plan("star", **options), engine="analytical")
+    margin = RTOL * time_by_topology["switch"] + grad_norm_tolerance(star)
+    assert time_by_topology["star"] == pytest.approx(time_by_topology["switch"], rel=0, abs=margin)
 
 
 @given(st.integers(2, 8), st.booleans(), st.sampled_from(["40 kB", "1 GB"]))
-@few
-def test_data_parallelism_on_a_star_is_exactly_that_on_a_switch(data, overlap, bucket):
-    choices = {"data": data, "overlap": overlap, "bucket": bucket, "layers": 3}
-    switch, star = networked("switch", **choices), networked("star", **choices)
-    assert step(star) == pytest.approx(step(switch), rel=ROUNDING)
-    assert step(star, "event") == pytest.approx(step(switch), rel=ROUNDING)
+@few_examples
+def test_data_parallelism_on_a_star_equals_the_switch(data, overlap, bucket):
+    options = {"data": data, "overlap": overlap, "bucket": bucket, "layers": 3}
+    switch, star = make_networked_plan("switch", **options), make_networked_plan("star", **options)
+    assert predict_step_time(star) == pytest.approx(predict_step_time(switch), rel=RTOL)
+    assert predict_step_time(star, "event") == pytest.approx(predict_step_time(switch), rel=RTOL)
 
 
-@pytest.mark.parametrize("adapters", [1, 2, 4])
-def test_rings_over_a_star_use_every_adapter_as_on_a_switch(adapters):
-    choices = {"data": 12, "per_node": 4, "layers": 2}
-    choices["network"] = {"adapters_per_node": adapters}
-    switch, star = networked("switch", **choices), networked("star", **choices)
-    assert step(star) == pytest.approx(step(switch), rel=ROUNDING)
+@pytest.mark.parametrize("num_nics", [1, 2, 4])
+def test_rings_on_a_star_use_every_nic_like_the_switch(num_nics):
+    options = {"data": 12, "per_node": 4, "layers": 2}
+    options["network"] = {"adapters_per_node": num_nics}
+    switch, star = make_networked_plan("switch", **options), make_networked_plan("star", **options)
+    assert predict_step_time(star) == pytest.approx(predict_step_time(switch), rel=RTOL)
 
 
-@given(meshes(), st.sampled_from(["star", "full", "ring", "wheel", "mesh"]))
-@laws
-def test_one_message_at_a_time_takes_the_event_engine_as_long(choices, topology):
-    """Without overlap one stage sends nothing while another message is under way."""
-    alone = choices | {"pipeline": 1, "overlap": False, "layers": 1}
-    alone |= {"data": max(4, choices["data"]), "tensor": 1, "sequence": False}
-    small = networked(topology, **alone | {"overlap_tensor": False})
-    assert step(small, "event") == pytest.approx(step(small), rel=ROUNDING)
+@given(random_layouts(), st.sampled_from(["star", "full", "ring", "wheel", "mesh"]))
+@many_examples
+def test_engines_agree_with_one_message_at_a_time(options, topology):
+    """Without overlap, a single stage never has two messages in flight."""
+    serial_options = options | {"pipeline": 1, "overlap": False, "layers": 1}
+    serial_options |= {"data": max(4, options["data"]), "tensor": 1, "sequence": False}
+    plan = make_networked_plan(topology, **serial_options | {"overlap_tensor": False})
+    assert predict_step_time(plan, "event") == pytest.approx(predict_step_time(plan), rel=RTOL)
 
 
-@given(meshes(), st.sampled_from(SYMMETRIC), st.booleans())
-@few
-def test_contention_never_makes_a_step_shorter(choices, topology, is_folded):
-    small = networked(topology, **choices)
-    least = step(small, is_folded=is_folded)
-    assert step(small, "event", is_folded=is_folded) >= least * (1 - ROUNDING)
+@given(random_layouts(), st.sampled_from(SYMMETRIC_TOPOLOGIES), st.booleans())
+@few_examples
+def test_contention_never_makes_a_step_shorter(options, topology, is_folded):
+    plan = make_networked_plan(topology, **options)
+    lower_bound = predict_step_time(plan, is_folded=is_folded)
+    assert predict_step_time(plan, "event", is_folded=is_folded) >= lower_bound * (1 - RTOL)
 
 
-@given(meshes(), st.sampled_from(["star", "full"]))
-@few
-def test_folding_changes_nothing_where_groups_share_no_link(choices, topology):
-    """Groups that one folded op stands for have their own ports on these graphs."""
-    small = networked(topology, **choices)
+@given(random_layouts(), st.sampled_from(["star", "full"]))
+@few_examples
+def test_folding_changes_nothing_where_groups_share_no_link(options, topology):
+    """On these graphs, the process groups of a folded op use separate ports."""
+    plan = make_networked_plan(topology, **options)
     for engine in ("analytical", "event"):
-        folded = simulate(small, engine=engine)
-        unfolded = simulate(small, engine=engine, is_folded=False)
-        assert unfolded.step_time_s == pytest.approx(folded.step_time_s, rel=ROUNDING)
-        expected = pytest.approx(folded.link_bytes, rel=ROUNDING)
+        folded = simulate(plan, engine=engine)
+        unfolded = simulate(plan, engine=engine, is_folded=False)
+        assert unfolded.step_time_s == pytest.approx(folded.step_time_s, rel=RTOL)
+        expected = pytest.approx(folded.link_bytes, rel=RTOL)
         assert expected == unfolded.link_bytes
         assert folded.ledger == unfolded.ledger
 
 
 @given(st.integers(2, 7), st.booleans())
-@few
+@few_examples
 def test_folding_changes_nothing_for_replicas_on_a_ring(data, overlap):
-    small = networked("ring", data=data, overlap=overlap, layers=2)
+    plan = make_networked_plan("ring", data=data, overlap=overlap, layers=2)
     for engine in ("analytical", "event"):
-        folded = step(small, engine)
-        unfolded = step(small, engine, is_folded=False)
-        assert unfolded == pytest.approx(folded, rel=ROUNDING)
+        folded = predict_step_time(plan, engine)
+        unfolded = predict_step_time(plan, engine, is_folded=False)
+        assert unfolded == pytest.approx(folded, rel=RTOL)
 
 
-@given(meshes())
-@few
-def test_written_out_only_the_event_engine_sees_groups_share_links(choices):
-    """On a ring of nodes the groups of one folded op may cross the same links.
+@given(random_layouts())
+@few_examples
+def test_unfolded_groups_contend_only_in_the_event_engine(options):
+    """On a ring, the process groups of one folded op may share links.
 
-    Folded, they are one message and priced together. Written out, the longest path
-    prices each alone, which is a lower bound, and the clock lets them contend again.
+    Folded, they are timed together. Unfolded, the longest path times each in isolation, which is a
+    lower bound, and the event engine restores the contention.
     """
-    small = networked("ring", **choices)
-    folded, alone = step(small), step(small, is_folded=False)
-    assert alone <= folded * (1 + ROUNDING)
-    assert step(small, "event", is_folded=False) >= alone * (1 - ROUNDING)
+    plan = make_networked_plan("ring", **options)
+    folded, uncontended = predict_step_time(plan), predict_step_time(plan, is_folded=False)
+    assert uncontended <= folded * (1 + RTOL)
+    assert predict_step_time(plan, "event", is_folded=False) >= uncontended * (1 - RTOL)
 
 
-def test_written_out_groups_that_begin_together_contend_as_folded_ones_do():
-    small = networked("ring", pipeline=2, data=3, hidden=512)
-    folded = step(small, "event")
-    assert step(small, is_folded=False) < 0.99 * folded
-    assert step(small, "event", is_folded=False) == pytest.approx(folded, rel=ROUNDING)
+def test_unfolded_groups_that_start_together_contend_like_folded_ones():
+    plan = make_networked_plan("ring", pipeline=2, data=3, hidden=512)
+    folded = predict_step_time(plan, "event")
+    assert predict_step_time(plan, is_folded=False) < 0.99 * folded
+    assert predict_step_time(plan, "event", is_folded=False) == pytest.approx(folded, rel=RTOL)
 
 
 # -- cross traffic ---------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("gigabits", [0.5, 2.0, 4.0, 6.0, 20.0])
-def test_a_stream_takes_its_max_min_share_of_a_ring(gigabits):
-    """On the link of both the ring gets max(b / 2, b - r), all its links wait for it.
+def test_background_stream_takes_its_max_min_share_of_a_ring(gigabits):
+    """The ring gets max(b / 2, b - r) on the shared link, which limits all links.
 
     The step grows by 2 (n - 1) / n · S · (1 / max(b / 2, b - r) - 1 / b).
     """
-    cross = {"from": 0, "to": 1, "rate": f"{gigabits} Gbit/s"}
-    before = simulate(networked("ring", **LARGE))
-    after = simulate(networked("ring", **LARGE, background=[cross]))
+    cross_traffic = {"from": 0, "to": 1, "rate": f"{gigabits} Gbit/s"}
+    before = simulate(make_networked_plan("ring", **COMM_BOUND))
+    after = simulate(make_networked_plan("ring", **COMM_BOUND, background=[cross_traffic]))
     (section,) = after.job.plan.cluster.background
-    share = max(0.5, 1 - section.rate / rate(before))
-    grown = ring_transfer(before, share) - ring_transfer(before)
-    expected = before.step_time_s + grown
-    assert after.step_time_s == pytest.approx(expected, rel=ROUNDING)
+    fraction = max(0.5, 1 - section.rate / link_bandwidth(before))
+    added_time = ring_transfer_time(before, fraction) - ring_transfer_time(before)
+    expected = before.step_time_s + added_time
+    assert after.step_time_s == pytest.approx(expected, rel=RTOL)
 
 
 @given(
@@ -191,76 +192,89 @@ def test_a_stream_takes_its_max_min_share_of_a_ring(gigabits):
     st.sampled_from(["100 Mbit/s", "3 Gbit/s", "40 Gbit/s"]),
     st.booleans(),
 )
-@laws
+@many_examples
 def test_cross_traffic_never_speeds_up_one_message_at_a_time(
-    topology, data, ends, amount, is_stream
+    topology, data, endpoints, flow_rate, is_stream
 ):
-    how = {"rate": amount} if is_stream else {"size": "1 MB", "period": "1 ms"}
-    cross = {"from": ends[0], "to": ends[1], **how}
-    alone = step(networked(topology, data=data, hidden=512), "event")
-    shared = networked(topology, data=data, hidden=512, background=[cross])
-    assert step(shared, "event") >= alone * (1 - ROUNDING)
+    flow_keys = {"rate": flow_rate} if is_stream else {"size": "1 MB", "period": "1 ms"}
+    cross_traffic = {"from": endpoints[0], "to": endpoints[1], **flow_keys}
+    baseline = predict_step_time(make_networked_plan(topology, data=data, hidden=512), "event")
+    shared = make_networked_plan(topology, data=data, hidden=512, background=[cross_traffic])
+    assert predict_step_time(shared, "event") >= baseline * (1 - RTOL)
 
 
-def test_a_stream_on_other_links_changes_nothing():
-    """The ring 0-1-2-3 does not use the cable between 0 and 2, nor the way back."""
-    alone = step(networked("full", **LARGE, order="rank"), "event")
-    for ends in ((0, 2), (1, 0)):
-        cross = {"from": ends[0], "to": ends[1], "rate": "10 Gbit/s"}
-        shared = networked("full", **LARGE, order="rank", background=[cross])
-        assert step(shared, "event") == pytest.approx(alone, rel=ROUNDING)
+def test_background_stream_on_other_links_changes_nothing():
+    """The ring 0-1-2-3 uses neither the link from 0 to 2 nor that from 1 to 0."""
+    baseline = predict_step_time(make_networked_plan("full", **COMM_BOUND, order="rank"), "event")
+    for endpoints in ((0, 2), (1, 0)):
+        cross_traffic = {"from": endpoints[0], "to": endpoints[1], "rate": "10 Gbit/s"}
+        shared = make_networked_plan("full", **COMM_BOUND, order="rank", background=[cross_traffic])
+        assert predict_step_time(shared, "event") == pytest.approx(baseline, rel=RTOL)
 
 
 def test_the_analytical_engine_sees_no_cross_traffic():
-    cross = {"from": 0, "to": 1, "rate": "10 Gbit/s"}
-    alone, shared = (networked("ring", **LARGE, background=some) for some in ((), [cross]))
-    assert step(alone) == step(shared)
+    cross_traffic = {"from": 0, "to": 1, "rate": "10 Gbit/s"}
+    baseline, shared = (
+        make_networked_plan("ring", **COMM_BOUND, background=flows)
+        for flows in ((), [cross_traffic])
+    )
+    assert predict_step_time(baseline) == predict_step_time(shared)
 
 
-def one_message(wiring, size):
-    """A step of one op: `size` bytes from host 0 to host 1."""
+def single_message_tenant(routed_network, size):
+    """Build a step of one op that sends `size` bytes from host 0 to host 1."""
     sends = [Round(np.array([0]), np.array([1]), np.array([size]), 1)]
-    sent = Traffic.place(wiring, [(0, 1)], sends, latency=0.0)
-    graph = Graph([0.0], [0.0], [0.0], [[]], [0], [[0]], [(0,)], [False])
-    return Tenant(graph, {0: sent})
+    traffic = Traffic.from_rounds(routed_network, [(0, 1)], sends, latency=0.0)
+    graph = OpGraph([0.0], [0.0], [0.0], [[]], [0], [[0]], [(0,)], [False])
+    return NetworkTenant(graph, {0: traffic})
 
 
 def test_a_message_shares_its_link_with_every_pulse():
-    """4 B at 1 B/s, with pulses of 1 B at 0 s, 4 s and 8 s.
+    """Send 4 B at 1 B/s, with pulses of 1 B at 0 s, 4 s and 8 s.
 
-    Until 2 s each has half: the pulse is over, 3 B are left. Until 4 s 2 B go alone.
-    The next pulse and the last byte share the link until 6 s.
+    The first pulse shares the link until 2 s. Then 2 B go alone until 4 s. The second pulse and the
+    last byte share the link until 6 s.
     """
-    wiring = Wiring(network=build("ring", hosts=3, bandwidth=1.0, latency=0.0))
-    tenant = one_message(wiring, 4.0)
-    source = pulses(wiring, (0, 1), size=1.0, period=4.0)
-    assert simulate_shared(tenant, wiring.bandwidth).end == [4.0]
-    shared = simulate_shared(tenant, wiring.bandwidth, sources=[source])
+    routed_network = RoutedNetwork(
+        network=build_topology("ring", hosts=3, bandwidth=1.0, latency=0.0)
+    )
+    tenant = single_message_tenant(routed_network, 4.0)
+    source = build_periodic_messages(routed_network, (0, 1), size=1.0, period=4.0)
+    assert simulate_on_shared_network(tenant, routed_network.bandwidth).end == [4.0]
+    shared = simulate_on_shared_network(tenant, routed_network.bandwidth, sources=[source])
     assert shared.end == [6.0]
-    assert shared.under_way == {0: 6.0}
-    elsewhere = pulses(wiring, (1, 0), size=1.0, period=4.0)
-    others = simulate_shared(tenant, wiring.bandwidth, sources=[elsewhere])
-    assert others.end == [4.0]
+    assert shared.network_time == {0: 6.0}
+    reverse_pulses = build_periodic_messages(routed_network, (1, 0), size=1.0, period=4.0)
+    unshared = simulate_on_shared_network(
+        tenant, routed_network.bandwidth, sources=[reverse_pulses]
+    )
+    assert unshared.end == [4.0]
 
 
-def test_pulses_that_come_too_fast_wait_for_each_other():
-    """2 B at 1 B/s, with pulses of 1 B that would come every second.
+def test_pulses_faster_than_the_link_queue_up():
+    """Send 2 B at 1 B/s, with a pulse of 1 B due every second.
 
-    Each takes until 2 s, so the next begins then: half of the link, and 4 s.
+    Each pulse takes 2 s and delays the next, so the message gets half of the link.
     """
-    wiring = Wiring(network=build("ring", hosts=3, bandwidth=1.0, latency=0.0))
-    source = pulses(wiring, (0, 1), size=1.0, period=1.0)
-    tenant = one_message(wiring, 2.0)
-    shared = simulate_shared(tenant, wiring.bandwidth, sources=[source])
-    assert shared.end == pytest.approx([4.0], rel=ROUNDING)
+    routed_network = RoutedNetwork(
+        network=build_topology("ring", hosts=3, bandwidth=1.0, latency=0.0)
+    )
+    source = build_periodic_messages(routed_network, (0, 1), size=1.0, period=1.0)
+    tenant = single_message_tenant(routed_network, 2.0)
+    shared = simulate_on_shared_network(tenant, routed_network.bandwidth, sources=[source])
+    assert shared.end == pytest.approx([4.0], rel=RTOL)
 
 
-def test_a_stream_never_gets_more_than_it_asks_for():
-    wiring = Wiring(network=build("ring", hosts=3, bandwidth=1.0, latency=0.0))
-    for asked, end in ((0.25, 4 / 0.75), (0.5, 8.0), (np.inf, 8.0)):
-        source = stream(wiring, (0, 1), asked)
-        times = simulate_shared(one_message(wiring, 4.0), wiring.bandwidth, sources=[source])
-        assert times.end == pytest.approx([end], rel=ROUNDING)
+def test_background_stream_never_exceeds_its_rate():
+    routed_network = RoutedNetwork(
+        network=build_topology("ring", hosts=3, bandwidth=1.0, latency=0.0)
+    )
+    for stream_rate, end in ((0.25, 4 / 0.75), (0.5, 8.0), (np.inf, 8.0)):
+        source = build_stream(routed_network, (0, 1), stream_rate)
+        times = simulate_on_shared_network(
+            single_message_tenant(routed_network, 4.0), routed_network.bandwidth, sources=[source]
+        )
+        assert times.end == pytest.approx([end], rel=RTOL)
 
 
 # -- another job -----------------------------------------------------------------------
@@ -268,79 +282,97 @@ def test_a_stream_never_gets_more_than_it_asks_for():
 
 @pytest.fixture
 def job_file(tmp_path):
-    """Write a plan to a file, and return the table of it as cross traffic."""
+    """Write a plan to a file and return its `cluster.background` entry."""
 
-    def write(given_plan, first_node):
+    def write(plan, first_node):
         path = tmp_path / f"from-{first_node}.toml"
-        path.write_text(given_plan.dump(), encoding="utf-8")
+        path.write_text(plan.dump(), encoding="utf-8")
         return {"plan": str(path), "first_node": first_node}
 
     return write
 
 
-def overlapping(given_plan, job):
-    """Let another job begin on nodes of the plan, past the check that it does not."""
+def with_colocated_job(plan, job):
+    """Add a background job on the plan's own nodes, bypassing validation."""
     section = BackgroundSection.model_validate(job)
-    cluster = given_plan.cluster.model_copy(update={"background": (section,)})
-    return given_plan.model_copy(update={"cluster": cluster})
+    cluster = plan.cluster.model_copy(update={"background": (section,)})
+    return plan.model_copy(update={"cluster": cluster})
 
 
-def leaves(number, **keys):
-    sizes = {"leaves": number, "hosts_per_leaf": 4, "spines": 1}
+def leaf_spine_options(num_leaves, **keys):
+    sizes = {"leaves": num_leaves, "hosts_per_leaf": 4, "spines": 1}
     return {"network": sizes | {"oversubscription": 4} | keys}
 
 
-def test_a_job_on_other_links_changes_nothing(job_file):
-    other = job_file(networked("star", **LARGE), 4)
-    alone = step(networked("leaf-spine", **LARGE, **leaves(2)), "event")
-    shared = networked("leaf-spine", **LARGE, **leaves(2), background=[other])
-    assert step(shared, "event") == pytest.approx(alone, rel=ROUNDING)
+def test_background_job_on_other_links_changes_nothing(job_file):
+    background_job = job_file(make_networked_plan("star", **COMM_BOUND), 4)
+    baseline = predict_step_time(
+        make_networked_plan("leaf-spine", **COMM_BOUND, **leaf_spine_options(2)), "event"
+    )
+    shared = make_networked_plan(
+        "leaf-spine", **COMM_BOUND, **leaf_spine_options(2), background=[background_job]
+    )
+    assert predict_step_time(shared, "event") == pytest.approx(baseline, rel=RTOL)
 
 
-def test_a_job_begins_at_a_node_and_not_at_a_device(job_file):
-    two = {"hidden": 512, "data": 4, "per_node": 2}
-    other = job_file(networked("star", **two), 4)
-    alone = step(networked("leaf-spine", **two, **leaves(2)), "event")
-    shared = networked("leaf-spine", **two, **leaves(2), background=[other])
-    assert step(shared, "event") == pytest.approx(alone, rel=ROUNDING)
-    alone_plan = networked("leaf-spine", **two, **leaves(2))
-    near = overlapping(alone_plan, other | {"first_node": 1})
-    assert step(near, "event") > alone * (1 + ROUNDING)
+def test_first_node_of_a_background_job_counts_nodes_not_gpus(job_file):
+    two_gpu_nodes = {"hidden": 512, "data": 4, "per_node": 2}
+    background_job = job_file(make_networked_plan("star", **two_gpu_nodes), 4)
+    baseline = predict_step_time(
+        make_networked_plan("leaf-spine", **two_gpu_nodes, **leaf_spine_options(2)), "event"
+    )
+    shared = make_networked_plan(
+        "leaf-spine", **two_gpu_nodes, **leaf_spine_options(2), background=[background_job]
+    )
+    assert predict_step_time(shared, "event") == pytest.approx(baseline, rel=RTOL)
+    base_plan = make_networked_plan("leaf-spine", **two_gpu_nodes, **leaf_spine_options(2))
+    colocated = with_colocated_job(base_plan, background_job | {"first_node": 1})
+    assert predict_step_time(colocated, "event") > baseline * (1 + RTOL)
 
 
 def test_jobs_that_share_a_leafs_uplink_slow_each_other(job_file):
     """Nodes 0 to 5 and 6 to 11: both rings cross the spine from the middle leaf."""
-    six = {"hidden": 512, "data": 6}
-    other = job_file(networked("star", **six), 6)
-    alone = simulate(networked("leaf-spine", **six, **leaves(3)))
-    shared = networked("leaf-spine", **six, **leaves(3), background=[other])
-    parts = alone.breakdown
-    slower = step(shared, "event")
-    assert slower > alone.step_time_s + 0.5 * parts.exposed_communication_s
-    assert slower <= alone.step_time_s + 1.01 * parts.exposed_communication_s
+    six_nodes = {"hidden": 512, "data": 6}
+    background_job = job_file(make_networked_plan("star", **six_nodes), 6)
+    baseline = simulate(make_networked_plan("leaf-spine", **six_nodes, **leaf_spine_options(3)))
+    shared = make_networked_plan(
+        "leaf-spine", **six_nodes, **leaf_spine_options(3), background=[background_job]
+    )
+    step_breakdown = baseline.breakdown
+    shared_time = predict_step_time(shared, "event")
+    assert shared_time > baseline.step_time_s + 0.5 * step_breakdown.exposed_communication_s
+    assert shared_time <= baseline.step_time_s + 1.01 * step_breakdown.exposed_communication_s
 
 
-def test_a_job_and_its_twin_on_one_ring_have_half_of_each_link(job_file):
-    """They begin together and so send together: the bytes take twice as long."""
-    alone = simulate(networked("ring", **LARGE))
-    twin = job_file(networked("star", **LARGE), 0)
-    shared = step(overlapping(networked("ring", **LARGE), twin), "event")
-    expected = alone.step_time_s + ring_transfer(alone)
-    assert shared == pytest.approx(expected, rel=ROUNDING)
+def test_identical_jobs_on_one_ring_get_half_of_each_link(job_file):
+    """Both jobs send at the same time, so the transfer takes twice as long."""
+    baseline = simulate(make_networked_plan("ring", **COMM_BOUND))
+    twin = job_file(make_networked_plan("star", **COMM_BOUND), 0)
+    shared = predict_step_time(
+        with_colocated_job(make_networked_plan("ring", **COMM_BOUND), twin), "event"
+    )
+    expected = baseline.step_time_s + ring_transfer_time(baseline)
+    assert shared == pytest.approx(expected, rel=RTOL)
 
 
-def test_a_job_goes_on_for_as_long_as_the_step_lasts(job_file):
-    """A short job that repeats is in the way more than once."""
-    long = {"hidden": 512, "data": 4, "microbatches": 8}
-    short = job_file(networked("star", hidden=256, data=4, microbatches=1), 0)
-    alone = step(networked("ring", **long), "event")
-    once = step(overlapping(networked("ring", **long), short), "event")
-    assert once > alone * (1 + ROUNDING)
+def test_background_job_repeats_until_the_step_ends(job_file):
+    """A short background job interferes more than once."""
+    long_options = {"hidden": 512, "data": 4, "microbatches": 8}
+    short_job = job_file(make_networked_plan("star", hidden=256, data=4, microbatches=1), 0)
+    baseline = predict_step_time(make_networked_plan("ring", **long_options), "event")
+    shared_time = predict_step_time(
+        with_colocated_job(make_networked_plan("ring", **long_options), short_job), "event"
+    )
+    assert shared_time > baseline * (1 + RTOL)
 
 
-def test_a_job_keeps_its_own_order_of_nodes_wherever_it_begins(job_file):
-    backwards = networked("star", data=4, hidden=512, order=[3, 2, 1, 0])
-    other = job_file(backwards, 4)
-    shared = networked("leaf-spine", **LARGE, **leaves(2), background=[other])
-    alone = networked("leaf-spine", **LARGE, **leaves(2))
-    assert step(shared, "event") == pytest.approx(step(alone, "event"), rel=ROUNDING)
+def test_background_job_keeps_its_ring_order_at_any_first_node(job_file):
+    reversed_ring = make_networked_plan("star", data=4, hidden=512, order=[3, 2, 1, 0])
+    background_job = job_file(reversed_ring, 4)
+    shared = make_networked_plan(
+        "leaf-spine", **COMM_BOUND, **leaf_spine_options(2), background=[background_job]
+    )
+    baseline = make_networked_plan("leaf-spine", **COMM_BOUND, **leaf_spine_options(2))
+    assert predict_step_time(shared, "event") == pytest.approx(
+        predict_step_time(baseline, "event"), rel=RTOL
+    )

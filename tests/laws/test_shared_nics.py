@@ -3,13 +3,13 @@
 import pytest
 
 from rehearsal import Plan, simulate
-from rehearsal.simulator.prediction.step.job import staged
-from rehearsal.simulator.prediction.step.steady import analytical_step_time
+from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.prediction.step.steady_state import analytical_step_time
 
 LINE_RATE = 1e9 / 8
 
 
-def plan(micro_batches, replicas, **parallelism):
+def make_plan(micro_batches, replicas, **parallelism):
     network = {"link": "roce-25", "bandwidth": "1 Gbit/s"}
     nodes = replicas * parallelism.get("pipeline", 1)
     return Plan.from_mapping(
@@ -23,19 +23,19 @@ def plan(micro_batches, replicas, **parallelism):
 
 
 @pytest.mark.parametrize("micro_batches", [1, 3, 40])
-def test_hybrid_sharding_across_nodes_takes_the_time_of_all_its_bytes(micro_batches):
-    given = plan(micro_batches, 4, zero=2, shard=2)
-    result = simulate(given)
+def test_hsdp_across_nodes_is_bound_by_its_total_nic_bytes(micro_batches):
+    plan = make_plan(micro_batches, 4, zero=2, shard=2)
+    result = simulate(plan)
     # Between two ranks, an all-reduce sends its whole buffer and the others half.
-    sent = sum(row.bytes * (2 if row.op == "all-reduce" else 1) for row in result.ledger)
-    assert 1 <= result.step_time_s / (sent / 4 / LINE_RATE) < 1.1
-    assert analytical_step_time(staged(given)) == pytest.approx(result.step_time_s)
-    parts = result.to_json()["breakdown"].values()
-    assert sum(parts) == pytest.approx(result.step_time_s)
+    sent_bytes = sum(row.bytes * (2 if row.op == "all-reduce" else 1) for row in result.ledger)
+    assert 1 <= result.step_time_s / (sent_bytes / 4 / LINE_RATE) < 1.1
+    assert analytical_step_time(partition_plan(plan)) == pytest.approx(result.step_time_s)
+    components = result.to_json()["breakdown"].values()
+    assert sum(components) == pytest.approx(result.step_time_s)
 
 
 def test_a_middle_stage_sends_activations_and_gradients_through_one_nic():
-    result = simulate(plan(32, 1, pipeline=3, schedule="zb-h2"))
+    result = simulate(make_plan(32, 1, pipeline=3, schedule="zb-h2"))
     assert result.step_time_s >= 2 * 32 * (1024 * 4096 * 2) / LINE_RATE
 
 
@@ -50,7 +50,7 @@ def test_a_middle_stage_sends_activations_and_gradients_through_one_nic():
         {"parallelism.context": 4, "cluster.network.adapters_per_node": 1},
     ],
 )
-def test_the_switch_gives_two_ranks_what_an_idle_star_does(keys):
+def test_switch_matches_an_idle_star_for_small_groups(keys):
     network = {"link": "ethernet-100", "adapters_per_node": 2}
     tables = {
         "model": {"name": "gpt2", "layers": 2, "attention": "flash"},
@@ -64,7 +64,7 @@ def test_the_switch_gives_two_ranks_what_an_idle_star_does(keys):
     assert simulate(switch).step_time_s == pytest.approx(expected, rel=0.01)
 
 
-def test_neighbouring_senders_of_a_stage_share_their_nic_while_others_are_idle():
+def test_adjacent_senders_share_a_nic_even_if_other_nics_are_idle():
     def send_time(nics):
         tables = {
             "model": {"name": "llama2-7b", "layers": 4},

@@ -1,4 +1,4 @@
-"""What holds of every timeline, whichever engine drew it."""
+"""Invariants of every timeline, from either engine."""
 
 from collections import defaultdict
 from dataclasses import asdict
@@ -9,45 +9,45 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.prediction.results.metrics import breakdown
-from rehearsal.simulator.prediction.results.of_step import run
-from rehearsal.simulator.prediction.step.job import prepare
-from tests.laws.small_plans import plans
+from rehearsal.simulator.prediction.results.metrics import compute_breakdown
+from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
+from rehearsal.simulator.prediction.step.job import build_job
+from tests.laws.small_plans import random_plans
 
 ENGINES = st.sampled_from(["analytical", "event"])
 
 
-@given(plans(), ENGINES)
+@given(random_plans(), ENGINES)
 @settings(derandomize=True, deadline=None, max_examples=30)
-def test_parts_add_up_to_the_step(small, engine):
-    result = simulate(small, engine=engine)
-    parts = asdict(result.breakdown)
+def test_breakdown_sums_to_the_step_time(plan, engine):
+    result = simulate(plan, engine=engine)
+    components = asdict(result.breakdown)
     margin = 1e-9 * result.step_time_s
     assert result.breakdown.total == pytest.approx(result.step_time_s, rel=1e-12)
-    assert min(parts.values()) >= -margin
-    # Nothing is left unexplained: idle or busy is all a device can be.
-    assert parts["other_s"] == pytest.approx(0, abs=margin)
+    assert min(components.values()) >= -margin
+    # A GPU is either idle or busy, so no time is unexplained.
+    assert components["other_s"] == pytest.approx(0, abs=margin)
 
 
-@given(plans(), ENGINES)
+@given(random_plans(), ENGINES)
 @settings(derandomize=True, deadline=None, max_examples=20)
-def test_compute_is_the_kernels_of_all_devices(small, engine):
-    job = prepare(small)
-    parts = breakdown(run(job, engine))
-    roles = job.workload.roles
+def test_compute_time_is_the_mean_kernel_time_of_all_gpus(plan, engine):
+    job = build_job(plan)
+    step_breakdown = compute_breakdown(simulate_timeline(job, engine))
+    sim_ranks = job.workload.sim_ranks
     total = sum(
-        float(job.prices[op.body].compute) * roles[rank].multiplicity
+        float(job.timings[op.sequence].compute_time) * sim_ranks[rank].multiplicity
         for op in job.workload.ops
         for rank in op.ranks
         if op.stream == "compute"
     )
-    assert parts.compute_s == pytest.approx(total / small.world_size, rel=1e-9)
+    assert step_breakdown.compute_s == pytest.approx(total / plan.world_size, rel=1e-9)
 
 
-@given(plans(max_degree=3), ENGINES, st.booleans())
+@given(random_plans(max_degree=3), ENGINES, st.booleans())
 @settings(derandomize=True, deadline=None, max_examples=30)
-def test_spans_of_a_stream_do_not_overlap(small, engine, is_folded):
-    timeline = run(prepare(small, is_folded=is_folded), engine)
+def test_spans_of_a_stream_do_not_overlap(plan, engine, is_folded):
+    timeline = simulate_timeline(build_job(plan, is_folded=is_folded), engine)
     streams = defaultdict(list)
     for span in timeline.spans:
         streams[span.rank, span.stream].append(span)
@@ -56,21 +56,21 @@ def test_spans_of_a_stream_do_not_overlap(small, engine, is_folded):
             assert before.start <= before.end <= after.start <= after.end
 
 
-@given(plans(max_degree=3), ENGINES, st.booleans())
+@given(random_plans(max_degree=3), ENGINES, st.booleans())
 @settings(derandomize=True, deadline=None, max_examples=30)
-def test_no_span_starts_before_its_dependencies_end(small, engine, is_folded):
-    job = prepare(small, is_folded=is_folded)
-    timeline = run(job, engine)
-    end = {id(span.op): span.end for span in timeline.spans}
+def test_no_span_starts_before_its_dependencies_end(plan, engine, is_folded):
+    job = build_job(plan, is_folded=is_folded)
+    timeline = simulate_timeline(job, engine)
+    end_by_op = {id(span.op): span.end for span in timeline.spans}
     for span in timeline.spans:
-        for other in span.op.after:
-            assert end[id(job.workload.ops[other])] <= span.start
+        for dep in span.op.dependencies:
+            assert end_by_op[id(job.workload.ops[dep])] <= span.start
 
 
-@given(plans(), ENGINES)
+@given(random_plans(), ENGINES)
 @settings(derandomize=True, deadline=None, max_examples=20)
-def test_no_span_is_shorter_than_its_work(small, engine):
-    timeline = run(prepare(small), engine)
+def test_no_span_is_shorter_than_its_work(plan, engine):
+    timeline = simulate_timeline(build_job(plan), engine)
     for span in timeline.spans:
         busy = span.compute + span.communication
         assert span.end - span.start >= busy - 1e-9 * timeline.step_time

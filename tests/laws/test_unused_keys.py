@@ -1,4 +1,4 @@
-"""A written key changes the prediction or gets a note, and never both.
+"""An explicit key either changes the prediction or gets a note, never both.
 
 `python -m tests.laws.test_unused_keys` tries every key on every job.
 """
@@ -15,7 +15,7 @@ from rehearsal import Plan, RehearsalError, simulate
 from rehearsal.simulator.cli import main
 from rehearsal.simulator.planning.tables.index import SECTIONS, plan_keys
 from rehearsal.simulator.prediction import unused_keys as module
-from rehearsal.simulator.prediction.unused_keys import unused_keys
+from rehearsal.simulator.prediction.unused_keys import find_unused_keys
 
 GPT = {"family": "gpt", "layers": 4, "hidden": 256, "heads": 4}
 GPT |= {"sequence_length": 256, "vocabulary": 1024}
@@ -40,7 +40,7 @@ JOBS = {
         "cluster": {"nodes": 4, "network": {"link": "roce-100", "topology": "ring"}},
     },
 }
-NAMES = {
+NAMED_VALUES = {
     "cluster.device": ["a100-sxm4-80gb"],
     "cluster.fabric": ["nvlink-2"],
     "cluster.nvlink_domain": [2, 4],
@@ -58,91 +58,104 @@ TRAINING_KEYS = [
 
 
 @cache
-def job(name):
-    tables = {"batch": {"global": 16, "micro": 2}, "cluster": TWO_NODES, **JOBS[name]}
+def make_plan(job_name):
+    tables = {"batch": {"global": 16, "micro": 2}, "cluster": TWO_NODES, **JOBS[job_name]}
     return Plan.from_mapping(tables, {"cluster.device": "h100-sxm5-80gb"})
 
 
-def figures(plan):
-    found = simulate(plan).to_json()
-    del found["provenance"]
-    return json.loads(json.dumps(found), parse_float=lambda x: f"{float(x):.9g}")
+def rounded_prediction(plan):
+    report = simulate(plan).to_json()
+    del report["provenance"]
+    return json.loads(json.dumps(report), parse_float=lambda text: f"{float(text):.9g}")
 
 
 @cache
-def own_figures(name):
-    return figures(job(name))
+def baseline_prediction(job_name):
+    return rounded_prediction(make_plan(job_name))
 
 
-def value_in(plan, key):
+def get_value(plan, key):
     value = plan.model_dump(by_alias=True)
     for part in key.split("."):
         value = (value or {}).get(part)
     return value
 
 
-def field_of(key):
+def get_field(key):
     table, _, name = key.rpartition(".")
     fields = SECTIONS[table].model_fields
-    return next(f for n, f in fields.items() if (f.alias or n) == name)
+    return next(
+        field for field_name, field in fields.items() if (field.alias or field_name) == name
+    )
 
 
-def values_for(key):
-    """Values that the schema allows for a key, or that may be of its type."""
-    if choices := module._choices(field_of(key).annotation):
+def candidate_values(key):
+    """Return values that the schema allows for a key, or that may have its type."""
+    if choices := module._choices(get_field(key).annotation):
         return choices
-    return NAMES.get(key) or [2, 3, 0.5, *QUANTITIES]
+    return NAMED_VALUES.get(key) or [2, 3, 0.5, *QUANTITIES]
 
 
-def violation(name, key, rng):
-    """What is wrong with the notes on one valid change of a key; None if untestable."""
-    values = [each for each in values_for(key) if each != field_of(key).default]
+def find_violation(job_name, key, rng):
+    """Check the note for one valid change of a key; return None if there is none."""
+    values = [
+        candidate for candidate in candidate_values(key) if candidate != get_field(key).default
+    ]
     rng.shuffle(values)
     for value in values:
         try:
-            plan = job(name).replace({key: value})
-            if value_in(plan, key) == value_in(job(name), key):
+            plan = make_plan(job_name).replace({key: value})
+            if get_value(plan, key) == get_value(make_plan(job_name), key):
                 continue
-            is_same = figures(plan) == own_figures(name)
+            is_same = rounded_prediction(plan) == baseline_prediction(job_name)
         except RehearsalError:
             continue
-        reason = unused_keys(plan).get(key)
-        if reason and not is_same and not job(name).is_written(key):
-            return f"{name}: {key} = {value} has an effect, but: {reason}"
-        if is_same and not reason and not any_has_effect(name, key):
-            return f"{name}: {key} = {value} has no effect and no note"
+        reason = find_unused_keys(plan).get(key)
+        if reason and not is_same and not make_plan(job_name).is_written(key):
+            return f"{job_name}: {key} = {value} has an effect, but: {reason}"
+        if is_same and not reason and not any_value_has_effect(job_name, key):
+            return f"{job_name}: {key} = {value} has no effect and no note"
         return ""
     return None
 
 
-def any_has_effect(name, key):
-    """Whether a key without a default only restated the value that is derived."""
-    if value_in(job(name), key) not in (None, "auto") and not job(name).is_written(key):
+def any_value_has_effect(job_name, key):
+    """Return whether a key without a default only restated its derived value."""
+    if get_value(make_plan(job_name), key) not in (None, "auto") and not make_plan(
+        job_name
+    ).is_written(key):
         return False
-    for value in values_for(key):
+    for value in candidate_values(key):
         try:
-            if figures(job(name).replace({key: value})) != own_figures(name):
+            if rounded_prediction(make_plan(job_name).replace({key: value})) != baseline_prediction(
+                job_name
+            ):
                 return True
         except RehearsalError:
             continue
     return False
 
 
-@pytest.mark.parametrize("name", JOBS)
-def test_a_key_changes_the_prediction_or_gets_a_note(name):
-    rng = random.Random(name)
-    found = [violation(name, key, rng) for key in rng.sample(TRAINING_KEYS, 25)]
-    assert [each for each in found if each] == []
-    assert found.count("") >= 3
+@pytest.mark.parametrize("job_name", JOBS)
+def test_a_key_changes_the_prediction_or_gets_a_note(job_name):
+    rng = random.Random(job_name)
+    problems = [find_violation(job_name, key, rng) for key in rng.sample(TRAINING_KEYS, 25)]
+    assert [problem for problem in problems if problem] == []
+    assert problems.count("") >= 3
 
 
-def test_the_tables_name_keys_of_the_schema():
-    tables = [module._ALWAYS_USED, *(each.keys for each in module._REQUIREMENTS)]
-    named = {f"{t}.{n}" for keys in tables for t in keys for n in keys[t].split()}
-    assert named <= set(plan_keys())
+def test_requirement_tables_name_only_schema_keys():
+    tables = [module._ALWAYS_USED, *(requirement.keys for requirement in module._REQUIREMENTS)]
+    listed_keys = {
+        f"{table}.{key_name}"
+        for keys in tables
+        for table in keys
+        for key_name in keys[table].split()
+    }
+    assert listed_keys <= set(plan_keys())
 
 
-IDLE = """
+PLAN_WITH_UNUSED_KEYS = """
 [model]
 name = "gpt2"
 [batch]
@@ -180,9 +193,9 @@ def printed_notes(path, capsys):
 
 def test_the_command_notes_each_unused_key(tmp_path, capsys):
     path = tmp_path / "plan.toml"
-    path.write_text(IDLE)
-    tables = tomllib.loads(IDLE)
-    keys = {f"{t}.{key}" for t in ("parallelism", "training") for key in tables[t]}
+    path.write_text(PLAN_WITH_UNUSED_KEYS)
+    tables = tomllib.loads(PLAN_WITH_UNUSED_KEYS)
+    keys = {f"{table}.{key}" for table in ("parallelism", "training") for key in tables[table]}
 
     notes, err = printed_notes(path, capsys)
 
@@ -201,7 +214,7 @@ def test_the_command_notes_each_unused_key(tmp_path, capsys):
         ),
     ],
 )
-def test_plans_that_train_nothing_get_notes_too(table, tmp_path, capsys):
+def test_benchmark_plans_get_unused_key_notes_too(table, tmp_path, capsys):
     path = tmp_path / "plan.toml"
     cluster = '[cluster]\ndevice = "a100"\ndevices_per_node = 4\nread_rate = 5.0'
     path.write_text(f"{table}\n{cluster}")
@@ -214,28 +227,30 @@ def test_plans_that_train_nothing_get_notes_too(table, tmp_path, capsys):
 
 
 def test_a_large_graph_is_tried_on_a_switch():
-    plan = job("ring").replace(nodes=128, global_=256, autocast=True, offload=False)
-    assert list(unused_keys(plan)) == ["training.autocast"]
+    plan = make_plan("ring").replace(nodes=128, global_=256, autocast=True, offload=False)
+    assert list(find_unused_keys(plan)) == ["training.autocast"]
 
 
-def test_an_entry_of_an_array_without_effect_is_noted():
-    plan = job("tensor").replace({"parallelism.layers": [{"match": "*", "recompute": "none"}]})
-    assert list(unused_keys(plan)) == ["parallelism.layers[0]"]
+def test_array_entry_without_effect_gets_a_note():
+    plan = make_plan("tensor").replace(
+        {"parallelism.layers": [{"match": "*", "recompute": "none"}]}
+    )
+    assert list(find_unused_keys(plan)) == ["parallelism.layers[0]"]
 
 
 def test_defaults_and_derived_values_get_no_note():
-    plan = job("tensor").replace(data=2, attention="materialized", fabric="nvlink-4")
-    assert unused_keys(Plan.from_mapping(tomllib.loads(plan.dump()))) == {}
+    plan = make_plan("tensor").replace(data=2, attention="materialized", fabric="nvlink-4")
+    assert find_unused_keys(Plan.from_mapping(tomllib.loads(plan.dump()))) == {}
 
 
 if __name__ == "__main__":
-    for each_job in JOBS:
-        for each_key in TRAINING_KEYS:
-            if wrong := violation(each_job, each_key, random.Random(each_key)):
-                sys.stdout.write(f"{wrong}\n")
+    for job_name in JOBS:
+        for plan_key in TRAINING_KEYS:
+            if problem := find_violation(job_name, plan_key, random.Random(plan_key)):
+                sys.stdout.write(f"{problem}\n")
 
 
-def test_a_deep_pipeline_of_paired_passes_is_not_predicted_again(monkeypatch):
+def test_deep_pipeline_with_overlapped_passes_skips_the_trial_predictions(monkeypatch):
     plan = Plan.from_mapping(
         {
             "model": {"name": "deepseek-v3"},
@@ -246,4 +261,4 @@ def test_a_deep_pipeline_of_paired_passes_is_not_predicted_again(monkeypatch):
         }
     )
     monkeypatch.delattr("rehearsal.simulator.prediction.unused_keys.predict")
-    assert list(unused_keys(plan)) == ["parallelism.context_balanced"]
+    assert list(find_unused_keys(plan)) == ["parallelism.context_balanced"]

@@ -1,4 +1,4 @@
-"""A small plan whose workers learn, at the same time and rate under every scheme."""
+"""Fixtures that train a small problem under any synchronization scheme."""
 
 import pytest
 
@@ -11,30 +11,38 @@ PLAN = {
     "training": {"precision": "fp32", "optimizer": "sgd"},
     "cluster": {"device": "k80", "nodes": 4, "network": {"link": "ethernet-1"}},
 }
-USUAL = Hyperparameters()
+DEFAULT_HYPERPARAMETERS = Hyperparameters()
 
 
 @pytest.fixture
-def plan_of():
-    """Plan of a scheme, with keys of its synchronisation or, as a__b, of others."""
+def make_plan():
+    """Build a plan; keywords are synchronization keys, or `a__b` for the key `a.b`."""
 
-    def plan(scheme, **changes):
-        keys = {
+    def build(scheme, **changes):
+        overrides = {
             key.replace("__", ".") if "__" in key else f"synchronization.{key}": value
             for key, value in changes.items()
         }
-        return Plan.from_mapping({**PLAN, "synchronization": {"scheme": scheme}}, keys)
+        return Plan.from_mapping({**PLAN, "synchronization": {"scheme": scheme}}, overrides)
 
-    return plan
+    return build
 
 
 @pytest.fixture
-def learnt(plan_of):
-    """Curve of a plan at one rate."""
+def train(make_plan):
+    """Train at one learning rate and return the loss curve."""
 
-    def curve(scheme, rate=0.5, *, problem="quadratic", batches=100, others=USUAL, **changes):
-        plan = plan_of(scheme, **changes)
-        found = learn(plan, problem=problem, rates=[rate], others=others, batches=batches)
-        return found.plans[0].curve
+    def train_scheme(
+        scheme,
+        lr=0.5,
+        *,
+        problem="quadratic",
+        batches=100,
+        hyperparameters=DEFAULT_HYPERPARAMETERS,
+        **changes,
+    ):
+        plan = make_plan(scheme, **changes)
+        result = learn(plan, problem=problem, rates=[lr], others=hyperparameters, batches=batches)
+        return result.plans[0].curve
 
-    return curve
+    return train_scheme

@@ -4,15 +4,15 @@ import json
 
 import pytest
 
-from rehearsal.models.catalogue import build
-from rehearsal.models.open_weights import OPEN_WEIGHTS, config_of
-from rehearsal.simulator.lowering.stages import frozen_weights
-from rehearsal.simulator.planning.building import build_model
+from rehearsal.models.catalogue import create_model
+from rehearsal.models.open_weights import OPEN_WEIGHTS, build_config
+from rehearsal.simulator.lowering.stage_partition import frozen_weight_bytes
+from rehearsal.simulator.planning.model_builder import build_model
 from rehearsal.simulator.planning.tables.model import ModelSection
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 
-SMALL = {
+SMALL_CONFIG = {
     "num_hidden_layers": 2,
     "hidden_size": 256,
     "num_attention_heads": 4,
@@ -20,17 +20,17 @@ SMALL = {
     "vocab_size": 96,
     "pad_token_id": 0,
 }
-GQA = SMALL | {"num_key_value_heads": 2}
+GQA = SMALL_CONFIG | {"num_key_value_heads": 2}
 MOE = {"num_experts_per_tok": 2, "moe_intermediate_size": 48}
-LATENT = {"q_lora_rank": 24, "kv_lora_rank": 16, "v_head_dim": 8}
-LATENT |= {"qk_nope_head_dim": 8, "qk_rope_head_dim": 4, "num_key_value_heads": 4}
+MLA = {"q_lora_rank": 24, "kv_lora_rank": 16, "v_head_dim": 8}
+MLA |= {"qk_nope_head_dim": 8, "qk_rope_head_dim": 4, "num_key_value_heads": 4}
 CONFIGS = {
     "llama": GQA,
     "qwen3": GQA | {"head_dim": 32},
     "gemma2": GQA | {"head_dim": 32},
     "phi3": GQA,
-    "opt": SMALL | {"ffn_dim": 640, "word_embed_proj_dim": 256},
-    "gpt_neox": SMALL,
+    "opt": SMALL_CONFIG | {"ffn_dim": 640, "word_embed_proj_dim": 256},
+    "gpt_neox": SMALL_CONFIG,
     "gpt2": {"n_layer": 2, "n_embd": 64, "n_head": 4, "n_positions": 8, "vocab_size": 96},
     "mixtral": GQA | {"num_local_experts": 4, "num_experts_per_tok": 2},
     "qwen3_moe": GQA | MOE | {"num_experts": 4},
@@ -40,23 +40,23 @@ CONFIGS = {
     | {"linear_num_key_heads": 2, "linear_key_head_dim": 8, "num_hidden_layers": 4}
     | {"linear_num_value_heads": 4, "linear_value_head_dim": 8},
     "gpt_oss": GQA | MOE | {"num_local_experts": 4, "head_dim": 64},
-    "deepseek_v3": SMALL
+    "deepseek_v3": SMALL_CONFIG
     | MOE
-    | LATENT
+    | MLA
     | {"n_routed_experts": 8, "n_shared_experts": 1, "first_k_dense_replace": 1},
 }
-CLASSES = {"gemma3": "gemma3_text", "llama4": "llama4_text", "kimi_k2": "deepseek_v3"}
+HF_MODEL_TYPES = {"gemma3": "gemma3_text", "llama4": "llama4_text", "kimi_k2": "deepseek_v3"}
 
 
-def reference(model_type, **config):
+def build_hf_model(model_type, **config):
     torch = pytest.importorskip("torch")
     transformers = pytest.importorskip("transformers")
-    config = transformers.AutoConfig.for_model(CLASSES.get(model_type, model_type), **config)
+    config = transformers.AutoConfig.for_model(HF_MODEL_TYPES.get(model_type, model_type), **config)
     with torch.device("meta"):
         return transformers.AutoModelForCausalLM.from_config(config)
 
 
-def ours(folder, model_type, **keys):
+def build_rehearsal_model(folder, model_type, **keys):
     config = {"model_type": model_type, **CONFIGS[model_type]}
     (folder / "config.json").write_text(json.dumps(config))
     return build_model(ModelSection(file=str(folder), sequence_length=8, **keys))
@@ -77,38 +77,43 @@ def ours(folder, model_type, **keys):
 )
 def test_trainable_parameters_equal_those_of_peft(tmp_path, model_type, targets):
     peft = pytest.importorskip("peft")
-    base = reference(model_type, **CONFIGS[model_type])
-    wrapped = peft.get_peft_model(base, peft.LoraConfig(r=4, target_modules=targets))
-    model = ours(tmp_path, model_type, adapter_rank=4, adapter_matrices=targets)
-    assert model.parameters == wrapped.get_nb_trainable_parameters()[0]
+    base = build_hf_model(model_type, **CONFIGS[model_type])
+    peft_model = peft.get_peft_model(base, peft.LoraConfig(r=4, target_modules=targets))
+    model = build_rehearsal_model(tmp_path, model_type, adapter_rank=4, adapter_matrices=targets)
+    assert model.parameters == peft_model.get_nb_trainable_parameters()[0]
 
 
 @pytest.mark.parametrize(
-    ("stored", "is_double"), [("nf4", False), ("nf4", True), ("fp4", False), ("int8", False)]
+    ("weight_format", "is_double_quantized"),
+    [("nf4", False), ("nf4", True), ("fp4", False), ("int8", False)],
 )
-def test_quantized_weights_take_the_bytes_of_bitsandbytes(tmp_path, stored, is_double):
+def test_quantized_weights_take_the_bytes_of_bitsandbytes(
+    tmp_path, weight_format, is_double_quantized
+):
     functional = pytest.importorskip("bitsandbytes.functional")
     torch = pytest.importorskip("torch")
     tensors = []
-    for parameter in reference("llama", **GQA).model.layers[0].parameters():
+    for parameter in build_hf_model("llama", **GQA).model.layers[0].parameters():
         weight = torch.rand(parameter.shape, dtype=torch.float16)
         if weight.ndim == 1:
             tensors.append(weight)
-        elif stored == "int8":
+        elif weight_format == "int8":
             tensors += functional.int8_vectorwise_quant(weight)[:2]
         else:
             packed, state = functional.quantize_4bit(
-                weight, quant_type=stored, compress_statistics=is_double
+                weight, quant_type=weight_format, compress_statistics=is_double_quantized
             )
             tensors += [packed, state.absmax]
-            tensors += [state.state2.absmax] if is_double else []
-    keys = {"quantization": stored, "double_quantization": is_double}
-    block = ours(tmp_path, "llama", adapter_rank=4, **keys).layers[1]
-    size, _ = frozen_weights(block, 1, 1, 2, has_tied=False)
-    assert size == pytest.approx(sum(each.nbytes for each in tensors), rel=1e-3)
+            tensors += [state.state2.absmax] if is_double_quantized else []
+    keys = {"quantization": weight_format, "double_quantization": is_double_quantized}
+    block = build_rehearsal_model(tmp_path, "llama", adapter_rank=4, **keys).layers[1]
+    weight_bytes, _ = frozen_weight_bytes(block, 1, 1, 2, include_tied=False)
+    assert weight_bytes == pytest.approx(sum(tensor.nbytes for tensor in tensors), rel=1e-3)
 
 
 @pytest.mark.parametrize("name", [record.name for record in OPEN_WEIGHTS])
 def test_catalogue_models_have_the_parameters_of_transformers(name):
-    built = reference(**config_of(name))
-    assert build(name).parameters == sum(each.numel() for each in built.parameters())
+    hf_model = build_hf_model(**build_config(name))
+    assert create_model(name).parameters == sum(
+        parameter.numel() for parameter in hf_model.parameters()
+    )

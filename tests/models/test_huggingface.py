@@ -1,4 +1,4 @@
-"""Networks from a `config.json`: counts against checkpoints, and what is refused."""
+"""Models from a `config.json`: parameter counts, overrides and errors."""
 
 import json
 from pathlib import Path
@@ -7,14 +7,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.models.catalogue import build
+from rehearsal.models.catalogue import create_model
 from rehearsal.models.huggingface import build_from_config
-from rehearsal.models.work import Share
+from rehearsal.models.kernel_work import ShardSpec
 
-CONFIGS = Path(__file__).parent / "configs"
+CONFIG_DIR = Path(__file__).parent / "configs"
 
 # Sum of the elements of the published checkpoints, tied weights once.
-PUBLISHED = {
+CHECKPOINT_PARAMETERS = {
     "bert-base-uncased": 110_106_428,  # with both pre-training heads
     "deepseek-v2-lite": 15_706_484_224,
     "deepseek-v3": 671_026_419_200 - 58 * 256,  # without the set routing biases
@@ -37,24 +37,24 @@ PUBLISHED = {
 }
 
 
-def _text(name, **changes):
-    content = json.loads((CONFIGS / f"{name}.json").read_text("utf-8")) | changes
+def _config_text(name, **overrides):
+    content = json.loads((CONFIG_DIR / f"{name}.json").read_text("utf-8")) | overrides
     return json.dumps({k: v for k, v in content.items() if v is not ...})
 
 
-@pytest.mark.parametrize(("name", "count"), PUBLISHED.items())
+@pytest.mark.parametrize(("name", "count"), CHECKPOINT_PARAMETERS.items())
 def test_parameters_equal_the_checkpoint(name, count):
-    model = build_from_config(_text(name), {"sequence_length": 512})
+    model = build_from_config(_config_text(name), {"sequence_length": 512})
     assert count == model.parameters
 
 
-def test_every_file_is_counted_here():
-    files = sorted(path.stem for path in CONFIGS.glob("*.json"))
-    assert files == sorted(PUBLISHED)
+def test_every_config_file_has_an_expected_count():
+    files = sorted(path.stem for path in CONFIG_DIR.glob("*.json"))
+    assert files == sorted(CHECKPOINT_PARAMETERS)
 
 
 @pytest.mark.parametrize(
-    ("config", "published"),
+    ("config", "catalogue_name"),
     [
         ("gpt2", "gpt2"),
         ("bert-base-uncased", "bert-base"),
@@ -65,75 +65,79 @@ def test_every_file_is_counted_here():
         ("qwen3-30b-a3b", "qwen3-30b-a3b"),
     ],
 )
-def test_a_file_and_the_catalogue_describe_the_same_network(config, published):
-    known = build(published)
-    tokens = known.tokens_per_sample
-    model = build_from_config(_text(config), {"sequence_length": tokens})
-    assert known.family == model.family
-    assert known.attention == model.attention
-    assert [layer.operators for layer in known.layers] == [
+def test_config_and_catalogue_give_the_same_model(config, catalogue_name):
+    catalogue_model = create_model(catalogue_name)
+    seq_len = catalogue_model.tokens_per_sample
+    model = build_from_config(_config_text(config), {"sequence_length": seq_len})
+    assert catalogue_model.family == model.family
+    assert catalogue_model.attention == model.attention
+    assert [layer.operators for layer in catalogue_model.layers] == [
         layer.operators for layer in model.layers
     ]
 
 
 def test_a_learned_position_table_fixes_the_sequence_length():
-    assert build_from_config(_text("gpt2")).tokens_per_sample == 1024
-    assert build_from_config(_text("opt-125m")).tokens_per_sample == 2048
+    assert build_from_config(_config_text("gpt2")).tokens_per_sample == 1024
+    assert build_from_config(_config_text("opt-125m")).tokens_per_sample == 2048
     with pytest.raises(ValueError, match=r"sequence_length: is required, .* most 131072 tokens"):
-        build_from_config(_text("llama-3.1-8b"))
+        build_from_config(_config_text("llama-3.1-8b"))
 
 
-def test_overrides_replace_what_the_file_says():
+def test_overrides_replace_config_values():
     model = build_from_config(
-        _text("mixtral-8x7b-v0.1"),
+        _config_text("mixtral-8x7b-v0.1"),
         {"sequence_length": 1024, "layers": 4, "attention": "materialized"},
     )
     assert (model.num_blocks, model.tokens_per_sample) == (4, 1024)
     assert model.family == "llama with experts"
     with pytest.raises(ValueError, match=r"^heads: hidden size 4096 .* by 7"):
-        build_from_config(_text("mixtral-8x7b-v0.1"), {"sequence_length": 1, "heads": 7})
+        build_from_config(_config_text("mixtral-8x7b-v0.1"), {"sequence_length": 1, "heads": 7})
 
 
-def test_the_class_stands_in_for_a_missing_type():
-    for name in PUBLISHED:
-        own = build_from_config(_text(name), {"sequence_length": 64})
-        other = build_from_config(_text(name, model_type=...), {"sequence_length": 64})
-        assert own.parameters == other.parameters
+def test_architecture_class_replaces_a_missing_model_type():
+    for name in CHECKPOINT_PARAMETERS:
+        by_type = build_from_config(_config_text(name), {"sequence_length": 64})
+        by_class = build_from_config(_config_text(name, model_type=...), {"sequence_length": 64})
+        assert by_type.parameters == by_class.parameters
 
 
-def test_a_network_is_called_by_the_last_part_of_its_name():
-    text = _text("gpt2", _name_or_path="openai-community/gpt2-of-mine")
+def test_model_name_is_the_last_path_component():
+    text = _config_text("gpt2", _name_or_path="openai-community/gpt2-of-mine")
     assert build_from_config(text).name == "gpt2-of-mine"
-    assert build_from_config(_text("gpt2")).name == "gpt2"
+    assert build_from_config(_config_text("gpt2")).name == "gpt2"
 
 
-def test_biases_follow_the_file():
-    tokens = {"sequence_length": 16}
-    plain = build_from_config(_text("llama-3.1-8b"), tokens)
-    biased = build_from_config(_text("llama-3.1-8b", attention_bias=True, mlp_bias=True), tokens)
+def test_biases_follow_the_config():
+    length_override = {"sequence_length": 16}
+    unbiased = build_from_config(_config_text("llama-3.1-8b"), length_override)
+    biased = build_from_config(
+        _config_text("llama-3.1-8b", attention_bias=True, mlp_bias=True), length_override
+    )
     # q 4096, k and v 1024, output 4096; gate and up 14336, down 4096.
-    a_block = 4096 + 2 * 1024 + 4096 + 2 * 14336 + 4096
-    assert biased.parameters - plain.parameters == 32 * a_block
+    biases_per_block = 4096 + 2 * 1024 + 4096 + 2 * 14336 + 4096
+    assert biased.parameters - unbiased.parameters == 32 * biases_per_block
 
 
-@pytest.mark.parametrize("spelled", [4096.0, "4096", "4,096", "4\u202f096"])
-def test_whole_numbers_may_be_spelled_in_other_ways(spelled):
-    model = build_from_config(_text("llama-3.1-8b", hidden_size=spelled), {"sequence_length": 16})
-    assert model.parameters == PUBLISHED["llama-3.1-8b"]
+@pytest.mark.parametrize("hidden_size", [4096.0, "4096", "4,096", "4\u202f096"])
+def test_integers_may_be_floats_or_formatted_strings(hidden_size):
+    model = build_from_config(
+        _config_text("llama-3.1-8b", hidden_size=hidden_size), {"sequence_length": 16}
+    )
+    assert model.parameters == CHECKPOINT_PARAMETERS["llama-3.1-8b"]
 
 
-def test_a_later_falcon_has_two_norms_and_grouped_heads():
-    tokens = {"sequence_length": 16}
-    changes = {"new_decoder_architecture": True, "num_kv_heads": 8, "hidden_size": 8192}
-    changes |= {"num_attention_heads": 128, "num_hidden_layers": 60}
-    model = build_from_config(_text("falcon-7b", **changes), tokens)
+def test_new_falcon_architecture_has_two_norms_and_gqa():
+    length_override = {"sequence_length": 16}
+    overrides = {"new_decoder_architecture": True, "num_kv_heads": 8, "hidden_size": 8192}
+    overrides |= {"num_attention_heads": 128, "num_hidden_layers": 60}
+    model = build_from_config(_config_text("falcon-7b", **overrides), length_override)
     # Falcon-40B: attention, feed-forward of 4 h, two layer norms a block.
-    block = 2 * 8192**2 + 2 * 8192 * 8 * 64 + 8 * 8192**2 + 4 * 8192
-    assert 60 * block + 65024 * 8192 + 2 * 8192 == model.parameters
+    block_parameters = 2 * 8192**2 + 2 * 8192 * 8 * 64 + 8 * 8192**2 + 4 * 8192
+    assert 60 * block_parameters + 65024 * 8192 + 2 * 8192 == model.parameters
 
 
 @pytest.mark.parametrize(
-    ("name", "changes", "message"),
+    ("name", "overrides", "message"),
     [
         ("llama-3.1-8b", {"hidden_size": ...}, "hidden_size: is missing"),
         ("llama-3.1-8b", {"hidden_size": "4k"}, 'hidden_size: "4k" is not an integer'),
@@ -165,9 +169,11 @@ def test_a_later_falcon_has_two_norms_and_grouped_heads():
         ),
     ],
 )
-def test_a_wrong_file_is_named_with_the_key(name, changes, message):
+def test_invalid_config_error_names_the_file_and_key(name, overrides, message):
     with pytest.raises(ValueError, match=f"^file: mine.json: {message}"):
-        build_from_config(_text(name, **changes), {"sequence_length": 16}, source="mine.json")
+        build_from_config(
+            _config_text(name, **overrides), {"sequence_length": 16}, file_name="mine.json"
+        )
 
 
 @pytest.mark.parametrize(
@@ -182,12 +188,12 @@ def test_a_wrong_file_is_named_with_the_key(name, changes, message):
         ("{}", "model_type: is missing"),
     ],
 )
-def test_a_file_that_is_no_configuration(text, message):
+def test_text_that_is_not_a_config_is_rejected(text, message):
     with pytest.raises(ValueError, match=f"^file: the file: {message}"):
         build_from_config(text)
 
 
-def _outcome(text):
+def _build_outcome(text):
     try:
         model = build_from_config(text, {"sequence_length": 16})
     except ValueError as error:
@@ -195,7 +201,7 @@ def _outcome(text):
     return "a network" if model.parameters > 0 else "nothing"
 
 
-VALUES = st.one_of(
+JSON_VALUES = st.one_of(
     st.none(),
     st.booleans(),
     st.integers(-3, 300),
@@ -206,30 +212,32 @@ VALUES = st.one_of(
 )
 
 
-@given(name=st.sampled_from(sorted(PUBLISHED)), data=st.data())
+@given(name=st.sampled_from(sorted(CHECKPOINT_PARAMETERS)), data=st.data())
 @settings(derandomize=True, deadline=None, max_examples=300)
-def test_any_value_at_any_key_is_a_network_or_a_named_error(name, data):
-    key = data.draw(st.sampled_from(sorted(json.loads(_text(name)))))
-    text = _text(name, **{key: data.draw(VALUES)})
-    assert _outcome(text).startswith(("a network", "file: the file: ", "sequence_length: "))
+def test_any_config_value_gives_a_model_or_a_named_error(name, data):
+    key = data.draw(st.sampled_from(sorted(json.loads(_config_text(name)))))
+    text = _config_text(name, **{key: data.draw(JSON_VALUES)})
+    assert _build_outcome(text).startswith(("a network", "file: the file: ", "sequence_length: "))
 
 
-def test_the_class_counts_where_the_type_has_a_name_of_its_own():
-    names = {"model_type": "kimi_k2", "architectures": ["DeepseekV3ForCausalLM"]}
-    model = build_from_config(_text("deepseek-v3", **names), {"sequence_length": 512})
-    assert model.parameters == PUBLISHED["deepseek-v3"]
+def test_model_type_alias_gives_the_same_parameters():
+    type_keys = {"model_type": "kimi_k2", "architectures": ["DeepseekV3ForCausalLM"]}
+    model = build_from_config(_config_text("deepseek-v3", **type_keys), {"sequence_length": 512})
+    assert model.parameters == CHECKPOINT_PARAMETERS["deepseek-v3"]
 
 
-def test_of_a_network_that_sees_the_language_part_is_read():
-    part = json.loads(_text("qwen3-8b")) | {"model_type": "qwen3_vl_text"}
-    tied = part.pop("tie_word_embeddings")
-    text = json.dumps({"model_type": "qwen3_vl", "text_config": part, "tie_word_embeddings": tied})
+def test_multimodal_config_reads_the_language_model():
+    text_config = json.loads(_config_text("qwen3-8b")) | {"model_type": "qwen3_vl_text"}
+    tied = text_config.pop("tie_word_embeddings")
+    text = json.dumps(
+        {"model_type": "qwen3_vl", "text_config": text_config, "tie_word_embeddings": tied}
+    )
     model = build_from_config(text, {"sequence_length": 512})
-    assert model.parameters == PUBLISHED["qwen3-8b"]
+    assert model.parameters == CHECKPOINT_PARAMETERS["qwen3-8b"]
 
 
 @pytest.mark.parametrize(
-    ("name", "changes", "share"),
+    ("name", "overrides", "window_fraction"),
     [
         ("mistral-7b-v0.1", {}, 7 / 16),  # 1 - (1 - 1 / 4)²
         ("mistral-7b-v0.1", {"sliding_window": None}, 1),
@@ -237,11 +245,13 @@ def test_of_a_network_that_sees_the_language_part_is_read():
         ("qwen2.5-7b", {"sliding_window": 4096}, 1),  # switched off
     ],
 )
-def test_a_window_leaves_a_band_of_the_triangle(name, changes, share):
-    def attention(sequence):
-        model = build_from_config(_text(name, **changes), {"sequence_length": sequence})
+def test_sliding_window_reduces_attention_flop(name, overrides, window_fraction):
+    def attention_flop(seq_len):
+        model = build_from_config(_config_text(name, **overrides), {"sequence_length": seq_len})
         layer = model.layers[len(model.layers) // 2]
-        kernels = [w for op in layer.operators for w in op.forward(Share(1))]
-        return sum(work.flop for work in kernels if work.kind == "attention")
+        kernels = [kernel for op in layer.operators for kernel in op.forward(ShardSpec(1))]
+        return sum(kernel.flop for kernel in kernels if kernel.kind == "attention")
 
-    assert attention(16384) / attention(4096) == pytest.approx(16 * share, rel=1e-3)
+    assert attention_flop(16384) / attention_flop(4096) == pytest.approx(
+        16 * window_fraction, rel=1e-3
+    )

@@ -1,4 +1,4 @@
-"""Filters that share no weights: counts by hand, and what a patch of neurons reads."""
+"""Locally connected layers: counts by hand, and the halos of spatial sharding."""
 
 from collections import Counter
 from itertools import product
@@ -7,72 +7,81 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.models.autoencoder import COATES, IMAGE
-from rehearsal.models.catalogue import build
-from rehearsal.models.operators import LocallyConnected, RankGrid, Sliding, Window, rank_grid
-from rehearsal.models.operators.windows import bounds
-from rehearsal.models.work import Share
+from rehearsal.models.autoencoder import COATES_MODELS, IMAGE_SHAPE
+from rehearsal.models.catalogue import create_model
+from rehearsal.models.kernel_work import ShardSpec
+from rehearsal.models.operators import (
+    LocallyConnected,
+    RankGrid,
+    SlidingWindow,
+    Window,
+    build_rank_grid,
+)
+from rehearsal.models.operators.spatial_sharding import shard_ranges
 
-NAMES = ["le2012", *COATES]
+MODEL_NAMES = ["le2012", *COATES_MODELS]
 
 
-def filters(model):
-    """The locally connected operators of a model."""
+def locally_connected_operators(model):
     operators = [op for layer in model.layers for op in layer.operators]
     return [op for op in operators if isinstance(op, LocallyConnected)]
 
 
-@pytest.mark.parametrize("name", NAMES)
-def test_a_sample_costs_a_multiply_add_a_weight(name):
-    model = build(name)
+@pytest.mark.parametrize("name", MODEL_NAMES)
+def test_forward_costs_one_multiply_add_per_weight(name):
+    model = create_model(name)
     assert 2 * model.parameters == model.forward_flop()
-    first, *_ = filters(model)
+    first, *_ = locally_connected_operators(model)
     # Both gradients cost as much, but the image needs none.
     assert 4 * model.parameters - 2 * first.parameters == model.backward_flop()
 
 
-def test_weights_of_le_and_others_by_hand():
-    # 200 pixels leave 183 places of 18 x 18 x 3, pooled to 179; those leave 162 of
-    # 18 x 18 x 8, pooled to 158; those leave 141.
-    field = 18**2
-    weights = 8 * (183**2 * 3 + 162**2 * 8 + 141**2 * 8) * field
-    assert weights == build("le2012").parameters
+def test_le2012_parameters_match_a_manual_count():
+    # 200 pixels give 183 positions of 18 x 18 x 3, pooled to 179; then 162 of 18 x 18 x 8, pooled
+    # to 158; then 141.
+    receptive_field = 18**2
+    weights = 8 * (183**2 * 3 + 162**2 * 8 + 141**2 * 8) * receptive_field
+    assert weights == create_model("le2012").parameters
     # "1 billion connections"
     assert round(weights / 1e9) == 1
 
 
-@pytest.mark.parametrize(("name", "scaled"), COATES.items())
-def test_weights_of_coates_and_others_are_near_the_published(name, scaled):
-    model = build(name)
-    # Whole numbers of maps come within 1.5 %; the smallest network is the farthest.
-    assert scaled.weights == pytest.approx(model.parameters, rel=0.015)
-    # 46 places of 20 x 20 x 3, 35 and 24 of 10 x 10 maps.
-    maps = scaled.maps
-    expected = maps * (46**2 * 3 * 400 + (35**2 + 24**2) * maps * 100)
+@pytest.mark.parametrize(("name", "published"), COATES_MODELS.items())
+def test_coates_parameters_are_near_the_published_counts(name, published):
+    model = create_model(name)
+    # Integer channel counts come within 1.5 %; the smallest model is the farthest.
+    assert published.published_parameters == pytest.approx(model.parameters, rel=0.015)
+    # 46² positions with 20 x 20 x 3 inputs, then 35² and 24² with 10 x 10 windows.
+    channels = published.channels
+    expected = channels * (46**2 * 3 * 400 + (35**2 + 24**2) * channels * 100)
     assert expected == model.parameters
 
 
 def test_nine_layers_are_three_stacks_of_three():
-    layers = build("coates-185m").layers
+    layers = create_model("coates-185m").layers
     assert [layer.name.split()[0] for layer in layers] == ["filters", "pool", "contrast"] * 3
-    for layer, after in zip(layers[2::3], layers[3::3], strict=False):
-        assert layer.output_elements == after.operators[0].inputs
+    for layer, next_layer in zip(layers[2::3], layers[3::3], strict=False):
+        assert layer.output_elements == next_layer.operators[0].input_elements
 
 
-def test_weights_are_fetched_once_whatever_the_batch():
-    operator = LocallyConnected("x", 3, 4, Window(5, 2), (6, 7), inputs=3 * 15 * 17)
-    (one,) = operator.forward(Share(samples=1, element=4))
-    (two,) = operator.forward(Share(samples=2, element=4))
-    assert two.flop == 2 * one.flop
-    moved = 4 * (3 * 15 * 17 + 6 * 7 * 4)
-    assert two.size - one.size == moved
-    assert one.size - moved == 4 * operator.parameters == 4 * 42 * 4 * 75
+def test_weights_are_read_once_for_any_batch_size():
+    operator = LocallyConnected("x", 3, 4, Window(5, 2), (6, 7), input_elements=3 * 15 * 17)
+    (single_sample,) = operator.forward(ShardSpec(samples=1, dtype_bytes=4))
+    (two_samples,) = operator.forward(ShardSpec(samples=2, dtype_bytes=4))
+    assert two_samples.flop == 2 * single_sample.flop
+    bytes_per_sample = 4 * (3 * 15 * 17 + 6 * 7 * 4)
+    assert two_samples.bytes_accessed - single_sample.bytes_accessed == bytes_per_sample
+    assert (
+        single_sample.bytes_accessed - bytes_per_sample
+        == 4 * operator.parameters
+        == 4 * 42 * 4 * 75
+    )
 
 
-def test_every_place_is_a_product_of_its_own():
-    operator = LocallyConnected("x", 3, 4, Window(5, 2), (6, 7), inputs=3 * 15 * 17)
-    (work,) = operator.forward(Share(samples=96))
-    assert (work.rows, work.columns, work.inner, work.batch) == (96, 4, 75, 42)
+def test_each_output_position_is_one_matmul_of_the_batch():
+    operator = LocallyConnected("x", 3, 4, Window(5, 2), (6, 7), input_elements=3 * 15 * 17)
+    (kernel,) = operator.forward(ShardSpec(samples=96))
+    assert (kernel.rows, kernel.columns, kernel.inner, kernel.batch) == (96, 4, 75, 42)
 
 
 @given(
@@ -81,95 +90,111 @@ def test_every_place_is_a_product_of_its_own():
     patches=st.lists(st.integers(1, 30), min_size=1, max_size=8),
 )
 @settings(derandomize=True, deadline=None, max_examples=50)
-def test_patches_overlap_by_what_a_window_has_beyond_its_stride(size, stride, patches):
+def test_patches_overlap_by_window_size_minus_stride(size, stride, patches):
     window = Window(size, stride)
-    whole = window.reads(sum(patches))
-    parts = sum(window.reads(places) for places in patches)
-    # Where the stride is longer than the window, the input between patches is read by
-    # none.
-    assert parts - whole == (len(patches) - 1) * (size - stride)
+    unsharded_extent = window.input_extent(sum(patches))
+    total_patch_extent = sum(window.input_extent(patch_size) for patch_size in patches)
+    # If the stride exceeds the window, no patch reads the input between patches.
+    assert total_patch_extent - unsharded_extent == (len(patches) - 1) * (size - stride)
 
 
-def test_all_sublayers_say_what_their_places_read():
-    below = IMAGE.elements
-    for layer in build("coates-11.2b").layers:
+def test_every_sublayer_has_a_consistent_sliding_window():
+    input_elements = IMAGE_SHAPE.elements
+    for layer in create_model("coates-11.2b").layers:
         (operator,) = layer.operators
-        sliding = operator.sliding
-        places = sliding.inputs[0] * sliding.inputs[1]
-        # A contrast reads two numbers of a place, all else every map.
-        channels = 2 if operator.name == "contrast" else below // places
-        assert channels == sliding.channels
-        assert layer.output_elements % (sliding.outputs[0] * sliding.outputs[1]) == 0
-        below = layer.output_elements
+        sliding_window = operator.sliding_window
+        num_positions = sliding_window.input_size[0] * sliding_window.input_size[1]
+        # Contrast normalisation reads two values per position; the others read all channels.
+        channels = 2 if operator.name == "contrast" else input_elements // num_positions
+        assert channels == sliding_window.channels
+        assert (
+            layer.output_elements % (sliding_window.output_size[0] * sliding_window.output_size[1])
+            == 0
+        )
+        input_elements = layer.output_elements
 
 
 @st.composite
-def slidings(draw):
-    """Windows without gaps over a grid, and their padding."""
+def sliding_windows(draw):
+    """Draw a sliding window whose stride leaves no gaps, and its padding."""
     stride = draw(st.integers(1, 3))
     size = draw(st.integers(stride, 6))
     padding = draw(st.integers(0, size // 2))
-    inputs = draw(st.tuples(st.integers(6, 14), st.integers(6, 14)))
-    outputs = tuple((side + 2 * padding - size) // stride + 1 for side in inputs)
+    input_size = draw(st.tuples(st.integers(6, 14), st.integers(6, 14)))
+    output_size = tuple((side + 2 * padding - size) // stride + 1 for side in input_size)
     channels = draw(st.integers(1, 3))
-    return Sliding(Window(size, stride), channels, inputs, outputs), padding
+    return SlidingWindow(Window(size, stride), channels, input_size, output_size), padding
 
 
-@given(slidings(), st.sampled_from([1, 2, 3, 4, 6, 8, 9]))
+@given(sliding_windows(), st.sampled_from([1, 2, 3, 4, 6, 8, 9]))
 @settings(derandomize=True, deadline=None, max_examples=60)
-def test_neighbours_lend_what_windows_read_place_by_place(drawn, ranks):
-    sliding, padding = drawn
-    (size, stride), (height, width) = sliding.window, sliding.inputs
-    spare = [
-        (places - 1) * stride + size - side
-        for places, side in zip(sliding.outputs, sliding.inputs, strict=True)
+def test_halo_transfers_match_a_brute_force_count(window_and_padding, num_ranks):
+    sliding_window, padding = window_and_padding
+    (size, stride), (height, width) = sliding_window.window, sliding_window.input_size
+    overhangs = [
+        (num_outputs - 1) * stride + size - side
+        for num_outputs, side in zip(
+            sliding_window.output_size, sliding_window.input_size, strict=True
+        )
     ]
-    grid = rank_grid(ranks)
-    cells = grid.ranks()
+    grid = build_rank_grid(num_ranks)
+    rank_by_cell = grid.rank_by_cell()
 
-    def owner(place, sides):
-        rows, columns = (bounds(n, g) for n, g in zip(sides, grid, strict=True))
-        row = next(i for i, own in enumerate(rows) if place[0] in own)
-        column = next(i for i, own in enumerate(columns) if place[1] in own)
-        return cells[row, column]
+    def owner_rank(position, map_size):
+        rows, columns = (
+            shard_ranges(length, grid_side)
+            for length, grid_side in zip(map_size, grid, strict=True)
+        )
+        row = next(i for i, owned in enumerate(rows) if position[0] in owned)
+        column = next(i for i, owned in enumerate(columns) if position[1] in owned)
+        return rank_by_cell[row, column]
 
-    paddings = [max(0, more) // 2 for more in spare]
-    assert all(own <= padding for own in paddings)
-    lent = set()
-    for row, column in product(*map(range, sliding.outputs)):
-        reader = owner((row, column), sliding.outputs)
-        for down, right in product(range(size), repeat=2):
-            read = (row * stride - paddings[0] + down, column * stride - paddings[1])
-            read = (read[0], read[1] + right)
-            if 0 <= read[0] < height and 0 <= read[1] < width:
-                lender = owner(read, sliding.inputs)
-                lent |= {(lender, reader, read)} if lender != reader else set()
-    counts = Counter((lender, reader) for lender, reader, _ in lent)
-    expected = {pair: sliding.channels * count for pair, count in counts.items()}
-    found = sliding.borrowed(ranks)
-    assert {(a, b): c for a, b, c in found} == expected
-    assert len(found) == len(expected)
+    paddings = [max(0, overhang) // 2 for overhang in overhangs]
+    assert all(inferred_padding <= padding for inferred_padding in paddings)
+    halo_reads = set()
+    for row, column in product(*map(range, sliding_window.output_size)):
+        reader = owner_rank((row, column), sliding_window.output_size)
+        for row_offset, column_offset in product(range(size), repeat=2):
+            input_position = (
+                row * stride - paddings[0] + row_offset,
+                column * stride - paddings[1],
+            )
+            input_position = (input_position[0], input_position[1] + column_offset)
+            if 0 <= input_position[0] < height and 0 <= input_position[1] < width:
+                sender = owner_rank(input_position, sliding_window.input_size)
+                halo_reads |= {(sender, reader, input_position)} if sender != reader else set()
+    counts = Counter((sender, reader) for sender, reader, _ in halo_reads)
+    expected = {pair: sliding_window.channels * count for pair, count in counts.items()}
+    transfers = sliding_window.halo_transfers(num_ranks)
+    assert {(sender, receiver): elements for sender, receiver, elements in transfers} == expected
+    assert len(transfers) == len(expected)
 
 
-def test_four_ranks_in_a_row_make_a_square():
-    cells = {rank: cell for cell, rank in RankGrid(8, 8).ranks().items()}
-    assert sorted(cells) == list(range(64))
+def test_four_consecutive_ranks_form_a_square():
+    cell_by_rank = {rank: cell for cell, rank in RankGrid(8, 8).rank_by_cell().items()}
+    assert sorted(cell_by_rank) == list(range(64))
     for first in range(0, 64, 4):
-        rows, columns = zip(*(cells[first + i] for i in range(4)), strict=True)
+        rows, columns = zip(*(cell_by_rank[first + i] for i in range(4)), strict=True)
         assert max(rows) - min(rows) == max(columns) - min(columns) == 1
 
 
-@pytest.mark.parametrize("ranks", [4, 9, 64])
-def test_the_largest_patch_is_what_a_rank_is_priced_for(ranks):
-    for operator in filters(build("coates-680m")):
-        side = int(ranks**0.5)
-        patch = [-(-places // side) for places in operator.output]
-        part = patch[0] * patch[1] / operator.places
-        assert operator.held(ranks) == pytest.approx(part * operator.parameters)
-        one, all_ = (
-            operator.forward(Share(samples=2, tensor=t, element=4))[0].flop for t in (ranks, 1)
+@pytest.mark.parametrize("num_ranks", [4, 9, 64])
+def test_rank_cost_is_that_of_the_largest_patch(num_ranks):
+    for operator in locally_connected_operators(create_model("coates-680m")):
+        side = int(num_ranks**0.5)
+        patch = [-(-length // side) for length in operator.output_size]
+        patch_fraction = patch[0] * patch[1] / operator.num_positions
+        assert operator.local_parameters(num_ranks) == pytest.approx(
+            patch_fraction * operator.parameters
         )
-        assert one == pytest.approx(part * all_)
-        read = [operator.window.reads(places) for places in patch]
-        kept = 4 * 2 * operator.channels_in * read[0] * read[1]
-        assert operator.saved_bytes(Share(samples=2, tensor=ranks, element=4)) == kept
+        local_flop, total_flop = (
+            operator.forward(ShardSpec(samples=2, tp_size=tp_size, dtype_bytes=4))[0].flop
+            for tp_size in (num_ranks, 1)
+        )
+        assert local_flop == pytest.approx(patch_fraction * total_flop)
+        input_extent = [operator.window.input_extent(length) for length in patch]
+        saved_bytes = 4 * 2 * operator.channels_in * input_extent[0] * input_extent[1]
+        assert (
+            operator.saved_bytes(ShardSpec(samples=2, tp_size=num_ranks, dtype_bytes=4))
+            == saved_bytes
+        )

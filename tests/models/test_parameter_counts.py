@@ -1,12 +1,12 @@
-"""Parameter counts: published numbers, to the digit."""
+"""Parameter counts equal the published numbers exactly."""
 
 import pytest
 
-from rehearsal.models.catalogue import build, names
-from rehearsal.models.networks import NETWORKS
+from rehearsal.models.catalogue import create_model, model_names
+from rehearsal.models.non_transformers import NON_TRANSFORMERS
 from rehearsal.models.open_weights import OPEN_WEIGHTS
 
-PUBLISHED = {
+PUBLISHED_PARAMETERS = {
     # torchvision 0.28, sum of numel over parameters().
     "alexnet": 61_100_840,
     "vgg11": 132_863_336,
@@ -60,10 +60,9 @@ PUBLISHED = {
     "qwen3-235b-a22b": 235_093_634_560,
 }
 
-# Billions that a token meets, as published: Mixtral's and Qwen3's over everything,
-# DeepSeek's (arXiv:2405.04434, arXiv:2412.19437) without or with the embedding: V2-Lite
-# says 2.4 and V3 37.
-ACTIVE = {
+# Published active parameters in billions, and whether they exclude the embedding, as DeepSeek's do
+# (arXiv:2405.04434, arXiv:2412.19437).
+ACTIVE_BILLIONS = {
     "mixtral-8x7b": (12.9, 0),
     "mixtral-8x22b": (39, 0),
     "deepseek-v2-lite": (2.4, 1),
@@ -74,7 +73,7 @@ ACTIVE = {
 }
 
 # l, h, and the count in billions that arXiv:2104.04473, table 1 prints.
-SC21 = {
+MEGATRON_SC21 = {
     "megatron-1.7b": (24, 2304, 1.7),
     "megatron-3.6b": (30, 3072, 3.6),
     "megatron-7.5b": (36, 4096, 7.5),
@@ -92,37 +91,36 @@ SC21 = {
 }
 
 
-@pytest.mark.parametrize(("name", "count"), PUBLISHED.items())
+@pytest.mark.parametrize(("name", "count"), PUBLISHED_PARAMETERS.items())
 def test_parameters_equal_published_count(name, count):
-    assert count == build(name).parameters
+    assert count == create_model(name).parameters
 
 
-@pytest.mark.parametrize(("name", "published"), ACTIVE.items())
+@pytest.mark.parametrize(("name", "published"), ACTIVE_BILLIONS.items())
 def test_active_parameters_are_the_published_billions(name, published):
-    billions, num_left_out = published
-    model = build(name)
-    left_out = num_left_out * model.layers[0].parameters
-    active = (model.active_parameters - left_out) / 1e9
-    # Some round and some cut off: within a unit of the last published digit.
-    digit = 1.0 if isinstance(billions, int) else 0.1
-    assert abs(active - billions) < digit
+    billions, excludes_embedding = published
+    model = create_model(name)
+    excluded_parameters = excludes_embedding * model.layers[0].parameters
+    active = (model.active_parameters - excluded_parameters) / 1e9
+    # Some sources round and some truncate, so allow one unit of the last digit.
+    tolerance = 1.0 if isinstance(billions, int) else 0.1
+    assert abs(active - billions) < tolerance
 
 
 @pytest.mark.parametrize("name", ["gpt2", "llama3-8b", "resnet50"])
 def test_all_parameters_are_active_without_experts(name):
-    model = build(name)
+    model = create_model(name)
     assert model.parameters == model.active_parameters
     assert sum(layer.expert_parameters for layer in model.layers) == 0
 
 
-@pytest.mark.parametrize(("name", "row"), SC21.items())
-def test_megatron_count_is_the_papers_formula_and_a_final_norm(name, row):
+@pytest.mark.parametrize(("name", "row"), MEGATRON_SC21.items())
+def test_megatron_count_is_the_papers_formula_plus_a_final_norm(name, row):
     layers, hidden, billions = row
-    # P = 12 l h^2 (1 + 13 / (12 h) + (V + s) / (12 l h)), arXiv:2104.04473, equation 2,
-    # multiplied out. It leaves out the gain and bias of the norm behind the last
-    # block: 2 h.
+    # P = 12 l h^2 (1 + 13 / (12 h) + (V + s) / (12 l h)), arXiv:2104.04473, equation 2, multiplied
+    # out. It omits the 2 h parameters of the final norm.
     formula = 12 * layers * hidden**2 + 13 * layers * hidden + (51200 + 2048) * hidden
-    count = build(name).parameters
+    count = create_model(name).parameters
     assert formula + 2 * hidden == count
     assert billions == round(formula / 1e9, 1)
 
@@ -144,7 +142,7 @@ def test_bert_counts_encoder_pooler_and_both_heads(name, layers, hidden, encoder
     transform = hidden**2 + hidden + 2 * hidden
     heads = transform + vocabulary + (2 * hidden + 2)
     assert pretraining == encoder + heads
-    assert pretraining == build(name).parameters
+    assert pretraining == create_model(name).parameters
 
 
 @pytest.mark.parametrize(
@@ -157,21 +155,21 @@ def test_bert_counts_encoder_pooler_and_both_heads(name, layers, hidden, encoder
     ],
 )
 def test_llama_count_by_formula(name, dims):
-    layers, hidden, inner, kv_width, vocabulary = dims
+    layers, hidden, ffn_hidden, kv_width, vocabulary = dims
     attention = 2 * hidden**2 + 2 * hidden * kv_width
-    block = attention + 3 * hidden * inner + 2 * hidden
+    block = attention + 3 * hidden * ffn_hidden + 2 * hidden
     expected = layers * block + 2 * vocabulary * hidden + hidden
-    assert expected == build(name).parameters
+    assert expected == create_model(name).parameters
 
 
 def test_mlp_count():
     # 784 x 512 + 512, 512 x 10 + 10
     expected = 407_050
-    assert expected == build("mlp", {"widths": [784, 512, 10]}).parameters
+    assert expected == create_model("mlp", {"widths": [784, 512, 10]}).parameters
 
 
 def test_every_published_model_is_counted_here():
-    # Networks that torchvision lacks are counted in test_networks.py.
-    counted = {*PUBLISHED, *SC21, "bert-base", "bert-large"}
+    # Models that torchvision lacks are counted in test_non_transformers.py.
+    counted = {*PUBLISHED_PARAMETERS, *MEGATRON_SC21, "bert-base", "bert-large"}
     counted |= {record.name for record in OPEN_WEIGHTS}  # see test_against_peft.py
-    assert counted | set(NETWORKS) == set(names())
+    assert counted | set(NON_TRANSFORMERS) == set(model_names())

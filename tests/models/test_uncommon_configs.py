@@ -1,4 +1,4 @@
-"""Networks from a `config.json` that write another text, or whose blocks differ."""
+"""Configs of encoder-decoder models and of models with mixed block types."""
 
 import json
 
@@ -19,74 +19,78 @@ FLAN_T5_BASE = {
 }
 
 
-def _built(config, tokens=64, **changes):
+def _build_model(config, seq_len=64, **overrides):
     text = json.dumps(config)
-    return build_from_config(text, {"sequence_length": tokens, **changes})
+    return build_from_config(text, {"sequence_length": seq_len, **overrides})
 
 
-def test_an_output_of_its_own_is_counted_as_in_the_checkpoint():
-    assert _built(FLAN_T5_BASE).parameters == 247_577_856
+def test_untied_t5_parameters_equal_the_checkpoint():
+    assert _build_model(FLAN_T5_BASE).parameters == 247_577_856
 
 
-def test_a_decoder_reads_source_and_target():
-    tokens, hidden, inner = 64, 768, 2048
-    model = _built(FLAN_T5_BASE, tokens)
-    # Products of weights: four matrices an attention, three of the gated part.
-    encoder = 4 * hidden**2 + 3 * hidden * inner
-    weights = 12 * (2 * encoder + 4 * hidden**2) + hidden * 32128
-    scores = 36 * 2 * tokens * hidden  # of 36 attentions, two products
-    assert model.forward_flop() == pytest.approx(2 * tokens * (weights + scores))
+def test_t5_flop_cover_encoder_decoder_and_cross_attention():
+    seq_len, hidden, ffn_hidden = 64, 768, 2048
+    model = _build_model(FLAN_T5_BASE, seq_len)
+    # Four weight matrices per attention, and three per gated MLP.
+    encoder_block_weights = 4 * hidden**2 + 3 * hidden * ffn_hidden
+    weights = 12 * (2 * encoder_block_weights + 4 * hidden**2) + hidden * 32128
+    attention_macs = 36 * 2 * seq_len * hidden  # two matmuls in each of 36 attentions
+    assert model.forward_flop() == pytest.approx(2 * seq_len * (weights + attention_macs))
     names = [layer.name for layer in model.layers[1:-1]]
     assert names == ["encoder block"] * 12 + ["decoder block"] * 12
     assert model.notes == ("each sample has 64 encoder tokens and as many decoder tokens",)
 
 
-def test_both_sides_have_a_number_of_layers():
+def test_layers_override_is_rejected_for_an_encoder_decoder():
     with pytest.raises(ValueError, match="layers: the 24 layers are split between"):
-        _built(FLAN_T5_BASE, layers=12)
+        _build_model(FLAN_T5_BASE, layers=12)
 
 
-def _block(attention, feed_forward):
+def _block_config(attention, feed_forward):
     return {"attention": attention, "ffn": feed_forward}
 
 
-def test_every_block_of_a_search_has_its_own_parts():
-    hidden, words = 1024, 1000
-    none, matrix = {"no_op": True}, {"replace_with_linear": True}
+def test_nemotron_nas_blocks_have_individual_sublayers():
+    hidden, vocab_size = 1024, 1000
+    no_op, linear = {"no_op": True}, {"replace_with_linear": True}
     config = {
         "model_type": "nemotron-nas",
         "hidden_size": hidden,
         "num_attention_heads": 8,
         "num_hidden_layers": 5,
-        "vocab_size": words,
+        "vocab_size": vocab_size,
         "block_configs": [
-            _block({"n_heads_in_group": 4}, {"ffn_mult": 2.625}),  # 1792
-            _block(none, {"ffn_mult": 1.3}),  # 887, rounded up to 1024
-            _block(matrix, none),
-            _block(none, none),
-            _block({"n_heads_in_group": 8}, matrix),
+            _block_config({"n_heads_in_group": 4}, {"ffn_mult": 2.625}),  # 1792
+            _block_config(no_op, {"ffn_mult": 1.3}),  # 887, rounded up to 1024
+            _block_config(linear, no_op),
+            _block_config(no_op, no_op),
+            _block_config({"n_heads_in_group": 8}, linear),
         ],
     }
     attention = 2 * hidden**2 + hidden  # queries and output, and the norm
-    heads = 2 * hidden * 128
-    parts = (
-        *(attention + 2 * heads, 3 * hidden * 1792 + hidden),
+    parameters_per_kv_head = 2 * hidden * 128
+    sublayer_parameters = (
+        *(attention + 2 * parameters_per_kv_head, 3 * hidden * 1792 + hidden),
         *(3 * hidden * 1024 + hidden, hidden**2 + hidden),
-        *(attention + heads, hidden**2 + hidden),
+        *(attention + parameters_per_kv_head, hidden**2 + hidden),
     )
-    model = _built(config)
-    assert model.parameters == sum(parts) + 2 * words * hidden + hidden
+    model = _build_model(config)
+    assert model.parameters == sum(sublayer_parameters) + 2 * vocab_size * hidden + hidden
     assert model.num_blocks == 4
     with pytest.raises(ValueError, match=r"block_configs: \[3\] is not a list of obj"):
-        _built(config | {"block_configs": [3]})
+        _build_model(config | {"block_configs": [3]})
 
 
-def test_a_layer_of_kimi_k3_has_the_parameters_of_its_tensors():
-    hidden, inner, latent = 7168, 96 * 128, 3584
-    state = 5 * hidden * inner + 3 * 4 * inner  # q, k, v, gate, output; convolutions
-    state += 128 * hidden + inner * 128 + 96 + inner + 96 * hidden + 128  # decay, beta
-    experts = 896 * 3 * 3072 * latent + 896 * hidden
-    experts += 2 * hidden * latent + latent + 3 * 6144 * hidden  # latent, shared
+def test_kimi_k3_layer_parameters_match_its_tensors():
+    hidden, inner_dim, latent = 7168, 96 * 128, 3584
+    linear_attention_parameters = (
+        5 * hidden * inner_dim + 3 * 4 * inner_dim
+    )  # q, k, v, gate, output; convolutions
+    linear_attention_parameters += (
+        128 * hidden + inner_dim * 128 + 96 + inner_dim + 96 * hidden + 128
+    )  # decay, beta
+    moe_parameters = 896 * 3 * 3072 * latent + 896 * hidden
+    moe_parameters += 2 * hidden * latent + latent + 3 * 6144 * hidden  # latent, shared
     config = {
         "model_type": "kimi_k3",
         "text_config": {
@@ -117,11 +121,13 @@ def test_a_layer_of_kimi_k3_has_the_parameters_of_its_tensors():
             },
         },
     }
-    model = _built(config)
+    model = _build_model(config)
     assert [layer.name for layer in model.layers[1:5]] == [
         *("state dense block", "state block", "state block", "block")
     ]
-    assert model.layers[2].parameters == state + experts + 6 * hidden  # norms, mixing
+    assert (
+        model.layers[2].parameters == linear_attention_parameters + moe_parameters + 6 * hidden
+    )  # norms, mixing
 
 
 @pytest.mark.parametrize(
@@ -138,12 +144,12 @@ def test_a_layer_of_kimi_k3_has_the_parameters_of_its_tensors():
         ),
     ],
 )
-def test_networks_of_images_lead_to_the_catalogue(config, message):
+def test_vision_configs_point_to_the_catalogue(config, message):
     with pytest.raises(ValueError, match=message):
-        _built(config)
+        _build_model(config)
 
 
-def test_a_head_that_is_not_its_own_is_said():
+def test_substituted_output_head_produces_a_note():
     config = {
         "model_type": "roberta",
         "architectures": ["RobertaForSequenceClassification"],
@@ -154,4 +160,4 @@ def test_a_head_that_is_not_its_own_is_said():
         "vocab_size": 50,
     }
     note = "RobertaForSequenceClassification: modelled with a language-modelling"
-    assert _built(config).notes[0].startswith(note)
+    assert _build_model(config).notes[0].startswith(note)

@@ -13,48 +13,50 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from tests.oracles.generator import generate
-from tests.oracles.laws import Case, violations
-from tests.oracles.product import is_collective, to_toml
+from tests.oracles.generator import generate_plan
+from tests.oracles.laws import PlanCase, find_violations
+from tests.oracles.public_api import is_collective, to_toml
 
 
-def check(seed):
-    """The record of one seed, as a line of the log holds it."""
-    began = time.process_time()
-    plan, features = generate(seed)
-    case = Case(plan)
-    found = violations(case)
-    record = {"seed": seed, "features": features, "violations": found}
-    if found:
+def check_seed(seed):
+    """Check one seed and return its log record."""
+    start_time = time.process_time()
+    plan, features = generate_plan(seed)
+    case = PlanCase(plan)
+    law_violations = find_violations(case)
+    record = {"seed": seed, "features": features, "violations": law_violations}
+    if law_violations:
         record["plan"] = to_toml(plan)
     elif not is_collective(plan):
         record["is_communication_bound"] = case.is_communication_bound
-    if case.exceptions and not found:
+    if case.exceptions and not law_violations:
         record["exceptions"] = case.exceptions
-    return record | {"cpu_s": round(time.process_time() - began, 4)}
+    return record | {"cpu_s": round(time.process_time() - start_time, 4)}
 
 
-def failure_text(record):
+def format_failure(record):
     lines = [f"seed {record['seed']}"]
     for law, text in record["violations"]:
         lines += f"{law}: {text}".splitlines()
     return "".join(f"# {line}\n" for line in lines) + record["plan"]
 
 
-def summary(records):
-    broken = Counter(law for each in records for law in dict(each["violations"]))
-    bound = [each["is_communication_bound"] for each in records if "is_communication_bound" in each]
-    excepted = Counter(name for each in records for name in each.get("exceptions", ()))
-    failed = sum(bool(each["violations"]) for each in records)
+def format_summary(records):
+    violations_by_law = Counter(law for record in records for law in dict(record["violations"]))
+    comm_bound_flags = [
+        record["is_communication_bound"] for record in records if "is_communication_bound" in record
+    ]
+    exception_counts = Counter(name for record in records for name in record.get("exceptions", ()))
+    num_failed = sum(bool(record["violations"]) for record in records)
     return (
-        f"{len(records)} plans in {sum(each['cpu_s'] for each in records):.0f} CPU s, "
-        f"{sum(bound)} of {len(bound)} training plans communication-bound, "
-        f"exceptions {dict(excepted) or 'none'}, {failed} failed {dict(broken) or ''}"
+        f"{len(records)} plans in {sum(record['cpu_s'] for record in records):.0f} CPU s, "
+        f"{sum(comm_bound_flags)} of {len(comm_bound_flags)} training plans communication-bound, "
+        f"exceptions {dict(exception_counts) or 'none'}, {num_failed} failed {dict(violations_by_law) or ''}"
     )
 
 
-def _finished(log):
-    """Records of an earlier run; a line that was cut short is checked again."""
+def _load_finished(log):
+    """Load the records of an earlier run, skipping a truncated line."""
     lines = log.read_text().splitlines() if log and log.exists() else []
     records = [json.loads(line) for line in lines if line.endswith("}")]
     return {record["seed"]: record for record in records}
@@ -66,26 +68,28 @@ def main(arguments=None):
     parser.add_argument("stop", type=int, nargs="?", help="end of the range, excluded")
     parser.add_argument("--log", type=Path, help="JSON Lines file to append to")
     options = parser.parse_args(arguments)
-    gc.set_threshold(200_000, 50, 50)  # as the command line has it
+    gc.set_threshold(200_000, 50, 50)  # as in the CLI
     seeds = range(options.first, options.stop or options.first + 1)
-    finished, records = _finished(options.log), []
+    finished, records = _load_finished(options.log), []
     with Path(options.log or os.devnull).open("a", buffering=1) as log:
         try:
             for seed in seeds:
                 if seed not in finished:
-                    finished[seed] = check(seed)
+                    finished[seed] = check_seed(seed)
                     log.write(f"\n{json.dumps(finished[seed])}")
                 records.append(finished[seed])
                 if finished[seed]["violations"]:
-                    sys.stdout.write(f"{failure_text(finished[seed])}\n")
+                    sys.stdout.write(f"{format_failure(finished[seed])}\n")
                     sys.stdout.flush()
                 if len(records) % 100 == 0 and seed != seeds[-1]:
-                    sys.stderr.write(f"{len(records) / len(seeds):4.0%} {summary(records)}\n")
+                    sys.stderr.write(
+                        f"{len(records) / len(seeds):4.0%} {format_summary(records)}\n"
+                    )
         except KeyboardInterrupt:
-            sys.stderr.write(f"interrupted after {summary(records)}\n")
+            sys.stderr.write(f"interrupted after {format_summary(records)}\n")
             return 130
-    sys.stderr.write(f"{summary(records)}\n")
-    return int(any(each["violations"] for each in records))
+    sys.stderr.write(f"{format_summary(records)}\n")
+    return int(any(record["violations"] for record in records))
 
 
 if __name__ == "__main__":

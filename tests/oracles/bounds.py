@@ -1,9 +1,9 @@
 """Lower bounds on time, from a plan's dimensions and the data sheets alone.
 
-Nothing here imports the simulator. `plan` is the generator's dict of dotted keys, and
-`settings` is the loaded plan, read only for what libraries and defaults decide: number
-formats, ZeRO stage, scheme and micro-batch size. Counts leave out whatever some correct
-implementation could avoid (biases, norms, recomputation), so every bound is strict.
+Nothing here imports the simulator. `plan` is the generator's dict of dotted keys. `settings` is the
+loaded plan, read only for what libraries and defaults decide: dtypes, ZeRO stage, scheme and
+micro-batch size. The counts omit whatever a correct implementation could avoid (biases, norms,
+recomputation), so every bound is strict.
 """
 
 from collections import Counter, defaultdict
@@ -12,32 +12,32 @@ from math import ceil, inf
 from typing import NamedTuple
 
 from tests.oracles.data_sheets import (
-    BYTES,
     CAPTURED_LLAMA,
     CAPTURED_UNET,
     CONVNETS,
     CPU_PEAK_TFLOPS,
+    DTYPE_BYTES,
     LINE_RATE_GBITS,
     PEAK_TFLOPS,
     RACK_PEAK_TFLOPS,
 )
 
-SYNCHRONOUS = ("all-reduce", "parameter-server")
+SYNCHRONOUS_SCHEMES = ("all-reduce", "parameter-server")
 
 # Winograd's F(4x4, 3x3) needs 36 multiplications where direct convolution needs 144.
 WINOGRAD_SAVING = 4
 
 
-class Size(NamedTuple):
-    """Trainable parameters outside and inside routed experts, and FLOP per sample."""
+class ModelSize(NamedTuple):
+    """Trainable dense and routed-expert parameters, and the FLOP per sample."""
 
-    dense: float
-    experts: float
+    dense_params: float
+    expert_params: float
     flop: float
 
 
 def _with_dimensions(plan):
-    """The plan with the dimensions of a captured Llama written out."""
+    """Return the plan with the dimensions of a captured Llama filled in."""
     if not plan.get("model.file", "").endswith("llama.json"):
         return plan
     return plan | {f"model.{key}": value for key, value in CAPTURED_LLAMA.items()}
@@ -47,130 +47,138 @@ def model_size(plan):
     model = {key[6:]: value for key, value in plan.items() if key.startswith("model.")}
     if "heads" in model:
         # An encoder-decoder has at least the weights of a GPT with its dimensions.
-        length = {"sequence_length": _least_tokens(plan)}
+        length = {"sequence_length": _min_tokens(plan)}
         return _transformer_size({"family": "gpt"} | model | length)
     if model.get("file", "").endswith("unet.json"):
         parameters, multiply_adds = CAPTURED_UNET
-        return Size(parameters, 0, 6 * multiply_adds / WINOGRAD_SAVING)
+        return ModelSize(parameters, 0, 6 * multiply_adds / WINOGRAD_SAVING)
     if "name" in model:
         parameters, multiply_adds = CONVNETS[model["name"]]
         # The first layer, under a tenth of the work, needs no input gradient.
-        return Size(parameters, 0, 5.8 * multiply_adds / WINOGRAD_SAVING)
+        return ModelSize(parameters, 0, 5.8 * multiply_adds / WINOGRAD_SAVING)
     widths = model["widths"]
     weights = sum(a * b for a, b in zip(widths, widths[1:], strict=False))  # noqa: RUF007
-    return Size(weights, 0, 6 * weights - 2 * widths[0] * widths[1])
+    return ModelSize(weights, 0, 6 * weights - 2 * widths[0] * widths[1])
 
 
-def _least_tokens(plan):
-    """Tokens of an average sample that pass through every weight."""
-    longest = plan.get("model.decoder_length", plan["model.sequence_length"])
+def _min_tokens(plan):
+    """Return a lower bound on the tokens per sample that use every weight."""
+    max_length = plan.get("model.decoder_length", plan["model.sequence_length"])
     # Truncation at twice the mean or more removes under a tenth of the tokens.
-    share = 0.9 * plan.get("batch.mean_length", inf) / plan["model.sequence_length"]
-    return longest * min(share, 1)
+    fill_fraction = 0.9 * plan.get("batch.mean_length", inf) / plan["model.sequence_length"]
+    return max_length * min(fill_fraction, 1)
 
 
 def _transformer_size(model):
     hidden, layers, tokens = model["hidden"], model["layers"], model["sequence_length"]
     qkv_width = hidden + 2 * hidden * model.get("kv_heads", model["heads"]) / model["heads"]
-    matrices = 3 if model["family"] == "llama" else 2
-    block = hidden * (qkv_width + hidden)
-    expert = matrices * hidden * model.get("expert_feed_forward", 0)
+    ffn_matrices = 3 if model["family"] == "llama" else 2
+    block_params = hidden * (qkv_width + hidden)
+    params_per_expert = ffn_matrices * hidden * model.get("expert_feed_forward", 0)
     if "experts" in model:
-        block += expert * model.get("shared_experts", 0)
+        block_params += params_per_expert * model.get("shared_experts", 0)
     else:
-        block += matrices * hidden * model["feed_forward"]
-    head = hidden * model["vocabulary"]
-    active = layers * (block + expert * model.get("top_k", 0)) + head
+        block_params += ffn_matrices * hidden * model["feed_forward"]
+    head_params = hidden * model["vocabulary"]
+    active_params = (
+        layers * (block_params + params_per_expert * model.get("top_k", 0)) + head_params
+    )
     # QK^T and PV, forward and twice that backward; a causal mask skips half.
-    attention = 12 * layers * tokens * hidden / (1 if model["family"] == "bert" else 2)
+    attention_flop = 12 * layers * tokens * hidden / (1 if model["family"] == "bert" else 2)
     if "adapter_rank" in model:
         # Frozen weights get no gradient, and the first block's input needs none.
-        flop = 4 * active - 2 * hidden * qkv_width + attention
-        adapters = layers * model["adapter_rank"] * (hidden + qkv_width)
-        return Size(adapters, 0, tokens * flop)
-    embeddings = head * (2 if model["family"] == "llama" else 1)
-    experts = layers * expert * model.get("experts", 0)
-    return Size(layers * block + embeddings, experts, tokens * (6 * active + attention))
+        flop = 4 * active_params - 2 * hidden * qkv_width + attention_flop
+        lora_params = layers * model["adapter_rank"] * (hidden + qkv_width)
+        return ModelSize(lora_params, 0, tokens * flop)
+    embeddings = head_params * (2 if model["family"] == "llama" else 1)
+    expert_params = layers * params_per_expert * model.get("experts", 0)
+    return ModelSize(
+        layers * block_params + embeddings,
+        expert_params,
+        tokens * (6 * active_params + attention_flop),
+    )
 
 
 def compute_seconds(plan, settings):
-    """The step's FLOP over the peak of its GPUs."""
+    """Return the step's FLOP divided by the peak FLOP/s of its GPUs."""
     plan = _with_dimensions(plan)
     precision = settings.training.precision.removesuffix("-block")
-    sheets = PEAK_TFLOPS | CPU_PEAK_TFLOPS | RACK_PEAK_TFLOPS
-    peaks = [sheets[plan["cluster.device"]][precision]] * plan["cluster.nodes"]
+    peaks_by_device = PEAK_TFLOPS | CPU_PEAK_TFLOPS | RACK_PEAK_TFLOPS
+    peaks = [peaks_by_device[plan["cluster.device"]][precision]] * plan["cluster.nodes"]
     for straggler in plan.get("cluster.stragglers", ()):
         for node in straggler["nodes"]:
-            sheet = sheets[straggler.get("device", plan["cluster.device"])]
-            peaks[node] = sheet[precision] / straggler.get("slowdown", 1)
-    has_equal_shares = (
-        settings.synchronization.scheme in SYNCHRONOUS and settings.parallelism.pipeline == 1
+            device_peaks = peaks_by_device[straggler.get("device", plan["cluster.device"])]
+            peaks[node] = device_peaks[precision] / straggler.get("slowdown", 1)
+    splits_batch_evenly = (
+        settings.synchronization.scheme in SYNCHRONOUS_SCHEMES
+        and settings.parallelism.pipeline == 1
     )
-    total = min(peaks) * len(peaks) if has_equal_shares else sum(peaks)
+    total_peak = min(peaks) * len(peaks) if splits_batch_evenly else sum(peaks)
     flop = model_size(plan).flop * plan["batch.global"]
     flop *= plan.get("synchronization.support", 1)  # Hogwild's sparse samples
     if settings.synchronization.scheme == "project-adam":
-        flop -= 2 * model_size(plan).dense * plan["batch.global"]  # on the servers
-    return flop / (total * plan["cluster.devices_per_node"] * 1e12)
+        flop -= 2 * model_size(plan).dense_params * plan["batch.global"]  # on the servers
+    return flop / (total_peak * plan["cluster.devices_per_node"] * 1e12)
 
 
-class Traffic:
-    """The fewest bytes that collectives move through each node's NICs."""
+class MinNicTraffic:
+    """A lower bound on the bytes that collectives move through each node's NICs."""
 
     def __init__(self, plan):
-        self.per_node = plan["cluster.devices_per_node"]
-        self.cable = _cable_rate(plan)
-        self.rates = [self.cable * count for count in _cables(plan)]
+        self.gpus_per_node = plan["cluster.devices_per_node"]
+        self.link_rate = _link_rate(plan)
+        self.node_rates = [self.link_rate * count for count in _max_links_per_node(plan)]
         self.sent, self.received = Counter(), Counter()
-        self.total = 0.0  # can exceed the sum over nodes, if no node is bound to send it
-        self.at_servers = 0.0  # seconds
+        self.total_bytes = 0.0  # may exceed the per-node sum if any node could send it
+        self.server_time = 0.0  # seconds
 
     def add(self, pattern, ranks, size):
-        """A collective of `size` bytes in NCCL's convention; the root is `ranks[0]`."""
-        local = Counter(rank // self.per_node for rank in ranks)
-        if len(local) == 1:
+        """Add a collective of `size` bytes, as NCCL counts; the root is `ranks[0]`."""
+        ranks_by_node = Counter(rank // self.gpus_per_node for rank in ranks)
+        if len(ranks_by_node) == 1:
             return
-        root = ranks[0] // self.per_node
+        root = ranks[0] // self.gpus_per_node
         flows = []
-        for node, count in local.items():
-            here = size * count / len(ranks)
-            away = size - here
+        for node, count in ranks_by_node.items():
+            local_bytes = size * count / len(ranks)
+            remote_bytes = size - local_bytes
             sent, received = {
                 "all-reduce": (size, size),
-                "all-gather": (here, away),
-                "reduce-scatter": (away, here),
-                "all-to-all": (count * away, count * away),
+                "all-gather": (local_bytes, remote_bytes),
+                "reduce-scatter": (remote_bytes, local_bytes),
+                "all-to-all": (count * remote_bytes, count * remote_bytes),
                 "broadcast": (size, 0) if node == root else (0, size),
                 "reduce": (0, size) if node == root else (size, 0),
-                "scatter": (away, 0) if node == root else (0, here),
-                "gather": (0, away) if node == root else (here, 0),
+                "scatter": (remote_bytes, 0) if node == root else (0, local_bytes),
+                "gather": (0, remote_bytes) if node == root else (local_bytes, 0),
             }[pattern]
             self.sent[node] += sent
             self.received[node] += received
             flows.append((sent, received))
         if pattern == "all-reduce":
             # Patarasuk and Yuan, JPDC 69(2), 2009; holds unless switches reduce.
-            self.total += 2 * (len(local) - 1) * size
+            self.total_bytes += 2 * (len(ranks_by_node) - 1) * size
         else:
-            self.total += max(map(sum, zip(*flows, strict=True)))
+            self.total_bytes += max(map(sum, zip(*flows, strict=True)))
 
     def seconds(self):
-        busiest = (
-            max(self.sent[node], self.received[node]) / rate for node, rate in enumerate(self.rates)
+        node_times = (
+            max(self.sent[node], self.received[node]) / rate
+            for node, rate in enumerate(self.node_rates)
         )
-        return max(*busiest, self.total / sum(self.rates), self.at_servers)
+        return max(*node_times, self.total_bytes / sum(self.node_rates), self.server_time)
 
 
-def _cable_rate(plan):
-    """Bytes per second of all NICs of a node, which a graph joins into one cable."""
+def _link_rate(plan):
+    """Return the combined rate of a node's NICs, one link on a graph [B/s]."""
     gbits = LINE_RATE_GBITS[plan["cluster.network.link"]]
     if "cluster.network.bandwidth" in plan:
         gbits = float(plan["cluster.network.bandwidth"].removesuffix(" Gbit/s"))
     return gbits * 1e9 / 8 * plan["cluster.network.adapters_per_node"]
 
 
-def _cables(plan):
-    """The most cables that each node can have."""
+def _max_links_per_node(plan):
+    """Return an upper bound on the number of links of each node."""
     nodes = plan["cluster.nodes"]
     match plan.get("cluster.network.topology"):
         case "ring":
@@ -187,16 +195,16 @@ def _cables(plan):
 
 
 def collective_seconds(plan):
-    """The bytes of a `[collective]` plan over the line rate."""
-    traffic = Traffic(plan)
+    """Return the bytes of a `[collective]` plan divided by the line rate."""
+    traffic = MinNicTraffic(plan)
     ranks = range(plan["cluster.nodes"] * plan["cluster.devices_per_node"])
     size = 1024 * int(plan["collective.size"].removesuffix(" KiB"))
     traffic.add(plan["collective.pattern"], ranks, size)
     return traffic.seconds()
 
 
-class Rank(NamedTuple):
-    """A GPU's place in the mesh; `replica` counts data x context ranks of a worker."""
+class RankCoordinates(NamedTuple):
+    """A GPU's mesh coordinates; `replica` counts a worker's DP x CP ranks."""
 
     worker: int
     stage: int
@@ -204,27 +212,36 @@ class Rank(NamedTuple):
     tensor: int
 
 
-def _mesh(settings):
-    """Ranks in the order of their GPUs."""
-    mesh, keys = settings.parallelism, settings.synchronization
-    workers = 1 if keys.scheme in SYNCHRONOUS else keys.workers or mesh.data
-    replicas, stages = range(mesh.data * mesh.context // workers), range(mesh.pipeline)
-    tensors = range(mesh.tensor)
-    if mesh.order == "tensor-pipeline-data":
-        return [Rank(0, s, r, t) for r, s, t in product(replicas, stages, tensors)]
-    return [Rank(*each) for each in product(range(workers), stages, replicas, tensors)]
+def _rank_coordinates(settings):
+    """Return the coordinates of all ranks in GPU order."""
+    parallelism, sync = settings.parallelism, settings.synchronization
+    workers = 1 if sync.scheme in SYNCHRONOUS_SCHEMES else sync.workers or parallelism.data
+    replicas, stages = (
+        range(parallelism.data * parallelism.context // workers),
+        range(parallelism.pipeline),
+    )
+    tp_ranks = range(parallelism.tensor)
+    if parallelism.order == "tensor-pipeline-data":
+        return [
+            RankCoordinates(0, stage, replica, tp_rank)
+            for replica, stage, tp_rank in product(replicas, stages, tp_ranks)
+        ]
+    return [
+        RankCoordinates(*coordinates)
+        for coordinates in product(range(workers), stages, replicas, tp_ranks)
+    ]
 
 
 def _groups(ranks, key):
-    """Numbers of the ranks that agree in `key`."""
+    """Return the indices of the ranks, grouped by `key`."""
     groups = defaultdict(list)
-    for number, rank in enumerate(ranks):
-        groups[key(rank)].append(number)
+    for index, rank in enumerate(ranks):
+        groups[key(rank)].append(index)
     return groups.values()
 
 
 def network_seconds(plan, settings):
-    """The bytes that a step moves between nodes over the line rate."""
+    """Return a step's inter-node bytes divided by the line rate."""
     if settings.synchronization.scheme == "hogwild":
         return 0.0  # threads of one machine
     if plan.get("cluster.nvlink_domain", 0) > plan["cluster.devices_per_node"]:
@@ -234,8 +251,8 @@ def network_seconds(plan, settings):
         # Stages can be uneven; the one with the fewest blocks bounds them all.
         stages = settings.parallelism.pipeline
         plan = plan | {"model.layers": plan["model.layers"] // stages * stages}
-    traffic, ranks = Traffic(plan), _mesh(settings)
-    is_synchronous = settings.synchronization.scheme in SYNCHRONOUS
+    traffic, ranks = MinNicTraffic(plan), _rank_coordinates(settings)
+    is_synchronous = settings.synchronization.scheme in SYNCHRONOUS_SCHEMES
     if "model.heads" in plan:
         _add_activations(traffic, ranks, plan, settings)
     _add_gradients(traffic, ranks, plan, settings)
@@ -245,158 +262,174 @@ def network_seconds(plan, settings):
         traffic.received.clear()
         _add_exchanges(traffic, ranks, plan, settings)
     elif settings.synchronization.dedicated_servers and ranks[-1].replica > 0:
-        # A single replica has nothing to sum, and can keep its weights to itself.
-        # Each node may sum its replicas before it pushes its part of the model.
-        parts = settings.parallelism.tensor * settings.parallelism.pipeline
-        _add_servers(traffic, plan, settings, pushes=plan["cluster.nodes"] / parts)
+        # A single replica needs no server. Otherwise each node may sum its replicas before it
+        # pushes its model shard.
+        num_model_shards = settings.parallelism.tensor * settings.parallelism.pipeline
+        _add_servers(traffic, plan, settings, pushes=plan["cluster.nodes"] / num_model_shards)
     return traffic.seconds()
 
 
 def _domains_as_nodes(plan):
-    """The same GPUs and NICs, with a node for each NVLink domain."""
+    """Return the same GPUs and NICs with one node per NVLink domain."""
     domain = plan["cluster.nvlink_domain"]
-    hosts = domain // plan["cluster.devices_per_node"]
-    adapters = "cluster.network.adapters_per_node"
+    nodes_per_domain = domain // plan["cluster.devices_per_node"]
+    nics_key = "cluster.network.adapters_per_node"
     return plan | {
-        "cluster.nodes": ceil(plan["cluster.nodes"] / hosts),
+        "cluster.nodes": ceil(plan["cluster.nodes"] / nodes_per_domain),
         "cluster.devices_per_node": domain,
-        adapters: plan[adapters] * hosts,
+        nics_key: plan[nics_key] * nodes_per_domain,
     }
 
 
 def _add_activations(traffic, ranks, plan, settings):
-    """Tensor, context, expert and pipeline traffic of a transformer."""
-    mesh, training = settings.parallelism, settings.training
-    tokens = plan["batch.global"] / mesh.data * _least_tokens(plan) / mesh.context
+    """Add the tensor, context, expert and pipeline traffic of a transformer."""
+    parallelism, training = settings.parallelism, settings.training
+    tokens = plan["batch.global"] / parallelism.data * _min_tokens(plan) / parallelism.context
     # FP8 is the format of GEMM inputs; activations stay in 16 bits.
-    size = tokens * plan["model.hidden"] * max(BYTES[training.precision], 2)
-    layers = plan["model.layers"] / mesh.pipeline
+    size = tokens * plan["model.hidden"] * max(DTYPE_BYTES[training.precision], 2)
+    layers = plan["model.layers"] / parallelism.pipeline
     # Two all-reduces forward and two backward; the experts' pair can be all-to-alls.
-    calls = layers * (2 if "model.experts" in plan else 4) - ("model.adapter_rank" in plan)
+    num_calls = layers * (2 if "model.experts" in plan else 4) - ("model.adapter_rank" in plan)
     for group in _groups(ranks, lambda rank: rank._replace(tensor=0)):
-        traffic.add("all-reduce", group, calls * size)
+        traffic.add("all-reduce", group, num_calls * size)
 
     heads = plan["model.heads"]
-    keys_and_values = 2 * size * plan.get("model.kv_heads", heads) / heads / mesh.tensor
+    kv_bytes = 2 * size * plan.get("model.kv_heads", heads) / heads / parallelism.tensor
     # Without balancing, a causal mask lets early tokens ignore the later ones.
-    if mesh.context_balanced:
-        for group in _groups(ranks, lambda r: r._replace(replica=r.replica // mesh.context)):
+    if parallelism.context_balanced:
+        for group in _groups(
+            ranks, lambda rank: rank._replace(replica=rank.replica // parallelism.context)
+        ):
             for pattern in ("all-gather", "reduce-scatter"):
-                traffic.add(pattern, group, layers * keys_and_values * mesh.context)
+                traffic.add(pattern, group, layers * kv_bytes * parallelism.context)
 
     # Dispatch and combine, forward and backward; two of the four may be in FP8.
-    calls = (
-        4 if training.dispatch_precision == "compute" else 2 + 2 / max(BYTES[training.precision], 2)
+    num_calls = (
+        4
+        if training.dispatch_precision == "compute"
+        else 2 + 2 / max(DTYPE_BYTES[training.precision], 2)
     )
-    copies = plan.get("model.top_k", 0) if mesh.expert_neighbours == 1 else 1
+    copies_per_token = plan.get("model.top_k", 0) if parallelism.expert_neighbours == 1 else 1
 
-    def experts(rank):
-        if mesh.expert_tensor != 1:
-            return rank._replace(replica=rank.replica // mesh.expert)
-        place = rank.replica * mesh.tensor + rank.tensor
-        return rank.worker, rank.stage, place // mesh.expert
+    def expert_group_key(rank):
+        if parallelism.expert_tensor != 1:
+            return rank._replace(replica=rank.replica // parallelism.expert)
+        rank_in_stage = rank.replica * parallelism.tensor + rank.tensor
+        return rank.worker, rank.stage, rank_in_stage // parallelism.expert
 
-    for group in _groups(ranks, experts):
-        traffic.add("all-to-all", group, layers * calls * copies * size / mesh.tensor)
+    for group in _groups(ranks, expert_group_key):
+        traffic.add(
+            "all-to-all", group, layers * num_calls * copies_per_token * size / parallelism.tensor
+        )
 
     for group in _groups(ranks, lambda rank: rank._replace(stage=0)):
         for pair in zip(group, group[1:], strict=False):  # noqa: RUF007
-            traffic.add("broadcast", pair, size / mesh.tensor)
-            traffic.add("broadcast", pair[::-1], size / mesh.tensor)
+            traffic.add("broadcast", pair, size / parallelism.tensor)
+            traffic.add("broadcast", pair[::-1], size / parallelism.tensor)
 
 
 def _gradient_bytes(settings):
-    """Bytes per parameter that leave a worker, after compression."""
-    keys = settings.synchronization
-    whole = BYTES[settings.training.gradient_precision]
-    if keys.scheme == "parameter-server":  # the way back is in the compute format
-        whole = min(whole, BYTES[settings.training.precision])
+    """Return the bytes per parameter that leave a worker, after compression."""
+    sync = settings.synchronization
+    uncompressed = DTYPE_BYTES[settings.training.gradient_precision]
+    if sync.scheme == "parameter-server":  # pulls use the compute dtype
+        uncompressed = min(uncompressed, DTYPE_BYTES[settings.training.precision])
     return {
-        None: whole,
+        None: uncompressed,
         "fp16": 2,
         "bf16": 2,
         "sign": 1 / 8,
         "one-bit": 1 / 8,
-        "top-k": keys.compression_share * 2,
-        "random-k": keys.compression_share * 2,
+        "top-k": sync.compression_share * 2,
+        "random-k": sync.compression_share * 2,
         "power-sgd": 0,  # rank 1 sends a row and a column of each matrix
-    }[keys.compression]
+    }[sync.compression]
 
 
 def _stage_parameters(plan, settings):
-    """Trainable parameters per GPU that every stage has, outside and inside experts."""
-    mesh, size = settings.parallelism, model_size(plan)
+    """Return the dense and expert parameters per GPU that every stage has."""
+    parallelism, size = settings.parallelism, model_size(plan)
     if "model.heads" not in plan:
-        return (size.dense if mesh.pipeline == mesh.tensor == 1 else 0), 0
-    if mesh.pipeline > 1:
+        return (size.dense_params if parallelism.pipeline == parallelism.tensor == 1 else 0), 0
+    if parallelism.pipeline > 1:
         size = model_size(plan | {"model.vocabulary": 0})
-    shares = mesh.pipeline * mesh.tensor
-    return size.dense / shares, size.experts / shares
+    num_shards = parallelism.pipeline * parallelism.tensor
+    return size.dense_params / num_shards, size.expert_params / num_shards
 
 
 def _add_gradients(traffic, ranks, plan, settings):
-    """Gradient reduction and parameter gathering among the replicas of a worker."""
-    mesh, keys = settings.parallelism, settings.synchronization
+    """Add the gradient reductions and parameter all-gathers within a worker."""
+    parallelism, sync = settings.parallelism, settings.synchronization
     dense, experts = _stage_parameters(plan, settings)
-    parameters = dense + (experts if mesh.expert == 1 else 0)
+    parameters = dense + (experts if parallelism.expert == 1 else 0)
     gradients = parameters * _gradient_bytes(settings)
     replicas = _groups(ranks, lambda rank: rank._replace(replica=0))
-    if mesh.expert > 1 and mesh.expert_tensor != 1 and not mesh.zero:
-        for group in _groups(ranks, lambda r: r._replace(replica=r.replica % mesh.expert)):
-            traffic.add("all-reduce", group, experts / mesh.expert * _gradient_bytes(settings))
-    if keys.dedicated_servers and keys.scheme in SYNCHRONOUS:
+    if parallelism.expert > 1 and parallelism.expert_tensor != 1 and not parallelism.zero:
+        for group in _groups(
+            ranks, lambda rank: rank._replace(replica=rank.replica % parallelism.expert)
+        ):
+            traffic.add(
+                "all-reduce", group, experts / parallelism.expert * _gradient_bytes(settings)
+            )
+    if sync.dedicated_servers and sync.scheme in SYNCHRONOUS_SCHEMES:
         return  # the servers' hosts do the sending, see `_add_servers`
-    if not mesh.zero or keys.compression_between_nodes:
+    if not parallelism.zero or sync.compression_between_nodes:
         for group in replicas:
             traffic.add("all-reduce", group, gradients)
         return
-    count = plan["batch.global"] / mesh.data / settings.batch.micro
-    reduces_each = mesh.pipeline == 1 if mesh.reduce_each is None else mesh.reduce_each
-    reductions = count if mesh.zero > 1 and reduces_each else 1
-    gathers = count if mesh.zero == 3 and mesh.reshard and mesh.pipeline == 1 else 1
-    weights = parameters * BYTES[settings.training.precision]
-    shard = min(mesh.shard, max(map(len, replicas)))
-    for group in _groups(ranks, lambda r: r._replace(replica=r.replica // shard)):
-        traffic.add("reduce-scatter", group, reductions * gradients)
-        traffic.add("all-gather", group, gathers * weights)
-    for group in _groups(ranks, lambda r: r._replace(replica=r.replica % shard)):
-        traffic.add("all-reduce", group, reductions * gradients / shard)
+    num_microbatches = plan["batch.global"] / parallelism.data / settings.batch.micro
+    reduces_each = (
+        parallelism.pipeline == 1 if parallelism.reduce_each is None else parallelism.reduce_each
+    )
+    num_reductions = num_microbatches if parallelism.zero > 1 and reduces_each else 1
+    num_gathers = (
+        num_microbatches
+        if parallelism.zero == 3 and parallelism.reshard and parallelism.pipeline == 1
+        else 1
+    )
+    weights = parameters * DTYPE_BYTES[settings.training.precision]
+    shard = min(parallelism.shard, max(map(len, replicas)))
+    for group in _groups(ranks, lambda rank: rank._replace(replica=rank.replica // shard)):
+        traffic.add("reduce-scatter", group, num_reductions * gradients)
+        traffic.add("all-gather", group, num_gathers * weights)
+    for group in _groups(ranks, lambda rank: rank._replace(replica=rank.replica % shard)):
+        traffic.add("all-reduce", group, num_reductions * gradients / shard)
 
 
 def _add_exchanges(traffic, ranks, plan, settings):
-    """What the workers of a relaxed scheme exchange, per step."""
-    keys = settings.synchronization
+    """Add the per-step exchanges of an asynchronous or local-update scheme."""
+    sync = settings.synchronization
     workers, nodes = ranks[-1].worker + 1, plan["cluster.nodes"]
     size = model_size(plan)
-    parameters = size.dense + size.experts
-    weights = parameters * BYTES[keys.payload or settings.training.precision]
-    if keys.scheme in {"local-sgd", "diloco"}:
-        traffic.total += 2 * (min(workers, nodes) - 1) * weights / keys.period
-    elif keys.scheme == "gossip":
+    parameters = size.dense_params + size.expert_params
+    weights = parameters * DTYPE_BYTES[sync.payload or settings.training.precision]
+    if sync.scheme in {"local-sgd", "diloco"}:
+        traffic.total_bytes += 2 * (min(workers, nodes) - 1) * weights / sync.period
+    elif sync.scheme == "gossip":
         # AD-PSGD exchanges as often as the links allow, however fast the steps are.
-        if keys.exchange != "ad-psgd" and min(workers, nodes) > 1:
-            traffic.total += min(workers, nodes) * weights
-    elif keys.scheme == "project-adam":
+        if sync.exchange != "ad-psgd" and min(workers, nodes) > 1:
+            traffic.total_bytes += min(workers, nodes) * weights
+    elif sync.scheme == "project-adam":
         # Workers may push each layer's inputs and errors instead of its gradient.
         widths = plan["model.widths"]
         vectors = plan["batch.global"] * (sum(widths[:-1]) + sum(widths[1:]))
-        pushes = min(workers / keys.n_push, vectors / parameters)
+        pushes = min(workers / sync.n_push, vectors / parameters)
         _add_servers(traffic, plan, settings, pushes=pushes)
-    elif keys.scheme in {"elastic-averaging", "asynchronous-diloco"}:
-        _add_servers(traffic, plan, settings, pushes=workers / keys.period)
+    elif sync.scheme in {"elastic-averaging", "asynchronous-diloco"}:
+        _add_servers(traffic, plan, settings, pushes=workers / sync.period)
     else:
-        _add_servers(traffic, plan, settings, pushes=workers / keys.n_push)
+        _add_servers(traffic, plan, settings, pushes=workers / sync.n_push)
 
 
 def _add_servers(traffic, plan, settings, pushes):
-    """Pushes of the whole model to parameter servers."""
-    keys, nodes, size = (settings.synchronization, plan["cluster.nodes"], model_size(plan))
-    each = min(_gradient_bytes(settings), BYTES[settings.training.precision])
-    pushed = pushes * (size.dense + size.experts) * each
-    servers = keys.servers or nodes
-    if keys.dedicated_servers:
+    """Add pushes of the whole model to the parameter servers."""
+    sync, nodes, size = (settings.synchronization, plan["cluster.nodes"], model_size(plan))
+    bytes_per_param = min(_gradient_bytes(settings), DTYPE_BYTES[settings.training.precision])
+    pushed_bytes = pushes * (size.dense_params + size.expert_params) * bytes_per_param
+    servers = sync.servers or nodes
+    if sync.dedicated_servers:
         if "cluster.network.topology" not in plan:
-            traffic.at_servers = pushed / (servers * traffic.cable)
+            traffic.server_time = pushed_bytes / (servers * traffic.link_rate)
     else:
         # What a worker pushes to the server on its own node crosses no NIC.
-        traffic.total += pushed * (1 - 1 / min(servers, nodes))
+        traffic.total_bytes += pushed_bytes * (1 - 1 / min(servers, nodes))

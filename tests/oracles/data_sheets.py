@@ -44,8 +44,8 @@ LINE_RATE_GBITS = {
     "infiniband-ndr": 400,
 }
 
-BYTES = {"fp32": 4, "tf32": 4, "fp16": 2, "bf16": 2, "fp8": 1, "int8": 1, "int4": 0.5}
-BYTES |= {"fp8-block": 1, "mxfp8": 1, "nvfp4": 0.5}
+DTYPE_BYTES = {"fp32": 4, "tf32": 4, "fp16": 2, "bf16": 2, "fp8": 1, "int8": 1, "int4": 0.5}
+DTYPE_BYTES |= {"fp8-block": 1, "mxfp8": 1, "nvfp4": 0.5}
 
 # Parameters and multiply-adds of a 224 x 224 image, rounded down from torchvision's
 # model table.

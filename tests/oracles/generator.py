@@ -1,12 +1,12 @@
-"""Seeded generator of small, valid plans that cross the simulator's features.
+"""Seeded generator of small, valid plans that combine the simulator's features.
 
-A plan is a dict of dotted keys. It starts as a data-parallel job, and each feature then
-proposes keys. A proposal that the plan validation refuses is dropped, so a combination
-joins the generator on the day it is supported.
+A plan is a dict of dotted keys. It starts as a data-parallel job, and each feature then proposes
+keys. A proposal that fails plan validation is dropped, so a combination is generated as soon as it
+is supported.
 
-To add a feature, write a function `(rng, plan) -> keys` under `@feature(share)`. Each
-feature has its own random stream, so a new one leaves the draws of the others alone. If
-it removes FLOP or bytes, teach `bounds.py` too.
+To add a feature, write a function `(rng, plan) -> keys` under `@feature(probability)`. Each feature
+has its own random stream, so a new one does not change the draws of the others. If it removes FLOP
+or bytes, update `bounds.py` too.
 """
 
 from pathlib import Path
@@ -14,43 +14,42 @@ from random import Random
 
 from rehearsal import PlanError
 from tests.oracles.data_sheets import CONVNETS, CPU_PEAK_TFLOPS, LINE_RATE_GBITS, PEAK_TFLOPS
-from tests.oracles.product import validate
+from tests.oracles.public_api import validate
 
 SLOW_LINKS = [name for name, rate in LINE_RATE_GBITS.items() if rate <= 25]
 FAST_LINKS = [name for name, rate in LINE_RATE_GBITS.items() if rate > 25]
 CAPTURES = Path(__file__).with_name("captures")
-COLLECTIVE_SHARE = 0.12
-CPU_SEEDS = 1_000_000  # from this seed on, plans are Hogwild or Project Adam on CPUs
+COLLECTIVE_PROBABILITY = 0.12
+FIRST_CPU_SEED = 1_000_000  # from this seed on, plans are Hogwild or Project Adam on CPUs
 
 FEATURES = []
 
 
-def feature(share, *, collectives=False):
-    """Register a feature that is proposed for `share` of the training plans.
+def feature(probability, *, collectives=False):
+    """Register a feature that is proposed with `probability`.
 
-    Args:
-        share: probability of a proposal.
-        collectives: whether `[collective]` plans get it too.
+    With `collectives`, it is also proposed for `[collective]` plans.
     """
 
     def register(propose):
-        FEATURES.append((propose, share, collectives))
+        FEATURES.append((propose, probability, collectives))
         return propose
 
     return register
 
 
-def generate(seed):
-    """The plan of a seed, and the names of the features in it."""
+def generate_plan(seed):
+    """Return the plan of a seed and the names of its features."""
     rng = Random(seed)
-    if seed >= CPU_SEEDS:
-        return _on_cpus(rng), []
-    is_collective = rng.random() < COLLECTIVE_SHARE
-    plan = _collective(rng) if is_collective else _training(rng)
+    if seed >= FIRST_CPU_SEED:
+        return _random_cpu_plan(rng), []
+    is_collective = rng.random() < COLLECTIVE_PROBABILITY
+    plan = _random_collective_plan(rng) if is_collective else _random_training_plan(rng)
     names = []
-    for propose, share, collectives in FEATURES:
+    for propose, probability, collectives in FEATURES:
+        # The function's name seeds its stream, so renaming a feature changes the plans.
         rng = Random(f"{seed} {propose.__name__}")
-        if rng.random() >= share or (is_collective and not collectives):
+        if rng.random() >= probability or (is_collective and not collectives):
             continue
         keys = propose(rng, plan)
         if keys and _is_valid(proposed := _without_none(plan | keys)):
@@ -73,41 +72,40 @@ def _without_none(plan):
     return {key: value for key, value in plan.items() if value is not None}
 
 
-def _some(rng, table, share=0.3, **choices):
-    """A random value for about `share` of the keys of a table."""
+def _random_keys(rng, table, probability=0.3, **choices):
+    """Draw a random value for each key of a table with `probability`."""
     return {
         f"{table}.{key}": rng.choice(values)
         for key, values in choices.items()
-        if rng.random() < share
+        if rng.random() < probability
     }
 
 
 def _divisors(number):
-    return [each for each in range(1, number + 1) if number % each == 0]
+    return [n for n in range(1, number + 1) if number % n == 0]
 
 
-def _devices(plan):
+def _num_devices(plan):
     return plan["cluster.nodes"] * plan["cluster.devices_per_node"]
 
 
-def replicas(plan):
-    """Data-parallel degree."""
-    count = _devices(plan)
+def dp_size(plan):
+    count = _num_devices(plan)
     for axis in ("tensor", "pipeline", "context"):
         count //= plan.get(f"parallelism.{axis}", 1)
     return count
 
 
-def _split(rng, plan, axis):
-    """Keys that move a factor from the replicas to `axis`, at equal micro-batches."""
-    degrees = [each for each in (2, 2, 3, 4) if replicas(plan) % each == 0]
-    if not degrees:
+def _split_off_axis(rng, plan, axis):
+    """Return keys that move a factor from DP to `axis` at equal micro-batch count."""
+    sizes = [n for n in (2, 2, 3, 4) if dp_size(plan) % n == 0]
+    if not sizes:
         return {}
-    degree = rng.choice(degrees)
-    return {f"parallelism.{axis}": degree, "batch.global": plan["batch.global"] // degree}
+    size = rng.choice(sizes)
+    return {f"parallelism.{axis}": size, "batch.global": plan["batch.global"] // size}
 
 
-def _cluster(rng, links, shapes):
+def _random_cluster(rng, links, shapes):
     nodes, per_node = rng.choice(shapes)
     return {
         "cluster.device": rng.choice(list(PEAK_TFLOPS)),
@@ -118,35 +116,35 @@ def _cluster(rng, links, shapes):
     }
 
 
-def _collective(rng):
+def _random_collective_plan(rng):
     shapes = [(2, 1), (4, 1), (5, 1), (8, 1), (2, 2), (3, 2), (4, 2), (2, 8), (4, 4)]
     pattern = rng.choice(list(ALGORITHMS))
-    plan = _cluster(rng, list(LINE_RATE_GBITS), shapes)
+    plan = _random_cluster(rng, list(LINE_RATE_GBITS), shapes)
     plan["collective.pattern"] = pattern
     plan["collective.size"] = f"{rng.choice([1, 64, 4096, 65536, 1048576])} KiB"
     return plan
 
 
-def _training(rng):
-    """A data-parallel job; slow links and short samples make it communication-bound."""
+def _random_training_plan(rng):
+    """Draw a DP job; slow links and short samples make it communication-bound."""
     shapes = [(2, 1), (3, 1), (4, 1), (2, 2), (2, 2), (3, 2), (4, 2), (2, 4), (2, 4)]
     is_slow = rng.random() < 0.6
     if not is_slow:
         shapes += [(1, 1), (1, 4)]
     if rng.random() < 0.04:
         shapes = [(8, 1), (4, 4), (2, 8)]
-    plan = _cluster(rng, SLOW_LINKS if is_slow else FAST_LINKS, shapes)
-    plan |= _model(rng, [128, 512] if is_slow else [2048, 4096])
+    plan = _random_cluster(rng, SLOW_LINKS if is_slow else FAST_LINKS, shapes)
+    plan |= _random_model(rng, [128, 512] if is_slow else [2048, 4096])
     micro = rng.choice([1, 2, 4] if "model.heads" in plan else [16, 128])
-    count = rng.choice([1, 1, 1, 1, 2, 2, 2, 3, 4, 5, 8])
-    plan |= {"batch.micro": micro, "batch.global": micro * count * _devices(plan)}
+    num_microbatches = rng.choice([1, 1, 1, 1, 2, 2, 2, 3, 4, 5, 8])
+    plan |= {"batch.micro": micro, "batch.global": micro * num_microbatches * _num_devices(plan)}
     if "bf16" not in PEAK_TFLOPS[plan["cluster.device"]]:
         plan["training.precision"] = "fp16"
     return plan
 
 
-def _on_cpus(rng):
-    """Hogwild on one machine, or Project Adam on several."""
+def _random_cpu_plan(rng):
+    """Draw Hogwild on one machine, or Project Adam on several."""
     device, sockets = rng.choice(list(CPU_PEAK_TFLOPS)), rng.choice([1, 2])
     plan = {
         "cluster.device": device,
@@ -181,10 +179,10 @@ def _on_cpus(rng):
         workers *= 24  # a multiple of the cores of either CPU
     micro = rng.choice([1, 8, 64])
     plan |= {"batch.micro": micro, "batch.global": micro * workers * rng.choice([1, 2])}
-    return plan | _some(rng, "synchronization", 0.5, **options)
+    return plan | _random_keys(rng, "synchronization", 0.5, **options)
 
 
-def _model(rng, lengths):
+def _random_model(rng, lengths):
     family = rng.choices(["llama", "gpt", "bert", "mlp", "convnet"], [48, 34, 8, 7, 3])[0]
     if family == "convnet":
         return {"model.name": rng.choice(list(CONVNETS))}
@@ -222,24 +220,24 @@ def from_capture(rng, plan):
 def experts(rng, plan):
     keys = {"model.experts": rng.choice([4, 12]), "model.top_k": rng.choice([1, 2])}
     keys["model.expert_feed_forward"] = 768
-    return keys | _some(rng, "model", shared_experts=[1])
+    return keys | _random_keys(rng, "model", shared_experts=[1])
 
 
 @feature(0.3)
 def tensor(rng, plan):
-    keys = _split(rng, plan, "tensor")
+    keys = _split_off_axis(rng, plan, "tensor")
     if keys and rng.random() < 0.5:
         keys["parallelism.sequence"] = True
-        keys |= _some(rng, "parallelism", async_tensor=[True])
-    return keys and keys | _some(rng, "parallelism", overlap_tensor=[True])
+        keys |= _random_keys(rng, "parallelism", async_tensor=[True])
+    return keys and keys | _random_keys(rng, "parallelism", overlap_tensor=[True])
 
 
 @feature(0.3)
 def pipeline(rng, plan):
-    keys = _split(rng, plan, "pipeline")
+    keys = _split_off_axis(rng, plan, "pipeline")
     if keys and "model.layers" in plan:
         keys["model.layers"] = keys["parallelism.pipeline"]
-    return keys and keys | _some(rng, "parallelism", 0.2, overlap_sends=[True, False])
+    return keys and keys | _random_keys(rng, "parallelism", 0.2, overlap_sends=[True, False])
 
 
 @feature(0.6)
@@ -265,10 +263,10 @@ def schedule(rng, plan):
         keys["model.layers"] = 2 * stages
     if name == "interleaved":
         keys["parallelism.virtual_stages"] = 2
-        keys |= _some(rng, "parallelism", 0.2, overlap_passes=[True])
+        keys |= _random_keys(rng, "parallelism", 0.2, overlap_passes=[True])
     if name in {"interleaved", "dualpipe"}:
         count = stages * rng.choice([2, 2, 4] if name == "dualpipe" else [1, 2, 3])
-        keys["batch.global"] = plan["batch.micro"] * replicas(plan) * count
+        keys["batch.global"] = plan["batch.micro"] * dp_size(plan) * count
     return keys
 
 
@@ -280,8 +278,8 @@ def rank_order(rng, plan):
 
 @feature(0.15)
 def context(rng, plan):
-    keys = _split(rng, plan, "context")
-    options = _some(
+    keys = _split_off_axis(rng, plan, "context")
+    options = _random_keys(
         rng, "parallelism", context_method=["all-gather", "ulysses"], context_balanced=[False]
     )
     return keys and keys | options | {"model.attention": "flash"}
@@ -289,19 +287,19 @@ def context(rng, plan):
 
 @feature(0.8)
 def expert_parallel(rng, plan):
-    degrees = _divisors(replicas(plan) * plan.get("parallelism.context", 1))[1:]
-    if "model.experts" not in plan or not degrees:
+    ep_sizes = _divisors(dp_size(plan) * plan.get("parallelism.context", 1))[1:]
+    if "model.experts" not in plan or not ep_sizes:
         return {}
-    keys = {"parallelism.expert": rng.choice(degrees)}
-    keys |= _some(rng, "training", 0.2, dispatch_precision=["fp8"])
-    return keys | _some(
+    keys = {"parallelism.expert": rng.choice(ep_sizes)}
+    keys |= _random_keys(rng, "training", 0.2, dispatch_precision=["fp8"])
+    return keys | _random_keys(
         rng, "parallelism", 0.2, expert_tensor=[1], expert_imbalance=[1.5], expert_neighbours=[2]
     )
 
 
 @feature(0.12)
 def scheme(rng, plan):
-    workers = rng.choice(_divisors(replicas(plan))[1:] or [1])
+    workers = rng.choice(_divisors(dp_size(plan))[1:] or [1])
     period = [1, 2, 8]
     servers = {"servers": [1, 2], "dedicated_servers": [True]}
     options = {
@@ -318,7 +316,7 @@ def scheme(rng, plan):
     }
     name = rng.choice([*options, "local-sgd", "diloco", "gossip"])
     keys = {"synchronization.scheme": name, "synchronization.workers": workers}
-    keys |= _some(rng, "synchronization", 0.5, **options[name])
+    keys |= _random_keys(rng, "synchronization", 0.5, **options[name])
     if keys.get("synchronization.exchange") == "ad-psgd":
         # It exchanges without pause, and every exchange costs time to simulate.
         keys["synchronization.latency"] = "20 ms"
@@ -329,7 +327,7 @@ def scheme(rng, plan):
 def parameter_server(rng, plan):
     if "synchronization.scheme" in plan:
         return {}
-    return {"synchronization.scheme": "parameter-server"} | _some(
+    return {"synchronization.scheme": "parameter-server"} | _random_keys(
         rng,
         "synchronization",
         servers=[1, 2],
@@ -344,14 +342,14 @@ def parameter_server(rng, plan):
 def lora(rng, plan):
     keys = {"model.adapter_rank": rng.choice([8, 64])}
     options = {"adapter_matrices": ["qkv", "attention"], "quantization": ["nf4", "int8"]}
-    return keys | _some(rng, "model", **options)
+    return keys | _random_keys(rng, "model", **options)
 
 
 @feature(0.18)
 def compression(rng, plan):
     methods = ["fp16", "bf16", "sign", "one-bit", "top-k", "random-k", "power-sgd"]
     keys = {"synchronization.compression": rng.choice(methods)}
-    return keys | _some(rng, "synchronization", 0.2, compression_between_nodes=[True])
+    return keys | _random_keys(rng, "synchronization", 0.2, compression_between_nodes=[True])
 
 
 @feature(0.45)
@@ -362,7 +360,7 @@ def zero(rng, plan):
         options = {"prefetch": [0, 2], "reshard": [False], "gather": ["weight"]}
     if stage > 1:
         options["reduce_each"] = [True, False]
-    return {"parallelism.zero": stage} | _some(rng, "parallelism", 0.2, **options)
+    return {"parallelism.zero": stage} | _random_keys(rng, "parallelism", 0.2, **options)
 
 
 @feature(0.25)
@@ -373,7 +371,7 @@ def fsdp_wrapping(rng, plan):
 
 @feature(0.5)
 def hybrid_sharding(rng, plan):
-    groups = _divisors(replicas(plan) * plan.get("parallelism.context", 1))[1:-1]
+    groups = _divisors(dp_size(plan) * plan.get("parallelism.context", 1))[1:-1]
     is_sharded = "parallelism.zero" in plan
     return is_sharded and groups and {"parallelism.shard": rng.choice(groups)}
 
@@ -384,7 +382,7 @@ def long_accumulation(rng, plan):
     has_streams = "parallelism.shard" in plan or (
         "parallelism.pipeline" in plan and rng.random() < 0.2
     )
-    count = plan["batch.global"] // (plan["batch.micro"] * replicas(plan))
+    count = plan["batch.global"] // (plan["batch.micro"] * dp_size(plan))
     return has_streams and count < 8 and {"batch.global": plan["batch.global"] // count * 12}
 
 
@@ -394,9 +392,9 @@ def recompute(rng, plan):
     keys = {"parallelism.recompute": kind}
     if kind == "selective":
         modules = [["layernorm"], ["mlp", "core_attn"], ["moe"], ["moe_act"]]
-        keys |= _some(rng, "parallelism", 0.6, recompute_modules=modules)
+        keys |= _random_keys(rng, "parallelism", 0.6, recompute_modules=modules)
     if kind == "full":
-        keys |= _some(rng, "parallelism", 0.2, recompute_early=[True])
+        keys |= _random_keys(rng, "parallelism", 0.2, recompute_early=[True])
     return keys
 
 
@@ -407,8 +405,8 @@ def multi_token_prediction(rng, plan):
 
 @feature(0.3)
 def overlap_without_pipeline(rng, plan):
-    is_alone = "parallelism.expert" in plan and "parallelism.pipeline" not in plan
-    return is_alone and {"parallelism.overlap_passes": True}
+    has_ep_without_pp = "parallelism.expert" in plan and "parallelism.pipeline" not in plan
+    return has_ep_without_pp and {"parallelism.overlap_passes": True}
 
 
 @feature(0.1)
@@ -416,7 +414,7 @@ def sample_lengths(rng, plan):
     if "model.sequence_length" not in plan:
         return {}
     keys = {"batch.mean_length": plan["model.sequence_length"] // rng.choice([2, 6])}
-    return keys | _some(rng, "batch", 0.7, padding=["max-length", "none", "packed"])
+    return keys | _random_keys(rng, "batch", 0.7, padding=["max-length", "none", "packed"])
 
 
 @feature(0.15)
@@ -438,7 +436,7 @@ def encoder_decoder(rng, plan):
 
 @feature(0.1)
 def liger(rng, plan):
-    return {"model.kernels": "liger"} | _some(rng, "model", fused_loss=[False])
+    return {"model.kernels": "liger"} | _random_keys(rng, "model", fused_loss=[False])
 
 
 @feature(0.3)
@@ -447,7 +445,7 @@ def precision(rng, plan):
     keys = {"training.precision": name}
     if name == "fp8":
         scopes = ["experts", "dense"]
-        keys |= _some(rng, "training", 0.4, precision=["fp8-block"], quantized=scopes)
+        keys |= _random_keys(rng, "training", 0.4, precision=["fp8-block"], quantized=scopes)
     return keys
 
 
@@ -470,7 +468,7 @@ def library(rng, plan):
 def software(rng, plan):
     kernels = ["flash-1", "flash-2", "flash-3", "cudnn", "sdpa", "ck"]
     dispatchers = ["nccl", "deepep"]
-    return _some(rng, "training", attention_kernel=kernels, moe_dispatcher=dispatchers)
+    return _random_keys(rng, "training", attention_kernel=kernels, moe_dispatcher=dispatchers)
 
 
 @feature(0.15)
@@ -478,7 +476,7 @@ def offload(rng, plan):
     options = {"offload_activations": [True]}
     if plan.get("parallelism.zero") == 3:
         options["offload_parameters"] = [True]
-    return {"training.offload": True} | _some(rng, "training", 0.5, **options)
+    return {"training.offload": True} | _random_keys(rng, "training", 0.5, **options)
 
 
 @feature(0.2)
@@ -489,7 +487,7 @@ def optimizer(rng, plan):
 
 @feature(0.3)
 def buckets(rng, plan):
-    return _some(rng, "synchronization", 0.6, overlap=[False], bucket=["200 MB"])
+    return _random_keys(rng, "synchronization", 0.6, overlap=[False], bucket=["200 MB"])
 
 
 @feature(0.1)
@@ -551,7 +549,9 @@ def topology(rng, plan):
 
 @feature(0.08, collectives=True)
 def link_override(rng, plan):
-    return _some(rng, "cluster.network", 0.6, bandwidth=["5 Gbit/s", "50 Gbit/s"], latency=["1 ms"])
+    return _random_keys(
+        rng, "cluster.network", 0.6, bandwidth=["5 Gbit/s", "50 Gbit/s"], latency=["1 ms"]
+    )
 
 
 @feature(0.04, collectives=True)
@@ -578,7 +578,7 @@ def nvl72(rng, plan):
     keys = {"cluster.device": "gb200"}
     hosts = rng.choice([2, plan["cluster.nodes"]])
     keys["cluster.nvlink_domain"] = hosts * plan["cluster.devices_per_node"]
-    return keys | _some(rng, "training", 0.6, precision=["mxfp8", "nvfp4"])
+    return keys | _random_keys(rng, "training", 0.6, precision=["mxfp8", "nvfp4"])
 
 
 @feature(0.05)

@@ -1,14 +1,7 @@
-"""Whether a schedule can run, told slowly and obviously; what it keeps; where it sits.
+"""A brute-force check that a pipeline schedule is complete and deadlock-free.
 
-Each pass runs when what it needs is done:
-
-=====  ====================================================
-F      the F of the stage before
-B, I   its own F, and the B or I of the stage behind
-W      its own I
-=====  ====================================================
-
-Two passes that run as one begin when both may, and are done at the same time.
+F needs the previous stage's F. B and I need their own F and the next stage's B or I. W needs its
+own I. The two passes of an overlapped pair start and finish together.
 """
 
 from __future__ import annotations
@@ -16,69 +9,70 @@ from __future__ import annotations
 from collections.abc import Mapping
 from types import MappingProxyType
 
-from rehearsal.simulator.primitives.schedules.actions import Action, Row, Schedule
-from rehearsal.simulator.primitives.schedules.pairs import Pairs
+from rehearsal.simulator.primitives.schedules.actions import Action, RankSchedule, Schedule
+from rehearsal.simulator.primitives.schedules.overlap_pairs import OverlapPairs
 
 _NO_PAIRS: Mapping[Action, Action] = MappingProxyType({})
 
 
-def in_flight(row: Row) -> int:
-    """The most forwards of a rank whose last backward has not run [1]."""
+def max_in_flight(rank_schedule: RankSchedule) -> int:
+    """Return a rank's peak number of forward passes that await their backward."""
     depth = peak = 0
-    for action in row:
+    for action in rank_schedule:
         if action.kind != "I":
             depth += 1 if action.kind == "F" else -1
         peak = max(peak, depth)
     return peak
 
 
-def check(rows: Schedule, pairs: Pairs = _NO_PAIRS) -> None:
-    """Raise ValueError, with the grid and an arrow, if a schedule cannot run.
+def check_schedule(schedule: Schedule, pairs: OverlapPairs = _NO_PAIRS) -> None:
+    """Raise `ValueError` if a schedule cannot run, showing where each rank stops.
 
-    Each pass must appear once, on one rank; a backward is B, or I and W; and no rank
-    may wait for a pass that is behind one that waits for it.
-
-    Args:
-        rows: of the schedule.
-        pairs: passes that run as one, side by side in their row.
+    Each pass must appear exactly once, and a backward pass is either B, or I and W.
     """
-    num_stages = 1 + max(action.stage for row in rows for action in row)
+    num_stages = 1 + max(action.stage for rank_schedule in schedule for action in rank_schedule)
     done: set[Action] = set()
-    position = [0] * len(rows)
-    is_moving = True
-    while is_moving:
-        is_moving = False
-        for rank, row in enumerate(rows):
-            while position[rank] < len(row):
-                count = 2 if row[position[rank]] in pairs else 1
-                now = row[position[rank] : position[rank] + count]
-                if not done.isdisjoint(now):
+    position = [0] * len(schedule)
+    made_progress = True
+    while made_progress:
+        made_progress = False
+        for rank, rank_schedule in enumerate(schedule):
+            while position[rank] < len(rank_schedule):
+                count = 2 if rank_schedule[position[rank]] in pairs else 1
+                next_actions = rank_schedule[position[rank] : position[rank] + count]
+                if not done.isdisjoint(next_actions):
                     break
-                if not all(_is_ready(action, done, num_stages) for action in now):
+                if not all(_is_ready(action, done, num_stages) for action in next_actions):
                     break
-                done.update(now)
+                done.update(next_actions)
                 position[rank] += count
-                is_moving = True
-    stuck = [rank for rank, row in enumerate(rows) if position[rank] < len(row)]
-    if stuck:
-        raise ValueError(_grid(rows, position, stuck))
-    lacking = missing(done, num_stages)
-    if lacking:
-        names = ", ".join(map(str, lacking))
-        raise ValueError(f"the schedule lacks {names}\n{_grid(rows, position, [])}")
+                made_progress = True
+    stuck_ranks = [
+        rank for rank, rank_schedule in enumerate(schedule) if position[rank] < len(rank_schedule)
+    ]
+    if stuck_ranks:
+        raise ValueError(_format_schedule(schedule, position, stuck_ranks))
+    missing_actions = find_missing_passes(done, num_stages)
+    if missing_actions:
+        names = ", ".join(map(str, missing_actions))
+        raise ValueError(f"the schedule lacks {names}\n{_format_schedule(schedule, position, [])}")
 
 
-def missing(done: set[Action], num_stages: int) -> list[Action]:
-    """Passes without which the step is not complete."""
-    lacking = []
+def find_missing_passes(done: set[Action], num_stages: int) -> list[Action]:
+    """Return the passes that the step lacks."""
+    missing_actions = []
     for microbatch in sorted({action.microbatch for action in done}):
         for stage in range(num_stages):
-            kinds = {k for k in "FBIW" if (stage, k, microbatch) in done}
+            kinds = {
+                candidate_kind
+                for candidate_kind in "FBIW"
+                if (stage, candidate_kind, microbatch) in done
+            }
             needed = "FIW" if "I" in kinds else "FB"
-            lacking += [
+            missing_actions += [
                 Action.parse(f"{stage}{kind}{microbatch}") for kind in needed if kind not in kinds
             ]
-    return lacking
+    return missing_actions
 
 
 def _is_ready(action: Action, done: set[Action], num_stages: int) -> bool:
@@ -90,19 +84,19 @@ def _is_ready(action: Action, done: set[Action], num_stages: int) -> bool:
     alternative = Action(stage, "B" if kind == "I" else "I", microbatch)
     if alternative in done or Action(stage, "F", microbatch) not in done:
         return False
-    behind = stage + 1
+    next_stage = stage + 1
     return (
-        behind == num_stages
-        or Action(behind, "B", microbatch) in done
-        or Action(behind, "I", microbatch) in done
+        next_stage == num_stages
+        or Action(next_stage, "B", microbatch) in done
+        or Action(next_stage, "I", microbatch) in done
     )
 
 
-def _grid(rows: Schedule, position: list[int], stuck: list[int]) -> str:
-    lines = ["the schedule cannot run; each rank stops at the arrow:"] if stuck else []
-    for rank, row in enumerate(rows):
-        words = [str(action) for action in row]
-        if rank in stuck:
-            words.insert(position[rank], "->")
-        lines.append(f"rank {rank}: " + " ".join(words))
+def _format_schedule(schedule: Schedule, position: list[int], stuck_ranks: list[int]) -> str:
+    lines = ["the schedule cannot run; each rank stops at the arrow:"] if stuck_ranks else []
+    for rank, rank_schedule in enumerate(schedule):
+        labels = [str(action) for action in rank_schedule]
+        if rank in stuck_ranks:
+            labels.insert(position[rank], "->")
+        lines.append(f"rank {rank}: " + " ".join(labels))
     return "\n".join(lines)

@@ -1,13 +1,13 @@
-"""Schedules as text, one line a rank: what is read by eye, and read back."""
+"""Format and parse pipeline schedules, with one line per rank."""
 
 from rehearsal.simulator.primitives.schedules.actions import Action
 
 
-def written(rows):
-    return "\n".join(",".join(map(str, row)) for row in rows) + "\n"
+def format_schedule(schedule):
+    return "\n".join(",".join(map(str, rank_schedule)) for rank_schedule in schedule) + "\n"
 
 
-def read(text):
+def parse_schedule(text):
     return tuple(
-        tuple(Action.parse(word) for word in line.split(",")) for line in text.splitlines()
+        tuple(Action.parse(label) for label in line.split(",")) for line in text.splitlines()
     )

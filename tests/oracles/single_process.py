@@ -1,7 +1,7 @@
-"""What one process learns from the same data: the answer that every split has to give.
+"""Single-process training, the reference that every parallel run must match.
 
-It knows nothing of meshes, groups or schedules. All micro-batches of all replicas run
-one after the other, and their gradients add up.
+It uses no meshes, process groups or schedules. It runs all micro-batches of all replicas in
+sequence and accumulates their gradients.
 """
 
 from __future__ import annotations
@@ -11,100 +11,112 @@ from typing import Any
 import numpy as np
 from torch import nn
 
-from rehearsal.calibration.modules import Network, build, loss
-from rehearsal.calibration.torch_engine.batches import cut, in_format, of_all, whole_batch
-from rehearsal.calibration.torch_engine.building import FORMATS
+from rehearsal.calibration.modules import ModelModule, build_module, get_loss_function
+from rehearsal.calibration.torch_engine.batches import (
+    cast_inputs,
+    get_global_batch,
+    group_by_microbatch,
+    split_batch,
+)
+from rehearsal.calibration.torch_engine.local_model import TORCH_DTYPES
 from rehearsal.calibration.torch_engine.optimizers import make_optimizer
-from rehearsal.calibration.torch_engine.processes.rank import Member
-from rehearsal.calibration.torch_engine.splits.sample_slices import num_portions, samples_of
-from rehearsal.calibration.torch_engine.task import Assignment
-from rehearsal.simulator.planning.layer_settings import layers_by_neurons, portion_rule
+from rehearsal.calibration.torch_engine.parallelism.sample_slices import (
+    count_sample_slices,
+    select_sample_slice,
+)
+from rehearsal.calibration.torch_engine.processes.rank import RankContext
+from rehearsal.calibration.torch_engine.task import TrainingTask
+from rehearsal.simulator.planning.layer_settings import first_neuron_split_rule, neuron_split_layers
 from rehearsal.simulator.planning.tables.value_types import DenseScheme
 
 
-def reference(task: Assignment, member: Member) -> dict[str, Any]:
-    """Parameters after as many steps as a split run does, by name."""
+def train_single_process(task: TrainingTask, member: RankContext) -> dict[str, Any]:
+    """Train for as many steps as a parallel run and return the parameters by name."""
     del member
     plan = task.plan
     model = plan.build_model()
-    dtype = FORMATS[plan.training.precision]
-    network = build(model, dtype=dtype, device=task.device, seed=task.seed)
-    rule = portion_rule(plan.parallelism, model)
+    dtype = TORCH_DTYPES[plan.training.precision]
+    network = build_module(model, dtype=dtype, device=task.device, seed=task.seed)
+    rule = first_neuron_split_rule(plan.parallelism, model)
     if rule is not None and rule.updates == "each-portion":
-        return by_portions(task, network, rule.scheme or "in-turn")
+        return train_with_chunk_updates(task, network, rule.scheme or "in-turn")
     optimizer = make_optimizer(plan, list(network.parameters()))
-    count = plan.batch.global_ // plan.batch.micro
-    wanted = loss(model)
-    for number in range(_steps(task)):
-        batch = whole_batch(task, model, number)
+    num_microbatches = plan.batch.global_ // plan.batch.micro
+    loss_fn = get_loss_function(model)
+    for step in range(_num_steps(task)):
+        batch = get_global_batch(task, model, step)
         optimizer.zero_grad(set_to_none=True)
-        for inputs, targets in zip(*(cut(values, count) for values in batch), strict=True):
-            given = in_format(inputs, dtype)
-            outputs = network(*given) if isinstance(given, tuple) else network(given)
-            (wanted(outputs, targets) / count).backward()
+        for inputs, targets in zip(
+            *(split_batch(values, num_microbatches) for values in batch), strict=True
+        ):
+            model_inputs = cast_inputs(inputs, dtype)
+            outputs = (
+                network(*model_inputs) if isinstance(model_inputs, tuple) else network(model_inputs)
+            )
+            (loss_fn(outputs, targets) / num_microbatches).backward()
         optimizer.step()
-    return named_values(network)
+    return params_to_numpy(network)
 
 
-def by_portions(task: Assignment, network: Network, scheme: DenseScheme) -> dict[str, Any]:
-    """Parameters where dense weights change after every portion.
+def train_with_chunk_updates(
+    task: TrainingTask, network: ModelModule, scheme: DenseScheme
+) -> dict[str, Any]:
+    """Train with an update of the dense layers after every chunk of samples.
 
-    A portion passes through the whole network, and the dense layers learn from it at
-    once; the others learn from the sum of all, as they were when the step began.
-
-    Args:
-        task: as of the ranks.
-        network: to be trained.
-        scheme: which samples a portion has.
+    The early layers accumulate the gradients of all chunks and are updated once per step.
     """
     plan = task.plan
-    replicas, micro = plan.parallelism.data, plan.num_microbatches
-    number_dense = len(layers_by_neurons(plan.parallelism, network.model))
-    dense = list(network.layers[-number_dense:].parameters())
-    others = list(network.layers[:-number_dense].parameters())
-    fast, slow = make_optimizer(plan, dense), make_optimizer(plan, others)
-    wanted, dtype = loss(network.model), next(network.parameters()).dtype
-    count = num_portions(scheme, replicas)
-    for number in range(_steps(task)):
-        batch = whole_batch(task, network.model, number)
-        slow.zero_grad(set_to_none=True)
-        for pair in zip(*(of_all(values, replicas, micro) for values in batch), strict=True):
-            for portion in range(count):
-                inputs, targets = (samples_of(values, scheme, portion) for values in pair)
-                fast.zero_grad(set_to_none=True)
-                wanted(network(in_format(inputs, dtype)), targets).backward()
-                fast.step()
-        for parameter in others:
-            parameter.grad = parameter.grad / (micro * count)
-        slow.step()
-    return named_values(network)
+    replicas, num_microbatches = plan.parallelism.data, plan.num_microbatches
+    num_dense_layers = len(neuron_split_layers(plan.parallelism, network.model))
+    dense_params = list(network.layers[-num_dense_layers:].parameters())
+    early_params = list(network.layers[:-num_dense_layers].parameters())
+    dense_optimizer, early_optimizer = (
+        make_optimizer(plan, dense_params),
+        make_optimizer(plan, early_params),
+    )
+    loss_fn, dtype = get_loss_function(network.model), next(network.parameters()).dtype
+    num_chunks = count_sample_slices(scheme, replicas)
+    for step in range(_num_steps(task)):
+        batch = get_global_batch(task, network.model, step)
+        early_optimizer.zero_grad(set_to_none=True)
+        for microbatch in zip(
+            *(group_by_microbatch(values, replicas, num_microbatches) for values in batch),
+            strict=True,
+        ):
+            for chunk in range(num_chunks):
+                inputs, targets = (
+                    select_sample_slice(values, scheme, chunk) for values in microbatch
+                )
+                dense_optimizer.zero_grad(set_to_none=True)
+                loss_fn(network(cast_inputs(inputs, dtype)), targets).backward()
+                dense_optimizer.step()
+        for parameter in early_params:
+            parameter.grad = parameter.grad / (num_microbatches * num_chunks)
+        early_optimizer.step()
+    return params_to_numpy(network)
 
 
-def _steps(task: Assignment) -> int:
-    """Optimizer steps of a split run [1]."""
+def _num_steps(task: TrainingTask) -> int:
     return task.warm_up + 1 + task.steps
 
 
-def named_values(network: Network) -> dict[str, Any]:
-    """Numbers of all parameters by name."""
-    named = network.named_parameters(remove_duplicate=False)  # a copy has its own
-    return {name: values(parameter) for name, parameter in named}
+def params_to_numpy(network: ModelModule) -> dict[str, Any]:
+    """Return all parameters as arrays, by name."""
+    named_params = network.named_parameters(remove_duplicate=False)  # tied weights too
+    return {name: to_numpy(parameter) for name, parameter in named_params}
 
 
-def values(parameter: nn.Parameter) -> np.ndarray[Any, np.dtype[np.float32]]:
-    """Numbers of a parameter."""
-    numbers: np.ndarray[Any, np.dtype[np.float32]] = parameter.detach().float().cpu().numpy()
-    return numbers
+def to_numpy(parameter: nn.Parameter) -> np.ndarray[Any, np.dtype[np.float32]]:
+    array: np.ndarray[Any, np.dtype[np.float32]] = parameter.detach().float().cpu().numpy()
+    return array
 
 
-def deviation(trained: dict[str, Any], right: dict[str, Any]) -> float:
-    """Largest error of parameters, relative to the largest number of each tensor.
+def max_relative_error(trained: dict[str, Any], expected: dict[str, Any]) -> float:
+    """Return the largest parameter error, relative to each tensor's largest value.
 
-    Args:
-        trained: by a rank, which may hold some of them only.
-        right: of the reference.
+    `trained` may hold only some of the parameters.
     """
     return max(
-        float(np.abs(tensor - right[name]).max() / max(np.abs(right[name]).max(), 1e-3))
+        float(np.abs(tensor - expected[name]).max() / max(np.abs(expected[name]).max(), 1e-3))
         for name, tensor in trained.items()
     )

@@ -8,17 +8,17 @@ from pathlib import Path
 import pytest
 
 from tests.oracles import bounds
-from tests.oracles.__main__ import check, failure_text, main
-from tests.oracles.generator import CPU_SEEDS, FEATURES, generate
-from tests.oracles.laws import Case, violations
-from tests.oracles.product import is_collective
+from tests.oracles.__main__ import check_seed, format_failure, main
+from tests.oracles.generator import FEATURES, FIRST_CPU_SEED, generate_plan
+from tests.oracles.laws import PlanCase, find_violations
+from tests.oracles.public_api import is_collective
 
-SEEDS, CHUNK = 400, 50
-FAILED_ONCE = [979, 6955, 7614, 7830, 8208, 8709, 9385, 13440, 13499, 13609]
-FAILED_ONCE += [13652, 13944, 14429, 14799, 15788, 15850, 16266, 16420]
-FAILED_ONCE += [3427, 3796, 16296, 16816, 4247, 11265, 11385, 11415, 6531, 12006, 12922]
-FAILED_ONCE += [6101, 19953]
-PUBLIC = {
+NUM_SEEDS, SEEDS_PER_TEST = 400, 50
+REGRESSION_SEEDS = [979, 6955, 7614, 7830, 8208, 8709, 9385, 13440, 13499, 13609]
+REGRESSION_SEEDS += [13652, 13944, 14429, 14799, 15788, 15850, 16266, 16420]
+REGRESSION_SEEDS += [3427, 3796, 16296, 16816, 4247, 11265, 11385, 11415, 6531, 12006, 12922]
+REGRESSION_SEEDS += [6101, 19953]
+PUBLIC_IMPORTS = {
     "rehearsal.Plan",
     "rehearsal.PlanError",
     "rehearsal.simulate",
@@ -40,43 +40,45 @@ HSDP = {
 }
 
 
-@pytest.mark.parametrize("first", range(0, SEEDS, CHUNK))
+@pytest.mark.parametrize("first", range(0, NUM_SEEDS, SEEDS_PER_TEST))
 def test_generated_plans_obey_the_laws(first):
-    records = map(check, range(first, first + CHUNK))
-    failed = [failure_text(record) for record in records if record["violations"]]
-    assert not failed, "\n".join(failed)
+    records = map(check_seed, range(first, first + SEEDS_PER_TEST))
+    failures = [format_failure(record) for record in records if record["violations"]]
+    assert not failures, "\n".join(failures)
 
 
-@pytest.mark.parametrize("seed", FAILED_ONCE)
+@pytest.mark.parametrize("seed", REGRESSION_SEEDS)
 def test_plans_that_once_failed_obey_the_laws(seed):
-    record = check(seed)
-    assert not record["violations"], failure_text(record)
+    record = check_seed(seed)
+    assert not record["violations"], format_failure(record)
 
 
 def test_hogwild_and_project_adam_obey_the_laws():
-    seeds = range(CPU_SEEDS, CPU_SEEDS + 12)
-    schemes = {generate(seed)[0]["synchronization.scheme"] for seed in seeds}
+    seeds = range(FIRST_CPU_SEED, FIRST_CPU_SEED + 12)
+    schemes = {generate_plan(seed)[0]["synchronization.scheme"] for seed in seeds}
     assert schemes == {"hogwild", "project-adam"}
-    failed = [failure_text(each) for each in map(check, seeds) if each["violations"]]
+    failed = [format_failure(record) for record in map(check_seed, seeds) if record["violations"]]
     assert not failed, "\n".join(failed)
 
 
 def test_about_half_of_the_training_plans_are_communication_bound():
-    plans = [generate(seed)[0] for seed in range(150)]
-    bound = [Case(p).is_communication_bound for p in plans if not is_collective(p)]
-    assert 0.4 < sum(bound) / len(bound) < 0.6
+    plans = [generate_plan(seed)[0] for seed in range(150)]
+    comm_bound_flags = [
+        PlanCase(plan).is_communication_bound for plan in plans if not is_collective(plan)
+    ]
+    assert 0.4 < sum(comm_bound_flags) / len(comm_bound_flags) < 0.6
 
 
-def test_the_generator_uses_every_feature_and_crosses_the_main_ones():
-    used = [set(generate(seed)[1]) for seed in range(SEEDS)]
-    assert set().union(*used) == {propose.__name__ for propose, *_ in FEATURES}
+def test_generator_uses_every_feature_and_combines_the_main_ones():
+    features_by_seed = [set(generate_plan(seed)[1]) for seed in range(NUM_SEEDS)]
+    assert set().union(*features_by_seed) == {propose.__name__ for propose, *_ in FEATURES}
     axes = "library tensor pipeline zero scheme topology offload lora mixed_nodes"
     for pair in combinations(axes.split(), 2):
-        assert any(names >= set(pair) for names in used), pair
+        assert any(names >= set(pair) for names in features_by_seed), pair
 
 
 def test_a_seed_gives_the_same_plan_again():
-    assert generate(7) == generate(7) != generate(8)
+    assert generate_plan(7) == generate_plan(7) != generate_plan(8)
 
 
 def _imports(module):
@@ -88,39 +90,39 @@ def _imports(module):
             yield from (f"{node.module}.{alias.name}" for alias in node.names)
 
 
-@pytest.mark.parametrize(("start", "allowed"), [("bounds", set()), ("__main__", PUBLIC)])
-def test_the_checker_shares_no_code_with_lowering_or_pricing(start, allowed):
-    ours = {"rehearsal", "simulator", "models", "topologies", "calibration", "tests"}
-    modules, found = [start], set()
+@pytest.mark.parametrize(("start", "allowed"), [("bounds", set()), ("__main__", PUBLIC_IMPORTS)])
+def test_checker_shares_no_code_with_lowering_or_timing(start, allowed):
+    project_packages = {"rehearsal", "simulator", "models", "topologies", "calibration", "tests"}
+    modules, imported = [start], set()
     for module in modules:
         for name in _imports(module):
             parts = name.split(".")
             if parts[:2] == ["tests", "oracles"]:
                 modules += {parts[2]} - set(modules)
-            elif parts[0] in ours:
-                found.add(name)
-    assert found == allowed
+            elif parts[0] in project_packages:
+                imported.add(name)
+    assert imported == allowed
 
 
-def test_the_bounds_of_a_small_plan_by_hand():
-    settings = Case(HSDP).settings
+def test_bounds_match_a_worked_hsdp_example():
+    settings = PlanCase(HSDP).settings
     # Forward and weight gradient of two layers, and the second one's input gradient.
     flop = 24 * 5 * 2e6
     assert bounds.compute_seconds(HSDP, settings) == pytest.approx(flop / 8 / 312e12)
     # Each of 3 micro-batches all-reduces 8 MB among 4 nodes.
-    sent = 3 * 8e6 * 2 * 3 / 4
-    assert bounds.network_seconds(HSDP, settings) == pytest.approx(sent / 1.25e9)
+    sent_bytes = 3 * 8e6 * 2 * 3 / 4
+    assert bounds.network_seconds(HSDP, settings) == pytest.approx(sent_bytes / 1.25e9)
 
 
-def test_a_prediction_for_a_faster_link_breaks_the_law_of_bytes():
-    case = Case(HSDP)
-    assert violations(case) == []
-    wrong = Case(HSDP)
-    wrong.loaded = case.changed({"cluster.network.link": "roce-100"}).loaded
-    assert "bytes_over_line_rate" in dict(violations(wrong))
+def test_prediction_for_a_faster_link_violates_the_line_rate_bound():
+    case = PlanCase(HSDP)
+    assert find_violations(case) == []
+    mismatched = PlanCase(HSDP)
+    mismatched.loaded = case.with_overrides({"cluster.network.link": "roce-100"}).loaded
+    assert "bytes_over_line_rate" in dict(find_violations(mismatched))
 
 
-def test_the_command_keeps_finished_seeds_and_prints_failing_plans(tmp_path, capsys):
+def test_checker_cli_resumes_from_its_log_and_prints_failing_plans(tmp_path, capsys):
     log = tmp_path / "log.jsonl"
     record = {"seed": 1, "violations": [["a_law", "why"]], "plan": "[x]", "cpu_s": 0}
     log.write_text(json.dumps(record) + '\n{"seed": 2, "cut sh')

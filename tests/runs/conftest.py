@@ -1,16 +1,19 @@
-"""A small plan whose workers do not wait for each other."""
+"""Fixtures that simulate a small plan under a given synchronization scheme."""
 
 import pytest
 
 from rehearsal import Plan, simulate
-from rehearsal.simulator.prediction.runs.setting import Setting
+from rehearsal.simulator.prediction.runs.context import RunContext
 
 
 @pytest.fixture
-def run():
-    """Result of a plan on eight nodes, with some keys changed."""
+def simulate_scheme():
+    """Return a function that simulates ResNet-50 on eight nodes.
 
-    def result(scheme, **changes):
+    Its keyword arguments override plan keys, with `__` in place of `.`.
+    """
+
+    def simulate_with(scheme, **changes):
         plan = Plan.from_mapping(
             {
                 "model": {"name": "resnet50"},
@@ -23,33 +26,29 @@ def run():
         )
         return simulate(plan)
 
-    return result
+    return simulate_with
 
 
 @pytest.fixture
-def timed(run, monkeypatch):
-    """Result of a plan whose workers' steps take given times.
+def simulate_with_step_times(simulate_scheme, monkeypatch):
+    """Return a function that simulates workers with scripted step times.
 
-    Parameters are few and the network is fast, so that exchanges take next to none.
+    The model is tiny and the network fast, so communication time is negligible.
     """
 
-    def result(scheme, times, **changes):
-        """Predict a scheme.
-
-        Args:
-            scheme: by name.
-            times: what yields the times of a worker's steps, for each of them [s].
-            changes: keys of the plan.
-        """
-        monkeypatch.setattr(Setting, "times", lambda _, number: times[number]())
-        count = len(times)
-        few = {
+    def simulate_with(scheme, time_generators, **changes):
+        """Simulate `scheme` with one step-time generator function per worker."""
+        monkeypatch.setattr(
+            RunContext, "iter_step_times", lambda _, worker_index: time_generators[worker_index]()
+        )
+        num_workers = len(time_generators)
+        tiny_model = {
             "model": {"family": "mlp", "widths": [8, 8]},
-            "cluster__nodes": count,
-            "batch__global": 32 * count,
+            "cluster__nodes": num_workers,
+            "batch__global": 32 * num_workers,
             "cluster__network__bandwidth": "1 TB/s",
             "cluster__network__latency": "0 s",
         }
-        return run(scheme, **few | changes)
+        return simulate_scheme(scheme, **tiny_model | changes)
 
-    return result
+    return simulate_with

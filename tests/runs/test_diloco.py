@@ -1,84 +1,117 @@
-"""DiLoCo: what follows from the algorithm."""
+"""Analytical properties of DiLoCo and streaming DiLoCo."""
 
 import pytest
 
-S = "synchronization__"
-SITES = {S + "bandwidth": "1 Gbit/s", S + "latency": "20 ms"}
+SYNC = "synchronization__"
+WAN_LINK = {SYNC + "bandwidth": "1 Gbit/s", SYNC + "latency": "20 ms"}
 
 
-def test_narrower_payloads_only_take_less_bandwidth(run):
+def test_low_precision_payload_saves_only_transfer_time(simulate_scheme):
     times = []
     for payload in ("fp32", "int8"):
-        keys = SITES | {S + "period": 4, S + "payload": payload}
-        result = run("diloco", **keys)
+        overrides = WAN_LINK | {SYNC + "period": 4, SYNC + "payload": payload}
+        result = simulate_scheme("diloco", **overrides)
         times.append(4 * 8 / result.run.steps_per_s)
-    size, link = 4 * result.job.model.parameters, result.cluster.network
-    on_the_wire = 2 * 7 / 8 * size / (1e9 / 8 * link.efficiency)
-    assert times[0] - times[1] == pytest.approx(0.75 * on_the_wire, rel=0.02)
+    model_bytes, link = 4 * result.job.model.parameters, result.cluster.network
+    transfer_time = 2 * 7 / 8 * model_bytes / (1e9 / 8 * link.efficiency)
+    assert times[0] - times[1] == pytest.approx(0.75 * transfer_time, rel=0.02)
 
 
-def test_fragments_send_the_same_bytes_and_wait_as_long(run):
-    whole, parts = (
-        run("diloco", **SITES, **{S + "period": 16, S + "fragments": n}).run for n in (1, 4)
+def test_fragments_add_only_latency(simulate_scheme):
+    unfragmented, fragmented = (
+        simulate_scheme(
+            "diloco", **WAN_LINK, **{SYNC + "period": 16, SYNC + "fragments": num_fragments}
+        ).run
+        for num_fragments in (1, 4)
     )
-    sent = [r.paces[0].sent / r.paces[0].steps for r in (whole, parts)]
-    assert sent[0] == pytest.approx(sent[1])
-    more = 16 * 8 * (1 / parts.steps_per_s - 1 / whole.steps_per_s)
-    assert more == pytest.approx(3 * 14 * 0.02, rel=0.1)  # three more latencies
+    bytes_per_step = [
+        record.worker_rates[0].sent_bytes_per_s / record.worker_rates[0].steps_per_s
+        for record in (unfragmented, fragmented)
+    ]
+    assert bytes_per_step[0] == pytest.approx(bytes_per_step[1])
+    extra_time = 16 * 8 * (1 / fragmented.steps_per_s - 1 / unfragmented.steps_per_s)
+    assert extra_time == pytest.approx(3 * 14 * 0.02, rel=0.1)  # three more latencies
 
 
-def test_means_that_are_waited_for_late_cost_nothing(run):
-    keys = SITES | {S + "period": 32, S + "fragments": 4}
-    assert run("diloco", **keys).run.computing < 0.9
-    assert run("diloco", **keys, **{S + "overlap_steps": 6}).run.computing > 0.995
-
-
-def test_streaming_holds_two_fragments_and_not_two_models(run):
-    size = 4 * run("diloco").job.model.parameters
-    extra = [run("diloco", **{S + "period": 16, S + "fragments": n}).memory.buffers for n in (1, 8)]
-    assert extra[0] - extra[1] == pytest.approx(2 * size * 7 / 8)
-
-
-def test_it_is_local_sgd_but_for_the_outer_step(run):
-    keys = SITES | {S + "period": 16}
-    diloco, local = run("diloco", **keys), run("local-sgd", **keys)
-    assert diloco.run.paces[0].sent * diloco.step_time_s == pytest.approx(
-        local.run.paces[0].sent * local.step_time_s
+def test_overlap_steps_hide_the_all_reduce(simulate_scheme):
+    overrides = WAN_LINK | {SYNC + "period": 32, SYNC + "fragments": 4}
+    assert simulate_scheme("diloco", **overrides).run.compute_fraction < 0.9
+    assert (
+        simulate_scheme("diloco", **overrides, **{SYNC + "overlap_steps": 6}).run.compute_fraction
+        > 0.995
     )
-    outer = 16 * (diloco.step_time_s - local.step_time_s)
-    assert 0 < outer < 0.05 * diloco.run.step_time_s
 
 
-def test_every_step_needs_what_synchronous_ones_send(run):
-    often = run("diloco")
-    synchronous = run("all-reduce")
-    sent = sum(pace.sent for pace in often.run.paces) * often.step_time_s
-    assert sent == pytest.approx(2 * 7 * synchronous.ledger[0].bytes)
+def test_streaming_buffers_hold_two_fragments_not_two_models(simulate_scheme):
+    model_bytes = 4 * simulate_scheme("diloco").job.model.parameters
+    buffer_bytes = [
+        simulate_scheme(
+            "diloco", **{SYNC + "period": 16, SYNC + "fragments": num_fragments}
+        ).memory.buffers
+        for num_fragments in (1, 8)
+    ]
+    assert buffer_bytes[0] - buffer_bytes[1] == pytest.approx(2 * model_bytes * 7 / 8)
 
 
-def test_a_device_holds_five_models_where_others_hold_three(run):
-    # Weights, two of AdamW, outer weights and outer momentum, beside gradients.
+def test_diloco_equals_local_sgd_plus_outer_step(simulate_scheme):
+    overrides = WAN_LINK | {SYNC + "period": 16}
+    diloco, local_sgd = (
+        simulate_scheme("diloco", **overrides),
+        simulate_scheme("local-sgd", **overrides),
+    )
+    assert diloco.run.worker_rates[0].sent_bytes_per_s * diloco.step_time_s == pytest.approx(
+        local_sgd.run.worker_rates[0].sent_bytes_per_s * local_sgd.step_time_s
+    )
+    outer_step_time = 16 * (diloco.step_time_s - local_sgd.step_time_s)
+    assert 0 < outer_step_time < 0.05 * diloco.run.step_time_s
+
+
+def test_period_one_sends_as_much_as_synchronous_all_reduce(simulate_scheme):
+    every_step = simulate_scheme("diloco")
+    synchronous = simulate_scheme("all-reduce")
+    bytes_sent = (
+        sum(rates.sent_bytes_per_s for rates in every_step.run.worker_rates)
+        * every_step.step_time_s
+    )
+    assert bytes_sent == pytest.approx(2 * 7 * synchronous.ledger[0].bytes)
+
+
+def test_outer_optimizer_adds_two_model_copies(simulate_scheme):
+    # Weights, two AdamW moments, outer weights and outer momentum; no gradients.
     adam = {"training__optimizer": "adam"}
-    diloco, synchronous = run("diloco", **adam), run("all-reduce", **adam)
-    size = 4 * diloco.job.model.parameters
-    for result, models in ((synchronous, 3), (diloco, 5)):
+    diloco, synchronous = simulate_scheme("diloco", **adam), simulate_scheme("all-reduce", **adam)
+    model_bytes = 4 * diloco.job.model.parameters
+    for result, num_copies in ((synchronous, 3), (diloco, 5)):
         memory = result.memory
-        held = memory.weights + memory.optimizer + memory.buffers
-        assert held == pytest.approx(models * size, rel=0.01)
+        state_bytes = memory.weights + memory.optimizer + memory.buffers
+        assert state_bytes == pytest.approx(num_copies * model_bytes, rel=0.01)
 
 
-def test_the_slowest_cable_sets_the_time_of_a_mean(run):
-    star = {"cluster__network__topology": "star", S + "period": 4}
-    one = {"link": ["host 3", "switch 0"], "factor": 0.25}
-    even, slow = (
-        run("diloco", **star, cluster__network__degraded=degraded) for degraded in ([], [one])
+def test_slowest_link_determines_all_reduce_time(simulate_scheme):
+    star = {"cluster__network__topology": "star", SYNC + "period": 4}
+    slow_link = {"link": ["host 3", "switch 0"], "factor": 0.25}
+    healthy, slow = (
+        simulate_scheme("diloco", **star, cluster__network__degraded=degraded)
+        for degraded in ([], [slow_link])
     )
-    means = [4 * (r.step_time_s - r.run.step_time_s) for r in (even, slow)]
-    assert 3 * means[0] < means[1] < 4 * means[0]  # but for latencies
+    all_reduce_times = [
+        4 * (result.step_time_s - result.run.step_time_s) for result in (healthy, slow)
+    ]
+    assert (
+        3 * all_reduce_times[0] < all_reduce_times[1] < 4 * all_reduce_times[0]
+    )  # latency does not scale
 
 
-def test_fragments_divide_what_is_sent_at_once(run):
-    whole, parts = (run("diloco", **{S + "period": 16, S + "fragments": n}).run for n in (1, 8))
-    one, several = whole.exchanged, parts.exchanged
-    assert sum(row.bytes for row in several) == sum(row.bytes for row in one)
-    assert sum(row.count for row in several) == 8 * sum(row.count for row in one)
+def test_fragments_multiply_message_count_but_not_bytes(simulate_scheme):
+    unfragmented, fragmented = (
+        simulate_scheme("diloco", **{SYNC + "period": 16, SYNC + "fragments": num_fragments}).run
+        for num_fragments in (1, 8)
+    )
+    unfragmented_rows, fragmented_rows = (
+        unfragmented.exchanges_per_period,
+        fragmented.exchanges_per_period,
+    )
+    assert sum(row.bytes for row in fragmented_rows) == sum(row.bytes for row in unfragmented_rows)
+    assert sum(row.count for row in fragmented_rows) == 8 * sum(
+        row.count for row in unfragmented_rows
+    )

@@ -1,154 +1,162 @@
-"""Gossip: what follows from the algorithm, and how fast graphs agree."""
+"""Mixing rates of gossip graphs and timing of D-PSGD, SGP and AD-PSGD."""
 
 from math import cos, log2, pi
 
 import numpy as np
 import pytest
 
-from rehearsal.simulator.prediction.runs.neighbors import neighbors_of, spectral_gap
+from rehearsal.simulator.prediction.runs.gossip_graphs import build_neighbor_graph, spectral_gap
 
-S = "synchronization__"
+SYNC = "synchronization__"
 
 
-def test_a_ring_agrees_by_its_known_eigenvalue():
-    gap = spectral_gap(neighbors_of("ring", 16))
+def test_ring_spectral_gap_matches_closed_form():
+    gap = spectral_gap(build_neighbor_graph("ring", 16))
     assert gap == pytest.approx(1 - (1 + 2 * cos(2 * pi / 16)) / 3)
 
 
 @pytest.mark.parametrize(
     ("kind", "gap"), [("ring", 1 - (1 + 2 * cos(pi / 4)) / 3), ("complete", 1.0)]
 )
-def test_the_result_says_how_fast_workers_agree(run, kind, gap):
-    result = run("gossip", **{S + "neighbors": kind})
+def test_json_reports_spectral_gap(simulate_scheme, kind, gap):
+    result = simulate_scheme("gossip", **{SYNC + "neighbors": kind})
     assert result.to_json()["run"]["spectral_gap"] == pytest.approx(gap)
 
 
 @pytest.mark.parametrize("kind", ["ring", "wheel", "random"])
-def test_means_contract_by_the_second_eigenvalue(kind):
-    graph = neighbors_of(kind, 12, seed=3)
+def test_averaging_contracts_by_second_eigenvalue(kind):
+    graph = build_neighbor_graph(kind, 12, seed=3)
     rng = np.random.default_rng(5)
     values = rng.normal(size=12)
-    spread = []
+    norms = []
     for _ in range(200):
-        moved = values.copy()
-        for one, others in enumerate(graph):
-            for other in others:
-                most = max(len(others), len(graph[other]))
-                moved[one] += (values[other] - values[one]) / (1 + most)
-        values = moved - moved.mean()
-        spread.append(np.linalg.norm(values))
-        values /= spread[-1]
-    assert spread[-1] == pytest.approx(1 - spectral_gap(graph), rel=1e-3)
+        mixed = values.copy()
+        for worker, neighbors in enumerate(graph):
+            for neighbor in neighbors:
+                max_degree = max(len(neighbors), len(graph[neighbor]))
+                mixed[worker] += (values[neighbor] - values[worker]) / (1 + max_degree)
+        values = mixed - mixed.mean()
+        norms.append(np.linalg.norm(values))
+        values /= norms[-1]
+    assert norms[-1] == pytest.approx(1 - spectral_gap(graph), rel=1e-3)
 
 
-def test_one_peer_a_step_gives_the_mean_after_log_p_steps():
-    graph = neighbors_of("exponential", 16)
+def test_exponential_graph_averages_exactly_in_log_p_steps():
+    graph = build_neighbor_graph("exponential", 16)
     values = np.arange(16.0)
-    for turn in range(int(log2(16))):
-        moved = values / 2
-        for one, to in enumerate(graph):
-            moved[to[turn]] += values[one] / 2
-        values = moved
+    for round_index in range(int(log2(16))):
+        mixed = values / 2
+        for worker, receivers in enumerate(graph):
+            mixed[receivers[round_index]] += values[worker] / 2
+        values = mixed
     assert values == pytest.approx([7.5] * 16)
 
 
-def test_the_time_on_a_ring_does_not_depend_on_its_length(run):
-    times = [run("gossip", cluster__nodes=n, batch__global=32 * n).step_time_s for n in (8, 64)]
+def test_ring_step_time_is_independent_of_ring_size(simulate_scheme):
+    times = [
+        simulate_scheme("gossip", cluster__nodes=n, batch__global=32 * n).step_time_s
+        for n in (8, 64)
+    ]
     assert times[0] == pytest.approx(times[1])
 
 
-def test_the_hub_of_a_wheel_has_most_to_receive(run):
-    slow = {"cluster__network__bandwidth": "10 Gbit/s"}
-    wheel = run("gossip", **slow, **{S + "neighbors": "wheel"})
-    hub, *rim = wheel.run.paces
-    assert hub.received == pytest.approx(7 / 3 * rim[0].received)
-    assert wheel.step_time_s > 1.2 * run("gossip", **slow).step_time_s
+def test_wheel_hub_receives_the_most(simulate_scheme):
+    slow_network = {"cluster__network__bandwidth": "10 Gbit/s"}
+    wheel = simulate_scheme("gossip", **slow_network, **{SYNC + "neighbors": "wheel"})
+    hub, *rim = wheel.run.worker_rates
+    assert hub.received_bytes_per_s == pytest.approx(7 / 3 * rim[0].received_bytes_per_s)
+    assert wheel.step_time_s > 1.2 * simulate_scheme("gossip", **slow_network).step_time_s
 
 
-def test_exchanges_beside_the_steps_cost_nothing(run):
-    slow = {"cluster__network__bandwidth": "10 Gbit/s"}
-    ratios = {
-        kind: run("gossip", **slow, **{S + "exchange": kind}).run.computing
+def test_ad_psgd_hides_communication(simulate_scheme):
+    slow_network = {"cluster__network__bandwidth": "10 Gbit/s"}
+    compute_fractions = {
+        kind: simulate_scheme(
+            "gossip", **slow_network, **{SYNC + "exchange": kind}
+        ).run.compute_fraction
         for kind in ("d-psgd", "sgp", "ad-psgd")
     }
-    assert ratios["d-psgd"] < ratios["sgp"] < ratios["ad-psgd"]
-    assert ratios["ad-psgd"] > 0.99
+    assert compute_fractions["d-psgd"] < compute_fractions["sgp"] < compute_fractions["ad-psgd"]
+    assert compute_fractions["ad-psgd"] > 0.99
 
 
 @pytest.mark.parametrize("kind", ["d-psgd", "sgp"])
 @pytest.mark.parametrize("rate", ["1 Gbit/s", "1000 Gbit/s"])
-def test_an_exchange_beside_its_step_costs_what_is_longer_than_that(run, kind, rate):
-    """Step and exchange e after the other take s + e, and else max(s, e)."""
-    keys = {"cluster__network__bandwidth": rate, S + "exchange": kind}
-    keys[S + "neighbors"] = "ring"
-    late = run("gossip", **keys)
-    early = run("gossip", **keys, **{S + "prefetch": 1})
-    step = late.run.step_time_s
-    exchange = late.step_time_s - step
-    assert (exchange > step) is (rate == "1 Gbit/s")
-    assert early.step_time_s == pytest.approx(max(step, exchange), rel=0.02)
+def test_prefetch_overlaps_exchange_with_step(simulate_scheme, kind, rate):
+    """A step s and an exchange e take s + e in sequence and max(s, e) overlapped."""
+    overrides = {"cluster__network__bandwidth": rate, SYNC + "exchange": kind}
+    overrides[SYNC + "neighbors"] = "ring"
+    sequential = simulate_scheme("gossip", **overrides)
+    overlapped = simulate_scheme("gossip", **overrides, **{SYNC + "prefetch": 1})
+    step_time = sequential.run.step_time_s
+    exchange_time = sequential.step_time_s - step_time
+    assert (exchange_time > step_time) is (rate == "1 Gbit/s")
+    assert overlapped.step_time_s == pytest.approx(max(step_time, exchange_time), rel=0.02)
 
 
-def test_neighbours_on_one_node_exchange_through_its_fabric(run):
-    one = {"cluster__nodes": 1, "cluster__devices_per_node": 4, "batch__global": 128}
+def test_neighbors_on_one_node_exchange_over_the_fabric(simulate_scheme):
+    single_node = {"cluster__nodes": 1, "cluster__devices_per_node": 4, "batch__global": 128}
     fabric = {"cluster__fabric": "pcie-3-x16", "cluster__network": None}
-    result = run("gossip", **one, **fabric)
-    step = result.run.step_time_s
+    result = simulate_scheme("gossip", **single_node, **fabric)
+    step_time = result.run.step_time_s
     # Two models come at once, at 0.914 of 15.75 GB/s.
-    exchange = 2 * 4 * result.job.model.parameters / (0.914 * 15.75e9)
-    assert exchange < result.step_time_s - step < 2 * exchange
+    exchange_time = 2 * 4 * result.job.model.parameters / (0.914 * 15.75e9)
+    assert exchange_time < result.step_time_s - step_time < 2 * exchange_time
 
 
-def test_only_neighbours_on_other_nodes_use_the_adapters(run):
+def test_only_remote_neighbors_use_the_nic(simulate_scheme):
     """Two messages leave a node on a ring, whether it has one worker or eight."""
-    slow = {"cluster__network__link": "ethernet-10"}
-    apart = run("gossip", **slow)
-    eight = {"cluster__nodes": 2, "cluster__devices_per_node": 8, "batch__global": 512}
-    together = run("gossip", **slow, **eight)
-    alone = apart.step_time_s - apart.run.step_time_s
-    beside = together.step_time_s - together.run.step_time_s
-    assert beside == pytest.approx(alone, rel=0.05)
+    slow_network = {"cluster__network__link": "ethernet-10"}
+    one_per_node = simulate_scheme("gossip", **slow_network)
+    dense_nodes = {"cluster__nodes": 2, "cluster__devices_per_node": 8, "batch__global": 512}
+    eight_per_node = simulate_scheme("gossip", **slow_network, **dense_nodes)
+    sparse_exchange_time = one_per_node.step_time_s - one_per_node.run.step_time_s
+    dense_exchange_time = eight_per_node.step_time_s - eight_per_node.run.step_time_s
+    assert dense_exchange_time == pytest.approx(sparse_exchange_time, rel=0.05)
 
 
-def test_a_far_neighbour_gets_a_send_buffer_in_two_latencies(run):
-    """Over TCP 4 MiB are on their way at most: Linux's greatest send buffer."""
-    graph = {S + "exchange": "sgp", S + "neighbors": "exponential"}
-    far = {"cluster__network__link": "ethernet-100", "cluster__network__latency": "5 ms"}
-    result = run("gossip", **graph, **far)
-    message = 4 * result.job.model.parameters / (4 * 2**20 / 10e-3)
-    exchange = result.step_time_s - result.run.step_time_s
-    assert exchange == pytest.approx(message + 5e-3, rel=0.02)
+def test_tcp_window_limits_high_latency_exchange(simulate_scheme):
+    """TCP has at most 4 MiB in flight, which is Linux's maximum send buffer."""
+    graph = {SYNC + "exchange": "sgp", SYNC + "neighbors": "exponential"}
+    high_latency = {"cluster__network__link": "ethernet-100", "cluster__network__latency": "5 ms"}
+    result = simulate_scheme("gossip", **graph, **high_latency)
+    transfer_time = 4 * result.job.model.parameters / (4 * 2**20 / 10e-3)
+    exchange_time = result.step_time_s - result.run.step_time_s
+    assert exchange_time == pytest.approx(transfer_time + 5e-3, rel=0.02)
 
 
 @pytest.mark.parametrize("exchange", ["d-psgd", "sgp"])
-def test_a_slow_worker_sets_the_rate_of_all_that_wait_for_its_steps(run, exchange):
-    slow = [{"nodes": [3], "slowdown": 2.0}]
-    changes = {S + "exchange": exchange, S + "neighbors": "exponential"}
-    even = run("gossip", **changes)
-    uneven = run("gossip", **changes, cluster__stragglers=slow)
-    assert uneven.step_time_s / even.step_time_s == pytest.approx(2, rel=0.03)
+def test_straggler_sets_the_rate_of_synchronous_gossip(simulate_scheme, exchange):
+    stragglers = [{"nodes": [3], "slowdown": 2.0}]
+    changes = {SYNC + "exchange": exchange, SYNC + "neighbors": "exponential"}
+    baseline = simulate_scheme("gossip", **changes)
+    with_straggler = simulate_scheme("gossip", **changes, cluster__stragglers=stragglers)
+    assert with_straggler.step_time_s / baseline.step_time_s == pytest.approx(2, rel=0.03)
 
 
-def test_one_slow_worker_slows_its_neighbours_only_where_they_wait(run):
-    slow = {"cluster__stragglers": [{"nodes": [3], "slowdown": 2.0}]}
-    for kind, least, most in (("d-psgd", 0.45, 0.6), ("ad-psgd", 0.9, 0.96)):
-        keys = {S + "exchange": kind, "cluster__network__bandwidth": "20 Gbit/s"}
-        even, late = run("gossip", **keys).run, run("gossip", **keys, **slow).run
-        assert least < late.steps_per_s / even.steps_per_s < most
+def test_straggler_slows_d_psgd_but_hardly_ad_psgd(simulate_scheme):
+    straggler = {"cluster__stragglers": [{"nodes": [3], "slowdown": 2.0}]}
+    for kind, min_ratio, max_ratio in (("d-psgd", 0.45, 0.6), ("ad-psgd", 0.9, 0.96)):
+        overrides = {SYNC + "exchange": kind, "cluster__network__bandwidth": "20 Gbit/s"}
+        baseline, with_straggler = (
+            simulate_scheme("gossip", **overrides).run,
+            simulate_scheme("gossip", **overrides, **straggler).run,
+        )
+        assert min_ratio < with_straggler.steps_per_s / baseline.steps_per_s < max_ratio
 
 
-def test_a_complete_graph_costs_a_message_to_each_other_worker(run):
-    result = run("gossip", **{S + "neighbors": "complete"})
-    size = 4 * result.job.model.parameters
-    pace = result.run.paces[0]
-    assert pace.sent / pace.steps == pytest.approx(7 * size)
+def test_complete_graph_sends_to_every_other_worker(simulate_scheme):
+    result = simulate_scheme("gossip", **{SYNC + "neighbors": "complete"})
+    model_bytes = 4 * result.job.model.parameters
+    worker_rate = result.run.worker_rates[0]
+    assert worker_rate.sent_bytes_per_s / worker_rate.steps_per_s == pytest.approx(7 * model_bytes)
 
 
 @pytest.mark.parametrize("bandwidth", [1e5, 1e7, 1e8])
-def test_ad_psgd_never_waits_for_an_exchange(run, bandwidth):
+def test_ad_psgd_never_waits_for_an_exchange(simulate_scheme, bandwidth):
     """One exchange takes from about one step to more than the whole run."""
-    keys = {S + "exchange": "ad-psgd", S + "bandwidth": f"{bandwidth} B/s"}
-    result = run("gossip", **keys)
+    overrides = {SYNC + "exchange": "ad-psgd", SYNC + "bandwidth": f"{bandwidth} B/s"}
+    result = simulate_scheme("gossip", **overrides)
     assert result.step_time_s == pytest.approx(result.run.step_time_s)
-    rates = [pace.sent for pace in result.run.paces]
-    assert bandwidth / 2 < max(rates) <= bandwidth
+    send_rates = [worker_rate.sent_bytes_per_s for worker_rate in result.run.worker_rates]
+    assert bandwidth / 2 < max(send_rates) <= bandwidth

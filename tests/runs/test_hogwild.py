@@ -1,98 +1,103 @@
-"""HOGWILD!: what follows from threads that share memory."""
+"""Analytical properties of HOGWILD! threads on shared memory."""
 
 import pytest
 
 from rehearsal import Plan, simulate
 
-S = "synchronization."
+SYNC = "synchronization."
 
 
 @pytest.fixture
-def threads():
-    """Return the result of some threads on one processor, with some keys changed."""
+def simulate_threads():
+    """Return a function that simulates some threads on one CPU, with overrides."""
 
-    def result(count, **changes):
+    def simulate_with(num_threads, **changes):
         tables = {
             "model": {"family": "mlp", "widths": [4096, 4096]},
-            "batch": {"global": count, "micro": 1},
+            "batch": {"global": num_threads, "micro": 1},
             "training": {"precision": "fp32", "optimizer": "sgd"},
             "synchronization": {"scheme": "hogwild"},
-            "cluster": {"device": "xeon-8180", "cores": count},
+            "cluster": {"device": "xeon-8180", "cores": num_threads},
         }
-        keys = {key.replace("__", "."): value for key, value in changes.items()}
-        return simulate(Plan.from_mapping(tables, keys))
+        overrides = {key.replace("__", "."): value for key, value in changes.items()}
+        return simulate(Plan.from_mapping(tables, overrides))
 
-    return result
-
-
-GIVEN = {"device_step__time": "1 ms"}
+    return simulate_with
 
 
-def test_one_thread_takes_its_own_step(threads):
+FIXED_STEP_TIME = {"device_step__time": "1 ms"}
+
+
+def test_single_thread_has_no_overhead(simulate_threads):
     for writes in ("free", "in-turn", "locked"):
-        result = threads(1, **GIVEN, synchronization__writes=writes)
+        result = simulate_threads(1, **FIXED_STEP_TIME, synchronization__writes=writes)
         assert result.step_time_s == pytest.approx(1e-3)
 
 
-def test_threads_whose_samples_touch_almost_nothing_add_up(threads):
-    result = threads(16, **GIVEN, synchronization__support=1e-9)
+def test_sparse_updates_scale_linearly(simulate_threads):
+    result = simulate_threads(16, **FIXED_STEP_TIME, synchronization__support=1e-9)
     assert result.run.steps_per_s == pytest.approx(16 / 1e-3, rel=1e-3)
 
 
-def test_cheap_steps_on_all_weights_gain_little_from_threads(threads):
-    # Sixteen weights in a line, which takes longer to come than to be computed with.
-    alone = threads(1, device_step__time="5 ms").run.steps_per_s
-    together = threads(16, device_step__time="5 ms").run.steps_per_s
-    assert together < 4 * alone
+def test_dense_cheap_updates_are_limited_by_cache_coherence(simulate_threads):
+    # Fetching a cache line of 16 weights takes longer than computing with it.
+    single_thread_rate = simulate_threads(1, device_step__time="5 ms").run.steps_per_s
+    multi_thread_rate = simulate_threads(16, device_step__time="5 ms").run.steps_per_s
+    assert multi_thread_rate < 4 * single_thread_rate
 
 
-def test_steps_that_mostly_read_memory_gain_nothing_from_threads(threads):
-    # A long history is read in every step; products of matrices are not, and gain.
-    keys = {"synchronization__latency": "0 s"}
+def test_memory_bound_steps_do_not_scale_with_threads(simulate_threads):
+    # A long L-BFGS history makes the step memory-bound. GEMMs alone do scale.
+    overrides = {"synchronization__latency": "0 s"}
     history = {"training__optimizer": "lbfgs", "training__history": 500}
-    gains = [
-        threads(28, **keys, **more).run.steps_per_s / threads(1, **keys, **more).run.steps_per_s
-        for more in (history, {})
+    speedups = [
+        simulate_threads(28, **overrides, **extra_overrides).run.steps_per_s
+        / simulate_threads(1, **overrides, **extra_overrides).run.steps_per_s
+        for extra_overrides in (history, {})
     ]
-    assert gains[0] == pytest.approx(1, abs=0.1)
-    assert gains[1] > 5
+    assert speedups[0] == pytest.approx(1, abs=0.1)
+    assert speedups[1] > 5
 
 
-def test_no_gradient_is_staler_than_all_other_threads_make_it(threads):
-    free = threads(16, **GIVEN).run.all_staleness
-    locked = threads(16, **GIVEN, synchronization__writes="locked").run.all_staleness
-    assert free.max <= 16
-    assert free.mean == pytest.approx(15, rel=0.01)
+def test_staleness_is_bounded_by_thread_count(simulate_threads):
+    lock_free = simulate_threads(16, **FIXED_STEP_TIME).run.all_staleness
+    locked = simulate_threads(
+        16, **FIXED_STEP_TIME, synchronization__writes="locked"
+    ).run.all_staleness
+    assert lock_free.max <= 16
+    assert lock_free.mean == pytest.approx(15, rel=0.01)
     assert locked.max == 0
 
 
-def test_a_lock_for_whole_steps_leaves_the_rate_of_one_thread(threads):
-    keys = {"synchronization__support": 1e-9, "synchronization__writes": "locked"}
-    result = threads(16, **GIVEN, **keys)
+def test_global_lock_gives_single_thread_throughput(simulate_threads):
+    overrides = {"synchronization__support": 1e-9, "synchronization__writes": "locked"}
+    result = simulate_threads(16, **FIXED_STEP_TIME, **overrides)
     assert result.run.steps_per_s == pytest.approx(1 / 1e-3, rel=1e-2)
 
 
-def test_traffic_follows_the_support(threads):
-    sent = []
+def test_coherence_traffic_is_proportional_to_support(simulate_threads):
+    bytes_per_step = []
     for support in (1e-5, 2e-5):
-        pace = threads(16, **GIVEN, synchronization__support=support).run.paces[0]
-        sent.append(pace.sent / pace.steps)
-    assert sent[1] == pytest.approx(2 * sent[0], rel=1e-3)
+        rates = simulate_threads(
+            16, **FIXED_STEP_TIME, synchronization__support=support
+        ).run.worker_rates[0]
+        bytes_per_step.append(rates.sent_bytes_per_s / rates.steps_per_s)
+    assert bytes_per_step[1] == pytest.approx(2 * bytes_per_step[0], rel=1e-3)
 
 
-def test_threads_take_unlike_times(threads):
-    even = threads(8, **GIVEN, synchronization__writes="in-turn")
-    keys = {"synchronization__writes": "in-turn", "cluster__jitter": 0.5}
-    noisy = threads(8, **GIVEN, **keys)
-    assert noisy.run.waiting > even.run.waiting
+def test_jitter_increases_round_robin_waiting(simulate_threads):
+    baseline = simulate_threads(8, **FIXED_STEP_TIME, synchronization__writes="in-turn")
+    overrides = {"synchronization__writes": "in-turn", "cluster__jitter": 0.5}
+    noisy = simulate_threads(8, **FIXED_STEP_TIME, **overrides)
+    assert noisy.run.wait_fraction > baseline.run.wait_fraction
 
 
-def test_collisions_grow_with_threads_and_with_the_square_of_the_support(threads):
-    def collisions(count, support):
-        result = threads(count, **GIVEN, synchronization__support=support)
+def test_collisions_grow_with_threads_and_with_the_square_of_the_support(simulate_threads):
+    def collisions(num_threads, support):
+        result = simulate_threads(num_threads, **FIXED_STEP_TIME, synchronization__support=support)
         return result.to_json()["run"]["collisions"]
 
-    few = collisions(4, 1e-3)
-    assert collisions(4, 2e-3) == pytest.approx(4 * few)
-    assert collisions(10, 1e-3) == pytest.approx(3 * few)
+    baseline = collisions(4, 1e-3)
+    assert collisions(4, 2e-3) == pytest.approx(4 * baseline)
+    assert collisions(10, 1e-3) == pytest.approx(3 * baseline)
     assert collisions(1, 1e-3) == 0

@@ -1,97 +1,104 @@
-"""Sandblaster: what follows from the algorithm."""
+"""Analytical properties of Sandblaster's portion scheduling."""
 
 import pytest
 
-from rehearsal.simulator.output.reporting.run import run_text
+from rehearsal.simulator.output.reporting.workers import format_workers
 
-S = "synchronization__"
-FAST = {"cluster__network__bandwidth": "1 TB/s", "cluster__network__latency": "0 s"}
-SMALL = {"batch__global": 2560, "batch__micro": 16}
-SLOW = {"cluster__stragglers": [{"nodes": [3], "slowdown": 10.0}]}
+SYNC = "synchronization__"
+FAST_NETWORK = {"cluster__network__bandwidth": "1 TB/s", "cluster__network__latency": "0 s"}
+SMALL_PORTIONS = {"batch__global": 2560, "batch__micro": 16}
+STRAGGLER = {"cluster__stragglers": [{"nodes": [3], "slowdown": 10.0}]}
 
 
 @pytest.fixture
-def sandblaster(run):
-    """Return the result of a Sandblaster plan whose portions are small."""
+def simulate_sandblaster(simulate_scheme):
+    """Return a function that simulates a Sandblaster plan with small portions."""
 
-    def result(portions=160, **changes):
-        return run("sandblaster", **SMALL | {S + "portions": portions} | changes)
+    def simulate_with(portions=160, **changes):
+        return simulate_scheme(
+            "sandblaster", **SMALL_PORTIONS | {SYNC + "portions": portions} | changes
+        )
 
-    return result
+    return simulate_with
 
 
-def test_portions_as_large_as_workers_have_them_make_a_synchronous_step(run):
+def test_one_portion_per_worker_equals_synchronous_step(simulate_scheme):
     # All pull, compute once and push; then the shards step.
-    whole = {S + "backup_portions": 0, **FAST}
-    result = run("sandblaster", **whole)
-    synchronous = run("backup-workers", **{S + "backups": 0, **FAST})
+    no_backups = {SYNC + "backup_portions": 0, **FAST_NETWORK}
+    result = simulate_scheme("sandblaster", **no_backups)
+    synchronous = simulate_scheme("backup-workers", **{SYNC + "backups": 0, **FAST_NETWORK})
     assert result.run.staleness[0].keys() == {0}
     assert result.step_time_s == pytest.approx(synchronous.step_time_s, rel=0.01)
-    slow = run("sandblaster", **whole, **SLOW)
-    more = 9 * result.run.step_time_s
-    assert slow.step_time_s - result.step_time_s == pytest.approx(more, rel=0.01)
+    with_straggler = simulate_scheme("sandblaster", **no_backups, **STRAGGLER)
+    extra_time = 9 * result.run.step_time_s
+    assert with_straggler.step_time_s - result.step_time_s == pytest.approx(extra_time, rel=0.01)
 
 
-def test_a_batch_takes_all_speeds_together_and_a_portion_at_most(sandblaster):
-    even = sandblaster(**FAST)
-    slow = sandblaster(**FAST, **SLOW)
-    portion = even.run.step_time_s
-    rest = even.step_time_s - 160 / 8 * portion
-    ideal = 160 / 7.1 * portion + rest
-    assert 0 < slow.step_time_s - ideal < portion
+def test_batch_time_is_within_one_portion_of_perfect_balance(simulate_sandblaster):
+    baseline = simulate_sandblaster(**FAST_NETWORK)
+    with_straggler = simulate_sandblaster(**FAST_NETWORK, **STRAGGLER)
+    portion_time = baseline.run.step_time_s
+    overhead = baseline.step_time_s - 160 / 8 * portion_time
+    ideal = 160 / 7.1 * portion_time + overhead
+    assert 0 < with_straggler.step_time_s - ideal < portion_time
 
 
-def test_backups_spare_the_wait_for_a_slow_portion(sandblaster):
-    without = sandblaster(**SLOW, **{S + "backup_portions": 0})
-    with_them = sandblaster(**SLOW)
-    assert without.run.waiting > 2 * with_them.run.waiting
-    assert with_them.step_time_s < without.step_time_s
-    assert with_them.run.lost < 8 / 160  # less than a portion a replica
+def test_backup_portions_avoid_waiting_for_stragglers(simulate_sandblaster):
+    no_backups = simulate_sandblaster(**STRAGGLER, **{SYNC + "backup_portions": 0})
+    with_backups = simulate_sandblaster(**STRAGGLER)
+    assert no_backups.run.wait_fraction > 2 * with_backups.run.wait_fraction
+    assert with_backups.step_time_s < no_backups.step_time_s
+    assert with_backups.run.lost_fraction < 8 / 160  # less than a portion a replica
 
 
-def test_parameters_move_once_a_batch_and_gradients_every_few_portions(sandblaster):
-    size = 4 * sandblaster().job.model.parameters
-    for every in (4, 20):
-        result = sandblaster(**{S + "n_push": every, S + "backup_portions": 0})
-        for pace in result.run.paces:
-            received = pace.received * result.step_time_s
-            assert received == pytest.approx(size, rel=0.01)
-            assert pace.sent / pace.received == pytest.approx(20 / every, rel=0.01)
+def test_parameters_are_pulled_per_batch_and_gradients_pushed_per_n_push(simulate_sandblaster):
+    model_bytes = 4 * simulate_sandblaster().job.model.parameters
+    for n_push in (4, 20):
+        result = simulate_sandblaster(**{SYNC + "n_push": n_push, SYNC + "backup_portions": 0})
+        for rates in result.run.worker_rates:
+            received = rates.received_bytes_per_s * result.step_time_s
+            assert received == pytest.approx(model_bytes, rel=0.01)
+            assert rates.sent_bytes_per_s / rates.received_bytes_per_s == pytest.approx(
+                20 / n_push, rel=0.01
+            )
 
 
-def test_products_of_a_long_history_cost_memory_reads_over_shards(run):
-    # Each pair is read twice, and three vectors beside it, on each shard's own part.
-    plan = {"training__optimizer": "lbfgs", S + "dedicated_servers": True}
-    plan |= FAST
+def test_lbfgs_history_cost_is_divided_among_servers(simulate_scheme):
+    # Each server reads its shard of every history pair twice, plus three vectors.
+    base_overrides = {"training__optimizer": "lbfgs", SYNC + "dedicated_servers": True}
+    base_overrides |= FAST_NETWORK
 
     def step_time(history, servers):
-        keys = {"training__history": history, S + "servers": servers}
-        return run("sandblaster", **plan, **keys).step_time_s
+        overrides = {"training__history": history, SYNC + "servers": servers}
+        return simulate_scheme("sandblaster", **base_overrides, **overrides).step_time_s
 
-    one = step_time(110, 1) - step_time(10, 1)
-    many = step_time(110, 16) - step_time(10, 16)
-    assert one > 1
-    assert many == pytest.approx(one / 16, rel=0.05)
-
-
-def test_noise_is_shared_by_small_portions(sandblaster, run):
-    coarse = run("sandblaster", cluster__jitter=0.3, **{S + "backup_portions": 0})
-    fine = sandblaster(cluster__jitter=0.3)
-    assert fine.run.waiting < coarse.run.waiting / 5
+    one_server_time = step_time(110, 1) - step_time(10, 1)
+    many_servers_time = step_time(110, 16) - step_time(10, 16)
+    assert one_server_time > 1
+    assert many_servers_time == pytest.approx(one_server_time / 16, rel=0.05)
 
 
-def test_a_dead_replica_costs_no_more_than_its_share_and_a_portion(sandblaster):
+def test_small_portions_average_out_jitter(simulate_sandblaster, simulate_scheme):
+    coarse = simulate_scheme("sandblaster", cluster__jitter=0.3, **{SYNC + "backup_portions": 0})
+    fine = simulate_sandblaster(cluster__jitter=0.3)
+    assert fine.run.wait_fraction < coarse.run.wait_fraction / 5
+
+
+def test_dead_replica_costs_its_capacity_plus_one_portion(simulate_sandblaster):
     dead = {"cluster__stragglers": [{"nodes": [3], "slowdown": 1e5}]}
-    even, without = sandblaster(**FAST), sandblaster(**FAST, **dead)
-    most = 8 / 7 * even.step_time_s + 2 * even.run.step_time_s
-    assert without.step_time_s < most
+    baseline, with_dead_replica = (
+        simulate_sandblaster(**FAST_NETWORK),
+        simulate_sandblaster(**FAST_NETWORK, **dead),
+    )
+    max_time = 8 / 7 * baseline.step_time_s + 2 * baseline.run.step_time_s
+    assert with_dead_replica.step_time_s < max_time
 
 
-def test_a_run_ends_although_some_workers_never_get_a_portion(run):
-    """The worker beside the only server does the whole batch while others pull."""
-    slow = {"cluster__network__bandwidth": "50 Mbit/s", "synchronization__servers": 1}
-    result = run("sandblaster", **slow)
-    first, *others = result.run.paces
-    assert first.steps > 0
-    assert not any(pace.steps for pace in others)
-    assert "idle workers             7" in run_text(result.run)
+def test_run_terminates_if_some_workers_never_get_a_portion(simulate_scheme):
+    """The worker on the only server's node does the whole batch while others pull."""
+    slow_network = {"cluster__network__bandwidth": "50 Mbit/s", "synchronization__servers": 1}
+    result = simulate_scheme("sandblaster", **slow_network)
+    colocated, *remote = result.run.worker_rates
+    assert colocated.steps_per_s > 0
+    assert not any(rates.steps_per_s for rates in remote)
+    assert "idle workers             7" in format_workers(result.run)

@@ -1,4 +1,4 @@
-"""Bounded staleness: what follows from the algorithm."""
+"""Analytical properties of stale synchronous parallel (SSP) training."""
 
 from functools import partial
 from itertools import pairwise, repeat
@@ -6,39 +6,40 @@ from itertools import pairwise, repeat
 import pytest
 
 from rehearsal import Plan
-from rehearsal.simulator.analyses.learning.learn import recorded
+from rehearsal.simulator.analyses.learning.learn import record_run
 
-S = "synchronization__"
+SYNC = "synchronization__"
 
 
-def test_without_a_lead_it_is_as_fast_as_synchronous_updates(run):
-    bounded = run("stale-synchronous", **{S + "bound": 0})
-    synchronous = run("backup-workers")
+def test_zero_bound_equals_synchronous_training(simulate_scheme):
+    bounded = simulate_scheme("stale-synchronous", **{SYNC + "bound": 0})
+    synchronous = simulate_scheme("backup-workers")
     assert bounded.step_time_s == pytest.approx(synchronous.step_time_s, rel=1e-3)
     assert bounded.run.all_staleness.max == 0
 
 
-def test_with_a_long_lead_it_is_as_fast_as_asynchronous_updates(run):
-    # Parameters are pulled more seldom, pushes go on beside the steps.
-    bounded = run("stale-synchronous", **{S + "bound": 8}).run
-    assert bounded.computing > run("asynchronous").run.computing
+def test_large_bound_is_at_least_as_fast_as_asynchronous(simulate_scheme):
+    # Parameters are pulled less often, and pushes overlap the steps.
+    bounded = simulate_scheme("stale-synchronous", **{SYNC + "bound": 8}).run
+    assert bounded.compute_fraction > simulate_scheme("asynchronous").run.compute_fraction
     assert bounded.all_staleness.max == 8
     received, sent = (
-        sum(getattr(pace, way) for pace in bounded.paces) for way in ("received", "sent")
+        sum(getattr(rates, field_name) for rates in bounded.worker_rates)
+        for field_name in ("received", "sent")
     )
     assert received / sent == pytest.approx(1 / 9, rel=0.05)
 
 
-def test_fast_workers_are_mostly_as_far_ahead_as_they_may_be(run):
-    slow = {"cluster__stragglers": [{"nodes": [3], "slowdown": 2.0}]}
-    result = run("stale-synchronous", **slow, **{S + "bound": 3}).run
+def test_fast_workers_usually_lead_by_the_full_bound(simulate_scheme):
+    straggler = {"cluster__stragglers": [{"nodes": [3], "slowdown": 2.0}]}
+    result = simulate_scheme("stale-synchronous", **straggler, **{SYNC + "bound": 3}).run
     leads = result.staleness[0]
     assert max(leads) == 3
     assert leads.most_common(1)[0][0] == 3
 
 
 @pytest.mark.parametrize("bound", [1, 3, 6])
-def test_a_worker_twice_as_fast_first_waits_after_twice_the_bound_and_one(bound):
+def test_twice_as_fast_worker_first_blocks_at_step_two_bound_plus_one(bound):
     plan = Plan.from_mapping(
         {
             "model": {"family": "mlp", "widths": [8, 8]},
@@ -54,34 +55,37 @@ def test_a_worker_twice_as_fast_first_waits_after_twice_the_bound_and_one(bound)
             },
         }
     )
-    history = recorded(plan, batches=40, seed=0).history.happenings
-    ends = [each.time for each in history if each[1:3] == ("push", 0)]
-    lasted = [then - since for since, then in pairwise([0.0, *ends])]
-    assert next(n for n, time in enumerate(lasted) if time > 1.5) == 2 * bound + 1
+    history = record_run(plan, num_batches=40, seed=0).history.events
+    push_times = [event.time for event in history if event[1:3] == ("push", 0)]
+    durations = [end - start for start, end in pairwise([0.0, *push_times])]
+    assert next(n for n, time in enumerate(durations) if time > 1.5) == 2 * bound + 1
 
 
 @pytest.mark.parametrize(("stall", "cost"), [(3.5, 0), (6.0, 2)])
-def test_one_stall_costs_others_what_is_longer_than_their_lead(timed, stall, cost):
-    def times(first):
-        yield from first
+def test_stall_delays_others_only_beyond_the_bound(simulate_with_step_times, stall, cost):
+    def step_times(initial_times):
+        yield from initial_times
         yield from repeat(1.0)
 
-    # Two periods of five steps are not counted yet.
-    alike = [partial(times, [])] * 8
-    one = [*alike[:-1], partial(times, [1.0] * 20 + [1.0 + stall])]
-    even, stalled = (
-        timed("stale-synchronous", each, **{S + "bound": 4}).run for each in (alike, one)
+    # The first two periods of five steps are warm-up.
+    steady_workers = [partial(step_times, [])] * 8
+    one_stalls = [*steady_workers[:-1], partial(step_times, [1.0] * 20 + [1.0 + stall])]
+    baseline, stalled = (
+        simulate_with_step_times("stale-synchronous", time_generators, **{SYNC + "bound": 4}).run
+        for time_generators in (steady_workers, one_stalls)
     )
-    pace, counted = stalled.paces[0], sum(stalled.staleness[0].values())
-    waited = pace.waiting * counted / pace.steps
-    assert waited == pytest.approx(cost, abs=0.1)
-    assert even.paces[0].waiting == pytest.approx(0, abs=1e-3)
+    rates, num_measured_steps = stalled.worker_rates[0], sum(stalled.staleness[0].values())
+    wait_time = rates.wait_fraction * num_measured_steps / rates.steps_per_s
+    assert wait_time == pytest.approx(cost, abs=0.1)
+    assert baseline.worker_rates[0].wait_fraction == pytest.approx(0, abs=1e-3)
 
 
-def test_noise_costs_less_the_longer_the_lead_with_falling_gains(run):
+def test_larger_bound_absorbs_jitter_with_diminishing_returns(simulate_scheme):
     times = [
-        run("stale-synchronous", cluster__jitter=0.3, **{S + "bound": s}).step_time_s
-        for s in (0, 1, 3)
+        simulate_scheme(
+            "stale-synchronous", cluster__jitter=0.3, **{SYNC + "bound": bound}
+        ).step_time_s
+        for bound in (0, 1, 3)
     ]
     gains = [before - after for before, after in pairwise(times)]
     assert min(gains) > 0

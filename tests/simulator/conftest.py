@@ -1,4 +1,4 @@
-"""What several tests of the command line need."""
+"""Fixtures for tests of the command line."""
 
 import pytest
 
@@ -10,10 +10,10 @@ def simulate(capsys):
     """Run a command; return exit code, stdout and stderr."""
 
     def run(*arguments: str) -> tuple[int, str, str]:
-        with pytest.raises(SystemExit) as end:
+        with pytest.raises(SystemExit) as exit_info:
             cli.main(arguments)
         streams = capsys.readouterr()
-        assert isinstance(end.value.code, int)
-        return end.value.code, streams.out, streams.err
+        assert isinstance(exit_info.value.code, int)
+        return exit_info.value.code, streams.out, streams.err
 
     return run

@@ -1,4 +1,4 @@
-"""A scheduler of Dask or a worker, on loopback: `dask_node.py [SCHEDULER]`."""
+"""Run a Dask scheduler or worker on loopback: `dask_node.py [SCHEDULER]`."""
 
 import asyncio
 import sys
@@ -6,18 +6,18 @@ import sys
 import dask
 from distributed import Scheduler, Worker, utils
 
-LOCAL = "127.0.0.1"
+LOOPBACK = "127.0.0.1"
 
 
 async def serve(scheduler):
-    # Dask would ask the system how it reaches a host of the internet.
-    utils._get_ip = lambda *_, **__: LOCAL
-    quiet = {"host": LOCAL, "dashboard": False}
-    node = Worker(scheduler, nthreads=1, **quiet) if scheduler else Scheduler(**quiet)
+    # Dask would otherwise look up its route to an internet host.
+    utils._get_ip = lambda *_, **__: LOOPBACK
+    options = {"host": LOOPBACK, "dashboard": False}
+    node = Worker(scheduler, nthreads=1, **options) if scheduler else Scheduler(**options)
     async with node:
         sys.stdout.write(f"{node.address}\n")
         sys.stdout.flush()
-        await node.finished()
+        await node.completed_steps()
 
 
 if __name__ == "__main__":

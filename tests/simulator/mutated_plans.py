@@ -1,8 +1,8 @@
-"""Plans as people change them: some values of a shipped plan are others.
+"""A fuzzer that mutates a few values of the bundled plans.
 
-`python -m tests.simulator.mutated_plans FIRST COUNT` tries so many from a seed on, and
-prints each whose answer is neither a prediction nor one of the product's own errors, or
-cannot be and has no note.
+`python -m tests.simulator.mutated_plans FIRST COUNT` tries COUNT seeds from FIRST on. It prints
+each plan that raises an unexpected exception, or that gives an implausible result without a
+warning.
 """
 
 import sys
@@ -17,57 +17,57 @@ from random import Random
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.cli.schema import json_schema
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.output.reporting.collective import collective_report
+from rehearsal.simulator.output.reporting.collective import format_collective_report
 from rehearsal.simulator.output.reporting.notes import plan_notes
 from rehearsal.simulator.output.reporting.report import text_report
-from rehearsal.simulator.output.reporting.similarity_search import search_report
+from rehearsal.simulator.output.reporting.similarity_search import format_similarity_search_report
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
-from rehearsal.simulator.prediction.defaults import with_micro_batches
+from rehearsal.simulator.prediction.defaults import apply_auto_defaults
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
 from rehearsal.simulator.prediction.similarity_search.result import predict_search
 
 PLANS = Path(__file__).parents[2] / "plans"
-# Those that are predicted in a moment, of each kind.
-NAMES = (
+# Plans of every kind that are quick to predict.
+BASE_PLAN_NAMES = (
     *("all-reduce-8-a100", "alexnet-k20", "mlp-1gpu-small", "resnet50-16gpu-ethernet"),
     *("gpt-1.3b-leaf-spine", "llama3-8b-8gpu", "mixtral-8x7b-64gpu", "gpt-small-2cpu"),
     *("hogwild-rcv1-10threads", "easgd-facebook-128gpu", "coates-11b-64gpu"),
     "deep1b-4-titan-x",
 )
-NUMBERS = (0, 1, 2, 3, 4, 6, 7, 8, 16, 64, 100, 1000, 0.5, 0.01, -1, 2.5, 10**6, 2**24)
-AMOUNTS = ("0", "1", "3", "0.5", "25", "400", "1e6", "1e12")
+SAMPLE_NUMBERS = (0, 1, 2, 3, 4, 6, 7, 8, 16, 64, 100, 1000, 0.5, 0.01, -1, 2.5, 10**6, 2**24)
+SAMPLE_AMOUNTS = ("0", "1", "3", "0.5", "25", "400", "1e6", "1e12")
 
 
 @cache
-def keys():
-    """What each key of a plan takes, by table and key, as the schema says it."""
+def schemas_by_key():
+    """Return the JSON schemas of each plan key, by its path."""
     schema = json_schema()
-    found = {}
+    schemas = {}
 
     def walk(node, path):
         if "$ref" in node:
             node = schema["$defs"][node["$ref"].rpartition("/")[2]]
-        for part in (*node.get("anyOf", ()), *node.get("allOf", ())):
-            walk(part, path)
+        for subschema in (*node.get("anyOf", ()), *node.get("allOf", ())):
+            walk(subschema, path)
         if "array" in node.get("type", ()) and "$ref" in node.get("items", {}):
             walk(node["items"], (*path, 0))
-        for name, inner in node.get("properties", {}).items():
-            if inner.get("description", "").startswith("Alias of"):
+        for name, child in node.get("properties", {}).items():
+            if child.get("description", "").startswith("Alias of"):
                 continue
-            found.setdefault((*path, name), []).append(inner)
-            walk(inner, (*path, name))
+            schemas.setdefault((*path, name), []).append(child)
+            walk(child, (*path, name))
 
     walk(schema, ())
-    return {path: options for path, options in found.items() if len(path) > 1}
+    return {path: key_schemas for path, key_schemas in schemas.items() if len(path) > 1}
 
 
-def value_for(rng, options, before):
-    """A value that a key could be given, by somebody who knows its kind."""
-    if isinstance(before, int | float) and rng.random() < 0.5:
-        return type(before)(before * rng.choice((2, 3, 8, 1000, 0.5, 0.1)))
-    node = rng.choice(options)
+def random_value(rng, schemas, old_value):
+    """Return a random value of the right type for a key."""
+    if isinstance(old_value, int | float) and rng.random() < 0.5:
+        return type(old_value)(old_value * rng.choice((2, 3, 8, 1000, 0.5, 0.1)))
+    node = rng.choice(schemas)
     if "anyOf" in node:
         node = rng.choice(node["anyOf"])
     if "enum" in node:
@@ -78,64 +78,65 @@ def value_for(rng, options, before):
         return rng.random() < 0.5
     if node.get("type") == "string" and "pattern" in node:
         example = str(rng.choice(node.get("examples", ["1 s"])))
-        return f"{rng.choice(AMOUNTS)} {example.rsplit(maxsplit=1)[-1]}"
+        return f"{rng.choice(SAMPLE_AMOUNTS)} {example.rsplit(maxsplit=1)[-1]}"
     if node.get("type") == "string":
         return rng.choice(node.get("examples", ["x"]))
     if node.get("type") == "array":
-        return [rng.choice(NUMBERS[:10]) for _ in range(rng.randint(0, 4))]
-    return rng.choice(NUMBERS)
+        return [rng.choice(SAMPLE_NUMBERS[:10]) for _ in range(rng.randint(0, 4))]
+    return rng.choice(SAMPLE_NUMBERS)
 
 
 @cache
-def base(name):
-    """Tables of a shipped plan."""
+def load_base_plan(name):
     return tomllib.loads((PLANS / f"{name}.toml").read_text("utf-8"))
 
 
-def mutated(seed):
-    """Tables of one plan with a few values changed, added or taken out."""
+def mutate_plan(seed):
+    """Return the tables of a plan with a few values changed, added or removed."""
     rng = Random(seed)
-    tables = deepcopy(base(rng.choice(NAMES)))
+    tables = deepcopy(load_base_plan(rng.choice(BASE_PLAN_NAMES)))
     if "cluster" in tables and str(tables["cluster"].get("device")).endswith(".toml"):
         tables["cluster"]["device"] = str(PLANS / tables["cluster"]["device"])
-    all_keys = list(keys())
+    all_keys = list(schemas_by_key())
     for _ in range(rng.choice((1, 1, 2, 3, 4))):
         path = rng.choice(all_keys)
         if rng.random() < 0.6:  # a table that the plan has
             path = rng.choice([key for key in all_keys if key[0] in tables] or all_keys)
-        place = tables
-        for part, following in pairwise(path):
-            new = [{}] if following == 0 else {}
-            if isinstance(part, str):
-                place = place.setdefault(part, new)
+        table = tables
+        for name, next_name in pairwise(path):
+            empty = [{}] if next_name == 0 else {}
+            if isinstance(name, str):
+                table = table.setdefault(name, empty)
             else:
-                place = place[0] if place else place
-            if not isinstance(place, dict | list) or (not place and part == 0):
+                table = table[0] if table else table
+            if not isinstance(table, dict | list) or (not table and name == 0):
                 break
-        if isinstance(place, dict):
-            if path[-1] in place and rng.random() < 0.15:
-                del place[path[-1]]
+        if isinstance(table, dict):
+            if path[-1] in table and rng.random() < 0.15:
+                del table[path[-1]]
             else:
-                old = place.get(path[-1])
-                place[path[-1]] = value_for(rng, keys()[path], old)
+                old_value = table.get(path[-1])
+                table[path[-1]] = random_value(rng, schemas_by_key()[path], old_value)
     return tables
 
 
-def fault_of(seed):
-    """What is wrong with the answer to a plan; empty if nothing is."""
-    tables = mutated(seed)
+def check_mutated_plan(seed):
+    """Describe what is wrong with the result of a mutated plan; empty if nothing."""
+    tables = mutate_plan(seed)
     try:
         if "collective" in tables:
             result = predict_collective(CollectivePlan.from_mapping(tables))
-            text = collective_report(result)
+            text = format_collective_report(result)
             is_absurd = not 0 < result.time_s < 3e8
-            is_said = "sends nothing" in text or "is implausible" in text
-            return "absurd" * (is_absurd and not is_said)
+            has_warning = "sends nothing" in text or "is implausible" in text
+            return "absurd" * (is_absurd and not has_warning)
         if "similarity_search" in tables:
-            found = predict_search(SimilaritySearchPlan.from_mapping(tables))
-            is_absurd = not 0 < found.batch_time_s < 3e8
-            return "absurd" * (is_absurd and "is implausible" not in search_report(found))
-        plan = with_micro_batches(Plan.from_mapping(tables))
+            search_result = predict_search(SimilaritySearchPlan.from_mapping(tables))
+            is_absurd = not 0 < search_result.batch_time_s < 3e8
+            return "absurd" * (
+                is_absurd and "is implausible" not in format_similarity_search_report(search_result)
+            )
+        plan = apply_auto_defaults(Plan.from_mapping(tables))
         plan_notes(plan, "analytical")
         result = simulate(plan, engine="analytical")
         result.to_json()
@@ -153,6 +154,6 @@ def fault_of(seed):
 if __name__ == "__main__":
     first, count = map(int, sys.argv[1:])
     for number in range(first, first + count):
-        if fault := fault_of(number):
+        if fault := check_mutated_plan(number):
             sys.stdout.write(f"{number} {fault}\n")
             sys.stdout.flush()

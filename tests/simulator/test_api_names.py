@@ -1,4 +1,4 @@
-"""The names that notebooks import: there, typed, and loaded only when used."""
+"""The public names of `rehearsal` exist, are documented and load lazily."""
 
 import subprocess
 import sys
@@ -13,36 +13,36 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.parametrize("name", rehearsal.__all__)
-def test_every_public_name_is_the_one_where_it_lives(name):
+def test_public_name_is_reexported_from_its_module(name):
     value = getattr(rehearsal, name)
-    home = import_module(value.__module__)
-    assert getattr(home, name) is value
+    defining_module = import_module(value.__module__)
+    assert getattr(defining_module, name) is value
     assert value.__doc__
 
 
-def test_public_names_are_sorted_and_offered_by_completion():
+def test_public_names_are_sorted_and_listed_by_dir():
     assert rehearsal.__all__ == sorted(rehearsal.__all__)
     assert set(rehearsal.__all__) <= set(dir(rehearsal))
 
 
-def test_a_name_that_is_none_is_an_attribute_error():
+def test_unknown_name_raises_attribute_error():
     with pytest.raises(AttributeError, match="no attribute 'Pln'"):
         _ = rehearsal.Pln
 
 
-def loaded_by(program: str) -> set[str]:
+def imported_packages(program: str) -> set[str]:
     script = f"import sys\n{program}\nprint(*{{n.partition('.')[0] for n in sys.modules}})"
-    done = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, check=True, cwd=ROOT
     )
-    return set(done.stdout.split())
+    return set(process.stdout.split())
 
 
-def test_importing_the_package_loads_nothing_heavy():
-    heavy = {"numpy", "scipy", "simpy", "networkx", "matplotlib", "pydantic", "click"}
-    assert loaded_by("import rehearsal") & heavy == set()
+def test_package_import_loads_no_heavy_dependency():
+    heavy_packages = {"numpy", "scipy", "simpy", "networkx", "matplotlib", "pydantic", "click"}
+    assert imported_packages("import rehearsal") & heavy_packages == set()
 
 
-def test_a_scaling_curve_needs_no_matplotlib():
+def test_importing_scale_does_not_load_matplotlib():
     program = "from rehearsal import Plan, scale"
-    assert loaded_by(program) & {"matplotlib", "pandas", "torch"} == set()
+    assert imported_packages(program) & {"matplotlib", "pandas", "torch"} == set()

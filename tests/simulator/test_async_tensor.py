@@ -1,4 +1,4 @@
-"""Asynchronous tensor parallelism: products chunk by chunk beside their collectives."""
+"""Async tensor parallelism: chunked GEMMs overlap with their collectives."""
 
 from dataclasses import replace
 
@@ -6,100 +6,111 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from rehearsal.models.kernel_work import KernelWork, ShardSpec
 from rehearsal.models.operators import Linear, Split
-from rehearsal.models.work import Share, Work
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.lowering.layers.decomposed import gathered_in_chunks, scattered_in_chunks
-from rehearsal.simulator.lowering.layers.options import PassOptions
-from rehearsal.simulator.lowering.layers.passes import layer_passes
+from rehearsal.simulator.lowering.layers.decomposed import (
+    async_all_gather_gemm,
+    async_gemm_reduce_scatter,
+)
+from rehearsal.simulator.lowering.layers.layer_passes import build_layer_passes
+from rehearsal.simulator.lowering.layers.pass_options import PassOptions
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.results.of_step import run
-from rehearsal.simulator.prediction.step.job import prepare
-from rehearsal.simulator.primitives.workload import Beside, Message, flatten
-from tests.laws.small_plans import networked, plan, table
+from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
+from rehearsal.simulator.prediction.step.job import build_job
+from rehearsal.simulator.primitives.workload import Message, OverlappedMessage, flatten_items
+from tests.laws.small_plans import make_networked_plan, make_small_plan, small_plan_tables
 
-BLOCK = plan().build_model().layers[1]
-SHARE = Share(samples=2, tensor=4, sequence=4)
+BLOCK = make_small_plan().build_model().layers[1]
+SHARD = ShardSpec(samples=2, tp_size=4, sp_size=4)
 
 
-def asynchronous(**choices):
-    tables = table(**({"tensor": 4, "sequence": True} | choices))
+def make_async_tp_plan(**options):
+    tables = small_plan_tables(**({"tensor": 4, "sequence": True} | options))
     tables["parallelism"]["async_tensor"] = True
     return Plan.from_mapping(tables)
 
 
-def leaves(items):
-    """Kernels and messages of items, those side by side too."""
-    for item, _ in flatten(tuple(items), "forward"):
-        if isinstance(item, Beside):
+def iter_leaves(items):
+    """Yield all kernels and messages, including overlapped ones."""
+    for item, _ in flatten_items(tuple(items), "forward"):
+        if isinstance(item, OverlappedMessage):
             yield item.message
-            yield from item.works
+            yield from item.kernels
         else:
             yield item
 
 
-def flop(items):
-    return sum(leaf.flop for leaf in leaves(items) if isinstance(leaf, Work))
+def total_flop(items):
+    return sum(leaf.flop for leaf in iter_leaves(items) if isinstance(leaf, KernelWork))
 
 
 def messages(items):
-    return [leaf for leaf in leaves(items) if isinstance(leaf, Message)]
+    return [leaf for leaf in iter_leaves(items) if isinstance(leaf, Message)]
 
 
-def test_three_chunks_are_beside_the_collective_and_the_own_one_is_not():
-    product = Linear("up", rows=32, inner=64, columns=256, split=Split.COLUMN)
+def test_remote_chunks_overlap_the_collective_but_the_local_chunk_does_not():
+    linear = Linear("up", num_lookups=32, in_features=64, out_features=256, split=Split.COLUMN)
     message = Message("up all-gather", "all-gather", "tensor", 8192.0)
-    beside, own = gathered_in_chunks(message, product.forward, SHARE)
-    assert (own.rows, own.columns, own.inner) == (2 * 32 / 4, 256 / 4, 64)
-    (others,) = product.forward(replace(SHARE, samples=2 * 3 / 4))
-    others = replace(others, launches=3)
-    assert beside == Beside(message, (others,))
-    own, beside, summed = scattered_in_chunks(message, product.forward, SHARE)
-    assert beside == Beside(message, (others,))
-    # Of the own chunk, 8192 / 4 B, four partial outputs are read and one is written.
-    assert summed.size == 5 * 8192 / 4
+    overlapped, local_gemm = async_all_gather_gemm(message, linear.forward, SHARD)
+    assert (local_gemm.rows, local_gemm.columns, local_gemm.inner) == (2 * 32 / 4, 256 / 4, 64)
+    (remote_gemm,) = linear.forward(replace(SHARD, samples=2 * 3 / 4))
+    remote_gemm = replace(remote_gemm, launches=3)
+    assert overlapped == OverlappedMessage(message, (remote_gemm,))
+    local_gemm, overlapped, sum_kernel = async_gemm_reduce_scatter(message, linear.forward, SHARD)
+    assert overlapped == OverlappedMessage(message, (remote_gemm,))
+    # The sum reads four partial outputs of the local 8192 / 4 B chunk and writes one.
+    assert sum_kernel.bytes_accessed == 5 * 8192 / 4
 
 
-def test_chunks_are_the_same_products_and_messages():
-    plain = layer_passes(BLOCK, SHARE, "full")
-    chunks = layer_passes(BLOCK, SHARE, "full", PassOptions(is_async=True))
+def test_async_tp_keeps_flops_and_messages():
+    synchronous = build_layer_passes(BLOCK, SHARD, "full")
+    async_tp = build_layer_passes(BLOCK, SHARD, "full", PassOptions(async_tp=True))
     for kind in ("forward", "backward", "backward_input", "backward_weight"):
-        one, other = getattr(plain, kind), getattr(chunks, kind)
-        assert flop(one) == pytest.approx(flop(other), rel=1e-12)
-        assert messages(one) == messages(other)
+        sync_items, async_items = getattr(synchronous, kind), getattr(async_tp, kind)
+        assert total_flop(sync_items) == pytest.approx(total_flop(async_items), rel=1e-12)
+        assert messages(sync_items) == messages(async_items)
 
 
-def test_a_pipeline_of_chunks_on_paper():
-    # With g a chunk's product, G that of the others and m the collective,
-    # g + max(m, G); G is no longer than one by one.
-    job = prepare(asynchronous(hidden=2048, length=512))
-    pricer = replace(
-        job.pricer, profile=replace(job.profile, overlap_slowdown=0.0, host_message=0.0)
+def test_async_tp_time_matches_the_closed_form():
+    # The time is g + max(m, G) for the local GEMM g, the remote GEMM G and the collective m. G is
+    # no longer than three separate chunks.
+    job = build_job(make_async_tp_plan(hidden=2048, length=512))
+    cost_model = replace(
+        job.cost_model, profile=replace(job.profile, overlap_slowdown=0.0, host_message=0.0)
     )
-    product = Linear("up", rows=512, inner=2048, columns=8192, split=Split.COLUMN)
+    linear = Linear("up", num_lookups=512, in_features=2048, out_features=8192, split=Split.COLUMN)
     message = Message("up all-gather", "all-gather", "tensor", 2.0 * 512 * 2048)
-    items = gathered_in_chunks(message, product.forward, Share(1, 4, 4))
-    whole = pricer.message_time(message)
-    one = pricer.kernel_time(items[-1])
-    others = pricer.items(items[0].works, "forward").busy
-    assert others <= 3 * one * (1 + 1e-12)
-    expected = one + max(whole, others)
-    assert pricer.items(items, "forward").busy == pytest.approx(expected, rel=1e-12)
+    items = async_all_gather_gemm(message, linear.forward, ShardSpec(1, 4, 4))
+    collective_time = cost_model.message_time(message)
+    local_time = cost_model.kernel_time(items[-1])
+    remote_time = cost_model.items_timing(items[0].kernels, "forward").device_time
+    assert remote_time <= 3 * local_time * (1 + 1e-12)
+    expected = local_time + max(collective_time, remote_time)
+    assert cost_model.items_timing(items, "forward").device_time == pytest.approx(
+        expected, rel=1e-12
+    )
 
 
-def test_bytes_sent_do_not_change():
-    choices = {"tensor": 4, "sequence": True, "hidden": 2048, "length": 512}
-    plain, chunks = simulate(plan(**choices)), simulate(asynchronous(**choices))
-    assert plain.ledger == chunks.ledger
-    assert plain.memory == chunks.memory
+def test_async_tp_keeps_communication_volume_and_memory():
+    options = {"tensor": 4, "sequence": True, "hidden": 2048, "length": 512}
+    synchronous, async_tp = (
+        simulate(make_small_plan(**options)),
+        simulate(make_async_tp_plan(**options)),
+    )
+    assert synchronous.ledger == async_tp.ledger
+    assert synchronous.memory == async_tp.memory
 
 
-def test_large_products_hide_their_collectives():
-    choices = {"tensor": 4, "sequence": True, "hidden": 8192, "length": 4096}
-    choices |= {"heads": 64, "vocabulary": 32768}
-    plain, chunks = simulate(plan(**choices)), simulate(asynchronous(**choices))
-    assert chunks.step_time_s < plain.step_time_s
-    exposed = [each.breakdown.exposed_communication_s for each in (plain, chunks)]
+def test_large_gemms_hide_their_collectives():
+    options = {"tensor": 4, "sequence": True, "hidden": 8192, "length": 4096}
+    options |= {"heads": 64, "vocabulary": 32768}
+    synchronous, async_tp = (
+        simulate(make_small_plan(**options)),
+        simulate(make_async_tp_plan(**options)),
+    )
+    assert async_tp.step_time_s < synchronous.step_time_s
+    exposed = [result.breakdown.exposed_communication_s for result in (synchronous, async_tp)]
     assert exposed[1] < exposed[0] / 2
 
 
@@ -111,8 +122,8 @@ def test_large_products_hide_their_collectives():
     hidden=st.sampled_from([64, 2048]),
 )
 @settings(derandomize=True, deadline=None, max_examples=20)
-def test_engines_agree(pipeline, schedule, recompute, overlap, hidden):
-    small = asynchronous(
+def test_engines_agree_with_async_tp(pipeline, schedule, recompute, overlap, hidden):
+    plan = make_async_tp_plan(
         pipeline=pipeline,
         data=2,
         schedule=schedule,
@@ -121,14 +132,20 @@ def test_engines_agree(pipeline, schedule, recompute, overlap, hidden):
         hidden=hidden,
     )
     for is_folded in (True, False):
-        job = prepare(small, is_folded=is_folded)
-        one, other = run(job, "analytical").step_time, run(job, "event").step_time
-        assert one == pytest.approx(other, rel=1e-9)
+        job = build_job(plan, is_folded=is_folded)
+        analytical, event = (
+            simulate_timeline(job, "analytical").step_time,
+            simulate_timeline(job, "event").step_time,
+        )
+        assert analytical == pytest.approx(event, rel=1e-9)
 
 
-def test_chunks_run_on_a_network():
-    small = networked("ring", tensor=4, sequence=True, microbatches=1)
-    mesh = small.parallelism.model_copy(update={"async_tensor": True})
-    job = prepare(small.model_copy(update={"parallelism": mesh}))
-    one, other = run(job, "analytical").step_time, run(job, "event").step_time
-    assert other >= one * (1 - 1e-9)
+def test_async_tp_runs_on_a_routed_network():
+    plan = make_networked_plan("ring", tensor=4, sequence=True, microbatches=1)
+    parallelism = plan.parallelism.model_copy(update={"async_tensor": True})
+    job = build_job(plan.model_copy(update={"parallelism": parallelism}))
+    analytical, event = (
+        simulate_timeline(job, "analytical").step_time,
+        simulate_timeline(job, "event").step_time,
+    )
+    assert event >= analytical * (1 - 1e-9)

@@ -1,4 +1,4 @@
-"""The command line: verbs, exit codes, what goes to stdout and what to stderr."""
+"""The command line: subcommands, exit codes, stdout and stderr."""
 
 import json
 import subprocess
@@ -17,21 +17,21 @@ GPT = str(ROOT / "plans" / "gpt-175b-512gpu.toml")
 MLP = str(ROOT / "plans" / "mlp-1gpu-small.toml")
 
 
-def process(*arguments: str, **options) -> subprocess.CompletedProcess[str]:
+def run_subprocess(*arguments: str, **options) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "-m", "rehearsal", *arguments], text=True, check=False, cwd=ROOT, **options
     )
 
 
-# -- words -----------------------------------------------------------------------------
+# -- arguments -------------------------------------------------------------------------
 
 
-def test_help_shows_both_ways_to_call(simulate):
+def test_help_shows_both_usage_forms(simulate):
     code, out, _ = simulate("--help")
     assert code == 0
     assert "simulate PLAN.toml [OPTIONS]" in out
-    for verb in ("predict", "check", "schema", "scale", "score", "list"):
-        assert verb in out
+    for subcommand in ("predict", "check", "schema", "scale", "score", "list"):
+        assert subcommand in out
 
 
 def test_version(simulate):
@@ -39,44 +39,44 @@ def test_version(simulate):
 
 
 @pytest.mark.parametrize(
-    ("word", "answer"),
+    ("word", "message"),
     [
         ("swep", "'swep' is neither a plan file nor a command; did you mean 'scale'?"),
         ("chek", "'chek' is neither a plan file nor a command; did you mean 'check'?"),
         ("qqq", "'qqq' is neither a plan file nor a command"),
     ],
 )
-def test_a_word_that_is_no_command(simulate, word, answer):
+def test_unknown_command_suggests_the_closest_one(simulate, word, message):
     code, out, err = simulate(word)
     assert (code, out) == (2, "")
-    assert answer in err
+    assert message in err
 
 
-def test_an_option_that_is_none(simulate):
+def test_unknown_option_suggests_the_closest_one(simulate):
     code, out, err = simulate(GPT, "--jsn")
     assert (code, out) == (2, "")
     assert "'--json'" in err
 
 
-def test_predictions_are_repeated_with_new_noise(simulate):
+def test_replicas_option_runs_monte_carlo_trials(simulate):
     code, out, _ = simulate(GPT, "--replicas", "2", "--set", "cluster.jitter=0.1")
     assert code == 0
     assert "2 Monte Carlo trials, median step time " in out
 
 
-def test_a_choice_that_is_none(simulate):
+def test_invalid_choice_lists_the_allowed_values(simulate):
     code, _, err = simulate(GPT, "--engine", "evnt")
     assert code == 2
     assert "'analytical', 'event'" in err
 
 
-# -- plans with faults -----------------------------------------------------------------
+# -- invalid plans ---------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("verb", [(), ("predict",), ("check",), ("scale",)])
-def test_faults_go_to_stderr_with_exit_code_2_and_no_traceback(simulate, verb):
-    over = ("--over", "cluster.nodes=1,2") if verb == ("scale",) else ()
-    code, out, err = simulate(*verb, GPT, "--set", "batch.micro=0", *over)
+@pytest.mark.parametrize("subcommand", [(), ("predict",), ("check",), ("scale",)])
+def test_plan_errors_go_to_stderr_with_exit_code_2_and_no_traceback(simulate, subcommand):
+    over = ("--over", "cluster.nodes=1,2") if subcommand == ("scale",) else ()
+    code, out, err = simulate(*subcommand, GPT, "--set", "batch.micro=0", *over)
     assert (code, out) == (2, "")
     assert err.splitlines() == [
         "--set batch.micro=0: must be at least 1, got 0",
@@ -84,30 +84,30 @@ def test_faults_go_to_stderr_with_exit_code_2_and_no_traceback(simulate, verb):
     ]
 
 
-def test_options_may_come_first(simulate):
+def test_options_may_precede_the_plan(simulate):
     code, _, err = simulate("--json", GPT, "--set", "batch.micro=0")
     assert code == 2
     assert "1 problem in" in err
 
 
 @pytest.mark.parametrize("path", sorted((ROOT / "tests" / "malformed").glob("*.toml"))[::8])
-def test_malformed_plans_end_with_exit_code_2_for_real(path):
-    done = process(str(path), capture_output=True)
-    assert (done.returncode, done.stdout) == (2, "")
-    assert "Traceback" not in done.stderr
-    assert done.stderr.startswith(f"{path}:")
+def test_malformed_plans_exit_with_code_2_in_a_subprocess(path):
+    completed = run_subprocess(str(path), capture_output=True)
+    assert (completed.returncode, completed.stdout) == (2, "")
+    assert "Traceback" not in completed.stderr
+    assert completed.stderr.startswith(f"{path}:")
 
 
-def test_check_answers_every_file(simulate):
-    bad = str(ROOT / "tests" / "malformed" / "negative.toml")
-    code, out, err = simulate("check", GPT, bad, "no-such-plan.toml")
+def test_check_reports_on_every_file(simulate):
+    invalid_plan = str(ROOT / "tests" / "malformed" / "negative.toml")
+    code, out, err = simulate("check", GPT, invalid_plan, "no-such-plan.toml")
     assert code == 2
     assert out == f"{GPT}: no errors; gpt3-175b on 512 x a100-sxm4-80gb\n"
-    assert f"2 problems in {bad}" in err
+    assert f"2 problems in {invalid_plan}" in err
     assert "1 problem in no-such-plan.toml" in err
 
 
-def test_check_without_faults(simulate):
+def test_check_accepts_all_bundled_plans(simulate):
     plans = sorted(str(path) for path in (ROOT / "plans").glob("*.toml"))
     code, out, err = simulate("check", *plans)
     assert (code, err) == (0, "")
@@ -115,20 +115,20 @@ def test_check_without_faults(simulate):
 
 
 @pytest.mark.parametrize(
-    ("over", "answer"),
+    ("over", "message"),
     [
         ("parallelism.tensr=1,2", "unknown key 'parallelism.tensr'; did you mean"),
         ("batch.micro", "has no values; write --over batch.micro=V1,V2"),
         ("batch.micro=1,,2", "has no values"),
     ],
 )
-def test_over_is_checked_before_anything_runs(simulate, over, answer):
+def test_over_is_checked_before_anything_runs(simulate, over, message):
     code, _, err = simulate("scale", GPT, "--over", over)
     assert code == 2
-    assert f"--over {over}: {answer}" in err
+    assert f"--over {over}: {message}" in err
 
 
-# -- verbs that need no engine ---------------------------------------------------------
+# -- subcommands that predict nothing --------------------------------------------------
 
 
 def test_schema_is_json(simulate):
@@ -157,7 +157,7 @@ def test_list_without_a_kind_lists_the_kinds(simulate):
         assert kind["entries"] == len(rows)
 
 
-def test_schemes_say_what_is_built(simulate):
+def test_list_schemes_shows_their_implementation_status(simulate):
     _, out, _ = simulate("list", "schemes")
     assert "all-reduce" in out.splitlines()[1]
     assert out.splitlines()[1].endswith("built")
@@ -169,40 +169,40 @@ def test_schemes_say_what_is_built(simulate):
 
 
 @pytest.mark.parametrize(
-    ("error", "code", "answer"),
+    ("error", "code", "message"),
     [
         (ZeroDivisionError("of ours"), 1, "internal error: ZeroDivisionError: of ours"),
         (KeyboardInterrupt(), 130, "interrupted"),
         (MissingOptional("torch", "pip install x"), 5, "install it with: pip install x"),
     ],
 )
-def test_exit_code_of_an_error(simulate, monkeypatch, error, code, answer):
+def test_exit_code_of_an_error(simulate, monkeypatch, error, code, message):
     def fail(*_):
         raise error
 
     monkeypatch.setattr(Plan, "from_text", fail)
-    found, out, err = simulate(GPT)
-    assert (found, out) == (code, "")
-    assert answer in err
+    exit_code, out, err = simulate(GPT)
+    assert (exit_code, out) == (code, "")
+    assert message in err
     assert "Traceback" not in err
 
 
-class _Interrupted(ModuleType):
-    """A module in whose import ctrl-C comes."""
+class _InterruptingModule(ModuleType):
+    """A module whose import is interrupted by Ctrl-C."""
 
     def __getattr__(self, name):
         raise KeyboardInterrupt
 
 
-def test_an_interrupt_while_the_program_loads_is_no_traceback(capsys, monkeypatch):
+def test_interrupt_during_startup_prints_no_traceback(capsys, monkeypatch):
     name = "rehearsal.simulator.cli.program"
-    monkeypatch.setitem(sys.modules, name, _Interrupted(name))
-    with pytest.raises(SystemExit) as ended:
+    monkeypatch.setitem(sys.modules, name, _InterruptingModule(name))
+    with pytest.raises(SystemExit) as exit_info:
         cli.main(["--help"])
-    assert (ended.value.code, capsys.readouterr().err) == (130, "interrupted\n")
+    assert (exit_info.value.code, capsys.readouterr().err) == (130, "interrupted\n")
 
 
-def test_calibrate_refuses_a_place_that_is_not_there_before_it_measures(simulate):
+def test_calibrate_rejects_a_missing_output_directory_before_measuring(simulate):
     code, out, err = simulate("calibrate", "--out", "no-such-folder/machine.toml")
     assert (code, out) == (2, "")
     assert "directory no-such-folder does not exist" in err
@@ -229,14 +229,14 @@ def test_an_internal_error_asks_for_command_and_version(simulate, monkeypatch):
 
 def test_a_closed_pipe_is_no_error():
     command = f"{sys.executable} -m rehearsal schema | head -c 10"
-    done = subprocess.run(
+    completed = subprocess.run(
         ["bash", "-o", "pipefail", "-c", command],
         capture_output=True,
         text=True,
         check=False,
         cwd=ROOT,
     )
-    assert (done.returncode, done.stderr) == (0, "")
+    assert (completed.returncode, completed.stderr) == (0, "")
 
 
 # -- predictions -----------------------------------------------------------------------
@@ -249,7 +249,7 @@ def test_a_prediction_is_a_report_on_stdout(simulate):
 
 
 @pytest.mark.parametrize("engine", ["event", "analytical"])
-def test_json_is_one_object_with_the_fields_of_the_contract(simulate, engine):
+def test_json_output_has_the_documented_fields(simulate, engine):
     code, out, _ = simulate(GPT, "--json", "--engine", engine)
     assert code == 0
     result = json.loads(out)
@@ -262,7 +262,7 @@ def test_json_is_one_object_with_the_fields_of_the_contract(simulate, engine):
     assert result["world_size"] == 512
 
 
-def test_an_expectation_that_breaks_is_exit_code_4(simulate):
+def test_failed_expectation_exits_with_code_4(simulate):
     code, out, err = simulate(MLP, "--set", "expect.step_time=< 1 ns")
     assert code == 4
     assert out
@@ -277,14 +277,14 @@ def test_out_of_memory_is_exit_code_3_with_a_report(simulate):
 
 
 def test_explain_and_sources_are_added_to_the_report(simulate):
-    plain = simulate(MLP)[1]
+    base_report = simulate(MLP)[1]
     code, out, _ = simulate(MLP, "--explain", "--sources")
     assert code == 0
-    assert out.startswith(plain.rstrip("\n"))
-    assert len(out) > len(plain)
+    assert out.startswith(base_report.rstrip("\n"))
+    assert len(out) > len(base_report)
 
 
-def test_trace_and_plot_are_written_and_said_on_stderr(simulate, tmp_path):
+def test_trace_and_plot_are_written_and_logged_to_stderr(simulate, tmp_path):
     trace, plot = tmp_path / "trace.json", tmp_path / "plot.svg"
     code, _, err = simulate(MLP, "--trace", str(trace), "--plot", str(plot))
     assert code == 0
@@ -293,9 +293,9 @@ def test_trace_and_plot_are_written_and_said_on_stderr(simulate, tmp_path):
     assert plot.stat().st_size > 0
 
 
-@pytest.mark.parametrize("verb", [(), ("scale", "--over", "batch.micro=32,64")])
-def test_a_picture_that_nobody_draws_is_refused_before_the_work(simulate, verb):
-    code, out, err = simulate(*verb[:1], MLP, *verb[1:], "--plot", "curve.gif")
+@pytest.mark.parametrize("subcommand", [(), ("scale", "--over", "batch.micro=32,64")])
+def test_unsupported_plot_format_is_rejected_before_predicting(simulate, subcommand):
+    code, out, err = simulate(*subcommand[:1], MLP, *subcommand[1:], "--plot", "curve.gif")
     assert (code, out) == (2, "")
     assert "allowed: .svg, .png" in err
 
@@ -307,7 +307,7 @@ def test_a_file_that_cannot_be_written_is_exit_code_2(simulate, tmp_path):
     assert f"cannot write {path}: directory {path.parent} does not exist" in err
 
 
-def test_folding_never_changes_the_answer(simulate):
+def test_symmetry_folding_does_not_change_the_step_time(simulate):
     folded = json.loads(simulate(MLP, "--json")[1])
     unfolded = json.loads(simulate(MLP, "--json", "--unfolded")[1])
     assert unfolded["step_time_s"] == pytest.approx(folded["step_time_s"], rel=1e-9)

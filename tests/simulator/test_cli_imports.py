@@ -1,6 +1,6 @@
-"""What a command may import: start-up is paid on every call.
+"""Limits on what each command imports, because every call pays for start-up.
 
-Anything new in these lists has to be worth its milliseconds.
+Any addition to these lists must be worth its milliseconds.
 """
 
 import subprocess
@@ -12,12 +12,12 @@ import pytest
 ROOT = Path(__file__).parents[2]
 PLAN = str(ROOT / "plans" / "gpt-175b-512gpu.toml")
 
-HEAVY = {
+HEAVY_MODULES = {
     *("numpy", "scipy", "simpy", "networkx", "matplotlib", "pandas", "torch"),
     *("rich", "pydantic", "spanned_toml", "jsonschema", "calibration"),
 }
-# All that a prediction loads of these; plots and errors load their own.
-IN_A_PREDICTION = {"pydantic", "simpy"}
+# The only heavy modules that a prediction loads. Plots and errors load more.
+ALLOWED_IN_PREDICTION = {"pydantic", "simpy"}
 PROGRAM = """
 import sys
 from rehearsal.simulator.cli import main
@@ -36,7 +36,11 @@ def imported_by(*arguments: str) -> tuple[int, set[str]]:
     process = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, check=False, cwd=ROOT
     )
-    (line,) = [x for x in process.stderr.splitlines() if x.startswith("LOADED")]
+    (line,) = [
+        stderr_line
+        for stderr_line in process.stderr.splitlines()
+        if stderr_line.startswith("LOADED")
+    ]
     _, code, *modules = line.split()
     return int(code), set(modules)
 
@@ -48,30 +52,30 @@ def imported_by(*arguments: str) -> tuple[int, set[str]]:
 )
 def test_help_imports_nothing_heavy(arguments):
     _, modules = imported_by(*arguments)
-    assert modules & HEAVY == set()
+    assert modules & HEAVY_MODULES == set()
 
 
-def test_a_plan_is_loaded_with_pydantic_and_nothing_heavier():
+def test_check_imports_only_pydantic():
     code, modules = imported_by("check", PLAN)
     assert code == 0
-    assert modules & HEAVY == {"pydantic"}
+    assert modules & HEAVY_MODULES == {"pydantic"}
 
 
-def test_places_are_looked_up_only_when_something_is_wrong():
+def test_source_locations_are_imported_only_on_error():
     code, modules = imported_by("check", PLAN, "--set", "parallelism.tensr=4")
     assert code == 2
-    assert modules & HEAVY == {"pydantic", "spanned_toml"}
+    assert modules & HEAVY_MODULES == {"pydantic", "spanned_toml"}
 
 
-# Topologies are listed with figures, which are computed.
+# Listing topologies is excluded, because it imports the NumPy-based generators.
 @pytest.mark.parametrize("kind", ["models", "devices", "links"])
-def test_the_catalogue_is_listed_without_numerics(kind):
+def test_list_imports_no_numeric_libraries(kind):
     code, modules = imported_by("list", kind)
     assert code == 0
-    assert modules & HEAVY <= {"pydantic"}
+    assert modules & HEAVY_MODULES <= {"pydantic"}
 
 
 def test_a_plain_prediction_imports_nothing_heavy():
     code, modules = imported_by(PLAN)
     assert code == 0
-    assert modules & HEAVY <= IN_A_PREDICTION
+    assert modules & HEAVY_MODULES <= ALLOWED_IN_PREDICTION

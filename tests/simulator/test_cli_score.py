@@ -1,4 +1,4 @@
-"""`simulate score` without a file: the shipped ones, on all cores, in their order."""
+"""`simulate score` without arguments scores the bundled files in parallel."""
 
 import json
 import os
@@ -13,10 +13,10 @@ import pytest
 
 from rehearsal.calibration.scoring.score import score_files
 
-PUBLISHED = Path(__file__).parents[2] / "calibration" / "published"
-QUICK = ("coates-2013", "fms-fsdp")
-# A program, as its folder has to be another: all of them take minutes.
-# Tests may run in the background, where interrupts are ignored; a terminal's are not.
+PUBLISHED_DIR = Path(__file__).parents[2] / "calibration" / "published"
+FAST_SCORE_FILES = ("coates-2013", "fms-fsdp")
+# A script that scores a temporary directory, because all bundled files take minutes. It restores
+# the SIGINT handler, which is ignored if tests run in the background.
 PROGRAM = """
 import signal
 from importlib import import_module
@@ -28,36 +28,36 @@ import_module("rehearsal.simulator.cli").main(["score"])
 
 
 @pytest.fixture
-def folder(tmp_path, monkeypatch):
-    for name in QUICK:
-        shutil.copy(PUBLISHED / f"{name}.toml", tmp_path)
+def score_dir(tmp_path, monkeypatch):
+    for name in FAST_SCORE_FILES:
+        shutil.copy(PUBLISHED_DIR / f"{name}.toml", tmp_path)
     module = import_module("rehearsal.simulator.cli.score")
-    assert module._PUBLISHED.samefile(PUBLISHED)
+    assert module._PUBLISHED.samefile(PUBLISHED_DIR)
     monkeypatch.setattr(module, "_PUBLISHED", tmp_path)
     return tmp_path
 
 
-def test_medians_of_all_files_end_the_report(simulate, folder):
+def test_report_lists_median_error_of_each_file(simulate, score_dir):
     code, out, err = simulate("score")
     assert code == 0
     expected = [
         [file.file.path.rpartition("/")[2], f"{file.errors.median:.1%}"]
-        for file in score_files([folder]).files
+        for file in score_files([score_dir]).files
     ]
     lines = [line.split() for line in out.splitlines()]
     assert lines[0] == ["file", "median", "rows", "measurements"]
-    assert [[f"{a}.toml", b] for a, b, *_ in lines[1:3]] == expected
+    assert [[f"{name}.toml", median] for name, median, *_ in lines[1:3]] == expected
     assert [line.partition(":")[0] for line in err.splitlines()] == ["1 of 2", "2 of 2"]
 
 
-def test_json_is_that_of_the_folder(simulate, folder):
+def test_default_json_equals_json_of_explicit_directory(simulate, score_dir):
     parallel = json.loads(simulate("score", "--json")[1])
-    assert parallel == json.loads(simulate("score", str(folder), "--json")[1])
+    assert parallel == json.loads(simulate("score", str(score_dir), "--json")[1])
 
 
-def test_what_is_finished_stays_after_an_interrupt(tmp_path):
-    for name in ("coates-2013", "bigscience-a100"):  # a moment, and half a minute
-        for path in PUBLISHED.glob(f"{name}.*"):
+def test_finished_scores_are_printed_after_interrupt(tmp_path):
+    for name in ("coates-2013", "bigscience-a100"):  # fast, and about 30 s
+        for path in PUBLISHED_DIR.glob(f"{name}.*"):
             shutil.copy(path, tmp_path)
     program = subprocess.Popen(
         [sys.executable, "-c", PROGRAM.format(folder=str(tmp_path))],
@@ -68,7 +68,7 @@ def test_what_is_finished_stays_after_an_interrupt(tmp_path):
     )
     assert program.stderr is not None
     assert program.stderr.readline().startswith("1 of 2: coates-2013, median")
-    os.killpg(program.pid, signal.SIGINT)  # as a terminal does: all its processes
+    os.killpg(program.pid, signal.SIGINT)  # like Ctrl-C: the whole process group
     out, err = program.communicate()
     assert (program.returncode, err.strip()) == (130, "interrupted")
     assert out.splitlines()[1].startswith("coates-2013")

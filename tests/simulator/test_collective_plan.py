@@ -1,4 +1,4 @@
-"""Plans of one collective: what is refused, and what is predicted."""
+"""Validation and prediction of single-collective plans."""
 
 import json
 import tomllib
@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from rehearsal.simulator.cli import main
-from rehearsal.simulator.cost_models.collectives.table import TABLE
+from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.output.reporting.collective import collective_report
+from rehearsal.simulator.output.reporting.collective import format_collective_report
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import (
@@ -25,7 +25,7 @@ def plan():
     return CollectivePlan.load(PATH)
 
 
-def test_bandwidths_are_those_of_nccl_tests(plan):
+def test_algbw_and_busbw_follow_nccl_tests(plan):
     result = predict_collective(plan)
     size = plan.collective.size
     assert result.algbw == size / result.time_s
@@ -34,30 +34,30 @@ def test_bandwidths_are_those_of_nccl_tests(plan):
     assert bus_factor("broadcast", 8) == 1
 
 
-def test_bytes_and_steps_are_those_of_the_algorithm(plan):
+def test_wire_bytes_and_steps_match_the_ring_algorithm(plan):
     (part,) = predict_collective(plan).parts
     assert (part.algorithm, part.steps) == ("ring", 14)
     assert part.wire_bytes == 14 * plan.collective.size
 
 
-def test_patterns_in_a_row_add_up(plan):
+def test_times_of_sequential_patterns_add_up(plan):
     def time(pattern):
         return predict_collective(plan.replace({"collective.pattern": pattern})).time_s
 
-    both = time("reduce-scatter + all-gather")
-    assert both == time("reduce-scatter") + time("all-gather")
+    combined = time("reduce-scatter + all-gather")
+    assert combined == time("reduce-scatter") + time("all-gather")
 
 
-def test_calls_divide_the_message(plan):
-    once = predict_collective(plan.replace({"collective.size": "16 MiB"})).time_s
-    four = predict_collective(plan.replace({"collective.calls": 4})).time_s
-    assert four == 4 * once
+def test_calls_split_the_message_evenly(plan):
+    quarter_time = predict_collective(plan.replace({"collective.size": "16 MiB"})).time_s
+    four_calls_time = predict_collective(plan.replace({"collective.calls": 4})).time_s
+    assert four_calls_time == 4 * quarter_time
 
 
-def test_fewer_ranks_than_devices(plan):
-    few = plan.replace({"collective.ranks": 2})
-    assert few.num_ranks == 2
-    (part,) = predict_collective(few).parts
+def test_collective_can_use_fewer_ranks_than_devices(plan):
+    two_rank_plan = plan.replace({"collective.ranks": 2})
+    assert two_rank_plan.num_ranks == 2
+    (part,) = predict_collective(two_rank_plan).parts
     assert part.steps == 2
 
 
@@ -66,36 +66,36 @@ def test_one_rank_sends_nothing(plan):
     assert (result.time_s, result.algbw) == (0.0, 0.0)
 
 
-@pytest.mark.parametrize(("pattern", "algorithm"), TABLE)
-def test_one_device_takes_no_time_by_any_algorithm(plan, pattern, algorithm):
-    """A device alone has no link, so no product of latency and bandwidth."""
-    one = {"cluster.devices_per_node": 1, "collective.pattern": pattern}
+@pytest.mark.parametrize(("pattern", "algorithm"), COLLECTIVE_ALGORITHMS)
+def test_single_device_takes_no_time_with_any_algorithm(plan, pattern, algorithm):
+    """A single device has no link, and so no bandwidth-delay product."""
+    overrides = {"cluster.devices_per_node": 1, "collective.pattern": pattern}
     for name in (algorithm, "auto"):
-        result = predict_collective(plan.replace(one | {"collective.algorithm": name}))
+        result = predict_collective(plan.replace(overrides | {"collective.algorithm": name}))
         assert (result.time_s, result.parts[0].wire_bytes) == (0.0, 0.0)
     assert result.parts[0].pattern == pattern
 
 
-def test_servers_share_what_workers_push(plan):
-    def port_time(servers):
-        changes = {"collective.pattern": "push", "collective.servers": servers}
+def test_more_servers_speed_up_a_push(plan):
+    def push_time(num_servers):
+        changes = {"collective.pattern": "push", "collective.servers": num_servers}
         changes["collective.algorithm"] = "sharded"
         return predict_collective(plan.replace(changes)).time_s
 
-    assert port_time(8) < port_time(2) < port_time(1)
+    assert push_time(8) < push_time(2) < push_time(1)
 
 
-def test_a_dump_reads_back_as_the_same_plan(plan):
+def test_dump_round_trips(plan):
     assert CollectivePlan.from_mapping(tomllib.loads(plan.dump())) == plan
 
 
-def test_a_report_says_what_was_chosen(plan):
-    text = collective_report(predict_collective(plan))
+def test_report_names_the_algorithm_and_protocol(plan):
+    text = format_collective_report(predict_collective(plan))
     assert "all-reduce, algorithm ring, protocol simple" in text
     assert "8 ranks on 1 node x 8 a100-sxm4-80gb" in text
 
 
-def test_numbers_are_json(plan):
+def test_result_is_json_serializable(plan):
     content = predict_collective(plan).to_json()
     assert json.loads(json.dumps(content, allow_nan=False)) == content
     assert {"collective_time_s", "algbw_bytes_per_s", "parts"} <= content.keys()
@@ -120,7 +120,7 @@ def test_numbers_are_json(plan):
         ("cluster.jitter=0.1", "not to a single collective"),
     ],
 )
-def test_what_is_wrong_is_said(change, message):
+def test_invalid_keys_give_helpful_errors(change, message):
     changes = [change]
     if "servers" in change:
         changes.append("collective.pattern=push")
@@ -129,31 +129,31 @@ def test_what_is_wrong_is_said(change, message):
     assert message in str(error.value)
 
 
-def test_a_plan_of_training_takes_no_collective():
+def test_training_plan_rejects_a_collective_table():
     with pytest.raises(PlanError) as error:
         Plan.load(PATH)
-    (fault,) = error.value.faults
-    assert (fault.key, fault.line) == ("collective", 5)
+    (issue,) = error.value.faults
+    assert (issue.key, issue.line) == ("collective", 5)
 
 
-def test_a_collective_is_no_job_in_the_background():
-    other = {"plan": str(PATH), "first_node": 0}
+def test_collective_plan_cannot_be_a_background_job():
+    background_job = {"plan": str(PATH), "first_node": 0}
     network = {"topology": "star", "link": "infiniband-hdr"}
-    changes = {"nodes": 2, "network": network, "background": [other]}
+    changes = {"nodes": 2, "network": network, "background": [background_job]}
     with pytest.raises(PlanError, match="a training plan is required here"):
         CollectivePlan.load(PATH).replace(
             {f"cluster.{key}": value for key, value in changes.items()}
         )
 
 
-def test_scale_takes_plans_of_training(capsys):
-    with pytest.raises(SystemExit) as end:
+def test_scale_command_rejects_collective_plans(capsys):
+    with pytest.raises(SystemExit) as exit_info:
         main(["scale", str(PATH), "--over", "cluster.nodes=1,2"])
-    assert end.value.code
+    assert exit_info.value.code
     assert "`simulate scale` only accepts training plans" in capsys.readouterr().err
 
 
-def test_a_protocol_that_does_not_serve_an_algorithm_is_a_fault():
+def test_incompatible_protocol_and_algorithm_raise_plan_error():
     changes = ["collective.protocol=nvls", "collective.algorithm=ring"]
     device = ["cluster.device=h100-sxm5-80gb", "cluster.fabric=nvlink-4"]
     plan = CollectivePlan.load(PATH, [*changes, *device])

@@ -1,4 +1,4 @@
-"""Algorithms of a convolution: what they cost, and which is taken when."""
+"""Cost and selection of convolution algorithms."""
 
 from dataclasses import replace
 
@@ -7,56 +7,56 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.operators import Convolution
-from rehearsal.models.work import Share
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.cost_models.convolutions.choice import (
-    LIBRARIES,
-    WAYS,
-    fastest,
-    fastest_time,
-    workspace,
+from rehearsal.simulator.cost_models.convolutions.selection import (
+    CONV_ESTIMATORS,
+    LEGACY_CONV_LIBRARIES,
+    conv_time,
+    conv_workspace_bytes,
+    select_conv_algorithm,
 )
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.step.job import prepare
-from rehearsal.simulator.pricing.kernels import Achieved
-from rehearsal.topologies.catalogue import device
+from rehearsal.simulator.prediction.step.job import build_job
+from rehearsal.simulator.pricing.kernels import DeviceRates
+from rehearsal.topologies.catalogue import get_device
 from rehearsal.topologies.profile_file import load_profile
 
 DIRECTIONS = ("forward", "backward_input", "backward_weight")
 
 
-def rates_of(name, peak="fp32"):
-    board, profile = device(name), load_profile("generic")
-    rate = board.peak[peak]
-    return Achieved(board, profile, rate, rate).convolution_rates
+def generic_rates(name, dtype="fp32"):
+    gpu, profile = get_device(name), load_profile("generic")
+    rate = gpu.peak[dtype]
+    return DeviceRates(gpu, profile, rate, rate).convolution_rates
 
 
-TITAN_X = rates_of("titan-x-maxwell")
+TITAN_X = generic_rates("titan-x-maxwell")
 
 
-def conv(channels_in, channels_out, kernel, side, *, stride=1, padding=None, groups=1):
-    """A square convolution; padded to keep its maps' size unless told otherwise."""
-    padding = kernel // 2 if padding is None else padding
-    output = (side + 2 * padding - kernel) // stride + 1
+def conv(channels_in, channels_out, filter_size, input_size, *, stride=1, padding=None, groups=1):
+    """Build a square convolution, by default with "same" padding."""
+    padding = filter_size // 2 if padding is None else padding
+    output_size = (input_size + 2 * padding - filter_size) // stride + 1
     return Convolution(
         "conv",
         channels_in,
         channels_out,
-        kernel=(kernel, kernel),
-        output=(output, output),
-        inputs=channels_in * side**2,
+        kernel_size=(filter_size, filter_size),
+        output_size=(output_size, output_size),
+        input_elements=channels_in * input_size**2,
         groups=groups,
     )
 
 
-def works(operator, samples=32, element=4):
-    share = Share(samples, element=element)
-    return [getattr(operator, name)(share)[0] for name in DIRECTIONS]
+def conv_kernels(operator, batch_size=32, dtype_bytes=4):
+    shard = ShardSpec(batch_size, dtype_bytes=dtype_bytes)
+    return [getattr(operator, name)(shard)[0] for name in DIRECTIONS]
 
 
-def way(operator, algorithm, samples=32, rates=TITAN_X):
-    return fastest(works(operator, samples)[0], rates, (algorithm,))
+def forward_estimate(operator, algorithm, batch_size=32, rates=TITAN_X):
+    return select_conv_algorithm(conv_kernels(operator, batch_size)[0], rates, (algorithm,))
 
 
 shapes = st.builds(
@@ -71,214 +71,235 @@ shapes = st.builds(
 
 @given(shapes, st.integers(1, 128), st.sampled_from([2, 4]))
 @settings(max_examples=60)
-def test_the_fastest_is_never_slower_than_the_product(operator, samples, element):
-    for work in works(operator, samples, element):
-        best = fastest(work, TITAN_X)
-        product = fastest(work, TITAN_X, ("implicit-gemm",))
-        assert best.time <= product.time
-        assert best.time == fastest_time(work, TITAN_X)
-        assert best.workspace == workspace(work, TITAN_X)
+def test_selection_is_never_slower_than_implicit_gemm(operator, batch_size, dtype_bytes):
+    for kernel in conv_kernels(operator, batch_size, dtype_bytes):
+        best = select_conv_algorithm(kernel, TITAN_X)
+        implicit_gemm = select_conv_algorithm(kernel, TITAN_X, ("implicit-gemm",))
+        assert best.time <= implicit_gemm.time
+        assert best.time == conv_time(kernel, TITAN_X)
+        assert best.workspace == conv_workspace_bytes(kernel, TITAN_X)
 
 
-def profiled(name, peak):
-    """Rates of a device under its own profile."""
-    board = device(name)
-    achieved = Achieved(board, load_profile(board.profile), *2 * (board.peak[peak],))
-    return achieved.convolution_rates
+def calibrated_rates(name, dtype):
+    """Return the convolution rates of a device with its own profile."""
+    gpu = get_device(name)
+    device_rates = DeviceRates(gpu, load_profile(gpu.profile), *2 * (gpu.peak[dtype],))
+    return device_rates.convolution_rates
 
 
 DEVICES = [
     TITAN_X,
-    profiled("p100-pcie-16gb", "fp32"),
-    profiled("p100-pcie-16gb", "fp16"),
-    profiled("v100-sxm2-16gb", "fp32"),
-    profiled("v100-sxm2-16gb", "fp16"),
+    calibrated_rates("p100-pcie-16gb", "fp32"),
+    calibrated_rates("p100-pcie-16gb", "fp16"),
+    calibrated_rates("v100-sxm2-16gb", "fp32"),
+    calibrated_rates("v100-sxm2-16gb", "fp16"),
 ]
 
 
 @given(st.sampled_from(DEVICES), shapes, st.lists(st.integers(1, 128), min_size=1, max_size=4))
 @settings(max_examples=60)
-def test_many_plans_are_priced_as_each_by_itself(rates, operator, samples):
-    alone = [[fastest_time(w, rates) for w in works(operator, n)] for n in samples]
-    together = [
-        np.broadcast_to(fastest_time(work, rates), len(samples))
-        for work in works(operator, np.array(samples, dtype=float))
+def test_array_batch_sizes_match_scalar_estimates(rates, operator, batch_sizes):
+    scalar = [
+        [conv_time(conv_kernel, rates) for conv_kernel in conv_kernels(operator, n)]
+        for n in batch_sizes
     ]
-    assert pytest.approx(np.array(alone)) == np.array(together).T
+    vectorized = [
+        np.broadcast_to(conv_time(kernel, rates), len(batch_sizes))
+        for kernel in conv_kernels(operator, np.array(batch_sizes, dtype=float))
+    ]
+    assert pytest.approx(np.array(scalar)) == np.array(vectorized).T
 
 
-def test_winograd_multiplies_less():
-    # On maps that tiles cover: 16 points for 36 products, and 36 for 144.
-    (work, _, _) = works(conv(64, 64, 3, 64))
-    fused, spread = WAYS["winograd"](work, work.filtering, TITAN_X)
-    assert (fused.variant, spread.variant) == ("F(2x2, 3x3)", "F(4x4, 3x3)")
-    assert work.flop / fused.flop == pytest.approx(36 / 16)
-    assert work.flop / spread.flop == pytest.approx(144 / 36)
-    assert fused.workspace == 0 < spread.workspace
+def test_winograd_reduces_flop():
+    # If tiles cover the feature map exactly: 16 multiplies for 36, and 36 for 144.
+    (kernel, _, _) = conv_kernels(conv(64, 64, 3, 64))
+    fused, unfused = CONV_ESTIMATORS["winograd"](kernel, kernel.conv_shape, TITAN_X)
+    assert (fused.variant, unfused.variant) == ("F(2x2, 3x3)", "F(4x4, 3x3)")
+    assert kernel.flop / fused.flop == pytest.approx(36 / 16)
+    assert kernel.flop / unfused.flop == pytest.approx(144 / 36)
+    assert fused.workspace == 0 < unfused.workspace
 
 
-def test_the_library_of_early_2016_transforms_in_one_kernel_and_no_weights():
-    offered = LIBRARIES["cudnn-5.0"]
-    found = {
-        work.filtering.direction: (
-            fastest(work, TITAN_X).variant,
-            fastest(work, TITAN_X, offered).variant,
+def test_cudnn_5_0_has_only_fused_winograd_and_none_for_wgrad():
+    algorithms = LEGACY_CONV_LIBRARIES["cudnn-5.0"]
+    variants = {
+        kernel.conv_shape.direction: (
+            select_conv_algorithm(kernel, TITAN_X).variant,
+            select_conv_algorithm(kernel, TITAN_X, algorithms).variant,
         )
-        for work in works(conv(128, 128, 3, 56))
+        for kernel in conv_kernels(conv(128, 128, 3, 56))
     }
-    weights = found.pop("weight")
-    assert set(found.values()) == {("F(4x4, 3x3)", "F(2x2, 3x3)")}
-    assert weights[0] == "F(4x4, 3x3)"
-    assert "F(" not in weights[1]
+    wgrad_variants = variants.pop("weight")
+    assert set(variants.values()) == {("F(4x4, 3x3)", "F(2x2, 3x3)")}
+    assert wgrad_variants[0] == "F(4x4, 3x3)"
+    assert "F(" not in wgrad_variants[1]
 
 
-def test_a_workspace_has_four_gibibytes_at_most():
-    """VGG's second convolution, which Winograd's points make four times as large."""
+def test_workspace_is_limited_to_4_gib():
+    """In VGG's second convolution, Winograd's transform quadruples the tensors."""
     operator = conv(64, 64, 3, 224)
-    few, many = (fastest(works(operator, n)[2], TITAN_X) for n in (32, 384))
-    assert (few.variant, many.algorithm) == ("F(4x4, 3x3)", "implicit-gemm")
-    assert way(operator, "winograd", 384).variant == "F(2x2, 3x3)"
-    assert fastest(works(operator, 384)[2], TITAN_X, ["winograd"]).workspace > 2**32
+    small_batch, large_batch = (
+        select_conv_algorithm(conv_kernels(operator, n)[2], TITAN_X) for n in (32, 384)
+    )
+    assert (small_batch.variant, large_batch.algorithm) == ("F(4x4, 3x3)", "implicit-gemm")
+    assert forward_estimate(operator, "winograd", 384).variant == "F(2x2, 3x3)"
+    assert (
+        select_conv_algorithm(conv_kernels(operator, 384)[2], TITAN_X, ["winograd"]).workspace
+        > 2**32
+    )
 
 
-def test_fourier_multiplies_as_little_whatever_the_filter():
+def test_fft_flop_follow_the_tile_formula():
     # Tiles of T x T have T (T / 2 + 1) complex products for (T - k + 1)² outputs.
-    (work, _, _) = works(conv(64, 64, 11, 54))
-    best = fastest(work, TITAN_X, ("fft",))
+    (kernel, _, _) = conv_kernels(conv(64, 64, 11, 54))
+    best = select_conv_algorithm(kernel, TITAN_X, ("fft",))
     assert best.variant == "64x64"
-    assert best.flop / work.flop == pytest.approx(4 * 64 * 33 / (54**2 * 11**2))
+    assert best.flop / kernel.flop == pytest.approx(4 * 64 * 33 / (54**2 * 11**2))
 
 
-def test_the_workspace_by_hand():
-    # F(4x4, 3x3) on 8 x 8 maps: 2 x 2 tiles of 36 points for each of 32 samples,
-    # with 256 channels in and 512 out, beside as many points of 256 x 512 filters.
+def test_workspace_sizes_match_hand_calculation():
+    # F(4x4, 3x3) on 8 x 8 feature maps: 2 x 2 tiles of 36 points for each of 32 samples, with 256
+    # input and 512 output channels, plus 36 points per filter.
     operator = conv(256, 512, 3, 8)
     expected = 4 * 36 * (32 * 4 * (256 + 512) + 256 * 512)
-    assert expected == way(operator, "winograd").workspace
+    assert expected == forward_estimate(operator, "winograd").workspace
     # im2col: 9 copies of one sample's inputs.
-    assert way(operator, "gemm").workspace == 4 * 9 * 256 * 8 * 8
-    assert way(operator, "implicit-gemm").workspace == 0
+    assert forward_estimate(operator, "gemm").workspace == 4 * 9 * 256 * 8 * 8
+    assert forward_estimate(operator, "implicit-gemm").workspace == 0
 
 
 @pytest.mark.parametrize("algorithm", ["winograd", "fft"])
 @pytest.mark.parametrize("operator", [conv(64, 64, 1, 28), conv(64, 64, 3, 28, stride=2)])
-def test_where_a_transform_cannot_be_done_the_product_is(operator, algorithm):
-    assert way(operator, algorithm).algorithm == "implicit-gemm"
+def test_unsupported_shape_falls_back_to_implicit_gemm(operator, algorithm):
+    assert forward_estimate(operator, algorithm).algorithm == "implicit-gemm"
 
 
-def test_weights_of_a_fused_kernel_are_not_to_be_had():
-    work = works(conv(64, 64, 3, 64))[2]
-    assert fastest(work, TITAN_X, ("winograd",)).variant == "F(4x4, 3x3)"
+def test_fused_winograd_is_unavailable_for_wgrad():
+    kernel = conv_kernels(conv(64, 64, 3, 64))[2]
+    assert select_conv_algorithm(kernel, TITAN_X, ("winograd",)).variant == "F(4x4, 3x3)"
 
 
-def test_tensor_cores_leave_nothing_to_transforms():
-    rates = rates_of("v100-sxm2-16gb", "fp16")
-    for work in works(conv(256, 256, 3, 28), element=2):
-        assert fastest(work, rates).algorithm == "implicit-gemm"
+def test_tensor_cores_select_implicit_gemm_over_transforms():
+    rates = generic_rates("v100-sxm2-16gb", "fp16")
+    for kernel in conv_kernels(conv(256, 256, 3, 28), dtype_bytes=2):
+        assert select_conv_algorithm(kernel, rates).algorithm == "implicit-gemm"
 
 
-def test_maps_are_brought_into_the_order_of_tensor_cores_in_tf32_only():
-    rates = rates_of("a100-sxm4-80gb", "tf32")
-    assert rates.is_reordered
-    assert not rates_of("a100-sxm4-80gb", "fp16").is_reordered
-    assert not rates_of("a100-sxm4-80gb", "fp32").is_reordered
-    for work in works(conv(256, 256, 1, 28)):
-        plain = fastest(work, rates._replace(is_reordered=False), ("implicit-gemm",))
-        more = fastest(work, rates, ("implicit-gemm",)).time - plain.time
-        copies = 2 * work.size / rates.bandwidth + 2 * rates.kernel_time
-        assert more == pytest.approx(copies)
+def test_layout_transposes_are_added_only_in_tf32():
+    rates = generic_rates("a100-sxm4-80gb", "tf32")
+    assert rates.needs_layout_transpose
+    assert not generic_rates("a100-sxm4-80gb", "fp16").needs_layout_transpose
+    assert not generic_rates("a100-sxm4-80gb", "fp32").needs_layout_transpose
+    for kernel in conv_kernels(conv(256, 256, 1, 28)):
+        without_transposes = select_conv_algorithm(
+            kernel, rates._replace(needs_layout_transpose=False), ("implicit-gemm",)
+        )
+        extra_time = (
+            select_conv_algorithm(kernel, rates, ("implicit-gemm",)).time - without_transposes.time
+        )
+        transpose_time = 2 * kernel.bytes_accessed / rates.bandwidth + 2 * rates.kernel_time
+        assert extra_time == pytest.approx(transpose_time)
 
 
-def test_tensor_cores_without_kernels_for_images_leave_them_to_others():
-    rates = rates_of("a100-sxm4-80gb", "fp16")
-    images = works(conv(3, 64, 7, 224, stride=2), samples=16, element=2)[0]
-    last, first = (
-        fastest(images, rates._replace(has_image_kernels=not is_first), ("implicit-gemm",)).time
-        for is_first in (False, True)
+def test_rgb_input_is_slow_without_few_channel_kernels():
+    rates = generic_rates("a100-sxm4-80gb", "fp16")
+    stem_kernel = conv_kernels(conv(3, 64, 7, 224, stride=2), batch_size=16, dtype_bytes=2)[0]
+    channels_last_time, channels_first_time = (
+        select_conv_algorithm(
+            stem_kernel,
+            rates._replace(has_few_channel_kernels=not is_channels_first),
+            ("implicit-gemm",),
+        ).time
+        for is_channels_first in (False, True)
     )
-    assert first > 2 * last
+    assert channels_first_time > 2 * channels_last_time
 
 
-def products(operator, samples=16, *, name="v100-sxm2-16gb", peak="fp32", element=4):
-    """Times of products on a device under its profile, by direction [s]."""
-    rates, found = profiled(name, peak), works(operator, samples, element)
-    return [fastest(each, rates, ("implicit-gemm",)).time for each in found]
+def implicit_gemm_times(operator, batch_size=16, *, name="v100-sxm2-16gb", peak="fp32", element=4):
+    """Return the forward, dgrad and wgrad times on a calibrated device."""
+    rates, kernels = calibrated_rates(name, peak), conv_kernels(operator, batch_size, element)
+    return [select_conv_algorithm(kernel, rates, ("implicit-gemm",)).time for kernel in kernels]
 
 
-def test_a_unit_of_p100_has_two_tiles_in_fp16_in_the_time_of_one():
-    """DeepBench: 86 µs with 104 tiles on 56 units, 138 µs with 200."""
-    given = {"name": "p100-pcie-16gb", "peak": "fp16", "element": 2}
-    some, many = (products(conv(256, 1024, 1, 14), n, **given)[0] for n in (8, 16))
-    assert [some, many] == pytest.approx([86e-6, 138e-6], rel=0.15)
+def test_p100_computes_two_fp16_tiles_per_sm_at_once():
+    """DeepBench: 86 µs with 104 tiles on 56 SMs, 138 µs with 200."""
+    p100_fp16 = {"name": "p100-pcie-16gb", "peak": "fp16", "element": 2}
+    batch_8_time, batch_16_time = (
+        implicit_gemm_times(conv(256, 1024, 1, 14), n, **p100_fp16)[0] for n in (8, 16)
+    )
+    assert [batch_8_time, batch_16_time] == pytest.approx([86e-6, 138e-6], rel=0.15)
 
 
-def early(operator, samples=16):
-    """The same on a V100 in fp16."""
-    return products(operator, samples, peak="fp16", element=2)
+def v100_fp16_times(operator, batch_size=16):
+    return implicit_gemm_times(operator, batch_size, peak="fp16", element=2)
 
 
-def test_cudnn_of_p100_halves_tiles_only_where_few_would_run():
+def test_p100_halves_tiles_only_at_low_occupancy():
     """DeepBench: 267 and 244 µs with 26 and 50 tiles of 128 x 128, 181 with 16."""
-    few, many = (products(conv(1024, 256, 1, 14), n, name="p100-pcie-16gb")[0] for n in (8, 16))
-    fewest, *_ = products(conv(1024, 512, 1, 7), 8, name="p100-pcie-16gb")
-    assert few == many == pytest.approx(250e-6, rel=0.1)
-    assert fewest < 0.75 * few
+    time_26_tiles, time_50_tiles = (
+        implicit_gemm_times(conv(1024, 256, 1, 14), n, name="p100-pcie-16gb")[0] for n in (8, 16)
+    )
+    time_16_tiles, *_ = implicit_gemm_times(conv(1024, 512, 1, 7), 8, name="p100-pcie-16gb")
+    assert time_26_tiles == time_50_tiles == pytest.approx(250e-6, rel=0.1)
+    assert time_16_tiles < 0.75 * time_26_tiles
 
 
-def test_early_tensor_cores_multiply_32_channels_at_once():
-    few, some, more = (early(conv(n, 64, 3, 224))[0] for n in (8, 32, 64))
-    assert few == pytest.approx(some, rel=0.05)
-    assert more > 1.5 * some
+def test_volta_tensor_cores_pad_channels_to_32():
+    time_8, time_32, time_64 = (v100_fp16_times(conv(n, 64, 3, 224))[0] for n in (8, 32, 64))
+    assert time_8 == pytest.approx(time_32, rel=0.05)
+    assert time_64 > 1.5 * time_32
 
 
-def test_early_tensor_cores_cut_no_gradient_of_inputs():
+def test_volta_dgrad_has_no_split_k():
     """DeepBench: 71, 135 and 47 µs."""
-    forward, inputs, weights = early(conv(512, 512, 3, 7))
-    assert inputs > 1.5 * max(forward, weights)
-    assert [forward, inputs, weights] == pytest.approx([71e-6, 135e-6, 47e-6], rel=0.1)
+    forward, dgrad, wgrad = v100_fp16_times(conv(512, 512, 3, 7))
+    assert dgrad > 1.5 * max(forward, wgrad)
+    assert [forward, dgrad, wgrad] == pytest.approx([71e-6, 135e-6, 47e-6], rel=0.1)
 
 
-def test_strides_leave_early_tensor_cores_what_they_skip():
-    """Gradients of inputs have as many FLOP as the forward, not four times as many."""
-    forward, inputs, _ = early(conv(512, 1024, 1, 28, stride=2))
-    assert inputs < 2 * forward
+def test_volta_strided_dgrad_skips_unused_inputs():
+    """The dgrad has as many FLOP as the forward pass, not four times as many."""
+    forward, dgrad, _ = v100_fp16_times(conv(512, 1024, 1, 28, stride=2))
+    assert dgrad < 2 * forward
 
 
-def test_without_single_precision_there_are_products_only():
-    rates = TITAN_X._replace(has_vector=False)
-    for work in works(conv(256, 256, 3, 28)):
-        assert fastest(work, rates).algorithm in {"implicit-gemm", "gemm"}
+def test_device_without_fp32_peak_uses_only_gemm_algorithms():
+    rates = TITAN_X._replace(has_fp32=False)
+    for kernel in conv_kernels(conv(256, 256, 3, 28)):
+        assert select_conv_algorithm(kernel, rates).algorithm in {"implicit-gemm", "gemm"}
 
 
-def test_a_channel_by_itself_is_summed_directly():
-    alone = works(conv(256, 256, 3, 28, stride=2, groups=256))[0]
-    assert fastest(alone, TITAN_X).algorithm == "direct"
-    assert fastest(works(conv(256, 256, 5, 8))[0], TITAN_X).algorithm != "direct"
+def test_only_depthwise_convolution_selects_direct():
+    depthwise = conv_kernels(conv(256, 256, 3, 28, stride=2, groups=256))[0]
+    assert select_conv_algorithm(depthwise, TITAN_X).algorithm == "direct"
+    assert (
+        select_conv_algorithm(conv_kernels(conv(256, 256, 5, 8))[0], TITAN_X).algorithm != "direct"
+    )
 
 
-def advantage(kernel, *, channels=64, samples=64):
-    """How many times faster Fourier's is than direct, on maps of 64 x 64."""
-    operator = conv(channels, channels, kernel, 64)
-    times = [way(operator, name, samples).time for name in ("direct", "fft")]
+def fft_speedup(filter_size, *, channels=64, samples=64):
+    """Return the speedup of FFT over direct convolution on 64 x 64 feature maps."""
+    operator = conv(channels, channels, filter_size, 64)
+    times = [forward_estimate(operator, name, samples).time for name in ("direct", "fft")]
     return times[0] / times[1]
 
 
 KERNELS = (3, 5, 7, 9, 11)
 
 
-def test_fourier_gains_on_direct_as_the_filter_grows():
+def test_fft_speedup_grows_with_filter_size():
     # Mathieu et al. 2013 and Vasilache et al. 2014 (figures from memory): a direct
     # convolution takes k² times as long, a transformed one hardly longer.
-    gains = [advantage(kernel) for kernel in KERNELS]
-    assert gains == sorted(gains)
-    assert gains[0] < 1
-    assert gains[-1] > 5
+    speedups = [fft_speedup(filter_size) for filter_size in KERNELS]
+    assert speedups == sorted(speedups)
+    assert speedups[0] < 1
+    assert speedups[-1] > 5
 
 
-def crossover(**sizes):
-    """The smallest filter from which on Fourier's is faster."""
-    kernels = [k for k in KERNELS if advantage(k, **sizes) > 1]
-    return min(kernels, default=max(KERNELS) + 1)
+def fft_crossover(**sizes):
+    """Return the smallest filter size at which FFT is faster."""
+    faster_sizes = [k for k in KERNELS if fft_speedup(k, **sizes) > 1]
+    return min(faster_sizes, default=max(KERNELS) + 1)
 
 
 @pytest.mark.parametrize(
@@ -289,27 +310,29 @@ def crossover(**sizes):
     ],
     ids=["channels", "samples"],
 )
-def test_more_channels_and_samples_let_fourier_win_with_smaller_filters(sizes):
-    found = [crossover(**size) for size in sizes]
-    assert found == sorted(found, reverse=True)
+def test_fft_crossover_falls_with_more_channels_and_larger_batches(sizes):
+    crossovers = [fft_crossover(**size) for size in sizes]
+    assert crossovers == sorted(crossovers, reverse=True)
 
 
-def test_layers_of_convnet_benchmarks_go_as_measured():
+def test_convnet_benchmarks_layers_match_measurements():
     # soumith/convnet-benchmarks, README, April 2015, Titan X, batch 128, L1 to L5, ms:
     # cuda-convnet2 sums directly, as one product; fbfft transforms.
     layers = [(3, 96, 11, 128), (64, 128, 9, 64), (128, 128, 9, 32), (128, 128, 7, 16)]
     layers.append((384, 384, 3, 13))
     operators = [conv(*layer, padding=0) for layer in layers]
-    product = [1e3 * way(layer, "implicit-gemm", 128).time for layer in operators]
-    assert product == pytest.approx([36, 113, 40, 4, 8], rel=0.2)
-    fourier = [1e3 * way(layer, "fft", 128).time for layer in operators]
-    # Measured: 57, 27, 6, 2, 9; the padding and copies of fbfft are not in ours.
-    for ours, theirs in zip(fourier, [57, 27, 6, 2, 9], strict=True):
-        assert ours <= theirs
-    assert all(f < p for f, p in zip(fourier[1:4], product[1:4], strict=True))
+    gemm_ms = [1e3 * forward_estimate(layer, "implicit-gemm", 128).time for layer in operators]
+    assert gemm_ms == pytest.approx([36, 113, 40, 4, 8], rel=0.2)
+    fft_ms = [1e3 * forward_estimate(layer, "fft", 128).time for layer in operators]
+    # Measured: 57, 27, 6, 2, 9. The model omits fbfft's padding and copies.
+    for predicted, measured in zip(fft_ms, [57, 27, 6, 2, 9], strict=True):
+        assert predicted <= measured
+    assert all(
+        fft_time < gemm_time for fft_time, gemm_time in zip(fft_ms[1:4], gemm_ms[1:4], strict=True)
+    )
 
 
-def test_a_platform_offers_what_its_profile_says():
+def test_profile_restricts_the_available_algorithms():
     plan = Plan.from_mapping(
         {
             "model": {"name": "vgg11"},
@@ -318,24 +341,24 @@ def test_a_platform_offers_what_its_profile_says():
             "cluster": {"device": "titan-x-maxwell"},
         }
     )
-    pricer = prepare(plan).pricer
-    (work,) = conv(256, 256, 3, 28).forward(Share(32, element=4))
-    only = replace(pricer.profile, convolutions=("implicit-gemm",))
-    product = replace(pricer, profile=only).kernel_time(work)
-    assert pricer.kernel_time(work) < product
-    rates = pricer.achieved.convolution_rates
-    assert product == fastest_time(work, rates, ("implicit-gemm",))
+    cost_model = build_job(plan).cost_model
+    (kernel,) = conv(256, 256, 3, 28).forward(ShardSpec(32, dtype_bytes=4))
+    gemm_only_profile = replace(cost_model.profile, convolutions=("implicit-gemm",))
+    gemm_time = replace(cost_model, profile=gemm_only_profile).kernel_time(kernel)
+    assert cost_model.kernel_time(kernel) < gemm_time
+    rates = cost_model.device_rates.convolution_rates
+    assert gemm_time == conv_time(kernel, rates, ("implicit-gemm",))
     assert load_profile("k20").convolutions == ("implicit-gemm",)
 
 
-def test_every_name_can_be_asked_for():
+def test_every_algorithm_can_be_requested():
     operator = conv(64, 64, 3, 56)
-    for name in WAYS:
-        assert way(operator, name).algorithm == name
+    for name in CONV_ESTIMATORS:
+        assert forward_estimate(operator, name).algorithm == name
 
 
 @pytest.mark.parametrize(
-    ("device", "precision", "channels_last", "is_reordered"),
+    ("device", "precision", "channels_last", "needs_transpose"),
     [
         ("v100", "fp16", None, False),
         ("v100", "fp16", False, True),
@@ -347,8 +370,8 @@ def test_every_name_can_be_asked_for():
         ("p100-pcie-16gb", "fp16", False, False),  # without tensor cores
     ],
 )
-def test_a_plan_says_whether_maps_have_channels_last(
-    device, precision, channels_last, is_reordered
+def test_channels_last_setting_determines_layout_transposes(
+    device, precision, channels_last, needs_transpose
 ):
     training = {"precision": precision}
     if channels_last is not None:
@@ -361,15 +384,15 @@ def test_a_plan_says_whether_maps_have_channels_last(
             "cluster": {"device": device},
         }
     )
-    rates = prepare(plan).pricer.achieved.convolution_rates
-    assert rates.is_reordered is is_reordered
+    rates = build_job(plan).cost_model.device_rates.convolution_rates
+    assert rates.needs_layout_transpose is needs_transpose
 
 
 @pytest.mark.parametrize(
     ("kernels", "precision", "has_kernels"),
     [("eager", "fp16", True), ("compiled", "fp16", False), ("eager", "tf32", False)],
 )
-def test_xla_and_channels_first_leave_images_to_vector_units(kernels, precision, has_kernels):
+def test_xla_and_channels_first_have_no_few_channel_kernels(kernels, precision, has_kernels):
     plan = Plan.from_mapping(
         {
             "model": {"name": "alexnet", "kernels": kernels},
@@ -378,12 +401,12 @@ def test_xla_and_channels_first_leave_images_to_vector_units(kernels, precision,
             "cluster": {"device": "a100"},
         }
     )
-    rates = prepare(plan).pricer.achieved.convolution_rates
-    assert rates.has_image_kernels is has_kernels
+    rates = build_job(plan).cost_model.device_rates.convolution_rates
+    assert rates.has_few_channel_kernels is has_kernels
 
 
 @pytest.mark.parametrize(
-    ("training", "is_held_up"),
+    ("training", "is_launch_bound"),
     [
         ({"framework": "torch"}, True),
         ({"framework": "torch", "cuda_graph": True}, False),
@@ -391,7 +414,7 @@ def test_xla_and_channels_first_leave_images_to_vector_units(kernels, precision,
     ],
     ids=str,
 )
-def test_few_images_wait_for_the_host(training, is_held_up):
+def test_small_batch_is_launch_bound_without_cuda_graphs(training, is_launch_bound):
     """ResNet-50 with 12 images takes 30 ms on an A100 (pytorch-batch-12)."""
     plan = Plan.from_mapping(
         {
@@ -401,14 +424,16 @@ def test_few_images_wait_for_the_host(training, is_held_up):
             "cluster": {"device": "a100"},
         }
     )
-    step = simulate(plan).step_time_s
-    assert (0.018 < step < 0.04) is is_held_up
+    step_time = simulate(plan).step_time_s
+    assert (0.018 < step_time < 0.04) is is_launch_bound
 
 
 @pytest.mark.parametrize("device", ["k80", "v100-sxm2-16gb"])
-@pytest.mark.parametrize(("model", "added"), [("resnet50", 0.015), ("inception-v3-no-aux", 0.027)])
-def test_waiting_for_each_operator_adds_as_much_to_every_step(model, added, device):
-    """MXNet's steps have it on top of their kernels (mxnet-batches)."""
+@pytest.mark.parametrize(
+    ("model", "overhead"), [("resnet50", 0.015), ("inception-v3-no-aux", 0.027)]
+)
+def test_launch_blocking_adds_a_device_independent_overhead(model, overhead, device):
+    """MXNet's steps have this overhead on top of their kernels (mxnet-batches)."""
     plan = Plan.from_mapping(
         {
             "model": {"name": model},
@@ -417,13 +442,13 @@ def test_waiting_for_each_operator_adds_as_much_to_every_step(model, added, devi
             "cluster": {"device": device},
         }
     )
-    waiting = plan.replace({"training.launch_blocking": True})
-    more = simulate(waiting).step_time_s - simulate(plan).step_time_s
-    assert more == pytest.approx(added, rel=0.1)
+    blocking_plan = plan.replace({"training.launch_blocking": True})
+    extra_time = simulate(blocking_plan).step_time_s - simulate(plan).step_time_s
+    assert extra_time == pytest.approx(overhead, rel=0.1)
 
 
-@pytest.mark.parametrize("name", ["auto", *WAYS, *LIBRARIES])
-def test_a_plan_may_name_the_algorithm(name):
+@pytest.mark.parametrize("name", ["auto", *CONV_ESTIMATORS, *LEGACY_CONV_LIBRARIES])
+def test_plan_can_set_the_convolution_algorithm(name):
     plan = Plan.from_mapping(
         {
             "model": {"name": "vgg11"},
@@ -432,9 +457,9 @@ def test_a_plan_may_name_the_algorithm(name):
             "cluster": {"device": "titan-x-maxwell"},
         }
     )
-    pricer = prepare(plan).pricer
-    (work,) = conv(256, 256, 3, 28).forward(Share(32, element=4))
-    offered = () if name == "auto" else LIBRARIES.get(name, (name,))
-    assert pricer.kernel_time(work) == fastest_time(
-        work, pricer.achieved.convolution_rates, offered
+    cost_model = build_job(plan).cost_model
+    (kernel,) = conv(256, 256, 3, 28).forward(ShardSpec(32, dtype_bytes=4))
+    algorithms = () if name == "auto" else LEGACY_CONV_LIBRARIES.get(name, (name,))
+    assert cost_model.kernel_time(kernel) == conv_time(
+        kernel, cost_model.device_rates.convolution_rates, algorithms
     )

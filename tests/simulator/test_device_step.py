@@ -1,4 +1,4 @@
-"""Plans that state the measured step of one device: kernels add up to it."""
+"""Kernel times are scaled to a plan's measured single-device step."""
 
 import pytest
 from hypothesis import given, settings
@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from rehearsal import simulate
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.pricing.measured_step import priced_step
+from rehearsal.simulator.pricing.measured_step import estimate_single_device_step
 
 TABLES = {
     "model": {"name": "resnet18"},
@@ -16,55 +16,57 @@ TABLES = {
     "device_step": {"time": "200 ms"},
     "cluster": {"device": "k80"},
 }
-FOUR = {"batch.global": 128, "cluster.devices_per_node": 4, "cluster.fabric": "pcie-3-x16"}
+FOUR_GPUS = {"batch.global": 128, "cluster.devices_per_node": 4, "cluster.fabric": "pcie-3-x16"}
 
 
-def plan(**changes):
-    return Plan.from_mapping(TABLES, changes)
+def make_plan(**overrides):
+    return Plan.from_mapping(TABLES, overrides)
 
 
 @settings(max_examples=10, deadline=None)
 @given(st.integers(10, 2000))
-def test_one_device_takes_what_was_measured(milliseconds):
-    own = plan(**{"device_step.time": f"{milliseconds} ms"})
-    assert simulate(own).step_time_s == pytest.approx(milliseconds / 1000, rel=1e-9)
+def test_single_device_step_equals_the_measurement(milliseconds):
+    measured_plan = make_plan(**{"device_step.time": f"{milliseconds} ms"})
+    assert simulate(measured_plan).step_time_s == pytest.approx(milliseconds / 1000, rel=1e-9)
 
 
-def test_a_measured_step_may_have_summed_gradients_of_several_micro_batches():
-    """The same step takes what was measured; one micro-batch takes its share less."""
-    summed = {"device_step.micro_batches": 4}
-    again = simulate(plan(**summed, **{"batch.global": 4 * 32}))
-    assert again.step_time_s == pytest.approx(0.2, rel=1e-9)
-    one = simulate(plan(**summed))
-    bodies = one.job.stages[0].bodies
-    passes = sum(one.job.prices[bodies[kind]].busy for kind in ("F", "B"))
-    assert one.step_time_s + 3 * passes == pytest.approx(0.2, rel=1e-9)
+def test_measured_step_can_include_gradient_accumulation():
+    """Four micro-batches take the measured time; one saves three of their passes."""
+    accumulation = {"device_step.micro_batches": 4}
+    four_microbatches = simulate(make_plan(**accumulation, **{"batch.global": 4 * 32}))
+    assert four_microbatches.step_time_s == pytest.approx(0.2, rel=1e-9)
+    one_microbatch = simulate(make_plan(**accumulation))
+    sequences = one_microbatch.job.stages[0].sequences
+    microbatch_time = sum(
+        one_microbatch.job.timings[sequences[kind]].device_time for kind in ("F", "B")
+    )
+    assert one_microbatch.step_time_s + 3 * microbatch_time == pytest.approx(0.2, rel=1e-9)
 
 
-def test_layers_keep_their_shares():
-    free = Plan.from_mapping({k: v for k, v in TABLES.items() if k != "device_step"})
-    one, two = simulate(plan()).job, simulate(free).job
-    pace = 0.2 / priced_step(free, two.pricer)
+def test_scaling_preserves_the_ratio_of_forward_to_backward():
+    unmeasured_plan = Plan.from_mapping({k: v for k, v in TABLES.items() if k != "device_step"})
+    scaled_job, unscaled_job = simulate(make_plan()).job, simulate(unmeasured_plan).job
+    scale = 0.2 / estimate_single_device_step(unmeasured_plan, unscaled_job.cost_model)
     for kind in ("F", "B"):
-        mine = one.prices[one.stages[0].bodies[kind]].busy
-        priced = two.prices[two.stages[0].bodies[kind]].busy
-        assert mine == pytest.approx(pace * priced, rel=1e-9)
+        scaled_time = scaled_job.timings[scaled_job.stages[0].sequences[kind]].device_time
+        unscaled_time = unscaled_job.timings[unscaled_job.stages[0].sequences[kind]].device_time
+        assert scaled_time == pytest.approx(scale * unscaled_time, rel=1e-9)
 
 
-def test_more_devices_add_only_what_they_send():
-    alone = simulate(plan(**FOUR)).breakdown
-    crowded = simulate(plan(**FOUR, **{"device_step.crowding": "1.1"})).breakdown
-    assert alone.compute_s == pytest.approx(0.2, rel=1e-9)
-    assert crowded.compute_s == pytest.approx(0.22, rel=1e-9)
+def test_compute_time_on_several_gpus_grows_only_by_the_crowding_factor():
+    baseline = simulate(make_plan(**FOUR_GPUS)).breakdown
+    contended = simulate(make_plan(**FOUR_GPUS, **{"device_step.crowding": "1.1"})).breakdown
+    assert baseline.compute_s == pytest.approx(0.2, rel=1e-9)
+    assert contended.compute_s == pytest.approx(0.22, rel=1e-9)
 
 
-def test_one_device_is_not_crowded():
-    own = plan(**{"device_step.crowding": "1.1"})
-    assert simulate(own).step_time_s == pytest.approx(0.2, rel=1e-9)
+def test_crowding_has_no_effect_on_a_single_device():
+    measured_plan = make_plan(**{"device_step.crowding": "1.1"})
+    assert simulate(measured_plan).step_time_s == pytest.approx(0.2, rel=1e-9)
 
 
-def test_a_step_is_measured_whole_or_by_stage():
+def test_device_step_and_stage_times_are_mutually_exclusive():
     times = {f"stage_times.{key}": "1 s" for key in ("forward", "transfer")}
     times |= {f"stage_times.backward_{key}": "1 s" for key in ("input", "weight")}
     with pytest.raises(PlanError, match="also sets compute times"):
-        plan(**times)
+        make_plan(**times)

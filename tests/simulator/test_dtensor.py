@@ -1,118 +1,134 @@
-"""What torch's sequence parallelism does otherwise, by hand.
+"""DTensor's sequence parallelism, checked against hand calculations.
 
-A Llama block on one of t = 4 tensor ranks, of s = 32 tokens a sample and h = 64
-features: one collective carries s h numbers a sample, in two bytes each.
+A Llama block runs on one of t = 4 TP ranks, with s = 32 tokens per sample and a hidden size of h =
+64. One collective carries s h two-byte elements per sample.
 """
 
 import pytest
 
-from rehearsal.models.work import Casts, Share, Work
-from rehearsal.simulator.lowering.layers.options import PassOptions
-from rehearsal.simulator.lowering.layers.passes import layer_passes
-from rehearsal.simulator.primitives.workload import Beside, Message, flatten
-from tests.laws.spread_plans import E, H, S, spread
+from rehearsal.models.kernel_work import KernelWork, QuantizationSpec, ShardSpec
+from rehearsal.simulator.lowering.layers.layer_passes import build_layer_passes
+from rehearsal.simulator.lowering.layers.pass_options import PassOptions
+from rehearsal.simulator.primitives.workload import Message, OverlappedMessage, flatten_items
+from tests.laws.cp_ep_plans import DTYPE_BYTES, HIDDEN, SEQ_LEN, make_cp_ep_plan
 
-T, SAMPLES = 4, 2
-SHARE = Share(samples=SAMPLES, tensor=T, sequence=T)
-WHOLE = SAMPLES * S * H * E
-BLOCK = spread(model={"attention": "flash"}).build_model().layers[1]
-TORCH = PassOptions(is_torch=True)
-CHUNKS = PassOptions(is_torch=True, is_async=True)
-
-
-def block(recompute="none", options=TORCH, share=SHARE):
-    return layer_passes(BLOCK, share, recompute, options)
+TP, MICRO_BATCH = 4, 2
+SHARD = ShardSpec(samples=MICRO_BATCH, tp_size=TP, sp_size=TP)
+ACTIVATION_BYTES = MICRO_BATCH * SEQ_LEN * HIDDEN * DTYPE_BYTES
+BLOCK = make_cp_ep_plan(model={"attention": "flash"}).build_model().layers[1]
+TORCH = PassOptions(uses_dtensor=True)
+ASYNC_TP = PassOptions(uses_dtensor=True, async_tp=True)
 
 
-def items(half):
-    return [item for item, _ in flatten(tuple(half), "forward")]
+def block_passes(recompute="none", options=TORCH, shard=SHARD):
+    return build_layer_passes(BLOCK, shard, recompute, options)
 
 
-def sent(half):
-    """Patterns of tensor collectives outside of chunks, all-reduces of gains apart."""
-    each = [item for item in items(half) if isinstance(item, Message)]
-    return [message.pattern for message in each if message.pattern != "all-reduce"]
+def flat_items(pass_items):
+    return [item for item, _ in flatten_items(tuple(pass_items), "forward")]
 
 
-def copied(half):
-    """Bytes of the copies that put tokens in order."""
-    works = [item for item in items(half) if isinstance(item, Work)]
-    return [work.size for work in works if work.name.endswith("order")]
+def exposed_collectives(pass_items):
+    """Return the patterns of non-overlapped TP collectives, except all-reduces."""
+    messages = [item for item in flat_items(pass_items) if isinstance(item, Message)]
+    return [message.pattern for message in messages if message.pattern != "all-reduce"]
 
 
-def test_tokens_of_several_samples_are_copied_into_and_out_of_blocks():
-    """Each of four collectives: s h numbers a sample are read and written once."""
-    assert [2 * WHOLE] * 4 == copied(block().forward) == copied(block().backward)
-    one = Share(samples=1, tensor=T, sequence=T)
-    assert copied(block(share=one).forward) == []
-    assert copied(block(options=PassOptions()).forward) == []
+def reorder_copy_bytes(pass_items):
+    """Return the bytes of each copy that reorders tokens."""
+    kernels = [item for item in flat_items(pass_items) if isinstance(item, KernelWork)]
+    return [kernel.bytes_accessed for kernel in kernels if kernel.name.endswith("order")]
 
 
-def test_backward_keeps_what_was_gathered():
-    """Gradients of both outputs are gathered, those of both inputs scattered."""
-    assert sent(block().forward) == ["all-gather", "reduce-scatter"] * 2
-    assert sent(block().backward) == ["all-gather", "reduce-scatter"] * 2
-    assert sent(block(options=PassOptions()).backward) == [
+def test_batches_need_a_reordering_copy_around_each_collective():
+    """Each of four collectives reads and writes s h elements per sample once."""
+    assert (
+        [2 * ACTIVATION_BYTES] * 4
+        == reorder_copy_bytes(block_passes().forward)
+        == reorder_copy_bytes(block_passes().backward)
+    )
+    single_sample = ShardSpec(samples=1, tp_size=TP, sp_size=TP)
+    assert reorder_copy_bytes(block_passes(shard=single_sample).forward) == []
+    assert reorder_copy_bytes(block_passes(options=PassOptions()).forward) == []
+
+
+def test_backward_reuses_the_gathered_inputs():
+    """Gradients of both outputs are all-gathered, and of both inputs scattered."""
+    assert exposed_collectives(block_passes().forward) == ["all-gather", "reduce-scatter"] * 2
+    assert exposed_collectives(block_passes().backward) == ["all-gather", "reduce-scatter"] * 2
+    assert exposed_collectives(block_passes(options=PassOptions()).backward) == [
         *("all-gather", "all-gather", "reduce-scatter") * 2
     ]
 
 
-def test_full_recomputation_sends_no_last_sum():
-    """Before the four of backward: gather, scatter, gather, and no scatter."""
-    again = ["all-gather", "reduce-scatter", "all-gather"]
-    stopped = block("full", TORCH._replace(stops=True)).backward
-    assert sent(stopped) == [*again, *sent(block().backward)]
-    whole = block("full").backward
-    assert sent(whole) == [*again, "reduce-scatter", *sent(block().backward)]
-
-
-def test_recomputation_by_operators_gathers_inputs_again():
-    again = sent(block("operators").backward)
-    assert again == ["all-gather"] * 2 + sent(block().backward)
-
-
-def test_gradients_of_inputs_are_not_sent_in_chunks():
-    """They are sums of several products: gate and up; queries, keys and values."""
-    assert sent(block(options=CHUNKS).forward) == []
-    assert sent(block(options=CHUNKS).backward) == ["reduce-scatter"] * 2
-    chunked = [
-        item.message.pattern
-        for item in items(block(options=CHUNKS).backward)
-        if isinstance(item, Beside)
+def test_early_stop_recomputation_skips_the_last_reduce_scatter():
+    """Recomputation gathers, scatters and gathers before backward's collectives."""
+    recomputed = ["all-gather", "reduce-scatter", "all-gather"]
+    early_stop = block_passes("full", TORCH._replace(early_stop=True)).backward
+    assert exposed_collectives(early_stop) == [
+        *recomputed,
+        *exposed_collectives(block_passes().backward),
     ]
-    assert chunked == ["all-gather"] * 2
-    assert copied(block(options=CHUNKS).forward) == []
+    full_recompute = block_passes("full").backward
+    assert exposed_collectives(full_recompute) == [
+        *recomputed,
+        "reduce-scatter",
+        *exposed_collectives(block_passes().backward),
+    ]
 
 
-def test_what_is_narrow_is_gathered_narrow():
-    """fp8: gathers carry one byte a number, sums two."""
-    share = Share(samples=SAMPLES, tensor=T, sequence=T, casts=Casts(1.0))
+def test_selective_op_recomputation_gathers_inputs_again():
+    patterns = exposed_collectives(block_passes("operators").backward)
+    assert patterns == ["all-gather"] * 2 + exposed_collectives(block_passes().backward)
+
+
+def test_async_tp_does_not_overlap_the_input_gradient_reduce_scatter():
+    """Input gradients sum several GEMMs: gate and up, or queries, keys and values."""
+    assert exposed_collectives(block_passes(options=ASYNC_TP).forward) == []
+    assert exposed_collectives(block_passes(options=ASYNC_TP).backward) == ["reduce-scatter"] * 2
+    overlapped = [
+        item.message.pattern
+        for item in flat_items(block_passes(options=ASYNC_TP).backward)
+        if isinstance(item, OverlappedMessage)
+    ]
+    assert overlapped == ["all-gather"] * 2
+    assert reorder_copy_bytes(block_passes(options=ASYNC_TP).forward) == []
+
+
+def test_fp8_inputs_are_all_gathered_in_fp8():
+    """All-gathers carry one byte per element, and reduce-scatters two."""
+    shard = ShardSpec(
+        samples=MICRO_BATCH, tp_size=TP, sp_size=TP, quantization=QuantizationSpec(1.0)
+    )
     sizes = {
-        message.pattern: message.size
-        for message in items(block(share=share).forward)
+        message.pattern: message.bytes_accessed
+        for message in flat_items(block_passes(shard=shard).forward)
         if isinstance(message, Message)
     }
-    assert sizes == {"all-gather": WHOLE / 2, "reduce-scatter": WHOLE}
+    assert sizes == {"all-gather": ACTIVATION_BYTES / 2, "reduce-scatter": ACTIVATION_BYTES}
 
 
 @pytest.mark.parametrize("kernels", ["eager", "compiled"])
-def test_a_llama_of_torch_multiplies_by_each_matrix(kernels):
-    """Queries h, keys and values g = h / 2 each; gate and up; sums of 3 and 2."""
-    own = spread(model={"attention": "flash", "kernels": kernels}).build_model()
-    apart = layer_passes(own.layers[1], Share(samples=1), "none")
-    works = [item for item in items(apart.forward) if isinstance(item, Work)]
-    columns = [work.columns for work in works if work.name == "qkv F"]
-    assert columns == [H, H / 2, H / 2]
-    sums = [
-        item.size
-        for item in items(apart.backward)
-        if isinstance(item, Work) and item.name.endswith("sum I")
+def test_torch_llama_runs_unfused_qkv_and_mlp_gemms(kernels):
+    """Q has h columns, K and V h / 2 each; input gradients sum 3 and 2 terms."""
+    model = make_cp_ep_plan(model={"attention": "flash", "kernels": kernels}).build_model()
+    unfused = build_layer_passes(model.layers[1], ShardSpec(samples=1), "none")
+    forward_kernels = [item for item in flat_items(unfused.forward) if isinstance(item, KernelWork)]
+    columns = [kernel.columns for kernel in forward_kernels if kernel.name == "qkv F"]
+    assert columns == [HIDDEN, HIDDEN / 2, HIDDEN / 2]
+    gradient_sum_bytes = [
+        item.bytes_accessed
+        for item in flat_items(unfused.backward)
+        if isinstance(item, KernelWork) and item.name.endswith("sum I")
     ]
-    assert sums == [E * S * H * 3, E * S * H * 4]
-    joined = layer_passes(BLOCK, Share(samples=1), "none")
+    assert gradient_sum_bytes == [
+        DTYPE_BYTES * SEQ_LEN * HIDDEN * 3,
+        DTYPE_BYTES * SEQ_LEN * HIDDEN * 4,
+    ]
+    fused = build_layer_passes(BLOCK, ShardSpec(samples=1), "none")
     flop = [
-        sum(work.flop for work in items(half) if isinstance(work, Work))
-        for passes in (apart, joined)
-        for half in (passes.forward, passes.backward)
+        sum(kernel.flop for kernel in flat_items(pass_items) if isinstance(kernel, KernelWork))
+        for passes in (unfused, fused)
+        for pass_items in (passes.forward, passes.backward)
     ]
     assert flop[:2] == flop[2:]

@@ -1,69 +1,79 @@
-"""Tables of which a step reads a few rows, by hand.
+"""The memory, updates and all-to-alls of DLRM's sparse embedding tables.
 
-B samples a step look up one row of w features in each table, over n devices.
+Each sample looks up one row in each table.
 """
 
 import pytest
 
-from rehearsal.models.recommendation import CRITEO_KAGGLE
+from rehearsal.models.dlrm import CRITEO_KAGGLE
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.lowering.replicas.tables import table_updates
+from rehearsal.simulator.lowering.data_parallel.embedding_tables import iter_table_updates
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.memory.peak import memory
-from rehearsal.simulator.prediction.step.job import prepare
-from tests.laws.spread_plans import sent
+from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
+from rehearsal.simulator.prediction.step.job import build_job
+from tests.laws.cp_ep_plans import comm_totals
 
-B, W = 1024, CRITEO_KAGGLE.bottom[-1]
-TABLES = sorted(CRITEO_KAGGLE.tables, reverse=True)
-DENSE = 540_677_217 - W * sum(TABLES)
+BATCH_SIZE, EMBEDDING_DIM = 1024, CRITEO_KAGGLE.bottom_mlp[-1]
+TABLE_SIZES = sorted(CRITEO_KAGGLE.table_sizes, reverse=True)
+DENSE_PARAMETERS = 540_677_217 - EMBEDDING_DIM * sum(TABLE_SIZES)
 
 
-def plan(devices=1, model="dlrm-criteo-kaggle", **training):
+def make_plan(num_gpus=1, model="dlrm-criteo-kaggle", **training):
     return Plan.model_validate(
         {
             "model": {"name": model},
-            "batch": {"global": B, "micro": B // devices},
+            "batch": {"global": BATCH_SIZE, "micro": BATCH_SIZE // num_gpus},
             "training": {"precision": "fp32", "optimizer": "sgd", **training},
-            "cluster": {"device": "a100-sxm4-80gb", "devices_per_node": devices},
+            "cluster": {"device": "a100-sxm4-80gb", "devices_per_node": num_gpus},
         }
     )
 
 
-@pytest.mark.parametrize("devices", [1, 2, 8])
-def test_a_device_keeps_its_tables_and_a_gradient_for_each_look_up(devices):
-    held, own = memory(prepare(plan(devices)))[0], TABLES[::devices]
-    assert held.weights == 4 * (DENSE + W * sum(own))
-    # A vector in fp32 and the number of its row, of the samples of all devices.
-    assert held.gradients == 4 * DENSE + len(own) * B * (4 * W + 8)
-    assert held.optimizer == 0
+@pytest.mark.parametrize("num_gpus", [1, 2, 8])
+def test_gpu_holds_its_tables_and_one_gradient_row_per_lookup(num_gpus):
+    memory_usage, local_tables = (
+        peak_breakdown_and_rank(build_job(make_plan(num_gpus)))[0],
+        TABLE_SIZES[::num_gpus],
+    )
+    assert memory_usage.weights == 4 * (DENSE_PARAMETERS + EMBEDDING_DIM * sum(local_tables))
+    # One fp32 vector and one int64 row index for each sample of the global batch.
+    assert memory_usage.gradients == 4 * DENSE_PARAMETERS + len(local_tables) * BATCH_SIZE * (
+        4 * EMBEDDING_DIM + 8
+    )
+    assert memory_usage.optimizer == 0
 
 
-@pytest.mark.parametrize(("optimizer", "numbers"), [("adam", 2 * W), ("adagrad", 1)])
-def test_states_of_a_table_are_those_of_its_rows(optimizer, numbers):
-    held = memory(prepare(plan(optimizer=optimizer)))[0]
-    dense = {"adam": 8, "adagrad": 4}[optimizer] * DENSE
-    assert held.optimizer == dense + 4 * numbers * sum(TABLES)
+@pytest.mark.parametrize(
+    ("optimizer", "states_per_row"), [("adam", 2 * EMBEDDING_DIM), ("adagrad", 1)]
+)
+def test_optimizer_state_of_a_table_is_per_row(optimizer, states_per_row):
+    memory_usage = peak_breakdown_and_rank(build_job(make_plan(optimizer=optimizer)))[0]
+    dense_state_bytes = {"adam": 8, "adagrad": 4}[optimizer] * DENSE_PARAMETERS
+    assert memory_usage.optimizer == dense_state_bytes + 4 * states_per_row * sum(TABLE_SIZES)
 
 
-def test_an_update_reads_gradients_and_changes_the_rows_looked_up():
-    job = prepare(plan())
-    updates = list(table_updates(job.plan, [low.stage for low in job.stages]))
-    row = 4 * W
-    moved = sum(B * row + 2 * min(B, entries) * row for entries in TABLES)
-    assert sum(work.size for work in updates) == moved
+def test_sparse_update_accesses_only_the_looked_up_rows():
+    job = build_job(make_plan())
+    updates = list(iter_table_updates(job.plan, [lowered.stage for lowered in job.stages]))
+    row_bytes = 4 * EMBEDDING_DIM
+    expected_bytes = sum(
+        BATCH_SIZE * row_bytes + 2 * min(BATCH_SIZE, table_size) * row_bytes
+        for table_size in TABLE_SIZES
+    )
+    assert sum(kernel.bytes_accessed for kernel in updates) == expected_bytes
 
 
-def test_vectors_go_to_their_samples_and_gradients_back():
-    # Forward and backward, the four tables of the fullest of 8 devices.
-    assert sent(plan(8)) == {
-        ("all-to-all", "data"): (2 * 4 * 4 * B * W, 2),
-        ("all-reduce", "data"): (4 * DENSE, 1),
+def test_embeddings_and_their_gradients_are_sent_by_all_to_all():
+    # Forward and backward, for the GPU with the most tables: four.
+    assert comm_totals(make_plan(8)) == {
+        ("all-to-all", "data"): (2 * 4 * 4 * BATCH_SIZE * EMBEDDING_DIM, 2),
+        ("all-reduce", "data"): (4 * DENSE_PARAMETERS, 1),
     }
 
 
-def test_larger_tables_take_no_longer():
+def test_step_time_does_not_depend_on_table_size():
     times = [
-        simulate(plan(model=name)).step_time_s
+        simulate(make_plan(model=name)).step_time_s
         for name in ("dlrm-criteo-frequent", "dlrm-criteo-terabyte")
     ]
     assert times[0] == pytest.approx(times[1], rel=0.01)

@@ -1,4 +1,4 @@
-"""Hand-sized runs of both engines, and how many events one of them makes."""
+"""Small hand-checked runs of both engines, and the event engine's event count."""
 
 import pytest
 import simpy
@@ -7,45 +7,47 @@ from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.graph import build_graph
 from rehearsal.simulator.engines.longest_path import longest_path
-from rehearsal.simulator.prediction.step.job import prepare
-from rehearsal.simulator.pricing.price import kernel
-from rehearsal.simulator.primitives.workload import Body, Op, Role, Workload
-from tests.laws.small_plans import plan
+from rehearsal.simulator.prediction.step.job import build_job
+from rehearsal.simulator.pricing.price import kernel_timing
+from rehearsal.simulator.primitives.workload import KernelSequence, Op, SimulatedRank, Workload
+from tests.laws.small_plans import make_small_plan
 
-ENGINES = pytest.mark.parametrize("engine", [longest_path, simulate_events])
+for_each_engine = pytest.mark.parametrize("engine", [longest_path, simulate_events])
 
 
-def times(engine, *rows, ranks=1):
-    """Ready and end times of ops given as (ranks, stream, busy, host, after, waits)."""
-    bodies = [Body(str(i), "message", ()) for i in range(len(rows))]
-    prices = {
-        body: kernel(busy, host)
-        for body, (_, _, busy, host, _, _) in zip(bodies, rows, strict=True)
+def run_ops(engine, *op_specs, num_ranks=1):
+    """Run `(ranks, stream, device, host, after, blocks)` ops; return ready and end."""
+    sequences = [KernelSequence(str(i), "message", ()) for i in range(len(op_specs))]
+    timings = {
+        sequence: kernel_timing(device_time, host_time)
+        for sequence, (_, _, device_time, host_time, _, _) in zip(sequences, op_specs, strict=True)
     }
     ops = tuple(
-        Op(str(i), on, stream, body, after, waits)
-        for i, (body, (on, stream, _, _, after, waits)) in enumerate(zip(bodies, rows, strict=True))
+        Op(str(i), op_ranks, stream, sequence, after, blocks_host)
+        for i, (sequence, (op_ranks, stream, _, _, after, blocks_host)) in enumerate(
+            zip(sequences, op_specs, strict=True)
+        )
     )
-    roles = tuple(Role(0, rank, 0, 1) for rank in range(ranks))
-    answer = engine(build_graph(Workload(roles, ops), prices))
-    return answer.ready, answer.end
+    sim_ranks = tuple(SimulatedRank(0, rank, 0, 1) for rank in range(num_ranks))
+    op_times = engine(build_graph(Workload(sim_ranks, ops), timings))
+    return op_times.ready, op_times.end
 
 
-@ENGINES
-def test_a_slow_host_delays_the_device(engine):
+@for_each_engine
+def test_launch_bound_ops_wait_for_the_host(engine):
     kernels = [((0,), "compute", 1.0, 3.0, (), False)] * 3
-    assert times(engine, *kernels) == ([0.0, 4.0, 7.0], [4.0, 7.0, 10.0])
+    assert run_ops(engine, *kernels) == ([0.0, 4.0, 7.0], [4.0, 7.0, 10.0])
 
 
-@ENGINES
-def test_a_slow_device_hides_the_host(engine):
+@for_each_engine
+def test_device_bound_ops_hide_the_launch_time(engine):
     kernels = [((0,), "compute", 3.0, 1.0, (), False)] * 3
-    assert times(engine, *kernels) == ([0.0, 4.0, 7.0], [4.0, 7.0, 10.0])
+    assert run_ops(engine, *kernels) == ([0.0, 4.0, 7.0], [4.0, 7.0, 10.0])
 
 
-@ENGINES
+@for_each_engine
 def test_streams_overlap(engine):
-    assert times(
+    assert run_ops(
         engine,
         ((0,), "compute", 5.0, 0.0, (), False),
         ((0,), "data", 4.0, 0.0, (), False),
@@ -53,17 +55,17 @@ def test_streams_overlap(engine):
     ) == ([0.0, 0.0, 5.0], [5.0, 4.0, 6.0])
 
 
-@ENGINES
-def test_a_host_that_waits_issues_late(engine):
-    # Without waiting it would have been issued long ago: 5 + 1; with it, 5 + 2 + 1.
+@for_each_engine
+def test_blocking_op_exposes_its_launch_time(engine):
+    # Non-blocking, it is launched in advance: 5 + 1. Blocking: 5 + 2 + 1.
     first = ((0,), "compute", 5.0, 0.0, (), False)
-    assert times(engine, first, ((0,), "compute", 1.0, 2.0, (), False))[1] == [5.0, 6.0]
-    assert times(engine, first, ((0,), "compute", 1.0, 2.0, (), True))[1] == [5.0, 8.0]
+    assert run_ops(engine, first, ((0,), "compute", 1.0, 2.0, (), False))[1] == [5.0, 6.0]
+    assert run_ops(engine, first, ((0,), "compute", 1.0, 2.0, (), True))[1] == [5.0, 8.0]
 
 
-@ENGINES
-def test_what_is_behind_a_waiting_host_is_ready_but_not_issued(engine):
-    assert times(
+@for_each_engine
+def test_op_after_a_blocking_op_is_ready_but_launched_late(engine):
+    assert run_ops(
         engine,
         ((0,), "compute", 5.0, 0.0, (), False),
         ((0,), "compute", 1.0, 2.0, (), True),
@@ -71,34 +73,36 @@ def test_what_is_behind_a_waiting_host_is_ready_but_not_issued(engine):
     ) == ([0.0, 5.0, 0.0], [5.0, 8.0, 9.0])
 
 
-@ENGINES
-def test_joint_ops_start_with_the_last_rank(engine):
-    assert times(
+@for_each_engine
+def test_multi_rank_op_starts_with_the_last_rank(engine):
+    assert run_ops(
         engine,
         ((0,), "compute", 2.0, 0.0, (), False),
         ((1,), "compute", 7.0, 0.0, (), False),
         ((0, 1), "compute", 1.0, 0.0, (), False),
         ((0,), "compute", 1.0, 0.0, (), False),
-        ranks=2,
+        num_ranks=2,
     ) == ([0.0, 0.0, 7.0, 8.0], [2.0, 7.0, 8.0, 9.0])
 
 
 @pytest.mark.parametrize("is_folded", [True, False])
-def test_the_event_engine_makes_one_simpy_event_per_op(monkeypatch, is_folded):
-    job = prepare(plan(tensor=2, pipeline=2, data=2, overlap=True), is_folded=is_folded)
-    steps = []
-    step = simpy.Environment.step
+def test_event_engine_creates_one_simpy_event_per_op(monkeypatch, is_folded):
+    job = build_job(
+        make_small_plan(tensor=2, pipeline=2, data=2, overlap=True), is_folded=is_folded
+    )
+    event_times = []
+    original_step = simpy.Environment.step
 
-    def counted(environment):
-        step(environment)
-        steps.append(environment.now)
+    def recording_step(environment):
+        original_step(environment)
+        event_times.append(environment.now)
 
-    monkeypatch.setattr(simpy.Environment, "step", counted)
-    times = simulate_events(build_graph(job.workload, job.prices))
-    assert steps == sorted(times.end)
+    monkeypatch.setattr(simpy.Environment, "step", recording_step)
+    times = simulate_events(build_graph(job.workload, job.timings))
+    assert event_times == sorted(times.end)
 
 
-def test_calls_and_simpy_events_run_in_the_order_in_which_they_were_scheduled():
+def test_callbacks_and_simpy_events_run_in_scheduling_order():
     clock, order = Clock(), []
     clock.call(1.0, order.append, "call")
     clock.timeout(1.0).callbacks.append(lambda _: order.append("timeout"))
@@ -108,7 +112,7 @@ def test_calls_and_simpy_events_run_in_the_order_in_which_they_were_scheduled():
     assert order == ["earlier", "call", "timeout", "call_at"]
 
 
-def test_a_call_at_a_time_is_not_rounded():
+def test_call_at_does_not_round_the_time():
     now, time = 0.2, 0.9
     assert now + (time - now) != time
     clock, seen = Clock(now), []

@@ -1,37 +1,40 @@
-"""Collectives of processors, as torch has gloo run them."""
+"""CPU collectives as PyTorch runs them on Gloo."""
 
 import pytest
 
 from rehearsal import Plan
-from rehearsal.simulator.prediction.step.job import prepare
+from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.primitives.workload import Message
 
-SIZE = 1e8
+MESSAGE_BYTES = 1e8
 
 
-def times(device):
+def choose_algorithms(device):
     cluster = {"device": device, "nodes": 8, "network": {"link": "ethernet-10"}}
     batch = {"global": 64, "micro": 8}
     training = {"precision": "fp32"}
     tables = {"model": {"family": "mlp", "widths": [64, 32]}, "batch": batch}
-    pricer = prepare(
+    cost_model = build_job(
         Plan.from_mapping(tables | {"training": training} | {"cluster": cluster})
-    ).pricer
+    ).cost_model
     patterns = ("all-reduce", "reduce-scatter", "all-gather", "broadcast")
-    return {each: pricer.choice(Message("", each, "shard", SIZE)) for each in patterns}
+    return {
+        pattern: cost_model.collective_estimate(Message("", pattern, "shard", MESSAGE_BYTES))
+        for pattern in patterns
+    }
 
 
-def test_a_reduce_scatter_takes_as_long_as_an_all_reduce():
-    processors, boards = times("xeon-e5-2670"), times("k40")
-    summed = processors["all-reduce"]
-    assert summed.algorithm == processors["all-gather"].algorithm == "ring"
-    assert processors["reduce-scatter"].time == summed.time
-    assert processors["all-gather"].time == pytest.approx(summed.time / 2, rel=0.01)
-    assert boards["reduce-scatter"].time == pytest.approx(summed.time / 2, rel=0.01)
+def test_gloo_reduce_scatter_takes_as_long_as_all_reduce():
+    cpu_choices, gpu_choices = choose_algorithms("xeon-e5-2670"), choose_algorithms("k40")
+    all_reduce = cpu_choices["all-reduce"]
+    assert all_reduce.algorithm == cpu_choices["all-gather"].algorithm == "ring"
+    assert cpu_choices["reduce-scatter"].time == all_reduce.time
+    assert cpu_choices["all-gather"].time == pytest.approx(all_reduce.time / 2, rel=0.01)
+    assert gpu_choices["reduce-scatter"].time == pytest.approx(all_reduce.time / 2, rel=0.01)
 
 
-def test_a_broadcast_sends_whole_buffers_three_times_among_eight():
-    processors = times("xeon-e5-2670")
-    assert processors["broadcast"].algorithm == "binomial"
-    ring = processors["all-gather"].time * 8 / 7
-    assert processors["broadcast"].time == pytest.approx(3 * ring, rel=0.01)
+def test_gloo_broadcast_to_eight_ranks_takes_three_full_sends():
+    cpu_choices = choose_algorithms("xeon-e5-2670")
+    assert cpu_choices["broadcast"].algorithm == "binomial"
+    full_buffer_time = cpu_choices["all-gather"].time * 8 / 7
+    assert cpu_choices["broadcast"].time == pytest.approx(3 * full_buffer_time, rel=0.01)

@@ -1,4 +1,4 @@
-"""Plans of networks whose blocks differ: both engines, and splits without sense."""
+"""Plans for hybrid models: agreement of both engines, and unsupported layouts."""
 
 import json
 
@@ -7,12 +7,12 @@ import pytest
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
-from tests.models.test_block_kinds import HYBRID
+from tests.models.test_hybrid_blocks import HYBRID_CONFIG
 
 
-def _plan(folder, **parallelism):
+def _make_plan(folder, **parallelism):
     file = folder / "config.json"
-    file.write_text(json.dumps(HYBRID), "utf-8")
+    file.write_text(json.dumps(HYBRID_CONFIG), "utf-8")
     return Plan.from_mapping(
         {
             "model": {"file": str(file), "sequence_length": 256},
@@ -23,19 +23,19 @@ def _plan(folder, **parallelism):
     )
 
 
-def test_both_engines_agree_on_a_pipeline_of_unlike_blocks(tmp_path):
-    plan = _plan(tmp_path, tensor=2, pipeline=2)
+def test_both_engines_agree_on_a_pipeline_of_mixed_block_types(tmp_path):
+    plan = _make_plan(tmp_path, tensor=2, pipeline=2)
     analytical, event = simulate(plan), simulate(plan, engine="event")
     assert analytical.step_time_s == pytest.approx(event.step_time_s)
 
 
 @pytest.mark.parametrize(
-    ("split", "message"),
+    ("parallelism", "message"),
     [
         ({"context": 2}, "not supported for the recurrent .* state block of"),
         ({"tensor": 8}, "heads = 4 .* not divisible by TP size 8"),
     ],
 )
-def test_splits_that_make_no_sense_are_refused_by_name(tmp_path, split, message):
+def test_unsupported_parallelism_is_rejected_with_the_reason(tmp_path, parallelism, message):
     with pytest.raises(PlanError, match=message):
-        _plan(tmp_path, **split)
+        _make_plan(tmp_path, **parallelism)

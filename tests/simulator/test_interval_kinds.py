@@ -1,4 +1,4 @@
-"""Which interval a prediction has, and how the report says it."""
+"""Which prediction interval a plan gets, and how the report describes it."""
 
 import json
 from pathlib import Path
@@ -7,19 +7,19 @@ import pytest
 
 from rehearsal import Plan, simulate
 from rehearsal.simulator.output.reporting.report import text_report
-from rehearsal.simulator.output.reporting.sources import sources
+from rehearsal.simulator.output.reporting.sources import format_sources
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.intervals.kinds import WORDS
-from rehearsal.simulator.prediction.intervals.published import FILE, published
+from rehearsal.simulator.prediction.intervals.published import INTERVALS_FILE, published
 from rehearsal.topologies.profile_file import load_profile, profile_names
 
 ROOT = Path(__file__).parents[2]
 GPT = Plan.load(ROOT / "plans" / "gpt-175b-512gpu.toml").replace(
     {"cluster.nodes": 2, "parallelism.pipeline": 1, "batch.global": 4}
 )
-STEP = {"device_step.time": "100 ms"}
-SMALL = Plan.from_mapping(
+MEASURED_STEP = {"device_step.time": "100 ms"}
+ALEXNET = Plan.from_mapping(
     {
         "model": {"name": "alexnet"},
         "batch": {"global": 128, "micro": 32},
@@ -33,42 +33,42 @@ KINDS = [
     ("unmeasured-device", GPT, {"cluster.device": "v100-sxm2-32gb"}),
     ("unmeasured-device", GPT, {"cluster.network.link": "ethernet-100"}),
     ("unmeasured-device", GPT, {"cluster.fabric": "pcie-4-x16"}),
-    ("other-hardware", SMALL, {"cluster.device": "a100-sxm4-80gb"}),
-    ("early-device", SMALL, {"cluster.device": "k80"}),
-    ("measured-step", SMALL, STEP),
-    ("measured-step", SMALL, {**STEP, "cluster.nodes": 2}),
-    ("assumed", SMALL, {**STEP, "cluster.nodes": 2, "synchronization.scheme": "gossip"}),
+    ("other-hardware", ALEXNET, {"cluster.device": "a100-sxm4-80gb"}),
+    ("early-device", ALEXNET, {"cluster.device": "k80"}),
+    ("measured-step", ALEXNET, MEASURED_STEP),
+    ("measured-step", ALEXNET, {**MEASURED_STEP, "cluster.nodes": 2}),
+    ("assumed", ALEXNET, {**MEASURED_STEP, "cluster.nodes": 2, "synchronization.scheme": "gossip"}),
     ("assumed", GPT, {"cluster.network.topology": "star"}),
 ]
 
 
 @pytest.mark.parametrize(("kind", "plan", "changes"), KINDS)
-def test_a_report_says_which_errors_its_interval_has(kind, plan, changes):
+def test_interval_matches_stored_errors_of_its_kind(kind, plan, changes):
     result = simulate(plan.replace(changes), engine="analytical")
     assert result.interval_kind == kind
     assert result.is_interval_measured == (kind != "assumed")
-    low, high = (end / result.step_time_s - 1 for end in result.interval_s)
-    stored = json.loads(FILE.read_text("utf-8"))["kinds"][kind]
-    times = 1.0
+    low, high = (bound / result.step_time_s - 1 for bound in result.interval_s)
+    stored = json.loads(INTERVALS_FILE.read_text("utf-8"))["kinds"][kind]
+    widening = 1.0
     if kind == "measured-step":
-        parts = result.breakdown
-        messages = parts.exposed_communication_s / parts.total
-        times += messages / stored["twice_at"]
-        assert messages > 0
-    ends = times * stored["low"], times * stored["high"]
-    assert (low, high) == pytest.approx(ends)
+        breakdown = result.breakdown
+        exposed_fraction = breakdown.exposed_communication_s / breakdown.total
+        widening += exposed_fraction / stored["twice_at"]
+        assert exposed_fraction > 0
+    bounds = widening * stored["low"], widening * stored["high"]
+    assert (low, high) == pytest.approx(bounds)
     assert low < 0 < high
-    words = "few resemble this job" if kind == "assumed" else WORDS[kind]
-    assert words in sources(result)
+    description = "few resemble this job" if kind == "assumed" else WORDS[kind]
+    assert description in format_sources(result)
 
 
-def test_a_measured_step_is_surer_the_less_it_waits_for_messages():
-    plan = SMALL.replace({**STEP, "cluster.devices_per_node": 1, "batch.global": 64})
+def test_measured_step_interval_widens_with_exposed_communication():
+    plan = ALEXNET.replace({**MEASURED_STEP, "cluster.devices_per_node": 1, "batch.global": 64})
     widths = []
-    for speed in ("alone", "ethernet-100", "ethernet-25", "ethernet-10", "ethernet-1"):
-        nodes = {"cluster.nodes": 2, "cluster.network.link": speed}
-        other = {"batch.global": 32} if speed == "alone" else nodes
-        result = simulate(plan.replace(other), engine="analytical")
+    for link in ("alone", "ethernet-100", "ethernet-25", "ethernet-10", "ethernet-1"):
+        nodes = {"cluster.nodes": 2, "cluster.network.link": link}
+        overrides = {"batch.global": 32} if link == "alone" else nodes
+        result = simulate(plan.replace(overrides), engine="analytical")
         low, high = result.interval_s
         assert 0 < low < result.step_time_s < high
         widths.append((high - low) / result.step_time_s)
@@ -77,11 +77,11 @@ def test_a_measured_step_is_surer_the_less_it_waits_for_messages():
     assert widths[0] == pytest.approx(stored.high - stored.low)
 
 
-PROFILE = """
+PROFILE_TEMPLATE = """
 basis = "made up"
 base = "{base}"
 """
-OWN = """
+ERROR_TABLE = """
 [error]
 families = ["gpt"]
 low = -0.03
@@ -92,31 +92,31 @@ high = 0.04
 @pytest.mark.parametrize(
     ("text", "kind"),
     [
-        (PROFILE.format(base="a100"), "dense"),
-        (PROFILE.format(base="a100") + "layers = false", "other-hardware"),
-        (PROFILE.format(base="a100") + OWN, "profile"),
+        (PROFILE_TEMPLATE.format(base="a100"), "dense"),
+        (PROFILE_TEMPLATE.format(base="a100") + "layers = false", "other-hardware"),
+        (PROFILE_TEMPLATE.format(base="a100") + ERROR_TABLE, "profile"),
     ],
 )
-def test_a_profile_of_ones_own_has_the_errors_of_its_base_or_says_them(text, kind, tmp_path):
+def test_custom_profile_inherits_or_overrides_error_range(text, kind, tmp_path):
     path = tmp_path / "mine.toml"
     path.write_text(text, "utf-8")
     result = simulate(GPT.replace({"cluster.profile": str(path)}), engine="analytical")
     assert result.interval_kind == kind
     if kind == "profile":
-        ends = (0.97 * result.step_time_s, 1.04 * result.step_time_s)
-        assert result.interval_s == pytest.approx(ends)
+        bounds = (0.97 * result.step_time_s, 1.04 * result.step_time_s)
+        assert result.interval_s == pytest.approx(bounds)
         assert "the profile's own error range" in text_report(result)
 
 
 def test_a_collective_has_an_interval():
     plan = CollectivePlan.load(ROOT / "plans" / "all-reduce-8-a100.toml")
-    answer = predict_collective(plan).to_json()
-    low, high = answer["interval_s"]
-    assert low < answer["collective_time_s"] < high
-    assert (answer["interval_kind"], answer["interval_basis"]) == ("collective", "measured")
+    report = predict_collective(plan).to_json()
+    low, high = report["interval_s"]
+    assert low < report["collective_time_s"] < high
+    assert (report["interval_kind"], report["interval_basis"]) == ("collective", "measured")
 
 
-def test_profiles_of_the_catalogue_leave_errors_to_the_published_rows():
-    # An [error] in one of them would go before the errors of its kind.
-    named = [name for name in profile_names() if load_profile(name).error]
-    assert named == []
+def test_built_in_profiles_have_no_error_table():
+    # An [error] table would override the published errors of the interval kind.
+    profiles_with_error = [name for name in profile_names() if load_profile(name).error]
+    assert profiles_with_error == []

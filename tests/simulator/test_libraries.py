@@ -1,4 +1,4 @@
-"""A plan that names its library has that library's defaults, where it says nothing."""
+"""A plan that names its library gets that library's defaults for unset keys."""
 
 import re
 import tomllib
@@ -11,80 +11,80 @@ from rehearsal import Plan, simulate
 from rehearsal.models.operators import Elementwise
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.lowering.layers.saved_activations import saved_activation_bytes
-from rehearsal.simulator.lowering.stage_work import make_share
+from rehearsal.simulator.lowering.stage_lowering import build_shard_spec
 from rehearsal.simulator.output.reporting.notes import library_notes
 from rehearsal.simulator.planning.libraries import library_defaults
 from rehearsal.simulator.planning.tables.value_types import Library
-from rehearsal.simulator.prediction.step.job import staged
-from rehearsal.simulator.pricing.layers import attention_kernel
+from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.pricing.profile_layers import resolve_attention_kernel
 
 ROOT = Path(__file__).parents[2]
 LIBRARIES = get_args(Library)
-SERVERS = {"mxnet", "tensorflow"}
-ALONE = ("resnet50-16gpu-ethernet", "alexnet-k20")  # replicas of one device
-PLANS = (*ALONE, "llama3-405b-2048gpu", "llama3-8b-128gpu-fsdp", "mixtral-8x7b-64gpu")
-LONG = 8192  # tokens of a sample
-EIGHT = {
-    "model": {"name": "llama3-8b", "sequence_length": LONG},
+PARAMETER_SERVER_LIBRARIES = {"mxnet", "tensorflow"}
+PURE_DP_PLANS = ("resnet50-16gpu-ethernet", "alexnet-k20")
+PLANS = (*PURE_DP_PLANS, "llama3-405b-2048gpu", "llama3-8b-128gpu-fsdp", "mixtral-8x7b-64gpu")
+SEQ_LEN = 8192
+EIGHT_GPU_TABLES = {
+    "model": {"name": "llama3-8b", "sequence_length": SEQ_LEN},
     "batch": {"global": 8, "micro": 1},
     "cluster": {"device": "h100", "devices_per_node": 8, "fabric": "nvlink-4"},
 }
 
 
-def plan_of(library, **tables):
+def library_plan(library, **tables):
     training = {"library": library, **tables.pop("training", {})}
-    return Plan.from_mapping({**EIGHT, "training": training, **tables})
+    return Plan.from_mapping({**EIGHT_GPU_TABLES, "training": training, **tables})
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
-def test_defaults_are_read_again_and_not_written(library):
-    plan = plan_of(library)
+def test_library_defaults_are_reapplied_on_load_and_not_dumped(library):
+    plan = library_plan(library)
 
     text = plan.dump()
 
-    written = tomllib.loads(text)
+    dumped = tomllib.loads(text)
     for key, value in library_defaults(dict(plan)).items():
         section, name = key.split(".")
         assert getattr(getattr(plan, section), name) == value
-        assert name not in written.get(section, {})
-    assert Plan.from_mapping(written) == plan
+        assert name not in dumped.get(section, {})
+    assert Plan.from_mapping(dumped) == plan
 
 
-def test_what_the_plan_writes_goes_before_the_library():
-    model = {**EIGHT["model"], "kernels": "compiled"}
+def test_explicit_keys_override_library_defaults():
+    model = {**EIGHT_GPU_TABLES["model"], "kernels": "compiled"}
 
-    plan = plan_of("torchtitan", model=model, parallelism={"zero": 1})
+    plan = library_plan("torchtitan", model=model, parallelism={"zero": 1})
 
     assert plan.model.kernels == "compiled"
     assert plan.parallelism.zero == 1
     assert plan.parallelism.recompute == "operators"
 
 
-def test_another_library_or_none_leaves_nothing_behind():
-    plan = plan_of("torchtitan")
+def test_changing_the_library_drops_the_previous_defaults():
+    plan = library_plan("torchtitan")
 
-    assert plan.replace({"training.library": "ddp"}) == plan_of("ddp")
-    assert plan.replace({"training.library": None}) == Plan.from_mapping(EIGHT)
+    assert plan.replace({"training.library": "ddp"}) == library_plan("ddp")
+    assert plan.replace({"training.library": None}) == Plan.from_mapping(EIGHT_GPU_TABLES)
 
 
 @pytest.mark.parametrize(
-    ("mesh", "gather", "precision"),
+    ("parallelism", "gather", "precision"),
     [
         ({"zero": 1}, "layer", None),
         ({"zero": 3}, "weight", "bf16"),
         ({"pipeline": 2}, "layer", None),
     ],
 )
-def test_the_stage_of_zero_picks_the_defaults_of_deepspeed(mesh, gather, precision):
-    plan = plan_of("deepspeed", parallelism=mesh)
+def test_deepspeed_defaults_depend_on_the_zero_stage(parallelism, gather, precision):
+    plan = library_plan("deepspeed", parallelism=parallelism)
 
     assert plan.parallelism.gather == gather
     assert plan.training.parameter_precision == precision
 
 
-def test_sequences_are_divided_where_there_are_tensor_ranks():
-    assert not plan_of("nemo").parallelism.sequence
-    assert plan_of("nemo", parallelism={"tensor": 2}).parallelism.sequence
+def test_nemo_enables_sequence_parallelism_with_tp():
+    assert not library_plan("nemo").parallelism.sequence
+    assert library_plan("nemo", parallelism={"tensor": 2}).parallelism.sequence
 
 
 @pytest.mark.parametrize(
@@ -97,48 +97,48 @@ def test_sequences_are_divided_where_there_are_tensor_ranks():
         ("deepspeed", "gpt2", None),
     ],
 )
-def test_attention_is_fused_where_the_library_has_it_so(library, model, attention):
-    plan = plan_of(library, model={"name": model})
+def test_flash_attention_default_depends_on_library_and_model(library, model, attention):
+    plan = library_plan(library, model={"name": model})
 
     assert plan.model.attention == attention
 
 
 @pytest.mark.parametrize(("device", "attention"), [("v100", None), ("a100", "flash")])
-def test_megatron_uses_fused_attention_where_it_runs(device, attention):
+def test_megatron_uses_flash_attention_on_gpus_that_support_it(device, attention):
     cluster = {"device": device, "devices_per_node": 8}
     fp16 = {"precision": "fp16"}
-    plan = plan_of("megatron-lm", model={"name": "gpt2"}, cluster=cluster, training=fp16)
+    plan = library_plan("megatron-lm", model={"name": "gpt2"}, cluster=cluster, training=fp16)
 
     assert plan.model.attention == attention
 
 
 @pytest.mark.parametrize(
-    ("mesh", "kernels"),
+    ("parallelism", "kernels"),
     [({}, "huggingface"), ({"tensor": 2}, "fused-norm"), ({"pipeline": 2}, "fused-norm")],
 )
-def test_deepspeed_splits_the_models_of_megatron(mesh, kernels):
-    assert plan_of("deepspeed", parallelism=mesh).model.kernels == kernels
+def test_deepspeed_uses_megatron_kernels_with_tp_or_pp(parallelism, kernels):
+    assert library_plan("deepspeed", parallelism=parallelism).model.kernels == kernels
 
 
 @pytest.mark.parametrize("library", ["deepspeed", "hf-ddp", "megatron-lm"])
-def test_compilers_of_a_device_join_kernels_under_every_library(library):
+def test_gaudi_uses_compiled_kernels_under_every_library(library):
     cluster = {"device": "gaudi2", "devices_per_node": 8}
 
-    assert plan_of(library, cluster=cluster).model.kernels == "compiled"
+    assert library_plan(library, cluster=cluster).model.kernels == "compiled"
 
 
-def test_interleaved_stages_of_megatron_go_on_while_they_send():
-    mesh = {"pipeline": 4, "schedule": "interleaved", "virtual_stages": 2}
+def test_megatron_overlaps_sends_in_the_interleaved_schedule():
+    parallelism = {"pipeline": 4, "schedule": "interleaved", "virtual_stages": 2}
 
-    assert plan_of("megatron-lm", parallelism=mesh).parallelism.overlap_sends
-    assert not plan_of("megatron-lm", parallelism={"pipeline": 4}).parallelism.overlap_sends
+    assert library_plan("megatron-lm", parallelism=parallelism).parallelism.overlap_sends
+    assert not library_plan("megatron-lm", parallelism={"pipeline": 4}).parallelism.overlap_sends
 
 
-def test_performance_recipes_hide_tensor_collectives_beside_products():
-    mesh = {"tensor": 2}
+def test_performance_recipes_enable_async_tp():
+    parallelism = {"tensor": 2}
 
-    assert plan_of("nemo-performance", parallelism=mesh).parallelism.async_tensor
-    assert not plan_of("nemo", parallelism=mesh).parallelism.async_tensor
+    assert library_plan("nemo-performance", parallelism=parallelism).parallelism.async_tensor
+    assert not library_plan("nemo", parallelism=parallelism).parallelism.async_tensor
 
 
 @pytest.mark.parametrize(
@@ -151,44 +151,44 @@ def test_performance_recipes_hide_tensor_collectives_beside_products():
         ("torchtitan", "b200", "cudnn"),
     ],
 )
-def test_a_library_brings_its_attention_kernel(library, device, kernel):
-    plan = plan_of(library, cluster={"device": device, "devices_per_node": 8})
-    job = staged(plan)
+def test_library_selects_its_attention_kernel(library, device, kernel):
+    plan = library_plan(library, cluster={"device": device, "devices_per_node": 8})
+    job = partition_plan(plan)
 
-    assert attention_kernel(plan, job.cluster.device, job.profile) == kernel
+    assert resolve_attention_kernel(plan, job.cluster.device, job.profile) == kernel
 
 
 @pytest.mark.parametrize(("nodes", "size"), [(1, 160e6), (32, 1024e6)])
-def test_buckets_of_megatron_grow_with_the_data_parallel_size(nodes, size):
+def test_megatron_bucket_size_grows_with_the_dp_size(nodes, size):
     cluster = {"device": "h100", "devices_per_node": 8, "nodes": nodes}
-    plan = plan_of("nemo", cluster=cluster, batch={"global": 256, "micro": 1})
+    plan = library_plan("nemo", cluster=cluster, batch={"global": 256, "micro": 1})
 
     assert plan.synchronization.bucket == size
 
 
 @pytest.mark.parametrize("device", ["a100", "h100"])
-def test_zero_3_of_deepspeed_has_a_slower_host(device):
+def test_deepspeed_zero3_has_more_host_overhead(device):
     cluster = {"device": device, "devices_per_node": 4}
-    second, third = (
-        staged(plan_of("deepspeed", parallelism={"zero": stage}, cluster=cluster))
+    zero2, zero3 = (
+        partition_plan(library_plan("deepspeed", parallelism={"zero": stage}, cluster=cluster))
         for stage in (2, 3)
     )
 
-    assert third.profile.host_forward > 3 * second.profile.host_forward
+    assert zero3.profile.host_forward > 3 * zero2.profile.host_forward
 
 
-@pytest.mark.parametrize(("model", "ahead"), [("llama2-7b", 1), ("gpt3-175b", 0)])
-def test_zero_3_of_deepspeed_gathers_only_small_weights_ahead(model, ahead):
-    plan = plan_of("deepspeed", model={"name": model}, parallelism={"zero": 3})
+@pytest.mark.parametrize(("model", "prefetch"), [("llama2-7b", 1), ("gpt3-175b", 0)])
+def test_deepspeed_zero3_prefetches_only_small_weights(model, prefetch):
+    plan = library_plan("deepspeed", model={"name": model}, parallelism={"zero": 3})
 
-    assert plan.parallelism.prefetch == ahead
+    assert plan.parallelism.prefetch == prefetch
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
 @pytest.mark.parametrize("name", PLANS)
-def test_plans_take_every_library(name, library):
+def test_example_plans_accept_every_library(name, library):
     plan = Plan.load(ROOT / "plans" / f"{name}.toml")
-    if library in SERVERS and name not in ALONE:
+    if library in PARAMETER_SERVER_LIBRARIES and name not in PURE_DP_PLANS:
         with pytest.raises(PlanError, match=f'library = "{library}" sets'):
             plan.replace({"training.library": library})
     else:
@@ -196,23 +196,23 @@ def test_plans_take_every_library(name, library):
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
-def test_the_manual_says_what_each_library_sets(library):
+def test_docs_list_the_defaults_of_each_library(library):
     page = (ROOT / "docs" / "libraries.md").read_text("utf-8")
-    (note,) = library_notes(plan_of(library))
+    (note,) = library_notes(library_plan(library))
 
     assert f"| `{library}` | {note.partition(' sets ')[2]} |" in page
 
 
 def test_notes_name_what_the_library_sets():
-    (note,) = library_notes(plan_of("ddp"))
+    (note,) = library_notes(library_plan("ddp"))
 
     assert note.startswith('library = "ddp" sets framework = "torch"')
     assert 'bucket = "26.2 MB"' in note
-    assert library_notes(Plan.from_mapping(EIGHT)) == []
+    assert library_notes(Plan.from_mapping(EIGHT_GPU_TABLES)) == []
 
 
 @pytest.mark.parametrize(
-    ("library", "zero", "whole", "divided"),
+    ("library", "zero", "replicated_bytes", "sharded_bytes"),
     [
         ("megatron-lm", None, 2 + 4 + 12, 0),
         ("megatron-recipe", None, 2 + 2, 12 + 4),
@@ -234,73 +234,75 @@ def test_notes_name_what_the_library_sets():
         ("tensorflow", None, 4 + 4, 0),
     ],
 )
-def test_states_are_the_bytes_that_the_library_keeps(library, zero, whole, divided):
-    mesh = {} if zero is None else {"zero": zero}
-    plan = plan_of(library, parallelism=mesh)
+def test_model_state_bytes_match_each_library(library, zero, replicated_bytes, sharded_bytes):
+    parallelism = {} if zero is None else {"zero": zero}
+    plan = library_plan(library, parallelism=parallelism)
 
     states = simulate(plan).memory.states
 
-    expected = (whole + divided / 8) * plan.build_model().parameters
+    expected = (replicated_bytes + sharded_bytes / 8) * plan.build_model().parameters
     assert states == pytest.approx(expected, abs=0.1 * 2**30)
 
 
-def test_a_pipeline_of_deepspeed_keeps_two_copies_of_gradients():
-    memory = simulate(plan_of("deepspeed", parallelism={"pipeline": 2})).memory
+def test_deepspeed_pipeline_keeps_two_copies_of_gradients():
+    memory = simulate(library_plan("deepspeed", parallelism={"pipeline": 2})).memory
 
     assert memory.gradients / memory.weights == pytest.approx((2 + 4) / 2)
 
 
 @pytest.mark.parametrize(
-    ("library", "hidden", "keys", "inner"),
+    ("library", "hidden", "kv", "ffn"),
     [("megatron-lm", 12, 4, 6), ("hf-fsdp", 20, 4, 8), ("hf-ddp", 30, 4, 8)],
 )
-def test_blocks_keep_what_their_kernels_need(library, hidden, keys, inner):
-    # Bytes a token: measured on small Llamas of transformers 5.27, torch 2.13.
-    plan = plan_of(library)
+def test_saved_activations_match_each_librarys_kernels(library, hidden, kv, ffn):
+    # Bytes per token, measured on small Llamas with transformers 5.27 and torch 2.13.
+    plan = library_plan(library)
     block = plan.build_model().layers[1]
 
-    kept = saved_activation_bytes(block, make_share(plan), "none")
+    saved_bytes = saved_activation_bytes(block, build_shard_spec(plan), "none")
 
-    token = hidden * 4096 + keys * 1024 + inner * 14336
-    assert kept / LONG == pytest.approx(token, rel=0.1)
-
-
-def test_operations_apart_move_more_than_fused_ones():
-    # Forward: 32 h more for each norm, 16 for what is rotated, 4 for the gate.
-    def moved(library):
-        block = plan_of(library).build_model().layers[1]
-        parts = (each for each in block.operators if isinstance(each, Elementwise))
-        return sum(each.forward_bytes for each in parts) / LONG
-
-    more = moved("hf-fsdp") - moved("megatron-lm")
-
-    assert more == pytest.approx(64 * 4096 + 16 * (4096 + 1024) + 4 * 14336, rel=0.1)
+    bytes_per_token = hidden * 4096 + kv * 1024 + ffn * 14336
+    assert saved_bytes / SEQ_LEN == pytest.approx(bytes_per_token, rel=0.1)
 
 
-def test_sums_after_the_backward_are_waited_for():
-    result = simulate(plan_of("megatron-lm"))
+def test_unfused_kernels_access_more_memory_than_fused_ones():
+    # The forward pass adds 32 h per norm, 16 per RoPE feature and 4 per gate feature.
+    def elementwise_bytes(library):
+        block = library_plan(library).build_model().layers[1]
+        elementwise_ops = (
+            operator for operator in block.operators if isinstance(operator, Elementwise)
+        )
+        return sum(operator.forward_bytes for operator in elementwise_ops) / SEQ_LEN
+
+    extra_bytes = elementwise_bytes("hf-fsdp") - elementwise_bytes("megatron-lm")
+
+    assert extra_bytes == pytest.approx(64 * 4096 + 16 * (4096 + 1024) + 4 * 14336, rel=0.1)
+
+
+def test_all_reduce_after_the_backward_pass_is_exposed():
+    result = simulate(library_plan("megatron-lm"))
 
     # A ring sends 2 (d - 1) / d of the fp32 gradients, at 450 GB/s.
-    expected = 2 * 7 / 8 * 4 * plan_of("ddp").build_model().parameters / 450e9
+    expected = 2 * 7 / 8 * 4 * library_plan("ddp").build_model().parameters / 450e9
     exposed = result.breakdown.exposed_communication_s
     assert exposed == pytest.approx(expected, rel=0.1)
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
-def test_the_manual_has_the_memory_and_the_time_of_each(library):
+def test_docs_list_the_memory_and_step_time_of_each_library(library):
     page = (ROOT / "docs" / "libraries.md").read_text("utf-8")
     row = re.search(rf"^\| `{library}` \| ([\d.]+) \| ([\d.]+) \| ([\d.]+) \|$", page, re.MULTILINE)
 
-    result = simulate(plan_of(library))
+    result = simulate(library_plan(library))
 
     assert row
-    states, whole, step = map(float, row.groups())
-    assert result.memory.states / 2**30 == pytest.approx(states, abs=0.1)
-    assert result.memory.total / 2**30 == pytest.approx(whole, rel=0.1)
-    assert result.step_time_s == pytest.approx(step, rel=0.1)
+    state_gib, total_gib, step_time = map(float, row.groups())
+    assert result.memory.states / 2**30 == pytest.approx(state_gib, abs=0.1)
+    assert result.memory.total / 2**30 == pytest.approx(total_gib, rel=0.1)
+    assert result.step_time_s == pytest.approx(step_time, rel=0.1)
 
 
-def test_bert_under_autocast_needs_the_memory_that_was_measured():
+def test_bert_under_autocast_matches_the_measured_memory():
     # FlagPerf, training/nvidia/bert_hf-pytorch/README.md @1b5a030: 36.1 of 40.0 GiB.
     # It ran PyTorch 1.13, whose zero_grad keeps the gradients and which has no SDPA.
     plan = Plan.from_mapping(

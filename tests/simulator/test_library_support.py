@@ -1,4 +1,4 @@
-"""A library's record says which layouts it can launch."""
+"""Each library's record lists the parallel layouts that it can launch."""
 
 import json
 from pathlib import Path
@@ -8,17 +8,17 @@ import pytest
 
 from rehearsal import Plan
 from rehearsal.simulator.cli.commands import run_command
-from rehearsal.simulator.planning.libraries import LIBRARIES, unsupported
+from rehearsal.simulator.planning.libraries import LIBRARIES, check_library_support
 from rehearsal.simulator.planning.libraries.support import FEATURES
 from rehearsal.simulator.planning.tables.index import ParallelismSection
 from rehearsal.simulator.planning.tables.value_types import Library
 
 INTERLEAVED = {"pipeline": 2, "schedule": "interleaved", "virtual_stages": 2}
-FIRST_TWO = [{"match": "block", "stage_blocks": ":2", "recompute": "full"}]
-EVERY_SECOND = [{"match": "block", "blocks": "::2", "recompute": "full"}]
+RECOMPUTE_FIRST_TWO = [{"match": "block", "stage_blocks": ":2", "recompute": "full"}]
+RECOMPUTE_EVERY_SECOND = [{"match": "block", "blocks": "::2", "recompute": "full"}]
 
 
-def plan_of(library, model="llama3-8b", **layout):
+def make_plan(library, model="llama3-8b", **layout):
     return Plan.from_mapping(
         {
             "model": {"name": model},
@@ -30,26 +30,26 @@ def plan_of(library, model="llama3-8b", **layout):
     )
 
 
-def keys_of(plan):
-    return [fault.key.removeprefix("parallelism.") for fault in unsupported(plan)]
+def unsupported_keys(plan):
+    return [issue.key.removeprefix("parallelism.") for issue in check_library_support(plan)]
 
 
 @pytest.mark.parametrize("library", get_args(Library))
 def test_every_library_can_launch_its_own_defaults(library):
     support = LIBRARIES[library].support
 
-    assert unsupported(plan_of(library)) == []
+    assert check_library_support(make_plan(library)) == []
     assert set(support.features) <= FEATURES.keys()
     assert support.version
     assert support.source
 
 
-def test_features_are_keys_of_the_layout():
+def test_feature_names_are_parallelism_keys():
     assert FEATURES.keys() <= ParallelismSection.model_fields.keys()
 
 
 def test_a_plan_without_a_library_is_unrestricted():
-    assert unsupported(plan_of(None, pipeline=4, zero=2, schedule="zb-h1")) == []
+    assert check_library_support(make_plan(None, pipeline=4, zero=2, schedule="zb-h1")) == []
 
 
 @pytest.mark.parametrize(
@@ -67,9 +67,9 @@ def test_a_plan_without_a_library_is_unrestricted():
         ("megatron-lm", {**INTERLEAVED, "overlap_sends": False}, ["overlap_sends"]),
         ("megatron-lm", {"zero": 1, "overlap_gather": True}, ["overlap_gather"]),
         ("megatron-lm", {"recompute": "operators"}, ["recompute"]),
-        ("nemo", {"pipeline": 2, "layers": FIRST_TWO}, []),
-        ("nemo", {"pipeline": 2, "layers": EVERY_SECOND}, ["layers"]),
-        ("torchtitan", {"recompute": "none", "layers": EVERY_SECOND}, []),
+        ("nemo", {"pipeline": 2, "layers": RECOMPUTE_FIRST_TWO}, []),
+        ("nemo", {"pipeline": 2, "layers": RECOMPUTE_EVERY_SECOND}, ["layers"]),
+        ("torchtitan", {"recompute": "none", "layers": RECOMPUTE_EVERY_SECOND}, []),
         ("torchtitan", {"pipeline": 2, "schedule": "zb-v"}, []),
         ("torchtitan", {"pipeline": 2, "schedule": "dualpipe"}, ["schedule"]),
         ("torchtitan", {"zero": 1}, ["zero"]),
@@ -82,19 +82,19 @@ def test_a_plan_without_a_library_is_unrestricted():
         ("fms-fsdp", {"shard": 16}, ["shard"]),
     ],
 )
-def test_unsupported_names_the_keys(library, layout, keys):
-    assert keys_of(plan_of(library, **layout)) == keys
+def test_unsupported_layouts_are_reported_by_key(library, layout, keys):
+    assert unsupported_keys(make_plan(library, **layout)) == keys
 
 
-def test_megatron_needs_sequence_parallelism_for_experts_only():
-    assert keys_of(plan_of("megatron-lm", tensor=2)) == []
-    assert keys_of(plan_of("megatron-lm", "mixtral-8x7b", tensor=2)) == ["sequence"]
+def test_megatron_requires_sequence_parallelism_only_for_moe():
+    assert unsupported_keys(make_plan("megatron-lm", tensor=2)) == []
+    assert unsupported_keys(make_plan("megatron-lm", "mixtral-8x7b", tensor=2)) == ["sequence"]
 
 
 def test_an_unsupported_layout_is_predicted_with_a_warning(tmp_path, capsys):
     path = tmp_path / "plan.toml"
     layout = {"tensor": 2, "pipeline": 4, "zero": 2, "schedule": "zb-h1"}
-    path.write_text(plan_of("deepspeed", "llama2-13b", **layout).dump())
+    path.write_text(make_plan("deepspeed", "llama2-13b", **layout).dump())
     expected = [
         "deepspeed does not support the zb-h1 schedule",
         "deepspeed does not support ZeRO stage 2 or 3 with pipeline parallelism",
@@ -110,18 +110,20 @@ def test_an_unsupported_layout_is_predicted_with_a_warning(tmp_path, capsys):
         assert any(text in note for note in notes)
 
 
-def support_row(library):
+def support_table_row(library):
     support = LIBRARIES[library].support
-    cells = (support.features, support.schedules, support.zero, support.recompute)
-    listed = (", ".join(map(str, cell)) or "none" for cell in cells)
-    return f"| `{library}` | {' | '.join(listed)} | {support.version} |"
+    cells = (support.features, support.schedules, support.zero_stages, support.recompute_modes)
+    cell_texts = (", ".join(map(str, cell)) or "none" for cell in cells)
+    return f"| `{library}` | {' | '.join(cell_texts)} | {support.version} |"
 
 
-def test_the_manual_lists_what_each_library_supports():
+def test_docs_list_what_each_library_supports():
     page = (Path(__file__).parents[2] / "docs" / "libraries.md").read_text("utf-8")
 
-    rows = {LIBRARIES[name].support.source for name in LIBRARIES if support_row(name) in page}
+    documented_sources = {
+        LIBRARIES[name].support.source for name in LIBRARIES if support_table_row(name) in page
+    }
 
-    assert rows == {record.support.source for record in LIBRARIES.values()}
-    assert support_row("hf-ddp") in page
-    assert support_row("hf-fsdp") in page
+    assert documented_sources == {record.support.source for record in LIBRARIES.values()}
+    assert support_table_row("hf-ddp") in page
+    assert support_table_row("hf-fsdp") in page

@@ -8,8 +8,8 @@ import pytest
 from huggingface_hub import constants
 
 from rehearsal import Plan, simulate
-from rehearsal.models.huggingface.hub import config_path
-from rehearsal.models.repositories import catalogue_name, resembled_name
+from rehearsal.models.huggingface.hub import fetch_config
+from rehearsal.models.repositories import catalogue_name, guess_catalogue_name
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.output.reporting.notes import model_notes
 
@@ -23,11 +23,11 @@ LLAMA_8B = {
     "vocab_size": 128256,
 }
 NF4 = {"quant_method": "bitsandbytes", "load_in_4bit": True, "bnb_4bit_quant_type": "nf4"}
-REFUSALS = {"gated": (403, "GatedRepo"), "missing": (404, "RepoNotFound")}
-REFUSALS["adapter"] = (404, "EntryNotFound")
+HUB_ERRORS = {"gated": (403, "GatedRepo"), "missing": (404, "RepoNotFound")}
+HUB_ERRORS["adapter"] = (404, "EntryNotFound")
 
 
-def plan(**model):
+def make_plan(**model):
     return Plan.from_mapping(
         {
             "model": {"sequence_length": 1024, **model},
@@ -39,15 +39,15 @@ def plan(**model):
     )
 
 
-def checkpoint(folder, **keys):
+def write_checkpoint_config(folder, **keys):
     (folder / "config.json").write_text(json.dumps(LLAMA_8B | keys))
     return str(folder)
 
 
-class Hub(BaseHTTPRequestHandler):
+class MockHubHandler(BaseHTTPRequestHandler):
     def do_HEAD(self):
         self.server.paths.append(self.path)
-        status, code = REFUSALS.get(self.path.split("/")[2], (200, ""))
+        status, code = HUB_ERRORS.get(self.path.split("/")[2], (200, ""))
         self.send_response(status)
         if code:
             self.send_header("X-Error-Code", code)
@@ -65,9 +65,9 @@ class Hub(BaseHTTPRequestHandler):
 
 
 @pytest.fixture
-def hub(tmp_path, monkeypatch):
-    """The paths that are requested from a Hub on the loopback interface."""
-    with HTTPServer(("127.0.0.1", 0), Hub) as server:
+def hub_requests(tmp_path, monkeypatch):
+    """Serve a mock Hub on the loopback interface, and yield the requested paths."""
+    with HTTPServer(("127.0.0.1", 0), MockHubHandler) as server:
         server.paths = []
         url = f"http://127.0.0.1:{server.server_port}"
         template = url + "/{repo_id}/resolve/{revision}/{filename}"
@@ -78,11 +78,11 @@ def hub(tmp_path, monkeypatch):
         monkeypatch.setattr(constants, "HF_HUB_DISABLE_IMPLICIT_TOKEN", True)
         monkeypatch.setattr(constants, "HF_HUB_DISABLE_TELEMETRY", True)
         monkeypatch.setenv("no_proxy", "127.0.0.1")
-        config_path.cache_clear()
+        fetch_config.cache_clear()
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         yield server.paths
         server.shutdown()
-    config_path.cache_clear()
+    fetch_config.cache_clear()
 
 
 @pytest.mark.parametrize(
@@ -120,7 +120,7 @@ def hub(tmp_path, monkeypatch):
         ("somebody/Llama-3.1-8B", None),
     ],
 )
-def test_repository_ids_of_the_catalogue(repository, name):
+def test_repository_ids_map_to_catalogue_names(repository, name):
     assert catalogue_name(repository) == name
 
 
@@ -150,31 +150,31 @@ def test_repository_ids_of_the_catalogue(repository, name):
         ("meta-llama/Llama-3.2-11B-Vision", None),
     ],
 )
-def test_names_that_resemble_a_catalogue_model(path, name):
-    assert resembled_name(path) == name
+def test_catalogue_name_is_guessed_from_a_path(path, name):
+    assert guess_catalogue_name(path) == name
 
 
-def test_a_resemblance_is_only_a_hint_in_a_plan(hub, monkeypatch):
+def test_guessed_name_is_only_suggested_in_a_plan_error(hub_requests, monkeypatch):
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     with pytest.raises(PlanError, match='resembles "llama2-7b"'):
-        plan(name="somebody/Llama-2-7B-GPTQ")
+        make_plan(name="somebody/Llama-2-7B-GPTQ")
 
 
-def test_a_catalogue_repository_is_predicted_without_the_hub(hub):
-    by_id = simulate(plan(name="meta-llama/Meta-Llama-3-8B-Instruct", lora_rank=8))
-    by_name = simulate(plan(name="llama3-8b", lora_rank=8))
+def test_a_catalogue_repository_is_predicted_without_the_hub(hub_requests):
+    by_id = simulate(make_plan(name="meta-llama/Meta-Llama-3-8B-Instruct", lora_rank=8))
+    by_name = simulate(make_plan(name="llama3-8b", lora_rank=8))
     assert by_id.step_time_s == by_name.step_time_s
-    assert not hub
+    assert not hub_requests
 
 
-def test_only_the_config_is_fetched_and_then_it_is_cached(hub, monkeypatch):
-    assert plan(name="somebody/tuned").build_model().parameters == 8_030_261_248
-    assert set(hub) == {"/somebody/tuned/resolve/main/config.json"}
-    config_path.cache_clear()
+def test_only_the_config_is_fetched_and_then_it_is_cached(hub_requests, monkeypatch):
+    assert make_plan(name="somebody/tuned").build_model().parameters == 8_030_261_248
+    assert set(hub_requests) == {"/somebody/tuned/resolve/main/config.json"}
+    fetch_config.cache_clear()
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
-    assert plan(name="somebody/tuned").build_model().name == "tuned"
+    assert make_plan(name="somebody/tuned").build_model().name == "tuned"
     with pytest.raises(PlanError, match="HF_HUB_OFFLINE is set"):
-        plan(name="somebody/other")
+        make_plan(name="somebody/other")
 
 
 @pytest.mark.parametrize(
@@ -186,34 +186,37 @@ def test_only_the_config_is_fetched_and_then_it_is_cached(hub, monkeypatch):
         ("./runs/checkpoint-10", "for a local folder use model.file"),
     ],
 )
-def test_a_repository_that_cannot_be_read(hub, name, message):
+def test_unreadable_repository_gives_a_specific_error(hub_requests, name, message):
     with pytest.raises(PlanError, match=f"model.name: .*{message}"):
-        plan(name=name)
+        make_plan(name=name)
 
 
-def test_a_checkpoint_folder_stands_for_its_config(tmp_path):
+def test_checkpoint_folder_resolves_to_its_config(tmp_path):
     with pytest.raises(PlanError, match=r"/config\.json cannot be read"):
-        plan(file=str(tmp_path))
-    before = plan(file=checkpoint(tmp_path)).content_hash
-    assert plan(file=checkpoint(tmp_path, vocab_size=32000)).content_hash != before
+        make_plan(file=str(tmp_path))
+    original_hash = make_plan(file=write_checkpoint_config(tmp_path)).content_hash
+    assert (
+        make_plan(file=write_checkpoint_config(tmp_path, vocab_size=32000)).content_hash
+        != original_hash
+    )
 
 
 def test_tied_embeddings_share_one_table():
-    tied = plan(name="llama3-8b", tie_word_embeddings=True).build_model()
+    tied = make_plan(name="llama3-8b", tie_word_embeddings=True).build_model()
     assert tied.parameters == 8_030_261_248 - 128256 * 4096
 
 
 def test_qlora_of_an_8b_checkpoint_fits_a_t4_and_pays_for_dequantization(tmp_path):
-    folder = checkpoint(tmp_path, quantization_config=NF4)
-    qlora = simulate(plan(file=folder, lora_rank=16))
-    lora = simulate(plan(file=folder, lora_rank=16, quantization="none"))
+    folder = write_checkpoint_config(tmp_path, quantization_config=NF4)
+    qlora = simulate(make_plan(file=folder, lora_rank=16))
+    lora = simulate(make_plan(file=folder, lora_rank=16, quantization="none"))
     assert (qlora.fits, lora.fits) == ("yes", "no")
-    linear = 32 * 4096 * (2 * 4096 + 2 * 1024 + 3 * 14336)
-    saved = lora.memory.weights - qlora.memory.weights
-    assert saved == pytest.approx(linear * (2 - 0.5 - 4 / 64))
+    linear_weights = 32 * 4096 * (2 * 4096 + 2 * 1024 + 3 * 14336)
+    bytes_saved = lora.memory.weights - qlora.memory.weights
+    assert bytes_saved == pytest.approx(linear_weights * (2 - 0.5 - 4 / 64))
     # Forward, recomputation and backward write each weight in each micro-batch.
-    least = 4 * 3 * 2 * linear / qlora.cluster.device.memory_bandwidth
-    assert least < qlora.step_time_s - lora.step_time_s < 3 * least
+    min_overhead = 4 * 3 * 2 * linear_weights / qlora.cluster.device.memory_bandwidth
+    assert min_overhead < qlora.step_time_s - lora.step_time_s < 3 * min_overhead
 
 
 @pytest.mark.parametrize(
@@ -225,17 +228,17 @@ def test_qlora_of_an_8b_checkpoint_fits_a_t4_and_pays_for_dequantization(tmp_pat
         ({"quant_method": "fp8"}, {"lora_rank": 8}, "dequantized for training"),
     ],
 )
-def test_a_quantization_config_is_never_silent(tmp_path, config, keys, note):
-    folder = checkpoint(tmp_path, quantization_config=config)
-    (said,) = model_notes(plan(file=folder, **keys))
-    assert note in said
+def test_quantization_config_always_produces_a_note(tmp_path, config, keys, note):
+    folder = write_checkpoint_config(tmp_path, quantization_config=config)
+    (actual_note,) = model_notes(make_plan(file=folder, **keys))
+    assert note in actual_note
 
 
-def test_quantization_that_cannot_apply_is_refused(tmp_path):
-    folder = checkpoint(tmp_path, quantization_config={"quant_method": "aqlm"})
+def test_inapplicable_quantization_is_rejected(tmp_path):
+    folder = write_checkpoint_config(tmp_path, quantization_config={"quant_method": "aqlm"})
     with pytest.raises(PlanError, match=r"aqlm format .* is not modelled"):
-        plan(file=folder, lora_rank=8)
+        make_plan(file=folder, lora_rank=8)
     with pytest.raises(PlanError, match="quantized weights cannot be trained"):
-        plan(name="llama3-8b", quantization="nf4")
+        make_plan(name="llama3-8b", quantization="nf4")
     with pytest.raises(PlanError, match="applies only to routed experts"):
-        plan(name="llama3-8b", quantization="mxfp4", lora_rank=8)
+        make_plan(name="llama3-8b", quantization="mxfp4", lora_rank=8)

@@ -1,4 +1,4 @@
-"""MPI's rules: which algorithm by size and ranks, in collectives and in plans."""
+"""MPI's algorithm selection by size and rank count, in collectives and in plans."""
 
 import pytest
 
@@ -6,9 +6,9 @@ from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
-from tests.laws.small_plans import table
+from tests.laws.small_plans import small_plan_tables
 
-CHOICES = [  # read in the sources that `mpi.py` names
+EXPECTED_SELECTIONS = [  # from the sources that `mpi.py` cites
     ("open-mpi", "all-reduce", "4 kB", 16, 8, "tree"),
     ("open-mpi", "all-reduce", "25 MB", 16, 8, "halving-doubling"),
     ("open-mpi", "all-reduce", "25 MB", 6, 1, "recursive-doubling"),
@@ -22,30 +22,30 @@ CHOICES = [  # read in the sources that `mpi.py` names
 ]
 
 
-def cluster(library, nodes, per_node, topology="switch"):
+def cluster_table(library, num_nodes, ranks_per_node, topology="switch"):
     return {
         "device": "xeon-8480",
-        "nodes": nodes,
-        "devices_per_node": per_node,
+        "nodes": num_nodes,
+        "devices_per_node": ranks_per_node,
         "backend": library,
         "network": {"link": "infiniband-hdr", "topology": topology},
     }
 
 
-@pytest.mark.parametrize("choice", CHOICES, ids=lambda choice: "-".join(choice[:3]))
-def test_algorithms_are_those_of_the_librarys_table(choice):
-    library, pattern, size, nodes, per_node, expected = choice
+@pytest.mark.parametrize("choice", EXPECTED_SELECTIONS, ids=lambda choice: "-".join(choice[:3]))
+def test_algorithm_matches_the_mpi_decision_table(choice):
+    library, pattern, size, num_nodes, ranks_per_node, expected = choice
     tables = {
         "collective": {"pattern": pattern, "size": size},
-        "cluster": cluster(library, nodes, per_node),
+        "cluster": cluster_table(library, num_nodes, ranks_per_node),
     }
     (part,) = predict_collective(CollectivePlan.from_mapping(tables)).parts
     assert part.algorithm == expected
 
 
 @pytest.mark.parametrize("topology", ["switch", "star"])
-def test_a_plans_gradients_go_as_its_library_sends_them(topology):
-    mapping = table(data=16, hidden=512, per_node=1)
+def test_gradient_all_reduce_uses_mpi_algorithms(topology):
+    mapping = small_plan_tables(data=16, hidden=512, per_node=1)
     mapping["cluster"] |= {"backend": "open-mpi"}
     mapping["cluster"]["network"]["topology"] = topology
     entries = simulate(Plan.from_mapping(mapping)).to_json()["messages"]
@@ -53,11 +53,11 @@ def test_a_plans_gradients_go_as_its_library_sends_them(topology):
     assert used <= {"recursive-doubling", "halving-doubling", "tree"}
 
 
-def test_between_gpus_mpi_adds_on_hosts():
-    """Intel's MPI, which is MPICH: 0.78 GB/s a process, whatever joins the GPUs."""
+def test_mpi_between_gpus_reduces_on_the_host():
+    """Intel MPI, which is MPICH, reaches 0.78 GB/s per process on any GPU link."""
     tables = {
         "collective": {"pattern": "all-reduce", "size": "1 GB"},
-        "cluster": cluster("mpich", 2, 4) | {"device": "v100-sxm2-16gb"},
+        "cluster": cluster_table("mpich", 2, 4) | {"device": "v100-sxm2-16gb"},
     }
     (part,) = predict_collective(CollectivePlan.from_mapping(tables)).parts
     assert part.time_s == pytest.approx(2 * 7 / 8 / 0.78, rel=0.01)

@@ -1,4 +1,4 @@
-"""Notebooks as they are stored; `pytest --nbmake notebooks` runs them."""
+"""Static checks of the stored notebooks. `pytest --nbmake notebooks` runs them."""
 
 import ast
 import json
@@ -8,22 +8,22 @@ from pathlib import Path
 import pytest
 
 NOTEBOOKS = sorted((Path(__file__).parents[2] / "notebooks").glob("*.ipynb"))
-RUN_PLANS = {"calibrate-this-machine"}  # with torch, by the command line
+NOTEBOOKS_THAT_TRAIN = {"calibrate-this-machine"}  # they run torch through the CLI
 
 
-def cells_of(path: Path, kind: str) -> list[dict]:
+def read_cells(path: Path, kind: str) -> list[dict]:
     notebook = json.loads(path.read_text(encoding="utf-8"))
     return [cell for cell in notebook["cells"] if cell["cell_type"] == kind]
 
 
-def test_there_is_a_quickstart():
+def test_quickstart_notebook_exists():
     assert "quickstart" in [path.stem for path in NOTEBOOKS]
 
 
 @pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
 def test_outputs_are_stored_and_small(path):
     """`make notebooks` regenerates them."""
-    cells = cells_of(path, "code")
+    cells = read_cells(path, "code")
     assert [cell["execution_count"] for cell in cells] == [*range(1, len(cells) + 1)]
     outputs = [output for cell in cells for output in cell["outputs"]]
     assert outputs
@@ -33,7 +33,7 @@ def test_outputs_are_stored_and_small(path):
 
 @pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
 def test_outputs_have_no_local_paths_or_timestamps(path):
-    for cell in cells_of(path, "code"):
+    for cell in read_cells(path, "code"):
         assert "execution" not in cell["metadata"]
         for output in cell["outputs"]:
             output.get("data", {}).pop("image/png", None)
@@ -41,25 +41,25 @@ def test_outputs_have_no_local_paths_or_timestamps(path):
 
 
 @pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
-def test_it_imports_only_the_public_api(path):
-    source = "\n".join("".join(cell["source"]) for cell in cells_of(path, "code"))
+def test_notebook_imports_only_the_public_api(path):
+    source = "\n".join("".join(cell["source"]) for cell in read_cells(path, "code"))
     assert not re.search(r"(from|import) rehearsal\.", source)
 
 
 @pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
-def test_any_python_runs_it(path):
+def test_notebook_uses_default_python_kernel(path):
     metadata = json.loads(path.read_text(encoding="utf-8"))["metadata"]
     assert metadata["kernelspec"]["name"] == "python3"
 
 
 @pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
-def test_it_ends_in_assertions(path):
-    last = ast.parse("".join(cells_of(path, "code")[-1]["source"]))
-    assert any(isinstance(node, ast.Assert) for node in ast.walk(last))
+def test_notebook_ends_with_assertions(path):
+    last_cell = ast.parse("".join(read_cells(path, "code")[-1]["source"]))
+    assert any(isinstance(node, ast.Assert) for node in ast.walk(last_cell))
 
 
 @pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
-def test_it_needs_no_torch_unless_it_runs_plans_or_captures(path):
-    source = "".join("".join(cell["source"]) for cell in cells_of(path, "code"))
+def test_notebook_needs_torch_only_to_train_or_capture(path):
+    source = "".join("".join(cell["source"]) for cell in read_cells(path, "code"))
     assert ("import torch" in source) == ("capture(" in source)
-    assert ('"validate"' in source) == (path.stem in RUN_PLANS)
+    assert ('"validate"' in source) == (path.stem in NOTEBOOKS_THAT_TRAIN)

@@ -8,8 +8,8 @@ import pytest
 
 from rehearsal import simulate as predicted
 from rehearsal.simulator.output.plot import plot_breakdown
-from rehearsal.simulator.output.reporting.trace import write_trace
-from tests.laws.small_plans import plan
+from rehearsal.simulator.output.reporting.chrome_trace import write_trace
+from tests.laws.small_plans import make_small_plan
 
 PLAN = """
 [model]
@@ -24,14 +24,14 @@ devices_per_node = 2
 
 
 @pytest.fixture
-def folder(tmp_path, monkeypatch):
+def workdir(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "plan.toml").write_text(PLAN)
     (tmp_path / "old.csv").write_text("old")
     return tmp_path
 
 
-def contents(folder):
+def read_files(folder):
     return {path.name: path.read_text() for path in folder.iterdir() if path.is_file()}
 
 
@@ -49,33 +49,35 @@ def contents(folder):
         "calibrate --from-nccl-tests old.csv --out old.csv",
     ],
 )
-def test_an_output_replaces_no_input_or_other_output(folder, simulate, command):
-    before = contents(folder)
-    code, _, said = simulate(*command.split())
-    assert (code, contents(folder)) == (2, before)
-    assert "the same path is used as" in said
+def test_output_path_may_not_equal_an_input_or_another_output(workdir, simulate, command):
+    before = read_files(workdir)
+    code, _, stderr = simulate(*command.split())
+    assert (code, read_files(workdir)) == (2, before)
+    assert "the same path is used as" in stderr
 
 
-def test_an_interrupted_search_writes_beside_older_files(folder, simulate, monkeypatch):
+def test_interrupted_search_writes_partial_files(workdir, simulate, monkeypatch):
     module = import_module("rehearsal.simulator.analyses.search")
     search = module.search
     monkeypatch.setattr(
-        module, "search", lambda *a, **k: replace(search(*a, **k), is_interrupted=True)
+        module,
+        "search",
+        lambda *args, **kwargs: replace(search(*args, **kwargs), is_interrupted=True),
     )
-    before = contents(folder)
-    words = ("search", "plan.toml", "--csv", "old.csv", "--write", "plan.toml")
-    code, _, said = simulate(*words)
-    assert code == 130, said
-    after = contents(folder)
+    before = read_files(workdir)
+    argv = ("search", "plan.toml", "--csv", "old.csv", "--write", "plan.toml")
+    code, _, stderr = simulate(*argv)
+    assert code == 130, stderr
+    after = read_files(workdir)
     assert before.items() <= after.items()
     assert after.keys() - before.keys() == {"old.partial.csv", "plan.partial.toml"}
 
 
-def test_a_link_fit_backs_up_a_measured_profile(folder, simulate):
+def test_a_link_fit_backs_up_a_measured_profile(workdir, simulate):
     measured = "[kernels.fp32]\nlaunch = '5 us'\n"
-    (folder / "machine.toml").write_text(measured)
+    (workdir / "machine.toml").write_text(measured)
     simulate("calibrate", "--from-nccl-tests", "old.csv", "--out", "machine.toml")
-    assert (folder / "machine.toml.1.bak").read_text() == measured
+    assert (workdir / "machine.toml.1.bak").read_text() == measured
 
 
 @pytest.mark.parametrize(
@@ -87,12 +89,12 @@ def test_a_link_fit_backs_up_a_measured_profile(folder, simulate):
     ],
 )
 def test_a_full_disk_leaves_the_old_file(tmp_path, monkeypatch, name, write):
-    def full(_):
+    def raise_disk_full(_):
         raise OSError(28, "No space left on device")
 
-    result = predicted(plan())
+    result = predicted(make_small_plan())
     (tmp_path / name).write_text("old")
-    monkeypatch.setattr(os, "fsync", full)
+    monkeypatch.setattr(os, "fsync", raise_disk_full)
     with pytest.raises(OSError, match="No space"):
         write(result, tmp_path / name)
-    assert contents(tmp_path) == {name: "old"}
+    assert read_files(tmp_path) == {name: "old"}

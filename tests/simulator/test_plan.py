@@ -1,4 +1,4 @@
-"""What a plan is: loading, what is worked out, replacing, dumping, hashing."""
+"""Loading, derived values, replacing, dumping and hashing of plans."""
 
 import pickle
 import tomllib
@@ -25,25 +25,25 @@ def gpt() -> Plan:
     return Plan.load(GPT)
 
 
-def small(**tables) -> dict:
-    plan = {
+def minimal_tables(**tables) -> dict:
+    base = {
         "model": {"name": "gpt2"},
         "batch": {"global": 8, "micro": 1},
         "cluster": {"device": "a100-sxm4-80gb"},
     }
-    return plan | tables
+    return base | tables
 
 
 @pytest.mark.parametrize("path", PLANS, ids=lambda path: path.stem)
-def test_dump_of_every_shipped_plan_reads_back_as_the_same_plan(path):
+def test_bundled_plans_round_trip_through_dump(path):
     plan = Plan.load(path)
-    again = Plan.from_mapping(tomllib.loads(plan.dump()))
-    assert again == plan
-    assert again.dump() == plan.dump()
-    assert again.content_hash == plan.content_hash
+    reloaded = Plan.from_mapping(tomllib.loads(plan.dump()))
+    assert reloaded == plan
+    assert reloaded.dump() == plan.dump()
+    assert reloaded.content_hash == plan.content_hash
 
 
-def test_everything_inside_is_in_si_units(gpt):
+def test_quantities_are_parsed_to_si_units(gpt):
     plan = gpt.replace(
         {"cluster.network.bandwidth": "100 Gbit/s", "cluster.network.latency": "5 us"}
     )
@@ -52,65 +52,65 @@ def test_everything_inside_is_in_si_units(gpt):
     assert plan.synchronization.bucket == 25e6
 
 
-def test_data_parallelism_follows_from_the_cluster(gpt):
+def test_dp_size_is_derived_from_the_cluster(gpt):
     assert gpt.parallelism.data == 8
     assert gpt.world_size == 512
     assert gpt.num_microbatches == 96  # 1536 / (2 micro x 8 data)
 
 
-def test_what_was_worked_out_is_worked_out_again_after_a_change(gpt):
+def test_derived_values_are_recomputed_after_replace(gpt):
     assert gpt.replace({"parallelism.tensor": 4}).parallelism.data == 16
-    half = gpt.replace({"training.precision": "bf16"})
-    assert half.training.gradient_precision == "fp32"
+    bf16_plan = gpt.replace({"training.precision": "bf16"})
+    assert bf16_plan.training.gradient_precision == "fp32"
 
 
-def test_an_explicit_data_degree_is_checked_not_replaced(gpt):
+def test_explicit_dp_size_is_validated_not_replaced(gpt):
     plan = gpt.replace({"parallelism.data": 8})
     with pytest.raises(PlanError, match="TP 4 x PP 8 x DP 8 = 256 GPUs"):
         plan.replace({"parallelism.tensor": 4})
     assert plan.replace({"parallelism.data": None}) == gpt
 
 
-def test_given_and_worked_out_values_have_the_same_content(gpt):
-    given_too = gpt.replace({"parallelism.data": 8})
-    assert given_too == gpt
-    assert given_too.content_hash == gpt.content_hash
+def test_explicit_and_derived_values_give_equal_plans(gpt):
+    explicit = gpt.replace({"parallelism.data": 8})
+    assert explicit == gpt
+    assert explicit.content_hash == gpt.content_hash
     assert len(gpt.content_hash) == 64
 
 
-def test_content_hash_moves_with_any_value(gpt):
+def test_content_hash_changes_with_a_value(gpt):
     changed = gpt.replace({"cluster.network.latency": "5 us"})
     assert changed.content_hash != gpt.content_hash
 
 
 @pytest.mark.parametrize(
-    ("training", "gradient"),
+    ("training", "gradient_precision"),
     [
         ({"precision": "fp16"}, "fp16"),
         ({"precision": "fp32"}, "fp32"),
         ({"precision": "tf32"}, "fp32"),
-        ({"precision": "bf16"}, "fp32"),  # as Megatron-LM has it
+        ({"precision": "bf16"}, "fp32"),  # as in Megatron-LM
         ({"precision": "bf16", "framework": "torch"}, "bf16"),
         ({"precision": "bf16", "library": "hf-fsdp"}, "bf16"),
     ],
 )
-def test_gradients_are_summed_in_the_format_of_compute_or_wider(training, gradient):
-    plan = Plan.from_mapping(small(training=training))
-    assert plan.training.gradient_precision == gradient
+def test_gradient_precision_is_at_least_the_compute_precision(training, gradient_precision):
+    plan = Plan.from_mapping(minimal_tables(training=training))
+    assert plan.training.gradient_precision == gradient_precision
 
 
-def test_plans_are_frozen_hashable_and_survive_a_worker(gpt):
+def test_plans_are_frozen_hashable_and_picklable(gpt):
     with pytest.raises(Exception, match="frozen"):
         gpt.batch.micro = 4  # type: ignore[misc]  # that is the test
     assert len({gpt, Plan.load(GPT)}) == 1
     assert pickle.loads(pickle.dumps(gpt)) == gpt
 
 
-def test_plan_errors_survive_a_worker():
-    with pytest.raises(PlanError) as caught:
+def test_plan_errors_are_picklable():
+    with pytest.raises(PlanError) as exc_info:
         Plan.from_mapping({})
-    again = pickle.loads(pickle.dumps(caught.value))
-    assert str(again) == str(caught.value)
+    reloaded = pickle.loads(pickle.dumps(exc_info.value))
+    assert str(reloaded) == str(exc_info.value)
 
 
 def test_equal_models_are_one_object(gpt):
@@ -119,26 +119,26 @@ def test_equal_models_are_one_object(gpt):
 
 
 def test_one_device_needs_neither_fabric_nor_network():
-    cluster = Plan.from_mapping(small()).build_cluster()
+    cluster = Plan.from_mapping(minimal_tables()).build_cluster()
     assert cluster.num_devices == 1
     assert cluster.fabric.latency == cluster.network.latency == 0
 
 
 def test_dimensions_override_a_published_model():
-    plan = Plan.from_mapping(small(model={"name": "gpt2", "layers": 24}))
+    plan = Plan.from_mapping(minimal_tables(model={"name": "gpt2", "layers": 24}))
     assert plan.build_model().num_blocks == 24
 
 
 def test_mlp_family_takes_widths():
-    plan = Plan.from_mapping(small(model={"family": "mlp", "widths": [8, 16, 4]}))
+    plan = Plan.from_mapping(minimal_tables(model={"family": "mlp", "widths": [8, 16, 4]}))
     assert plan.build_model().num_blocks == 2
     assert Plan.from_mapping(tomllib.loads(plan.dump())) == plan
 
 
-def test_from_mapping_leaves_its_argument_alone():
-    mapping = small(cluster={"device": "a100-sxm4-80gb", "nodes": 1})
+def test_from_mapping_does_not_mutate_its_argument():
+    mapping = minimal_tables(cluster={"device": "a100-sxm4-80gb", "nodes": 1})
     Plan.from_mapping(mapping, {"cluster.nodes": 1, "training.precision": "fp16"})
-    assert mapping == small(cluster={"device": "a100-sxm4-80gb", "nodes": 1})
+    assert mapping == minimal_tables(cluster={"device": "a100-sxm4-80gb", "nodes": 1})
 
 
 @pytest.mark.parametrize("value", ["4", "true", "4.0", "''", "25 MB"])
@@ -147,19 +147,19 @@ def test_overrides_of_the_command_line_are_toml_values_or_text(value):
         Plan.load(GPT, [f"batch.micro={value}x"])
 
 
-def test_a_byte_order_mark_is_no_fault(tmp_path):
+def test_byte_order_mark_is_accepted(tmp_path):
     path = tmp_path / "plan.toml"
     path.write_bytes(b"\xef\xbb\xbf" + GPT.read_bytes())
     assert Plan.load(path) == Plan.load(GPT)
 
 
-def test_windows_line_ends_are_no_fault(tmp_path):
+def test_windows_line_endings_are_accepted(tmp_path):
     path = tmp_path / "plan.toml"
     path.write_bytes(GPT.read_bytes().replace(b"\n", b"\r\n"))
     assert Plan.load(path) == Plan.load(GPT)
 
 
-def test_plan_keys_are_the_dotted_paths_of_the_contract():
+def test_plan_keys_are_dotted_paths():
     keys = plan_keys()
     for key in ("parallelism.tensor", "batch.global", "cluster.network.latency"):
         assert key in keys
@@ -173,20 +173,21 @@ quantities = st.floats(min_value=1e-300, max_value=1e300, allow_nan=False, allow
     bucket=quantities,
     latency=quantities,
     bandwidth=quantities,
-    tensor=st.sampled_from([1, 2, 4]),
+    tp_size=st.sampled_from([1, 2, 4]),
     overlap=st.booleans(),
-    data=st.booleans(),
+    has_explicit_dp=st.booleans(),
     bound=st.tuples(st.sampled_from(["<", "<=", ">", ">="]), quantities),
 )
-def test_load_of_dump_is_the_plan(  # noqa: PLR0917 - what a plan holds
-    title, bucket, latency, bandwidth, tensor, overlap, data, bound
+def test_random_plans_round_trip_through_dump(  # noqa: PLR0917 - what a plan holds
+    title, bucket, latency, bandwidth, tp_size, overlap, has_explicit_dp, bound
 ):
     plan = Plan.from_mapping(
         {
             "title": title,
             "model": {"name": "gpt2", "vocabulary": 51200},
             "batch": {"global": 16, "micro": 1},
-            "parallelism": {"tensor": tensor} | ({"data": 8 // tensor} if data else {}),
+            "parallelism": {"tensor": tp_size}
+            | ({"data": 8 // tp_size} if has_explicit_dp else {}),
             "synchronization": {"overlap": overlap, "bucket": f"{bucket!r} B"},
             "cluster": {
                 "device": "a100-sxm4-80gb",
@@ -202,17 +203,17 @@ def test_load_of_dump_is_the_plan(  # noqa: PLR0917 - what a plan holds
             "expect": {"step_time": f"{bound[0]} {bound[1]!r} s"},
         }
     )
-    again = Plan.from_mapping(tomllib.loads(plan.dump()))
-    assert again == plan
-    assert again.synchronization.bucket == bucket
-    assert again.content_hash == plan.content_hash
-    assert again.dump() == plan.dump()
+    reloaded = Plan.from_mapping(tomllib.loads(plan.dump()))
+    assert reloaded == plan
+    assert reloaded.synchronization.bucket == bucket
+    assert reloaded.content_hash == plan.content_hash
+    assert reloaded.dump() == plan.dump()
 
 
-def test_keys_may_be_named_by_their_last_part():
+def test_replace_accepts_the_last_component_of_a_key():
     plan = Plan.load(GPT)
-    named = plan.replace(nodes=32, global_=768)
-    assert named == plan.replace({"cluster.nodes": 32, "batch.global": 768})
+    replaced = plan.replace(nodes=32, global_=768)
+    assert replaced == plan.replace({"cluster.nodes": 32, "batch.global": 768})
     with pytest.raises(PlanError, match=r"could be model.layers or parallelism.layers"):
         plan.replace(layers=2)
     with pytest.raises(PlanError, match=r"did you mean parallelism.tensor\?"):

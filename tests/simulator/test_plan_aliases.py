@@ -12,7 +12,7 @@ from rehearsal.simulator.cli.schema import json_schema
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.tables.aliases import ALIASES
 from rehearsal.simulator.planning.tables.index import plan_keys
-from rehearsal.topologies.names import similar
+from rehearsal.topologies.names import suggest_names
 
 H100 = Path(__file__).parents[2] / "topologies/catalogue/devices/h100-sxm5-80gb.toml"
 ALIASED = """\
@@ -60,11 +60,11 @@ def load(tmp_path):
     return load_text
 
 
-def only_error(call, *arguments):
-    with pytest.raises(PlanError) as caught:
+def single_issue(call, *arguments):
+    with pytest.raises(PlanError) as exc_info:
         call(*arguments)
-    (fault,) = caught.value.faults
-    return fault
+    (issue,) = exc_info.value.faults
+    return issue
 
 
 def test_aliases_are_unique_and_shadow_no_key():
@@ -98,28 +98,28 @@ def test_overrides_replace_a_key_under_any_name(load):
 def test_sweeps_accept_aliases(load):
     scaling = scale(load(), {"cluster.num_nodes": [2]})
     assert scaling.keys == ("cluster.nodes",)
-    both = {"cluster.num_nodes": [2], "cluster.nodes": [4]}
-    assert only_error(scale, load(), both).key == "cluster.nodes"
+    duplicate_keys = {"cluster.num_nodes": [2], "cluster.nodes": [4]}
+    assert single_issue(scale, load(), duplicate_keys).key == "cluster.nodes"
 
 
-@pytest.mark.parametrize("other", ["sequence_length", "seq_length"])
-def test_two_names_of_a_key_are_an_error_with_both_lines(load, other):
-    fault = only_error(load, ALIASED.replace("lora_rank = 16", f"{other} = 2048"))
-    other_line = {3: 4, 4: 3}[fault.line]
-    assert f"on line {other_line})" in fault.problem
+@pytest.mark.parametrize("second_name", ["sequence_length", "seq_length"])
+def test_key_under_two_names_is_an_error_that_cites_both_lines(load, second_name):
+    issue = single_issue(load, ALIASED.replace("lora_rank = 16", f"{second_name} = 2048"))
+    other_line = {3: 4, 4: 3}[issue.line]
+    assert f"on line {other_line})" in issue.problem
 
 
 def test_two_names_in_overrides_are_an_error(load):
-    fault = only_error(load, ALIASED, "parallelism.tp=4", "parallelism.tensor=8")
-    assert "parallelism.tp=4" in fault.text()
-    assert "parallelism.tensor=8" in fault.text()
+    issue = single_issue(load, ALIASED, "parallelism.tp=4", "parallelism.tensor=8")
+    assert "parallelism.tp=4" in issue.format()
+    assert "parallelism.tensor=8" in issue.format()
 
 
 @pytest.mark.parametrize(
     ("old", "new", "line"), [("seq_len = 4096", "seq_len = 0", 3), ("size = 64", "size = 63", 6)]
 )
 def test_errors_point_at_the_line_of_the_alias(load, old, new, line):
-    assert only_error(load, ALIASED.replace(old, new)).line == line
+    assert single_issue(load, ALIASED.replace(old, new)).line == line
 
 
 def test_device_file_named_by_an_alias_is_relative_to_the_plan(load, tmp_path):
@@ -140,7 +140,7 @@ def test_schema_accepts_one_name_per_key():
 
 
 @pytest.mark.parametrize(
-    ("change", "wanted", "misleading"),
+    ("change", "expected", "misleading"),
     [
         ("training.compile=true", 'model.kernels = "compiled"', "copies"),
         ("cluster.gpus=16", "cluster.gpus_per_node", "did you mean"),
@@ -153,9 +153,9 @@ def test_schema_accepts_one_name_per_key():
         ("model.name=opt-31b", "simulate list models", "coates"),
     ],
 )
-def test_suggestions_do_not_mislead(load, change, wanted, misleading):
-    text = only_error(load, ALIASED, change).text()
-    assert wanted in text
+def test_suggestions_do_not_mislead(load, change, expected, misleading):
+    text = single_issue(load, ALIASED, change).format()
+    assert expected in text
     assert misleading not in text
 
 
@@ -166,9 +166,9 @@ def test_suggestions_do_not_mislead(load, change, wanted, misleading):
         *(("lama3-8b", ["llama3-8b"]), ("A100", ["a100-80gb"])),
     ],
 )
-def test_only_the_same_product_is_suggested(name, expected):
-    known = ["k10", "l4", "a100-80gb", "coates-3b", "gpt-30b", "llama3-8b"]
-    assert similar(name, known) == expected
+def test_only_names_of_the_same_product_are_suggested(name, expected):
+    names = ["k10", "l4", "a100-80gb", "coates-3b", "gpt-30b", "llama3-8b"]
+    assert suggest_names(name, names) == expected
 
 
 def test_an_error_in_a_python_request_has_no_line_number(load):

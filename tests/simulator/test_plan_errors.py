@@ -1,7 +1,7 @@
-"""Every malformed plan is answered in full: place, key, what is wrong, remedy.
+"""Errors in a plan report the location, the key, the problem and a hint.
 
-The files in `tests/malformed` carry their own expectation, in comments that begin
-with `#!`; what cannot stand in such a file is generated here.
+The files in `tests/malformed` carry their expected errors in comments that start with `#!`. Inputs
+that cannot be stored in such a file are generated here.
 """
 
 import fnmatch
@@ -18,16 +18,16 @@ from rehearsal.simulator.planning.tables.index import SECTIONS, plan_keys
 from rehearsal.simulator.planning.text import synonyms
 
 ROOT = Path(__file__).parents[2]
-MALFORMED = sorted((ROOT / "tests" / "malformed").glob("*.toml"))
-GPT = ROOT / "plans" / "gpt-175b-512gpu.toml"
+MALFORMED_PLANS = sorted((ROOT / "tests" / "malformed").glob("*.toml"))
+GPT_PLAN = ROOT / "plans" / "gpt-175b-512gpu.toml"
 
 
-def fault_lines(path: Path | str, overrides: tuple[str, ...] = ()) -> list[str]:
-    with pytest.raises(PlanError) as caught:
+def error_lines(path: Path | str, overrides: tuple[str, ...] = ()) -> list[str]:
+    with pytest.raises(PlanError) as exc_info:
         Plan.load(path, overrides)
-    *lines, count = str(caught.value).splitlines()
+    *lines, summary = str(exc_info.value).splitlines()
     plural = "s" * (len(lines) != 1)
-    assert count == f"{len(lines)} problem{plural} in {path}"
+    assert summary == f"{len(lines)} problem{plural} in {path}"
     return [line.removeprefix(f"{path}:") for line in lines]
 
 
@@ -37,25 +37,25 @@ def matches(line: str, expected: str) -> bool:
     return line == expected
 
 
-@pytest.mark.parametrize("path", MALFORMED, ids=lambda path: path.stem)
-def test_every_fault_is_named_with_its_place_and_its_remedy(path):
-    comments = path.read_text(encoding="utf-8").splitlines()
-    expected = [c.removeprefix("#! ") for c in comments if c.startswith("#! ")]
-    found = fault_lines(path)
-    assert len(found) == len(expected), found
-    for line, wanted in zip(found, expected, strict=True):
-        assert matches(line, wanted), f"\n{line}\n{wanted}"
+@pytest.mark.parametrize("path", MALFORMED_PLANS, ids=lambda path: path.stem)
+def test_malformed_plan_reports_location_and_hint(path):
+    lines = path.read_text(encoding="utf-8").splitlines()
+    expected = [comment.removeprefix("#! ") for comment in lines if comment.startswith("#! ")]
+    actual = error_lines(path)
+    assert len(actual) == len(expected), actual
+    for line, expected_line in zip(actual, expected, strict=True):
+        assert matches(line, expected_line), f"\n{line}\n{expected_line}"
 
 
 def test_there_are_enough_malformed_plans():
-    assert len(MALFORMED) >= 25
+    assert len(MALFORMED_PLANS) >= 25
 
 
-@pytest.mark.parametrize("path", MALFORMED, ids=lambda path: path.stem)
-def test_messages_speak_of_plans_not_of_python(path):
-    text = "\n".join(fault_lines(path))
-    for foreign in ("Section", "pydantic", "Input should", "Extra inputs", "None"):
-        assert foreign not in text
+@pytest.mark.parametrize("path", MALFORMED_PLANS, ids=lambda path: path.stem)
+def test_error_messages_do_not_leak_python_internals(path):
+    text = "\n".join(error_lines(path))
+    for internal_term in ("Section", "pydantic", "Input should", "Extra inputs", "None"):
+        assert internal_term not in text
 
 
 @pytest.mark.parametrize(
@@ -87,29 +87,29 @@ def test_messages_speak_of_plans_not_of_python(path):
     ],
     ids=[*("empty", "blank", "zero-byte", "latin-1", "binary", "huge"), *("digits", "nested")],
 )
-def test_files_that_are_no_plans(tmp_path, content, expected):
+def test_empty_binary_and_oversized_files_are_rejected(tmp_path, content, expected):
     path = tmp_path / "plan.toml"
     path.write_bytes(content)
-    assert fault_lines(path) == [expected]
+    assert error_lines(path) == [expected]
 
 
-def test_a_missing_file_is_answered_with_the_nearest_plan(tmp_path):
+def test_missing_file_suggests_the_closest_plan(tmp_path):
     (tmp_path / "gpt-175b.toml").touch()
-    found = fault_lines(tmp_path / "gpt-157b.toml")
-    near = tmp_path / "gpt-175b.toml"
-    assert found == [f"1:1: file: does not exist; did you mean '{near}'?"]
+    errors = error_lines(tmp_path / "gpt-157b.toml")
+    closest = tmp_path / "gpt-175b.toml"
+    assert errors == [f"1:1: file: does not exist; did you mean '{closest}'?"]
 
 
-def test_a_missing_folder_and_a_file_as_folder(tmp_path):
+def test_invalid_parent_directory_is_reported_as_a_missing_file(tmp_path):
     (tmp_path / "file").touch()
     for path in (tmp_path / "no" / "plan.toml", tmp_path / "file" / "plan.toml"):
-        assert fault_lines(path) == ["1:1: file: does not exist"]
+        assert error_lines(path) == ["1:1: file: does not exist"]
 
 
-def test_a_folder_is_answered_with_the_plans_in_it(tmp_path):
+def test_directory_argument_lists_the_plans_in_it(tmp_path):
     (tmp_path / "a.toml").touch()
-    remedy = "choose a file in it: a.toml"
-    assert fault_lines(tmp_path) == [f"1:1: file: is a directory, not a plan; {remedy}"]
+    hint = "choose a file in it: a.toml"
+    assert error_lines(tmp_path) == [f"1:1: file: is a directory, not a plan; {hint}"]
 
 
 @pytest.mark.parametrize(
@@ -123,16 +123,16 @@ def test_a_folder_is_answered_with_the_plans_in_it(tmp_path):
     ],
     ids=["permission", "device"],
 )
-def test_a_file_that_cannot_be_read(monkeypatch, error, expected):
-    def refuse(*_, **__):
+def test_unreadable_file_reports_the_os_error(monkeypatch, error, expected):
+    def failing_open(*_, **__):
         raise error
 
-    monkeypatch.setattr(Path, "open", refuse)  # root may read everything
-    assert fault_lines("plan.toml") == [expected]
+    monkeypatch.setattr(Path, "open", failing_open)  # root may read everything
+    assert error_lines("plan.toml") == [expected]
 
 
-def test_a_name_that_is_too_long():
-    assert fault_lines("x" * 5000) == ["1:1: file: cannot be read: File name too long"]
+def test_overlong_file_name_is_reported():
+    assert error_lines("x" * 5000) == ["1:1: file: cannot be read: File name too long"]
 
 
 @pytest.mark.parametrize(
@@ -168,22 +168,22 @@ def test_a_name_that_is_too_long():
         ("parallelism..tensor=8", "--set parallelism..tensor=8: *unknown key ''*"),
     ],
 )
-def test_faults_of_the_command_line_say_which_option(override, expected):
-    with pytest.raises(PlanError) as caught:
-        Plan.load(GPT, [override])
-    assert fnmatch.fnmatchcase(caught.value.faults[0].text(), expected), caught.value
+def test_override_errors_name_the_set_option(override, expected):
+    with pytest.raises(PlanError) as exc_info:
+        Plan.load(GPT_PLAN, [override])
+    assert fnmatch.fnmatchcase(exc_info.value.faults[0].format(), expected), exc_info.value
 
 
-def test_an_option_without_a_value():
+def test_override_without_a_value_is_rejected():
     with pytest.raises(PlanError, match="form KEY=VALUE; for example"):
-        Plan.load(GPT, ["parallelism.tensor"])
+        Plan.load(GPT_PLAN, ["parallelism.tensor"])
 
 
-def test_a_mapping_without_a_file_has_keys_and_no_places():
+def test_from_mapping_errors_have_keys_but_no_line_numbers():
     keys = "global, micro, mean_length, length_deviation, padding"
-    with pytest.raises(PlanError) as caught:
+    with pytest.raises(PlanError) as exc_info:
         Plan.from_mapping({"model": {"name": "gpt2"}, "batch": 3})
-    assert str(caught.value).splitlines() == [
+    assert str(exc_info.value).splitlines() == [
         f"batch: expected a table, got 3; its keys are: {keys}",
         (
             "cluster: the table is missing; add [cluster] with device = "
@@ -193,50 +193,49 @@ def test_a_mapping_without_a_file_has_keys_and_no_places():
     ]
 
 
-def test_a_pyproject_is_not_offered_as_a_plan(tmp_path):
+def test_pyproject_toml_is_not_suggested_as_a_plan(tmp_path):
     (tmp_path / "pyproject.toml").touch()
     (tmp_path / "gpt.toml").touch()
-    (found,) = fault_lines(tmp_path / "resnet.toml")
-    assert found.endswith("does not exist; plans in that directory: gpt.toml")
+    (error_line,) = error_lines(tmp_path / "resnet.toml")
+    assert error_line.endswith("does not exist; plans in that directory: gpt.toml")
 
 
-def test_an_override_in_python_is_named():
+def test_replace_error_names_the_override():
     with pytest.raises(PlanError, match=r"override batch\.micro='two': expected an"):
-        Plan.load(GPT).replace({"batch.micro": "two"})
+        Plan.load(GPT_PLAN).replace({"batch.micro": "two"})
 
 
-def test_synonyms_stand_for_keys_that_there_are():
-    """And each for one, under a name that is no key of ours with another meaning."""
-    ours = {*plan_keys(), *SECTIONS}
-    assert set(synonyms.KEYS) <= ours
-    others = [name for names in synonyms.KEYS.values() for name in names]
-    assert len(set(others)) == len(others)
-    assert not set(others) & set(synonyms.ADVICE)
-    assert {key.rpartition(".")[2] for key in ours} & set(others) == {"network"}
+def test_key_synonyms_are_unique_and_refer_to_existing_keys():
+    known_keys = {*plan_keys(), *SECTIONS}
+    assert set(synonyms.KEY_SYNONYMS) <= known_keys
+    synonym_names = [name for names in synonyms.KEY_SYNONYMS.values() for name in names]
+    assert len(set(synonym_names)) == len(synonym_names)
+    assert not set(synonym_names) & set(synonyms.ADVICE)
+    assert {key.rpartition(".")[2] for key in known_keys} & set(synonym_names) == {"network"}
 
 
-def test_values_of_others_stand_for_values_that_there_are():
-    kinds = {
+def test_value_synonyms_refer_to_existing_values():
+    literal_types = {
         "precision": value_types.Precision,
         "optimizer": value_types.Optimizer,
         "schedule": value_types.Schedule,
         "recompute": value_types.Recompute,
-        "attention": transformer_shape.Attention,
+        "attention": transformer_shape.AttentionKind,
         "context_method": value_types.ContextMethod,
     }
-    for name, kind in kinds.items():
-        values = synonyms.VALUES[name]
-        assert set(values.values()) <= set(get_args(kind))
-        assert not set(values) & set(get_args(kind))
+    for name, literal_type in literal_types.items():
+        values = synonyms.VALUE_SYNONYMS[name]
+        assert set(values.values()) <= set(get_args(literal_type))
+        assert not set(values) & set(get_args(literal_type))
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("override", "expected_hint"),
     [
         ("cluster.fabric=NVLink", "did you mean 'nvlink-3'?"),
         ("synchronization.scheme=ddp", "did you mean 'all-reduce'?"),
     ],
 )
-def test_what_was_meant_goes_by_the_plan(change, said):
-    (line,) = fault_lines(GPT, (change,))
-    assert said in line
+def test_suggestion_depends_on_the_plan(override, expected_hint):
+    (line,) = error_lines(GPT_PLAN, (override,))
+    assert expected_hint in line

@@ -1,4 +1,4 @@
-"""Whatever stands in a plan file, the answer is a plan or a `PlanError`."""
+"""Any input gives either a valid plan or a `PlanError`."""
 
 import contextlib
 import datetime as dt
@@ -11,11 +11,11 @@ from hypothesis import strategies as st
 
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.index import SECTIONS, keys_in, plan_keys
+from rehearsal.simulator.planning.tables.index import SECTIONS, plan_keys, table_keys
 
-PLANS = Path(__file__).parents[2] / "plans"
-TEXTS = [path.read_text(encoding="utf-8") for path in sorted(PLANS.glob("*.toml"))]
-VALUES = [
+PLANS_DIR = Path(__file__).parents[2] / "plans"
+PLAN_TEXTS = [path.read_text(encoding="utf-8") for path in sorted(PLANS_DIR.glob("*.toml"))]
+FUZZ_VALUES = [
     *(0, -1, 1, 3, 2**31, 2**63, 10**400, -(10**400), 1.0, 2.5, 1e30, 1e-300),
     *(float("nan"), float("inf"), float("-inf"), True, False, "", " ", "x", "4"),
     *("\x00", "nan", "inf", "1e999 B", "1e-999 s", "5 us", "25 MB", "1 GB/s"),
@@ -26,18 +26,18 @@ VALUES = [
 
 
 @pytest.mark.parametrize("key", [*plan_keys(), *SECTIONS, "x", "x.y", "", ".", "a..b"])
-def test_any_value_at_any_key_is_a_plan_or_its_faults(key):
+def test_any_value_at_any_key_gives_plan_or_plan_error(key):
     names = ("gpt-175b-512gpu", "mlp-1gpu-small")
-    loaded = [Plan.load(PLANS / f"{name}.toml") for name in names]
-    for value, plan in zip(VALUES, cycle(loaded)):
-        faults, changed, text = (), None, ""
+    plans = [Plan.load(PLANS_DIR / f"{name}.toml") for name in names]
+    for value, plan in zip(FUZZ_VALUES, cycle(plans)):
+        issues, changed, text = (), None, ""
         try:
             changed = plan.replace({key: value})
         except PlanError as error:
-            faults, text = error.faults, str(error)
+            issues, text = error.faults, str(error)
         if changed is None:
-            assert faults
-            assert all(fault.problem for fault in faults)
+            assert issues
+            assert all(issue.problem for issue in issues)
             assert len(text) < 5000
         else:
             assert changed.world_size == changed.cluster.num_devices
@@ -46,8 +46,8 @@ def test_any_value_at_any_key_is_a_plan_or_its_faults(key):
 
 @settings(max_examples=300, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(data=st.data())
-def test_damaged_text_is_a_plan_or_its_faults_with_places(tmp_path, data):
-    text = data.draw(st.sampled_from(TEXTS))
+def test_corrupted_plan_text_gives_plan_or_plan_error(tmp_path, data):
+    text = data.draw(st.sampled_from(PLAN_TEXTS))
     start = data.draw(st.integers(0, len(text)))
     end = data.draw(st.integers(start, min(len(text), start + 30)))
     inserted = data.draw(st.text(max_size=10) | st.sampled_from(['"', "[", "=", "."]))
@@ -60,10 +60,10 @@ def test_damaged_text_is_a_plan_or_its_faults_with_places(tmp_path, data):
 
 @given(
     tables=st.dictionaries(
-        st.sampled_from(keys_in("")),
+        st.sampled_from(table_keys("")),
         st.dictionaries(st.text(max_size=8), st.integers() | st.text(max_size=8)),
     )
 )
-def test_any_tables_are_a_plan_or_its_faults(tables):
+def test_arbitrary_tables_give_plan_or_plan_error(tables):
     with contextlib.suppress(PlanError):
         Plan.from_mapping(tables)

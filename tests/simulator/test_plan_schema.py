@@ -1,4 +1,4 @@
-"""The JSON Schema says what the loader says, as far as a schema can."""
+"""The JSON Schema agrees with the plan loader, as far as a schema can."""
 
 import json
 import tomllib
@@ -8,17 +8,17 @@ import jsonschema
 import pytest
 
 from rehearsal.simulator.cli.key_reference import key_reference
-from rehearsal.simulator.cli.plans_and_results import load_any
+from rehearsal.simulator.cli.plan_io import load_plan
 from rehearsal.simulator.cli.schema import json_schema
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.index import ARRAYS, SECTIONS, keys_in, plan_keys
+from rehearsal.simulator.planning.tables.index import ARRAY_TABLES, SECTIONS, plan_keys, table_keys
 
 ROOT = Path(__file__).parents[2]
 PLANS = sorted((ROOT / "plans").glob("*.toml"))
 MALFORMED = sorted((ROOT / "tests" / "malformed").glob("*.toml"))
 
-# Valid in each key: only the loader knows how keys have to fit together.
-ARITHMETIC = {
+# Each key of these plans is valid by itself; only the loader checks combinations.
+SCHEMA_VALID_MALFORMED_PLANS = {
     *("peers-on-a-graph", "peers-of-a-tpu", "peers-of-a-processor"),
     *("launches-of-a-graph", "servers-beside-cross-traffic"),
     "gossip-beside-steps-twice",
@@ -83,13 +83,13 @@ ARITHMETIC = {
     "vocabulary-not-padded",
     "whole-experts-against-tensor",
     "whole-experts-in-part",
-    # of models
+    # Models
     "experts-of-another-kind",
     "model-file-is-a-plan",
     "model-file-missing",
     "model-file-without-length",
     "top-k-above-experts",
-    # of the network
+    # Networks
     "async-tensor-without-sequence",
     "background-faults",
     "background-of-a-faulty-plan",
@@ -132,7 +132,7 @@ ARITHMETIC = {
 }
 
 
-def readable(path: Path) -> bool:
+def is_valid_toml(path: Path) -> bool:
     try:
         tomllib.loads(path.read_text(encoding="utf-8"))
     except tomllib.TOMLDecodeError:
@@ -150,34 +150,34 @@ def validator() -> jsonschema.Draft202012Validator:
 @pytest.mark.parametrize("path", PLANS, ids=lambda path: path.stem)
 def test_shipped_plans_are_valid_as_written_and_as_dumped(validator, path):
     validator.validate(tomllib.loads(path.read_text(encoding="utf-8")))
-    validator.validate(tomllib.loads(load_any(str(path), ()).dump()))
+    validator.validate(tomllib.loads(load_plan(str(path), ()).dump()))
 
 
 @pytest.mark.parametrize(
-    "path", [path for path in MALFORMED if readable(path)], ids=lambda path: path.stem
+    "path", [path for path in MALFORMED if is_valid_toml(path)], ids=lambda path: path.stem
 )
-def test_structure_that_the_loader_refuses_is_refused_by_the_schema(validator, path):
+def test_schema_rejects_structurally_malformed_plans(validator, path):
     content = tomllib.loads(path.read_text(encoding="utf-8"))
-    assert validator.is_valid(content) == (path.stem in ARITHMETIC)
+    assert validator.is_valid(content) == (path.stem in SCHEMA_VALID_MALFORMED_PLANS)
 
 
 def test_every_key_has_a_description():
     schema = json_schema()
     tables = [schema, *schema["$defs"].values()]
-    described = {
+    has_description = {
         key: "description" in value or "$ref" in value
         for table in tables
         for key, value in table["properties"].items()
     }
-    assert all(described.values()), described
-    assert len(described) >= len({key.rpartition(".")[2] for key in plan_keys()})
+    assert all(has_description.values()), has_description
+    assert len(has_description) >= len({key.rpartition(".")[2] for key in plan_keys()})
 
 
 def test_names_are_enumerated_and_quantities_have_a_pattern():
     defs = json_schema()["$defs"]
     assert "gpt3-175b" in defs["ModelSection"]["properties"]["name"]["enum"]
-    named, file = defs["ClusterSection"]["properties"]["device"]["anyOf"]
-    assert "a100-sxm4-80gb" in named["enum"]
+    catalogue_name, file = defs["ClusterSection"]["properties"]["device"]["anyOf"]
+    assert "a100-sxm4-80gb" in catalogue_name["enum"]
     assert file == {"pattern": r"\.toml$"}
     assert "infiniband-hdr" in defs["NetworkSection"]["properties"]["link"]["enum"]
     assert "pattern" in defs["NetworkSection"]["properties"]["bandwidth"]
@@ -205,25 +205,27 @@ def test_patterns_agree_with_the_loader(validator, key, text, is_valid):
         Plan.from_mapping(content)
 
 
-def test_committed_schema_is_the_generated_one() -> None:
+def test_committed_schema_is_up_to_date() -> None:
     # Editors read the file; regenerate with: simulate schema > plans/plan.schema.json
     committed = (ROOT / "plans" / "plan.schema.json").read_text("utf-8")
     assert json_schema() == json.loads(committed)
 
 
-def test_committed_page_of_keys_is_the_generated_one() -> None:
+def test_committed_key_reference_is_up_to_date() -> None:
     # Regenerate with: simulate schema --markdown > docs/plan-keys.md
     committed = (ROOT / "docs" / "plan-keys.md").read_text("utf-8")
     assert key_reference() == committed
 
 
-def test_page_of_keys_has_a_row_for_each_key_below_its_table() -> None:
-    sections = dict(part.split("\n", 1) for part in key_reference().split("\n## ") if "|" in part)
+def test_key_reference_has_a_row_for_each_key() -> None:
+    sections = dict(
+        section.split("\n", 1) for section in key_reference().split("\n## ") if "|" in section
+    )
     for table in SECTIONS:
-        heading = f"`[[{table}]]`" if table in ARRAYS else f"`[{table}]`"
+        heading = f"`[[{table}]]`" if table in ARRAY_TABLES else f"`[{table}]`"
         lines = sections[heading].splitlines()
         rows = [line for line in lines if line.startswith("| `")]
-        keys = [key for key in keys_in(table) if f"{table}.{key}" not in SECTIONS]
+        keys = [key for key in table_keys(table) if f"{table}.{key}" not in SECTIONS]
         assert [row.split("`")[1] for row in rows] == keys
-        # A bar within a cell would begin another one.
+        # An unescaped `|` in a cell would start a new cell.
         assert all(row.replace("\\|", "").count("|") == 5 for row in rows)

@@ -1,11 +1,11 @@
-"""Values that people spell in their own way, where that can mean only one thing."""
+"""Alternative spellings of plan values are accepted if they are unambiguous."""
 
 import pytest
 
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
 
-USUAL = {
+CANONICAL = {
     "model": {"name": "resnet50"},
     "batch": {"global": 1024, "micro": 64},
     "training": {"precision": "fp32", "optimizer": "adam"},
@@ -32,10 +32,14 @@ USUAL = {
         ("cluster.network.bandwidth", "100 Gbits/s"),
     ],
 )
-def test_one_meaning_is_taken_whatever_the_spelling(key, spelling):
-    plan, usual = Plan.from_mapping(USUAL, {key: spelling}), Plan.from_mapping(USUAL)
-    assert plan.build_cluster() == usual.build_cluster()
-    assert (plan.model, plan.batch, plan.training) == (usual.model, usual.batch, usual.training)
+def test_unambiguous_spelling_is_normalized(key, spelling):
+    plan, canonical = Plan.from_mapping(CANONICAL, {key: spelling}), Plan.from_mapping(CANONICAL)
+    assert plan.build_cluster() == canonical.build_cluster()
+    assert (plan.model, plan.batch, plan.training) == (
+        canonical.model,
+        canonical.batch,
+        canonical.training,
+    )
 
 
 @pytest.mark.parametrize(
@@ -47,6 +51,6 @@ def test_one_meaning_is_taken_whatever_the_spelling(key, spelling):
         ("cluster.device", "A-1000"),
     ],
 )
-def test_what_may_mean_two_things_is_refused_with_its_key(key, spelling):
+def test_ambiguous_spelling_is_rejected_with_its_key(key, spelling):
     with pytest.raises(PlanError, match=f"override {key}="):
-        Plan.from_mapping(USUAL, {key: spelling})
+        Plan.from_mapping(CANONICAL, {key: spelling})

@@ -1,4 +1,4 @@
-"""Pictures: what stands in them, the formats, and that nothing global is touched."""
+"""Plot contents, image formats, and the absence of global side effects."""
 
 import subprocess
 import sys
@@ -9,13 +9,13 @@ import matplotlib as mpl
 import pytest
 
 from rehearsal import Plan, plot_breakdown, plot_timeline, scale, simulate
-from rehearsal.simulator.analyses.scaling.stopping import PARTS as PART_KEYS
+from rehearsal.simulator.analyses.scaling.scaling_limit import TIME_COMPONENTS as PART_KEYS
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.output.plot import UnknownFormat
-from rehearsal.simulator.output.plot.style import PARTS
+from rehearsal.simulator.output.plot.style import COMPONENT_STYLES
 
 ROOT = Path(__file__).parents[2]
-PNG = b"\x89PNG\r\n\x1a\n"
+PNG_MAGIC = b"\x89PNG\r\n\x1a\n"
 
 
 @pytest.fixture(scope="module")
@@ -34,63 +34,65 @@ def result(resnet):
 
 
 @pytest.fixture(scope="module")
-def pipeline(gpt):
+def pipeline_result(gpt):
     return simulate(gpt, engine="analytical")
 
 
-def words_of(path: Path) -> str:
-    """All text of an SVG, which stays text."""
+def svg_text(path: Path) -> str:
+    """Return all text of an SVG file."""
     root = ET.fromstring(path.read_text(encoding="utf-8"))
-    return "\n".join("".join(e.itertext()) for e in root.iter() if e.tag.endswith("text"))
+    return "\n".join(
+        "".join(element.itertext()) for element in root.iter() if element.tag.endswith("text")
+    )
 
 
-def test_every_part_of_the_step_has_a_name_and_a_colour():
-    assert tuple(PARTS) == PART_KEYS
+def test_every_time_component_has_a_name_and_a_colour():
+    assert tuple(COMPONENT_STYLES) == PART_KEYS
 
 
-def test_the_breakdown_names_parts_memory_and_units(result, tmp_path):
+def test_breakdown_plot_labels_components_and_units(result, tmp_path):
     path = tmp_path / "parts.svg"
     plot_breakdown(result, path)
-    words = words_of(path)
-    for word in (
+    text = svg_text(path)
+    for expected in (
         *("ResNet-50 on 16 V100", "compute", "exposed communication", "weights"),
         *("capacity", "[ms]", "[GiB]", "90% interval"),
     ):
-        assert word in words
+        assert expected in text
 
 
-def test_what_does_not_fit_is_said_in_the_picture(gpt, tmp_path):
-    small = gpt.replace({"cluster.device": "v100-sxm2-16gb"})
-    plot_breakdown(simulate(small, engine="analytical"), tmp_path / "parts.svg")
-    assert "OOM: peak" in words_of(tmp_path / "parts.svg")
+def test_breakdown_plot_reports_oom(gpt, tmp_path):
+    small_gpu_plan = gpt.replace({"cluster.device": "v100-sxm2-16gb"})
+    plot_breakdown(simulate(small_gpu_plan, engine="analytical"), tmp_path / "parts.svg")
+    assert "OOM: peak" in svg_text(tmp_path / "parts.svg")
 
 
 @pytest.mark.parametrize("suffix", [".svg", ".png", ".PNG"])
 def test_the_suffix_chooses_the_format(result, tmp_path, suffix):
     path = tmp_path / f"parts{suffix}"
     plot_breakdown(result, path)
-    assert (path.read_bytes()[:8] == PNG) == (suffix.lower() == ".png")
+    assert (path.read_bytes()[:8] == PNG_MAGIC) == (suffix.lower() == ".png")
 
 
 @pytest.mark.parametrize("name", ["parts.gif", "parts", "parts.svg.gz", ""])
-def test_an_unknown_suffix_is_a_usage_error_that_says_what_is_allowed(result, tmp_path, name):
+def test_unknown_suffix_is_a_usage_error_that_lists_the_formats(result, tmp_path, name):
     path = tmp_path / name if name else name
-    with pytest.raises(UnknownFormat, match=r"allowed: \.svg, \.png") as caught:
+    with pytest.raises(UnknownFormat, match=r"allowed: \.svg, \.png") as exc_info:
         plot_breakdown(result, path)
-    assert isinstance(caught.value, RehearsalError)
-    assert caught.value.exit_code == 2
+    assert isinstance(exc_info.value, RehearsalError)
+    assert exc_info.value.exit_code == 2
 
 
 @pytest.mark.parametrize("draw", [plot_breakdown, plot_timeline])
 @pytest.mark.parametrize("suffix", [".svg", ".png"])
 def test_the_same_result_gives_the_same_bytes(result, tmp_path, draw, suffix):
-    one, other = tmp_path / f"one{suffix}", tmp_path / f"other{suffix}"
-    draw(result, one)
-    draw(result, other)
-    assert one.read_bytes() == other.read_bytes()
+    first, second = tmp_path / f"one{suffix}", tmp_path / f"other{suffix}"
+    draw(result, first)
+    draw(result, second)
+    assert first.read_bytes() == second.read_bytes()
 
 
-def test_nothing_global_is_touched(result, tmp_path):
+def test_plotting_does_not_change_rcparams(result, tmp_path):
     before = dict(mpl.rcParams)
     plot_breakdown(result, tmp_path / "parts.svg")
     assert dict(mpl.rcParams) == before
@@ -107,16 +109,16 @@ plot_timeline(result, {str(tmp_path / "b.svg")!r})
 scale(plan, {{"batch.micro": [32, 64]}}).plot({str(tmp_path / "c.svg")!r})
 print("matplotlib.pyplot" in sys.modules)
 """
-    done = subprocess.run(
+    completed = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, check=True, cwd=ROOT
     )
-    assert done.stdout.strip() == "False"
+    assert completed.stdout.strip() == "False"
 
 
-def test_a_title_with_dollars_is_no_mathematics(resnet, tmp_path):
+def test_dollar_signs_in_a_title_are_not_parsed_as_math(resnet, tmp_path):
     plan = resnet.replace({"title": "from $5 to $6_x^"})
     plot_breakdown(simulate(plan, engine="analytical"), tmp_path / "parts.svg")
-    assert "from $5 to $6_x^" in words_of(tmp_path / "parts.svg")
+    assert "from $5 to $6_x^" in svg_text(tmp_path / "parts.svg")
 
 
 # -- timeline --------------------------------------------------------------------------
@@ -126,30 +128,30 @@ def test_a_short_timeline_is_drawn_in_one_panel(result):
     assert len(plot_timeline(result).axes) == 1
 
 
-def test_a_long_timeline_is_drawn_at_its_two_ends(pipeline):
-    beginning, end = plot_timeline(pipeline).axes
-    assert beginning.get_xlim()[0] == 0.0
-    assert end.get_xlim()[1] == pytest.approx(pipeline.step_time_s)
-    assert beginning.get_xlim()[1] <= end.get_xlim()[0]
+def test_a_long_timeline_is_drawn_at_its_two_ends(pipeline_result):
+    start_axes, end_axes = plot_timeline(pipeline_result).axes
+    assert start_axes.get_xlim()[0] == 0.0
+    assert end_axes.get_xlim()[1] == pytest.approx(pipeline_result.step_time_s)
+    assert start_axes.get_xlim()[1] <= end_axes.get_xlim()[0]
 
 
-def test_a_timeline_names_stages_and_micro_batches(pipeline, tmp_path):
-    plot_timeline(pipeline, tmp_path / "time.svg")
-    words = words_of(tmp_path / "time.svg").splitlines()
-    assert "stage 0 (64 GPUs)" in words
-    assert "forward" in words
-    last = str(pipeline.job.plan.num_microbatches - 1)
-    assert {"0", last} <= set(words)
+def test_a_timeline_names_stages_and_micro_batches(pipeline_result, tmp_path):
+    plot_timeline(pipeline_result, tmp_path / "time.svg")
+    lines = svg_text(tmp_path / "time.svg").splitlines()
+    assert "stage 0 (64 GPUs)" in lines
+    assert "forward" in lines
+    last_microbatch = str(pipeline_result.job.plan.num_microbatches - 1)
+    assert {"0", last_microbatch} <= set(lines)
 
 
-def test_a_timeline_of_very_many_ranks_is_cut_and_says_so(resnet, tmp_path):
+def test_timeline_of_many_ranks_is_truncated_with_a_label(resnet, tmp_path):
     plan = resnet.replace({"cluster.nodes": 20, "batch.global": 80, "batch.micro": 1})
     result = simulate(plan, engine="analytical", is_folded=False)
     plot_timeline(result, tmp_path / "time.svg")
-    assert "the first 64 of 80 simulated ranks" in words_of(tmp_path / "time.svg")
+    assert "the first 64 of 80 simulated ranks" in svg_text(tmp_path / "time.svg")
 
 
-def test_collectives_beside_kernels_have_a_lane(gpt):
+def test_overlapped_tp_collectives_have_a_timeline_lane(gpt):
     plan = gpt.replace(
         {
             "parallelism.overlap_tensor": True,
@@ -167,7 +169,7 @@ def test_collectives_beside_kernels_have_a_lane(gpt):
     plot_timeline(result)
 
 
-def test_gathers_and_reductions_have_a_lane(resnet):
+def test_fsdp_collectives_have_timeline_lanes(resnet):
     hybrid = {"parallelism.zero": 3, "parallelism.shard": 8}
     result = simulate(resnet.replace(hybrid), engine="analytical")
     streams = {span.stream for span in result.timeline.spans}
@@ -182,45 +184,45 @@ def test_a_scaling_plot_has_time_and_efficiency_against_devices(resnet, tmp_path
     scaling = scale(resnet, {"cluster.nodes": [1, 2, 4]})
     figure = scaling.plot(tmp_path / "curve.svg")
     assert len(figure.axes) == 2
-    words = words_of(tmp_path / "curve.svg")
-    for word in ("step time [ms]", "efficiency", "ideal", "GPUs"):
-        assert word in words
-    assert scaling.answer.splitlines()[0][:40] in words
+    text = svg_text(tmp_path / "curve.svg")
+    for expected in ("step time [ms]", "efficiency", "ideal", "GPUs"):
+        assert expected in text
+    assert scaling.answer.splitlines()[0][:40] in text
 
 
-def test_the_point_where_it_stops_paying_is_marked(gpt, tmp_path):
-    # Over 1 Gbit/s Ethernet, gradients of more nodes soon cost more than they bring.
+def test_scaling_plot_marks_the_scaling_limit(gpt, tmp_path):
+    # Over 1 Gbit/s Ethernet, the gradient all-reduce soon outweighs the added compute.
     plan = gpt.replace({"cluster.network.link": "ethernet-1"})
     scaling = scale(plan, {"cluster.nodes": [64, 128, 256, 512]})
     assert scaling.stop is not None
     scaling.plot(tmp_path / "curve.svg")
-    place = f"{scaling.stop.before.devices:,}"
-    assert f"beyond {place} GPUs" in words_of(tmp_path / "curve.svg")
+    limit_text = f"{scaling.stop.before.devices:,}"
+    assert f"beyond {limit_text} GPUs" in svg_text(tmp_path / "curve.svg")
 
 
-def test_where_devices_do_not_vary_there_is_one_bar_a_point(gpt, tmp_path):
+def test_sweep_at_a_fixed_device_count_is_plotted_as_bars(gpt, tmp_path):
     over = {"parallelism.tensor": [4, 8], "parallelism.pipeline": [8, 16, 32]}
     scaling = scale(gpt, over)
     (axes,) = scaling.plot(tmp_path / "bars.svg").axes
     assert len(axes.get_yticks()) == len(scaling.points)
-    assert "out of memory" in words_of(tmp_path / "bars.svg")
+    assert "out of memory" in svg_text(tmp_path / "bars.svg")
 
 
-def test_a_curve_on_which_nothing_can_run_says_so(gpt, tmp_path):
+def test_scaling_plot_says_when_no_point_can_run(gpt, tmp_path):
     scale(gpt, {"cluster.nodes": [1, 3]}).plot(tmp_path / "none.svg")
-    assert "No point can run" in words_of(tmp_path / "none.svg")
+    assert "No point can run" in svg_text(tmp_path / "none.svg")
 
 
 @pytest.mark.parametrize("weak", [False, True])
-def test_points_that_do_not_fit_are_told_apart(gpt, tmp_path, weak):
+def test_scaling_plot_marks_oom_points(gpt, tmp_path, weak):
     over = {"cluster.nodes": [32, 64], "parallelism.tensor": [2, 8]}
     scaling = scale(gpt, over, weak=weak)
-    assert {p.status for p in scaling.points} == {"out_of_memory", "completed"}
+    assert {point.status for point in scaling.points} == {"out_of_memory", "completed"}
     scaling.plot(tmp_path / "curve.svg")
-    assert "out of memory" in words_of(tmp_path / "curve.svg")
+    assert "out of memory" in svg_text(tmp_path / "curve.svg")
 
 
-def test_a_pass_on_a_graph_is_one_box_as_on_the_switch(gpt):
+def test_pass_on_a_topology_graph_is_drawn_as_one_box(gpt):
     plan = gpt.replace(
         {
             "model.layers": 4,
@@ -235,7 +237,7 @@ def test_a_pass_on_a_graph_is_one_box_as_on_the_switch(gpt):
     )
     star = plan.replace({"cluster.network.topology": "star"})
     labels = [
-        sorted(text.get_text() for text in plot_timeline(simulate(each)).axes[0].texts)
-        for each in (plan, star)
+        sorted(text.get_text() for text in plot_timeline(simulate(variant)).axes[0].texts)
+        for variant in (plan, star)
     ]
     assert labels[0] == labels[1] == sorted("0123" * 4)

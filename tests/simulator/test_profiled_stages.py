@@ -1,58 +1,72 @@
-"""Plans that state the times of their passes: what engines make of them on paper."""
+"""Plans with `[stage_times]` match the closed-form times of pipeline schedules."""
 
 import pytest
 
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.prediction.step.job import prepare
-from tests.laws.small_plans import plan, step_time
+from rehearsal.simulator.prediction.step.job import build_job
+from tests.laws.small_plans import make_small_plan, step_time
 
-P, M = 4, 8
-TIMES = {"forward": "3 s", "backward_input": "2 s", "backward_weight": "1 s"}
-
-
-def profiled(transfer="1 us", optimizer="1 us", slowest="1", ranks=P, **choices):
-    times = {**TIMES, "transfer": transfer, "optimizer": optimizer, "slowest": slowest}
-    times |= {key: choices.pop(key) for key in TIMES if key in choices}
-    changes = {f"stage_times.{key}": value for key, value in times.items()}
-    return plan(pipeline=ranks, microbatches=M, **choices).replace(changes)
+PP_SIZE, NUM_MICROBATCHES = 4, 8
+STAGE_TIMES = {"forward": "3 s", "backward_input": "2 s", "backward_weight": "1 s"}
 
 
-def test_1f1b_takes_what_its_closed_form_says():
-    assert step_time(prepare(profiled())) == pytest.approx((M + P - 1) * 6, rel=1e-4)
-
-
-def test_sends_that_ranks_wait_for_add_up():
-    # On two ranks: F 0 goes to rank 1, which does F, B and a send each time.
-    small = profiled(transfer="1 s", ranks=2)
-    expected = (3 + 1) + M * (6 + 1) + 3
-    assert step_time(prepare(small)) == pytest.approx(expected, rel=1e-4)
-
-
-def test_chunks_share_a_ranks_time():
-    small = profiled(schedule="interleaved", chunks=2)
-    expected = M * 6 * (1 + (P - 1) / (2 * M))
-    assert step_time(prepare(small)) == pytest.approx(expected, rel=1e-4)
-
-
-def test_a_slow_rank_sets_the_pace_and_not_the_fill():
-    even, slow = (step_time(prepare(profiled(slowest=s))) for s in ("1", "1.1"))
-    assert 0.1 * (M - 1) * 6 - 1e-4 <= slow - even <= 0.1 * M * 6 + 1e-4
-
-
-def test_the_optimizer_comes_after():
-    assert step_time(prepare(profiled(optimizer="5 s"))) == pytest.approx(
-        (M + P - 1) * 6 + 5, rel=1e-4
+def profiled_plan(transfer="1 us", optimizer="1 us", slowest="1", pp_size=PP_SIZE, **plan_kwargs):
+    times = {**STAGE_TIMES, "transfer": transfer, "optimizer": optimizer, "slowest": slowest}
+    times |= {key: plan_kwargs.pop(key) for key in STAGE_TIMES if key in plan_kwargs}
+    overrides = {f"stage_times.{key}": value for key, value in times.items()}
+    return make_small_plan(pipeline=pp_size, microbatches=NUM_MICROBATCHES, **plan_kwargs).replace(
+        overrides
     )
 
 
-def test_steps_follow_each_other_where_the_norm_is_checked_afterwards():
-    # ZB-V begins and ends on one rank, which holds the tied table: nothing is summed.
-    small = profiled(schedule="zb-v", layers=2 * P, forward="2 s", backward_weight="2 s")
-    later = small.replace({"training.post_validation": True})
-    assert step_time(prepare(later)) == pytest.approx(M * 6, rel=1e-4)
-    assert step_time(prepare(small)) == pytest.approx(M * 6 + P - 1, rel=1e-4)
+def test_1f1b_matches_its_closed_form():
+    assert step_time(build_job(profiled_plan())) == pytest.approx(
+        (NUM_MICROBATCHES + PP_SIZE - 1) * 6, rel=1e-4
+    )
 
 
-def test_times_need_units():
+def test_blocking_sends_add_to_the_step_time():
+    # On two ranks: F 0 goes to rank 1, which does F, B and a send each time.
+    profiled = profiled_plan(transfer="1 s", pp_size=2)
+    expected = (3 + 1) + NUM_MICROBATCHES * (6 + 1) + 3
+    assert step_time(build_job(profiled)) == pytest.approx(expected, rel=1e-4)
+
+
+def test_interleaved_schedule_matches_its_closed_form():
+    profiled = profiled_plan(schedule="interleaved", chunks=2)
+    expected = NUM_MICROBATCHES * 6 * (1 + (PP_SIZE - 1) / (2 * NUM_MICROBATCHES))
+    assert step_time(build_job(profiled)) == pytest.approx(expected, rel=1e-4)
+
+
+def test_slow_rank_delays_steady_state_but_not_warmup():
+    uniform_time, slow_time = (
+        step_time(build_job(profiled_plan(slowest=factor))) for factor in ("1", "1.1")
+    )
+    assert (
+        0.1 * (NUM_MICROBATCHES - 1) * 6 - 1e-4
+        <= slow_time - uniform_time
+        <= 0.1 * NUM_MICROBATCHES * 6 + 1e-4
+    )
+
+
+def test_optimizer_time_is_added_after_the_pipeline():
+    assert step_time(build_job(profiled_plan(optimizer="5 s"))) == pytest.approx(
+        (NUM_MICROBATCHES + PP_SIZE - 1) * 6 + 5, rel=1e-4
+    )
+
+
+def test_post_validation_removes_the_bubble_between_steps():
+    # ZB-V starts and ends on one rank, so the tied embedding needs no all-reduce.
+    profiled = profiled_plan(
+        schedule="zb-v", layers=2 * PP_SIZE, forward="2 s", backward_weight="2 s"
+    )
+    post_validated = profiled.replace({"training.post_validation": True})
+    assert step_time(build_job(post_validated)) == pytest.approx(NUM_MICROBATCHES * 6, rel=1e-4)
+    assert step_time(build_job(profiled)) == pytest.approx(
+        NUM_MICROBATCHES * 6 + PP_SIZE - 1, rel=1e-4
+    )
+
+
+def test_stage_times_require_units():
     with pytest.raises(PlanError, match="put it in quotes"):
-        plan(pipeline=2).replace({"stage_times.forward": 3})
+        make_small_plan(pipeline=2).replace({"stage_times.forward": 3})

@@ -1,4 +1,4 @@
-"""The line on stderr: only on a terminal, only after a while, and gone at the end."""
+"""The progress line: only on a terminal, after a delay, and cleared at the end."""
 
 import io
 import sys
@@ -12,22 +12,22 @@ from rehearsal.simulator.cli.commands import cli, run_command
 from rehearsal.simulator.process.progress import Heartbeat, Progress
 
 
-class Screen(io.StringIO):
-    """A terminal of one line, which carriage returns rewrite."""
+class FakeTerminal(io.StringIO):
+    """A one-line terminal in which carriage returns overwrite the text."""
 
     def isatty(self) -> bool:
         return True
 
     @property
     def line(self) -> str:
-        shown = ""
+        visible = ""
         for text in self.getvalue().split("\r"):
-            shown = text + shown[len(text) :]
-        return shown.rstrip()
+            visible = text + visible[len(text) :]
+        return visible.rstrip()
 
 
-class Clock:
-    """Time that passes only when told to."""
+class FakeClock:
+    """A clock that advances only when a test sets it."""
 
     def __init__(self) -> None:
         self.now = 100.0
@@ -38,75 +38,75 @@ class Clock:
 
 @pytest.fixture
 def clock():
-    return Clock()
+    return FakeClock()
 
 
 @pytest.fixture
 def screen():
-    return Screen()
+    return FakeTerminal()
 
 
 def test_nothing_is_shown_before_two_seconds(clock, screen):
     with Progress("scaling", 10, stream=screen, clock=clock) as progress:
         clock.now += 1.9
-        progress.show(5)
+        progress.update(5)
     assert screen.getvalue() == ""
 
 
-def test_nothing_is_ever_shown_where_there_is_no_terminal(clock):
+def test_nothing_is_shown_without_a_terminal(clock):
     stream = io.StringIO()
     with Progress("scaling", 10, stream=stream, clock=clock) as progress:
         clock.now += 60.0
-        progress.show(5)
+        progress.update(5)
     assert stream.getvalue() == ""
 
 
-def test_the_line_says_what_is_done_and_how_long_the_rest_takes(clock, screen):
+def test_progress_line_shows_the_rate_and_remaining_time(clock, screen):
     with Progress("scaling", 10, stream=screen, clock=clock) as progress:
         clock.now += 4.0  # 4 s for 2 of 10: the other 8 take 16 s
-        progress.show(2, "nodes = 8")
-        said = "0.5 per second, about 16 s left: nodes = 8"
-        assert screen.line == f"scaling: 2 of 10, {said}"
+        progress.update(2, "nodes = 8")
+        expected_suffix = "0.5 per second, about 16 s left: nodes = 8"
+        assert screen.line == f"scaling: 2 of 10, {expected_suffix}"
 
 
-def test_what_was_known_before_is_no_part_of_the_rate(clock, screen):
+def test_cached_items_do_not_count_for_the_rate(clock, screen):
     with Progress("scaling", 10, stream=screen, clock=clock) as progress:
         clock.now += 4.0  # 4 s for 2 of the 6 that were left
-        progress.show(6, known=4)
+        progress.update(6, num_cached=4)
         assert screen.line == "scaling: 6 of 10, 0.5 per second, about 8.0 s left"
 
 
-def test_a_shorter_line_leaves_nothing_of_the_longer_one(clock, screen):
+def test_shorter_line_overwrites_a_longer_one_completely(clock, screen):
     with Progress("scaling", 10, stream=screen, clock=clock) as progress:
         clock.now += 4.0
-        progress.show(0, "a long description of a point")
+        progress.update(0, "a long description of a point")
         clock.now += 4.0
-        progress.show(0)
+        progress.update(0)
         assert screen.line == "scaling: 0 of 10"
         clock.now += 4.0
-        progress.show(0, "in between")
+        progress.update(0, "in between")
         assert screen.line == "scaling: 0 of 10: in between"
 
 
-def test_the_line_is_not_rewritten_faster_than_anyone_reads(clock, screen):
+def test_updates_are_rate_limited(clock, screen):
     with Progress("scaling", 10, stream=screen, clock=clock) as progress:
         clock.now += 4.0
-        progress.show(1)
-        written = screen.getvalue()
+        progress.update(1)
+        output = screen.getvalue()
         clock.now += 0.05
-        progress.show(2)
-        assert screen.getvalue() == written
+        progress.update(2)
+        assert screen.getvalue() == output
 
 
-def test_the_line_is_wiped_at_the_end_even_after_an_error(clock, screen):
-    def work() -> None:
+def test_line_is_cleared_even_after_an_error(clock, screen):
+    def interrupted_work() -> None:
         with Progress("scaling", 10, stream=screen, clock=clock) as progress:
             clock.now += 4.0
-            progress.show(1, "nodes = 8")
+            progress.update(1, "nodes = 8")
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        work()
+        interrupted_work()
     assert screen.line == ""
     assert screen.getvalue().endswith("\r")
 
@@ -115,14 +115,14 @@ def test_a_line_never_wraps(clock, screen, monkeypatch):
     monkeypatch.setenv("COLUMNS", "20")
     with Progress("scaling", 10, stream=screen, clock=clock) as progress:
         clock.now += 4.0
-        progress.show(1, "x" * 200)
+        progress.update(1, "x" * 200)
         assert len(screen.line) == 19
 
 
 @pytest.fixture
-def impatient(monkeypatch):
-    monkeypatch.setattr("rehearsal.simulator.process.progress._PATIENCE", 0.001)
-    monkeypatch.setattr("rehearsal.simulator.process.progress._BEAT", 0.001)
+def short_delays(monkeypatch):
+    monkeypatch.setattr("rehearsal.simulator.process.progress._INITIAL_DELAY", 0.001)
+    monkeypatch.setattr("rehearsal.simulator.process.progress._HEARTBEAT_INTERVAL", 0.001)
 
 
 def wait_for(screen, text):
@@ -132,9 +132,9 @@ def wait_for(screen, text):
         time.sleep(0.001)
 
 
-@pytest.mark.usefixtures("impatient")
-def test_any_command_shows_a_heartbeat_that_its_output_wipes(monkeypatch):
-    screen, results = Screen(), io.StringIO()
+@pytest.mark.usefixtures("short_delays")
+def test_command_output_clears_the_heartbeat(monkeypatch):
+    screen, stdout = FakeTerminal(), io.StringIO()
 
     @click.command
     def slow():
@@ -143,29 +143,29 @@ def test_any_command_shows_a_heartbeat_that_its_output_wipes(monkeypatch):
         click.echo("{}")
 
     monkeypatch.setitem(cli.commands, "slow", slow)
-    with redirect_stderr(screen), redirect_stdout(results):
+    with redirect_stderr(screen), redirect_stdout(stdout):
         assert run_command(["slow"]) == 0
-        assert (sys.stdout, sys.stderr) == (results, screen)
-    assert results.getvalue() == "{}\n"
-    lines = [Screen(text).line for text in screen.getvalue().split("\n")]
+        assert (sys.stdout, sys.stderr) == (stdout, screen)
+    assert stdout.getvalue() == "{}\n"
+    lines = [FakeTerminal(text).line for text in screen.getvalue().split("\n")]
     assert lines == ["a note", ""]
 
 
-@pytest.mark.usefixtures("impatient")
-def test_a_heartbeat_gives_way_to_a_progress_line():
-    screen = Screen()
+@pytest.mark.usefixtures("short_delays")
+def test_heartbeat_yields_to_a_progress_line():
+    screen = FakeTerminal()
     with redirect_stderr(screen), Heartbeat("simulate scale"):
         wait_for(screen, "simulate scale: ")
         with Progress("scaling", 10) as progress:
             time.sleep(0.01)
-            progress.show(0)
+            progress.update(0)
             time.sleep(0.01)
             assert screen.line == "scaling: 0 of 10"
         wait_for(screen, "simulate scale: ")
     assert not screen.line
 
 
-@pytest.mark.usefixtures("impatient")
+@pytest.mark.usefixtures("short_delays")
 def test_a_heartbeat_is_silent_in_a_log():
     with redirect_stderr(io.StringIO()) as log, Heartbeat("simulate predict"):
         time.sleep(0.01)

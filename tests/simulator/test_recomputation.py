@@ -1,4 +1,4 @@
-"""Recomputation that does not wait, and a micro-batch that is not dropped."""
+"""Variants of full activation checkpointing: early, partial, sharded, early stop."""
 
 import pytest
 from hypothesis import given, settings
@@ -6,114 +6,118 @@ from hypothesis import strategies as st
 
 from rehearsal import simulate
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.lowering.layers.early_stop import stops
+from rehearsal.simulator.lowering.layers.early_stop import uses_early_stop
 from rehearsal.simulator.prediction.results.utilization import hardware_flop
-from rehearsal.simulator.prediction.step.job import prepare
-from tests.laws.small_plans import plan, step_time
+from rehearsal.simulator.prediction.step.job import build_job
+from tests.laws.small_plans import make_small_plan, step_time
 
 GPIPE = {"schedule": "gpipe", "micro": 64, "precision": "fp16", "hidden": 1024}
-EARLY = {
+EARLY_RECOMPUTE = {
     "parallelism.recompute_early": True,
     "parallelism.overlap_sends": True,
     "synchronization.overlap": False,
 }
 
 
-def passes(p, m):
-    """A plan whose stages are equal blocks, computed again."""
-    own = plan(pipeline=p, microbatches=m, recompute="full", layers=p, **GPIPE)
-    return own.replace(EARLY)
+def gpipe_plan(num_stages, num_microbatches):
+    """Return a GPipe plan with one checkpointed block per stage."""
+    base = make_small_plan(
+        pipeline=num_stages,
+        microbatches=num_microbatches,
+        recompute="full",
+        layers=num_stages,
+        **GPIPE,
+    )
+    return base.replace(EARLY_RECOMPUTE)
 
 
 @settings(max_examples=10, deadline=None)
 @given(st.integers(2, 5), st.integers(1, 6))
-def test_it_never_takes_longer_to_recompute_early(pipeline, microbatches):
-    early = passes(pipeline, microbatches)
+def test_early_recomputation_is_never_slower(pipeline, microbatches):
+    early = gpipe_plan(pipeline, microbatches)
     late = early.replace({"parallelism.recompute_early": False})
-    assert step_time(prepare(early)) <= step_time(prepare(late)) * (1 + 1e-9)
+    assert step_time(build_job(early)) <= step_time(build_job(late)) * (1 + 1e-9)
 
 
 @settings(max_examples=10, deadline=None)
 @given(st.integers(1, 5), st.integers(1, 6))
-def test_a_kept_micro_batch_saves_time(pipeline, microbatches):
-    dropped = passes(pipeline, microbatches)
-    kept = dropped.replace({"parallelism.recompute_all": False})
-    assert step_time(prepare(kept)) < step_time(prepare(dropped))
+def test_not_checkpointing_last_microbatch_saves_time(pipeline, microbatches):
+    checkpoint_all = gpipe_plan(pipeline, microbatches)
+    keep_last = checkpoint_all.replace({"parallelism.recompute_all": False})
+    assert step_time(build_job(keep_last)) < step_time(build_job(checkpoint_all))
 
 
-def test_one_micro_batch_on_one_stage_that_is_kept_is_not_computed_again():
-    kept = passes(1, 1).replace({"parallelism.recompute_all": False})
-    plain = kept.replace(
+def test_single_saved_microbatch_equals_no_checkpointing():
+    keep_last = gpipe_plan(1, 1).replace({"parallelism.recompute_all": False})
+    no_checkpointing = keep_last.replace(
         {
             "parallelism.recompute": "none",
             "parallelism.recompute_early": False,
             "parallelism.recompute_all": True,
         }
     )
-    assert step_time(prepare(kept)) == pytest.approx(step_time(prepare(plain)))
-    assert simulate(kept).memory.activations == simulate(plain).memory.activations
+    assert step_time(build_job(keep_last)) == pytest.approx(step_time(build_job(no_checkpointing)))
+    assert simulate(keep_last).memory.activations == simulate(no_checkpointing).memory.activations
 
 
-def test_both_need_full_recomputation():
+def test_early_recomputation_requires_full_checkpointing():
     with pytest.raises(PlanError, match="requires full activation"):
-        plan().replace({"parallelism.recompute_early": True})
+        make_small_plan().replace({"parallelism.recompute_early": True})
 
 
-def test_tensor_ranks_that_divide_kept_inputs_gather_them():
-    """Of L = 3 blocks, each of t = 2 ranks keeps half of 2 b s h bytes, and gathers all
-    of them once in the backward of each of m = 2 micro-batches.
-    """
+def test_checkpoints_sharded_over_tp_are_all_gathered_in_backward():
+    """Each of two TP ranks saves half of each block's input and gathers it in backward."""
     sizes = {"layers": 3, "microbatches": 2, "micro": 8, "length": 512}
-    whole = plan(tensor=2, recompute="full", **sizes)
-    parts = whole.replace({"parallelism.recompute_divided": True})
-    kept = 2 * 8 * whole.build_model().layers[1].output_elements
-    held = [simulate(each).memory.activations for each in (whole, parts)]
-    # While the last block is computed again, its input is whole.
-    assert held[0] - held[1] == 2 * kept / 2
-    sent = [
-        sum(row.bytes for row in simulate(each).ledger if row.op == "all-gather")
-        for each in (whole, parts)
+    replicated = make_small_plan(tensor=2, recompute="full", **sizes)
+    sharded = replicated.replace({"parallelism.recompute_divided": True})
+    checkpoint_bytes = 2 * 8 * replicated.build_model().layers[1].output_elements
+    activation_bytes = [simulate(variant).memory.activations for variant in (replicated, sharded)]
+    # The last block's input is unsharded while it is recomputed.
+    assert activation_bytes[0] - activation_bytes[1] == 2 * checkpoint_bytes / 2
+    all_gather_bytes = [
+        sum(row.bytes for row in simulate(variant).ledger if row.op == "all-gather")
+        for variant in (replicated, sharded)
     ]
-    assert sent[1] - sent[0] == 2 * 3 * kept
+    assert all_gather_bytes[1] - all_gather_bytes[0] == 2 * 3 * checkpoint_bytes
 
 
 @pytest.mark.parametrize("key", ["parallelism.sequence", "parallelism.recompute_early"])
-def test_inputs_are_divided_once(key):
-    own = plan(tensor=2, recompute="full")
+def test_sharded_checkpoints_conflict_with_sequence_parallel_and_early_recompute(key):
+    base = make_small_plan(tensor=2, recompute="full")
     with pytest.raises(PlanError, match="recompute_divided"):
-        own.replace({key: True, "parallelism.recompute_divided": True})
+        base.replace({key: True, "parallelism.recompute_divided": True})
 
 
-def test_a_last_product_is_not_computed_twice():
-    """Without dropout; of 24 s h² FLOP of a block, 16 are."""
+def test_early_stop_skips_last_gemm_of_block():
+    """Without dropout, only 16 of a block's 24 s h² FLOP are recomputed."""
     full = {"recompute": "full", "layers": 1, "hidden": 1024, "length": 32}
-    own = plan(**full).replace({"model.dropout": False})
-    stopped = own.replace({"parallelism.recompute_stops": True})
-    samples = own.batch.global_
-    less = hardware_flop(prepare(own)) - hardware_flop(prepare(stopped))
-    assert less == samples * 8 * 32 * 1024**2
-    assert step_time(prepare(stopped)) < step_time(prepare(own))
+    base = make_small_plan(**full).replace({"model.dropout": False})
+    early_stop = base.replace({"parallelism.recompute_stops": True})
+    samples = base.batch.global_
+    saved_flop = hardware_flop(build_job(base)) - hardware_flop(build_job(early_stop))
+    assert saved_flop == samples * 8 * 32 * 1024**2
+    assert step_time(build_job(early_stop)) < step_time(build_job(base))
 
 
-def test_a_dropout_at_the_end_needs_all_before_it():
-    own = plan(recompute="full", layers=1)
-    stopped = own.replace({"parallelism.recompute_stops": True})
-    assert hardware_flop(prepare(own)) == hardware_flop(prepare(stopped))
+def test_trailing_dropout_prevents_early_stop():
+    base = make_small_plan(recompute="full", layers=1)
+    early_stop = base.replace({"parallelism.recompute_stops": True})
+    assert hardware_flop(build_job(base)) == hardware_flop(build_job(early_stop))
 
 
-def test_torch_stops_and_megatron_does_not():
-    own = plan(recompute="full").replace({"model.dropout": False})
-    assert not stops(own)
-    assert stops(own.replace({"training.framework": "torch"}))
+def test_early_stop_is_default_for_torch_but_not_megatron():
+    base = make_small_plan(recompute="full").replace({"model.dropout": False})
+    assert not uses_early_stop(base)
+    assert uses_early_stop(base.replace({"training.framework": "torch"}))
 
 
 @pytest.mark.parametrize(
-    ("other", "problem"),
+    ("overrides", "problem"),
     [
         ({"parallelism.recompute_early": True}, "recomputes the whole stage"),
         ({"parallelism.zero": 3, "parallelism.gather": "weight"}, "recomputes whole layers"),
     ],
 )
-def test_what_computes_whole_blocks_does_not_stop(other, problem):
+def test_early_stop_conflicts_with_whole_block_recomputation(overrides, problem):
     with pytest.raises(PlanError, match=problem):
-        plan(recompute="full").replace(other | {"parallelism.recompute_stops": True})
+        make_small_plan(recompute="full").replace(overrides | {"parallelism.recompute_stops": True})

@@ -1,107 +1,129 @@
-"""Recomputation operator by operator, by hand.
+"""Per-operator selective checkpointing against manually derived byte counts.
 
-A Llama block as in `spread_plans`: h = 64 features, of which 4 of 8 heads have keys and
-values of their own (g = 32), f = 96 inner ones. Products in order: queries, keys,
-values, projection, gate, up, down; every second one is computed again.
+The block is a small Llama: hidden size h = 64, 4 KV heads of 8 (KV width g = 32) and FFN size f =
+96. Its GEMMs are Q, K, V, output projection, gate, up and down. Every second one is recomputed.
 """
 
 import pytest
 
 from rehearsal.calibration.scoring.predictions import predict_training
-from rehearsal.models.work import Share
-from rehearsal.simulator.lowering.layers.checkpoint_policy import repeated_operators
+from rehearsal.models.kernel_work import ShardSpec
+from rehearsal.simulator.lowering.layers.checkpoint_policy import iter_recomputed_operators
 from rehearsal.simulator.lowering.layers.saved_activations import saved_activation_bytes
-from rehearsal.simulator.prediction.memory.peak import memory
+from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.results.utilization import hardware_flop, model_flop
-from rehearsal.simulator.prediction.step.job import prepare
-from tests.laws.spread_plans import HEAD, HEADS, KV_HEADS, WIDTH, E, H, S, sent, spread
+from rehearsal.simulator.prediction.step.job import build_job
+from tests.laws.cp_ep_plans import (
+    DTYPE_BYTES,
+    FFN_HIDDEN,
+    HEAD_DIM,
+    HEADS,
+    HIDDEN,
+    KV_HEADS,
+    SEQ_LEN,
+    comm_totals,
+    make_cp_ep_plan,
+)
 
-G = KV_HEADS * HEAD
-STATISTIC = 4 * HEADS * S
+KV_WIDTH = KV_HEADS * HEAD_DIM
+LOGSUMEXP_BYTES = 4 * HEADS * SEQ_LEN
 FLASH = {"attention": "flash"}
-BLOCK = spread(model=FLASH).build_model().layers[1]
+BLOCK = make_cp_ep_plan(model=FLASH).build_model().layers[1]
 
 
-def test_a_block_keeps_every_second_product():
-    """The input h, queries h, values g, attention h and its statistic, gate f, down h;
-    the last no backward reads.
+def test_operator_policy_saves_every_second_gemm():
+    """Saved: input h, Q h, V g, attention h and its logsumexp, gate f, down h.
+
+    No backward pass reads the last one, so the compiler drops it.
     """
-    kept = E * S * (H + H + G + H + WIDTH + H) + STATISTIC
-    assert saved_activation_bytes(BLOCK, Share(samples=1), "operators") == kept
-    compiled = saved_activation_bytes(BLOCK, Share(samples=1), "compiled-operators")
-    assert compiled == kept - E * S * H
+    saved_bytes = (
+        DTYPE_BYTES * SEQ_LEN * (HIDDEN + HIDDEN + KV_WIDTH + HIDDEN + FFN_HIDDEN + HIDDEN)
+        + LOGSUMEXP_BYTES
+    )
+    assert saved_activation_bytes(BLOCK, ShardSpec(samples=1), "operators") == saved_bytes
+    compiled = saved_activation_bytes(BLOCK, ShardSpec(samples=1), "compiled-operators")
+    assert compiled == saved_bytes - DTYPE_BYTES * SEQ_LEN * HIDDEN
 
 
-def test_tensor_ranks_keep_partial_sums_and_what_was_scattered():
-    """t = 4: queries, values, attention and gate are divided, the input too; the down
-    product is a partial sum of all tokens, of which the scattered sum is kept as well,
-    as is that of the projection.
+def test_tp_ranks_save_partial_sums_and_reduce_scatter_outputs():
+    """With TP 4, the input, Q, V, attention and gate are sharded.
+
+    The down GEMM's output is a partial sum over all tokens. The reduce-scattered outputs of down
+    and of the projection are saved too.
     """
-    t = 4
-    share = Share(samples=1, tensor=t, sequence=t)
-    divided = E * S * (H + H + G + H + WIDTH) + STATISTIC
-    expected = divided / t + E * S * H + 2 * E * S * H / t
-    assert saved_activation_bytes(BLOCK, share, "operators") == expected
+    tp_size = 4
+    shard = ShardSpec(samples=1, tp_size=tp_size, sp_size=tp_size)
+    sharded_bytes = (
+        DTYPE_BYTES * SEQ_LEN * (HIDDEN + HIDDEN + KV_WIDTH + HIDDEN + FFN_HIDDEN) + LOGSUMEXP_BYTES
+    )
+    expected = (
+        sharded_bytes / tp_size
+        + DTYPE_BYTES * SEQ_LEN * HIDDEN
+        + 2 * DTYPE_BYTES * SEQ_LEN * HIDDEN / tp_size
+    )
+    assert saved_activation_bytes(BLOCK, shard, "operators") == expected
 
 
-def test_keys_projection_and_up_are_computed_again():
-    share = Share(samples=1)
-    products = [op for op, _ in repeated_operators(BLOCK, share) if op.parameters > H]
-    assert [op.columns for op in products] == [G, H, WIDTH]
-    assert sum(w.flop for op in products for w in op.forward(share)) == 2 * S * (
-        H * G + H * H + H * WIDTH
+def test_key_projection_and_up_gemms_are_recomputed():
+    shard = ShardSpec(samples=1)
+    gemms = [op for op, _ in iter_recomputed_operators(BLOCK, shard) if op.parameters > HIDDEN]
+    assert [op.out_features for op in gemms] == [KV_WIDTH, HIDDEN, FFN_HIDDEN]
+    assert sum(kernel.flop for op in gemms for kernel in op.forward(shard)) == 2 * SEQ_LEN * (
+        HIDDEN * KV_WIDTH + HIDDEN * HIDDEN + HIDDEN * FFN_HIDDEN
     )
 
 
-def test_maxtext_keeps_what_attention_reads_or_all_up_to_its_projection():
-    """The input h, queries h, keys and values g; then attention and projection, too."""
-    share = Share(samples=1)
-    read = E * S * (H + H + 2 * G)
-    assert saved_activation_bytes(BLOCK, share, "all-but-qkv") == read
-    kept = read + 2 * E * S * H + STATISTIC
-    assert saved_activation_bytes(BLOCK, share, "feed-forward") == kept
+def test_maxtext_policies_save_qkv_or_everything_up_to_projection():
+    """Saved: input h, Q h, K and V g; then also attention and its projection."""
+    shard = ShardSpec(samples=1)
+    qkv_bytes = DTYPE_BYTES * SEQ_LEN * (HIDDEN + HIDDEN + 2 * KV_WIDTH)
+    assert saved_activation_bytes(BLOCK, shard, "all-but-qkv") == qkv_bytes
+    saved_bytes = qkv_bytes + 2 * DTYPE_BYTES * SEQ_LEN * HIDDEN + LOGSUMEXP_BYTES
+    assert saved_activation_bytes(BLOCK, shard, "feed-forward") == saved_bytes
 
-    def columns(recompute):
-        repeated = repeated_operators(BLOCK, share, recompute)
-        return [op.columns for op, _ in repeated if op.parameters > H]
+    def recomputed_gemm_widths(recompute):
+        recomputed = iter_recomputed_operators(BLOCK, shard, recompute)
+        return [op.out_features for op, _ in recomputed if op.parameters > HIDDEN]
 
-    assert columns("all-but-qkv") == [H, 2 * WIDTH]
-    assert columns("feed-forward") == [2 * WIDTH]
+    assert recomputed_gemm_widths("all-but-qkv") == [HIDDEN, 2 * FFN_HIDDEN]
+    assert recomputed_gemm_widths("feed-forward") == [2 * FFN_HIDDEN]
 
 
-def test_stored_scores_are_computed_again():
-    """Without flash attention its results are, too, so that no statistic is kept."""
-    (_, block, *_) = spread(model={"attention": "materialized"}).build_model().layers
-    share = Share(samples=1)
-    kept = E * S * (H + H + 2 * G + H)
-    assert saved_activation_bytes(block, share, "feed-forward") == kept
-    repeated = repeated_operators(block, share, "feed-forward")
-    assert {"scores", "softmax", "context"} <= {op.name for op, _ in repeated}
+def test_materialized_attention_is_recomputed():
+    """Without flash attention, its output is recomputed and no logsumexp is saved."""
+    (_, block, *_) = make_cp_ep_plan(model={"attention": "materialized"}).build_model().layers
+    shard = ShardSpec(samples=1)
+    saved_bytes = DTYPE_BYTES * SEQ_LEN * (HIDDEN + HIDDEN + 2 * KV_WIDTH + HIDDEN)
+    assert saved_activation_bytes(block, shard, "feed-forward") == saved_bytes
+    recomputed = iter_recomputed_operators(block, shard, "feed-forward")
+    assert {"scores", "softmax", "context"} <= {op.name for op, _ in recomputed}
 
 
 @pytest.mark.parametrize("recompute", ["operators", "compiled-operators"])
-def test_flop_and_time_count_what_is_repeated(recompute):
-    plan = spread(model=FLASH, layers=2, recompute=recompute)
-    again = 2 * S * (H * G + H * H + H * WIDTH)
-    job = prepare(plan)
+def test_flop_and_time_include_recomputed_operators(recompute):
+    plan = make_cp_ep_plan(model=FLASH, layers=2, recompute=recompute)
+    recomputed_flop = 2 * SEQ_LEN * (HIDDEN * KV_WIDTH + HIDDEN * HIDDEN + HIDDEN * FFN_HIDDEN)
+    job = build_job(plan)
     samples = plan.batch.global_
-    assert hardware_flop(job) == model_flop(job) + samples * 2 * again
+    assert hardware_flop(job) == model_flop(job) + samples * 2 * recomputed_flop
     times = [
-        predict_training(spread(model=FLASH, layers=2, recompute=each)).step_time_s
-        for each in ("none", recompute, "full")
+        predict_training(make_cp_ep_plan(model=FLASH, layers=2, recompute=policy)).step_time_s
+        for policy in ("none", recompute, "full")
     ]
     assert times == sorted(times)
 
 
-def test_nothing_is_sent_again_under_sequence_parallelism():
-    plain = spread(model=FLASH, tensor=2, sequence=True)
-    kept = spread(model=FLASH, tensor=2, sequence=True, recompute="operators")
-    assert sent(kept) == sent(plain)
+def test_no_communication_is_repeated_under_sequence_parallelism():
+    baseline = make_cp_ep_plan(model=FLASH, tensor=2, sequence=True)
+    selective = make_cp_ep_plan(model=FLASH, tensor=2, sequence=True, recompute="operators")
+    assert comm_totals(selective) == comm_totals(baseline)
 
 
 def test_memory_is_between_that_of_none_and_full():
-    held = [
-        memory(prepare(spread(model=FLASH, layers=8, recompute=each)))[0].total
-        for each in ("full", "compiled-operators", "operators", "none")
+    peak_bytes = [
+        peak_breakdown_and_rank(
+            build_job(make_cp_ep_plan(model=FLASH, layers=8, recompute=policy))
+        )[0].total
+        for policy in ("full", "compiled-operators", "operators", "none")
     ]
-    assert held == sorted(held)
+    assert peak_bytes == sorted(peak_bytes)

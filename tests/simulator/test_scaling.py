@@ -1,4 +1,4 @@
-"""Scaling curves: laws of speed-up, what is said about bad points, where it stops."""
+"""Scaling sweeps: speedup, invalid points, the scaling limit and output formats."""
 
 import csv
 import io
@@ -9,18 +9,23 @@ from pathlib import Path
 import pytest
 
 from rehearsal import Plan, scale, simulate
-from rehearsal.simulator.analyses.scaling import Measures, Point
-from rehearsal.simulator.analyses.scaling.answer import answer
-from rehearsal.simulator.analyses.scaling.stopping import PARTS, sizes, steps, stop
-from rehearsal.simulator.cli.ranges import ranges
+from rehearsal.simulator.analyses.scaling import PointMetrics, SweepPoint
+from rehearsal.simulator.analyses.scaling.conclusion import format_curve_conclusion
+from rehearsal.simulator.analyses.scaling.scaling_limit import (
+    TIME_COMPONENTS,
+    fastest_per_size,
+    find_scaling_limit,
+    size_increases,
+)
+from rehearsal.simulator.cli.sweep_arguments import parse_over_options
 from rehearsal.simulator.errors import MissingOptional, PlanError
 from rehearsal.simulator.prediction.results.metrics import Breakdown
-from rehearsal.simulator.prediction.sweeping import predicting
-from rehearsal.simulator.prediction.sweeping.measuring import measured
-from rehearsal.simulator.prediction.sweeping.points import described, short_names
+from rehearsal.simulator.prediction.sweeping import evaluation
+from rehearsal.simulator.prediction.sweeping.methods import predict_metrics
+from rehearsal.simulator.prediction.sweeping.points import format_settings, short_names
 
 ROOT = Path(__file__).parents[2]
-NODES = "cluster.nodes"
+NODES_KEY = "cluster.nodes"
 LINKS = ["ethernet-10", "infiniband-hdr"]
 
 
@@ -34,30 +39,32 @@ def gpt() -> Plan:
     return Plan.load(ROOT / "plans" / "gpt-175b-512gpu.toml")
 
 
-def made(devices, rate, *, status="completed", **seconds_per_sample) -> Point:
-    """A point whose parts cost so many device-seconds a sample; compute the rest."""
-    parts = {f"{name}_s": cost for name, cost in seconds_per_sample.items()}
-    whole = devices / rate
-    parts["compute_s"] = whole - sum(parts.values())
-    shares = Breakdown(**{part: parts.get(part, 0.0) / whole for part in PARTS})
-    measures = Measures(
+def make_point(devices, samples_per_s, *, status="completed", **seconds_per_sample) -> SweepPoint:
+    """Build a point from device-seconds per sample; compute takes the remainder."""
+    costs = {f"{name}_s": cost for name, cost in seconds_per_sample.items()}
+    total_cost = devices / samples_per_s
+    costs["compute_s"] = total_cost - sum(costs.values())
+    breakdown = Breakdown(
+        **{component: costs.get(component, 0.0) / total_cost for component in TIME_COMPONENTS}
+    )
+    metrics = PointMetrics(
         devices=devices,
-        step_time_s=1.0,  # so that shares are seconds
+        step_time_s=1.0,  # so that fractions equal seconds
         interval_s=(0.9, 1.1),
-        samples_per_s=rate,
+        samples_per_s=samples_per_s,
         tokens_per_s=None,
         sample_flop=1.0,
         mfu=0.5,
-        breakdown=shares,
+        breakdown=breakdown,
         memory_peak_bytes=1.0,
         memory_capacity_bytes=2.0,
     )
-    return Point(
-        settings={NODES: devices}, devices=devices, plan=None, status=status, measures=measures
+    return SweepPoint(
+        settings={NODES_KEY: devices}, devices=devices, plan=None, status=status, measures=metrics
     )
 
 
-def test_varying_zero_leaves_out_what_says_nothing_there(gpt):
+def test_sweeping_the_zero_stage_drops_inapplicable_options(gpt):
     changes = {
         "parallelism.pipeline": 1,
         "parallelism.data": None,
@@ -70,212 +77,224 @@ def test_varying_zero_leaves_out_what_says_nothing_there(gpt):
             {"match": "block", "reshard": True},
         ],
     }
-    varied = scale(gpt.replace(changes), {"parallelism.zero": [0, 1, 2, 3]})
-    assert all(point.reason == "" for point in varied.points)
-    ways = [point.plan.parallelism for point in varied.points]
-    assert [way.shard for way in ways] == [64, 8, 8, 8]
-    assert [way.reshard for way in ways] == [True, True, True, False]
-    assert [way.prefetch for way in ways] == [1, 1, 1, 2]
-    assert [len(way.layers) for way in ways] == [1, 1, 1, 2]
-    assert [way.layers[0].zero for way in ways] == [None, None, 2, 2]
-    said = "is ignored where it does not apply, at zero ="
+    scaling = scale(gpt.replace(changes), {"parallelism.zero": [0, 1, 2, 3]})
+    assert all(point.reason == "" for point in scaling.points)
+    sections = [point.plan.parallelism for point in scaling.points]
+    assert [section.shard for section in sections] == [64, 8, 8, 8]
+    assert [section.reshard for section in sections] == [True, True, True, False]
+    assert [section.prefetch for section in sections] == [1, 1, 1, 2]
+    assert [len(section.layers) for section in sections] == [1, 1, 1, 2]
+    assert [section.layers[0].zero for section in sections] == [None, None, 2, 2]
+    suffix = "is ignored where it does not apply, at zero ="
     assert {
-        f"the plan's parallelism.shard {said} 0",
-        f"the plan's parallelism.prefetch {said} 0, 1, 2",
-        f"the plan's parallelism.reshard {said} 0, 1, 2",
-        f"the plan's parallelism.layers {said} 0, 1, 2",
-    } <= set(varied.notes)
+        f"the plan's parallelism.shard {suffix} 0",
+        f"the plan's parallelism.prefetch {suffix} 0, 1, 2",
+        f"the plan's parallelism.reshard {suffix} 0, 1, 2",
+        f"the plan's parallelism.layers {suffix} 0, 1, 2",
+    } <= set(scaling.notes)
 
 
-# -- laws ------------------------------------------------------------------------------
+# -- speedup and efficiency ------------------------------------------------------------
 
 
 @pytest.mark.parametrize("engine", ["analytical", "event"])
-def test_each_point_is_what_simulate_says(resnet, engine):
-    scaling = scale(resnet, {NODES: [1, 2]}, engine)
+def test_each_point_equals_a_direct_simulation(resnet, engine):
+    scaling = scale(resnet, {NODES_KEY: [1, 2]}, engine)
     for point in scaling.points:
-        alone = simulate(resnet.replace(point.settings), engine=engine)
-        assert point.measures.step_time_s == alone.step_time_s
-        assert point.measures.breakdown == alone.breakdown
-        assert point.plan == alone.job.plan
+        direct = simulate(resnet.replace(point.settings), engine=engine)
+        assert point.measures.step_time_s == direct.step_time_s
+        assert point.measures.breakdown == direct.breakdown
+        assert point.plan == direct.job.plan
 
 
 def test_speedup_and_efficiency_are_relative_to_the_first_point(resnet):
-    scaling = scale(resnet, {NODES: [1, 2, 4]})
-    first, *others = scaling.rows
-    assert (first["speedup"], first["efficiency"]) == (1.0, 1.0)
-    for row in others:
+    scaling = scale(resnet, {NODES_KEY: [1, 2, 4]})
+    first_row, *other_rows = scaling.rows
+    assert (first_row["speedup"], first_row["efficiency"]) == (1.0, 1.0)
+    for row in other_rows:
         # The batch is the same, so the ratio of rates is the ratio of times.
-        assert row["speedup"] == pytest.approx(first["step_time_s"] / row["step_time_s"])
-        ratio = row["devices"] / first["devices"]
+        assert row["speedup"] == pytest.approx(first_row["step_time_s"] / row["step_time_s"])
+        ratio = row["devices"] / first_row["devices"]
         assert row["efficiency"] == pytest.approx(row["speedup"] / ratio)
 
 
 def test_strong_scaling_keeps_the_batch_and_weak_scaling_the_batch_per_device(resnet):
-    strong = scale(resnet, {NODES: [1, 2, 4]})
+    strong = scale(resnet, {NODES_KEY: [1, 2, 4]})
     assert {row["batch_global"] for row in strong.rows} == {resnet.batch.global_}
-    weak = scale(resnet, {NODES: [1, 2, 4]}, weak=True)
-    each = resnet.batch.global_ / resnet.world_size
+    weak = scale(resnet, {NODES_KEY: [1, 2, 4]}, weak=True)
+    batch_per_device = resnet.batch.global_ / resnet.world_size
     for row in weak.rows:
-        assert row["batch_global"] / row["devices"] == each
+        assert row["batch_global"] / row["devices"] == batch_per_device
     assert "weak scaling" in weak.text()
 
 
 def test_weak_scaling_ends_more_efficient_than_strong_scaling(gpt):
     # Strong scaling leaves a replica fewer micro-batches, and so a larger bubble.
-    over = {NODES: [16, 64, 256]}
+    over = {NODES_KEY: [16, 64, 256]}
     strong, weak = scale(gpt, over).rows, scale(gpt, over, weak=True).rows
     assert weak[-1]["efficiency"] > strong[-1]["efficiency"]
     assert strong[-1]["bubble_share"] > strong[0]["bubble_share"]
 
 
-def test_keys_are_combined_and_the_last_varies_fastest(gpt):
+def test_sweep_covers_all_combinations_with_the_last_key_fastest(gpt):
     over = {"parallelism.tensor": [4, 8], "parallelism.pipeline": [8, 16]}
     scaling = scale(gpt, over)
-    assert [tuple(p.settings.values()) for p in scaling.points] == [
+    assert [tuple(point.settings.values()) for point in scaling.points] == [
         *((4, 8), (4, 16)),
         *((8, 8), (8, 16)),
     ]
-    assert all(p.plan.world_size == gpt.world_size for p in scaling.points)
+    assert all(point.plan.world_size == gpt.world_size for point in scaling.points)
 
 
-# -- data parallelism follows ----------------------------------------------------------
+# -- derived DP size -------------------------------------------------------------------
 
 
-def test_data_is_worked_out_again_where_it_was_not_given(gpt):
-    scaling = scale(gpt, {NODES: [16, 32]})
+def test_unset_dp_size_is_derived_at_each_point(gpt):
+    scaling = scale(gpt, {NODES_KEY: [16, 32]})
     assert [row["data"] for row in scaling.rows] == [2, 4]
     assert "parallelism.data is derived from the GPU count" in scaling.text()
 
 
-def test_data_that_was_given_is_left_out_and_that_is_said(gpt):
-    given = gpt.replace({"parallelism.data": 8})
-    scaling = scale(given, {NODES: [16, 32]})
+def test_explicit_dp_size_is_ignored_with_a_note(gpt):
+    explicit = gpt.replace({"parallelism.data": 8})
+    scaling = scale(explicit, {NODES_KEY: [16, 32]})
     assert [row["data"] for row in scaling.rows] == [2, 4]
     assert "parallelism.data = 8 is ignored" in scaling.text()
 
 
-def test_data_that_was_given_stays_where_devices_do_not_vary(gpt):
-    given = gpt.replace({"parallelism.data": 8})
-    scaling = scale(given, {"batch.micro": [1, 2]})
-    assert all("data" in p.plan.parallelism.model_fields_set for p in scaling.points)
+def test_explicit_dp_size_is_kept_at_a_fixed_device_count(gpt):
+    explicit = gpt.replace({"parallelism.data": 8})
+    scaling = scale(explicit, {"batch.micro": [1, 2]})
+    assert all("data" in point.plan.parallelism.model_fields_set for point in scaling.points)
     assert scaling.notes == ()
 
 
-def test_data_that_varies_alone_says_what_to_vary(gpt):
+def test_sweeping_only_the_dp_size_suggests_sweeping_nodes(gpt):
     scaling = scale(gpt, {"parallelism.data": [4, 8]})
-    assert [p.status for p in scaling.points] == ["invalid", "completed"]
+    assert [point.status for point in scaling.points] == ["invalid", "completed"]
     assert "sweep cluster.nodes" in " ".join(scaling.notes)
 
 
 def test_efficiency_is_relative_to_fewest_devices_on_the_same_link(resnet):
-    link = "cluster.network.link"
+    link_key = "cluster.network.link"
     links = ["ethernet-10", "infiniband-hdr"]
-    scaling = scale(resnet, {NODES: [2, 4], link: links}, weak=True)
-    rows = {(row[NODES], row[link]): row for row in scaling.rows}
-    for each in links:
-        assert rows[2, each]["efficiency"] == 1.0
-        rates = rows[4, each]["samples_per_s"] / rows[2, each]["samples_per_s"]
-        assert rows[4, each]["efficiency"] == pytest.approx(rates / 2)
+    scaling = scale(resnet, {NODES_KEY: [2, 4], link_key: links}, weak=True)
+    rows = {(row[NODES_KEY], row[link_key]): row for row in scaling.rows}
+    for link in links:
+        assert rows[2, link]["efficiency"] == 1.0
+        speedup = rows[4, link]["samples_per_s"] / rows[2, link]["samples_per_s"]
+        assert rows[4, link]["efficiency"] == pytest.approx(speedup / 2)
 
 
-# -- points that cannot be -------------------------------------------------------------
+# -- invalid points --------------------------------------------------------------------
 
 
 def test_an_invalid_point_stays_in_the_table_with_its_reason(gpt):
-    scaling = scale(gpt, {NODES: [4, 8]})
-    bad, good = scaling.points
-    assert (bad.status, bad.measures, bad.plan) == ("invalid", None, None)
-    assert bad.reason.startswith("parallelism.data: the GPU count 4 x 8 = 32 is not")
-    assert bad.reason in " ".join(scaling.text().split())
-    assert good.is_feasible
-    assert scaling.reference is good.measures
+    scaling = scale(gpt, {NODES_KEY: [4, 8]})
+    invalid, valid = scaling.points
+    assert (invalid.status, invalid.measures, invalid.plan) == ("invalid", None, None)
+    assert invalid.reason.startswith("parallelism.data: the GPU count 4 x 8 = 32 is not")
+    assert invalid.reason in " ".join(scaling.text().split())
+    assert valid.is_feasible
+    assert scaling.reference is valid.measures
 
 
-def test_values_of_the_wrong_kind_are_reasons_and_no_traceback(resnet):
-    scaling = scale(resnet, {NODES: ["many", 0, 4]})
-    assert [p.status for p in scaling.points] == ["invalid", "invalid", "completed"]
-    assert [p.devices for p in scaling.points] == [None, None, 16]
+def test_values_of_the_wrong_type_give_invalid_points(resnet):
+    scaling = scale(resnet, {NODES_KEY: ["many", 0, 4]})
+    assert [point.status for point in scaling.points] == ["invalid", "invalid", "completed"]
+    assert [point.devices for point in scaling.points] == [None, None, 16]
 
 
-def test_a_batch_that_does_not_grow_in_whole_samples_is_a_reason(gpt):
+def test_fractional_weak_scaling_batch_gives_an_invalid_point(gpt):
     plan = gpt.replace({"batch.global": 48})  # on 512 devices
-    (point,) = scale(plan, {NODES: [1]}, weak=True).points
+    (point,) = scale(plan, {NODES_KEY: [1]}, weak=True).points
     assert point.status == "invalid"
     assert point.reason == "batch.global: 3/32 samples per GPU x 8 GPUs is not an integer"
 
 
-def test_what_does_not_fit_is_shown_but_is_no_reference(gpt):
+def test_oom_point_is_shown_but_is_not_the_baseline(gpt):
     over = {"parallelism.tensor": [2, 8]}
     scaling = scale(gpt, over)
-    assert [p.status for p in scaling.points] == ["out_of_memory", "completed"]
+    assert [point.status for point in scaling.points] == ["out_of_memory", "completed"]
     assert scaling.rows[0]["step_time_s"] > 0
     assert scaling.rows[1]["speedup"] == 1.0
     assert "out of memory" in scaling.text()
 
 
-def test_where_nothing_can_run_the_answer_says_so(gpt):
-    scaling = scale(gpt, {NODES: [1, 3]})
+def test_conclusion_says_when_no_point_can_run(gpt):
+    scaling = scale(gpt, {NODES_KEY: [1, 3]})
     assert scaling.answer == "No point can run; the table says why."
     assert scaling.reference is None
     assert scaling.to_json()["stops_paying"] is None
 
 
 @pytest.mark.parametrize(
-    ("over", "answer"),
+    ("over", "message"),
     [
         ({}, "has no key to sweep"),
         ({"cluster.nods": [1]}, "did you mean cluster.nodes?"),
-        ({NODES: []}, "has no values"),
-        ({NODES: "1,2"}, "must be a list of values, got '1,2'"),
-        ({NODES: 8}, "must be a list of values, got 8"),
+        ({NODES_KEY: []}, "has no values"),
+        ({NODES_KEY: "1,2"}, "must be a list of values, got '1,2'"),
+        ({NODES_KEY: 8}, "must be a list of values, got 8"),
     ],
 )
-def test_a_request_that_means_nothing_is_refused_as_a_whole(resnet, over, answer):
-    with pytest.raises(PlanError) as caught:
+def test_invalid_sweep_is_rejected(resnet, over, message):
+    with pytest.raises(PlanError) as exc_info:
         scale(resnet, over)
-    assert answer in str(caught.value)
+    assert message in str(exc_info.value)
 
 
-def test_weak_scaling_over_the_batch_is_refused(resnet):
+def test_weak_scaling_over_the_batch_size_is_rejected(resnet):
     with pytest.raises(PlanError, match=r"turn off weak scaling"):
         scale(resnet, {"batch.global": [64, 128]}, weak=True)
 
 
-# -- where it stops paying -------------------------------------------------------------
+# -- scaling limit ---------------------------------------------------------------------
 
 
-def test_doubling_that_gives_exactly_one_and_a_half_still_pays():
-    assert stop([made(8, 100.0), made(16, 150.0)]) is None
-    assert stop([made(8, 100.0), made(16, 149.0)]) is not None
+def test_speedup_of_exactly_1_5_per_doubling_is_efficient():
+    assert find_scaling_limit([make_point(8, 100.0), make_point(16, 150.0)]) is None
+    assert find_scaling_limit([make_point(8, 100.0), make_point(16, 149.0)]) is not None
 
 
-def test_a_step_of_four_is_judged_as_two_doublings():
+def test_fourfold_increase_counts_as_two_doublings():
     # 2.25 = 1.5 ** 2
-    (step,) = steps([made(8, 100.0), made(32, 225.0)])
-    assert step.gain == 2.25
-    assert step.gain_per_doubling == pytest.approx(1.5)
+    (increase,) = size_increases([make_point(8, 100.0), make_point(32, 225.0)])
+    assert increase.gain == 2.25
+    assert increase.gain_per_doubling == pytest.approx(1.5)
 
 
-def test_the_stop_is_the_last_point_before_the_first_step_that_does_not_pay():
-    points = [made(8, 100.0), made(16, 190.0), made(32, 250.0), made(64, 480.0)]
-    found = stop(points)
-    assert (found.before.devices, found.after.devices) == (16, 32)
-    said = answer(points)
-    assert said.startswith("Compute efficiency drops beyond 16 devices (nodes = 16)")
-    assert "32 devices are 1.32x as fast as 16" in said
-    assert "peaks at 64 devices with 2.53x that of 16 (63% scaling" in said
+def test_scaling_limit_precedes_the_first_inefficient_increase():
+    points = [
+        make_point(8, 100.0),
+        make_point(16, 190.0),
+        make_point(32, 250.0),
+        make_point(64, 480.0),
+    ]
+    limit = find_scaling_limit(points)
+    assert (limit.before.devices, limit.after.devices) == (16, 32)
+    conclusion = format_curve_conclusion(points)
+    assert conclusion.startswith("Compute efficiency drops beyond 16 devices (nodes = 16)")
+    assert "32 devices are 1.32x as fast as 16" in conclusion
+    assert "peaks at 64 devices with 2.53x that of 16 (63% scaling" in conclusion
 
 
-def test_a_slowdown_is_not_called_a_recovery_until_it_is_made_up():
-    points = [made(8, 90.0), made(16, 10.0), made(32, 20.0), made(256, 144.0)]
-    assert "16 devices are 9.0x slower than 8." in answer(points)
-    assert "It takes 256 devices to beat 8 (5% scaling efficiency)" in answer(points)
-    assert "No larger size in the sweep is faster" in answer(points[:3])
+def test_conclusion_reports_the_size_that_recovers_from_a_slowdown():
+    points = [
+        make_point(8, 90.0),
+        make_point(16, 10.0),
+        make_point(32, 20.0),
+        make_point(256, 144.0),
+    ]
+    assert "16 devices are 9.0x slower than 8." in format_curve_conclusion(points)
+    assert "It takes 256 devices to beat 8 (5% scaling efficiency)" in format_curve_conclusion(
+        points
+    )
+    assert "No larger size in the sweep is faster" in format_curve_conclusion(points[:3])
 
 
 def test_keys_that_change_with_the_size_form_one_curve(resnet):
-    scaling = scale(resnet, {(NODES, "batch.global"): [(1, 256), (2, 512)]})
+    scaling = scale(resnet, {(NODES_KEY, "batch.global"): [(1, 256), (2, 512)]})
     assert "Fastest" not in scaling.answer
     small, large = (row["samples_per_s"] for row in scaling.rows)
     assert scaling.rows[1]["efficiency"] == pytest.approx(large / small / 2)
@@ -284,98 +303,104 @@ def test_keys_that_change_with_the_size_form_one_curve(resnet):
 
 def test_every_curve_of_a_plot_is_named(resnet):
     links = ["ethernet-100", "infiniband-hdr"]
-    figure = scale(resnet, {NODES: [1, 2, 4], "cluster.network.link": links}).plot()
+    figure = scale(resnet, {NODES_KEY: [1, 2, 4], "cluster.network.link": links}).plot()
     legend = figure.axes[1].get_legend()
     names = [text.get_text() for text in legend.get_texts()]
     assert names[:2] == [f"link = {link}" for link in links]
     for handle in legend.legend_handles[:2]:
-        lines = [x for x in figure.axes[0].lines if x.get_color() == handle.get_color()]
+        lines = [line for line in figure.axes[0].lines if line.get_color() == handle.get_color()]
         assert [len(line.get_xdata()) for line in lines] == [3]
 
 
 def test_the_order_of_points_does_not_matter():
-    points = [made(8, 100.0), made(16, 190.0), made(32, 250.0)]
-    assert answer(points[::-1]) == answer(points)
+    points = [make_point(8, 100.0), make_point(16, 190.0), make_point(32, 250.0)]
+    assert format_curve_conclusion(points[::-1]) == format_curve_conclusion(points)
 
 
-def test_of_several_points_with_as_many_devices_the_fastest_counts():
-    slow, fast = made(16, 120.0), made(16, 190.0)
-    assert [p for p, _ in sizes([slow, fast, made(8, 100.0)])][1] is fast
+def test_fastest_point_represents_each_device_count():
+    slow, fast = make_point(16, 120.0), make_point(16, 190.0)
+    assert [point for point, _ in fastest_per_size([slow, fast, make_point(8, 100.0)])][1] is fast
 
 
-def test_points_that_do_not_fit_do_not_count():
-    points = [made(8, 100.0), made(16, 50.0, status="out_of_memory"), made(32, 390.0)]
-    assert stop(points) is None
-
-
-def test_the_reason_is_the_part_whose_cost_per_sample_grew_most():
+def test_oom_points_do_not_affect_the_scaling_limit():
     points = [
-        made(8, 8.0, bubble=0.1, exposed_communication=0.2),
-        made(16, 8.0, bubble=0.7, exposed_communication=0.5),
+        make_point(8, 100.0),
+        make_point(16, 50.0, status="out_of_memory"),
+        make_point(32, 390.0),
     ]
-    # 1 device-second a sample becomes 2: of the one that is lost, 0.6 are bubble.
-    step = stop(points)
-    assert step.part == "bubble_s"
-    assert (step.cost_before, step.cost_after) == pytest.approx((0.1, 0.7))
-    assert step.share == pytest.approx(0.6)
-    assert "the pipeline bubble, which grows from 100 ms to 700 ms" in answer(points)
-    assert "60% of the efficiency loss" in answer(points)
+    assert find_scaling_limit(points) is None
 
 
-def test_costs_per_sample_add_up_to_devices_over_rate(resnet):
-    for point in scale(resnet, {NODES: [1, 2, 4]}).points:
-        found = point.measures
-        costs = sum(found.device_seconds_per_sample(part) for part in PARTS)
-        assert costs == pytest.approx(found.devices / found.samples_per_s)
+def test_bottleneck_is_the_component_whose_cost_per_sample_grew_most():
+    points = [
+        make_point(8, 8.0, bubble=0.1, exposed_communication=0.2),
+        make_point(16, 8.0, bubble=0.7, exposed_communication=0.5),
+    ]
+    # The cost doubles to 2 device-seconds per sample; 0.6 of the increase is bubble.
+    limit = find_scaling_limit(points)
+    assert limit.bottleneck == "bubble_s"
+    assert (limit.cost_before, limit.cost_after) == pytest.approx((0.1, 0.7))
+    assert limit.loss_fraction == pytest.approx(0.6)
+    assert "the pipeline bubble, which grows from 100 ms to 700 ms" in format_curve_conclusion(
+        points
+    )
+    assert "60% of the efficiency loss" in format_curve_conclusion(points)
 
 
-def test_perfect_scaling_pays_and_blames_nobody():
-    said = answer([made(8, 100.0), made(16, 200.0)])
-    assert said.startswith("Scales to the largest size, 16 devices")
-    assert "loss" not in said
+def test_costs_per_sample_sum_to_devices_over_throughput(resnet):
+    for point in scale(resnet, {NODES_KEY: [1, 2, 4]}).points:
+        metrics = point.measures
+        costs = sum(metrics.device_seconds_per_sample(component) for component in TIME_COMPONENTS)
+        assert costs == pytest.approx(metrics.devices / metrics.samples_per_s)
 
 
-def test_at_one_size_the_answer_is_the_fastest_point(gpt):
+def test_linear_scaling_reports_no_bottleneck():
+    conclusion = format_curve_conclusion([make_point(8, 100.0), make_point(16, 200.0)])
+    assert conclusion.startswith("Scales to the largest size, 16 devices")
+    assert "loss" not in conclusion
+
+
+def test_conclusion_at_one_size_names_the_fastest_point(gpt):
     scaling = scale(gpt, {"parallelism.tensor": [4, 8], "parallelism.pipeline": [8, 16]})
-    feasible = [p for p in scaling.points if p.is_feasible]
-    best = max(feasible, key=lambda p: p.measures.samples_per_s)
+    feasible = [point for point in scaling.points if point.is_feasible]
+    best = max(feasible, key=lambda point: point.measures.samples_per_s)
     assert scaling.answer.startswith("Fastest: ")
-    assert described(best.settings) in scaling.answer.partition(";")[0]
+    assert format_settings(best.settings) in scaling.answer.partition(";")[0]
     assert scaling.stop is None
 
 
-# -- forms -----------------------------------------------------------------------------
+# -- output formats --------------------------------------------------------------------
 
 
-def test_csv_has_a_row_a_point_and_nothing_where_nothing_was_predicted(gpt):
-    scaling = scale(gpt, {NODES: [4, 8]})
-    bad, good = csv.DictReader(io.StringIO(scaling.to_csv()))
-    assert (bad[NODES], bad["status"], bad["step_time_s"]) == ("4", "invalid", "")
-    assert float(good["step_time_s"]) == scaling.rows[1]["step_time_s"]
+def test_csv_has_one_row_per_point_with_empty_cells_for_invalid_ones(gpt):
+    scaling = scale(gpt, {NODES_KEY: [4, 8]})
+    invalid, valid = csv.DictReader(io.StringIO(scaling.to_csv()))
+    assert (invalid[NODES_KEY], invalid["status"], invalid["step_time_s"]) == ("4", "invalid", "")
+    assert float(valid["step_time_s"]) == scaling.rows[1]["step_time_s"]
 
 
-def test_json_is_plain_and_names_the_stop(gpt):
-    scaling = scale(gpt, {NODES: [64, 128, 256, 512, 768]})
+def test_json_is_serializable_and_contains_the_scaling_limit(gpt):
+    scaling = scale(gpt, {NODES_KEY: [64, 128, 256, 512, 768]})
     document = json.loads(json.dumps(scaling.to_json(), allow_nan=False))
     assert document["answer"] == scaling.answer
     first = document["points"][0]
-    assert first["set"] == {NODES: 64}
+    assert first["set"] == {NODES_KEY: 64}
     assert sum(first["breakdown"].values()) == pytest.approx(first["step_time_s"])
-    if scaling.stop:  # predictions move; the two forms must agree
+    if scaling.stop:  # depends on the calibration; only check consistency
         assert document["stops_paying"]["devices"] == scaling.stop.before.devices
         assert document["stops_paying"]["gain_per_doubling"] < 1.5
 
 
 def test_the_table_is_aligned_and_shows_tokens_only_for_sequences(resnet, gpt):
-    text = scale(resnet, {NODES: [1, 2]}).text()
+    text = scale(resnet, {NODES_KEY: [1, 2]}).text()
     assert "tokens/s" not in text
-    assert "tokens/s" in scale(gpt, {NODES: [8]})._repr_html_()
+    assert "tokens/s" in scale(gpt, {NODES_KEY: [8]})._repr_html_()
     heading, *rows = text.split("\n\n")[1].splitlines()
     assert {len(row) for row in rows} == {len(heading)}
 
 
-def test_html_is_escaped_and_has_the_answer(resnet):
-    scaling = scale(resnet.replace({"title": "<b>bold</b>"}), {NODES: [1, 3]})
+def test_html_is_escaped_and_contains_the_conclusion(resnet):
+    scaling = scale(resnet.replace({"title": "<b>bold</b>"}), {NODES_KEY: [1, 3]})
     html = scaling._repr_html_()
     assert "&lt;b&gt;bold" in html
     assert "<b>bold" not in html
@@ -383,78 +408,81 @@ def test_html_is_escaped_and_has_the_answer(resnet):
 
 
 def test_repr_is_one_short_line(resnet):
-    assert len(repr(scale(resnet, {NODES: [1]}))) < 200
+    assert len(repr(scale(resnet, {NODES_KEY: [1]}))) < 200
 
 
-def test_without_pandas_the_command_to_install_it_is_said(resnet, monkeypatch):
+def test_to_pandas_without_pandas_raises_missing_optional(resnet, monkeypatch):
     monkeypatch.setitem(sys.modules, "pandas", None)
     with pytest.raises(MissingOptional, match="pandas"):
-        scale(resnet, {NODES: [1]}).to_pandas()
+        scale(resnet, {NODES_KEY: [1]}).to_pandas()
 
 
-def test_short_names_stay_apart():
+def test_short_key_names_stay_unique():
     assert short_names(("cluster.nodes", "batch.micro")) == {
         "cluster.nodes": "nodes",
         "batch.micro": "micro",
     }
-    same = ("model.name", "cluster.name")
-    assert short_names(same) == dict(zip(same, same, strict=True))
+    ambiguous = ("model.name", "cluster.name")
+    assert short_names(ambiguous) == dict(zip(ambiguous, ambiguous, strict=True))
 
 
-def test_the_text_fits_a_terminal_and_says_a_reason_once(resnet):
-    over = {NODES: [1, 3], "parallelism.tensor": [1, 2], "cluster.network.link": LINKS}
+def test_text_fits_80_columns_and_lists_each_reason_once(resnet):
+    over = {NODES_KEY: [1, 3], "parallelism.tensor": [1, 2], "cluster.network.link": LINKS}
     text = scale(resnet, over).text()
     assert max(map(len, text.splitlines())) <= 80
     assert text.count("has no layer that") == 1
 
 
-def test_of_as_many_devices_the_fastest_is_shown_first(resnet):
-    scaling = scale(resnet, {"cluster.network.link": LINKS, NODES: [4, 2]})
+def test_rows_are_sorted_by_device_count_then_throughput(resnet):
+    scaling = scale(resnet, {"cluster.network.link": LINKS, NODES_KEY: [4, 2]})
     table = scaling.text().split("\n\n")[1].splitlines()
-    shown = [line.split()[:2] for line in table[1:]]
-    assert shown == [[link, nodes] for nodes in "24" for link in LINKS[::-1]]
+    row_keys = [line.split()[:2] for line in table[1:]]
+    assert row_keys == [[link, nodes] for nodes in "24" for link in LINKS[::-1]]
 
 
-# -- several curves, keys together -----------------------------------------------------
+# -- several curves and joined keys ----------------------------------------------------
 
 
-def test_each_curve_has_an_answer(resnet):
-    said = scale(resnet, {"cluster.network.link": LINKS, NODES: [1, 2, 4]}).answer
-    starts = [line.partition(":")[0] for line in said.splitlines()]
-    assert [f"link = {link}" in starts for link in LINKS] == [True, True]
-    assert starts[-1] == "Fastest"
+def test_each_curve_has_a_conclusion(resnet):
+    conclusion = scale(resnet, {"cluster.network.link": LINKS, NODES_KEY: [1, 2, 4]}).answer
+    labels = [line.partition(":")[0] for line in conclusion.splitlines()]
+    assert [f"link = {link}" in labels for link in LINKS] == [True, True]
+    assert labels[-1] == "Fastest"
 
 
-def test_what_is_equal_is_no_winner(resnet):
+def test_equal_points_are_reported_as_a_tie(resnet):
     # Nodes of one device each have no fabric that could make a difference.
-    said = scale(resnet, {"training.loss_copies": [1, 2]}).answer
-    assert "tied with: loss_copies = 2" in said
-    assert "ahead" not in said
+    conclusion = scale(resnet, {"training.loss_copies": [1, 2]}).answer
+    assert "tied with: loss_copies = 2" in conclusion
+    assert "ahead" not in conclusion
 
 
 def test_keys_of_a_tuple_change_together(resnet):
-    together = ("cluster.network.link", "cluster.network.adapters_per_node")
-    scaling = scale(resnet, {together: [(LINKS[0], 1), (LINKS[1], 4)]})
-    assert scaling.keys == together
-    assert [tuple(p.settings.values()) for p in scaling.points] == [(LINKS[0], 1), (LINKS[1], 4)]
+    joined_keys = ("cluster.network.link", "cluster.network.adapters_per_node")
+    scaling = scale(resnet, {joined_keys: [(LINKS[0], 1), (LINKS[1], 4)]})
+    assert scaling.keys == joined_keys
+    assert [tuple(point.settings.values()) for point in scaling.points] == [
+        (LINKS[0], 1),
+        (LINKS[1], 4),
+    ]
     with pytest.raises(PlanError, match="needs 2 values per point"):
-        scale(resnet, {together: [LINKS]} | {NODES: [1]} | {together: [(1,)]})
+        scale(resnet, {joined_keys: [LINKS]} | {NODES_KEY: [1]} | {joined_keys: [(1,)]})
 
 
 @pytest.mark.parametrize(
-    ("text", "found"),
+    ("text", "expected"),
     [
         ("batch.micro=4..20", {"batch.micro": [4, 8, 16]}),
         ("batch.micro=1,4..12:4", {"batch.micro": [1, 4, 8, 12]}),
         ("batch.micro+model.name=1+a,2+b", {("batch.micro", "model.name"): [(1, "a"), (2, "b")]}),
     ],
 )
-def test_values_on_the_command_line(text, found):
-    assert ranges([text], together=True) == found
+def test_over_option_parses_ranges_and_joined_keys(text, expected):
+    assert parse_over_options([text], allow_joined_keys=True) == expected
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("batch.micro=9..4", "4..64 means"),
         ("batch.micro=4..9:0", "empty or too long range"),
@@ -462,53 +490,53 @@ def test_values_on_the_command_line(text, found):
         ("batch.micro+batch.micro=1+2", "is given twice"),
     ],
 )
-def test_values_that_mean_nothing(text, said):
-    with pytest.raises(PlanError, match=said):
-        ranges([text], together=True)
+def test_invalid_over_option_is_rejected(text, message):
+    with pytest.raises(PlanError, match=message):
+        parse_over_options([text], allow_joined_keys=True)
 
 
 # -- interruption ----------------------------------------------------------------------
 
 
-def test_an_interruption_keeps_what_is_finished(resnet, monkeypatch):
+def test_interrupt_keeps_the_finished_points(resnet, monkeypatch):
     calls = []
 
-    def interrupted(plan, engine):
+    def interrupt_third_call(plan, engine):
         calls.append(plan)
         if len(calls) == 3:
             raise KeyboardInterrupt
-        return measured(plan, engine)
+        return predict_metrics(plan, engine)
 
-    monkeypatch.setattr(predicting, "measured", interrupted)
-    scaling = scale(resnet, {NODES: [1, 2, 4, 8]})
+    monkeypatch.setattr(evaluation, "predict_metrics", interrupt_third_call)
+    scaling = scale(resnet, {NODES_KEY: [1, 2, 4, 8]})
     assert scaling.is_interrupted
-    assert [p.settings[NODES] for p in scaling.points] == [1, 2]
+    assert [point.settings[NODES_KEY] for point in scaling.points] == [1, 2]
     assert "interrupted after 2 of 4 points" in scaling.text()
     assert scaling.to_json()["is_interrupted"] is True
 
 
 def test_an_interruption_before_the_first_point_still_prints(resnet, monkeypatch):
-    def interrupted(plan, engine):
+    def interrupt(plan, engine):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(predicting, "measured", interrupted)
-    scaling = scale(resnet, {NODES: [1]})
+    monkeypatch.setattr(evaluation, "predict_metrics", interrupt)
+    scaling = scale(resnet, {NODES_KEY: [1]})
     assert scaling.points == ()
     assert scaling.to_csv() == ""
     assert "interrupted after 0 of 1 points" in scaling.text()
 
 
-def test_nothing_is_said_on_stderr_where_there_is_no_terminal(resnet, capsys):
-    scale(resnet, {NODES: [1, 2]})
+def test_sweep_prints_nothing_without_a_terminal(resnet, capsys):
+    scale(resnet, {NODES_KEY: [1, 2]})
     assert capsys.readouterr() == ("", "")
 
 
-# -- unlike models ---------------------------------------------------------------------
+# -- different models ------------------------------------------------------------------
 
 
-def test_models_of_other_cost_are_not_compared(resnet):
+def test_models_with_different_flops_are_not_compared(resnet):
     names = ["resnet50", "vgg16"]
-    scaling = scale(resnet, {"model.name": names, NODES: [1, 2]})
+    scaling = scale(resnet, {"model.name": names, NODES_KEY: [1, 2]})
     assert [row["speedup"] for row in scaling.rows][::2] == [1.0, 1.0]
     assert "samples/s are not comparable" in scaling.answer
     assert scaling.stop is None
@@ -518,14 +546,14 @@ def test_models_of_other_cost_are_not_compared(resnet):
     assert f"highest at name = {best.settings['model.name']}" in at_one_size.answer
 
 
-def test_choices_that_cost_the_same_are_compared(resnet):
+def test_points_with_equal_flops_are_compared(resnet):
     scaling = scale(resnet, {"training.precision": ["fp16", "fp32"]})
     assert scaling.rows[1]["speedup"] < 1
     assert scaling.answer.startswith("Fastest")
 
 
 @pytest.mark.parametrize(
-    ("key", "said"),
+    ("key", "message"),
     [
         ("tp", "did you mean parallelism.tensor?"),
         ("nodes", "did you mean cluster.nodes?"),
@@ -535,7 +563,7 @@ def test_choices_that_cost_the_same_are_compared(resnet):
         ("xyz.xyz", "`simulate schema --markdown` lists all keys"),
     ],
 )
-def test_a_key_that_no_plan_has_gets_a_hint(resnet, key, said):
-    with pytest.raises(PlanError) as caught:
+def test_unknown_sweep_key_gets_a_hint(resnet, key, message):
+    with pytest.raises(PlanError) as exc_info:
         scale(resnet, {key: [1, 2]})
-    assert said in str(caught.value)
+    assert message in str(exc_info.value)

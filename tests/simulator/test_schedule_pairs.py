@@ -1,4 +1,4 @@
-"""Passes that run as one: which they are, that they can, and their bubble."""
+"""Schedules that overlap a forward with a backward pass: validity and bubble."""
 
 import pytest
 from hypothesis import given, settings
@@ -8,124 +8,134 @@ from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.graph import build_graph
 from rehearsal.simulator.engines.longest_path import longest_path
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.primitives.schedules.table import SCHEDULES, Shape
-from tests.laws.small_plans import plan
-from tests.oracles.reference import simulate
-from tests.oracles.schedule_checks import check, in_flight
-from tests.oracles.schedules import workload
+from rehearsal.simulator.primitives.schedules.registry import SCHEDULES, ScheduleConfig
+from tests.laws.small_plans import make_small_plan
+from tests.oracles.reference_engine import simulate_reference
+from tests.oracles.schedule_checks import check_schedule, max_in_flight
+from tests.oracles.schedule_formulas import build_schedule_workload
 
-PAIRED = [name for name, design in SCHEDULES.items() if design.pairs]
+PAIRED_SCHEDULES = [name for name, design in SCHEDULES.items() if design.find_pairs]
 
 
 @st.composite
-def paired(draw, name, largest=16, most=64):
-    """The rows of a shape that a schedule takes, and their pairs."""
-    ranks, number = draw(st.integers(2, largest)), draw(st.integers(1, most))
-    chunks = 1
+def paired_schedules(draw, name, max_pp=16, max_microbatches=64):
+    """Draw a valid shape, with its schedule and its forward-backward pairs."""
+    pp, num_microbatches = draw(st.integers(2, max_pp)), draw(st.integers(1, max_microbatches))
+    num_chunks = 1
     if name == "interleaved":
-        chunks = draw(st.sampled_from([2, 4]))
-        number = max(number // ranks, 1) * ranks
+        num_chunks = draw(st.sampled_from([2, 4]))
+        num_microbatches = max(num_microbatches // pp, 1) * pp
     elif name == "1f1b":
-        ranks = 1
+        pp = 1
     elif name == "dualpipe-v":
-        number = max(number, 2 * ranks)
+        num_microbatches = max(num_microbatches, 2 * pp)
     else:
-        ranks += ranks % 2
-        number = max(number + number % 2, 2 * ranks)
-    shape = Shape(ranks, number, chunks, is_paired=True)
-    rows = SCHEDULES[name].rows(shape)
-    return shape, rows, SCHEDULES[name].pairs(rows)
+        pp += pp % 2
+        num_microbatches = max(num_microbatches + num_microbatches % 2, 2 * pp)
+    shape = ScheduleConfig(pp, num_microbatches, num_chunks, is_overlapped=True)
+    schedule = SCHEDULES[name].build(shape)
+    return shape, schedule, SCHEDULES[name].find_pairs(schedule)
 
 
-def test_schedules_that_have_pairs():
-    assert {"1f1b", "dualpipe", "dualpipe-v", "interleaved"} == set(PAIRED)
+def test_which_schedules_support_overlapped_passes():
+    assert {"1f1b", "dualpipe", "dualpipe-v", "interleaved"} == set(PAIRED_SCHEDULES)
 
 
-@pytest.mark.parametrize("name", PAIRED)
+@pytest.mark.parametrize("name", PAIRED_SCHEDULES)
 @given(data=st.data())
 @settings(derandomize=True, deadline=None, max_examples=40)
-def test_pairs_can_run_and_are_of_different_samples(name, data):
-    _, rows, pairs = data.draw(paired(name))
-    check(rows, pairs)
+def test_pairs_are_deadlock_free_and_use_different_microbatches(name, data):
+    _, schedule, pairs = data.draw(paired_schedules(name))
+    check_schedule(schedule, pairs)
     for forward, backward in pairs.items():
         assert (forward.kind, backward.kind) == ("F", "B")
         assert forward.microbatch != backward.microbatch
 
 
-@pytest.mark.parametrize("name", PAIRED)
+@pytest.mark.parametrize("name", PAIRED_SCHEDULES)
 @given(data=st.data())
 @settings(derandomize=True, deadline=None, max_examples=8)
-def test_both_engines_run_pairs_as_the_reference_does(name, data):
-    _, rows, pairs = data.draw(paired(name, largest=8, most=24))
-    run, prices = workload(rows, {"F": 3.0, "I": 3.0, "W": 2.0}, 0.5, pairs)
-    graph = build_graph(run, prices)
-    expected = simulate(run, prices)
+def test_both_engines_match_the_reference_on_paired_schedules(name, data):
+    _, schedule, pairs = data.draw(paired_schedules(name, max_pp=8, max_microbatches=24))
+    step_workload, timings = build_schedule_workload(
+        schedule, {"F": 3.0, "I": 3.0, "W": 2.0}, 0.5, pairs
+    )
+    graph = build_graph(step_workload, timings)
+    expected = simulate_reference(step_workload, timings)
     assert None not in expected
     assert expected == longest_path(graph).end
     assert expected == simulate_events(graph).end
 
 
-@given(paired("dualpipe"), st.sampled_from([(1.0, 1.0), (3.0, 2.0), (4.0, 0.25)]))
+@given(paired_schedules("dualpipe"), st.sampled_from([(1.0, 1.0), (3.0, 2.0), (4.0, 0.25)]))
 @settings(derandomize=True, deadline=None, max_examples=20)
-def test_the_bubble_of_pairs_in_both_directions_is_the_published_one(case, cost):
-    """(p / 2 - 1) (F&B + B - 3 W), by the README of deepseek-ai/DualPipe.
+def test_dualpipe_bubble_matches_the_published_formula(case, pass_times):
+    """The bubble is (p / 2 - 1) (F&B + B - 3 W), per the deepseek-ai/DualPipe README.
 
-    F&B is of a pair, here F + B, and B = I + W; a forward is as long as an I.
+    F&B is the time of a pair, here F + B. B = I + W, and F = I.
     """
-    shape, rows, pairs = case
-    forward, weights = cost
-    times = {"F": forward, "I": forward, "W": weights}
-    run, prices = workload(rows, times, pairs=pairs)
-    end = max(longest_path(build_graph(run, prices)).end)
-    whole = forward + weights
-    busy = shape.microbatches * (forward + whole)
-    expected = (shape.pipeline // 2 - 1) * (forward + whole + whole - 3 * weights)
-    assert expected == end - busy
+    shape, schedule, pairs = case
+    forward, wgrad = pass_times
+    times = {"F": forward, "I": forward, "W": wgrad}
+    step_workload, timings = build_schedule_workload(schedule, times, pairs=pairs)
+    end = max(longest_path(build_graph(step_workload, timings)).end)
+    backward = forward + wgrad
+    busy_time = shape.num_microbatches * (forward + backward)
+    expected = (shape.pp_size // 2 - 1) * (forward + backward + backward - 3 * wgrad)
+    assert expected == end - busy_time
 
 
-@given(paired("dualpipe-v"), st.sampled_from([(1.0, 1.0), (3.0, 2.0), (4.0, 0.25)]))
+@given(paired_schedules("dualpipe-v"), st.sampled_from([(1.0, 1.0), (3.0, 2.0), (4.0, 0.25)]))
 @settings(derandomize=True, deadline=None, max_examples=20)
-def test_dualpipe_v_has_the_published_bubble_and_activations(case, cost):
+def test_dualpipe_v_has_the_published_bubble_and_activations(case, pass_times):
     """(PP / 2 - 1) (F&B + B - 3 W) and PP + 1 chunks; PP stages on PP / 2 ranks."""
-    shape, rows, pairs = case
-    forward, weights = cost
-    run, prices = workload(rows, {"F": forward, "I": forward, "W": weights}, pairs=pairs)
-    end = max(longest_path(build_graph(run, prices)).end)
-    stages, whole = 2 * shape.pipeline, forward + weights
-    bubble = (stages // 2 - 1) * (forward + whole + whole - 3 * weights)
-    assert end - 2 * shape.microbatches * (forward + whole) == bubble
-    assert max(map(in_flight, rows)) == stages + 1
+    shape, schedule, pairs = case
+    forward, wgrad = pass_times
+    step_workload, timings = build_schedule_workload(
+        schedule, {"F": forward, "I": forward, "W": wgrad}, pairs=pairs
+    )
+    end = max(longest_path(build_graph(step_workload, timings)).end)
+    stages, backward = 2 * shape.pp_size, forward + wgrad
+    bubble = (stages // 2 - 1) * (forward + backward + backward - 3 * wgrad)
+    assert end - 2 * shape.num_microbatches * (forward + backward) == bubble
+    assert max(map(max_in_flight, schedule)) == stages + 1
 
 
-@given(paired("interleaved"))
+@given(paired_schedules("interleaved"))
 @settings(derandomize=True, deadline=None, max_examples=10)
-def test_interleaved_pairs_have_the_bubble_of_interleaving_and_keep_one_chunk_more(case):
+def test_interleaved_pairs_keep_the_bubble_and_hold_one_more_chunk(case):
     """(p - 1) (F + B) of one chunk; one more forward before the first backward."""
-    shape, rows, pairs = case
+    shape, schedule, pairs = case
     times = {"F": 1.0, "I": 1.0, "W": 1.0}
-    run, prices = workload(rows, times, pairs=pairs)
-    end = max(longest_path(build_graph(run, prices)).end)
-    chunks = shape.microbatches * shape.chunks
-    assert 3.0 * (chunks + shape.pipeline - 1) == end
-    plain = SCHEDULES["interleaved"].rows(shape._replace(is_paired=False))
-    for row, without in zip(rows, plain, strict=True):
-        assert in_flight(row) == min(in_flight(without) + 1, chunks)
+    step_workload, timings = build_schedule_workload(schedule, times, pairs=pairs)
+    end = max(longest_path(build_graph(step_workload, timings)).end)
+    chunks = shape.num_microbatches * shape.num_chunks
+    assert 3.0 * (chunks + shape.pp_size - 1) == end
+    unpaired = SCHEDULES["interleaved"].build(shape._replace(is_overlapped=False))
+    for rank_schedule, unpaired_rank_schedule in zip(schedule, unpaired, strict=True):
+        assert max_in_flight(rank_schedule) == min(
+            max_in_flight(unpaired_rank_schedule) + 1, chunks
+        )
 
 
-def test_the_two_ranks_in_the_middle_begin_apart():
-    """Step 4 of four ranks and eight micro-batches, as the golden file has it.
+def test_dualpipe_middle_ranks_start_with_an_unpaired_pass():
+    """Check step 4 of four ranks and eight micro-batches against the golden file.
 
-    Rank 0: 0F3 3B5 and so on, all in pairs; rank 1: 1F2 2B4 apart, then 2F6 1B0.
+    Rank 0 pairs all passes, from 0F3 3B5. Rank 1 runs 1F2 and 2B4 separately, then pairs 2F6 with
+    1B0.
     """
-    rows = SCHEDULES["dualpipe"].rows(Shape(4, 8))
-    pairs = {str(one): str(two) for one, two in SCHEDULES["dualpipe"].pairs(rows).items()}
+    schedule = SCHEDULES["dualpipe"].build(ScheduleConfig(4, 8))
+    pairs = {
+        str(forward): str(backward)
+        for forward, backward in SCHEDULES["dualpipe"].find_pairs(schedule).items()
+    }
     assert (pairs["0F3"], pairs["2F6"]) == ("3B5", "1B0")
     assert "1F2" not in pairs
 
 
-@pytest.mark.parametrize("name", sorted(set(SCHEDULES) - set(PAIRED)))
-def test_other_schedules_refuse_pairs(name):
+@pytest.mark.parametrize("name", sorted(set(SCHEDULES) - set(PAIRED_SCHEDULES)))
+def test_other_schedules_reject_overlap_passes(name):
     with pytest.raises(PlanError, match="cannot overlap a forward with a backward"):
-        plan(pipeline=4, microbatches=8, layers=8, schedule=name).replace(
+        make_small_plan(pipeline=4, microbatches=8, layers=8, schedule=name).replace(
             {"parallelism.overlap_passes": True}
         )

@@ -1,4 +1,4 @@
-"""Search: it finds the best layout, stays within the library and explains itself."""
+"""Layout search: optimality, library restrictions and explanations."""
 
 import json
 
@@ -6,18 +6,18 @@ import pytest
 
 from benchmarks import search_quality
 from rehearsal import Plan, export_plan, search
-from rehearsal.calibration.score_files.files import read_score_files
-from rehearsal.calibration.scoring.score import row_plan
-from rehearsal.simulator.analyses.search import optimizer, search_machines, searching
-from rehearsal.simulator.analyses.search.job import Job
-from rehearsal.simulator.analyses.search.layout import KEYS, Layout
+from rehearsal.calibration.score_files.parser import read_score_files
+from rehearsal.calibration.scoring.score import build_row_plan
+from rehearsal.simulator.analyses.search import driver, optimizer, search_hardware
+from rehearsal.simulator.analyses.search.layout import LAYOUT_KEYS, Layout
+from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.api import simulate as predict
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.planning.libraries import unsupported
+from rehearsal.simulator.planning.libraries import check_library_support
 from rehearsal.simulator.planning.tables.index import plan_keys
-from tests.laws.small_plans import plan
+from tests.laws.small_plans import make_small_plan
 
-SMALL = {
+SMALL_MODEL = {
     "layers": 8,
     "hidden": 2048,
     "heads": 16,
@@ -27,7 +27,7 @@ SMALL = {
 }
 
 
-SHEET = """name = "card"
+DEVICE_TEMPLATE = """name = "card"
 memory = "{} B"
 memory_bandwidth = "2 TB/s"
 fabric = "nvlink-4"
@@ -36,21 +36,21 @@ bf16 = "300 TFLOP/s"
 """
 
 
-def small(**choices):
-    """Eight GPUs, all data-parallel."""
-    return plan(data=8, per_node=8, **SMALL, **choices)
+def small_plan(**options):
+    """Return a plan with eight GPUs, all data-parallel."""
+    return make_small_plan(data=8, per_node=8, **SMALL_MODEL, **options)
 
 
-def keys(*names):
-    return [KEYS[name] for name in names]
+def layout_keys(*names):
+    return [LAYOUT_KEYS[name] for name in names]
 
 
-def job(model, samples, nodes=1, library=None, **tables):
+def make_plan(model, global_batch_size, nodes=1, library=None, **tables):
     cluster = {"device": "a100-sxm4-80gb", "nodes": nodes, "devices_per_node": 4}
     return Plan.from_mapping(
         {
             "model": model,
-            "batch": {"global": samples, "micro": 1},
+            "batch": {"global": global_batch_size, "micro": 1},
             "training": {"library": library} if library else {},
             "cluster": cluster | tables.pop("cluster", {}),
             **tables,
@@ -58,132 +58,142 @@ def job(model, samples, nodes=1, library=None, **tables):
     )
 
 
-def best_time(found):
-    return found.ranked[0].measures.step_time_s
+def best_time(result):
+    return result.ranked[0].measures.step_time_s
 
 
 @pytest.fixture(scope="module")
-def found():
-    return search(small())
+def search_result():
+    return search(small_plan())
 
 
 def test_no_random_layout_and_no_single_change_is_faster():
     score = search_quality.score(seed=2, count=12)
     assert score.num_sampled == 12
-    assert score.winner <= 1.01 * min(score.sampled, score.changed)
+    assert score.search_time <= 1.01 * min(score.best_random_time, score.best_neighbor_time)
 
 
-def test_the_best_plan_predicts_the_same_when_dumped(found, tmp_path):
+def test_the_best_plan_predicts_the_same_when_dumped(search_result, tmp_path):
     path = tmp_path / "best.toml"
-    path.write_text(found.best.dump(), encoding="utf-8")
-    assert predict(Plan.load(path)).step_time_s == best_time(found)
+    path.write_text(search_result.best.dump(), encoding="utf-8")
+    assert predict(Plan.load(path)).step_time_s == best_time(search_result)
 
 
-def test_the_table_fits_a_terminal_and_always_shows_memory_and_schedule(found):
-    lines = found.text().splitlines()
+def test_the_table_fits_a_terminal_and_always_shows_memory_and_schedule(search_result):
+    lines = search_result.text().splitlines()
     assert max(map(len, lines)) <= 80
     assert {"GiB", "schedule", "recompute"} <= set(lines[2].split())
     assert sum("yours" in line for line in lines) == 1
-    assert [row["is_own"] for row in found.rows].count(True) == 1
-    times = [row["step_time_s"] for row in found.rows if row["rank"]]
+    assert [row["is_own"] for row in search_result.rows].count(True) == 1
+    times = [row["step_time_s"] for row in search_result.rows if row["rank"]]
     assert times == sorted(times)
 
 
-def test_three_layouts_with_different_degrees_are_offered(found):
-    assert found.to_try[0] is found.ranked[0]
-    assert len({Layout.of(point).family for point in found.to_try}) == 3
-    assert sum(each["is_to_try"] for each in found.to_json()["plans"]) == 3
+def test_three_layouts_of_different_families_are_offered(search_result):
+    assert search_result.to_try[0] is search_result.ranked[0]
+    assert len({Layout.from_point(point).family for point in search_result.to_try}) == 3
+    assert sum(entry["is_to_try"] for entry in search_result.to_json()["plans"]) == 3
 
 
-def test_notebooks_show_a_table_and_a_plot_with_short_labels(found):
-    assert found._repr_html_().count("<tr>") == 1 + len(found.points)
-    labels = [label.get_text() for label in found.plot().axes[0].get_yticklabels()]
-    assert len(labels) == len(found.points)
+def test_notebooks_show_a_table_and_a_plot_with_short_labels(search_result):
+    assert search_result._repr_html_().count("<tr>") == 1 + len(search_result.points)
+    labels = [label.get_text() for label in search_result.plot().axes[0].get_yticklabels()]
+    assert len(labels) == len(search_result.points)
     assert max(len(line) for label in labels for line in label.splitlines()) <= 48
 
 
-def test_the_front_is_pareto_optimal(found):
-    front = [point.measures for point in found.front]
-    assert front[0] is found.ranked[0].measures
-    for one in front:
-        for other in (point.measures for point in found.ranked):
-            is_faster = other.step_time_s < one.step_time_s
-            assert not (is_faster and other.memory_peak_bytes < one.memory_peak_bytes)
+def test_pareto_front_is_not_dominated(search_result):
+    front = [point.measures for point in search_result.front]
+    assert front[0] is search_result.ranked[0].measures
+    for optimal in front:
+        for other in (point.measures for point in search_result.ranked):
+            is_faster = other.step_time_s < optimal.step_time_s
+            assert not (is_faster and other.memory_peak_bytes < optimal.memory_peak_bytes)
 
 
 def test_layouts_without_a_published_run_are_marked():
-    own = small().replace(pipeline=2, data=4, schedule="zb-h1")
-    unusual = search(own, keep=keys("schedule", "tensor", "pipeline", "micro"))
-    assert not any(each["is_measured"] for each in unusual.to_json()["plans"])
-    assert "? Not validated" in unusual.text()
+    user_plan = small_plan().replace(pipeline=2, data=4, schedule="zb-h1")
+    result = search(user_plan, keep=layout_keys("schedule", "tensor", "pipeline", "micro"))
+    assert not any(entry["is_measured"] for entry in result.to_json()["plans"])
+    assert "? Not validated" in result.text()
 
 
 def test_the_first_change_is_one_setting_of_the_best_layout():
-    own = small(recompute="full")
-    found = search(own, keep=keys("micro", "tensor", "pipeline", "zero"))
-    change = found.first_change
-    assert change.settings == {KEYS["recompute"]: "none"}
-    alone = predict(own.replace(change.settings))
-    assert change.measures.step_time_s == alone.step_time_s
-    assert "First change to try: recompute = none" in found.text()
+    user_plan = small_plan(recompute="full")
+    result = search(user_plan, keep=layout_keys("micro", "tensor", "pipeline", "zero"))
+    change = result.first_change
+    assert change.settings == {LAYOUT_KEYS["recompute"]: "none"}
+    direct = predict(user_plan.replace(change.settings))
+    assert change.measures.step_time_s == direct.step_time_s
+    assert "First change to try: recompute = none" in result.text()
 
 
-def test_kept_keys_keep_their_values():
-    found = search(small(recompute="full"), keep=keys("recompute", "data"))
-    layouts = [Layout.of(point) for point in found.ranked]
-    assert {(each.recompute, each.data) for each in layouts} == {("full", 8)}
+def test_pinned_keys_keep_their_values():
+    result = search(small_plan(recompute="full"), keep=layout_keys("recompute", "data"))
+    layouts = [Layout.from_point(point) for point in result.ranked]
+    assert {(layout.recompute, layout.data) for layout in layouts} == {("full", 8)}
 
 
 def test_layers_that_do_not_divide_evenly_are_pipelined():
-    slow = {"network": {"link": "ethernet-10"}}
-    own = job({"name": "llama2-7b", "layers": 7}, 32, 2, "megatron-lm", cluster=slow)
-    found = search(own, keep=keys("context", "recompute"))
-    by_hand = own.replace(tensor=2, pipeline=2, sequence=True, balance="time")
-    assert best_time(found) <= predict(by_hand).step_time_s
-    sizes = found.to_json()["plans"][0]["layers_per_stage"]
-    assert len(sizes) == found.best.parallelism.num_stages > 1
+    slow_network = {"network": {"link": "ethernet-10"}}
+    user_plan = make_plan(
+        {"name": "llama2-7b", "layers": 7}, 32, 2, "megatron-lm", cluster=slow_network
+    )
+    result = search(user_plan, keep=layout_keys("context", "recompute"))
+    manual_plan = user_plan.replace(tensor=2, pipeline=2, sequence=True, balance="time")
+    assert best_time(result) <= predict(manual_plan).step_time_s
+    sizes = result.to_json()["plans"][0]["layers_per_stage"]
+    assert len(sizes) == result.best.parallelism.num_stages > 1
     assert sum(sizes) == 7
-    assert "layers per stage" in found.text()
+    assert "layers per stage" in result.text()
 
 
-def test_experts_with_unequal_blocks_are_combined_with_a_pipeline():
-    slow = {"network": {"link": "ethernet-10"}}
+def test_moe_with_unequal_blocks_combines_ep_and_pp():
+    slow_network = {"network": {"link": "ethernet-10"}}
     model = {"name": "deepseek-v2-lite", "layers": 5}
-    own = job(model, 32, 2, "megatron-lm", cluster=slow)
-    found = search(own, keep=keys("tensor", "context", "recompute", "micro"))
-    by_hand = own.replace(pipeline=2, expert=4, balance="time")
-    assert best_time(found) <= predict(by_hand).step_time_s
-    assert any(Layout.of(p).pipeline > 1 < Layout.of(p).expert for p in found.ranked)
+    user_plan = make_plan(model, 32, 2, "megatron-lm", cluster=slow_network)
+    result = search(user_plan, keep=layout_keys("tensor", "context", "recompute", "micro"))
+    manual_plan = user_plan.replace(pipeline=2, expert=4, balance="time")
+    assert best_time(result) <= predict(manual_plan).step_time_s
+    assert any(
+        Layout.from_point(point).pipeline > 1 < Layout.from_point(point).expert
+        for point in result.ranked
+    )
 
 
-def test_the_search_stays_within_the_library_unless_told_otherwise():
-    slow = {"network": {"link": "ethernet-10"}}
-    own = job({"name": "llama2-7b", "layers": 4}, 16, 2, "hf-fsdp", cluster=slow)
-    kept = keys("tensor", "context", "recompute", "micro", "schedule")
-    within, free = search(own, keep=kept), search(own, keep=kept, any_library=True)
-    assert not any(unsupported(point.plan) for point in within.ranked)
-    assert unsupported(free.best)
-    assert best_time(free) < best_time(within)
+def test_search_respects_the_library_unless_any_library_is_set():
+    slow_network = {"network": {"link": "ethernet-10"}}
+    user_plan = make_plan(
+        {"name": "llama2-7b", "layers": 4}, 16, 2, "hf-fsdp", cluster=slow_network
+    )
+    pinned = layout_keys("tensor", "context", "recompute", "micro", "schedule")
+    restricted, unrestricted = (
+        search(user_plan, keep=pinned),
+        search(user_plan, keep=pinned, any_library=True),
+    )
+    assert not any(check_library_support(point.plan) for point in restricted.ranked)
+    assert check_library_support(unrestricted.best)
+    assert best_time(unrestricted) < best_time(restricted)
 
 
-def test_the_winner_is_never_close_to_oom(tmp_path):
-    sheet = tmp_path / "card.toml"
+def test_best_layout_is_never_close_to_oom(tmp_path):
+    device_file = tmp_path / "card.toml"
 
-    def on_card(memory):
-        sheet.write_text(SHEET.format(round(memory)))
-        card = {"device": str(sheet), "devices_per_node": 1}
-        return job({"name": "gpt2"}, 8, cluster=card)
+    def plan_with_memory(memory):
+        device_file.write_text(DEVICE_TEMPLATE.format(round(memory)))
+        cluster = {"device": str(device_file), "devices_per_node": 1}
+        return make_plan({"name": "gpt2"}, 8, cluster=cluster)
 
-    largest = predict(on_card(1e11).replace(micro=8)).memory_peak_bytes
-    found = search(on_card(largest / 0.93), keep=keys("recompute"))
-    assert predict(found.best).fits == "yes"
-    (risky,) = found.risky
+    largest = predict(plan_with_memory(1e11).replace(micro=8)).memory_peak_bytes
+    result = search(plan_with_memory(largest / 0.93), keep=layout_keys("recompute"))
+    assert predict(result.best).fits == "yes"
+    (risky,) = result.risky
     assert predict(risky.plan).fits == "close"
-    assert risky.measures.step_time_s < best_time(found)
-    assert "Faster, but close to OOM" in found.text()
+    assert risky.measures.step_time_s < best_time(result)
+    assert "Faster, but close to OOM" in result.text()
 
 
-def test_a_job_needs_no_valid_layout(tmp_path):
+def test_search_input_needs_no_valid_layout(tmp_path):
     path = tmp_path / "job.toml"
     path.write_text(
         '[model]\nname = "llama3-8b"\nlayers = 2\n[batch]\nglobal = 1\n'
@@ -191,58 +201,60 @@ def test_a_job_needs_no_valid_layout(tmp_path):
     )
     with pytest.raises(PlanError):
         Plan.load(path)
-    found = search(path, keep=keys("recompute", "pipeline"))
-    assert (found.best.parallelism.data, found.best.batch.global_) == (1, 1)
-    assert found.own.status == "invalid"
-    assert "Your layout cannot run: batch.global" in found.text()
+    result = search(path, keep=layout_keys("recompute", "pipeline"))
+    assert (result.best.parallelism.data, result.best.batch.global_) == (1, 1)
+    assert result.own.status == "invalid"
+    assert "Your layout cannot run: batch.global" in result.text()
     path.write_text(path.read_text().replace("llama3-8b", "llama9"))
     with pytest.raises(PlanError, match="llama9"):
         search(path)
 
 
-def test_a_search_that_runs_out_of_time_says_so_first():
-    found = search(small(), budget=1e-6)
-    assert found.best
-    assert found.text().startswith("Incomplete search: the time budget ran out")
-    assert not found.to_json()["is_complete"]
+def test_exhausted_time_budget_is_reported_first():
+    result = search(small_plan(), budget=1e-6)
+    assert result.best
+    assert result.text().startswith("Incomplete search: the time budget ran out")
+    assert not result.to_json()["is_complete"]
 
 
-def test_a_search_that_reaches_the_work_limit_says_so_first(monkeypatch):
-    monkeypatch.setattr(searching, "MAX_WORK", optimizer.MAX_WORK / 10_000)
-    assert search(small()).text().startswith("Incomplete search: work limit")
+def test_reached_work_limit_is_reported_first(monkeypatch):
+    monkeypatch.setattr(driver, "MAX_WORK", optimizer.MAX_WORK / 10_000)
+    assert search(small_plan()).text().startswith("Incomplete search: work limit")
 
 
 def test_a_cluster_with_a_slow_node_is_searched():
-    slow = {"stragglers": [{"share": 0.5, "slowdown": 1.5}]}
-    own = job({"name": "gpt2"}, 32, 2, cluster=slow)
-    found = search(own, keep=keys("tensor", "pipeline", "recompute", "zero"))
-    assert best_time(found) == predict(found.best).step_time_s
-    assert best_time(found) < predict(own).step_time_s
+    stragglers = {"stragglers": [{"share": 0.5, "slowdown": 1.5}]}
+    user_plan = make_plan({"name": "gpt2"}, 32, 2, cluster=stragglers)
+    result = search(user_plan, keep=layout_keys("tensor", "pipeline", "recompute", "zero"))
+    assert best_time(result) == predict(result.best).step_time_s
+    assert best_time(result) < predict(user_plan).step_time_s
 
 
-def test_a_relaxed_scheme_is_searched_inside_its_workers():
+def test_diloco_is_searched_within_each_worker():
     scheme = {"scheme": "diloco", "workers": 2}
-    own = job({"name": "gpt2"}, 32, 2, synchronization=scheme)
-    found = search(own, keep=keys("pipeline", "recompute", "zero"))
-    assert {point.plan.synchronization.workers for point in found.ranked} == {2}
-    assert {Layout.of(point).tensor for point in found.ranked} <= {1, 2, 4}
-    assert best_time(found) < predict(own).step_time_s
+    user_plan = make_plan({"name": "gpt2"}, 32, 2, synchronization=scheme)
+    result = search(user_plan, keep=layout_keys("pipeline", "recompute", "zero"))
+    assert {point.plan.synchronization.workers for point in result.ranked} == {2}
+    assert {Layout.from_point(point).tensor for point in result.ranked} <= {1, 2, 4}
+    assert best_time(result) < predict(user_plan).step_time_s
 
 
-def test_fewest_devices_come_first():
-    kept = keys("tensor", "pipeline", "recompute")
-    found = search(small(), "devices", nodes=[2, 1], keep=kept)
-    assert {point.measures.devices for point in found.ranked} == {8}
-    assert found.left_out["node counts larger than needed"] == 1
+def test_devices_objective_picks_the_fewest_gpus():
+    pinned = layout_keys("tensor", "pipeline", "recompute")
+    result = search(small_plan(), "devices", nodes=[2, 1], keep=pinned)
+    assert {point.measures.devices for point in result.ranked} == {8}
+    assert result.left_out["node counts larger than needed"] == 1
 
 
-def test_if_nothing_fits_it_says_what_would_help():
-    large = small(device="v100-sxm2-16gb").replace({"model.layers": 16, "model.hidden": 4096})
-    found = search(large, keep=keys("zero", "tensor", "pipeline"))
-    assert found.ranked == ()
-    assert found.best is None
-    assert "parallelism.tensor" in " ".join(found.relaxations)
-    assert "No layout fits" in found.text()
+def test_relaxations_are_suggested_if_nothing_fits():
+    large_plan = small_plan(device="v100-sxm2-16gb").replace(
+        {"model.layers": 16, "model.hidden": 4096}
+    )
+    result = search(large_plan, keep=layout_keys("zero", "tensor", "pipeline"))
+    assert result.ranked == ()
+    assert result.best is None
+    assert "parallelism.tensor" in " ".join(result.relaxations)
+    assert "No layout fits" in result.text()
 
 
 @pytest.mark.parametrize(
@@ -257,41 +269,41 @@ def test_if_nothing_fits_it_says_what_would_help():
         ({"objective": "fame"}, "allowed: time, throughput, devices"),
     ],
 )
-def test_invalid_arguments_are_refused(arguments, message):
+def test_invalid_arguments_are_rejected(arguments, message):
     with pytest.raises(PlanError, match=message):
-        search(small(), **arguments)
+        search(small_plan(), **arguments)
 
 
 def test_every_field_of_a_layout_is_a_plan_key():
-    assert tuple(KEYS) == Layout._fields
-    assert set(KEYS.values()) <= set(plan_keys())
+    assert tuple(LAYOUT_KEYS) == Layout._fields
+    assert set(LAYOUT_KEYS.values()) <= set(plan_keys())
 
 
-def test_the_command_writes_what_it_finds(simulate, tmp_path):
-    plan_file, best, table = (tmp_path / n for n in ("a.toml", "b.toml", "c.csv"))
-    plan_file.write_text(small().dump(), encoding="utf-8")
+def test_search_command_writes_the_best_plan_and_a_csv(simulate, tmp_path):
+    plan_file, best_file, csv_file = (tmp_path / name for name in ("a.toml", "b.toml", "c.csv"))
+    plan_file.write_text(small_plan().dump(), encoding="utf-8")
     keep = ("--keep", "parallelism.tensor", "--keep", "parallelism.pipeline")
-    outputs = ("--write", str(best), "--csv", str(table), "--json")
+    outputs = ("--write", str(best_file), "--csv", str(csv_file), "--json")
     code, out, _ = simulate("search", str(plan_file), *keep, *outputs)
     assert code == 0
-    answer = json.loads(out)
-    assert answer["plans"][0]["rank"] == 1
-    assert answer["kept"] == ["parallelism.pipeline", "parallelism.tensor"]
-    assert len(table.read_text().splitlines()) == 1 + len(answer["plans"])
-    assert predict(best).step_time_s == answer["plans"][0]["step_time_s"]
+    document = json.loads(out)
+    assert document["plans"][0]["rank"] == 1
+    assert document["kept"] == ["parallelism.pipeline", "parallelism.tensor"]
+    assert len(csv_file.read_text().splitlines()) == 1 + len(document["plans"])
+    assert predict(best_file).step_time_s == document["plans"][0]["step_time_s"]
 
 
-def test_machines_are_compared_by_their_best_layouts():
-    kept = keys("pipeline", "tensor", "micro", "recompute")
+def test_hardware_is_compared_by_its_best_layouts():
+    pinned = layout_keys("pipeline", "tensor", "micro", "recompute")
     devices = ["a100-sxm4-80gb", "h100-sxm5-80gb", "v100-sxm2-16gb"]
-    own = small(precision="bf16").replace({"cluster.fabric": None})
-    found = search_machines(own, {"cluster.device": devices}, keep=kept)
-    assert found.best.cluster.device == "h100-sxm5-80gb"
-    assert [row["cluster.device"] for row in found.rows] == devices[:2]
-    assert found.machines[0].best == search(own, keep=kept).ranked[0].measures
-    text = " ".join(found.text().split())
+    user_plan = small_plan(precision="bf16").replace({"cluster.fabric": None})
+    result = search_hardware(user_plan, {"cluster.device": devices}, keep=pinned)
+    assert result.best.cluster.device == "h100-sxm5-80gb"
+    assert [row["cluster.device"] for row in result.rows] == devices[:2]
+    assert result.results[0].best == search(user_plan, keep=pinned).ranked[0].measures
+    text = " ".join(result.text().split())
     assert "faster than device = a100-sxm4-80gb, each with its best layout" in text
-    assert "bf16" in found.machines[2].reason
+    assert "bf16" in result.results[2].error
 
 
 def test_node_counts_are_checked(simulate):
@@ -301,53 +313,53 @@ def test_node_counts_are_checked(simulate):
 
 
 def test_a_plan_on_one_gpu_is_searched():
-    given = job({"name": "gpt2"}, 4, cluster={"devices_per_node": 1})
-    best = search(given, fresh=True).best
+    user_plan = make_plan({"name": "gpt2"}, 4, cluster={"devices_per_node": 1})
+    best = search(user_plan, fresh=True).best
     assert best.world_size == 1
-    assert predict(best).step_time_s < predict(given).step_time_s
+    assert predict(best).step_time_s < predict(user_plan).step_time_s
 
 
-def test_a_micro_batch_size_beyond_those_that_need_a_pipeline_is_found():
+def test_search_finds_a_micro_batch_size_beyond_a_gap_in_valid_sizes():
     # 39 samples per GPU: the divisors of the batch between 13 and 39 need a pipeline.
     path = search_quality.PUBLISHED / "mlperf-resnet50-first.toml"
     (file,) = read_score_files([path])
-    plans = (row_plan(file, row) for row in file.rows)
-    published = max(plans, key=lambda each: each.world_size)
+    plans = (build_row_plan(file, row) for row in file.rows)
+    published = max(plans, key=lambda plan: plan.world_size)
     assert published.batch.micro == 39
-    best = search(Job(published, "withheld")).best
+    best = search(SearchInput(published, "withheld")).best
     assert predict(best).step_time_s <= predict(published).step_time_s
 
 
-def best_and_exported(plan, kept):
-    """The best plan, which must beat all that keep a key, and its launch file."""
-    found, without = search(plan), search(plan, keep=keys(*kept))
-    times = [each.ranked[0].measures.step_time_s for each in (found, without)]
+def search_and_export(plan, pinned):
+    """Return the best layout and its launch file; pinning keys must be slower."""
+    result, pinned_result = search(plan), search(plan, keep=layout_keys(*pinned))
+    times = [outcome.ranked[0].measures.step_time_s for outcome in (result, pinned_result)]
     assert times[0] < times[1]
-    return found.best.parallelism, export_plan(found.best)
+    return result.best.parallelism, export_plan(result.best)
 
 
 def test_deepspeed_gets_ulysses_for_long_sequences():
     model = {"name": "llama3-8b", "sequence_length": 65536}
     cluster = {"device": "h100", "devices_per_node": 8}
-    plan = job(model, 16, 2, "deepspeed", cluster=cluster, batch={"global": 16})
-    mesh, text = best_and_exported(plan, ["context_method"])
-    assert (mesh.context_method, mesh.context > 1) == ("ulysses", True)
+    plan = make_plan(model, 16, 2, "deepspeed", cluster=cluster, batch={"global": 16})
+    parallelism, text = search_and_export(plan, ["context_method"])
+    assert (parallelism.context_method, parallelism.context > 1) == ("ulysses", True)
     assert "sequence_parallel_size" in text
 
 
 def test_megatron_gets_overlapped_all_to_alls():
     model = {"name": "qwen3-30b-a3b", "sequence_length": 4096, "layers": 8}
-    mesh = {"expert": 8}
-    plan = job(model, 64, 2, "megatron-lm", parallelism=mesh)
-    best = search(plan, keep=keys("expert", "pipeline", "tensor", "context")).best
+    parallelism = {"expert": 8}
+    plan = make_plan(model, 64, 2, "megatron-lm", parallelism=parallelism)
+    best = search(plan, keep=layout_keys("expert", "pipeline", "tensor", "context")).best
     assert best.parallelism.overlap_passes
     assert "--overlap-moe-expert-parallel-comm" in export_plan(best)
 
 
 def test_megatron_recomputes_modules_where_that_avoids_full_recomputation():
     model = {"name": "llama3-8b", "sequence_length": 6144}
-    plan = job(model, 16, 4, "megatron-lm", parallelism={"zero": 1})
-    kept = keys("pipeline", "tensor", "context", "zero")
-    best = search(plan, keep=kept).best
+    plan = make_plan(model, 16, 4, "megatron-lm", parallelism={"zero": 1})
+    pinned = layout_keys("pipeline", "tensor", "context", "zero")
+    best = search(plan, keep=pinned).best
     assert best.parallelism.recompute_modules
     assert "--recompute-modules" in export_plan(best)

@@ -1,123 +1,138 @@
-"""Experts under ZeRO: divided among those that hold them; by hand, and in all engines.
+"""ZeRO shards experts across the ranks that hold them.
 
-A small mixture on d = 4 replicas with e = 2 expert ranks: each device has half of the
-8 experts of 3 · h · f parameters, which one other device has as well. Beside them a
-block has qkv and projection, a router and two norms. Messages of a group count once.
+The small MoE has d = 4 replicas and EP size e = 2, so two GPUs hold each half of the 8 experts. A
+block also has QKV, projection, router and two norms. A collective counts once per process group.
 """
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.prediction.memory.peak import memory
-from rehearsal.simulator.prediction.results.of_step import run
-from rehearsal.simulator.prediction.step.job import prepare
-from tests.laws.spread_plans import (
-    EXPERTS,
-    HEAD,
+from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
+from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
+from rehearsal.simulator.prediction.step.job import build_job
+from tests.laws.cp_ep_plans import (
+    DTYPE_BYTES,
+    FFN_HIDDEN,
+    GRAD_BYTES,
+    HEAD_DIM,
+    HIDDEN,
     KV_HEADS,
-    WIDTH,
-    E,
-    G,
-    H,
-    V,
-    sent,
-    spread,
-    spread_plans,
+    MOE_KEYS,
+    VOCAB,
+    comm_totals,
+    make_cp_ep_plan,
+    random_cp_ep_plans,
 )
 
-D, HALVES, LAYERS = 4, 2, 3
-EXPERT = EXPERTS["experts"] * 3 * H * WIDTH / HALVES  # of a block, on one device
-DENSE = H * (H + 2 * KV_HEADS * HEAD) + H * H + EXPERTS["experts"] * H + 2 * H
-TABLE, HEADS = V * H, V * H + H  # embedding; last norm and logits
+DP_SIZE, EP_SIZE, LAYERS = 4, 2, 3
+EXPERT_PARAMS = MOE_KEYS["experts"] * 3 * HIDDEN * FFN_HIDDEN / EP_SIZE  # per block and GPU
+DENSE_PARAMS = (
+    HIDDEN * (HIDDEN + 2 * KV_HEADS * HEAD_DIM)
+    + HIDDEN * HIDDEN
+    + MOE_KEYS["experts"] * HIDDEN
+    + 2 * HIDDEN
+)
+EMBEDDING_PARAMS, HEAD_PARAMS = (
+    VOCAB * HIDDEN,
+    VOCAB * HIDDEN + HIDDEN,
+)  # embedding; last norm and logits
 
 
-def mixture(zero, microbatches=1, **changes):
-    choices = {"data": D, "expert": HALVES, "layers": LAYERS, "overlap": True}
-    plan = spread(experts=EXPERTS, microbatches=microbatches, **choices)
+def make_moe_zero_plan(zero, microbatches=1, **changes):
+    options = {"data": DP_SIZE, "expert": EP_SIZE, "layers": LAYERS, "overlap": True}
+    plan = make_cp_ep_plan(experts=MOE_KEYS, microbatches=microbatches, **options)
     keys = {f"parallelism.{key}": value for key, value in changes.items()}
     return plan.replace({"parallelism.zero": zero, **keys})
 
 
-def test_zero_3_gathers_experts_among_those_that_hold_them():
-    """A micro-batch gathers each block twice, embedding twice, the head, which stays,
-    once; it scatters all once. Of experts there are two groups, of one half each.
+def test_zero3_all_gathers_experts_in_the_expert_dp_group():
+    """Blocks and embedding are gathered twice and the head once, per micro-batch.
+
+    Everything is reduce-scattered once. There are two expert groups, one per half.
     """
-    rows = sent(mixture(3))
-    dense = 2 * LAYERS * DENSE + 2 * TABLE + HEADS
-    assert rows["all-gather", "shard"] == (E * dense, 2 * LAYERS + 3)
-    experts = 2 * LAYERS * EXPERT
-    assert rows["all-gather", "expert-data"] == (2 * E * experts, 2 * 2 * LAYERS)
-    assert rows["reduce-scatter", "shard"][0] == G * (LAYERS * DENSE + TABLE + HEADS)
-    scattered = 2 * G * LAYERS * EXPERT
-    assert rows["reduce-scatter", "expert-data"] == (scattered, 2 * LAYERS)
+    totals = comm_totals(make_moe_zero_plan(3))
+    dense_params = 2 * LAYERS * DENSE_PARAMS + 2 * EMBEDDING_PARAMS + HEAD_PARAMS
+    assert totals["all-gather", "shard"] == (DTYPE_BYTES * dense_params, 2 * LAYERS + 3)
+    expert_params = 2 * LAYERS * EXPERT_PARAMS
+    assert totals["all-gather", "expert-data"] == (2 * DTYPE_BYTES * expert_params, 2 * 2 * LAYERS)
+    assert totals["reduce-scatter", "shard"][0] == GRAD_BYTES * (
+        LAYERS * DENSE_PARAMS + EMBEDDING_PARAMS + HEAD_PARAMS
+    )
+    scattered = 2 * GRAD_BYTES * LAYERS * EXPERT_PARAMS
+    assert totals["reduce-scatter", "expert-data"] == (scattered, 2 * LAYERS)
 
 
 def test_zero_1_scatters_and_gathers_experts_once():
-    rows = sent(mixture(1, microbatches=3))
-    assert rows["reduce-scatter", "expert-data"][0] == 2 * G * LAYERS * EXPERT
-    assert rows["all-gather", "expert-data"] == (2 * E * LAYERS * EXPERT, 2)
-    assert rows["all-gather", "shard"] == (E * (LAYERS * DENSE + TABLE + HEADS), 1)
+    totals = comm_totals(make_moe_zero_plan(1, microbatches=3))
+    assert totals["reduce-scatter", "expert-data"][0] == 2 * GRAD_BYTES * LAYERS * EXPERT_PARAMS
+    assert totals["all-gather", "expert-data"] == (2 * DTYPE_BYTES * LAYERS * EXPERT_PARAMS, 2)
+    assert totals["all-gather", "shard"] == (
+        DTYPE_BYTES * (LAYERS * DENSE_PARAMS + EMBEDDING_PARAMS + HEAD_PARAMS),
+        1,
+    )
 
 
-def test_experts_that_one_device_holds_alone_are_sent_to_nobody():
-    rows = sent(mixture(3, expert=4))
-    assert {axis for _, axis in rows} == {"shard", "expert"}
+def test_unreplicated_experts_are_neither_gathered_nor_reduced():
+    totals = comm_totals(make_moe_zero_plan(3, expert=4))
+    assert {axis for _, axis in totals} == {"shard", "expert"}
 
 
-def test_experts_are_divided_among_fewer_devices():
-    # Master copy and two states of Adam, 12 bytes: of dense parameters over 4 devices,
-    # of experts over 2.
-    held = memory(prepare(mixture(1)))[0]
-    dense = LAYERS * DENSE + TABLE + HEADS
-    assert held.optimizer == 12 * (dense / D + LAYERS * EXPERT / 2)
-    assert held.weights == 2 * (dense + LAYERS * EXPERT)
+def test_experts_are_sharded_across_fewer_gpus():
+    # Adam's 12 bytes are sharded 4 ways for dense parameters and 2 ways for experts.
+    gpu_memory = peak_breakdown_and_rank(build_job(make_moe_zero_plan(1)))[0]
+    dense_params = LAYERS * DENSE_PARAMS + EMBEDDING_PARAMS + HEAD_PARAMS
+    assert gpu_memory.optimizer == 12 * (dense_params / DP_SIZE + LAYERS * EXPERT_PARAMS / 2)
+    assert gpu_memory.weights == 2 * (dense_params + LAYERS * EXPERT_PARAMS)
 
 
 @st.composite
-def sharded_spread_plans(draw):
-    """Plans with tokens and experts spread over devices that also divide states."""
-    return draw(spread_plans()).replace({"parallelism.zero": draw(st.integers(1, 3))})
+def random_sharded_cp_ep_plans(draw):
+    """Draw plans that combine context and expert parallelism with ZeRO."""
+    return draw(random_cp_ep_plans()).replace({"parallelism.zero": draw(st.integers(1, 3))})
 
 
-@given(sharded_spread_plans())
+@given(random_sharded_cp_ep_plans())
 @settings(derandomize=True, deadline=None, max_examples=40, database=None)
-def test_engines_agree_where_states_of_experts_are_divided(small):
-    job = prepare(small)
-    times = [run(job, engine).step_time for engine in ("analytical", "event")]
+def test_engines_agree_with_sharded_experts(plan):
+    job = build_job(plan)
+    times = [simulate_timeline(job, engine).step_time for engine in ("analytical", "event")]
     assert times[1] == pytest.approx(times[0], rel=1e-9)
 
 
-@given(sharded_spread_plans())
+@given(random_sharded_cp_ep_plans())
 @settings(derandomize=True, deadline=None, max_examples=10, database=None)
-def test_folding_changes_nothing_where_states_of_experts_are_divided(small):
-    folded, unfolded = prepare(small), prepare(small, is_folded=False)
-    times = [run(job, "event").step_time for job in (folded, unfolded)]
+def test_folding_changes_nothing_with_sharded_experts(plan):
+    folded, unfolded = build_job(plan), build_job(plan, is_folded=False)
+    times = [simulate_timeline(job, "event").step_time for job in (folded, unfolded)]
     assert times[1] == pytest.approx(times[0], rel=1e-9)
-    assert sent(small, is_folded=False) == sent(small)
+    assert comm_totals(plan, is_folded=False) == comm_totals(plan)
 
 
-def hybrid(**changes):
-    """Eight replicas whose groups of s = 4 divide states."""
+def make_hsdp_plan(**changes):
+    """Build a plan with eight replicas in shard groups of s = 4."""
     keys = {"cluster.devices_per_node": 8, "parallelism.data": 8, "batch.global": 8}
-    more = {f"parallelism.{key}": value for key, value in changes.items()}
-    return mixture(3).replace(keys | {"parallelism.shard": 4} | more)
+    overrides = {f"parallelism.{key}": value for key, value in changes.items()}
+    return make_moe_zero_plan(3).replace(keys | {"parallelism.shard": 4} | overrides)
 
 
-def test_hybrid_groups_divide_experts_within_and_sum_them_between():
-    """Of e = 2 halves of the experts, s / e = 2 devices of a group divide each."""
-    rows, groups, halves = sent(hybrid()), 2, 2
-    gathered = groups * halves * E * 2 * LAYERS * EXPERT
-    assert rows["all-gather", "expert-shard"] == (gathered, groups * 4 * LAYERS)
-    assert ("all-gather", "expert-data") not in rows
-    dense = LAYERS * DENSE + TABLE + HEADS
-    parts = 4 * G * (dense / 4 + LAYERS * EXPERT / 2)
-    assert rows["all-reduce", "replicate"][0] == pytest.approx(parts)
+def test_hsdp_shards_experts_within_groups_and_all_reduces_across_them():
+    """Within a group, each half of the experts is sharded across s / e = 2 GPUs."""
+    totals, groups, ep_size = comm_totals(make_hsdp_plan()), 2, 2
+    gathered = groups * ep_size * DTYPE_BYTES * 2 * LAYERS * EXPERT_PARAMS
+    assert totals["all-gather", "expert-shard"] == (gathered, groups * 4 * LAYERS)
+    assert ("all-gather", "expert-data") not in totals
+    dense_params = LAYERS * DENSE_PARAMS + EMBEDDING_PARAMS + HEAD_PARAMS
+    replica_bytes = 4 * GRAD_BYTES * (dense_params / 4 + LAYERS * EXPERT_PARAMS / 2)
+    assert totals["all-reduce", "replicate"][0] == pytest.approx(replica_bytes)
 
 
-def test_experts_as_many_as_states_are_summed_between_groups_alone():
-    plan = hybrid(expert=4)
-    assert {axis for _, axis in sent(plan)} == {"shard", "replicate", "expert"}
-    held, dense = memory(prepare(plan))[0], LAYERS * DENSE + TABLE + HEADS
+def test_with_ep_equal_to_shard_size_experts_are_only_all_reduced_across_groups():
+    plan = make_hsdp_plan(expert=4)
+    assert {axis for _, axis in comm_totals(plan)} == {"shard", "replicate", "expert"}
+    gpu_memory, dense_params = (
+        peak_breakdown_and_rank(build_job(plan))[0],
+        LAYERS * DENSE_PARAMS + EMBEDDING_PARAMS + HEAD_PARAMS,
+    )
     # fp32 parameters and two states; a quarter of the experts is half of a half.
-    assert held.optimizer == 8 * (dense / 4 + LAYERS * EXPERT / 2)
+    assert gpu_memory.optimizer == 8 * (dense_params / 4 + LAYERS * EXPERT_PARAMS / 2)

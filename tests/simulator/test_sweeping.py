@@ -1,4 +1,4 @@
-"""Sweeps: the same table here, on all cores, on a cluster and after a kill."""
+"""Sweeps give the same results serially, in parallel, on a cluster and on resume."""
 
 import os
 import signal
@@ -16,14 +16,14 @@ import pytest
 
 from rehearsal import scale
 from rehearsal.simulator.errors import MissingOptional, PlanError
-from rehearsal.simulator.prediction.sweeping import cores, kept, predicting
-from rehearsal.simulator.prediction.sweeping.clusters import NoCluster
-from rehearsal.simulator.prediction.sweeping.cores import Cores
-from tests.laws.small_plans import plan
+from rehearsal.simulator.prediction.sweeping import cache, evaluation, executor
+from rehearsal.simulator.prediction.sweeping.backends import ClusterUnavailableError
+from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
+from tests.laws.small_plans import make_small_plan
 
-OVER = {"batch.micro": [1, 2], "parallelism.tensor": [1, 2, 3, 4]}
+SWEEP_GRID = {"batch.micro": [1, 2], "parallelism.tensor": [1, 2, 3, 4]}
 LAYERS = "model.layers"
-KILLED = """""
+LONG_SWEEP_SCRIPT = """""
 import sys
 from rehearsal import scale
 from rehearsal.simulator.prediction.sweeping import predicting
@@ -34,89 +34,89 @@ scale(small(), {LAYERS: list(range(4, 4000, 4))})
 """
 
 
-def small():
-    return plan(data=4, per_node=4, microbatches=4, heads=4)
+def small_plan():
+    return make_small_plan(data=4, per_node=4, microbatches=4, heads=4)
 
 
 @pytest.fixture
-def folder(tmp_path, monkeypatch):
-    """A cache of its own, in which sweeps keep everything at once."""
+def cache_dir(tmp_path, monkeypatch):
+    """Use a private cache directory, and make sweeps write to it immediately."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    monkeypatch.setattr(kept, "_PATIENCE", 0)
+    monkeypatch.setattr(cache, "_MIN_SWEEP_TIME", 0)
     return tmp_path
 
 
 @pytest.fixture
-def never_predicted(monkeypatch):
-    def refuse(*_, **__):
+def forbid_prediction(monkeypatch):
+    def fail(*_, **__):
         raise AssertionError("this was known")
 
-    return lambda: monkeypatch.setattr(predicting, "measured", refuse)
+    return lambda: monkeypatch.setattr(evaluation, "predict_metrics", fail)
 
 
-# -- what is kept ----------------------------------------------------------------------
+# -- cache -----------------------------------------------------------------------------
 
 
-def test_what_is_known_is_not_predicted_again(folder, never_predicted):
-    first = scale(small(), OVER)
-    never_predicted()
-    again = scale(small(), OVER)
-    assert again.points == first.points
-    assert again.text() == first.text()
+def test_cached_points_are_not_predicted_again(cache_dir, forbid_prediction):
+    first = scale(small_plan(), SWEEP_GRID)
+    forbid_prediction()
+    cached = scale(small_plan(), SWEEP_GRID)
+    assert cached.points == first.points
+    assert cached.text() == first.text()
     with pytest.raises(AssertionError):
-        scale(small(), OVER, fresh=True)
+        scale(small_plan(), SWEEP_GRID, fresh=True)
     with pytest.raises(AssertionError):
-        scale(small(), OVER, "event")
+        scale(small_plan(), SWEEP_GRID, "event")
     with pytest.raises(AssertionError):
-        scale(small().replace({"model.hidden": 512}), OVER)
+        scale(small_plan().replace({"model.hidden": 512}), SWEEP_GRID)
 
 
-def test_what_a_plan_leaves_open_is_kept_with_its_point(folder, never_predicted):
-    open_ = {"batch.micro": None, "parallelism.zero": None}
-    large = small().replace({**open_, "model.hidden": 8192, "model.layers": 8})
-    over = {"model.heads": [64]}
-    first = scale(large, over)
+def test_cache_restores_automatically_chosen_settings(cache_dir, forbid_prediction):
+    unset_keys = {"batch.micro": None, "parallelism.zero": None}
+    large = small_plan().replace({**unset_keys, "model.hidden": 8192, "model.layers": 8})
+    grid = {"model.heads": [64]}
+    first = scale(large, grid)
     assert first.points[0].plan.parallelism.zero
-    never_predicted()
-    assert scale(large, over).points == first.points
+    forbid_prediction()
+    assert scale(large, grid).points == first.points
 
 
-def test_other_versions_of_the_code_leave_nothing(folder, monkeypatch):
-    scale(small(), OVER)
-    monkeypatch.setattr(kept, "code_version", lambda: "other")
-    scale(small(), OVER)
-    (file,) = folder.rglob("*.jsonl")
+def test_cache_files_of_other_code_versions_are_deleted(cache_dir, monkeypatch):
+    scale(small_plan(), SWEEP_GRID)
+    monkeypatch.setattr(cache, "code_version", lambda: "other")
+    scale(small_plan(), SWEEP_GRID)
+    (file,) = cache_dir.rglob("*.jsonl")
     assert file.stem.endswith("-other")
 
 
 def test_quick_sweeps_write_nothing(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    scale(small(), {"batch.micro": [1]})
+    scale(small_plan(), {"batch.micro": [1]})
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_folder_that_cannot_be_written_stops_nobody(folder, monkeypatch):
-    (folder / "rehearsal").write_text("a file")
-    assert len(scale(small(), OVER).points) == 8
+def test_unwritable_cache_directory_does_not_stop_sweep(cache_dir, monkeypatch):
+    (cache_dir / "rehearsal").write_text("a file")
+    assert len(scale(small_plan(), SWEEP_GRID).points) == 8
 
 
-def test_a_sweep_that_was_killed_goes_on_where_it_was(folder):
-    program = subprocess.Popen([sys.executable, "-c", KILLED], env=os.environ)
-    while not (files := list(folder.rglob("*.jsonl"))) or files[0].stat().st_size < 1e4:
+def test_killed_sweep_resumes_from_cache(cache_dir):
+    program = subprocess.Popen([sys.executable, "-c", LONG_SWEEP_SCRIPT], env=os.environ)
+    while not (files := list(cache_dir.rglob("*.jsonl"))) or files[0].stat().st_size < 1e4:
         assert program.poll() is None
         time.sleep(0.01)
     time.sleep(Random().uniform(0, 0.1))
     program.send_signal(signal.SIGKILL)
     program.wait()
-    found = files[0].read_text().splitlines()
-    # As if the last line had been cut off, wherever it was.
-    files[0].write_text("\n".join(found)[: -Random().randrange(1, 200)])
-    over = {LAYERS: list(range(4, 80, 4))}
-    again, unbroken = scale(small(), over), scale(small(), over, fresh=True)
-    assert again.to_csv() == unbroken.to_csv()
+    lines = files[0].read_text().splitlines()
+    # Truncate the last line at a random position.
+    files[0].write_text("\n".join(lines)[: -Random().randrange(1, 200)])
+    grid = {LAYERS: list(range(4, 80, 4))}
+    resumed, fresh = scale(small_plan(), grid), scale(small_plan(), grid, fresh=True)
+    assert resumed.to_csv() == fresh.to_csv()
 
 
-# -- where it runs ---------------------------------------------------------------------
+# -- backends --------------------------------------------------------------------------
 
 
 def double(number):
@@ -124,28 +124,28 @@ def double(number):
 
 
 def test_few_quick_tasks_start_no_process(monkeypatch):
-    monkeypatch.setattr(cores, "local", None)
-    with Cores() as here:
-        assert list(here.each(double, range(3))) == [(0, 0), (1, 2), (2, 4)]
+    monkeypatch.setattr(executor, "local_backend", None)
+    with SweepExecutor() as sweep_executor:
+        assert list(sweep_executor.map_unordered(double, range(3))) == [(0, 0), (1, 2), (2, 4)]
 
 
-def test_work_that_is_worth_it_goes_to_all_cores(monkeypatch):
+def test_parallel_sweep_equals_serial_sweep(monkeypatch):
     pytest.importorskip("joblib")
-    here = scale(small(), OVER)
-    monkeypatch.setattr(cores, "_PATIENCE", 0)
-    monkeypatch.setattr(cores, "_WORTH", 0)
-    assert scale(small(), OVER, fresh=True).points == here.points
+    serial = scale(small_plan(), SWEEP_GRID)
+    monkeypatch.setattr(executor, "_MIN_SERIAL_TIME", 0)
+    monkeypatch.setattr(executor, "_MIN_PARALLEL_WORK", 0)
+    assert scale(small_plan(), SWEEP_GRID, fresh=True).points == serial.points
 
 
-def test_without_joblib_one_core_does_it_all(monkeypatch):
+def test_sweep_runs_serially_without_joblib(monkeypatch):
     monkeypatch.setitem(sys.modules, "joblib", None)
-    with Cores(are_long=True) as here:
-        assert dict(here.each(double, range(3))) == {0: 0, 1: 2, 2: 4}
+    with SweepExecutor(start_parallel=True) as executor:
+        assert dict(executor.map_unordered(double, range(3))) == {0: 0, 1: 2, 2: 4}
 
 
 @contextmanager
-def node(*arguments):
-    """Address of a scheduler or worker that runs meanwhile."""
+def dask_process(*arguments):
+    """Run a Dask scheduler or worker, and yield its address."""
     script = Path(__file__).with_name("dask_node.py")
     program = subprocess.Popen(
         [sys.executable, str(script), *arguments],
@@ -163,65 +163,65 @@ def node(*arguments):
 
 @pytest.fixture
 def dask(monkeypatch):
-    """Dask, which asks nobody for the address of this machine."""
+    """Import Dask, patched so that it does not probe for this machine's address."""
     distributed = pytest.importorskip("distributed")
     monkeypatch.setattr(distributed.utils, "_get_ip", lambda *_, **__: "127.0.0.1")
     return pytest.importorskip("dask")
 
 
 @pytest.mark.timeout(120)
-def test_two_workers_of_dask_have_the_same_answer(dask):
-    here = scale(small(), OVER)
-    with ExitStack() as nodes:
-        scheduler = nodes.enter_context(node())
+def test_dask_sweep_equals_local_sweep(dask):
+    local_result = scale(small_plan(), SWEEP_GRID)
+    with ExitStack() as processes:
+        scheduler = processes.enter_context(dask_process())
         for _ in range(2):
-            nodes.enter_context(node(scheduler))
+            processes.enter_context(dask_process(scheduler))
         address = scheduler.replace("tcp", "dask")
-        there = scale(small(), OVER, on=address, fresh=True)
-    assert there.points == here.points
+        dask_result = scale(small_plan(), SWEEP_GRID, on=address, fresh=True)
+    assert dask_result.points == local_result.points
 
 
-def test_nobody_at_an_address_is_said(dask, simulate):
-    with socket.socket() as silent:  # ours, and deaf
-        silent.bind(("127.0.0.1", 0))
-        address = f"dask://127.0.0.1:{silent.getsockname()[1]}"
+def test_unreachable_dask_scheduler_is_reported(dask, simulate):
+    with socket.socket() as unlistening_socket:  # bound but not listening
+        unlistening_socket.bind(("127.0.0.1", 0))
+        address = f"dask://127.0.0.1:{unlistening_socket.getsockname()[1]}"
         with (
             dask.config.set({"distributed.comm.timeouts.connect": "200ms"}),
-            pytest.raises(NoCluster, match="cannot connect to a Dask scheduler"),
+            pytest.raises(ClusterUnavailableError, match="cannot connect to a Dask scheduler"),
         ):
-            scale(small(), OVER, on=address, fresh=True)
+            scale(small_plan(), SWEEP_GRID, on=address, fresh=True)
 
 
-def test_ray_gets_short_rounds_as_it_returns_lists(monkeypatch):
-    """A stand-in: joblib's own processes under Ray's name, lists only."""
+def test_ray_backend_runs_in_rounds_because_it_cannot_stream(monkeypatch):
+    """A mock Ray: joblib's threading backend, restricted to returning lists."""
     joblib = pytest.importorskip("joblib")
-    threads = joblib._parallel_backends.ThreadingBackend
+    threading_backend = joblib._parallel_backends.ThreadingBackend
 
-    class Lists(threads):
+    class ListOnlyBackend(threading_backend):
         supports_return_generator = False
 
     calls = []
     ray = SimpleNamespace(
         init=lambda **options: calls.append(options["address"]),
         remote=lambda function: SimpleNamespace(remote=function),
-        get=lambda answer: answer,
+        get=lambda value: value,
         cluster_resources=lambda: {"CPU": 2.0},
         shutdown=lambda: calls.append("shutdown"),
     )
-    register = lambda: joblib.register_parallel_backend("ray", Lists)  # noqa: E731
+    register = lambda: joblib.register_parallel_backend("ray", ListOnlyBackend)  # noqa: E731
     monkeypatch.setitem(sys.modules, "ray", ray)
     name = "ray.util.joblib"
     monkeypatch.setitem(sys.modules, name, SimpleNamespace(register_ray=register))
-    with Cores("ray://127.0.0.1:1") as there:
-        found = dict(there.each(double, range(40)))
-    assert found == {number: 2 * number for number in range(40)}
+    with SweepExecutor("ray://127.0.0.1:1") as executor:
+        results = dict(executor.map_unordered(double, range(40)))
+    assert results == {number: 2 * number for number in range(40)}
     assert calls == ["ray://127.0.0.1:1", "shutdown"]
 
 
-RAY_TASK = """
+RAY_TASK_SCRIPT = """
 import pickle
 import ray
-from rehearsal.simulator.prediction.sweeping.clusters import version_task
+from rehearsal.simulator.prediction.sweeping.backends import version_task
 
 task = version_task(ray)  # only wrapped: `task.remote()` would start a cluster
 assert isinstance(task, ray.remote_function.RemoteFunction)
@@ -232,38 +232,38 @@ assert not ray.is_initialized()
 
 @pytest.mark.skipif(find_spec("ray") is None, reason="needs ray[client]")
 def test_the_real_ray_remote_accepts_the_version_task():
-    """In a process of its own, since importing Ray changes `sys.path` and logging."""
-    command = [sys.executable, "-c", RAY_TASK]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.stdout.strip() == kept.code_version(), done.stderr
-    assert done.returncode == 0
+    """Runs in a subprocess, because importing Ray changes `sys.path` and logging."""
+    command = [sys.executable, "-c", RAY_TASK_SCRIPT]
+    process = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert process.stdout.strip() == cache.code_version(), process.stderr
+    assert process.returncode == 0
 
 
-@pytest.mark.parametrize("kind", [ConnectionError, ValueError, RuntimeError])
-def test_rays_reason_for_not_connecting_is_shown(monkeypatch, kind):
+@pytest.mark.parametrize("error_type", [ConnectionError, ValueError, RuntimeError])
+def test_ray_connection_error_is_reported(monkeypatch, error_type):
     pytest.importorskip("joblib")
 
     def init(**options):
-        raise kind("its own reason")
+        raise error_type("its own reason")
 
     monkeypatch.setitem(sys.modules, "ray", SimpleNamespace(init=init))
-    with pytest.raises(NoCluster, match=r"127\.0\.0\.1:1: its own reason"):
-        scale(small(), OVER, on="ray://127.0.0.1:1", fresh=True)
+    with pytest.raises(ClusterUnavailableError, match=r"127\.0\.0\.1:1: its own reason"):
+        scale(small_plan(), SWEEP_GRID, on="ray://127.0.0.1:1", fresh=True)
 
 
 def test_without_ray_the_client_extra_is_advised(monkeypatch):
     monkeypatch.setitem(sys.modules, "ray", None)
     with pytest.raises(MissingOptional, match=r"pip install 'ray\[client\]'"):
-        scale(small(), OVER, on="ray://127.0.0.1:1", fresh=True)
+        scale(small_plan(), SWEEP_GRID, on="ray://127.0.0.1:1", fresh=True)
 
 
-def test_addresses_are_checked_before_anyone_is_asked(simulate):
+def test_invalid_cluster_address_is_rejected_before_connecting(simulate):
     for address in ("dask:8786", "ftp://there:1", "dask://there"):
         with pytest.raises(PlanError, match="use dask://host:port"):
-            scale(small(), OVER, on=address)
+            scale(small_plan(), SWEEP_GRID, on=address)
 
 
-def test_what_a_cluster_needs_is_said(monkeypatch):
+def test_missing_dask_package_is_reported(monkeypatch):
     monkeypatch.setitem(sys.modules, "distributed", None)
     with pytest.raises(MissingOptional, match="distributed is not installed"):
-        scale(small(), OVER, on="dask://127.0.0.1:1", fresh=True)
+        scale(small_plan(), SWEEP_GRID, on="dask://127.0.0.1:1", fresh=True)

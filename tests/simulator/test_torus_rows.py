@@ -1,4 +1,4 @@
-"""An all-reduce takes as long on a torus however its dimensions are ordered."""
+"""All-reduce time on a torus is independent of the order of its dimensions."""
 
 from itertools import permutations
 from math import prod
@@ -6,68 +6,72 @@ from math import prod
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.engines.mapping.grids import grids
-from rehearsal.simulator.prediction.step.job import prepare
-from tests.conftest import only_links
-from tests.laws.small_plans import networked
+from rehearsal.simulator.engines.mapping.grids import iter_grid_layouts
+from rehearsal.simulator.prediction.step.job import build_job
+from tests.conftest import disable_nccl_model
+from tests.laws.small_plans import make_networked_plan
 
-ROUNDING = 1e-9
+RTOL = 1e-9
 
 
-def on_grid(family, shape, algorithm="torus-2d"):
-    """A plan whose replicas sum along rows and columns of a grid."""
+def grid_plan(family, shape, algorithm="torus-2d"):
+    """Build a plan whose DP group spans a grid of the given shape."""
     sizes = {"hidden": 256, "data": prod(shape), "network": {"shape": list(shape)}}
-    return networked(family, algorithm=algorithm, **sizes)
+    return make_networked_plan(family, algorithm=algorithm, **sizes)
 
 
-def summed(plan):
-    """The all-reduce between replicas, and its traffic."""
-    builder = prepare(plan).routed.builder
-    (kind,) = [kind for kind in builder.chosen if kind.axis == "data"]
-    return kind, builder.chosen[kind]
+def dp_all_reduce(plan):
+    """Return the data-parallel all-reduce and its traffic."""
+    builder = build_job(plan).routed.builder
+    (collective,) = [
+        collective for collective in builder.traffic_by_collective if collective.axis == "data"
+    ]
+    return collective, builder.traffic_by_collective[collective]
 
 
 @pytest.mark.parametrize("family", ["torus", "mesh"])
 @pytest.mark.parametrize(
     ("shape", "rows"), [((4, 8), 4), ((2, 16), 2), ((3, 5), 3), ((2, 4, 4), 4), ((2, 3, 4), 4)]
 )
-def test_a_turned_grid_takes_as_long_as_rings_between_neighbours(family, shape, rows):
+def test_torus_2d_matches_the_closed_form_for_any_dimension_order(family, shape, rows):
     """2 (r + c - 2) α + 2 (n - 1) / n · S / b: no message waits for another's link."""
-    ranks = prod(shape)
-    with only_links():
-        for turned in set(permutations(shape)):
-            kind, traffic = summed(on_grid(family, turned))
-            rate, hop = traffic.bandwidth.max(), traffic.rounds[0].latency.min()
-            steps = 2 * (rows + ranks // rows - 2)
-            expected = steps * hop + 2 * (ranks - 1) / ranks * kind.bytes / rate
-            time = traffic.isolated_time() - traffic.start
-            assert time == pytest.approx(expected, rel=ROUNDING)
+    num_ranks = prod(shape)
+    with disable_nccl_model():
+        for permuted in set(permutations(shape)):
+            collective, traffic = dp_all_reduce(grid_plan(family, permuted))
+            rate, hop_latency = traffic.bandwidth.max(), traffic.rounds[0].latency.min()
+            steps = 2 * (rows + num_ranks // rows - 2)
+            expected = (
+                steps * hop_latency + 2 * (num_ranks - 1) / num_ranks * collective.bytes / rate
+            )
+            time = traffic.isolated_time() - traffic.base_latency
+            assert time == pytest.approx(expected, rel=RTOL)
 
 
 @pytest.mark.parametrize("shape", [(4, 8), (2, 3, 4)])
-def test_two_rings_at_once_take_as_long_on_a_turned_torus(shape):
-    """Each has half of the bytes, and they share a link: as long as one ring."""
-    with only_links():
+def test_multi_ring_matches_one_ring_for_any_dimension_order(shape):
+    """Two rings carry half of the bytes each and share a link."""
+    with disable_nccl_model():
         times = [
-            summed(on_grid("torus", turned, algorithm))[1].isolated_time()
-            for turned in set(permutations(shape))
+            dp_all_reduce(grid_plan("torus", permuted, algorithm))[1].isolated_time()
+            for permuted in set(permutations(shape))
             for algorithm in ("ring", "multi-ring")
         ]
     assert times == pytest.approx([times[0]] * len(times), rel=0.01)
 
 
-def test_closed_form_events_and_messages_agree_on_a_turned_torus():
-    answers = [
-        simulate(on_grid("torus", shape), **how).step_time_s
+def test_analytical_event_and_expanded_simulations_agree_on_a_transposed_torus():
+    step_times = [
+        simulate(grid_plan("torus", shape), **options).step_time_s
         for shape in ((3, 5), (5, 3))
-        for how in ({"engine": "analytical"}, {}, {"is_expanded": True})
+        for options in ({"engine": "analytical"}, {}, {"is_expanded": True})
     ]
-    assert answers == pytest.approx([answers[0]] * 6, rel=ROUNDING)
+    assert step_times == pytest.approx([step_times[0]] * 6, rel=RTOL)
 
 
-def test_only_devices_that_fill_a_box_of_the_grid_have_rows_and_columns_in_it():
-    every_other = (1, 3, 5, 7, 9, 11)  # of 3 x 4 nodes, two columns
-    tall, wide = grids([every_other], (3, 4), 1, tuple)
+def test_grid_layouts_exist_only_for_groups_that_fill_a_box():
+    every_other = (1, 3, 5, 7, 9, 11)  # two columns of 3 x 4 nodes
+    tall, wide = iter_grid_layouts([every_other], (3, 4), 1, tuple)
     assert (wide.columns, wide.groups) == (2, (every_other,))
     assert (tall.columns, tall.groups) == (3, ((1, 5, 9, 3, 7, 11),))
-    assert not list(grids([(0, 1, 2, 3, 4, 5)], (3, 4), 1, tuple))
+    assert not list(iter_grid_layouts([(0, 1, 2, 3, 4, 5)], (3, 4), 1, tuple))

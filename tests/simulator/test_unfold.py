@@ -1,97 +1,105 @@
-"""Unfolding a hand-sized workload: who takes part in what."""
+"""Unfolding a small workload to all ranks: which ranks take part in each op."""
 
-from rehearsal.models.work import memory_work
-from rehearsal.simulator.lowering.unfold import unfold
-from rehearsal.simulator.primitives.mesh import Degrees
-from rehearsal.simulator.primitives.workload import Body, Message, Op, Repeat, Role, Workload
+from rehearsal.models.kernel_work import memory_kernel
+from rehearsal.simulator.lowering.unfold import unfold_workload
+from rehearsal.simulator.primitives.mesh import ParallelDims
+from rehearsal.simulator.primitives.workload import (
+    KernelSequence,
+    Message,
+    Op,
+    Repeat,
+    SimulatedRank,
+    Workload,
+)
 
-KERNEL = memory_work("kernel", 1.0)
-FOLDED = (Role(0, 0, 0, 4), Role(0, 1, 0, 4))
+KERNEL = memory_kernel("kernel", 1.0)
+FOLDED_RANKS = (SimulatedRank(0, 0, 0, 4), SimulatedRank(0, 1, 0, 4))
 
 
-def sum_over(axis):
+def all_reduce_over(axis):
     return Message(f"{axis} sum", "all-reduce", axis, 8.0)
 
 
-def unfolded(*ops):
-    return unfold(Workload(FOLDED, ops), Degrees(tensor=2, data=2, pipeline=2))
+def unfold_ops(*ops):
+    return unfold_workload(Workload(FOLDED_RANKS, ops), ParallelDims(tensor=2, data=2, pipeline=2))
 
 
-def one_op(*items, ranks=(0,), host_waits=False):
-    body = Body("body", "forward", items)
-    op = Op("op", ranks, "compute", body, (), host_waits)
-    return unfolded(op).ops
+def unfold_one_op(*items, ranks=(0,), blocks_host=False):
+    sequence = KernelSequence("body", "forward", items)
+    op = Op("op", ranks, "compute", sequence, (), blocks_host)
+    return unfold_ops(op).ops
 
 
-def test_roles_are_numbered_by_stage_replica_and_tensor_rank():
-    roles = unfolded().roles
-    assert roles == tuple(
-        Role(data, pipeline, tensor, 1)
+def test_ranks_are_ordered_by_pp_dp_and_tp():
+    sim_ranks = unfold_ops().sim_ranks
+    assert sim_ranks == tuple(
+        SimulatedRank(data, pipeline, tensor, 1)
         for pipeline in range(2)
         for data in range(2)
         for tensor in range(2)
     )
 
 
-def test_kernels_are_run_by_every_rank_for_itself():
-    assert [op.ranks for op in one_op(KERNEL)] == [(0,), (1,), (2,), (3,)]
-    assert [op.ranks for op in one_op(KERNEL, ranks=(1,))] == [(4,), (5,), (6,), (7,)]
+def test_each_rank_runs_its_own_kernels():
+    assert [op.ranks for op in unfold_one_op(KERNEL)] == [(0,), (1,), (2,), (3,)]
+    assert [op.ranks for op in unfold_one_op(KERNEL, ranks=(1,))] == [(4,), (5,), (6,), (7,)]
 
 
-def test_messages_join_the_ranks_of_their_axis():
+def test_collectives_span_the_ranks_of_their_axis():
     ranks = {
-        axis: [op.ranks for op in one_op(sum_over(axis))] for axis in ("tensor", "data", "model")
+        axis: [op.ranks for op in unfold_one_op(all_reduce_over(axis))]
+        for axis in ("tensor", "data", "model")
     }
     assert ranks["tensor"] == [(0, 1), (2, 3)]
     assert ranks["data"] == [(0, 2), (1, 3)]
     assert ranks["model"] == [(0, 1), (2, 3)]
 
 
-def test_what_joins_stages_joins_the_same_replica_of_both():
-    both = (0, 1)
-    assert [op.ranks for op in one_op(sum_over("embedding"), ranks=both)] == [
+def test_cross_stage_collectives_connect_the_same_replica():
+    both_stages = (0, 1)
+    assert [op.ranks for op in unfold_one_op(all_reduce_over("embedding"), ranks=both_stages)] == [
         (0, 4),
         (1, 5),
         (2, 6),
         (3, 7),
     ]
-    assert [op.ranks for op in one_op(sum_over("model"), ranks=both)] == [
+    assert [op.ranks for op in unfold_one_op(all_reduce_over("model"), ranks=both_stages)] == [
         (0, 1, 4, 5),
         (2, 3, 6, 7),
     ]
 
 
-def test_a_body_is_cut_at_its_messages():
-    ops = one_op(KERNEL, KERNEL, sum_over("tensor"), KERNEL, host_waits=True)
+def test_kernel_sequence_is_split_at_its_messages():
+    ops = unfold_one_op(KERNEL, KERNEL, all_reduce_over("tensor"), KERNEL, blocks_host=True)
     assert [len(op.ranks) for op in ops] == [1, 1, 1, 1, 2, 2, 1, 1, 1, 1]
-    # Only where the body began did its host wait.
-    assert [op.host_waits for op in ops] == [True] * 4 + [False] * 6
-    # A message waits for the kernels of all its ranks, and they for it.
-    assert ops[4].after == (0, 1)
-    assert ops[8].after == (5,)
+    # Only the first segment of the sequence blocks the host.
+    assert [op.blocks_host for op in ops] == [True] * 4 + [False] * 6
+    # A message waits for the preceding kernels of all its ranks, and the next kernels wait for it.
+    assert ops[4].dependencies == (0, 1)
+    assert ops[8].dependencies == (5,)
 
 
-def test_repetitions_are_written_out():
-    ops = one_op(Repeat((KERNEL, sum_over("tensor")), 3))
+def test_repeats_are_unrolled():
+    ops = unfold_one_op(Repeat((KERNEL, all_reduce_over("tensor")), 3))
     assert [len(op.ranks) for op in ops] == [1, 1, 1, 1, 2, 2] * 3
 
 
-def test_ops_of_the_same_body_share_the_pieces():
-    body = Body("body", "forward", (KERNEL, sum_over("tensor")))
-    first = Op("first", (0,), "compute", body, (), host_waits=False)
-    second = Op("second", (1,), "compute", body, (0,), host_waits=False)
-    ops = unfolded(first, second).ops
-    assert len({op.body for op in ops}) == 2
-    # What the second op waits for is the end of the first, on the same replica.
-    assert [op.after for op in ops[6:10]] == [(4,), (4,), (5,), (5,)]
+def test_ops_with_the_same_sequence_share_its_segments():
+    sequence = KernelSequence("body", "forward", (KERNEL, all_reduce_over("tensor")))
+    first = Op("first", (0,), "compute", sequence, (), blocks_host=False)
+    second = Op("second", (1,), "compute", sequence, (0,), blocks_host=False)
+    ops = unfold_ops(first, second).ops
+    assert len({op.sequence for op in ops}) == 2
+    # The second op waits for the last segment of the first, on the same replica.
+    assert [op.dependencies for op in ops[6:10]] == [(4,), (4,), (5,), (5,)]
 
 
 def test_a_recomputed_forward_keeps_its_phase():
-    body = Body("body", "backward", (Repeat((KERNEL,), 1, "forward"), KERNEL))
-    op = Op("op", (0,), "compute", body, (), host_waits=False)
-    phases = [piece.body.phase for piece in unfolded(op).ops]
+    sequence = KernelSequence("body", "backward", (Repeat((KERNEL,), 1, "forward"), KERNEL))
+    op = Op("op", (0,), "compute", sequence, (), blocks_host=False)
+    phases = [segment.sequence.phase for segment in unfold_ops(op).ops]
     assert phases == ["forward"] * 4 + ["backward"] * 4
 
 
-def test_an_empty_body_stays():
-    assert [op.body.items for op in one_op()] == [()] * 4
+def test_empty_kernel_sequence_is_kept():
+    assert [op.sequence.items for op in unfold_one_op()] == [()] * 4

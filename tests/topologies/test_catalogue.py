@@ -1,4 +1,4 @@
-"""The catalogue: every file loads, every number is sourced and plausible."""
+"""Every catalogue file loads, and every number is sourced and plausible."""
 
 import subprocess
 import sys
@@ -8,23 +8,23 @@ from pathlib import Path
 import pytest
 
 from rehearsal import Plan, simulate, topologies
-from rehearsal.topologies import rates as rental
+from rehearsal.topologies import price_and_carbon as rental
 from rehearsal.topologies.catalogue import (
-    UnknownName,
+    UnknownHardwareError,
     describe_devices,
     describe_links,
-    device,
     device_names,
-    link,
+    get_device,
+    get_link,
     link_names,
 )
-from rehearsal.topologies.device_table import FORMATS
+from rehearsal.topologies.device_table import NUMBER_FORMATS
 from rehearsal.topologies.units import parse_quantity
 
-ROOT = Path(topologies.__file__).parent / "catalogue"
-FILES = sorted(ROOT.glob("*/*.toml"))
-HOW = {"table", "text", "derived", "assumed", "memory"}
-FIELDS = {
+CATALOGUE_DIR = Path(topologies.__file__).parent / "catalogue"
+ENTRY_FILES = sorted(CATALOGUE_DIR.glob("*/*.toml"))
+SOURCE_METHODS = {"table", "text", "derived", "assumed", "memory"}
+ALLOWED_KEYS = {
     "devices": {
         *("name", "title", "aliases", "memory", "memory_bandwidth", "num_units"),
         *("fabric", "host", "profile", "peak", "source", "source_of"),
@@ -42,36 +42,36 @@ FIELDS = {
 }
 
 
-def read(path):
+def read_toml(path):
     return tomllib.loads(path.read_text(encoding="utf-8"))
 
 
-@pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
+@pytest.mark.parametrize("path", ENTRY_FILES, ids=lambda path: path.stem)
 def test_every_number_has_a_source(path):
-    entry = read(path)
+    entry = read_toml(path)
     sources = [entry["source"], *entry.get("source_of", {}).values()]
     for source in sources:
         assert set(source) <= {"name", "locator", "how", "confidence"}
         assert source["name"]
         assert source["locator"]
-        assert source["how"] in HOW
-        # What was recalled and not looked up says how sure we are.
+        assert source["how"] in SOURCE_METHODS
+        # A number recalled from memory must give a confidence.
         assert source["how"] != "memory" or 0 < source["confidence"] <= 1
 
 
-@pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_file_has_known_keys_and_its_own_name(path):
-    entry = read(path)
+@pytest.mark.parametrize("path", ENTRY_FILES, ids=lambda path: path.stem)
+def test_file_has_only_allowed_keys_and_matches_its_name(path):
+    entry = read_toml(path)
     kind = path.parent.name
-    assert set(entry) <= FIELDS[kind]
+    assert set(entry) <= ALLOWED_KEYS[kind]
     assert entry["name"] == path.stem
     for field in entry.get("source_of", {}):
         section, _, key = field.partition(".")
-        assert section in FIELDS[kind]
+        assert section in ALLOWED_KEYS[kind]
         assert not key or key in entry[section]
 
 
-PROCESSORS = {  # cores, GHz, FLOP a cycle and core, channels, transfers of 8 B [M/s]
+CPU_SPECS = {  # cores, GHz, FLOP per cycle and core, memory channels, MT/s
     "xeon-x5570": (4, 2.93, 8, 3, 1333.3),
     "xeon-x5670": (6, 2.93, 8, 3, 1333.3),
     "xeon-e5-2450l": (8, 1.8, 16, 3, 1600),
@@ -85,54 +85,54 @@ PROCESSORS = {  # cores, GHz, FLOP a cycle and core, channels, transfers of 8 B 
     "epyc-7742": (64, 2.25, 32, 8, 3200),
     "epyc-9654": (96, 2.4, 32, 12, 4800),
 }
-BOARDS = {  # multiplications and additions at once, MHz, bytes at once, transfers [M/s]
+BOARD_SPECS = {  # MAC units, MHz, bus width in bytes, MT/s
     "anna": (2048, 5, 4, 20),
     "fpga-vc707": (64 * 7, 100, 8, 1600),
 }
-ACCELERATORS = sorted(set(device_names()) - PROCESSORS.keys() - BOARDS.keys())
+ACCELERATORS = sorted(set(device_names()) - CPU_SPECS.keys() - BOARD_SPECS.keys())
 
 
-@pytest.mark.parametrize("name", BOARDS)
-def test_board_is_its_multipliers_and_its_bus(name):
-    products, clock, width, transfers = BOARDS[name]
-    record = device(name)
-    (peak,) = record.peak.values()
-    assert peak == pytest.approx(2 * products * clock * 1e6, rel=2e-3)
-    assert record.memory_bandwidth == width * transfers * 1e6
+@pytest.mark.parametrize("name", BOARD_SPECS)
+def test_board_rates_follow_from_mac_units_and_bus_width(name):
+    mac_units, clock, width, transfers = BOARD_SPECS[name]
+    spec = get_device(name)
+    (peak,) = spec.peak.values()
+    assert peak == pytest.approx(2 * mac_units * clock * 1e6, rel=2e-3)
+    assert spec.memory_bandwidth == width * transfers * 1e6
 
 
-@pytest.mark.parametrize("name", PROCESSORS)
-def test_processor_is_its_cores_and_channels(name):
-    cores, clock, flop, channels, transfers = PROCESSORS[name]
-    record = device(name)
-    assert record.num_units == cores
-    assert record.peak["fp32"] == pytest.approx(cores * clock * flop * 1e9)
+@pytest.mark.parametrize("name", CPU_SPECS)
+def test_cpu_rates_follow_from_cores_and_memory_channels(name):
+    cores, clock, flop, channels, transfers = CPU_SPECS[name]
+    spec = get_device(name)
+    assert spec.num_units == cores
+    assert spec.peak["fp32"] == pytest.approx(cores * clock * flop * 1e9)
     rate = channels * 8 * transfers * 1e6
-    assert record.memory_bandwidth == pytest.approx(rate, rel=2e-3)
+    assert spec.memory_bandwidth == pytest.approx(rate, rel=2e-3)
     # Modules of 4 to 64 GiB, equal on all channels.
-    assert record.memory / channels / 2**30 in {4, 8, 16, 32, 64}
+    assert spec.memory / channels / 2**30 in {4, 8, 16, 32, 64}
 
 
 @pytest.mark.parametrize("name", ACCELERATORS)
 def test_device_is_plausible(name):
-    record = device(name)
-    assert record.name == name
-    assert set(record.peak) <= set(FORMATS)
-    assert record.peak
+    spec = get_device(name)
+    assert spec.name == name
+    assert set(spec.peak) <= set(NUMBER_FORMATS)
+    assert spec.peak
     # From DianNao and the M2090 to the GB300 in fp4; a wrong prefix falls outside.
-    assert all(4e11 < rate < 2e16 for rate in record.peak.values())
-    assert 2e9 < record.memory < 1e12
-    assert 1e11 < record.memory_bandwidth < 1e13
-    assert 0 <= record.num_units < 400
+    assert all(4e11 < rate < 2e16 for rate in spec.peak.values())
+    assert 2e9 < spec.memory < 1e12
+    assert 1e11 < spec.memory_bandwidth < 1e13
+    assert 0 <= spec.num_units < 400
     # Seconds to read the whole memory: 3 to 100 ms in every generation.
-    assert 3e-3 < record.memory / record.memory_bandwidth < 0.15
-    assert record.source
+    assert 3e-3 < spec.memory / spec.memory_bandwidth < 0.15
+    assert spec.source
 
 
 @pytest.mark.parametrize("name", device_names())
-def test_narrower_formats_are_not_slower(name):
-    peak = device(name).peak
-    rates = [peak[each] for each in FORMATS[:-2] if each in peak]
+def test_lower_precision_formats_are_not_slower(name):
+    peak = get_device(name).peak
+    rates = [peak[number_format] for number_format in NUMBER_FORMATS[:-2] if number_format in peak]
     assert rates == sorted(rates)
     if name != "gaudi3":  # whose fp16 is slower
         assert peak.get("bf16", 0) in {0, peak.get("fp16", peak.get("bf16"))}
@@ -140,17 +140,17 @@ def test_narrower_formats_are_not_slower(name):
 
 @pytest.mark.parametrize("name", link_names())
 def test_link_is_plausible(name):
-    record = link(name)
-    assert record.name == name
-    assert 1e8 < record.bandwidth < 1e12
-    assert 5e-7 < record.latency < 1e-4
-    assert 0 < record.efficiency <= 1
-    assert record.source
+    spec = get_link(name)
+    assert spec.name == name
+    assert 1e8 < spec.bandwidth < 1e12
+    assert 5e-7 < spec.latency < 1e-4
+    assert 0 < spec.efficiency <= 1
+    assert spec.source
 
 
-@pytest.mark.parametrize("path", sorted((ROOT / "devices").glob("*.toml")), ids=str)
+@pytest.mark.parametrize("path", sorted((CATALOGUE_DIR / "devices").glob("*.toml")), ids=str)
 def test_links_of_a_device_exist(path):
-    entry = read(path)
+    entry = read_toml(path)
     assert {entry["fabric"], entry["host"]} <= set(link_names())
 
 
@@ -170,8 +170,8 @@ def test_links_of_a_device_exist(path):
         ("tpu-v4", "bf16", 275e12),
     ],
 )
-def test_published_peaks(name, number_format, rate):
-    assert device(name).peak[number_format] == rate
+def test_peak_flops_match_data_sheets(name, number_format, rate):
+    assert get_device(name).peak[number_format] == rate
 
 
 @pytest.mark.parametrize(
@@ -185,20 +185,20 @@ def test_published_peaks(name, number_format, rate):
         ("nvlink-5", 900e9),
     ],
 )
-def test_published_rates_per_direction(name, bandwidth):
-    assert link(name).bandwidth == bandwidth
+def test_link_bandwidth_per_direction_matches_standards(name, bandwidth):
+    assert get_link(name).bandwidth == bandwidth
 
 
-def test_protocol_efficiency_is_its_derivation():
+def test_link_efficiency_matches_protocol_overhead():
     # Each efficiency is written to four digits, PCIe's to three.
-    assert link("ethernet-10").efficiency == pytest.approx(1448 / 1538, abs=5e-5)
-    assert link("roce-100").efficiency == pytest.approx(4096 / 4178, abs=5e-5)
-    assert link("pcie-3-x16").efficiency == pytest.approx(256 / 280, abs=5e-4)
-    assert link("qpi").efficiency == pytest.approx(6 / 19.2, abs=5e-5)
-    assert link("upi").efficiency == pytest.approx(10 / 20.8, abs=5e-5)
+    assert get_link("ethernet-10").efficiency == pytest.approx(1448 / 1538, abs=5e-5)
+    assert get_link("roce-100").efficiency == pytest.approx(4096 / 4178, abs=5e-5)
+    assert get_link("pcie-3-x16").efficiency == pytest.approx(256 / 280, abs=5e-4)
+    assert get_link("qpi").efficiency == pytest.approx(6 / 19.2, abs=5e-5)
+    assert get_link("upi").efficiency == pytest.approx(10 / 20.8, abs=5e-5)
 
 
-def test_catalogue_has_what_the_design_names():
+def test_catalogue_contains_common_devices_and_links():
     devices = "gtx-580 gtx-680 gtx-980 gtx-1080-ti k20 k20x k40 k80 m40 p40 p100 v100"
     devices += " titan-x-maxwell titan-x-pascal v100-32gb a100 a100-40gb a100-pcie h100"
     devices += " h100-pcie h200 h800 gh200 b200 gb200 mi250x mi300x l40s rtx-3090"
@@ -208,50 +208,50 @@ def test_catalogue_has_what_the_design_names():
     links += "".join(f" pcie-{n}-x16" for n in range(2, 7))
     links += "".join(f" ethernet-{n}" for n in (1, 10, 25, 40, 50, 100, 200, 400, 800))
     links += "".join(f" infiniband-{n}dr" for n in "sdqfehnx")
-    assert all(device(name) for name in devices.split())
-    assert all(link(name) for name in links.split())
+    assert all(get_device(name) for name in devices.split())
+    assert all(get_link(name) for name in links.split())
 
 
-def test_a_die_is_half_of_its_board():
-    board, die = device("mi250x"), device("mi250x-gcd")
+def test_mi250x_gcd_is_half_of_the_board():
+    board, die = get_device("mi250x"), get_device("mi250x-gcd")
     assert die.peak == {kind: rate / 2 for kind, rate in board.peak.items()}
     assert die.memory == board.memory / 2
     assert die.memory_bandwidth == board.memory_bandwidth / 2
     assert die.num_units * 2 == board.num_units
 
 
-def test_alias_stands_for_the_same_record():
-    assert device("a100") == device("a100-sxm4-80gb")
-    assert link("pcie-3") == link("pcie-3-x16")
+def test_alias_resolves_to_the_same_entry():
+    assert get_device("a100") == get_device("a100-sxm4-80gb")
+    assert get_link("pcie-3") == get_link("pcie-3-x16")
 
 
 @pytest.mark.parametrize("kind", ["devices", "links"])
 def test_aliases_are_unambiguous(kind):
-    entries = [read(path) for path in (ROOT / kind).glob("*.toml")]
+    entries = [read_toml(path) for path in (CATALOGUE_DIR / kind).glob("*.toml")]
     names = [entry["name"] for entry in entries]
     aliases = [alias for entry in entries for alias in entry["aliases"]]
     assert len({*names, *aliases}) == len(names) + len(aliases)
 
 
-def test_unknown_device_offers_the_nearest():
-    with pytest.raises(UnknownName) as error:
-        device("a100-sxm4-81gb")
+def test_unknown_device_suggests_similar_names():
+    with pytest.raises(UnknownHardwareError) as error:
+        get_device("a100-sxm4-81gb")
     assert str(error.value).startswith(
         "unknown device 'a100-sxm4-81gb'; did you mean 'a100-sxm4-80gb' or "
     )
     assert str(error.value).endswith("'simulate list devices' lists them all")
 
 
-def test_unknown_link_without_a_near_name():
-    with pytest.raises(UnknownName) as error:
-        link("tachyons")
+def test_unknown_link_without_similar_name_has_no_suggestion():
+    with pytest.raises(UnknownHardwareError) as error:
+        get_link("tachyons")
     assert str(error.value) == ("unknown link 'tachyons'; 'simulate list links' lists them all")
 
 
 @pytest.mark.parametrize("name", ["", ".", "../links/qpi", "/etc/passwd"])
-def test_a_name_is_no_path(name):
-    with pytest.raises(UnknownName):
-        device(name)
+def test_device_name_is_not_treated_as_a_path(name):
+    with pytest.raises(UnknownHardwareError):
+        get_device(name)
 
 
 @pytest.mark.parametrize(
@@ -266,11 +266,11 @@ def test_a_name_is_no_path(name):
         ("mi300x", 192.0),
     ],
 )
-def test_memory_is_what_the_driver_shows(name, gibibytes):
-    assert device(name).memory / 2**30 == pytest.approx(gibibytes, abs=0.06)
+def test_device_memory_matches_driver_reported_capacity(name, gibibytes):
+    assert get_device(name).memory / 2**30 == pytest.approx(gibibytes, abs=0.06)
 
 
-def test_rows_for_the_listing():
+def test_describe_lists_all_devices_and_links():
     devices, links = describe_devices(), describe_links()
     assert [row["name"] for row in devices] == list(device_names())
     assert [row["name"] for row in links] == list(link_names())
@@ -283,13 +283,13 @@ def test_rows_for_the_listing():
     assert parse_quantity(row["bandwidth"], "B/s") == 25e9
 
 
-def test_names_are_listed_by_rate():
+def test_ethernet_links_are_sorted_by_bandwidth():
     ethernets = [name for name in link_names() if name.startswith("ethernet-")]
-    rates = [link(name).bandwidth for name in ethernets]
+    rates = [get_link(name).bandwidth for name in ethernets]
     assert rates == sorted(rates)
 
 
-def test_one_device_parses_one_file_and_imports_nothing_heavy():
+def test_device_lookup_parses_one_file_and_imports_nothing_heavy():
     script = (
         "import sys, tomllib\n"
         "parsed, loads = [], tomllib.loads\n"
@@ -300,7 +300,7 @@ def test_one_device_parses_one_file_and_imports_nothing_heavy():
         "heavy = {'numpy', 'networkx', 'simpy'} & set(sys.modules)\n"
         "assert not heavy, heavy\n"
     )
-    subprocess.run([sys.executable, "-c", script], check=True, cwd=ROOT.parent.parent)
+    subprocess.run([sys.executable, "-c", script], check=True, cwd=CATALOGUE_DIR.parent.parent)
 
 
 @pytest.mark.parametrize(
@@ -310,18 +310,18 @@ def test_one_device_parses_one_file_and_imports_nothing_heavy():
         *("RTX PRO 6000", "gb300", "mi350x", "Gaudi 3", "trainium2"),
     ],
 )
-def test_rented_devices_are_predicted(name):
+def test_common_cloud_gpus_give_plausible_mfu(name):
     cluster = {"device": name, "devices_per_node": 2}
     tables = {"model": {"name": "gpt2"}, "batch": {"global": 8}, "cluster": cluster}
     assert 0.005 < simulate(Plan.from_mapping(tables)).mfu < 0.8
 
 
-def test_prices_are_from_one_list():
-    prices = [price for name in device_names() if (price := rental.price(name))]
-    assert len({(each.date, each.source.split(";")[0]) for each in prices}) == 1
+def test_all_prices_share_one_source_and_date():
+    prices = [price for name in device_names() if (price := rental.hourly_price(name))]
+    assert len({(price.date, price.source.split(";")[0]) for price in prices}) == 1
 
 
-def test_grace_hosts_are_not_behind_pcie_but_nics_are():
+def test_grace_host_link_is_c2c_and_nic_link_is_pcie():
     for name in ("gh200", "gb200", "gb300"):
-        assert link(device(name).host).bandwidth == 450e9
-        assert link(device(name).slot).kind == "pcie"
+        assert get_link(get_device(name).host).bandwidth == 450e9
+        assert get_link(get_device(name).pcie_link_name).kind == "pcie"

@@ -1,4 +1,4 @@
-"""Devices in files that a plan names, in the catalogue's own format."""
+"""Custom devices from data sheet files in the catalogue's format."""
 
 import re
 from pathlib import Path
@@ -7,11 +7,11 @@ import pytest
 
 from rehearsal import Plan, simulate, topologies
 from rehearsal.simulator.errors import PlanError
-from rehearsal.topologies.catalogue import device, device_names
+from rehearsal.topologies.catalogue import device_names, get_device
 
 ROOT = Path(__file__).parents[2]
-DEVICES = Path(topologies.__file__).parent / "catalogue" / "devices"
-PLAN = """
+DEVICES_DIR = Path(topologies.__file__).parent / "catalogue" / "devices"
+PLAN_TEMPLATE = """
 [model]
 name = "resnet50"
 
@@ -22,7 +22,7 @@ micro = 16
 [cluster]
 device = "DEVICE"
 """
-SHEET = """\
+DATA_SHEET = """\
 name = "my-gpu"
 memory = "96 GB"
 memory_bandwidth = "4 TB/s"
@@ -35,41 +35,41 @@ bf16 = "148 TFLOP/s"
 
 
 @pytest.fixture
-def faults_of(tmp_path):
-    """A function from a data sheet to what a plan that names it is told."""
+def get_sheet_errors(tmp_path):
+    """Return a function that lists the errors of a plan that uses a data sheet."""
     plan = tmp_path / "plan.toml"
-    plan.write_text(PLAN.replace("DEVICE", "my-gpu.toml"), encoding="utf-8")
+    plan.write_text(PLAN_TEMPLATE.replace("DEVICE", "my-gpu.toml"), encoding="utf-8")
 
-    def told(sheet):
+    def load_errors(sheet):
         (tmp_path / "my-gpu.toml").write_text(sheet, encoding="utf-8")
         with pytest.raises(PlanError) as caught:
             Plan.load(plan)
-        assert {fault.key for fault in caught.value.faults} == {"cluster.device"}
-        return [fault.problem for fault in caught.value.faults]
+        assert {issue.key for issue in caught.value.faults} == {"cluster.device"}
+        return [issue.problem for issue in caught.value.faults]
 
-    return told
+    return load_errors
 
 
 @pytest.mark.parametrize("name", device_names())
-def test_a_file_of_the_catalogue_is_the_same_device_by_its_path(name):
-    assert device(str(DEVICES / f"{name}.toml")) == device(name)
+def test_catalogue_file_loaded_by_path_equals_named_device(name):
+    assert get_device(str(DEVICES_DIR / f"{name}.toml")) == get_device(name)
 
 
-def test_a_sheet_beside_the_plan_is_priced_as_the_catalogue_s(tmp_path):
-    sheet = (DEVICES / "h100-sxm5-80gb.toml").read_text(encoding="utf-8")
+def test_data_sheet_next_to_plan_predicts_same_time_as_catalogue(tmp_path):
+    sheet = (DEVICES_DIR / "h100-sxm5-80gb.toml").read_text(encoding="utf-8")
     (tmp_path / "my-gpu.toml").write_text(sheet, encoding="utf-8")
     times = []
     for name in ("my-gpu.toml", "h100-sxm5-80gb"):
         plan = tmp_path / "plan.toml"
-        plan.write_text(PLAN.replace("DEVICE", name), encoding="utf-8")
+        plan.write_text(PLAN_TEMPLATE.replace("DEVICE", name), encoding="utf-8")
         times.append(simulate(Plan.load(plan)).step_time_s)
     assert times[0] == times[1]
 
 
-def test_sheets_of_servers_and_of_slow_nodes_are_beside_the_plan_too(tmp_path):
-    (tmp_path / "my-gpu.toml").write_text(SHEET, encoding="utf-8")
-    text = PLAN.replace("DEVICE", "h100").replace("micro = 16", "micro = 128")
-    text = text.replace("global = 16", "global = 256")  # few images wait for the host
+def test_server_and_straggler_data_sheets_resolve_relative_to_plan(tmp_path):
+    (tmp_path / "my-gpu.toml").write_text(DATA_SHEET, encoding="utf-8")
+    text = PLAN_TEMPLATE.replace("DEVICE", "h100").replace("micro = 16", "micro = 128")
+    text = text.replace("global = 16", "global = 256")  # small batches are launch-bound
     text += """nodes = 2
 stragglers = [{ nodes = [1], device = "my-gpu.toml" }]
 
@@ -82,18 +82,18 @@ dedicated_servers = true
 server_device = "my-gpu.toml"
 """
     (tmp_path / "plan.toml").write_text(text, encoding="utf-8")
-    fast, slow = simulate(Plan.load(tmp_path / "plan.toml")).run.paces
-    assert fast.steps > slow.steps
+    fast, slow = simulate(Plan.load(tmp_path / "plan.toml")).run.worker_rates
+    assert fast.steps_per_s > slow.steps_per_s
 
 
-def test_a_sheet_needs_no_profile_and_no_source(tmp_path):
+def test_profile_and_source_are_optional_in_data_sheet(tmp_path):
     path = tmp_path / "my-gpu.toml"
-    path.write_text(SHEET, encoding="utf-8")
-    found = device(str(path))
-    assert found.memory == 96e9
-    assert found.peak == {"fp32": 44e12, "bf16": 148e12}
-    assert found.profile == "generic"
-    assert "my-gpu.toml" in found.source
+    path.write_text(DATA_SHEET, encoding="utf-8")
+    custom_device = get_device(str(path))
+    assert custom_device.memory == 96e9
+    assert custom_device.peak == {"fp32": 44e12, "bf16": 148e12}
+    assert custom_device.profile == "generic"
+    assert "my-gpu.toml" in custom_device.source
 
 
 @pytest.mark.parametrize(
@@ -112,30 +112,30 @@ def test_a_sheet_needs_no_profile_and_no_source(tmp_path):
         ('"nvlink-4"', "nvlink-4", "4:10: syntax: ", 'fabric = "nvlink-4"'),
     ],
 )
-def test_a_fault_has_its_place_in_the_sheet(faults_of, right, wrong, place, words):
-    assert right in SHEET
-    told = faults_of(SHEET.replace(right, wrong, 1))
-    assert any(line.startswith(f"my-gpu.toml:{place}") and words in line for line in told), told
+def test_data_sheet_error_reports_line_and_hint(get_sheet_errors, right, wrong, place, words):
+    assert right in DATA_SHEET
+    errors = get_sheet_errors(DATA_SHEET.replace(right, wrong, 1))
+    assert any(line.startswith(f"my-gpu.toml:{place}") and words in line for line in errors), errors
 
 
-def test_all_faults_are_told_at_once(faults_of):
-    sheet = SHEET.replace('"96 GB"', "96").replace("nvlink", "link").replace("fp32", "")
-    assert len(faults_of(sheet.replace(' = "44', 'fp7 = "44'))) == 3
+def test_all_data_sheet_errors_are_reported_together(get_sheet_errors):
+    sheet = DATA_SHEET.replace('"96 GB"', "96").replace("nvlink", "link").replace("fp32", "")
+    assert len(get_sheet_errors(sheet.replace(' = "44', 'fp7 = "44'))) == 3
 
 
-def test_a_file_of_something_else_is_no_sheet(faults_of):
-    (told,) = faults_of("[batch]\nglobal = 4\n")
-    assert "my-gpu.toml does not define a device" in told
-    assert "memory_bandwidth" in told
+def test_unrelated_toml_file_is_rejected_as_data_sheet(get_sheet_errors):
+    (error,) = get_sheet_errors("[batch]\nglobal = 4\n")
+    assert "my-gpu.toml does not define a device" in error
+    assert "memory_bandwidth" in error
 
 
-def test_the_example_in_the_manual_is_a_device_and_a_plan(tmp_path):
+def test_data_sheet_example_in_docs_simulates(tmp_path):
     page = (ROOT / "docs" / "calibration.md").read_text(encoding="utf-8")
     section = page.partition("## A device from a data sheet")[2]
     sheet, plan = re.findall(r"```toml\n(.*?)```", section, re.DOTALL)[:2]
     (tmp_path / "h20.toml").write_text(sheet, encoding="utf-8")
     (tmp_path / "plan.toml").write_text(plan, encoding="utf-8")
-    answer = simulate(Plan.load(tmp_path / "plan.toml"))
-    # No device is faster than its peak: 6 FLOP a parameter and token at the least.
+    result = simulate(Plan.load(tmp_path / "plan.toml"))
+    # Lower bound: 6 FLOP per parameter and token at peak FLOP/s.
     tokens = 64 * 8192
-    assert answer.step_time_s > 6 * 7.5e9 * tokens / (8 * 148e12)
+    assert result.step_time_s > 6 * 7.5e9 * tokens / (8 * 148e12)

@@ -1,4 +1,4 @@
-"""Rates fitted on microbenchmarks: inheritance, physical bounds, independent tables."""
+"""Microbenchmark rates: inheritance, physical bounds and held-out measurements."""
 
 import random
 import statistics
@@ -7,77 +7,80 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from rehearsal.calibration.fitting.kernels import PUBLISHED
+from rehearsal.calibration.fitting.kernels import PUBLISHED_DIR
 from rehearsal.calibration.fitting.microbenchmarks.__main__ import main
-from rehearsal.calibration.fitting.microbenchmarks.kernels import gemms
-from rehearsal.calibration.fitting.microbenchmarks.problem import fit, read_rows
-from rehearsal.calibration.fitting.microbenchmarks.training_kernels import training_kernels
+from rehearsal.calibration.fitting.microbenchmarks.kernels import gemm_problems
+from rehearsal.calibration.fitting.microbenchmarks.problem import fit_parameters, read_csv_rows
+from rehearsal.calibration.fitting.microbenchmarks.training_kernels import training_kernel_problems
 from rehearsal.models.flash_attention import FlashAttention
-from rehearsal.models.work import Share, matrix_work
-from rehearsal.simulator.pricing.kernels import Achieved, formula_time
-from rehearsal.simulator.pricing.pricer import Pricer
-from rehearsal.simulator.primitives.mesh import Degrees
+from rehearsal.models.kernel_work import ShardSpec, gemm_kernel
+from rehearsal.simulator.pricing.cost_model import CostModel
+from rehearsal.simulator.pricing.kernels import DeviceRates, analytical_kernel_time
+from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import Message
-from rehearsal.topologies.catalogue import device, device_names, link
+from rehearsal.topologies.catalogue import device_names, get_device, get_link
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.kernel_rates import (
+    apply_hardware_layer,
     attention_kernels,
-    fitted_rates,
+    gemm_reference_device,
     hardware_fields,
-    hardware_profile,
-    measured_on,
+    load_kernel_rates,
 )
 from rehearsal.topologies.profile_file import load_profile
 
-GPUS = [name for name in device_names() if attention_kernels(device(name))]
-NVLINK = [name for name in GPUS if link(device(name).fabric).kind == "nvlink"]
+GPUS = [name for name in device_names() if attention_kernels(get_device(name))]
+NVLINK_GPUS = [name for name in GPUS if get_link(get_device(name).fabric).kind == "nvlink"]
 
 
-def profile_of(name, precision="bf16", attention=""):
-    board = device(name)
-    return hardware_profile(load_profile(board.profile), board, precision, attention)
+def build_profile(name, precision="bf16", attention=""):
+    gpu = get_device(name)
+    return apply_hardware_layer(load_profile(gpu.profile), gpu, precision, attention)
 
 
-def achieved(name, precision="bf16", peak="bf16", attention=""):
-    peaks, profile = device(name).peak, profile_of(name, precision, attention)
-    return Achieved(device(name), profile, peaks["bf16"], peaks[peak])
+def build_device_rates(name, precision="bf16", peak="bf16", attention=""):
+    peaks, profile = get_device(name).peak, build_profile(name, precision, attention)
+    return DeviceRates(get_device(name), profile, peaks["bf16"], peaks[peak])
 
 
-def attention_time(name, kernel, tokens):
-    operator, share = FlashAttention("", 32, tokens, 128, is_causal=True), Share(1.0)
-    works = operator.forward(share) + operator.backward_input(share)
-    return sum(formula_time(work, achieved(name, attention=kernel)) for work in works)
+def attention_time(name, kernel, seq_len):
+    operator, shard = FlashAttention("", 32, seq_len, 128, is_causal=True), ShardSpec(1.0)
+    kernels = operator.forward(shard) + operator.backward_input(shard)
+    return sum(
+        analytical_kernel_time(kernel_work, build_device_rates(name, attention=kernel))
+        for kernel_work in kernels
+    )
 
 
-def collective_time(name, pattern, size, ranks):
-    board = device(name)
-    fabric = link(board.fabric)
+def collective_time(name, pattern, size, num_ranks):
+    gpu = get_device(name)
+    fabric = get_link(gpu.fabric)
     cluster = Cluster(
-        device=board,
+        device=gpu,
         num_nodes=1,
-        devices_per_node=ranks,
+        devices_per_node=num_ranks,
         fabric=fabric,
         network=fabric,
         adapters_per_node=1,
     )
-    degrees = Degrees(tensor=1, data=ranks, pipeline=1)
-    pricer = Pricer(cluster, profile_of(name), board.peak["bf16"], degrees, "auto")
-    return pricer.message_time(Message("", pattern, "data", size))
+    dims = ParallelDims(tensor=1, data=num_ranks, pipeline=1)
+    cost_model = CostModel(cluster, build_profile(name), gpu.peak["bf16"], dims, "auto")
+    return cost_model.message_time(Message("", pattern, "data", size))
 
 
 def test_every_section_names_its_source():
-    sections = [each for file in fitted_rates().values() for each in file.values()]
+    sections = [section for file in load_kernel_rates().values() for section in file.values()]
     assert sections
     assert all(section["source"] for section in sections)
 
 
 def test_unmeasured_architectures_keep_their_profile():
     for name in set(device_names()) - set(GPUS):
-        assert profile_of(name) == load_profile(device(name).profile)
+        assert build_profile(name) == load_profile(get_device(name).profile)
 
 
 @pytest.mark.parametrize(
-    ("name", "donor"),
+    ("name", "reference"),
     [
         ("h200-sxm-141gb", "h200-sxm-141gb"),
         ("h800-sxm5-80gb", "h100-sxm5-80gb"),
@@ -87,115 +90,121 @@ def test_unmeasured_architectures_keep_their_profile():
         ("mi300x", ""),
     ],
 )
-def test_a_device_inherits_from_the_most_similar_measured_one(name, donor):
-    assert measured_on(device(name)) == donor
+def test_device_inherits_rates_from_most_similar_measured_device(name, reference):
+    assert gemm_reference_device(get_device(name)) == reference
 
 
-def test_a_users_device_inherits_and_a_lower_power_limit_slows_it():
-    h100 = device("h100-sxm5-80gb")
-    own = replace(h100, name="mine", num_units=0)
-    assert hardware_fields(replace(own, num_units=132)) == hardware_fields(h100)
-    capped = hardware_fields(replace(own, power=h100.power / 8))
+def test_custom_device_inherits_rates_scaled_by_power_limit():
+    h100 = get_device("h100-sxm5-80gb")
+    custom = replace(h100, name="mine", num_units=0)
+    assert hardware_fields(replace(custom, num_units=132)) == hardware_fields(h100)
+    capped = hardware_fields(replace(custom, power=h100.power / 8))
     for key in ("sustained_efficiency", "attention_sustained"):
         assert capped[key] == pytest.approx(hardware_fields(h100)[key] / 2)
 
 
 @pytest.mark.parametrize("name", GPUS)
 def test_gemms_never_beat_peak_and_take_longer_with_more_tokens(name):
-    draw = random.Random(0)
+    rng = random.Random(0)
     formats = {"bf16": "bf16", "fp8": "fp8", "mxfp8": "fp8", "nvfp4": "fp4"}
     for precision, peak in formats.items():
-        if peak not in device(name).peak:
+        if peak not in get_device(name).peak:
             continue
-        rates = achieved(name, precision, peak)
+        rates = build_device_rates(name, precision, peak)
         for kind, batch in (("matrix", 1), ("grouped", 16)):
-            columns, inner = (128 * draw.randint(1, 200) for _ in range(2))
-            work = matrix_work(
+            columns, inner = (128 * rng.randint(1, 200) for _ in range(2))
+            kernel_work = gemm_kernel(
                 "",
                 rows=np.arange(64.0, 300_000, 1000),
                 columns=columns,
                 inner=inner,
                 batch=batch,
-                element=2,
-                operand=None if precision == "bf16" else 1,
+                dtype_bytes=2,
+                operand_bytes=None if precision == "bf16" else 1,
             )
-            times = formula_time(replace(work, kind=kind), rates)
+            times = analytical_kernel_time(replace(kernel_work, kind=kind), rates)
             assert all(np.diff(times) >= 0)
-            assert all(times > work.flop / rates.narrow_peak)
+            assert all(times > kernel_work.flop / rates.low_precision_peak_flops)
 
 
 @pytest.mark.parametrize("name", GPUS)
 def test_attention_never_beats_peak_and_takes_longer_with_more_tokens(name):
-    tokens = 2 ** np.arange(7, 21)
-    needed = 3.5 * 2 * 32 * 128 * tokens**2
-    for kernel in attention_kernels(device(name)):
-        times = [attention_time(name, kernel, int(each)) for each in tokens]
+    seq_lens = 2 ** np.arange(7, 21)
+    min_flop = 3.5 * 2 * 32 * 128 * seq_lens**2
+    for kernel in attention_kernels(get_device(name)):
+        times = [attention_time(name, kernel, int(seq_len)) for seq_len in seq_lens]
         assert times == sorted(times)
-        assert all(times > needed / device(name).peak["bf16"])
+        assert all(times > min_flop / get_device(name).peak["bf16"])
 
 
-def test_the_attention_kernel_matters_where_the_gpu_has_it():
-    def time(name, kernel):
+def test_attention_kernel_choice_affects_time_only_if_supported():
+    def time_at_8k(name, kernel):
         return attention_time(name, kernel, 8192)
 
     # 1.5 to 2.0 times in arXiv:2407.08608, abstract.
-    assert 1.5 < time("h100", "flash-2") / time("h100", "flash-3") < 2.0
-    assert time("h100", "sdpa") == time("h100", "flash-2") < time("h100", "flash-1")
-    assert time("a800-sxm4-80gb", "flash-3") == time("a800-sxm4-80gb", "flash-2")
-    assert time("b200-sxm-180gb", "flash-2") > 2 * time("b200-sxm-180gb", "cudnn")
+    assert 1.5 < time_at_8k("h100", "flash-2") / time_at_8k("h100", "flash-3") < 2.0
+    assert (
+        time_at_8k("h100", "sdpa") == time_at_8k("h100", "flash-2") < time_at_8k("h100", "flash-1")
+    )
+    assert time_at_8k("a800-sxm4-80gb", "flash-3") == time_at_8k("a800-sxm4-80gb", "flash-2")
+    assert time_at_8k("b200-sxm-180gb", "flash-2") > 2 * time_at_8k("b200-sxm-180gb", "cudnn")
 
 
-@pytest.mark.parametrize("name", NVLINK)
+@pytest.mark.parametrize("name", NVLINK_GPUS)
 @pytest.mark.parametrize("pattern", ["all-gather", "reduce-scatter", "all-to-all"])
-def test_collectives_never_beat_the_link_and_grow_with_size(name, pattern):
+def test_collectives_never_beat_link_bandwidth_and_grow_with_size(name, pattern):
     sizes = 2.0 ** np.arange(10, 34)
-    for ranks in (2, 8):
-        times = [collective_time(name, pattern, size, ranks) for size in sizes]
+    for num_ranks in (2, 8):
+        times = [collective_time(name, pattern, size, num_ranks) for size in sizes]
         assert all(np.diff(times) > 0)
-        sent = sizes * (ranks - 1) / ranks
-        assert all(times > sent / link(device(name).fabric).bandwidth)
+        bytes_sent = sizes * (num_ranks - 1) / num_ranks
+        assert all(times > bytes_sent / get_link(get_device(name).fabric).bandwidth)
 
 
-def test_published_all_reduces_that_were_not_fitted_on():
+def test_all_reduce_time_matches_held_out_nccl_tests():
     errors = {}
-    for row in read_rows(PUBLISHED / "nccl-tests.csv"):
+    for row in read_csv_rows(PUBLISHED_DIR / "nccl-tests.csv"):
         size = float(row["size"].split()[0])
-        is_plain = row["nodes"] == "1" and not row["algorithm"] and size >= 2**20
-        if is_plain and row["device"] in NVLINK:
-            ranks = int(row["devices_per_node"])
-            time = collective_time(row["device"], "all-reduce", size, ranks)
+        is_comparable = row["nodes"] == "1" and not row["algorithm"] and size >= 2**20
+        if is_comparable and row["device"] in NVLINK_GPUS:
+            num_ranks = int(row["devices_per_node"])
+            time = collective_time(row["device"], "all-reduce", size, num_ranks)
             error = abs(time / (float(row["time_us"]) * 1e-6) - 1)
             errors.setdefault(row["device"], []).append(error)
     assert len(errors) >= 4
     assert max(map(statistics.median, errors.values())) < 0.10
 
 
-def test_published_training_gemms_of_a_device_that_only_inherits():
+def test_inherited_gemm_rates_match_published_a100_pcie_timings():
     label = "kernels-a100-pcie.csv product"
-    (table,) = (each for each in training_kernels() if each.label == label)
-    errors = table.times(profile_of(table.device), {}) / table.measured - 1
+    (table,) = (candidate for candidate in training_kernel_problems() if candidate.label == label)
+    errors = table.predict_times(build_profile(table.device), {}) / table.measured_times - 1
     assert np.median(abs(errors)) < 0.07
 
 
 def test_the_fit_recovers_a_known_rate_despite_outliers(tmp_path):
-    draw, rate = random.Random(0), 600e12
+    rng, rate = random.Random(0), 600e12
     lines = ["device,format,rows,columns,inner,vllm_us"]
     for index in range(60):
-        m, n, k = (1024 * draw.randint(16, 48) for _ in range(3))
+        m, n, k = (1024 * rng.randint(16, 48) for _ in range(3))
         time = 2 * m * n * k / rate * (3 if index % 10 == 0 else 1)
         lines.append(f"h100-sxm5-80gb,bf16,{m},{n},{k},{time * 1e6}")
     (tmp_path / "products.csv").write_text("\n".join(lines))
     (tmp_path / "block-forward.csv").write_text("device\n")
-    (problem,) = gemms(tmp_path)
+    (problem,) = gemm_problems(tmp_path)
 
-    def ratios(values):
+    def predicted_over_measured(values):
         profile = replace(load_profile("generic"), **values)
-        return problem.times(profile, {}) / problem.measured
+        return problem.predict_times(profile, {}) / problem.measured_times
 
-    values = fit(problem.ranges, lambda values: ratios(values)[~problem.is_held_out])
-    assert np.median(ratios(values)[problem.is_held_out]) == pytest.approx(1, abs=0.02)
+    values = fit_parameters(
+        problem.ranges, lambda values: predicted_over_measured(values)[~problem.is_held_out]
+    )
+    assert np.median(predicted_over_measured(values)[problem.is_held_out]) == pytest.approx(
+        1, abs=0.02
+    )
 
 
-def test_a_folder_without_the_tables_is_refused(tmp_path, capsys):
+def test_fit_rejects_directory_without_benchmark_tables(tmp_path, capsys):
     assert main([str(tmp_path)]) == 2
     assert "lacks products.csv" in capsys.readouterr().err

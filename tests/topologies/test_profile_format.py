@@ -1,4 +1,4 @@
-"""A profile that names its format is held to it; others may say what nobody reads."""
+"""Versioned profile files are validated strictly, and unversioned ones leniently."""
 
 import re
 import tomllib
@@ -10,15 +10,15 @@ from rehearsal import Plan
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.output.reporting.notes import profile_notes
 from rehearsal.topologies.profile_file import (
-    PROFILES,
+    PROFILES_DIR,
     UnknownProfileError,
     ignored_keys,
     load_profile,
 )
 
 ROOT = Path(__file__).parents[2]
-MEASURED = ROOT / "plans" / "profiles" / "cpu-profile-2026-11-21.toml"
-WRONG = {
+MEASURED_PROFILE = ROOT / "plans" / "profiles" / "cpu-profile-2026-11-21.toml"
+UNKNOWN_KEY_EDITS = {
     "constants.kernel_tme": ("[constants]", '[constants]\nkernel_tme = "1 us"'),
     "links.loopback.hops": ("[links.loopback]", '[links.loopback]\nhops = "1 us"'),
     "device.colour": ("[device]", '[device]\ncolour = "green"'),
@@ -27,36 +27,38 @@ WRONG = {
 
 
 @pytest.fixture(scope="module")
-def text():
-    """The measured profile with few points."""
-    return re.sub(r"(?s)(= \[\n  \[[^\n]*\n)(?:  \[[^\n]*\n)+", r"\1", MEASURED.read_text())
+def profile_text():
+    """Return the measured profile with most kernel points removed."""
+    return re.sub(r"(?s)(= \[\n  \[[^\n]*\n)(?:  \[[^\n]*\n)+", r"\1", MEASURED_PROFILE.read_text())
 
 
-def plan_on(path):
+def load_plan_with_device(path):
     return Plan.load(ROOT / "plans/gpt-small-2cpu.toml", [f"cluster.device={path}"])
 
 
-@pytest.mark.parametrize("key", WRONG)
-def test_unknown_keys(tmp_path, text, key):
-    old, later = tmp_path / "old.toml", tmp_path / "later.toml"
-    old.write_text(text.replace(*WRONG[key]))
-    later.write_text(f"format = 1\n{old.read_text()}")
-    assert profile_notes(plan_on(old)) == [f"old.toml has unknown keys, ignored: {key}"]
+@pytest.mark.parametrize("key", UNKNOWN_KEY_EDITS)
+def test_unknown_key_is_a_note_without_format_and_an_error_with_it(tmp_path, profile_text, key):
+    unversioned, versioned = tmp_path / "old.toml", tmp_path / "later.toml"
+    unversioned.write_text(profile_text.replace(*UNKNOWN_KEY_EDITS[key]))
+    versioned.write_text(f"format = 1\n{unversioned.read_text()}")
+    assert profile_notes(load_plan_with_device(unversioned)) == [
+        f"old.toml has unknown keys, ignored: {key}"
+    ]
     with pytest.raises(PlanError, match=rf"later.toml:\d+:1: {key}: unknown key"):
-        plan_on(later)
+        load_plan_with_device(versioned)
 
 
-def test_a_later_format_is_refused(tmp_path, text):
+def test_newer_format_version_is_rejected(tmp_path, profile_text):
     path = tmp_path / "machine.toml"
-    path.write_text(f"format = 2\n{text}")
+    path.write_text(f"format = 2\n{profile_text}")
     with pytest.raises(UnknownProfileError, match="version 2; this release reads version 1"):
         load_profile(str(path))
 
 
-def test_profiles_have_known_keys_only():
-    paths = [*PROFILES.glob("*.toml"), *(ROOT / "plans/profiles").glob("*.toml")]
-    assert MEASURED.exists()
-    for path in (*paths, MEASURED):
+def test_bundled_profiles_have_no_unknown_keys():
+    paths = [*PROFILES_DIR.glob("*.toml"), *(ROOT / "plans/profiles").glob("*.toml")]
+    assert MEASURED_PROFILE.exists()
+    for path in (*paths, MEASURED_PROFILE):
         assert ignored_keys(str(path)) == [], path
         assert tomllib.loads(path.read_text()).get("format", 1) == 1
 
@@ -72,23 +74,23 @@ def test_profiles_have_known_keys_only():
         ('host_step = "0 s"', "host_step = 5", "constants.host_step: .*'5 us'"),
     ],
 )
-def test_a_wrong_value_is_reported_with_key_and_line(tmp_path, text, right, wrong, message):
-    line = text.splitlines().index(right) + 1
+def test_a_wrong_value_is_reported_with_key_and_line(tmp_path, profile_text, right, wrong, message):
+    line = profile_text.splitlines().index(right) + 1
     path = tmp_path / "machine.toml"
-    path.write_text(text.replace(right, wrong))
+    path.write_text(profile_text.replace(right, wrong))
     for key in ("device", "profile"):
         with pytest.raises(PlanError, match=f"machine.toml:{line}:1: {message}"):
             Plan.load(ROOT / "plans/gpt-175b-512gpu.toml", [f"cluster.{key}={path}"])
 
 
-def test_a_missing_constant_is_named(tmp_path, text):
+def test_a_missing_constant_is_named(tmp_path, profile_text):
     path = tmp_path / "machine.toml"
-    path.write_text(text.replace('host_step = "0 s"', ""))
+    path.write_text(profile_text.replace('host_step = "0 s"', ""))
     with pytest.raises(PlanError, match=r"constants\.host_step: is missing; add it"):
-        plan_on(path)
+        load_plan_with_device(path)
 
 
-def test_plain_numbers_may_be_quoted_or_not(tmp_path):
+def test_dimensionless_numbers_may_be_quoted_or_not(tmp_path):
     for number in ("0.5", '"0.5"'):
         path = tmp_path / "mine.toml"
         error = f"[error]\nfamilies = []\nlow = 0\nhigh = {number}"

@@ -1,4 +1,4 @@
-"""Text into SI floats and back."""
+"""Parsing and formatting of quantities with units."""
 
 import math
 from decimal import Decimal
@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 
 from rehearsal.topologies.units import (
     UnitError,
-    exact_quantity,
+    convert_to_unit,
+    format_exact_quantity,
     format_memory,
     format_quantity,
-    number_in,
     parse_quantity,
 )
 
@@ -59,7 +59,7 @@ def test_parse_is_exact_in_base_units(text, unit, expected):
     assert parse_quantity(text, unit) == expected
 
 
-TAKES = {
+EXPECTED_HINTS = {
     "s": "expected a time, such as '1.5 us'",
     "B": "expected a data size, such as '80 GB'",
     "B/s": "expected a data rate, such as '400 Gbit/s'",
@@ -99,10 +99,10 @@ TAKES = {
         ("us 5", "s", "does not begin with a number"),
     ],
 )
-def test_refusal_says_what_is_wrong_and_what_belongs_here(text, unit, problem):
+def test_unit_error_states_problem_and_expected_dimension(text, unit, problem):
     with pytest.raises(UnitError) as error:
         parse_quantity(text, unit)
-    assert str(error.value) == f"{text!r} {problem}, {TAKES[unit]}"
+    assert str(error.value) == f"{text!r} {problem}, {EXPECTED_HINTS[unit]}"
 
 
 @pytest.mark.parametrize(
@@ -115,16 +115,16 @@ def test_refusal_says_what_is_wrong_and_what_belongs_here(text, unit, problem):
         ("FLOP/s", "a FLOP rate", "5 GFLOP/s", "5 TFLOP/s"),
     ],
 )
-def test_bare_number_is_refused_with_two_spellings_that_work(unit, kind, first, second):
+def test_bare_number_is_rejected_with_two_suggested_units(unit, kind, first, second):
     with pytest.raises(UnitError) as error:
         parse_quantity("5", unit)
-    advice = f"expected {kind}, such as '{first}' or '{second}'"
-    assert str(error.value) == f"'5' has no unit, {advice}"
+    hint = f"expected {kind}, such as '{first}' or '{second}'"
+    assert str(error.value) == f"'5' has no unit, {hint}"
     assert parse_quantity(first, unit) != parse_quantity(second, unit)
 
 
 @pytest.mark.parametrize(
-    ("text", "unit", "doubt", "first", "second"),
+    ("text", "unit", "ambiguity", "first", "second"),
     [
         ("80 Gb", "B", "bits or bytes", "80 Gbit", "80 GB"),
         ("80 gb", "B", "bits or bytes", "80 Gbit", "80 GB"),
@@ -136,21 +136,21 @@ def test_bare_number_is_refused_with_two_spellings_that_work(unit, kind, first, 
         ("5 m", "s", "minutes or milliseconds", "5 min", "5 ms"),
     ],
 )
-def test_ambiguous_unit_is_refused_with_both_readings(text, unit, doubt, first, second):
+def test_ambiguous_unit_is_rejected_with_both_meanings(text, unit, ambiguity, first, second):
     with pytest.raises(UnitError) as error:
         parse_quantity(text, unit)
-    spelling = text.split()[1]
-    problem = f"{text!r} is ambiguous, {spelling!r} may mean {doubt}"
+    symbol = text.split()[1]
+    problem = f"{text!r} is ambiguous, {symbol!r} may mean {ambiguity}"
     assert str(error.value) == f"{problem}: write '{first}' or '{second}'"
     assert parse_quantity(first, unit) != parse_quantity(second, unit)
 
 
-def test_a_count_and_a_rate_of_arithmetic_are_not_confused():
+def test_flops_with_lowercase_s_is_ambiguous():
     with pytest.raises(UnitError, match="write '2 GFLOP' or '2 GFLOP/s'"):
         parse_quantity("2 GFLOPs", "FLOP")
 
 
-def test_zero_is_a_time_an_amount_or_a_number():
+def test_zero_is_valid_for_times_sizes_and_plain_numbers():
     assert parse_quantity("0 us", "s") == 0
     assert parse_quantity("0 B", "B") == 0
     assert parse_quantity("0 FLOP", "FLOP") == 0
@@ -186,7 +186,7 @@ def test_format_keeps_the_number_below_a_thousand(value, unit, expected):
     assert format_quantity(value, unit) == expected
 
 
-def test_format_prints_the_digits_asked_for():
+def test_format_uses_requested_significant_digits():
     assert format_quantity(1.23456e9, "B/s", digits=1) == "1 GB/s"
     assert format_quantity(1.23456e9, "B/s", digits=5) == "1.2346 GB/s"
 
@@ -207,20 +207,20 @@ def test_memory_is_displayed_in_binary_prefixes_up_to_gib(value, expected):
 
 
 @pytest.mark.parametrize(
-    ("value", "spelling", "expected"),
+    ("value", "symbol", "expected"),
     [(0.0025, "us", 2500.0), (50e9, "GB/s", 50.0), (3.0, "s", 3.0), (2**30, "GiB", 1)],
 )
-def test_number_in_a_unit(value, spelling, expected):
-    assert number_in(value, spelling) == expected
+def test_convert_to_unit(value, symbol, expected):
+    assert convert_to_unit(value, symbol) == expected
 
 
-positive = st.floats(min_value=1e-300, max_value=1e300)
+positive_floats = st.floats(min_value=1e-300, max_value=1e300)
 
 
 @settings(derandomize=True)
-@given(positive, st.sampled_from(UNITS))
-def test_exact_quantity_reads_back_the_same_float(value, unit):
-    assert parse_quantity(exact_quantity(value, unit), unit) == value
+@given(positive_floats, st.sampled_from(UNITS))
+def test_exact_format_round_trips(value, unit):
+    assert parse_quantity(format_exact_quantity(value, unit), unit) == value
 
 
 @settings(derandomize=True)
@@ -229,7 +229,7 @@ def test_exact_quantity_reads_back_the_same_float(value, unit):
     st.sampled_from(UNITS),
     st.integers(min_value=1, max_value=12),
 )
-def test_format_reads_back_to_the_printed_digits(value, unit, digits):
+def test_format_round_trips_within_printed_digits(value, unit, digits):
     text = format_quantity(value, unit, digits)
     # Half a unit in the last printed digit, and the rounding of one double.
     tolerance = 0.5 * 10.0 ** (1 - digits) * (1 + 1e-9)
@@ -239,7 +239,7 @@ def test_format_reads_back_to_the_printed_digits(value, unit, digits):
 
 @settings(derandomize=True)
 @given(st.floats(min_value=1, max_value=1e18), st.integers(min_value=1, max_value=12))
-def test_format_memory_reads_back_to_the_printed_digits(value, digits):
+def test_format_memory_round_trips_within_printed_digits(value, digits):
     tolerance = 0.5 * 10.0 ** (1 - digits) * (1 + 1e-9)
     parsed = parse_quantity(format_memory(value, digits), "B")
     assert parsed == pytest.approx(value, rel=tolerance)
@@ -250,15 +250,15 @@ def test_format_memory_reads_back_to_the_printed_digits(value, digits):
     st.decimals(min_value="0.001", max_value=1000, places=3),
     st.sampled_from([("us", "1e-6", "s"), ("GB", "1e9", "B"), ("%", "0.01", "1")]),
 )
-def test_parse_equals_the_decimal_product(number, spelling_size_unit):
-    spelling, size, unit = spelling_size_unit
+def test_parse_equals_the_decimal_product(number, symbol_size_unit):
+    symbol, size, unit = symbol_size_unit
     expected = float(number * Decimal(size))
-    assert parse_quantity(f"{number} {spelling}", unit) == expected
+    assert parse_quantity(f"{number} {symbol}", unit) == expected
 
 
 @settings(derandomize=True)
 @given(st.text(), st.sampled_from(UNITS))
-def test_any_text_is_a_finite_quantity_or_a_unit_error(text, unit):
+def test_any_text_parses_to_finite_value_or_raises_unit_error(text, unit):
     try:
         value = parse_quantity(text, unit)
     except UnitError:

@@ -1,144 +1,153 @@
-"""Every row of the table with ranks and options, what is given, and what is to come."""
+"""Inputs and expected results for every collective algorithm, size and option."""
 
 from dataclasses import replace
 
 import torch
 
-from rehearsal.calibration.torch_engine.collectives import Peers, perform
-from rehearsal.simulator.cost_models.collectives import TABLE, Options
+from rehearsal.calibration.torch_engine.collectives import P2PCommunicator, run_collective_algorithm
+from rehearsal.simulator.cost_models.collectives import COLLECTIVE_ALGORITHMS, CollectiveOptions
 
-WORLD = 8
-BLOCK = 840  # elements: 1 … 8 divide it, so blocks are equal everywhere
-NUMBER = 8  # bytes of an element
+WORLD_SIZE = 8
+BLOCK_NUMEL = 840  # divisible by 1 to 8, so all blocks are equal
+DTYPE_BYTES = 8
 
 
-def options_of(row, num_ranks):
-    """Options that a row is tried with, beside its defaults."""
-    found = [Options()]
-    if "root" in row.options:
-        found = [Options(root=root) for root in (0, num_ranks - 1)]
-    if "per_node" in row.options:
-        found = [Options(per_node=d) for d in (1, 2, 3, 4) if num_ranks % d == 0]
-    if "orders" in row.options:
+def option_variants(algorithm, num_ranks):
+    """Return the options with which an algorithm is tested."""
+    variants = [CollectiveOptions()]
+    if "root" in algorithm.schedule_options:
+        variants = [CollectiveOptions(root=root) for root in (0, num_ranks - 1)]
+    if "per_node" in algorithm.schedule_options:
+        variants = [
+            CollectiveOptions(per_node=per_node)
+            for per_node in (1, 2, 3, 4)
+            if num_ranks % per_node == 0
+        ]
+    if "orders" in algorithm.schedule_options:
         orders = (tuple(range(num_ranks)), tuple(reversed(range(num_ranks))))
-        found = [Options(orders=orders), Options(num_rings=3)]
-    if "num_servers" in row.options or "is_colocated" in row.options:
-        found = [Options(is_colocated=True, num_servers=s) for s in (1, num_ranks)]
-        if num_ranks < WORLD:
-            found.append(Options(num_servers=1))
-    # Two pieces at least, so that pipelines are pipelines.
-    return [replace(each, grain=num_ranks * 1000.0) for each in found]
+        variants = [CollectiveOptions(orders=orders), CollectiveOptions(num_rings=3)]
+    if "num_servers" in algorithm.schedule_options or "is_colocated" in algorithm.schedule_options:
+        variants = [
+            CollectiveOptions(is_colocated=True, num_servers=num_servers)
+            for num_servers in (1, num_ranks)
+        ]
+        if num_ranks < WORLD_SIZE:
+            variants.append(CollectiveOptions(num_servers=1))
+    # At least two chunks, so that pipelined algorithms really pipeline.
+    return [replace(options, grain=num_ranks * 1000.0) for options in variants]
 
 
-def cases():
-    """Rows with ranks and options, all that point-to-point messages can do."""
+def all_cases():
+    """List `(table key, ranks, options)` for all point-to-point algorithms."""
     return [
         (key, num_ranks, options)
-        for key, row in TABLE.items()
-        if not row.is_in_switch
-        for num_ranks in range(2, WORLD + 1)
-        for options in options_of(row, num_ranks)
-        if not row.allows(num_ranks, options) and row.num_participants(num_ranks, options) <= WORLD
+        for key, algorithm in COLLECTIVE_ALGORITHMS.items()
+        if not algorithm.is_in_switch
+        for num_ranks in range(2, WORLD_SIZE + 1)
+        for options in option_variants(algorithm, num_ranks)
+        if not algorithm.unsupported_reason(num_ranks, options)
+        and algorithm.num_participants(num_ranks, options) <= WORLD_SIZE
     ]
 
 
-def own(rank, length):
-    """The numbers of a rank, all different."""
+def rank_data(rank, length):
+    """Return values that differ between ranks and positions."""
     return torch.arange(length, dtype=torch.float64) * 10 + rank
 
 
-def servers_of(row, num_ranks, options):
-    """How many servers a push or pull has."""
-    return 1 if row.name == "central" else options.num_servers or num_ranks
+def count_servers(algorithm, num_ranks, options):
+    return 1 if algorithm.name == "central" else options.num_servers or num_ranks
 
 
-def given(row, rank, num_ranks, options):
-    """The tensor that a participant brings."""
-    length = num_ranks * BLOCK
+def make_input(algorithm, rank, num_ranks, options):
+    """Build a participant's input tensor."""
+    length = num_ranks * BLOCK_NUMEL
     is_root = rank == options.root
-    parts = servers_of(row, num_ranks, options)
-    match row.pattern:
+    num_servers = count_servers(algorithm, num_ranks, options)
+    match algorithm.pattern:
         case "all-gather" | "gather" | "neighbour-exchange":
-            return own(rank, BLOCK)
+            return rank_data(rank, BLOCK_NUMEL)
         case "broadcast" | "scatter" if not is_root:
             return torch.zeros(length, dtype=torch.float64)
         case "push" if rank >= num_ranks:  # a server, which has added nothing yet
             return torch.zeros(length, dtype=torch.float64)
         case "pull":
-            first = 0 if options.is_colocated else num_ranks
-            whole = torch.full((length,), -1.0, dtype=torch.float64)
-            part = rank - first
-            if 0 <= part < parts:
-                size = length // parts
-                mine = slice(part * size, (part + 1) * size)
-                whole[mine] = own(0, length)[mine]
-            return whole
+            first_server = 0 if options.is_colocated else num_ranks
+            buffer = torch.full((length,), -1.0, dtype=torch.float64)
+            server = rank - first_server
+            if 0 <= server < num_servers:
+                shard_size = length // num_servers
+                shard = slice(server * shard_size, (server + 1) * shard_size)
+                buffer[shard] = rank_data(0, length)[shard]
+            return buffer
         case _:
-            return own(rank, length)
+            return rank_data(rank, length)
 
 
-def fault(row, rank, num_ranks, options, came):
-    """What is wrong with what a participant got; nothing if it is right."""
-    if row.pattern in {"reduce", "gather"} and rank != options.root:
+def check_result(algorithm, rank, num_ranks, options, result):
+    """Describe what is wrong with a participant's result; empty if it is correct."""
+    if algorithm.pattern in {"reduce", "gather"} and rank != options.root:
         return ""
-    if row.pattern == "neighbour-exchange":
+    if algorithm.pattern == "neighbour-exchange":
         left, right = (rank - 1) % num_ranks, (rank + 1) % num_ranks
-        rows = came.reshape(2 * num_ranks, BLOCK)
-        came = torch.cat([rows[left], rows[num_ranks + right]])
-    expected = promised(row, rank, num_ranks, options)
-    if row.pattern == "push":
-        servers = servers_of(row, num_ranks, options)
-        part = rank - (0 if options.is_colocated else num_ranks)
-        if not 0 <= part < servers:
+        rows = result.reshape(2 * num_ranks, BLOCK_NUMEL)
+        result = torch.cat([rows[left], rows[num_ranks + right]])
+    expected = expected_result(algorithm, rank, num_ranks, options)
+    if algorithm.pattern == "push":
+        num_servers = count_servers(algorithm, num_ranks, options)
+        server = rank - (0 if options.is_colocated else num_ranks)
+        if not 0 <= server < num_servers:
             return ""
-        size = len(came) // servers
-        owned = slice(part * size, (part + 1) * size)
-        expected, came = expected[owned], came[owned]
-    if expected is None or torch.equal(expected, came):
+        shard_size = len(result) // num_servers
+        shard = slice(server * shard_size, (server + 1) * shard_size)
+        expected, result = expected[shard], result[shard]
+    if expected is None or torch.equal(expected, result):
         return ""
     return f"rank {rank} has something else"
 
 
-def promised(row, rank, num_ranks, options):
-    """What a participant is to get; None for what it had."""
-    length = num_ranks * BLOCK
-    mine = slice(rank * BLOCK, (rank + 1) * BLOCK)
-    everyone = [own(each, length) for each in range(num_ranks)]
-    total, of_root = sum(everyone), everyone[options.root]
+def expected_result(algorithm, rank, num_ranks, options):
+    """Return a participant's expected result; None if it is unspecified."""
+    length = num_ranks * BLOCK_NUMEL
+    local_block = slice(rank * BLOCK_NUMEL, (rank + 1) * BLOCK_NUMEL)
+    inputs = [rank_data(other_rank, length) for other_rank in range(num_ranks)]
+    total, root_input = sum(inputs), inputs[options.root]
     left, right = (rank - 1) % num_ranks, (rank + 1) % num_ranks
-    blocks = torch.cat([each[:BLOCK] for each in everyone])
+    blocks = torch.cat([tensor[:BLOCK_NUMEL] for tensor in inputs])
     return {
         "all-reduce": total,
         "reduce": total,
         "push": total,
-        "reduce-scatter": total[mine],
+        "reduce-scatter": total[local_block],
         "all-gather": blocks,
         "gather": blocks,
-        "broadcast": of_root,
-        "scatter": of_root[mine],
-        "all-to-all": torch.cat([each[mine] for each in everyone]),
-        "pull": own(0, length),
-        "neighbour-exchange": torch.cat([own(left, BLOCK), own(right, BLOCK)]),
-    }.get(row.pattern)
+        "broadcast": root_input,
+        "scatter": root_input[local_block],
+        "all-to-all": torch.cat([tensor[local_block] for tensor in inputs]),
+        "pull": rank_data(0, length),
+        "neighbour-exchange": torch.cat(
+            [rank_data(left, BLOCK_NUMEL), rank_data(right, BLOCK_NUMEL)]
+        ),
+    }.get(algorithm.pattern)
 
 
-def work(member, cases):
-    """The faults and the bytes sent of all cases, on one rank."""
-    rank, found = member.rank, []
+def run_cases(rank_context, cases):
+    """Return the error and the bytes sent of each case, on one rank."""
+    rank, outcomes = rank_context.rank, []
     for tag, (key, num_ranks, options) in enumerate(cases):
-        row = TABLE[key]
-        peers = Peers(members=range(WORLD), place=rank, tag=tag)
-        if rank < row.num_participants(num_ranks, options):
-            tensor = given(row, rank, num_ranks, options)
-            came = perform(row, tensor, peers, num_ranks, options)
-            wrong = fault(row, rank, num_ranks, options, came)
-            found.append((wrong, peers.wire_bytes))
+        algorithm = COLLECTIVE_ALGORITHMS[key]
+        communicator = P2PCommunicator(group_ranks=range(WORLD_SIZE), rank=rank, tag=tag)
+        if rank < algorithm.num_participants(num_ranks, options):
+            tensor = make_input(algorithm, rank, num_ranks, options)
+            result = run_collective_algorithm(algorithm, tensor, communicator, num_ranks, options)
+            error = check_result(algorithm, rank, num_ranks, options, result)
+            outcomes.append((error, communicator.wire_bytes))
         else:
-            found.append(("", 0))
-    return found
+            outcomes.append(("", 0))
+    return outcomes
 
 
-def size_of(row, num_ranks):
-    """The message in NCCL's convention [B]."""
-    is_block = row.pattern == "neighbour-exchange"
-    return NUMBER * BLOCK * (1 if is_block else num_ranks)
+def message_bytes(algorithm, num_ranks):
+    """Return the message size in NCCL's convention."""
+    is_block = algorithm.pattern == "neighbour-exchange"
+    return DTYPE_BYTES * BLOCK_NUMEL * (1 if is_block else num_ranks)

@@ -1,4 +1,4 @@
-"""Tests that need torch: skipped without it, on one thread."""
+"""Skip these tests without torch, and run them on one thread."""
 
 import sys
 
@@ -6,7 +6,7 @@ import pytest
 
 from rehearsal.calibration.torch_engine.errors import has_torch
 
-# Where torch is missing, Python takes this folder for it, as `tests` is on its path.
+# Without torch, Python would import this directory, as `tests` is on the path.
 if not has_torch():
     sys.modules["torch"] = None
 
@@ -15,7 +15,7 @@ if not has_torch():
 def _one_thread():
     import torch  # noqa: PLC0415 - it may be missing
 
-    threads = torch.get_num_threads()
+    num_threads = torch.get_num_threads()
     torch.set_num_threads(1)
     yield
-    torch.set_num_threads(threads)
+    torch.set_num_threads(num_threads)

@@ -1,23 +1,23 @@
-"""Small plans that run, drawn by a seeded generator: over all axes, of all networks."""
+"""Seeded random small plans, over all kinds of parallelism and catalogue models."""
 
 from random import Random
 
 from small_plans import GPT, LLAMA, MIXTURE, MLP, plan_of
 
-SIZES = [2, 4, 4, 4, 6, 8, 8, 8]
+WORLD_SIZES = [2, 4, 4, 4, 6, 8, 8, 8]
 SCHEDULES = ["gpipe", "1f1b", "interleaved", "zb-h1", "zb-h2", "zb-auto", "zb-v", "dualpipe"]
 
-TOKENS = {"layers": 2, "hidden": 32, "heads": 4, "sequence_length": 8, "vocabulary": 64}
-NETWORKS = [
+SMALL_TRANSFORMER = {"layers": 2, "hidden": 32, "heads": 4, "sequence_length": 8, "vocabulary": 64}
+CATALOGUE_MODELS = [
     {"name": "lenet-5"},
     {"name": "alexnet", "image": 63, "thinning": 16},
     {"name": "vgg11", "image": 32, "thinning": 16},
     {"name": "resnet18", "image": 32, "thinning": 16},
     {"family": "lstm", "layers": 2, "hidden": 16, "sequence_length": 6, "vocabulary": 40},
-    {"name": "bert-base", **TOKENS},
-    {"name": "gpt2", **TOKENS},
+    {"name": "bert-base", **SMALL_TRANSFORMER},
+    {"name": "gpt2", **SMALL_TRANSFORMER},
 ]
-SPLITS = [
+PARALLEL_VARIANTS = [
     {"parallelism.tensor": 2},
     {"parallelism.tensor": 2, "parallelism.sequence": True},
     {"parallelism.pipeline": 2},
@@ -33,115 +33,109 @@ SPLITS = [
 ]
 
 
-def draw_network(seed):
-    """Plan of a number: a network of the catalogue on two devices.
-
-    Raises:
-        PlanError: what was drawn does not fit together.
-    """
-    random = Random(seed)
-    keys = {
-        "model": random.choice(NETWORKS),
-        "training.optimizer": random.choice(["sgd", "momentum"]),
-        **random.choice(SPLITS),
+def random_catalogue_plan(seed):
+    """Draw a catalogue model on two devices; raise `PlanError` if it is invalid."""
+    rng = Random(seed)
+    overrides = {
+        "model": rng.choice(CATALOGUE_MODELS),
+        "training.optimizer": rng.choice(["sgd", "momentum"]),
+        **rng.choice(PARALLEL_VARIANTS),
     }
-    changes = {key.replace(".", "__"): value for key, value in keys.items()}
+    changes = {key.replace(".", "__"): value for key, value in overrides.items()}
     return plan_of(MLP, **changes)
 
 
-def draw(seed):
-    """Plan of a number.
-
-    Raises:
-        PlanError: what was drawn does not fit together.
-    """
-    random = Random(seed)
-    text = random.choice([GPT, LLAMA, LLAMA, MIXTURE, MIXTURE, MLP])
-    keys = _keys(random, text)
-    return plan_of(text, **{key.replace(".", "__"): v for key, v in keys.items()})
+def random_plan(seed):
+    """Draw a plan from a seed; raise `PlanError` if it is invalid."""
+    rng = Random(seed)
+    plan_toml = rng.choice([GPT, LLAMA, LLAMA, MIXTURE, MIXTURE, MLP])
+    overrides = _random_overrides(rng, plan_toml)
+    return plan_of(plan_toml, **{key.replace(".", "__"): value for key, value in overrides.items()})
 
 
-def _keys(random, text):
-    world = random.choice(SIZES)
-    is_mlp = text is MLP
-    tensor, pipeline, context, data = _cut(random, world, is_mlp=is_mlp)
-    keys = {
-        "cluster.devices_per_node": world,
-        "parallelism.tensor": tensor,
-        "parallelism.pipeline": pipeline,
-        "batch.micro": random.choice([1, 2]),
-        "training.optimizer": random.choice(["sgd", "momentum"]),
-        "training.post_validation": random.random() < 0.2,
-        "synchronization.overlap": random.random() < 0.5,
-        "synchronization.bucket": random.choice(["1 kB", "10 kB", "30 kB", "25 MB"]),
+def _random_overrides(rng, plan_toml):
+    world_size = rng.choice(WORLD_SIZES)
+    is_mlp = plan_toml is MLP
+    tp, pp, cp, dp = _random_parallel_sizes(rng, world_size, is_mlp=is_mlp)
+    overrides = {
+        "cluster.devices_per_node": world_size,
+        "parallelism.tensor": tp,
+        "parallelism.pipeline": pp,
+        "batch.micro": rng.choice([1, 2]),
+        "training.optimizer": rng.choice(["sgd", "momentum"]),
+        "training.post_validation": rng.random() < 0.2,
+        "synchronization.overlap": rng.random() < 0.5,
+        "synchronization.bucket": rng.choice(["1 kB", "10 kB", "30 kB", "25 MB"]),
     }
-    microbatches = random.choice([1, 2, 3, 4, 6, 8])
-    if pipeline > 1:
-        keys |= _pipeline(random, pipeline)
-        microbatches = random.choice([2, 3, 4]) * pipeline
-    keys["batch.global"] = keys["batch.micro"] * microbatches * data
+    num_microbatches = rng.choice([1, 2, 3, 4, 6, 8])
+    if pp > 1:
+        overrides |= _random_pipeline_keys(rng, pp)
+        num_microbatches = rng.choice([2, 3, 4]) * pp
+    overrides["batch.global"] = overrides["batch.micro"] * num_microbatches * dp
     if not is_mlp:
-        keys |= _tokens(random, text, tensor, context)
-    replicas = data * context
-    if text is MIXTURE and random.random() < 0.7:
-        keys["parallelism.expert"] = random.choice([n for n in (1, 2, 4) if replicas % n == 0])
-    if replicas > 1:
-        keys |= _states(random, replicas, pipeline, has_experts=text is MIXTURE)
-    return keys
+        overrides |= _random_sequence_keys(rng, plan_toml, tp, cp)
+    num_replicas = dp * cp
+    if plan_toml is MIXTURE and rng.random() < 0.7:
+        overrides["parallelism.expert"] = rng.choice(
+            [n for n in (1, 2, 4) if num_replicas % n == 0]
+        )
+    if num_replicas > 1:
+        overrides |= _random_zero_keys(rng, num_replicas, pp, has_experts=plan_toml is MIXTURE)
+    return overrides
 
 
-def _cut(random, world, *, is_mlp):
-    """Degrees whose product is the world's size."""
-    degrees = [1, 1, 1, 1]
-    primes = {2: [2], 4: [2, 2], 6: [3, 2], 8: [2, 2, 2]}[world]
-    for prime in primes:
-        places = [3] if prime == 3 else [0, 3] if is_mlp else [0, 1, 1, 2, 3, 3]
-        degrees[random.choice(places)] *= prime
-    return degrees
+def _random_parallel_sizes(rng, world_size, *, is_mlp):
+    """Draw TP, PP, CP and DP sizes whose product is `world_size`."""
+    sizes = [1, 1, 1, 1]
+    prime_factors = {2: [2], 4: [2, 2], 6: [3, 2], 8: [2, 2, 2]}[world_size]
+    for prime in prime_factors:
+        axes = [3] if prime == 3 else [0, 3] if is_mlp else [0, 1, 1, 2, 3, 3]
+        sizes[rng.choice(axes)] *= prime
+    return sizes
 
 
-def _pipeline(random, pipeline):
-    schedule = random.choice(SCHEDULES)
-    keys = {"parallelism.schedule": schedule}
+def _random_pipeline_keys(rng, pp):
+    schedule = rng.choice(SCHEDULES)
+    overrides = {"parallelism.schedule": schedule}
     if schedule == "dualpipe":
-        keys["parallelism.overlap_passes"] = False  # of messages within passes
-    stages = pipeline
+        overrides["parallelism.overlap_passes"] = False  # real runs do not overlap passes
+    num_stages = pp
     if schedule == "interleaved":
-        keys["parallelism.virtual_stages"] = random.choice([2, 3])
-        stages *= keys["parallelism.virtual_stages"]
-    stages *= 2 if schedule == "zb-v" else 1
-    keys["model.layers"] = stages * random.choice([1, 1, 2])
-    return keys
+        overrides["parallelism.virtual_stages"] = rng.choice([2, 3])
+        num_stages *= overrides["parallelism.virtual_stages"]
+    num_stages *= 2 if schedule == "zb-v" else 1
+    overrides["model.layers"] = num_stages * rng.choice([1, 1, 2])
+    return overrides
 
 
-def _tokens(random, text, tensor, context):
-    again = "selective" if text is GPT else "full"
-    keys = {
-        "parallelism.context": context,
-        "parallelism.recompute": random.choice(["none", "none", again, "full"]),
-        "model.sequence_length": random.choice([8, 16]),
+def _random_sequence_keys(rng, plan_toml, tp, cp):
+    recompute = "selective" if plan_toml is GPT else "full"
+    overrides = {
+        "parallelism.context": cp,
+        "parallelism.recompute": rng.choice(["none", "none", recompute, "full"]),
+        "model.sequence_length": rng.choice([8, 16]),
     }
-    if tensor > 1:
-        keys["parallelism.sequence"] = random.random() < 0.5
-    if context > 1:
-        keys["model.attention"] = "flash"
-        keys["parallelism.recompute"] = random.choice(["none", "full"])
-        keys["parallelism.context_method"] = random.choice(["ring", "all-gather"])
-        keys["parallelism.context_balanced"] = random.random() < 0.7
-    if random.random() < 0.2:
-        keys["model.vocabulary"] = random.choice([72, 88])
-    return keys
+    if tp > 1:
+        overrides["parallelism.sequence"] = rng.random() < 0.5
+    if cp > 1:
+        overrides["model.attention"] = "flash"
+        overrides["parallelism.recompute"] = rng.choice(["none", "full"])
+        overrides["parallelism.context_method"] = rng.choice(["ring", "all-gather"])
+        overrides["parallelism.context_balanced"] = rng.random() < 0.7
+    if rng.random() < 0.2:
+        overrides["model.vocabulary"] = rng.choice([72, 88])
+    return overrides
 
 
-def _states(random, replicas, pipeline, *, has_experts):
-    zero = random.choice([0, 0, 1, 3, 3])
-    keys = {"parallelism.zero": zero}
-    if zero and not has_experts and random.random() < 0.3:
-        keys["parallelism.shard"] = random.choice(
-            [n for n in range(1, replicas + 1) if replicas % n == 0]
+def _random_zero_keys(rng, num_replicas, pp, *, has_experts):
+    zero = rng.choice([0, 0, 1, 3, 3])
+    overrides = {"parallelism.zero": zero}
+    if zero and not has_experts and rng.random() < 0.3:
+        overrides["parallelism.shard"] = rng.choice(
+            [n for n in range(1, num_replicas + 1) if num_replicas % n == 0]
         )
     if zero == 3:
-        keys["parallelism.reshard"] = random.random() < 0.5
-        if pipeline == 1 and random.random() < 0.4:
-            keys["parallelism.reduce_each"] = random.random() < 0.5
-    return keys
+        overrides["parallelism.reshard"] = rng.random() < 0.5
+        if pp == 1 and rng.random() < 0.4:
+            overrides["parallelism.reduce_each"] = rng.random() < 0.5
+    return overrides

@@ -1,19 +1,19 @@
-"""Small plans, and worlds that run several of them."""
+"""Small test plans, and a pool of worlds that run them."""
 
 import tomllib
 from contextlib import ExitStack
 from functools import partial
 
-from rehearsal.calibration.torch_engine.parameter_servers.processes import num_processes
-from rehearsal.calibration.torch_engine.processes.slots import slots
-from rehearsal.calibration.torch_engine.processes.world import World
-from rehearsal.calibration.torch_engine.task import assign
-from rehearsal.calibration.torch_engine.training import train
+from rehearsal.calibration.torch_engine.parameter_servers.process_layout import num_processes
+from rehearsal.calibration.torch_engine.processes.slots import local_slots
+from rehearsal.calibration.torch_engine.processes.world import LocalWorld
+from rehearsal.calibration.torch_engine.task import build_task
+from rehearsal.calibration.torch_engine.trainer import train
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.step.job import prepare
-from tests.oracles.single_process import reference
+from rehearsal.simulator.prediction.step.job import build_job
+from tests.oracles.single_process import train_single_process
 
-TRAINING = """
+COMMON_SECTIONS = """
 [training]
 precision = "fp32"
 optimizer = "momentum"
@@ -32,7 +32,7 @@ widths = [16, 32, 32, 32, 10]
 [batch]
 global = 16
 micro = 2
-{TRAINING}
+{COMMON_SECTIONS}
 """
 
 GPT = f"""
@@ -46,7 +46,7 @@ vocabulary = 64
 [batch]
 global = 8
 micro = 1
-{TRAINING}
+{COMMON_SECTIONS}
 """
 
 LLAMA = f"""
@@ -62,11 +62,11 @@ vocabulary = 64
 [batch]
 global = 8
 micro = 2
-{TRAINING}
+{COMMON_SECTIONS}
 """
 
 
-MIXTURE = f"""
+MOE = f"""
 [model]
 family = "llama"
 layers = 2
@@ -81,7 +81,7 @@ expert_feed_forward = 16
 [batch]
 global = 8
 micro = 1
-{TRAINING}
+{COMMON_SECTIONS}
 """
 
 LOCALLY_CONNECTED = f"""
@@ -92,52 +92,52 @@ thinning = 121
 [batch]
 global = 4
 micro = 2
-{TRAINING}
+{COMMON_SECTIONS}
 """
 
 FIXED_POINT = {"training__precision": "fixed16", "cluster__device": "diannao"}
 
 
-def plan_of(text, **changes):
-    """Plan with changes by section and key, such as parallelism__tensor."""
-    keys = {key.replace("__", "."): value for key, value in changes.items()}
-    return Plan.from_mapping(tomllib.loads(text)).replace(keys)
+def make_plan(plan_toml, **changes):
+    """Parse a plan and apply overrides such as `parallelism__tensor=2`."""
+    overrides = {key.replace("__", "."): value for key, value in changes.items()}
+    return Plan.from_mapping(tomllib.loads(plan_toml)).replace(overrides)
 
 
-class Worlds:
-    """Worlds by size, started at the first use and kept."""
+class WorldPool:
+    """Starts one world per size on first use, and reuses it."""
 
     def __init__(self):
         self._stack = ExitStack()
-        self._started = {}
-        self._learnt = {}
+        self._world_by_size = {}
+        self._reference_cache = {}
 
-    def run(self, task, size):
-        world = self._started.get(size)
-        if world is None or not world.processes:
-            world = self._stack.enter_context(World(slots(size)))
-            self._started[size] = world
+    def run(self, task, world_size):
+        world = self._world_by_size.get(world_size)
+        if world is None or not world.pids:
+            world = self._stack.enter_context(LocalWorld(local_slots(world_size)))
+            self._world_by_size[world_size] = world
         return world.run(task)
 
-    def trained(self, plan):
-        """Reports of all ranks of a plan, and the parameters it should have learnt.
+    def train_with_reference(self, plan):
+        """Return the reports of all ranks, and the single-process reference parameters.
 
-        DDP forms its buckets anew in the second step, so the third is recorded.
+        DDP rebuilds its buckets in the second step, so the third one is recorded.
         """
-        task = assign(prepare(plan), warm_up=2, steps=0, keeps_parameters=True)
+        task = build_task(build_job(plan), warm_up=2, steps=0, return_parameters=True)
         reports = self.run(partial(train, task), num_processes(plan))
-        return reports, self.learnt(task)
+        return reports, self.reference_parameters(task)
 
-    def learnt(self, task):
-        """Parameters that one process learns; splits of one model share them."""
+    def reference_parameters(self, task):
+        """Return what one process learns, cached across the layouts of a model."""
         plan = task.plan
         rules = plan.parallelism.layers
-        changes = [rule.updates for rule in rules if rule.updates == "each-portion"]
-        own = (plan.parallelism.data, rules) if changes else ()
-        key = repr((plan.model, plan.batch, plan.training, own))
-        if key not in self._learnt:
-            (self._learnt[key],) = self.run(partial(reference, task), 1)
-        return self._learnt[key]
+        per_slice_updates = [rule.updates for rule in rules if rule.updates == "each-portion"]
+        layout_key = (plan.parallelism.data, rules) if per_slice_updates else ()
+        key = repr((plan.model, plan.batch, plan.training, layout_key))
+        if key not in self._reference_cache:
+            (self._reference_cache[key],) = self.run(partial(train_single_process, task), 1)
+        return self._reference_cache[key]
 
     def close(self):
         self._stack.close()

@@ -9,26 +9,30 @@ import pytest
 pytest.importorskip("torch.distributed")
 psutil = pytest.importorskip("psutil")
 
-from rehearsal.calibration.machine.links import PATTERNS, exchanged  # noqa: E402
+from rehearsal.calibration.machine.link_benchmark import PATTERNS, benchmark_links  # noqa: E402
 
 
-def listening():
-    """Addresses at which this process and its children accept connections."""
-    found, own = set(), psutil.Process()
-    for process in (own, *own.children(recursive=True)):
+def listening_addresses():
+    """Return the addresses on which this process and its children listen."""
+    addresses, this_process = set(), psutil.Process()
+    for process in (this_process, *this_process.children(recursive=True)):
         with suppress(psutil.Error):
             sockets = process.net_connections("tcp")
-            found |= {s.laddr for s in sockets if s.status == psutil.CONN_LISTEN}
-    return found
+            addresses |= {
+                connection.laddr
+                for connection in sockets
+                if connection.status == psutil.CONN_LISTEN
+            }
+    return addresses
 
 
 @pytest.mark.slow
-def test_measuring_links_listens_on_loopback_only():
-    before, seen = listening(), set()
+def test_link_calibration_listens_only_on_loopback():
+    initial_addresses, new_addresses = listening_addresses(), set()
     with ThreadPoolExecutor(1) as pool:
-        running = pool.submit(exchanged, "cpu", (2**22,))
-        while wait([running], timeout=0.05).not_done:
-            seen |= listening() - before
-    assert [row.pattern for row in running.result().rows] == list(PATTERNS)
-    assert seen, "gloo listens while the ranks exchange"
-    assert all(ip_address(address.ip).is_loopback for address in seen), seen
+        future = pool.submit(benchmark_links, "cpu", (2**22,))
+        while wait([future], timeout=0.05).not_done:
+            new_addresses |= listening_addresses() - initial_addresses
+    assert [row.pattern for row in future.result().timings] == list(PATTERNS)
+    assert new_addresses, "gloo listens while the ranks exchange"
+    assert all(ip_address(address.ip).is_loopback for address in new_addresses), new_addresses

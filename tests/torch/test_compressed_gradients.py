@@ -9,19 +9,19 @@ torch = pytest.importorskip("torch")
 from small_plans import GPT, MLP, Worlds, plan_of  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
-from rehearsal.calibration.torch_engine.apart.plans import own_plan  # noqa: E402
-from rehearsal.calibration.torch_engine.apart.training import train_apart  # noqa: E402
-from rehearsal.calibration.torch_engine.compression.codecs import ErrorFeedback, ScaledSign  # noqa: E402
-from rehearsal.calibration.torch_engine.compression.reductions import Pending  # noqa: E402
-from rehearsal.calibration.torch_engine.compression.torch_hooks import PowerSgd  # noqa: E402
-from rehearsal.calibration.torch_engine.measurement import measured_of  # noqa: E402
-from rehearsal.calibration.torch_engine.refusals import refuse  # noqa: E402
-from rehearsal.calibration.torch_engine.task import assign, ledger_of  # noqa: E402
-from rehearsal.calibration.torch_engine.training import train  # noqa: E402
-from rehearsal.calibration.torch_engine.validation import Comparison  # noqa: E402
-from rehearsal.simulator.prediction.step.job import prepare  # noqa: E402
+from rehearsal.calibration.torch_engine.async_training.rank_main import train_async  # noqa: E402
+from rehearsal.calibration.torch_engine.async_training.worker_plans import build_local_plan  # noqa: E402
+from rehearsal.calibration.torch_engine.compression.codecs import ErrorFeedback, ScaledSignCodec  # noqa: E402
+from rehearsal.calibration.torch_engine.compression.reductions import PendingReduction  # noqa: E402
+from rehearsal.calibration.torch_engine.compression.torch_hooks import PowerSgdReduction  # noqa: E402
+from rehearsal.calibration.torch_engine.measurement import aggregate_reports  # noqa: E402
+from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
+from rehearsal.calibration.torch_engine.task import build_comm_table, build_task  # noqa: E402
+from rehearsal.calibration.torch_engine.trainer import train  # noqa: E402
+from rehearsal.calibration.torch_engine.validation import RunComparison  # noqa: E402
+from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from tests.oracles import compressed_training  # noqa: E402
-from tests.oracles.single_process import deviation  # noqa: E402
+from tests.oracles.single_process import max_relative_error  # noqa: E402
 
 METHODS = ["fp16", "bf16", "top-k", "random-k", "sign", "one-bit", "power-sgd"]
 STEPS = 3
@@ -30,102 +30,112 @@ slow = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def worlds():
-    started = Worlds()
-    yield started
-    started.close()
+    pool = Worlds()
+    yield pool
+    pool.close()
 
 
-def compressed(method, model=MLP, keys=None, **changes):
-    keys = {"compression": method, **(keys or {})}
+def make_compressed_plan(method, model=MLP, sync_keys=None, **overrides):
+    sync_keys = {"compression": method, **(sync_keys or {})}
     if method.endswith("-k"):
-        keys["compression_share"] = 0.1
+        sync_keys["compression_share"] = 0.1
     if method == "power-sgd":
-        keys["compression_rank"] = 2
-    return plan_of(model, synchronization=keys, **changes)
+        sync_keys["compression_rank"] = 2
+    return plan_of(model, synchronization=sync_keys, **overrides)
 
 
-def run(worlds, plan):
-    refuse(plan)
-    task = assign(prepare(plan), warm_up=STEPS - 1, steps=0, keeps_parameters=True)
+def train_and_check_communication(worlds, plan):
+    check_runnable(plan)
+    task = build_task(build_job(plan), warm_up=STEPS - 1, steps=0, return_parameters=True)
     reports = worlds.run(partial(train, task), plan.world_size)
-    assert simulate(plan).ledger == ledger_of(reports)
+    assert simulate(plan).ledger == build_comm_table(reports)
     return reports
 
 
-def backward(parameters):
+def backward_order(parameters):
     return parameters[::-1]
 
 
-def assert_learns(reports, right, method):
+def assert_matches_reference(reports, expected, method):
     # A cast can round the other way after a difference in the last bit of fp32.
     tolerance = {"bf16": 2e-3, "fp16": 3e-4}.get(method, 2e-5)
     for report in reports:
-        assert deviation(report.trained, right) < tolerance
+        assert max_relative_error(report.trained_parameters, expected) < tolerance
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_replicas_learn_what_the_reference_does(worlds, method):
-    plan = compressed(method)
-    order = list if method == "power-sgd" else backward
-    right = compressed_training.trained(plan, STEPS, order)
-    assert_learns(run(worlds, plan), right, method)
+def test_compressed_all_reduce_matches_the_reference(worlds, method):
+    plan = make_compressed_plan(method)
+    order = list if method == "power-sgd" else backward_order
+    expected = compressed_training.trained(plan, STEPS, order)
+    assert_matches_reference(train_and_check_communication(worlds, plan), expected, method)
 
 
 @slow
-def test_one_bit_pads_chunks_that_three_ranks_do_not_divide(worlds):
-    plan = compressed("one-bit", cluster__devices_per_node=3, batch__global=12)
-    right = compressed_training.trained(plan, STEPS, backward)
-    assert_learns(run(worlds, plan), right, "one-bit")
+def test_one_bit_pads_chunks_not_divisible_by_three_ranks(worlds):
+    plan = make_compressed_plan("one-bit", cluster__devices_per_node=3, batch__global=12)
+    expected = compressed_training.trained(plan, STEPS, backward_order)
+    assert_matches_reference(train_and_check_communication(worlds, plan), expected, "one-bit")
 
 
 @slow
 @pytest.mark.parametrize("method", ["top-k", "one-bit"])
-def test_nodes_reduce_first_and_compress_shards(worlds, method):
-    keys = {"compression_between_nodes": True}
+def test_inter_node_compression_matches_the_reference(worlds, method):
+    sync_keys = {"compression_between_nodes": True}
     network = {"link": "ethernet-10"}
-    plan = compressed(method, keys=keys, cluster__nodes=2, cluster__network=network)
-    right = compressed_training.trained(plan, STEPS, backward, per_node=2)
-    assert_learns(run(worlds, plan), right, method)
+    plan = make_compressed_plan(
+        method, sync_keys=sync_keys, cluster__nodes=2, cluster__network=network
+    )
+    expected = compressed_training.trained(plan, STEPS, backward_order, per_node=2)
+    assert_matches_reference(train_and_check_communication(worlds, plan), expected, method)
 
 
 @pytest.mark.parametrize(
-    ("method", "keys", "changes"),
+    ("method", "sync_keys", "overrides"),
     [
         ("one-bit", {"bucket": "20 kB"}, {}),
         ("top-k", {"overlap": False}, {}),
         ("sign", {}, {"parallelism__zero": 1, "parallelism__overlap_gather": False}),
     ],
 )
-def test_replicas_stay_identical_and_send_what_is_predicted(worlds, method, keys, changes):
-    one, other = run(worlds, compressed(method, GPT, keys, model__layers=1, **changes))
-    assert deviation(one.trained, other.trained) == 0
+def test_compression_keeps_replicas_identical(worlds, method, sync_keys, overrides):
+    first, second = train_and_check_communication(
+        worlds, make_compressed_plan(method, GPT, sync_keys, model__layers=1, **overrides)
+    )
+    assert max_relative_error(first.trained_parameters, second.trained_parameters) == 0
 
 
 @pytest.mark.parametrize("method", ["top-k", "random-k", "sign"])
-def test_a_worker_compresses_what_it_pushes(worlds, method):
-    keys = {"scheme": "downpour"}
-    plan = compressed(method, keys=keys, cluster__devices_per_node=1, batch__global=8)
-    refuse(plan)
-    task = assign(prepare(own_plan(plan)), warm_up=STEPS - 2, steps=1, keeps_parameters=True)
-    reports = worlds.run(partial(train_apart, task, plan), 2)
-    assert_learns(reports[:1], compressed_training.trained(plan, STEPS), method)
-    assert not Comparison("", simulate(plan), measured_of(plan, 2, reports)).unequal
+def test_compressed_pushes_match_the_reference(worlds, method):
+    sync_keys = {"scheme": "downpour"}
+    plan = make_compressed_plan(
+        method, sync_keys=sync_keys, cluster__devices_per_node=1, batch__global=8
+    )
+    check_runnable(plan)
+    task = build_task(
+        build_job(build_local_plan(plan)), warm_up=STEPS - 2, steps=1, return_parameters=True
+    )
+    reports = worlds.run(partial(train_async, task, plan), 2)
+    assert_matches_reference(reports[:1], compressed_training.trained(plan, STEPS), method)
+    assert not RunComparison(
+        "", simulate(plan), aggregate_reports(plan, 2, reports)
+    ).comm_mismatches
 
 
-def after_an_overflow(member):
-    reduction = PowerSgd(2, [torch.Size((3, 2))], torch.distributed.group.WORLD)
+def reduce_after_overflow(rank_context):
+    reduction = PowerSgdReduction(2, [torch.Size((3, 2))], torch.distributed.group.WORLD)
     for values in (torch.full((6,), torch.inf), torch.tensor([1.0, 0, 0, 2, 3, 1])):
-        Pending(reduction(values)).wait()
+        PendingReduction(reduction(values)).wait()
     return values.tolist()
 
 
-def test_power_sgd_of_full_rank_is_exact_after_an_overflow(worlds):
-    for values in worlds.run(after_an_overflow, 2):
+def test_full_rank_power_sgd_is_exact_after_an_overflow(worlds):
+    for values in worlds.run(reduce_after_overflow, 2):
         assert values == pytest.approx([2, 0, 0, 4, 6, 2], abs=1e-4)
 
 
-def test_an_overflow_does_not_stay_in_the_error():
-    codec = ErrorFeedback(ScaledSign())
+def test_error_feedback_discards_an_overflow():
+    codec = ErrorFeedback(ScaledSignCodec())
     overflowed = codec.decode(codec.encode(torch.tensor([torch.inf, 1.0])), 2)
     assert not overflowed.isfinite().any()
     assert codec.decode(codec.encode(torch.tensor([1.0, -3.0])), 2).tolist() == [2, -2]

@@ -14,10 +14,10 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from rehearsal.calibration import devices  # noqa: E402
-from rehearsal.calibration.devices import Cuda, Device, device_of  # noqa: E402
+from rehearsal.calibration.devices import Cuda, Device, get_device  # noqa: E402
 
 PROPERTIES = SimpleNamespace(total_memory=80e9, L2_cache_size=50e6, uuid="GPU-1")
-RESULTS = {
+RETURN_VALUES = {
     "device_count": 4,
     "max_memory_allocated": 3,
     "max_memory_reserved": 5,
@@ -33,107 +33,109 @@ RESULTS = {
 }
 
 
-class Checked:
-    """Stands in for part of `torch.cuda`; rejects what the real one would not bind."""
+class SignatureCheckingStub:
+    """A stub for part of `torch.cuda` that rejects calls with wrong signatures."""
 
-    def __init__(self, real, calls, path="", *, is_instance=False):
-        self._real, self._calls, self._path = real, calls, path
+    def __init__(self, target, calls, path="", *, is_instance=False):
+        self._target, self._calls, self._path = target, calls, path
         self._is_instance = is_instance
 
     def __getattr__(self, name):
         path = f"{self._path}.{name}".lstrip(".")
-        real = getattr(self._real, name)
-        return Checked(real, self._calls, path, is_instance=self._is_instance)
+        target = getattr(self._target, name)
+        return SignatureCheckingStub(target, self._calls, path, is_instance=self._is_instance)
 
     def __call__(self, *args, **kwargs):
-        own = (self,) if self._is_instance else ()
-        inspect.signature(self._real).bind(*own, *args, **kwargs)
+        self_args = (self,) if self._is_instance else ()
+        inspect.signature(self._target).bind(*self_args, *args, **kwargs)
         self._calls.append((self._path, *args))
         if self._path == "current_stream":
-            return Checked(self._real.__globals__["Stream"], [], is_instance=True)
-        if inspect.isclass(self._real) and self._path not in RESULTS:
-            return Checked(self._real, self._calls, self._path, is_instance=True)
-        return RESULTS.get(self._path)
+            return SignatureCheckingStub(self._target.__globals__["Stream"], [], is_instance=True)
+        if inspect.isclass(self._target) and self._path not in RETURN_VALUES:
+            return SignatureCheckingStub(self._target, self._calls, self._path, is_instance=True)
+        return RETURN_VALUES.get(self._path)
 
 
 @pytest.fixture
 def calls(monkeypatch):
-    made = []
-    checked = SimpleNamespace(**vars(torch) | {"cuda": Checked(torch.cuda, made)})
-    monkeypatch.setattr(devices, "torch", checked)
-    return made
+    recorded_calls = []
+    stub_torch = SimpleNamespace(
+        **vars(torch) | {"cuda": SignatureCheckingStub(torch.cuda, recorded_calls)}
+    )
+    monkeypatch.setattr(devices, "torch", stub_torch)
+    return recorded_calls
 
 
-def test_the_stand_in_rejects_wrong_calls(calls):
+def test_stub_rejects_wrong_calls(calls):
     with pytest.raises(TypeError):
         devices.torch.cuda.Event(timing=True)
     with pytest.raises(AttributeError):
         devices.torch.cuda.peak_memory()
 
 
-def test_no_other_module_of_the_backend_calls_torch_cuda():
+def test_only_the_devices_module_uses_torch_cuda():
     root = Path(devices.__file__).parent
     for folder in ("machine", "modules", "torch_engine"):
         for path in (root / folder).rglob("*.py"):
             assert "torch.cuda" not in path.read_text(), path
 
 
-def test_every_method_of_cuda_binds_to_torch(calls):
+def test_every_cuda_method_matches_torch_signatures(calls):
     arguments = {"select": (0,), "timed": (list,), "captured": (list,)}
-    methods = [name for name, f in vars(Device).items() if inspect.isfunction(f)]
+    methods = [name for name, member in vars(Device).items() if inspect.isfunction(member)]
     assert set(methods) <= set(vars(Cuda))
     tested_below = {"tf32", "attention", "attention_backward", "in_background"}
     for name in {*methods, "uuid", "free_memory"} - tested_below:
-        before = len(calls)
+        num_calls = len(calls)
         getattr(Cuda(), name)(*arguments.get(name, ()))
-        assert len(calls) > before, name
+        assert len(calls) > num_calls, name
 
 
-def test_device_properties_exist_in_torchs_type_stubs():
+def test_device_properties_exist_in_torch_type_stubs():
     stubs = (Path(torch.__file__).parent / "_C" / "__init__.pyi").read_text()
     declared = stubs.partition("class _CudaDeviceProperties")[2].partition("\n\n")[0]
     assert all(f"    {name}:" in declared for name in vars(PROPERTIES))
 
 
-def test_a_step_is_timed_by_events_after_all_streams_have_finished(calls):
-    took = Cuda().timed(lambda: calls.append(("work",)))
-    assert took == pytest.approx(0.25)
+def test_step_is_timed_by_events_after_synchronizing(calls):
+    elapsed = Cuda().measure_time(lambda: calls.append(("work",)))
+    assert elapsed == pytest.approx(0.25)
     order = "synchronize Event.record work synchronize Event.record synchronize"
     assert [call[0] for call in calls[2:-1]] == order.split()
 
 
-def test_a_kernel_is_timed_behind_a_delay_without_the_host(calls):
-    Cuda().timed(lambda: calls.append(("work",)), delay=1e-3)
+def test_kernel_is_timed_after_a_delay_that_hides_its_launch(calls):
+    Cuda().measure_time(lambda: calls.append(("work",)), delay=1e-3)
     order = "synchronize _sleep Event.record work Event.record synchronize"
     assert [call[0] for call in calls[2:-1]] == order.split()
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
 def test_attention_kernels_accept_their_arguments(calls, dtype):
-    """Torch's meta kernels check the schemas: FlashAttention's, and the fp32 one's."""
-    heads = tuple(torch.empty(2, 3, tokens, 8, dtype=dtype, device="meta") for tokens in (5, 7, 7))
-    settings = {"is_causal": False, "scale": 0.5}
-    attended = Cuda().attention(heads, **settings)
-    assert (attended.output.shape, attended.lse.shape) == ((2, 3, 5, 8), (2, 3, 5))
-    gradients = Cuda().attention_backward(attended.output, heads, attended, **settings)
-    assert [each.shape for each in gradients] == [each.shape for each in heads]
+    """Torch's meta kernels check the schemas of FlashAttention and the fp32 kernel."""
+    qkv = tuple(torch.empty(2, 3, tokens, 8, dtype=dtype, device="meta") for tokens in (5, 7, 7))
+    kwargs = {"is_causal": False, "scale": 0.5}
+    result = Cuda().attention(qkv, **kwargs)
+    assert (result.output.shape, result.lse.shape) == ((2, 3, 5, 8), (2, 3, 5))
+    gradients = Cuda().attention_backward(result.output, qkv, result, **kwargs)
+    assert [gradient.shape for gradient in gradients] == [tensor.shape for tensor in qkv]
 
 
-def test_background_work_follows_the_current_stream(calls, monkeypatch):
-    def future(**options):
-        inspect.signature(torch.futures.Future.__init__).bind(None, **options)
+def test_background_stream_waits_for_the_current_stream(calls, monkeypatch):
+    def checked_future(**kwargs):
+        inspect.signature(torch.futures.Future.__init__).bind(None, **kwargs)
         return torch.futures.Future()
 
-    monkeypatch.setattr(devices, "Future", future)
+    monkeypatch.setattr(devices, "Future", checked_future)
     tensor = SimpleNamespace(device="cuda:0", record_stream=lambda _: None)
-    assert Cuda().in_background(lambda: calls.append(("work",)), tensor).wait() is tensor
+    assert Cuda().run_on_side_stream(lambda: calls.append(("work",)), tensor).wait() is tensor
     order = "Stream current_stream Stream.wait_stream stream work"
     assert [call[0] for call in calls] == order.split()
 
 
-def test_values_of_a_gpu(calls):
-    gpu = device_of("cuda")
-    gpu.select(6)
+def test_cuda_device_reports_index_memory_and_nccl_version(calls):
+    gpu = get_device("cuda")
+    gpu.set_device(6)
     assert calls[-1] == ("set_device", 2)
     assert (gpu.peak_memory(), gpu.memory_overhead()) == (3, 10)
     assert gpu.versions()["nccl"] == "2.30.7"
@@ -141,10 +143,10 @@ def test_values_of_a_gpu(calls):
 
 @pytest.mark.parametrize("enabled", [False, True])
 def test_tf32_applies_to_gemms_and_convolutions_and_is_restored(enabled):
-    def flags():
+    def tf32_flags():
         return torch.backends.cuda.matmul.allow_tf32, torch.backends.cudnn.allow_tf32
 
-    before = flags()
+    before = tf32_flags()
     with Cuda().tf32(enabled=enabled):
-        assert flags() == (enabled, enabled)
-    assert flags() == before
+        assert tf32_flags() == (enabled, enabled)
+    assert tf32_flags() == before

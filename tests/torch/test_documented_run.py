@@ -1,4 +1,4 @@
-"""The session in docs/real-runs.md, run again: times differ, what is sent does not."""
+"""The example in docs/real-runs.md is reproducible, except for its times."""
 
 from pathlib import Path
 
@@ -11,36 +11,39 @@ from test_splits import ROUNDING
 from test_verbs import called
 
 from rehearsal import simulate
-from rehearsal.calibration.torch_engine.task import ledger_of
+from rehearsal.calibration.torch_engine.task import build_comm_table
 from rehearsal.simulator.planning.plan import Plan
-from tests.oracles.single_process import deviation
+from tests.oracles.single_process import max_relative_error
 
 ROOT = Path(__file__).parents[2]
 PLAN = ROOT / "plans" / "gpt-small-2cpu.toml"
 
 
-def test_the_ledger_in_the_page_is_what_the_plan_sends(capsys, monkeypatch):
+def test_documented_communication_table_matches_a_run(capsys, monkeypatch):
     monkeypatch.chdir(ROOT)
     name = PLAN.relative_to(ROOT).as_posix()
     code, out, _ = called(capsys, "validate", name, "--steps", "1")
     assert code == 0
-    shown = out[out.index("communication: equal") :].strip()
+    comm_section = out[out.index("communication: equal") :].strip()
     page = (ROOT / "docs" / "real-runs.md").read_text("utf-8")
     assert f"simulate validate {name}" in page
-    assert shown in page
+    assert comm_section in page
 
 
-def test_the_plan_in_the_page_learns_what_one_process_learns():
-    """With momentum: Adam makes whole steps of gradients that are nothing but rounding.
+def test_documented_plan_matches_one_process():
+    """Use momentum, because Adam amplifies gradients that are pure rounding error.
 
-    Those of the biases of keys are, as they move all scores of a query alike.
+    The key biases have such gradients, since they shift all scores of a query equally.
     """
-    given = Plan.load(PLAN)
-    plan = given.replace({"training.optimizer": "momentum"})
+    documented_plan = Plan.load(PLAN)
+    plan = documented_plan.replace({"training.optimizer": "momentum"})
     worlds = Worlds()
     try:
-        reports, right = worlds.trained(plan)
+        reports, expected = worlds.trained(plan)
     finally:
         worlds.close()
-    assert max(deviation(each.trained, right) for each in reports) < ROUNDING
-    assert simulate(plan).ledger == ledger_of(reports)
+    assert (
+        max(max_relative_error(report.trained_parameters, expected) for report in reports)
+        < ROUNDING
+    )
+    assert simulate(plan).ledger == build_comm_table(reports)

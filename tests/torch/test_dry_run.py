@@ -1,4 +1,4 @@
-"""Dry runs on fake tensors see what real ranks see, and what is predicted."""
+"""Dry runs on fake tensors agree with real runs and with the prediction."""
 
 import json
 
@@ -10,11 +10,11 @@ from small_plans import GPT, LLAMA, MIXTURE, MLP, plan_of  # noqa: E402
 from test_verbs import called  # noqa: E402
 
 from rehearsal.calibration.torch_engine.dry_run import dry_run  # noqa: E402
-from rehearsal.calibration.torch_engine.running import Options, run  # noqa: E402
+from rehearsal.calibration.torch_engine.runner import RunOptions, run  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
 
 # A block has 0.8 billion parameters, so real tensors would not fit.
-LARGE = {
+LARGE_MODEL = {
     "model__hidden": 8192,
     "model__heads": 64,
     "model__sequence_length": 1024,
@@ -35,24 +35,24 @@ CASES = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
-def test_ledger_and_states_are_the_predicted_ones(case):
-    text, changes = CASES[case]
-    found = dry_run(case, plan_of(text, **LARGE, **changes))
-    assert found.is_ledger_equal
-    assert all(abs(states.error) < 0.01 for states in found.states)
-    assert "batch.global" in {change.key for change in found.changes}
+def test_dry_run_matches_predicted_communication_and_model_states(case):
+    plan_toml, overrides = CASES[case]
+    result = dry_run(case, plan_of(plan_toml, **LARGE_MODEL, **overrides))
+    assert result.is_comm_as_predicted
+    assert all(abs(states.error) < 0.01 for states in result.model_state_memory)
+    assert "batch.global" in {change.key for change in result.changes}
 
 
 @pytest.mark.slow
-def test_a_dry_run_has_the_ledger_and_peak_of_a_real_run():
+def test_dry_run_matches_real_communication_and_peak_memory():
     plan = plan_of(LLAMA, parallelism__zero=3, model__hidden=128, batch__global=8)
     dry = dry_run("FSDP", plan)
-    real = run(plan, Options(steps=1, warm_up=1, is_profiled=False))
-    assert dry.measured == real.ledger
-    assert dry.peaks[0].measured == pytest.approx(real.memory_peak_bytes, rel=0.05)
+    real = run(plan, RunOptions(steps=1, warm_up=1, is_profiled=False))
+    assert dry.measured == real.comm_table
+    assert dry.peak_memory[0].measured == pytest.approx(real.memory_peak_bytes, rel=0.05)
 
 
-def test_the_command_lists_changes_and_rejects_options_of_real_runs(capsys, tmp_path):
+def test_dry_run_command_lists_changes_and_rejects_real_run_options(capsys, tmp_path):
     path = tmp_path / "plan.toml"
     path.write_text(plan_of(MLP, training__offload=True).dump())
     code, out, _ = called(capsys, "validate", str(path), "--dry-run")
@@ -66,6 +66,6 @@ def test_the_command_lists_changes_and_rejects_options_of_real_runs(capsys, tmp_
     assert "--steps has no effect with --dry-run" in err
 
 
-def test_only_all_reduce_plans_have_a_dry_run():
+def test_dry_run_requires_the_all_reduce_scheme():
     with pytest.raises(PlanError, match="--dry-run needs all-reduce"):
         dry_run("x", plan_of(MLP, synchronization__scheme="local-sgd"))

@@ -1,4 +1,4 @@
-"""What a run measures on a GPU, with the device and the profiler's events replaced."""
+"""GPU measurements of a run, with a mock device and mock profiler events."""
 
 from functools import partial
 from unittest import mock
@@ -13,17 +13,17 @@ from torch.autograd.profiler_util import FunctionEvent  # noqa: E402
 from worlds import launch  # noqa: E402
 
 from rehearsal.calibration.devices import Cuda, Device  # noqa: E402
-from rehearsal.calibration.torch_engine import training  # noqa: E402
-from rehearsal.calibration.torch_engine.measurement import measured_of  # noqa: E402
-from rehearsal.calibration.torch_engine.step_profile import spans_of  # noqa: E402
-from rehearsal.calibration.torch_engine.task import assign  # noqa: E402
-from rehearsal.calibration.torch_engine.text import report  # noqa: E402
-from rehearsal.simulator.prediction.step.job import prepare  # noqa: E402
+from rehearsal.calibration.torch_engine import trainer  # noqa: E402
+from rehearsal.calibration.torch_engine.measurement import aggregate_reports  # noqa: E402
+from rehearsal.calibration.torch_engine.run_report import format_run_report  # noqa: E402
+from rehearsal.calibration.torch_engine.step_profiler import events_to_spans  # noqa: E402
+from rehearsal.calibration.torch_engine.task import build_task  # noqa: E402
+from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 
 
-def test_a_gpu_profile_has_kernels_and_not_their_launches():
+def test_gpu_profile_keeps_kernels_and_drops_their_launches():
     on_gpu = {"device_type": DeviceType.CUDA}
-    recorded = {
+    details_by_event = {
         "aten::mm": {},
         "nccl:all_reduce": {},
         "Optimizer.step#Adam.step": on_gpu | {"is_user_annotation": True},
@@ -35,54 +35,54 @@ def test_a_gpu_profile_has_kernels_and_not_their_launches():
         "gloo:all_reduce": {},
     }
     events = [
-        FunctionEvent(number, name, 0, 10 * number, 10 * number + 5, **details)
-        for number, (name, details) in enumerate(recorded.items())
+        FunctionEvent(index, name, 0, 10 * index, 10 * index + 5, **details)
+        for index, (name, details) in enumerate(details_by_event.items())
     ]
-    spans = spans_of(events, Cuda())
-    assert [span.name for span in spans] == list(recorded)[4:]
+    spans = events_to_spans(events, Cuda())
+    assert [span.name for span in spans] == list(details_by_event)[4:]
     assert [span.stream for span in spans] == ["compute"] * 2 + ["communication"] * 3
     assert spans[0][2:] == pytest.approx((40e-6, 45e-6))
 
 
-def train_on_a_spy(task, member):
+def train_with_mock_device(task, rank_context):
     spy = mock.Mock(wraps=Device())
     spy.peak_memory.return_value, spy.peak_reserved_memory.return_value = 3e9, 4e9
     spy.timed.side_effect = lambda step: step() or 0.25
-    with mock.patch.object(training, "device_of", return_value=spy):
-        return training.train(task, member), [
-            (name, options) for name, _, options in spy.method_calls
+    with mock.patch.object(trainer, "get_device", return_value=spy):
+        return trainer.train(task, rank_context), [
+            (name, kwargs) for name, _, kwargs in spy.method_calls
         ]
 
 
-def test_times_and_peaks_come_from_the_device():
+def test_step_times_and_memory_peaks_come_from_the_device():
     plan = plan_of(
         MLP, cluster__device="h100", cluster__devices_per_node=1, training__precision="tf32"
     )
-    task = assign(prepare(plan), warm_up=1, steps=2)
-    ((own, calls),) = launch(partial(train_on_a_spy, task), 1)
+    task = build_task(build_job(plan), warm_up=1, steps=2)
+    ((rank_report, calls),) = launch(partial(train_with_mock_device, task), 1)
     order = "select tf32 reset_peak_memory synchronize timed synchronize timed peak_memory"
     assert [call[0] for call in calls[:8]] == order.split()
     assert calls[1][1] == {"enabled": True}
-    measured = measured_of(plan, 1, [own])
-    found = measured.to_json()
-    assert (found["step_time_s"], found["memory_peak_bytes"]) == (0.25, 3e9)
-    assert found["environment"] == {
+    measured = aggregate_reports(plan, 1, [rank_report])
+    document = measured.to_json()
+    assert (document["step_time_s"], document["memory_peak_bytes"]) == (0.25, 3e9)
+    assert document["environment"] == {
         "device": Device().name(),
         "backend": "gloo",
         "torch": torch.__version__,
     }
-    assert f"backend gloo, torch {torch.__version__}" in report(measured)
-    assert "peak allocated memory" in report(measured)
+    assert f"backend gloo, torch {torch.__version__}" in format_run_report(measured)
+    assert "peak allocated memory" in format_run_report(measured)
 
 
-def peaks(tasks, member):
-    return [training.train(task, member).memory_peak for task in tasks]
+def measure_peaks(tasks, rank_context):
+    return [trainer.train(task, rank_context).memory_peak for task in tasks]
 
 
-def test_the_last_stage_does_not_keep_the_logits_of_all_micro_batches():
-    keys = {"parallelism__pipeline": 2, "batch__micro": 1, "model__vocabulary": 2048}
-    plans = [plan_of(LLAMA, batch__global=count, **keys) for count in (4, 12)]
-    tasks = [assign(prepare(plan), warm_up=1, steps=0) for plan in plans]
-    few, many = launch(partial(peaks, tasks), 2)[1]
-    logits = 8 * 2048 * 4
-    assert many - few < logits
+def test_last_stage_does_not_keep_logits_of_all_microbatches():
+    overrides = {"parallelism__pipeline": 2, "batch__micro": 1, "model__vocabulary": 2048}
+    plans = [plan_of(LLAMA, batch__global=batch_size, **overrides) for batch_size in (4, 12)]
+    tasks = [build_task(build_job(plan), warm_up=1, steps=0) for plan in plans]
+    small_batch_peak, large_batch_peak = launch(partial(measure_peaks, tasks), 2)[1]
+    logits_bytes = 8 * 2048 * 4
+    assert large_batch_peak - small_batch_peak < logits_bytes

@@ -12,11 +12,11 @@ from rehearsal import Plan, simulate  # noqa: E402
 # Only totals are read, not the tracker's statistics by module.
 pytestmark = pytest.mark.filterwarnings("ignore:The module hierarchy tracking")
 
-HIDDEN, FFN, LAYERS, HEADS, VOCABULARY, LENGTH = 128, 384, 4, 4, 256, 64
+HIDDEN, FFN, LAYERS, HEADS, VOCABULARY, SEQ_LEN = 128, 384, 4, 4, 256, 64
 
 
-def tracked(micro, microbatches):
-    """Bytes by category at the peak of the second step of Hugging Face's Llama."""
+def measured_memory(microbatch_size, num_microbatches):
+    """Return bytes by category at the peak of the second step of Hugging Face's Llama."""
     config = transformers.LlamaConfig(
         hidden_size=HIDDEN,
         intermediate_size=FFN,
@@ -27,12 +27,12 @@ def tracked(micro, microbatches):
     )
     model = transformers.LlamaForCausalLM(config)
     optimizer = torch.optim.AdamW(model.parameters(), fused=True)
-    tokens = torch.zeros(micro, LENGTH, dtype=torch.long)
+    tokens = torch.zeros(microbatch_size, SEQ_LEN, dtype=torch.long)
     for _ in range(2):
         tracker = MemTracker()
         tracker.track_external(model, optimizer)
         with tracker:
-            for _ in range(microbatches):
+            for _ in range(num_microbatches):
                 model(tokens, labels=tokens).loss.backward()
                 tracker.reset_mod_stats()
             optimizer.step()
@@ -40,25 +40,28 @@ def tracked(micro, microbatches):
     return tracker.get_tracker_snapshot("peak")[torch.device("cpu")]
 
 
-def predicted(micro, microbatches):
+def predicted_memory(microbatch_size, num_microbatches):
     model = {"name": "llama3-8b", "hidden": HIDDEN, "feed_forward": FFN}
     model |= {"layers": LAYERS, "heads": HEADS, "kv_heads": HEADS}
-    tables = {
-        "model": {**model, "vocabulary": VOCABULARY, "sequence_length": LENGTH},
-        "batch": {"global": micro * microbatches, "micro": micro},
+    sections = {
+        "model": {**model, "vocabulary": VOCABULARY, "sequence_length": SEQ_LEN},
+        "batch": {"global": microbatch_size * num_microbatches, "micro": microbatch_size},
         "training": {"library": "hf-ddp-5", "precision": "fp32"},
         "cluster": {"device": "a100-sxm4-80gb"},
     }
-    return simulate(Plan.model_validate(tables)).memory
+    return simulate(Plan.model_validate(sections)).memory
 
 
 @pytest.mark.parametrize(
-    ("micro", "microbatches"),
+    ("microbatch_size", "num_microbatches"),
     [(8, 1), (8, 2), (1, 1)],
     ids=["no gradients yet", "accumulated", "late in the backward"],
 )
-def test_gradients_at_the_peak_are_those_that_pytorch_holds(micro, microbatches):
-    real, memory = tracked(micro, microbatches), predicted(micro, microbatches)
-    assert memory.weights == real["Parameter"]
-    assert memory.gradients == pytest.approx(real["Gradient"], rel=0.1)
-    assert memory.allocated == pytest.approx(real["Total"], rel=0.1)
+def test_gradient_memory_at_peak_matches_mem_tracker(microbatch_size, num_microbatches):
+    measured, memory = (
+        measured_memory(microbatch_size, num_microbatches),
+        predicted_memory(microbatch_size, num_microbatches),
+    )
+    assert memory.weights == measured["Parameter"]
+    assert memory.gradients == pytest.approx(measured["Gradient"], rel=0.1)
+    assert memory.allocated == pytest.approx(measured["Total"], rel=0.1)

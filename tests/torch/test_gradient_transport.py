@@ -1,7 +1,7 @@
-"""Gradients summed by the plan's own algorithm: the same is learnt, the same counted.
+"""Gradients all-reduced by the plan's algorithm match one process and the prediction.
 
-On a graph sums between replicas are the sends that the simulator prices, in the order
-of its rings; no network is emulated here, as nobody sends anything else on one.
+On a topology graph, the all-reduce consists of the simulated point-to-point sends, in the simulated
+ring order. These tests need no emulated network.
 """
 
 import pytest
@@ -11,68 +11,70 @@ torch = pytest.importorskip("torch")
 from small_plans import MLP, Worlds, plan_of  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
-from rehearsal.calibration.torch_engine.task import ledger_of, sums_of  # noqa: E402
-from rehearsal.simulator.prediction.step.job import prepare  # noqa: E402
-from tests.oracles.single_process import deviation  # noqa: E402
+from rehearsal.calibration.torch_engine.task import build_comm_table, iter_all_reduce_specs  # noqa: E402
+from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
+from tests.oracles.single_process import max_relative_error  # noqa: E402
 
-ROUNDING = 5e-6  # as of all splits: fp32, summed in other orders
-GRADIENTS = 4 * (16 * 32 + 32 + 2 * (32 * 32 + 32) + 32 * 10 + 10)
+TOLERANCE = 5e-6  # fp32 sums in a different order
+GRADIENT_BYTES = 4 * (16 * 32 + 32 + 2 * (32 * 32 + 32) + 32 * 10 + 10)
 
 
-def on_ring(**changes):
-    """A perceptron on a ring of four hosts."""
-    graph = {"topology": "ring", "link": "ethernet-1", "multipath": "one"}
-    network = {f"cluster__network__{key}": value for key, value in graph.items()}
-    hosts = {"cluster__nodes": 4, "cluster__devices_per_node": 1, **network}
-    return plan_of(MLP, **hosts, **changes)
+def make_ring_plan(**overrides):
+    """Build the plan of an MLP on a ring of four hosts."""
+    network_keys = {"topology": "ring", "link": "ethernet-1", "multipath": "one"}
+    network_overrides = {f"cluster__network__{key}": value for key, value in network_keys.items()}
+    cluster_overrides = {"cluster__nodes": 4, "cluster__devices_per_node": 1, **network_overrides}
+    return plan_of(MLP, **cluster_overrides, **overrides)
 
 
 @pytest.fixture(scope="module")
 def worlds():
-    found = Worlds()
-    yield found
-    found.close()
+    pool = Worlds()
+    yield pool
+    pool.close()
 
 
 @pytest.mark.parametrize(
-    "changes",
+    "overrides",
     [
         {"algorithm": "ring", "ring_order": [0, 2, 1, 3], "overlap": False},
         {"algorithm": "tree", "bucket": "4 kB"},
         {"algorithm": "halving-doubling", "bucket": "4 kB"},
         {"algorithm": "parameter-server", "overlap": False},
     ],
-    ids=lambda changes: changes["algorithm"],
+    ids=lambda overrides: overrides["algorithm"],
 )
-def test_any_algorithm_learns_the_same(worlds, changes):
-    plan = on_ring(**{f"synchronization__{k}": each for k, each in changes.items()})
-    reports, right = worlds.trained(plan)
+def test_all_reduce_algorithm_matches_one_process(worlds, overrides):
+    plan = make_ring_plan(**{f"synchronization__{key}": value for key, value in overrides.items()})
+    reports, expected = worlds.trained(plan)
     for report in reports:
-        assert deviation(report.trained, right) < ROUNDING
-    (row,) = ledger_of(reports)
-    assert (row.op, row.axis, row.bytes) == ("all-reduce", "data", GRADIENTS)
+        assert max_relative_error(report.trained_parameters, expected) < TOLERANCE
+    (row,) = build_comm_table(reports)
+    assert (row.op, row.axis, row.bytes) == ("all-reduce", "data", GRADIENT_BYTES)
     assert simulate(plan).ledger == (row,)
 
 
-def test_pipelines_side_by_side_sum_each_stage(worlds):
-    changes = {"synchronization__algorithm": "tree", "parallelism__pipeline": 2}
-    plan = on_ring(**changes)
-    reports, right = worlds.trained(plan)
-    assert all(deviation(report.trained, right) < ROUNDING for report in reports)
-    assert simulate(plan).ledger == ledger_of(reports)
+def test_custom_all_reduce_works_with_pipeline_parallelism(worlds):
+    overrides = {"synchronization__algorithm": "tree", "parallelism__pipeline": 2}
+    plan = make_ring_plan(**overrides)
+    reports, expected = worlds.trained(plan)
+    assert all(
+        max_relative_error(report.trained_parameters, expected) < TOLERANCE for report in reports
+    )
+    assert simulate(plan).ledger == build_comm_table(reports)
 
 
-def test_sums_are_carried_in_the_plan_s_order():
+def test_all_reduce_follows_the_plan_ring_order():
     order = [0, 2, 1, 3]
-    plan = on_ring(
+    plan = make_ring_plan(
         synchronization__algorithm="ring",
         synchronization__ring_order=order,
         synchronization__overlap=False,
     )
-    (way,) = sums_of(prepare(plan))
-    assert (way.algorithm, way.size) == ("ring", GRADIENTS)
-    assert tuple(order) in way.groups
+    (spec,) = iter_all_reduce_specs(build_job(plan))
+    assert (spec.algorithm, spec.size) == ("ring", GRADIENT_BYTES)
+    assert tuple(order) in spec.groups
 
 
-def test_a_switch_leaves_sums_to_torch():
-    assert not list(sums_of(prepare(plan_of(MLP))))
+def test_single_switch_uses_the_backend_all_reduce():
+    assert not list(iter_all_reduce_specs(build_job(plan_of(MLP))))

@@ -1,4 +1,4 @@
-"""16-bit runs learn what an fp32 process learns, and send what is predicted."""
+"""16-bit runs match an fp32 process and the predicted communication."""
 
 import math
 from dataclasses import replace
@@ -12,34 +12,37 @@ torch = pytest.importorskip("torch")
 from small_plans import GPT, LLAMA, MIXTURE, MLP, Worlds, plan_of  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
-from rehearsal.calibration.modules import build  # noqa: E402
-from rehearsal.calibration.torch_engine.mixed_precision import LossScale  # noqa: E402
+from rehearsal.calibration.modules import build_module  # noqa: E402
+from rehearsal.calibration.torch_engine.mixed_precision import LossScaler  # noqa: E402
 from rehearsal.calibration.torch_engine.optimizers import make_optimizer  # noqa: E402
-from rehearsal.calibration.torch_engine.splits.step_end import local_of  # noqa: E402
-from rehearsal.calibration.torch_engine.task import assign, ledger_of  # noqa: E402
-from rehearsal.calibration.torch_engine.training import runner_of, train  # noqa: E402
-from rehearsal.simulator.prediction.step.job import prepare  # noqa: E402
-from tests.oracles.single_process import named_values  # noqa: E402
+from rehearsal.calibration.torch_engine.parallelism.gradient_reduction import to_local_tensor  # noqa: E402
+from rehearsal.calibration.torch_engine.task import build_comm_table, build_task  # noqa: E402
+from rehearsal.calibration.torch_engine.trainer import build_trainer, train  # noqa: E402
+from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
+from tests.oracles.single_process import params_to_numpy  # noqa: E402
 
 FP16 = {"training__precision": "fp16"}
 BF16 = {"training__precision": "bf16", "cluster__device": "a100"}
-WIDE = {"training__gradient_precision": "fp32", "synchronization__bucket": "10 kB"}
-AUTOCAST = {**WIDE, "training__parameter_precision": "fp32", "training__autocast": True}
+FP32_GRADIENTS = {"training__gradient_precision": "fp32", "synchronization__bucket": "10 kB"}
+AUTOCAST = {**FP32_GRADIENTS, "training__parameter_precision": "fp32", "training__autocast": True}
 TP = {"parallelism__tensor": 2}
 PP = {"parallelism__pipeline": 2}
 CASES = {
     "DDP": (GPT, FP16),
-    "fp32 gradients": (GPT, FP16 | WIDE),
-    "fp32 gradients, split backward": (GPT, FP16 | WIDE | PP | {"parallelism__schedule": "zb-h1"}),
+    "fp32 gradients": (GPT, FP16 | FP32_GRADIENTS),
+    "fp32 gradients, split backward": (
+        GPT,
+        FP16 | FP32_GRADIENTS | PP | {"parallelism__schedule": "zb-h1"},
+    ),
     "TP": (GPT, FP16 | TP),
-    "ZeRO-1": (GPT, FP16 | WIDE | {"parallelism__zero": 1}),
-    "ZeRO-2": (GPT, FP16 | WIDE | {"parallelism__zero": 2}),
+    "ZeRO-1": (GPT, FP16 | FP32_GRADIENTS | {"parallelism__zero": 1}),
+    "ZeRO-2": (GPT, FP16 | FP32_GRADIENTS | {"parallelism__zero": 2}),
     "FSDP": (GPT, FP16 | {"parallelism__zero": 3}),
     "FSDP of fp16 shards": (
         GPT,
         FP16 | {"parallelism__zero": 3, "training__parameter_precision": "fp16"},
     ),
-    "EP": (MIXTURE, FP16 | WIDE | {"parallelism__expert": 2}),
+    "EP": (MIXTURE, FP16 | FP32_GRADIENTS | {"parallelism__expert": 2}),
     "autocast, MLP": (MLP, FP16 | AUTOCAST),
     "autocast, ZeRO-1": (GPT, FP16 | AUTOCAST | {"parallelism__zero": 1}),
     "autocast, TP": (GPT, FP16 | AUTOCAST | TP),
@@ -49,65 +52,72 @@ CASES = {
 
 @pytest.fixture(scope="module")
 def worlds():
-    started = Worlds()
-    yield started
-    started.close()
+    pool = Worlds()
+    yield pool
+    pool.close()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
-def test_updates_and_ledger_match(case, worlds):
+def test_mixed_precision_matches_fp32_updates_and_predicted_communication(case, worlds):
     """The error is relative to the update, so a wrong loss scale cannot hide."""
-    text, changes = CASES[case]
-    plan = plan_of(text, **changes)
-    task = assign(prepare(plan), warm_up=2, steps=0, keeps_parameters=True)
+    plan_toml, overrides = CASES[case]
+    plan = plan_of(plan_toml, **overrides)
+    task = build_task(build_job(plan), warm_up=2, steps=0, return_parameters=True)
     reports = worlds.run(partial(train, task), 2)
-    right = worlds.learnt(replace(task, plan=plan_of(text)))
-    first = named_values(build(plan.build_model()))
+    expected = worlds.learnt(replace(task, plan=plan_of(plan_toml)))
+    initial = params_to_numpy(build_module(plan.build_model()))
     for report in reports:
-        error, update = (
-            math.hypot(*(np.linalg.norm(own[n] - right[n]) for n in report.trained))
-            for own in (report.trained, first)
+        error_norm, update_norm = (
+            math.hypot(
+                *(
+                    np.linalg.norm(weights[name] - expected[name])
+                    for name in report.trained_parameters
+                )
+            )
+            for weights in (report.trained_parameters, initial)
         )
-        assert error < 0.05 * update
-    assert ledger_of(reports) == tuple(
+        assert error_norm < 0.05 * update_norm
+    assert build_comm_table(reports) == tuple(
         sorted(simulate(plan).ledger, key=lambda row: (row.op, row.axis))
     )
 
 
-def test_fp16_with_adam_has_the_losses_of_fp32(worlds):
+def test_fp16_adam_matches_fp32_losses(worlds):
     losses = []
-    for changes in (FP16, {}):
-        plan = plan_of(GPT, training__optimizer="adam", **changes)
-        task = assign(prepare(plan), warm_up=2, steps=1)
+    for overrides in (FP16, {}):
+        plan = plan_of(GPT, training__optimizer="adam", **overrides)
+        task = build_task(build_job(plan), warm_up=2, steps=1)
         losses.append(worlds.run(partial(train, task), 2)[0].losses)
     assert losses[0] == pytest.approx(losses[1], rel=5e-3)
 
 
-def overflow_on_rank_1(task, member):
-    """Whether parameters changed in an overflowing step and the next, and the scale."""
-    trainer = runner_of(task, member)
-    finish, changed = trainer.sums.finish, []
+def overflow_on_rank_1(task, rank_context):
+    """Return whether an overflowing step and the next changed weights, and the scale."""
+    trainer = build_trainer(task, rank_context)
+    original_finish, changed = trainer.gradient_reducer.finish, []
 
-    def overflow():
-        finish()
-        if member.rank == 1:
-            last = [*trainer.parameters.values(), *trainer.local.experts][-1]
-            local_of(last.grad).fill_(math.inf)
+    def finish_with_overflow():
+        original_finish()
+        if rank_context.rank == 1:
+            last_parameter = [*trainer.parameters.values(), *trainer.local_model.expert_parameters][
+                -1
+            ]
+            to_local_tensor(last_parameter.grad).fill_(math.inf)
 
-    for number, hook in enumerate((overflow, finish)):
-        trainer.sums.finish = hook
-        own = trainer.parameters.values()
-        before = [local_of(each.detach()).clone() for each in own]
-        trainer.ready(number)()
-        after = [local_of(each.detach()) for each in own]
+    for step_index, hook in enumerate((finish_with_overflow, original_finish)):
+        trainer.gradient_reducer.finish = hook
+        parameters = trainer.parameters.values()
+        before = [to_local_tensor(parameter.detach()).clone() for parameter in parameters]
+        trainer.prepare_step(step_index)()
+        after = [to_local_tensor(parameter.detach()) for parameter in parameters]
         changed.append(not all(map(torch.equal, before, after)))
-    return changed, trainer.scale.value
+    return changed, trainer.loss_scaler.scale
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("text", "changes"),
+    ("plan_toml", "overrides"),
     [
         (LLAMA, PP),
         (LLAMA, TP),
@@ -116,14 +126,14 @@ def overflow_on_rank_1(task, member):
     ],
     ids=["PP", "TP", "FSDP", "EP"],
 )
-def test_all_ranks_skip_a_step_that_overflows_on_one(text, changes, worlds):
-    task = assign(prepare(plan_of(text, **FP16, **changes)))
+def test_all_ranks_skip_a_step_that_overflows_on_one_rank(plan_toml, overrides, worlds):
+    task = build_task(build_job(plan_of(plan_toml, **FP16, **overrides)))
     results = worlds.run(partial(overflow_on_rank_1, task), 2)
-    assert list(results) == [([False, True], LossScale().value / 2)] * 2
+    assert list(results) == [([False, True], LossScaler().scale / 2)] * 2
 
 
-@pytest.mark.parametrize(("has_masters", "end"), [(True, 0.95), (False, 1.0)])
-def test_master_weights_keep_updates_that_bf16_rounds_away(has_masters, end):
+@pytest.mark.parametrize(("has_masters", "final_value"), [(True, 0.95), (False, 1.0)])
+def test_master_weights_keep_updates_that_bf16_rounds_away(has_masters, final_value):
     """100 updates of 0.05 x 0.01, each an eighth of bf16's spacing below 1."""
     plan = plan_of(MLP, **BF16, training__optimizer="sgd", training__master_weights=has_masters)
     weight = torch.nn.Parameter(torch.ones(4, dtype=torch.bfloat16))
@@ -131,13 +141,13 @@ def test_master_weights_keep_updates_that_bf16_rounds_away(has_masters, end):
     for _ in range(100):
         weight.grad = torch.full_like(weight, 0.01)
         optimizer.step()
-    assert weight.tolist() == pytest.approx([end] * 4, abs=2**-8)
+    assert weight.tolist() == pytest.approx([final_value] * 4, abs=2**-8)
 
 
-def test_master_weights_follow_parameters_that_a_scheme_overwrites():
+def test_master_weights_reload_overwritten_parameters():
     weight = torch.nn.Parameter(torch.ones(2, dtype=torch.bfloat16))
     optimizer = make_optimizer(plan_of(MLP, **BF16), [weight])
-    optimizer.reloads = True
+    optimizer.reload_changed_weights = True
     weight.data[0] = 3.0
     weight.grad = torch.zeros_like(weight)
     optimizer.step()

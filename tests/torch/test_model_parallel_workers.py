@@ -1,4 +1,4 @@
-"""Relaxed schemes whose workers are model parallel, and quantized DiLoCo payloads.
+"""Asynchronous schemes with model-parallel workers, and quantized DiLoCo payloads.
 
 A sharded worker must learn what the same worker learns on one device.
 """
@@ -12,54 +12,63 @@ torch = pytest.importorskip("torch")
 from small_plans import GPT, LLAMA, LOCALLY_CONNECTED, MLP, Worlds, plan_of  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
-from rehearsal.calibration.modules import build  # noqa: E402
-from rehearsal.calibration.torch_engine.apart.plans import own_plan  # noqa: E402
-from rehearsal.calibration.torch_engine.apart.training import train_apart  # noqa: E402
-from rehearsal.calibration.torch_engine.measurement import measured_of  # noqa: E402
-from rehearsal.calibration.torch_engine.parameter_servers.processes import num_processes  # noqa: E402
-from rehearsal.calibration.torch_engine.refusals import refuse  # noqa: E402
-from rehearsal.calibration.torch_engine.task import assign  # noqa: E402
-from rehearsal.calibration.torch_engine.validation import Comparison  # noqa: E402
-from rehearsal.simulator.prediction.step.job import prepare  # noqa: E402
-from tests.oracles.single_process import deviation, named_values  # noqa: E402
+from rehearsal.calibration.modules import build_module  # noqa: E402
+from rehearsal.calibration.torch_engine.async_training.rank_main import train_async  # noqa: E402
+from rehearsal.calibration.torch_engine.async_training.worker_plans import build_local_plan  # noqa: E402
+from rehearsal.calibration.torch_engine.measurement import aggregate_reports  # noqa: E402
+from rehearsal.calibration.torch_engine.parameter_servers.process_layout import num_processes  # noqa: E402
+from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
+from rehearsal.calibration.torch_engine.task import build_task  # noqa: E402
+from rehearsal.calibration.torch_engine.validation import RunComparison  # noqa: E402
+from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
+from tests.oracles.single_process import max_relative_error, params_to_numpy  # noqa: E402
 
-ROUNDING = 2e-5
+TOLERANCE = 2e-5
 slow = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
 def worlds():
-    started = Worlds()
-    yield started
-    started.close()
+    pool = Worlds()
+    yield pool
+    pool.close()
 
 
-def workers(model, count, devices, scheme, mesh=None, *, optimizer="momentum", **keys):
-    """A plan with one worker per node."""
+def make_worker_plan(
+    plan_toml,
+    num_workers,
+    devices_per_worker,
+    scheme,
+    parallelism=None,
+    *,
+    optimizer="momentum",
+    **sync_keys,
+):
+    """Build a plan with one worker per node."""
     return plan_of(
-        model,
-        cluster__nodes=count,
-        cluster__devices_per_node=devices,
+        plan_toml,
+        cluster__nodes=num_workers,
+        cluster__devices_per_node=devices_per_worker,
         cluster__network__link="ethernet-10",
         training__optimizer=optimizer,
-        parallelism=mesh or {},
-        synchronization={"scheme": scheme, "workers": count, **keys},
+        parallelism=parallelism or {},
+        synchronization={"scheme": scheme, "workers": num_workers, **sync_keys},
     )
 
 
-def run(worlds, plan):
-    """Reports of the workers' devices; the ledger must equal the prediction."""
-    refuse(plan)
-    task = assign(prepare(own_plan(plan)), warm_up=2, steps=1, keeps_parameters=True)
-    reports = worlds.run(partial(train_apart, task, plan), num_processes(plan))
-    measured = measured_of(plan, 2, reports)
-    assert measured.ledger
-    assert not Comparison("", simulate(plan), measured).unequal
+def train_and_check_communication(worlds, plan):
+    """Return the workers' reports, after checking the predicted communication."""
+    check_runnable(plan)
+    task = build_task(build_job(build_local_plan(plan)), warm_up=2, steps=1, return_parameters=True)
+    reports = worlds.run(partial(train_async, task, plan), num_processes(plan))
+    measured = aggregate_reports(plan, 2, reports)
+    assert measured.comm_table
+    assert not RunComparison("", simulate(plan), measured).comm_mismatches
     return reports[: plan.world_size]
 
 
 SERVERS = {"servers": 2, "dedicated_servers": True}
-PULLED = {
+SERVER_CASES = {
     "downpour, tensor": (MLP, "downpour", {"tensor": 2}, {}),
     "downpour, patches": (LOCALLY_CONNECTED, "downpour", {"tensor": 2}, {}),
     "downpour, tied pipeline": (GPT, "downpour", {"pipeline": 2}, {}),
@@ -70,49 +79,58 @@ PULLED = {
 
 
 @pytest.mark.parametrize(
-    "case", [pytest.param(n, marks=() if n == "downpour, tensor" else slow) for n in PULLED]
+    "case",
+    [pytest.param(name, marks=() if name == "downpour, tensor" else slow) for name in SERVER_CASES],
 )
-def test_one_replica_and_its_servers_learn_like_one_process(worlds, case):
-    model, scheme, mesh, keys = PULLED[case]
-    plan = workers(model, 1, 2, scheme, mesh, **SERVERS, **keys)
-    right = worlds.learnt(assign(prepare(plan_of(model)), warm_up=2, steps=1))
-    for report in run(worlds, plan):
-        assert deviation(report.trained, right) < ROUNDING
+def test_model_parallel_worker_with_servers_matches_one_process(worlds, case):
+    plan_toml, scheme, parallelism, sync_keys = SERVER_CASES[case]
+    plan = make_worker_plan(plan_toml, 1, 2, scheme, parallelism, **SERVERS, **sync_keys)
+    expected = worlds.learnt(build_task(build_job(plan_of(plan_toml)), warm_up=2, steps=1))
+    for report in train_and_check_communication(worlds, plan):
+        assert max_relative_error(report.trained_parameters, expected) < TOLERANCE
 
 
 @slow
-def test_lbfgs_on_two_servers_takes_the_steps_of_torch_s(worlds):
-    plan = workers(MLP, 2, 1, "sandblaster", optimizer="lbfgs", portions=4, servers=2)
-    single = plan_of(MLP, training__optimizer="lbfgs")
-    right = worlds.learnt(assign(prepare(single), warm_up=2, steps=1))
-    assert deviation(named_values(build(plan.build_model())), right) > 1e-2
-    for report in run(worlds, plan):
-        assert deviation(report.trained, right) < 1e-4
+def test_sharded_lbfgs_matches_torch_lbfgs(worlds):
+    plan = make_worker_plan(MLP, 2, 1, "sandblaster", optimizer="lbfgs", portions=4, servers=2)
+    single_process_plan = plan_of(MLP, training__optimizer="lbfgs")
+    expected = worlds.learnt(build_task(build_job(single_process_plan), warm_up=2, steps=1))
+    assert max_relative_error(params_to_numpy(build_module(plan.build_model())), expected) > 1e-2
+    for report in train_and_check_communication(worlds, plan):
+        assert max_relative_error(report.trained_parameters, expected) < 1e-4
 
 
 @slow
 @pytest.mark.parametrize(
-    ("model", "mesh"), [(LLAMA, {"zero": 3}), (MLP, {"tensor": 2})], ids=["fsdp", "tp"]
+    ("plan_toml", "parallelism"), [(LLAMA, {"zero": 3}), (MLP, {"tensor": 2})], ids=["fsdp", "tp"]
 )
-def test_sharded_diloco_workers_learn_like_whole_ones(worlds, model, mesh):
-    right, _ = run(worlds, workers(model, 2, 1, "diloco", period=2))
-    for report in run(worlds, workers(model, 2, 2, "diloco", mesh, period=2)):
-        assert deviation(report.trained, right.trained) < ROUNDING
+def test_sharded_diloco_workers_match_unsharded_ones(worlds, plan_toml, parallelism):
+    expected, _ = train_and_check_communication(
+        worlds, make_worker_plan(plan_toml, 2, 1, "diloco", period=2)
+    )
+    for report in train_and_check_communication(
+        worlds, make_worker_plan(plan_toml, 2, 2, "diloco", parallelism, period=2)
+    ):
+        assert (
+            max_relative_error(report.trained_parameters, expected.trained_parameters) < TOLERANCE
+        )
 
 
 @pytest.mark.parametrize(("payload", "bits"), [("int8", 8), ("int4", 4)])
-def test_an_integer_payload_has_the_size_and_the_error_of_its_bits(worlds, payload, bits):
+def test_quantized_payload_has_the_expected_size_and_error(worlds, payload, bits):
     """Each of two roundings is off by at most half a level of the largest delta."""
-    plan = workers(MLP, 2, 1, "diloco", period=2)
-    exact, _ = run(worlds, plan)
-    one, other = run(worlds, plan.replace({"synchronization.payload": payload}))
-    assert deviation(one.trained, other.trained) == 0
-    initial = named_values(build(plan.build_model()))
-    update, error = (
-        max(abs(values[name] - exact.trained[name]).max() for name in initial)
-        for values in (initial, one.trained)
+    plan = make_worker_plan(MLP, 2, 1, "diloco", period=2)
+    unquantized, _ = train_and_check_communication(worlds, plan)
+    first, second = train_and_check_communication(
+        worlds, plan.replace({"synchronization.payload": payload})
     )
-    assert 0 < error < 2 * update / (2 ** (bits - 1) - 1)
+    assert max_relative_error(first.trained_parameters, second.trained_parameters) == 0
+    initial = params_to_numpy(build_module(plan.build_model()))
+    max_update, max_error = (
+        max(abs(weights[name] - unquantized.trained_parameters[name]).max() for name in initial)
+        for weights in (initial, first.trained_parameters)
+    )
+    assert 0 < max_error < 2 * max_update / (2 ** (bits - 1) - 1)
     # An all-to-all and an all-gather, each of all parameters and a few scales.
-    size = plan.build_model().parameters * bits / 8
-    assert one.carried == pytest.approx(2 * size, rel=0.02)
+    payload_bytes = plan.build_model().parameters * bits / 8
+    assert first.transport_bytes == pytest.approx(2 * payload_bytes, rel=0.02)

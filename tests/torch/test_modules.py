@@ -1,4 +1,4 @@
-"""What is predicted is what is executed: torch modules against the layer table."""
+"""The torch modules match the simulator's description of each model."""
 
 import pytest
 
@@ -7,27 +7,30 @@ torch = pytest.importorskip("torch")
 from torch.nn.attention import SDPBackend, sdpa_kernel  # noqa: E402
 from torch.utils.flop_counter import FlopCounterMode  # noqa: E402
 
-from rehearsal.calibration.modules import build, example_batch, loss  # noqa: E402
-from rehearsal.models.catalogue import build as table  # noqa: E402
-from rehearsal.models.tensors import layer_tensors, tensors  # noqa: E402
+from rehearsal.calibration.modules import build_module, get_loss_function, make_random_batch  # noqa: E402
+from rehearsal.models.catalogue import create_model as table  # noqa: E402
+from rehearsal.models.parameter_shapes import layer_parameter_shapes, operator_parameter_shapes  # noqa: E402
 
-SAMPLES = 3
+BATCH_SIZE = 3
 DIMENSIONS = {"layers": 2, "hidden": 16, "heads": 4, "sequence_length": 8, "vocabulary": 32}
-GATED = DIMENSIONS | {"feed_forward": 24}
-LATENT = {"kv_rank": 8, "plain_width": 4, "rotary_width": 2, "value_width": 6}
+LLAMA_DIMENSIONS = DIMENSIONS | {"feed_forward": 24}
+MLA_DIMENSIONS = {"kv_rank": 8, "plain_width": 4, "rotary_width": 2, "value_width": 6}
 CASES = {
     "mlp": ("mlp", {"widths": [6, 8, 4]}),
     "gpt": ("gpt", DIMENSIONS),
     "gpt with flash attention": ("gpt", DIMENSIONS | {"attention": "flash"}),
     "bert": ("bert", DIMENSIONS),
-    "llama": ("llama", GATED | {"kv_heads": 2}),
-    "llama with its scores kept": ("llama", GATED | {"attention": "materialized"}),
+    "llama": ("llama", LLAMA_DIMENSIONS | {"kv_heads": 2}),
+    "llama with its scores kept": ("llama", LLAMA_DIMENSIONS | {"attention": "materialized"}),
     "mixture of experts": (
         "llama",
-        GATED | {"experts": 4, "top_k": 2, "shared_experts": 1, "dense_layers": 1},
+        LLAMA_DIMENSIONS | {"experts": 4, "top_k": 2, "shared_experts": 1, "dense_layers": 1},
     ),
-    "latent attention": ("llama", GATED | LATENT | {"query_rank": 6}),
-    "latent attention, full queries": ("llama", GATED | LATENT | {"query_rank": 0}),
+    "latent attention": ("llama", LLAMA_DIMENSIONS | MLA_DIMENSIONS | {"query_rank": 6}),
+    "latent attention, full queries": (
+        "llama",
+        LLAMA_DIMENSIONS | MLA_DIMENSIONS | {"query_rank": 0},
+    ),
 }
 
 
@@ -36,87 +39,93 @@ def model(request):
     return table(*request.param)
 
 
-def step(model, network, samples=SAMPLES):
-    """FLOP of the forward pass, FLOP of the backward pass, and the loss.
+def count_step_flops(model, network, batch_size=BATCH_SIZE):
+    """Return the forward FLOPs, the backward FLOPs and the loss.
 
-    The counter of torch 2.13 knows the two products of plain attention and not the
-    CPU's fused kernel, so attention runs plainly here.
+    Torch 2.13 counts the two GEMMs of math attention, but not the CPU's fused kernel, so attention
+    uses the math backend here.
     """
-    inputs, targets = example_batch(model, samples)
+    inputs, targets = make_random_batch(model, batch_size)
     inputs = inputs if isinstance(inputs, tuple) else (inputs,)
     with sdpa_kernel(SDPBackend.MATH):
-        with FlopCounterMode(display=False) as forward:
+        with FlopCounterMode(display=False) as forward_counter:
             outputs = network(*inputs)
-        value = loss(model)(outputs, targets)
-        with FlopCounterMode(display=False) as backward:
-            value.backward()
-    return forward.get_total_flops(), backward.get_total_flops(), value
+        loss_value = get_loss_function(model)(outputs, targets)
+        with FlopCounterMode(display=False) as backward_counter:
+            loss_value.backward()
+    return forward_counter.get_total_flops(), backward_counter.get_total_flops(), loss_value
 
 
-def test_a_layer_has_as_many_parameters_as_its_row(model):
-    network = build(model)
-    owned = set()
-    for row, layer in zip(model.layers, network.layers, strict=True):
-        own = {id(p): p.numel() for p in layer.parameters() if id(p) not in owned}
-        owned |= set(own)
-        assert row.parameters == sum(own.values())
+def test_layer_parameter_counts_match_the_model(model):
+    network = build_module(model)
+    seen_ids = set()
+    for layer_spec, layer in zip(model.layers, network.layers, strict=True):
+        numel_by_id = {id(p): p.numel() for p in layer.parameters() if id(p) not in seen_ids}
+        seen_ids |= set(numel_by_id)
+        assert layer_spec.parameters == sum(numel_by_id.values())
     assert model.parameters == sum(p.numel() for p in network.parameters())
 
 
-def test_a_layer_has_the_tensors_of_its_row_in_their_order(model):
-    network = build(model, device="meta")
-    owned = set()
-    for row, layer in zip(model.layers, network.layers, strict=True):
-        own = [p for p in layer.parameters() if id(p) not in owned]
-        owned |= {id(p) for p in own}
-        shapes = [tuple(p.shape) for p in own]
-        assert [tensor.shape for tensor in layer_tensors(row)] == shapes
+def test_layer_tensor_shapes_match_the_model_in_order(model):
+    network = build_module(model, device="meta")
+    seen_ids = set()
+    for layer_spec, layer in zip(model.layers, network.layers, strict=True):
+        new_parameters = [p for p in layer.parameters() if id(p) not in seen_ids]
+        seen_ids |= {id(p) for p in new_parameters}
+        shapes = [tuple(p.shape) for p in new_parameters]
+        assert [tensor.shape for tensor in layer_parameter_shapes(layer_spec)] == shapes
 
 
-def test_sizes_of_tensors_add_to_the_parameters_of_an_operator(model):
+def test_tensor_sizes_sum_to_the_operator_parameter_count(model):
     for layer in model.layers:
         for operator in layer.operators:
-            sizes = [tensor.elements for tensor in tensors(operator)]
+            sizes = [tensor.elements for tensor in operator_parameter_shapes(operator)]
             assert operator.parameters == sum(sizes)
 
 
-def test_flop_are_those_of_the_table(model):
-    forward, backward, _ = step(model, build(model))
-    assert SAMPLES * model.forward_flop() == forward
-    assert SAMPLES * model.backward_flop() == backward
+def test_flop_counter_matches_the_model(model):
+    forward_flop, backward_flop, _ = count_step_flops(model, build_module(model))
+    assert BATCH_SIZE * model.forward_flop() == forward_flop
+    assert BATCH_SIZE * model.backward_flop() == backward_flop
 
 
 def test_every_parameter_gets_a_gradient(model):
-    network = build(model)
-    *_, value = step(model, network)
-    assert torch.isfinite(value)
-    lacking = [name for name, p in network.named_parameters() if p.grad is None]
-    assert lacking == []
+    network = build_module(model)
+    *_, loss_value = count_step_flops(model, network)
+    assert torch.isfinite(loss_value)
+    names_without_grad = [name for name, p in network.named_parameters() if p.grad is None]
+    assert names_without_grad == []
 
 
-def test_a_layer_hands_on_as_many_elements_as_its_row_says(model):
-    network = build(model)
-    values, _ = example_batch(model, SAMPLES)
-    values = values if isinstance(values, tuple) else (values,)
-    for row, layer in list(zip(model.layers, network.layers, strict=True))[:-1]:
-        values = layer(*values)
-        values = values if isinstance(values, tuple) else (values,)
-        assert SAMPLES * row.output_elements == sum(v.numel() for v in values)
+def test_layer_output_sizes_match_the_model(model):
+    network = build_module(model)
+    activations, _ = make_random_batch(model, BATCH_SIZE)
+    activations = activations if isinstance(activations, tuple) else (activations,)
+    for layer_spec, layer in list(zip(model.layers, network.layers, strict=True))[:-1]:
+        activations = layer(*activations)
+        activations = activations if isinstance(activations, tuple) else (activations,)
+        assert BATCH_SIZE * layer_spec.output_elements == sum(
+            tensor.numel() for tensor in activations
+        )
 
 
-def test_a_seed_gives_the_same_network_and_samples(model):
-    first, second = build(model, seed=3), build(model, seed=3)
-    for one, other in zip(first.parameters(), second.parameters(), strict=True):
-        assert torch.equal(one, other)
+def test_same_seed_gives_the_same_weights(model):
+    first, second = build_module(model, seed=3), build_module(model, seed=3)
+    for first_weight, second_weight in zip(first.parameters(), second.parameters(), strict=True):
+        assert torch.equal(first_weight, second_weight)
     assert first is not second
 
 
-def test_the_loss_is_a_mean_over_samples(model):
-    network = build(model)
-    inputs, targets = example_batch(model, 2)
-    whole = loss(model)(network(inputs), targets)
-    halves = []
-    for part in (slice(0, 1), slice(1, 2)):
-        own = targets[part] if torch.is_tensor(targets) else [t[part] for t in targets]
-        halves.append(loss(model)(network(inputs[part]), own))
-    torch.testing.assert_close(whole, sum(halves) / 2)
+def test_loss_is_a_mean_over_samples(model):
+    network = build_module(model)
+    inputs, targets = make_random_batch(model, 2)
+    batch_loss = get_loss_function(model)(network(inputs), targets)
+    sample_losses = []
+    for sample in (slice(0, 1), slice(1, 2)):
+        sample_targets = (
+            targets[sample]
+            if torch.is_tensor(targets)
+            else [head_targets[sample] for head_targets in targets]
+        )
+        sample_losses.append(get_loss_function(model)(network(inputs[sample]), sample_targets))
+    torch.testing.assert_close(batch_loss, sum(sample_losses) / 2)

@@ -1,4 +1,4 @@
-"""Published networks on the meta device: shapes, sizes and FLOP, and no numbers."""
+"""Shapes, sizes and FLOPs of published models, on the meta device."""
 
 import pytest
 
@@ -6,13 +6,18 @@ torch = pytest.importorskip("torch")
 
 from torch.utils.flop_counter import FlopCounterMode  # noqa: E402
 
-from rehearsal.calibration.modules import Uncovered, build, example_batch, loss  # noqa: E402
-from rehearsal.models.catalogue import build as table  # noqa: E402
+from rehearsal.calibration.modules import (  # noqa: E402
+    UnsupportedOperatorError,
+    build_module,
+    get_loss_function,
+    make_random_batch,
+)
+from rehearsal.models.catalogue import create_model as table  # noqa: E402
+from rehearsal.models.kernel_work import ShardSpec  # noqa: E402
 from rehearsal.models.operators import Convolution, Lstm  # noqa: E402
-from rehearsal.models.tensors import layer_tensors  # noqa: E402
-from rehearsal.models.work import Share  # noqa: E402
+from rehearsal.models.parameter_shapes import layer_parameter_shapes  # noqa: E402
 
-SAMPLES = 2
+BATCH_SIZE = 2
 NETWORKS = (
     "lenet-5",
     "alexnet",
@@ -30,72 +35,71 @@ NETWORKS = (
     "lstm-imdb-256",
     "dlrm-criteo-kaggle",
 )
-SIZES = ("gpt3-175b", "llama3-8b", "mixtral-8x7b", "deepseek-v3", "bert-large")
+LARGE_MODELS = ("gpt3-175b", "llama3-8b", "mixtral-8x7b", "deepseek-v3", "bert-large")
 
 
-def counted_otherwise(model):
-    """Backward FLOP that torch 2.13 counts and the table does not [FLOP].
+def flop_counter_discrepancy(model):
+    """Return the backward FLOPs that torch 2.13 counts beyond the simulator's.
 
-    Its counter takes the weight gradient of a convolution in g groups for a dense one,
-    which is g times as much. Autograd computes no gradient of the first state of a
-    recurrent layer, which cuDNN does.
+    Torch counts the weight gradient of a convolution with g groups as a dense one, which is g times
+    as much. Unlike cuDNN, autograd skips the gradient of an LSTM's first state.
     """
     flop = 0.0
     for layer in model.layers:
         for operator in layer.operators:
             if isinstance(operator, Convolution):
-                works = operator.backward_weight(Share(samples=SAMPLES))
-                flop += (operator.groups - 1) * sum(work.flop for work in works)
+                kernels = operator.backward_weight(ShardSpec(samples=BATCH_SIZE))
+                flop += (operator.groups - 1) * sum(kernel.flop for kernel in kernels)
             if isinstance(operator, Lstm):
-                flop -= 2.0 * SAMPLES * 4 * operator.hidden * operator.hidden
+                flop -= 2.0 * BATCH_SIZE * 4 * operator.hidden_size * operator.hidden_size
     return flop
 
 
 @pytest.mark.parametrize("name", NETWORKS)
-def test_a_published_network_executes_what_its_table_says(name):
+def test_published_model_matches_predicted_flops_and_output_sizes(name):
     model = table(name)
-    network = build(model, device="meta")
-    values, targets = example_batch(model, SAMPLES, device="meta")
-    values = values if isinstance(values, tuple) else (values,)
-    handed_on, forward = [], []
+    network = build_module(model, device="meta")
+    activations, targets = make_random_batch(model, BATCH_SIZE, device="meta")
+    activations = activations if isinstance(activations, tuple) else (activations,)
+    output_sizes, forward_flops = [], []
     for layer in network.layers:
         with FlopCounterMode(display=False) as counter:
-            values = layer(*values)
-        forward.append(counter.get_total_flops())
-        values = values if isinstance(values, tuple) else (values,)
-        handed_on.append(sum(value.numel() for value in values))
-    # A head hands on its loss in the table, and its logits here.
-    said = [SAMPLES * layer.output_elements for layer in model.layers]
-    assert said[:-1] == handed_on[:-1]
-    value = loss(model)(values[0], targets)
-    with FlopCounterMode(display=False) as backward:
-        value.backward()
-    assert [SAMPLES * layer.forward_flop() for layer in model.layers] == forward
-    expected = SAMPLES * model.backward_flop() + counted_otherwise(model)
-    assert expected == backward.get_total_flops()
+            activations = layer(*activations)
+        forward_flops.append(counter.get_total_flops())
+        activations = activations if isinstance(activations, tuple) else (activations,)
+        output_sizes.append(sum(tensor.numel() for tensor in activations))
+    # The simulator's head outputs the loss, whereas the module outputs the logits.
+    predicted_sizes = [BATCH_SIZE * layer.output_elements for layer in model.layers]
+    assert predicted_sizes[:-1] == output_sizes[:-1]
+    loss_value = get_loss_function(model)(activations[0], targets)
+    with FlopCounterMode(display=False) as backward_counter:
+        loss_value.backward()
+    assert [BATCH_SIZE * layer.forward_flop() for layer in model.layers] == forward_flops
+    expected = BATCH_SIZE * model.backward_flop() + flop_counter_discrepancy(model)
+    assert expected == backward_counter.get_total_flops()
 
 
-@pytest.mark.parametrize("name", [*NETWORKS, *SIZES])
-def test_a_published_network_has_the_parameters_of_its_table(name):
+@pytest.mark.parametrize("name", [*NETWORKS, *LARGE_MODELS])
+def test_published_model_matches_predicted_parameters(name):
     model = table(name)
-    network = build(model, device="meta")
-    owned = set()
-    for row, layer in zip(model.layers, network.layers, strict=True):
-        own = [p for p in layer.parameters() if id(p) not in owned]
-        owned |= {id(p) for p in own}
-        assert row.parameters == sum(p.numel() for p in own)
-        shapes = [tuple(p.shape) for p in own]
-        assert [tensor.shape for tensor in layer_tensors(row)] == shapes
+    network = build_module(model, device="meta")
+    seen_ids = set()
+    for layer_spec, layer in zip(model.layers, network.layers, strict=True):
+        new_parameters = [p for p in layer.parameters() if id(p) not in seen_ids]
+        seen_ids |= {id(p) for p in new_parameters}
+        assert layer_spec.parameters == sum(p.numel() for p in new_parameters)
+        shapes = [tuple(p.shape) for p in new_parameters]
+        assert [tensor.shape for tensor in layer_parameter_shapes(layer_spec)] == shapes
 
 
 @pytest.mark.parametrize("name", ["googlenet", "inception-v3"])
-def test_auxiliary_heads_are_not_covered(name):
+def test_auxiliary_heads_are_unsupported(name):
     message = rf"model {name} \(convolutional\): operator 'auxiliary join'"
-    with pytest.raises(Uncovered, match=message):
-        build(table(name), device="meta")
+    with pytest.raises(UnsupportedOperatorError, match=message):
+        build_module(table(name), device="meta")
 
 
-def test_experts_that_drop_tokens_are_not_covered():
-    changes = {"layers": 1, "capacity_factor": 1.25}
-    with pytest.raises(Uncovered, match=r"capacity_factor 1\.25 pads or drops"):
-        build(table("mixtral-8x7b", changes), device="meta")
+def test_capacity_factor_other_than_1_is_unsupported():
+    overrides = {"layers": 1, "capacity_factor": 1.25}
+    with pytest.raises(UnsupportedOperatorError, match=r"capacity_factor 1\.25 pads or drops"):
+        build_module(table("mixtral-8x7b", overrides), device="meta")

@@ -1,4 +1,4 @@
-"""Parameter servers for real: what is learnt, what is sent, and who is missed."""
+"""Synchronous parameter servers: training results, traffic and host failures."""
 
 from functools import partial
 
@@ -10,27 +10,30 @@ from small_plans import GPT, MLP, Worlds, plan_of  # noqa: E402
 from worlds import train_without  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
-from rehearsal.calibration.modules import Part, build  # noqa: E402
+from rehearsal.calibration.modules import StageModule, build_module  # noqa: E402
 from rehearsal.calibration.torch_engine.errors import RankError  # noqa: E402
-from rehearsal.calibration.torch_engine.parameter_servers.pieces import owners_of  # noqa: E402
-from rehearsal.calibration.torch_engine.parameter_servers.processes import num_processes, places_of  # noqa: E402
-from rehearsal.calibration.torch_engine.processes.slots import host_slots, slots  # noqa: E402
-from rehearsal.calibration.torch_engine.processes.world import World  # noqa: E402
-from rehearsal.calibration.torch_engine.task import assign, ledger_of  # noqa: E402
-from rehearsal.simulator.prediction.step.job import prepare  # noqa: E402
-from rehearsal.simulator.pricing.servers import busy_servers, variables  # noqa: E402
-from tests.oracles.single_process import deviation  # noqa: E402
+from rehearsal.calibration.torch_engine.parameter_servers.process_layout import (  # noqa: E402
+    build_process_layout,
+    num_processes,
+)
+from rehearsal.calibration.torch_engine.parameter_servers.tensor_slices import assign_tensor_owners  # noqa: E402
+from rehearsal.calibration.torch_engine.processes.slots import host_slots, local_slots  # noqa: E402
+from rehearsal.calibration.torch_engine.processes.world import LocalWorld  # noqa: E402
+from rehearsal.calibration.torch_engine.task import build_comm_table, build_task  # noqa: E402
+from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
+from rehearsal.simulator.pricing.parameter_servers import effective_num_servers, variable_sizes  # noqa: E402
+from tests.oracles.single_process import max_relative_error  # noqa: E402
 
-ROUNDING = 5e-6  # as in test_splits
-SERVED = {"synchronization__scheme": "parameter-server"}
-NODES = {
+TOLERANCE = 5e-6  # fp32 sums in a different order
+SERVER_SCHEME = {"synchronization__scheme": "parameter-server"}
+TWO_NODES = {
     "cluster__nodes": 2,
     "cluster__devices_per_node": 1,
     "cluster__network": {"link": "ethernet-10"},
 }
 DEDICATED = {"synchronization__dedicated_servers": True}
-ON_A_GRAPH = {
-    **NODES,
+LEAF_SPINE = {
+    **TWO_NODES,
     **DEDICATED,
     "synchronization__servers": 1,
     "cluster__network": {
@@ -52,23 +55,23 @@ CASES = {
         3,
     ),
     "pulled before the forward": (MLP, {"synchronization__pull": "before-forward"}, 3),
-    "two nodes": (MLP, {**NODES, "synchronization__bucket": "4 kB"}, 4),
-    "dedicated servers": (MLP, {**NODES, **DEDICATED, "synchronization__servers": 1}, 5),
+    "two nodes": (MLP, {**TWO_NODES, "synchronization__bucket": "4 kB"}, 4),
+    "dedicated servers": (MLP, {**TWO_NODES, **DEDICATED, "synchronization__servers": 1}, 5),
     "dedicated servers of devices that add": (
         MLP,
         {**DEDICATED, "synchronization__servers": 2, "synchronization__sum_on": "device"},
         4,
     ),
-    "a dedicated server on a leaf-spine network": (MLP, ON_A_GRAPH, 5),
+    "a dedicated server on a leaf-spine network": (MLP, LEAF_SPINE, 5),
     "two nodes, one of them serves whole variables": (
         MLP,
-        {**NODES, "synchronization__servers": 1, "synchronization__whole_variables": True},
+        {**TWO_NODES, "synchronization__servers": 1, "synchronization__whole_variables": True},
         4,
     ),
     "whole variables on two nodes, pulled first": (
         MLP,
         {
-            **NODES,
+            **TWO_NODES,
             "synchronization__whole_variables": True,
             "synchronization__pull": "before-use",
             "synchronization__bucket": "4 kB",
@@ -94,7 +97,7 @@ CASES = {
     "devices of two nodes add": (
         MLP,
         {
-            **NODES,
+            **TWO_NODES,
             "cluster__devices_per_node": 2,
             "synchronization__sum_on": "device",
             "synchronization__servers": 1,
@@ -107,82 +110,92 @@ CASES = {
 
 @pytest.fixture(scope="module")
 def worlds():
-    found = Worlds()
-    yield found
-    found.close()
+    pool = Worlds()
+    yield pool
+    pool.close()
 
 
-def served(text, **changes):
-    return plan_of(text, **SERVED, **changes)
+def make_server_plan(plan_toml, **overrides):
+    return plan_of(plan_toml, **SERVER_SCHEME, **overrides)
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_servers_teach_the_same_and_send_what_is_predicted(worlds, case):
-    text, changes, processes = CASES[case]
-    plan = served(text, **changes)
-    assert num_processes(plan) == processes
-    reports, right = worlds.trained(plan)
+def test_parameter_servers_match_one_process_and_predicted_communication(worlds, case):
+    plan_toml, overrides, expected_processes = CASES[case]
+    plan = make_server_plan(plan_toml, **overrides)
+    assert num_processes(plan) == expected_processes
+    reports, expected = worlds.trained(plan)
     for report in reports[: plan.world_size]:
-        assert set(right) - set(report.trained) <= {"layers.5.logits.weight"}
-        assert deviation(report.trained, right) < ROUNDING
-    assert simulate(plan).ledger == ledger_of(reports)
+        assert set(expected) - set(report.trained_parameters) <= {"layers.5.logits.weight"}
+        assert max_relative_error(report.trained_parameters, expected) < TOLERANCE
+    assert simulate(plan).ledger == build_comm_table(reports)
 
 
-def carried(reports):
-    return sum(report.carried for report in reports)
+def total_transport_bytes(reports):
+    return sum(report.transport_bytes for report in reports)
 
 
-def test_every_copy_on_the_way_to_a_server_is_counted_by_hand(worlds):
-    """Of S = 11 944 bytes, pushed and pulled:
+def test_transport_bytes_match_a_manual_count(worlds):
+    """Count the transfers of S = 11,944 bytes in a push and a pull.
 
-    one node of two devices: 2 S to the host and back, 4 S together;
-    two nodes of one device and a server each: 2 S to hosts, of whose sums half is the
-    other server's, 2 (S / 2), and the same back: 2 (2 + 1) S;
-    two devices that add: each sends what the other keeps, S together, and back: 2 S;
-    of those two on each of two nodes with one server: 2 S inside nodes, S from each
-    node to the server, and back: 2 (2 + 2) S.
+    * One node, two devices: 2 S to the host and back, 4 S in total.
+    * Two nodes, one device and server each: 2 S to the hosts, half of each sum to the other server,
+      and the same back: 2 (2 + 1) S.
+    * Two devices that sum: each sends the other's half, and back: 2 S.
+    * Two such nodes and one server: 2 S within nodes, S from each node to the server, and back: 2
+      (2 + 2) S.
     """
-    size = 2986 * 4
-    on_devices = {"synchronization__sum_on": "device"}
-    ways = [
+    model_bytes = 2986 * 4
+    sum_on_devices = {"synchronization__sum_on": "device"}
+    cases = [
         ({}, 4),
-        (NODES, 6),
-        (on_devices, 2),
-        ({**NODES, **on_devices, "cluster__devices_per_node": 2, "synchronization__servers": 1}, 8),
+        (TWO_NODES, 6),
+        (sum_on_devices, 2),
+        (
+            {
+                **TWO_NODES,
+                **sum_on_devices,
+                "cluster__devices_per_node": 2,
+                "synchronization__servers": 1,
+            },
+            8,
+        ),
     ]
-    for changes, copies in ways:
-        reports, _ = worlds.trained(served(MLP, **changes))
-        assert copies * size == carried(reports)
+    for overrides, num_transfers in cases:
+        reports, _ = worlds.trained(make_server_plan(MLP, **overrides))
+        assert num_transfers * model_bytes == total_transport_bytes(reports)
 
 
-def test_parameters_come_back_in_the_format_of_compute():
-    """2986 gradients of fp32 are pushed, and as many parameters of fp16 pulled."""
-    plan = served(MLP, training__precision="fp16", training__gradient_precision="fp32")
+def test_parameters_are_pulled_in_the_compute_dtype():
+    """2986 gradients are pushed in fp32, and as many parameters are pulled in fp16."""
+    plan = make_server_plan(MLP, training__precision="fp16", training__gradient_precision="fp32")
     for overlap in (True, False):
         rows = simulate(plan.replace({"synchronization.overlap": overlap})).ledger
-        sent = {row.op: row.bytes for row in rows}
-        assert sent == {"pull": 2 * 2986, "push": 4 * 2986}
+        bytes_by_op = {row.op: row.bytes for row in rows}
+        assert bytes_by_op == {"pull": 2 * 2986, "push": 4 * 2986}
 
 
-@pytest.mark.parametrize("text", [MLP, GPT])
-def test_variables_are_kept_where_the_simulator_says(text):
-    model = plan_of(text).build_model()
-    network = build(model)
-    part = Part(network, range(len(network.layers)))
-    tensors = list(part.parameters())
-    owners = owners_of(part, {id(each): k for k, each in enumerate(tensors)}, 3)
+@pytest.mark.parametrize("plan_toml", [MLP, GPT])
+def test_whole_variable_placement_matches_the_simulator(plan_toml):
+    model = plan_of(plan_toml).build_model()
+    network = build_module(model)
+    chunk = StageModule(network, range(len(network.layers)))
+    tensors = list(chunk.parameters())
+    owners = assign_tensor_owners(
+        chunk, {id(parameter): k for k, parameter in enumerate(tensors)}, 3
+    )
     loads = [0] * 3
     for tensor, owner in zip(tensors, owners, strict=True):
         loads[owner] += tensor.numel()
-    assert busy_servers(variables(model), 3) == pytest.approx(sum(loads) / max(loads))
+    assert effective_num_servers(variable_sizes(model), 3) == pytest.approx(sum(loads) / max(loads))
 
 
-def test_a_dead_host_is_named():
-    plan = served(MLP, **NODES)
-    task = assign(prepare(plan))
-    places = (*slots(plan.world_size), *host_slots(places_of(plan).hosts))
+def test_error_names_a_killed_host():
+    plan = make_server_plan(MLP, **TWO_NODES)
+    task = build_task(build_job(plan))
+    rank_slots = (*local_slots(plan.world_size), *host_slots(build_process_layout(plan).num_hosts))
     with (
-        World(places) as world,
+        LocalWorld(rank_slots) as world,
         pytest.raises(RankError, match=r"rank 3 \(host of node 1\): was killed by"),
     ):
         world.run(partial(train_without, task=task, victim=3))

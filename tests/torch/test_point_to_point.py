@@ -1,7 +1,7 @@
-"""Every row of the table, sent for real: what arrives, and how many bytes that took.
+"""Every collective algorithm gives the right result and sends the predicted bytes.
 
-All rows run at 2 to 8 ranks in one world of gloo processes, on tensors of whole
-numbers in float64, so that sums are exact in any order.
+All algorithms run on 2 to 8 ranks of one Gloo world. Tensors hold integers in float64, so that sums
+are exact in any order.
 """
 
 from functools import partial
@@ -14,47 +14,56 @@ from collective_cases import WORLD, cases, size_of, work  # noqa: E402
 from torch import Tensor  # noqa: E402
 from worlds import launch  # noqa: E402
 
-from rehearsal.calibration.torch_engine.collectives import Peers, perform  # noqa: E402
-from rehearsal.simulator.cost_models.collectives import TABLE  # noqa: E402
+from rehearsal.calibration.torch_engine.collectives import P2PCommunicator, run_collective_algorithm  # noqa: E402
+from rehearsal.simulator.cost_models.collectives import COLLECTIVE_ALGORITHMS  # noqa: E402
 
 
 @pytest.fixture(scope="module")
 def outcomes():
-    """What came of every case, by case; all ranks' answers."""
-    tried = cases()
-    answers = launch(partial(work, cases=tried), WORLD)
-    return list(zip(tried, zip(*answers, strict=True), strict=True))
+    """Each case with the outcomes of all ranks."""
+    test_cases = cases()
+    outcomes_by_rank = launch(partial(work, cases=test_cases), WORLD)
+    return list(zip(test_cases, zip(*outcomes_by_rank, strict=True), strict=True))
 
 
-def test_every_row_is_tried_at_every_number_of_ranks_it_allows():
-    tried = {key for key, _, _ in cases()}
-    assert {key for key, row in TABLE.items() if not row.is_in_switch} == tried
+def test_cases_cover_every_point_to_point_algorithm():
+    covered_keys = {key for key, _, _ in cases()}
+    assert {
+        key for key, algorithm in COLLECTIVE_ALGORITHMS.items() if not algorithm.is_in_switch
+    } == covered_keys
     assert len(cases()) > 150
 
 
-@pytest.mark.parametrize("key", [k for k, r in TABLE.items() if not r.is_in_switch])
-def test_everyone_gets_what_the_pattern_promises(outcomes, key):
-    for (name, num_ranks, options), answers in outcomes:
-        if name == key:
-            faults = [fault for fault, _ in answers if fault]
-            assert faults == [], f"{num_ranks} ranks, {options}"
+@pytest.mark.parametrize("key", [k for k, r in COLLECTIVE_ALGORITHMS.items() if not r.is_in_switch])
+def test_algorithm_gives_every_rank_the_expected_result(outcomes, key):
+    for (case_key, num_ranks, options), rank_outcomes in outcomes:
+        if case_key == key:
+            errors = [error for error, _ in rank_outcomes if error]
+            assert errors == [], f"{num_ranks} ranks, {options}"
 
 
-@pytest.mark.parametrize("key", [k for k, r in TABLE.items() if not r.is_in_switch])
-def test_bytes_sent_are_the_wire_bytes_of_the_table(outcomes, key):
-    row = TABLE[key]
-    for (name, num_ranks, options), answers in outcomes:
-        if name == key:
-            size = size_of(row, num_ranks)
-            expected = row.wire_bytes(size, num_ranks, options)
-            assert expected == pytest.approx(sum(sent for _, sent in answers), rel=1e-12)
-            rounds = row.rounds(num_ranks, size, options)
-            for place, (_, sent) in enumerate(answers):
-                own = sum(part.count * part.size[part.sender == place].sum() for part in rounds)
-                assert own == pytest.approx(sent, rel=1e-12)
+@pytest.mark.parametrize("key", [k for k, r in COLLECTIVE_ALGORITHMS.items() if not r.is_in_switch])
+def test_bytes_sent_equal_the_predicted_wire_bytes(outcomes, key):
+    algorithm = COLLECTIVE_ALGORITHMS[key]
+    for (case_key, num_ranks, options), rank_outcomes in outcomes:
+        if case_key == key:
+            size = size_of(algorithm, num_ranks)
+            expected = algorithm.wire_bytes(size, num_ranks, options)
+            assert expected == pytest.approx(
+                sum(sent_bytes for _, sent_bytes in rank_outcomes), rel=1e-12
+            )
+            rounds = algorithm.build_rounds(num_ranks, size, options)
+            for rank, (_, sent_bytes) in enumerate(rank_outcomes):
+                predicted_bytes = sum(
+                    comm_round.count * comm_round.size[comm_round.sender == rank].sum()
+                    for comm_round in rounds
+                )
+                assert predicted_bytes == pytest.approx(sent_bytes, rel=1e-12)
 
 
-def test_a_switch_is_not_a_rank():
-    peers = Peers(members=range(2), place=0)
+def test_in_network_reduction_is_rejected():
+    communicator = P2PCommunicator(group_ranks=range(2), rank=0)
     with pytest.raises(ValueError, match="in-network reduction"):
-        perform(TABLE["all-reduce", "in-network"], Tensor([0.0]), peers, 2)
+        run_collective_algorithm(
+            COLLECTIVE_ALGORITHMS["all-reduce", "in-network"], Tensor([0.0]), communicator, 2
+        )

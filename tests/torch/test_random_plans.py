@@ -1,4 +1,4 @@
-"""Plans drawn at random: those that found something, and one of many axes."""
+"""Random plans that once exposed a bug, and one that combines many axes."""
 
 import pytest
 
@@ -8,14 +8,14 @@ from random_plans import TOKENS, draw, draw_network  # noqa: E402
 from small_plans import MLP, Worlds, plan_of  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
-from rehearsal.calibration.torch_engine.refusals import refuse  # noqa: E402
-from rehearsal.calibration.torch_engine.task import ledger_of  # noqa: E402
+from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
+from rehearsal.calibration.torch_engine.task import build_comm_table  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
-from tests.oracles.single_process import deviation  # noqa: E402
+from tests.oracles.single_process import max_relative_error  # noqa: E402
 
-# Twice that of the splits: some have more sums, in yet other orders.
-ROUNDING = 4e-5
-TELLING = {
+# Twice the usual tolerance, because some plans have more reductions.
+TOLERANCE = 4e-5
+REGRESSION_SEEDS = {
     (draw, 118): "tensor ranks, whose mesh was taken for that of the next plan",
     (draw, 132): "experts, tokens and states divided among the same four ranks",
     (draw, 309): "the copy of a tied table, whose rows three ranks do not divide",
@@ -25,7 +25,7 @@ TELLING = {
     (draw_network, 35): "a recurrent layer, whose outputs lie in another order",
     (draw_network, 42): "two heads, of which tensor ranks divide one",
 }
-REFUSED = {
+UNSUPPORTED_PLANS = {
     "model.name": {"model": {"name": "googlenet"}},
     "parallelism.pipeline": {
         "model": {"name": "le2012"},
@@ -41,22 +41,25 @@ REFUSED = {
 
 @pytest.fixture(scope="module")
 def worlds():
-    found = Worlds()
-    yield found
-    found.close()
+    pool = Worlds()
+    yield pool
+    pool.close()
 
 
-@pytest.mark.parametrize(("drawn", "seed"), TELLING)
-def test_a_random_plan_learns_the_same_and_sends_what_is_predicted(worlds, drawn, seed):
-    plan = drawn(seed)
-    refuse(plan)
-    reports, right = worlds.trained(plan)
-    assert max(deviation(each.trained, right) for each in reports) < ROUNDING
-    assert simulate(plan).ledger == ledger_of(reports)
+@pytest.mark.parametrize(("generator", "seed"), REGRESSION_SEEDS)
+def test_random_plan_matches_one_process_and_predicted_communication(worlds, generator, seed):
+    plan = generator(seed)
+    check_runnable(plan)
+    reports, expected = worlds.trained(plan)
+    assert (
+        max(max_relative_error(report.trained_parameters, expected) for report in reports)
+        < TOLERANCE
+    )
+    assert simulate(plan).ledger == build_comm_table(reports)
 
 
-@pytest.mark.parametrize("key", REFUSED)
-def test_what_is_not_run_is_refused_by_name(key):
+@pytest.mark.parametrize("key", UNSUPPORTED_PLANS)
+def test_unsupported_plan_is_rejected_by_key(key):
     with pytest.raises(PlanError) as caught:
-        refuse(plan_of(MLP, **REFUSED[key]))
-    assert [fault.key for fault in caught.value.faults] == [key]
+        check_runnable(plan_of(MLP, **UNSUPPORTED_PLANS[key]))
+    assert [issue.key for issue in caught.value.faults] == [key]

@@ -1,4 +1,4 @@
-"""What torch computes again is what is predicted, to the last FLOP."""
+"""The FLOPs that torch recomputes equal the prediction exactly."""
 
 import pytest
 
@@ -7,12 +7,12 @@ torch = pytest.importorskip("torch")
 from small_plans import GPT, LLAMA, MIXTURE, plan_of  # noqa: E402
 from test_modules import step  # noqa: E402
 
-from rehearsal.calibration.modules import build  # noqa: E402
-from rehearsal.calibration.torch_engine.building import drop  # noqa: E402
+from rehearsal.calibration.modules import build_module  # noqa: E402
+from rehearsal.calibration.torch_engine.local_model import apply_activation_checkpointing  # noqa: E402
 from rehearsal.simulator.prediction.results.utilization import hardware_flop  # noqa: E402
-from rehearsal.simulator.prediction.step.job import prepare  # noqa: E402
+from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 
-SHARED = {"model__shared_experts": 1}
+SHARED_EXPERT = {"model__shared_experts": 1}
 FLASH = {"model__attention": "flash"}
 CASES = {
     "gpt": (GPT, "full", {"model__dropout": False}),
@@ -22,22 +22,22 @@ CASES = {
     "llama": (LLAMA, "full", {}),
     "one kernel of attention": (LLAMA, "full", FLASH),
     "experts": (MIXTURE, "full", {}),
-    "experts, one of them shared": (MIXTURE, "full", SHARED),
+    "experts, one of them shared": (MIXTURE, "full", SHARED_EXPERT),
 }
 
 
-@pytest.mark.parametrize("stops", [None, False])
+@pytest.mark.parametrize("early_stop", [None, False])
 @pytest.mark.parametrize("case", CASES)
-def test_flop_of_recomputation_are_those_executed(case, stops):
-    """By torch's default recomputation stops early, and so it does by ours."""
-    text, recompute, changes = CASES[case]
-    plan = plan_of(text, parallelism__recompute=recompute, **changes)
+def test_recomputed_flops_match_the_flop_counter(case, early_stop):
+    """Both torch and the simulator stop recomputation early by default."""
+    plan_toml, recompute, overrides = CASES[case]
+    plan = plan_of(plan_toml, parallelism__recompute=recompute, **overrides)
     plan = plan.replace({"cluster.devices_per_node": 1})
-    if stops is not None:
-        plan = plan.replace({"parallelism.recompute_stops": stops})
-    job = prepare(plan)
-    network = build(job.model)
+    if early_stop is not None:
+        plan = plan.replace({"parallelism.recompute_stops": early_stop})
+    job = build_job(plan)
+    network = build_module(job.model)
     for layer in network.layers:
-        drop(layer, plan)
-    forward, backward, _ = step(job.model, network, plan.batch.global_)
-    assert hardware_flop(job) == forward + backward
+        apply_activation_checkpointing(layer, plan)
+    forward_flop, backward_flop, _ = step(job.model, network, plan.batch.global_)
+    assert hardware_flop(job) == forward_flop + backward_flop

@@ -12,86 +12,98 @@ import torch.distributed as dist  # noqa: E402
 from worlds import launch  # noqa: E402
 
 from rehearsal.calibration.devices import Device  # noqa: E402
-from rehearsal.calibration.torch_engine.recording import Recorder  # noqa: E402
-from rehearsal.calibration.torch_engine.splits.context import places  # noqa: E402
-from rehearsal.calibration.torch_engine.splits.ring_attention import AroundRing, Ring  # noqa: E402
+from rehearsal.calibration.torch_engine.parallelism.context_parallel import shard_sequence_positions  # noqa: E402
+from rehearsal.calibration.torch_engine.parallelism.ring_attention import (  # noqa: E402
+    AttentionRing,
+    RingAttention,
+)
+from rehearsal.calibration.torch_engine.recorder import Recorder  # noqa: E402
 
-KEY, VALUE = 6, 4  # head dimensions, unequal as in latent attention
+KEY_DIM, VALUE_DIM = 6, 4  # head dimensions, unequal as in latent attention
 
 
-def inputs(tokens):
-    """Queries of 4 heads, and keys and values of 2."""
+def make_inputs(seq_len):
+    """Return queries with 4 heads, and concatenated keys and values with 2."""
     torch.manual_seed(0)
-    shapes = (1, 4, tokens, KEY), (1, 2, tokens, KEY + VALUE)
-    return [torch.randn(s, dtype=torch.float64, requires_grad=True) for s in shapes]
+    shapes = (1, 4, seq_len, KEY_DIM), (1, 2, seq_len, KEY_DIM + VALUE_DIM)
+    return [torch.randn(shape, dtype=torch.float64, requires_grad=True) for shape in shapes]
 
 
-def error(member, is_causal, is_balanced):
-    queries, block = inputs(12)
-    keys, values = block.repeat_interleave(2, 1).split((KEY, VALUE), -1)
-    scores = queries @ keys.mT / KEY**0.5
+def max_error(rank_context, is_causal, is_balanced):
+    queries, kv = make_inputs(12)
+    keys, values = kv.repeat_interleave(2, 1).split((KEY_DIM, VALUE_DIM), -1)
+    scores = queries @ keys.mT / KEY_DIM**0.5
     if is_causal:
         scores = scores.masked_fill(torch.ones(12, 12).triu(1).bool(), -torch.inf)
-    whole = scores.softmax(-1) @ values
-    wanted = [whole, *torch.autograd.grad(whole.square().sum(), (queries, block))]
-    own = places(12, member.size, "cpu", is_balanced=is_balanced)[member.rank]
-    local = queries[:, :, own], block[:, :, own]
-    output = AroundRing.apply(*local, Ring(dist.group.WORLD, is_causal, is_balanced))
-    found = [output, *torch.autograd.grad(output.square().sum(), local)]
-    pairs = zip(found, wanted, strict=True)
-    return max((a - b[:, :, own]).abs().max().item() for a, b in pairs)
+    full_output = scores.softmax(-1) @ values
+    expected = [full_output, *torch.autograd.grad(full_output.square().sum(), (queries, kv))]
+    positions = shard_sequence_positions(
+        12, rank_context.world_size, "cpu", is_balanced=is_balanced
+    )[rank_context.rank]
+    local_inputs = queries[:, :, positions], kv[:, :, positions]
+    output = RingAttention.apply(
+        *local_inputs, AttentionRing(dist.group.WORLD, is_causal, is_balanced)
+    )
+    actual = [output, *torch.autograd.grad(output.square().sum(), local_inputs)]
+    pairs = zip(actual, expected, strict=True)
+    return max(
+        (actual_tensor - expected_tensor[:, :, positions]).abs().max().item()
+        for actual_tensor, expected_tensor in pairs
+    )
 
 
-def run_ring(tokens):
-    ring = Ring(dist.group.WORLD, is_causal=True, is_balanced=True)
-    AroundRing.apply(*inputs(tokens), ring).sum().backward()
+def run_ring(seq_len):
+    ring = AttentionRing(dist.group.WORLD, is_causal=True, is_balanced=True)
+    RingAttention.apply(*make_inputs(seq_len), ring).sum().backward()
 
 
-def peak(tokens):
+def peak_bytes(seq_len):
     with Recorder({dist.group.WORLD.group_name: "context"}) as recorder:
-        run_ring(tokens)
-    return recorder.peak
+        run_ring(seq_len)
+    return recorder.peak_bytes
 
 
-def order_of_work():
-    """One letter each for the start of an exchange, a kernel, and a wait."""
-    done = []
+def trace_event_order():
+    """Trace exchange starts (s), kernels (k) and waits (w) as a string."""
+    events = []
 
-    def noted(letter, function, *args, **kwargs):
-        done.append(letter)
+    def log_and_call(letter, function, *args, **kwargs):
+        events.append(letter)
         result = function(*args, **kwargs)
-        return partial(noted, "w", result) if letter == "s" else result
+        return partial(log_and_call, "w", result) if letter == "s" else result
 
     def spy(owner, name, letter):
-        real = getattr(owner, name)
-        return mock.patch.object(owner, name, lambda *a, **k: noted(letter, real, *a, **k))
+        original = getattr(owner, name)
+        return mock.patch.object(
+            owner, name, lambda *args, **kwargs: log_and_call(letter, original, *args, **kwargs)
+        )
 
     with (
-        spy(Ring, "shift", "s"),
+        spy(AttentionRing, "shift", "s"),
         spy(Device, "attention", "k"),
         spy(Device, "attention_backward", "k"),
     ):
         run_ring(4)
-    return "".join(done)
+    return "".join(events)
 
 
-def findings(member):
-    errors = [error(member, *case) for case in product((False, True), repeat=2)]
-    return max(errors), peak(256) / peak(128), order_of_work()
+def measure_rank(rank_context):
+    errors = [max_error(rank_context, *case) for case in product((False, True), repeat=2)]
+    return max(errors), peak_bytes(256) / peak_bytes(128), trace_event_order()
 
 
 @pytest.fixture(scope="module")
-def ranks():
-    return launch(findings, 3)
+def rank_results():
+    return launch(measure_rank, 3)
 
 
-def test_outputs_and_gradients_equal_those_of_whole_attention(ranks):
-    assert all(error < 1e-12 for error, _, _ in ranks)
+def test_ring_attention_matches_full_attention_outputs_and_gradients(rank_results):
+    assert all(error < 1e-12 for error, _, _ in rank_results)
 
 
-def test_memory_is_linear_in_the_sequence_length(ranks):
-    assert all(growth < 2.05 for _, growth, _ in ranks)
+def test_memory_is_linear_in_the_sequence_length(rank_results):
+    assert all(growth < 2.05 for _, growth, _ in rank_results)
 
 
-def test_every_exchange_overlaps_a_kernel(ranks):
-    assert {order for _, _, order in ranks} == {"skw" * 2 + "k" + "skw" * 3}
+def test_every_exchange_overlaps_a_kernel(rank_results):
+    assert {order for _, _, order in rank_results} == {"skw" * 2 + "k" + "skw" * 3}

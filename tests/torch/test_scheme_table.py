@@ -1,4 +1,4 @@
-"""Every row of the scheme table has timing, numerics and real execution."""
+"""Every synchronization scheme has a timing model, numerics and real execution."""
 
 from contextlib import ExitStack
 from functools import cache
@@ -10,49 +10,52 @@ pytest.importorskip("torch.distributed")
 
 from rehearsal import simulate
 from rehearsal.calibration.studies import learning_curves
-from rehearsal.calibration.studies.real_curves import real_curve
-from rehearsal.calibration.torch_engine.apart.exchanges import AMONG_WORKERS, WITH_SERVERS
-from rehearsal.calibration.torch_engine.apart.plans import as_processes
-from rehearsal.calibration.torch_engine.parameter_servers.processes import num_processes
-from rehearsal.calibration.torch_engine.processes.slots import slots
-from rehearsal.calibration.torch_engine.processes.world import World
-from rehearsal.simulator.analyses.learning.schemes.table import ALGORITHMS
+from rehearsal.calibration.studies.real_curves import measure_real_curve
+from rehearsal.calibration.torch_engine.async_training.scheme_table import (
+    PEER_SCHEMES,
+    SERVER_SCHEMES,
+)
+from rehearsal.calibration.torch_engine.async_training.worker_plans import threads_as_processes
+from rehearsal.calibration.torch_engine.parameter_servers.process_layout import num_processes
+from rehearsal.calibration.torch_engine.processes.slots import local_slots
+from rehearsal.calibration.torch_engine.processes.world import LocalWorld
+from rehearsal.simulator.analyses.learning.schemes.registry import ALGORITHMS
 from rehearsal.simulator.planning.tables.index import SynchronizationSection
-from rehearsal.simulator.planning.tables.schemes import SPECS, Scheme, schemes_with
+from rehearsal.simulator.planning.tables.schemes import SCHEME_SPECS, Scheme, schemes_accepting
 from rehearsal.simulator.prediction.runs.schemes.table import SCHEMES
 
 
-def test_tables_have_the_same_schemes():
-    assert list(SPECS) == list(get_args(Scheme))
-    assert set(SCHEMES) == set(ALGORITHMS) == set(SPECS)
-    relaxed = {name for name, spec in SPECS.items() if spec.is_relaxed}
-    assert set(WITH_SERVERS) == {name for name in relaxed if SPECS[name].has_servers}
-    assert set(WITH_SERVERS) | set(AMONG_WORKERS) == relaxed
+def test_all_scheme_tables_list_the_same_schemes():
+    assert list(SCHEME_SPECS) == list(get_args(Scheme))
+    assert set(SCHEMES) == set(ALGORITHMS) == set(SCHEME_SPECS)
+    async_schemes = {name for name, spec in SCHEME_SPECS.items() if spec.has_independent_workers}
+    assert set(SERVER_SCHEMES) == {name for name in async_schemes if SCHEME_SPECS[name].has_servers}
+    assert set(SERVER_SCHEMES) | set(PEER_SCHEMES) == async_schemes
 
 
-def test_rows_name_keys_that_exist_and_leave_only_common_ones():
+def test_scheme_specs_cover_all_but_the_common_keys():
     fields = set(SynchronizationSection.model_fields)
-    assert {key for spec in SPECS.values() for key in spec.keys} <= fields
-    common = {key for key in fields if schemes_with(key) is None}
-    assert common == {"scheme", "algorithm", "overlap", "bucket", "ring_order"}
+    assert {key for spec in SCHEME_SPECS.values() for key in spec.keys} <= fields
+    common_keys = {key for key in fields if schemes_accepting(key) is None}
+    assert common_keys == {"scheme", "algorithm", "overlap", "bucket", "ring_order"}
 
 
 @pytest.fixture(scope="module")
 def worlds():
-    """Processes by their number, shared by all schemes that need as many."""
+    """A function that returns a shared world of the requested size."""
     with ExitStack() as stack:
-        yield cache(lambda size: stack.enter_context(World(slots(size))))
+        yield cache(lambda world_size: stack.enter_context(LocalWorld(local_slots(world_size))))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("scheme", SPECS)
-def test_every_scheme_is_timed_learns_and_runs(scheme, worlds):
-    plan, steps = learning_curves.plan_of(scheme, step="5 ms"), 6
+@pytest.mark.parametrize("scheme", SCHEME_SPECS)
+def test_every_scheme_simulates_and_reduces_the_loss_in_a_real_run(scheme, worlds):
+    plan, steps = learning_curves.build_scheme_plan(scheme, step_time="5 ms"), 6
     assert simulate(plan).run.steps_per_s > 0
-    problem = learning_curves.problem_of(plan, 0)
-    curve, batches = learning_curves.simulated(plan, problem, 0, steps)
-    plan = as_processes(plan)
+    problem = learning_curves.build_problem(plan, 0)
+    curve, batches = learning_curves.simulate_curve(plan, problem, 0, steps)
+    plan = threads_as_processes(plan)
     world = worlds(num_processes(plan))
-    real = real_curve(plan, problem, batches, 0, steps, world)
-    for points in (curve.points, real):
+    real_points = measure_real_curve(plan, problem, batches, 0, steps, world)
+    for points in (curve.points, real_points):
         assert points[-1].loss < points[0].loss

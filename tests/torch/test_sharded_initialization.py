@@ -1,4 +1,4 @@
-"""A rank allocates and draws only its shard, and gets a single process's values."""
+"""A rank initializes only its shard, with the same values as a single process."""
 
 from functools import partial
 
@@ -8,17 +8,17 @@ torch = pytest.importorskip("torch")
 
 from small_plans import GPT, MIXTURE, Worlds, plan_of  # noqa: E402
 
-from rehearsal.calibration.modules import build  # noqa: E402
-from rehearsal.calibration.torch_engine.building import build_local  # noqa: E402
-from rehearsal.calibration.torch_engine.groups import Groups, wanted_axes  # noqa: E402
-from rehearsal.calibration.torch_engine.recording import Recorder  # noqa: E402
-from rehearsal.calibration.torch_engine.task import assign  # noqa: E402
-from rehearsal.calibration.torch_engine.trained_parameters import trained_parameters  # noqa: E402
-from rehearsal.simulator.prediction.step.job import prepare  # noqa: E402
+from rehearsal.calibration.modules import build_module  # noqa: E402
+from rehearsal.calibration.torch_engine.local_model import build_local_model  # noqa: E402
+from rehearsal.calibration.torch_engine.process_groups import ProcessGroups, required_axes  # noqa: E402
+from rehearsal.calibration.torch_engine.recorder import Recorder  # noqa: E402
+from rehearsal.calibration.torch_engine.task import build_task  # noqa: E402
+from rehearsal.calibration.torch_engine.trained_parameters import gather_full_parameters  # noqa: E402
+from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 
 # Matrices of several tiles, whose edges are not those of the shards.
-WIDE = {"model__hidden": 360, "model__vocabulary": 3002, "model__layers": 2}
-FOUR = {"cluster__devices_per_node": 4, "parallelism__tensor": 2}
+WIDE_MODEL = {"model__hidden": 360, "model__vocabulary": 3002, "model__layers": 2}
+TP_ON_FOUR_DEVICES = {"cluster__devices_per_node": 4, "parallelism__tensor": 2}
 CASES = {
     "TP x FSDP": (GPT, {"parallelism__zero": 3}),
     "TP x PP, tied": (GPT, {"parallelism__pipeline": 2}),
@@ -28,39 +28,41 @@ CASES = {
 
 @pytest.fixture(scope="module")
 def worlds():
-    started = Worlds()
-    yield started
-    started.close()
+    pool = Worlds()
+    yield pool
+    pool.close()
 
 
-def built(task, member):
-    """Whether all values are right, the shard's and the peak bytes, and the signs."""
-    mesh, signs = task.plan.parallelism, []
-    groups = Groups(mesh.degrees, member.rank, task.device)
-    groups.make(wanted_axes(mesh))
+def build_and_compare(task, rank_context):
+    """Return whether values match, the peak bytes, and whether heartbeats are complete."""
+    parallelism, heartbeats = task.plan.parallelism, []
+    groups = ProcessGroups(parallelism.parallel_dims, rank_context.rank, task.device)
+    groups.create_groups(required_axes(parallelism))
     with Recorder({}) as recorder:
-        local = build_local(task, groups, progress=signs.append)
-    whole = build(local.model, seed=task.seed)
-    right = dict(whole.named_parameters(remove_duplicate=False))
+        local_model = build_local_model(task, groups, progress=heartbeats.append)
+    full_network = build_module(local_model.model, seed=task.seed)
+    expected = dict(full_network.named_parameters(remove_duplicate=False))
     is_equal = all(
-        torch.equal(torch.from_numpy(values), right[name])
-        for name, values in trained_parameters(local, groups).items()
+        torch.equal(torch.from_numpy(values), expected[name])
+        for name, values in gather_full_parameters(local_model, groups).items()
     )
-    return is_equal, recorder.peak, len(signs) == len(local.parameters())
+    return is_equal, recorder.peak_bytes, len(heartbeats) == len(local_model.parameters())
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_shards_have_the_values_of_the_whole_model(case, worlds):
-    text, changes = CASES[case]
-    plan = plan_of(text, **WIDE, **FOUR, **changes, synchronization__overlap=False)
-    task = assign(prepare(plan), seed=3)
-    for is_equal, peak, has_signs in worlds.run(partial(built, task), 4):
+def test_shards_equal_slices_of_the_full_initialization(case, worlds):
+    plan_toml, overrides = CASES[case]
+    plan = plan_of(
+        plan_toml, **WIDE_MODEL, **TP_ON_FOUR_DEVICES, **overrides, synchronization__overlap=False
+    )
+    task = build_task(build_job(plan), seed=3)
+    for is_equal, peak_bytes, has_heartbeats in worlds.run(partial(build_and_compare, task), 4):
         assert is_equal
-        assert peak < 0.7 * 4 * plan.build_model().parameters
-        assert has_signs
+        assert peak_bytes < 0.7 * 4 * plan.build_model().parameters
+        assert has_heartbeats
 
 
-def test_tiles_are_independent():
-    weight = build(plan_of(GPT, **WIDE).build_model()).layers[0].word_embedding.weight
+def test_initialization_tiles_are_independent():
+    weight = build_module(plan_of(GPT, **WIDE_MODEL).build_model()).layers[0].word_embedding.weight
     assert float(weight.detach().std()) == pytest.approx(0.02, rel=0.01)
     assert len(weight.detach().unique(dim=0)) == len(weight)

@@ -1,4 +1,4 @@
-"""Studies of random plans: drawn by seed, run for real on few hosts, resumed."""
+"""Studies of random plans: seeding, real runs on a few hosts, and resumption."""
 
 import time
 import tomllib
@@ -12,15 +12,22 @@ pytest.importorskip("torch.distributed")
 
 from timed_plans import needs_emulation
 
-from rehearsal.calibration.studies import real_plans, results, sending_cost, timed_plans
-from rehearsal.calibration.studies.busy_loops import filled_cores
-from rehearsal.calibration.studies.real_drawing import draw
-from rehearsal.calibration.studies.rows import Drawn, Row, Seen, recorded, resumed, stored_rows
+from rehearsal.calibration.studies import comm_cpu_cost, real_plans, results, timed_plans
+from rehearsal.calibration.studies.cpu_load import saturate_cores
+from rehearsal.calibration.studies.real_drawing import sample_plan
+from rehearsal.calibration.studies.rows import (
+    SampledPlan,
+    StudyMeasurement,
+    StudyRow,
+    load_measured_rows,
+    load_rows,
+    merge_for_resume,
+)
 from rehearsal.topologies.units import parse_quantity
 
-pytestmark = pytest.mark.xdist_group("studies")  # one worker prepares for all
+pytestmark = pytest.mark.xdist_group("studies")  # shares the module fixture
 NETWORK = {"topology": "star", "link": "ethernet-1", "bandwidth": "200 Mbit/s", "multipath": "one"}
-SMALL = {
+SMALL_PLAN = {
     "model": {"family": "mlp", "widths": [64, 64, 64]},
     "batch": {"global": 24, "micro": 8},
     "synchronization": {"algorithm": "tree", "overlap": False, "ring_order": "rank"},
@@ -36,114 +43,125 @@ SMALL = {
 
 
 @pytest.fixture(scope="module")
-def folder(tmp_path_factory):
-    """A folder with a profile of this machine, of a few small kernels."""
-    found = tmp_path_factory.mktemp("profile")
-    real_plans.profile(found, grid="toy")
-    return found
+def profile_dir(tmp_path_factory):
+    """A directory with a toy-size profile of this machine."""
+    directory = tmp_path_factory.mktemp("profile")
+    real_plans.write_profile(directory, grid="toy")
+    return directory
 
 
-def test_the_profile_has_kernels_of_this_machine_and_links_of_two_hosts(folder):
-    table = tomllib.loads((folder / "emulated-cpu.toml").read_text())
-    assert table["kernels"]["fp32"]["points"]
-    assert set(table["links"]) == {"ethernet-1"}
-    assert int(table["conditions"]["processes"]) >= 1
-    assert sending_cost.known().items() <= table["links"]["ethernet-1"].items()
+def test_profile_has_local_kernels_and_emulated_links(profile_dir):
+    profile = tomllib.loads((profile_dir / "emulated-cpu.toml").read_text())
+    assert profile["kernels"]["fp32"]["points"]
+    assert set(profile["links"]) == {"ethernet-1"}
+    assert int(profile["conditions"]["processes"]) >= 1
+    assert comm_cpu_cost.load_cpu_cost().items() <= profile["links"]["ethernet-1"].items()
 
 
-def test_what_was_spent_evenly_is_found_again():
-    """10 ns a byte and 1 ms a message, one row beside itself."""
+def test_send_cost_fit_recovers_synthetic_rates_despite_an_outlier():
+    """The data has 10 ns per byte and 1 ms per message, and one outlier."""
     rows = [
-        sending_cost.Spent("", "", "", n, b, 2.0, 1e-3 * n + 1e-8 * b, 0.0)
-        for n, b in ((100, 1e7), (10, 2e7), (500, 1.5e7), (20, 5e7), (300, 1e6))
+        comm_cpu_cost.CommCpuCost(
+            "", "", "", num_messages, num_bytes, 2.0, 1e-3 * num_messages + 1e-8 * num_bytes, 0.0
+        )
+        for num_messages, num_bytes in ((100, 1e7), (10, 2e7), (500, 1.5e7), (20, 5e7), (300, 1e6))
     ]
-    rows.append(rows[0]._replace(cores=1.9))
-    found = sending_cost.fitted(rows)
-    assert parse_quantity(found["core_rate"], "B/s") == pytest.approx(1e8, rel=0.05)
-    assert parse_quantity(found["core_message"], "s") == pytest.approx(1e-3, rel=0.1)
+    rows.append(rows[0]._replace(cpu_time=1.9))
+    constants = comm_cpu_cost.fit_cpu_cost(rows)
+    assert parse_quantity(constants["core_rate"], "B/s") == pytest.approx(1e8, rel=0.05)
+    assert parse_quantity(constants["core_message"], "s") == pytest.approx(1e-3, rel=0.1)
 
 
-class Steady:
-    """Fillers of two cores, three kernels of four done while others send."""
+class FakeBusyLoops:
+    """Busy loops on two cores that run at 3/4 speed while other processes send."""
 
     cores = 2
 
     def done(self, moments):
-        """Kernels between moments."""
-        lengths = [end - begin for begin, end in pairwise(moments)]
-        return [lengths[0], 0.75 * lengths[1], lengths[2]]
+        """Return the kernels completed in each interval."""
+        durations = [end - start for start, end in pairwise(moments)]
+        return [durations[0], 0.75 * durations[1], durations[2]]
 
 
 @needs_emulation
-def test_what_kernels_lack_beside_two_hosts_is_theirs(monkeypatch):
-    """A message of a broadcast is all of it, one of a ring of two the half.
+def test_send_cost_is_the_cpu_time_that_busy_loops_lose(monkeypatch):
+    """A broadcast sends the full buffer per message, and a ring of two sends half.
 
-    Kernels that reach three quarters of their rate lack half a core of two.
+    Busy loops at three quarters of their rate have lost half of one of two cores.
     """
-    monkeypatch.setattr(sending_cost, "filled_cores", lambda: nullcontext(Steady()))
-    rows = list(sending_cost.measure(("500 Mbit/s",), long=0.02))
-    sizes = {(row.pattern, row.size): row.sent / row.messages for row in rows}
-    assert sizes["broadcast", "500 kB"] == 500_000
-    assert sizes["all-reduce", "500 kB"] == 250_000
+    monkeypatch.setattr(comm_cpu_cost, "saturate_cores", lambda: nullcontext(FakeBusyLoops()))
+    rows = list(comm_cpu_cost.measure_cpu_costs(("500 Mbit/s",), duration=0.02))
+    message_bytes = {(row.pattern, row.size): row.bytes_sent / row.num_messages for row in rows}
+    assert message_bytes["broadcast", "500 kB"] == 500_000
+    assert message_bytes["all-reduce", "500 kB"] == 250_000
     for row in rows:
-        assert row.cores == pytest.approx(0.5 * row.lasted)
+        assert row.cpu_time == pytest.approx(0.5 * row.duration)
         assert row.drift == pytest.approx(0.0, abs=1e-9)
 
 
-def test_cores_are_filled_inside_a_block():
-    with filled_cores() as fillers:
-        begin = time.monotonic()
+def test_busy_loops_run_inside_their_context():
+    with saturate_cores() as busy_loops:
+        start = time.monotonic()
         time.sleep(0.1)
         middle = time.monotonic()
-        first, none = fillers.done((begin, middle, middle))
-    assert fillers.cores >= 1
-    assert first > 0
-    assert none == 0
+        num_in_interval, num_in_empty_interval = busy_loops.count_completed((start, middle, middle))
+    assert busy_loops.num_cores >= 1
+    assert num_in_interval > 0
+    assert num_in_empty_interval == 0
 
 
 @needs_emulation
-def test_a_plan_runs_with_real_kernels_and_sends_what_was_predicted(folder):
-    """Two layers of 64 x 64 and biases: 33,280 B of gradients, in one sum."""
-    row = real_plans.predicted(Drawn("small", "tree", SMALL), folder)
-    assert 0 < row.others["own_cores_s"] <= row.predicted
-    done = real_plans.measured(row, 1, folder)
-    assert real_plans.is_as_predicted(done)
-    assert done.seen.time > 0
-    (entry,) = tomllib.loads("\n".join(real_plans.report([done], 7, folder)))["row"]
+def test_study_plan_runs_and_matches_predicted_communication(profile_dir):
+    """Two 64 x 64 layers with biases give one all-reduce of 33,280 bytes."""
+    row = real_plans.predicted(SampledPlan("small", "tree", SMALL_PLAN), profile_dir)
+    assert 0 < row.extra_predictions["own_cores_s"] <= row.predicted_time
+    measured_row = real_plans.measured(row, 1, profile_dir)
+    assert real_plans.is_as_predicted(measured_row)
+    assert measured_row.measurement.median_time > 0
+    (entry,) = tomllib.loads("\n".join(real_plans.report([measured_row], 7, profile_dir)))["row"]
     assert entry["ledger_equal"] is True
-    assert str(folder) not in entry["plan"]
+    assert str(profile_dir) not in entry["plan"]
 
 
 @pytest.mark.parametrize("study", [timed_plans, real_plans])
-def test_rows_that_have_run_are_kept(tmp_path, folder, study):
-    others = dict.fromkeys(study.FIGURES, 1.0)
-    ran = Row(drawn=Drawn("a", "ring", {"x": 1}), predicted=1.0)
-    other = Row(drawn=Drawn("b", "ring", {"x": 2}), predicted=2.0)
+def test_resume_keeps_measured_rows(tmp_path, profile_dir, study):
+    figures = dict.fromkeys(study.FIGURES, 1.0)
+    first_row = StudyRow(sampled_plan=SampledPlan("a", "ring", {"x": 1}), predicted_time=1.0)
+    pending_row = StudyRow(sampled_plan=SampledPlan("b", "ring", {"x": 2}), predicted_time=2.0)
     path = tmp_path / "rows.toml"
-    done = Row(drawn=ran.drawn, predicted=1.0, seen=Seen((1.0, 2.0, 1.5), others))
+    measured_row = StudyRow(
+        sampled_plan=first_row.sampled_plan,
+        predicted_time=1.0,
+        measurement=StudyMeasurement((1.0, 2.0, 1.5), figures),
+    )
     lines = (
-        real_plans.report([done, other], 1, folder)
+        real_plans.report([measured_row, pending_row], 1, profile_dir)
         if study is real_plans
-        else timed_plans.report([done, other], 1)
+        else timed_plans.report([measured_row, pending_row], 1)
     )
     results.write(path, lines)
-    first, second = resumed(stored_rows(path, study.FIGURES), [ran, other])
-    assert first.seen == done.seen
-    assert second.seen is None
-    (again,) = recorded(path, study.FIGURES)
-    assert (again.drawn, again.seen) == (ran.drawn, done.seen)
+    first, second = merge_for_resume(load_rows(path, study.FIGURES), [first_row, pending_row])
+    assert first.measurement == measured_row.measurement
+    assert second.measurement is None
+    (reloaded,) = load_measured_rows(path, study.FIGURES)
+    assert (reloaded.sampled_plan, reloaded.measurement) == (
+        first_row.sampled_plan,
+        measured_row.measurement,
+    )
 
 
-def test_the_same_seed_draws_the_same_plans():
+def test_same_seed_draws_the_same_plans():
     kinds = ("ring", "pipeline", "pipeline-data", "tensor-data")
-    one, other = ([draw(Random(k), kinds[k % 4], 2) for k in range(40)] for _ in "ab")
-    assert one == other
-    rates = [
-        parse_quantity(each.plan["cluster"]["network"]["bandwidth"], "B/s") * 8 / 1e6
-        for each in one
+    first_draw, second_draw = (
+        [sample_plan(Random(seed), kinds[seed % 4], 2) for seed in range(40)] for _ in "ab"
+    )
+    assert first_draw == second_draw
+    rates_mbit = [
+        parse_quantity(sample.tables["cluster"]["network"]["bandwidth"], "B/s") * 8 / 1e6
+        for sample in first_draw
     ]
-    assert 50 <= min(rates) < 100
-    assert 400 < max(rates) <= 500
-    assert {each.plan["cluster"]["network"]["topology"] for each in one} == {
+    assert 50 <= min(rates_mbit) < 100
+    assert 400 < max(rates_mbit) <= 500
+    assert {sample.tables["cluster"]["network"]["topology"] for sample in first_draw} == {
         *("ring", "wheel", "star", "random")
     }

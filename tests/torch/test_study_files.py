@@ -1,4 +1,4 @@
-"""No command of the studies drops a measured row from its file."""
+"""No study command drops a measured row from its file."""
 
 import json
 import tomllib
@@ -10,99 +10,99 @@ pytest.importorskip("torch.distributed")
 
 from rehearsal.calibration.studies import timed_plans
 from rehearsal.calibration.studies.__main__ import main
-from rehearsal.calibration.studies.rows import Seen
+from rehearsal.calibration.studies.rows import StudyMeasurement
 
 HEADER = 'date = "2026-01-02"\ntorch = "2.11.0"\ncores = 64\nseed = 1\n'
 
 
 @pytest.fixture(scope="module")
 def plans():
-    return [row.drawn.plan for row in timed_plans.predicted_rows(1, 2)]
+    return [row.sampled_plan.tables for row in timed_plans.predicted_rows(1, 2)]
 
 
 @pytest.fixture
-def runs(monkeypatch):
-    """Plans that were run. Running is not under test, and takes seconds."""
-    found = []
+def measured_plans(monkeypatch):
+    """The plans that were measured, by a stub, because real runs take seconds."""
+    plans_run = []
 
-    def measured(row, repeats):
-        found.append(row.drawn.plan)
-        figures = {"measured_bytes": row.others["sent_bytes"], "load": 0.0}
-        return replace(row, seen=Seen((7.0,), figures))
+    def fake_measure(row, repeats):
+        plans_run.append(row.sampled_plan.tables)
+        figures = {"measured_bytes": row.extra_predictions["sent_bytes"], "load": 0.0}
+        return replace(row, measurement=StudyMeasurement((7.0,), figures))
 
-    monkeypatch.setattr(timed_plans, "measured", measured)
-    return found
+    monkeypatch.setattr(timed_plans, "measured", fake_measure)
+    return plans_run
 
 
-def row(plan, steps=None):
-    text = json.dumps(json.dumps(plan, sort_keys=True))
-    measured = f'steps_s = {steps}\nnote = "mine"\n' if steps else ""
+def row_toml(plan, step_times=None):
+    plan_json = json.dumps(json.dumps(plan, sort_keys=True))
+    measurement_lines = f'steps_s = {step_times}\nnote = "mine"\n' if step_times else ""
     return (
-        f'[[row]]\nname = "a"\nkind = "ring"\nplan = {text}\n'
-        f"predicted_s = 9.0\nalone_s = 4.0\nsent_bytes = 5.0\n{measured}"
+        f'[[row]]\nname = "a"\nkind = "ring"\nplan = {plan_json}\n'
+        f"predicted_s = 9.0\nalone_s = 4.0\nsent_bytes = 5.0\n{measurement_lines}"
     )
 
 
-def rows_of(path):
+def load_rows(path):
     return tomllib.loads(path.read_text("utf-8"))["row"]
 
 
-def study(path, *more):
-    return main(["study", "--plans", "2", "--write", str(path), *more])
+def run_study(path, *extra_args):
+    return main(["study", "--plans", "2", "--write", str(path), *extra_args])
 
 
-def test_resume_matches_by_plan_and_keeps_all_other_rows(tmp_path, plans, runs):
+def test_resume_matches_by_plan_and_keeps_all_other_rows(tmp_path, plans, measured_plans):
     path = tmp_path / "rows.toml"
-    stored = [row({"x": 1}, [3.0]), row(plans[0], [1.0]), row(plans[0], [2.0])]
-    path.write_text("".join([HEADER, *stored, row({"x": 2})]))
-    before = rows_of(path)
-    assert study(path, "--resume") == 0
-    after = rows_of(path)
-    assert runs == [plans[1]]
-    steps = [each.get("steps_s") for each in after]
-    assert steps == [[3.0], [1.0], [2.0], None, [7.0]]
-    for old, new in zip(before, after, strict=False):
-        assert old.items() <= new.items()
+    stored = [row_toml({"x": 1}, [3.0]), row_toml(plans[0], [1.0]), row_toml(plans[0], [2.0])]
+    path.write_text("".join([HEADER, *stored, row_toml({"x": 2})]))
+    before = load_rows(path)
+    assert run_study(path, "--resume") == 0
+    after = load_rows(path)
+    assert measured_plans == [plans[1]]
+    step_times = [entry.get("steps_s") for entry in after]
+    assert step_times == [[3.0], [1.0], [2.0], None, [7.0]]
+    for old_row, new_row in zip(before, after, strict=False):
+        assert old_row.items() <= new_row.items()
     assert after[0]["conditions"] == "date 2026-01-02, torch 2.11.0, cores 64"
 
 
-def test_resume_leaves_a_finished_file_untouched(tmp_path, plans, runs):
+def test_resume_leaves_a_finished_file_untouched(tmp_path, plans, measured_plans):
     path = tmp_path / "rows.toml"
-    text = HEADER + "".join(row(plan, [1.0]) for plan in plans)
+    text = HEADER + "".join(row_toml(plan, [1.0]) for plan in plans)
     path.write_text(text)
-    assert study(path, "--resume") == 0
-    assert (path.read_text(), runs) == (text, [])
+    assert run_study(path, "--resume") == 0
+    assert (path.read_text(), measured_plans) == (text, [])
 
 
-def test_a_new_study_backs_up_the_previous_files(tmp_path, plans, runs, capsys):
+def test_new_study_backs_up_the_previous_files(tmp_path, plans, measured_plans, capsys):
     path = tmp_path / "rows.toml"
-    text = HEADER + row(plans[0], [1.0])
+    text = HEADER + row_toml(plans[0], [1.0])
     path.write_text(text)
-    assert study(path) == study(path) == 0
+    assert run_study(path) == run_study(path) == 0
     assert (tmp_path / "rows.toml.1.bak").read_text() == text
-    assert rows_of(tmp_path / "rows.toml.2.bak") == rows_of(path)
+    assert load_rows(tmp_path / "rows.toml.2.bak") == load_rows(path)
     assert "rows.toml.1.bak" in capsys.readouterr().err
 
 
-def test_an_interrupt_keeps_finished_rows(tmp_path, runs, monkeypatch):
-    measured = timed_plans.measured
+def test_interrupted_study_keeps_finished_rows(tmp_path, measured_plans, monkeypatch):
+    original_measure = timed_plans.measured
 
-    def once(*arguments):
-        if runs:
+    def measure_once_then_interrupt(*arguments):
+        if measured_plans:
             raise KeyboardInterrupt
-        return measured(*arguments)
+        return original_measure(*arguments)
 
-    monkeypatch.setattr(timed_plans, "measured", once)
+    monkeypatch.setattr(timed_plans, "measured", measure_once_then_interrupt)
     path = tmp_path / "rows.toml"
-    assert study(path) == 130
-    assert [each.get("steps_s") for each in rows_of(path)] == [[7.0], None]
+    assert run_study(path) == 130
+    assert [entry.get("steps_s") for entry in load_rows(path)] == [[7.0], None]
 
 
 def test_update_keeps_pending_rows_and_unknown_keys(tmp_path, plans):
     path = tmp_path / "rows.toml"
-    path.write_text(HEADER + row(plans[0], [1.0]) + row(plans[1]))
+    path.write_text(HEADER + row_toml(plans[0], [1.0]) + row_toml(plans[1]))
     assert main(["again", "study", "--file", str(path), "--update"]) == 0
-    measured, pending = rows_of(path)
+    measured, pending = load_rows(path)
     assert (measured["steps_s"], measured["note"]) == ([1.0], "mine")
     assert measured["predicted_s"] != pending["predicted_s"] == 9.0
 
@@ -112,13 +112,15 @@ def test_update_keeps_pending_rows_and_unknown_keys(tmp_path, plans):
     [
         ("[[row]\n", "line 1"),
         ('[model]\nname = "gpt2"\n', "no [[row]]"),
-        ("format = 99\n" + row({}), "format is 99"),
-        (row({}) + "[[row]]\nsteps_s = [1.0]\n", "row 2: missing key 'name'"),
+        ("format = 99\n" + row_toml({}), "format is 99"),
+        (row_toml({}) + "[[row]]\nsteps_s = [1.0]\n", "row 2: missing key 'name'"),
     ],
 )
-def test_an_unreadable_file_is_refused_and_kept(tmp_path, runs, capsys, text, problem):
+def test_unreadable_study_file_is_rejected_and_left_unchanged(
+    tmp_path, measured_plans, capsys, text, problem
+):
     path = tmp_path / "rows.toml"
     path.write_text(text)
-    assert study(path, "--resume") == 2
+    assert run_study(path, "--resume") == 2
     assert problem in capsys.readouterr().err
     assert path.read_text() == text

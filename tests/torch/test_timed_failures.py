@@ -1,6 +1,6 @@
-"""What goes wrong in mid-run is named, with exit code 1, and nothing is left.
+"""Failures during a timed run are named, exit with code 1, and leak nothing.
 
-The plan sends for half a minute; something happens when its ranks have begun.
+The plan sends for half a minute, and each fault is injected after its ranks start.
 """
 
 import os
@@ -20,95 +20,99 @@ pytest.importorskip("torch.distributed")
 from timed_plans import job_of, mapping, marked, needs_emulation, spaces
 from worlds import children
 
-from rehearsal.calibration.emulation.shape import Shape
+from rehearsal.calibration.emulation.traffic_shaping import TrafficShaping
 from rehearsal.calibration.torch_engine.errors import RankError
-from rehearsal.calibration.torch_engine.processes.slots import slots
-from rehearsal.calibration.torch_engine.processes.world import World
-from rehearsal.calibration.torch_engine.timed.running import run_timed
-from rehearsal.simulator.planning.text.dumping import toml_value
+from rehearsal.calibration.torch_engine.processes.slots import local_slots
+from rehearsal.calibration.torch_engine.processes.world import LocalWorld
+from rehearsal.calibration.torch_engine.timed.runner import run_timed
+from rehearsal.simulator.planning.text.toml_writer import toml_value
 
 pytestmark = needs_emulation
 
-LONG = {"rate": "50 Mbit/s", "model": {"family": "mlp", "widths": [4096] * 3}}
-BEGUN = 2.0  # seconds after which ranks send, or at least have begun to
-PATIENCE = 5.0
-DEADLINE = 120.0  # seconds for processes to appear or vanish; on an idle machine one
+LONG_RUN = {"rate": "50 Mbit/s", "model": {"family": "mlp", "widths": [4096] * 3}}
+STARTUP_TIME = 2.0  # seconds until the ranks have started sending
+TIMEOUT = 5.0
+MAX_WAIT = 120.0  # seconds for processes to start or exit; 1 if idle
 
 
 @pytest.fixture(autouse=True)
-def nothing_left():
-    """No process is there that was not before; the nursery may stay."""
-    with World(slots(1)):
+def no_leaked_processes():
+    """Check that no new process remains, except for the fork server."""
+    with LocalWorld(local_slots(1)):
         pass
-    before = children()  # of which some may be ending, if an earlier test left them
+    initial_pids = children()  # some may still be exiting from an earlier test
     yield
-    assert _becomes_true(lambda: children() <= before)
+    assert _wait_until(lambda: children() <= initial_pids)
 
 
-def _becomes_true(is_so):
-    until = time.monotonic() + DEADLINE
-    while not is_so():
-        if time.monotonic() > until:
+def _wait_until(condition):
+    deadline = time.monotonic() + MAX_WAIT
+    while not condition():
+        if time.monotonic() > deadline:
             return False
         time.sleep(0.02)
     return True
 
 
-def after_a_while(blow):
-    """A context in which `blow(network, world)` falls when the ranks have begun."""
+def delayed_fault(inject_fault):
+    """Return a run context that calls `inject_fault(network, world)` after startup."""
 
     @contextmanager
-    def watched(network, world):
-        timer = threading.Timer(BEGUN, blow, (network, world))
+    def run_context(network, world):
+        timer = threading.Timer(STARTUP_TIME, inject_fault, (network, world))
         timer.start()
         yield
         timer.join()
 
-    return watched
+    return run_context
 
 
-def failing(blow):
-    """What a run says of a blow."""
+def error_after_fault(inject_fault):
+    """Inject a fault into a run, and return its error message."""
     with pytest.raises(RankError) as caught:
         run_timed(
-            job_of(**LONG),
-            shape=Shape(num_retries=2),
-            patience=PATIENCE,
-            watched=after_a_while(blow),
+            job_of(**LONG_RUN),
+            link_shape=TrafficShaping(num_retries=2),
+            timeout=TIMEOUT,
+            run_context=delayed_fault(inject_fault),
         )
     assert caught.value.exit_code == 1
     return str(caught.value)
 
 
-def inside(process):
-    """The rank itself, which lives inside its host; `process` waits for it."""
-    assert _becomes_true(lambda: children(process))
-    (rank,) = children(process)
-    return rank
+def rank_pid_in_namespace(pid):
+    """Return the pid of the rank inside its host; `pid` is its waiting parent."""
+    assert _wait_until(lambda: children(pid))
+    (rank_pid,) = children(pid)
+    return rank_pid
 
 
-def test_a_killed_rank_is_named():
-    said = failing(lambda _, world: os.kill(inside(world.processes[1]), signal.SIGKILL))
-    assert said == "rank 1 (host 1): was killed by SIGKILL"
+def test_error_names_a_killed_rank():
+    message = error_after_fault(
+        lambda _, world: os.kill(rank_pid_in_namespace(world.pids[1]), signal.SIGKILL)
+    )
+    assert message == "rank 1 (host 1): was killed by SIGKILL"
 
 
-def test_a_hung_rank_is_named():
-    said = failing(lambda _, world: os.kill(inside(world.processes[2]), signal.SIGSTOP))
-    assert said.startswith("rank 2 (host 2): hung")
+def test_error_names_a_hung_rank():
+    message = error_after_fault(
+        lambda _, world: os.kill(rank_pid_in_namespace(world.pids[2]), signal.SIGSTOP)
+    )
+    assert message.startswith("rank 2 (host 2): hung")
 
 
-def test_an_unplugged_cable_is_named():
+def test_error_names_a_disconnected_link():
     def unplug(network, _):
-        network.set_link(int(network.wiring.routes([(0, 1)]).of(0)[0][0]), up=False)
+        network.set_link(int(network.wiring.routes([(0, 1)]).for_pair(0)[0][0]), up=False)
 
-    said = failing(unplug)
-    assert said.endswith("disconnected links: host 0 → host 1, host 1 → host 0")
+    message = error_after_fault(unplug)
+    assert message.endswith("disconnected links: host 0 → host 1, host 1 → host 0")
 
 
-PARENT = """
+PARENT_SCRIPT = """
 import signal, sys
 from pathlib import Path
-from rehearsal.calibration.torch_engine.timed.running import run_timed
+from rehearsal.calibration.torch_engine.timed.runner import run_timed
 from rehearsal.simulator.prediction.step.job import prepare
 from rehearsal.simulator.planning.plan import Plan
 
@@ -124,73 +128,72 @@ run_timed(job, watched=begun)
 """
 
 
-def written(folder):
-    """The file of a plan that takes long."""
+def write_long_plan(folder):
     path = folder / "long.toml"
     lines = []
-    for table, content in mapping(**LONG).items():
-        plain = {k: v for k, v in content.items() if not isinstance(v, dict)}
-        inner = {k: v for k, v in content.items() if isinstance(v, dict)}
-        lines += [f"[{table}]", *(f"{k} = {toml_value(v)}" for k, v in plain.items())]
-        for name, values in inner.items():
-            lines += [f"[{table}.{name}]"]
+    for section, content in mapping(**LONG_RUN).items():
+        scalars = {k: v for k, v in content.items() if not isinstance(v, dict)}
+        subtables = {k: v for k, v in content.items() if isinstance(v, dict)}
+        lines += [f"[{section}]", *(f"{k} = {toml_value(v)}" for k, v in scalars.items())]
+        for name, values in subtables.items():
+            lines += [f"[{section}.{name}]"]
             lines += [f"{k} = {toml_value(v)}" for k, v in values.items()]
     path.write_text("\n".join(lines), encoding="utf-8")
     return path
 
 
-@pytest.mark.parametrize("blow", [signal.SIGTERM])  # test_world.py has others
-def test_nothing_is_left_if_the_parent_is_killed(tmp_path, monkeypatch, blow):
-    mark = f"TIMED_TEST={uuid.uuid4().hex}"
-    monkeypatch.setenv(*mark.split("="))
+@pytest.mark.parametrize("signal_number", [signal.SIGTERM])  # test_world.py has others
+def test_killed_parent_leaks_no_process_or_namespace(tmp_path, monkeypatch, signal_number):
+    env_marker = f"TIMED_TEST={uuid.uuid4().hex}"
+    monkeypatch.setenv(*env_marker.split("="))
     parent = subprocess.Popen(
-        [sys.executable, "-c", PARENT, str(written(tmp_path))],
+        [sys.executable, "-c", PARENT_SCRIPT, str(write_long_plan(tmp_path))],
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
         text=True,
     )
     try:
         with parent.stdout:
-            own = set(parent.stdout.readline().split())
-        assert len(own) == 3
-        # Ranks are forked when the networks are named; they enter them by themselves.
-        assert _becomes_true(lambda: own <= spaces())
-        time.sleep(BEGUN)
-        parent.send_signal(blow)
-        parent.wait(DEADLINE)
+            run_namespaces = set(parent.stdout.readline().split())
+        assert len(run_namespaces) == 3
+        # The namespaces are printed before the forked ranks have entered them.
+        assert _wait_until(lambda: run_namespaces <= spaces())
+        time.sleep(STARTUP_TIME)
+        parent.send_signal(signal_number)
+        parent.wait(MAX_WAIT)
     finally:
         parent.kill()  # does nothing if it ended
         parent.wait()
-    assert _becomes_true(lambda: not marked(mark) and not own & spaces())
+    assert _wait_until(lambda: not marked(env_marker) and not run_namespaces & spaces())
 
 
-def test_the_program_ends_with_exit_code_1_if_a_rank_is_killed(tmp_path):
-    how = ["--network", "emulated", "--compute", "timed"]
+def test_cli_exits_with_code_1_if_a_rank_is_killed(tmp_path):
+    flags = ["--network", "emulated", "--compute", "timed"]
     program = subprocess.Popen(
-        [sys.executable, "-m", "rehearsal", "run", str(written(tmp_path)), *how],
+        [sys.executable, "-m", "rehearsal", "run", str(write_long_plan(tmp_path)), *flags],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
     )
-    assert _becomes_true(lambda: len(ranks_of(program.pid)) >= 3)
-    time.sleep(BEGUN)
-    os.kill(min(ranks_of(program.pid)), signal.SIGKILL)
-    _, said = program.communicate(timeout=DEADLINE)
+    assert _wait_until(lambda: len(namespaced_rank_pids(program.pid)) >= 3)
+    time.sleep(STARTUP_TIME)
+    os.kill(min(namespaced_rank_pids(program.pid)), signal.SIGKILL)
+    _, stderr = program.communicate(timeout=MAX_WAIT)
     assert program.returncode == 1
-    assert "was killed by SIGKILL" in said
-    assert "Traceback" not in said
+    assert "was killed by SIGKILL" in stderr
+    assert "Traceback" not in stderr
 
 
-def ranks_of(process):
-    """Processes under a program that are inside a namespace of their own."""
-    here = Path("/proc/self/ns/pid").readlink()
-    found = set()
-    for child in children(process):
+def namespaced_rank_pids(pid):
+    """Return the descendants of `pid` that are ranks in their own pid namespace."""
+    own_namespace = Path("/proc/self/ns/pid").readlink()
+    pids = set()
+    for child in children(pid):
         try:
-            words = Path(f"/proc/{child}/cmdline").read_bytes()
-            is_inside = Path(f"/proc/{child}/ns/pid").readlink() != here
+            cmdline = Path(f"/proc/{child}/cmdline").read_bytes()
+            is_namespaced = Path(f"/proc/{child}/ns/pid").readlink() != own_namespace
         except OSError:
             continue
-        if is_inside and b"fork_server" in words:
-            found.add(child)
-    return found
+        if is_namespaced and b"fork_server" in cmdline:
+            pids.add(child)
+    return pids

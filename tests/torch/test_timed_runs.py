@@ -1,4 +1,4 @@
-"""Timed runs: the simulator's own ops, walked and sent for real."""
+"""Timed runs execute the simulator's ops and send their messages for real."""
 
 import pytest
 
@@ -7,98 +7,113 @@ pytest.importorskip("torch.distributed")
 from timed_plans import WIDTH, job_of, needs_emulation
 
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
-from rehearsal.calibration.torch_engine.timed.program import expected_bytes, programs
-from rehearsal.calibration.torch_engine.timed.running import run_timed
-from rehearsal.simulator.prediction.results.metrics import ledger
+from rehearsal.calibration.torch_engine.timed.program import (
+    build_rank_programs,
+    expected_wire_bytes,
+)
+from rehearsal.calibration.torch_engine.timed.runner import run_timed
+from rehearsal.simulator.prediction.results.metrics import build_comm_table
 
-GRADIENTS = 4 * 6 * (WIDTH * WIDTH + WIDTH)  # six layers of fp32, with biases
+GRADIENT_BYTES = 4 * 6 * (WIDTH * WIDTH + WIDTH)  # six layers of fp32, with biases
 PIPELINE = {"parallelism": {"pipeline": 3}, "count": 4}
-BOTH = {"hosts": 4, "parallelism": {"pipeline": 2}, "count": 2}
+PIPELINE_AND_DATA = {"hosts": 4, "parallelism": {"pipeline": 2}, "count": 2}
 
 
-def whole(size):
-    """Bytes as sent: no part of a byte."""
+def approx_bytes(size):
+    """Match a byte count up to floating-point error."""
     return pytest.approx(size, rel=1e-12)
 
 
 def test_every_op_is_in_the_programs_of_its_ranks():
-    job = job_of(**BOTH)
-    found = {(part.op, program.rank) for program in programs(job) for part in program.parts}
-    expected = {(op, rank) for op, each in enumerate(job.workload.ops) for rank in each.ranks}
-    assert expected == found
+    job = job_of(**PIPELINE_AND_DATA)
+    actual = {
+        (rank_op.op_index, program.rank)
+        for program in build_rank_programs(job)
+        for rank_op in program.ops
+    }
+    expected = {
+        (op_index, rank) for op_index, op in enumerate(job.workload.ops) for rank in op.ranks
+    }
+    assert expected == actual
 
 
 def test_every_send_has_one_receiver():
     job = job_of(**PIPELINE)
     sends = [
-        (op, job.routed.sent[each.body].message.pair[1])
-        for op, each in enumerate(job.workload.ops)
-        if each.name.startswith("send")
+        (op_index, job.routed.messages[op.sequence].message.pair[1])
+        for op_index, op in enumerate(job.workload.ops)
+        if op.name.startswith("send")
     ]
-    received = [(each.op, program.rank) for program in programs(job) for each in program.receives]
+    received = [
+        (incoming.op_index, program.rank)
+        for program in build_rank_programs(job)
+        for incoming in program.receives
+    ]
     assert sorted(sends) == sorted(received)
     assert len(sends) == 2 * 2 * 4  # forward and backward, two boundaries
 
 
 @pytest.mark.parametrize(
-    ("algorithm", "copies"),
-    # Bytes of all sends in buffers: 2 (n - 1) of any of these, for n = 3, but doubling,
-    # where the third rank gives all it has to another, and gets the result from it.
+    ("algorithm", "num_buffers"),
+    # Each algorithm sends 2 (n - 1) buffers for n = 3. Under halving-doubling, the third rank sends
+    # its whole buffer to another rank and receives the result.
     [("ring", 4), ("tree", 4), ("parameter-server", 4), ("halving-doubling", 4)],
 )
-def test_expected_bytes_are_those_of_the_algorithm(algorithm, copies):
+def test_expected_wire_bytes_match_the_algorithm(algorithm, num_buffers):
     job = job_of(synchronization={"algorithm": algorithm})
-    assert copies * GRADIENTS == expected_bytes(job)
+    assert num_buffers * GRADIENT_BYTES == expected_wire_bytes(job)
 
 
-def test_a_pipeline_sends_activations_there_and_back():
-    """Two boundaries, four micro-batches of 64 samples, there and back, and a norm."""
+def test_pipeline_sends_activations_and_their_gradients():
+    """Two boundaries, four micro-batches of 64 samples, both directions, and a norm."""
     job = job_of(**PIPELINE)
-    boundary, degrees = 4 * 64 * WIDTH, job.plan.parallelism.degrees
-    rows = {row.axis: row for row in ledger(job.workload, degrees)}
-    assert 2 * 2 * 4 * boundary == rows["pipeline"].bytes
-    norm = 2 * 2 * rows["model"].bytes  # a tree of three ranks, up and down
-    assert 2 * 2 * 4 * boundary + norm == expected_bytes(job)
+    activation_bytes, dims = 4 * 64 * WIDTH, job.plan.parallelism.parallel_dims
+    rows = {row.axis: row for row in build_comm_table(job.workload, dims)}
+    assert 2 * 2 * 4 * activation_bytes == rows["pipeline"].bytes
+    norm_bytes = 2 * 2 * rows["model"].bytes  # a tree of three ranks, up and down
+    assert 2 * 2 * 4 * activation_bytes + norm_bytes == expected_wire_bytes(job)
 
 
-def test_a_switch_is_refused():
+def test_timed_run_rejects_a_single_switch():
     with pytest.raises(UnrunnableError, match="explicit network topology"):
-        programs(job_of(topology="switch"))
+        build_rank_programs(job_of(topology="switch"))
 
 
 @needs_emulation
 @pytest.mark.parametrize(
-    "keys",
+    "overrides",
     [
         {"synchronization": {"algorithm": "tree", "overlap": False}},
         {"topology": "star", "synchronization": {"algorithm": "parameter-server"}},
         {"topology": "wheel", "hosts": 4, "synchronization": {"bucket": "20 kB"}},
         PIPELINE,
-        BOTH,
+        PIPELINE_AND_DATA,
         {"hosts": 4, "parallelism": {"tensor": 2}},
     ],
     ids=["tree", "server", "buckets", "pipeline", "both", "tensor"],
 )
-def test_what_is_sent_is_what_the_table_says_and_sums_are_right(keys):
-    """A wrong sum, or a send that brings something else, is an error of the run."""
-    job = job_of(**keys)
+def test_timed_run_sends_the_predicted_bytes(overrides):
+    """The run itself raises an error if a sum or a received message is wrong."""
+    job = job_of(**overrides)
     run = run_timed(job, repeats=1)
-    assert whole(expected_bytes(job)) == run.wire_bytes
-    assert ledger(job.workload, job.plan.parallelism.degrees) == run.ledger
-    (step,) = run.step_times
-    assert step == max(span.end for span in run.timeline.spans)
+    assert approx_bytes(expected_wire_bytes(job)) == run.wire_bytes
+    assert build_comm_table(job.workload, job.plan.parallelism.parallel_dims) == run.comm_table
+    (step_time,) = run.step_times
+    assert step_time == max(span.end for span in run.timeline.spans)
     assert len(run.timeline.spans) == sum(len(op.ranks) for op in job.workload.ops)
 
 
 @needs_emulation
-def test_ops_run_in_the_order_of_the_workload():
-    job = job_of(**BOTH)
+def test_ops_run_in_dependency_and_stream_order():
+    job = job_of(**PIPELINE_AND_DATA)
     run = run_timed(job, repeats=1)
-    ends = {(id(span.op), span.rank): span.end for span in run.timeline.spans}
-    last = {}
+    end_times = {(id(span.op), span.rank): span.end for span in run.timeline.spans}
+    last_end_by_stream = {}
     for span in run.timeline.spans:
-        before = [ends.get((id(job.workload.ops[k]), span.rank)) for k in span.op.after]
-        before.append(last.get((span.rank, span.stream)))
-        assert all(end <= span.start for end in before if end is not None)
+        dependency_ends = [
+            end_times.get((id(job.workload.ops[k]), span.rank)) for k in span.op.dependencies
+        ]
+        dependency_ends.append(last_end_by_stream.get((span.rank, span.stream)))
+        assert all(end <= span.start for end in dependency_ends if end is not None)
         assert span.start <= span.end
-        last[span.rank, span.stream] = span.end
+        last_end_by_stream[span.rank, span.stream] = span.end

@@ -7,29 +7,29 @@ pytest.importorskip("transformers")
 from benchmarks import transformers_memory as oracle
 
 pytestmark = pytest.mark.filterwarnings("ignore:FSDP2-wrapped module")
-SAMPLE = (
+MODEL_TYPES = (
     *("bert", "deepseek_v3", "falcon", "gemma2", "gemma3", "gpt2", "gpt_neox"),
     *("gpt_oss", "llama", "olmo2", "phi3", "qwen3_moe"),
 )
 
 
-@pytest.mark.parametrize("model_type", SAMPLE)
-def test_blocks_save_and_launch_what_transformers_does(model_type):
+@pytest.mark.parametrize("model_type", MODEL_TYPES)
+def test_saved_activations_and_launches_match_transformers(model_type):
     errors = oracle.block_errors(oracle.config_of(model_type, blocks=2))
-    assert abs(errors.saved) < 0.03
+    assert abs(errors.saved_bytes) < 0.03
     assert abs(errors.launches) < 0.15
 
 
 @pytest.mark.parametrize("model_type", ["bert", "gemma3", "gpt2", "llama", "phi"])
-def test_blocks_save_what_transformers_does_under_autocast(model_type):
+def test_saved_activations_match_transformers_under_autocast(model_type):
     config = oracle.config_of(model_type, blocks=2)
-    assert abs(oracle.block_errors(config, is_autocast=True).saved) < 0.03
+    assert abs(oracle.block_errors(config, is_autocast=True).saved_bytes) < 0.03
 
 
 @pytest.mark.parametrize(
     ("model_type", "recompute"),
     [("llama", "none"), ("gpt2", "full"), ("mixtral", "none"), ("gpt_oss", "full")],
 )
-def test_live_tensors_peak_as_under_fsdp2(model_type, recompute):
+def test_peak_memory_matches_fsdp2(model_type, recompute):
     config = oracle.config_of(model_type, blocks=3)
     assert abs(oracle.fsdp_error(config, recompute)) < 0.05

@@ -1,4 +1,4 @@
-"""Worlds of ranks: what comes back, what a failure says, and that nothing is left."""
+"""Local worlds return results, name failing ranks and leak no processes."""
 
 import os
 import signal
@@ -24,71 +24,71 @@ from worlds import (  # noqa: E402
 )
 
 from rehearsal.calibration.torch_engine.errors import RankError  # noqa: E402
-from rehearsal.calibration.torch_engine.processes.slots import slots  # noqa: E402
-from rehearsal.calibration.torch_engine.processes.world import Limits, World  # noqa: E402
+from rehearsal.calibration.torch_engine.processes.slots import local_slots  # noqa: E402
+from rehearsal.calibration.torch_engine.processes.world import LocalWorld, WorldTimeouts  # noqa: E402
 
-SHORT = Limits(waiting=2.0, silence=4.0)
+SHORT_TIMEOUTS = WorldTimeouts(collective=2.0, heartbeat=4.0)
 
 
 @pytest.fixture(autouse=True)
-def nothing_left():
-    """The nursery stays for the next test; its ranks do not."""
+def no_leaked_processes():
+    """Check that no rank remains; the fork server stays for the next test."""
     launch(sum_of_ranks, 1)
-    before = children()  # of which some may be ending, if an earlier test left them
+    initial_pids = children()  # some may still be exiting from an earlier test
     yield
-    until = time.monotonic() + 60.0  # milliseconds on an idle machine
-    while children() - before and time.monotonic() < until:
+    deadline = time.monotonic() + 60.0  # milliseconds on an idle machine
+    while children() - initial_pids and time.monotonic() < deadline:
         time.sleep(0.01)
-    assert children() <= before
+    assert children() <= initial_pids
 
 
-def test_every_rank_answers_in_order():
+def test_world_returns_a_result_from_every_rank():
     assert [float(value) for value in launch(sum_of_ranks, 3)] == [3.0] * 3
 
 
-def test_a_world_does_several_tasks():
-    with World(slots(2)) as world:
-        first = world.processes
+def test_world_reuses_its_processes_across_tasks():
+    with LocalWorld(local_slots(2)) as world:
+        initial_pids = world.pids
         assert [float(value) for value in world.run(sum_of_ranks)] == [1.0, 1.0]
         assert [float(value) for value in world.run(sum_of_ranks)] == [1.0, 1.0]
-        assert first == world.processes
+        assert initial_pids == world.pids
 
 
-def test_a_rank_that_raises_is_named_with_its_own_message():
+def test_error_names_the_raising_rank_and_its_message():
     with pytest.raises(RankError) as caught:
         launch(partial(raise_on_one, victim=2), 4)
-    said = "rank 2 (localhost): ValueError: the third layer has no weight"
-    assert said == str(caught.value)
+    expected_message = "rank 2 (localhost): ValueError: the third layer has no weight"
+    assert expected_message == str(caught.value)
     assert "raise_on_one" in caught.value.trace
 
 
-def test_a_rank_that_is_killed_is_named():
+def test_error_names_a_killed_rank():
     with pytest.raises(RankError) as caught:
         launch(partial(kill_one, victim=1), 3)
     assert str(caught.value) == "rank 1 (localhost): was killed by SIGKILL"
 
 
 @pytest.mark.parametrize(
-    ("task", "place"), [(hang_one, " at step 2"), (stop_one, "")], ids=["hung", "stopped"]
+    ("task", "location"), [(hang_one, " at step 2"), (stop_one, "")], ids=["hung", "stopped"]
 )
-def test_a_rank_that_hangs_is_named_by_those_that_wait(task, place):
+def test_error_names_a_hung_rank_after_its_peers_time_out(task, location):
     with pytest.raises(RankError) as caught:
-        launch(partial(task, victim=2), 3, limits=SHORT)
-    said = f"rank 2 (localhost): hung{place}; the other ranks timed out after 2 s"
-    assert said == str(caught.value)
+        launch(partial(task, victim=2), 3, limits=SHORT_TIMEOUTS)
+    expected_message = f"rank 2 (localhost): hung{location}; the other ranks timed out after 2 s"
+    assert expected_message == str(caught.value)
 
 
-def test_ranks_that_all_hang_are_named():
+def test_error_names_all_ranks_if_all_hang():
     with pytest.raises(RankError, match=r"rank 0 .*, rank 1 .*: hung; no rank"):
-        launch(sleep_all, 2, limits=SHORT)
+        launch(sleep_all, 2, limits=SHORT_TIMEOUTS)
 
 
-def test_a_hint_is_added_to_a_failure():
+def test_failure_hint_is_appended_to_the_error():
     with pytest.raises(RankError, match="unplugged: link 3"):
         launch(partial(raise_on_one, victim=0), 2, hint=lambda: "unplugged: link 3")
 
 
-PROGRAM = """
+PARENT_SCRIPT = """
 import signal, sys
 from worlds import sleep_all
 from rehearsal.calibration.torch_engine.processes.slots import slots
@@ -100,30 +100,30 @@ with World(slots(2)) as world:
 """
 
 
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGINT])
-def test_no_rank_outlives_a_parent_that_is_killed(number):
-    here = Path(__file__).parent
-    paths = os.pathsep.join([str(here), str(here.parents[1])])
+@pytest.mark.parametrize("signal_number", [signal.SIGKILL, signal.SIGINT])
+def test_no_rank_outlives_a_killed_parent(signal_number):
+    test_dir = Path(__file__).parent
+    paths = os.pathsep.join([str(test_dir), str(test_dir.parents[1])])
     process = subprocess.Popen(
-        [sys.executable, "-c", PROGRAM],
+        [sys.executable, "-c", PARENT_SCRIPT],
         env={**os.environ, "PYTHONPATH": paths},
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
         text=True,
     )
-    ranks = [int(word) for word in process.stdout.readline().split()]
-    all_of_them = children(process.pid)
-    assert set(ranks) < all_of_them
-    process.send_signal(number)
+    rank_pids = [int(pid_text) for pid_text in process.stdout.readline().split()]
+    descendants = children(process.pid)
+    assert set(rank_pids) < descendants
+    process.send_signal(signal_number)
     process.communicate()
-    until = time.monotonic() + 5.0
-    while any(is_alive(each) for each in all_of_them) and time.monotonic() < until:
+    deadline = time.monotonic() + 5.0
+    while any(is_alive(pid) for pid in descendants) and time.monotonic() < deadline:
         time.sleep(0.01)
-    assert not [each for each in all_of_them if is_alive(each)]
+    assert not [pid for pid in descendants if is_alive(pid)]
 
 
-def is_alive(process):
+def is_alive(pid):
     try:
-        return Path(f"/proc/{process}/stat").read_text().split()[2] not in {"Z", "X"}
+        return Path(f"/proc/{pid}/stat").read_text().split()[2] not in {"Z", "X"}
     except FileNotFoundError:
         return False

@@ -1,30 +1,30 @@
-"""Small plans for timed runs, and what is left of processes and namespaces."""
+"""Small plans for timed runs, and helpers that find leaked processes and namespaces."""
 
 import os
 from pathlib import Path
 
 import pytest
 
-from rehearsal.calibration.emulation.machine import abilities
+from rehearsal.calibration.emulation.capabilities import probe_support
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.step.job import prepare
+from rehearsal.simulator.prediction.step.job import build_job
 
 needs_emulation = pytest.mark.skipif(
-    bool(abilities().reason) or not abilities().has_fair,
-    reason=abilities().reason or "its kernel has no htb or u32",
+    bool(probe_support().unavailable_reason) or not probe_support().has_fair_queueing,
+    reason=probe_support().unavailable_reason or "its kernel has no htb or u32",
 )
 WIDTH = 64
 
 
-def mapping(topology="ring", hosts=3, rate="100 Mbit/s", micro=64, **sections):
-    """Data parallelism of a perceptron of six equal layers, and what replaces it."""
+def make_plan_mapping(topology="ring", hosts=3, rate="100 Mbit/s", microbatch_size=64, **sections):
+    """Return the plan of a data-parallel six-layer MLP; `sections` replace its parts."""
     network = {"topology": topology, "link": "ethernet-1", "bandwidth": rate, "multipath": "one"}
-    degrees = sections.get("parallelism", {})
-    replicas = hosts // (degrees.get("pipeline", 1) * degrees.get("tensor", 1))
-    count = sections.pop("count", 1)
+    parallelism = sections.get("parallelism", {})
+    dp_size = hosts // (parallelism.get("pipeline", 1) * parallelism.get("tensor", 1))
+    num_microbatches = sections.pop("count", 1)
     return {
         "model": {"family": "mlp", "widths": [WIDTH] * 7},
-        "batch": {"global": micro * count * replicas, "micro": micro},
+        "batch": {"global": microbatch_size * num_microbatches * dp_size, "micro": microbatch_size},
         "training": {"precision": "fp32", "optimizer": "sgd"},
         "cluster": {
             "device": "gtx-580",
@@ -36,30 +36,30 @@ def mapping(topology="ring", hosts=3, rate="100 Mbit/s", micro=64, **sections):
     }
 
 
-def job_of(**keys):
-    """The job of a plan, all ranks written out."""
-    return prepare(Plan.from_mapping(mapping(**keys)), is_folded=False)
+def make_unfolded_job(**overrides):
+    """Build the job of such a plan, with every rank simulated."""
+    return build_job(Plan.from_mapping(make_plan_mapping(**overrides)), is_folded=False)
 
 
-def spaces():
-    """The network namespaces in which some process is."""
-    found = set()
-    for folder in Path("/proc").glob("[0-9]*"):
+def network_namespaces():
+    """Return the network namespaces that have a process."""
+    namespaces = set()
+    for proc_dir in Path("/proc").glob("[0-9]*"):
         try:
-            found.add(str((folder / "ns" / "net").readlink()))
-        except OSError:  # ended meanwhile, or of another user
+            namespaces.add(str((proc_dir / "ns" / "net").readlink()))
+        except OSError:  # the process has exited, or belongs to another user
             continue
-    return found
+    return namespaces
 
 
-def marked(mark):
-    """Processes with a word in the environment that they were started with."""
-    found = []
-    for folder in Path("/proc").glob("[0-9]*"):
+def pids_with_env_marker(marker):
+    """Return the processes whose initial environment contains `marker`."""
+    pids = []
+    for proc_dir in Path("/proc").glob("[0-9]*"):
         try:
-            words = (folder / "environ").read_bytes().split(b"\0")
+            variables = (proc_dir / "environ").read_bytes().split(b"\0")
         except OSError:
             continue
-        if mark.encode() in words and int(folder.name) != os.getpid():
-            found.append(int(folder.name))
-    return found
+        if marker.encode() in variables and int(proc_dir.name) != os.getpid():
+            pids.append(int(proc_dir.name))
+    return pids

@@ -1,4 +1,4 @@
-"""Tasks for ranks, and which processes there are."""
+"""Tasks for test ranks, and helpers that launch and list processes."""
 
 import os
 import signal
@@ -9,68 +9,68 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from rehearsal.calibration.torch_engine.processes.slots import slots
-from rehearsal.calibration.torch_engine.processes.world import World
-from rehearsal.calibration.torch_engine.training import train
+from rehearsal.calibration.torch_engine.processes.slots import local_slots
+from rehearsal.calibration.torch_engine.processes.world import LocalWorld
+from rehearsal.calibration.torch_engine.trainer import train
 
 
-def launch(task, number, **options):
-    """Results of a task on the ranks of a world of its own."""
-    with World(slots(number), **options) as world:
+def launch(task, world_size, **world_kwargs):
+    """Run a task in a new world, and return the results of its ranks."""
+    with LocalWorld(local_slots(world_size), **world_kwargs) as world:
         return world.run(task)
 
 
-def sum_of_ranks(member):
-    value = torch.tensor(float(member.rank))
+def sum_of_ranks(rank_context):
+    value = torch.tensor(float(rank_context.rank))
     dist.all_reduce(value)
     return value
 
 
-def kill_one(member, victim=0):
-    member.tell("step 3")
-    if member.rank == victim:
+def kill_one_rank(rank_context, victim=0):
+    rank_context.report_progress("step 3")
+    if rank_context.rank == victim:
         os.kill(os.getpid(), signal.SIGKILL)
-    return sum_of_ranks(member)
+    return sum_of_ranks(rank_context)
 
 
-def train_without(member, task, victim):
-    if member.rank == victim:
+def train_with_killed_rank(rank_context, task, victim):
+    if rank_context.rank == victim:
         os.kill(os.getpid(), signal.SIGKILL)
-    return train(task, member)
+    return train(task, rank_context)
 
 
-def raise_on_one(member, victim):
-    if member.rank == victim:
+def raise_on_one_rank(rank_context, victim):
+    if rank_context.rank == victim:
         raise ValueError("the third layer has no weight")
-    return sum_of_ranks(member)
+    return sum_of_ranks(rank_context)
 
 
-def hang_one(member, victim):
-    member.tell("step 2")
-    if member.rank == victim:
+def hang_one_rank(rank_context, victim):
+    rank_context.report_progress("step 2")
+    if rank_context.rank == victim:
         time.sleep(60)
-    return sum_of_ranks(member)
+    return sum_of_ranks(rank_context)
 
 
-def stop_one(member, victim):
-    if member.rank == victim:
+def stop_one_rank(rank_context, victim):
+    if rank_context.rank == victim:
         os.kill(os.getpid(), signal.SIGSTOP)
-    return sum_of_ranks(member)
+    return sum_of_ranks(rank_context)
 
 
-def sleep_all(member):
+def sleep_all(rank_context):
     time.sleep(60)
 
 
-def network_namespace(member):
+def network_namespace(rank_context):
     return str(Path("/proc/self/ns/net").readlink())
 
 
-def children(process="self"):
-    """All processes that descend from a process."""
-    found = set()
-    for path in Path(f"/proc/{process}/task").glob("*/children"):
-        with suppress(OSError):  # it ended meanwhile
+def descendant_pids(pid="self"):
+    """Return all processes that descend from `pid`."""
+    pids = set()
+    for path in Path(f"/proc/{pid}/task").glob("*/children"):
+        with suppress(OSError):  # the process has exited
             for child in path.read_text().split():
-                found |= {int(child)} | children(child)
-    return found
+                pids |= {int(child)} | descendant_pids(child)
+    return pids

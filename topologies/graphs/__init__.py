@@ -1,21 +1,31 @@
-"""Network graphs: hosts, switches and links; families by name, figures, routes."""
+"""Network graphs of hosts, switches and links: generators, metrics and routing."""
 
-from rehearsal.topologies.graphs.families import FAMILIES, build, describe
-from rehearsal.topologies.graphs.figures import Figures, figures
-from rehearsal.topologies.graphs.network import Cable, CutError, GraphError, Network, wired
-from rehearsal.topologies.graphs.routes import Routes, routes
+from rehearsal.topologies.graphs.families import (
+    NETWORK_FAMILIES,
+    build_topology,
+    describe_topologies,
+)
+from rehearsal.topologies.graphs.network import (
+    Cable,
+    GraphError,
+    Network,
+    PartitionError,
+    build_network,
+)
+from rehearsal.topologies.graphs.routing import Routes, compute_routes
+from rehearsal.topologies.graphs.topology_metrics import TopologyMetrics, compute_metrics
 
 __all__ = [
-    "FAMILIES",
+    "NETWORK_FAMILIES",
     "Cable",
-    "CutError",
-    "Figures",
     "GraphError",
     "Network",
+    "PartitionError",
     "Routes",
-    "build",
-    "describe",
-    "figures",
-    "routes",
-    "wired",
+    "TopologyMetrics",
+    "build_network",
+    "build_topology",
+    "compute_metrics",
+    "compute_routes",
+    "describe_topologies",
 ]

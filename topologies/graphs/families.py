@@ -1,9 +1,8 @@
-"""The tables of families: one name and a few parameters make a network or a node.
+"""Registries of network and node topologies, by the names that plans use.
 
-    build("torus", bandwidth=12.5e9, latency=5e-7, shape=[4, 4])
-    build_node("pcie-dual-root", devices=8, adapters=1, adapter_bandwidth=12.5e9, ...)
-
-Names, parameters and defaults are those of the generators, which the table lists.
+`build_topology("torus", bandwidth=12.5e9, latency=5e-7, shape=[4, 4])` builds a network, and
+`build_node` builds a node. Parameter names and defaults come from the generators' signatures, so
+the generators' arguments are plan keys.
 """
 
 from __future__ import annotations
@@ -14,71 +13,70 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from rehearsal.topologies.graphs import (
-    clusters,
-    direct,
-    files,
+    direct_networks,
+    graph_files,
     node_families,
     pcie,
+    rail_and_dragonfly,
     random_graphs,
-    switched,
+    switched_networks,
 )
 from rehearsal.topologies.graphs.network import GraphError, Network
-from rehearsal.topologies.graphs.nodes import Node
+from rehearsal.topologies.graphs.node_graph import NodeGraph
 from rehearsal.topologies.units import BytesPerSecond, Seconds
 
-Generator = Callable[..., Network]
-NodeGenerator = Callable[..., Node]
+NetworkGenerator = Callable[..., Network]
+NodeGenerator = Callable[..., NodeGraph]
 
-FAMILIES: dict[str, Generator] = {
-    "ring": direct.ring,
-    "wheel": direct.wheel,
+NETWORK_FAMILIES: dict[str, NetworkGenerator] = {
+    "ring": direct_networks.ring,
+    "wheel": direct_networks.wheel,
     "random": random_graphs.erdos_renyi,
     "random-regular": random_graphs.random_regular,
-    "star": switched.star,
-    "full": direct.full,
-    "torus": direct.torus,
-    "mesh": direct.mesh,
-    "hypercube": direct.hypercube,
-    "fat-tree": switched.fat_tree,
-    "leaf-spine": switched.leaf_spine,
-    "clos": switched.clos,
-    "rail-optimized": clusters.rail_optimized,
-    "dragonfly": clusters.dragonfly,
-    "file": files.from_file,
+    "star": switched_networks.star,
+    "full": direct_networks.fully_connected,
+    "torus": direct_networks.torus,
+    "mesh": direct_networks.mesh,
+    "hypercube": direct_networks.hypercube,
+    "fat-tree": switched_networks.fat_tree,
+    "leaf-spine": switched_networks.leaf_spine,
+    "clos": switched_networks.clos,
+    "rail-optimized": rail_and_dragonfly.rail_optimized,
+    "dragonfly": rail_and_dragonfly.dragonfly,
+    "file": graph_files.from_file,
 }
 """Generator of every family, by the name that a plan uses."""
 
-NODES: dict[str, NodeGenerator] = {
-    "switch": node_families.switch,
-    "full": node_families.full,
-    "nvlink-pairs": node_families.pairs,
+NODE_FAMILIES: dict[str, NodeGenerator] = {
+    "switch": node_families.switched_node,
+    "full": node_families.fully_connected_node,
+    "nvlink-pairs": node_families.nvlink_pairs,
     "hybrid-cube-mesh": node_families.hybrid_cube_mesh,
     "pcie-single-root": pcie.pcie_single_root,
     "pcie-dual-root": pcie.pcie_dual_root,
 }
 """Generator of every kind of node, by the name that a plan uses."""
 
-_LINK = ("bandwidth", "latency")
-_ENDS = (*_LINK, "devices", "adapters", "adapter_bandwidth")
+_COMMON_NETWORK_ARGS = ("bandwidth", "latency")
+_COMMON_NODE_ARGS = (*_COMMON_NETWORK_ARGS, "devices", "adapters", "adapter_bandwidth")
 
 
-def build(
+def build_topology(
     family: str, *, bandwidth: BytesPerSecond, latency: Seconds, **parameters: Any
 ) -> Network:
-    """A network of a family.
+    """Build a network of the given family.
 
     Args:
-        family: a name of `FAMILIES`.
-        bandwidth: of a host's link, each direction [B/s].
-        latency: of each link [s].
-        parameters: of the family, as `describe` lists them.
+        family: A key of `NETWORK_FAMILIES`.
+        bandwidth: Bandwidth of a host's link, per direction.
+        latency: Latency of each link.
+        parameters: Family-specific arguments, as `describe_topologies` lists them.
 
     Raises:
-        GraphError: there is no such family or parameter, one is missing, or the
-            values make no network; the message says what is possible.
+        GraphError: The family is unknown, or a parameter is unknown, missing or invalid.
     """
-    _check("topology", FAMILIES, family, parameters, _LINK)
-    return FAMILIES[family](bandwidth=bandwidth, latency=latency, **parameters)
+    _check_arguments("topology", NETWORK_FAMILIES, family, parameters, _COMMON_NETWORK_ARGS)
+    return NETWORK_FAMILIES[family](bandwidth=bandwidth, latency=latency, **parameters)
 
 
 def build_node(  # noqa: PLR0913 - what every node has, by keyword
@@ -90,24 +88,22 @@ def build_node(  # noqa: PLR0913 - what every node has, by keyword
     bandwidth: BytesPerSecond,
     latency: Seconds,
     **parameters: Any,
-) -> Node:
-    """A node of a family.
+) -> NodeGraph:
+    """Build a node of the given family.
 
     Args:
-        family: a name of `NODES`.
-        devices: accelerators [1].
-        adapters: network adapters [1].
-        adapter_bandwidth: of each adapter, each direction [B/s].
-        bandwidth: of a device's links to other devices together [B/s].
-        latency: of each such link [s].
-        parameters: of the family, as `describe_nodes` lists them.
+        family: A key of `NODE_FAMILIES`.
+        adapters: Number of NICs.
+        adapter_bandwidth: Bandwidth of each NIC, per direction.
+        bandwidth: Total bandwidth of a device's links to other devices.
+        latency: Latency of each of those links.
+        parameters: Family-specific arguments, as `describe_nodes` lists them.
 
     Raises:
-        GraphError: there is no such family or parameter, one is missing, or the
-            values make no node; the message says what is possible.
+        GraphError: The family is unknown, or a parameter is unknown, missing or invalid.
     """
-    _check("node", NODES, family, parameters, _ENDS)
-    return NODES[family](
+    _check_arguments("node", NODE_FAMILIES, family, parameters, _COMMON_NODE_ARGS)
+    return NODE_FAMILIES[family](
         devices=devices,
         adapters=adapters,
         adapter_bandwidth=adapter_bandwidth,
@@ -117,87 +113,89 @@ def build_node(  # noqa: PLR0913 - what every node has, by keyword
     )
 
 
-def parameters_of(family: str) -> dict[str, Any]:
-    """Parameters of a family beside its links, each with its default.
+def get_network_parameters(family: str) -> dict[str, Any]:
+    """Return the family-specific parameters of a network and their defaults.
 
-    What has no default is `inspect.Parameter.empty`.
+    A required parameter maps to `inspect.Parameter.empty`.
     """
-    return _parameters(FAMILIES[family], _LINK)
+    return _parameter_defaults(NETWORK_FAMILIES[family], _COMMON_NETWORK_ARGS)
 
 
-def node_parameters_of(family: str) -> dict[str, Any]:
-    """Parameters of a kind of node beside its ends and links."""
-    return _parameters(NODES[family], _ENDS)
+def get_node_parameters(family: str) -> dict[str, Any]:
+    """Return the family-specific parameters of a node and their defaults."""
+    return _parameter_defaults(NODE_FAMILIES[family], _COMMON_NODE_ARGS)
 
 
-def describe() -> list[dict[str, str]]:
-    """A row for each family, headings as keys, for a list of topologies."""
-    return _described("topology", FAMILIES, _LINK)
+def describe_topologies() -> list[dict[str, str]]:
+    """Return one table row per network family."""
+    return _describe_families("topology", NETWORK_FAMILIES, _COMMON_NETWORK_ARGS)
 
 
 def describe_nodes() -> list[dict[str, str]]:
-    """A row for each kind of node, headings as keys."""
-    return _described("node", NODES, _ENDS)
+    """Return one table row per node family."""
+    return _describe_families("node", NODE_FAMILIES, _COMMON_NODE_ARGS)
 
 
-def _check(
+def _check_arguments(
     kind: str,
-    table: Mapping[str, Callable[..., Any]],
+    registry: Mapping[str, Callable[..., Any]],
     family: str,
     parameters: Mapping[str, Any],
-    common: tuple[str, ...],
+    common_args: tuple[str, ...],
 ) -> None:
-    """Refuse a family or parameters that a table does not have."""
-    if family not in table:
-        near = difflib.get_close_matches(family, table, n=1)
-        guess = f"did you mean {near[0]!r}?" if near else f"allowed: {', '.join(table)}"
-        raise GraphError(f"unknown {kind} {family!r}; {guess}")
-    known = _parameters(table[family], common)
-    takes = f"it takes {_listed(known) or 'none'}"
+    """Raise `GraphError` for an unknown family, or an unknown or missing parameter."""
+    if family not in registry:
+        matches = difflib.get_close_matches(family, registry, n=1)
+        hint = f"did you mean {matches[0]!r}?" if matches else f"allowed: {', '.join(registry)}"
+        raise GraphError(f"unknown {kind} {family!r}; {hint}")
+    defaults = _parameter_defaults(registry[family], common_args)
+    usage = f"it takes {_format_parameters(defaults) or 'none'}"
     for name in parameters:
-        if name not in known:
-            raise GraphError(f"{family} has no parameter {name!r}; {takes}")
+        if name not in defaults:
+            raise GraphError(f"{family} has no parameter {name!r}; {usage}")
     missing = [
         name
-        for name, default in known.items()
+        for name, default in defaults.items()
         if default is inspect.Parameter.empty and name not in parameters
     ]
     if missing:
-        raise GraphError(f"{family} needs {' and '.join(missing)}; {takes}")
+        raise GraphError(f"{family} needs {' and '.join(missing)}; {usage}")
 
 
-def _parameters(generator: Callable[..., Any], common: tuple[str, ...]) -> dict[str, Any]:
+def _parameter_defaults(
+    generator: Callable[..., Any], common_args: tuple[str, ...]
+) -> dict[str, Any]:
     signature = inspect.signature(generator)
     return {
         name: parameter.default
         for name, parameter in signature.parameters.items()
-        if name not in common
+        if name not in common_args
     }
 
 
-def _described(
-    kind: str, table: Mapping[str, Callable[..., Any]], common: tuple[str, ...]
+def _describe_families(
+    kind: str, registry: Mapping[str, Callable[..., Any]], common_args: tuple[str, ...]
 ) -> list[dict[str, str]]:
     return [
         {
             "name": family,
-            kind: _summary(generator),
-            "parameters": _listed(_parameters(generator, common)),
+            kind: _docstring_summary(generator),
+            "parameters": _format_parameters(_parameter_defaults(generator, common_args)),
         }
-        for family, generator in table.items()
+        for family, generator in registry.items()
     ]
 
 
-def _summary(generator: Callable[..., Any]) -> str:
-    first = (inspect.getdoc(generator) or "").partition("\n")[0]
-    return first.removeprefix("Return ").rstrip(".")
+def _docstring_summary(generator: Callable[..., Any]) -> str:
+    first_line = (inspect.getdoc(generator) or "").partition("\n")[0]
+    return first_line.removeprefix("Return ").rstrip(".")
 
 
-def _listed(parameters: Mapping[str, Any]) -> str:
-    return ", ".join(_written(name, default) for name, default in parameters.items())
+def _format_parameters(parameters: Mapping[str, Any]) -> str:
+    return ", ".join(_format_parameter(name, default) for name, default in parameters.items())
 
 
-def _written(name: str, default: Any) -> str:
+def _format_parameter(name: str, default: Any) -> str:
     if default is inspect.Parameter.empty or default is None:
         return name
     return f"{name} = {default}"

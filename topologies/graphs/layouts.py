@@ -1,12 +1,12 @@
-"""Shortest paths of regular topologies, computed from host numbers without a search.
+"""Shortest paths of regular topologies, computed from host indices without a search.
 
-A layout knows how its generator numbers the cables. It gives the same routes as the
-search in `paths.py`, for every spread; the tests compare them.
+A layout knows how its generator numbers the cables. For every multipath policy it gives the same
+routes as the breadth-first search, and the tests compare the two.
 
-Bundles: where traffic is split evenly over all shortest paths, healthy spines are
-interchangeable, so the links from one switch to all of them always carry equal loads.
-One link can represent such a bundle. A route across a k-ary fat-tree then has 6 links
-instead of 2 + k + k² / 2. A spine with a failed or degraded cable is in no bundle.
+Bundles: if traffic is split evenly over all shortest paths, healthy spines are interchangeable, so
+the links from one switch to all of them always carry equal loads. One link can represent such a
+bundle. A route across a k-ary fat-tree then has 6 links instead of 2 + k + k² / 2. A spine with a
+failed or degraded cable is in no bundle.
 """
 
 from __future__ import annotations
@@ -17,75 +17,73 @@ from typing import Literal, NamedTuple, Protocol
 
 import numpy as np
 
-from rehearsal.topologies.graphs.arrays import Booleans, Floats, Integers
-from rehearsal.topologies.graphs.ecmp import hashed_index
+from rehearsal.topologies.graphs.ecmp import ecmp_index
+from rehearsal.topologies.graphs.ragged_arrays import BoolArray, FloatArray, IntArray
 
-Spread = Literal["one", "split", "hashed"]
-
-
-class Block(NamedTuple):
-    """Routes of pairs whose links have the same fractions and the same order.
-
-    Fields:
-        pair: index of each pair.
-        link: one row for each pair.
-        fraction: of a pair's bytes, for each column [1].
-    """
-
-    pair: Integers
-    link: Integers
-    fraction: Floats
+MultipathPolicy = Literal["one", "split", "hashed"]
 
 
-class Request(NamedTuple):
-    """Pairs to route.
+class RouteBlock(NamedTuple):
+    """The routes of host pairs that share the same link order and traffic fractions.
 
     Fields:
-        sender, receiver: hosts; they may be equal.
-        spread: over the shortest paths.
-        seed: of the hash.
-        faulty: failed and degraded links, to list only the representative of each
-            bundle; None to list all links.
+        pair: Index of each pair.
+        link: One row of links per pair.
+        fraction: Fraction of a pair's bytes on each column of `link`.
     """
 
-    sender: Integers
-    receiver: Integers
-    spread: Spread
+    pair: IntArray
+    link: IntArray
+    fraction: FloatArray
+
+
+class RouteRequest(NamedTuple):
+    """A batch of host pairs to route.
+
+    Fields:
+        sender, receiver: Host indices, which may be equal.
+        spread: How traffic uses the shortest paths.
+        seed: Seed of the ECMP hash.
+        faulty: Failed and degraded links, to list only the representative of each bundle. None
+            lists all links.
+    """
+
+    sender: IntArray
+    receiver: IntArray
+    spread: MultipathPolicy
     seed: int
-    faulty: Integers | None
+    faulty: IntArray | None
 
-    def choice(self, pair: Integers, node: Integers, count: int) -> Integers:
-        """Next hop that single-path routing takes at a node, as a column."""
+    def choose_next_hop(self, pair: IntArray, node: IntArray, num_next_hops: int) -> IntArray:
+        """Return the next hop that single-path routing takes at `node`, as a column."""
         if self.spread == "one":
             return np.zeros((len(pair), 1), np.int64)
-        salt = (self.seed, self.sender[pair], self.receiver[pair], node.ravel())
-        return hashed_index(count, salt)[:, None]
+        hash_inputs = (self.seed, self.sender[pair], self.receiver[pair], node.ravel())
+        return ecmp_index(num_next_hops, hash_inputs)[:, None]
 
 
-class Layout(Protocol):
-    """The structure of a regular topology."""
+class RoutingLayout(Protocol):
+    """Closed-form routing for a regular topology."""
 
-    def blocks(self, request: Request) -> Iterator[Block]:
-        """Routes of all pairs of different hosts."""
+    def iter_route_blocks(self, request: RouteRequest) -> Iterator[RouteBlock]:
+        """Yield the routes of all requested pairs of distinct hosts."""
 
-    def hops(self, sender: Integers, receiver: Integers) -> Integers:
-        """Links on a shortest path; the arguments broadcast [1]."""
+    def hops(self, sender: IntArray, receiver: IntArray) -> IntArray:
+        """Return the shortest-path hop count. The arguments broadcast."""
 
-    def representatives(self, faulty: Integers) -> Integers:
-        """For each link, the one that represents its bundle."""
+    def representatives(self, faulty: IntArray) -> IntArray:
+        """Return, for each link, the link that represents its bundle."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Tiers:
+class ClosLayout:
     """A Clos network of one to three tiers: star, leaf-spine or fat-tree.
 
-    Cables are those of the hosts, then pod by pod leaf to spine and spine to core.
+    The host cables are numbered first. Each pod's leaf-to-spine and spine-to-core cables follow.
 
     Fields:
-        hosts_per_leaf: hosts on each leaf [1].
-        leaves, spines: switches of each pod [1].
-        cores: above each spine [1].
-        pods: of leaves and spines [1].
+        leaves, spines: Switches per pod.
+        cores: Core switches per spine.
     """
 
     hosts_per_leaf: int
@@ -95,215 +93,245 @@ class Tiers:
     pods: int = 1
 
     @property
-    def _hosts(self) -> int:
+    def _num_hosts(self) -> int:
         return self.pods * self.leaves * self.hosts_per_leaf
 
     @property
-    def _pod_cables(self) -> int:
+    def _cables_per_pod(self) -> int:
         return (self.leaves + self.cores) * self.spines
 
-    def hops(self, sender: Integers, receiver: Integers) -> Integers:
-        """Links on a shortest path; the arguments broadcast [1]."""
-        sizes = (1, self.hosts_per_leaf, self.hosts_per_leaf * self.leaves)
-        return np.asarray(sum(2 * (sender // n != receiver // n) for n in sizes))
+    def hops(self, sender: IntArray, receiver: IntArray) -> IntArray:
+        """Return the shortest-path hop count. The arguments broadcast."""
+        subtree_sizes = (1, self.hosts_per_leaf, self.hosts_per_leaf * self.leaves)
+        return np.asarray(sum(2 * (sender // n != receiver // n) for n in subtree_sizes))
 
-    def representatives(self, faulty: Integers) -> Integers:
-        """For each link, the one that represents its bundle."""
-        spine, core = self._classes(faulty)
+    def representatives(self, faulty: IntArray) -> IntArray:
+        """Return, for each link, the link that represents its bundle."""
+        spine, core = self._switch_representatives(faulty)
         leaf = np.arange(self.leaves)[:, None]
         pod = np.arange(self.pods)[:, None, None]
-        lower = self._uplink(pod * self.leaves + leaf, spine)
-        upper = self._core_link(pod, spine[:, None], core)
-        above = [part.reshape(self.pods, -1) for part in (lower, upper)]
-        return _both_ways(self._hosts, np.concatenate(above, 1))
+        leaf_cables = self._uplink_cable(pod * self.leaves + leaf, spine)
+        core_cables = self._core_cable(pod, spine[:, None], core)
+        switch_cables = [cables.reshape(self.pods, -1) for cables in (leaf_cables, core_cables)]
+        return _link_representatives(self._num_hosts, np.concatenate(switch_cables, 1))
 
-    def blocks(self, request: Request) -> Iterator[Block]:
-        """Routes of all pairs of different hosts."""
+    def iter_route_blocks(self, request: RouteRequest) -> Iterator[RouteBlock]:
+        """Yield the routes of all requested pairs of distinct hosts."""
         sender, receiver = request.sender, request.receiver
         hops = self.hops(sender, receiver)
         spines, cores = np.arange(self.spines), np.arange(self.cores)
         if request.faulty is not None:
-            spines, cores = map(_distinct, self._classes(request.faulty))
-        for pair in _partition(hops > 0, hops + (sender < receiver)):
-            ends = sender[pair, None], receiver[pair, None]
-            leaf = [end // self.hosts_per_leaf for end in ends]
-            pod = [each // self.leaves for each in leaf]
-            columns = _up_and_down(ends, 1.0)
-            is_split, tiers = request.spread == "split", hops[pair[0]] // 2
-            spine, share = spines[None], 1.0
-            if tiers > 1:
+            spines, cores = map(
+                _unique_representatives, self._switch_representatives(request.faulty)
+            )
+        for pair in _iter_pair_groups(hops > 0, hops + (sender < receiver)):
+            endpoints = sender[pair, None], receiver[pair, None]
+            leaf = [endpoint // self.hosts_per_leaf for endpoint in endpoints]
+            pod = [leaf_index // self.leaves for leaf_index in leaf]
+            columns = _up_and_down_links(endpoints, 1.0)
+            is_split, num_tiers = request.spread == "split", hops[pair[0]] // 2
+            spine, fraction = spines[None], 1.0
+            if num_tiers > 1:
                 if not is_split:
-                    spine = request.choice(pair, self._hosts + leaf[0], self.spines)
-                share = 1 / self.spines if is_split else 1.0
-                columns += _up_and_down([self._uplink(at, spine) for at in leaf], share)
-            if tiers > 2:
+                    spine = request.choose_next_hop(pair, self._num_hosts + leaf[0], self.spines)
+                fraction = 1 / self.spines if is_split else 1.0
+                columns += _up_and_down_links(
+                    [self._uplink_cable(leaf_index, spine) for leaf_index in leaf], fraction
+                )
+            if num_tiers > 2:
                 if is_split:
                     spine = np.repeat(spines, len(cores))[None]
-                    core, share = np.tile(cores, len(spines))[None], share / self.cores
+                    core, fraction = np.tile(cores, len(spines))[None], fraction / self.cores
                 else:
-                    first = self._hosts + self.pods * self.leaves + pod[0] * self.spines
-                    core = request.choice(pair, first + spine, self.cores)
-                cables = [self._core_link(at, spine, core) for at in pod]
-                columns += _up_and_down(cables, share)
-            yield _block(pair, columns)
+                    first_spine = self._num_hosts + self.pods * self.leaves + pod[0] * self.spines
+                    core = request.choose_next_hop(pair, first_spine + spine, self.cores)
+                cables = [self._core_cable(pod_index, spine, core) for pod_index in pod]
+                columns += _up_and_down_links(cables, fraction)
+            yield _build_route_block(pair, columns)
 
-    def _uplink(self, leaf: Integers, spine: Integers) -> Integers:
-        pod, place = np.divmod(leaf, self.leaves)
-        first = self._hosts + pod * self._pod_cables + place * self.spines
-        return np.asarray(first + spine)
+    def _uplink_cable(self, leaf: IntArray, spine: IntArray) -> IntArray:
+        pod, offset = np.divmod(leaf, self.leaves)
+        first_cable = self._num_hosts + pod * self._cables_per_pod + offset * self.spines
+        return np.asarray(first_cable + spine)
 
-    def _core_link(self, pod: Integers, spine: Integers, core: Integers) -> Integers:
-        first = self._hosts + pod * self._pod_cables + self.leaves * self.spines
-        return np.asarray(first + (spine * self.cores + core))
+    def _core_cable(self, pod: IntArray, spine: IntArray, core: IntArray) -> IntArray:
+        first_cable = self._num_hosts + pod * self._cables_per_pod + self.leaves * self.spines
+        return np.asarray(first_cable + (spine * self.cores + core))
 
-    def _classes(self, faulty: Integers) -> tuple[Integers, Integers]:
-        """Representative of each spine of a pod, and of each core of a spine."""
-        cable = faulty[faulty >= 2 * self._hosts] // 2 - self._hosts
-        place = cable % max(self._pod_cables, 1) - self.leaves * self.spines
-        spine, core = np.divmod(place[place >= 0], max(self.cores, 1))
-        spine = np.append(spine, place[place < 0] % max(self.spines, 1))
-        return _classes(self.spines, spine), _classes(self.cores, core)
+    def _switch_representatives(self, faulty: IntArray) -> tuple[IntArray, IntArray]:
+        """Return the representative of each spine of a pod and each core of a spine."""
+        cable = faulty[faulty >= 2 * self._num_hosts] // 2 - self._num_hosts
+        offset = cable % max(self._cables_per_pod, 1) - self.leaves * self.spines
+        spine, core = np.divmod(offset[offset >= 0], max(self.cores, 1))
+        spine = np.append(spine, offset[offset < 0] % max(self.spines, 1))
+        return _assign_representatives(self.spines, spine), _assign_representatives(
+            self.cores, core
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rails:
-    """A rail-optimized network, whose hosts are GPUs.
+class RailLayout:
+    """A rail-optimized network whose hosts are GPUs.
 
-    Cables are each host's to its server and to its leaf, then leaf to spine.
+    Each host's two cables, to its server and to its leaf, are numbered first. The leaf-to-spine
+    cables follow.
 
     Fields:
-        rails: hosts of a server [1].
-        per_group: servers that share leaves [1].
-        groups: of servers [1].
-        spines: above all leaves [1].
-        is_fabric_quicker: whether a link inside a server has no more latency than one
-            outside.
+        rails: Hosts per server.
+        is_fabric_faster: Whether an intra-server link has at most the latency of a network link.
     """
 
     rails: int
-    per_group: int
+    servers_per_group: int
     groups: int
     spines: int
-    is_fabric_quicker: bool
+    is_fabric_faster: bool
 
     @property
-    def _hosts(self) -> int:
-        return self.groups * self.per_group * self.rails
+    def _num_hosts(self) -> int:
+        return self.groups * self.servers_per_group * self.rails
 
-    def hops(self, sender: Integers, receiver: Integers) -> Integers:
-        """Links on a shortest path; the arguments broadcast [1]."""
-        is_near = sender // self.rails == receiver // self.rails
-        is_near |= self._leaf(sender) == self._leaf(receiver)
-        return np.where(is_near, 2 * (sender != receiver), 4)
+    def hops(self, sender: IntArray, receiver: IntArray) -> IntArray:
+        """Return the shortest-path hop count. The arguments broadcast."""
+        shares_switch = sender // self.rails == receiver // self.rails
+        shares_switch |= self._leaf(sender) == self._leaf(receiver)
+        return np.where(shares_switch, 2 * (sender != receiver), 4)
 
-    def representatives(self, faulty: Integers) -> Integers:
-        """For each link, the one that represents its bundle."""
+    def representatives(self, faulty: IntArray) -> IntArray:
+        """Return, for each link, the link that represents its bundle."""
         leaf = np.arange(self.groups * self.rails)[:, None]
-        return _both_ways(2 * self._hosts, self._uplink(leaf, self._classes(faulty)))
+        return _link_representatives(
+            2 * self._num_hosts, self._uplink_cable(leaf, self._spine_representatives(faulty))
+        )
 
-    def blocks(self, request: Request) -> Iterator[Block]:
-        """Routes of all pairs of different hosts."""
+    def iter_route_blocks(self, request: RouteRequest) -> Iterator[RouteBlock]:
+        """Yield the routes of all requested pairs of distinct hosts."""
         sender, receiver = request.sender, request.receiver
-        kind, spine = self._paths(request)
-        # What decides the order of a route's links.
-        order = 2 * (sender < receiver) + (sender % self.rails < receiver % self.rails)
-        order += 4 * (self._leaf(sender) < self._leaf(receiver))
+        kind, spine = self._classify_routes(request)
+        # These comparisons determine the order of a route's links.
+        order_key = 2 * (sender < receiver) + (sender % self.rails < receiver % self.rails)
+        order_key += 4 * (self._leaf(sender) < self._leaf(receiver))
         spines = np.arange(self.spines)
         if request.faulty is not None:
-            spines = _distinct(self._classes(request.faulty))
-        for pair in _partition(sender != receiver, 8 * kind + order):
-            ends = sender[pair, None], receiver[pair, None]
-            taken = spines[None] if request.spread == "split" else spine[pair, None]
-            width = self.spines if request.spread == "split" else 1
-            yield _block(pair, self._columns(kind[pair[0]], ends, taken, width))
+            spines = _unique_representatives(self._spine_representatives(request.faulty))
+        for pair in _iter_pair_groups(sender != receiver, 8 * kind + order_key):
+            endpoints = sender[pair, None], receiver[pair, None]
+            used_spines = spines[None] if request.spread == "split" else spine[pair, None]
+            num_spines = self.spines if request.spread == "split" else 1
+            yield _build_route_block(
+                pair, self._link_columns(kind[pair[0]], endpoints, used_spines, num_spines)
+            )
 
-    def _paths(self, request: Request) -> tuple[Integers, Integers]:
-        """Kind of each pair's route, and its spine under single-path routing."""
+    def _classify_routes(self, request: RouteRequest) -> tuple[IntArray, IntArray]:
+        """Return each pair's route kind, and its spine under single-path routing."""
         sender, receiver = request.sender, request.receiver
-        leaf, size = self._leaf(sender), self.per_group * self.rails
-        kind = np.where(sender // size == receiver // size, _ALL_PATHS, _SPINE)
+        leaf, hosts_per_group = self._leaf(sender), self.servers_per_group * self.rails
+        kind = np.where(
+            sender // hosts_per_group == receiver // hosts_per_group, _ALL_PATHS, _SPINE
+        )
         kind[leaf == self._leaf(receiver)] = _SAME_LEAF
         kind[sender // self.rails == receiver // self.rails] = _SAME_SERVER
         spine = np.zeros(len(kind), np.int64)
         if request.spread == "split":
             return kind, spine
-        node = self._hosts + self._hosts // self.rails + leaf
-        far, near = np.flatnonzero(kind == _SPINE), np.flatnonzero(kind == _ALL_PATHS)
-        spine[far] = request.choice(far, node[far], self.spines).ravel()
+        leaf_node = self._num_hosts + self._num_hosts // self.rails + leaf
+        cross_group, cross_rail = np.flatnonzero(kind == _SPINE), np.flatnonzero(kind == _ALL_PATHS)
+        spine[cross_group] = request.choose_next_hop(
+            cross_group, leaf_node[cross_group], self.spines
+        ).ravel()
         if request.spread == "one":
-            is_inside = self.is_fabric_quicker or not self.spines
-            kind[near] = _FABRIC_FIRST if is_inside else _SPINE
+            use_fabric = self.is_fabric_faster or not self.spines
+            kind[cross_rail] = _FABRIC_FIRST if use_fabric else _SPINE
             return kind, spine
         # A leaf's next hops are the receiver's server, by its host, and the spines.
-        spine[near] = request.choice(near, node[near], 1 + self.spines).ravel() - 1
-        kind[near] = np.where(spine[near] < 0, _FABRIC_LAST, _SPINE)
-        # Of all paths, one begins inside the sender's server; see `walking.hashed`.
-        path = request.choice(near, sender[near], 2 + self.spines).ravel()
-        kind[near[path == 0]] = _FABRIC_FIRST
+        spine[cross_rail] = (
+            request.choose_next_hop(cross_rail, leaf_node[cross_rail], 1 + self.spines).ravel() - 1
+        )
+        kind[cross_rail] = np.where(spine[cross_rail] < 0, _FABRIC_LAST, _SPINE)
+        # Exactly one path starts inside the sender's server; see `choose_by_hash`.
+        path = request.choose_next_hop(cross_rail, sender[cross_rail], 2 + self.spines).ravel()
+        kind[cross_rail[path == 0]] = _FABRIC_FIRST
         return kind, spine
 
-    def _columns(
-        self, kind: int, ends: tuple[Integers, Integers], spine: Integers, width: int
-    ) -> list[_Columns]:
-        """Links of routes of one kind, which are split over `width` spines."""
-        sender, receiver = ends
-        inside, nic = [2 * end for end in ends], [2 * end + 1 for end in ends]
+    def _link_columns(
+        self, kind: int, endpoints: tuple[IntArray, IntArray], spine: IntArray, num_spines: int
+    ) -> list[_LinkColumns]:
+        """Return the links of routes of one kind, split over `num_spines` spines."""
+        sender, receiver = endpoints
+        fabric_cables, nic_cables = (
+            [2 * endpoint for endpoint in endpoints],
+            [2 * endpoint + 1 for endpoint in endpoints],
+        )
         if kind in {_SAME_SERVER, _SAME_LEAF}:
-            return _up_and_down(inside if kind == _SAME_SERVER else nic, 1.0)
-        uplinks = [self._uplink(self._leaf(end), spine) for end in ends]
+            return _up_and_down_links(fabric_cables if kind == _SAME_SERVER else nic_cables, 1.0)
+        uplinks = [self._uplink_cable(self._leaf(endpoint), spine) for endpoint in endpoints]
         if kind == _SPINE:
-            return _up_and_down(nic, 1.0) + _up_and_down(uplinks, 1 / width)
-        # The hosts that relay: on each end's server, and on the other end's rail.
-        shift = receiver % self.rails - sender % self.rails
-        first, last = 2 * (sender + shift), 2 * (receiver - shift)
-        before = [2 * inside[0], 2 * first + 1, 2 * (first + 1)]
-        after = [2 * (last + 1) + 1, 2 * last, 2 * inside[1] + 1]
-        out, into = 2 * nic[0], 2 * nic[1] + 1
+            return _up_and_down_links(nic_cables, 1.0) + _up_and_down_links(uplinks, 1 / num_spines)
+        # A relay host is in one endpoint's server and on the other endpoint's rail.
+        rail_shift = receiver % self.rails - sender % self.rails
+        sender_relay_cable, receiver_relay_cable = (
+            2 * (sender + rail_shift),
+            2 * (receiver - rail_shift),
+        )
+        sender_relay_links = [
+            2 * fabric_cables[0],
+            2 * sender_relay_cable + 1,
+            2 * (sender_relay_cable + 1),
+        ]
+        receiver_relay_links = [
+            2 * (receiver_relay_cable + 1) + 1,
+            2 * receiver_relay_cable,
+            2 * fabric_cables[1] + 1,
+        ]
+        egress_link, ingress_link = 2 * nic_cables[0], 2 * nic_cables[1] + 1
         if kind != _ALL_PATHS:
-            links = [*before, into] if kind == _FABRIC_FIRST else [out, *after]
+            links = (
+                [*sender_relay_links, ingress_link]
+                if kind == _FABRIC_FIRST
+                else [egress_link, *receiver_relay_links]
+            )
             return [(link, 1.0) for link in links]
-        share = 1 / (width + 2)
+        fraction = 1 / (num_spines + 2)
         return [
-            *((link, share) for link in before + after),
-            *_up_and_down(nic, (width + 1) / (width + 2)),
-            *_up_and_down(uplinks, share),
+            *((link, fraction) for link in sender_relay_links + receiver_relay_links),
+            *_up_and_down_links(nic_cables, (num_spines + 1) / (num_spines + 2)),
+            *_up_and_down_links(uplinks, fraction),
         ]
 
-    def _leaf(self, host: Integers) -> Integers:
-        return host // (self.per_group * self.rails) * self.rails + host % self.rails
+    def _leaf(self, host: IntArray) -> IntArray:
+        return host // (self.servers_per_group * self.rails) * self.rails + host % self.rails
 
-    def _uplink(self, leaf: Integers, spine: Integers) -> Integers:
-        return 2 * self._hosts + leaf * self.spines + spine
+    def _uplink_cable(self, leaf: IntArray, spine: IntArray) -> IntArray:
+        return 2 * self._num_hosts + leaf * self.spines + spine
 
-    def _classes(self, faulty: Integers) -> Integers:
-        """Representative of each spine."""
-        cable = faulty[faulty >= 4 * self._hosts] // 2 - 2 * self._hosts
-        return _classes(self.spines, cable % max(self.spines, 1))
+    def _spine_representatives(self, faulty: IntArray) -> IntArray:
+        cable = faulty[faulty >= 4 * self._num_hosts] // 2 - 2 * self._num_hosts
+        return _assign_representatives(self.spines, cable % max(self.spines, 1))
 
 
-# Kinds of routes on rails. Between two rails of one group, a path changes rails inside
-# the sender's server, inside the receiver's, or at a spine; split routing uses all.
+# Kinds of routes in a rail-optimized network. Between two rails of one group, a path changes rails
+# inside the sender's server, inside the receiver's, or at a spine. Split routing uses all three.
 _SAME_SERVER, _SAME_LEAF, _SPINE, _FABRIC_FIRST, _FABRIC_LAST, _ALL_PATHS = range(6)
 
 
 @dataclass(frozen=True, slots=True)
-class Circle:
-    """A ring of three or more hosts; cable i leads from host i to the next."""
+class RingLayout:
+    """A ring of three or more hosts, in which cable i connects host i to the next."""
 
     hosts: int
 
-    def hops(self, sender: Integers, receiver: Integers) -> Integers:
-        """Links on a shortest path; the arguments broadcast [1]."""
-        ahead = (receiver - sender) % self.hosts
-        return np.asarray(np.minimum(ahead, self.hosts - ahead))
+    def hops(self, sender: IntArray, receiver: IntArray) -> IntArray:
+        """Return the shortest-path hop count. The arguments broadcast."""
+        forward_hops = (receiver - sender) % self.hosts
+        return np.asarray(np.minimum(forward_hops, self.hosts - forward_hops))
 
-    def representatives(self, faulty: Integers) -> Integers:
-        """Each link itself: a ring has no bundles."""
+    def representatives(self, faulty: IntArray) -> IntArray:
+        """Return each link itself, since a ring has no bundles."""
         del faulty
         return np.arange(2 * self.hosts)
 
-    def blocks(self, request: Request) -> Iterator[Block]:
-        """Routes of all pairs of different hosts."""
+    def iter_route_blocks(self, request: RouteRequest) -> Iterator[RouteBlock]:
+        """Yield the routes of all requested pairs of distinct hosts."""
         sender, receiver = request.sender, request.receiver
         hops = self.hops(sender, receiver)
         forward = (sender + hops) % self.hosts == receiver
@@ -311,54 +339,56 @@ class Circle:
         if request.spread != "split":
             tied = np.flatnonzero(forward & backward)
             # The lower link of a host leads backward, except at host 0.
-            is_lower = request.choice(tied, sender[tied], 2).ravel() == 0
+            is_lower = request.choose_next_hop(tied, sender[tied], 2).ravel() == 0
             forward[tied] = is_lower == (sender[tied] == 0)
             backward[tied] = ~forward[tied]
-        for pair in _partition(hops > 0, 4 * hops + 2 * forward + backward):
+        for pair in _iter_pair_groups(hops > 0, 4 * hops + 2 * forward + backward):
             steps, columns = np.arange(hops[pair[0]]), []
             if forward[pair[0]]:
                 columns.append(2 * ((sender[pair, None] + steps) % self.hosts))
             if backward[pair[0]]:
                 columns.append(2 * ((receiver[pair, None] + steps) % self.hosts) + 1)
             link = np.sort(np.concatenate(columns, 1))
-            yield Block(pair, link, np.full(link.shape[1], 1 / len(columns)))
+            yield RouteBlock(pair, link, np.full(link.shape[1], 1 / len(columns)))
 
 
-_Columns = tuple[Integers, float]
+_LinkColumns = tuple[IntArray, float]
 """Links, one row for each pair, and the fraction of its bytes on each of them."""
 
 
-def _up_and_down(cables: Sequence[Integers], fraction: float) -> list[_Columns]:
-    """Links up the sender's cables and down the receiver's."""
+def _up_and_down_links(cables: Sequence[IntArray], fraction: float) -> list[_LinkColumns]:
+    """Return the links up the sender's cables and down the receiver's."""
     return [(2 * cables[0], fraction), (2 * cables[1] + 1, fraction)]
 
 
-def _block(pair: Integers, columns: Sequence[_Columns]) -> Block:
-    """Routes with ascending links; those of the first pair show the order of all."""
-    used = sorted((c for c in columns if c[0].size), key=lambda c: c[0][0, 0])
-    link = np.concatenate([link for link, _ in used], 1)
-    widths = [link.shape[1] for link, _ in used]
-    return Block(pair, link, np.repeat([fraction for _, fraction in used], widths))
+def _build_route_block(pair: IntArray, columns: Sequence[_LinkColumns]) -> RouteBlock:
+    """Build routes with ascending links, using the first pair's order for all pairs."""
+    sorted_columns = sorted(
+        (column for column in columns if column[0].size), key=lambda column: column[0][0, 0]
+    )
+    link = np.concatenate([link for link, _ in sorted_columns], 1)
+    widths = [link.shape[1] for link, _ in sorted_columns]
+    return RouteBlock(pair, link, np.repeat([fraction for _, fraction in sorted_columns], widths))
 
 
-def _partition(is_routed: Booleans, key: Integers) -> Iterator[Integers]:
-    """Indices of the routed pairs with each value of a small key."""
+def _iter_pair_groups(is_routed: BoolArray, key: IntArray) -> Iterator[IntArray]:
+    """Yield the indices of the routed pairs for each value of a small integer key."""
     for value in np.flatnonzero(np.bincount(key[is_routed])):
         yield np.flatnonzero(is_routed & (key == value))
 
 
-def _classes(count: int, faulty: Integers) -> Integers:
-    """Representative of each switch: itself if faulty, else the first healthy one."""
-    is_faulty = np.bincount(faulty, minlength=count) > 0
-    first = is_faulty.argmin() if count else 0
-    return np.where(is_faulty, np.arange(count), first)
+def _assign_representatives(num_switches: int, faulty: IntArray) -> IntArray:
+    """Map each faulty switch to itself and all others to the first healthy one."""
+    is_faulty = np.bincount(faulty, minlength=num_switches) > 0
+    first_healthy = is_faulty.argmin() if num_switches else 0
+    return np.where(is_faulty, np.arange(num_switches), first_healthy)
 
 
-def _distinct(representative: Integers) -> Integers:
+def _unique_representatives(representative: IntArray) -> IntArray:
     return np.flatnonzero(representative == np.arange(len(representative)))
 
 
-def _both_ways(host_cables: int, others: Integers) -> Integers:
-    """Representatives of links, given those of the cables between switches."""
-    cable = np.append(np.arange(host_cables), others)
+def _link_representatives(num_host_cables: int, switch_cables: IntArray) -> IntArray:
+    """Return each link's representative, given those of the inter-switch cables."""
+    cable = np.append(np.arange(num_host_cables), switch_cables)
     return (2 * cable[:, None] + np.arange(2)).ravel()

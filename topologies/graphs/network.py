@@ -1,11 +1,11 @@
-"""The network as a record: hosts, switches, and the directed links between them.
+"""The network graph: hosts, switches and the directed links between them.
 
-Nodes are numbered, hosts first. A cable is full duplex, that is two links: cable `k`
-has link `2k` one way and link `2k + 1` back, so the other direction of a link is
-`link ^ 1`. Everything per link is a NumPy array, and cannot be written to.
+Nodes are numbered, hosts first. A cable is full duplex: cable `k` consists of link `2k` and its
+reverse `2k + 1`, so the reverse of any link is `link ^ 1`. All per-link data is in read-only NumPy
+arrays.
 
-Generators (`direct.py`, `switched.py`, ...) also say what routes and figures may rely
-on: tiers, the shape of a grid, and a worst even cut where one is known.
+Generators also record structure that routing and metrics can use: the tiers, the shape of a grid,
+and the minimum bisection if it is known.
 """
 
 from __future__ import annotations
@@ -17,34 +17,31 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike
 
-from rehearsal.topologies.graphs.arrays import Floats, Integers
-from rehearsal.topologies.graphs.layouts import Layout
+from rehearsal.topologies.graphs.layouts import RoutingLayout
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
 from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds
 
 
 class GraphError(ValueError):
-    """A network that cannot be built as asked; the message says what can."""
+    """Raised when a network cannot be built as specified."""
 
 
-class CutError(GraphError):
-    """Hosts that cannot reach each other.
+class PartitionError(GraphError):
+    """Raised when some hosts cannot reach each other.
 
     Fields:
-        separated: the smaller side, as host numbers.
+        isolated_hosts: The hosts on the smaller side.
     """
 
-    def __init__(self, message: str, separated: Sequence[int]) -> None:
-        self.separated = tuple(separated)
+    def __init__(self, message: str, isolated_hosts: Sequence[int]) -> None:
+        self.isolated_hosts = tuple(isolated_hosts)
         super().__init__(message)
 
 
 class Cable(NamedTuple):
-    """Both directions between two nodes.
+    """A full-duplex connection between nodes `a` and `b`.
 
-    Fields:
-        a, b: the nodes at its ends.
-        bandwidth: of each direction [B/s].
-        latency: of each direction, switch included [s].
+    Bandwidth and latency are per direction. The latency includes the switch.
     """
 
     a: int
@@ -53,13 +50,10 @@ class Cable(NamedTuple):
     latency: Seconds
 
 
-class Cables(NamedTuple):
-    """Many equal cables, for networks too large to list them one by one.
+class CableArray(NamedTuple):
+    """Many cables as arrays, for networks too large to list them individually.
 
-    Fields:
-        a, b: the nodes at their ends; the arrays broadcast, and are read row by row.
-        bandwidth: of each direction; it broadcasts too [B/s].
-        latency: the same [s].
+    The fields are those of `Cable`. They broadcast and are read in row-major order.
     """
 
     a: ArrayLike
@@ -70,76 +64,72 @@ class Cables(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Network:
-    """Hosts and switches joined by directed links.
+    """Hosts and switches connected by directed links.
 
     Fields:
-        name: of the family or file, with its parameters.
-        num_hosts: nodes 0 … num_hosts - 1, where ranks can sit [1].
-        num_switches: the nodes after the hosts [1].
-        source, target: node at either end of each link.
-        bandwidth: of each link [B/s].
-        latency: of each link [s].
-        labels: of the nodes, for messages and drawings.
-        levels: tier of each node, 0 for hosts; empty where there are no tiers.
-        shape: hosts along each dimension of a torus or mesh, the last varying
-            fastest; empty for anything else.
-        wraps: whether each dimension of `shape` closes to a ring.
-        half: hosts of one side of a worst even cut, where theory knows one.
-        layout: computes the routes of a regular topology; None to search for them.
-        slowed: links that `degraded` has changed.
+        name: The family or file name, with its parameters.
+        num_hosts: Hosts are nodes 0 … num_hosts - 1. Switches follow them.
+        source, target: The end nodes of each link.
+        bandwidth, latency: Per link [B/s], [s].
+        labels: Node names for messages and plots.
+        levels: Tier of each node, 0 for hosts. Empty if there are no tiers.
+        shape: Hosts along each dimension of a torus or mesh, in row-major order. Otherwise empty.
+        wraps: Whether the dimensions of `shape` wrap around.
+        bisection_half: Hosts on one side of the minimum bisection, if it is known.
+        layout: Closed-form routing. None means that routes are found by search.
+        degraded_links: Links that `with_degraded_links` has changed.
     """
 
     name: str
     num_hosts: int
     num_switches: int
-    source: Integers
-    target: Integers
-    bandwidth: Floats
-    latency: Floats
+    source: IntArray
+    target: IntArray
+    bandwidth: FloatArray
+    latency: FloatArray
     labels: tuple[str, ...]
     levels: tuple[int, ...] = ()
     shape: tuple[int, ...] = ()
     wraps: bool = False
-    half: tuple[int, ...] = field(default=())
-    layout: Layout | None = None
-    slowed: tuple[int, ...] = ()
+    bisection_half: tuple[int, ...] = field(default=())
+    layout: RoutingLayout | None = None
+    degraded_links: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
-        """Close the arrays to writing."""
-        for column in fields(self):
-            value = getattr(self, column.name)
+        """Make the arrays read-only."""
+        for dataclass_field in fields(self):
+            value = getattr(self, dataclass_field.name)
             if isinstance(value, np.ndarray):
                 value.flags.writeable = False
 
     @property
     def num_nodes(self) -> int:
-        """Hosts and switches [1]."""
+        """The number of hosts and switches."""
         return self.num_hosts + self.num_switches
 
     @property
     def num_links(self) -> int:
-        """Directed links, two for each cable [1]."""
+        """The number of directed links, two per cable."""
         return len(self.source)
 
     def link_name(self, link: int) -> str:
-        """`from → to`, by the labels of a link's ends."""
-        ends = int(self.source[link]), int(self.target[link])
-        return " → ".join(self.labels[node] for node in ends)
+        """Return `from → to`, using the labels of the link's end nodes."""
+        endpoints = int(self.source[link]), int(self.target[link])
+        return " → ".join(self.labels[node] for node in endpoints)
 
     def links_between(self, a: int, b: int) -> tuple[int, ...]:
-        """Links from node `a` to node `b`; none if they are not joined."""
+        """Return all links from node `a` to node `b`."""
         links = np.flatnonzero((self.source == a) & (self.target == b))
         return tuple(int(link) for link in links)
 
-    def degraded(self, factors: Mapping[int, Ratio]) -> Network:
-        """Network with the bandwidth of some links multiplied.
+    def with_degraded_links(self, factors: Mapping[int, Ratio]) -> Network:
+        """Return a copy with the bandwidth of some links scaled.
 
         Args:
-            factors: by link, above 0; a link that is gone is a failed link, which
-                routes take apart [1].
+            factors: Positive factor by link. Dead links are passed to routing as `failed` instead.
 
         Raises:
-            GraphError: a factor is not positive, or there is no such link.
+            GraphError: A factor is not positive, or a link does not exist.
         """
         bandwidth = self.bandwidth.copy()
         for link, factor in factors.items():
@@ -151,45 +141,41 @@ class Network:
                     f" {factor}; list a dead link among the failed links instead"
                 )
             bandwidth[link] *= factor
-        slowed = (*self.slowed, *factors)
-        return replace(self, bandwidth=bandwidth, half=(), slowed=slowed)
+        degraded_links = (*self.degraded_links, *factors)
+        return replace(self, bandwidth=bandwidth, bisection_half=(), degraded_links=degraded_links)
 
 
-def wired(  # noqa: PLR0913 - the fields of a record
+def build_network(  # noqa: PLR0913 - the fields of a record
     name: str,
     num_hosts: int,
-    cables: Sequence[Cable | Cables],
+    cables: Sequence[Cable | CableArray],
     *,
     levels: Sequence[int] = (),
     labels: Sequence[str] = (),
     num_switches: int = 0,
     shape: tuple[int, ...] = (),
     wraps: bool = False,
-    half: Sequence[int] = (),
-    layout: Layout | None = None,
+    bisection_half: Sequence[int] = (),
+    layout: RoutingLayout | None = None,
 ) -> Network:
-    """Network of some cables.
+    """Build a `Network` from a list of cables.
 
     Args:
-        name: of the network.
-        num_hosts: hosts, numbered from 0 [1].
-        cables: both ways each.
-        levels: see `Network`; where given, it also says how many switches there are.
-        labels: of the nodes; `host 3` and `switch 0` if left out.
-        num_switches: switches, numbered after the hosts, if `levels` is left out [1].
-        shape, wraps, half, layout: see `Network`.
+        levels: If set, it also determines the number of switches.
+        labels: Node names. Defaults to `host 3`, `switch 0` and so on.
+        num_switches: Used only if `levels` is empty.
 
     Raises:
-        GraphError: there is no host, or a cable's bandwidth or latency is not possible.
+        GraphError: There are no hosts, or a bandwidth or latency is invalid.
     """
     if num_hosts < 1:
         raise GraphError(f"{name} has {num_hosts} hosts; a network needs at least 1")
-    switches = len(levels) - num_hosts if levels else num_switches
-    rows = [np.array([c for c in cables if isinstance(c, Cable)]).reshape(-1, 4)]
+    switch_count = len(levels) - num_hosts if levels else num_switches
+    rows = [np.array([cable for cable in cables if isinstance(cable, Cable)]).reshape(-1, 4)]
     if len(rows[0]) < len(cables):
-        rows = [np.stack(np.broadcast_arrays(*c), -1).reshape(-1, 4) for c in cables]
+        rows = [np.stack(np.broadcast_arrays(*cable), -1).reshape(-1, 4) for cable in cables]
     table = np.concatenate(rows, dtype=np.float64)
-    ends, bandwidth, latency = table[:, :2].astype(np.int64), table[:, 2], table[:, 3]
+    endpoints, bandwidth, latency = table[:, :2].astype(np.int64), table[:, 2], table[:, 3]
     if not np.all((bandwidth > 0) & np.isfinite(bandwidth)):
         raise GraphError(f"{name}: link bandwidth must be positive and finite")
     if not np.all((latency >= 0) & np.isfinite(latency)):
@@ -197,25 +183,25 @@ def wired(  # noqa: PLR0913 - the fields of a record
     return Network(
         name=name,
         num_hosts=num_hosts,
-        num_switches=switches,
-        source=ends.reshape(-1),
-        target=ends[:, ::-1].reshape(-1).copy(),
+        num_switches=switch_count,
+        source=endpoints.reshape(-1),
+        target=endpoints[:, ::-1].reshape(-1).copy(),
         bandwidth=np.repeat(bandwidth, 2),
         latency=np.repeat(latency, 2),
         labels=tuple(labels)
         or (
             *(f"host {host}" for host in range(num_hosts)),
-            *(f"switch {switch}" for switch in range(switches)),
+            *(f"switch {switch}" for switch in range(switch_count)),
         ),
         levels=tuple(levels),
         shape=shape,
         wraps=wraps,
-        half=tuple(half),
+        bisection_half=tuple(bisection_half),
         layout=layout,
     )
 
 
-def require(*, holds: bool, otherwise: str) -> None:
-    """Raise `GraphError` with a message unless something holds."""
-    if not holds:
-        raise GraphError(otherwise)
+def require(*, condition: bool, message: str) -> None:
+    """Raise `GraphError(message)` unless `condition` is true."""
+    if not condition:
+        raise GraphError(message)

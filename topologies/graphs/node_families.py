@@ -1,8 +1,11 @@
-"""Families of nodes with a fabric: NVSwitch, direct links, hybrid cube mesh, pairs.
+"""Generators for nodes with a GPU fabric: NVSwitch, direct links, cube mesh, pairs.
 
-Bandwidths are of each direction. Latencies are of a link: a message that crosses a
-switch takes two. Where devices reach adapters, or devices that their fabric does not,
-over PCIe, the tree has two sockets; `pcie.py` says how it is made.
+Bandwidths are per direction. Latencies are per link, so a message through a switch pays two.
+Devices reach NICs, and devices outside their fabric, through a two-socket PCIe tree.
+
+Common arguments: `adapters` is the number of NICs, `switches` the number of PCIe switches over both
+sockets, and `pcie_bandwidth` and `pcie_latency` describe each PCIe link. `socket_bandwidth` and
+`socket_latency` describe the link between the sockets, whose bandwidth defaults to that of PCIe.
 """
 
 from __future__ import annotations
@@ -10,20 +13,20 @@ from __future__ import annotations
 from itertools import combinations
 
 from rehearsal.topologies.graphs.network import Cable, require
-from rehearsal.topologies.graphs.nodes import Node
-from rehearsal.topologies.graphs.pcie import Ends, Tree, assembled
+from rehearsal.topologies.graphs.node_graph import NodeGraph
+from rehearsal.topologies.graphs.pcie import NodeEndpoints, PcieTree, assemble_node
 from rehearsal.topologies.units import BytesPerSecond, Seconds
 
-# Links between devices of a DGX-1, by how many join each pair. Both halves alike,
-# and what joins the halves, between device d and d + 4.
-_CUBE_OF_6 = {(0, 1): 1, (0, 2): 1, (0, 3): 2, (1, 2): 2, (1, 3): 1, (2, 3): 2}
-_ACROSS_OF_6 = (2, 2, 1, 1)
-_CUBE_OF_4 = dict.fromkeys(_CUBE_OF_6, 1)
-_ACROSS_OF_4 = (1, 1, 1, 1)
-_DGX_SWITCHES = 4
+# NVLinks per GPU pair in a DGX-1: within each of the two identical quads, and across them from
+# device d to d + 4.
+_V100_QUAD_NVLINKS = {(0, 1): 1, (0, 2): 1, (0, 3): 2, (1, 2): 2, (1, 3): 1, (2, 3): 2}
+_V100_CROSS_NVLINKS = (2, 2, 1, 1)
+_P100_QUAD_NVLINKS = dict.fromkeys(_V100_QUAD_NVLINKS, 1)
+_P100_CROSS_NVLINKS = (1, 1, 1, 1)
+_DGX_PCIE_SWITCHES = 4
 
 
-def switch(  # noqa: PLR0913 - a table of parameters, by keyword
+def switched_node(  # noqa: PLR0913 - a table of parameters, by keyword
     *,
     devices: int,
     adapters: int = 1,
@@ -34,28 +37,21 @@ def switch(  # noqa: PLR0913 - a table of parameters, by keyword
     pcie_latency: Seconds = 0.0,
     switches: int = 4,
     socket_bandwidth: BytesPerSecond | None = None,
-) -> Node:
+) -> NodeGraph:
     """Devices on one non-blocking switch (NVSwitch, or an ideal crossbar).
 
     Args:
-        devices: accelerators [1].
-        adapters: network adapters [1].
-        adapter_bandwidth: of each adapter [B/s].
-        bandwidth: of a device to the switch [B/s].
-        latency: of each such link; a message between devices crosses two [s].
-        pcie_bandwidth: of a device to its PCIe switch, over which it reaches an
-            adapter; left out, the adapters are on the switch of the devices [B/s].
-        pcie_latency: of each PCIe link [s].
-        switches: of PCIe, over two sockets [1].
-        socket_bandwidth: between the sockets; that of PCIe if left out [B/s].
+        bandwidth, latency: A device's link to the switch.
+        pcie_bandwidth: A device's link to the PCIe switch that leads to its NIC. If unset, the NICs
+            attach to the devices' switch.
     """
-    ends = Ends(devices, adapters, adapter_bandwidth)
-    middle = devices + adapters
-    fabric = [Cable(device, middle, bandwidth, latency) for device in range(devices)]
+    endpoints = NodeEndpoints(devices, adapters, adapter_bandwidth)
+    fabric_switch = devices + adapters
+    fabric = [Cable(device, fabric_switch, bandwidth, latency) for device in range(devices)]
     tree = None
     if pcie_bandwidth is not None:
-        tree = Tree(pcie_bandwidth, pcie_latency, switches, socket_bandwidth)
-    return assembled("switch", ends, fabric, tree, middle="switch")
+        tree = PcieTree(pcie_bandwidth, pcie_latency, switches, socket_bandwidth)
+    return assemble_node("switch", endpoints, fabric, tree, switch_label="switch")
 
 
 def hybrid_cube_mesh(  # noqa: PLR0913 - a table of parameters, by keyword
@@ -70,50 +66,49 @@ def hybrid_cube_mesh(  # noqa: PLR0913 - a table of parameters, by keyword
     pcie_latency: Seconds = 0.0,
     socket_bandwidth: BytesPerSecond | None = None,
     socket_latency: Seconds = 0.0,
-) -> Node:
-    """Eight devices of a DGX-1: a cube whose two faces are full.
+) -> NodeGraph:
+    """The eight GPUs of a DGX-1: a cube with two fully connected faces.
 
-    Devices 0 to 3 are all joined to each other, 4 to 7 as well, and d to d + 4. With
-    six links a device has two to some of its four neighbours. Devices that are not
-    neighbours talk over PCIe: four switches with two devices and an adapter each.
+    Devices 0 to 3 are fully connected, as are 4 to 7, and d is connected to d + 4. With six
+    NVLinks, a device has double links to some of its four neighbours. Other pairs use PCIe: four
+    switches with two devices and one NIC each.
 
     Args:
-        devices: 8 [1].
-        links: of a device to others: 6 (V100) or 4 (P100) [1].
-        adapters: network adapters [1].
-        adapter_bandwidth: of each adapter [B/s].
-        bandwidth: of all links of a device together [B/s].
-        latency: of each such link [s].
-        pcie_bandwidth: of each PCIe link [B/s].
-        pcie_latency: of each PCIe link [s].
-        socket_bandwidth: between the sockets; that of PCIe if left out [B/s].
-        socket_latency: between the sockets [s].
+        links: NVLinks per device: 6 (V100) or 4 (P100).
+        bandwidth: Total bandwidth of a device's NVLinks.
 
-    Source: links of each pair with six, and which devices share a PCIe switch with
-        which adapter, `nvidia-smi topo -m` of a DGX-1 in microsoft/msccl-tools
-        (50846977), tests/test_topologies.py; with four, from memory: the same pairs,
-        each joined once.
+    Source: the V100 link counts and PCIe layout are from `nvidia-smi topo -m` of a DGX-1 in
+    microsoft/msccl-tools (50846977), tests/test_topologies.py. The P100 layout is from memory: the
+    same pairs, with one link each.
     """
     require(
-        holds=devices == 8 and links in {4, 6},
-        otherwise=(
+        condition=devices == 8 and links in {4, 6},
+        message=(
             f"a hybrid cube mesh cannot have {devices} GPUs with {links} NVLinks each;"
             " it has 8 GPUs with 6 (V100) or 4 (P100)"
         ),
     )
-    cube, across = (_CUBE_OF_6, _ACROSS_OF_6) if links == 6 else (_CUBE_OF_4, _ACROSS_OF_4)
-    joined = {
-        **cube,
-        **{(a + 4, b + 4): number for (a, b), number in cube.items()},
-        **{(device, device + 4): number for device, number in enumerate(across)},
+    quad_links, cross_links = (
+        (_V100_QUAD_NVLINKS, _V100_CROSS_NVLINKS)
+        if links == 6
+        else (_P100_QUAD_NVLINKS, _P100_CROSS_NVLINKS)
+    )
+    links_by_pair = {
+        **quad_links,
+        **{(a + 4, b + 4): count for (a, b), count in quad_links.items()},
+        **{(device, device + 4): count for device, count in enumerate(cross_links)},
     }
-    fabric = [Cable(a, b, number * bandwidth / links, latency) for (a, b), number in joined.items()]
-    tree = Tree(pcie_bandwidth, pcie_latency, _DGX_SWITCHES, socket_bandwidth, socket_latency)
-    ends = Ends(devices, adapters, adapter_bandwidth)
-    return assembled("hybrid-cube-mesh", ends, fabric, tree)
+    fabric = [
+        Cable(a, b, count * bandwidth / links, latency) for (a, b), count in links_by_pair.items()
+    ]
+    tree = PcieTree(
+        pcie_bandwidth, pcie_latency, _DGX_PCIE_SWITCHES, socket_bandwidth, socket_latency
+    )
+    endpoints = NodeEndpoints(devices, adapters, adapter_bandwidth)
+    return assemble_node("hybrid-cube-mesh", endpoints, fabric, tree)
 
 
-def pairs(  # noqa: PLR0913 - a table of parameters, by keyword
+def nvlink_pairs(  # noqa: PLR0913 - a table of parameters, by keyword
     *,
     devices: int,
     adapters: int = 1,
@@ -125,28 +120,18 @@ def pairs(  # noqa: PLR0913 - a table of parameters, by keyword
     switches: int = 2,
     socket_bandwidth: BytesPerSecond | None = None,
     socket_latency: Seconds = 0.0,
-) -> Node:
-    """Devices of which each two are bridged, and a PCIe tree for the rest.
+) -> NodeGraph:
+    """Pairs of devices with an NVLink bridge, and PCIe for all other traffic.
 
-    Args:
-        devices: accelerators; the last of an odd number is alone [1].
-        adapters: network adapters [1].
-        adapter_bandwidth: of each adapter [B/s].
-        bandwidth: of a bridge [B/s].
-        latency: of a bridge [s].
-        pcie_bandwidth: of each PCIe link [B/s].
-        pcie_latency: of each PCIe link [s].
-        switches: of PCIe, over two sockets [1].
-        socket_bandwidth: between the sockets; that of PCIe if left out [B/s].
-        socket_latency: between the sockets [s].
+    `bandwidth` and `latency` describe one bridge. With an odd number of devices, the last has none.
     """
     fabric = [Cable(device, device + 1, bandwidth, latency) for device in range(0, devices - 1, 2)]
-    tree = Tree(pcie_bandwidth, pcie_latency, switches, socket_bandwidth, socket_latency)
-    ends = Ends(devices, adapters, adapter_bandwidth)
-    return assembled("nvlink-pairs", ends, fabric, tree)
+    tree = PcieTree(pcie_bandwidth, pcie_latency, switches, socket_bandwidth, socket_latency)
+    endpoints = NodeEndpoints(devices, adapters, adapter_bandwidth)
+    return assemble_node("nvlink-pairs", endpoints, fabric, tree)
 
 
-def full(  # noqa: PLR0913 - a table of parameters, by keyword
+def fully_connected_node(  # noqa: PLR0913 - a table of parameters, by keyword
     *,
     devices: int,
     adapters: int = 1,
@@ -157,26 +142,15 @@ def full(  # noqa: PLR0913 - a table of parameters, by keyword
     pcie_latency: Seconds = 0.0,
     switches: int = 2,
     socket_bandwidth: BytesPerSecond | None = None,
-) -> Node:
-    """Devices that are all joined to each other directly.
+) -> NodeGraph:
+    """Devices with a direct link between every pair.
 
-    As in nodes of four A100, or of eight MI300X.
-
-    Args:
-        devices: accelerators [1].
-        adapters: network adapters [1].
-        adapter_bandwidth: of each adapter [B/s].
-        bandwidth: of all links of a device together; each other device has an equal
-            part of it [B/s].
-        latency: of each such link [s].
-        pcie_bandwidth: of each PCIe link, on the way to the adapters [B/s].
-        pcie_latency: of each PCIe link [s].
-        switches: of PCIe, over two sockets [1].
-        socket_bandwidth: between the sockets; that of PCIe if left out [B/s].
+    Examples are nodes of four A100 or eight MI300X. `bandwidth` is a device's total, divided evenly
+    among its peers.
     """
     fabric = [
         Cable(a, b, bandwidth / (devices - 1), latency) for a, b in combinations(range(devices), 2)
     ]
-    tree = Tree(pcie_bandwidth, pcie_latency, switches, socket_bandwidth)
-    ends = Ends(devices, adapters, adapter_bandwidth)
-    return assembled("full", ends, fabric, tree)
+    tree = PcieTree(pcie_bandwidth, pcie_latency, switches, socket_bandwidth)
+    endpoints = NodeEndpoints(devices, adapters, adapter_bandwidth)
+    return assemble_node("full", endpoints, fabric, tree)

@@ -1,9 +1,9 @@
-"""Trees of PCIe inside a node: switches, host bridges, one socket or two.
+"""PCIe trees inside a node: switches, host bridges, and one or two sockets.
 
-Devices hang on PCIe switches (PLX), these on the host bridge of their socket, and two
-sockets are joined by QPI or UPI. Devices, switches and adapters are dealt out in
-order, as evenly as they go. The link of an adapter inside its node is as fast as the
-adapter, and has no latency: that is counted in the network outside.
+Devices attach to PCIe switches (PLX), and switches to the host bridge of their socket. Two sockets
+are connected by QPI or UPI. Devices, switches and NICs are distributed in order, as evenly as
+possible. A NIC's link inside the node has the NIC's bandwidth and no latency, because the
+inter-node network accounts for that.
 """
 
 from __future__ import annotations
@@ -12,39 +12,31 @@ from collections.abc import Sequence
 from itertools import combinations
 from typing import Literal, NamedTuple, get_args
 
-from rehearsal.topologies.graphs.network import Cable, require, wired
-from rehearsal.topologies.graphs.nodes import Node
+from rehearsal.topologies.graphs.network import Cable, build_network, require
+from rehearsal.topologies.graphs.node_graph import NodeGraph
 from rehearsal.topologies.units import BytesPerSecond, Seconds
 
-Place = Literal["switch", "socket"]
+NicAttachment = Literal["switch", "socket"]
 
 
-class Ends(NamedTuple):
-    """What a node has at its ends.
+class NodeEndpoints(NamedTuple):
+    """The devices and NICs of a node."""
 
-    Fields:
-        devices: accelerators [1].
-        adapters: network adapters [1].
-        adapter_bandwidth: of each adapter [B/s].
-    """
-
-    devices: int
-    adapters: int
-    adapter_bandwidth: BytesPerSecond
+    num_devices: int
+    num_nics: int
+    nic_bandwidth: BytesPerSecond
 
 
-class Tree(NamedTuple):
-    """A PCIe tree.
+class PcieTree(NamedTuple):
+    """The parameters of a PCIe tree.
 
     Fields:
-        bandwidth: of a device's link [B/s].
-        latency: of each link of the tree [s].
-        switches: of PCIe; without any, devices are on the host bridges [1].
-        socket_bandwidth: between the sockets; that of an uplink if left out [B/s].
-        socket_latency: between the sockets [s].
-        sockets: host bridges, 1 or 2 [1].
-        bridge_bandwidth: of a switch's uplink; a device's if left out [B/s].
-        adapters_on: what adapters hang on.
+        bandwidth: Bandwidth of a device's link.
+        latency: Latency of each link in the tree.
+        switches: Number of PCIe switches. With 0, devices attach to the host bridges.
+        socket_bandwidth: Bandwidth between the sockets. Defaults to a switch's uplink.
+        sockets: Number of host bridges, 1 or 2.
+        bridge_bandwidth: Bandwidth of a switch's uplink. Defaults to `bandwidth`.
     """
 
     bandwidth: BytesPerSecond
@@ -54,7 +46,7 @@ class Tree(NamedTuple):
     socket_latency: Seconds = 0.0
     sockets: int = 2
     bridge_bandwidth: BytesPerSecond | None = None
-    adapters_on: Place = "switch"
+    nic_attachment: NicAttachment = "switch"
 
 
 def pcie_single_root(  # noqa: PLR0913 - a table of parameters, by keyword
@@ -66,30 +58,23 @@ def pcie_single_root(  # noqa: PLR0913 - a table of parameters, by keyword
     latency: Seconds,
     switches: int = 2,
     bridge_bandwidth: BytesPerSecond | None = None,
-    adapters_on: Place = "switch",
-) -> Node:
+    adapters_on: NicAttachment = "switch",
+) -> NodeGraph:
     """Devices on PCIe switches under one host bridge.
 
-    Args:
-        devices: accelerators [1].
-        adapters: network adapters [1].
-        adapter_bandwidth: of each adapter [B/s].
-        bandwidth: of a device's link [B/s].
-        latency: of each link of the tree [s].
-        switches: of PCIe; 0 puts all devices on the host bridge [1].
-        bridge_bandwidth: of a switch's uplink; a device's if left out [B/s].
-        adapters_on: "switch" of PCIe, or "socket", the host bridge.
+    `adapters` is the number of NICs, and `adapters_on` attaches them to a PCIe "switch" or to the
+    "socket". See `PcieTree` for the other arguments.
     """
-    tree = Tree(
+    tree = PcieTree(
         bandwidth,
         latency,
         switches,
         sockets=1,
         bridge_bandwidth=bridge_bandwidth,
-        adapters_on=adapters_on,
+        nic_attachment=adapters_on,
     )
-    ends = Ends(devices, adapters, adapter_bandwidth)
-    return assembled("pcie-single-root", ends, [], tree)
+    endpoints = NodeEndpoints(devices, adapters, adapter_bandwidth)
+    return assemble_node("pcie-single-root", endpoints, [], tree)
 
 
 def pcie_dual_root(  # noqa: PLR0913 - a table of parameters, by keyword
@@ -103,107 +88,122 @@ def pcie_dual_root(  # noqa: PLR0913 - a table of parameters, by keyword
     bridge_bandwidth: BytesPerSecond | None = None,
     socket_bandwidth: BytesPerSecond | None = None,
     socket_latency: Seconds = 0.0,
-    adapters_on: Place = "switch",
-) -> Node:
-    """Devices on PCIe switches under two host bridges, joined by QPI or UPI.
+    adapters_on: NicAttachment = "switch",
+) -> NodeGraph:
+    """Devices on PCIe switches under two host bridges, connected by QPI or UPI.
 
-    Args:
-        devices: accelerators, half of them on each socket [1].
-        adapters: network adapters; one alone is on the first socket [1].
-        adapter_bandwidth: of each adapter [B/s].
-        bandwidth: of a device's link [B/s].
-        latency: of each link of the tree [s].
-        switches: of PCIe; 0 puts all devices on the host bridges [1].
-        bridge_bandwidth: of a switch's uplink; a device's if left out [B/s].
-        socket_bandwidth: between the sockets, for traffic of devices; a switch's
-            uplink if left out [B/s].
-        socket_latency: between the sockets [s].
-        adapters_on: "switch" of PCIe, or "socket", a host bridge.
+    Each socket has half of the devices. A single NIC is on the first socket. See `pcie_single_root`
+    for the arguments.
     """
-    tree = Tree(
+    tree = PcieTree(
         bandwidth,
         latency,
         switches,
         socket_bandwidth,
         socket_latency,
         bridge_bandwidth=bridge_bandwidth,
-        adapters_on=adapters_on,
+        nic_attachment=adapters_on,
     )
-    ends = Ends(devices, adapters, adapter_bandwidth)
-    return assembled("pcie-dual-root", ends, [], tree)
+    endpoints = NodeEndpoints(devices, adapters, adapter_bandwidth)
+    return assemble_node("pcie-dual-root", endpoints, [], tree)
 
 
-def assembled(
-    name: str, ends: Ends, fabric: Sequence[Cable], tree: Tree | None, middle: str | None = None
-) -> Node:
-    """A node with the cables of its fabric and a PCIe tree.
+def assemble_node(
+    name: str,
+    endpoints: NodeEndpoints,
+    fabric: Sequence[Cable],
+    tree: PcieTree | None,
+    switch_label: str | None = None,
+) -> NodeGraph:
+    """Build a node from the cables of its device fabric and a PCIe tree.
 
     Args:
-        name: of the family.
-        ends: devices and adapters.
-        fabric: cables that join devices, to each other or to the middle.
-        tree: of PCIe; without one, adapters are on the middle.
-        middle: label of the one switch of the fabric, numbered after the ends.
+        fabric: Cables between devices, or from devices to the fabric switch.
+        tree: If None, the NICs attach to the fabric switch.
+        switch_label: Label of the fabric switch, if any. It is numbered after the endpoints.
     """
-    devices, adapters, rate = ends
+    num_devices, num_nics, nic_bandwidth = endpoints
     require(
-        holds=devices >= 1 and adapters >= 0 and (tree is None or tree.switches >= 0),
-        otherwise=(
-            f"invalid node with {devices} GPUs and {adapters} NICs; it needs at least 1"
+        condition=num_devices >= 1 and num_nics >= 0 and (tree is None or tree.switches >= 0),
+        message=(
+            f"invalid node with {num_devices} GPUs and {num_nics} NICs; it needs at least 1"
             " GPU, and the NIC and PCIe switch counts cannot be negative"
         ),
     )
-    first = devices + adapters
+    num_endpoints = num_devices + num_nics
     labels = [
-        *(f"device {device}" for device in range(devices)),
-        *(f"adapter {adapter}" for adapter in range(adapters)),
-        *([middle] if middle else ()),
+        *(f"device {device}" for device in range(num_devices)),
+        *(f"adapter {nic}" for nic in range(num_nics)),
+        *([switch_label] if switch_label else ()),
     ]
     cables = list(fabric)
     if tree is None:
-        cables += [Cable(end, first, rate, 0.0) for end in range(devices, first)]
+        cables += [
+            Cable(nic_endpoint, num_endpoints, nic_bandwidth, 0.0)
+            for nic_endpoint in range(num_devices, num_endpoints)
+        ]
     else:
-        cables += _tree_cables(tree, ends, len(labels))
+        cables += _build_tree_cables(tree, endpoints, len(labels))
         labels += (f"PCIe switch {index}" for index in range(tree.switches))
         labels += (f"host bridge {index}" for index in range(tree.sockets))
-    network = wired(
-        f"{name} of {devices}", first, cables, labels=labels, num_switches=len(labels) - first
+    network = build_network(
+        f"{name} of {num_devices}",
+        num_endpoints,
+        cables,
+        labels=labels,
+        num_switches=len(labels) - num_endpoints,
     )
-    return Node(network=network, num_devices=devices, num_fabric_links=2 * len(fabric))
+    return NodeGraph(network=network, num_devices=num_devices, num_fabric_links=2 * len(fabric))
 
 
-def _tree_cables(tree: Tree, ends: Ends, first: int) -> list[Cable]:
-    """Cables of a PCIe tree whose switches are numbered from `first`."""
+def _build_tree_cables(tree: PcieTree, endpoints: NodeEndpoints, first_switch: int) -> list[Cable]:
+    """Return the cables of a PCIe tree whose switches start at `first_switch`."""
     require(
-        holds=tree.adapters_on in get_args(Place),
-        otherwise=(
-            f"unknown adapters_on = {tree.adapters_on!r}; allowed: {', '.join(get_args(Place))}"
+        condition=tree.nic_attachment in get_args(NicAttachment),
+        message=(
+            f"unknown adapters_on = {tree.nic_attachment!r}; allowed:"
+            f" {', '.join(get_args(NicAttachment))}"
         ),
     )
-    devices, adapters, rate = ends
-    switches = range(first, first + tree.switches)
+    num_devices, num_nics, nic_bandwidth = endpoints
+    switches = range(first_switch, first_switch + tree.switches)
     bridges = range(switches.stop, switches.stop + tree.sockets)
-    ports = switches or bridges
-    places = ports if tree.adapters_on == "switch" else bridges
-    uplink = tree.bridge_bandwidth or tree.bandwidth
-    between = tree.socket_bandwidth or uplink
+    device_parents = switches or bridges
+    nic_parents = device_parents if tree.nic_attachment == "switch" else bridges
+    uplink_bandwidth = tree.bridge_bandwidth or tree.bandwidth
+    socket_bandwidth = tree.socket_bandwidth or uplink_bandwidth
     return [
         *(
-            Cable(device, _dealt(ports, device, devices), tree.bandwidth, tree.latency)
-            for device in range(devices)
+            Cable(
+                device,
+                _assign_parent(device_parents, device, num_devices),
+                tree.bandwidth,
+                tree.latency,
+            )
+            for device in range(num_devices)
         ),
         *(
-            Cable(devices + index, _dealt(places, index, adapters), rate, 0.0)
-            for index in range(adapters)
+            Cable(
+                num_devices + index,
+                _assign_parent(nic_parents, index, num_nics),
+                nic_bandwidth,
+                0.0,
+            )
+            for index in range(num_nics)
         ),
         *(
-            Cable(plx, _dealt(bridges, index, len(switches)), uplink, tree.latency)
-            for index, plx in enumerate(switches)
+            Cable(
+                switch,
+                _assign_parent(bridges, index, len(switches)),
+                uplink_bandwidth,
+                tree.latency,
+            )
+            for index, switch in enumerate(switches)
         ),
-        *(Cable(a, b, between, tree.socket_latency) for a, b in combinations(bridges, 2)),
+        *(Cable(a, b, socket_bandwidth, tree.socket_latency) for a, b in combinations(bridges, 2)),
     ]
 
 
-def _dealt(places: range, index: int, count: int) -> int:
-    """Place of one of some things that are spread evenly over places."""
-    return places[index * len(places) // count]
+def _assign_parent(parents: range, index: int, count: int) -> int:
+    """Return the parent of item `index` if `count` items are spread evenly."""
+    return parents[index * len(parents) // count]

@@ -1,12 +1,12 @@
-"""The hardware layer of a profile: kernel and NVLink rates fitted on microbenchmarks.
+"""The hardware layer of a profile: kernel and NVLink rates from microbenchmarks.
 
-Each TOML file of this folder holds one measured device's coefficients, in SI units;
-`rehearsal.calibration.fitting.microbenchmarks` writes them. A section is one kind of
-kernel, and its keys are fields of `Profile`. A device takes each section from the most
-similar device that has it.
+Each TOML file in this directory holds the coefficients of one measured device, in SI units. The
+microbenchmark fit in `calibration` writes them. A section covers one kind of kernel, and its keys
+are fields of `Profile`. A device takes each section from the most similar measured device that has
+it, its reference device.
 
-Limits: kernels were timed alone, so the slowdown within a step is not in here. Only
-NVIDIA GPUs since Ampere were measured; other devices keep their profile's constants.
+Limits: kernels were timed in isolation, so their slowdown within a step is not included. Only
+NVIDIA GPUs since Ampere were measured. Other devices keep their profile's constants.
 """
 
 from __future__ import annotations
@@ -24,32 +24,33 @@ from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.profile import LinkFit, Profile
 from rehearsal.topologies.units import FlopPerSecond, Ratio
 
-FOLDER = Path(__file__).parent
-FORMAT = 1
+KERNEL_RATES_DIR = Path(__file__).parent
+FORMAT_VERSION = 1
 """Version of the files' layout."""
 
-Sections = Mapping[str, Mapping[str, Any]]
-Rates = Mapping[str, Sections]
+RateSections = Mapping[str, Mapping[str, Any]]
+KernelRates = Mapping[str, RateSections]
 """Coefficients by device name and section."""
 
-_KERNELS = {
+_ATTENTION_KERNELS = {
     "ampere": ("flash-2", "flash-1"),
     "ada": ("flash-2", "flash-1"),
     "hopper": ("flash-3", "cudnn", "flash-2", "flash-1"),
     "blackwell": ("cudnn", "flash-2", "flash-1"),
 }
-_SAME_KERNEL = {"sdpa": "flash-2"}  # PyTorch's default backend is a copy of it
-_SAME_FORMAT = {"mxfp8": "fp8-block"}
-_WIDE = frozenset({"fp32", "tf32"})
-_ALIKE: Ratio = 1.5
+_KERNEL_ALIASES = {"sdpa": "flash-2"}  # PyTorch's default backend is a copy of it
+_PRECISION_ALIASES = {"mxfp8": "fp8-block"}
+_32_BIT_PRECISIONS = frozenset({"fp32", "tf32"})
+_MAX_SIMILAR_PEAK_RATIO: Ratio = 1.5
 """Peaks per SM further apart mean other tensor cores, as of an H20 and an H100."""
 
 
 @cache
-def fitted_rates() -> Rates:
-    """Coefficients of all measured devices."""
+def load_kernel_rates() -> KernelRates:
+    """Load the coefficients of all measured devices."""
     files = {
-        path.stem: tomllib.loads(path.read_text("utf-8")) for path in sorted(FOLDER.glob("*.toml"))
+        path.stem: tomllib.loads(path.read_text("utf-8"))
+        for path in sorted(KERNEL_RATES_DIR.glob("*.toml"))
     }
     return {
         name: {key: table for key, table in file.items() if key != "format"}
@@ -57,118 +58,127 @@ def fitted_rates() -> Rates:
     }
 
 
-def hardware_profile(
+def apply_hardware_layer(
     profile: Profile, device: Device, precision: str = "bf16", attention: str = ""
 ) -> Profile:
-    """A profile with the device's `hardware_fields` in place of its own."""
-    return with_fields(profile, hardware_fields(device, precision, attention))
+    """Return `profile` with the device's `hardware_fields` applied."""
+    return replace_profile_fields(profile, hardware_fields(device, precision, attention))
 
 
-def with_fields(profile: Profile, fields: Mapping[str, Any]) -> Profile:
-    """A profile with other fields; a link's fits replace all its earlier protocols."""
+def replace_profile_fields(profile: Profile, fields: Mapping[str, Any]) -> Profile:
+    """Replace fields of a profile. A link's new fits replace all its old protocols."""
     links = dict(fields.get("links", {}))
-    kept = {n: fit for n, fit in profile.links.items() if n.split(".")[0] not in links}
-    return replace(profile, **{**fields, "links": links | kept})
+    unchanged_links = {
+        name: fit for name, fit in profile.links.items() if name.split(".")[0] not in links
+    }
+    return replace(profile, **{**fields, "links": links | unchanged_links})
 
 
 def hardware_fields(
-    device: Device, precision: str = "bf16", attention: str = "", rates: Rates | None = None
+    device: Device, precision: str = "bf16", attention: str = "", rates: KernelRates | None = None
 ) -> dict[str, Any]:
-    """Fields of `Profile` that microbenchmarks determine, if any do.
+    """Return the `Profile` fields that microbenchmarks determine for a device.
 
     Args:
-        device: of the catalogue or of a user's file.
-        precision: of the plan; no GEMM was measured in fp32 or tf32.
-        attention: kernel; the device's fastest if it is empty or cannot run there.
-        rates: in place of the built-in ones, such as while they are fitted.
+        precision: The plan's precision. No GEMMs were measured in fp32 or tf32.
+        attention: Attention kernel. If empty or unsupported, the device's fastest.
+        rates: Replaces the built-in coefficients, for example during a fit.
     """
-    rates = fitted_rates() if rates is None else rates
-    donors = _donors(device, rates)
+    rates = load_kernel_rates() if rates is None else rates
+    references = _reference_devices(device, rates)
     fields: dict[str, Any] = {}
-    if links := _section("links", donors, rates, is_whole=True):
+    if links := _merge_section("links", references, rates, nearest_only=True):
         fields["links"] = {
             name: LinkFit(**{**fit, "algorithms": tuple(fit.get("algorithms", ()))})
             for name, fit in links.items()
         }
-    if precision in _WIDE:
+    if precision in _32_BIT_PRECISIONS:
         return fields
-    for name in ("elementwise", "grouped", _SAME_FORMAT.get(precision, precision)):
-        fields |= _section(name, donors, rates)
-    if not (gemm := _section("gemm", donors, rates)):
+    for name in ("elementwise", "grouped", _PRECISION_ALIASES.get(precision, precision)):
+        fields |= _merge_section(name, references, rates)
+    if not (gemm := _merge_section("gemm", references, rates)):
         return fields
-    sustained = _sustained(device, rates)
+    sustained = _sustained_efficiency(device, rates)
     fields |= gemm | {"sustained_efficiency": sustained, "bf16_efficiency": 0.0}
     kernels = attention_kernels(device)
-    kernel = _SAME_KERNEL.get(attention, attention)
+    kernel = _KERNEL_ALIASES.get(attention, attention)
     kernel = kernel if kernel in kernels else kernels[0]
-    if donor := _nearest(kernel, donors, rates):
-        fields |= _section(kernel, donors, rates)
+    if reference := _nearest_with_section(kernel, references, rates):
+        fields |= _merge_section(kernel, references, rates)
         # The power limit slows attention as it slows GEMMs.
-        fields["attention_sustained"] *= sustained / _sustained(donor, rates)
-        if donor.architecture != device.architecture:
+        fields["attention_sustained"] *= sustained / _sustained_efficiency(reference, rates)
+        if reference.architecture != device.architecture:
             # A kernel written for older tensor cores gains nothing from newer ones.
-            share = min(_peak(donor) / _peak(device), 1.0)
-            fields["attention_efficiency"] *= share
-            fields["attention_sustained"] *= share
+            peak_ratio = min(_peak_16_bit(reference) / _peak_16_bit(device), 1.0)
+            fields["attention_efficiency"] *= peak_ratio
+            fields["attention_sustained"] *= peak_ratio
     return fields
 
 
 def attention_kernels(device: Device) -> tuple[str, ...]:
-    """Attention kernels that have coefficients on a device, the fastest first."""
-    return _KERNELS.get(device.architecture, ())
+    """Return the attention kernels with coefficients for a device, fastest first."""
+    return _ATTENTION_KERNELS.get(device.architecture, ())
 
 
-def measured_on(device: Device) -> str:
-    """Name of the device whose GEMM timings price this one; empty if there is none."""
-    rates = fitted_rates()
-    donor = _nearest("gemm", _donors(device, rates), rates)
-    return donor.name if donor else ""
+def gemm_reference_device(device: Device) -> str:
+    """Return the name of the device whose GEMM timings apply, or an empty string."""
+    rates = load_kernel_rates()
+    reference = _nearest_with_section("gemm", _reference_devices(device, rates), rates)
+    return reference.name if reference else ""
 
 
-def _donors(device: Device, rates: Rates) -> list[Device]:
-    """Measured devices, the most similar first."""
-    if device.architecture not in _KERNELS or not _peak(device):
+def _reference_devices(device: Device, rates: KernelRates) -> list[Device]:
+    """Return the measured devices, most similar first."""
+    if device.architecture not in _ATTENTION_KERNELS or not _peak_16_bit(device):
         return []
 
-    def distance(other: Device) -> tuple[bool, bool, float, float]:
-        apart = _peak(device) / _peak(other)
+    def dissimilarity(other: Device) -> tuple[bool, bool, float, float]:
+        peak_ratio = _peak_16_bit(device) / _peak_16_bit(other)
         if device.num_units and other.num_units:
-            apart *= other.num_units / device.num_units
-        apart = max(apart, 1 / apart)
-        is_alike = other.architecture == device.architecture and apart < _ALIKE
-        memory = abs(math.log(device.memory_bandwidth / other.memory_bandwidth))
-        return other.name != device.name, not is_alike, round(apart, 2), memory
+            peak_ratio *= other.num_units / device.num_units
+        peak_ratio = max(peak_ratio, 1 / peak_ratio)
+        is_similar = (
+            other.architecture == device.architecture and peak_ratio < _MAX_SIMILAR_PEAK_RATIO
+        )
+        bandwidth_distance = abs(math.log(device.memory_bandwidth / other.memory_bandwidth))
+        return other.name != device.name, not is_similar, round(peak_ratio, 2), bandwidth_distance
 
-    return sorted(map(catalogue.device, rates), key=distance)
-
-
-def _nearest(section: str, donors: list[Device], rates: Rates) -> Device | None:
-    return next((each for each in donors if section in rates[each.name]), None)
+    return sorted(map(catalogue.get_device, rates), key=dissimilarity)
 
 
-def _section(
-    name: str, donors: list[Device], rates: Rates, *, is_whole: bool = False
+def _nearest_with_section(
+    section: str, references: list[Device], rates: KernelRates
+) -> Device | None:
+    return next((candidate for candidate in references if section in rates[candidate.name]), None)
+
+
+def _merge_section(
+    name: str, references: list[Device], rates: KernelRates, *, nearest_only: bool = False
 ) -> dict[str, Any]:
-    """Each key of a section from the nearest donor with it, or all from one donor."""
-    found = [rates[each.name][name] for each in donors if name in rates[each.name]]
-    nearest_last = found[:1] if is_whole else reversed(found)
+    """Take each key from the nearest device that has it, or all keys from one."""
+    tables = [
+        rates[candidate.name][name] for candidate in references if name in rates[candidate.name]
+    ]
+    nearest_last = tables[:1] if nearest_only else reversed(tables)
     return {key: value for table in nearest_last for key, value in table.items() if key != "source"}
 
 
-def _peak(device: Device) -> FlopPerSecond:
-    """Dense rate in 16 bits; 0 for a device without such a format [FLOP/s]."""
+def _peak_16_bit(device: Device) -> FlopPerSecond:
+    """Return the dense 16-bit FLOP/s, or 0 if the device has no such format."""
     return device.peak.get("bf16") or device.peak.get("fp16", 0.0)
 
 
-def _sustained(device: Device, rates: Rates) -> Ratio:
-    """Share of peak at which long GEMMs go on, scaled to the device's power limit [1].
+def _sustained_efficiency(device: Device, rates: KernelRates) -> Ratio:
+    """Return the fraction of peak that long GEMMs sustain at the device's power limit.
 
     Dynamic power grows with the cube of the clock, as voltage follows frequency.
     """
-    donor = _nearest("gemm", _donors(device, rates), rates)
-    assert donor is not None
-    measured: Ratio = rates[donor.name]["gemm"]["sustained_efficiency"]
-    if not device.power or not donor.power:
+    reference = _nearest_with_section("gemm", _reference_devices(device, rates), rates)
+    assert reference is not None
+    measured: Ratio = rates[reference.name]["gemm"]["sustained_efficiency"]
+    if not device.power or not reference.power:
         return measured
-    clock = math.cbrt(device.power / _peak(device) / (donor.power / _peak(donor)))
-    return min(measured * clock, 1.0)
+    clock_ratio = math.cbrt(
+        device.power / _peak_16_bit(device) / (reference.power / _peak_16_bit(reference))
+    )
+    return min(measured * clock_ratio, 1.0)

@@ -1,9 +1,8 @@
-"""The software and site layers of a profile: parameters with priors, as data.
+"""The software and site layers of a profile: fitted parameters and their priors.
 
-`software.toml` holds what a training library adds to the hardware's kernels, and
-`site.toml` what a cluster loses in practice. Every parameter is a slowdown or a time,
-so that a step time is piecewise linear in it. `rehearsal.calibration.fitting.joint`
-writes the `value` lines.
+`software.toml` holds the overheads that a training library adds to the hardware's kernels.
+`site.toml` holds what a real cluster loses. Every parameter is a slowdown or a time, so the step
+time is piecewise linear in it. The joint fit in `calibration` writes the `value` lines.
 """
 
 from __future__ import annotations
@@ -15,31 +14,28 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-FOLDER = Path(__file__).parent
+LAYERS_DIR = Path(__file__).parent
 LAYERS = ("software", "site")
 
-Values = Mapping[str, float]
+ParameterValues = Mapping[str, float]
 """Values of parameters by dotted name, such as `site.network`, in SI units."""
 
 AttentionKernel = Literal["flash-1", "flash-2", "flash-3", "cudnn", "sdpa", "ck"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Parameter:
-    """One constant of a layer.
+class LayerParameter:
+    """One parameter of the software or site layer.
 
     Fields:
-        meaning: what it multiplies or adds.
-        value: of the default software and site.
-        prior: median of its log-normal prior.
-        spread: standard deviation of the logarithm in that prior; 0 if the parameter is
-            not fitted [1].
-        between: standard deviation of the logarithm between sites, which is the prior
-            for calibrating one site [1].
-        off: the value without the mechanism.
-        unit: `1` or `s`.
-        needs: what a job must have for the parameter to matter.
-        reason: where the prior comes from.
+        meaning: Description of what the parameter multiplies or adds.
+        value: Value for the default software and site.
+        prior: Median of the log-normal prior.
+        spread: Log standard deviation of the prior. 0 if the parameter is not fitted.
+        between: Log standard deviation between sites, which is the prior for calibrating one site.
+        off: The value that disables the effect.
+        needs: What a job must have for the parameter to matter.
+        reason: Justification of the prior.
     """
 
     meaning: str
@@ -53,12 +49,12 @@ class Parameter:
     reason: str
 
 
-class Software(NamedTuple):
-    """What a library or a profile says about the software's version.
+class SoftwareVersion(NamedTuple):
+    """The software version that a library or a profile implies.
 
     Fields:
-        attention_kernel: that it calls; None if it does not say.
-        is_older: whether it predates the cuBLAS that the hardware layer was timed with.
+        attention_kernel: The attention kernel it calls. None if unspecified.
+        is_older: Whether it predates the cuBLAS that the hardware layer was timed with.
     """
 
     attention_kernel: AttentionKernel | None = None
@@ -66,27 +62,27 @@ class Software(NamedTuple):
 
 
 @cache
-def parameters() -> Mapping[str, Parameter]:
-    """All parameters by dotted name."""
+def layer_parameters() -> Mapping[str, LayerParameter]:
+    """Return all parameters by dotted name."""
     return {
-        f"{layer}.{name}": Parameter(**table)
+        f"{layer}.{name}": LayerParameter(**table)
         for layer in LAYERS
-        for name, table in _file(layer)["parameters"].items()
+        for name, table in _load_layer_file(layer)["parameters"].items()
     }
 
 
-def default_values() -> dict[str, float]:
-    """Values of the default software and site."""
-    return {name: parameter.value for name, parameter in parameters().items()}
+def default_parameter_values() -> dict[str, float]:
+    """Return the parameter values of the default software and site."""
+    return {name: parameter.value for name, parameter in layer_parameters().items()}
 
 
-def usual_attention(library: str | None, kernels: str | None) -> AttentionKernel:
-    """Attention kernel of a `training.library`, or else of a `model.kernels`."""
-    table = _file("software")["attention"]
+def default_attention_kernel(library: str | None, kernels: str | None) -> AttentionKernel:
+    """Return the attention kernel of `training.library`, or else of `model.kernels`."""
+    table = _load_layer_file("software")["attention"]
     kernel: AttentionKernel = table["library"].get(library) or table["kernels"].get(kernels, "sdpa")
     return kernel
 
 
 @cache
-def _file(layer: str) -> dict[str, Any]:
-    return tomllib.loads((FOLDER / f"{layer}.toml").read_text("utf-8"))
+def _load_layer_file(layer: str) -> dict[str, Any]:
+    return tomllib.loads((LAYERS_DIR / f"{layer}.toml").read_text("utf-8"))

@@ -1,1 +1,1 @@
-"""Files in which NVIDIA's tools say what is inside a node."""
+"""Parsers for the node topology files that NVIDIA's tools write."""

@@ -1,1 +1,1 @@
-"""Fitting `rehearsal.topologies.kernel_rates` on microbenchmarks."""
+"""Fit `rehearsal.topologies.kernel_rates` to microbenchmarks."""

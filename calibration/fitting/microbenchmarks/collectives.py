@@ -1,4 +1,4 @@
-"""Fits of NVLink's protocols, and a check of all-reduce between nodes."""
+"""Fit NCCL's protocols on NVLink, and validate inter-node all-reduce."""
 
 from __future__ import annotations
 
@@ -10,83 +10,92 @@ from typing import Any
 
 import numpy as np
 
-from rehearsal.calibration.fitting.microbenchmarks.kernels import AICONFIGURATOR
+from rehearsal.calibration.fitting.microbenchmarks.kernels import AICONFIGURATOR_SOURCE
 from rehearsal.calibration.fitting.microbenchmarks.problem import (
     MICROSECOND,
-    Numbers,
-    Problem,
-    Range,
-    Row,
-    Values,
+    BenchmarkProblem,
+    CsvRow,
+    FloatArray,
+    ParamRange,
+    ParamValues,
     column,
-    fit,
-    grouped,
-    held_out,
-    range_in,
-    read_rows,
+    fit_parameters,
+    group_rows,
+    held_out_mask,
+    range_in_unit,
+    read_csv_rows,
 )
-from rehearsal.simulator.pricing.pricer import Pricer
-from rehearsal.simulator.primitives.mesh import Degrees
+from rehearsal.simulator.pricing.cost_model import CostModel
+from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import Message
-from rehearsal.topologies.catalogue import device, link
+from rehearsal.topologies.catalogue import get_device, get_link
 from rehearsal.topologies.hardware import Cluster
-from rehearsal.topologies.kernel_rates import with_fields
+from rehearsal.topologies.kernel_rates import replace_profile_fields
 from rehearsal.topologies.profile import LinkFit, Profile
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import parse_quantity
 
-_PER_NODE = 8
-_SCORED_FROM = parse_quantity("1 MiB", "B")  # training's collectives are no smaller
-_OWN_PART = Range(0.5, 0.01, 2.0)
-# Start [us], hop [us] and efficiency before the fit. Hops are NCCL's own (NVIDIA/nccl
-# v2.30.7, src/graph/tuning.cc); LL sends as many flags as data.
-_PROTOCOLS = {
+_GPUS_PER_NODE = 8
+_MIN_SCORED_BYTES = parse_quantity("1 MiB", "B")  # training uses no smaller collectives
+_LOCAL_COPY_RANGE = ParamRange(0.5, 0.01, 2.0)
+# Initial startup latency [us], hop latency [us] and efficiency. Hop latencies are from NVIDIA/nccl
+# v2.30.7, src/graph/tuning.cc. LL sends as many flag bytes as data.
+_PROTOCOL_PRIORS = {
     "simple": (20, 3.4, 0.8),
     "ll128": (14, 1.9, 0.65),
     "ll": (6.6, 0.6, 0.3),
     "nvls": (25, 3.4, 0.6),
     "all-to-all": (10, 0.6, 0.7),
 }
-# Groups of up to eight cannot tell start from hops, so no hop may exceed NCCL's or
-# this: a ring of hundreds would multiply the mistake.
-_LEAST_HOP_BOUND = 1.5
-_SERVED = {"ll": "ring", "ll128": "ring", "nvls": "in-network", "all-to-all": "all-to-all"}
-_NETWORK = {"efficiency": Range(0.9, 0.3, 1.0)}
+# Up to eight ranks cannot separate startup from hop latency, and a large ring would multiply the
+# error. So a hop is capped at the larger of NCCL's value and this [us].
+_MIN_HOP_UPPER_BOUND = 1.5
+_ALGORITHM_BY_PROTOCOL = {
+    "ll": "ring",
+    "ll128": "ring",
+    "nvls": "in-network",
+    "all-to-all": "all-to-all",
+}
+_NETWORK_RANGES = {"efficiency": ParamRange(0.9, 0.3, 1.0)}
 
 
-def _pricer(name: str, profile: Profile, ranks: int, algorithm: str) -> Pricer:
-    board = device(name)
-    per_node = min(ranks, _PER_NODE)
+def _build_cost_model(
+    device_name: str, profile: Profile, num_ranks: int, algorithm: str
+) -> CostModel:
+    datasheet = get_device(device_name)
+    gpus_per_node = min(num_ranks, _GPUS_PER_NODE)
     cluster = Cluster(
-        device=board,
-        num_nodes=ranks // per_node,
-        devices_per_node=per_node,
-        fabric=link(board.fabric),
-        network=link(board.network),
-        adapters_per_node=per_node,
+        device=datasheet,
+        num_nodes=num_ranks // gpus_per_node,
+        devices_per_node=gpus_per_node,
+        fabric=get_link(datasheet.fabric),
+        network=get_link(datasheet.network),
+        adapters_per_node=gpus_per_node,
     )
-    degrees = Degrees(tensor=1, data=ranks, pipeline=1)
-    return Pricer(cluster, profile, board.peak["bf16"], degrees, algorithm)
+    dims = ParallelDims(tensor=1, data=num_ranks, pipeline=1)
+    return CostModel(cluster, profile, datasheet.peak["bf16"], dims, algorithm)
 
 
-def _times(name: str, rows: Sequence[Row], algorithm: str, profile: Profile, _: Values) -> Numbers:
-    """Times of collectives as a plan's are priced [s]."""
-    profile = replace(profile, algorithms=load_profile(device(name).profile).algorithms)
+def _predict_times(
+    device_name: str, rows: Sequence[CsvRow], algorithm: str, profile: Profile, _: ParamValues
+) -> FloatArray:
+    """Predict collective times with the simulator's cost model [s]."""
+    profile = replace(profile, algorithms=load_profile(get_device(device_name).profile).algorithms)
     times = np.empty(len(rows))
-    kinds = [(row["pattern"], row["ranks"]) for row in rows]
-    for (pattern, ranks), own in grouped(rows, "pattern", "ranks").items():
-        pricer = _pricer(name, profile, int(ranks), algorithm)
-        times[[kind == (pattern, ranks) for kind in kinds]] = [
-            pricer.message_time(Message("", pattern, "data", size))  # type: ignore[arg-type]  # a pattern
-            for size in column(own, "bytes").tolist()
+    row_keys = [(row["pattern"], row["ranks"]) for row in rows]
+    for (pattern, num_ranks), matching_rows in group_rows(rows, "pattern", "ranks").items():
+        cost_model = _build_cost_model(device_name, profile, int(num_ranks), algorithm)
+        times[[row_key == (pattern, num_ranks) for row_key in row_keys]] = [
+            cost_model.message_time(Message("", pattern, "data", size))  # type: ignore[arg-type]  # a valid pattern
+            for size in column(matching_rows, "bytes").tolist()
         ]
     return times
 
 
-def _link_tables(fabric: str, values: Values) -> dict[str, dict[str, Any]]:
-    """Fields of a `LinkFit` for each protocol among fitted values."""
+def _link_tables(fabric: str, values: ParamValues) -> dict[str, dict[str, Any]]:
+    """Group fitted values into the `LinkFit` fields of each protocol."""
     tables = {}
-    for protocol in _PROTOCOLS:
+    for protocol in _PROTOCOL_PRIORS:
         prefix = f"{protocol}."
         table: dict[str, Any] = {
             key.removeprefix(prefix): value
@@ -97,83 +106,113 @@ def _link_tables(fabric: str, values: Values) -> dict[str, dict[str, Any]]:
             continue
         if protocol != "nvls":
             table.setdefault("own_part", values["own_part"])
-        if protocol in _SERVED:
-            table |= {"algorithms": (_SERVED[protocol],), "protocol": protocol}
+        if protocol in _ALGORITHM_BY_PROTOCOL:
+            table |= {"algorithms": (_ALGORITHM_BY_PROTOCOL[protocol],), "protocol": protocol}
         # A send is an all-to-all of two ranks.
         table["transfer"] = float(f"{values['all-to-all.start'] + values['all-to-all.hop']:.4g}")
         tables[fabric if protocol == "simple" else f"{fabric}.{protocol}"] = table
     return tables
 
 
-def _nvlink_rows(folder: Path) -> dict[str, list[Row]]:
-    table = grouped(read_rows(folder / "nccl-one-node.csv"), "device")
+def _read_nvlink_rows(folder: Path) -> dict[str, list[CsvRow]]:
+    rows_by_device = group_rows(read_csv_rows(folder / "nccl-one-node.csv"), "device")
     return {
-        name: rows for (name,), rows in table.items() if link(device(name).fabric).kind == "nvlink"
+        device_name: rows
+        for (device_name,), rows in rows_by_device.items()
+        if get_link(get_device(device_name).fabric).kind == "nvlink"
     }
 
 
-def _split(rows: Sequence[Row]) -> Any:
-    return held_out(rows, "pattern", "ranks", "bytes")
+def _held_out_mask(rows: Sequence[CsvRow]) -> Any:
+    return held_out_mask(rows, "pattern", "ranks", "bytes")
 
 
 def fit_nvlink(folder: Path) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """The section `links` of each device; devices with the same NVLink share a fit."""
-    measured = _nvlink_rows(folder)
-    for fabric in sorted({device(name).fabric for name in measured}):
-        names = [name for name in measured if device(name).fabric == fabric]
-        rows = [row for name in names for row in measured[name]]
-        rows = [row for row, is_out in zip(rows, _split(rows), strict=True) if not is_out]
-        base = load_profile(device(names[0]).profile)
-        ranges = {"own_part": _OWN_PART, "all-to-all.own_part": _OWN_PART}
-        for protocol, (start, hop, efficiency) in _PROTOCOLS.items():
-            if protocol != "nvls" or "in-network" in base.algorithms:
+    """Yield each device's `links` section. Devices with equal NVLink share a fit."""
+    rows_by_device = _read_nvlink_rows(folder)
+    for fabric in sorted({get_device(device_name).fabric for device_name in rows_by_device}):
+        device_names = [
+            device_name
+            for device_name in rows_by_device
+            if get_device(device_name).fabric == fabric
+        ]
+        rows = [row for device_name in device_names for row in rows_by_device[device_name]]
+        rows = [
+            row
+            for row, is_held_out in zip(rows, _held_out_mask(rows), strict=True)
+            if not is_held_out
+        ]
+        base_profile = load_profile(get_device(device_names[0]).profile)
+        ranges = {"own_part": _LOCAL_COPY_RANGE, "all-to-all.own_part": _LOCAL_COPY_RANGE}
+        for protocol, (start, hop, efficiency) in _PROTOCOL_PRIORS.items():
+            if protocol != "nvls" or "in-network" in base_profile.algorithms:
                 ranges |= {
-                    f"{protocol}.start": range_in("us", start, 1, 200),
-                    f"{protocol}.hop": range_in("us", hop, 0.1, max(hop, _LEAST_HOP_BOUND)),
-                    f"{protocol}.efficiency": Range(efficiency, 0.05, 0.95),
+                    f"{protocol}.start": range_in_unit("us", start, 1, 200),
+                    f"{protocol}.hop": range_in_unit(
+                        "us", hop, 0.1, max(hop, _MIN_HOP_UPPER_BOUND)
+                    ),
+                    f"{protocol}.efficiency": ParamRange(efficiency, 0.05, 0.95),
                 }
-        values = fit(ranges, partial(_ratios, names[0], rows, base))
-        for name in names:
-            yield name, {"source": AICONFIGURATOR, **_link_tables(fabric, values)}
+        values = fit_parameters(ranges, partial(_time_ratios, device_names[0], rows, base_profile))
+        for device_name in device_names:
+            yield device_name, {"source": AICONFIGURATOR_SOURCE, **_link_tables(fabric, values)}
 
 
-def _ratios(name: str, rows: Sequence[Row], base: Profile, values: Values) -> Numbers:
-    tables = _link_tables(device(name).fabric, values)
+def _time_ratios(
+    device_name: str, rows: Sequence[CsvRow], base_profile: Profile, values: ParamValues
+) -> FloatArray:
+    tables = _link_tables(get_device(device_name).fabric, values)
     links = {key: LinkFit(**table) for key, table in tables.items()}
-    times = _times(name, rows, "auto", with_fields(base, {"links": links}), {})
-    ratios: Numbers = times / (column(rows, "time_us") * MICROSECOND)
+    times = _predict_times(
+        device_name, rows, "auto", replace_profile_fields(base_profile, {"links": links}), {}
+    )
+    ratios: FloatArray = times / (column(rows, "time_us") * MICROSECOND)
     return ratios
 
 
-def _scored(name: str, label: str, rows: Sequence[Row], algorithm: str) -> Problem:
-    rows = [row for row in rows if int(row["bytes"]) >= _SCORED_FROM]
-    predict = partial(_times, name, rows, algorithm)
+def _build_scoring_problem(
+    device_name: str, label: str, rows: Sequence[CsvRow], algorithm: str
+) -> BenchmarkProblem:
+    rows = [row for row in rows if int(row["bytes"]) >= _MIN_SCORED_BYTES]
+    predict = partial(_predict_times, device_name, rows, algorithm)
     times = column(rows, "time_us") * MICROSECOND
-    return Problem(name, "", label, "", {}, {}, predict, times, _split(rows))
+    return BenchmarkProblem(
+        device_name, "", label, "", {}, {}, predict, times, _held_out_mask(rows)
+    )
 
 
-def collectives(folder: Path) -> Iterator[Problem]:
-    """Collectives from 1 MiB, to be scored.
+def collective_problems(folder: Path) -> Iterator[BenchmarkProblem]:
+    """Yield the collectives of at least 1 MiB, for scoring only.
 
-    The efficiency of a network belongs to its site, so Echo's is fitted and not kept.
+    Network efficiency is site-specific, so Echo's is fitted but not saved.
     """
-    for name, rows in _nvlink_rows(folder).items():
-        yield _scored(name, "NVLink collectives", rows, "auto")
-    for (name,), rows in grouped(read_rows(folder / "nccl-a100-nodes.csv"), "device").items():
-        inside = [row for row in rows if int(row["ranks"]) <= _PER_NODE]
-        between = [row for row in rows if int(row["ranks"]) > _PER_NODE]
+    for device_name, rows in _read_nvlink_rows(folder).items():
+        yield _build_scoring_problem(device_name, "NVLink collectives", rows, "auto")
+    for (device_name,), rows in group_rows(
+        read_csv_rows(folder / "nccl-a100-nodes.csv"), "device"
+    ).items():
+        intra_node = [row for row in rows if int(row["ranks"]) <= _GPUS_PER_NODE]
+        inter_node = [row for row in rows if int(row["ranks"]) > _GPUS_PER_NODE]
         for problem in (
-            _scored(name, "Echo all-reduce, one node", inside, "auto"),
-            _scored(name, "Echo all-reduce, 2-16 nodes", between, "auto"),
-            _scored(name, "Echo 2-16 nodes as a tree", between, "double-binary-tree"),
+            _build_scoring_problem(device_name, "Echo all-reduce, one node", intra_node, "auto"),
+            _build_scoring_problem(device_name, "Echo all-reduce, 2-16 nodes", inter_node, "auto"),
+            _build_scoring_problem(
+                device_name, "Echo 2-16 nodes as a tree", inter_node, "double-binary-tree"
+            ),
         ):
             yield problem._replace(is_held_out=np.ones_like(problem.is_held_out))
-        tree = _scored(name, "Echo as a tree, network fitted", between, "double-binary-tree")
-        yield tree._replace(setup=_NETWORK, times=partial(_on_network, tree))
+        tree_problem = _build_scoring_problem(
+            device_name, "Echo as a tree, network fitted", inter_node, "double-binary-tree"
+        )
+        yield tree_problem._replace(
+            setup=_NETWORK_RANGES,
+            predict_times=partial(_predict_with_network_efficiency, tree_problem),
+        )
 
 
-def _on_network(problem: Problem, profile: Profile, values: Values) -> Any:
-    """Times of a problem with another efficiency of the network."""
-    name = device(problem.device).network
-    links = {name: replace(profile.links[name], efficiency=values["efficiency"])}
-    return problem.times(with_fields(profile, {"links": links}), values)
+def _predict_with_network_efficiency(
+    problem: BenchmarkProblem, profile: Profile, values: ParamValues
+) -> Any:
+    link_name = get_device(problem.device).network
+    links = {link_name: replace(profile.links[link_name], efficiency=values["efficiency"])}
+    return problem.predict_times(replace_profile_fields(profile, {"links": links}), values)

@@ -1,8 +1,8 @@
-"""Tables of GEMMs, attention, experts and element-wise kernels as problems to fit.
+"""Build fit problems from GEMM, attention, MoE and element-wise benchmarks.
 
-Times come from the simulator's own `formula_time`, on whole columns at once. What a
-benchmark times beside the kernel (casts, a KV cache, routing) is priced as memory
-traffic with values of its own, which are not kept.
+Times come from the simulator's kernel formulas, vectorized over table columns. Extra work in a
+benchmark's harness (casts, KV cache writes, routing) is modelled as memory traffic, with nuisance
+parameters that are not saved.
 """
 
 from __future__ import annotations
@@ -17,246 +17,344 @@ import numpy as np
 
 from rehearsal.calibration.fitting.microbenchmarks.problem import (
     MICROSECOND,
-    Problem,
-    Range,
-    Row,
-    Values,
+    BenchmarkProblem,
+    CsvRow,
+    ParamRange,
+    ParamValues,
     column,
-    grouped,
-    held_out,
+    group_rows,
+    held_out_mask,
     median_times,
-    range_in,
-    read_rows,
+    range_in_unit,
+    read_csv_rows,
 )
 from rehearsal.models.flash_attention import FlashAttention
-from rehearsal.models.work import Attended, Share, Work, matrix_work, memory_work
-from rehearsal.simulator.pricing.kernels import Achieved, formula_time
-from rehearsal.topologies.catalogue import device
+from rehearsal.models.kernel_work import (
+    AttentionWork,
+    KernelWork,
+    ShardSpec,
+    gemm_kernel,
+    memory_kernel,
+)
+from rehearsal.simulator.pricing.kernels import DeviceRates, analytical_kernel_time
+from rehearsal.topologies.catalogue import get_device
 from rehearsal.topologies.kernel_rates import attention_kernels
 from rehearsal.topologies.profile import Profile
 
-AICONFIGURATOR = "ai-dynamo/aiconfigurator @095f58a5 (Apache-2.0)"
-_VIDUR = "microsoft/vidur @7d47513 (MIT)"
-_NEUSIGHT = "sitar-lab/NeuSight @6945927 (MIT)"
+AICONFIGURATOR_SOURCE = "ai-dynamo/aiconfigurator @095f58a5 (Apache-2.0)"
+_VIDUR_SOURCE = "microsoft/vidur @7d47513 (MIT)"
+_NEUSIGHT_SOURCE = "sitar-lab/NeuSight @6945927 (MIT)"
 
-_GEMM = {
-    "matrix_efficiency": Range(0.8, 0.3, 1.0),
-    "sustained_efficiency": Range(0.7, 0.3, 1.0),
-    "kernel_time": range_in("us", 3, 1, 10),
-    "tile_time": range_in("us", 1, 0.01, 20),
-    "wave_rounding": Range(0.5, 0.01, 1.0),
+_GEMM_RANGES = {
+    "matrix_efficiency": ParamRange(0.8, 0.3, 1.0),
+    "sustained_efficiency": ParamRange(0.7, 0.3, 1.0),
+    "kernel_time": range_in_unit("us", 3, 1, 10),
+    "tile_time": range_in_unit("us", 1, 0.01, 20),
+    "wave_rounding": ParamRange(0.5, 0.01, 1.0),
 }
-_STREAM = {"memory_efficiency": Range(0.75, 0.3, 1.0)}
-_NARROW = {
-    "narrow_efficiency": Range(0.9, 0.2, 1.05),
-    "narrow_sustained": Range(1.0, 0.5, 1.3),
-    "narrow_tile_time": _GEMM["tile_time"],
+_BANDWIDTH_RANGES = {"memory_efficiency": ParamRange(0.75, 0.3, 1.0)}
+_LOW_PRECISION_RANGES = {
+    "narrow_efficiency": ParamRange(0.9, 0.2, 1.05),
+    "narrow_sustained": ParamRange(1.0, 0.5, 1.3),
+    "narrow_tile_time": _GEMM_RANGES["tile_time"],
 }
 # Tight bounds: few kernels are long enough to tell the burst from the sustained rate.
-_BURST = {"burst": range_in("us", 200, 100, 300)}
-_BESIDE = {"launch": range_in("us", 4, 0.1, 200), "passes": Range(1.0, 0.01, 20.0)}
-ATTENTION = {
-    "attention_efficiency": Range(0.7, 0.1, 1.0),
-    "hidden_functions": Range(0.5, 0.001, 1.0),
-    "attention_ramp": Range(0.5, 0.001, 8.0),
-    "attention_sustained": Range(0.6, 0.2, 1.0),
-    "attention_tail": Range(0.3, 0.001, 1.0),
+_BURST_RANGES = {"burst": range_in_unit("us", 200, 100, 300)}
+_HARNESS_RANGES = {
+    "launch": range_in_unit("us", 4, 0.1, 200),
+    "passes": ParamRange(1.0, 0.01, 20.0),
 }
-GROUPED = {"grouped_efficiency": Range(0.9, 0.3, 1.0), "grouped_overlap": Range(0.5, 0.001, 1.0)}
-_FORMATS = {  # the section, the peak that it is a share of, bytes of an operand
+ATTENTION_RANGES = {
+    "attention_efficiency": ParamRange(0.7, 0.1, 1.0),
+    "hidden_functions": ParamRange(0.5, 0.001, 1.0),
+    "attention_ramp": ParamRange(0.5, 0.001, 8.0),
+    "attention_sustained": ParamRange(0.6, 0.2, 1.0),
+    "attention_tail": ParamRange(0.3, 0.001, 1.0),
+}
+GROUPED_GEMM_RANGES = {
+    "grouped_efficiency": ParamRange(0.9, 0.3, 1.0),
+    "grouped_overlap": ParamRange(0.5, 0.001, 1.0),
+}
+_LOW_PRECISION_FORMATS = {  # profile section, dtype of the peak rate, operand bytes
     "fp8": ("fp8", "fp8", 1.0),
     "fp8_block": ("fp8-block", "fp8", 1.0),
     "nvfp4": ("nvfp4", "fp4", 0.5),
 }
-_PASSES = {"add": 3, "gelu": 2}  # over rows x columns numbers
-_BF16, _FP32 = 2.0, 4.0
+_MEMORY_PASSES = {"add": 3, "gelu": 2}  # reads and writes per element
+_BF16_BYTES, _FP32_BYTES = 2.0, 4.0
 
 
-def achieved(name: str, profile: Profile, narrow: str = "bf16") -> Achieved:
-    """A device of the catalogue under a profile, in 16 bits."""
-    peaks = device(name).peak
-    return Achieved(device(name), profile, peaks["bf16"], peaks[narrow])
+def device_rates(
+    device_name: str, profile: Profile, low_precision_dtype: str = "bf16"
+) -> DeviceRates:
+    """Return the BF16 rates of a catalogue device under a profile."""
+    peaks = get_device(device_name).peak
+    return DeviceRates(get_device(device_name), profile, peaks["bf16"], peaks[low_precision_dtype])
 
 
-def timed_alone(work: Work, rates: Achieved, burst: float) -> Any:
-    """Time of a kernel on a cool GPU, which gains `burst` on its power limit."""
-    unlimited = replace(rates.profile, sustained_efficiency=1.0, attention_sustained=0.0)
-    fast = formula_time(work, replace(rates, profile=unlimited))
-    return np.maximum(fast, formula_time(work, rates) - burst)
+def burst_kernel_time(kernel: KernelWork, rates: DeviceRates, burst: float) -> Any:
+    """Return a kernel's time on a cool GPU, which throttles `burst` seconds less."""
+    unthrottled_profile = replace(rates.profile, sustained_efficiency=1.0, attention_sustained=0.0)
+    unthrottled_time = analytical_kernel_time(kernel, replace(rates, profile=unthrottled_profile))
+    return np.maximum(unthrottled_time, analytical_kernel_time(kernel, rates) - burst)
 
 
-def _beside(size: Any, rates: Achieved, setup: Values) -> Any:
-    """Time of the benchmark's other kernels, which pass over `size` bytes."""
-    return setup["launch"] + setup["passes"] * size / rates.bandwidth
+def _harness_time(num_bytes: Any, rates: DeviceRates, setup: ParamValues) -> Any:
+    """Return the time of the benchmark's extra kernels, which move `num_bytes`."""
+    return setup["launch"] + setup["passes"] * num_bytes / rates.bandwidth
 
 
-def _gemm(rows: Any, columns: Any, inner: Any, operand: float | None = None) -> Work:
-    return matrix_work(
-        "", rows=rows, columns=columns, inner=inner, batch=1, element=_BF16, operand=operand
+def _gemm_work(m: Any, n: Any, k: Any, operand_bytes: float | None = None) -> KernelWork:
+    return gemm_kernel(
+        "",
+        rows=m,
+        columns=n,
+        inner=k,
+        batch=1,
+        dtype_bytes=_BF16_BYTES,
+        operand_bytes=operand_bytes,
     )
 
 
-def _streamed(name: str, size: Any, profile: Profile, _: Values) -> Any:
-    return formula_time(memory_work("", size), achieved(name, profile))
+def _memory_bound_times(device_name: str, num_bytes: Any, profile: Profile, _: ParamValues) -> Any:
+    return analytical_kernel_time(memory_kernel("", num_bytes), device_rates(device_name, profile))
 
 
-def elementwise(folder: Path) -> Iterator[Problem]:
-    """Streaming kernels over tensors far larger than the L2 cache.
+def elementwise_problems(folder: Path) -> Iterator[BenchmarkProblem]:
+    """Yield problems for streaming kernels on tensors far larger than the L2 cache.
 
-    Those of a block are only scored: its adds hit in the cache, and its norms and gates
-    are one serving library's.
+    The kernels of a transformer block are only scored: its adds hit the cache, and its norms and
+    activations are specific to one serving library.
     """
-    blocks = read_rows(folder / "block-forward.csv")
-    for (name,), rows in grouped(blocks, "device").items():
-        hidden = column(rows, "hidden")
-        inner = column(rows, "feed_forward") / column(rows, "tensor")
-        split = held_out(rows, "hidden", "tokens")
-        for kernel, moved in (("add", 3 * hidden), ("activation", 3 * inner), ("norm", 2 * hidden)):
-            predict = partial(_streamed, name, _BF16 * moved * column(rows, "tokens"))
-            times = column(rows, f"{kernel}_us") * MICROSECOND
-            label = f"element-wise {kernel}"
-            yield Problem(name, "elementwise", label, _VIDUR, {}, {}, predict, times, split)
-    operators = read_rows(folder / "elementwise-fp32.csv")
-    streams = (row for row in operators if row["function"] in _PASSES)
-    for (name,), rows in grouped(streams, "device").items():
-        if attention_kernels(device(name)):
-            passes = np.array([_PASSES[row["function"]] for row in rows])
-            size = _FP32 * passes * column(rows, "rows") * column(rows, "columns")
+    block_rows = read_csv_rows(folder / "block-forward.csv")
+    for (device_name,), rows in group_rows(block_rows, "device").items():
+        hidden_size = column(rows, "hidden")
+        ffn_size = column(rows, "feed_forward") / column(rows, "tensor")
+        is_held_out = held_out_mask(rows, "hidden", "tokens")
+        for kernel_name, elements_accessed in (
+            ("add", 3 * hidden_size),
+            ("activation", 3 * ffn_size),
+            ("norm", 2 * hidden_size),
+        ):
+            predict = partial(
+                _memory_bound_times,
+                device_name,
+                _BF16_BYTES * elements_accessed * column(rows, "tokens"),
+            )
+            times = column(rows, f"{kernel_name}_us") * MICROSECOND
+            label = f"element-wise {kernel_name}"
+            yield BenchmarkProblem(
+                device_name,
+                "elementwise",
+                label,
+                _VIDUR_SOURCE,
+                {},
+                {},
+                predict,
+                times,
+                is_held_out,
+            )
+    operator_rows = read_csv_rows(folder / "elementwise-fp32.csv")
+    streaming_rows = (row for row in operator_rows if row["function"] in _MEMORY_PASSES)
+    for (device_name,), rows in group_rows(streaming_rows, "device").items():
+        if attention_kernels(get_device(device_name)):
+            passes = np.array([_MEMORY_PASSES[row["function"]] for row in rows])
+            num_bytes = _FP32_BYTES * passes * column(rows, "rows") * column(rows, "columns")
             times = column(rows, "time_us") * MICROSECOND
-            predict = partial(_streamed, name, size)
-            split = held_out(rows, "rows", "columns")
-            yield Problem(
-                name, "elementwise", "element-wise", _NEUSIGHT, _STREAM, {}, predict, times, split
+            predict = partial(_memory_bound_times, device_name, num_bytes)
+            is_held_out = held_out_mask(rows, "rows", "columns")
+            yield BenchmarkProblem(
+                device_name,
+                "elementwise",
+                "element-wise",
+                _NEUSIGHT_SOURCE,
+                _BANDWIDTH_RANGES,
+                {},
+                predict,
+                times,
+                is_held_out,
             )
 
 
-def _wide_times(name: str, work: Work, profile: Profile, setup: Values) -> Any:
-    return timed_alone(work, achieved(name, profile), setup.get("burst", 0.0))
+def _bf16_gemm_times(
+    device_name: str, kernel: KernelWork, profile: Profile, setup: ParamValues
+) -> Any:
+    return burst_kernel_time(kernel, device_rates(device_name, profile), setup.get("burst", 0.0))
 
 
-def _narrow_times(name: str, peak: str, work: Work, profile: Profile, setup: Values) -> Any:
-    rates = achieved(name, profile, peak)
-    cast = _beside((_BF16 + 1) * work.rows * work.inner, rates, setup)
-    return timed_alone(work, rates, setup["burst"]) + cast
+def _low_precision_gemm_times(
+    device_name: str, peak_dtype: str, kernel: KernelWork, profile: Profile, setup: ParamValues
+) -> Any:
+    rates = device_rates(device_name, profile, peak_dtype)
+    cast_time = _harness_time((_BF16_BYTES + 1) * kernel.rows * kernel.inner, rates, setup)
+    return burst_kernel_time(kernel, rates, setup["burst"]) + cast_time
 
 
-def gemms(folder: Path) -> Iterator[Problem]:
-    """Dense GEMMs; a shape is a weight matrix, with all its numbers of tokens."""
-    tables = grouped(read_rows(folder / "products.csv"), "format", "device")
-    for (number_format, name), rows in tables.items():
+def gemm_problems(folder: Path) -> Iterator[BenchmarkProblem]:
+    """Yield dense GEMM problems. Rows are held out by weight shape."""
+    tables = group_rows(read_csv_rows(folder / "products.csv"), "format", "device")
+    for (dtype, device_name), rows in tables.items():
         shape = [column(rows, key) for key in ("rows", "columns", "inner")]
-        timed = median_times(rows), held_out(rows, "columns", "inner")
-        if number_format == "bf16":
-            predict = partial(_wide_times, name, _gemm(*shape))
-            yield Problem(name, "gemm", "GEMM bf16", AICONFIGURATOR, _GEMM, _BURST, predict, *timed)
+        times_and_split = median_times(rows), held_out_mask(rows, "columns", "inner")
+        if dtype == "bf16":
+            predict = partial(_bf16_gemm_times, device_name, _gemm_work(*shape))
+            yield BenchmarkProblem(
+                device_name,
+                "gemm",
+                "GEMM bf16",
+                AICONFIGURATOR_SOURCE,
+                _GEMM_RANGES,
+                _BURST_RANGES,
+                predict,
+                *times_and_split,
+            )
             continue
-        section, peak, operand = _FORMATS[number_format]
-        work = _gemm(shape[0], shape[1], shape[2], operand)
-        predict = partial(_narrow_times, name, peak, work)
-        label, setup = f"GEMM {section}", _BURST | _BESIDE
-        yield Problem(name, section, label, AICONFIGURATOR, _NARROW, setup, predict, *timed)
-    blocks = read_rows(folder / "block-forward.csv")
-    for (name,), rows in grouped(blocks, "device").items():
-        if ("bf16", name) not in tables:
-            yield _block_gemms(name, rows)
+        section, peak_dtype, operand_bytes = _LOW_PRECISION_FORMATS[dtype]
+        kernel = _gemm_work(shape[0], shape[1], shape[2], operand_bytes)
+        predict = partial(_low_precision_gemm_times, device_name, peak_dtype, kernel)
+        label, setup = f"GEMM {section}", _BURST_RANGES | _HARNESS_RANGES
+        yield BenchmarkProblem(
+            device_name,
+            section,
+            label,
+            AICONFIGURATOR_SOURCE,
+            _LOW_PRECISION_RANGES,
+            setup,
+            predict,
+            *times_and_split,
+        )
+    block_rows = read_csv_rows(folder / "block-forward.csv")
+    for (device_name,), rows in group_rows(block_rows, "device").items():
+        if ("bf16", device_name) not in tables:
+            yield _mlp_gemm_problem(device_name, rows)
 
 
-def _block_gemms(name: str, rows: Sequence[Row]) -> Problem:
-    """The two GEMMs of a gated MLP, on one tensor rank."""
-    hidden = column(rows, "hidden")
-    inner = column(rows, "feed_forward") / column(rows, "tensor")
-    work = _gemm(
+def _mlp_gemm_problem(device_name: str, rows: Sequence[CsvRow]) -> BenchmarkProblem:
+    """Return the problem of a gated MLP's two GEMMs on one TP rank."""
+    hidden_size = column(rows, "hidden")
+    ffn_size = column(rows, "feed_forward") / column(rows, "tensor")
+    kernel = _gemm_work(
         np.tile(column(rows, "tokens"), 2),
-        np.concatenate([2 * inner, hidden]),
-        np.concatenate([hidden, inner]),
+        np.concatenate([2 * ffn_size, hidden_size]),
+        np.concatenate([hidden_size, ffn_size]),
     )
     times = np.concatenate([column(rows, "up_us"), column(rows, "down_us")])
-    split = np.tile(held_out(rows, "feed_forward", "tensor"), 2)
-    predict = partial(_wide_times, name, work)
-    return Problem(
-        name, "gemm", "GEMM bf16", _VIDUR, _GEMM, {}, predict, times * MICROSECOND, split
+    is_held_out = np.tile(held_out_mask(rows, "feed_forward", "tensor"), 2)
+    predict = partial(_bf16_gemm_times, device_name, kernel)
+    return BenchmarkProblem(
+        device_name,
+        "gemm",
+        "GEMM bf16",
+        _VIDUR_SOURCE,
+        _GEMM_RANGES,
+        {},
+        predict,
+        times * MICROSECOND,
+        is_held_out,
     )
 
 
-def _attention_work(rows: Sequence[Row]) -> Work:
-    """Forward kernels of all rows, as one `Work` of arrays."""
-    works: list[Work] = []
+def _attention_work(rows: Sequence[CsvRow]) -> KernelWork:
+    """Stack the forward kernels of all rows into one kernel of arrays."""
+    kernels: list[KernelWork] = []
     for row in rows:
-        heads, tokens, width = (int(row[key]) for key in ("heads", "tokens", "width"))
-        window = min(int(row["window"]) or tokens, tokens) / tokens
-        kept = window * (2 - window)
-        kernel = FlashAttention("", heads, tokens, width, is_causal=True, kept=kept)
-        works += kernel.forward(Share(float(row["batch"])))
-    pairs = [work.attended for work in works]
+        num_heads, seq_len, head_dim = (int(row[key]) for key in ("heads", "tokens", "width"))
+        window_fraction = min(int(row["window"]) or seq_len, seq_len) / seq_len
+        unmasked_fraction = window_fraction * (2 - window_fraction)
+        attention = FlashAttention(
+            "", num_heads, seq_len, head_dim, is_causal=True, window_fraction=unmasked_fraction
+        )
+        kernels += attention.forward(ShardSpec(float(row["batch"])))
+    attention_works = [kernel.attention for kernel in kernels]
     fields = ("heads", "filled", "flop", "functions", "moved")
-    stacked: Any = {key: np.array([getattr(each, key) for each in pairs]) for key in fields}
-    tokens = column(rows, "tokens")
-    return replace(works[0], rows=tokens, columns=tokens, attended=Attended(**stacked))
+    stacked: Any = {
+        key: np.array([getattr(attention_work, key) for attention_work in attention_works])
+        for key in fields
+    }
+    seq_len = column(rows, "tokens")
+    return replace(kernels[0], rows=seq_len, columns=seq_len, attention=AttentionWork(**stacked))
 
 
-def _attention_times(name: str, work: Work, cached: Any, profile: Profile, setup: Values) -> Any:
-    rates = achieved(name, profile)
-    return timed_alone(work, rates, setup["burst"]) + _beside(cached, rates, setup)
+def _attention_times(
+    device_name: str, kernel: KernelWork, kv_cache_bytes: Any, profile: Profile, setup: ParamValues
+) -> Any:
+    rates = device_rates(device_name, profile)
+    return burst_kernel_time(kernel, rates, setup["burst"]) + _harness_time(
+        kv_cache_bytes, rates, setup
+    )
 
 
-def attention(folder: Path) -> Iterator[Problem]:
-    """Forward attention by a device's fastest kernel; a shape includes all batches."""
-    table = read_rows(folder / "attention-forward.csv")
-    for (name,), rows in grouped(table, "device").items():
+def attention_problems(folder: Path) -> Iterator[BenchmarkProblem]:
+    """Yield forward attention problems. Rows are held out across batch sizes."""
+    table = read_csv_rows(folder / "attention-forward.csv")
+    for (device_name,), rows in group_rows(table, "device").items():
         keys = ("batch", "tokens", "kv_heads", "width")
-        cached = 4 * _BF16 * np.prod([column(rows, key) for key in keys], axis=0)
-        predict = partial(_attention_times, name, _attention_work(rows), cached)
-        split = held_out(rows, "tokens", "heads", "width", "window")
-        kernel = attention_kernels(device(name))[0]
-        yield Problem(
-            name,
-            kernel,
+        kv_cache_bytes = 4 * _BF16_BYTES * np.prod([column(rows, key) for key in keys], axis=0)
+        predict = partial(_attention_times, device_name, _attention_work(rows), kv_cache_bytes)
+        is_held_out = held_out_mask(rows, "tokens", "heads", "width", "window")
+        kernel_name = attention_kernels(get_device(device_name))[0]
+        yield BenchmarkProblem(
+            device_name,
+            kernel_name,
             "attention forward",
-            AICONFIGURATOR,
-            ATTENTION,
-            _BURST | _BESIDE,
+            AICONFIGURATOR_SOURCE,
+            ATTENTION_RANGES,
+            _BURST_RANGES | _HARNESS_RANGES,
             predict,
             median_times(rows),
-            split,
+            is_held_out,
         )
 
 
 def _expert_times(
-    name: str, works: Sequence[Work], moved: Any, profile: Profile, setup: Values
+    device_name: str,
+    kernels: Sequence[KernelWork],
+    bytes_accessed: Any,
+    profile: Profile,
+    setup: ParamValues,
 ) -> Any:
-    rates = achieved(name, profile)
-    products = sum(timed_alone(work, rates, setup["burst"]) for work in works)
-    return products + _beside(moved, rates, setup)
+    rates = device_rates(device_name, profile)
+    gemm_time = sum(burst_kernel_time(kernel, rates, setup["burst"]) for kernel in kernels)
+    return gemm_time + _harness_time(bytes_accessed, rates, setup)
 
 
-def experts(folder: Path) -> Iterator[Problem]:
-    """Layers of gated experts under balanced routing; a shape is one rank's weights."""
-    table = read_rows(folder / "experts-forward.csv")
-    balanced = (row for row in table if row["routing"] == "balanced")
-    for (name,), rows in grouped(balanced, "device").items():
-        hidden, width = column(rows, "hidden"), column(rows, "expert_width")
-        count = column(rows, "experts")
-        tokens = column(rows, "tokens") * column(rows, "top_k") / count
-        local = count / column(rows, "expert_ranks")
-        works = [
+def expert_problems(folder: Path) -> Iterator[BenchmarkProblem]:
+    """Yield MoE problems with balanced routing. Rows are held out by weight shape."""
+    table = read_csv_rows(folder / "experts-forward.csv")
+    balanced_rows = (row for row in table if row["routing"] == "balanced")
+    for (device_name,), rows in group_rows(balanced_rows, "device").items():
+        hidden_size, ffn_size = column(rows, "hidden"), column(rows, "expert_width")
+        num_experts = column(rows, "experts")
+        tokens_per_expert = column(rows, "tokens") * column(rows, "top_k") / num_experts
+        num_local_experts = num_experts / column(rows, "expert_ranks")
+        kernels = [
             replace(
-                matrix_work("", rows=tokens, columns=n, inner=k, batch=local, element=_BF16),
+                gemm_kernel(
+                    "",
+                    rows=tokens_per_expert,
+                    columns=n,
+                    inner=k,
+                    batch=num_local_experts,
+                    dtype_bytes=_BF16_BYTES,
+                ),
                 kind="grouped",
             )
-            for n, k in ((2 * width, hidden), (hidden, width))
+            for n, k in ((2 * ffn_size, hidden_size), (hidden_size, ffn_size))
         ]
-        # Permuting, the activation and the weighted sum.
-        moved = _BF16 * local * tokens * (3 * hidden + 3 * width)
-        predict = partial(_expert_times, name, works, moved)
-        split = held_out(rows, "hidden", "expert_width", "expert_ranks")
-        yield Problem(
-            name,
+        # Token permutation, the activation function and the weighted sum.
+        bytes_accessed = (
+            _BF16_BYTES * num_local_experts * tokens_per_expert * (3 * hidden_size + 3 * ffn_size)
+        )
+        predict = partial(_expert_times, device_name, kernels, bytes_accessed)
+        is_held_out = held_out_mask(rows, "hidden", "expert_width", "expert_ranks")
+        yield BenchmarkProblem(
+            device_name,
             "grouped",
             "grouped GEMM",
-            AICONFIGURATOR,
-            GROUPED,
-            _BURST | _BESIDE,
+            AICONFIGURATOR_SOURCE,
+            GROUPED_GEMM_RANGES,
+            _BURST_RANGES | _HARNESS_RANGES,
             predict,
             median_times(rows),
-            split,
+            is_held_out,
         )

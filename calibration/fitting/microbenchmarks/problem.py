@@ -1,4 +1,4 @@
-"""A table of timed kernels, its split by shape, and the robust fit of a few values."""
+"""Benchmark tables, their train/test split by shape, and a robust fit."""
 
 from __future__ import annotations
 
@@ -16,98 +16,98 @@ from scipy.optimize import least_squares
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import parse_quantity
 
-Row = Mapping[str, str]
-Values = Mapping[str, float]
-Numbers = NDArray[np.float64]
+CsvRow = Mapping[str, str]
+ParamValues = Mapping[str, float]
+FloatArray = NDArray[np.float64]
 
 MICROSECOND = parse_quantity("1 us", "s")
-_LIBRARIES = ("sglang_us", "trtllm_us", "vllm_us")
-_LOSS_SCALE = 0.05  # log errors beyond it count linearly
-_PRIOR = 0.03  # weight of a value's log distance from its start, against one row's error
-_HELD_OUT = 3  # one shape in so many
+_LIBRARY_COLUMNS = ("sglang_us", "trtllm_us", "vllm_us")
+_LOSS_SCALE = 0.05  # larger log errors count linearly
+_PRIOR_WEIGHT = 0.03  # relative to one row's error
+_HOLD_OUT_EVERY = 3  # shapes
 
 
-class Range(NamedTuple):
-    """Where a fitted value starts, which is also its weak prior, and its bounds."""
+class ParamRange(NamedTuple):
+    """The initial value of a parameter, which is also a weak prior, and its bounds."""
 
-    start: float
+    initial: float
     low: float
     high: float
 
 
-class Problem(NamedTuple):
-    """Timings of one kind of kernel on one device.
+class BenchmarkProblem(NamedTuple):
+    """The timings of one kind of kernel on one device, and what to fit to them.
 
     Fields:
-        device: catalogue name.
-        section: of the device's file that the fit fills.
-        label: what the report calls it.
-        source: of the timings.
-        ranges: fitted fields of `Profile`.
-        setup: fitted values that describe the benchmark, and are not kept.
-        times: predicted, given a profile and the values of `setup` [s].
-        measured: [s].
-        is_held_out: of each row.
+        section: The section of the device's rates file that the fit fills.
+        label: The name in the report.
+        ranges: The `Profile` fields to fit.
+        setup: Nuisance parameters of the benchmark, fitted but not saved.
+        predict_times: Maps a profile and the `setup` values to times [s].
     """
 
     device: str
     section: str
     label: str
     source: str
-    ranges: Mapping[str, Range]
-    setup: Mapping[str, Range]
-    times: Callable[[Profile, Values], Any]
-    measured: Numbers
+    ranges: Mapping[str, ParamRange]
+    setup: Mapping[str, ParamRange]
+    predict_times: Callable[[Profile, ParamValues], Any]
+    measured_times: FloatArray
     is_held_out: NDArray[np.bool_]
 
 
-def range_in(unit: str, start: float, low: float, high: float) -> Range:
-    """A range that is stated in `us` or in `GB/s`, in SI units."""
-    one = parse_quantity(f"1 {unit}", "B/s" if unit.endswith("/s") else "s")
-    return Range(start * one, low * one, high * one)
+def range_in_unit(unit: str, initial: float, low: float, high: float) -> ParamRange:
+    """Convert a range from `us` or `GB/s` to SI units."""
+    scale = parse_quantity(f"1 {unit}", "B/s" if unit.endswith("/s") else "s")
+    return ParamRange(initial * scale, low * scale, high * scale)
 
 
-def read_rows(path: Path) -> list[Row]:
-    """Rows of a CSV file with comment lines."""
+def read_csv_rows(path: Path) -> list[CsvRow]:
+    """Read a CSV file, skipping comment lines."""
     lines = path.read_text("utf-8").splitlines()
     return list(csv.DictReader(line for line in lines if not line.startswith("#")))
 
 
-def grouped(rows: Iterable[Row], *keys: str) -> dict[tuple[str, ...], list[Row]]:
-    """Rows by their values in some columns."""
-    groups: dict[tuple[str, ...], list[Row]] = {}
+def group_rows(rows: Iterable[CsvRow], *keys: str) -> dict[tuple[str, ...], list[CsvRow]]:
+    """Group rows by their values in the given columns."""
+    groups: dict[tuple[str, ...], list[CsvRow]] = {}
     for row in rows:
         groups.setdefault(tuple(row[key] for key in keys), []).append(row)
     return dict(sorted(groups.items()))
 
 
-def column(rows: Sequence[Row], key: str) -> Any:
-    """A column as an array, which formulas take in place of a number."""
+def column(rows: Sequence[CsvRow], key: str) -> Any:
+    """Return a column as an array, which the kernel formulas accept as a number."""
     return np.array([float(row[key]) for row in rows])
 
 
-def median_times(rows: Sequence[Row]) -> Numbers:
-    """Median over the libraries that timed each row [s]."""
-    times = ([float(row[key]) for key in _LIBRARIES if row.get(key)] for row in rows)
-    return np.array([statistics.median(each) for each in times]) * MICROSECOND
+def median_times(rows: Sequence[CsvRow]) -> FloatArray:
+    """Return each row's median time over the libraries that measured it [s]."""
+    times = ([float(row[key]) for key in _LIBRARY_COLUMNS if row.get(key)] for row in rows)
+    return np.array([statistics.median(library_times) for library_times in times]) * MICROSECOND
 
 
-def held_out(rows: Sequence[Row], *shape: str) -> NDArray[np.bool_]:
-    """A third of the shapes, by a hash that is the same on every device."""
-    names = (" ".join(row[key] for key in shape) for row in rows)
-    return np.array([zlib.crc32(name.encode()) % _HELD_OUT == 0 for name in names])
+def held_out_mask(rows: Sequence[CsvRow], *shape_columns: str) -> NDArray[np.bool_]:
+    """Hold out a third of the shapes, by a hash that is the same for all devices."""
+    shape_keys = (" ".join(row[key] for key in shape_columns) for row in rows)
+    return np.array(
+        [zlib.crc32(shape_key.encode()) % _HOLD_OUT_EVERY == 0 for shape_key in shape_keys]
+    )
 
 
-def fit(ranges: Mapping[str, Range], ratios: Callable[[Values], Numbers]) -> dict[str, float]:
-    """Values that bring predicted ÷ measured closest to one, to four digits."""
-    start, low, high = np.log(np.array(list(ranges.values()))).T
+def fit_parameters(
+    ranges: Mapping[str, ParamRange], ratios: Callable[[ParamValues], FloatArray]
+) -> dict[str, float]:
+    """Return the values that bring `ratios` closest to one, to four digits."""
+    initial, low, high = np.log(np.array(list(ranges.values()))).T
 
-    def residuals(logs: Numbers) -> Numbers:
-        values = dict(zip(ranges, map(float, np.exp(logs)), strict=True))
-        return np.concatenate([np.log(ratios(values)), _PRIOR * (logs - start)])
+    def residuals(log_values: FloatArray) -> FloatArray:
+        values = dict(zip(ranges, map(float, np.exp(log_values)), strict=True))
+        return np.concatenate([np.log(ratios(values)), _PRIOR_WEIGHT * (log_values - initial)])
 
     solution = least_squares(
-        residuals, start, bounds=(low, high), loss="soft_l1", f_scale=_LOSS_SCALE, ftol=1e-5
+        residuals, initial, bounds=(low, high), loss="soft_l1", f_scale=_LOSS_SCALE, ftol=1e-5
     )
-    found = zip(ranges, np.exp(solution.x), strict=True)
-    return {name: float(f"{value:.4g}") for name, value in found}
+    fitted = zip(ranges, np.exp(solution.x), strict=True)
+    return {name: float(f"{value:.4g}") for name, value in fitted}

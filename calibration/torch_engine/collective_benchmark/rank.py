@@ -9,72 +9,82 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from rehearsal.calibration.devices import device_of
+from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.torch_engine.collective_benchmark.task import (
-    Benchmark,
-    Operation,
-    RankReport,
-    Timed,
+    CollectiveOperation,
+    CollectiveRankReport,
+    CollectiveTask,
+    OperationTiming,
 )
-from rehearsal.calibration.torch_engine.collectives import Peers, perform
-from rehearsal.calibration.torch_engine.processes.rank import Member
-from rehearsal.simulator.cost_models.collectives.table import TABLE
+from rehearsal.calibration.torch_engine.collectives import P2PCommunicator, run_collective_algorithm
+from rehearsal.calibration.torch_engine.processes.rank import RankContext
+from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
 
-_PERIOD = 251  # of the test data: a prime, and small enough for exact sums in fp32
-_GATHERING = {"all-gather", "gather"}
-_ONLY_AT_ROOT = {"reduce", "gather"}
+_DATA_PERIOD = 251  # a prime, and small enough for exact sums in fp32
+_GATHER_PATTERNS = {"all-gather", "gather"}
+_ROOT_ONLY_PATTERNS = {"reduce", "gather"}
 
 
-def benchmark(task: Benchmark, member: Member) -> RankReport:
+def benchmark_rank(task: CollectiveTask, rank_context: RankContext) -> CollectiveRankReport:
     """Measure all operations on this rank."""
-    device = device_of(task.device)
-    device.select(member.number_in_node)
+    device = get_device(task.device)
+    device.set_device(rank_context.device_index)
     # NCCL needs all ranks in a group's first call, which an algorithm may not involve.
     dist.all_reduce(torch.zeros(1, device=task.device))
-    measured = tuple(_measure(task, each, member) for each in task.operations)
-    names = {"device": device.name(), "backend": str(dist.get_backend())}
-    return RankReport(measured, names | device.versions())
+    measurements = tuple(
+        _measure_operation(task, operation, rank_context) for operation in task.operations
+    )
+    environment = {"device": device.name(), "backend": str(dist.get_backend())}
+    return CollectiveRankReport(measurements, environment | device.versions())
 
 
-def _measure(task: Benchmark, operation: Operation, member: Member) -> Timed:
-    device, ranks = device_of(task.device), member.size
-    count = task.elements // ranks if operation.pattern in _GATHERING else task.elements
-    data = partial(_data, count, task.device)
-    buffer = data(member.rank)
-    peers = Peers(members=range(ranks), place=member.rank, patience=None)
+def _measure_operation(
+    task: CollectiveTask, operation: CollectiveOperation, rank_context: RankContext
+) -> OperationTiming:
+    device, world_size = get_device(task.device), rank_context.world_size
+    count = (
+        task.num_elements // world_size
+        if operation.pattern in _GATHER_PATTERNS
+        else task.num_elements
+    )
+    make_data = partial(_make_test_data, count, task.device)
+    buffer = make_data(rank_context.rank)
+    peers = P2PCommunicator(group_ranks=range(world_size), rank=rank_context.rank, timeout=None)
     call: Callable[[], Tensor]
     if operation.algorithm is None:
-        call = _native(operation.pattern, buffer, member)
+        call = _make_native_call(operation.pattern, buffer, rank_context)
     else:
-        row = TABLE[operation.pattern, operation.algorithm]
-        call = partial(perform, row, buffer, peers, ranks, task.options)
-    result, expected = call(), _expected(operation.pattern, data, member)
-    wrong = None if expected is None else int((result != expected).sum())
-    wire_bytes = task.calls * peers.wire_bytes
+        algorithm = COLLECTIVE_ALGORITHMS[operation.pattern, operation.algorithm]
+        call = partial(run_collective_algorithm, algorithm, buffer, peers, world_size, task.options)
+    result, expected = call(), _expected_result(operation.pattern, make_data, rank_context)
+    num_wrong = None if expected is None else int((result != expected).sum())
+    wire_bytes = task.num_calls * peers.wire_bytes
     del result, expected
     buffer.zero_()  # repeated sums would overflow
 
-    def iteration() -> None:
-        for _ in range(task.calls):
+    def run_iteration() -> None:
+        for _ in range(task.num_calls):
             call()
 
     times = []
-    for number in range(task.warm_up + task.iterations):
-        member.tell(f"{operation.pattern}, iteration {number}")
+    for iteration_index in range(task.warm_up + task.iterations):
+        rank_context.report_progress(f"{operation.pattern}, iteration {iteration_index}")
         device.synchronize()
         dist.barrier()
-        times.append(device.timed(iteration))
-    return Timed(tuple(times[task.warm_up :]), wrong, wire_bytes)
+        times.append(device.measure_time(run_iteration))
+    return OperationTiming(tuple(times[task.warm_up :]), num_wrong, wire_bytes)
 
 
-def _data(count: int, device: str, rank: int) -> Tensor:
-    cycle = torch.arange(_PERIOD, device=device, dtype=torch.float32) + rank
-    return cycle.repeat(-(-count // _PERIOD))[:count]
+def _make_test_data(count: int, device: str, rank: int) -> Tensor:
+    one_period = torch.arange(_DATA_PERIOD, device=device, dtype=torch.float32) + rank
+    return one_period.repeat(-(-count // _DATA_PERIOD))[:count]
 
 
-def _native(pattern: str, buffer: Tensor, member: Member) -> Callable[[], Tensor]:
-    """A call of torch's collective on preallocated buffers; rank 0 is the root."""
-    ranks, is_root = member.size, member.rank == 0
+def _make_native_call(
+    pattern: str, buffer: Tensor, rank_context: RankContext
+) -> Callable[[], Tensor]:
+    """Bind torch's collective to preallocated buffers; rank 0 is the root."""
+    world_size, is_root = rank_context.world_size, rank_context.rank == 0
     result, call = buffer, partial(dist.all_reduce, buffer)
     match pattern:
         case "reduce":
@@ -85,18 +95,18 @@ def _native(pattern: str, buffer: Tensor, member: Member) -> Callable[[], Tensor
             result = torch.empty_like(buffer)
             call = partial(dist.all_to_all_single, result, buffer)
         case "reduce-scatter":
-            result = buffer.new_empty(len(buffer) // ranks)
+            result = buffer.new_empty(len(buffer) // world_size)
             call = partial(dist.reduce_scatter_tensor, result, buffer)
         case "scatter":
-            result = buffer.new_empty(len(buffer) // ranks)
-            blocks = list(buffer.tensor_split(ranks)) if is_root else None
+            result = buffer.new_empty(len(buffer) // world_size)
+            blocks = list(buffer.tensor_split(world_size)) if is_root else None
             call = partial(dist.scatter, result, blocks, 0)
         case "all-gather":
-            result = buffer.new_empty(len(buffer) * ranks)
+            result = buffer.new_empty(len(buffer) * world_size)
             call = partial(dist.all_gather_into_tensor, result, buffer)
         case "gather":
-            result = buffer.new_empty(len(buffer) * ranks)
-            blocks = list(result.tensor_split(ranks)) if is_root else None
+            result = buffer.new_empty(len(buffer) * world_size)
+            blocks = list(result.tensor_split(world_size)) if is_root else None
             call = partial(dist.gather, buffer, blocks, 0)
 
     def run() -> Tensor:
@@ -106,25 +116,27 @@ def _native(pattern: str, buffer: Tensor, member: Member) -> Callable[[], Tensor
     return run
 
 
-def _expected(pattern: str, data: Callable[[int], Tensor], member: Member) -> Tensor | None:
-    """This rank's result, computed without communication; None if it is undefined."""
-    if pattern in _ONLY_AT_ROOT and member.rank:
+def _expected_result(
+    pattern: str, make_data: Callable[[int], Tensor], rank_context: RankContext
+) -> Tensor | None:
+    """Compute this rank's result without communication; None if it is undefined."""
+    if pattern in _ROOT_ONLY_PATTERNS and rank_context.rank:
         return None
-    ranks = range(member.size)
+    ranks = range(rank_context.world_size)
 
-    def block(values: Tensor) -> Tensor:
-        return values.tensor_split(member.size)[member.rank]
+    def local_block(values: Tensor) -> Tensor:
+        return values.tensor_split(rank_context.world_size)[rank_context.rank]
 
     match pattern:
         case "all-reduce" | "reduce" | "reduce-scatter":
-            total = member.size * data(0) + sum(ranks)
-            return block(total) if pattern == "reduce-scatter" else total
+            total = rank_context.world_size * make_data(0) + sum(ranks)
+            return local_block(total) if pattern == "reduce-scatter" else total
         case "broadcast":
-            return data(0)
+            return make_data(0)
         case "scatter":
-            return block(data(0))
+            return local_block(make_data(0))
         case "all-gather" | "gather":
-            return torch.cat([data(rank) for rank in ranks])
+            return torch.cat([make_data(rank) for rank in ranks])
         case "all-to-all":
-            return torch.cat([block(data(rank)).clone() for rank in ranks])
+            return torch.cat([local_block(make_data(rank)).clone() for rank in ranks])
     return None

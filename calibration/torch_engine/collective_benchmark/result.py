@@ -1,4 +1,4 @@
-"""A measured collective beside its prediction, as JSON and in nccl-tests' format."""
+"""A measured collective and its prediction, as JSON and in nccl-tests' format."""
 
 from __future__ import annotations
 
@@ -7,111 +7,120 @@ from dataclasses import asdict, dataclass
 from statistics import median
 from typing import Any
 
-from rehearsal.calibration.torch_engine.collective_benchmark.task import ELEMENT, Operation, Timed
-from rehearsal.simulator.cost_models.collectives.algorithm import Pattern
+from rehearsal.calibration.torch_engine.collective_benchmark.task import (
+    DTYPE_BYTES,
+    CollectiveOperation,
+    OperationTiming,
+)
+from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
 from rehearsal.simulator.prediction.collective_benchmark.result import CollectiveResult, bus_factor
-from rehearsal.topologies.units import Bytes, Seconds, format_quantity, number_in
+from rehearsal.topologies.units import Bytes, Seconds, convert_to_unit, format_quantity
 
-_COLUMNS = "{:>12}  {:>12}  {:>8}  {:>6}  {:>6}  {:>9}  {:>6}  {:>6}  {:>6}"
+_ROW_FORMAT = "{:>12}  {:>12}  {:>8}  {:>6}  {:>6}  {:>9}  {:>6}  {:>6}  {:>6}"
 _HEADER = (
     ("size", "count", "type", "redop", "root", "time", "algbw", "busbw", "#wrong"),
     ("(B)", "(elements)", "", "", "", "(us)", "(GB/s)", "(GB/s)", ""),
 )
-_SUMMING = {"all-reduce", "reduce", "reduce-scatter", "push"}
-_ROOTED = {"reduce", "broadcast", "gather", "scatter"}
-_PER_RANK = {"all-gather", "reduce-scatter", "all-to-all", "gather", "scatter"}
+_REDUCING_PATTERNS = {"all-reduce", "reduce", "reduce-scatter", "push"}
+_ROOTED_PATTERNS = {"reduce", "broadcast", "gather", "scatter"}
+_PER_RANK_COUNT_PATTERNS = {"all-gather", "reduce-scatter", "all-to-all", "gather", "scatter"}
 
 
 @dataclass(frozen=True, slots=True)
-class MeasuredPart:
-    """One operation of the plan.
+class MeasuredOperation:
+    """The measurement of one operation; the field names are JSON keys.
 
     Fields:
-        pattern, algorithm: see `Operation`.
-        time_s: of all calls on the slowest rank, in the median iteration [s].
-        wrong: elements on all ranks; None if the pattern is not checked [1].
-        wire_bytes: of all sends; None inside the backend's own collectives [B].
+        algorithm: None for the backend's own collective.
+        time_s: Time of all calls on the slowest rank, in the median iteration.
+        wrong: Wrong elements on all ranks. None if the pattern is not checked.
+        wire_bytes: Bytes of all sends. None for the backend's own collectives.
     """
 
-    pattern: Pattern
+    pattern: CollectivePattern
     algorithm: str | None
     time_s: Seconds
     wrong: int | None
     wire_bytes: Bytes | None
 
     @classmethod
-    def of(cls, operation: Operation, ranks: Sequence[Timed]) -> MeasuredPart:
+    def from_ranks(
+        cls, operation: CollectiveOperation, timings: Sequence[OperationTiming]
+    ) -> MeasuredOperation:
         """Combine the measurements of all ranks."""
-        slowest = map(max, zip(*(each.times for each in ranks), strict=True))
-        wrong = [each.wrong for each in ranks if each.wrong is not None]
-        sent = sum(each.wire_bytes for each in ranks) if operation.algorithm else None
-        return cls(*operation, median(slowest), sum(wrong) if wrong else None, sent)
+        max_times = map(max, zip(*(timing.times for timing in timings), strict=True))
+        wrong_counts = [timing.num_wrong for timing in timings if timing.num_wrong is not None]
+        wire_bytes = sum(timing.wire_bytes for timing in timings) if operation.algorithm else None
+        return cls(
+            *operation, median(max_times), sum(wrong_counts) if wrong_counts else None, wire_bytes
+        )
 
 
 @dataclass(frozen=True, slots=True)
 class MeasuredCollective:
-    """A collective plan that ran.
+    """The measurement of a collective plan.
 
     Fields:
-        predicted: for the size that ran, which is a whole number of elements per rank.
-        parts: in the order in which they ran.
-        environment: device name, backend and library versions.
+        predicted: Prediction for the size that ran, in whole elements per rank.
+        environment: Device name, backend and library versions.
     """
 
     predicted: CollectiveResult
-    parts: tuple[MeasuredPart, ...]
+    operations: tuple[MeasuredOperation, ...]
     environment: Mapping[str, str]
 
     @property
     def time_s(self) -> Seconds:
-        """Time of all parts [s]."""
-        return sum(part.time_s for part in self.parts)
+        """Total time of all operations [s]."""
+        return sum(operation.time_s for operation in self.operations)
 
     @property
-    def is_ledger_equal(self) -> bool:
-        """Whether all results are right, and algorithms sent the predicted bytes."""
-        pairs = zip(self.parts, self.predicted.parts, strict=True)
+    def is_comm_as_predicted(self) -> bool:
+        """Whether all results are correct, and algorithms sent the predicted bytes."""
+        pairs = zip(self.operations, self.predicted.parts, strict=True)
         return all(
-            not ours.wrong and ours.wire_bytes in {None, round(theirs.wire_bytes)}
-            for ours, theirs in pairs
+            not measured.wrong and measured.wire_bytes in {None, round(predicted.wire_bytes)}
+            for measured, predicted in pairs
         )
 
     def to_json(self) -> dict[str, Any]:
-        """Plain data in SI units."""
-        speed = self.predicted.time_s / self.time_s
+        """Return the result as JSON-serializable data, in SI units."""
+        time_ratio = self.predicted.time_s / self.time_s
         algbw = self.predicted.plan.collective.size / self.time_s
-        ranks = self.predicted.plan.num_ranks
-        factor = sum(bus_factor(part.pattern, ranks) for part in self.parts)
+        num_ranks = self.predicted.plan.num_ranks
+        busbw_factor = sum(
+            bus_factor(operation.pattern, num_ranks) for operation in self.operations
+        )
         return {
             "collective_time_s": self.time_s,
             "algbw_bytes_per_s": algbw,
-            "busbw_bytes_per_s": algbw * factor,
-            "parts": [asdict(part) for part in self.parts],
+            "busbw_bytes_per_s": algbw * busbw_factor,
+            "parts": [asdict(operation) for operation in self.operations],
             "environment": dict(self.environment),
-            "ledger_equal": self.is_ledger_equal,
+            "ledger_equal": self.is_comm_as_predicted,
             "predicted": self.predicted.to_json(),
-            "error": {"collective_time_s": speed - 1},
+            "error": {"collective_time_s": time_ratio - 1},
         }
 
     def text(self) -> str:
-        """One nccl-tests table per operation, which `calibrate` can read as a log."""
-        names = ", ".join(f"{key} {value}" for key, value in self.environment.items())
-        lines = [f"# nRanks {self.predicted.plan.num_ranks}, {names}"]
-        for part in self.parts:
-            test = part.pattern.replace("all-to-all", "alltoall").replace("-", "_")
-            algorithm = part.algorithm or "chosen by the backend"
-            lines += ["#", f"# {test}_perf, algorithm {algorithm}"]
-            lines += ["#" + _COLUMNS.format(*row)[1:].rstrip() for row in _HEADER]
-            lines.append(_COLUMNS.format(*self._row(part)))
+        """Format one nccl-tests table per operation, which `calibrate` can read."""
+        environment = ", ".join(f"{key} {value}" for key, value in self.environment.items())
+        lines = [f"# nRanks {self.predicted.plan.num_ranks}, {environment}"]
+        for operation in self.operations:
+            test_name = operation.pattern.replace("all-to-all", "alltoall").replace("-", "_")
+            algorithm = operation.algorithm or "chosen by the backend"
+            lines += ["#", f"# {test_name}_perf, algorithm {algorithm}"]
+            lines += ["#" + _ROW_FORMAT.format(*row)[1:].rstrip() for row in _HEADER]
+            lines.append(_ROW_FORMAT.format(*self._table_row(operation)))
         return "\n".join(lines)
 
-    def comparison(self) -> str:
-        """The tables, followed by the prediction."""
+    def format_comparison(self) -> str:
+        """Format the tables, followed by the prediction."""
         predicted, measured = self.predicted.time_s, self.time_s
         verdict = "results are correct, and sends equal the prediction"
-        if all(part.wire_bytes is None for part in self.parts):
+        if all(operation.wire_bytes is None for operation in self.operations):
             verdict = "results are correct"
-        if not self.is_ledger_equal:
+        if not self.is_comm_as_predicted:
             verdict = "UNEQUAL: a result is wrong, or sends differ from the prediction"
         return (
             f"{self.text()}\n\n"
@@ -121,20 +130,22 @@ class MeasuredCollective:
             f"communication: {verdict}"
         )
 
-    def _row(self, part: MeasuredPart) -> tuple[Any, ...]:
-        """The columns of one call."""
+    def _table_row(self, operation: MeasuredOperation) -> tuple[Any, ...]:
+        """Return the nccl-tests columns of one call."""
         plan = self.predicted.plan
-        calls, ranks = plan.collective.calls, plan.num_ranks
-        size, time = round(plan.collective.size / calls), part.time_s / calls
-        algbw = number_in(size / time, "GB/s")
+        calls, num_ranks = plan.collective.calls, plan.num_ranks
+        size, time = round(plan.collective.size / calls), operation.time_s / calls
+        algbw = convert_to_unit(size / time, "GB/s")
         return (
             size,
-            size // ELEMENT // (ranks if part.pattern in _PER_RANK else 1),
+            size
+            // DTYPE_BYTES
+            // (num_ranks if operation.pattern in _PER_RANK_COUNT_PATTERNS else 1),
             "float",
-            "sum" if part.pattern in _SUMMING else "none",
-            0 if part.pattern in _ROOTED else -1,
-            f"{number_in(time, 'us'):.1f}",
+            "sum" if operation.pattern in _REDUCING_PATTERNS else "none",
+            0 if operation.pattern in _ROOTED_PATTERNS else -1,
+            f"{convert_to_unit(time, 'us'):.1f}",
             f"{algbw:.2f}",
-            f"{algbw * bus_factor(part.pattern, ranks):.2f}",
-            "N/A" if part.wrong is None else part.wrong,
+            f"{algbw * bus_factor(operation.pattern, num_ranks):.2f}",
+            "N/A" if operation.wrong is None else operation.wrong,
         )

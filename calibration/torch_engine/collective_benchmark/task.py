@@ -1,16 +1,16 @@
-"""What the ranks of a collective benchmark are told, and what they report."""
+"""The task and the report of each rank in a collective benchmark."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from rehearsal.simulator.cost_models.collectives.algorithm import Pattern
-from rehearsal.simulator.cost_models.collectives.options import Options
+from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
+from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
 from rehearsal.topologies.units import Bytes, Seconds
 
-ELEMENT = 4  # bytes of a float32, the default type of nccl-tests
-NATIVE = frozenset(
+DTYPE_BYTES = 4  # float32, the default type of nccl-tests
+NATIVE_PATTERNS = frozenset(
     {
         *("all-reduce", "reduce", "broadcast", "reduce-scatter", "all-gather"),
         *("all-to-all", "gather", "scatter"),
@@ -19,50 +19,48 @@ NATIVE = frozenset(
 """Patterns that torch.distributed implements."""
 
 
-class Operation(NamedTuple):
-    """A pattern, and the algorithm that runs on sends; None for the backend's own."""
+class CollectiveOperation(NamedTuple):
+    """A pattern and its point-to-point algorithm; None for the backend's own."""
 
-    pattern: Pattern
+    pattern: CollectivePattern
     algorithm: str | None
 
 
-class Benchmark(NamedTuple):
-    """A collective plan, ready to run.
+class CollectiveTask(NamedTuple):
+    """A collective plan with everything that a rank needs to run it.
 
     Fields:
-        operations: that run in a row.
-        options: of their algorithms.
-        elements: of one call, in NCCL's convention [1].
-        calls: of each operation in one iteration [1].
-        warm_up, iterations: untimed and timed [1].
-        device: that holds the buffers.
+        options: Options of the operations' algorithms.
+        num_elements: Size of one call, in NCCL's convention.
+        num_calls: Calls of each operation in one iteration.
+        warm_up, iterations: Numbers of untimed and timed iterations.
     """
 
-    operations: tuple[Operation, ...]
-    options: Options
-    elements: int
-    calls: int
+    operations: tuple[CollectiveOperation, ...]
+    options: CollectiveOptions
+    num_elements: int
+    num_calls: int
     warm_up: int
     iterations: int
     device: str
 
 
-class Timed(NamedTuple):
+class OperationTiming(NamedTuple):
     """One rank's measurement of one operation.
 
     Fields:
-        times: of all calls, by iteration [s].
-        wrong: elements of the result; None if the pattern is not checked [1].
-        wire_bytes: sent in one iteration; 0 inside the backend's own collectives [B].
+        times: Duration of each iteration [s].
+        num_wrong: Wrong result elements. None if the pattern is not checked.
+        wire_bytes: Bytes sent in one iteration; 0 for the backend's own collectives.
     """
 
     times: tuple[Seconds, ...]
-    wrong: int | None
+    num_wrong: int | None
     wire_bytes: Bytes
 
 
-class RankReport(NamedTuple):
+class CollectiveRankReport(NamedTuple):
     """One rank's measurements, with its device, backend and library versions."""
 
-    operations: tuple[Timed, ...]
+    operations: tuple[OperationTiming, ...]
     environment: Mapping[str, str]

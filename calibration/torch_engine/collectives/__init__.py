@@ -1,13 +1,26 @@
-"""Collectives for real: the sends that the simulator prices, with tensors in them.
+"""Execute the simulator's collective algorithms on real tensors.
 
-There is no algorithm here. `collectives.TABLE` says who sends which
-blocks to whom; `carry_out` makes them point-to-point operations of torch, and
-`patterns` says where the blocks of each pattern begin and end.
+No algorithm is defined here. The simulator's algorithm table says which rank sends which blocks to
+whom. `execution` turns that into point-to-point operations, and `patterns` maps each collective's
+input and output to blocks.
 """
 
-from rehearsal.calibration.torch_engine.collectives.execution import carry_out
-from rehearsal.calibration.torch_engine.collectives.parts import Part, Turn, own_part, turns
-from rehearsal.calibration.torch_engine.collectives.patterns import perform
-from rehearsal.calibration.torch_engine.collectives.peers import Peers
+from rehearsal.calibration.torch_engine.collectives.execution import execute_rounds
+from rehearsal.calibration.torch_engine.collectives.patterns import run_collective_algorithm
+from rehearsal.calibration.torch_engine.collectives.peers import P2PCommunicator
+from rehearsal.calibration.torch_engine.collectives.rank_rounds import (
+    BlockTransfer,
+    P2PRound,
+    build_rank_rounds,
+    iter_rounds,
+)
 
-__all__ = ["Part", "Peers", "Turn", "carry_out", "own_part", "perform", "turns"]
+__all__ = [
+    "BlockTransfer",
+    "P2PCommunicator",
+    "P2PRound",
+    "build_rank_rounds",
+    "execute_rounds",
+    "iter_rounds",
+    "run_collective_algorithm",
+]

@@ -1,4 +1,4 @@
-"""Carrying out the sends of a collective on the blocks of a tensor."""
+"""Execute the point-to-point rounds of a collective on the blocks of a tensor."""
 
 from __future__ import annotations
 
@@ -10,96 +10,95 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from rehearsal.calibration.torch_engine.collectives.parts import Part, Turn
-from rehearsal.calibration.torch_engine.collectives.peers import Peers
+from rehearsal.calibration.torch_engine.collectives.peers import P2PCommunicator
+from rehearsal.calibration.torch_engine.collectives.rank_rounds import BlockTransfer, P2PRound
 
 
-def carry_out(turns: Sequence[Turn], blocks: Sequence[Tensor], peers: Peers) -> None:
-    """Carry out one participant's part of a collective, in place.
-
-    Args:
-        turns: what the participant does, turn by turn.
-        blocks: that messages carry.
-        peers: the other participants.
+def execute_rounds(
+    rounds: Sequence[P2PRound], blocks: Sequence[Tensor], peers: P2PCommunicator
+) -> None:
+    """Execute one rank's rounds of a collective, in place on `blocks`.
 
     Raises:
-        RuntimeError: a peer is gone, or did not answer in time.
+        RuntimeError: A peer died or timed out.
     """
-    for turn in turns:
-        begin(turn, blocks, peers).end()
+    for p2p_round in rounds:
+        start_round(p2p_round, blocks, peers).finish()
 
 
-def cut(tensor: Tensor, num_blocks: int) -> list[Tensor]:
-    """Blocks of a tensor, which differ by one element at most.
+def split_into_blocks(tensor: Tensor, num_blocks: int) -> list[Tensor]:
+    """Split a tensor into views whose lengths differ by at most one.
 
-    >>> [len(block) for block in cut(torch.zeros(7), 3)]
+    >>> [len(block) for block in split_into_blocks(torch.zeros(7), 3)]
     [2, 2, 3]
     """
     length = tensor.numel()
-    ends = [length * block // num_blocks for block in range(num_blocks + 1)]
-    return [tensor[begin:end] for begin, end in pairwise(ends)]
+    offsets = [length * block // num_blocks for block in range(num_blocks + 1)]
+    return [tensor[start:end] for start, end in pairwise(offsets)]
 
 
 @dataclass(frozen=True, slots=True)
-class Begun:
-    """A turn that is under way.
+class PendingRound:
+    """A round whose sends and receives are in flight.
 
     Fields:
-        turn: what it does.
-        blocks: that messages carry.
-        peers: the other participants.
-        works: to wait for.
-        arriving: what comes, by receive.
-        leaving: what is sent, kept until it is.
+        send_buffers: Referenced here to keep them alive until the sends complete.
     """
 
-    turn: Turn
+    p2p_round: P2PRound
     blocks: Sequence[Tensor]
-    peers: Peers
+    peers: P2PCommunicator
     works: list[Any]
-    arriving: list[Tensor]
-    leaving: list[Tensor]
+    recv_buffers: list[Tensor]
+    send_buffers: list[Tensor]
 
-    def end(self) -> None:
-        """Wait for the turn, and lay down what came.
+    def finish(self) -> None:
+        """Wait for the round, and write the received data into the blocks.
 
-        What arrives is laid down when all is done: a turn sends what was there before.
+        Blocks are written only at the end, because the round sends their old values.
         """
         self.peers.wait(self.works)
-        for part, room in zip(self.turn.receives, self.arriving, strict=True):
-            _lay_down(part, room, self.blocks)
+        for transfer, buffer in zip(self.p2p_round.receives, self.recv_buffers, strict=True):
+            _unpack_into_blocks(transfer, buffer, self.blocks)
 
 
-def begin(turn: Turn, blocks: Sequence[Tensor], peers: Peers) -> Begun:
-    """Begin to send and receive what one turn says."""
-    arriving = [_room(part, blocks) for part in turn.receives]
-    leaving = [_packed(part, blocks) for part in turn.sends]
-    works = peers.exchange(
-        [(part.peer, room) for part, room in zip(turn.receives, arriving, strict=True)],
-        [(part.peer, sent) for part, sent in zip(turn.sends, leaving, strict=True)],
+def start_round(
+    p2p_round: P2PRound, blocks: Sequence[Tensor], peers: P2PCommunicator
+) -> PendingRound:
+    """Start the sends and receives of one round."""
+    recv_buffers = [_allocate_recv_buffer(transfer, blocks) for transfer in p2p_round.receives]
+    send_buffers = [_pack_blocks(transfer, blocks) for transfer in p2p_round.sends]
+    works = peers.batch_isend_irecv(
+        [
+            (transfer.peer, buffer)
+            for transfer, buffer in zip(p2p_round.receives, recv_buffers, strict=True)
+        ],
+        [
+            (transfer.peer, message)
+            for transfer, message in zip(p2p_round.sends, send_buffers, strict=True)
+        ],
     )
-    return Begun(turn, blocks, peers, works, arriving, leaving)
+    return PendingRound(p2p_round, blocks, peers, works, recv_buffers, send_buffers)
 
 
-def _room(part: Part, blocks: Sequence[Tensor]) -> Tensor:
-    """A tensor for what a message brings."""
-    return blocks[0].new_empty(sum(len(blocks[k]) for k in part.blocks))
+def _allocate_recv_buffer(transfer: BlockTransfer, blocks: Sequence[Tensor]) -> Tensor:
+    return blocks[0].new_empty(sum(len(blocks[k]) for k in transfer.blocks))
 
 
-def _packed(part: Part, blocks: Sequence[Tensor]) -> Tensor:
-    """Tensor of a message's blocks; a block by itself is not copied."""
-    if len(part.blocks) == 1:
-        return blocks[part.blocks[0]]
-    return torch.cat([blocks[0][:0], *(blocks[k] for k in part.blocks)])
+def _pack_blocks(transfer: BlockTransfer, blocks: Sequence[Tensor]) -> Tensor:
+    """Concatenate a transfer's blocks; a single block is not copied."""
+    if len(transfer.blocks) == 1:
+        return blocks[transfer.blocks[0]]
+    return torch.cat([blocks[0][:0], *(blocks[k] for k in transfer.blocks)])
 
 
-def _lay_down(part: Part, room: Tensor, blocks: Sequence[Tensor]) -> None:
-    """Add what a message brought to its blocks, or replace them."""
-    targets = [blocks[k] for k in part.blocks]
+def _unpack_into_blocks(transfer: BlockTransfer, buffer: Tensor, blocks: Sequence[Tensor]) -> None:
+    """Add a received buffer to its blocks, or overwrite them with it."""
+    targets = [blocks[k] for k in transfer.blocks]
     lengths = [len(target) for target in targets]
-    pieces = torch.split(room, lengths) if targets else ()
-    for target, piece in zip(targets, pieces, strict=True):
-        if part.adds:
-            target.add_(piece)
+    segments = torch.split(buffer, lengths) if targets else ()
+    for target, segment in zip(targets, segments, strict=True):
+        if transfer.is_reduction:
+            target.add_(segment)
         else:
-            target.copy_(piece)
+            target.copy_(segment)

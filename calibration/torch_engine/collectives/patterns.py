@@ -1,23 +1,18 @@
-"""The patterns of the table as functions of a tensor: what is in it, and what comes.
+"""Run any collective pattern on a tensor, with these inputs and results.
 
-=================== ========================== =================================
-pattern             tensor given               tensor returned
-=================== ========================== =================================
-all-reduce, reduce  own buffer                 the sum (of a reduce, at the root)
-reduce-scatter      own buffer                 own block of the sum
-all-gather          own block                  all blocks, in order of ranks
-broadcast           the buffer (at the root)   the buffer of the root
-scatter             all blocks (at the root)   own block
-gather              own block                  all blocks (at the root)
-all-to-all          a block for every rank     a block from every rank
-push                own gradients              own part of the sum (at a server)
-pull                own part (at a server)     all parts
-neighbour-exchange  what to send               what came, a row for each sender
-barrier             anything                   the same
-=================== ========================== =================================
+* all-reduce, reduce: the local buffer -> the sum (at the root, for reduce).
+* reduce-scatter: the local buffer -> the local block of the sum.
+* all-gather, gather: the local block -> all blocks (at the root, for gather).
+* broadcast: the root's buffer -> the root's buffer.
+* scatter: all blocks at the root -> the local block.
+* all-to-all: a block for every rank -> a block from every rank.
+* push: the local gradients -> a server's shard of the sum.
+* pull: a server's shard -> all shards.
+* neighbour-exchange: the data to send -> one row per sender.
+* barrier: any tensor -> the same tensor.
 
-Of a broadcast and a scatter all ranks give a tensor of the same size. A push and a
-pull take a tensor of all parts everywhere; a server adds to its own part of it.
+For broadcast and scatter, all ranks pass tensors of the same size. For push and pull, all ranks
+pass a tensor of all shards, and a server adds into its shard.
 """
 
 from __future__ import annotations
@@ -27,97 +22,112 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
-from rehearsal.calibration.torch_engine.collectives.execution import carry_out, cut
-from rehearsal.calibration.torch_engine.collectives.parts import own_part
-from rehearsal.calibration.torch_engine.collectives.peers import Peers
-from rehearsal.simulator.cost_models.collectives.algorithm import Algorithm
-from rehearsal.simulator.cost_models.collectives.options import DEFAULTS, Options
-from rehearsal.simulator.cost_models.collectives.rounds import Step
+from rehearsal.calibration.torch_engine.collectives.execution import (
+    execute_rounds,
+    split_into_blocks,
+)
+from rehearsal.calibration.torch_engine.collectives.peers import P2PCommunicator
+from rehearsal.calibration.torch_engine.collectives.rank_rounds import build_rank_rounds
+from rehearsal.simulator.cost_models.collectives.algorithm import CollectiveAlgorithm
+from rehearsal.simulator.cost_models.collectives.options import DEFAULT_OPTIONS, CollectiveOptions
+from rehearsal.simulator.cost_models.collectives.rounds import CollectiveStep
 
 
-def perform(
-    row: Algorithm, tensor: Tensor, peers: Peers, num_ranks: int, options: Options = DEFAULTS
+def run_collective_algorithm(
+    algorithm: CollectiveAlgorithm,
+    tensor: Tensor,
+    peers: P2PCommunicator,
+    num_ranks: int,
+    options: CollectiveOptions = DEFAULT_OPTIONS,
 ) -> Tensor:
-    """Carry out a collective and return what it gives this participant.
+    """Run a collective as point-to-point messages and return this rank's result.
 
     Args:
-        row: of the table of collectives.
-        tensor: of one dimension; see the table above. It may be overwritten.
-        peers: the other participants.
-        num_ranks: n; servers of their own come on top [1].
-        options: choices within the algorithm.
+        tensor: One-dimensional input, which may be overwritten.
+        num_ranks: Number of ranks, not counting dedicated servers.
 
     Raises:
-        ValueError: it cannot be done between ranks.
-        RuntimeError: a peer is gone, or did not answer in time.
+        ValueError: The algorithm needs in-network reduction.
+        RuntimeError: A peer died or timed out.
     """
-    if row.is_in_switch:
+    if algorithm.is_in_switch:
         raise ValueError(
-            f"{row.pattern} with algorithm {row.name} needs in-network reduction (SHARP or NVLS)"
+            f"{algorithm.pattern} with algorithm {algorithm.name} needs in-network reduction"
+            " (SHARP or NVLS)"
         )
-    begin, size, end = _FORMS[row.pattern]
-    part = own_part(row, num_ranks, size(tensor, num_ranks), options, peers.place)
-    buffer = begin(tensor, peers, num_ranks, part.steps)
-    if part.turns:
-        carry_out(part.turns, cut(buffer, part.steps[0].num_blocks), peers)
-    return end(buffer, peers, num_ranks)
+    prepare, message_bytes, extract = _BUFFER_HANDLERS[algorithm.pattern]
+    rank_rounds = build_rank_rounds(
+        algorithm, num_ranks, message_bytes(tensor, num_ranks), options, peers.rank
+    )
+    buffer = prepare(tensor, peers, num_ranks, rank_rounds.steps)
+    if rank_rounds.rounds:
+        execute_rounds(
+            rank_rounds.rounds, split_into_blocks(buffer, rank_rounds.steps[0].num_blocks), peers
+        )
+    return extract(buffer, peers, num_ranks)
 
 
-def _bytes(tensor: Tensor, _num_ranks: int) -> float:
+def _tensor_bytes(tensor: Tensor, _num_ranks: int) -> float:
     return float(tensor.numel() * tensor.element_size())
 
 
-def _bytes_of_all(tensor: Tensor, num_ranks: int) -> float:
-    return num_ranks * _bytes(tensor, num_ranks)
+def _gathered_bytes(tensor: Tensor, num_ranks: int) -> float:
+    return num_ranks * _tensor_bytes(tensor, num_ranks)
 
 
-def _same(tensor: Tensor, _peers: Peers, _num_ranks: int, _steps: Sequence[Step]) -> Tensor:
+def _prepare_in_place(
+    tensor: Tensor, _peers: P2PCommunicator, _num_ranks: int, _steps: Sequence[CollectiveStep]
+) -> Tensor:
     return tensor
 
 
-def _as_block(tensor: Tensor, peers: Peers, num_ranks: int, _steps: Sequence[Step]) -> Tensor:
-    """The whole with only the own block filled; of an all-to-all, its row."""
+def _prepare_local_block(
+    tensor: Tensor, peers: P2PCommunicator, num_ranks: int, _steps: Sequence[CollectiveStep]
+) -> Tensor:
+    """Allocate the full buffer with only this rank's block (or row) filled."""
     buffer = tensor.new_zeros(num_ranks * len(tensor))
-    cut(buffer, num_ranks)[peers.place].copy_(tensor)
+    split_into_blocks(buffer, num_ranks)[peers.rank].copy_(tensor)
     return buffer
 
 
-def _as_sent(tensor: Tensor, peers: Peers, _num_ranks: int, steps: Sequence[Step]) -> Tensor:
-    """A row for each send of an exchange, with the own ones filled."""
+def _prepare_exchange_rows(
+    tensor: Tensor, peers: P2PCommunicator, _num_ranks: int, steps: Sequence[CollectiveStep]
+) -> Tensor:
+    """Allocate a row per send of the exchange, with this rank's rows filled."""
     if not steps:
         return tensor.new_zeros(0)
-    sender = torch.from_numpy(steps[0].round.sender)
-    is_own = (sender == peers.place).to(tensor.dtype)
-    return (is_own[:, None] * tensor[None, :]).ravel()
+    senders = torch.from_numpy(steps[0].round.sender)
+    is_local = (senders == peers.rank).to(tensor.dtype)
+    return (is_local[:, None] * tensor[None, :]).ravel()
 
 
-def _whole(buffer: Tensor, _peers: Peers, _num_ranks: int) -> Tensor:
+def _extract_all(buffer: Tensor, _peers: P2PCommunicator, _num_ranks: int) -> Tensor:
     return buffer
 
 
-def _own_block(buffer: Tensor, peers: Peers, num_ranks: int) -> Tensor:
-    return cut(buffer, num_ranks)[peers.place]
+def _extract_local_block(buffer: Tensor, peers: P2PCommunicator, num_ranks: int) -> Tensor:
+    return split_into_blocks(buffer, num_ranks)[peers.rank]
 
 
-def _own_column(buffer: Tensor, peers: Peers, num_ranks: int) -> Tensor:
-    return buffer.reshape(num_ranks, num_ranks, -1)[:, peers.place].reshape(-1)
+def _extract_local_column(buffer: Tensor, peers: P2PCommunicator, num_ranks: int) -> Tensor:
+    return buffer.reshape(num_ranks, num_ranks, -1)[:, peers.rank].reshape(-1)
 
 
-_Begin = Callable[[Tensor, Peers, int, Sequence[Step]], Tensor]
-_Size = Callable[[Tensor, int], float]
-_End = Callable[[Tensor, Peers, int], Tensor]
+_PrepareFn = Callable[[Tensor, P2PCommunicator, int, Sequence[CollectiveStep]], Tensor]
+_SizeFn = Callable[[Tensor, int], float]
+_ExtractFn = Callable[[Tensor, P2PCommunicator, int], Tensor]
 
-_FORMS: dict[str, tuple[_Begin, _Size, _End]] = {
-    "all-reduce": (_same, _bytes, _whole),
-    "reduce": (_same, _bytes, _whole),
-    "broadcast": (_same, _bytes, _whole),
-    "push": (_same, _bytes, _whole),
-    "pull": (_same, _bytes, _whole),
-    "barrier": (_same, _bytes, _whole),
-    "reduce-scatter": (_same, _bytes, _own_block),
-    "scatter": (_same, _bytes, _own_block),
-    "all-gather": (_as_block, _bytes_of_all, _whole),
-    "gather": (_as_block, _bytes_of_all, _whole),
-    "all-to-all": (_as_block, _bytes, _own_column),
-    "neighbour-exchange": (_as_sent, _bytes, _whole),
+_BUFFER_HANDLERS: dict[str, tuple[_PrepareFn, _SizeFn, _ExtractFn]] = {
+    "all-reduce": (_prepare_in_place, _tensor_bytes, _extract_all),
+    "reduce": (_prepare_in_place, _tensor_bytes, _extract_all),
+    "broadcast": (_prepare_in_place, _tensor_bytes, _extract_all),
+    "push": (_prepare_in_place, _tensor_bytes, _extract_all),
+    "pull": (_prepare_in_place, _tensor_bytes, _extract_all),
+    "barrier": (_prepare_in_place, _tensor_bytes, _extract_all),
+    "reduce-scatter": (_prepare_in_place, _tensor_bytes, _extract_local_block),
+    "scatter": (_prepare_in_place, _tensor_bytes, _extract_local_block),
+    "all-gather": (_prepare_local_block, _gathered_bytes, _extract_all),
+    "gather": (_prepare_local_block, _gathered_bytes, _extract_all),
+    "all-to-all": (_prepare_local_block, _tensor_bytes, _extract_local_column),
+    "neighbour-exchange": (_prepare_exchange_rows, _tensor_bytes, _extract_all),
 }

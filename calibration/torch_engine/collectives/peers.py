@@ -1,4 +1,4 @@
-"""The other participants of a collective, and what was sent to them."""
+"""Point-to-point communication among the participants of a collective."""
 
 from __future__ import annotations
 
@@ -15,70 +15,64 @@ from rehearsal.topologies.units import Bytes, Seconds
 
 
 @dataclass(slots=True, kw_only=True, eq=False)
-class Peers:
-    """A way to send tensors to the other participants, which counts what it sends.
+class P2PCommunicator:
+    """Sends tensors to the other participants of a collective, and counts the bytes.
 
-    A send waits for its receiver at every size, so receives are posted first.
+    A send of any size blocks until it is matched, so receives are posted first.
 
     Fields:
-        members: rank of each participant in the process group.
-        place: of this process among the participants.
-        group: of processes; torch's default one if left out.
-        tag: that sets these messages apart from others of the same group.
-        patience: with one message; None for the group's timeout. Under NCCL, any
-            other makes the host wait, and not only the stream [s].
-        sent: bytes by receiving participant [B].
-        num_sent: messages [1].
+        group_ranks: Each participant's rank in `group`.
+        rank: This process's index among the participants.
+        group: Defaults to the world group.
+        tag: Distinguishes these messages from others in the same group.
+        timeout: Per message [s]. None uses the group's timeout. Under NCCL, any other value blocks
+            the host, and not only the stream.
     """
 
-    members: Sequence[int]
-    place: int
+    group_ranks: Sequence[int]
+    rank: int
     group: ProcessGroup | None = None
     tag: int = 0
-    patience: Seconds | None = 300.0
-    sent: Counter[int] = field(default_factory=Counter)
+    timeout: Seconds | None = 300.0
+    bytes_by_peer: Counter[int] = field(default_factory=Counter)
     num_sent: int = 0
 
     @property
     def wire_bytes(self) -> Bytes:
-        """All that was sent from here [B]."""
-        return self.sent.total()
+        """Total bytes sent by this rank."""
+        return self.bytes_by_peer.total()
 
-    def receive(self, peer: int, tensor: Tensor) -> Any:
-        """Begin to receive a tensor; return what to wait for."""
-        return self._group.recv([tensor], self.members[peer], self.tag)
+    def irecv(self, peer: int, tensor: Tensor) -> Any:
+        """Start receiving a tensor and return the work handle."""
+        return self._group.recv([tensor], self.group_ranks[peer], self.tag)
 
-    def send(self, peer: int, tensor: Tensor) -> Any:
-        """Begin to send a tensor; return what to wait for."""
-        self._count(peer, tensor)
-        return self._group.send([tensor], self.members[peer], self.tag)
+    def isend(self, peer: int, tensor: Tensor) -> Any:
+        """Start sending a tensor and return the work handle."""
+        self._count_send(peer, tensor)
+        return self._group.send([tensor], self.group_ranks[peer], self.tag)
 
-    def exchange(
+    def batch_isend_irecv(
         self, receives: Sequence[tuple[int, Tensor]], sends: Sequence[tuple[int, Tensor]]
     ) -> list[Any]:
-        """Begin receives and sends by peer as one batch, which NCCL runs together."""
+        """Start `(peer, tensor)` receives and sends as one batch, which NCCL groups."""
         for peer, tensor in sends:
-            self._count(peer, tensor)
-        calls = [
-            distributed.P2POp(call, tensor, None, self._group, self.tag, self.members[peer])
-            for call, pairs in ((distributed.irecv, receives), (distributed.isend, sends))
+            self._count_send(peer, tensor)
+        p2p_ops = [
+            distributed.P2POp(p2p_fn, tensor, None, self._group, self.tag, self.group_ranks[peer])
+            for p2p_fn, pairs in ((distributed.irecv, receives), (distributed.isend, sends))
             for peer, tensor in pairs
         ]
-        return distributed.batch_isend_irecv(calls) if calls else []
+        return distributed.batch_isend_irecv(p2p_ops) if p2p_ops else []
 
-    def _count(self, peer: int, tensor: Tensor) -> None:
-        self.sent[peer] += tensor.nbytes
+    def _count_send(self, peer: int, tensor: Tensor) -> None:
+        self.bytes_by_peer[peer] += tensor.nbytes
         self.num_sent += 1
 
     def wait(self, works: Sequence[Any]) -> None:
-        """Wait until all have been sent or received.
-
-        Raises:
-            RuntimeError: a peer is gone, or did not answer in time.
-        """
-        limit = () if self.patience is None else (timedelta(seconds=self.patience),)
+        """Wait for `works`; raise `RuntimeError` if a peer died or timed out."""
+        timeout_args = () if self.timeout is None else (timedelta(seconds=self.timeout),)
         for work in works:
-            work.wait(*limit)
+            work.wait(*timeout_args)
 
     @property
     def _group(self) -> ProcessGroup:

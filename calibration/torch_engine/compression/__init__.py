@@ -1,1 +1,1 @@
-"""Gradients and parameter deltas that are sent in fewer bytes."""
+"""Compression of gradients and parameter deltas."""

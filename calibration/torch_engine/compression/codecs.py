@@ -1,4 +1,4 @@
-"""Lossy encodings of a vector as bytes, and error feedback around them.
+"""Lossy codecs from a vector to bytes, and error feedback for them.
 
 Sources: Seide et al., 1-bit stochastic gradient descent, 2014, for error feedback;
 Karimireddy et al., arXiv:1901.09847, for the scaled sign; Stich et al.,
@@ -14,131 +14,131 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from rehearsal.simulator.lowering.replicas.compression import kept_numbers
+from rehearsal.simulator.lowering.data_parallel.compression import num_selected_elements
 from rehearsal.simulator.planning.tables.index import SynchronizationSection
 
 HALF_DTYPES = {"fp16": torch.float16, "bf16": torch.bfloat16}
-_BLOCK = 2048  # values that share a scale, which then adds 0.2 % to int8
+_BLOCK_SIZE = 2048  # values that share a scale, which then adds 0.2 % to int8
 
 
 class Codec(Protocol):
     """An encoding whose size depends only on the length of the vector."""
 
     def encode(self, values: Tensor) -> Tensor:
-        """A uint8 tensor."""
+        """Encode `values` as a uint8 tensor."""
 
     def decode(self, message: Tensor, length: int) -> Tensor:
-        """An fp32 approximation of the `length` encoded values."""
+        """Return an fp32 approximation of the `length` encoded values."""
 
 
 @dataclass(frozen=True, slots=True)
-class Cast:
-    """Every value in a narrower floating-point format."""
+class CastCodec:
+    """Casts every value to a narrower floating-point dtype."""
 
     dtype: torch.dtype
 
     def encode(self, values: Tensor) -> Tensor:
-        """The bytes of the cast values."""
+        """Return the bytes of the cast values."""
         return as_bytes(values.to(self.dtype))
 
     def decode(self, message: Tensor, length: int) -> Tensor:
-        """The cast values."""
+        """Return the cast values in fp32."""
         return from_bytes(message, self.dtype)[:length].float()
 
 
-class ScaledSign:
-    """One bit per value, and the mean magnitude."""
+class ScaledSignCodec:
+    """Sends one sign bit per value, and the mean magnitude."""
 
     def encode(self, values: Tensor) -> Tensor:
-        """The scale, then the packed signs."""
+        """Encode the scale, followed by the packed signs."""
         scale = values.float().abs().sum() / max(len(values), 1)
-        return torch.cat([as_bytes(scale), _pack(values >= 0, 1)])
+        return torch.cat([as_bytes(scale), _pack_bits(values >= 0, 1)])
 
     def decode(self, message: Tensor, length: int) -> Tensor:
-        """Plus or minus the scale."""
+        """Return plus or minus the scale for each value."""
         scale = from_bytes(message[:4], torch.float32)
-        return scale * (2.0 * _unpack(message[4:], 1, length) - 1)
+        return scale * (2.0 * _unpack_bits(message[4:], 1, length) - 1)
 
 
 @dataclass(frozen=True, slots=True)
-class TopK:
-    """The values of largest magnitude in `dtype`, with 32-bit indices."""
+class TopKCodec:
+    """Sends the values of largest magnitude in `dtype`, with 32-bit indices."""
 
-    keys: SynchronizationSection
+    sync: SynchronizationSection
     dtype: torch.dtype
 
     def encode(self, values: Tensor) -> Tensor:
-        """The indices, then the values."""
-        kept = kept_numbers(self.keys, len(values))
-        indices = values.abs().topk(kept, sorted=False).indices
-        chosen = values[indices].to(self.dtype)
-        return torch.cat([as_bytes(indices.int()), as_bytes(chosen)])
+        """Encode the indices, followed by the values."""
+        k = num_selected_elements(self.sync, len(values))
+        indices = values.abs().topk(k, sorted=False).indices
+        top_values = values[indices].to(self.dtype)
+        return torch.cat([as_bytes(indices.int()), as_bytes(top_values)])
 
     def decode(self, message: Tensor, length: int) -> Tensor:
-        """A dense vector with zeros elsewhere."""
-        end = 4 * kept_numbers(self.keys, length)
+        """Return a dense vector that is zero at all other indices."""
+        index_bytes = 4 * num_selected_elements(self.sync, length)
         dense = message.new_zeros(length, dtype=torch.float32)
-        indices = from_bytes(message[:end], torch.int32)
-        dense[indices] = from_bytes(message[end:], self.dtype).float()
+        indices = from_bytes(message[:index_bytes], torch.int32)
+        dense[indices] = from_bytes(message[index_bytes:], self.dtype).float()
         return dense
 
 
-class RandomK:
-    """Values at random indices, which both ends draw anew at every `encode`."""
+class RandomKCodec:
+    """Sends values at random indices, which both ends redraw at every `encode`."""
 
-    def __init__(self, keys: SynchronizationSection, dtype: torch.dtype) -> None:
+    def __init__(self, sync: SynchronizationSection, dtype: torch.dtype) -> None:
         """Start before the first message."""
-        self._keys, self._dtype, self._number = keys, dtype, 0
+        self._sync, self._dtype, self._num_messages = sync, dtype, 0
 
     def encode(self, values: Tensor) -> Tensor:
-        """The selected values."""
-        self._number += 1
-        indices = self._indices(len(values), values.device)
+        """Draw new indices and encode their values."""
+        self._num_messages += 1
+        indices = self._draw_indices(len(values), values.device)
         return as_bytes(values[indices].to(self._dtype))
 
     def decode(self, message: Tensor, length: int) -> Tensor:
-        """A dense vector with zeros elsewhere."""
+        """Return a dense vector that is zero at all other indices."""
         dense = message.new_zeros(length, dtype=torch.float32)
-        indices = self._indices(length, message.device)
+        indices = self._draw_indices(length, message.device)
         dense[indices] = from_bytes(message, self._dtype).float()
         return dense
 
-    def _indices(self, length: int, device: torch.device) -> Tensor:
+    def _draw_indices(self, length: int, device: torch.device) -> Tensor:
         # On the CPU, so that a worker's GPU and a server's CPU agree.
-        generator = torch.Generator().manual_seed(self._number)
-        order = torch.randperm(length, generator=generator)
-        return order[: kept_numbers(self._keys, length)].to(device)
+        generator = torch.Generator().manual_seed(self._num_messages)
+        permutation = torch.randperm(length, generator=generator)
+        return permutation[: num_selected_elements(self._sync, length)].to(device)
 
 
 @dataclass(frozen=True, slots=True)
-class Integers:
+class BlockQuantizationCodec:
     """Symmetric quantization to 8 or 4 bits, with one fp32 scale per block."""
 
     bits: int
 
     def encode(self, values: Tensor) -> Tensor:
-        """The scales, then the packed integers."""
-        blocks = functional.pad(values.float(), (0, -len(values) % _BLOCK))
-        blocks = blocks.view(-1, _BLOCK)
-        scales = blocks.abs().amax(1, keepdim=True) / self._largest
+        """Encode the scales, followed by the packed integers."""
+        blocks = functional.pad(values.float(), (0, -len(values) % _BLOCK_SIZE))
+        blocks = blocks.view(-1, _BLOCK_SIZE)
+        scales = blocks.abs().amax(1, keepdim=True) / self._max_level
         levels = (blocks / scales.clamp(min=torch.finfo().tiny)).round().flatten()
-        codes = _pack(levels[: len(values)] + self._largest, self.bits)
+        codes = _pack_bits(levels[: len(values)] + self._max_level, self.bits)
         return torch.cat([as_bytes(scales), codes])
 
     def decode(self, message: Tensor, length: int) -> Tensor:
-        """Each integer times its block's scale."""
-        end = 4 * -(-length // _BLOCK)
-        scales = from_bytes(message[:end], torch.float32).repeat_interleave(_BLOCK)
-        levels = _unpack(message[end:], self.bits, length).float() - self._largest
+        """Multiply each integer by its block's scale."""
+        scale_bytes = 4 * -(-length // _BLOCK_SIZE)
+        scales = from_bytes(message[:scale_bytes], torch.float32).repeat_interleave(_BLOCK_SIZE)
+        levels = _unpack_bits(message[scale_bytes:], self.bits, length).float() - self._max_level
         return scales[:length] * levels
 
     @property
-    def _largest(self) -> int:
+    def _max_level(self) -> int:
         return (1 << self.bits - 1) - 1
 
 
 class ErrorFeedback:
-    """A codec that adds what it lost of one vector to the next."""
+    """A codec that adds the compression error of one vector to the next."""
 
     def __init__(self, codec: Codec) -> None:
         """Start with no error."""
@@ -156,54 +156,54 @@ class ErrorFeedback:
         return message
 
     def decode(self, message: Tensor, length: int) -> Tensor:
-        """As without error feedback."""
+        """Decode with the wrapped codec."""
         return self._codec.decode(message, length)
 
 
-def gradient_codec(keys: SynchronizationSection, dtype: torch.dtype) -> Codec:
-    """The plan's encoding of gradients in `dtype`, without error feedback."""
-    match keys.compression:
+def build_gradient_codec(sync: SynchronizationSection, dtype: torch.dtype) -> Codec:
+    """Build the plan's codec for gradients in `dtype`, without error feedback."""
+    match sync.compression:
         case "fp16" | "bf16":
-            return Cast(HALF_DTYPES[keys.compression])
+            return CastCodec(HALF_DTYPES[sync.compression])
         case "sign" | "one-bit":
-            return ScaledSign()
+            return ScaledSignCodec()
         case "top-k":
-            return TopK(keys, dtype)
+            return TopKCodec(sync, dtype)
         case "random-k":
-            return RandomK(keys, dtype)
-    raise AssertionError(f"{keys.compression} does not encode single vectors")
+            return RandomKCodec(sync, dtype)
+    raise AssertionError(f"{sync.compression} does not encode single vectors")
 
 
-def gradient_encoder(keys: SynchronizationSection, dtype: torch.dtype) -> Codec:
-    """`gradient_codec` with error feedback, except for the 16-bit casts."""
-    codec = gradient_codec(keys, dtype)
-    return codec if isinstance(codec, Cast) else ErrorFeedback(codec)
+def build_gradient_encoder(sync: SynchronizationSection, dtype: torch.dtype) -> Codec:
+    """Build the plan's codec with error feedback, which 16-bit casts omit."""
+    codec = build_gradient_codec(sync, dtype)
+    return codec if isinstance(codec, CastCodec) else ErrorFeedback(codec)
 
 
 def as_bytes(values: Tensor) -> Tensor:
-    """The memory of a tensor as a uint8 vector."""
+    """View the memory of a tensor as a uint8 vector."""
     return values.reshape(-1).contiguous().view(torch.uint8)
 
 
 def from_bytes(message: Tensor, dtype: torch.dtype) -> Tensor:
-    """The inverse of `as_bytes`; it copies, because a slice may be misaligned."""
+    """Invert `as_bytes`; this copies, because a slice may be misaligned."""
     if not len(message):
         return message.new_empty(0, dtype=dtype)
     return message.clone().view(dtype)
 
 
-def _pack(codes: Tensor, bits: int) -> Tensor:
-    """Bytes of unsigned integers with that many bits each."""
-    per_byte = 8 // bits
-    padded = functional.pad(codes.to(torch.uint8), (0, -len(codes) % per_byte))
-    shifted = padded.view(-1, per_byte) << _shifts(bits, codes.device)
+def _pack_bits(codes: Tensor, bits: int) -> Tensor:
+    """Pack unsigned integers of `bits` bits each into bytes."""
+    codes_per_byte = 8 // bits
+    padded = functional.pad(codes.to(torch.uint8), (0, -len(codes) % codes_per_byte))
+    shifted = padded.view(-1, codes_per_byte) << _bit_offsets(bits, codes.device)
     return shifted.sum(1, dtype=torch.uint8)
 
 
-def _unpack(packed: Tensor, bits: int, length: int) -> Tensor:
-    shifted = packed[:, None] >> _shifts(bits, packed.device)
+def _unpack_bits(packed: Tensor, bits: int, length: int) -> Tensor:
+    shifted = packed[:, None] >> _bit_offsets(bits, packed.device)
     return (shifted & (1 << bits) - 1).flatten()[:length]
 
 
-def _shifts(bits: int, device: torch.device) -> Tensor:
+def _bit_offsets(bits: int, device: torch.device) -> Tensor:
     return torch.arange(0, 8, bits, dtype=torch.uint8, device=device)

@@ -1,7 +1,4 @@
-"""The reduction of a gradient bucket under `synchronization.compression`.
-
-`simulator/lowering/replicas/compression.py` lists the collectives of each method.
-"""
+"""Select the reduction of a gradient bucket for `synchronization.compression`."""
 
 from __future__ import annotations
 
@@ -13,37 +10,42 @@ import torch.distributed as dist
 from torch import nn
 
 from rehearsal.calibration.torch_engine.compression import reductions
-from rehearsal.calibration.torch_engine.compression.codecs import gradient_encoder
+from rehearsal.calibration.torch_engine.compression.codecs import build_gradient_encoder
 from rehearsal.calibration.torch_engine.compression.reductions import Reduction
-from rehearsal.calibration.torch_engine.compression.torch_hooks import PowerSgd, cast_sum
-from rehearsal.calibration.torch_engine.groups import Groups
-from rehearsal.simulator.lowering.replicas.compressed_sums import summing_first
+from rehearsal.calibration.torch_engine.compression.torch_hooks import (
+    PowerSgdReduction,
+    sum_by_cast_hook,
+)
+from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
+from rehearsal.simulator.lowering.data_parallel.compressed_all_reduce import uncompressed_group_size
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.index import SynchronizationSection
 
 
-def compressed_sum(
-    plan: Plan, groups: Groups, dtype: torch.dtype, bucket: Sequence[nn.Parameter]
+def build_compressed_reduction(
+    plan: Plan, groups: ProcessGroups, dtype: torch.dtype, bucket: Sequence[nn.Parameter]
 ) -> Reduction:
-    """The reduction of one bucket, which keeps that bucket's error between steps."""
-    keys = plan.synchronization
-    if keys.compression == "power-sgd":
+    """Build one bucket's reduction, which keeps its error feedback between steps."""
+    sync = plan.synchronization
+    if sync.compression == "power-sgd":
         shapes = [parameter.shape for parameter in bucket]
-        return PowerSgd(keys.compression_rank, shapes, groups.group("data"))
-    if summing_first(plan) == 1:
-        return _over(groups.group("data"), keys, dtype)
-    across = _over(groups.group("replicate"), keys, dtype)
-    return partial(reductions.between_nodes, across, groups.group("shard"))
+        return PowerSgdReduction(sync.compression_rank, shapes, groups.group("data"))
+    if uncompressed_group_size(plan) == 1:
+        return _build_group_reduction(groups.group("data"), sync, dtype)
+    inter_node = _build_group_reduction(groups.group("replicate"), sync, dtype)
+    return partial(reductions.sum_hierarchically, inter_node, groups.group("shard"))
 
 
-def _over(group: dist.ProcessGroup, keys: SynchronizationSection, dtype: torch.dtype) -> Reduction:
-    encoder = partial(gradient_encoder, keys, dtype)
-    match keys.compression:
+def _build_group_reduction(
+    group: dist.ProcessGroup, sync: SynchronizationSection, dtype: torch.dtype
+) -> Reduction:
+    make_encoder = partial(build_gradient_encoder, sync, dtype)
+    match sync.compression:
         case "fp16" | "bf16":
-            return partial(cast_sum, keys.compression, group)
+            return partial(sum_by_cast_hook, sync.compression, group)
         case "random-k":
-            return partial(reductions.by_all_reduce, encoder(), dtype, group)
+            return partial(reductions.sum_by_all_reduce, make_encoder(), dtype, group)
         case "one-bit":
-            first = [encoder() for _ in range(group.size())]
-            return partial(reductions.by_owners, first, encoder(), group)
-    return partial(reductions.by_all_gather, encoder(), group)
+            chunk_encoders = [make_encoder() for _ in range(group.size())]
+            return partial(reductions.sum_by_all_to_all, chunk_encoders, make_encoder(), group)
+    return partial(reductions.sum_by_all_gather, make_encoder(), group)

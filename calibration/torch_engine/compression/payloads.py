@@ -1,7 +1,7 @@
-"""Sums of workers' parameter deltas in the format of `synchronization.payload`.
+"""All-reduce parameter deltas in the format of `synchronization.payload`.
 
-Integers cannot be reduced as they are: they overflow, and each rank has its own scales.
-They are therefore sent quantized and added in fp32.
+Quantized integers cannot be reduced directly: they overflow, and each rank has its own scales. They
+are therefore sent quantized and added in fp32.
 
 Source: Jaghouar et al., INTELLECT-1 technical report, arXiv:2412.01152, which uses a
 ring and a codebook where this uses two collectives and a scale per block.
@@ -15,37 +15,48 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from rehearsal.calibration.torch_engine.carried import count
-from rehearsal.calibration.torch_engine.compression.codecs import HALF_DTYPES, Integers
-from rehearsal.calibration.torch_engine.compression.reductions import Pending, Steps, by_owners
+from rehearsal.calibration.torch_engine.comm_accounting import record_message
+from rehearsal.calibration.torch_engine.compression.codecs import (
+    HALF_DTYPES,
+    BlockQuantizationCodec,
+)
+from rehearsal.calibration.torch_engine.compression.reductions import (
+    PendingReduction,
+    ReductionSteps,
+    sum_by_all_to_all,
+)
 
-_FLOATS = {"fp32": torch.float32, **HALF_DTYPES}
-_BITS = {"int8": 8, "int4": 4}
+_FLOAT_PAYLOADS = {"fp32": torch.float32, **HALF_DTYPES}
+_INTEGER_PAYLOAD_BITS = {"int8": 8, "int4": 4}
 
 
-def begin_sum(
-    payload: str | None, group: dist.ProcessGroup, devices: int, values: Tensor
-) -> tuple[Tensor, Pending]:
-    """The tensor that will hold the sum, and what to wait for.
+def start_payload_all_reduce(
+    payload: str | None, group: dist.ProcessGroup, devices_per_worker: int, values: Tensor
+) -> tuple[Tensor, PendingReduction]:
+    """Start the all-reduce; return the result tensor and the pending reduction.
 
-    The ledger gets one all-reduce of the payload, without scales and padding.
+    It is recorded as one all-reduce of the payload, without scales and padding.
 
     Args:
-        payload: the format; None for that of the values.
-        group: that sums.
-        devices: of a worker, each of which sums its shard in a group of its own [1].
-        values: of this rank; they may be overwritten.
+        payload: The wire format. None keeps the dtype of `values`.
+        devices_per_worker: Each device reduces its shard in a separate group.
+        values: May be overwritten.
     """
-    if payload in _BITS:
-        codec, bits = Integers(_BITS[payload]), _BITS[payload]
-        steps = by_owners([codec] * group.size(), codec, group, values)
+    if payload in _INTEGER_PAYLOAD_BITS:
+        codec, bits = (
+            BlockQuantizationCodec(_INTEGER_PAYLOAD_BITS[payload]),
+            _INTEGER_PAYLOAD_BITS[payload],
+        )
+        steps = sum_by_all_to_all([codec] * group.size(), codec, group, values)
     else:
-        values = values.to(_FLOATS[payload]) if payload else values
+        values = values.to(_FLOAT_PAYLOADS[payload]) if payload else values
         steps, bits = _all_reduce(group, values), 8 * values.element_size()
-    size = Fraction(bits * len(values), 8)
-    count("all-reduce", "data", devices * group.size(), devices * size)
-    return values, Pending(steps, carrier=group)
+    payload_bytes = Fraction(bits * len(values), 8)
+    record_message(
+        "all-reduce", "data", devices_per_worker * group.size(), devices_per_worker * payload_bytes
+    )
+    return values, PendingReduction(steps, transport_group=group)
 
 
-def _all_reduce(group: dist.ProcessGroup, values: Tensor) -> Steps:
+def _all_reduce(group: dist.ProcessGroup, values: Tensor) -> ReductionSteps:
     yield dist.all_reduce(values, group=group, async_op=True)

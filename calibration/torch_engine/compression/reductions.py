@@ -1,4 +1,4 @@
-"""Sums over ranks of encoded vectors, which no backend can reduce by itself.
+"""All-reduce algorithms for encoded vectors, which no backend can reduce itself.
 
 A reduction is a generator that works in place and yields each collective it starts.
 """
@@ -14,98 +14,103 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.nn import functional
 
-from rehearsal.calibration.torch_engine.carried import carried_by
+from rehearsal.calibration.torch_engine.comm_accounting import as_transport_group
 from rehearsal.calibration.torch_engine.compression.codecs import Codec, as_bytes, from_bytes
 
-Steps = Iterator[Any]
-Reduction = Callable[[Tensor], Steps]
+ReductionSteps = Iterator[Any]
+Reduction = Callable[[Tensor], ReductionSteps]
 
 
-class Pending:
+class PendingReduction:
     """A reduction whose first collective is in flight; `wait` runs the rest.
 
     All ranks wait at the same point of their program, so they issue the later
     collectives in the same order, as NCCL requires.
     """
 
-    def __init__(self, steps: Steps, carrier: dist.ProcessGroup | None = None) -> None:
-        """Start; the ledger omits calls on `carrier`, which the caller counts."""
-        self._steps, self._carrier = steps, carrier
-        self._work = self._next()
+    def __init__(
+        self, steps: ReductionSteps, transport_group: dist.ProcessGroup | None = None
+    ) -> None:
+        """Start the reduction; the caller counts the traffic on `transport_group`."""
+        self._steps, self._transport_group = steps, transport_group
+        self._work = self._advance()
 
     def wait(self) -> None:
         """Finish the reduction."""
         while self._work is not None:
             self._work.wait()
-            self._work = self._next()
+            self._work = self._advance()
 
     @torch.no_grad()
-    def _next(self) -> Any:
-        with nullcontext() if self._carrier is None else carried_by(self._carrier):
+    def _advance(self) -> Any:
+        with (
+            nullcontext()
+            if self._transport_group is None
+            else as_transport_group(self._transport_group)
+        ):
             return next(self._steps, None)
 
 
-def by_all_reduce(
+def sum_by_all_reduce(
     codec: Codec, dtype: torch.dtype, group: dist.ProcessGroup, values: Tensor
-) -> Steps:
+) -> ReductionSteps:
     """Sum messages that hold values of `dtype` at the same indices on all ranks."""
-    sent = from_bytes(codec.encode(values), dtype)
-    yield dist.all_reduce(sent, group=group, async_op=True)
-    values.copy_(codec.decode(as_bytes(sent), len(values)))
+    message = from_bytes(codec.encode(values), dtype)
+    yield dist.all_reduce(message, group=group, async_op=True)
+    values.copy_(codec.decode(as_bytes(message), len(values)))
 
 
-def by_all_gather(codec: Codec, group: dist.ProcessGroup, values: Tensor) -> Steps:
+def sum_by_all_gather(codec: Codec, group: dist.ProcessGroup, values: Tensor) -> ReductionSteps:
     """Gather all ranks' messages, and add them up on every rank."""
-    sent = codec.encode(values)
-    gathered = sent.new_empty(group.size() * len(sent))
-    yield dist.all_gather_into_tensor(gathered, sent, group=group, async_op=True)
-    values.copy_(_decoded_sum(codec, gathered, group.size(), len(values)))
+    message = codec.encode(values)
+    gathered = message.new_empty(group.size() * len(message))
+    yield dist.all_gather_into_tensor(gathered, message, group=group, async_op=True)
+    values.copy_(_decode_and_sum(codec, gathered, group.size(), len(values)))
 
 
-def by_owners(
-    first: Sequence[Codec], second: Codec, group: dist.ProcessGroup, values: Tensor
-) -> Steps:
-    """An all-to-all of encoded chunks, then an all-gather of their encoded sums.
+def sum_by_all_to_all(
+    chunk_codecs: Sequence[Codec], sum_codec: Codec, group: dist.ProcessGroup, values: Tensor
+) -> ReductionSteps:
+    """Run an all-to-all of encoded chunks, then an all-gather of their encoded sums.
 
-    Sums are taken in fp32, so a value is encoded twice whatever the group's size.
+    Sums are taken in fp32, so a value is encoded twice regardless of the group's size.
+
     Source: Tang et al., 1-bit Adam, arXiv:2102.02888, section 6.
-
-    Args:
-        first: codec of the chunk for each rank.
-        second: codec of this rank's sum.
-        group: that sums.
-        values: of this rank; padded with zeros to equal chunks.
     """
-    ranks = group.size()
-    chunks = _equal_chunks(values, ranks)
-    length = chunks.shape[1]
-    pairs = zip(first, chunks, strict=True)
-    sent = torch.cat([codec.encode(chunk) for codec, chunk in pairs])
-    received = torch.empty_like(sent)
-    yield dist.all_to_all_single(received, sent, group=group, async_op=True)
-    own = second.encode(_decoded_sum(second, received, ranks, length))
-    yield dist.all_gather_into_tensor(received, own, group=group, async_op=True)
-    sums = [second.decode(message, length) for message in received.tensor_split(ranks)]
-    values.copy_(torch.cat(sums)[: len(values)])
+    world_size = group.size()
+    chunks = _pad_and_chunk(values, world_size)
+    chunk_length = chunks.shape[1]
+    pairs = zip(chunk_codecs, chunks, strict=True)
+    send_buffer = torch.cat([codec.encode(chunk) for codec, chunk in pairs])
+    received = torch.empty_like(send_buffer)
+    yield dist.all_to_all_single(received, send_buffer, group=group, async_op=True)
+    encoded_sum = sum_codec.encode(_decode_and_sum(sum_codec, received, world_size, chunk_length))
+    yield dist.all_gather_into_tensor(received, encoded_sum, group=group, async_op=True)
+    chunk_sums = [
+        sum_codec.decode(message, chunk_length) for message in received.tensor_split(world_size)
+    ]
+    values.copy_(torch.cat(chunk_sums)[: len(values)])
 
 
-def between_nodes(across: Reduction, node: dist.ProcessGroup, values: Tensor) -> Steps:
+def sum_hierarchically(
+    inter_node_reduction: Reduction, node_group: dist.ProcessGroup, values: Tensor
+) -> ReductionSteps:
     """Reduce-scatter in the node, reduce each shard across nodes, and all-gather."""
-    chunks = _equal_chunks(values, node.size())
-    whole, own = chunks.flatten(), torch.empty_like(chunks[0])
-    yield dist.reduce_scatter_tensor(own, whole, group=node, async_op=True)
-    yield from across(own)
-    yield dist.all_gather_into_tensor(whole, own, group=node, async_op=True)
-    values.copy_(whole[: len(values)])
+    chunks = _pad_and_chunk(values, node_group.size())
+    padded, shard = chunks.flatten(), torch.empty_like(chunks[0])
+    yield dist.reduce_scatter_tensor(shard, padded, group=node_group, async_op=True)
+    yield from inter_node_reduction(shard)
+    yield dist.all_gather_into_tensor(padded, shard, group=node_group, async_op=True)
+    values.copy_(padded[: len(values)])
 
 
-def _equal_chunks(values: Tensor, count: int) -> Tensor:
-    padded = functional.pad(values, (0, -len(values) % count))
-    return padded.view(count, len(padded) // count)
+def _pad_and_chunk(values: Tensor, num_chunks: int) -> Tensor:
+    padded = functional.pad(values, (0, -len(values) % num_chunks))
+    return padded.view(num_chunks, len(padded) // num_chunks)
 
 
-def _decoded_sum(codec: Codec, messages: Tensor, count: int, length: int) -> Tensor:
+def _decode_and_sum(codec: Codec, messages: Tensor, num_messages: int, length: int) -> Tensor:
     total = messages.new_zeros(length, dtype=torch.float32)
-    for message in messages.tensor_split(count):
+    for message in messages.tensor_split(num_messages):
         total += codec.decode(message, length)
     return total

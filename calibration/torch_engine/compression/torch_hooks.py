@@ -13,16 +13,16 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 
-from rehearsal.calibration.torch_engine.compression.reductions import Steps
+from rehearsal.calibration.torch_engine.compression.reductions import ReductionSteps
 
-_CASTS: dict[str, Any] = {
+_CAST_HOOKS: dict[str, Any] = {
     "fp16": default_hooks.fp16_compress_hook,
     "bf16": default_hooks.bf16_compress_hook,
 }
 _EPSILON = 1e-8  # torch's advice for gradients that can be zero
 
 
-class _Bucket(NamedTuple):
+class _HookBucket(NamedTuple):
     """The interface of `dist.GradBucket`, which Python cannot construct."""
 
     flat: Tensor
@@ -32,8 +32,8 @@ class _Bucket(NamedTuple):
         return self.flat
 
     def gradients(self) -> list[Tensor]:
-        parts = self.flat.split([shape.numel() for shape in self.shapes])
-        return list(map(Tensor.view, parts, self.shapes))
+        segments = self.flat.split([shape.numel() for shape in self.shapes])
+        return list(map(Tensor.view, segments, self.shapes))
 
     def index(self) -> int:  # type: ignore[override]  # not the tuple's
         return 0
@@ -42,15 +42,15 @@ class _Bucket(NamedTuple):
         return True
 
 
-def cast_sum(method: str, group: dist.ProcessGroup, values: Tensor) -> Steps:
-    """Sum in fp16 or bf16."""
-    is_dry = dist.get_backend(group) == "fake"  # its futures hold no tensors
-    bucket = _Bucket(values.mul_(group.size()))
-    yield _CASTS[method](_Blocking(group) if is_dry else group, bucket)
+def sum_by_cast_hook(method: str, group: dist.ProcessGroup, values: Tensor) -> ReductionSteps:
+    """All-reduce in fp16 or bf16 with torch's compression hook."""
+    is_dry_run = dist.get_backend(group) == "fake"  # its futures hold no tensors
+    bucket = _HookBucket(values.mul_(group.size()))
+    yield _CAST_HOOKS[method](_BlockingGroup(group) if is_dry_run else group, bucket)
 
 
-class PowerSgd:
-    """Sums of rank-r approximations, with error feedback and warm start.
+class PowerSgdReduction:
+    """PowerSGD: all-reduces low-rank factors, with error feedback and warm start.
 
     The bucket has its matrices first. Vectors follow, and are sent uncompressed.
     """
@@ -58,40 +58,40 @@ class PowerSgd:
     def __init__(self, rank: int, shapes: Sequence[torch.Size], group: dist.ProcessGroup) -> None:
         """Prepare for a bucket with tensors of these shapes."""
         self._group = group
-        self._matrices = [shape for shape in shapes if len(shape) > 1]
+        self._matrix_shapes = [shape for shape in shapes if len(shape) > 1]
         self._state = powerSGD_hook.PowerSGDState(
-            _Blocking(group), rank, min_compression_rate=0, orthogonalization_epsilon=_EPSILON
+            _BlockingGroup(group), rank, min_compression_rate=0, orthogonalization_epsilon=_EPSILON
         )
         # Torch starts late because DDP rebuilds its buckets; these never change.
         self._state.iter = self._state.start_powerSGD_iter
-        self._spare: Tensor | None = None
+        self._fallback_q: Tensor | None = None
 
-    def __call__(self, values: Tensor) -> Steps:
+    def __call__(self, values: Tensor) -> ReductionSteps:
         """Replace a bucket by its approximate sum."""
-        end = sum(shape.numel() for shape in self._matrices)
-        matrices, vectors = values[:end], values[end:]
+        matrix_numel = sum(shape.numel() for shape in self._matrix_shapes)
+        matrices, vectors = values[:matrix_numel], values[matrix_numel:]
         if len(vectors):
             yield dist.all_reduce(vectors, group=self._group, async_op=True)
         if len(matrices):
-            bucket: Any = _Bucket(matrices.mul_(self._group.size()), self._matrices)
+            bucket: Any = _HookBucket(matrices.mul_(self._group.size()), self._matrix_shapes)
             yield powerSGD_hook.powerSGD_hook(self._state, bucket)
-            self._forget_overflow()
+            self._clear_overflow()
 
-    def _forget_overflow(self) -> None:
-        """An fp16 overflow skips one step, and must not stay in the error or in Q."""
+    def _clear_overflow(self) -> None:
+        """Clear an fp16 overflow from the error and Q, so it costs only one step."""
         self._state.error_dict[0].nan_to_num_(0.0, 0.0, 0.0)
-        factors = self._state.q_memory_dict[0]
-        if self._spare is None:  # the same on all ranks
+        q_factors = self._state.q_memory_dict[0]
+        if self._fallback_q is None:  # the same on all ranks
             generator = torch.Generator().manual_seed(0)
-            self._spare = torch.randn(len(factors), generator=generator).to(factors)
-        factors.copy_(factors.where(factors.isfinite(), self._spare))
+            self._fallback_q = torch.randn(len(q_factors), generator=generator).to(q_factors)
+        q_factors.copy_(q_factors.where(q_factors.isfinite(), self._fallback_q))
 
 
-class _Blocking:
+class _BlockingGroup:
     """A process group whose all-reduces are complete when they return.
 
-    The hook's callbacks then run on the calling thread, as they do under NCCL. On
-    Gloo's threads they would escape the ledger.
+    The hook's callbacks then run on the calling thread, as they do under NCCL. The recorder would
+    miss them on Gloo's threads.
     """
 
     def __init__(self, group: dist.ProcessGroup) -> None:
@@ -102,13 +102,13 @@ class _Blocking:
 
     def allreduce(self, tensors: list[Tensor], options: Any) -> Any:
         if not tensors[0].numel():  # the hook's uncompressed tensors: there are none
-            return _Done(tensors)
+            return _CompletedWork(tensors)
         self._group.allreduce(tensors, options).wait()
-        return _Done(tensors)
+        return _CompletedWork(tensors)
 
 
-class _Done(NamedTuple):
-    """The `Work` of a finished collective."""
+class _CompletedWork(NamedTuple):
+    """The `KernelWork` of a finished collective."""
 
     tensors: list[Tensor]
 

@@ -1,5 +1,5 @@
-"""Samples from disk: tokens in one file, or arrays and images in a folder a class.
+"""Datasets on disk: a token file, or a directory of images or arrays per class.
 
-What a run reads is chosen before any process starts (`choosing`), and is the same
-whatever the split; a rank then reads its own samples only.
+The sample order is fixed before any rank starts and does not depend on the parallel layout. Each
+rank then reads only its own samples.
 """

@@ -1,6 +1,5 @@
-"""Parameter servers for real: workers push gradients and pull parameters.
+"""Synchronous parameter servers: workers push gradients and pull parameters.
 
-`processes` says which processes there are, `pieces` what each holds of every tensor,
-`levels` who sends what to whom, first inside a node and then between nodes; `worker`
-and `host` are the two ends.
+`process_layout` assigns the ranks, `tensor_slices` shards the tensors, and `hierarchy` routes them
+within a node and then between nodes. `worker` and `host` are the two ends.
 """

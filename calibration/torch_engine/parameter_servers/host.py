@@ -1,8 +1,8 @@
-"""The host of a node: it adds its devices' gradients, and may be a server.
+"""The host process of a node, which sums its devices' gradients and may be a server.
 
-Its steps are those of the workers, bucket by bucket in the order of their backward.
+It follows the workers' steps, bucket by bucket in backward order.
 
-Limits: it waits through their passes, and no longer than one rank waits for another.
+Limits: it blocks during the workers' passes, for at most the ranks' timeout.
 """
 
 from __future__ import annotations
@@ -11,127 +11,136 @@ from collections.abc import Callable
 
 import torch.distributed as dist
 
-from rehearsal.calibration.modules import Part, build
-from rehearsal.calibration.torch_engine.building import FORMATS
-from rehearsal.calibration.torch_engine.groups import Groups
-from rehearsal.calibration.torch_engine.parameter_servers.layout import layout_of, ways_of
-from rehearsal.calibration.torch_engine.parameter_servers.levels import (
-    Moving,
-    Way,
-    kept,
+from rehearsal.calibration.modules import StageModule, build_module
+from rehearsal.calibration.torch_engine.local_model import TORCH_DTYPES
+from rehearsal.calibration.torch_engine.parameter_servers.bucket_layout import (
+    build_push_pull_layout,
+    make_route_builder,
+)
+from rehearsal.calibration.torch_engine.parameter_servers.hierarchy import (
+    PendingTransfer,
+    PushRoute,
+    get_owned_slices,
     pull,
     push,
 )
-from rehearsal.calibration.torch_engine.parameter_servers.pieces import Pieces
 from rehearsal.calibration.torch_engine.parameter_servers.server import ParameterServer
-from rehearsal.calibration.torch_engine.recording import Recorder
-from rehearsal.calibration.torch_engine.step_profile import profiled
-from rehearsal.calibration.torch_engine.task import Assignment, Report, Spans
-from rehearsal.simulator.lowering.replicas.states import kept_precision
+from rehearsal.calibration.torch_engine.parameter_servers.tensor_slices import TensorSlices
+from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
+from rehearsal.calibration.torch_engine.recorder import Recorder
+from rehearsal.calibration.torch_engine.step_profiler import profile_spans
+from rehearsal.calibration.torch_engine.task import ProfiledSpans, RankReport, TrainingTask
+from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
 
 
-class _Path:
-    """One way that leads here, and what is kept at its end."""
-
-    def __init__(self, way: Way, pushes: list[Pieces], pulls: list[Pieces]) -> None:
-        self.way, self.pushes, self.pulls = way, pushes, pulls
-        self.keeps = [kept(way, each) for each in pushes]
-
-
-class Host:
-    """A process that adds and keeps parameters; it computes nothing else."""
+class _RouteEndpoint:
+    """One route that ends at this host, with the slices that the host owns on it."""
 
     def __init__(
-        self, task: Assignment, rank: int, groups: Groups, group: dist.ProcessGroup
+        self, route: PushRoute, pushes: list[TensorSlices], pulls: list[TensorSlices]
     ) -> None:
-        """Take this host's part of the parameters.
+        self.route, self.pushes, self.pulls = route, pushes, pulls
+        self.owned_slices = [get_owned_slices(route, bucket_slices) for bucket_slices in pushes]
+
+
+class HostProcess:
+    """A process that sums gradients and stores parameters, but runs no passes."""
+
+    def __init__(
+        self, task: TrainingTask, rank: int, groups: ProcessGroups, group: dist.ProcessGroup
+    ) -> None:
+        """Initialize this host's shard of the parameters.
 
         Args:
-            task: of the run.
-            rank: of this process.
-            groups: of the workers; this rank is in none.
-            group: of all workers and servers.
+            groups: The workers' groups; this rank is in none of them.
+            group: The group of all workers and servers.
         """
         plan = task.plan
-        dtype = FORMATS[kept_precision(plan)]
-        network = build(plan.build_model(), dtype=dtype, seed=task.seed)
-        part = Part(network, range(len(network.layers)))
-        self._layout = layout_of(plan, part)
-        ways = ways_of(task, rank, self._layout, part, group)
+        dtype = TORCH_DTYPES[param_storage_precision(plan)]
+        network = build_module(plan.build_model(), dtype=dtype, seed=task.seed)
+        chunk = StageModule(network, range(len(network.layers)))
+        self._layout = build_push_pull_layout(plan, chunk)
+        routes = make_route_builder(task, rank, self._layout, chunk, group)
         pushes, pulls = self._layout.pushes, self._layout.pulls
         self._groups = groups
-        self._paths: list[tuple[_Path, ParameterServer]] = []
-        for way, device in ways.of_host():
-            path = _Path(
-                way,
-                [ways.pieces(each, device) for each in pushes],
-                [ways.pieces(each, device) for each in pulls],
+        self._endpoints: list[tuple[_RouteEndpoint, ParameterServer]] = []
+        for route, device in routes.host_routes():
+            endpoint = _RouteEndpoint(
+                route,
+                [routes.slices_for_device(slices, device) for slices in pushes],
+                [routes.slices_for_device(slices, device) for slices in pulls],
             )
-            server = ParameterServer(plan, self._layout.parameters, path.keeps)
-            self._paths.append((path, server))
+            server = ParameterServer(plan, self._layout.parameters, endpoint.owned_slices)
+            self._endpoints.append((endpoint, server))
 
-    def ready(self, number: int) -> Callable[[], None]:
-        """The workers' step of that number, to be served."""
-        del number
+    def prepare_step(self, step_index: int) -> Callable[[], None]:
+        """Return a function that serves one step of the workers."""
+        del step_index
         return self._step
 
-    def meet(self) -> None:
+    def barrier(self) -> None:
         """Wait for all ranks before a timed step."""
         dist.barrier()
 
     def _step(self) -> None:
-        self.settle()
+        self.serve_pulls()
         for bucket in range(len(self._layout.buckets)):
-            for path, server in self._paths:
-                pieces = path.pushes[bucket]
-                summed = Moving(push(path.way, None, pieces, self._layout.pushed)).end()
-                if summed is not None:
-                    server.update(bucket, summed)
+            for endpoint, server in self._endpoints:
+                slices = endpoint.pushes[bucket]
+                grad_sum = PendingTransfer(
+                    push(endpoint.route, None, slices, self._layout.push_dtype)
+                ).finish()
+                if grad_sum is not None:
+                    server.update(bucket, grad_sum)
                 if not self._layout.segments:
-                    self._give(path, server, pieces)
+                    self._send_parameters(endpoint, server, slices)
 
-    def settle(self) -> None:
-        """Give out what workers ask for before a forward."""
-        for number in range(len(self._layout.segments)):
-            for path, server in self._paths:
-                self._give(path, server, path.pulls[number])
+    def serve_pulls(self) -> None:
+        """Send the parameters that workers pull before a forward pass."""
+        for segment in range(len(self._layout.segments)):
+            for endpoint, server in self._endpoints:
+                self._send_parameters(endpoint, server, endpoint.pulls[segment])
 
-    def record(self, number: int) -> Recorder:
-        """Serve one step and return what was recorded of it."""
-        recorder = Recorder(self._groups.axes, self._groups.carriers)
-        kept_here = [each.parameters for _, each in self._paths]
+    def record_step(self, step_index: int) -> Recorder:
+        """Serve one step under a `Recorder` and return the recorder."""
+        recorder = Recorder(self._groups.axis_by_group_name, self._groups.transport_group_names)
+        parameters = [server.parameters for _, server in self._endpoints]
         states = [
             list(optimizer.state.values())
-            for _, server in self._paths
+            for _, server in self._endpoints
             for optimizer in server.optimizers
             if optimizer is not None
         ]
-        recorder.hold([kept_here, states])
+        recorder.track_tensors([parameters, states])
         with recorder:
-            self.ready(number)()
+            self.prepare_step(step_index)()
         return recorder
 
-    def profiled(self, number: int) -> Spans:
-        """Serve one step and return what this rank did when."""
-        return profiled(self.ready(number))
+    def profile_step(self, step_index: int) -> ProfiledSpans:
+        """Serve one step under the profiler and return its spans."""
+        return profile_spans(self.prepare_step(step_index))
 
     def close(self) -> None:
-        """End; nothing here outlives a step."""
+        """Do nothing; a host holds no resources between steps."""
 
-    def report(self, recorder: Recorder, times: tuple[float, ...], spans: Spans) -> Report:
-        """Report of the run, at its end."""
-        self.settle()
-        return Report(
-            calls=recorder.calls,
-            carried=recorder.carried,
+    def build_report(
+        self, recorder: Recorder, times: tuple[float, ...], spans: ProfiledSpans
+    ) -> RankReport:
+        """Build this rank's final report."""
+        self.serve_pulls()
+        return RankReport(
+            comm_stats=recorder.comm_stats,
+            transport_bytes=recorder.transport_bytes,
             flop=recorder.flop,
-            parameters=int(sum(server.count for _, server in self._paths)),
-            memory_peak=recorder.peak,
+            parameters=int(sum(server.num_elements for _, server in self._endpoints)),
+            memory_peak=recorder.peak_bytes,
             times=times,
             spans=spans,
         )
 
-    def _give(self, path: _Path, server: ParameterServer, pieces: Pieces) -> None:
-        dtype = self._layout.pulled
-        own = server.values(kept(path.way, pieces), dtype)
-        Moving(pull(path.way, own, pieces, dtype)).end()
+    def _send_parameters(
+        self, endpoint: _RouteEndpoint, server: ParameterServer, slices: TensorSlices
+    ) -> None:
+        dtype = self._layout.pull_dtype
+        values = server.read_slices(get_owned_slices(endpoint.route, slices), dtype)
+        PendingTransfer(pull(endpoint.route, values, slices, dtype)).finish()

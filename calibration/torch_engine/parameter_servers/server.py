@@ -1,4 +1,4 @@
-"""A parameter server: its part of the parameters, and the optimizer of each bucket."""
+"""The parameter shard and the optimizers of one synchronous parameter server."""
 
 from __future__ import annotations
 
@@ -8,65 +8,75 @@ import torch
 from torch import Tensor, nn
 
 from rehearsal.calibration.torch_engine.optimizers import make_optimizer
-from rehearsal.calibration.torch_engine.parameter_servers.pieces import Piece, Pieces
+from rehearsal.calibration.torch_engine.parameter_servers.tensor_slices import (
+    TensorSlice,
+    TensorSlices,
+)
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies.units import Count
 
 
 class ParameterServer:
-    """Pieces of tensors that are kept here; each bucket has an optimizer of its own.
-
-    Fields:
-        optimizers: by number of the bucket.
-    """
+    """Stores tensor slices, and updates each bucket with its own optimizer."""
 
     def __init__(
-        self, plan: Plan, parameters: Sequence[nn.Parameter], buckets: Sequence[Pieces]
+        self, plan: Plan, parameters: Sequence[nn.Parameter], buckets: Sequence[TensorSlices]
     ) -> None:
-        """Take the first values of all pieces.
+        """Copy the initial values of the owned slices.
 
         Args:
-            plan: whose optimizer they have.
-            parameters: of the whole model.
-            buckets: what is kept of each.
+            parameters: The parameters of the full model.
+            buckets: The slices of each bucket that this server owns.
         """
-        self._replicas = plan.parallelism.replicas
-        self._buckets = [[each for each in own if each.length] for own in buckets]
-        self._held: dict[Piece, nn.Parameter] = {}
-        for pieces in self._buckets:
-            for each in pieces:
-                values = parameters[each.tensor].detach().flatten()
-                own = values[each.begin : each.end].to("cpu", copy=True)
-                self._held[each] = nn.Parameter(own)
+        self._num_replicas = plan.parallelism.num_replicas
+        self._buckets = [
+            [tensor_slice for tensor_slice in shard if tensor_slice.length] for shard in buckets
+        ]
+        self._parameter_by_slice: dict[TensorSlice, nn.Parameter] = {}
+        for slices in self._buckets:
+            for tensor_slice in slices:
+                values = parameters[tensor_slice.tensor_index].detach().flatten()
+                bucket = values[tensor_slice.start : tensor_slice.end].to("cpu", copy=True)
+                self._parameter_by_slice[tensor_slice] = nn.Parameter(bucket)
         self.optimizers = [
-            make_optimizer(plan, [self._held[each] for each in pieces]) if pieces else None
-            for pieces in self._buckets
+            make_optimizer(
+                plan, [self._parameter_by_slice[tensor_slice] for tensor_slice in slices]
+            )
+            if slices
+            else None
+            for slices in self._buckets
         ]
 
     @property
     def parameters(self) -> list[nn.Parameter]:
-        """What is kept."""
-        return list(self._held.values())
+        """The stored slices as parameters."""
+        return list(self._parameter_by_slice.values())
 
     @property
-    def count(self) -> Count:
-        """Numbers that are kept [1]."""
-        return float(sum(each.numel() for each in self.parameters))
+    def num_elements(self) -> Count:
+        """Number of stored parameter elements."""
+        return float(sum(parameter.numel() for parameter in self.parameters))
 
-    def update(self, number: int, summed: Tensor) -> None:
-        """Change what is kept of a bucket by the mean of all workers' gradients."""
-        optimizer = self.optimizers[number]
+    def update(self, bucket: int, grad_sum: Tensor) -> None:
+        """Step a bucket's optimizer with the mean of all workers' gradients."""
+        optimizer = self.optimizers[bucket]
         if optimizer is None:
             return
-        pieces = self._buckets[number]
-        mean = summed / self._replicas
-        for piece, own in zip(pieces, mean.split([each.length for each in pieces]), strict=True):
-            held = self._held[piece]
-            held.grad = own.to(held.dtype)
+        slices = self._buckets[bucket]
+        mean_grad = grad_sum / self._num_replicas
+        for tensor_slice, grad in zip(
+            slices, mean_grad.split([tensor_slice.length for tensor_slice in slices]), strict=True
+        ):
+            parameter = self._parameter_by_slice[tensor_slice]
+            parameter.grad = grad.to(parameter.dtype)
         optimizer.step()
         optimizer.zero_grad(set_to_none=True)
 
-    def values(self, pieces: Pieces, dtype: torch.dtype) -> Tensor:
-        """Stored values of some pieces, behind one another."""
-        own = [self._held[each].detach() for each in pieces if each.length]
-        return torch.cat([torch.empty(0, dtype=dtype), *(each.to(dtype) for each in own)])
+    def read_slices(self, slices: TensorSlices, dtype: torch.dtype) -> Tensor:
+        """Return the stored values of `slices`, concatenated."""
+        tensors = [
+            self._parameter_by_slice[tensor_slice].detach()
+            for tensor_slice in slices
+            if tensor_slice.length
+        ]
+        return torch.cat([torch.empty(0, dtype=dtype), *(tensor.to(dtype) for tensor in tensors)])

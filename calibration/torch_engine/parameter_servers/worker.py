@@ -1,10 +1,10 @@
-"""A worker of parameter servers, which stands where a rank has its optimizer.
+"""The worker of synchronous parameter servers, which replaces a rank's optimizer.
 
-Gradients are pushed as their buckets fill. Parameters come back at once, or before
-forwards need them; a rank that only sends posts its receives early, others go on where
-the backward has ended: between devices that add, sums are not hidden.
+Gradients are pushed as their buckets fill. Parameters are pulled right after the push, or before
+the forward pass needs them. A rank that only sends posts its receives early. Other ranks continue
+after the backward pass, so reductions between devices are not overlapped.
 
-Limits: on a GPU all messages pass through the memory of its host.
+Limits: on a GPU, all messages pass through host memory.
 """
 
 from __future__ import annotations
@@ -16,125 +16,135 @@ import torch.distributed as dist
 from torch import nn
 from torch.profiler import record_function
 
-from rehearsal.calibration.modules import Part
-from rehearsal.calibration.torch_engine.parameter_servers.layout import layout_of, ways_of
-from rehearsal.calibration.torch_engine.parameter_servers.levels import (
-    Moving,
-    is_only_sending,
-    kept,
+from rehearsal.calibration.modules import StageModule
+from rehearsal.calibration.torch_engine.parallelism.bucket_hooks import BucketHooks
+from rehearsal.calibration.torch_engine.parameter_servers.bucket_layout import (
+    build_push_pull_layout,
+    make_route_builder,
+)
+from rehearsal.calibration.torch_engine.parameter_servers.hierarchy import (
+    PendingTransfer,
+    get_owned_slices,
+    is_send_only,
     pull,
     push,
 )
-from rehearsal.calibration.torch_engine.parameter_servers.pieces import Pieces, packed, unpack
 from rehearsal.calibration.torch_engine.parameter_servers.server import ParameterServer
-from rehearsal.calibration.torch_engine.recording import Recorder
-from rehearsal.calibration.torch_engine.splits.bucket_hooks import BucketHooks
-from rehearsal.calibration.torch_engine.task import Assignment
+from rehearsal.calibration.torch_engine.parameter_servers.tensor_slices import (
+    TensorSlices,
+    pack_slices,
+    unpack_into_parameters,
+)
+from rehearsal.calibration.torch_engine.recorder import Recorder
+from rehearsal.calibration.torch_engine.task import TrainingTask
 
 
-class Worker:
-    """Pushes a rank's gradients and pulls its parameters; used as an optimizer is.
+class ParameterServerWorker:
+    """Pushes gradients and pulls parameters, behind the interface of an optimizer.
 
     Fields:
-        recorder: told of every push and pull; None where nothing is recorded.
+        recorder: Set only during the recorded step.
     """
 
-    def __init__(self, task: Assignment, rank: int, part: Part, group: dist.ProcessGroup) -> None:
-        """Listen to the gradients of a model.
-
-        Args:
-            task: of the run.
-            rank: of this worker.
-            part: the whole model.
-            group: of all workers and servers.
-        """
+    def __init__(
+        self, task: TrainingTask, rank: int, chunk: StageModule, group: dist.ProcessGroup
+    ) -> None:
+        """Register the gradient and forward hooks; `chunk` must hold the full model."""
         self.recorder: Recorder | None = None
-        self._layout = layout_of(task.plan, part)
-        self._way = ways_of(task, rank, self._layout, part, group).of_worker()
+        self._layout = build_push_pull_layout(task.plan, chunk)
+        self._route = make_route_builder(task, rank, self._layout, chunk, group).worker_route()
         self._pushes, self._pulls = self._layout.pushes, self._layout.pulls
-        own = [kept(self._way, each) for each in self._pushes]
-        self._server = ParameterServer(task.plan, self._layout.parameters, own)
-        self._replicas = task.plan.parallelism.replicas
-        self._pushing: list[Moving] = []
-        self._pulling: list[tuple[Pieces, Moving]] = []
+        owned_slices = [
+            get_owned_slices(self._route, bucket_slices) for bucket_slices in self._pushes
+        ]
+        self._server = ParameterServer(task.plan, self._layout.parameters, owned_slices)
+        self._num_replicas = task.plan.parallelism.num_replicas
+        self._pending_pushes: list[PendingTransfer] = []
+        self._pending_pulls: list[tuple[TensorSlices, PendingTransfer]] = []
         buckets = self._layout.buckets
-        BucketHooks(buckets, task.plan.num_microbatches, self._push)
+        BucketHooks(buckets, task.plan.num_microbatches, self._start_push)
         for layers in self._layout.segments:
             layers[0].register_forward_pre_hook(self._before_segment)
 
     @property
     def state(self) -> dict[Any, Any]:
-        """What is kept here beside parameters: where devices add, servers' state."""
-        found: dict[Any, Any] = {}
-        for each in self._server.optimizers:
-            found |= each.state if each is not None else {}
-        return found
+        """The optimizer state of the slices that this device owns, if devices sum."""
+        state: dict[Any, Any] = {}
+        for optimizer in self._server.optimizers:
+            state |= optimizer.state if optimizer is not None else {}
+        return state
 
     def zero_grad(self) -> None:
-        """Drop the gradients, and ask for what the coming forward needs."""
+        """Drop the gradients, and start the pulls for the next forward pass."""
         for parameter in self._layout.parameters:
             parameter.grad = None
-        for pieces in self._pulls:
-            self._pull(pieces)
+        for slices in self._pulls:
+            self._start_pull(slices)
 
     def step(self) -> None:
-        """End what is under way, so that all that was pushed is pulled, if at once."""
-        for number, moving in enumerate(self._pushing):
-            summed = _ended("push", moving)
-            if summed is not None:
-                self._server.update(number, summed)
-            if not self._pulls and not is_only_sending(self._way):
-                self._pull(self._pushes[number])
-                self._end_pull()
-        self._pushing = []
-        while self._pulling:
-            self._end_pull()
+        """Finish the pushes, update the owned slices, and finish any pulls."""
+        for bucket, transfer in enumerate(self._pending_pushes):
+            grad_sum = _finish_profiled("push", transfer)
+            if grad_sum is not None:
+                self._server.update(bucket, grad_sum)
+            if not self._pulls and not is_send_only(self._route):
+                self._start_pull(self._pushes[bucket])
+                self._finish_pull()
+        self._pending_pushes = []
+        while self._pending_pulls:
+            self._finish_pull()
 
-    def settle(self) -> None:
-        """Pull what is new, if the next forward would have."""
-        for pieces in self._pulls:
-            self._pull(pieces)
-            self._end_pull()
+    def sync_parameters(self) -> None:
+        """Run the pulls that are otherwise deferred to the next forward pass."""
+        for slices in self._pulls:
+            self._start_pull(slices)
+            self._finish_pull()
 
-    def _push(self, number: int) -> None:
-        pieces = self._pushes[number]
-        gradients = [each.grad for each in self._layout.parameters]
-        values = packed([_there(each) for each in gradients], pieces, self._layout.pushed)
-        self._tell("push", values)
-        moving = Moving(push(self._way, values, pieces, self._layout.pushed))
-        self._pushing.append(moving)
-        if not self._pulls and is_only_sending(self._way):
-            self._pull(pieces)
+    def _start_push(self, bucket: int) -> None:
+        slices = self._pushes[bucket]
+        gradients = [parameter.grad for parameter in self._layout.parameters]
+        values = pack_slices(
+            [_gradient_or_empty(gradient) for gradient in gradients],
+            slices,
+            self._layout.push_dtype,
+        )
+        self._record_message("push", values)
+        transfer = PendingTransfer(push(self._route, values, slices, self._layout.push_dtype))
+        self._pending_pushes.append(transfer)
+        if not self._pulls and is_send_only(self._route):
+            self._start_pull(slices)
 
-    def _pull(self, pieces: Pieces) -> None:
-        dtype = self._layout.pulled
-        size = sum(each.length for each in pieces)
-        self._tell("pull", torch.empty(size, dtype=dtype, device="meta"))
-        own = self._server.values(kept(self._way, pieces), dtype)
-        self._pulling.append((pieces, Moving(pull(self._way, own, pieces, dtype))))
+    def _start_pull(self, slices: TensorSlices) -> None:
+        dtype = self._layout.pull_dtype
+        num_elements = sum(tensor_slice.length for tensor_slice in slices)
+        self._record_message("pull", torch.empty(num_elements, dtype=dtype, device="meta"))
+        owned_values = self._server.read_slices(get_owned_slices(self._route, slices), dtype)
+        self._pending_pulls.append(
+            (slices, PendingTransfer(pull(self._route, owned_values, slices, dtype)))
+        )
 
-    def _end_pull(self) -> None:
-        pieces, moving = self._pulling.pop(0)
-        values = _ended("pull", moving)
+    def _finish_pull(self) -> None:
+        slices, transfer = self._pending_pulls.pop(0)
+        values = _finish_profiled("pull", transfer)
         assert values is not None, "a worker gets what it asks for"
-        unpack(values, self._layout.parameters, pieces)
+        unpack_into_parameters(values, self._layout.parameters, slices)
 
     def _before_segment(self, layer: nn.Module, inputs: Any) -> None:
-        """Wait for the parameters of a segment before the first of its layers."""
+        """Wait for a segment's parameters before its first layer runs."""
         del layer, inputs
-        if self._pulling:
-            self._end_pull()
+        if self._pending_pulls:
+            self._finish_pull()
 
-    def _tell(self, pattern: str, message: torch.Tensor) -> None:
+    def _record_message(self, pattern: str, message: torch.Tensor) -> None:
         if self.recorder is not None:
-            self.recorder.count(pattern, "data", self._replicas, message.nbytes)
+            self.recorder.record_message(pattern, "data", self._num_replicas, message.nbytes)
 
 
-def _ended(pattern: str, moving: Moving) -> torch.Tensor | None:
-    """Content of a message, waited for under a name that a profile shows."""
+def _finish_profiled(pattern: str, transfer: PendingTransfer) -> torch.Tensor | None:
+    """Finish a transfer inside a named profiler range, and return its result."""
     with record_function(f"served:{pattern}"):
-        return moving.end()
+        return transfer.finish()
 
 
-def _there(gradient: torch.Tensor | None) -> torch.Tensor:
+def _gradient_or_empty(gradient: torch.Tensor | None) -> torch.Tensor:
     return torch.empty(0) if gradient is None else gradient

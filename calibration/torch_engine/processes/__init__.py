@@ -1,1 +1,1 @@
-"""Ranks as processes: started, watched, ended."""
+"""Start, supervise and stop the processes of a run."""

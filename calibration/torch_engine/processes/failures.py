@@ -1,8 +1,8 @@
-"""Which of several failed ranks is to blame, and what to say.
+"""Find the root cause when several ranks fail, and word the error.
 
-One rank that fails takes others with it: they see its connections close, or wait for it
-until their time is up. What they say is a consequence. To blame is a rank that was
-killed, else one with an error of its own, else one that others waited for.
+When one rank fails, its peers see closed connections or time out. Those errors are secondary. The
+root cause is a rank that was killed, else one that raised its own error, else one that the others
+waited for.
 """
 
 from __future__ import annotations
@@ -14,109 +14,112 @@ from typing import NamedTuple
 from rehearsal.calibration.torch_engine.errors import RankError
 from rehearsal.topologies.units import Seconds
 
-_LATE = ("timed out", "timeout", "timedout")
-_LOST = ("gloo", "connection closed", "connection reset", "broken pipe", "nccl")
-_COMMUNICATION = ("DistBackendError", "DistNetworkError")
+_TIMEOUT_KEYWORDS = ("timed out", "timeout", "timedout")
+_DISCONNECT_KEYWORDS = ("gloo", "connection closed", "connection reset", "broken pipe", "nccl")
+_DIST_ERROR_NAMES = ("DistBackendError", "DistNetworkError")
 
 
-class Failure(NamedTuple):
+class RankFailure(NamedTuple):
     """How a rank failed.
 
     Fields:
-        text: its error, or what it printed last.
-        trace: where it was, as Python prints it.
-        code: exit code of one that ended without a word; None of one that spoke.
+        message: Its error, or its last line of output.
+        trace: Its Python traceback.
+        exit_code: Set only if it exited without reporting an error.
     """
 
-    text: str
+    message: str
     trace: str = ""
-    code: int | None = None
+    exit_code: int | None = None
 
     @property
-    def is_late(self) -> bool:
-        """Whether it waited for others in vain."""
-        return self.is_consequence and _has(self.text, _LATE)
+    def is_timeout(self) -> bool:
+        """Whether the rank timed out waiting for a peer."""
+        return self.is_secondary and _contains_any(self.message, _TIMEOUT_KEYWORDS)
 
     @property
-    def is_consequence(self) -> bool:
-        """Whether the error is what a rank sees of another's."""
-        if self.code is not None:
+    def is_secondary(self) -> bool:
+        """Whether the error is only a symptom of another rank's failure."""
+        if self.exit_code is not None:
             return False
-        lost = _has(self.text, (*_LATE, *_LOST))
-        is_native = self.text.startswith(("RuntimeError", *_COMMUNICATION))
-        return lost and is_native
+        mentions_peer = _contains_any(self.message, (*_TIMEOUT_KEYWORDS, *_DISCONNECT_KEYWORDS))
+        is_torch_error = self.message.startswith(("RuntimeError", *_DIST_ERROR_NAMES))
+        return mentions_peer and is_torch_error
 
 
-class Death(NamedTuple):
-    """End of a rank that the others went on without.
+class WorkerExit(NamedTuple):
+    """A worker that died while the others continued; the fields are JSON keys.
 
     Fields:
-        rank: its number.
-        how: it ended, such as `was killed by SIGKILL`.
+        how: The cause, such as `was killed by SIGKILL`.
     """
 
     rank: int
     how: str
 
 
-def is_lost(error: RuntimeError) -> bool:
-    """Whether an error says that the process at the other end is gone."""
-    failure = Failure(f"{type(error).__name__}: {error}")
-    return failure.is_consequence and not failure.is_late
+def is_peer_disconnect(error: RuntimeError) -> bool:
+    """Return whether an error means that the peer process has died."""
+    failure = RankFailure(f"{type(error).__name__}: {error}")
+    return failure.is_secondary and not failure.is_timeout
 
 
-def blame(
-    failures: Mapping[int, Failure],
-    places: Mapping[int, str],
-    hosts: Sequence[str],
-    waited: Seconds,
+def build_root_cause_error(
+    failures: Mapping[int, RankFailure],
+    progress_by_rank: Mapping[int, str],
+    host_names: Sequence[str],
+    timeout: Seconds,
 ) -> RankError:
-    """Error of a world of which some ranks failed.
+    """Build the error that names the root cause of a failed run.
 
     Args:
-        failures: in the order in which they came, by rank.
-        places: where ranks without any answer are.
-        hosts: of all ranks.
-        waited: how long ranks wait for each other [s].
+        failures: By rank, in order of arrival.
+        progress_by_rank: Last progress message of each rank that has not answered.
     """
-    dead = [rank for rank, failure in failures.items() if failure.code is not None]
-    causes = [rank for rank, failure in failures.items() if not failure.is_consequence]
-    late = [rank for rank, failure in failures.items() if failure.is_late]
-    if dead or causes:
-        return _of_one((dead or causes)[0], failures, hosts)
-    if late and places:
-        return hung(places, hosts, f"the other ranks timed out after {waited:g} s")
-    return _of_one(min(failures), failures, hosts)
+    exited_ranks = [rank for rank, failure in failures.items() if failure.exit_code is not None]
+    raising_ranks = [rank for rank, failure in failures.items() if not failure.is_secondary]
+    timed_out_ranks = [rank for rank, failure in failures.items() if failure.is_timeout]
+    if exited_ranks or raising_ranks:
+        return _build_rank_error((exited_ranks or raising_ranks)[0], failures, host_names)
+    if timed_out_ranks and progress_by_rank:
+        return build_hang_error(
+            progress_by_rank, host_names, f"the other ranks timed out after {timeout:g} s"
+        )
+    return _build_rank_error(min(failures), failures, host_names)
 
 
-def hung(places: Mapping[int, str], hosts: Sequence[str], why: str) -> RankError:
-    """Error of ranks that give no sign."""
-    named = [f"rank {rank} ({hosts[rank]})" for rank in sorted(places)]
-    where = sorted({place for place in places.values() if place})
-    at = f" at {' and '.join(where)}" if where else ""
-    text = f"{', '.join(named)}: hung{at}; {why}"
-    return RankError(text, min(places) if len(places) == 1 else None)
+def build_hang_error(
+    progress_by_rank: Mapping[int, str], host_names: Sequence[str], reason: str
+) -> RankError:
+    """Build the error for ranks that do not respond."""
+    rank_labels = [f"rank {rank} ({host_names[rank]})" for rank in sorted(progress_by_rank)]
+    locations = sorted({location for location in progress_by_rank.values() if location})
+    location_note = f" at {' and '.join(locations)}" if locations else ""
+    message = f"{', '.join(rank_labels)}: hung{location_note}; {reason}"
+    return RankError(message, min(progress_by_rank) if len(progress_by_rank) == 1 else None)
 
 
-def _of_one(rank: int, failures: Mapping[int, Failure], hosts: Sequence[str]) -> RankError:
+def _build_rank_error(
+    rank: int, failures: Mapping[int, RankFailure], host_names: Sequence[str]
+) -> RankError:
     failure = failures[rank]
-    text = failure.text.splitlines()[0] if failure.text else ""
-    if failure.code is not None:
-        said = f"; last output: {text}" if text else ""
-        text = f"{ended(failure.code)}{said}"
-    elif failure.is_late:
-        text = f"timed out waiting for another rank: {text}"
-    elif failure.is_consequence:
-        text = f"lost the connection to another rank: {text}"
-    return RankError(f"rank {rank} ({hosts[rank]}): {text}", rank, failure.trace)
+    message = failure.message.splitlines()[0] if failure.message else ""
+    if failure.exit_code is not None:
+        output_note = f"; last output: {message}" if message else ""
+        message = f"{describe_exit(failure.exit_code)}{output_note}"
+    elif failure.is_timeout:
+        message = f"timed out waiting for another rank: {message}"
+    elif failure.is_secondary:
+        message = f"lost the connection to another rank: {message}"
+    return RankError(f"rank {rank} ({host_names[rank]}): {message}", rank, failure.trace)
 
 
-def ended(code: int) -> str:
-    """How a process ended that left an exit code."""
-    if code < 0:
-        return f"was killed by {signal.Signals(-code).name}"
-    return f"exited with code {code} without reporting an error"
+def describe_exit(exit_code: int) -> str:
+    """Describe a process's exit code in words."""
+    if exit_code < 0:
+        return f"was killed by {signal.Signals(-exit_code).name}"
+    return f"exited with code {exit_code} without reporting an error"
 
 
-def _has(text: str, words: Sequence[str]) -> bool:
-    return any(word in text.lower() for word in words)
+def _contains_any(text: str, keywords: Sequence[str]) -> bool:
+    return any(keyword in text.lower() for keyword in keywords)

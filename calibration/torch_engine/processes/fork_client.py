@@ -1,6 +1,6 @@
-"""The fork server as its parent sees it: started once, asked for ranks, told of ends.
+"""The parent's handle on the fork server, which starts ranks and reports their exits.
 
-Limits: Linux; ends are told by process files (pidfd).
+Limits: Linux only, because exits are detected with pidfds.
 """
 
 from __future__ import annotations
@@ -18,113 +18,113 @@ from typing import Any
 
 import rehearsal
 from rehearsal.calibration.torch_engine.errors import RunError, require_torch
-from rehearsal.calibration.torch_engine.processes.slots import Slot
+from rehearsal.calibration.torch_engine.processes.slots import RankSlot
 from rehearsal.topologies.units import Seconds
 
-_ROOT = Path(rehearsal.__file__).parents[1]
-_MODULE = "rehearsal.calibration.torch_engine.processes.fork_server"
-_ENDED = "the fork server has exited"
-_PATIENCE: Seconds = 60.0  # for torch to be loaded, and for any answer after that
+_PACKAGE_ROOT = Path(rehearsal.__file__).parents[1]
+_SERVER_MODULE = "rehearsal.calibration.torch_engine.processes.fork_server"
+_EXITED_MESSAGE = "the fork server has exited"
+_TIMEOUT: Seconds = 60.0  # for importing torch, and for each later reply
 
 
 class ForkClient:
-    """Starts ranks through a server of its own."""
+    """Starts a fork server, and starts ranks through it."""
 
     def __init__(self) -> None:
-        self._asking = Lock()  # one question and its answer at a time
-        self._codes: dict[int, int] = {}  # exit codes of processes that ended
-        self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._socket.settimeout(_PATIENCE)
-        self._errors = os.memfd_create("fork-server")
-        paths = [str(_ROOT), *filter(None, [os.environ.get("PYTHONPATH")])]
-        variables = {"PYTHONPATH": os.pathsep.join(paths), "OMP_NUM_THREADS": "1"}
-        with theirs:
+        self._request_lock = Lock()  # one request and its reply at a time
+        self._exit_codes: dict[int, int] = {}  # by pid
+        self._socket, server_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._socket.settimeout(_TIMEOUT)
+        self._output_fd = os.memfd_create("fork-server")
+        paths = [str(_PACKAGE_ROOT), *filter(None, [os.environ.get("PYTHONPATH")])]
+        extra_env = {"PYTHONPATH": os.pathsep.join(paths), "OMP_NUM_THREADS": "1"}
+        with server_socket:
             self._process = subprocess.Popen(  # noqa: S603 - our own words
-                [sys.executable, "-m", _MODULE, str(theirs.fileno())],
+                [sys.executable, "-m", _SERVER_MODULE, str(server_socket.fileno())],
                 stdin=subprocess.DEVNULL,
-                stdout=self._errors,
-                stderr=self._errors,
-                pass_fds=[theirs.fileno()],
-                env={**os.environ, **variables},
-                start_new_session=True,  # control-C is for us: it ends with us
+                stdout=self._output_fd,
+                stderr=self._output_fd,
+                pass_fds=[server_socket.fileno()],
+                env={**os.environ, **extra_env},
+                start_new_session=True,  # Ctrl-C reaches only us; the server exits with us
             )
 
-    def start(self, rank: int, size: int, slot: Slot, connection: int, errors: int) -> int:
-        """Start a rank and return its process number.
+    def start(
+        self, rank: int, world_size: int, slot: RankSlot, connection_fd: int, output_fd: int
+    ) -> int:
+        """Start a rank and return its pid.
 
         Args:
-            rank, size: its number, of how many.
-            slot: where.
-            connection: file of its end of a connection, for tasks and answers.
-            errors: file that takes what it prints.
+            connection_fd: The rank's end of the pipe for tasks and results.
+            output_fd: The file that receives its stdout and stderr.
         """
         request = {
             "rank": rank,
-            "size": size,
-            "entrance": slot.entrance,
-            "environment": slot.variables(),
+            "size": world_size,
+            "entrance": slot.namespaces,
+            "environment": slot.build_environment(),
             "path": sys.path,
         }
-        with self._asking:
+        with self._request_lock:
             message = json.dumps(request).encode()
             try:
-                socket.send_fds(self._socket, [message], [connection, errors])
+                socket.send_fds(self._socket, [message], [connection_fd, output_fd])
             except BrokenPipeError:
-                raise self._gone(_ENDED) from None
-            while "started" not in (answer := self._heard()):
-                self._codes[answer["ended"]] = answer["code"]
-            process = answer["started"]
-            self._codes.pop(process, None)  # of an earlier one with the same number
-            return process
+                raise self._build_start_error(_EXITED_MESSAGE) from None
+            while "started" not in (reply := self._receive_reply()):
+                self._exit_codes[reply["ended"]] = reply["code"]
+            pid = reply["started"]
+            self._exit_codes.pop(pid, None)  # pids can be reused
+            return pid
 
-    def code(self, process: int) -> int:
-        """Exit code of a process that has ended; negative for a signal."""
-        with self._asking:
-            while process not in self._codes:
-                answer = self._heard()
-                self._codes[answer["ended"]] = answer["code"]
-            return self._codes[process]
+    def wait_exit_code(self, pid: int) -> int:
+        """Wait for a process's exit code, which is negative for a signal."""
+        with self._request_lock:
+            while pid not in self._exit_codes:
+                reply = self._receive_reply()
+                self._exit_codes[reply["ended"]] = reply["code"]
+            return self._exit_codes[pid]
 
     def close(self) -> None:
-        """End the fork server, and with it all its ranks."""
+        """Kill the fork server, and with it all its ranks."""
         self._socket.close()
-        self._process.kill()  # it may be loading torch, and hears nothing meanwhile
+        self._process.kill()  # it does not read the socket while importing torch
         self._process.wait()
-        os.close(self._errors)
+        os.close(self._output_fd)
 
-    def _heard(self) -> dict[str, int]:
-        why = _ENDED
+    def _receive_reply(self) -> dict[str, int]:
+        reason = _EXITED_MESSAGE
         try:
             data = self._socket.recv(4096)
         except TimeoutError:
             data = b""
-            why = f"no response in {_PATIENCE:.0f} s; is the machine overloaded?"
+            reason = f"no response in {_TIMEOUT:.0f} s; is the machine overloaded?"
         except ConnectionError:
             data = b""
         if not data:
-            raise self._gone(why)
-        answer: dict[str, int] = json.loads(data)
-        return answer
+            raise self._build_start_error(reason)
+        reply: dict[str, int] = json.loads(data)
+        return reply
 
-    def _gone(self, why: str) -> RunError:
-        """Error that says what happened: the process's last words, or else `why`."""
-        said = last_words(self._errors)
-        return RunError(f"cannot start the ranks: {said or why}")
+    def _build_start_error(self, reason: str) -> RunError:
+        """Build an error from the server's last output, or else from `reason`."""
+        last_line = read_last_line(self._output_fd)
+        return RunError(f"cannot start the ranks: {last_line or reason}")
 
 
 @cache
-def fork_client() -> ForkClient:
-    """Fork server of this process, started at the first call."""
+def get_fork_client() -> ForkClient:
+    """Return this process's fork client, starting the server on the first call."""
     require_torch()
-    started = ForkClient()
-    atexit.register(started.close)
-    return started
+    client = ForkClient()
+    atexit.register(client.close)
+    return client
 
 
-def last_words(file: int) -> str:
-    """The last line that a process printed to a file."""
-    end = os.lseek(file, 0, os.SEEK_END)
-    most = 2000
-    text = os.pread(file, most, max(0, end - most)).decode(errors="replace")
+def read_last_line(fd: int) -> str:
+    """Return the last non-empty line that a process wrote to a file."""
+    file_size = os.lseek(fd, 0, os.SEEK_END)
+    max_bytes = 2000
+    text = os.pread(fd, max_bytes, max(0, file_size - max_bytes)).decode(errors="replace")
     lines: list[Any] = [line for line in text.splitlines() if line.strip()]
     return lines[-1].strip() if lines else ""

@@ -1,8 +1,7 @@
-"""The process that forks ranks: it has loaded torch once, so that they start at once.
+"""A server that imports torch once and forks ranks, so that they start quickly.
 
-It is asked over a socket, one request a rank, and says which process each is and how
-it ended. It ends with the process that asks, and its ranks end with it: each asks the
-kernel to be killed when its parent is gone.
+It reads one request per rank from a socket, and replies with each rank's pid and later its exit
+code. It exits with its parent, and the kernel kills its ranks when it exits.
 """
 
 from __future__ import annotations
@@ -17,90 +16,90 @@ from importlib import import_module
 from multiprocessing.connection import Connection
 from typing import Any
 
-from rehearsal.calibration.emulation.namespace_entry import Entrance, die_with, enter
-from rehearsal.calibration.torch_engine.processes.rank import serve
+from rehearsal.calibration.emulation.setns import NamespacePaths, die_with_parent, enter_namespaces
+from rehearsal.calibration.torch_engine.processes.rank import serve_tasks
 
-PRELOADED = (
-    "rehearsal.calibration.torch_engine.training",
+PRELOADED_MODULES = (
+    "rehearsal.calibration.torch_engine.trainer",
     "rehearsal.calibration.torch_engine.timed.task",
     "torch._dynamo",
 )
-REQUEST = 65_536  # most bytes of a request
+MAX_REQUEST_BYTES = 65_536
 
 
 class ForkServer:
-    """Forks ranks on request and says how each ended."""
+    """Forks ranks on request and reports their exit codes."""
 
-    def __init__(self, requests: socket.socket) -> None:
-        self._requests = requests
-        self._process = os.getpid()
-        self._parent = os.pidfd_open(os.getppid())
-        self._ranks: dict[int, int] = {}  # by the file that shows its end
+    def __init__(self, request_socket: socket.socket) -> None:
+        self._socket = request_socket
+        self._pid = os.getpid()
+        self._parent_pidfd = os.pidfd_open(os.getppid())
+        self._pid_by_pidfd: dict[int, int] = {}
 
     def run(self) -> None:
-        """Answer until the process that asks is gone."""
+        """Serve requests until the parent exits."""
         while True:
-            requests = self._requests.fileno()
-            waiting = [requests, self._parent, *self._ranks]
-            ready, _, _ = select.select(waiting, [], [])
-            if self._parent in ready:
+            socket_fd = self._socket.fileno()
+            watched_fds = [socket_fd, self._parent_pidfd, *self._pid_by_pidfd]
+            ready, _, _ = select.select(watched_fds, [], [])
+            if self._parent_pidfd in ready:
                 return
-            for file in set(ready) & set(self._ranks):
-                self._say_end(file)
-            if requests in ready and not self._answer():
+            for fd in set(ready) & set(self._pid_by_pidfd):
+                self._report_exit(fd)
+            if socket_fd in ready and not self._handle_request():
                 return
 
-    def _answer(self) -> bool:
-        """Start the rank of one request; say whether there was one."""
-        data, files, _, _ = socket.recv_fds(self._requests, REQUEST, 2)
+    def _handle_request(self) -> bool:
+        """Fork the rank of one request; return False if the socket has closed."""
+        data, fds, _, _ = socket.recv_fds(self._socket, MAX_REQUEST_BYTES, 2)
         if not data:
             return False
         request = json.loads(data)
-        process = os.fork()
-        if not process:
-            self._become(request, *files)
-        for file in files:
-            os.close(file)
-        self._ranks[os.pidfd_open(process)] = process
-        self._say({"started": process})
+        pid = os.fork()
+        if not pid:
+            self._run_as_rank(request, *fds)
+        for fd in fds:
+            os.close(fd)
+        self._pid_by_pidfd[os.pidfd_open(pid)] = pid
+        self._send_reply({"started": pid})
         return True
 
-    def _become(self, request: dict[str, Any], connection: int, errors: int) -> None:
-        """Be a rank until its end."""
+    def _run_as_rank(self, request: dict[str, Any], connection_fd: int, output_fd: int) -> None:
+        """Run a rank in the forked child; this never returns."""
         try:
-            die_with(self._process)
-            self._requests.close()
-            for file in (self._parent, *self._ranks):
-                os.close(file)
-            os.dup2(errors, 1)
-            os.dup2(errors, 2)
+            die_with_parent(self._pid)
+            self._socket.close()
+            for fd in (self._parent_pidfd, *self._pid_by_pidfd):
+                os.close(fd)
+            os.dup2(output_fd, 1)
+            os.dup2(output_fd, 2)
             if request["entrance"]:
-                enter(Entrance(*request["entrance"]))
+                enter_namespaces(NamespacePaths(*request["entrance"]))
             os.environ.update(request["environment"])
             sys.path[:] = request["path"]
-            serve(Connection(connection), request["rank"], request["size"])
+            serve_tasks(Connection(connection_fd), request["rank"], request["size"])
         except BaseException as error:  # noqa: BLE001 - it has nobody else to tell
-            os.write(errors, f"{type(error).__name__}: {error}\n".encode())
+            os.write(output_fd, f"{type(error).__name__}: {error}\n".encode())
             os._exit(1)
         os._exit(0)
 
-    def _say_end(self, file: int) -> None:
-        process = self._ranks.pop(file)
-        os.close(file)
-        _, status = os.waitpid(process, 0)
-        self._say({"ended": process, "code": os.waitstatus_to_exitcode(status)})
+    def _report_exit(self, pidfd: int) -> None:
+        pid = self._pid_by_pidfd.pop(pidfd)
+        os.close(pidfd)
+        _, status = os.waitpid(pid, 0)
+        self._send_reply({"ended": pid, "code": os.waitstatus_to_exitcode(status)})
 
-    def _say(self, answer: dict[str, int]) -> None:
-        self._requests.send(json.dumps(answer).encode())
+    def _send_reply(self, reply: dict[str, int]) -> None:
+        self._socket.send(json.dumps(reply).encode())
 
 
 def main() -> None:
-    """Load what ranks need, then answer."""
-    requests = socket.socket(fileno=int(sys.argv[1]))
-    for name in PRELOADED:
+    """Import the modules that ranks need, then serve requests."""
+    request_socket = socket.socket(fileno=int(sys.argv[1]))
+    for name in PRELOADED_MODULES:
         import_module(name)
     gc.freeze()  # or every rank's collector would walk, and so copy, all of torch
-    ForkServer(requests).run()
+    ForkServer(request_socket).run()
 
 
 if __name__ == "__main__":

@@ -1,7 +1,6 @@
-"""Which GPU each rank gets, and the torch.distributed backend that follows from it.
+"""Assign GPUs to ranks, and select the torch.distributed backend.
 
-Gloo is never chosen for GPU tensors unless it is asked for: its times say nothing about
-NCCL's.
+Gloo is used for GPU tensors only on request, because its times say nothing about NCCL's.
 """
 
 from __future__ import annotations
@@ -23,105 +22,105 @@ from rehearsal.topologies.units import Bytes
 
 Backend = Literal["nccl", "gloo"]
 
-NCCL = "cuda:nccl,cpu:gloo"
+NCCL_BACKEND = "cuda:nccl,cpu:gloo"
 """NCCL for GPU tensors. Barriers, results and parameter servers use host tensors."""
 
-_DEVICES = "rehearsal.calibration.devices"
-_QUERY = f"import json, {__name__} as gpus; print(json.dumps(gpus.query_all()))"
+_DEVICES_MODULE = "rehearsal.calibration.devices"
+_QUERY_SCRIPT = f"import json, {__name__} as gpus; print(json.dumps(gpus.query_all()))"
 
 
-class Gpu(NamedTuple):
-    """A GPU's UUID and its free memory [B]."""
+class GpuInfo(NamedTuple):
+    """A GPU's UUID and its free memory."""
 
     uuid: str
-    free: Bytes
+    free_bytes: Bytes
 
 
-def gpus_of_ranks(workers: Sequence[int], world: LaunchedWorld | None = None) -> list[Gpu]:
-    """The GPU of each worker.
+def assign_gpus(worker_ranks: Sequence[int], world: LaunchedWorld | None = None) -> list[GpuInfo]:
+    """Return the GPU of each worker.
 
     Args:
-        workers: ranks that compute; under a launcher, in its numbering.
-        world: of a launched job, in which each rank queries only its own GPU.
+        worker_ranks: Under a launcher, in the launcher's numbering.
+        world: A launched job, in which each rank queries only its own GPU.
 
     Raises:
-        UnrunnableError: a worker has no GPU.
+        UnrunnableError: A worker has no GPU.
     """
     if world is None:
         gpus = local_gpus()
-        return [gpus[rank % len(gpus)] for rank in workers]
+        return [gpus[rank % len(gpus)] for rank in worker_ranks]
     _require_gpu_build()
-    own = query(world.local_rank) if world.launch.rank in workers else None
-    everyone = world.all_gather(own)
-    found = [gpu for rank in workers if (gpu := everyone[rank])]
-    if len(found) < len(workers):
-        rank = next(rank for rank in workers if not everyone[rank])
+    local_gpu = query_gpu(world.local_rank) if world.launch.rank in worker_ranks else None
+    gpu_by_rank = world.all_gather(local_gpu)
+    worker_gpus = [gpu for rank in worker_ranks if (gpu := gpu_by_rank[rank])]
+    if len(worker_gpus) < len(worker_ranks):
+        rank = next(rank for rank in worker_ranks if not gpu_by_rank[rank])
         raise UnrunnableError(f"--device cuda: torch finds no GPU on rank {rank}")
-    return found
+    return worker_gpus
 
 
-def ranks_per_gpu(gpus: Sequence[Gpu]) -> int:
-    """Workers on the most shared GPU [1]."""
+def ranks_per_gpu(gpus: Sequence[GpuInfo]) -> int:
+    """Return the largest number of workers that share a GPU."""
     return max(Counter(gpu.uuid for gpu in gpus).values())
 
 
-def gpu_backend(gpus: Sequence[Gpu], wanted: Backend | None = None) -> str:
-    """Backend for workers on these GPUs.
+def select_gpu_backend(gpus: Sequence[GpuInfo], requested: Backend | None = None) -> str:
+    """Select the backend for workers on these GPUs.
 
     Raises:
-        UnrunnableError: workers share a GPU, and Gloo was not asked for.
+        UnrunnableError: Workers share a GPU, and Gloo was not requested.
     """
-    if wanted == "gloo":
+    if requested == "gloo":
         return "gloo"
     if ranks_per_gpu(gpus) > 1:
-        count = len({gpu.uuid for gpu in gpus})
+        num_gpus = len({gpu.uuid for gpu in gpus})
         raise UnrunnableError(
-            f"NCCL needs one GPU per rank, but {len(gpus)} ranks would share {count};"
+            f"NCCL needs one GPU per rank, but {len(gpus)} ranks would share {num_gpus};"
             " use fewer ranks, launch on more nodes with torchrun or srun, or add"
             " --backend gloo to share GPUs (its times say nothing about NCCL)"
         )
-    return NCCL
+    return NCCL_BACKEND
 
 
-def local_gpus() -> list[Gpu]:
-    """This machine's GPUs, queried in a child so that no CUDA context stays behind.
+def local_gpus() -> list[GpuInfo]:
+    """Query this machine's GPUs in a child, so that no CUDA context stays behind.
 
     Raises:
-        UnrunnableError: there is none, or torch cannot use it.
+        UnrunnableError: There is no GPU that torch can use.
     """
     _require_gpu_build()
-    done = subprocess.run(  # noqa: S603 - a fixed command
-        [sys.executable, "-c", _QUERY], capture_output=True, text=True, check=False
+    process = subprocess.run(  # noqa: S603 - a fixed command
+        [sys.executable, "-c", _QUERY_SCRIPT], capture_output=True, text=True, check=False
     )
-    found = json.loads(done.stdout.splitlines()[-1]) if not done.returncode else []
-    if not found:
-        said = done.stderr.strip().splitlines() if done.returncode else []
-        reason = said[-1] if said else "torch finds no GPU"
+    gpu_rows = json.loads(process.stdout.splitlines()[-1]) if not process.returncode else []
+    if not gpu_rows:
+        error_lines = process.stderr.strip().splitlines() if process.returncode else []
+        reason = error_lines[-1] if error_lines else "torch finds no GPU"
         raise UnrunnableError(f"--device cuda: {reason}; use --device cpu")
-    return [Gpu(*each) for each in found]
+    return [GpuInfo(*gpu_row) for gpu_row in gpu_rows]
 
 
-def query(local_rank: int) -> Gpu | None:
-    """Select the GPU of a node's n-th rank and describe it; None if there is none."""
-    device = import_module(_DEVICES).device_of("cuda")
+def query_gpu(local_rank: int) -> GpuInfo | None:
+    """Select and describe the GPU of a local rank; None if there is no GPU."""
+    device = import_module(_DEVICES_MODULE).device_of("cuda")
     if not device.count():
         return None
     device.select(local_rank)
-    return Gpu(device.uuid(), device.free_memory())
+    return GpuInfo(device.uuid(), device.free_memory())
 
 
-def query_all() -> list[Gpu | None]:
+def query_all() -> list[GpuInfo | None]:
     """Describe every visible GPU."""
-    count = import_module(_DEVICES).device_of("cuda").count()
-    return [query(number) for number in range(count)]
+    num_gpus = import_module(_DEVICES_MODULE).device_of("cuda").count()
+    return [query_gpu(local_rank) for local_rank in range(num_gpus)]
 
 
 def _require_gpu_build() -> None:
-    """Refuse a build of torch with neither CUDA nor ROCm, without importing it."""
-    module = find_spec("torch")
-    assert module is not None, "torch is required first"
-    assert module.origin is not None, "same"
-    version = run_path(str(Path(module.origin).with_name("version.py")))
+    """Reject a torch build without CUDA or ROCm, without importing torch."""
+    module_spec = find_spec("torch")
+    assert module_spec is not None, "torch is required first"
+    assert module_spec.origin is not None, "same"
+    version = run_path(str(Path(module_spec.origin).with_name("version.py")))
     if not version.get("cuda") and not version.get("hip"):
         raise UnrunnableError(
             "--device cuda: the installed torch is a CPU-only build; install a CUDA"

@@ -1,4 +1,4 @@
-"""Whether other processes would disturb a measurement."""
+"""Detect CPU load from other processes, which would disturb a measurement."""
 
 from __future__ import annotations
 
@@ -7,27 +7,27 @@ from pathlib import Path
 
 from rehearsal.topologies.units import Seconds
 
-_SAMPLE: Seconds = 0.5
-_BUSY_SHARE = 0.2  # of all cores
+_SAMPLE_TIME: Seconds = 0.5
+_BUSY_FRACTION = 0.2  # of all cores
 
 
 def busy_warning() -> str:
-    """A warning if other processes use the CPUs right now; otherwise empty.
+    """Return a warning if other processes use the CPUs now, or else an empty string.
 
-    The load average would not do: it lags by a minute, so it counts a calibration that
-    has just ended.
+    The load average is unsuitable: it lags by a minute, so it includes a calibration that has just
+    ended.
     """
-    before = _ticks()
-    time.sleep(_SAMPLE)
-    idle, total = (now - then for now, then in zip(_ticks(), before, strict=True))
-    share = 1 - idle / total if total else 0.0
-    if share < _BUSY_SHARE:
+    start_ticks = _ticks()
+    time.sleep(_SAMPLE_TIME)
+    idle, total = (end - start for end, start in zip(_ticks(), start_ticks, strict=True))
+    busy_fraction = 1 - idle / total if total else 0.0
+    if busy_fraction < _BUSY_FRACTION:
         return ""
-    return f"this machine is busy: other processes use {100 * share:.0f} % of its CPUs"
+    return f"this machine is busy: other processes use {100 * busy_fraction:.0f} % of its CPUs"
 
 
 def _ticks() -> tuple[int, int]:
-    """Idle and total time of all cores since boot, in clock ticks (proc(5))."""
+    """Return the idle and total clock ticks of all cores since boot (proc(5))."""
     line = Path("/proc/stat").read_text(encoding="utf-8").partition("\n")[0]
-    ticks = [int(word) for word in line.split()[1:9]]
+    ticks = [int(column) for column in line.split()[1:9]]
     return ticks[3] + ticks[4], sum(ticks)

@@ -1,6 +1,7 @@
-"""What a rank does: it waits for tasks, joins a process group for each, and answers.
+"""The main loop of a rank: receive a task, run it in a process group, and reply.
 
-No torch object leaves it: results are pickled here and unpickled where they are read.
+Results are pickled in the rank and unpickled by their reader, so no live torch object leaves the
+process.
 """
 
 from __future__ import annotations
@@ -21,13 +22,11 @@ from rehearsal.calibration.torch_engine.errors import UnrunnableError
 from rehearsal.topologies.units import Seconds
 
 
-class Session(NamedTuple):
-    """The process group of one task.
+class ProcessGroupConfig(NamedTuple):
+    """The arguments of `init_process_group` for one task.
 
     Fields:
-        store: in which ranks find each other: a file's path, or a `Store`.
-        backend: of torch.distributed.
-        timeout: how long a rank waits for another [s].
+        store: The path of a `FileStore`, or a `Store`.
     """
 
     store: Any
@@ -36,93 +35,98 @@ class Session(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
-    """A rank, as a task sees itself.
+class RankContext:
+    """The identity of a rank, as passed to its task.
 
     Fields:
-        rank: 0 … size - 1.
-        size: ranks of the world [1].
-        tell: says where the task has come to, which a message names if it hangs there.
-        local_rank: number within its node; None if all ranks are on this machine.
+        report_progress: Heartbeat; its last message appears in the error on a hang.
+        local_rank: None if all ranks are on this machine.
     """
 
     rank: int
-    size: int
-    tell: Callable[[str], None]
+    world_size: int
+    report_progress: Callable[[str], None]
     local_rank: int | None = None
 
     @property
-    def number_in_node(self) -> int:
-        """Which of its node's devices this rank takes."""
+    def device_index(self) -> int:
+        """The index of this rank's device within its node."""
         return self.rank if self.local_rank is None else self.local_rank
 
 
-Task = Callable[[Member], Any]
+RankFn = Callable[[RankContext], Any]
 
 _TIMEOUT: ContextVar[timedelta | None] = ContextVar("timeout", default=None)
 
 
-def serve(connection: Connection, rank: int, size: int) -> None:
-    """Do tasks until there are no more, or one fails."""
-    member = Member(rank, size, lambda place: connection.send_bytes(_place(place)))
+def serve_tasks(connection: Connection, rank: int, world_size: int) -> None:
+    """Run tasks until the connection closes or a task fails."""
+    rank_context = RankContext(
+        rank, world_size, lambda progress: connection.send_bytes(_encode_progress(progress))
+    )
     while True:
         try:
             message = connection.recv_bytes()
         except (EOFError, OSError):
             return
-        answer = _answer(message, member)
-        connection.send_bytes(pickle.dumps(answer))
-        if answer[0] != "result":
-            # Its groups are left as they are: to take leave of ranks that wait for
-            # this one would mean to wait for them.
+        reply = _run_task(message, rank_context)
+        connection.send_bytes(pickle.dumps(reply))
+        if reply[0] != "result":
+            # Skip destroying the process groups: that would block on ranks that are waiting for
+            # this one.
             os._exit(1)
 
 
-def _place(text: str) -> bytes:
+def _encode_progress(text: str) -> bytes:
     return pickle.dumps(("place", text))
 
 
-def _answer(message: bytes, member: Member) -> tuple[str, Any]:
+def _run_task(message: bytes, rank_context: RankContext) -> tuple[str, Any]:
     try:
-        task, session = pickle.loads(message)  # noqa: S301 - from our own parent
-        return "result", pickle.dumps(in_group(task, session, member))
+        task, group_config = pickle.loads(message)  # noqa: S301 - from our own parent
+        return "result", pickle.dumps(run_in_process_group(task, group_config, rank_context))
     except UnrunnableError as error:
         return "refusal", str(error)
     except BaseException as error:  # noqa: BLE001 - it goes to the parent
-        return "error", (cause_of(error), traceback.format_exc())
+        return "error", (format_root_cause(error), traceback.format_exc())
 
 
-def cause_of(error: BaseException) -> str:
-    """Message of an error, or of the one that it was raised for."""
+def format_root_cause(error: BaseException) -> str:
+    """Format the innermost cause of an exception."""
     while error.__cause__ is not None:
         error = error.__cause__
     return f"{type(error).__name__}: {str(error).strip()}"
 
 
-def in_group(task: Task, session: Session, member: Member) -> Any:
-    """Result of a task inside a process group, which is gone afterwards."""
+def run_in_process_group(
+    task: RankFn, group_config: ProcessGroupConfig, rank_context: RankContext
+) -> Any:
+    """Run a task in a new process group, and destroy the group afterwards."""
     import torch  # noqa: PLC0415 - the parent need not have it
     import torch.distributed as dist  # noqa: PLC0415 - same
 
     warnings.simplefilter("ignore", FutureWarning)
     torch.set_num_threads(1)
-    store, timeout = session.store, timedelta(seconds=session.timeout)
+    store, timeout = group_config.store, timedelta(seconds=group_config.timeout)
     if isinstance(store, str):
-        store = dist.FileStore(store, member.size)
+        store = dist.FileStore(store, rank_context.world_size)
     dist.init_process_group(
-        session.backend, store=store, rank=member.rank, world_size=member.size, timeout=timeout
+        group_config.backend,
+        store=store,
+        rank=rank_context.rank,
+        world_size=rank_context.world_size,
+        timeout=timeout,
     )
     _TIMEOUT.set(timeout)
-    result = task(member)
-    # What a task made and dropped has to be gone before its group: a model that
-    # outlives the group of its gradients hangs at exit.
+    result = task(rank_context)
+    # Collect first: a model that outlives its process group hangs at exit.
     gc.collect()
     dist.destroy_process_group()
     return result
 
 
 def new_group(ranks: Sequence[int] | None = None, backend: str | None = None) -> Any:
-    """A process group with the task's timeout, which torch does not pass on."""
+    """Create a process group with the task's timeout, which torch does not inherit."""
     import torch.distributed as dist  # noqa: PLC0415 - the parent need not have it
 
     return dist.new_group(ranks, timeout=_TIMEOUT.get(), backend=backend)

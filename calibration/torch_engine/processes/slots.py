@@ -1,4 +1,4 @@
-"""Where ranks start: on this machine, or each inside a host of an emulated network."""
+"""Where ranks start: on this machine, or in the hosts of an emulated network."""
 
 from __future__ import annotations
 
@@ -6,58 +6,49 @@ from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 from typing import TYPE_CHECKING, NamedTuple
 
-from rehearsal.calibration.emulation.namespace_entry import Entrance
+from rehearsal.calibration.emulation.setns import NamespacePaths
 
 if TYPE_CHECKING:
     from rehearsal.calibration.emulation.network import EmulatedNetwork
 
-_NOTHING: Mapping[str, str] = MappingProxyType({})
-_ALWAYS = {"OMP_NUM_THREADS": "1", "MASTER_ADDR": "127.0.0.1"}
+_EMPTY_ENV: Mapping[str, str] = MappingProxyType({})
+_COMMON_ENV = {"OMP_NUM_THREADS": "1", "MASTER_ADDR": "127.0.0.1"}
 
 
-class Slot(NamedTuple):
-    """The place of one rank.
+class RankSlot(NamedTuple):
+    """The location of one rank.
 
     Fields:
-        host: what messages call it.
-        entrance: namespaces that the rank enters; None for this machine as it is.
-        interface: over which it talks to other ranks.
-        environment: further variables.
+        host: The host's name in error messages.
+        namespaces: Linux namespaces to enter. None stays in the current ones.
+        interface: The network interface for torch.distributed.
+        environment: Additional environment variables.
     """
 
     host: str = "localhost"
-    entrance: Entrance | None = None
+    namespaces: NamespacePaths | None = None
     interface: str = "lo"
-    environment: Mapping[str, str] = _NOTHING
+    environment: Mapping[str, str] = _EMPTY_ENV
 
-    def variables(self) -> dict[str, str]:
-        """Environment of the rank."""
-        device = {f"{name}_SOCKET_IFNAME": self.interface for name in ("GLOO", "NCCL")}
-        return {**_ALWAYS, **device, **self.environment}
-
-
-def slots(world_size: int) -> tuple[Slot, ...]:
-    """Places of ranks that all run on this machine."""
-    return (Slot(),) * world_size
+    def build_environment(self) -> dict[str, str]:
+        """Build the rank's environment variables."""
+        interface_variables = {f"{name}_SOCKET_IFNAME": self.interface for name in ("GLOO", "NCCL")}
+        return {**_COMMON_ENV, **interface_variables, **self.environment}
 
 
-def host_slots(count: int, what: str = "host of") -> tuple[Slot, ...]:
-    """Places of nodes' hosts that add gradients, all on this machine.
-
-    Args:
-        count: of the nodes whose hosts do, the first ones [1].
-        what: they are to their nodes.
-    """
-    return tuple(Slot(f"{what} node {node}") for node in range(count))
+def local_slots(world_size: int) -> tuple[RankSlot, ...]:
+    """Return slots for ranks that all run on this machine."""
+    return (RankSlot(),) * world_size
 
 
-def in_hosts(network: EmulatedNetwork, hosts: Sequence[int]) -> tuple[Slot, ...]:
-    """Places of ranks inside hosts of an emulated network.
+def host_slots(num_hosts: int, label: str = "host of") -> tuple[RankSlot, ...]:
+    """Return local slots for the host processes of the first `num_hosts` nodes."""
+    return tuple(RankSlot(f"{label} node {node}") for node in range(num_hosts))
 
-    Args:
-        network: that is built.
-        hosts: of the ranks, in their order; a host may have several.
-    """
+
+def emulated_slots(network: EmulatedNetwork, host_by_rank: Sequence[int]) -> tuple[RankSlot, ...]:
+    """Return slots for ranks in the hosts of an emulated network."""
     return tuple(
-        Slot(f"host {host}", network.entrance(host), network.interface(host)) for host in hosts
+        RankSlot(f"host {host}", network.namespace_paths(host), network.interface(host))
+        for host in host_by_rank
     )

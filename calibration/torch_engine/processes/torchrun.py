@@ -1,4 +1,4 @@
-"""Running tasks in a job that torchrun or srun has started, as one of its ranks.
+"""Run tasks as one rank of a job that torchrun or srun has started.
 
 All processes must make the same calls in the same order. They share one store for their
 lifetime, so they can run any number of tasks, each in a new process group.
@@ -17,103 +17,105 @@ from itertools import count
 from typing import Any, TypeVar
 
 from rehearsal.calibration.torch_engine.errors import RankError, RunError, UnrunnableError
-from rehearsal.calibration.torch_engine.processes.launch import Launch, positions
+from rehearsal.calibration.torch_engine.processes.launch import LaunchInfo, node_and_local_ranks
 from rehearsal.calibration.torch_engine.processes.rank import (
-    Member,
-    Session,
-    Task,
-    cause_of,
-    in_group,
+    ProcessGroupConfig,
+    RankContext,
+    RankFn,
+    format_root_cause,
+    run_in_process_group,
 )
 from rehearsal.topologies.units import Seconds
 
 _Value = TypeVar("_Value")
-_USES = count()
-_CONNECTING = timedelta(minutes=5)  # nodes load torch at very different speeds
+_STORE_COUNTER = count()
+_RENDEZVOUS_TIMEOUT = timedelta(minutes=5)  # nodes load torch at very different speeds
 
 
 class LaunchedWorld:
     """The processes of a launched job.
 
     Fields:
-        launch: of this process.
-        nodes: of all processes, in the launcher's order.
-        local_rank: this process's number within its node.
+        nodes: The node of every process, in the launcher's rank order.
     """
 
-    def __init__(self, launch: Launch, patience: Seconds) -> None:
-        """Meet the other processes; `patience` is the timeout of their messages [s]."""
-        self.launch, self._patience = launch, patience
+    def __init__(self, launch: LaunchInfo, timeout: Seconds) -> None:
+        """Rendezvous with the other processes; `timeout` is per message [s]."""
+        self.launch, self._timeout = launch, timeout
         self.nodes = self.all_gather(launch.node)
-        _, counted = positions(self.nodes)[launch.rank]
-        self.local_rank = counted if launch.local_rank is None else launch.local_rank
+        _, derived_local_rank = node_and_local_ranks(self.nodes)[launch.rank]
+        self.local_rank = derived_local_rank if launch.local_rank is None else launch.local_rank
 
-    def all_gather(self, value: _Value, timeout: timedelta = _CONNECTING) -> list[_Value]:
-        """A small value from every process, without a process group.
+    def all_gather(self, value: _Value, timeout: timedelta = _RENDEZVOUS_TIMEOUT) -> list[_Value]:
+        """Gather a small value from every process through the store.
 
         Raises:
             RunError: a process did not answer in time.
         """
-        keys = [str(rank) for rank in range(self.launch.size)]
+        keys = [str(rank) for rank in range(self.launch.world_size)]
         try:
             store = self._new_store()
             store.set(str(self.launch.rank), pickle.dumps(value))
             store.wait(keys, timeout)
-            found = store.multi_get(keys)
+            payloads = store.multi_get(keys)
             # Rank 0 may host the store, so it must not exit before all have read.
             store.set(f"read {self.launch.rank}", "")
             if self.launch.rank == 0:
                 store.wait([f"read {key}" for key in keys], timeout)
         except RuntimeError as error:
-            place = f"{self.launch.address}:{self.launch.port}"
-            reason = cause_of(error).partition("\n")[0]
-            raise RunError(f"not all ranks reached {place}: {reason}") from None
-        return [pickle.loads(each) for each in found]  # noqa: S301 - our own ranks'
+            endpoint = f"{self.launch.address}:{self.launch.port}"
+            reason = format_root_cause(error).partition("\n")[0]
+            raise RunError(f"not all ranks reached {endpoint}: {reason}") from None
+        return [pickle.loads(payload) for payload in payloads]  # noqa: S301 - our own ranks'
 
-    def run(self, task: Task, backend: str, order: Sequence[int] | None = None) -> list[Any] | None:
-        """Results of a task on all ranks, on rank 0; None on the others.
+    def run(
+        self, task: RankFn, backend: str, rank_order: Sequence[int] | None = None
+    ) -> list[Any] | None:
+        """Run a task on all ranks; return their results on rank 0, and None elsewhere.
 
         Args:
-            task: for every rank.
-            backend: of torch.distributed.
-            order: the launcher's rank of each rank of the task; its own if left out.
+            rank_order: The launcher's rank of each task rank. Defaults to the identity.
 
         Raises:
-            RankError: the task failed on this rank.
-            UnrunnableError: it refused its input.
+            RankError: The task failed on this rank.
+            UnrunnableError: The task rejected its input.
         """
-        rank = order.index(self.launch.rank) if order else self.launch.rank
-        member = Member(rank, self.launch.size, lambda _: None, self.local_rank)
-        session = Session(self._new_store(), backend, self._patience)
+        rank = rank_order.index(self.launch.rank) if rank_order else self.launch.rank
+        rank_context = RankContext(rank, self.launch.world_size, lambda _: None, self.local_rank)
+        group_config = ProcessGroupConfig(self._new_store(), backend, self._timeout)
         try:
-            results: list[Any] | None = in_group(partial(_gathered, task), session, member)
+            results: list[Any] | None = run_in_process_group(
+                partial(_run_and_gather, task), group_config, rank_context
+            )
         except UnrunnableError:
             raise
         except Exception as error:  # noqa: BLE001 - reported like a local rank's
-            message = f"rank {rank}: {cause_of(error)}"
+            message = f"rank {rank}: {format_root_cause(error)}"
             raise RankError(message, rank, traceback.format_exc()) from None
         return results
 
     def _new_store(self) -> Any:
-        """An empty section of the job's store."""
+        """Return a view of the job's store under a new prefix."""
         restart = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
-        prefix = f"rehearsal/{restart}/{next(_USES)}"
+        prefix = f"rehearsal/{restart}/{next(_STORE_COUNTER)}"
         dist = import_module("torch.distributed")
-        return dist.PrefixStore(prefix, _store(self.launch))
+        return dist.PrefixStore(prefix, _connect_store(self.launch))
 
 
 @cache
-def _store(launch: Launch) -> Any:
-    """The job's store: torchrun's own, or else one that rank 0 hosts."""
+def _connect_store(launch: LaunchInfo) -> Any:
+    """Connect to torchrun's store, or else to one that rank 0 hosts."""
     host = f"[{launch.address}]" if ":" in launch.address else launch.address
-    meeting = import_module("torch.distributed").rendezvous(
-        f"tcp://{host}:{launch.port}", launch.rank, launch.size, timeout=_CONNECTING
+    rendezvous = import_module("torch.distributed").rendezvous(
+        f"tcp://{host}:{launch.port}", launch.rank, launch.world_size, timeout=_RENDEZVOUS_TIMEOUT
     )
-    return next(meeting)[0]
+    return next(rendezvous)[0]
 
 
-def _gathered(task: Callable[[Member], Any], member: Member) -> list[Any] | None:
-    result = task(member)
-    results = [None] * member.size if member.rank == 0 else None
+def _run_and_gather(
+    task: Callable[[RankContext], Any], rank_context: RankContext
+) -> list[Any] | None:
+    result = task(rank_context)
+    results = [None] * rank_context.world_size if rank_context.rank == 0 else None
     import_module("torch.distributed").gather_object(result, results)
     return results

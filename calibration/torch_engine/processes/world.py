@@ -1,9 +1,7 @@
-"""Ranks as processes of this one: started together, given tasks, ended together.
+"""A pool of local rank processes that start, run tasks and exit together.
 
-    with World(slots(4)) as world:
-        results = world.run(task)
-
-None outlives its world: it ends them, the kernel does if this process is killed.
+Use it as `with LocalWorld(local_slots(4)) as world: results = world.run(task)`. No rank outlives
+its world: the world stops them, or the kernel does if this process is killed.
 """
 
 from __future__ import annotations
@@ -21,67 +19,67 @@ from types import TracebackType
 from typing import Any, NamedTuple, Self
 
 from rehearsal.calibration.torch_engine.errors import RankError, RunError, UnrunnableError
-from rehearsal.calibration.torch_engine.processes.failures import Death, Failure, blame, ended, hung
-from rehearsal.calibration.torch_engine.processes.fork_client import fork_client, last_words
-from rehearsal.calibration.torch_engine.processes.rank import Session, Task
-from rehearsal.calibration.torch_engine.processes.slots import Slot
+from rehearsal.calibration.torch_engine.processes.failures import (
+    RankFailure,
+    WorkerExit,
+    build_hang_error,
+    build_root_cause_error,
+    describe_exit,
+)
+from rehearsal.calibration.torch_engine.processes.fork_client import get_fork_client, read_last_line
+from rehearsal.calibration.torch_engine.processes.rank import ProcessGroupConfig, RankFn
+from rehearsal.calibration.torch_engine.processes.slots import RankSlot
 from rehearsal.topologies.units import Seconds
 
-_AFTER: Seconds = 1.0  # for other ranks to say what they see of a failure
-_LEAVE: Seconds = 5.0  # for ranks to end by themselves
+_FAILURE_GRACE_TIME: Seconds = 1.0  # for other ranks to report their errors
+_EXIT_TIMEOUT: Seconds = 5.0  # for ranks to exit on their own
 
 
-class Limits(NamedTuple):
-    """How long things may take.
+class WorldTimeouts(NamedTuple):
+    """The timeouts of a world [s].
 
     Fields:
-        waiting: of one rank for another in a message [s].
-        silence: of all ranks together, between two signs of life [s].
+        collective: How long one rank waits for another in a message.
+        heartbeat: How long all ranks together may stay silent.
     """
 
-    waiting: Seconds = 60.0
-    silence: Seconds = 300.0
+    collective: Seconds = 60.0
+    heartbeat: Seconds = 300.0
 
 
-class _Rank(NamedTuple):
-    """One rank: its process, a file that shows its end, and what it prints."""
+class _RankProcess(NamedTuple):
+    """The parent's handles on one rank process."""
 
-    process: int
-    file: int
-    errors: int
+    pid: int
+    pidfd: int
+    output_fd: int
     connection: Connection[Any, Any]
 
 
-class World:
-    """Processes that run tasks together; a context manager.
-
-    Fields:
-        slots: where each rank is.
-    """
+class LocalWorld:
+    """A context manager for local processes that run tasks together."""
 
     def __init__(
         self,
-        places: Sequence[Slot],
+        slots: Sequence[RankSlot],
         *,
-        limits: Limits = Limits(),  # noqa: B008 - immutable
-        hint: Callable[[], str] = str,
+        timeouts: WorldTimeouts = WorldTimeouts(),  # noqa: B008 - immutable
+        failure_hint: Callable[[], str] = str,
     ) -> None:
-        """Prepare a world; no process is started yet.
+        """Prepare a world without starting any process.
 
         Args:
-            places: of the ranks.
-            limits: how long a task may wait.
-            hint: asked after a failure, for what else to say of it.
+            failure_hint: Called after a failure; its text is appended to the error.
         """
-        self.slots = tuple(places)
-        self._limits, self._hint = limits, hint
-        self._ranks: list[_Rank] = []
+        self.slots = tuple(slots)
+        self._timeouts, self._failure_hint = timeouts, failure_hint
+        self._ranks: list[_RankProcess] = []
 
     def __enter__(self) -> Self:
         """Start the ranks."""
         try:
             for rank, slot in enumerate(self.slots):
-                self._ranks.append(_start(rank, len(self.slots), slot))
+                self._ranks.append(_start_rank(rank, len(self.slots), slot))
         except BaseException:
             self.close()
             raise
@@ -89,187 +87,187 @@ class World:
 
     def __exit__(
         self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
+        exc_type: type[BaseException] | None,
+        exc_value: BaseException | None,
+        traceback: TracebackType | None,
     ) -> None:
-        """End the ranks, at once if something went wrong."""
-        self.close(at_once=kind is not None)
+        """Stop the ranks, killing them if an exception was raised."""
+        self.close(force=exc_type is not None)
 
     @property
-    def processes(self) -> tuple[int, ...]:
-        """Process numbers of the ranks."""
-        return tuple(rank.process for rank in self._ranks)
+    def pids(self) -> tuple[int, ...]:
+        """The process ids of the ranks."""
+        return tuple(rank.pid for rank in self._ranks)
 
-    def run(self, task: Task, *, backend: str = "gloo", spared: Collection[int] = ()) -> list[Any]:
-        """Results of a task on each rank, run by all in one process group.
+    def run(
+        self, task: RankFn, *, backend: str = "gloo", expendable: Collection[int] = ()
+    ) -> list[Any]:
+        """Run a task on all ranks in one process group, and return their results.
 
         Args:
-            task: a function of a module, or a `partial` of one.
-            backend: of torch.distributed.
-            spared: ranks that may end while the others go on, as long as one of them
-                is left; the result of one that did is a `Death`.
+            task: A module-level function, or a `partial` of one.
+            expendable: Ranks that may die while the others continue, as long as one of them
+                survives. The result of a dead rank is a `WorkerExit`.
 
         Raises:
-            RankError: another rank failed; no rank is left then.
-            UnrunnableError: a rank refused its input; nor is one left then.
+            RankError: Another rank failed. All ranks are stopped.
+            UnrunnableError: A rank rejected its input. All ranks are stopped.
         """
         if not self._ranks:
             raise RunError("no ranks are running; use the World inside its `with` block")
-        descriptor, store = tempfile.mkstemp(prefix="rehearsal-")
-        os.close(descriptor)
+        fd, store_path = tempfile.mkstemp(prefix="rehearsal-")
+        os.close(fd)
         try:
-            session = Session(store, backend, self._limits.waiting)
-            message = pickle.dumps((task, session))
-            watch = _Watch(self._ranks, spared)
-            for number, rank in enumerate(self._ranks):
-                with suppress(OSError):  # its end says more than a broken pipe
+            group_config = ProcessGroupConfig(store_path, backend, self._timeouts.collective)
+            message = pickle.dumps((task, group_config))
+            monitor = _TaskMonitor(self._ranks, expendable)
+            for rank_index, rank in enumerate(self._ranks):
+                with suppress(OSError):  # its exit status is more informative than a broken pipe
                     rank.connection.send_bytes(message)
-                watch.places[number] = ""
-            return self._answers(watch)
+                monitor.progress_by_rank[rank_index] = ""
+            return self._collect_results(monitor)
         except BaseException:
-            self.close(at_once=True)
+            self.close(force=True)
             raise
         finally:
-            Path(store).unlink(missing_ok=True)
+            Path(store_path).unlink(missing_ok=True)
 
-    def close(self, *, at_once: bool = False) -> None:
-        """End the ranks; harmless if repeated.
-
-        Args:
-            at_once: kill them; else they end by themselves.
-        """
+    def close(self, *, force: bool = False) -> None:
+        """Stop the ranks, without waiting if `force` is set; safe to call twice."""
         ranks, self._ranks = self._ranks, []
         for rank in ranks:
             rank.connection.close()
-        if not at_once:
-            _await_end(ranks, _LEAVE)
+        if not force:
+            _wait_for_exit(ranks, _EXIT_TIMEOUT)
         for rank in ranks:
             with suppress(ProcessLookupError):
-                signal.pidfd_send_signal(rank.file, signal.SIGKILL)
-        _await_end(ranks, _LEAVE)
+                signal.pidfd_send_signal(rank.pidfd, signal.SIGKILL)
+        _wait_for_exit(ranks, _EXIT_TIMEOUT)
         for rank in ranks:
             with suppress(RunError):
-                fork_client().code(rank.process)
-            os.close(rank.file)
-            os.close(rank.errors)
+                get_fork_client().wait_exit_code(rank.pid)
+            os.close(rank.pidfd)
+            os.close(rank.output_fd)
 
-    def _answers(self, watch: _Watch) -> list[Any]:
-        """Results of all ranks.
-
-        Raises:
-            RankError: one of them failed.
-        """
-        hosts = [slot.host for slot in self.slots]
-        while watch.places:
-            limit = self._limits.silence
-            if watch.failures:
-                # Who began to wait later says so later; who never does, hangs.
-                is_late = any(failure.is_late for failure in watch.failures.values())
-                limit = _AFTER + (self._limits.waiting if is_late else 0)
-            if watch.listen(limit):
+    def _collect_results(self, monitor: _TaskMonitor) -> list[Any]:
+        """Wait for the results of all ranks; raise `RankError` if one fails."""
+        host_names = [slot.host for slot in self.slots]
+        while monitor.progress_by_rank:
+            timeout = self._timeouts.heartbeat
+            if monitor.failures:
+                # Ranks that started waiting later time out later. A rank that never times out is
+                # the one that hangs.
+                has_timeout = any(failure.is_timeout for failure in monitor.failures.values())
+                timeout = _FAILURE_GRACE_TIME + (self._timeouts.collective if has_timeout else 0)
+            if monitor.poll(timeout):
                 continue
-            if not watch.failures:
-                why = f"no rank responded for {limit:g} s"
-                raise self._hinted(hung(watch.places, hosts, why))
+            if not monitor.failures:
+                reason = f"no rank responded for {timeout:g} s"
+                raise self._add_hint(build_hang_error(monitor.progress_by_rank, host_names, reason))
             break
-        if watch.failures:
-            waited = self._limits.waiting
-            raise self._hinted(blame(watch.failures, watch.places, hosts, waited))
-        if watch.deaths and not watch.results.keys() & watch.spared:
-            waited = self._limits.waiting
-            raise self._hinted(blame(watch.deaths, {}, hosts, waited))
-        return [watch.result(rank) for rank in range(len(self.slots))]
+        if monitor.failures:
+            collective_timeout = self._timeouts.collective
+            raise self._add_hint(
+                build_root_cause_error(
+                    monitor.failures, monitor.progress_by_rank, host_names, collective_timeout
+                )
+            )
+        if monitor.tolerated_exits and not monitor.results.keys() & monitor.expendable:
+            collective_timeout = self._timeouts.collective
+            raise self._add_hint(
+                build_root_cause_error(monitor.tolerated_exits, {}, host_names, collective_timeout)
+            )
+        return [monitor.get_result(rank) for rank in range(len(self.slots))]
 
-    def _hinted(self, error: RankError) -> RankError:
-        hint = self._hint()
+    def _add_hint(self, error: RankError) -> RankError:
+        hint = self._failure_hint()
         return RankError(f"{error}; {hint}", error.rank, error.trace) if hint else error
 
 
-class _Watch:
-    """What is known of the ranks of one task.
+class _TaskMonitor:
+    """The state of all ranks during one task.
 
     Fields:
-        places: where ranks are that have not answered, by rank.
-        results: pickled, by rank.
-        failures: by rank, in the order in which they came.
-        spared: ranks that may end.
-        deaths: of these, in the same order.
+        progress_by_rank: Last progress message of each rank that has not answered.
+        results: Pickled results, by rank.
+        failures: By rank, in order of arrival.
+        tolerated_exits: Failures of expendable ranks.
     """
 
-    def __init__(self, ranks: Sequence[_Rank], spared: Collection[int]) -> None:
-        self._ranks, self.spared = ranks, frozenset(spared)
-        self.deaths: dict[int, Failure] = {}
-        self.places: dict[int, str] = {}
+    def __init__(self, ranks: Sequence[_RankProcess], expendable: Collection[int]) -> None:
+        self._ranks, self.expendable = ranks, frozenset(expendable)
+        self.tolerated_exits: dict[int, RankFailure] = {}
+        self.progress_by_rank: dict[int, str] = {}
         self.results: dict[int, bytes] = {}
-        self.failures: dict[int, Failure] = {}
-        self._since = time.monotonic()
+        self.failures: dict[int, RankFailure] = {}
+        self._last_event_time = time.monotonic()
 
-    def listen(self, limit: Seconds) -> bool:
-        """Hear what ranks say, or wait until a time after the last news; say which."""
-        left = self._since + limit - time.monotonic()
-        sources: dict[Any, int] = {}
-        for number in self.places:
-            rank = self._ranks[number]
-            sources |= {rank.connection: number, rank.file: number}
-        ready = wait(list(sources), max(0.0, left))
-        numbers = {sources[source] for source in ready}
-        for number in numbers:
-            self._hear(number)
-        if numbers and not self.failures:
-            self._since = time.monotonic()
-        return bool(numbers)
+    def poll(self, timeout: Seconds) -> bool:
+        """Handle messages; return False if `timeout` has passed since the last."""
+        remaining = self._last_event_time + timeout - time.monotonic()
+        rank_by_source: dict[Any, int] = {}
+        for rank_index in self.progress_by_rank:
+            rank = self._ranks[rank_index]
+            rank_by_source |= {rank.connection: rank_index, rank.pidfd: rank_index}
+        ready = wait(list(rank_by_source), max(0.0, remaining))
+        ready_ranks = {rank_by_source[source] for source in ready}
+        for rank_index in ready_ranks:
+            self._handle_message(rank_index)
+        if ready_ranks and not self.failures:
+            self._last_event_time = time.monotonic()
+        return bool(ready_ranks)
 
-    def result(self, number: int) -> Any:
-        """What a rank answered, or how it ended."""
-        if number in self.deaths:
-            return Death(number, ended(self.deaths[number].code or 0))
-        return pickle.loads(self.results[number])  # noqa: S301 - our own ranks'
+    def get_result(self, rank_index: int) -> Any:
+        """Return a rank's result, or its `WorkerExit`."""
+        if rank_index in self.tolerated_exits:
+            return WorkerExit(
+                rank_index, describe_exit(self.tolerated_exits[rank_index].exit_code or 0)
+            )
+        return pickle.loads(self.results[rank_index])  # noqa: S301 - our own ranks'
 
-    def _hear(self, number: int) -> None:
-        """Take one message of a rank, or its end."""
-        rank = self._ranks[number]
+    def _handle_message(self, rank_index: int) -> None:
+        """Handle one message from a rank, or its exit."""
+        rank = self._ranks[rank_index]
         try:
             kind, content = pickle.loads(rank.connection.recv_bytes())  # noqa: S301 - same
         except (EOFError, OSError):
-            code = fork_client().code(rank.process)
-            kind, content = "end", Failure(last_words(rank.errors), code=code)
+            exit_code = get_fork_client().wait_exit_code(rank.pid)
+            kind, content = "end", RankFailure(read_last_line(rank.output_fd), exit_code=exit_code)
         if kind == "place":
-            self.places[number] = content
+            self.progress_by_rank[rank_index] = content
             return
-        self.places.pop(number)
+        self.progress_by_rank.pop(rank_index)
         if kind == "result":
-            self.results[number] = content
+            self.results[rank_index] = content
             return
         if kind == "refusal":
             raise UnrunnableError(content)
-        if kind == "end" and number in self.spared:
-            self.deaths[number] = content
+        if kind == "end" and rank_index in self.expendable:
+            self.tolerated_exits[rank_index] = content
             return
-        failure = content if kind == "end" else Failure(*content)
+        failure = content if kind == "end" else RankFailure(*content)
         if not self.failures:
-            self._since = time.monotonic()
-        self.failures[number] = failure
+            self._last_event_time = time.monotonic()
+        self.failures[rank_index] = failure
 
 
-def _start(rank: int, size: int, slot: Slot) -> _Rank:
-    """Start one rank."""
-    ours, theirs = Pipe()
-    errors = os.memfd_create(f"rank{rank}")
-    with theirs:
-        process = fork_client().start(rank, size, slot, theirs.fileno(), errors)
+def _start_rank(rank: int, world_size: int, slot: RankSlot) -> _RankProcess:
+    parent_end, child_end = Pipe()
+    output_fd = os.memfd_create(f"rank{rank}")
+    with child_end:
+        pid = get_fork_client().start(rank, world_size, slot, child_end.fileno(), output_fd)
     try:
-        file = os.pidfd_open(process)
+        pidfd = os.pidfd_open(pid)
     except ProcessLookupError:
         name = f"rank {rank} ({slot.host})"
-        raise RunError(f"{name}: exited during startup: {last_words(errors)}") from None
-    return _Rank(process, file, errors, ours)
+        raise RunError(f"{name}: exited during startup: {read_last_line(output_fd)}") from None
+    return _RankProcess(pid, pidfd, output_fd, parent_end)
 
 
-def _await_end(ranks: Sequence[_Rank], limit: Seconds) -> None:
-    """Wait until ranks have ended, or a time is over."""
-    until = time.monotonic() + limit
-    left = [rank.file for rank in ranks]
-    while left and (time.monotonic() < until):
-        for file in wait(left, max(0.0, until - time.monotonic())):
-            left.remove(file)  # type: ignore[arg-type]  # we gave numbers
+def _wait_for_exit(ranks: Sequence[_RankProcess], timeout: Seconds) -> None:
+    """Wait until the ranks have exited, for at most `timeout`."""
+    deadline = time.monotonic() + timeout
+    running_pidfds = [rank.pidfd for rank in ranks]
+    while running_pidfds and (time.monotonic() < deadline):
+        for pidfd in wait(running_pidfds, max(0.0, deadline - time.monotonic())):
+            running_pidfds.remove(pidfd)  # type: ignore[arg-type]  # we gave numbers

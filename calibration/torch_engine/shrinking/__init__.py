@@ -1,1 +1,1 @@
-"""`simulate validate --shrink`: a plan reduced to the hardware at hand."""
+"""`simulate validate --shrink`: reduce a plan to fit the local hardware."""

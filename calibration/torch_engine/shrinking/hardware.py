@@ -1,4 +1,4 @@
-"""The hardware at hand: its devices and its profile."""
+"""Detect the local devices and their calibration profile."""
 
 from __future__ import annotations
 
@@ -11,66 +11,65 @@ from typing import NamedTuple
 
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
 from rehearsal.calibration.torch_engine.processes.gpus import local_gpus
-from rehearsal.calibration.torch_engine.task import Device
+from rehearsal.calibration.torch_engine.task import DeviceName
 from rehearsal.topologies.units import Bytes
 
 DEFAULT_PROFILE = Path("machine.toml")  # where `simulate calibrate` writes
 
 
 class Hardware(NamedTuple):
-    """What a shrunk plan runs on.
+    """The hardware on which a shrunk plan runs.
 
     Fields:
-        device: what computes.
-        units: CPU cores or GPUs [1].
-        free: memory of the fullest GPU; 0 on CPUs [B].
+        num_units: Number of CPU cores or GPUs.
+        free_bytes: Smallest free memory of any GPU; 0 on CPUs.
     """
 
-    device: Device
-    units: int
-    free: Bytes = 0.0
+    device: DeviceName
+    num_units: int
+    free_bytes: Bytes = 0.0
 
     def __str__(self) -> str:
-        """Such as `2 CPU cores`."""
+        """Describe the hardware, such as `2 CPU cores`."""
         unit = "GPU" if self.device == "cuda" else "CPU core"
-        return f"{self.units} {unit}{'s' * (self.units > 1)}"
+        return f"{self.num_units} {unit}{'s' * (self.num_units > 1)}"
 
 
-def cpus() -> Hardware:
-    """The cores that this process may use."""
+def detect_cpus() -> Hardware:
+    """Return the CPU cores that this process may use."""
     return Hardware("cpu", len(os.sched_getaffinity(0)))
 
 
-def at_hand(device: Device | None) -> list[Hardware]:
-    """The hardware to try, in order; by default GPUs if there are any, then CPUs.
+def detect_hardware(device: DeviceName | None) -> list[Hardware]:
+    """Return the hardware to try in order: by default any GPUs, then the CPUs.
 
     Raises:
-        UnrunnableError: GPUs were asked for, and there is none.
+        UnrunnableError: GPUs were requested, but there are none.
     """
     if device == "cpu":
-        return [cpus()]
+        return [detect_cpus()]
     try:
-        found = local_gpus()
+        gpu_infos = local_gpus()
     except UnrunnableError:
         if device == "cuda":
             raise
-        return [cpus()]
-    gpus = Hardware("cuda", len(found), min(gpu.free for gpu in found))
-    return [gpus] if device else [gpus, cpus()]
+        return [detect_cpus()]
+    gpus = Hardware("cuda", len(gpu_infos), min(gpu.free_bytes for gpu in gpu_infos))
+    return [gpus] if device else [gpus, detect_cpus()]
 
 
-def own_profile(paths: Iterable[Path], device: Device) -> Path | None:
-    """The first file that `simulate calibrate` wrote for this device and machine."""
+def find_local_profile(paths: Iterable[Path], device: DeviceName) -> Path | None:
+    """Return the first profile that was calibrated on this machine and device."""
     for path in paths:
         try:
-            then = tomllib.loads(path.read_text(encoding="utf-8")).get("conditions")
+            recorded = tomllib.loads(path.read_text(encoding="utf-8")).get("conditions")
         except (OSError, ValueError):
             continue
-        if not isinstance(then, dict) or ("gpu" in then) != (device == "cuda"):
+        if not isinstance(recorded, dict) or ("gpu" in recorded) != (device == "cuda"):
             continue
-        # By name: it loads torch.
-        module = import_module("rehearsal.calibration.measuring_conditions")
-        now = module.conditions("cpu")
-        if all(then.get(key) == now[key] for key in ("processor", "cores")):
+        # Imported by name, because it loads torch.
+        module = import_module("rehearsal.calibration.environment")
+        current = module.conditions("cpu")
+        if all(recorded.get(key) == current[key] for key in ("processor", "cores")):
             return path
     return None

@@ -1,89 +1,92 @@
-"""The fewest ranks that still have each kind of parallelism and the plan's scheme."""
+"""Find the smallest layout that keeps each kind of parallelism and the scheme."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import Any
 
-from rehearsal.calibration.torch_engine.apart.plans import devices_each
+from rehearsal.calibration.torch_engine.async_training.worker_plans import devices_per_worker
 from rehearsal.simulator.planning.plan import Plan
 
-Keys = dict[str, Any]
+KeyOverrides = dict[str, Any]
 """Values by dotted key; None removes a key."""
 
-_DEGREES = ("tensor", "pipeline", "context", "expert", "virtual_stages")
+_PARALLEL_SIZE_KEYS = ("tensor", "pipeline", "context", "expert", "virtual_stages")
 _SCHEME_LIMITS = {
     **dict.fromkeys(("period", "global_period", "fragments", "groups"), 2),
     **dict.fromkeys(("n_push", "n_fetch", "softsync", "quorum", "bound"), 2),
     **dict.fromkeys(("prefetch", "overlap_steps", "backups", "backup_portions"), 1),
 }
-_PORTIONS_PER_WORKER = 4
+_WORK_ITEMS_PER_WORKER = 4
 
 
-def layouts(plan: Plan) -> Iterator[Keys]:
-    """Layouts to try, smallest first; some graphs and schemes need over two workers."""
-    for workers in (2, 3, 4):
-        yield _layout(plan, workers)
+def iter_small_layouts(plan: Plan) -> Iterator[KeyOverrides]:
+    """Yield layouts, smallest first; some graphs and schemes need over two workers."""
+    for max_workers in (2, 3, 4):
+        yield _shrink_layout(plan, max_workers)
 
 
-def _layout(plan: Plan, count: int) -> Keys:
-    mesh, sync = plan.parallelism, plan.synchronization
-    degrees = {name: min(getattr(mesh, name), 2) for name in _DEGREES}
-    per_replica = degrees["tensor"] * degrees["pipeline"] * degrees["context"]
-    keys: Keys = {f"parallelism.{name}": degree for name, degree in degrees.items()}
-    if sync.spec.is_relaxed:
-        workers, each = _workers(plan, count)
-        data = workers * each
-        nodes = workers if plan.cluster.nodes > 1 else 1
-        keys |= _scheme(plan, workers)
+def _shrink_layout(plan: Plan, max_workers: int) -> KeyOverrides:
+    parallelism, sync = plan.parallelism, plan.synchronization
+    sizes = {name: min(getattr(parallelism, name), 2) for name in _PARALLEL_SIZE_KEYS}
+    ranks_per_replica = sizes["tensor"] * sizes["pipeline"] * sizes["context"]
+    overrides: KeyOverrides = {f"parallelism.{name}": size for name, size in sizes.items()}
+    if sync.spec.has_independent_workers:
+        num_workers, ranks_per_worker = _shrink_workers(plan, max_workers)
+        dp_size = num_workers * ranks_per_worker
+        num_nodes = num_workers if plan.cluster.nodes > 1 else 1
+        overrides |= _shrink_scheme(plan, num_workers)
     elif sync.scheme != "all-reduce" or sync.compression_between_nodes:
-        nodes = min(plan.cluster.nodes, mesh.data, count)  # reduces in two levels
-        data = nodes * min(max(mesh.data // plan.cluster.nodes, 1), 2)
-        keys |= _scheme(plan, data)
+        num_nodes = min(plan.cluster.nodes, parallelism.data, max_workers)  # reduces in two levels
+        dp_size = num_nodes * min(max(parallelism.data // plan.cluster.nodes, 1), 2)
+        overrides |= _shrink_scheme(plan, dp_size)
     else:
-        is_hybrid = mesh.zero > 0 and 1 < mesh.shard < mesh.replicas
-        has_four = is_hybrid and degrees["context"] == 1
-        nodes, data = 1, min(mesh.data, 2 * count if has_four else count)
+        is_hsdp = parallelism.zero > 0 and 1 < parallelism.shard < parallelism.num_replicas
+        needs_2d_mesh = is_hsdp and sizes["context"] == 1
+        num_nodes, dp_size = (
+            1,
+            min(parallelism.data, 2 * max_workers if needs_2d_mesh else max_workers),
+        )
     if plan.is_written("parallelism.shard"):
-        is_full = mesh.shard == mesh.replicas
-        keys["parallelism.shard"] = None if is_full else min(mesh.shard, 2)
-    if mesh.pipeline > 1:
-        keys["parallelism.stages"] = None
-    return keys | {
-        "parallelism.data": data,
-        "cluster.nodes": nodes,
-        "cluster.devices_per_node": data * per_replica // nodes,
+        is_fully_sharded = parallelism.shard == parallelism.num_replicas
+        overrides["parallelism.shard"] = None if is_fully_sharded else min(parallelism.shard, 2)
+    if parallelism.pipeline > 1:
+        overrides["parallelism.stages"] = None
+    return overrides | {
+        "parallelism.data": dp_size,
+        "cluster.nodes": num_nodes,
+        "cluster.devices_per_node": dp_size * ranks_per_replica // num_nodes,
     }
 
 
-def _workers(plan: Plan, count: int) -> tuple[int, int]:
-    """Workers of a relaxed scheme, and the data-parallel ranks or threads of each."""
-    sync, data = plan.synchronization, plan.parallelism.data
-    workers = sync.workers or data
+def _shrink_workers(plan: Plan, max_workers: int) -> tuple[int, int]:
+    """Return the asynchronous workers, and the DP ranks or threads of each."""
+    sync, dp_size = plan.synchronization, plan.parallelism.data
+    num_workers = sync.workers or dp_size
     if sync.scheme == "hogwild":  # every core is a worker
-        return count, 1
+        return max_workers, 1
     if sync.threads:
-        return min(workers, count), 2
-    groups = sync.groups or 1
-    most = 2 * count if 1 < groups < workers else count
-    each = min(data // workers, 2) if devices_each(plan) > 1 else 1
-    return min(workers, most), each
+        return min(num_workers, max_workers), 2
+    num_groups = sync.groups or 1
+    worker_limit = 2 * max_workers if 1 < num_groups < num_workers else max_workers
+    ranks_per_worker = min(dp_size // num_workers, 2) if devices_per_worker(plan) > 1 else 1
+    return min(num_workers, worker_limit), ranks_per_worker
 
 
-def _scheme(plan: Plan, workers: int) -> Keys:
-    """Shorter periods and fewer servers."""
+def _shrink_scheme(plan: Plan, num_workers: int) -> KeyOverrides:
+    """Return overrides for shorter periods and fewer servers."""
     sync = plan.synchronization
-    servers = min(sync.servers or 2, 2)
+    num_servers = min(sync.servers or 2, 2)
     limits = _SCHEME_LIMITS | {
-        "workers": workers,
-        "servers": servers,
-        "portions": _PORTIONS_PER_WORKER * workers,
+        "workers": num_workers,
+        "servers": num_servers,
+        "portions": _WORK_ITEMS_PER_WORKER * num_workers,
     }
-    keys = {
+    overrides = {
         name: limit
         for name, limit in limits.items()
         if name in sync.model_fields_set and (getattr(sync, name) or 0) > limit
     }
     if sync.scheme == "project-adam":
-        keys["copies"] = min(sync.copies, servers)
-    return {f"synchronization.{name}": value for name, value in keys.items()}
+        overrides["copies"] = min(sync.copies, num_servers)
+    return {f"synchronization.{name}": value for name, value in overrides.items()}

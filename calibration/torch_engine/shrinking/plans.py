@@ -1,7 +1,8 @@
-"""A plan reduced until it runs here in seconds.
+"""Reduce a plan until it runs on this machine in seconds.
 
-The layout is the smallest of its kind. The model is the largest whose step stays within
-a budget, so that kernels and not Python take most of the time where that is possible.
+The layout is the smallest with the same kinds of parallelism. The model keeps its architecture, and
+is the largest whose step fits a budget, so that kernels rather than Python dominate the time where
+possible.
 """
 
 from __future__ import annotations
@@ -11,36 +12,36 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from rehearsal.calibration.torch_engine.plan_keys import Change, as_run
-from rehearsal.calibration.torch_engine.refusals import refuse
+from rehearsal.calibration.torch_engine.plan_checks import check_runnable
+from rehearsal.calibration.torch_engine.plan_keys import KeyChange, apply_backend_overrides
 from rehearsal.calibration.torch_engine.shrinking.hardware import Hardware
-from rehearsal.calibration.torch_engine.shrinking.layout import Keys, layouts
-from rehearsal.calibration.torch_engine.shrinking.sizes import smaller_models
-from rehearsal.simulator.errors import Fault, PlanError
+from rehearsal.calibration.torch_engine.shrinking.layout import KeyOverrides, iter_small_layouts
+from rehearsal.calibration.torch_engine.shrinking.sizes import iter_smaller_models
+from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.prediction.defaults import with_micro_batches
+from rehearsal.simulator.prediction.defaults import apply_auto_defaults
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
 from rehearsal.topologies.units import parse_quantity
 
-_STEP_FLOP = {"cpu": 7e9, "cuda": 1e13}  # per core or GPU: about 0.1 s
-_SLOW_ON_CPUS = {"fp16": 50, "bf16": 4}  # most have no GEMM kernels for these
+_STEP_FLOP_BUDGET = {"cpu": 7e9, "cuda": 1e13}  # per core or GPU: about 0.1 s
+_CPU_SLOWDOWN = {"fp16": 50, "bf16": 4}  # most have no GEMM kernels for these
 _PARAMETERS_PER_CORE = 4e6  # summed over replicas
 _BYTES_PER_PARAMETER = 64  # four times Adam's states, to leave room for activations
-_MESSAGE = {"cpu": parse_quantity("16 MiB", "B"), "cuda": parse_quantity("1 GiB", "B")}
-_PLAIN = ("1f1b", "gpipe", "interleaved")  # one micro-batch per stage fills these
-_VECTORS, _CELLS, _QUERIES = 200_000, 1024, 200
+_MAX_MESSAGE_BYTES = {"cpu": parse_quantity("16 MiB", "B"), "cuda": parse_quantity("1 GiB", "B")}
+_SIMPLE_SCHEDULES = ("1f1b", "gpipe", "interleaved")  # one micro-batch per stage fills these
+_MAX_VECTORS, _MAX_CELLS, _MAX_QUERIES = 200_000, 1024, 200
 
-_OF_OTHER_HARDWARE = (
+_HARDWARE_SPECIFIC_KEYS = (
     *("stage_times", "device_step", "run", "expect"),
     *("synchronization.bandwidth", "synchronization.latency"),
     *("synchronization.ring_order", "collective.ring_order", "collective.protocol"),
     "similarity_search.scan_rate",
 )
-_DEGREES = ("tensor", "pipeline", "context", "expert", "data", "zero", "schedule")
-_KEPT = {
-    *(f"parallelism.{name}" for name in (*_DEGREES, "layers", "sequence", "shard")),
+_LAYOUT_KEYS = ("tensor", "pipeline", "context", "expert", "data", "zero", "schedule")
+_ESSENTIAL_KEYS = {
+    *(f"parallelism.{name}" for name in (*_LAYOUT_KEYS, "layers", "sequence", "shard")),
     *("synchronization.scheme", "synchronization.workers", "synchronization.threads"),
     *("model.name", "model.family", "model.file"),
 }
@@ -48,222 +49,235 @@ _KEPT = {
 
 
 @dataclass(frozen=True, slots=True)
-class Shrunk:
-    """A reduced plan.
+class ShrunkPlan:
+    """A reduced plan and the hardware that runs it.
 
     Fields:
-        plan: what runs.
-        hardware: where it runs.
-        profile: of this machine, if the plan is predicted with one.
-        changes: keys that differ from the full-size plan.
+        profile: This machine's profile, if the prediction uses one.
+        changes: Keys that differ from the full-size plan.
     """
 
     plan: PlanFile
     hardware: Hardware
     profile: Path | None
-    changes: tuple[Change, ...]
+    changes: tuple[KeyChange, ...]
 
 
-def shrink(plan: PlanFile, hardware: Hardware, profile: Path | None = None) -> Shrunk:
-    """Reduce a plan of any kind.
+def shrink_plan(plan: PlanFile, hardware: Hardware, profile: Path | None = None) -> ShrunkPlan:
+    """Reduce a plan of any kind to fit `hardware`.
 
     Args:
-        plan: at full size.
-        hardware: that is to run it.
-        profile: written by `simulate calibrate`; it replaces the plan's device.
+        profile: Written by `simulate calibrate`; it replaces the plan's device.
 
     Raises:
-        PlanError: real runs support no reduced plan with this layout and scheme, or the
-            profile lacks its precision.
+        PlanError: Real runs support no reduced plan with this layout and scheme, or the profile
+            lacks its precision.
     """
-    tables = plan.model_dump(by_alias=True, exclude_unset=True, exclude_none=True)
-    for key in _OF_OTHER_HARDWARE:
-        table, _, name = key.rpartition(".")
-        (tables.get(table, {}) if table else tables).pop(name, None)
-    tables["cluster"] = {"device": str(profile or plan.cluster.device)}  # type: ignore[attr-defined]
-    builder = _Builder(tables, hardware, profile)
+    sections = plan.model_dump(by_alias=True, exclude_unset=True, exclude_none=True)
+    for key in _HARDWARE_SPECIFIC_KEYS:
+        section, _, name = key.rpartition(".")
+        (sections.get(section, {}) if section else sections).pop(name, None)
+    sections["cluster"] = {"device": str(profile or plan.cluster.device)}  # type: ignore[attr-defined]
+    builder = _SmallPlanBuilder(sections, hardware, profile)
     if isinstance(plan, Plan):
-        plan = with_micro_batches(plan)
-        small, keys, reasons = _training(plan, builder)
+        plan = apply_auto_defaults(plan)
+        small_plan, overrides, reasons = _shrink_training(plan, builder)
     else:
         assert isinstance(plan, CollectivePlan | SimilaritySearchPlan), "no other kind"
         is_collective = isinstance(plan, CollectivePlan)
-        keys = _collective(plan, hardware) if is_collective else _search(plan)  # type: ignore[arg-type]
-        small, reasons = builder.build(plan, keys)
+        overrides = _shrink_collective(plan, hardware) if is_collective else _shrink_search(plan)  # type: ignore[arg-type]
+        small_plan, reasons = builder.build(plan, overrides)
     changes = (
-        Change(key, _value(plan, key), _value(small, key), reasons.get(key, ""))
-        for key in keys | reasons
+        KeyChange(
+            key,
+            _effective_value(plan, key),
+            _effective_value(small_plan, key),
+            reasons.get(key, ""),
+        )
+        for key in overrides | reasons
     )
-    changed = tuple(change for change in changes if change.planned != change.used)
-    return Shrunk(small, hardware, profile, changed)
+    actual_changes = tuple(change for change in changes if change.planned != change.used)
+    return ShrunkPlan(small_plan, hardware, profile, actual_changes)
 
 
 @dataclass(frozen=True, slots=True)
-class _Builder:
-    """Builds plans from the full-size plan's tables, on this machine's links."""
+class _SmallPlanBuilder:
+    """Builds plans from the full-size plan's sections, on this machine's links."""
 
-    tables: Mapping[str, Any]
+    sections: Mapping[str, Any]
     hardware: Hardware
     profile: Path | None
 
-    def build(self, whole: Any, keys: Keys) -> tuple[Any, dict[str, str]]:
-        """A plan that runs, and why further keys were removed to get there."""
-        keys, reasons = keys | self._cluster(whole, keys), dict[str, str]()
+    def build(self, full_plan: Any, overrides: KeyOverrides) -> tuple[Any, dict[str, str]]:
+        """Build a runnable plan; also return why further keys had to be removed."""
+        overrides, reasons = (
+            overrides | self._cluster_overrides(full_plan, overrides),
+            dict[str, str](),
+        )
         while True:
             try:
-                plan = type(whole).from_mapping(self.tables, keys)
+                plan = type(full_plan).from_mapping(self.sections, overrides)
                 if isinstance(plan, Plan):
-                    refuse(as_run(plan))
+                    check_runnable(apply_backend_overrides(plan))
             except PlanError as error:
-                found = {
-                    fault.key: fault.problem
-                    for fault in error.faults
-                    if fault.key not in keys and self._is_optional(fault)
+                removable = {
+                    issue.key: issue.problem
+                    for issue in error.faults
+                    if issue.key not in overrides and self._is_optional(issue)
                 }
-                if not found:
+                if not removable:
                     raise
-                keys, reasons = keys | dict.fromkeys(found), reasons | found
+                overrides, reasons = overrides | dict.fromkeys(removable), reasons | removable
             else:
                 return plan, reasons
 
-    def _is_optional(self, fault: Fault) -> bool:
-        table, _, name = fault.key.partition(".")
-        return fault.key not in _KEPT and name in self.tables.get(table, {})
+    def _is_optional(self, issue: PlanIssue) -> bool:
+        section, _, name = issue.key.partition(".")
+        return issue.key not in _ESSENTIAL_KEYS and name in self.sections.get(section, {})
 
-    def _cluster(self, whole: Any, keys: Keys) -> Keys:
-        """Links between local ranks, and the cores that they share."""
-        nodes = keys["cluster.nodes"]
-        ranks = nodes * keys["cluster.devices_per_node"]
+    def _cluster_overrides(self, full_plan: Any, overrides: KeyOverrides) -> KeyOverrides:
+        """Return overrides for the links between local ranks and their shared cores."""
+        num_nodes = overrides["cluster.nodes"]
+        num_ranks = num_nodes * overrides["cluster.devices_per_node"]
         is_cpu = self.hardware.device == "cpu"
-        link = "loopback" if is_cpu else whole.cluster.fabric or "pcie-4-x16"
-        cluster: Keys = {"cluster.fabric": link} if is_cpu or not self.profile else {}
-        sync = whole.synchronization if isinstance(whole, Plan) else None
-        if nodes > 1 or (sync and sync.dedicated_servers):
+        link = "loopback" if is_cpu else full_plan.cluster.fabric or "pcie-4-x16"
+        cluster: KeyOverrides = {"cluster.fabric": link} if is_cpu or not self.profile else {}
+        sync = full_plan.synchronization if isinstance(full_plan, Plan) else None
+        if num_nodes > 1 or (sync and sync.dedicated_servers):
             cluster["cluster.network.link"] = "loopback"
         if sync and sync.has_threads:  # they need shared memory
             cluster["cluster.fabric"] = "qpi"
         if sync and self.profile and is_cpu:
             if sync.server_device:
                 cluster["synchronization.server_device"] = str(self.profile)
-            if ranks >= self.hardware.units and not sync.spec.is_relaxed:
-                cluster["cluster.shared_cores"] = self.hardware.units
+            if num_ranks >= self.hardware.num_units and not sync.spec.has_independent_workers:
+                cluster["cluster.shared_cores"] = self.hardware.num_units
         return cluster
 
 
-def _training(plan: Plan, builder: _Builder) -> tuple[Plan, Keys, dict[str, str]]:
-    """The largest valid candidate within the budget, or else the cheapest."""
+def _shrink_training(
+    plan: Plan, builder: _SmallPlanBuilder
+) -> tuple[Plan, KeyOverrides, dict[str, str]]:
+    """Return the largest valid candidate within the budget, or else the cheapest."""
     errors: list[PlanError] = []
-    for layout in layouts(plan):
-        valid = []
-        for keys in _candidates(plan, layout):
+    for layout in iter_small_layouts(plan):
+        valid_candidates = []
+        for overrides in _iter_candidates(plan, layout):
             try:
-                small, reasons = builder.build(plan, keys)
+                small_plan, reasons = builder.build(plan, overrides)
             except PlanError as error:
                 errors.append(error)
                 continue
-            cost = _cost(small, builder.hardware)
-            valid.append((cost, (small, keys, reasons)))
+            cost = _relative_cost(small_plan, builder.hardware)
+            valid_candidates.append((cost, (small_plan, overrides, reasons)))
             if cost <= 1:
                 break
-        if valid:
-            return min(valid, key=lambda each: each[0])[1]
-    # The error with the fewest faults is about the plan, not about a reduced size.
-    faults = min((error.faults for error in errors), key=len)
-    raise PlanError([Fault(each.key, each.problem, each.remedy) for each in faults])
+        if valid_candidates:
+            return min(valid_candidates, key=lambda candidate: candidate[0])[1]
+    # The error with the fewest issues is about the plan, not about a reduced size.
+    issues = min((error.faults for error in errors), key=len)
+    raise PlanError([PlanIssue(issue.key, issue.problem, issue.hint) for issue in issues])
 
 
-def _candidates(plan: Plan, layout: Keys) -> Iterator[Keys]:
-    """The layout with ever smaller batches and models."""
-    mesh, sync, micro = plan.parallelism, plan.synchronization, plan.batch.micro
-    pipeline = layout["parallelism.pipeline"]
-    keys = dict(layout)
+def _iter_candidates(plan: Plan, layout: KeyOverrides) -> Iterator[KeyOverrides]:
+    """Yield the layout's overrides with ever smaller batches and models."""
+    parallelism, sync, microbatch_size = plan.parallelism, plan.synchronization, plan.batch.micro
+    pp_size = layout["parallelism.pipeline"]
+    overrides = dict(layout)
     for name in ("zero", "recompute"):  # chosen because memory is short at full size
-        is_default = getattr(mesh, name) == type(mesh).model_fields[name].default
-        if not is_default and name not in mesh.model_fields_set:
-            keys[f"parallelism.{name}"] = getattr(mesh, name)
-    keys["training.gradient_precision"] = plan.training.gradient_precision
+        is_default = getattr(parallelism, name) == type(parallelism).model_fields[name].default
+        if not is_default and name not in parallelism.model_fields_set:
+            overrides[f"parallelism.{name}"] = getattr(parallelism, name)
+    overrides["training.gradient_precision"] = plan.training.gradient_precision
     if sync.has_threads:
-        keys["cluster.cores"] = 1
-    count = min(plan.num_microbatches, 2 if mesh.schedule in _PLAIN else 2 * pipeline)
-    portions = keys.get("synchronization.portions", sync.portions)
-    batches = portions or count * layout["parallelism.data"]
-    small = min(micro, 2 if plan.build_model().tokens_per_sample > 1 else 8)
-    yield keys | {"batch.micro": micro, "batch.global": micro * batches}
-    keys |= {"batch.micro": small, "batch.global": small * batches}
-    yield keys
-    if any(rule.blocks or rule.stage_blocks for rule in mesh.layers):
-        keys["parallelism.layers"] = _rules_for_first_block(plan)
+        overrides["cluster.cores"] = 1
+    num_microbatches = min(
+        plan.num_microbatches, 2 if parallelism.schedule in _SIMPLE_SCHEDULES else 2 * pp_size
+    )
+    num_work_items = overrides.get("synchronization.portions", sync.portions)
+    total_microbatches = num_work_items or num_microbatches * layout["parallelism.data"]
+    small_size = min(microbatch_size, 2 if plan.build_model().tokens_per_sample > 1 else 8)
+    yield overrides | {
+        "batch.micro": microbatch_size,
+        "batch.global": microbatch_size * total_microbatches,
+    }
+    overrides |= {"batch.micro": small_size, "batch.global": small_size * total_microbatches}
+    yield overrides
+    if any(rule.blocks or rule.stage_blocks for rule in parallelism.layers):
+        overrides["parallelism.layers"] = _rules_for_first_block(plan)
     if plan.batch.mean_length:
-        lengths = ("mean_length", "length_deviation", "padding")
-        keys |= {f"batch.{name}": None for name in lengths}
-    stages = mesh.num_stages // mesh.pipeline if pipeline > 1 else 1
-    for model in smaller_models(plan, pipeline * min(stages, 2)):
-        yield keys | model
+        length_keys = ("mean_length", "length_deviation", "padding")
+        overrides |= {f"batch.{name}": None for name in length_keys}
+    stages_per_rank = parallelism.num_stages // parallelism.pipeline if pp_size > 1 else 1
+    for model_overrides in iter_smaller_models(plan, pp_size * min(stages_per_rank, 2)):
+        yield overrides | model_overrides
 
 
-def _rules_for_first_block(plan: Plan) -> list[Keys]:
-    """Per-layer rules whose selections of blocks are cut to the first."""
+def _rules_for_first_block(plan: Plan) -> list[KeyOverrides]:
+    """Restrict the block selectors of the per-layer rules to the first block."""
     rules = [rule.model_dump(exclude_unset=True) for rule in plan.parallelism.layers]
     selectors = ("blocks", "stage_blocks")
     return [rule | {key: ":1" for key in selectors if rule.get(key)} for rule in rules]
 
 
-def _cost(plan: Plan, hardware: Hardware) -> float:
-    """FLOPs or parameters of a step, as a multiple of their budget [1]."""
+def _relative_cost(plan: Plan, hardware: Hardware) -> float:
+    """Return a step's FLOPs or parameters as a multiple of their budget."""
     model = plan.build_model()
     flop = (model.forward_flop() + model.backward_flop()) * plan.batch.global_
-    used = min(hardware.units, plan.world_size)
+    num_units = min(hardware.num_units, plan.world_size)
     if hardware.device == "cuda":
-        size = model.parameters * _BYTES_PER_PARAMETER / hardware.free
+        relative_size = model.parameters * _BYTES_PER_PARAMETER / hardware.free_bytes
     else:
-        flop *= _SLOW_ON_CPUS.get(plan.training.precision, 1)
-        size = model.parameters * plan.parallelism.replicas / _PARAMETERS_PER_CORE / used
-    return max(flop / _STEP_FLOP[hardware.device] / used, size)
+        flop *= _CPU_SLOWDOWN.get(plan.training.precision, 1)
+        relative_size = (
+            model.parameters * plan.parallelism.num_replicas / _PARAMETERS_PER_CORE / num_units
+        )
+    return max(flop / _STEP_FLOP_BUDGET[hardware.device] / num_units, relative_size)
 
 
-def _collective(plan: CollectivePlan, hardware: Hardware) -> Keys:
-    """One rank per core or GPU; two nodes stay, for hierarchical algorithms."""
+def _shrink_collective(plan: CollectivePlan, hardware: Hardware) -> KeyOverrides:
+    """Use one rank per core or GPU, but keep two nodes for hierarchical algorithms."""
     section, cluster = plan.collective, plan.cluster
-    ranks = min(plan.num_ranks, max(2 ** (hardware.units.bit_length() - 1), 2))
-    nodes = 1
+    num_ranks = min(plan.num_ranks, max(2 ** (hardware.num_units.bit_length() - 1), 2))
+    num_nodes = 1
     if section.algorithm != "auto" and min(cluster.nodes, cluster.devices_per_node) > 1:
-        nodes, ranks = 2, max(ranks, 4)
+        num_nodes, num_ranks = 2, max(num_ranks, 4)
     return {
-        "collective.size": f"{min(section.size, _MESSAGE[hardware.device]):.0f} B",
+        "collective.size": f"{min(section.size, _MAX_MESSAGE_BYTES[hardware.device]):.0f} B",
         "collective.calls": min(section.calls, 16),
         "collective.ranks": None,
-        "collective.servers": section.servers and min(section.servers, ranks),
-        "cluster.nodes": nodes,
-        "cluster.devices_per_node": ranks // nodes,
+        "collective.servers": section.servers and min(section.servers, num_ranks),
+        "cluster.nodes": num_nodes,
+        "cluster.devices_per_node": num_ranks // num_nodes,
     }
 
 
-def _search(plan: SimilaritySearchPlan) -> Keys:
-    """A small index with up to two shards and two replicas."""
-    section, shards = plan.similarity_search, min(plan.shards, 2)
-    vectors = min(section.vectors, _VECTORS)
-    cells = int(min(section.cells, _CELLS, vectors))
-    keys = {
+def _shrink_search(plan: SimilaritySearchPlan) -> KeyOverrides:
+    """Use a small index with at most two shards and two replicas."""
+    section, shards = plan.similarity_search, min(plan.num_shards, 2)
+    vectors = min(section.vectors, _MAX_VECTORS)
+    cells = int(min(section.cells, _MAX_CELLS, vectors))
+    overrides = {
         "vectors": vectors,
         "cells": cells,
         "probes": min(section.probes, cells),
-        "batch": min(section.batch, _QUERIES),
+        "batch": min(section.batch, _MAX_QUERIES),
         "shards": shards,
         **dict.fromkeys(("multi_index", "max_codes", "passing")),  # not run on Faiss
     }
-    return {f"similarity_search.{name}": value for name, value in keys.items()} | {
+    return {f"similarity_search.{name}": value for name, value in overrides.items()} | {
         "cluster.nodes": 1,
-        "cluster.devices_per_node": shards * min(plan.copies, 2),
+        "cluster.devices_per_node": shards * min(plan.num_replicas, 2),
     }
 
 
-def _value(plan: PlanFile, key: str) -> Any:
-    """A key's value, also where it is the catalogue model's or a default."""
-    table, _, name = key.partition(".")
-    value = getattr(plan, table).model_dump(by_alias=True, exclude_none=True).get(name)
-    if value is None and table == "model" and isinstance(plan, Plan):
+def _effective_value(plan: PlanFile, key: str) -> Any:
+    """Return a key's value, including defaults and the catalogue model's dimensions."""
+    section, _, name = key.partition(".")
+    value = getattr(plan, section).model_dump(by_alias=True, exclude_none=True).get(name)
+    if value is None and section == "model" and isinstance(plan, Plan):
         shape = plan.build_model().shape
-        for part in (shape.experts, shape.latent, shape) if shape else ():
-            if isinstance(found := getattr(part, name, None), int):
-                return found
+        for subshape in (shape.experts, shape.latent, shape) if shape else ():
+            if isinstance(dimension := getattr(subshape, name, None), int):
+                return dimension
     return value

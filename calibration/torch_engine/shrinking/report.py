@@ -1,4 +1,4 @@
-"""Validation of shrunk plans, and its report."""
+"""Validate shrunk plans and format the report."""
 
 from __future__ import annotations
 
@@ -8,27 +8,27 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from rehearsal.calibration.torch_engine.benchmarks import Benchmarked, run_benchmark
+from rehearsal.calibration.torch_engine.benchmarks import BenchmarkResult, run_benchmark
 from rehearsal.calibration.torch_engine.errors import UnrunnableError, require_torch
-from rehearsal.calibration.torch_engine.plan_keys import change_lines
-from rehearsal.calibration.torch_engine.processes.launch import launch_of
+from rehearsal.calibration.torch_engine.plan_keys import format_key_changes
+from rehearsal.calibration.torch_engine.processes.launch import detect_launch
 from rehearsal.calibration.torch_engine.processes.load import busy_warning
-from rehearsal.calibration.torch_engine.running import Options
+from rehearsal.calibration.torch_engine.run_report import format_environment
+from rehearsal.calibration.torch_engine.runner import RunOptions
 from rehearsal.calibration.torch_engine.shrinking.hardware import (
     DEFAULT_PROFILE,
     Hardware,
-    at_hand,
-    cpus,
-    own_profile,
+    detect_cpus,
+    detect_hardware,
+    find_local_profile,
 )
-from rehearsal.calibration.torch_engine.shrinking.plans import Shrunk, shrink
-from rehearsal.calibration.torch_engine.task import Device
-from rehearsal.calibration.torch_engine.text import environment_lines
+from rehearsal.calibration.torch_engine.shrinking.plans import ShrunkPlan, shrink_plan
+from rehearsal.calibration.torch_engine.task import DeviceName
 from rehearsal.calibration.torch_engine.validation import (
-    Comparison,
+    RunComparison,
     Validation,
-    compare,
-    ledger_lines,
+    format_comm_table,
+    predict_and_run,
 )
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
@@ -39,60 +39,60 @@ from rehearsal.topologies.units import format_quantity
 
 @dataclass(frozen=True, slots=True)
 class ShrunkRun:
-    """A shrunk plan by the name of its file, and what its validation found."""
+    """A named shrunk plan and the result of its validation."""
 
     name: str
-    shrunk: Shrunk
-    result: Comparison | Benchmarked
+    shrunk: ShrunkPlan
+    result: RunComparison | BenchmarkResult
 
     @property
     def is_finite(self) -> bool:
         """Whether no loss is NaN or infinite."""
         result = self.result
-        losses = result.measured.losses if isinstance(result, Comparison) else ()
+        losses = result.measured.losses if isinstance(result, RunComparison) else ()
         return all(map(math.isfinite, losses))
 
     def to_json(self) -> dict[str, Any]:
-        """That of `validate`, with the reductions; no errors without a profile."""
+        """Return the JSON of `validate` and the reductions; errors need a profile."""
         profile = self.shrunk.profile
-        found = {"plan": self.name, **self.result.to_json()}
-        if profile is None and "error" in found:
-            found["error"] = None
-        return found | {
+        document = {"plan": self.name, **self.result.to_json()}
+        if profile is None and "error" in document:
+            document["error"] = None
+        return document | {
             "profile": profile and str(profile),
             "reduced_keys": [change._asdict() for change in self.shrunk.changes],
         }
 
     def text(self) -> str:
-        """What was reduced, and then the comparison."""
+        """Format the reductions, followed by the comparison."""
         shrunk, result = self.shrunk, self.result
         verb = "reduced to" if shrunk.changes else "unreduced on"
-        head = f"{self.name}, {verb} {shrunk.hardware}:"
-        lines = [head, *(f"  {change}" for change in shrunk.changes), ""]
+        header = f"{self.name}, {verb} {shrunk.hardware}:"
+        lines = [header, *(f"  {change}" for change in shrunk.changes), ""]
         if shrunk.profile is None:
-            lines += _without_times(result)
-        elif isinstance(result, Comparison):
-            named = replace(result, name=f"predicted with {shrunk.profile}")
-            lines.append(Validation([named]).text())
+            lines += _format_without_prediction(result)
+        elif isinstance(result, RunComparison):
+            renamed_result = replace(result, name=f"predicted with {shrunk.profile}")
+            lines.append(Validation([renamed_result]).text())
         else:
-            lines += [f"predicted with {shrunk.profile}", "", result.comparison()]
-        if isinstance(result, Comparison) and (losses := result.measured.losses):
+            lines += [f"predicted with {shrunk.profile}", "", result.format_comparison()]
+        if isinstance(result, RunComparison) and (losses := result.measured.losses):
             lines.append(f"{'loss':<24}{losses[0]:.4g} → {losses[-1]:.4g}")
         if shrunk.profile is None:
-            lines += ["", _how_to_calibrate(shrunk)]
+            lines += ["", _calibration_hint(shrunk)]
         return "\n".join(lines)
 
 
 @dataclass(frozen=True, slots=True)
-class ShrunkRuns:
-    """Several shrunk plans; the counterpart of `Validation`."""
+class ShrunkValidation:
+    """The runs of several shrunk plans; the counterpart of `Validation`."""
 
     runs: Sequence[ShrunkRun]
 
     @property
-    def is_ledger_equal(self) -> bool:
-        """Whether all plans sent what was predicted."""
-        return all(run.result.is_ledger_equal for run in self.runs)
+    def is_comm_as_predicted(self) -> bool:
+        """Whether every plan's communication equals its prediction."""
+        return all(run.result.is_comm_as_predicted for run in self.runs)
 
     @property
     def is_finite(self) -> bool:
@@ -100,103 +100,110 @@ class ShrunkRuns:
         return all(run.is_finite for run in self.runs)
 
     @property
-    def comparisons(self) -> list[Comparison]:
-        """Those of the training plans."""
-        return [run.result for run in self.runs if isinstance(run.result, Comparison)]
+    def comparisons(self) -> list[RunComparison]:
+        """The comparisons of the training plans."""
+        return [run.result for run in self.runs if isinstance(run.result, RunComparison)]
 
     def to_json(self) -> dict[str, Any]:
-        """Plain data."""
+        """Return the results as JSON-serializable data."""
         plans = [run.to_json() for run in self.runs]
-        return {"ledger_equal": self.is_ledger_equal, "plans": plans}
+        return {"ledger_equal": self.is_comm_as_predicted, "plans": plans}
 
     def text(self) -> str:
-        """One report per plan."""
+        """Format one report per plan."""
         return "\n\n".join(run.text() for run in self.runs)
 
 
 def validate_shrunk(
     plans: Sequence[tuple[str, PlanFile]],
-    options: Options,
+    options: RunOptions,
     *,
-    device: Device | None = None,
+    device: DeviceName | None = None,
     profile: Path | None = None,
     warn: Callable[[str], None] = lambda _: None,
-) -> ShrunkRuns:
-    """Shrink all plans, and then predict and run one after the other.
+) -> ShrunkValidation:
+    """Shrink all plans, then predict and run each in order.
 
     Args:
-        plans: at full size, with their names.
-        options: of all runs, but for their device.
-        device: by default GPUs if there is one per rank, and otherwise CPUs.
-        profile: of this machine; by default `machine.toml` or the plan's own device.
-        warn: told if the machine is busy.
+        device: Replaces `options.device`. Defaults to GPUs if there is one per rank, and otherwise
+            to CPUs.
+        profile: Defaults to `machine.toml` or the plan's own device.
+        warn: Called if the machine is busy.
 
     Raises:
-        UnrunnableError: under a launcher, or the profile is not of this machine.
-        PlanError: no reduced plan can run.
+        UnrunnableError: A launcher is active, or the profile is of another machine.
+        PlanError: No reduced plan can run.
     """
     require_torch()
-    if launch_of() is not None:
+    if detect_launch() is not None:
         raise UnrunnableError("--shrink starts its own ranks; run it without torchrun or srun")
-    choices = at_hand(device)
-    if profile and not any(own_profile([profile], each.device) for each in choices):
+    hardware_options = detect_hardware(device)
+    if profile and not any(
+        find_local_profile([profile], hardware.device) for hardware in hardware_options
+    ):
         raise UnrunnableError(
             f"--profile {profile} was not measured on this machine and device; write"
             " one with `simulate calibrate`"
         )
-    shrunk = [(name, _placed(name, plan, choices, profile)) for name, plan in plans]
+    shrunk_plans = [
+        (name, _shrink_to_first_fit(name, plan, hardware_options, profile)) for name, plan in plans
+    ]
     if warning := busy_warning():
         warn(f"{warning}, so measured times will be too long")
     runs = []
-    for name, each in shrunk:
-        chosen = replace(options, device=each.hardware.device)
-        if isinstance(each.plan, Plan):
-            runs.append(ShrunkRun(name, each, compare(name, each.plan, chosen)))
+    for name, shrunk_plan in shrunk_plans:
+        run_options = replace(options, device=shrunk_plan.hardware.device)
+        if isinstance(shrunk_plan.plan, Plan):
+            runs.append(
+                ShrunkRun(name, shrunk_plan, predict_and_run(name, shrunk_plan.plan, run_options))
+            )
         else:
-            runs.append(ShrunkRun(name, each, run_benchmark(each.plan, chosen)))
-    return ShrunkRuns(runs)
+            runs.append(ShrunkRun(name, shrunk_plan, run_benchmark(shrunk_plan.plan, run_options)))
+    return ShrunkValidation(runs)
 
 
-def _placed(name: str, plan: PlanFile, choices: Sequence[Hardware], profile: Path | None) -> Shrunk:
-    """The plan shrunk to the first hardware that can run it, or else to the last."""
+def _shrink_to_first_fit(
+    name: str, plan: PlanFile, hardware_options: Sequence[Hardware], profile: Path | None
+) -> ShrunkPlan:
+    """Shrink a plan to the first hardware that can run it, or else to the last."""
     cluster = plan.cluster  # type: ignore[attr-defined]
     paths = [profile] if profile else [DEFAULT_PROFILE, Path(cluster.device)]
     if isinstance(plan, SimilaritySearchPlan):  # calibration does not time Faiss
-        choices, paths = [cpus()], []
-    for hardware in choices:
+        hardware_options, paths = [detect_cpus()], []
+    for hardware in hardware_options:
         try:
-            shrunk = shrink(plan, hardware)
+            shrunk = shrink_plan(plan, hardware)
         except PlanError as error:
             raise PlanError(error.faults, name) from None
-        small: Any = shrunk.plan
-        has_threads = isinstance(small, Plan) and small.synchronization.has_threads
-        if not has_threads and small.cluster.num_devices <= hardware.units:
+        small_plan: Any = shrunk.plan
+        has_threads = isinstance(small_plan, Plan) and small_plan.synchronization.has_threads
+        if not has_threads and small_plan.cluster.num_devices <= hardware.num_units:
             break
-    found = own_profile(paths, hardware.device)
-    if found is None:
+    local_profile = find_local_profile(paths, hardware.device)
+    if local_profile is None:
         return shrunk
     try:
-        with_profile = shrink(plan, hardware, found)
+        profiled_plan = shrink_plan(plan, hardware, local_profile)
     except PlanError:  # it lacks the plan's precision, which the report explains
         return shrunk
-    return with_profile if with_profile.changes == shrunk.changes else shrunk
+    return profiled_plan if profiled_plan.changes == shrunk.changes else shrunk
 
 
-def _without_times(result: Comparison | Benchmarked) -> list[str]:
-    """The measurement and the ledger; a prediction for other hardware says nothing."""
-    if not isinstance(result, Comparison):
-        word = "equal" if result.is_ledger_equal else "UNEQUAL"
-        return [result.text(), f"communication: {word} to the prediction"]
+def _format_without_prediction(result: RunComparison | BenchmarkResult) -> list[str]:
+    """Format only the measurement; times predicted for other hardware mean nothing."""
+    if not isinstance(result, RunComparison):
+        verdict = "equal" if result.is_comm_as_predicted else "UNEQUAL"
+        return [result.text(), f"communication: {verdict} to the prediction"]
     measured = result.measured
     return [
         f"{'measured step time':<24}{format_quantity(measured.step_time_s, 's')}",
-        *environment_lines(measured),
-        *change_lines(measured.changes),
-        *ledger_lines(measured.ledger, result.unequal),
+        *format_environment(measured),
+        *format_key_changes(measured.changes),
+        *format_comm_table(measured.comm_table, result.comm_mismatches),
     ]
 
 
-def _how_to_calibrate(shrunk: Shrunk) -> str:
+def _calibration_hint(shrunk: ShrunkPlan) -> str:
     plan = shrunk.plan
     if isinstance(plan, SimilaritySearchPlan):
         return "To predict this machine, set similarity_search.scan_rate as measured."

@@ -1,5 +1,5 @@
-"""Timed runs: a plan's messages sent for real, its kernels replaced by waiting.
+"""Timed runs, which send a plan's messages for real and sleep for its kernels.
 
-The ops are those of the simulator's own workload; each rank walks its own in program
-order. So 8 to 16 ranks fit on two cores, and the network is what is measured.
+Each rank executes its ops of the simulator's workload in program order. 8 to 16 ranks then fit on
+two cores, and only the network is measured.
 """

@@ -1,4 +1,4 @@
-"""When things are over: events of one rank on the machine's own clock."""
+"""Sleeping and completion events for the threads of one rank."""
 
 from __future__ import annotations
 
@@ -9,42 +9,42 @@ from threading import Event, Lock
 from rehearsal.topologies.units import Seconds
 
 
-def sleep_until(moment: Seconds) -> None:
-    """Sleep until a moment of the monotonic clock."""
-    left = moment - time.monotonic()
-    if left > 0:
-        time.sleep(left)
+def sleep_until(deadline: Seconds) -> None:
+    """Sleep until `deadline` on the monotonic clock."""
+    remaining = deadline - time.monotonic()
+    if remaining > 0:
+        time.sleep(remaining)
 
 
-class Ending:
-    """The end of an op, for others to wait for."""
+class CompletionEvent:
+    """The completion of an op, for which other threads can wait."""
 
     def __init__(self) -> None:
-        self._over = Event()
+        self._event = Event()
         self._error: BaseException | None = None
 
     def set(self, error: BaseException | None = None) -> None:
-        """Say that it has ended, or that it never will."""
+        """Mark the op as finished, or as failed with `error`."""
         self._error = error
-        self._over.set()
+        self._event.set()
 
     def wait(self) -> None:
-        """Wait for it; raise what kept it from ending."""
-        self._over.wait()
+        """Wait for the op, and raise its error if it failed."""
+        self._event.wait()
         if self._error is not None:
             raise self._error
 
 
-class Arrival:
-    """A message under way to this rank; whoever waits first takes it in."""
+class PendingReceive:
+    """A receive in flight, which the first thread that waits for it completes."""
 
-    def __init__(self, take: Callable[[], None]) -> None:
-        self._take: Callable[[], None] | None = take
-        self._taking = Lock()
+    def __init__(self, complete: Callable[[], None]) -> None:
+        self._complete: Callable[[], None] | None = complete
+        self._lock = Lock()
 
     def wait(self) -> None:
-        """Wait until it is here."""
-        with self._taking:
-            if self._take is not None:
-                self._take()
-                self._take = None
+        """Wait until the message has arrived."""
+        with self._lock:
+            if self._complete is not None:
+                self._complete()
+                self._complete = None

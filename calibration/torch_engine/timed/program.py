@@ -1,7 +1,7 @@
-"""What each rank of a timed run does: its part of the simulator's own workload.
+"""Extract each rank's program for a timed run from the simulator's workload.
 
-Limits: one device on a node; messages that a profile gives a time have no bytes to
-send, and are refused.
+Limits: one device per node. Messages with a fixed time from a profile have no size, and are
+rejected.
 """
 
 from __future__ import annotations
@@ -10,104 +10,90 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
-from rehearsal.simulator.cost_models.collectives.table import TABLE
-from rehearsal.simulator.engines.mapping.traffic_builder import Arrangement
+from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.engines.mapping.traffic_builder import MessageLayout
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.primitives.workload import Axis, Op, Pattern, Stream
 from rehearsal.topologies.units import Bytes, Seconds
 
-Own = tuple[int, ...]
-Kind = tuple[Pattern, Axis]
+OpIndices = tuple[int, ...]
+MessageKind = tuple[Pattern, Axis]
 
 
-class Call(NamedTuple):
+class CommCall(NamedTuple):
     """A message in which a rank takes part.
 
     Fields:
-        arrangement: who sends what to whom; of one group.
-        place: of the rank among the participants.
-        kind: its pattern, and the axis of the mesh.
+        spec: The message's algorithm, size and single group of ranks.
+        kind: Its pattern and mesh axis.
     """
 
-    arrangement: Arrangement
-    place: int
-    kind: Kind
+    spec: MessageLayout
+    group_rank: int
+    kind: MessageKind
 
     @property
-    def members(self) -> tuple[int, ...]:
-        """Ranks in the order of participants."""
-        return self.arrangement.groups[0]
+    def group_ranks(self) -> tuple[int, ...]:
+        """The global ranks of the participants, in order."""
+        return self.spec.groups[0]
 
 
-class Part(NamedTuple):
-    """An op as one rank sees it.
+class RankOp(NamedTuple):
+    """One op of the workload, as one rank executes it.
 
     Fields:
-        op: its number in the workload, which sets its messages apart from others.
-        name: for messages to people.
-        stream: the in-order queue that it occupies.
-        after: ops of this rank, and sends to it, that end before it begins.
-        host_waits: whether the host does not issue it before all these ended.
-        busy: device time of its kernels [s].
-        issued: its end on an idle device, from the host's start [s].
-        host: host time [s].
-        call: its message; None of kernels.
+        op_index: Its index in the workload, which also tags its messages.
+        dependencies: Local ops and incoming sends that must finish first.
+        host_waits: Whether the host waits for the dependencies before launching it.
+        launch_bound_time: Time from the start of its launch to its end on an idle device.
+        call: Its message. None for kernels.
     """
 
-    op: int
+    op_index: int
     name: str
     stream: Stream
-    after: Own
+    dependencies: OpIndices
     host_waits: bool
-    busy: Seconds
-    issued: Seconds
-    host: Seconds
-    call: Call | None = None
+    device_time: Seconds
+    launch_bound_time: Seconds
+    host_time: Seconds
+    call: CommCall | None = None
 
 
-class Receive(NamedTuple):
-    """A message from a rank whose op sends it alone.
+class IncomingSend(NamedTuple):
+    """A point-to-point message that another rank's op sends to this rank.
 
     Fields:
-        op: number of that one in the workload.
-        stream: of the sender.
-        sender: rank.
-        size: of the message [B].
+        op_index, stream: Those of the sender's op.
     """
 
-    op: int
+    op_index: int
     stream: Stream
     sender: int
     size: Bytes
 
 
-class Program(NamedTuple):
-    """What one rank does in a step.
-
-    Fields:
-        rank: which.
-        parts: in program order.
-        receives: what is sent to it by others' ops.
-    """
+class RankProgram(NamedTuple):
+    """One rank's ops in program order, and the sends that it receives in a step."""
 
     rank: int
-    parts: tuple[Part, ...]
-    receives: tuple[Receive, ...]
+    ops: tuple[RankOp, ...]
+    receives: tuple[IncomingSend, ...]
 
     @property
     def streams(self) -> tuple[Stream, ...]:
-        """The streams of its ops, each once."""
-        return tuple(dict.fromkeys(part.stream for part in self.parts))
+        """The distinct streams of the ops."""
+        return tuple(dict.fromkeys(rank_op.stream for rank_op in self.ops))
 
 
-def programs(job: Job) -> list[Program]:
-    """Programs of all ranks; rank k is device k.
+def build_rank_programs(job: Job) -> list[RankProgram]:
+    """Build the program of every rank; rank k is device k.
 
     Args:
-        job: with all ranks written out, and on a graph.
+        job: An unfolded job on a topology graph.
 
     Raises:
-        UnrunnableError: some of it cannot be sent for real.
+        UnrunnableError: The job has communication that cannot be executed.
     """
     if job.cluster.devices_per_node != 1:
         raise UnrunnableError("--compute timed requires one device per node")
@@ -115,101 +101,101 @@ def programs(job: Job) -> list[Program]:
         raise UnrunnableError(
             "--compute timed requires an explicit network topology, not a single switch"
         )
-    arrangements = [_arrangement(job, op) for op in job.workload.ops]
-    receivers = {
-        index: arrangement.groups[0][1]
-        for index, arrangement in enumerate(arrangements)
-        if arrangement is not None and arrangement.pattern == "send"
+    specs = [_message_spec(job, op) for op in job.workload.ops]
+    receiver_by_op = {
+        index: spec.groups[0][1]
+        for index, spec in enumerate(specs)
+        if spec is not None and spec.pattern == "send"
     }
     return [
-        Program(
+        RankProgram(
             rank,
-            tuple(_parts(job, rank, arrangements, receivers)),
-            tuple(_receives(job.workload.ops, rank, arrangements, receivers)),
+            tuple(_iter_rank_ops(job, rank, specs, receiver_by_op)),
+            tuple(_iter_incoming_sends(job.workload.ops, rank, specs, receiver_by_op)),
         )
-        for rank in range(len(job.workload.roles))
+        for rank in range(len(job.workload.sim_ranks))
     ]
 
 
-def expected_bytes(job: Job) -> Bytes:
-    """Bytes of all sends of a step, by the table of collectives [B]."""
-    arrangements = (_arrangement(job, op) for op in job.workload.ops)
-    return sum(_wire_bytes(arrangement) for arrangement in arrangements if arrangement is not None)
+def expected_wire_bytes(job: Job) -> Bytes:
+    """Return the bytes that all sends of a step should carry."""
+    specs = (_message_spec(job, op) for op in job.workload.ops)
+    return sum(_wire_bytes(spec) for spec in specs if spec is not None)
 
 
-def _wire_bytes(how: Arrangement) -> Bytes:
-    if how.pattern == "send":
-        return how.size
-    row = TABLE[how.pattern, how.algorithm]
-    return row.wire_bytes(how.size, len(how.groups[0]), how.options)
+def _wire_bytes(spec: MessageLayout) -> Bytes:
+    if spec.pattern == "send":
+        return spec.size
+    algorithm = COLLECTIVE_ALGORITHMS[spec.pattern, spec.algorithm]
+    return algorithm.wire_bytes(spec.size, len(spec.groups[0]), spec.options)
 
 
-def _arrangement(job: Job, op: Op) -> Arrangement | None:
-    """Arrangement of an op's message; None if it has none."""
+def _message_spec(job: Job, op: Op) -> MessageLayout | None:
+    """Return the algorithm and the ranks of an op's message; None if it has none."""
     assert job.routed is not None, "checked before"
-    sent = job.routed.sent.get(op.body)
-    if sent is None:
+    routed_message = job.routed.messages.get(op.sequence)
+    if routed_message is None:
         return None
-    if sent.message.time is not None:
+    if routed_message.message.time is not None:
         raise UnrunnableError(
             f"{op.name}: a transfer with a fixed measured time has no size, so it cannot be run"
         )
-    arrangement = job.routed.builder.arrangement(sent)
-    if arrangement is None:
+    spec = job.routed.builder.message_layout(routed_message)
+    if spec is None:
         raise UnrunnableError(f"{op.name}: neighbor exchanges of unequal sizes cannot be run")
-    if len(arrangement.groups) != 1:
+    if len(spec.groups) != 1:
         raise UnrunnableError(
-            f"{op.name}: an operation over {len(arrangement.groups)} process groups cannot be run"
+            f"{op.name}: an operation over {len(spec.groups)} process groups cannot be run"
         )
-    return arrangement if len(arrangement.groups[0]) > 1 else None
+    return spec if len(spec.groups[0]) > 1 else None
 
 
-def _parts(
-    job: Job, rank: int, arrangements: Sequence[Arrangement | None], receivers: dict[int, int]
-) -> Iterator[Part]:
+def _iter_rank_ops(
+    job: Job, rank: int, specs: Sequence[MessageLayout | None], receiver_by_op: dict[int, int]
+) -> Iterator[RankOp]:
     ops = job.workload.ops
     for index, op in enumerate(ops):
         if rank not in op.ranks:
             continue
-        price, arrangement = job.prices[op.body], arrangements[index]
-        here = [
-            before
-            for before in op.after
-            if rank in ops[before].ranks or receivers.get(before) == rank
+        timing, spec = job.timings[op.sequence], specs[index]
+        local_dependencies = [
+            dependency
+            for dependency in op.dependencies
+            if rank in ops[dependency].ranks or receiver_by_op.get(dependency) == rank
         ]
-        if len(here) < len(op.after) and len(op.ranks) == 1:
+        if len(local_dependencies) < len(op.dependencies) and len(op.ranks) == 1:
             raise UnrunnableError(
                 f"{op.name} depends on another rank without any communication, so it cannot be run"
             )
-        call = None if arrangement is None else _call(job, op, arrangement, rank)
+        call = None if spec is None else _build_comm_call(job, op, spec, rank)
         is_kernel = call is None
-        yield Part(
-            op=index,
+        yield RankOp(
+            op_index=index,
             name=op.name,
             stream=op.stream,
-            after=tuple(here),
-            host_waits=op.host_waits,
-            busy=float(price.busy) if is_kernel else 0.0,
-            issued=float(price.issued) if is_kernel else float(price.host),
-            host=float(price.host),
+            dependencies=tuple(local_dependencies),
+            host_waits=op.blocks_host,
+            device_time=float(timing.device_time) if is_kernel else 0.0,
+            launch_bound_time=float(timing.end_if_idle) if is_kernel else float(timing.host_time),
+            host_time=float(timing.host_time),
             call=call,
         )
 
 
-def _call(job: Job, op: Op, how: Arrangement, rank: int) -> Call:
+def _build_comm_call(job: Job, op: Op, spec: MessageLayout, rank: int) -> CommCall:
     assert job.routed is not None, "checked before"
-    message = job.routed.sent[op.body].message
-    return Call(how, how.groups[0].index(rank), (message.pattern, message.axis))
+    message = job.routed.messages[op.sequence].message
+    return CommCall(spec, spec.groups[0].index(rank), (message.pattern, message.axis))
 
 
-def _receives(
+def _iter_incoming_sends(
     ops: Sequence[Op],
     rank: int,
-    arrangements: Sequence[Arrangement | None],
-    receivers: dict[int, int],
-) -> Iterator[Receive]:
-    for index, receiver in receivers.items():
-        arrangement = arrangements[index]
-        if receiver == rank and arrangement is not None:
-            sender, _ = arrangement.groups[0]
-            yield Receive(index, ops[index].stream, sender, arrangement.size)
+    specs: Sequence[MessageLayout | None],
+    receiver_by_op: dict[int, int],
+) -> Iterator[IncomingSend]:
+    for index, receiver in receiver_by_op.items():
+        spec = specs[index]
+        if receiver == rank and spec is not None:
+            sender, _ = spec.groups[0]
+            yield IncomingSend(index, ops[index].stream, sender, spec.size)

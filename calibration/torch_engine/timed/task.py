@@ -1,4 +1,4 @@
-"""The task of a rank in a timed run: steps of its program, begun by all at once."""
+"""A rank's task in a timed run: execute its program from synchronized starts."""
 
 from __future__ import annotations
 
@@ -9,76 +9,85 @@ from typing import NamedTuple
 import torch
 from torch import distributed
 
-from rehearsal.calibration.torch_engine.processes.rank import Member
-from rehearsal.calibration.torch_engine.timed.program import Kind, Program
-from rehearsal.calibration.torch_engine.timed.walking import Moments, Walker, stream_groups
+from rehearsal.calibration.torch_engine.processes.rank import RankContext
+from rehearsal.calibration.torch_engine.timed.executor import (
+    OpTimes,
+    ProgramExecutor,
+    create_stream_groups,
+)
+from rehearsal.calibration.torch_engine.timed.program import MessageKind, RankProgram
 from rehearsal.simulator.primitives.workload import Stream
 from rehearsal.topologies.units import Bytes, Count, Seconds
 
-_LEAD: Seconds = 0.02  # from the agreement on a moment to that moment
-_LEAD_OF_RANK: Seconds = 0.005  # and as much for every rank to wake up
+_START_DELAY: Seconds = 0.02  # between agreeing on a start time and that time
+_START_DELAY_PER_RANK: Seconds = 0.005  # extra time for each rank to wake up
 
 
-class Walked(NamedTuple):
-    """What a rank has to tell of its steps.
+class TimedRankResult(NamedTuple):
+    """One rank's measurements in a timed run.
 
     Fields:
-        steps: when each of its ops was ready and ended, by op, for each step.
-        wire_bytes: sent in a step [B].
-        sizes: of the messages it began in a step, by pattern and axis [B].
-        faults: what arrived and should not have.
-        cpu: time of the processor in the steps that count [s].
+        wire_bytes: Bytes sent in one step.
+        message_sizes: Bytes of the messages that it initiated, by pattern and axis.
+        data_errors: Descriptions of wrongly received data.
+        cpu_time: CPU time of the timed steps.
     """
 
-    steps: list[dict[int, Moments]]
+    op_times_by_step: list[dict[int, OpTimes]]
     wire_bytes: Bytes
-    sizes: dict[Kind, list[Bytes]]
-    faults: list[str]
-    cpu: Seconds
+    message_sizes: dict[MessageKind, list[Bytes]]
+    data_errors: list[str]
+    cpu_time: Seconds
 
 
-def walk(member: Member, programs: Sequence[Program], repeats: Count, patience: Seconds) -> Walked:
-    """Walk one rank's program and return what came of it.
+def run_rank_program(
+    rank_context: RankContext,
+    rank_programs: Sequence[RankProgram],
+    repeats: Count,
+    timeout: Seconds,
+) -> TimedRankResult:
+    """Execute this rank's program for `repeats` timed steps.
 
-    A first step, which also checks what arrives, is not counted.
-
-    Args:
-        member: which rank this is.
-        programs: of all ranks.
-        repeats: steps that count [1].
-        patience: with one message [s].
+    An untimed first step checks the received data.
     """
-    groups = stream_groups(streams_of(programs))
-    walker = Walker(program=programs[member.rank], groups=groups, patience=patience)
-    walker.prepare()
-    walker.step(walker.await_messages(), common_moment(member))
-    faults = walker.faults()
-    steps = []
-    cpu = 0.0
-    for number in range(int(repeats)):
-        member.tell(f"step {number + 1}")
-        arrivals = walker.await_messages()
-        begin = common_moment(member)
-        before = time.process_time()
-        steps.append(walker.step(arrivals, begin))
-        cpu += time.process_time() - before
-    return Walked(steps, walker.wire_bytes, walker.sizes, faults, cpu)
+    groups = create_stream_groups(list_comm_streams(rank_programs))
+    executor = ProgramExecutor(
+        program=rank_programs[rank_context.rank], groups=groups, timeout=timeout
+    )
+    executor.allocate_buffers()
+    executor.run_step(executor.post_receives(), agree_on_start_time(rank_context))
+    data_errors = executor.find_data_errors()
+    op_times_by_step = []
+    cpu_time = 0.0
+    for step_index in range(int(repeats)):
+        rank_context.report_progress(f"step {step_index + 1}")
+        receives = executor.post_receives()
+        start_time = agree_on_start_time(rank_context)
+        cpu_start = time.process_time()
+        op_times_by_step.append(executor.run_step(receives, start_time))
+        cpu_time += time.process_time() - cpu_start
+    return TimedRankResult(
+        op_times_by_step, executor.wire_bytes, executor.message_sizes, data_errors, cpu_time
+    )
 
 
-def streams_of(programs: Sequence[Program]) -> tuple[Stream, ...]:
-    """Streams with messages, in an order that all ranks agree on."""
+def list_comm_streams(rank_programs: Sequence[RankProgram]) -> tuple[Stream, ...]:
+    """Return the streams that carry messages, in the same order on all ranks."""
     streams = {
-        part.stream for program in programs for part in program.parts if part.call is not None
+        rank_op.stream
+        for program in rank_programs
+        for rank_op in program.ops
+        if rank_op.call is not None
     }
     return tuple(sorted(streams))
 
 
-def common_moment(member: Member) -> Seconds:
-    """A moment that all ranks agree on, when all are there.
+def agree_on_start_time(rank_context: RankContext) -> Seconds:
+    """Wait for all ranks, and return a common start time in the near future.
 
-    They are on one machine, and have one clock.
+    All ranks run on one machine, so they share the monotonic clock.
     """
     distributed.barrier()
-    moment = torch.tensor([time.monotonic()], dtype=torch.float64)
-    distributed.broadcast(moment, 0)
-    return float(moment) + _LEAD + _LEAD_OF_RANK * member.size
+    now = torch.tensor([time.monotonic()], dtype=torch.float64)
+    distributed.broadcast(now, 0)
+    return float(now) + _START_DELAY + _START_DELAY_PER_RANK * rank_context.world_size

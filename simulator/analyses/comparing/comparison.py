@@ -1,4 +1,4 @@
-"""Two plans side by side: what differs, and what each difference moved."""
+"""The result of `compare`: the differing keys and the contribution of each."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
-from rehearsal.simulator.analyses.comparing.table import html_report, text_report
-from rehearsal.simulator.output.reporting.frames import Tabular
+from rehearsal.simulator.analyses.comparing.report import format_comparison, format_comparison_html
+from rehearsal.simulator.output.reporting.dataframes import Tabular
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.budget.cost import RunCost, run_cost
+from rehearsal.simulator.prediction.budget.cost import RunCost, estimate_run_cost
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.version import SCHEMA_VERSION
 from rehearsal.topologies.units import Bytes, Count, Joules, Seconds
@@ -22,12 +22,11 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
-    """Step time and memory with their parts, or changes of them.
+class StepMetrics:
+    """Step time and peak memory with their breakdowns, or changes in them.
 
-    Fields:
-        step_time_s: of which those that end in `_s` are parts [s].
-        memory_peak_bytes: of which the other fields are parts [B].
+    Fields that end in `_s` are components of `step_time_s`. The other fields are components of
+    `memory_peak_bytes`.
     """
 
     step_time_s: Seconds
@@ -52,13 +51,12 @@ class Outcome:
 
 
 @dataclass(frozen=True, slots=True)
-class WholeRun:
-    """What a whole run takes, or changes of it; zero where it is not known.
+class RunTotals:
+    """Totals of a training run, or changes in them; zero if unknown.
 
     Fields:
-        time_s: from the first step to the last [s].
-        money: of all devices [US dollars].
-        energy_j: of all nodes and their cooling [J].
+        money: Cost of all devices [US dollars].
+        energy_j: Energy of all nodes, including cooling.
     """
 
     time_s: Seconds
@@ -68,21 +66,21 @@ class WholeRun:
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """Keys that change together.
+    """A group of keys that change together, and its contribution to the change.
 
     Fields:
-        values: by dotted key, before and after; None where left out.
-        moved: what the change adds to each figure, the mean over all orders.
-        run: the same of the whole run; None where a plan does not say how long it is.
+        values: `(before, after)` by dotted key. None stands for an unset key.
+        contribution: The change in each metric, averaged over all orders of changes.
+        run: The same for the run totals. None if a plan has no run length.
     """
 
     values: Mapping[str, tuple[Any, Any]]
-    moved: Outcome
-    run: WholeRun | None = None
+    contribution: StepMetrics
+    run: RunTotals | None = None
 
     @property
-    def is_of_steps(self) -> bool:
-        """Whether a step depends on these keys, and not the run alone."""
+    def affects_step(self) -> bool:
+        """Whether any key affects the training step rather than only the run length."""
         return any(not key.startswith("run.") for key in self.values)
 
 
@@ -102,8 +100,8 @@ class Comparison(Tabular):
     first: Plan
     second: Plan
     engine: Engine
-    before: Outcome
-    after: Outcome
+    before: StepMetrics
+    after: StepMetrics
     differences: tuple[Difference, ...]
     num_orders: int
 
@@ -116,12 +114,12 @@ class Comparison(Tabular):
         """
         if self.first.run is None or self.second.run is None:
             return None
-        before = run_cost(self.first, self.before.step_time_s)
-        return before, run_cost(self.second, self.after.step_time_s)
+        before = estimate_run_cost(self.first, self.before.step_time_s)
+        return before, estimate_run_cost(self.second, self.after.step_time_s)
 
     def text(self) -> str:
         """Return the table that `simulate compare` prints."""
-        return text_report(self)
+        return format_comparison(self)
 
     @property
     @override
@@ -129,11 +127,11 @@ class Comparison(Tabular):
         """One dictionary per differing key, in SI base units."""
         return [
             {
-                "keys": ", ".join(each.values),
-                **asdict(each.moved),
-                **{f"run_{k}": v for k, v in _amounts(each.run).items()},
+                "keys": ", ".join(difference.values),
+                **asdict(difference.contribution),
+                **{f"run_{k}": v for k, v in _run_totals_dict(difference.run).items()},
             }
-            for each in self.differences
+            for difference in self.differences
         ]
 
     def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
@@ -143,9 +141,9 @@ class Comparison(Tabular):
             UnknownFormat: the file extension of `path` is not supported.
         """
         from rehearsal.simulator.analyses.comparing.drawing import draw_comparison  # noqa: PLC0415 - matplotlib is heavy
-        from rehearsal.simulator.output.plot.style import finished  # noqa: PLC0415 - same
+        from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - same
 
-        return finished(lambda: draw_comparison(self), path)
+        return render_figure(lambda: draw_comparison(self), path)
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
@@ -158,24 +156,24 @@ class Comparison(Tabular):
             "num_orders": self.num_orders,
             "differences": [
                 {
-                    "keys": {key: list(pair) for key, pair in each.values.items()},
-                    "moved": asdict(each.moved),
-                    **({"run": _amounts(each.run)} if each.run else {}),
+                    "keys": {key: list(pair) for key, pair in difference.values.items()},
+                    "moved": asdict(difference.contribution),
+                    **({"run": _run_totals_dict(difference.run)} if difference.run else {}),
                 }
-                for each in self.differences
+                for difference in self.differences
             ],
             **({"costs": [cost.to_json() for cost in costs]} if costs else {}),
         }
 
     @override
     def __repr__(self) -> str:
-        """One line; `text()` is the whole table."""
+        """Return a one-line summary."""
         return f"<Comparison: {len(self.differences)} differences>"
 
     def _repr_html_(self) -> str:
-        """Table for a notebook."""
-        return html_report(self)
+        """Render the table in a notebook."""
+        return format_comparison_html(self)
 
 
-def _amounts(run: WholeRun | None) -> dict[str, float]:
+def _run_totals_dict(run: RunTotals | None) -> dict[str, float]:
     return asdict(run) if run else {}

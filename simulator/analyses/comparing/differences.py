@@ -6,11 +6,11 @@ from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.defaults import automatic_values, with_micro_batches
+from rehearsal.simulator.prediction.defaults import apply_auto_defaults, automatic_values
 
-_SAYS_NOTHING = {"title", "description", "expect"}
-_DERIVED = "parallelism.data"  # of the other degrees and the devices
-_AUTOMATIC = {
+_METADATA_KEYS = {"title", "description", "expect"}
+_DP_SIZE_KEY = "parallelism.data"  # derived from the other parallel sizes
+_AUTOMATIC_KEYS = {
     "batch.micro": ("parallelism.zero", "parallelism.shard", "parallelism.recompute"),
     "parallelism.zero": ("parallelism.shard",),
     "parallelism.recompute": (),
@@ -18,85 +18,88 @@ _AUTOMATIC = {
 """Keys with automatic defaults, and the keys that are chosen along with each."""
 
 
-class Change(NamedTuple):
-    """Two values of a key; None where there is none.
+class KeyChange(NamedTuple):
+    """The values of a key in two plans; None if unset.
 
     Fields:
-        before, after: as they hold, defaults included.
-        given: as the second plan writes it.
+        before, after: The effective values, including defaults.
+        explicit: The value as written in the second plan.
     """
 
     before: Any
     after: Any
-    given: Any
+    explicit: Any
 
 
-def comparable(first: Plan, second: Plan) -> tuple[Plan, Plan]:
-    """Both plans, each with its automatic defaults written where the other has a value.
+def pin_automatic_defaults(first: Plan, second: Plan) -> tuple[Plan, Plan]:
+    """Make each plan's automatic defaults explicit where the other sets the key.
 
-    A written value is thus compared with the one that the other plan is predicted with.
+    An explicit value is then compared with the value that the other plan runs with.
     """
 
-    def pinned(plan: Plan, other: Plan) -> Plan:
+    def pin_defaults(plan: Plan, other: Plan) -> Plan:
         keys = {
-            each
-            for key, along in _AUTOMATIC.items()
+            pinned_key
+            for key, dependent_keys in _AUTOMATIC_KEYS.items()
             if other.is_written(key) and not plan.is_written(key)
-            for each in (key, *along)
+            for pinned_key in (key, *dependent_keys)
         }
         values = {k: v for k, v in automatic_values(plan).items() if k in keys}
         return plan.replace(values) if values else plan
 
-    return pinned(first, second), pinned(second, first)
+    return pin_defaults(first, second), pin_defaults(second, first)
 
 
-def differences(first: Plan, second: Plan) -> dict[str, Change]:
-    """Dotted keys that have other values.
+def diff_plans(first: Plan, second: Plan) -> dict[str, KeyChange]:
+    """Return the changes between two plans, by dotted key.
 
-    What follows from other keys is no difference, and neither is a default that only
-    one of the plans writes. Runs are compared where both plans say how long they are.
+    Derived keys are ignored, and so are defaults that only one plan writes out. The `run` sections
+    are compared only if both plans have one.
     """
-    silent = _SAYS_NOTHING if first.run and second.run else {*_SAYS_NOTHING, "run"}
-    a, b = (
+    ignored_sections = _METADATA_KEYS if first.run and second.run else {*_METADATA_KEYS, "run"}
+    first_explicit, second_explicit = (
         plan.model_dump(by_alias=True, exclude_unset=True, exclude_none=True)
         for plan in (first, second)
     )
-    meant = [
-        with_micro_batches(plan).model_dump(by_alias=True, exclude_none=True)
+    effective = [
+        apply_auto_defaults(plan).model_dump(by_alias=True, exclude_none=True)
         for plan in (first, second)
     ]
     changes = {
-        key: Change(_at(meant[0], key), _at(meant[1], key), given)
-        for key, given in _unequal(a, b, "")
-        if key.partition(".")[0] not in silent and key != _DERIVED
+        key: KeyChange(_get_dotted(effective[0], key), _get_dotted(effective[1], key), explicit)
+        for key, explicit in _iter_unequal_values(first_explicit, second_explicit, "")
+        if key.partition(".")[0] not in ignored_sections and key != _DP_SIZE_KEY
     }
-    return {key: each for key, each in changes.items() if each.before != each.after}
+    return {key: change for key, change in changes.items() if change.before != change.after}
 
 
-def between(first: Plan, changed: Mapping[str, Any]) -> Plan:
-    """The first plan with some values of the second.
+def _apply_changes(first: Plan, values: Mapping[str, Any]) -> Plan:
+    """Return `first` with some values of the second plan.
 
     Raises:
-        PlanError: these values are not valid without others.
+        PlanError: the values are invalid without further changes.
     """
-    return first.replace({_DERIVED: None, **changed})
+    return first.replace({_DP_SIZE_KEY: None, **values})
 
 
-def _unequal(
+def _iter_unequal_values(
     first: Mapping[str, Any], second: Mapping[str, Any], prefix: str
 ) -> Iterator[tuple[str, Any]]:
-    """Keys of unequal values, and the second ones; tables of only one stay whole."""
+    """Yield each differing key with its value in `second`.
+
+    A nested table that only one plan has is yielded as one value.
+    """
     for name in {**first, **second}:
         key = f"{prefix}{name}"
-        empty: dict[str, Any] | None = None if prefix or key in _SAYS_NOTHING else {}
-        a, b = first.get(name, empty), second.get(name, empty)
-        if isinstance(a, Mapping) and isinstance(b, Mapping):
-            yield from _unequal(a, b, f"{key}.")
-        elif a != b:
-            yield key, b
+        default: dict[str, Any] | None = None if prefix or key in _METADATA_KEYS else {}
+        first_value, second_value = first.get(name, default), second.get(name, default)
+        if isinstance(first_value, Mapping) and isinstance(second_value, Mapping):
+            yield from _iter_unequal_values(first_value, second_value, f"{key}.")
+        elif first_value != second_value:
+            yield key, second_value
 
 
-def _at(tables: Mapping[str, Any], key: str) -> Any:
+def _get_dotted(tables: Mapping[str, Any], key: str) -> Any:
     value: Any = tables
     for name in key.split("."):
         value = value.get(name) if isinstance(value, Mapping) else None

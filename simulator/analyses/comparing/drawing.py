@@ -1,4 +1,4 @@
-"""What each difference between two plans moved: a bar for each, longer or shorter."""
+"""A bar chart of each key's contribution to the change in step time."""
 
 from __future__ import annotations
 
@@ -7,47 +7,59 @@ from typing import TYPE_CHECKING
 
 from matplotlib.figure import Figure
 
-from rehearsal.simulator.analyses.comparing.table import change_text
-from rehearsal.simulator.output.plot.style import ALARM, FAINT, INK, PARTS, unit_of
-from rehearsal.topologies.units import format_quantity, number_in
+from rehearsal.simulator.analyses.comparing.report import format_change
+from rehearsal.simulator.output.plot.style import (
+    ALERT_COLOUR,
+    COMPONENT_STYLES,
+    MUTED_COLOUR,
+    TEXT_COLOUR,
+    extract_unit,
+)
+from rehearsal.topologies.units import convert_to_unit, format_quantity
 
 if TYPE_CHECKING:
     from rehearsal.simulator.analyses.comparing import Comparison
 
-_HEIGHT = 0.4  # of a bar, in inches
-_LINE = 0.18  # of a line of its label, in inches
+_BAR_HEIGHT = 0.4  # inches
+_LABEL_LINE_HEIGHT = 0.18  # inches
 
 
 def draw_comparison(comparison: Comparison) -> Figure:
-    """Changes of the step time, the largest on top; they add up to the whole change."""
-    moved = sorted(
+    """Plot each key's change in step time, with the largest on top."""
+    contributions = sorted(
         (
-            ("\n".join(starmap(change_text, each.values.items())), each.moved.step_time_s)
-            for each in comparison.differences
-            if each.is_of_steps
+            (
+                "\n".join(starmap(format_change, difference.values.items())),
+                difference.contribution.step_time_s,
+            )
+            for difference in comparison.differences
+            if difference.affects_step
         ),
         key=lambda pair: abs(pair[1]),
     )
     before, after = comparison.before.step_time_s, comparison.after.step_time_s
-    if len(moved) != 1:
-        moved = [("total", after - before), *moved]
-    unit = unit_of(format_quantity(max(before, after), "s"))
-    lines = max(name.count("\n") + 1 for name, _ in moved)
-    height = 1.4 + max(_HEIGHT, _LINE * lines) * len(moved)
+    if len(contributions) != 1:
+        contributions = [("total", after - before), *contributions]
+    unit = extract_unit(format_quantity(max(before, after), "s"))
+    max_label_lines = max(name.count("\n") + 1 for name, _ in contributions)
+    height = 1.4 + max(_BAR_HEIGHT, _LABEL_LINE_HEIGHT * max_label_lines) * len(contributions)
     figure = Figure(figsize=(8.0, height), layout="constrained")
     axes = figure.subplots()
-    colours = [ALARM if change > 0 else PARTS["compute_s"][1] for _, change in moved]
-    names, changes = zip(*moved, strict=True)
-    widths = [number_in(each, unit) for each in changes]
+    colours = [
+        ALERT_COLOUR if change > 0 else COMPONENT_STYLES["compute_s"][1]
+        for _, change in contributions
+    ]
+    names, changes = zip(*contributions, strict=True)
+    widths = [convert_to_unit(change, unit) for change in changes]
     bars = axes.barh(range(len(names)), widths, color=colours, tick_label=names)
-    axes.bar_label(bars, [f"{each / before:+.1%}" for each in changes], padding=4)
+    axes.bar_label(bars, [f"{change / before:+.1%}" for change in changes], padding=4)
     axes.use_sticky_edges = False
     axes.margins(x=0.15)
-    axes.axvline(0, color=FAINT, linewidth=1)
+    axes.axvline(0, color=MUTED_COLOUR, linewidth=1)
     axes.set_xlabel(f"change in step time [{unit}]")
     times = [format_quantity(time, "s") for time in (before, after)]
     figure.suptitle(
         f"Step time: {times[0]} before, {times[1]} after",
-        x=0.012, ha="left", fontsize=12, fontweight="bold", color=INK,
+        x=0.012, ha="left", fontsize=12, fontweight="bold", color=TEXT_COLOUR,
     )  # fmt: skip
     return figure

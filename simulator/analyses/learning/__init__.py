@@ -1,12 +1,12 @@
-"""Learning: what relaxed synchronisation does to convergence, in simulated time.
+"""Convergence of asynchronous and local-update schemes, in simulated time.
 
-A run notes when workers read and change parameters. Here the same happens to those of
-a small problem, with real gradients, so that each is computed with the parameters that
-its worker had at that moment.
+A simulated run records when workers read and update parameters. This package replays those events
+on a small problem with real gradients. Each gradient is thus computed from the possibly stale
+parameters that its worker held at that time.
 """
 
-from rehearsal.simulator.analyses.learning.comparison import Learning
 from rehearsal.simulator.analyses.learning.learn import learn
+from rehearsal.simulator.analyses.learning.results import Learning
 from rehearsal.simulator.analyses.learning.task import Hyperparameters
 
 __all__ = ["Hyperparameters", "Learning", "learn"]

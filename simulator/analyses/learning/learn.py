@@ -1,4 +1,4 @@
-"""Plans that learn a small problem: one call."""
+"""`learn`: train a small problem under each plan's simulated schedule."""
 
 from __future__ import annotations
 
@@ -9,27 +9,30 @@ from itertools import product
 from math import inf
 from typing import Any
 
-from rehearsal.simulator.analyses.learning.batches import Batches
-from rehearsal.simulator.analyses.learning.comparison import Learning, Learnt
-from rehearsal.simulator.analyses.learning.curve import Curve
+from rehearsal.simulator.analyses.learning.loss_curve import LossCurve
 from rehearsal.simulator.analyses.learning.problems.problem import Problem
-from rehearsal.simulator.analyses.learning.problems.table import PROBLEMS
-from rehearsal.simulator.analyses.learning.replay import race
-from rehearsal.simulator.analyses.learning.schemes.table import ALGORITHMS, uncovered
-from rehearsal.simulator.analyses.learning.task import Hyperparameters, Task
-from rehearsal.simulator.errors import Fault, PlanError
+from rehearsal.simulator.analyses.learning.problems.registry import PROBLEMS
+from rehearsal.simulator.analyses.learning.replay import replay_variants
+from rehearsal.simulator.analyses.learning.results import Learning, TrainingResult
+from rehearsal.simulator.analyses.learning.sampler import BatchSampler
+from rehearsal.simulator.analyses.learning.schemes.registry import (
+    ALGORITHMS,
+    iter_unsupported_settings,
+)
+from rehearsal.simulator.analyses.learning.task import Hyperparameters, TrainingTask
+from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.text.python_values import builtin
-from rehearsal.simulator.prediction.defaults import with_micro_batches
-from rehearsal.simulator.prediction.effort import check_effort
-from rehearsal.simulator.prediction.runs.history import History
+from rehearsal.simulator.planning.text.python_values import to_builtin_types
+from rehearsal.simulator.prediction.defaults import apply_auto_defaults
+from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.runs.history import RunHistory
+from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
 from rehearsal.simulator.prediction.runs.schemes.table import SCHEMES
-from rehearsal.simulator.prediction.runs.setting import Setting
-from rehearsal.simulator.prediction.runs.simulate import setting_of
+from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 
-_TRIED = (1.0, 0.3, 0.1, 0.03)  # of a problem's rate
-MAX_GRADIENTS = 1_048_576  # of a run, which is some minutes
-_USUAL = Hyperparameters()
+_LR_MULTIPLIERS = (1.0, 0.3, 0.1, 0.03)  # applied to the problem's default rate
+MAX_GRADIENTS = 1_048_576  # per run; takes a few minutes
+_DEFAULT_HYPERPARAMETERS = Hyperparameters()
 
 
 def learn(  # noqa: PLR0913 - plans, and what they learn
@@ -39,7 +42,7 @@ def learn(  # noqa: PLR0913 - plans, and what they learn
     problem: str | Problem = "digits",
     target: float | None = None,
     rates: Sequence[float] = (),
-    others: Hyperparameters = _USUAL,
+    others: Hyperparameters = _DEFAULT_HYPERPARAMETERS,
     batches: int = 300,
     batch: int | None = None,
     seed: int = 0,
@@ -72,99 +75,111 @@ def learn(  # noqa: PLR0913 - plans, and what they learn
         raise ValueError(f"unknown problem '{problem}'; available: {', '.join(PROBLEMS)}")
     if isinstance(plans, Plan | str | os.PathLike):
         plans = [plans]
-    loaded = [each if isinstance(each, Plan) else Plan.load(each) for each in plans]
-    keys = builtin(over) or {}
-    target, rates, batches, batch, seed = builtin((target, rates, batches, batch, seed))
-    settings = [dict(zip(keys, each, strict=True)) for each in product(*keys.values())]
-    faults = [fault for plan in loaded for fault in uncovered(plan)]
-    if faults:
-        raise PlanError(faults)
-    chosen = PROBLEMS[problem](seed) if isinstance(problem, str) else problem
-    tried = rates or [chosen.rate * part for part in _TRIED]
-    goal = chosen.target if target is None else target
+    loaded_plans = [plan if isinstance(plan, Plan) else Plan.load(plan) for plan in plans]
+    sweep = to_builtin_types(over) or {}
+    target, rates, batches, batch, seed = to_builtin_types((target, rates, batches, batch, seed))
+    settings = [dict(zip(sweep, values, strict=True)) for values in product(*sweep.values())]
+    issues = [issue for plan in loaded_plans for issue in iter_unsupported_settings(plan)]
+    if issues:
+        raise PlanError(issues)
+    problem_instance = PROBLEMS[problem](seed) if isinstance(problem, str) else problem
+    learning_rates = rates or [problem_instance.rate * multiplier for multiplier in _LR_MULTIPLIERS]
+    target_loss = problem_instance.target if target is None else target
     return Learning(
-        problem=chosen.name,
-        target=goal,
+        problem=problem_instance.name,
+        target=target_loss,
         plans=tuple(
-            _learnt(plan, each, chosen, tried, others, goal, batches, batch, seed)
-            for each in settings
-            for plan in loaded
+            _train_plan(
+                plan,
+                overrides,
+                problem_instance,
+                learning_rates,
+                others,
+                target_loss,
+                batches,
+                batch,
+                seed,
+            )
+            for overrides in settings
+            for plan in loaded_plans
         ),
     )
 
 
-def _learnt(  # noqa: PLR0913, PLR0917 - those of `learn`
+def _train_plan(  # noqa: PLR0913, PLR0917 - those of `learn`
     plan: Plan,
     settings: Mapping[str, Any],
     problem: Problem,
-    tried: Sequence[float],
-    others: Hyperparameters,
+    learning_rates: Sequence[float],
+    hyperparameters: Hyperparameters,
     target: float,
-    batches: int,
-    batch: int | None,
+    num_batches: int,
+    batch_size: int | None,
     seed: int,
-) -> Learnt:
-    """What a plan learns at the best of some rates."""
+) -> TrainingResult:
+    """Train under one plan at each learning rate, and return the best result."""
     plan = plan.replace(settings)
-    setting = recorded(plan, batches, seed)
-    workers = setting.workers.count
-    size = batch or min(plan.batch.global_, problem.samples)
-    parts = Batches(problem.samples, size, setting.steps_per_batch, seed)
-    tasks = [Task(setting, problem, parts, rate, others) for rate in tried]
-    algorithm = ALGORITHMS[setting.keys.scheme]
-    assert setting.history is not None
-    curves = race(setting.history, [(algorithm(task), task) for task in tasks], target)
-    best = min(range(len(tried)), key=lambda number: _merit(curves[number], target))
-    return Learnt(
+    run_config = record_run(plan, num_batches, seed)
+    num_workers = run_config.workers.num_workers
+    global_batch_size = batch_size or min(plan.batch.global_, problem.samples)
+    sampler = BatchSampler(problem.samples, global_batch_size, run_config.steps_per_batch, seed)
+    tasks = [
+        TrainingTask(run_config, problem, sampler, lr, hyperparameters) for lr in learning_rates
+    ]
+    make_algorithm = ALGORITHMS[run_config.sync.scheme]
+    assert run_config.history is not None
+    curves = replay_variants(
+        run_config.history, [(make_algorithm(task), task) for task in tasks], target
+    )
+    best_index = min(
+        range(len(learning_rates)), key=lambda index: _curve_sort_key(curves[index], target)
+    )
+    return TrainingResult(
         plan=plan,
         settings=settings,
-        workers=workers,
-        rate=tried[best],
-        curve=curves[best],
-        others=tuple(zip(tried, curves, strict=True)),
+        workers=num_workers,
+        lr=learning_rates[best_index],
+        curve=curves[best_index],
+        lr_trials=tuple(zip(learning_rates, curves, strict=True)),
     )
 
 
-def recorded(plan: Plan, batches: int, seed: int) -> Setting:
-    """A plan's run with its history.
-
-    Args:
-        plan: of the run.
-        batches: global batches that its workers do [1].
-        seed: of unlike times.
+def record_run(plan: Plan, num_batches: int, seed: int) -> RunContext:
+    """Simulate `num_batches` global batches and record the history of events.
 
     Raises:
-        PlanError: that would be too many gradients.
+        PlanError: the run needs too many gradient computations.
     """
-    check_effort(plan)
-    plan = with_micro_batches(plan)
-    setting = setting_of(plan, engine="event", seed=seed, profile=None)
-    steps = batches * setting.steps_per_batch
-    if steps > MAX_GRADIENTS:
+    check_simulation_cost(plan)
+    plan = apply_auto_defaults(plan)
+    run_config = build_run_context(plan, engine="event", seed=seed, profile=None)
+    num_gradients = num_batches * run_config.steps_per_batch
+    if num_gradients > MAX_GRADIENTS:
         problem = (
-            f"{batches:,} batches need {steps:,} gradient computations, which exceeds the limit"
+            f"{num_batches:,} batches need {num_gradients:,} gradient computations, which exceeds"
+            " the limit"
         )
-        remedy = f"use at most {MAX_GRADIENTS // setting.steps_per_batch:,} batches"
-        raise PlanError([Fault("batches", problem, remedy)])
-    history = History(setting.workers.count, steps)
-    setting = replace(setting, history=history)
-    SCHEMES[setting.keys.scheme](setting).simulate()
-    if (done := history.totals[-1]) > steps + MAX_GRADIENTS:
+        hint = f"use at most {MAX_GRADIENTS // run_config.steps_per_batch:,} batches"
+        raise PlanError([PlanIssue("batches", problem, hint)])
+    history = RunHistory(run_config.workers.num_workers, num_gradients)
+    run_config = replace(run_config, history=history)
+    SCHEMES[run_config.sync.scheme](run_config).simulate()
+    if (num_recorded := history.cumulative_steps[-1]) > num_gradients + MAX_GRADIENTS:
         problem = (
-            f"completing a period between exchanges needs {done:,} gradient"
+            f"completing a period between exchanges needs {num_recorded:,} gradient"
             f" computations, but the limit is {MAX_GRADIENTS:,}"
         )
-        remedy = "use a shorter period or fewer workers"
-        raise PlanError([Fault("synchronization", problem, remedy)])
-    return setting
+        hint = "use a shorter period or fewer workers"
+        raise PlanError([PlanIssue("synchronization", problem, hint)])
+    return run_config
 
 
-def _merit(curve: Curve, target: float) -> tuple[float, float]:
-    """What a rate is chosen by: time to the target, then the loss in the end.
+def _curve_sort_key(curve: LossCurve, target: float) -> tuple[float, float]:
+    """Rank curves by time to the target, then by final loss.
 
-    A run whose loss has risen again by its end has not reached anything.
+    A run whose loss has risen above the target again does not count as reaching it.
     """
     if curve.diverged_at is not None:
         return inf, inf
-    reached = curve.reaches(target) if curve.holds(target) else None
-    return inf if reached is None else reached.time, curve.final_loss
+    target_point = curve.reaches(target) if curve.has_converged(target) else None
+    return inf if target_point is None else target_point.time, curve.final_loss

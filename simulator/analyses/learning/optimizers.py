@@ -1,4 +1,4 @@
-"""Optimizers, by the names of `training.optimizer`: what they make of a gradient.
+"""NumPy optimizers, by their names in `training.optimizer`.
 
 Source: Kingma and Ba, arXiv:1412.6980; Duchi, Hazan and Singer, Adaptive subgradient
 methods, 2011; Nocedal and Wright, Numerical Optimization, algorithm 7.4 (from memory).
@@ -11,108 +11,115 @@ from collections.abc import Callable, Mapping
 
 import numpy as np
 
-from rehearsal.topologies.graphs.arrays import Floats
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
-Optimizer = Callable[[Floats], Floats]
+Optimizer = Callable[[FloatArray], FloatArray]
 """Gives what a gradient takes off the parameters, and keeps its state."""
 
 _MOMENTUM = 0.9
-_SECOND = 0.999
-_TINY = 1e-8
-_ADAM, _ADAGRAD = 0.02, 0.1  # their rates where SGD's is 1
+_BETA2 = 0.999
+_EPS = 1e-8
+_ADAM_LR_SCALE, _ADAGRAD_LR_SCALE = 0.02, 0.1  # relative to SGD's learning rate
 
 
-def sgd(rate: float) -> Optimizer:
-    """Plain gradient descent."""
-    return lambda gradient: rate * gradient
+def sgd(lr: float) -> Optimizer:
+    """Build a plain SGD optimizer."""
+    return lambda gradient: lr * gradient
 
 
-def momentum(rate: float) -> Optimizer:
-    """Descent with a velocity, which a constant gradient makes as fast as plain SGD."""
-    velocity: Floats | float = 0.0
+def momentum(lr: float) -> Optimizer:
+    """Build SGD with momentum, scaled to match plain SGD on a constant gradient."""
+    velocity: FloatArray | float = 0.0
 
-    def step(gradient: Floats) -> Floats:
+    def step(gradient: FloatArray) -> FloatArray:
         nonlocal velocity
         velocity *= _MOMENTUM
         velocity += gradient
-        return (1 - _MOMENTUM) * rate * velocity
+        return (1 - _MOMENTUM) * lr * velocity
 
     return step
 
 
-def adam(rate: float) -> Optimizer:
-    """Adam, with the usual constants."""
-    first: Floats | float = 0.0
-    second: Floats | float = 0.0
-    steps = 0
+def adam(lr: float) -> Optimizer:
+    """Build an Adam optimizer with the default betas."""
+    exp_avg: FloatArray | float = 0.0
+    exp_avg_sq: FloatArray | float = 0.0
+    num_steps = 0
 
-    def step(gradient: Floats) -> Floats:
-        nonlocal first, second, steps
-        steps += 1
-        first *= _MOMENTUM
-        first += (1 - _MOMENTUM) * gradient
-        second *= _SECOND
-        second += (1 - _SECOND) * gradient * gradient
-        size = np.sqrt(second / (1 - _SECOND**steps))
-        size += _TINY
-        change: Floats = _ADAM * rate / (1 - _MOMENTUM**steps) * np.divide(first, size)
-        return change
-
-    return step
-
-
-def adagrad(rate: float) -> Optimizer:
-    """Adagrad: steps that shorten with the sum of all squares."""
-    squares: Floats | float = 0.0
-
-    def step(gradient: Floats) -> Floats:
-        nonlocal squares
-        size = np.square(gradient)
-        squares += size
-        np.sqrt(squares, out=size)
-        size += _TINY
-        change: Floats = np.divide(gradient, size, out=size)
-        change *= _ADAGRAD * rate
-        return change
+    def step(gradient: FloatArray) -> FloatArray:
+        nonlocal exp_avg, exp_avg_sq, num_steps
+        num_steps += 1
+        exp_avg *= _MOMENTUM
+        exp_avg += (1 - _MOMENTUM) * gradient
+        exp_avg_sq *= _BETA2
+        exp_avg_sq += (1 - _BETA2) * gradient * gradient
+        denom = np.sqrt(exp_avg_sq / (1 - _BETA2**num_steps))
+        denom += _EPS
+        update: FloatArray = (
+            _ADAM_LR_SCALE * lr / (1 - _MOMENTUM**num_steps) * np.divide(exp_avg, denom)
+        )
+        return update
 
     return step
 
 
-def lbfgs(rate: float, history: int) -> Optimizer:
-    """L-BFGS without a line search, whose first step is one of plain SGD.
+def adagrad(lr: float) -> Optimizer:
+    """Build an Adagrad optimizer."""
+    sum_of_squares: FloatArray | float = 0.0
 
-    Args:
-        rate: of that step; of later ones too, if it is below 1 [1].
-        history: pairs of steps and gradients that it keeps [1].
+    def step(gradient: FloatArray) -> FloatArray:
+        nonlocal sum_of_squares
+        denom = np.square(gradient)
+        sum_of_squares += denom
+        np.sqrt(sum_of_squares, out=denom)
+        denom += _EPS
+        update: FloatArray = np.divide(gradient, denom, out=denom)
+        update *= _ADAGRAD_LR_SCALE * lr
+        return update
+
+    return step
+
+
+def lbfgs(lr: float, history_size: int) -> Optimizer:
+    """Build an L-BFGS optimizer without line search.
+
+    The first step is plain SGD with `lr`. Later steps are scaled by `min(lr, 1)`.
     """
-    pairs: deque[tuple[Floats, Floats]] = deque(maxlen=history)
-    last: tuple[Floats, Floats] | None = None  # what was taken off, and its gradient
+    curvature_pairs: deque[tuple[FloatArray, FloatArray]] = deque(maxlen=history_size)
+    previous: tuple[FloatArray, FloatArray] | None = None  # the last update and gradient
 
-    def step(gradient: Floats) -> Floats:
-        nonlocal last
-        if last is not None:
-            moved, turned = -last[0], gradient - last[1]
-            if moved @ turned > _TINY * (turned @ turned):
-                pairs.append((moved, turned))
-        change = min(rate, 1.0) * _newton(gradient, pairs) if pairs else rate * gradient
-        last = change, gradient
-        return change
+    def step(gradient: FloatArray) -> FloatArray:
+        nonlocal previous
+        if previous is not None:
+            param_diff, grad_diff = -previous[0], gradient - previous[1]
+            # Skip pairs without positive curvature; they would break the update.
+            if param_diff @ grad_diff > _EPS * (grad_diff @ grad_diff):
+                curvature_pairs.append((param_diff, grad_diff))
+        update = (
+            min(lr, 1.0) * _two_loop_recursion(gradient, curvature_pairs)
+            if curvature_pairs
+            else lr * gradient
+        )
+        previous = update, gradient
+        return update
 
     return step
 
 
-def _newton(gradient: Floats, pairs: deque[tuple[Floats, Floats]]) -> Floats:
-    """Gradient times the inverse curvature that some steps have shown."""
-    direction, parts = gradient, []
-    for moved, turned in reversed(pairs):
-        part = (moved @ direction) / (moved @ turned)
-        direction = direction - part * turned
-        parts.append(part)
-    moved, turned = pairs[-1]
-    direction = (moved @ turned) / (turned @ turned) * direction
-    for (moved, turned), part in zip(pairs, reversed(parts), strict=True):
-        back = (turned @ direction) / (moved @ turned)
-        direction = direction + (part - back) * moved
+def _two_loop_recursion(
+    gradient: FloatArray, curvature_pairs: deque[tuple[FloatArray, FloatArray]]
+) -> FloatArray:
+    """Multiply `gradient` by the L-BFGS approximation of the inverse Hessian."""
+    direction, alphas = gradient, []
+    for param_diff, grad_diff in reversed(curvature_pairs):
+        alpha = (param_diff @ direction) / (param_diff @ grad_diff)
+        direction = direction - alpha * grad_diff
+        alphas.append(alpha)
+    param_diff, grad_diff = curvature_pairs[-1]
+    direction = (param_diff @ grad_diff) / (grad_diff @ grad_diff) * direction
+    for (param_diff, grad_diff), alpha in zip(curvature_pairs, reversed(alphas), strict=True):
+        beta = (grad_diff @ direction) / (param_diff @ grad_diff)
+        direction = direction + (alpha - beta) * param_diff
     return direction
 
 

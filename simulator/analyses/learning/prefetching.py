@@ -1,8 +1,8 @@
-"""Steps of many workers, computed together before they are needed.
+"""Compute the local steps of many workers ahead of time, in batched calls.
 
-A worker's steps up to its next exchange are determined once it has its parameters. With
-hundreds of workers each gradient covers a few samples, so its cost is NumPy's overhead
-per call, which a stack of gradients pays once.
+Once a worker has its parameters, its steps up to the next exchange are determined. With hundreds of
+workers each gradient covers only a few samples, so NumPy's per-call overhead dominates. Stacking
+the gradients pays that overhead once.
 """
 
 from __future__ import annotations
@@ -13,71 +13,68 @@ from itertools import islice
 
 import numpy as np
 
-from rehearsal.simulator.analyses.learning.batches import Batches
 from rehearsal.simulator.analyses.learning.problems.problem import Problem, StackedProblem
-from rehearsal.topologies.graphs.arrays import Floats
+from rehearsal.simulator.analyses.learning.sampler import BatchSampler
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
-_MAX_SAMPLES = 512  # of a stack, so that its tensors stay in the CPU's cache
-_MAX_STACK = 64
+_MAX_STACKED_SAMPLES = 512  # keeps the stacked tensors in the CPU cache
+_MAX_STACK_SIZE = 64
 
 
 @dataclass(slots=True, eq=False)
-class Steps:
-    """Consecutive steps of one worker.
+class LocalSteps:
+    """A range of consecutive steps of one worker.
 
     Fields:
-        worker: its number.
-        done, end: steps that it has computed, and that it is to reach [1].
-        parameters: after the computed steps.
-        update: given the worker, its parameters and their gradient, returns those of
-            the next step.
+        parameters: The parameters after `current_step` steps.
+        update_fn: Maps `(worker, parameters, gradient)` to the next parameters.
     """
 
     worker: int
-    done: int
-    end: int
-    parameters: Floats
-    update: Callable[[int, Floats, Floats], Floats]
+    current_step: int
+    end_step: int
+    parameters: FloatArray
+    update_fn: Callable[[int, FloatArray, FloatArray], FloatArray]
 
 
-class Prefetcher:
-    """Computes announced steps, at the latest when their result is needed."""
+class GradientPrefetcher:
+    """Computes submitted steps in batches, no later than their result is needed."""
 
-    def __init__(self, problem: Problem, batches: Batches) -> None:
-        self._problem, self._batches = problem, batches
-        self._stacked = problem if isinstance(problem, StackedProblem) else None
-        self._stack = min(_MAX_SAMPLES // batches.part, _MAX_STACK)
-        self._announced: dict[Steps, None] = {}  # an ordered set
+    def __init__(self, problem: Problem, sampler: BatchSampler) -> None:
+        self._problem, self._sampler = problem, sampler
+        self._stacked_problem = problem if isinstance(problem, StackedProblem) else None
+        self._stack_size = min(_MAX_STACKED_SAMPLES // sampler.local_batch_size, _MAX_STACK_SIZE)
+        self._pending: dict[LocalSteps, None] = {}  # an ordered set
 
-    def announce(self, steps: Steps) -> Steps:
-        """Allow steps to be computed from now on, and return them."""
-        if self._stacked is not None and self._stack > 1:
-            self._announced[steps] = None
+    def submit(self, steps: LocalSteps) -> LocalSteps:
+        """Queue `steps` so that they may be computed early, and return them."""
+        if self._stacked_problem is not None and self._stack_size > 1:
+            self._pending[steps] = None
         return steps
 
-    def finish(self, steps: Steps) -> Floats:
-        """Parameters after the steps, which need not have been announced."""
-        while steps.done < steps.end:
-            self._announced.pop(steps, None)
-            if self._announced:
-                self._step_all([steps, *islice(self._announced, self._stack - 1)])
+    def finish(self, steps: LocalSteps) -> FloatArray:
+        """Complete `steps`, submitted or not, and return the resulting parameters."""
+        while steps.current_step < steps.end_step:
+            self._pending.pop(steps, None)
+            if self._pending:
+                self._step_stacked([steps, *islice(self._pending, self._stack_size - 1)])
             else:
-                samples = self._batches.of(steps.worker, steps.done)
+                samples = self._sampler.sample(steps.worker, steps.current_step)
                 self._step(steps, self._problem.gradient(steps.parameters, samples))
         return steps.parameters
 
-    def _step_all(self, stack: list[Steps]) -> None:
-        assert self._stacked is not None
-        samples = self._batches.of_each(
-            [each.worker for each in stack], [each.done for each in stack]
+    def _step_stacked(self, stack: list[LocalSteps]) -> None:
+        assert self._stacked_problem is not None
+        samples = self._sampler.sample_many(
+            [steps.worker for steps in stack], [steps.current_step for steps in stack]
         )
-        parameters = np.array([each.parameters for each in stack])
-        gradients = self._stacked.gradients(parameters, samples)
-        for each, gradient in zip(stack, gradients, strict=True):
-            self._step(each, gradient)
+        parameters = np.array([steps.parameters for steps in stack])
+        gradients = self._stacked_problem.gradients(parameters, samples)
+        for steps, gradient in zip(stack, gradients, strict=True):
+            self._step(steps, gradient)
 
-    def _step(self, steps: Steps, gradient: Floats) -> None:
-        steps.parameters = steps.update(steps.worker, steps.parameters, gradient)
-        steps.done += 1
-        if steps.done == steps.end:
-            self._announced.pop(steps, None)
+    def _step(self, steps: LocalSteps, gradient: FloatArray) -> None:
+        steps.parameters = steps.update_fn(steps.worker, steps.parameters, gradient)
+        steps.current_step += 1
+        if steps.current_step == steps.end_step:
+            self._pending.pop(steps, None)

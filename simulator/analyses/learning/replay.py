@@ -1,4 +1,4 @@
-"""Replays a run's history with real gradients."""
+"""Replay the event history of a simulated run with real gradients."""
 
 from __future__ import annotations
 
@@ -7,116 +7,121 @@ from math import inf, isfinite
 
 import numpy as np
 
-from rehearsal.simulator.analyses.learning.curve import Curve, Point
-from rehearsal.simulator.analyses.learning.schemes.algorithm import Algorithm
-from rehearsal.simulator.analyses.learning.task import Task
-from rehearsal.simulator.prediction.runs.history import History, What
+from rehearsal.simulator.analyses.learning.loss_curve import LossCurve, LossPoint
+from rehearsal.simulator.analyses.learning.schemes.algorithm import TrainingAlgorithm
+from rehearsal.simulator.analyses.learning.task import TrainingTask
+from rehearsal.simulator.prediction.runs.history import ParameterEventKind, RunHistory
 from rehearsal.simulator.process.progress import Progress
 
-_POINTS = 200  # of a curve, about
-_LOST = 10.0  # times the first loss, beyond which a run has diverged
+_POINTS_PER_CURVE = 200  # approximate
+_DIVERGENCE_FACTOR = 10.0  # a run has diverged above this multiple of its initial loss
 
 
-def replay(history: History, algorithm: Algorithm, task: Task) -> Curve:
-    """Loss curve of the shared parameters over a whole run."""
-    return race(history, [(algorithm, task)], -inf)[0]
+def replay(history: RunHistory, algorithm: TrainingAlgorithm, task: TrainingTask) -> LossCurve:
+    """Return the loss curve of the shared parameters over the entire run."""
+    return replay_variants(history, [(algorithm, task)], -inf)[0]
 
 
-def race(
-    history: History, variants: Sequence[tuple[Algorithm, Task]], target: float
-) -> list[Curve]:
-    """Loss curves of several variants of one scheme, such as learning rates.
+def replay_variants(
+    history: RunHistory, variants: Sequence[tuple[TrainingAlgorithm, TrainingTask]], target: float
+) -> list[LossCurve]:
+    """Return the loss curves of several variants, such as learning rates.
 
-    They advance together. Whichever reaches the target goes on to the end of the run.
-    If its loss is still below the target there, it has won, and the others stop.
+    The variants advance in lockstep. One that reaches the target continues to the end of the run.
+    If its loss is still below the target there, the other variants stop early.
     """
-    upcoming = _upcoming(history, variants[0][0].passive)
-    replays = [_Replay(history, upcoming, *each) for each in variants]
-    racing = replays
+    next_step_counts = _next_step_counts(history, variants[0][0].passive_events)
+    replays = [_Replay(history, next_step_counts, *variant) for variant in variants]
+    active = replays
     with (
-        np.errstate(all="ignore"),  # a run that diverges ends in infinities
-        Progress("learning, steps", history.steps) as progress,
+        np.errstate(all="ignore"),  # diverging runs overflow
+        Progress("learning, steps", history.target_steps) as progress,
     ):
-        while racing:
-            arrived = [each for each in racing if each.points[-1].loss <= target]
-            for each in arrived:
-                while each.advance():
-                    progress.show(each.steps)
-            if any(each.curve.holds(target) for each in arrived):
+        while active:
+            at_target = [
+                variant_replay
+                for variant_replay in active
+                if variant_replay.points[-1].loss <= target
+            ]
+            for variant_replay in at_target:
+                while variant_replay.advance():
+                    progress.update(variant_replay.num_steps)
+            if any(variant_replay.curve.has_converged(target) for variant_replay in at_target):
                 break
-            progress.show(racing[0].steps)
-            racing = [each for each in racing if each.advance()]
-    return [each.curve for each in replays]
+            progress.update(active[0].num_steps)
+            active = [variant_replay for variant_replay in active if variant_replay.advance()]
+    return [variant_replay.curve for variant_replay in replays]
 
 
 class _Replay:
-    """One variant's replay, point by point of its curve.
-
-    Fields:
-        points: so far.
-        steps: of all workers so far [1].
-    """
+    """The replay of one variant, advanced one point of its curve at a time."""
 
     def __init__(
-        self, history: History, upcoming: list[int], algorithm: Algorithm, task: Task
+        self,
+        history: RunHistory,
+        next_step_counts: list[int],
+        algorithm: TrainingAlgorithm,
+        task: TrainingTask,
     ) -> None:
-        self.points = [Point(0.0, 0, 0, task.problem.loss(algorithm.shared))]
-        self.steps = 0
+        self.points = [LossPoint(0.0, 0, 0, task.problem.loss(algorithm.shared_parameters))]
+        self.num_steps = 0
         self._algorithm, self._task = algorithm, task
-        self._rest = self._run(history, upcoming)
+        self._remaining_points = self._iter_points(history, next_step_counts)
         self._now = 0.0
         self._diverged_at: float | None = None
 
     def advance(self) -> bool:
-        """Add a point, and return whether there was one left."""
-        point = next(self._rest, None)
+        """Compute the next point, and return False if the run has ended."""
+        point = next(self._remaining_points, None)
         if point is not None:
             self.points.append(point)
         return point is not None
 
     @property
-    def curve(self) -> Curve:
-        """The curve so far."""
-        samples, now = self._task.batches.part * self.steps, self._now
-        rates = (self._algorithm.updates / now, samples / now) if now else (0.0, 0.0)
-        return Curve(self.points, *rates, diverged_at=self._diverged_at)
+    def curve(self) -> LossCurve:
+        """The loss curve up to the current point."""
+        samples, now = self._task.sampler.local_batch_size * self.num_steps, self._now
+        rates = (self._algorithm.num_updates / now, samples / now) if now else (0.0, 0.0)
+        return LossCurve(self.points, *rates, diverged_at=self._diverged_at)
 
-    def _run(self, history: History, upcoming: list[int]) -> Iterator[Point]:
+    def _iter_points(self, history: RunHistory, next_step_counts: list[int]) -> Iterator[LossPoint]:
         algorithm, task = self._algorithm, self._task
-        happen, prepare = algorithm.happen, algorithm.prepare
-        due, total = 0.0, 0
-        events = zip(history.happenings, history.totals, upcoming, strict=True)
-        for event, total, ahead in events:
-            happen(event)
-            if ahead:
-                prepare(event.worker, ahead)
-            if total < due or algorithm.updates == self.points[-1].updates:
+        handle_event, prepare = algorithm.handle_event, algorithm.prefetch
+        next_eval_step, total_steps = 0.0, 0
+        events = zip(history.events, history.cumulative_steps, next_step_counts, strict=True)
+        for event, total_steps, next_step_count in events:
+            handle_event(event)
+            if next_step_count:
+                prepare(event.worker, next_step_count)
+            if total_steps < next_eval_step or algorithm.num_updates == self.points[-1].updates:
                 continue
-            due = total + history.steps / _POINTS
-            self._now, self.steps = event.time, total
-            loss = task.problem.loss(algorithm.shared)
-            if not isfinite(loss) or loss > _LOST * self.points[0].loss:
+            next_eval_step = total_steps + history.target_steps / _POINTS_PER_CURVE
+            self._now, self.num_steps = event.time, total_steps
+            loss = task.problem.loss(algorithm.shared_parameters)
+            if not isfinite(loss) or loss > _DIVERGENCE_FACTOR * self.points[0].loss:
                 self._diverged_at = event.time
                 return
-            samples = task.batches.part * total
-            yield Point(event.time, algorithm.updates, samples, loss)
-        self.steps = total
+            samples = task.sampler.local_batch_size * total_steps
+            yield LossPoint(event.time, algorithm.num_updates, samples, loss)
+        self.num_steps = total_steps
 
 
-def _upcoming(history: History, passive: Collection[What]) -> list[int]:
-    """For each happening, the step count at its worker's next one if higher, else 0.
+def _next_step_counts(
+    history: RunHistory, passive_events: Collection[ParameterEventKind]
+) -> list[int]:
+    """For each event, return the step count at the same worker's next event.
 
-    Passive happenings are skipped.
+    The count is 0 if the worker takes no step in between. Passive events are skipped.
     """
-    upcoming = [0] * len(history.happenings)
-    latest: dict[int, int] = {}
-    done: dict[int, int] = {}
-    for place, (_, what, worker, steps, _) in enumerate(history.happenings):
-        if what in passive:
+    next_step_counts = [0] * len(history.events)
+    last_event_by_worker: dict[int, int] = {}
+    steps_by_worker: dict[int, int] = {}
+    for index, (_, event_type, worker, steps, _) in enumerate(history.events):
+        if event_type in passive_events:
             continue
-        if steps > done.get(worker, 0):
-            done[worker] = steps
-            if worker in latest:
-                upcoming[latest[worker]] = steps
-        latest[worker] = place
-    return upcoming
+        if steps > steps_by_worker.get(worker, 0):
+            steps_by_worker[worker] = steps
+            if worker in last_event_by_worker:
+                next_step_counts[last_event_by_worker[worker]] = steps
+        last_event_by_worker[worker] = index
+    return next_step_counts

@@ -1,4 +1,4 @@
-"""What workers learn, and how far their steps go."""
+"""The training task and the model replica of each worker."""
 
 from __future__ import annotations
 
@@ -7,112 +7,108 @@ from functools import cached_property
 
 import numpy as np
 
-from rehearsal.simulator.analyses.learning.batches import Batches
 from rehearsal.simulator.analyses.learning.optimizers import OPTIMIZERS, Optimizer, lbfgs
-from rehearsal.simulator.analyses.learning.prefetching import Prefetcher, Steps
+from rehearsal.simulator.analyses.learning.prefetching import GradientPrefetcher, LocalSteps
 from rehearsal.simulator.analyses.learning.problems.problem import Problem
-from rehearsal.simulator.planning.tables.schemes import ELASTICITY, OUTER_MOMENTUM, OUTER_RATE
-from rehearsal.simulator.prediction.runs.setting import Setting
-from rehearsal.topologies.graphs.arrays import Floats
+from rehearsal.simulator.analyses.learning.sampler import BatchSampler
+from rehearsal.simulator.planning.tables.schemes import (
+    ELASTICITY,
+    OUTER_LEARNING_RATE,
+    OUTER_MOMENTUM,
+)
+from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hyperparameters:
-    """What schemes have beside a learning rate.
+    """Scheme-specific hyperparameters other than the learning rate.
 
     Fields:
-        is_divided: whether servers divide the rate by the staleness of each gradient.
-        elastic: part of the way to the centre, times the number of workers, that a
-            worker goes in an elastic exchange [1].
-        outer_rate, outer_momentum: of DiLoCo's outer steps [1].
+        is_divided: Whether servers divide the learning rate by each gradient's staleness.
+        elastic: EASGD's moving rate times the number of workers.
+        outer_rate, outer_momentum: Learning rate and momentum of DiLoCo's outer optimizer.
     """
 
     is_divided: bool = False
     elastic: float = ELASTICITY
-    outer_rate: float = OUTER_RATE
+    outer_rate: float = OUTER_LEARNING_RATE
     outer_momentum: float = OUTER_MOMENTUM
 
 
 @dataclass(frozen=True, eq=False)
-class Task:
-    """A problem, as the workers of a plan divide it.
+class TrainingTask:
+    """A problem together with the run and hyperparameters to train it with.
 
     Fields:
-        setting: of the run.
-        problem: that they learn.
-        batches: of its samples.
-        rate: of a gradient's step, in the terms of plain SGD [1].
-        others: what schemes have beside it.
+        lr: Learning rate on the scale of plain SGD.
     """
 
-    setting: Setting
+    run_config: RunContext
     problem: Problem
-    batches: Batches
-    rate: float
-    others: Hyperparameters
+    sampler: BatchSampler
+    lr: float
+    hyperparameters: Hyperparameters
 
     @property
     def workers(self) -> range:
-        """Numbers of the workers."""
-        return range(self.setting.workers.count)
+        """The worker indices."""
+        return range(self.run_config.workers.num_workers)
 
     @cached_property
-    def prefetcher(self) -> Prefetcher:
-        """Computes the steps of all workers."""
-        return Prefetcher(self.problem, self.batches)
+    def prefetcher(self) -> GradientPrefetcher:
+        """The gradient prefetcher that all workers share."""
+        return GradientPrefetcher(self.problem, self.sampler)
 
-    def optimizer(self) -> Optimizer:
-        """The plan's optimizer, with no state."""
-        training = self.setting.plan.training
+    def build_optimizer(self) -> Optimizer:
+        """Build a fresh instance of the plan's optimizer."""
+        training = self.run_config.plan.training
         if training.optimizer == "lbfgs":
-            return lbfgs(self.rate, training.history)
-        return OPTIMIZERS[training.optimizer](self.rate)
+            return lbfgs(self.lr, training.history)
+        return OPTIMIZERS[training.optimizer](self.lr)
 
 
-class Model:
-    """A worker's own parameters, which it changes by steps of its own.
+class ModelReplica:
+    """One worker's copy of the parameters, with its local optimizer."""
 
-    Fields:
-        parameters: as they are.
-        steps: done [1].
-    """
-
-    def __init__(self, task: Task, worker: int) -> None:
-        """Begin where all do."""
+    def __init__(self, task: TrainingTask, worker: int) -> None:
+        """Start from the problem's initial parameters."""
         self.parameters = task.problem.start.copy()
-        self.steps = 0
+        self.num_steps = 0
         self._task, self._worker = task, worker
-        self._optimizer = task.optimizer()
-        self._prepared: Steps | None = None
+        self._optimizer = task.build_optimizer()
+        self._prefetched: LocalSteps | None = None
 
     @property
-    def is_prepared(self) -> bool:
-        """Whether the next `advance` has been promised."""
-        return self._prepared is not None
+    def is_prefetching(self) -> bool:
+        """Whether the steps of the next `advance` have been submitted."""
+        return self._prefetched is not None
 
-    def prepare(self, steps: int) -> None:
-        """Promise that `advance(steps)` is the next change to the parameters."""
-        self._prepared = self._task.prefetcher.announce(self._steps_to(steps))
+    def prefetch(self, end_step: int) -> None:
+        """Declare that `advance(end_step)` is the next change to the parameters."""
+        self._prefetched = self._task.prefetcher.submit(self._make_local_steps(end_step))
 
-    def advance(self, steps: int) -> None:
-        """Do its own steps until so many are done."""
-        if steps > self.steps:
-            own = self._prepared or self._steps_to(steps)
-            self.parameters = self._task.prefetcher.finish(own)
-            self.steps, self._prepared = steps, None
+    def advance(self, end_step: int) -> None:
+        """Take local steps until `end_step` steps are done."""
+        if end_step > self.num_steps:
+            local_steps = self._prefetched or self._make_local_steps(end_step)
+            self.parameters = self._task.prefetcher.finish(local_steps)
+            self.num_steps, self._prefetched = end_step, None
 
-    def _steps_to(self, end: int) -> Steps:
-        return Steps(self._worker, self.steps, end, self.parameters, self._updated)
+    def _make_local_steps(self, end_step: int) -> LocalSteps:
+        return LocalSteps(
+            self._worker, self.num_steps, end_step, self.parameters, self._apply_gradient
+        )
 
-    def _updated(self, _: int, parameters: Floats, gradient: Floats) -> Floats:
+    def _apply_gradient(self, _: int, parameters: FloatArray, gradient: FloatArray) -> FloatArray:
         return parameters - self._optimizer(gradient)
 
-    def step(self, gradient: Floats) -> None:
-        """Let the optimizer use a gradient."""
-        self.parameters = self._updated(self._worker, self.parameters, gradient)
+    def step(self, gradient: FloatArray) -> None:
+        """Apply one optimizer step with `gradient`."""
+        self.parameters = self._apply_gradient(self._worker, self.parameters, gradient)
 
 
-def mean_model(models: list[Model]) -> Floats:
-    """Mean of some workers' parameters."""
-    mean: Floats = np.mean([each.parameters for each in models], axis=0)
+def average_parameters(models: list[ModelReplica]) -> FloatArray:
+    """Return the mean of the replicas' parameters."""
+    mean: FloatArray = np.mean([model.parameters for model in models], axis=0)
     return mean

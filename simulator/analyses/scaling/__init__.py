@@ -1,8 +1,8 @@
-"""How a plan scales: predictions over ranges of its keys, and where it stops paying."""
+"""Scaling sweeps: predictions over ranges of plan keys, and the scaling limit."""
 
 from rehearsal.simulator.analyses.scaling.curve import Scaling
-from rehearsal.simulator.analyses.scaling.study import Study, study
+from rehearsal.simulator.analyses.scaling.study import ScalingStudy, run_study
 from rehearsal.simulator.analyses.scaling.sweep import scale
-from rehearsal.simulator.prediction.sweeping.points import Measures, Point
+from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
 
-__all__ = ["Measures", "Point", "Scaling", "Study", "scale", "study"]
+__all__ = ["PointMetrics", "Scaling", "ScalingStudy", "SweepPoint", "run_study", "scale"]

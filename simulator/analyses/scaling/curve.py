@@ -1,4 +1,4 @@
-"""The scaling curve: its points, its rows as plain data, and its answer in words."""
+"""The result of `scale`: its points, table rows and conclusion."""
 
 from __future__ import annotations
 
@@ -9,14 +9,19 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
-from rehearsal.simulator.analyses.scaling.answer import answers, labelled_curves
-from rehearsal.simulator.analyses.scaling.stopping import Step, stop
-from rehearsal.simulator.analyses.scaling.table import html_table, text_report
-from rehearsal.simulator.output.reporting.frames import Tabular
-from rehearsal.simulator.output.reporting.plain import csv_text
+from rehearsal.simulator.analyses.scaling.conclusion import format_conclusion, labelled_curves
+from rehearsal.simulator.analyses.scaling.report import format_scaling, format_scaling_html
+from rehearsal.simulator.analyses.scaling.scaling_limit import SizeIncrease, find_scaling_limit
+from rehearsal.simulator.output.reporting.dataframes import Tabular
+from rehearsal.simulator.output.reporting.text_encoding import format_csv
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.prediction import Engine
-from rehearsal.simulator.prediction.sweeping.points import SIZES, Measures, Point, same_work
+from rehearsal.simulator.prediction.sweeping.points import (
+    CLUSTER_SIZE_KEYS,
+    PointMetrics,
+    SweepPoint,
+    have_same_sample_flop,
+)
 from rehearsal.simulator.version import SCHEMA_VERSION
 from rehearsal.topologies.units import Ratio
 
@@ -49,7 +54,7 @@ class Scaling(Tabular):
     engine: Engine
     is_weak: bool
     notes: tuple[str, ...]
-    points: tuple[Point, ...]
+    points: tuple[SweepPoint, ...]
     is_interrupted: bool = False
 
     @property
@@ -60,28 +65,28 @@ class Scaling(Tabular):
         return f"{name}: {kind} over {', '.join(self.keys)}"
 
     @property
-    def reference(self) -> Measures | None:
+    def reference(self) -> PointMetrics | None:
         """Metrics of the first point that fits in memory, else of the first point."""
-        return _first(self.points)
+        return _first_metrics(self.points)
 
     @property
-    def stop(self) -> Step | None:
+    def stop(self) -> SizeIncrease | None:
         """The first size increase below 1.5x speedup per doubling, or None."""
-        return stop(self.points)
+        return find_scaling_limit(self.points)
 
     @property
     def answer(self) -> str:
         """The conclusion as text: how far each curve scales, and its bottleneck."""
-        return answers(self.points, is_interrupted=self.is_interrupted)
+        return format_conclusion(self.points, is_interrupted=self.is_interrupted)
 
     @property
     @override
     def rows(self) -> list[dict[str, Any]]:
         """One dictionary per point, in SI base units; None for missing predictions."""
-        return [self._row(point) for point in self.points]
+        return [self._build_row(point) for point in self.points]
 
-    def _row(self, point: Point) -> dict[str, Any]:
-        plan, measures = point.plan, point.measures
+    def _build_row(self, point: SweepPoint) -> dict[str, Any]:
+        plan, metrics = point.plan, point.measures
         speedup, efficiency = self.relative(point)
         return {
             **point.settings,
@@ -89,38 +94,44 @@ class Scaling(Tabular):
             "data": plan.parallelism.data if plan else None,
             "batch_global": plan.batch.global_ if plan else None,
             "status": point.status,
-            "step_time_s": measures and measures.step_time_s,
-            "interval_low_s": measures and measures.interval_s[0],
-            "interval_high_s": measures and measures.interval_s[1],
-            "samples_per_s": measures and measures.samples_per_s,
-            "tokens_per_s": measures and measures.tokens_per_s,
+            "step_time_s": metrics and metrics.step_time_s,
+            "interval_low_s": metrics and metrics.interval_s[0],
+            "interval_high_s": metrics and metrics.interval_s[1],
+            "samples_per_s": metrics and metrics.samples_per_s,
+            "tokens_per_s": metrics and metrics.tokens_per_s,
             "speedup": speedup,
             "efficiency": efficiency,
-            "mfu": measures and measures.mfu,
-            "exposed_communication_share": (measures and measures.share("exposed_communication_s")),
-            "bubble_share": measures and measures.share("bubble_s"),
-            "host_share": measures and measures.share("host_s"),
-            "memory_peak_bytes": measures and measures.memory_peak_bytes,
+            "mfu": metrics and metrics.mfu,
+            "exposed_communication_share": (
+                metrics and metrics.time_fraction("exposed_communication_s")
+            ),
+            "bubble_share": metrics and metrics.time_fraction("bubble_s"),
+            "host_share": metrics and metrics.time_fraction("host_s"),
+            "memory_peak_bytes": metrics and metrics.memory_peak_bytes,
             "reason": point.reason,
         }
 
-    def relative(self, point: Point) -> tuple[Ratio | None, Ratio | None]:
+    def relative(self, point: SweepPoint) -> tuple[Ratio | None, Ratio | None]:
         """Return a point's speedup and efficiency, or None if it has no baseline."""
-        measures, base = point.measures, self._base(point)
-        if measures is None or base is None:
+        metrics, baseline = point.measures, self._find_baseline(point)
+        if metrics is None or baseline is None:
             return None, None
-        speedup = measures.samples_per_s / base.samples_per_s
-        return speedup, speedup * base.devices / measures.devices
+        speedup = metrics.samples_per_s / baseline.samples_per_s
+        return speedup, speedup * baseline.devices / metrics.devices
 
-    def _base(self, point: Point) -> Measures | None:
-        """Point with which another is compared."""
-        measures = point.measures
-        alike = [p for p in self.points if measures and _is_like(p, measures)]
-        if len({p.measures.devices for p in self.points if p.measures}) == 1:
-            return _first(alike)
+    def _find_baseline(self, point: SweepPoint) -> PointMetrics | None:
+        """Return the metrics that the speedup of `point` is relative to."""
+        metrics = point.measures
+        comparable = [other for other in self.points if metrics and _has_same_flops(other, metrics)]
+        if len({other.measures.devices for other in self.points if other.measures}) == 1:
+            return _first_metrics(comparable)
         if len(labelled_curves(self.points)) > 1:
-            alike = [p for p in alike if _others(p) == _others(point)]
-        return _first(sorted(alike, key=lambda one: one.devices or 0))
+            comparable = [
+                other
+                for other in comparable
+                if _non_size_settings(other) == _non_size_settings(point)
+            ]
+        return _first_metrics(sorted(comparable, key=lambda other: other.devices or 0))
 
     def text(self) -> str:
         """Return the report that `simulate scale` prints, at most 80 columns wide.
@@ -128,11 +139,11 @@ class Scaling(Tabular):
         Columns that do not fit are omitted; `rows` has all of them. Points are sorted
         by GPU count, then by throughput.
         """
-        return text_report(self)
+        return format_scaling(self)
 
     def to_csv(self) -> str:
         """Return `rows` as CSV with a header line."""
-        return csv_text(self.rows)
+        return format_csv(self.rows)
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""
@@ -144,31 +155,31 @@ class Scaling(Tabular):
             "is_weak": self.is_weak,
             "is_interrupted": self.is_interrupted,
             "notes": list(self.notes),
-            "points": [self._json_point(point) for point in self.points],
-            "stops_paying": self._json_stop(),
+            "points": [self._point_to_json(point) for point in self.points],
+            "stops_paying": self._limit_to_json(),
             "answer": self.answer,
         }
 
-    def _json_point(self, point: Point) -> dict[str, Any]:
-        row = self._row(point)
+    def _point_to_json(self, point: SweepPoint) -> dict[str, Any]:
+        row = self._build_row(point)
         values = {key: row[key] for key in row if key not in point.settings}
-        measures = point.measures
-        parts = asdict(measures.breakdown) if measures else None
-        return {"set": dict(point.settings), **values, "breakdown": parts}
+        metrics = point.measures
+        breakdown = asdict(metrics.breakdown) if metrics else None
+        return {"set": dict(point.settings), **values, "breakdown": breakdown}
 
-    def _json_stop(self) -> dict[str, Any] | None:
-        step = self.stop
-        if step is None:
+    def _limit_to_json(self) -> dict[str, Any] | None:
+        limit = self.stop
+        if limit is None:
             return None
         return {
-            "devices": step.before.devices,
-            "set": dict(step.before.settings),
-            "next_devices": step.after.devices,
-            "gain": step.gain,
-            "gain_per_doubling": step.gain_per_doubling,
-            "part": step.part,
-            "device_seconds_per_sample": [step.cost_before, step.cost_after],
-            "share_of_loss": step.share,
+            "devices": limit.before.devices,
+            "set": dict(limit.before.settings),
+            "next_devices": limit.after.devices,
+            "gain": limit.gain,
+            "gain_per_doubling": limit.gain_per_doubling,
+            "part": limit.bottleneck,
+            "device_seconds_per_sample": [limit.cost_before, limit.cost_after],
+            "share_of_loss": limit.loss_fraction,
         }
 
     def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
@@ -177,40 +188,40 @@ class Scaling(Tabular):
         Raises:
             UnknownFormat: the file extension of `path` is not supported.
         """
-        from rehearsal.simulator.analyses.scaling.drawing import draw  # noqa: PLC0415 - same
-        from rehearsal.simulator.output.plot.style import finished  # noqa: PLC0415 - matplotlib is heavy
+        from rehearsal.simulator.analyses.scaling.drawing import draw_scaling  # noqa: PLC0415 - same
+        from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - matplotlib is heavy
 
-        return finished(lambda: draw(self), path)
+        return render_figure(lambda: draw_scaling(self), path)
 
     @override
     def __repr__(self) -> str:
-        """One line; `text()` is the whole table."""
+        """Return a one-line summary."""
         return f"<Scaling: {self.title}, {len(self.points)} points>"
 
     def _repr_html_(self) -> str:
-        """Table and answer for a notebook."""
-        return html_table(self)
+        """Render the table and conclusion in a notebook."""
+        return format_scaling_html(self)
 
 
-def _first(points: Iterable[Point]) -> Measures | None:
-    """The first prediction, of those that fit in memory if any does."""
-    predictions = [(p.measures, p.is_feasible) for p in points if p.measures]
+def _first_metrics(points: Iterable[SweepPoint]) -> PointMetrics | None:
+    """Return the metrics of the first feasible point, else of the first predicted."""
+    predictions = [(point.measures, point.is_feasible) for point in points if point.measures]
     return next(
-        (measures for measures, fits in predictions if fits),
+        (metrics for metrics, fits in predictions if fits),
         predictions[0][0] if predictions else None,
     )
 
 
-def _is_like(point: Point, measures: Measures) -> bool:
-    """Whether a point has a prediction of samples that cost as much."""
-    return point.measures is not None and same_work(point.measures, measures)
+def _has_same_flops(point: SweepPoint, metrics: PointMetrics) -> bool:
+    """Whether `point` was predicted and has the same FLOPs per sample as `metrics`."""
+    return point.measures is not None and have_same_sample_flop(point.measures, metrics)
 
 
-def _others(point: Point) -> dict[str, Any]:
-    """Settings of a point beside the number of devices."""
-    return {k: v for k, v in point.settings.items() if k not in SIZES}
+def _non_size_settings(point: SweepPoint) -> dict[str, Any]:
+    """Return the swept values of a point that do not set the device count."""
+    return {k: v for k, v in point.settings.items() if k not in CLUSTER_SIZE_KEYS}
 
 
-def name_of(plan: Plan) -> str:
-    """Title of a plan, or the name of its model."""
+def plan_name(plan: Plan) -> str:
+    """Return the plan's title, or else its model's name."""
     return plan.title or plan.build_model().name

@@ -1,4 +1,4 @@
-"""Several plans over the same ranges of keys: one table, one picture."""
+"""Run the same scaling sweep on several plans, for one table and one plot."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
-from rehearsal.simulator.analyses.scaling.curve import Scaling, name_of
-from rehearsal.simulator.analyses.scaling.sweep import Over, scale
-from rehearsal.simulator.output.reporting.frames import Tabular
-from rehearsal.simulator.output.reporting.plain import csv_text
+from rehearsal.simulator.analyses.scaling.curve import Scaling, plan_name
+from rehearsal.simulator.analyses.scaling.sweep import SweepValues, scale
+from rehearsal.simulator.output.reporting.dataframes import Tabular
+from rehearsal.simulator.output.reporting.text_encoding import format_csv
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.version import SCHEMA_VERSION
@@ -22,40 +22,40 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
-class Study(Tabular):
-    """Scaling curves of several plans, each relative to a point of its own.
+class ScalingStudy(Tabular):
+    """The scaling curves of several plans, each with its own baseline.
 
     Fields:
-        scalings: of each plan, in the order asked for; the last may be interrupted.
+        scalings: One result per plan, in order. The last one may be interrupted.
     """
 
     scalings: tuple[Scaling, ...]
 
     @property
     def is_interrupted(self) -> bool:
-        """Whether points are missing because somebody stopped it."""
+        """Whether the user interrupted the study before all points were predicted."""
         return any(scaling.is_interrupted for scaling in self.scalings)
 
     @property
     @override
     def rows(self) -> list[dict[str, Any]]:
-        """One flat row a point, the plan's name first; else as of a `Scaling`."""
+        """The rows of each `Scaling`, with the plan's name as the first column."""
         return [
-            {"plan": name_of(scaling.plan), **row}
+            {"plan": plan_name(scaling.plan), **row}
             for scaling in self.scalings
             for row in scaling.rows
         ]
 
     def text(self) -> str:
-        """Heading, notes, table and answer of each plan."""
+        """Return the reports of all plans."""
         return "\n\n\n".join(scaling.text() for scaling in self.scalings)
 
     def to_csv(self) -> str:
-        """All rows under their names; empty where nothing was predicted."""
-        return csv_text(self.rows)
+        """Return `rows` as CSV with a header line."""
+        return format_csv(self.rows)
 
     def to_json(self) -> dict[str, Any]:
-        """Plain data, every number in SI base units."""
+        """Return the result as JSON-serializable data, in SI base units."""
         return {
             "schema_version": SCHEMA_VERSION,
             "is_interrupted": self.is_interrupted,
@@ -63,61 +63,57 @@ class Study(Tabular):
         }
 
     def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
-        """Small multiples as a matplotlib figure, written to `path` if given.
+        """Plot a grid of panels, and save the figure to `path` if given.
 
         Raises:
-            UnknownFormat: the suffix of `path` is none that is written.
+            UnknownFormat: the file extension of `path` is not supported.
         """
-        from rehearsal.simulator.analyses.scaling.panels import draw  # noqa: PLC0415 - same
-        from rehearsal.simulator.output.plot.style import finished  # noqa: PLC0415 - matplotlib is heavy
+        from rehearsal.simulator.analyses.scaling.study_drawing import draw_study  # noqa: PLC0415 - same
+        from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - matplotlib is heavy
 
-        return finished(lambda: draw(self), path)
+        return render_figure(lambda: draw_study(self), path)
 
     @override
     def __repr__(self) -> str:
-        """One line; `text()` is the whole table."""
-        names = ", ".join(name_of(scaling.plan) for scaling in self.scalings)
+        """Return a one-line summary."""
+        names = ", ".join(plan_name(scaling.plan) for scaling in self.scalings)
         return f"<Study: {names}, {len(self.rows)} points>"
 
     def _repr_html_(self) -> str:
-        """Tables and answers for a notebook."""
+        """Render the tables and conclusions in a notebook."""
         return "".join(scaling._repr_html_() for scaling in self.scalings)
 
 
-def study(  # noqa: PLR0913 - as `scale`
+def run_study(  # noqa: PLR0913 - as `scale`
     plans: Iterable[Plan],
-    over: Over,
+    over: SweepValues,
     engine: Engine = "analytical",
     *,
     weak: bool = False,
     on: str | None = None,
     fresh: bool = False,
-    keep: Callable[[Study], None] | None = None,
-) -> Study:
-    """Scaling of each plan over the same keys.
+    on_progress: Callable[[ScalingStudy], None] | None = None,
+) -> ScalingStudy:
+    """Run `scale` on each plan with the same arguments.
 
-    Args:
-        plans: where the other values come from.
-        over: dotted keys and the values to try; the last key varies fastest.
-        engine: as for `simulate`.
-        weak: let the batch grow with the devices.
-        keep: is given what is finished after each point.
-        on, fresh: as for `scale`.
+    `on_progress` receives the partial result after each point.
 
     Raises:
-        PlanError: a key that a plan does not have, or one without values.
-        NoCluster: nobody answers at `on`.
+        PlanError: a key is unknown or has no values.
+        NoCluster: the cluster at `on` cannot be reached.
 
-    >>> study([alexnet, resnet], {"cluster.nodes": [1, 8]})  # doctest: +SKIP
+    >>> run_study([alexnet, resnet], {"cluster.nodes": [1, 8]})  # doctest: +SKIP
     """
     scalings: list[Scaling] = []
 
-    def keep_all(last: Scaling) -> None:
-        if keep:
-            keep(Study(scalings=(*scalings, last)))
+    def report_progress(current: Scaling) -> None:
+        if on_progress:
+            on_progress(ScalingStudy(scalings=(*scalings, current)))
 
     for plan in plans:
-        scalings.append(scale(plan, over, engine, weak=weak, on=on, fresh=fresh, keep=keep_all))
+        scalings.append(
+            scale(plan, over, engine, weak=weak, on=on, fresh=fresh, keep=report_progress)
+        )
         if scalings[-1].is_interrupted:
             break
-    return Study(scalings=tuple(scalings))
+    return ScalingStudy(scalings=tuple(scalings))

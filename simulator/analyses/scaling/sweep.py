@@ -1,4 +1,4 @@
-"""`scale(plan, over) -> Scaling`: predict every combination of some keys' values."""
+"""`scale`: predict a plan for every combination of the swept values."""
 
 from __future__ import annotations
 
@@ -8,32 +8,32 @@ from itertools import chain, product
 from typing import Any
 
 from rehearsal.simulator.analyses.scaling.curve import Scaling
-from rehearsal.simulator.errors import Fault, PlanError
-from rehearsal.simulator.output.reporting.notes import left_out_notes
+from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.output.reporting.notes import automatic_default_notes
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.rules.sharding import left_out
+from rehearsal.simulator.planning.rules.sharding import overrides_for_zero_stage
 from rehearsal.simulator.planning.tables.aliases import canonical_key
 from rehearsal.simulator.planning.tables.index import plan_keys
-from rehearsal.simulator.planning.text.hints import unknown_path
-from rehearsal.simulator.planning.text.python_values import builtin
+from rehearsal.simulator.planning.text.python_values import to_builtin_types
+from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
 from rehearsal.simulator.prediction.results.prediction import Engine
-from rehearsal.simulator.prediction.sweeping.cores import Cores
-from rehearsal.simulator.prediction.sweeping.points import Point, described
-from rehearsal.simulator.prediction.sweeping.predicting import Predictions, Question
+from rehearsal.simulator.prediction.sweeping.evaluation import PointEvaluator, PointRequest
+from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint, format_settings
 from rehearsal.simulator.process.progress import Progress
 
-Over = Mapping[Any, Sequence[Any]]
+SweepValues = Mapping[Any, Sequence[Any]]
 """Values by dotted key, or by a tuple of keys that change together."""
 
-_ZERO = "parallelism.zero"
-_DATA, _BATCH = "parallelism.data", "batch.global"
-_MACHINE = ("cluster.nodes", "cluster.devices_per_node")
-_REPLICA = ("parallelism.tensor", "parallelism.pipeline")
+_ZERO_KEY = "parallelism.zero"
+_DP_SIZE_KEY, _GLOBAL_BATCH_KEY = "parallelism.data", "batch.global"
+_CLUSTER_SIZE_KEYS = ("cluster.nodes", "cluster.devices_per_node")
+_MODEL_PARALLEL_KEYS = ("parallelism.tensor", "parallelism.pipeline")
 
 
 def scale(  # noqa: PLR0913 - a plan, what varies, and four options
     plan: Plan,
-    over: Over,
+    over: SweepValues,
     engine: Engine = "analytical",
     *,
     weak: bool = False,
@@ -65,167 +65,183 @@ def scale(  # noqa: PLR0913 - a plan, what varies, and four options
 
     >>> scale(plan, {"cluster.nodes": [8, 16, 32]})  # doctest: +SKIP
     """
-    settings = combinations(over, weak=weak)
+    settings = expand_sweep(over, weak=weak)
     keys = tuple(settings[0])
-    extra, notes = _adjustments(plan, keys, weak=weak)
-    notes += _idle_notes(plan, settings)
-    asked = [_asked(plan, each, extra, engine, weak=weak) for each in settings]
-    found = {i: each for i, each in enumerate(asked) if isinstance(each, Point)}
-    questions = {i: q for i, q in enumerate(asked) if isinstance(q, Question)}
-    places = list(questions)
+    common_changes, notes = _common_changes(plan, keys, weak=weak)
+    notes += _dropped_option_notes(plan, settings)
+    entries = [
+        _build_request(plan, point_settings, common_changes, engine, weak=weak)
+        for point_settings in settings
+    ]
+    points_by_index = {i: entry for i, entry in enumerate(entries) if isinstance(entry, SweepPoint)}
+    requests = {i: entry for i, entry in enumerate(entries) if isinstance(entry, PointRequest)}
+    request_indices = list(requests)
 
-    def finished(*, is_interrupted: bool) -> Scaling:
+    def build_result(*, is_interrupted: bool) -> Scaling:
         return Scaling(
             plan=plan,
             keys=keys,
             engine=engine,
             is_weak=weak,
             notes=tuple(notes),
-            points=tuple(found[index] for index in sorted(found)),
+            points=tuple(points_by_index[index] for index in sorted(points_by_index)),
             is_interrupted=is_interrupted,
         )
 
     is_interrupted = False
-    with Progress("scaling", len(settings)) as progress, Cores(on) as cores:
-        predictions = Predictions(plan, cores, is_fresh=fresh)
+    with Progress("scaling", len(settings)) as progress, SweepExecutor(on) as worker_pool:
+        predictions = PointEvaluator(plan, worker_pool, is_fresh=fresh)
         try:
-            for place, point in predictions.each(list(questions.values())):
-                found[places[place]] = point
-                known = len(settings) - len(questions) + predictions.num_known
-                progress.show(len(found), described(point.settings), known=known)
+            for position, point in predictions.evaluate(list(requests.values())):
+                points_by_index[request_indices[position]] = point
+                num_cached = len(settings) - len(requests) + predictions.num_cached
+                progress.update(
+                    len(points_by_index), format_settings(point.settings), num_cached=num_cached
+                )
                 if keep:
-                    keep(finished(is_interrupted=True))
+                    keep(build_result(is_interrupted=True))
         except KeyboardInterrupt:
             is_interrupted = True
-            notes.append(f"interrupted after {len(found)} of {len(settings)} points")
-    notes += left_out_notes(*(point.plan for point in found.values() if point.plan))
-    return finished(is_interrupted=is_interrupted)
+            notes.append(f"interrupted after {len(points_by_index)} of {len(settings)} points")
+    notes += automatic_default_notes(
+        *(point.plan for point in points_by_index.values() if point.plan)
+    )
+    return build_result(is_interrupted=is_interrupted)
 
 
-def combinations(over: Over, *, weak: bool = False) -> list[dict[str, Any]]:
-    """Settings of every point, the last key varying fastest.
+def expand_sweep(over: SweepValues, *, weak: bool = False) -> list[dict[str, Any]]:
+    """Return the settings of every point, with the last key varying fastest.
 
     Raises:
-        PlanError: a key that no plan has, or one without values.
+        PlanError: a key is unknown or has no values.
     """
-    over = builtin(over)
-    if faults := list(_faults(over, weak=weak)):
-        raise PlanError(faults, "the request")
-    together = {_keys(k): v for k, v in over.items()}
-    choices = (
-        [list(zip(group, each if len(group) > 1 else (each,), strict=True)) for each in v]
-        for group, v in together.items()
+    over = to_builtin_types(over)
+    if issues := list(_iter_sweep_issues(over, weak=weak)):
+        raise PlanError(issues, "the request")
+    values_by_group = {_canonical_keys(k): v for k, v in over.items()}
+    assignments_by_group = (
+        [list(zip(group, value if len(group) > 1 else (value,), strict=True)) for value in v]
+        for group, v in values_by_group.items()
     )
-    return [dict(chain(*chosen)) for chosen in product(*choices)]
+    return [dict(chain(*assignments)) for assignments in product(*assignments_by_group)]
 
 
-def _keys(group: str | Iterable[str]) -> tuple[str, ...]:
-    """Canonical names of one key, or of keys that change together."""
+def _canonical_keys(group: str | Iterable[str]) -> tuple[str, ...]:
+    """Return the canonical names of one key, or of keys that vary together."""
     return tuple(map(canonical_key, [group] if isinstance(group, str) else group))
 
 
-def _faults(over: Over, *, weak: bool) -> Iterator[Fault]:
-    """Faults in the request as a whole."""
+def _iter_sweep_issues(over: SweepValues, *, weak: bool) -> Iterator[PlanIssue]:
     if not over:
-        yield Fault("over", "has no key to sweep", 'use e.g. {"cluster.nodes": [8, 16]}')
-    named = [key for each in over for key in _keys(each)]
-    for key in dict.fromkeys(named):
+        yield PlanIssue("over", "has no key to sweep", 'use e.g. {"cluster.nodes": [8, 16]}')
+    swept_keys = [key for group in over for key in _canonical_keys(group)]
+    for key in dict.fromkeys(swept_keys):
         if key not in plan_keys():
-            yield unknown_path(key)
-        elif named.count(key) > 1:
-            yield Fault(key, "is given twice")
-    for together, values in over.items():
-        key = together if isinstance(together, str) else "+".join(together)
+            yield unknown_dotted_key_issue(key)
+        elif swept_keys.count(key) > 1:
+            yield PlanIssue(key, "is given twice")
+    for group, values in over.items():
+        key = group if isinstance(group, str) else "+".join(group)
         if isinstance(values, str) or not isinstance(values, Sequence):
-            yield Fault(key, f"must be a list of values, got {values!r}")
+            yield PlanIssue(key, f"must be a list of values, got {values!r}")
         elif not values:
-            yield Fault(key, "has no values")
-        elif key != together and any(
-            not isinstance(each, list | tuple) or len(each) != len(together) for each in values
+            yield PlanIssue(key, "has no values")
+        elif key != group and any(
+            not isinstance(value, list | tuple) or len(value) != len(group) for value in values
         ):
-            problem = f"needs {len(together)} values per point, got {values!r}"
-            yield Fault(key, problem)
-    if weak and _BATCH in named:
+            problem = f"needs {len(group)} values per point, got {values!r}"
+            yield PlanIssue(key, problem)
+    if weak and _GLOBAL_BATCH_KEY in swept_keys:
         problem = "cannot be swept with weak scaling, which derives it from the GPU count"
-        yield Fault(_BATCH, problem, "remove this key from the sweep, or turn off weak scaling")
+        yield PlanIssue(
+            _GLOBAL_BATCH_KEY, problem, "remove this key from the sweep, or turn off weak scaling"
+        )
 
 
-def _adjustments(
+def _common_changes(
     plan: Plan, keys: tuple[str, ...], *, weak: bool
 ) -> tuple[dict[str, Any], list[str]]:
-    """Further changes at every point, and the notes that say so."""
+    """Return the changes that apply to every point, and notes that explain them."""
     notes = []
-    extra: dict[str, Any] = {}
-    has_other_replicas = not {*_MACHINE, *_REPLICA}.isdisjoint(keys)
-    has_other_size = not set(_MACHINE).isdisjoint(keys)
-    if _DATA not in keys and has_other_replicas:
+    changes: dict[str, Any] = {}
+    varies_dp_size = not {*_CLUSTER_SIZE_KEYS, *_MODEL_PARALLEL_KEYS}.isdisjoint(keys)
+    varies_world_size = not set(_CLUSTER_SIZE_KEYS).isdisjoint(keys)
+    if _DP_SIZE_KEY not in keys and varies_dp_size:
         if "data" in plan.parallelism.model_fields_set:
-            extra[_DATA] = None
+            changes[_DP_SIZE_KEY] = None
             notes.append(
-                f"the plan's {_DATA} = {plan.parallelism.data} is ignored: it is"
+                f"the plan's {_DP_SIZE_KEY} = {plan.parallelism.data} is ignored: it is"
                 " derived from the GPU count"
             )
         else:
-            notes.append(f"{_DATA} is derived from the GPU count")
-    if _DATA in keys and not has_other_size:
+            notes.append(f"{_DP_SIZE_KEY} is derived from the GPU count")
+    if _DP_SIZE_KEY in keys and not varies_world_size:
         notes.append(
-            f"the cluster stays at {plan.world_size} GPUs, which {_DATA} must match;"
+            f"the cluster stays at {plan.world_size} GPUs, which {_DP_SIZE_KEY} must match;"
             " sweep cluster.nodes to vary the GPU count"
         )
     if weak:
         per_device = Fraction(plan.batch.global_, plan.world_size)
-        notes.append(f"weak scaling: {_BATCH} is {per_device} per GPU, as in the plan")
-        if not has_other_size:
+        notes.append(f"weak scaling: {_GLOBAL_BATCH_KEY} is {per_device} per GPU, as in the plan")
+        if not varies_world_size:
             notes.append("no swept key changes the GPU count, so the batch size is constant")
-    elif has_other_size and _BATCH not in keys:
-        notes.append(f"strong scaling: {_BATCH} = {plan.batch.global_} at every point")
-    return extra, notes
+    elif varies_world_size and _GLOBAL_BATCH_KEY not in keys:
+        notes.append(f"strong scaling: {_GLOBAL_BATCH_KEY} = {plan.batch.global_} at every point")
+    return changes, notes
 
 
-def _without_idle(plan: Plan, settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Changes that leave out what says nothing at a point's zero."""
-    zero = settings.get(_ZERO)
-    if not isinstance(zero, int) or isinstance(zero, bool):
+def _drop_inapplicable_zero_options(plan: Plan, settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return changes that unset the keys without effect at the point's ZeRO stage."""
+    zero_stage = settings.get(_ZERO_KEY)
+    if not isinstance(zero_stage, int) or isinstance(zero_stage, bool):
         return {}
-    changes = left_out(plan.parallelism, zero)
+    changes = overrides_for_zero_stage(plan.parallelism, zero_stage)
     return {key: value for key, value in changes.items() if key not in settings}
 
 
-def _idle_notes(plan: Plan, settings: Iterable[Mapping[str, Any]]) -> list[str]:
-    """Keys that are left out at a zero, a line each."""
-    where: dict[str, dict[str, None]] = {}
+def _dropped_option_notes(plan: Plan, settings: Iterable[Mapping[str, Any]]) -> list[str]:
+    """Return one note for each key that is ignored at some ZeRO stage."""
+    stages_by_key: dict[str, dict[str, None]] = {}
     for setting in settings:
-        for key in _without_idle(plan, setting):
-            where.setdefault(key, {})[str(setting[_ZERO])] = None
+        for key in _drop_inapplicable_zero_options(plan, setting):
+            stages_by_key.setdefault(key, {})[str(setting[_ZERO_KEY])] = None
     return [
-        f"the plan's {key} is ignored where it does not apply, at zero = {', '.join(values)}"
-        for key, values in where.items()
+        f"the plan's {key} is ignored where it does not apply, at zero = {', '.join(stages)}"
+        for key, stages in stages_by_key.items()
     ]
 
 
-def _asked(
-    plan: Plan, settings: Mapping[str, Any], extra: Mapping[str, Any], engine: Engine, *, weak: bool
-) -> Question | Point:
-    """What to predict at a point; the point itself where there is no such plan."""
+def _build_request(
+    plan: Plan,
+    settings: Mapping[str, Any],
+    common_changes: Mapping[str, Any],
+    engine: Engine,
+    *,
+    weak: bool,
+) -> PointRequest | SweepPoint:
+    """Build the prediction request for a point, or an invalid `SweepPoint` directly."""
     devices = _num_devices(plan, settings)
-    changes = {**extra, **_without_idle(plan, settings), **settings}
+    changes = {**common_changes, **_drop_inapplicable_zero_options(plan, settings), **settings}
     if weak and devices is not None:
         batch = Fraction(plan.batch.global_ * devices, plan.world_size)
         if batch.denominator != 1:
             per_device = Fraction(plan.batch.global_, plan.world_size)
-            reason = f"{_BATCH}: {per_device} samples per GPU x {devices} GPUs is not an integer"
-            return Point(
+            reason = (
+                f"{_GLOBAL_BATCH_KEY}: {per_device} samples per GPU x {devices} GPUs is not an"
+                " integer"
+            )
+            return SweepPoint(
                 settings=settings, devices=devices, plan=None, status="invalid", reason=reason
             )
-        changes[_BATCH] = int(batch)
-    return Question(plan, settings, changes, engine, devices)
+        changes[_GLOBAL_BATCH_KEY] = int(batch)
+    return PointRequest(plan, settings, changes, engine, devices)
 
 
 def _num_devices(plan: Plan, settings: Mapping[str, Any]) -> int | None:
-    """Nodes x devices per node at a point, None if they are no degrees."""
+    """Return the device count of a point, or None if its settings are invalid."""
     cluster = plan.cluster
-    nodes = settings.get(_MACHINE[0], cluster.nodes)
-    per_node = settings.get(_MACHINE[1], cluster.devices_per_node)
+    nodes = settings.get(_CLUSTER_SIZE_KEYS[0], cluster.nodes)
+    per_node = settings.get(_CLUSTER_SIZE_KEYS[1], cluster.devices_per_node)
     if not (isinstance(nodes, int) and isinstance(per_node, int)):
         return None
     return nodes * per_node if min(nodes, per_node) > 0 else None

@@ -1,7 +1,7 @@
-"""Search for the best parallel layout of a job; see `searching.py`."""
+"""Search for the best parallel layout of a model on a cluster."""
 
-from rehearsal.simulator.analyses.search.findings import Search
-from rehearsal.simulator.analyses.search.machines import Machines, search_machines
-from rehearsal.simulator.analyses.search.searching import search
+from rehearsal.simulator.analyses.search.driver import search
+from rehearsal.simulator.analyses.search.hardware_search import HardwareSearch, search_hardware
+from rehearsal.simulator.analyses.search.results import Search
 
-__all__ = ["Machines", "Search", "search", "search_machines"]
+__all__ = ["HardwareSearch", "Search", "search", "search_hardware"]

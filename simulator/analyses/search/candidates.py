@@ -1,9 +1,9 @@
-"""Layouts in the order of their estimated step time, generated on demand.
+"""Generate layouts lazily, in order of their estimated step time.
 
-A large job has millions of layouts, so they are not listed. A priority queue holds
-partial layouts under a lower bound on their step time, and completes one when it comes
-to the front. Pricing a layer is the expensive part: layer layouts are reached by a
-walk from several seeds, which goes on wherever a result is within reach of the front.
+A large job has millions of layouts, too many to enumerate. A priority queue holds partial layouts,
+keyed by a lower bound on their step time, and expands the one at its head. Timing a layer is the
+expensive part, so layer layouts are explored by local search from several seeds. The search
+continues from every layout that is nearly as fast as the head of the queue.
 """
 
 from __future__ import annotations
@@ -15,55 +15,58 @@ from itertools import count
 from math import inf
 from typing import Any
 
-from rehearsal.simulator.analyses.search.estimates import Estimate, Estimator
+from rehearsal.simulator.analyses.search.estimator import LayoutEstimate, LayoutEstimator
 from rehearsal.simulator.analyses.search.layout import Layout
-from rehearsal.simulator.analyses.search.space import LayerLayout, Space
-from rehearsal.simulator.analyses.search.stages import partitions
+from rehearsal.simulator.analyses.search.space import LayerLayout, SearchSpace
+from rehearsal.simulator.analyses.search.stage_partitions import iter_partitions
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
-Candidate = tuple[Layout, Estimate]
+Candidate = tuple[Layout, LayoutEstimate]
 
-MEMORY_ERROR: Ratio = 1.03
+MEMORY_TOLERANCE: Ratio = 1.03
 """Factor by which a memory estimate may be too high."""
-_REACH: Ratio = 1.07  # a layout this much slower may still have a faster neighbour
-_ORDINARY = frozenset({"1f1b", "interleaved"})
-_TWO_WAY = ("dualpipe", "dualpipe-v", "zb-v")
-_MAX_PRICED = 600  # layer layouts; the most promising ones are reached first
-_MAX_WALK = 60  # layer layouts to price beyond the seeds while none has fitted
+_NEIGHBOUR_SLACK: Ratio = 1.07  # a layout this much slower may still have a faster neighbour
+_STANDARD_SCHEDULES = frozenset({"1f1b", "interleaved"})
+_BIDIRECTIONAL_SCHEDULES = ("dualpipe", "dualpipe-v", "zb-v")
+_MAX_LAYER_LAYOUTS = 600  # the most promising ones are visited first
+_MAX_LAYOUTS_WITHOUT_FIT = 60  # layer layouts to visit beyond the seeds until one fits
 
 
-class Candidates:
-    """The layouts of a space whose estimated memory is within a limit.
+class CandidateQueue:
+    """A best-first queue of the layouts whose estimated memory is within a limit.
 
     Args:
-        space: of the layouts.
-        memory: the limit per GPU [B].
-        pruned: counts the layouts that exceed it.
+        memory_limit: Bytes per GPU.
+        pruned: Counter that is incremented for layouts above the limit.
     """
 
-    def __init__(self, space: Space, memory: Bytes, pruned: Counter[str]) -> None:
-        self._space, self._memory, self._pruned = space, MEMORY_ERROR * memory, pruned
-        self.estimator = Estimator(space)
+    def __init__(self, space: SearchSpace, memory_limit: Bytes, pruned: Counter[str]) -> None:
+        self._space, self._memory_limit, self._pruned = (
+            space,
+            MEMORY_TOLERANCE * memory_limit,
+            pruned,
+        )
+        self.estimator = LayoutEstimator(space)
         self._queue: list[tuple[Seconds, int, Callable[[Any], None] | None, Any]] = []
-        self._order = count()
-        self._priced: set[LayerLayout] = set()
-        self._walked: dict[LayerLayout, Seconds] = {}
+        self._tie_breaker = count()
+        self._visited: set[LayerLayout] = set()
+        self._best_times: dict[LayerLayout, Seconds] = {}
         for seed in space.seeds():
-            self._price(seed)
-        self._max_priced = len(self._priced) + _MAX_WALK
+            self._visit(seed)
+        self._max_visited = len(self._visited) + _MAX_LAYOUTS_WITHOUT_FIT
 
     @property
-    def bound(self) -> Seconds:
+    def lower_bound(self) -> Seconds:
         """The lowest estimate that `advance` can still return [s]."""
         return self._queue[0][0] if self._queue else inf
 
     @property
-    def num_waiting(self) -> int:
-        """Complete layouts that were estimated and not yet returned [1]."""
+    def num_pending(self) -> int:
+        """Number of complete layouts that have been estimated but not yet returned."""
         return sum(action is None for _, _, action, _ in self._queue)
 
     def advance(self) -> Candidate | None:
-        """Take one step; return the next layout if that step reached one."""
+        """Process the head of the queue, and return it if it is a complete layout."""
         _, _, action, item = heappop(self._queue)
         if action is None:
             candidate: Candidate = item
@@ -71,99 +74,120 @@ class Candidates:
         action(item)
         return None
 
-    def stop_walking(self) -> None:
-        """Price no further layer layouts."""
-        self._max_priced = 0
+    def stop_local_search(self) -> None:
+        """Stop visiting new layer layouts."""
+        self._max_visited = 0
 
     def _push(self, time: Seconds, action: Callable[[Any], None] | None, item: Any) -> None:
-        heappush(self._queue, (time, next(self._order), action, item))
+        heappush(self._queue, (time, next(self._tie_breaker), action, item))
 
-    def _price(self, layer: LayerLayout) -> None:
-        if layer in self._priced:
+    def _visit(self, layer_layout: LayerLayout) -> None:
+        if layer_layout in self._visited:
             return
-        self._priced.add(layer)
-        for layout in self._space.pipelines(layer):
-            time = self.estimator.bounds(self._space.most_interleaved(layout)).time
+        self._visited.add(layer_layout)
+        for layout in self._space.pipelines(layer_layout):
+            time = self.estimator.lower_bounds(self._space.with_max_interleaving(layout)).time
             if layout.pipeline > 1:
-                rest = (layout._replace(schedule=name) for name in _TWO_WAY)
-                allowed = (x for x in rest if self._space.supports(x, ("schedule",)))
-                time = min([time, *(self.estimator.bounds(x).time for x in allowed)])
-            self._push(time / _REACH, self._add_schedules, layout)
+                variants = (layout._replace(schedule=name) for name in _BIDIRECTIONAL_SCHEDULES)
+                supported = (
+                    variant for variant in variants if self._space.supports(variant, ("schedule",))
+                )
+                time = min(
+                    [time, *(self.estimator.lower_bounds(variant).time for variant in supported)]
+                )
+            self._push(time / _NEIGHBOUR_SLACK, self._add_schedules, layout)
 
     def _add_schedules(self, layout: Layout) -> None:
-        """Queue each schedule of a layout, under a bound that includes the sharding."""
-        estimator, passes = self.estimator, self.estimator.ideal(layout)
+        """Queue each schedule of a layout, with a bound that includes sharding."""
+        estimator, ideal_pipeline = self.estimator, self.estimator.estimate_ideal_pipeline(layout)
         shardings = [
             layout._replace(zero=zero, shard=shard) for zero, shard in self._space.shardings(layout)
         ]
-        memories = [estimator.memory(each, passes) for each in shardings]
-        least = min(memories, default=inf)
-        if least > self._memory:
+        memories = [estimator.peak_memory(sharded, ideal_pipeline) for sharded in shardings]
+        min_memory = min(memories, default=inf)
+        if min_memory > self._memory_limit:
             self._pruned["out of memory"] += len(shardings)
-            self._walk_over(passes.time, least, layout)
+            self._queue_oom_neighbours(ideal_pipeline.time, min_memory, layout)
             return
-        overhead = -passes.time + min(
-            estimator.step_time(variant, passes)
-            for each, memory in zip(shardings, memories, strict=True)
-            if memory <= self._memory
-            for variant in {each, self._space.most_interleaved(each)}
+        overhead = -ideal_pipeline.time + min(
+            estimator.step_time(variant, ideal_pipeline)
+            for sharded, memory in zip(shardings, memories, strict=True)
+            if memory <= self._memory_limit
+            for variant in {sharded, self._space.with_max_interleaving(sharded)}
         )
-        room = self._memory - least + passes.ranks[0].other
-        bounds = {x: estimator.bounds(x) for x in self._space.schedules(layout)}
-        fitting = [x for x in bounds if bounds[x].memory <= room]
-        # One ordinary schedule is completed early, to decide whether the walk goes on.
-        ordinary = [x for x in fitting if x.schedule in _ORDINARY and x.chunks <= 4]
-        scout = ordinary[-1:] or fitting[:1]
-        for each in fitting:
-            time = bounds[each].time + overhead
-            self._push(time / (_REACH if each in scout else 1), self._complete, each)
+        activation_budget = (
+            self._memory_limit - min_memory + ideal_pipeline.ranks[0].activation_bytes
+        )
+        bounds = {
+            scheduled: estimator.lower_bounds(scheduled)
+            for scheduled in self._space.schedules(layout)
+        }
+        fitting = [
+            scheduled for scheduled in bounds if bounds[scheduled].memory <= activation_budget
+        ]
+        # One standard schedule is completed early, to decide whether the search goes on.
+        standard = [
+            scheduled
+            for scheduled in fitting
+            if scheduled.schedule in _STANDARD_SCHEDULES and scheduled.chunks <= 4
+        ]
+        probe = standard[-1:] or fitting[:1]
+        for sharded in fitting:
+            time = bounds[sharded].time + overhead
+            self._push(
+                time / (_NEIGHBOUR_SLACK if sharded in probe else 1), self._complete, sharded
+            )
 
     def _complete(self, layout: Layout) -> None:
-        """Queue a layout with each assignment of stages and each sharding."""
-        for staged in self.with_stages(layout):
-            passes = self.estimator.pipeline(staged)
-            if passes is None:
+        """Queue a layout with each stage partition and each sharding option."""
+        for partitioned in self.stage_variants(layout):
+            pipeline = self.estimator.estimate_layout_pipeline(partitioned)
+            if pipeline is None:
                 continue
-            least = inf
+            min_memory = inf
             for zero, shard in self._space.shardings(layout):
-                each = staged._replace(zero=zero, shard=shard)
-                memory = self.estimator.memory(each, passes)
-                least = min(least, memory)
-                if memory > self._memory:
+                sharded = partitioned._replace(zero=zero, shard=shard)
+                memory = self.estimator.peak_memory(sharded, pipeline)
+                min_memory = min(min_memory, memory)
+                if memory > self._memory_limit:
                     self._pruned["out of memory"] += 1
                     continue
-                time = self.estimator.step_time(each, passes)
-                self._push(time, None, (each, Estimate(time, memory, time - passes.time)))
-                self._walk_at(time, layout)
-                self._max_priced = self._max_priced and _MAX_PRICED
-            if least > self._memory:
-                self._walk_over(passes.time, least, layout)
+                time = self.estimator.step_time(sharded, pipeline)
+                self._push(
+                    time, None, (sharded, LayoutEstimate(time, memory, time - pipeline.time))
+                )
+                self._queue_neighbours(time, layout)
+                # A layout fits, so raise the cap, unless the search was stopped (0).
+                self._max_visited = self._max_visited and _MAX_LAYER_LAYOUTS
+            if min_memory > self._memory_limit:
+                self._queue_oom_neighbours(pipeline.time, min_memory, layout)
 
-    def with_stages(self, layout: Layout) -> list[Layout]:
-        """`layout` with each allowed assignment of blocks to stages."""
-        options = [*partitions(layout, self.estimator.costs(layout))]
-        if not all(map(self._space.keeps_stages, options)):
-            options.append(self._space.with_own_stages(layout))
+    def stage_variants(self, layout: Layout) -> list[Layout]:
+        """Return `layout` with each allowed assignment of blocks to stages."""
+        options = [*iter_partitions(layout, self.estimator.get_layer_costs(layout))]
+        if not all(map(self._space.respects_pinned_stages, options)):
+            options.append(self._space.with_user_stages(layout))
         return [
-            each
-            for each in dict.fromkeys(options)
-            if self._space.keeps_stages(each)
-            and (each.pipeline == 1 or self._space.supports(each, ("stages", "balance")))
+            variant
+            for variant in dict.fromkeys(options)
+            if self._space.respects_pinned_stages(variant)
+            and (variant.pipeline == 1 or self._space.supports(variant, ("stages", "balance")))
         ]
 
-    def _walk_over(self, time: Seconds, memory: Bytes, layout: Layout) -> None:
-        """The same as `_walk_at` for a layout that is out of memory, with a penalty."""
-        self._walk_at(time * _REACH * (memory / self._memory) ** 2, layout)
+    def _queue_oom_neighbours(self, time: Seconds, memory: Bytes, layout: Layout) -> None:
+        """Like `_queue_neighbours`, with a penalty for the excess memory."""
+        self._queue_neighbours(time * _NEIGHBOUR_SLACK * (memory / self._memory_limit) ** 2, layout)
 
-    def _walk_at(self, time: Seconds, layout: Layout) -> None:
-        """Visit the neighbours of a layout once `time` is within reach of the front."""
-        layer = LayerLayout.of(layout)
-        if time < self._walked.get(layer, inf):
-            self._walked[layer] = time
-            self._push(time / _REACH, self._walk, layer)
+    def _queue_neighbours(self, time: Seconds, layout: Layout) -> None:
+        """Schedule a visit to the neighbours of a layout, prioritized by `time`."""
+        layer_layout = LayerLayout.from_layout(layout)
+        if time < self._best_times.get(layer_layout, inf):
+            self._best_times[layer_layout] = time
+            self._push(time / _NEIGHBOUR_SLACK, self._visit_neighbours, layer_layout)
 
-    def _walk(self, layer: LayerLayout) -> None:
-        if self._walked[layer] and len(self._priced) < self._max_priced:
-            self._walked[layer] = 0.0
-            for neighbour in self._space.neighbours(layer):
-                self._price(neighbour)
+    def _visit_neighbours(self, layer_layout: LayerLayout) -> None:
+        if self._best_times[layer_layout] and len(self._visited) < self._max_visited:
+            # No time beats 0, so this layout is never expanded again.
+            self._best_times[layer_layout] = 0.0
+            for neighbour in self._space.neighbours(layer_layout):
+                self._visit(neighbour)

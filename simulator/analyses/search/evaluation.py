@@ -1,156 +1,164 @@
-"""Checks and predicts single layouts with the real validator and engine."""
+"""Validate and predict single layouts with the real validator and engine."""
 
 from __future__ import annotations
 
 from math import inf
 from typing import NamedTuple
 
-from rehearsal.simulator.analyses.search.layout import Layout, changes
-from rehearsal.simulator.analyses.search.request import Request
-from rehearsal.simulator.analyses.search.whole_run import spent
+from rehearsal.simulator.analyses.search.layout import Layout, layout_overrides
+from rehearsal.simulator.analyses.search.request import SearchRequest
+from rehearsal.simulator.analyses.search.run_limits import compute_run_metrics
 from rehearsal.simulator.errors import PlanError, RehearsalError
-from rehearsal.simulator.planning.libraries import unsupported
-from rehearsal.simulator.planning.node_devices import EVEN
+from rehearsal.simulator.planning.libraries import check_library_support
+from rehearsal.simulator.planning.node_devices import HOMOGENEOUS_OVERRIDES
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.workers import workers_on
-from rehearsal.simulator.prediction.memory.devices import fullest_device
-from rehearsal.simulator.prediction.runs.own_steps import worker_plan
-from rehearsal.simulator.prediction.step.steady import microbatches_to_run
-from rehearsal.simulator.prediction.sweeping.measuring import Estimate, Method
-from rehearsal.simulator.prediction.sweeping.points import Point
-from rehearsal.simulator.prediction.sweeping.predicting import Predictions, Question
+from rehearsal.simulator.planning.workers import even_worker_layout
+from rehearsal.simulator.prediction.memory.device_peaks import find_worst_device
+from rehearsal.simulator.prediction.runs.worker_steps import build_worker_plan
+from rehearsal.simulator.prediction.step.steady_state import num_simulated_microbatches
+from rehearsal.simulator.prediction.sweeping.evaluation import PointEvaluator, PointRequest
+from rehearsal.simulator.prediction.sweeping.methods import FastEstimate, PredictionMethod
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies.units import Bytes, Count, Seconds
 
-_LEAST_WORK: Count = 200  # of any prediction
+_MIN_PREDICTION_WORK: Count = 200
 _CHECK_WORK: Count = 100
-_ALWAYS_ESTIMATED: Count = 10_000  # work beyond which a graph may take minutes
-_PER_GATHERED_LAYER = 2  # passes that a layer counts as under ZeRO-3
-_PER_PAIRED_LAYER = 6  # and where a forward and a backward pass overlap
+_MAX_SIMULATED_WORK: Count = 10_000  # above this, a topology graph may take minutes
+_PASSES_PER_ZERO3_LAYER = 2
+_PASSES_PER_OVERLAPPED_LAYER = 6  # when forward and backward passes overlap
 
 
-class Check(NamedTuple):
-    """Why a layout is ruled out, if it is, and its peak memory if known [B]."""
+class LayoutCheck(NamedTuple):
+    """The reason for rejecting a layout, if any, and its peak memory if known."""
 
     problem: str
     memory: Bytes = inf
 
 
-class Evaluator:
+class LayoutEvaluator:
     """Evaluates layouts of the request's plan.
 
     Fields:
-        work: done so far, in simulated passes of a micro-batch through a stage. Unlike
-            a time, it is the same on every machine [1].
+        work_done: Simulated passes of a micro-batch through a stage so far. Unlike CPU time, this
+            measure is the same on every machine.
     """
 
-    def __init__(self, request: Request, predictions: Predictions) -> None:
+    def __init__(self, request: SearchRequest, predictions: PointEvaluator) -> None:
         self._request, self._predictions = request, predictions
-        self._blocks = request.plan.build_model().num_blocks
-        self.work: Count = 0
+        self._num_blocks = request.plan.build_model().num_blocks
+        self.work_done: Count = 0
 
-    def check(self, layout: Layout) -> Check:
-        """Validate a layout and compute its memory, which is quicker than its time."""
+    def check(self, layout: Layout) -> LayoutCheck:
+        """Validate a layout and compute its memory, which is faster than timing it."""
         request = self._request
-        self.work += _CHECK_WORK
+        self.work_done += _CHECK_WORK
         try:
-            plan = request.plan.replace(changes(request.plan, layout))
-            if request.library and (faults := unsupported(plan)):
-                return Check(f"not launchable: {faults[0].problem}")
-            share = fullest_device(_worker(plan), stops_at_oom=True).share
+            plan = request.plan.replace(layout_overrides(request.plan, layout))
+            if request.library and (issues := check_library_support(plan)):
+                return LayoutCheck(f"not launchable: {issues[0].problem}")
+            memory_fraction = find_worst_device(
+                _single_worker_plan(plan), stops_at_oom=True
+            ).utilization
         except PlanError as error:
-            return Check(f"invalid: {error.faults[0].key}")
+            return LayoutCheck(f"invalid: {error.faults[0].key}")
         except RehearsalError as error:
-            return Check(f"cannot run: {' '.join(str(error).split())}")
-        memory = share * request.capacity
-        return Check("out of memory" if memory > request.memory else "", memory)
+            return LayoutCheck(f"cannot run: {' '.join(str(error).split())}")
+        memory = memory_fraction * request.capacity
+        return LayoutCheck("out of memory" if memory > request.memory_limit else "", memory)
 
-    def predict(self, layout: Layout) -> Point:
-        """Predict a layout, by an estimate on a large graph; results are cached."""
-        is_long = self.work_of(layout) > _ALWAYS_ESTIMATED
-        return self._answer(layout, Estimate(max_overlap=inf) if is_long else Estimate())
+    def predict(self, layout: Layout) -> SweepPoint:
+        """Predict a layout, approximately on a large graph; results are cached."""
+        is_long = self.estimate_work(layout) > _MAX_SIMULATED_WORK
+        return self._run_prediction(
+            layout, FastEstimate(max_overlap=inf) if is_long else FastEstimate()
+        )
 
-    def simulate(self, layout: Layout) -> Point:
-        """The same with the event engine on any network."""
-        return self._answer(layout, "event")
+    def simulate(self, layout: Layout) -> SweepPoint:
+        """Predict a layout with the event engine, whatever the network."""
+        return self._run_prediction(layout, "event")
 
-    def _answer(self, layout: Layout, method: Method) -> Point:
+    def _run_prediction(self, layout: Layout, method: PredictionMethod) -> SweepPoint:
         plan = self._request.plan
-        self.work += self.work_of(layout)
+        self.work_done += self.estimate_work(layout)
         devices = layout.nodes * plan.cluster.devices_per_node
-        asked = Question(plan, layout.settings, changes(plan, layout), method, devices)
-        ((_, point),) = self._predictions.each([asked])
+        prediction_request = PointRequest(
+            plan, layout.settings, layout_overrides(plan, layout), method, devices
+        )
+        ((_, point),) = self._predictions.evaluate([prediction_request])
         return point
 
-    def work_of(self, layout: Layout) -> Count:
-        """The work of predicting a layout; see `work`."""
+    def estimate_work(self, layout: Layout) -> Count:
+        """Return how much predicting `layout` adds to `work_done`."""
         plan = self._request.plan
-        count = plan.batch.global_ // (layout.micro * layout.data)
-        short = microbatches_to_run(plan.cluster, layout.schedule, layout.pipeline, count)
+        num_microbatches = plan.batch.global_ // (layout.micro * layout.data)
+        num_truncated = num_simulated_microbatches(
+            plan.cluster, layout.schedule, layout.pipeline, num_microbatches
+        )
         # If a short step does not reach a steady state, the whole step is simulated.
-        microbatches = (short + count) / 2
+        microbatches = (num_truncated + num_microbatches) / 2
         passes = layout.num_stages
         if layout.zero == 3:
-            passes = max(passes, _PER_GATHERED_LAYER * self._blocks)
+            passes = max(passes, _PASSES_PER_ZERO3_LAYER * self._num_blocks)
         if layout.is_paired:
-            passes = _PER_PAIRED_LAYER * self._blocks
-        return max(microbatches * passes, _LEAST_WORK)
+            passes = _PASSES_PER_OVERLAPPED_LAYER * self._num_blocks
+        return max(microbatches * passes, _MIN_PREDICTION_WORK)
 
 
-def _worker(plan: Plan) -> Plan:
-    """The plan of one worker of a relaxed scheme; any other plan as it is."""
-    keys = plan.synchronization
-    if not keys.spec.is_relaxed or keys.has_threads:
+def _single_worker_plan(plan: Plan) -> Plan:
+    """Return one worker's plan for an asynchronous or local-update scheme."""
+    sync_config = plan.synchronization
+    if not sync_config.spec.has_independent_workers or sync_config.has_threads:
         return plan
-    workers = workers_on(plan.cluster, keys.workers or plan.parallelism.data)
+    workers = even_worker_layout(plan.cluster, sync_config.workers or plan.parallelism.data)
     # Schemes differ in where the optimizer is; the prediction decides.
-    return worker_plan(plan.replace(EVEN), workers, has_optimizer=False)
+    return build_worker_plan(plan.replace(HOMOGENEOUS_OVERRIDES), workers, has_optimizer=False)
 
 
-def step_time(point: Point) -> Seconds:
-    """Step time of a predicted layout [s]."""
+def step_time(point: SweepPoint) -> Seconds:
+    """Return the step time of a predicted layout [s]."""
     assert point.measures
     return point.measures.step_time_s
 
 
-def is_estimate(point: Point) -> bool:
-    """Whether a layout's step time leaves out contention between its collectives."""
+def is_estimate(point: SweepPoint) -> bool:
+    """Whether a layout's step time ignores contention between its collectives."""
     return point.measures is not None and point.measures.is_estimate
 
 
-def _memory(point: Point, request: Request) -> Bytes:
-    """Peak memory, scaled to the plan's own GPU type where nodes differ [B]."""
-    measures = point.measures
-    if measures is None or not point.is_feasible:
+def _scaled_peak_memory(point: SweepPoint, request: SearchRequest) -> Bytes:
+    """Return peak memory, scaled to the plan's GPU type on heterogeneous nodes [B]."""
+    metrics = point.measures
+    if metrics is None or not point.is_feasible:
         return inf
-    return measures.memory_peak_bytes / measures.memory_capacity_bytes * request.capacity
+    return metrics.memory_peak_bytes / metrics.memory_capacity_bytes * request.capacity
 
 
-def fits(point: Point, request: Request) -> bool:
+def fits_memory(point: SweepPoint, request: SearchRequest) -> bool:
     """Whether a layout leaves the requested memory margin."""
-    return _memory(point, request) <= request.memory
+    return _scaled_peak_memory(point, request) <= request.memory_limit
 
 
-def is_safe(point: Point, request: Request) -> bool:
+def fits_safely(point: SweepPoint, request: SearchRequest) -> bool:
     """Whether a layout also fits if its memory is underestimated."""
-    return _memory(point, request) <= request.safe_memory
+    return _scaled_peak_memory(point, request) <= request.safe_memory_limit
 
 
-def is_launchable(point: Point, request: Request) -> bool:
-    """Whether a layout is within the library that the search is restricted to."""
-    return not (request.library and point.plan and unsupported(point.plan))
+def is_launchable(point: SweepPoint, request: SearchRequest) -> bool:
+    """Whether the library that the search is restricted to supports the layout."""
+    return not (request.library and point.plan and check_library_support(point.plan))
 
 
-def merit(point: Point, request: Request) -> tuple[float, float]:
-    """Sort key under the request's objective; the best is the smallest."""
-    measures = point.measures
-    assert measures is not None
-    time, devices = measures.step_time_s, measures.devices
+def objective_key(point: SweepPoint, request: SearchRequest) -> tuple[float, float]:
+    """Return the sort key for the request's objective; smaller is better."""
+    metrics = point.measures
+    assert metrics is not None
+    time, devices = metrics.step_time_s, metrics.devices
     match request.objective:
         case "time":
             return time, devices
         case "throughput":
-            return devices / measures.samples_per_s, devices
+            return devices / metrics.samples_per_s, devices
         case "devices":
             return devices, time
         case "days" | "money" | "energy" as name:
-            return spent(point)._asdict()[name], devices
+            return compute_run_metrics(point)._asdict()[name], devices

@@ -9,38 +9,46 @@ from itertools import accumulate
 import numpy as np
 from numpy.typing import NDArray
 
+from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
-from rehearsal.models.work import Share
-from rehearsal.simulator.lowering.formats import element_bytes
-from rehearsal.simulator.lowering.layers.shares import layer_share
-from rehearsal.simulator.lowering.stage_work import computed_share, make_share, plan_passes
-from rehearsal.simulator.lowering.stages import expert_parameters, frozen_weights, layer_parameters
-from rehearsal.simulator.planning.layer_settings import layer_settings
+from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.lowering.layers.layer_shard_spec import layer_shard_spec
+from rehearsal.simulator.lowering.stage_lowering import (
+    build_shard_spec,
+    build_timing_shard_spec,
+    lower_layer,
+)
+from rehearsal.simulator.lowering.stage_partition import (
+    count_expert_params,
+    count_layer_params,
+    frozen_weight_bytes,
+)
+from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.memory.logits import loss_setup
-from rehearsal.simulator.prediction.memory.needs import layer_needs
-from rehearsal.simulator.prediction.memory.offloaded import on_gpu
-from rehearsal.simulator.pricing.pricer import Pricer
+from rehearsal.simulator.prediction.memory.layer_memory import estimate_layer_memory
+from rehearsal.simulator.prediction.memory.logits import get_loss_setup
+from rehearsal.simulator.prediction.memory.offloading import apply_offloading
+from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.topologies.units import Bytes, Seconds
 
-Table = NDArray[np.float64]
-KnownRows = dict[tuple[object, ...], list[float]]
+CostTable = NDArray[np.float64]
+CostRowCache = dict[tuple[object, ...], list[float]]
 
 
-class Cost(IntEnum):
-    """Columns of a cost table, per GPU and micro-batch; all add up over layers."""
+class CostColumn(IntEnum):
+    """Columns of a cost table, per GPU and micro-batch; additive over layers."""
 
     FORWARD = 0  # [s]
     BACKWARD = 1  # [s]
-    WEIGHTS = 2  # the part of the backward pass that computes weight gradients [s]
+    WGRAD = 2  # the part of the backward pass that computes weight gradients [s]
     COMPUTE = 3  # both passes without communication [s]
-    SAVED = 4  # activations kept for the backward pass [B]
-    DEFERRED = 5  # activations kept for deferred weight gradients [B]
-    PARAMETERS = 6  # trainable [1]
-    EXPERTS = 7  # the expert-parallel ones among them [1]
-    FROZEN = 8  # weights, before sharding [B]
-    FROZEN_EXPERTS = 9  # the expert-parallel ones among them [B]
-    HOST = 10  # to launch both passes [s]
+    SAVED_ACTIVATIONS = 4  # activations kept for the backward pass [B]
+    WGRAD_ACTIVATIONS = 5  # activations kept for deferred weight gradients [B]
+    PARAMETERS = 6  # trainable
+    EXPERT_PARAMETERS = 7  # the expert-parallel subset
+    FROZEN_BYTES = 8  # weights, before sharding [B]
+    FROZEN_EXPERT_BYTES = 9  # the expert-parallel subset
+    HOST_TIME = 10  # to launch both passes [s]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -48,108 +56,122 @@ class LayerCosts:
     """The costs of a model's layers.
 
     Fields:
-        sums: row i is the sum over the layers before layer i; columns as in `Cost`.
-        first, last: position of the first block, and of the layer after the last [1].
-        outputs: activations that leave each layer [B].
-        block_working: temporary memory of a block's backward pass, at least [B].
-        head_working: the same for the head [B].
+        prefix_sums: Row i sums the layers before layer i, with the columns of `CostColumn`.
+        block_start, block_end: The half-open range of layer indices of the blocks.
+        output_bytes: Size of each layer's output activations.
+        block_working_bytes: Lower bound on the temporary memory of a block's backward pass.
+        head_working_bytes: The same for the head.
     """
 
-    sums: Table
-    first: int
-    last: int
-    outputs: Table
-    block_working: Bytes
-    head_working: Bytes
+    prefix_sums: CostTable
+    block_start: int
+    block_end: int
+    output_bytes: CostTable
+    block_working_bytes: Bytes
+    head_working_bytes: Bytes
 
     @property
     def num_blocks(self) -> int:
-        """Layers between the embedding and the head [1]."""
-        return self.last - self.first
+        """Number of layers between the embedding and the head."""
+        return self.block_end - self.block_start
 
     @property
-    def total(self) -> Table:
+    def total(self) -> CostTable:
         """Costs of the whole model."""
-        found: Table = self.sums[-1]
-        return found
+        total_costs: CostTable = self.prefix_sums[-1]
+        return total_costs
 
-    def times(self) -> tuple[Seconds, Table, Seconds]:
-        """Forward plus backward time of the embedding, each block and the head [s]."""
-        until = self.sums[:, Cost.FORWARD] + self.sums[:, Cost.BACKWARD]
-        blocks = np.diff(until[self.first : self.last + 1])
-        return float(until[self.first]), blocks, float(until[-1] - until[self.last])
+    def layer_times(self) -> tuple[Seconds, CostTable, Seconds]:
+        """Return forward plus backward time of embedding, blocks and head."""
+        cumulative_time = (
+            self.prefix_sums[:, CostColumn.FORWARD] + self.prefix_sums[:, CostColumn.BACKWARD]
+        )
+        block_times = np.diff(cumulative_time[self.block_start : self.block_end + 1])
+        return (
+            float(cumulative_time[self.block_start]),
+            block_times,
+            float(cumulative_time[-1] - cumulative_time[self.block_end]),
+        )
 
-    def stages(self, sizes: tuple[int, ...]) -> tuple[Table, Table]:
-        """Costs of each stage, and the bytes that cross each stage boundary."""
-        cuts = [self.first + blocks for blocks in accumulate(sizes[:-1])]
-        edges = self.sums[[0, *cuts, -1]]
-        return edges[1:] - edges[:-1], self.outputs[[cut - 1 for cut in cuts]]
+    def stage_costs(self, blocks_per_stage: tuple[int, ...]) -> tuple[CostTable, CostTable]:
+        """Return each stage's costs and the bytes that cross each stage boundary."""
+        boundaries = [self.block_start + blocks for blocks in accumulate(blocks_per_stage[:-1])]
+        edges = self.prefix_sums[[0, *boundaries, -1]]
+        return edges[1:] - edges[:-1], self.output_bytes[[boundary - 1 for boundary in boundaries]]
 
 
-def layer_costs(plan: Plan, pricer: Pricer, known: KnownRows) -> LayerCosts:
-    """Price the layers of a plan, except those that `known` has; add them to it."""
-    layers, share = plan.build_model().layers, computed_share(plan)
-    pricer = replace(pricer, degrees=plan.parallelism.degrees)
-    mesh = plan.parallelism
-    places: dict[Layer, int] = {}
+def compute_layer_costs(plan: Plan, cost_model: CostModel, row_cache: CostRowCache) -> LayerCosts:
+    """Compute the costs of a plan's layers, reading and filling `row_cache`."""
+    layers, shard = plan.build_model().layers, build_timing_shard_spec(plan)
+    cost_model = replace(cost_model, dims=plan.parallelism.parallel_dims)
+    parallelism = plan.parallelism
+    row_index_by_layer: dict[Layer, int] = {}
     rows: list[list[float]] = []
     for layer in dict.fromkeys(layers):
         key = (
-            *(layer, id(pricer.profile), mesh.tensor, mesh.context, mesh.sequence),
-            *(plan.batch.micro, share.samples, layer.role == "block" and mesh.recompute),
-            mesh.context > 1 and mesh.context_method,
-            plan.training.offload_parameters and mesh.shard,
-            layer.expert_parameters and (mesh.expert, mesh.expert_tensor),
+            *(
+                layer,
+                id(cost_model.profile),
+                parallelism.tensor,
+                parallelism.context,
+                parallelism.sequence,
+            ),
+            *(plan.batch.micro, shard.samples, layer.role == "block" and parallelism.recompute),
+            parallelism.context > 1 and parallelism.context_method,
+            plan.training.offload_parameters and parallelism.shard,
+            layer.expert_parameters and (parallelism.expert, parallelism.expert_tensor),
         )
-        if key not in known:
-            known[key] = _row(plan, layer, share, pricer)
-        places[layer] = len(rows)
-        rows.append(known[key])
-    table = np.array(rows)[[places[layer] for layer in layers]]
-    sums = np.zeros((len(layers) + 1, len(Cost)))
-    np.cumsum(table[:, : len(Cost)], axis=0, out=sums[1:])
-    first = sum(layer.role == "embedding" for layer in layers)
-    last = len(layers) - sum(layer.role == "head" for layer in layers)
-    working = table[:, -1]
+        if key not in row_cache:
+            row_cache[key] = _compute_row(plan, layer, shard, cost_model)
+        row_index_by_layer[layer] = len(rows)
+        rows.append(row_cache[key])
+    table = np.array(rows)[[row_index_by_layer[layer] for layer in layers]]
+    prefix_sums = np.zeros((len(layers) + 1, len(CostColumn)))
+    np.cumsum(table[:, : len(CostColumn)], axis=0, out=prefix_sums[1:])
+    block_start = sum(layer.role == "embedding" for layer in layers)
+    block_end = len(layers) - sum(layer.role == "head" for layer in layers)
+    working_bytes = table[:, -1]
     return LayerCosts(
-        sums,
-        first,
-        last,
-        outputs=table[:, -2],
-        block_working=float(np.median(working[first:last])) if last > first else 0.0,
-        head_working=float(working[last:].max(initial=0.0)),
+        prefix_sums,
+        block_start,
+        block_end,
+        output_bytes=table[:, -2],
+        block_working_bytes=float(np.median(working_bytes[block_start:block_end]))
+        if block_end > block_start
+        else 0.0,
+        head_working_bytes=float(working_bytes[block_end:].max(initial=0.0)),
     )
 
 
-def _row(plan: Plan, layer: Layer, share: Share, pricer: Pricer) -> list[float]:
-    """The columns of `Cost`, then the layer's output and working memory [B]."""
-    mesh, passes = plan.parallelism, plan_passes(plan, layer, share)
-    settings = layer_settings(mesh, layer)
-    forward = pricer.items(passes.forward, "forward")
-    backward = pricer.items(passes.backward, "backward")
-    needs = layer_needs(
+def _compute_row(plan: Plan, layer: Layer, shard: ShardSpec, cost_model: CostModel) -> list[float]:
+    """Return the `CostColumn` values, then the layer's output and working bytes."""
+    parallelism, passes = plan.parallelism, lower_layer(plan, layer, shard)
+    settings = resolve_layer_settings(parallelism, layer)
+    forward = cost_model.items_timing(passes.forward, "forward")
+    backward = cost_model.items_timing(passes.backward, "backward")
+    memory = estimate_layer_memory(
         layer,
-        layer_share(mesh, layer, make_share(plan)),
+        layer_shard_spec(parallelism, layer, build_shard_spec(plan)),
         settings.recompute,
         loss_copies=plan.training.loss_copies,
-        method=settings.context_method,
-        keeps_parts=mesh.recompute_divided,
-        loss=loss_setup(plan),
+        cp_method=settings.context_method,
+        shards_saved_input=parallelism.recompute_divided,
+        loss=get_loss_setup(plan),
     )
-    needs = on_gpu(plan, layer, needs)
-    degrees = mesh.tensor, settings.expert
-    element = element_bytes(plan.training.precision)
+    memory = apply_offloading(plan, layer, memory)
+    parallel_sizes = parallelism.tensor, settings.ep_size
+    dtype_bytes = get_dtype_bytes(plan.training.precision)
     return [
-        forward.busy,
-        backward.busy,
-        pricer.items(passes.backward_weight, "backward").busy,
-        forward.compute + backward.compute,
-        needs.saved,
-        needs.saved_for_weights,
-        layer_parameters(layer, *degrees, is_tied_copy=False),
-        expert_parameters(layer, *degrees),
-        *frozen_weights(layer, *degrees, element, has_tied=False),
-        forward.host + backward.host,
-        element * layer.output_elements * share.samples,
-        needs.recomputed + needs.gradients,
+        forward.device_time,
+        backward.device_time,
+        cost_model.items_timing(passes.backward_weight, "backward").device_time,
+        forward.compute_time + backward.compute_time,
+        memory.saved,
+        memory.saved_for_wgrad,
+        count_layer_params(layer, *parallel_sizes, is_tied_copy=False),
+        count_expert_params(layer, *parallel_sizes),
+        *frozen_weight_bytes(layer, *parallel_sizes, dtype_bytes, include_tied=False),
+        forward.host_time + backward.host_time,
+        dtype_bytes * layer.output_elements * shard.samples,
+        memory.recomputed + memory.activation_grads,
     ]

@@ -6,14 +6,25 @@ from typing import Any, NamedTuple
 
 from rehearsal.simulator.planning.libraries import LIBRARIES
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.rules.sharding import left_out
-from rehearsal.simulator.planning.tables.value_types import ORDERS
-from rehearsal.simulator.prediction.sweeping.points import Point
-from rehearsal.simulator.primitives.schedules.table import SCHEDULES, can_pair
+from rehearsal.simulator.planning.rules.sharding import overrides_for_zero_stage
+from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.simulator.primitives.schedules.registry import SCHEDULES, can_overlap_passes
 
 
 class Layout(NamedTuple):
-    """The settings that a search chooses; `KEYS` names the plan key of each."""
+    """The settings that a search chooses; `LAYOUT_KEYS` maps each to its plan key.
+
+    The order of the first six fields matters, because callers slice the tuple.
+
+    Fields:
+        tensor, pipeline, context, data, expert: The TP, PP, CP, DP and EP sizes.
+        micro: Micro-batch size.
+        chunks: Virtual stages per pipeline rank.
+        sequence: Whether sequence parallelism is on.
+        shard: Size of the ZeRO shard group.
+        stages: Transformer blocks in each virtual stage.
+    """
 
     nodes: int
     tensor: int
@@ -28,7 +39,7 @@ class Layout(NamedTuple):
     zero: int = 0
     sequence: bool = False
     balance: str = "layers"
-    order: str = ORDERS[0]
+    order: str = RANK_ORDERS[0]
     expert_tensor: int | None = None
     shard: int | None = None
     stages: tuple[int, ...] | None = None
@@ -37,40 +48,40 @@ class Layout(NamedTuple):
     recompute_modules: tuple[str, ...] | None = None
 
     @classmethod
-    def of(cls, point: Point) -> Layout:
-        """The layout of a search result."""
-        return cls(*(point.settings[key] for key in KEYS.values()))
+    def from_point(cls, point: SweepPoint) -> Layout:
+        """Return the layout of a search result."""
+        return cls(*(point.settings[key] for key in LAYOUT_KEYS.values()))
 
     @property
     def settings(self) -> dict[str, Any]:
         """Values by dotted plan key; None for a key that does not apply."""
-        return dict(zip(KEYS.values(), self, strict=True))
+        return dict(zip(LAYOUT_KEYS.values(), self, strict=True))
 
     @property
     def num_stages(self) -> int:
-        """Virtual stages of the whole pipeline [1]."""
-        return self.pipeline * (SCHEDULES[self.schedule].chunks or self.chunks)
+        """Total number of virtual stages in the pipeline."""
+        return self.pipeline * (SCHEDULES[self.schedule].num_chunks or self.chunks)
 
     @property
     def expert_ranks(self) -> int:
-        """Data- and context-parallel ranks that hold different experts [1]."""
+        """Number of data- and context-parallel ranks that hold different experts."""
         return self.expert // self.tensor if self.expert_tensor else self.expert
 
     @property
     def is_paired(self) -> bool:
         """Whether forward and backward passes are scheduled in pairs."""
-        return bool(self.overlap_passes) or SCHEDULES[self.schedule].is_paired
+        return bool(self.overlap_passes) or SCHEDULES[self.schedule].overlaps_by_default
 
     @property
     def family(self) -> tuple[int, ...]:
-        """What decides the communication pattern: the degrees, and FSDP or not.
+        """The parallel sizes and use of FSDP, which fix the communication pattern.
 
         Layouts of one family share most of their prediction error.
         """
         return (*self[:6], self.zero == 3)
 
 
-KEYS = {
+LAYOUT_KEYS = {
     "nodes": "cluster.nodes",
     "tensor": "parallelism.tensor",
     "pipeline": "parallelism.pipeline",
@@ -95,79 +106,81 @@ KEYS = {
 """The plan key of each field of a `Layout`."""
 
 # Keys that are an error without the feature that they configure.
-_OF_EXPERTS = ("expert_imbalance", "expert_neighbours", "expert_nodes")
-_OF_FULL = ("recompute_early", "recompute_divided", "recompute_all")
+_EXPERT_PARALLEL_OPTIONS = ("expert_imbalance", "expert_neighbours", "expert_nodes")
+_FULL_RECOMPUTE_OPTIONS = ("recompute_early", "recompute_divided", "recompute_all")
 
 
-def layout_of(plan: Plan) -> Layout:
-    """The layout that a plan has."""
-    mesh = plan.parallelism
-    has_method = "context_method" in mesh.model_fields_set
+def get_layout(plan: Plan) -> Layout:
+    """Return the layout of `plan`."""
+    parallelism = plan.parallelism
+    has_method = "context_method" in parallelism.model_fields_set
     return Layout(
         nodes=plan.cluster.nodes,
-        tensor=mesh.tensor,
-        pipeline=mesh.pipeline,
-        context=mesh.context,
-        data=mesh.data,
-        expert=mesh.expert,
+        tensor=parallelism.tensor,
+        pipeline=parallelism.pipeline,
+        context=parallelism.context,
+        data=parallelism.data,
+        expert=parallelism.expert,
         micro=plan.batch.micro,
-        schedule=mesh.schedule,
-        chunks=mesh.virtual_stages,
-        recompute=mesh.recompute,
-        zero=mesh.zero,
-        sequence=mesh.sequence,
-        balance=mesh.balance,
-        order=mesh.order,
-        expert_tensor=1 if mesh.has_whole_experts else None,
-        shard=mesh.shard if mesh.zero else None,
-        stages=mesh.stages,
-        context_method=mesh.context_method if has_method else None,
-        overlap_passes=mesh.overlap_passes,
-        recompute_modules=mesh.recompute_modules,
+        schedule=parallelism.schedule,
+        chunks=parallelism.virtual_stages,
+        recompute=parallelism.recompute,
+        zero=parallelism.zero,
+        sequence=parallelism.sequence,
+        balance=parallelism.balance,
+        order=parallelism.order,
+        expert_tensor=1 if parallelism.has_unsharded_experts else None,
+        shard=parallelism.shard if parallelism.zero else None,
+        stages=parallelism.stages,
+        context_method=parallelism.context_method if has_method else None,
+        overlap_passes=parallelism.overlap_passes,
+        recompute_modules=parallelism.recompute_modules,
     )
 
 
 def num_workers(plan: Plan, nodes: int) -> int:
-    """Workers of a relaxed scheme on `nodes` nodes; 1 for synchronous training [1].
+    """Return the number of independent workers on `nodes` nodes; 1 if synchronous.
 
-    Their number is part of the training algorithm, so a layout does not change it. If
-    the plan does not set it, each worker keeps its number of GPUs.
+    The worker count is part of the training algorithm, so a layout does not change it. If the plan
+    does not set it, each worker keeps its number of GPUs.
     """
-    if not plan.synchronization.spec.is_relaxed:
+    if not plan.synchronization.spec.has_independent_workers:
         return 1
-    scaled = max(plan.parallelism.data * nodes // plan.cluster.nodes, 1)
-    return plan.synchronization.workers or scaled
+    scaled_dp_size = max(plan.parallelism.data * nodes // plan.cluster.nodes, 1)
+    return plan.synchronization.workers or scaled_dp_size
 
 
-def changes(plan: Plan, layout: Layout) -> dict[str, Any]:
-    """Overrides that give `plan` a layout; None removes a key that became invalid."""
-    mesh = plan.parallelism
-    stale: set[str] = set()
+def layout_overrides(plan: Plan, layout: Layout) -> dict[str, Any]:
+    """Return the overrides that apply `layout`; None unsets an invalid key."""
+    parallelism = plan.parallelism
+    stale_options: set[str] = set()
     if not layout.sequence:
-        stale.add("async_tensor")
-    elif not mesh.scatter_sends:
-        stale.add("scatter_sends")
+        stale_options.add("async_tensor")
+    elif not parallelism.scatter_sends:
+        stale_options.add("scatter_sends")
     if layout.sequence:
-        stale.add("recompute_divided")
+        stale_options.add("recompute_divided")
     if layout.expert == 1:
-        stale.update(_OF_EXPERTS)
+        stale_options.update(_EXPERT_PARALLEL_OPTIONS)
     if layout.recompute != "full":
-        stale.update(_OF_FULL)
+        stale_options.update(_FULL_RECOMPUTE_OPTIONS)
     if layout.recompute != "selective":
         layout = layout._replace(recompute_modules=None)
-    if not can_pair(layout.schedule, layout.pipeline):
+    if not can_overlap_passes(layout.schedule, layout.pipeline):
         layout = layout._replace(overlap_passes=None)
-    found = left_out(mesh, layout.zero) | layout.settings
-    found |= {f"parallelism.{name}": None for name in sorted(stale & mesh.model_fields_set)}
+    overrides = overrides_for_zero_stage(parallelism, layout.zero) | layout.settings
+    overrides |= {
+        f"parallelism.{name}": None for name in sorted(stale_options & parallelism.model_fields_set)
+    }
     if layout.shard == layout.data * layout.context and not _has_default_shard(plan):
-        found[KEYS["shard"]] = None
-    workers = num_workers(plan, layout.nodes)
-    if plan.synchronization.spec.is_relaxed and workers != layout.data:
-        found["synchronization.workers"] = workers
-    return found
+        overrides[LAYOUT_KEYS["shard"]] = None
+    worker_count = num_workers(plan, layout.nodes)
+    if plan.synchronization.spec.has_independent_workers and worker_count != layout.data:
+        overrides["synchronization.workers"] = worker_count
+    return overrides
 
 
 def _has_default_shard(plan: Plan) -> bool:
     """Whether the plan's library chooses a shard group other than all replicas."""
     library = plan.training.library
-    return bool(library and KEYS["shard"] in LIBRARIES[library].defaults(dict(plan)))
+    return bool(library and LAYOUT_KEYS["shard"] in LIBRARIES[library].defaults(dict(plan)))

@@ -1,8 +1,8 @@
-"""Finds the fastest layout on a given number of nodes, with few predictions.
+"""Find the fastest layout on a given number of nodes, with few predictions.
 
-The most promising candidate is predicted next. Each prediction corrects the estimates
-of similar candidates. When no candidate is expected to beat the best layout, all single
-changes to that layout become candidates too, until none of them improves on it.
+The most promising candidate is predicted next, and each prediction corrects the estimates of
+similar candidates. When no candidate is expected to beat the best layout, all single changes to
+that layout become candidates too. The search ends when none of them is an improvement.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from math import inf
 from operator import ne
 from typing import NamedTuple
 
-from rehearsal.simulator.analyses.search.candidates import MEMORY_ERROR, Candidates
-from rehearsal.simulator.analyses.search.estimates import Estimate
-from rehearsal.simulator.analyses.search.evaluation import Evaluator, is_safe, step_time
+from rehearsal.simulator.analyses.search.candidates import MEMORY_TOLERANCE, CandidateQueue
+from rehearsal.simulator.analyses.search.estimator import LayoutEstimate
+from rehearsal.simulator.analyses.search.evaluation import LayoutEvaluator, fits_safely, step_time
 from rehearsal.simulator.analyses.search.layout import Layout
-from rehearsal.simulator.analyses.search.request import Request
-from rehearsal.simulator.analyses.search.space import Space
-from rehearsal.simulator.prediction.sweeping.points import Point
-from rehearsal.simulator.primitives.schedules.table import SCHEDULES
+from rehearsal.simulator.analyses.search.request import SearchRequest
+from rehearsal.simulator.analyses.search.space import SearchSpace
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds
 
 NUM_ALTERNATIVES = 3
@@ -31,336 +31,376 @@ NUM_ALTERNATIVES = 3
 MAX_WORK: Count = 600_000
 """Work after which a search without a time budget stops; see `Evaluator.work`."""
 
-_DECAY: Ratio = 0.8  # of a correction, for each field in which two layouts differ
-_LOWEST_RATIO: Ratio = 0.97  # a prediction further below its estimate is an outlier
-_GAIN: Ratio = 0.995  # of the best step time: a candidate below it is always predicted
-# Estimates can be too high, so a few candidates above that get the benefit of the
-# doubt: more of it if nothing similar was predicted.
-_DOUBT: Ratio = 1.06
-_NEAR_DOUBT: Ratio = 1.01
-_DOUBT_WORK: Count = 48_000
-_MAX_DOUBTS = 8
-_NEIGHBOUR_WORK: Count = 64_000  # for single changes that are not expected to win
+_CORRECTION_DECAY: Ratio = 0.8  # per field in which two layouts differ
+_MIN_CORRECTION: Ratio = 0.97  # a prediction further below its estimate is an outlier
+_IMPROVEMENT_RATIO: Ratio = (
+    0.995  # candidates below this fraction of the best time are always predicted
+)
+# Estimates can be too high, so a few slower candidates are explored as well. The margin is wider if
+# nothing similar has been predicted.
+_EXPLORATION_RATIO: Ratio = 1.06
+_NEAR_EXPLORATION_RATIO: Ratio = 1.01
+_EXPLORATION_BUDGET: Count = 48_000
+_MAX_EXPLORATIONS = 8
+_NEIGHBOUR_BUDGET: Count = 64_000  # for single changes that are not expected to win
 _MAX_NEIGHBOURS = 40
-_USUAL_ERROR: Ratio = 0.1  # of an estimate
-_MAY_HIDE: Ratio = 0.6  # of a neighbour's estimated data-parallel time
-_LONGEST: Count = 60_000  # of one prediction, unless there is a time budget
+_TYPICAL_ESTIMATE_ERROR: Ratio = 0.1
+_MAX_HIDDEN_DP_FRACTION: Ratio = 0.6
+_MAX_PREDICTION_WORK: Count = 60_000  # applies only without a time budget
 _WORK_PER_SECOND = 10_000  # roughly
-_LONG_GAIN: Ratio = 0.99  # what `_GAIN` is for a long prediction
-_LONG: Count = 40_000  # work from which a prediction is long
-_HANDICAP: Ratio = 0.02  # quick predictions come first, and may rule out long ones
-_ALTERNATIVE: Ratio = 1.5  # of the best step time: a slower layout is no alternative
-_MEMORY_SAMPLES = 3  # of underestimated memory, before similar layouts are pruned
+_LONG_IMPROVEMENT_RATIO: Ratio = 0.99
+_LONG_PREDICTION_WORK: Count = 40_000
+_LONG_PREDICTION_PENALTY: Ratio = 0.02  # quick predictions go first and may prune long ones
+_MAX_ALTERNATIVE_SLOWDOWN: Ratio = 1.5  # relative to the best step time
+_MIN_MEMORY_SAMPLES = 3  # memory checks before similar layouts are pruned
 _MAX_RISKY = 2
 _MAX_TRIES = 12  # to find one alternative or one risky layout
 
 
-class Limit(NamedTuple):
-    """When to stop: a `time.monotonic` deadline [s], or an amount of work [1]."""
+class SearchLimit(NamedTuple):
+    """When to stop: at a `time.monotonic` deadline, or after an amount of work."""
 
     deadline: Seconds = inf
     work: Count = inf
 
 
 @dataclass(slots=True)
-class _Entry:
-    """A candidate, and the error of the nearest layout that was predicted."""
+class _PoolEntry:
+    """A candidate, with the distance and error of the nearest predicted layout."""
 
     layout: Layout
-    estimate: Estimate
+    estimate: LayoutEstimate
     work: Count
     distance: int = len(Layout._fields) + 1
-    ratio: Ratio = 1.0
+    correction: Ratio = 1.0
 
 
 @dataclass(slots=True)
-class Outcome:
-    """What a search has found so far.
+class SearchState:
+    """The results of a search so far.
 
     Fields:
-        points: the predicted layouts.
-        pruned: the number of other layouts, by reason.
-        is_complete: whether no search had to stop at its `Limit`.
+        points: The predicted layouts.
+        pruned: The number of other layouts, by reason.
+        is_complete: False if any search stopped at its `SearchLimit`.
     """
 
-    points: dict[Layout, Point] = field(default_factory=dict)
+    points: dict[Layout, SweepPoint] = field(default_factory=dict)
     pruned: Counter[str] = field(default_factory=Counter)
     is_complete: bool = True
 
 
-class Optimizer:
-    """One search on `nodes` nodes, which adds its results to `outcome`."""
+class LayoutOptimizer:
+    """Searches one node count and adds its results to a shared `SearchState`."""
 
     def __init__(
-        self, request: Request, nodes: int, evaluator: Evaluator, outcome: Outcome
+        self, request: SearchRequest, nodes: int, evaluator: LayoutEvaluator, state: SearchState
     ) -> None:
-        self._request, self._evaluator, self._outcome = request, evaluator, outcome
-        self._space = Space(request, nodes)
-        self._candidates = Candidates(self._space, request.memory, outcome.pruned)
-        self._pool: list[_Entry] = []
-        self._near_limit: list[_Entry] = []
+        self._request, self._evaluator, self._state = request, evaluator, state
+        self._space = SearchSpace(request, nodes)
+        self._candidates = CandidateQueue(self._space, request.memory_limit, state.pruned)
+        self._pool: list[_PoolEntry] = []
+        self._near_oom: list[_PoolEntry] = []
         self._seen: set[Layout] = set()
-        self._ratios: list[tuple[Layout, Ratio]] = []
-        # Prediction over estimate: for each `_formula` seen so far, and for any other.
-        self._bases: dict[tuple[bool, ...], Ratio] = {}
-        self._base: Ratio = 1.0
-        self._is_modelled = not request.plan.is_run
-        self._safe: dict[Layout, Seconds] = {}
-        self._doubt_work, self._neighbour_work = _DOUBT_WORK, _NEIGHBOUR_WORK
-        self._refined: Layout | None = None
-        # Peak memory over its estimate, for layouts that keep activations alike.
+        self._corrections: list[tuple[Layout, Ratio]] = []
+        # Ratio of prediction to estimate, by `_formula_key` and for unseen keys.
+        self._base_corrections: dict[tuple[bool, ...], Ratio] = {}
+        self._default_correction: Ratio = 1.0
+        self._is_lockstep = not request.plan.is_run
+        self._safe_step_times: dict[Layout, Seconds] = {}
+        self._exploration_budget, self._neighbour_budget = _EXPLORATION_BUDGET, _NEIGHBOUR_BUDGET
+        self._refined_layout: Layout | None = None
+        # Ratios of peak memory to its estimate, for layouts with similar activations.
         self._memory_errors: dict[tuple[object, ...], list[Ratio]] = {}
-        self._limit = Limit()
-        self._show: Callable[[Layout], None] = lambda _: None
+        self._limit = SearchLimit()
+        self._on_predict: Callable[[Layout], None] = lambda _: None
 
-    def run(self, limit: Limit, show: Callable[[Layout], None]) -> None:
-        """Find the best layout, then alternatives to it, then faster but risky ones."""
-        self._limit, self._show = limit, show
+    def run(self, limit: SearchLimit, on_predict: Callable[[Layout], None]) -> None:
+        """Find the best layout, then alternatives, then faster layouts close to OOM."""
+        self._limit, self._on_predict = limit, on_predict
         self._find_best()
-        self._candidates.stop_walking()
+        self._candidates.stop_local_search()
         self._find_alternatives()
         self._find_risky()
         self._find_best()  # either may have come across a better layout
-        waiting = len(self._pool) + self._candidates.num_waiting
-        is_complete = self._outcome.is_complete
+        num_pending = len(self._pool) + self._candidates.num_pending
+        is_complete = self._state.is_complete
         reason = "estimated to be slower" if is_complete else "not predicted"
-        self._outcome.pruned[reason] += waiting
-        self._outcome.pruned["close to OOM"] += len(self._near_limit)
+        self._state.pruned[reason] += num_pending
+        self._state.pruned["close to OOM"] += len(self._near_oom)
 
     def _find_best(self) -> None:
-        """Predict candidates until none may win, and no single change either."""
+        """Predict until no candidate or single change can beat the best."""
         while not self._must_stop():
-            doubt = _DOUBT if self._doubt_work > 0 else _GAIN
-            entry = self._next(self._best * doubt, self._may_win)
-            best = min(self._safe, key=self._safe.__getitem__, default=None)
-            if not entry and best and best != self._refined:
-                self._refined = best
-                self._try_single_changes(best)
+            margin = _EXPLORATION_RATIO if self._exploration_budget > 0 else _IMPROVEMENT_RATIO
+            entry = self._pop_candidate(self._best_time * margin, self._may_beat_best)
+            best_layout = min(
+                self._safe_step_times, key=self._safe_step_times.__getitem__, default=None
+            )
+            if not entry and best_layout and best_layout != self._refined_layout:
+                self._refined_layout = best_layout
+                self._try_single_changes(best_layout)
                 continue
             # Long predictions come last: the others may have ruled them out by then.
-            entry = entry or self._next(self._best * _LONG_GAIN, lambda _: True)
+            entry = entry or self._pop_candidate(
+                self._best_time * _LONG_IMPROVEMENT_RATIO, lambda _: True
+            )
             if entry is None:
                 return
-            if self._safe and not self._can_afford(entry):
-                self._outcome.is_complete = False
-                self._outcome.pruned["too long to predict"] += 1
+            if self._safe_step_times and not self._can_afford(entry):
+                self._state.is_complete = False
+                self._state.pruned["too long to predict"] += 1
                 continue
-            self._predict(entry, self._request.safe_memory)
+            self._predict(entry, self._request.safe_memory_limit)
 
-    def _can_afford(self, entry: _Entry) -> bool:
+    def _can_afford(self, entry: _PoolEntry) -> bool:
         """Whether a prediction is expected to end within the limit."""
-        left = (self._limit.deadline - time.monotonic()) * _WORK_PER_SECOND
+        remaining_work = (self._limit.deadline - time.monotonic()) * _WORK_PER_SECOND
         if not self._request.budget:
-            left = _LONGEST
-        return entry.work <= min(left, self._limit.work - self._evaluator.work)
+            remaining_work = _MAX_PREDICTION_WORK
+        return entry.work <= min(remaining_work, self._limit.work - self._evaluator.work_done)
 
-    def first(self, limit: Limit) -> Point | None:
-        """Any layout that fits, after as little work as possible."""
+    def find_any(self, limit: SearchLimit) -> SweepPoint | None:
+        """Return any layout that fits, with as little work as possible."""
         self._limit = limit
-        self._candidates.stop_walking()
-        while not self._safe and not self._must_stop():
-            if not (entry := self._next(inf, lambda _: True)):
+        self._candidates.stop_local_search()
+        while not self._safe_step_times and not self._must_stop():
+            if not (entry := self._pop_candidate(inf, lambda _: True)):
                 break
-            self._predict(entry, self._request.safe_memory)
-        return next((self._outcome.points[layout] for layout in self._safe), None)
+            self._predict(entry, self._request.safe_memory_limit)
+        return next((self._state.points[layout] for layout in self._safe_step_times), None)
 
     @property
-    def _best(self) -> Seconds:
-        return min(self._safe.values(), default=inf)
+    def _best_time(self) -> Seconds:
+        return min(self._safe_step_times.values(), default=inf)
 
     def _must_stop(self) -> bool:
         """Whether the limit is reached; a deadline waits for the first result."""
         if time.monotonic() > self._limit.deadline:
-            self._candidates.stop_walking()
-            self._outcome.is_complete = False
-            return bool(self._safe) or self._evaluator.work > MAX_WORK
-        if self._evaluator.work > self._limit.work:
-            self._outcome.is_complete = False
+            self._candidates.stop_local_search()
+            self._state.is_complete = False
+            return bool(self._safe_step_times) or self._evaluator.work_done > MAX_WORK
+        if self._evaluator.work_done > self._limit.work:
+            self._state.is_complete = False
             return True
         return False
 
-    def _expected(self, entry: _Entry) -> Seconds:
-        """A candidate's estimate, corrected optimistically by the predictions [s]."""
-        base = self._bases.get(_formula(entry.layout))
+    def _corrected_time(self, entry: _PoolEntry) -> Seconds:
+        """Return an estimate, corrected optimistically by past predictions."""
+        base = self._base_corrections.get(_formula_key(entry.layout))
         if base is None:
-            return entry.estimate.time * self._base
-        shift = (entry.ratio - base) * _DECAY ** (entry.distance - 1)
+            return entry.estimate.time * self._default_correction
+        shift = (entry.correction - base) * _CORRECTION_DECAY ** (entry.distance - 1)
         return entry.estimate.time * (base + shift)
 
-    def _priority(self, entry: _Entry) -> Seconds:
-        """Near ties go to the layout that is quicker to predict, and so simpler [s]."""
-        return self._expected(entry) * (1 + _HANDICAP * min(entry.work / _LONG, 1))
+    def _priority(self, entry: _PoolEntry) -> Seconds:
+        """Return the corrected time, with a small penalty for costly predictions."""
+        return self._corrected_time(entry) * (
+            1 + _LONG_PREDICTION_PENALTY * min(entry.work / _LONG_PREDICTION_WORK, 1)
+        )
 
-    def _may_win(self, entry: _Entry) -> bool:
-        expected = self._expected(entry)
-        if entry.work > _LONG:
+    def _may_beat_best(self, entry: _PoolEntry) -> bool:
+        expected_time = self._corrected_time(entry)
+        if entry.work > _LONG_PREDICTION_WORK:
             return False
-        if expected < self._best * _GAIN:
+        if expected_time < self._best_time * _IMPROVEMENT_RATIO:
             return True
-        doubt = _DOUBT if entry.distance > 2 else _NEAR_DOUBT
-        return expected < self._best * doubt and entry.work < self._doubt_work / 3
+        margin = _EXPLORATION_RATIO if entry.distance > 2 else _NEAR_EXPLORATION_RATIO
+        return (
+            expected_time < self._best_time * margin and entry.work < self._exploration_budget / 3
+        )
 
-    def _next(self, limit: Seconds, accepts: Callable[[_Entry], bool]) -> _Entry | None:
-        """Take the most promising accepted candidate that is expected below `limit`."""
-        options = (e for e in self._pool if self._expected(e) < limit and accepts(e))
-        best = min(options, key=self._priority, default=None)
-        front = self._priority(best) if best else limit
-        while self._candidates.bound * self._base < front and not self._must_stop():
+    def _pop_candidate(
+        self, max_time: Seconds, predicate: Callable[[_PoolEntry], bool]
+    ) -> _PoolEntry | None:
+        """Pop the best candidate that satisfies `predicate` and may beat `max_time`."""
+        eligible = (
+            candidate
+            for candidate in self._pool
+            if self._corrected_time(candidate) < max_time and predicate(candidate)
+        )
+        best = min(eligible, key=self._priority, default=None)
+        best_priority = self._priority(best) if best else max_time
+        while (
+            self._candidates.lower_bound * self._default_correction < best_priority
+            and not self._must_stop()
+        ):
             candidate = self._candidates.advance()
-            entry = candidate and self._add(*candidate)
-            if entry and self._priority(entry) < front and accepts(entry):
-                best, front = entry, self._priority(entry)
+            entry = candidate and self._add_candidate(*candidate)
+            if entry and self._priority(entry) < best_priority and predicate(entry):
+                best, best_priority = entry, self._priority(entry)
         if best:
             self._pool.remove(best)
         return best
 
-    def _add(self, layout: Layout, estimate: Estimate | None) -> _Entry | None:
-        """Add a candidate; None if it is known or cannot be the winner."""
+    def _add_candidate(self, layout: Layout, estimate: LayoutEstimate | None) -> _PoolEntry | None:
+        """Add a candidate; None if it is a duplicate or needs too much memory."""
         if estimate is None or layout in self._seen:
             return None
-        if estimate.memory > MEMORY_ERROR * self._request.memory:
+        if estimate.memory > MEMORY_TOLERANCE * self._request.memory_limit:
             return None
         self._seen.add(layout)
-        entry = _Entry(layout, estimate, self._evaluator.work_of(layout))
-        for other, ratio in self._ratios:
-            _learn(entry, other, ratio)
-        if estimate.memory > MEMORY_ERROR * self._request.safe_memory:
-            self._near_limit.append(entry)
+        entry = _PoolEntry(layout, estimate, self._evaluator.estimate_work(layout))
+        for predicted_layout, correction in self._corrections:
+            _update_nearest(entry, predicted_layout, correction)
+        if estimate.memory > MEMORY_TOLERANCE * self._request.safe_memory_limit:
+            self._near_oom.append(entry)
             return None
         self._pool.append(entry)
         return entry
 
     def _try_single_changes(self, best: Layout) -> None:
-        """Add the neighbours of the best layout, and predict those that are close.
+        """Add the neighbours of the best layout, and predict the promising ones.
 
-        The overlap of data-parallel collectives is the weakest part of an estimate, so
-        a neighbour is close if it would win with most of their time hidden.
+        The overlap of data-parallel collectives is the least accurate part of an estimate. A
+        neighbour is promising if it would win with most of that time hidden.
         """
         estimator, layouts = self._candidates.estimator, []
         for changed in self._space.single_changes(best):
-            for layout in self._candidates.with_stages(changed):
-                self._add(layout, estimator(layout))
+            for layout in self._candidates.stage_variants(changed):
+                self._add_candidate(layout, estimator(layout))
                 layouts.append(layout)
-        by_time = best._replace(balance="time", stages=None)
-        if best.stages and self._space.keeps_stages(by_time):
-            # The engine breaks ties between cuts in its own way, which may be better.
-            self._add(by_time, estimator(best))
-        neighbours, before = {*layouts, by_time}, self._best
-        while self._best == before and not self._must_stop():
-            entries = [e for e in self._pool if e.layout in neighbours]
-            entries = [e for e in entries if e.work < self._neighbour_work / 2]
-            entry = min(entries, key=self._at_best, default=None)
-            if entry is None or self._at_best(entry) > before:
+        time_balanced = best._replace(balance="time", stages=None)
+        if best.stages and self._space.respects_pinned_stages(time_balanced):
+            # The engine's own stage partition breaks ties differently and may be better.
+            self._add_candidate(time_balanced, estimator(best))
+        neighbours, previous_best_time = {*layouts, time_balanced}, self._best_time
+        while self._best_time == previous_best_time and not self._must_stop():
+            entries = [candidate for candidate in self._pool if candidate.layout in neighbours]
+            entries = [
+                candidate for candidate in entries if candidate.work < self._neighbour_budget / 2
+            ]
+            entry = min(entries, key=self._optimistic_time, default=None)
+            if entry is None or self._optimistic_time(entry) > previous_best_time:
                 return
             self._pool.remove(entry)
-            if self._predict(entry, self._request.safe_memory):
-                self._neighbour_work -= max(entry.work, _NEIGHBOUR_WORK / _MAX_NEIGHBOURS)
+            if self._predict(entry, self._request.safe_memory_limit):
+                self._neighbour_budget -= max(entry.work, _NEIGHBOUR_BUDGET / _MAX_NEIGHBOURS)
 
-    def _at_best(self, entry: _Entry) -> Seconds:
-        """A neighbour's lowest plausible step time, given the errors so far [s]."""
-        best, shard = self._refined, entry.layout.shard
-        if best and best.shard and shard in {2 * best.shard, best.shard / 2}:
-            is_adjacent = entry.layout == best._replace(shard=shard)
+    def _optimistic_time(self, entry: _PoolEntry) -> Seconds:
+        """Return a neighbour's lowest plausible step time, given the errors so far."""
+        best_layout, shard = self._refined_layout, entry.layout.shard
+        if (
+            best_layout
+            and best_layout.shard
+            and shard in {2 * best_layout.shard, best_layout.shard / 2}
+        ):
+            is_adjacent = entry.layout == best_layout._replace(shard=shard)
             if is_adjacent:  # estimates misjudge groups that begin to span nodes
                 return 0.0
-        error = max(abs(entry.ratio - 1) - _USUAL_ERROR, 0.0) * entry.estimate.time
-        return self._expected(entry) - _MAY_HIDE * entry.estimate.data_parallel - error
+        error = max(abs(entry.correction - 1) - _TYPICAL_ESTIMATE_ERROR, 0.0) * entry.estimate.time
+        return (
+            self._corrected_time(entry)
+            - _MAX_HIDDEN_DP_FRACTION * entry.estimate.dp_overhead
+            - error
+        )
 
-    def _predict(self, entry: _Entry, memory: Bytes) -> Point | None:
-        """Predict a candidate if it is valid and needs no more than `memory`."""
+    def _predict(self, entry: _PoolEntry, max_memory: Bytes) -> SweepPoint | None:
+        """Predict a candidate if it is valid and needs at most `max_memory`."""
         layout = entry.layout
-        self._show(layout)
-        kind = (
+        self._on_predict(layout)
+        memory_key = (
             *(layout.schedule, layout.pipeline, layout.zero == 3, layout.is_paired),
             *(layout.recompute, layout.recompute_modules),
         )
-        errors = self._memory_errors.setdefault(kind, [])
-        least = min(errors) if len(errors) >= _MEMORY_SAMPLES else 0.0
-        if least * entry.estimate.memory > MEMORY_ERROR * self._request.memory:
-            self._outcome.pruned["out of memory"] += 1
+        errors = self._memory_errors.setdefault(memory_key, [])
+        min_error = min(errors) if len(errors) >= _MIN_MEMORY_SAMPLES else 0.0
+        if min_error * entry.estimate.memory > MEMORY_TOLERANCE * self._request.memory_limit:
+            self._state.pruned["out of memory"] += 1
             return None
         check = self._evaluator.check(layout)
         if check.memory < inf:
             errors.append(check.memory / entry.estimate.memory)
-        if memory < check.memory <= self._request.memory:
-            self._near_limit.append(entry)
+        if max_memory < check.memory <= self._request.memory_limit:
+            self._near_oom.append(entry)
             return None
         if check.problem:
-            self._outcome.pruned[check.problem] += 1
+            self._state.pruned[check.problem] += 1
             return None
-        if self._expected(entry) >= self._best * _GAIN:
-            self._doubt_work -= max(entry.work, _DOUBT_WORK / _MAX_DOUBTS)
+        if self._corrected_time(entry) >= self._best_time * _IMPROVEMENT_RATIO:
+            self._exploration_budget -= max(entry.work, _EXPLORATION_BUDGET / _MAX_EXPLORATIONS)
         point = self._evaluator.predict(layout)
         if not point.measures:
-            self._outcome.pruned[f"cannot run: {point.reason}"] += 1
+            self._state.pruned[f"cannot run: {point.reason}"] += 1
             return None
-        self._outcome.points[layout] = point
-        if is_safe(point, self._request):
-            self._safe[layout] = step_time(point)
-        self._correct(layout, step_time(point) / entry.estimate.time)
+        self._state.points[layout] = point
+        if fits_safely(point, self._request):
+            self._safe_step_times[layout] = step_time(point)
+        self._record_correction(layout, step_time(point) / entry.estimate.time)
         return point
 
-    def _correct(self, layout: Layout, ratio: Ratio) -> None:
-        """Correct the candidates by a layout's prediction over its estimate."""
-        self._ratios.append((layout, ratio))
+    def _record_correction(self, layout: Layout, correction: Ratio) -> None:
+        """Correct all candidates with a layout's ratio of prediction to estimate."""
+        self._corrections.append((layout, correction))
         by_formula: dict[tuple[bool, ...], list[Ratio]] = {}
-        for other, each in self._ratios:
-            by_formula.setdefault(_formula(other), []).append(each)
-        self._bases = {key: _typical(each) for key, each in by_formula.items()}
-        self._base = min(self._bases.values())
-        if len(self._bases) == 1 and self._is_modelled:
-            self._base = min(self._base, 1.0)
-        for waiting in (*self._pool, *self._near_limit):
-            _learn(waiting, layout, ratio)
+        for predicted_layout, past_correction in self._corrections:
+            by_formula.setdefault(_formula_key(predicted_layout), []).append(past_correction)
+        self._base_corrections = {
+            key: _optimistic_correction(corrections) for key, corrections in by_formula.items()
+        }
+        self._default_correction = min(self._base_corrections.values())
+        if len(self._base_corrections) == 1 and self._is_lockstep:
+            self._default_correction = min(self._default_correction, 1.0)
+        for entry in (*self._pool, *self._near_oom):
+            _update_nearest(entry, layout, correction)
 
     def _find_alternatives(self) -> None:
-        """Predict the best of other families, until the fastest few are known."""
+        """Predict the best layouts of other families as alternatives."""
         for _ in range(_MAX_TRIES):
-            if not self._safe or self._must_stop():
+            if not self._safe_step_times or self._must_stop():
                 return
-            times: dict[tuple[int, ...], Seconds] = {}
-            for layout in sorted(self._safe, key=self._safe.__getitem__):
-                times.setdefault(layout.family, self._safe[layout])
-            last = [*times.values()][NUM_ALTERNATIVES - 1 :][:1]
-            limit = _GAIN * min([*last, _ALTERNATIVE * self._best])
-            entry = self._next(limit, partial(_is_alternative, set(times)))
+            best_time_by_family: dict[tuple[int, ...], Seconds] = {}
+            for layout in sorted(self._safe_step_times, key=self._safe_step_times.__getitem__):
+                best_time_by_family.setdefault(layout.family, self._safe_step_times[layout])
+            cutoff_time = [*best_time_by_family.values()][NUM_ALTERNATIVES - 1 :][:1]
+            max_time = _IMPROVEMENT_RATIO * min(
+                [*cutoff_time, _MAX_ALTERNATIVE_SLOWDOWN * self._best_time]
+            )
+            entry = self._pop_candidate(
+                max_time, partial(_is_alternative, set(best_time_by_family))
+            )
             if entry is None:
                 return
-            self._predict(entry, self._request.safe_memory)
+            self._predict(entry, self._request.safe_memory_limit)
 
     def _find_risky(self) -> None:
         """Predict layouts that may be faster than the best, but are close to OOM."""
-        found = 0
-        for entry in sorted(self._near_limit, key=self._priority)[:_MAX_TRIES]:
-            if found == _MAX_RISKY or self._must_stop():
+        num_found = 0
+        for entry in sorted(self._near_oom, key=self._priority)[:_MAX_TRIES]:
+            if num_found == _MAX_RISKY or self._must_stop():
                 return
-            if self._expected(entry) < _GAIN**2 * self._best and entry.work < _LONG / 4:
-                self._near_limit.remove(entry)
-                found += bool(self._predict(entry, self._request.memory))
+            if (
+                self._corrected_time(entry) < _IMPROVEMENT_RATIO**2 * self._best_time
+                and entry.work < _LONG_PREDICTION_WORK / 4
+            ):
+                self._near_oom.remove(entry)
+                num_found += bool(self._predict(entry, self._request.memory_limit))
 
 
-def _is_alternative(known: set[tuple[int, ...]], entry: _Entry) -> bool:
-    return entry.work < _LONG / 4 and entry.layout.family not in known
+def _is_alternative(known_families: set[tuple[int, ...]], entry: _PoolEntry) -> bool:
+    return entry.work < _LONG_PREDICTION_WORK / 4 and entry.layout.family not in known_families
 
 
-def _formula(layout: Layout) -> tuple[bool, ...]:
-    """Layouts that differ in this are estimated by different closed forms."""
-    has_parts = SCHEDULES[layout.schedule].has_parts
+def _formula_key(layout: Layout) -> tuple[bool, ...]:
+    """Return a key that is equal for layouts estimated by the same closed form."""
+    splits_backward = SCHEDULES[layout.schedule].splits_backward
     return (
-        *(layout.pipeline > 1, has_parts, layout.is_paired),
-        *(layout.zero == 3, has_parts and layout.zero == 2),
+        *(layout.pipeline > 1, splits_backward, layout.is_paired),
+        *(layout.zero == 3, splits_backward and layout.zero == 2),
     )
 
 
-def _typical(ratios: list[Ratio]) -> Ratio:
-    """An optimistic ratio for further layouts; a few samples earn less trust."""
-    lowest = max(min(ratios), _LOWEST_RATIO)
-    return min(lowest, 1 + (lowest - 1) * (1 - 0.5 ** len(ratios)))
+def _optimistic_correction(corrections: list[Ratio]) -> Ratio:
+    """Return the lowest correction, shrunk towards 1 if there are few samples."""
+    lowest = max(min(corrections), _MIN_CORRECTION)
+    return min(lowest, 1 + (lowest - 1) * (1 - 0.5 ** len(corrections)))
 
 
-def _learn(entry: _Entry, layout: Layout, ratio: Ratio) -> None:
-    """Record a layout's prediction over its estimate, if it is the nearest so far."""
-    if _formula(entry.layout) != _formula(layout):
+def _update_nearest(entry: _PoolEntry, layout: Layout, correction: Ratio) -> None:
+    """Store the correction of `layout` if it is the nearest to the entry so far."""
+    if _formula_key(entry.layout) != _formula_key(layout):
         return
     distance = sum(map(ne, entry.layout, layout))
-    entry.distance, entry.ratio = min((entry.distance, entry.ratio), (distance, ratio))
+    entry.distance, entry.correction = min(
+        (entry.distance, entry.correction), (distance, correction)
+    )

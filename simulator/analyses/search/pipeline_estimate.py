@@ -1,6 +1,5 @@
-"""Closed-form time and activation memory of a pipeline with unequal stages.
+"""Rank r runs m micro-batches of a_r seconds each. It also waits for the first one to
 
-Rank r runs m micro-batches of a_r seconds each. It also waits for the first one to
 arrive, and the step goes on until the last one is back on rank 0:
 
     T = max over r of (m · a_r + the part of earlier ranks' work that stays exposed)
@@ -17,196 +16,237 @@ from typing import NamedTuple
 
 import numpy as np
 
-from rehearsal.simulator.analyses.search.layer_costs import Cost, LayerCosts, Table
+from rehearsal.simulator.analyses.search.layer_costs import CostColumn, CostTable, LayerCosts
 from rehearsal.simulator.analyses.search.layout import Layout
-from rehearsal.simulator.primitives.schedules.table import SCHEDULES
+from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds
 
-PAIR_OVERLAP: Ratio = 0.45
+PAIRED_OVERLAP_FRACTION: Ratio = 0.45
 """Share of the communication of two paired passes that compute hides, at best.
 
 The passes take turns in a fixed order, whatever the length of each turn.
 """
-_UNEVEN_STALL: Ratio = 0.15  # of the time by which a rank's longest chunk is longer
+_UNEVEN_CHUNK_STALL: Ratio = 0.15  # fraction of the longest chunk's excess time
 
 
-class Execution(NamedTuple):
-    """How a layout's micro-batches run.
+class PipelineConditions(NamedTuple):
+    """The conditions under which a layout's micro-batches run.
 
     Fields:
-        microbatches: of one replica in a step [1].
-        lateness: kernel time on the slowest GPU over the mean [1].
-        send: time of one transfer between stages [s].
-        slowdown: compute time lost per second of overlapped transfers [1].
-        sends_block: whether a rank waits for its transfers.
-        passes_overlap: whether a forward and a backward pass hide each other's
-            communication.
+        straggler_factor: Kernel time on the slowest GPU relative to the mean.
+        send_time: Time of one transfer between stages.
+        overlap_slowdown: Compute time lost per second of overlapped transfers.
+        has_paired_passes: Whether a forward and a backward pass hide each other's communication.
     """
 
-    microbatches: int
-    lateness: Ratio
-    send: Seconds
-    slowdown: Ratio
-    sends_block: bool
-    passes_overlap: bool
+    num_microbatches: int
+    straggler_factor: Ratio
+    send_time: Seconds
+    overlap_slowdown: Ratio
+    has_blocking_sends: bool
+    has_paired_passes: bool
 
 
-class RankLoad(NamedTuple):
-    """What one pipeline rank holds: other memory [B], and parameters [1].
+class RankMemory(NamedTuple):
+    """The activations, trainable parameters and frozen weights of a pipeline rank."""
 
-    Frozen weights, and the expert-parallel ones among them, are given by size [B].
-    """
-
-    other: Bytes
-    parameters: Count
-    experts: Count
-    frozen: Bytes = 0.0
-    frozen_experts: Bytes = 0.0
+    activation_bytes: Bytes
+    num_parameters: Count
+    num_expert_parameters: Count
+    frozen_bytes: Bytes = 0.0
+    frozen_expert_bytes: Bytes = 0.0
 
 
 class PipelineEstimate(NamedTuple):
     """A step without data-parallel communication and the optimizer.
 
     Fields:
-        time: from the first forward pass to the last backward pass [s].
-        hidden: what paired passes have saved of that [s].
-        microbatches: of one replica in a step [1].
-        forward, backward: of one micro-batch on the busiest rank [s].
-        ranks: those that may need the most memory, rank 0 first.
+        time: From the first forward pass to the last backward pass.
+        hidden_time: Time that paired passes have already saved in `time`.
+        forward_time, backward_time: For one micro-batch on the busiest rank.
+        ranks: The ranks that may have the peak memory, rank 0 first.
     """
 
     time: Seconds
-    hidden: Seconds
-    microbatches: int
-    forward: Seconds
-    backward: Seconds
-    ranks: tuple[RankLoad, ...]
+    hidden_time: Seconds
+    num_microbatches: int
+    forward_time: Seconds
+    backward_time: Seconds
+    ranks: tuple[RankMemory, ...]
 
 
-def pipeline_estimate(
-    layout: Layout, costs: LayerCosts, stages: Table, run: Execution
+def estimate_pipeline(
+    layout: Layout, costs: LayerCosts, stage_costs: CostTable, conditions: PipelineConditions
 ) -> PipelineEstimate:
-    """Estimate a layout whose virtual stages have the costs `stages`."""
-    count = layout.pipeline
-    ranks = _by_rank(layout, stages)
-    forward, backward = ranks[:, Cost.FORWARD], ranks[:, Cost.BACKWARD]
-    compute, work = ranks[:, Cost.COMPUTE], forward + backward
-    steady = work
-    if run.passes_overlap:
-        paired = max(1 - count / run.microbatches, 0.0)
-        steady = work - paired * PAIR_OVERLAP * np.minimum(compute, work - compute)
+    """Estimate the pipeline of a layout from the costs of its virtual stages."""
+    pp_size = layout.pipeline
+    rank_costs = _costs_by_rank(layout, stage_costs)
+    forward, backward = rank_costs[:, CostColumn.FORWARD], rank_costs[:, CostColumn.BACKWARD]
+    compute, pass_time = rank_costs[:, CostColumn.COMPUTE], forward + backward
+    steady_time = pass_time
+    if conditions.has_paired_passes:
+        paired_fraction = max(1 - pp_size / conditions.num_microbatches, 0.0)
+        steady_time = pass_time - paired_fraction * PAIRED_OVERLAP_FRACTION * np.minimum(
+            compute, pass_time - compute
+        )
     if layout.chunks > 1:
-        longest = (stages[:, Cost.FORWARD] + stages[:, Cost.BACKWARD])[:-1].max()
-        steady = steady + _UNEVEN_STALL * max(layout.chunks * longest - work.max(), 0.0)
-    late = (run.lateness - 1) * compute
-    if count == 1:
-        time = run.microbatches * float(max(steady[0] + late[0], ranks[0, Cost.HOST]))
+        longest_chunk = (stage_costs[:, CostColumn.FORWARD] + stage_costs[:, CostColumn.BACKWARD])[
+            :-1
+        ].max()
+        steady_time = steady_time + _UNEVEN_CHUNK_STALL * max(
+            layout.chunks * longest_chunk - pass_time.max(), 0.0
+        )
+    straggler_delay = (conditions.straggler_factor - 1) * compute
+    if pp_size == 1:
+        time = conditions.num_microbatches * float(
+            max(steady_time[0] + straggler_delay[0], rank_costs[0, CostColumn.HOST_TIME])
+        )
     else:
-        time = _time(layout, ranks, work + late, steady + late, run)
-    other = _activations(layout, stages, ranks, run.microbatches)
-    other[:-1] += costs.block_working
-    other[-1] += max(costs.head_working, costs.block_working if count == 1 else 0.0)
-    held = ranks[:, Cost.PARAMETERS : Cost.FROZEN_EXPERTS + 1]
-    if layout.schedule == "dualpipe":
-        held = 2 * held
-    fullest = dict.fromkeys(
-        [0, count - 1, int((other + held[:, 2]).argmax()), int(held[:, 0].argmax())]
+        time = _pipeline_time(
+            layout,
+            rank_costs,
+            pass_time + straggler_delay,
+            steady_time + straggler_delay,
+            conditions,
+        )
+    activation_bytes = _peak_activations(
+        layout, stage_costs, rank_costs, conditions.num_microbatches
     )
-    busiest = work.argmax()
-    stretch = max(ranks[busiest, Cost.HOST] / work[busiest], 1.0)
+    activation_bytes[:-1] += costs.block_working_bytes
+    activation_bytes[-1] += max(
+        costs.head_working_bytes, costs.block_working_bytes if pp_size == 1 else 0.0
+    )
+    parameter_columns = rank_costs[:, CostColumn.PARAMETERS : CostColumn.FROZEN_EXPERT_BYTES + 1]
+    if layout.schedule == "dualpipe":
+        parameter_columns = 2 * parameter_columns
+    peak_memory_ranks = dict.fromkeys(
+        [
+            0,
+            pp_size - 1,
+            int((activation_bytes + parameter_columns[:, 2]).argmax()),
+            int(parameter_columns[:, 0].argmax()),
+        ]
+    )
+    busiest = pass_time.argmax()
+    host_slowdown = max(rank_costs[busiest, CostColumn.HOST_TIME] / pass_time[busiest], 1.0)
     return PipelineEstimate(
         time,
-        run.microbatches * max(float(work.max() - steady.max()), 0.0),
-        run.microbatches,
-        float(stretch * forward[busiest]),
-        float(stretch * backward[busiest]),
-        tuple(RankLoad(float(other[r]), *held[r].tolist()) for r in fullest),
+        conditions.num_microbatches * max(float(pass_time.max() - steady_time.max()), 0.0),
+        conditions.num_microbatches,
+        float(host_slowdown * forward[busiest]),
+        float(host_slowdown * backward[busiest]),
+        tuple(
+            RankMemory(float(activation_bytes[rank]), *parameter_columns[rank].tolist())
+            for rank in peak_memory_ranks
+        ),
     )
 
 
-def _by_rank(layout: Layout, stages: Table) -> Table:
-    """Costs of one micro-batch on each rank."""
-    count, found = layout.pipeline, stages
+def _costs_by_rank(layout: Layout, stage_costs: CostTable) -> CostTable:
+    """Return the costs of one micro-batch on each rank."""
+    pp_size, rank_costs = layout.pipeline, stage_costs
     if layout.schedule in {"zb-v", "dualpipe-v"}:
-        found = stages[:count] + stages[count:][::-1]
+        rank_costs = stage_costs[:pp_size] + stage_costs[pp_size:][::-1]
     elif layout.schedule == "dualpipe":
-        found = (stages + stages[::-1]) / 2
+        rank_costs = (stage_costs + stage_costs[::-1]) / 2
     elif layout.chunks > 1:
-        found = stages.reshape(layout.chunks, count, -1).sum(axis=0)
-    return found
+        rank_costs = stage_costs.reshape(layout.chunks, pp_size, -1).sum(axis=0)
+    return rank_costs
 
 
-def _time(layout: Layout, ranks: Table, work: Table, steady: Table, run: Execution) -> Seconds:
-    """Time of all passes, given a micro-batch's time alone and in steady state [s]."""
-    count, microbatches = layout.pipeline, run.microbatches
-    chunks = layout.num_stages // count
-    forward, weights = ranks[:, Cost.FORWARD], ranks[:, Cost.WEIGHTS]
-    sends = chunks * run.send
-    if run.sends_block:
-        ends = np.full(count, 2 * sends)
-        ends[[0, -1]] -= run.send
-        steady = steady + ends
+def _pipeline_time(
+    layout: Layout,
+    rank_costs: CostTable,
+    pass_time: CostTable,
+    steady_time: CostTable,
+    conditions: PipelineConditions,
+) -> Seconds:
+    """Return the time of all passes, from the isolated and steady-state pass times."""
+    pp_size, num_microbatches = layout.pipeline, conditions.num_microbatches
+    chunks = layout.num_stages // pp_size
+    forward, wgrad_time = rank_costs[:, CostColumn.FORWARD], rank_costs[:, CostColumn.WGRAD]
+    send_time = chunks * conditions.send_time
+    if conditions.has_blocking_sends:
+        blocking_time = np.full(pp_size, 2 * send_time)
+        blocking_time[[0, -1]] -= conditions.send_time
+        steady_time = steady_time + blocking_time
     else:
-        steady = np.maximum(steady + 2 * sends * run.slowdown, sends)
-    steady = np.maximum(steady, ranks[:, Cost.HOST])
+        steady_time = np.maximum(
+            steady_time + 2 * send_time * conditions.overlap_slowdown, send_time
+        )
+    steady_time = np.maximum(steady_time, rank_costs[:, CostColumn.HOST_TIME])
     match layout.schedule:
         case "zb-h1" | "zb-auto":
-            exposed = np.maximum(work - 2 * weights, forward) + run.send
+            exposed = np.maximum(pass_time - 2 * wgrad_time, forward) + conditions.send_time
         case "zb-h2":
-            exposed = np.maximum(work - 3 * weights, forward) + run.send
+            exposed = np.maximum(pass_time - 3 * wgrad_time, forward) + conditions.send_time
         case "zb-v" | "dualpipe-v":
-            exposed = forward / 2 + run.send
+            exposed = forward / 2 + conditions.send_time
         case "dualpipe":
             exposed = forward / 2
         case _:
-            exposed = work / chunks + 2 * run.send
-    before = exposed.cumsum() - exposed
-    time = float((microbatches * steady + before).max())
+            exposed = pass_time / chunks + 2 * conditions.send_time
+    fill_time = exposed.cumsum() - exposed
+    time = float((num_microbatches * steady_time + fill_time).max())
     # The first micro-batch's round trip bounds steps with few micro-batches.
-    has_parts = SCHEDULES[layout.schedule].has_parts
-    trip = float((work - weights if has_parts else work).sum())
-    trip += 2 * (layout.num_stages - 1) * run.send
+    splits_backward = SCHEDULES[layout.schedule].splits_backward
+    round_trip_time = float((pass_time - wgrad_time if splits_backward else pass_time).sum())
+    round_trip_time += 2 * (layout.num_stages - 1) * conditions.send_time
     if layout.schedule == "gpipe":
-        return trip + (microbatches - 1) * float(steady.max())
+        return round_trip_time + (num_microbatches - 1) * float(steady_time.max())
     if layout.schedule == "1f1b":
         # A micro-batch can only start when the one p places earlier has returned.
-        rounds, rest = divmod(microbatches - 1, count)
-        slowest = float(steady.max())
-        time = max(time, (rounds + 1) * trip + rest * float(steady.min()))
-        return max(time, trip + max(microbatches - count, 0) * slowest)
+        rounds, remainder = divmod(num_microbatches - 1, pp_size)
+        slowest = float(steady_time.max())
+        time = max(time, (rounds + 1) * round_trip_time + remainder * float(steady_time.min()))
+        return max(time, round_trip_time + max(num_microbatches - pp_size, 0) * slowest)
     if layout.schedule == "interleaved":
-        return max(time, microbatches // count * trip / 2, trip)
-    return max(time, trip)
+        return max(time, num_microbatches // pp_size * round_trip_time / 2, round_trip_time)
+    return max(time, round_trip_time)
 
 
-def _activations(layout: Layout, stages: Table, ranks: Table, microbatches: int) -> Table:
-    """Activations that each rank keeps at its peak [B]."""
-    count = layout.pipeline
-    saved, deferred = ranks[:, Cost.SAVED], ranks[:, Cost.DEFERRED]
-    rank = np.arange(count, dtype=float)
-    waiting = np.zeros(count)
+def _peak_activations(
+    layout: Layout, stage_costs: CostTable, rank_costs: CostTable, num_microbatches: int
+) -> CostTable:
+    """Return the peak size of the saved activations on each rank [B]."""
+    pp_size = layout.pipeline
+    saved, deferred = (
+        rank_costs[:, CostColumn.SAVED_ACTIVATIONS],
+        rank_costs[:, CostColumn.WGRAD_ACTIVATIONS],
+    )
+    rank = np.arange(pp_size, dtype=float)
+    num_deferred = np.zeros(pp_size)
     match layout.schedule:
         case "gpipe":
-            in_flight = np.full(count, float(microbatches))
+            in_flight = np.full(pp_size, float(num_microbatches))
         case "interleaved":
             # A round of every chunk, and then more of the first or fewer of the last.
-            more = np.minimum(count - 2 * rank - 1, microbatches - count)
-            ends = stages[:count, Cost.SAVED], stages[-count:, Cost.SAVED]
-            peak: Table = count * saved + more * np.where(more > 0, *ends)
+            num_extra = np.minimum(pp_size - 2 * rank - 1, num_microbatches - pp_size)
+            end_chunk_bytes = (
+                stage_costs[:pp_size, CostColumn.SAVED_ACTIVATIONS],
+                stage_costs[-pp_size:, CostColumn.SAVED_ACTIVATIONS],
+            )
+            peak: CostTable = pp_size * saved + num_extra * np.where(
+                num_extra > 0, *end_chunk_bytes
+            )
             return peak
         case "zb-h1" | "zb-auto":
-            in_flight, waiting = count - rank, rank
+            in_flight, num_deferred = pp_size - rank, rank
         case "zb-h2":
-            in_flight, waiting = 2 * (count - rank) - 1, 2 * rank
+            in_flight, num_deferred = 2 * (pp_size - rank) - 1, 2 * rank
         case "zb-v":
-            in_flight, waiting = np.full(count, float(count)), np.full(count, count / 2)
+            in_flight, num_deferred = (
+                np.full(pp_size, float(pp_size)),
+                np.full(pp_size, pp_size / 2),
+            )
         case "dualpipe":
-            in_flight, waiting = np.full(count, count + 1.0), np.full(count, count / 2)
+            in_flight, num_deferred = np.full(pp_size, pp_size + 1.0), np.full(pp_size, pp_size / 2)
         case "dualpipe-v":
-            in_flight, waiting = np.full(count, count + 0.5), np.full(count, count / 2)
+            in_flight, num_deferred = np.full(pp_size, pp_size + 0.5), np.full(pp_size, pp_size / 2)
         case _:
-            in_flight = count - rank
-    kept: Table = np.maximum(
-        np.minimum(in_flight, microbatches) * saved, np.minimum(waiting, microbatches) * deferred
+            in_flight = pp_size - rank
+    peak_bytes: CostTable = np.maximum(
+        np.minimum(in_flight, num_microbatches) * saved,
+        np.minimum(num_deferred, num_microbatches) * deferred,
     )
-    return kept
+    return peak_bytes

@@ -1,4 +1,4 @@
-"""Closed-form cost of data parallelism: states, their collectives and the optimizer.
+"""Closed-form cost of data parallelism: model states, collectives and optimizer.
 
 Source: Rajbhandari et al., arXiv:1910.02054, sections 5 and 7 (ZeRO); Zhao et al.,
 arXiv:2304.11277, section 3.2.2 (HSDP).
@@ -9,23 +9,23 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import cached_property
 
-from rehearsal.simulator.analyses.search.layer_costs import Cost, LayerCosts
+from rehearsal.simulator.analyses.search.layer_costs import CostColumn, LayerCosts
 from rehearsal.simulator.analyses.search.layout import Layout
-from rehearsal.simulator.analyses.search.pipeline_estimate import PipelineEstimate, RankLoad
-from rehearsal.simulator.lowering.formats import element_bytes
-from rehearsal.simulator.lowering.replicas.compression import Gradients, sent_bytes
-from rehearsal.simulator.lowering.replicas.sharding.holding import divided_states
-from rehearsal.simulator.lowering.replicas.sharding.rule import sharding_of
-from rehearsal.simulator.lowering.replicas.states import (
-    bucket_bytes,
-    host_update,
-    plan_traffic,
-    step_bytes,
-    whole_states,
+from rehearsal.simulator.analyses.search.pipeline_estimate import PipelineEstimate, RankMemory
+from rehearsal.simulator.lowering.data_parallel.compression import GradBuffer, compressed_bytes
+from rehearsal.simulator.lowering.data_parallel.model_states import (
+    build_cpu_optimizer_step,
+    ddp_bucket_bytes_per_param,
+    optimizer_temp_bytes,
+    optimizer_traffic_per_param,
+    unsharded_state_bytes,
 )
+from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
+from rehearsal.simulator.lowering.data_parallel.sharding.state_memory import sharded_state_bytes
+from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.memory.new_gradients import frees_gradients
-from rehearsal.simulator.pricing.pricer import Pricer
+from rehearsal.simulator.prediction.memory.lazy_gradients import frees_gradients
+from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.workload import Axis, Message, Pattern
 from rehearsal.topologies.units import Bytes, Count, Seconds
 
@@ -33,165 +33,224 @@ from rehearsal.topologies.units import Bytes, Count, Seconds
 class ShardingEstimate:
     """The data-parallel costs of one mesh, ZeRO stage and shard group.
 
-    Collectives are priced on first use, because most layouts are out of memory.
+    Collectives are timed on first use, because most layouts run out of memory. Pairs of values are
+    for dense and for expert parameters.
 
     Args:
-        plan: with that mesh and sharding.
-        costs: of its layers; only their parameters are used.
-        pricer: returns the pricer of that mesh.
+        costs: The layer costs, of which only the parameter counts are used.
+        get_cost_model: Returns the cost model for the plan's mesh.
     """
 
-    def __init__(self, plan: Plan, costs: LayerCosts, pricer: Callable[[], Pricer]) -> None:
-        self._plan, self._pricer = plan, pricer
-        self._rule = rule = sharding_of(plan)
-        self._zero = rule.stage if rule else 0
-        self._gradient = element_bytes(plan.training.gradient_precision)
-        self._element = element_bytes(plan.training.precision)
-        self._shards = (rule.shards, rule.expert_shards) if rule else (1, 1)
-        if rule:
-            self._states = tuple(
-                sum(divided_states(plan, rule, rule.stage, of_experts=each))
-                for each in (False, True)
+    def __init__(
+        self, plan: Plan, costs: LayerCosts, get_cost_model: Callable[[], CostModel]
+    ) -> None:
+        self._plan, self._get_cost_model = plan, get_cost_model
+        self._sharding = sharding = get_sharding_config(plan)
+        self._zero_stage = sharding.zero_stage if sharding else 0
+        self._grad_dtype_bytes = get_dtype_bytes(plan.training.gradient_precision)
+        self._dtype_bytes = get_dtype_bytes(plan.training.precision)
+        self._shard_sizes = (
+            (sharding.num_shards, sharding.num_expert_shards) if sharding else (1, 1)
+        )
+        if sharding:
+            self._state_bytes_per_param = tuple(
+                sum(sharded_state_bytes(plan, sharding, sharding.zero_stage, for_experts=is_expert))
+                for is_expert in (False, True)
             )
         else:
-            whole = sum(whole_states(plan))
-            has_buckets = plan.parallelism.replicas > 1
-            self._states = (whole + has_buckets * bucket_bytes(plan), whole)
-        self._updating = step_bytes(plan)
-        blocks = costs.sums[costs.last] - costs.sums[costs.first]
-        self._block = max(float(blocks[Cost.PARAMETERS]) / max(costs.num_blocks, 1), 1.0)
-        total = max(float(costs.total[Cost.PARAMETERS]), 1.0)
-        self._expert_share = float(costs.total[Cost.EXPERTS]) / total
-        # Parameters of one collective.
-        bucket = max(plan.synchronization.bucket / self._gradient, self._block)
-        stage = total / plan.parallelism.pipeline
-        self._mean = RankLoad(0.0, stage, stage * self._expert_share)
-        self._unit = min(bucket, stage) if plan.synchronization.overlap else stage
-        frozen = float(blocks[Cost.FROZEN]) / max(costs.num_blocks, 1)
-        self._gathered = self._element * self._block + frozen
-        if self._zero == 3:
-            self._unit = self._gathered / self._element
+            unsharded_bytes = sum(unsharded_state_bytes(plan))
+            has_buckets = plan.parallelism.num_replicas > 1
+            self._state_bytes_per_param = (
+                unsharded_bytes + has_buckets * ddp_bucket_bytes_per_param(plan),
+                unsharded_bytes,
+            )
+        self._update_bytes_per_param = optimizer_temp_bytes(plan)
+        block_costs = costs.prefix_sums[costs.block_end] - costs.prefix_sums[costs.block_start]
+        self._params_per_block = max(
+            float(block_costs[CostColumn.PARAMETERS]) / max(costs.num_blocks, 1), 1.0
+        )
+        total_params = max(float(costs.total[CostColumn.PARAMETERS]), 1.0)
+        self._expert_fraction = float(costs.total[CostColumn.EXPERT_PARAMETERS]) / total_params
+        bucket_params = max(
+            plan.synchronization.bucket / self._grad_dtype_bytes, self._params_per_block
+        )
+        stage_params = total_params / plan.parallelism.pipeline
+        self._mean_rank = RankMemory(0.0, stage_params, stage_params * self._expert_fraction)
+        self._params_per_collective = (
+            min(bucket_params, stage_params) if plan.synchronization.overlap else stage_params
+        )
+        frozen_block_bytes = float(block_costs[CostColumn.FROZEN_BYTES]) / max(costs.num_blocks, 1)
+        self._gathered_block_bytes = self._dtype_bytes * self._params_per_block + frozen_block_bytes
+        if self._zero_stage == 3:
+            self._params_per_collective = self._gathered_block_bytes / self._dtype_bytes
 
-    def _reduces_each(self, microbatches: int) -> bool:
-        """Whether gradients are reduced after every micro-batch."""
-        mesh = self._plan.parallelism
-        each = mesh.pipeline == 1 if mesh.reduce_each is None else mesh.reduce_each
-        return self._zero > 1 and (each or microbatches == 1)
+    def _reduces_every_microbatch(self, num_microbatches: int) -> bool:
+        parallelism = self._plan.parallelism
+        is_requested = (
+            parallelism.pipeline == 1
+            if parallelism.reduce_each is None
+            else parallelism.reduce_each
+        )
+        return self._zero_stage > 1 and (is_requested or num_microbatches == 1)
 
-    def _updated(self, rank: RankLoad) -> Count:
-        dense = rank.parameters - rank.experts
-        return dense / self._shards[0] + rank.experts / self._shards[1]
+    def _num_updated_params(self, rank: RankMemory) -> Count:
+        dense = rank.num_parameters - rank.num_expert_parameters
+        return dense / self._shard_sizes[0] + rank.num_expert_parameters / self._shard_sizes[1]
 
-    def _frozen(self, rank: RankLoad) -> Bytes:
-        """A GPU's share of a rank's frozen weights [B]."""
+    def _frozen_bytes(self, rank: RankMemory) -> Bytes:
+        """Return the size of one GPU's shard of a rank's frozen weights [B]."""
         if self._plan.training.offload_parameters:
             return 0.0
-        dense, experts = self._shards if self._zero == 3 else (1, 1)
-        return (rank.frozen - rank.frozen_experts) / dense + rank.frozen_experts / experts
+        dense_shards, expert_shards = self._shard_sizes if self._zero_stage == 3 else (1, 1)
+        return (
+            rank.frozen_bytes - rank.frozen_expert_bytes
+        ) / dense_shards + rank.frozen_expert_bytes / expert_shards
 
-    def memory(self, layout: Layout, passes: PipelineEstimate) -> Bytes:
-        """Tensors on the fullest GPU at their peak [B]."""
-        count, unsharded = passes.microbatches, 0.0
-        if self._zero > 1 and not self._reduces_each(count):
+    def peak_tensor_bytes(self, layout: Layout, pipeline: PipelineEstimate) -> Bytes:
+        """Return the peak size of all tensors on the GPU that needs most memory [B]."""
+        num_microbatches, unsharded_grad_bytes = pipeline.num_microbatches, 0.0
+        if self._zero_stage > 1 and not self._reduces_every_microbatch(num_microbatches):
             # Unsharded gradients accumulate until the last micro-batch.
             chunks = layout.num_stages // layout.pipeline
-            is_long = layout.pipeline == 1 or count > min(chunks, 2) * layout.pipeline
-            share = is_long if self._zero == 3 else 1 / chunks
-            unsharded = share * self._gradient * (1 - 1 / self._shards[1])
-        elif not self._zero and count == layout.pipeline == 1:
-            unsharded = -self._gradient * frees_gradients(self._plan)
-        gathered = 2 * self._gathered if self._zero == 3 else 0.0
-        return max(
-            self._states[0] * (rank.parameters - rank.experts)
-            + self._states[1] * rank.experts
-            + self._frozen(rank)
-            + max(
-                rank.other + gathered + unsharded * rank.parameters,
-                self._updating * self._updated(rank),
+            is_long = layout.pipeline == 1 or num_microbatches > min(chunks, 2) * layout.pipeline
+            fraction = is_long if self._zero_stage == 3 else 1 / chunks
+            unsharded_grad_bytes = (
+                fraction * self._grad_dtype_bytes * (1 - 1 / self._shard_sizes[1])
             )
-            for rank in passes.ranks
+        elif not self._zero_stage and num_microbatches == layout.pipeline == 1:
+            unsharded_grad_bytes = -self._grad_dtype_bytes * frees_gradients(self._plan)
+        gathered_bytes = 2 * self._gathered_block_bytes if self._zero_stage == 3 else 0.0
+        return max(
+            self._state_bytes_per_param[0] * (rank.num_parameters - rank.num_expert_parameters)
+            + self._state_bytes_per_param[1] * rank.num_expert_parameters
+            + self._frozen_bytes(rank)
+            + max(
+                rank.activation_bytes + gathered_bytes + unsharded_grad_bytes * rank.num_parameters,
+                self._update_bytes_per_param * self._num_updated_params(rank),
+            )
+            for rank in pipeline.ranks
         )
 
-    def step_time(self, layout: Layout, passes: PipelineEstimate) -> Seconds:
-        """Time of the whole step [s]."""
-        mesh, count = self._plan.parallelism, passes.microbatches
-        largest = max(passes.ranks, key=lambda rank: rank.parameters)
-        reduce, across, gather = self._rates_on(largest)
-        time = passes.time + self._update * self._updated(largest)
-        if self._zero > 1:  # passes with collectives between their layers do not pair
-            time += passes.hidden
-        forward, backward = passes.forward, passes.backward
+    def step_time(self, layout: Layout, pipeline: PipelineEstimate) -> Seconds:
+        """Return the step time, including data parallelism and the optimizer [s]."""
+        parallelism, num_microbatches = self._plan.parallelism, pipeline.num_microbatches
+        largest_rank = max(pipeline.ranks, key=lambda rank: rank.num_parameters)
+        reduce_rate, replica_reduce_rate, gather_rate = self._rank_rates(largest_rank)
+        time = pipeline.time + self._update_time_per_param * self._num_updated_params(largest_rank)
+        if self._zero_stage > 1:  # passes with collectives between their layers do not pair
+            time += pipeline.hidden_time
+        forward, backward = pipeline.forward_time, pipeline.backward_time
         chunks = layout.num_stages // layout.pipeline
         overlaps = self._plan.synchronization.overlap
-        size, slots = largest.parameters, count + (layout.pipeline - 1) / chunks
-        if self._zero == 3:
-            is_ahead, rule = mesh.prefetch > 0, self._rule
-            assert rule
+        num_params, num_slots = (
+            largest_rank.num_parameters,
+            num_microbatches + (layout.pipeline - 1) / chunks,
+        )
+        if self._zero_stage == 3:
+            has_prefetch, sharding = parallelism.prefetch > 0, self._sharding
+            assert sharding
             # Frozen weights are gathered, but have no gradients to reduce.
-            gather *= 1 + largest.frozen / (self._element * max(size, 1.0))
-            again = gather * (mesh.reshard and not rule.stays_behind)
-            first = gather if mesh.reshard or not rule.is_lasting else gather / count
-            each = max(again + reduce, across) if self._reduces_each(count) else again
-            longer = self._exposed(first, size, forward * is_ahead)
-            longer += self._exposed(each, size, backward * (is_ahead or overlaps))
-            time += slots * longer
-            if self._reduces_each(count):
+            gather_rate *= 1 + largest_rank.frozen_bytes / (
+                self._dtype_bytes * max(num_params, 1.0)
+            )
+            regather_rate = gather_rate * (
+                parallelism.reshard and not sharding.keeps_params_after_backward
+            )
+            forward_rate = (
+                gather_rate
+                if parallelism.reshard or not sharding.keeps_params_until_step_end
+                else gather_rate / num_microbatches
+            )
+            backward_rate = (
+                max(regather_rate + reduce_rate, replica_reduce_rate)
+                if self._reduces_every_microbatch(num_microbatches)
+                else regather_rate
+            )
+            extra_time = self._exposed_time(forward_rate, num_params, forward * has_prefetch)
+            extra_time += self._exposed_time(
+                backward_rate, num_params, backward * (has_prefetch or overlaps)
+            )
+            time += num_slots * extra_time
+            if self._reduces_every_microbatch(num_microbatches):
                 return time
-            backward = max(backward - again * size, 0.0)
+            backward = max(backward - regather_rate * num_params, 0.0)
         else:
-            hiding = forward * mesh.overlap_gather
+            overlap_window = forward * parallelism.overlap_gather
             # With overlap, each rank starts to gather when a micro-batch reaches it.
-            mean = self._rates_on(self._mean)[2], self._mean.parameters / chunks
-            chunk = self._exposed(*mean, forward / chunks)
-            in_turn = layout.pipeline * chunk * mesh.overlap_gather
-            time += max(self._exposed(gather, size, hiding), in_turn)
-        reduce = max(reduce, across) if overlaps else reduce + across
-        if self._reduces_each(count):
-            hiding = (forward + backward) * overlaps
-            time += (count - 1) * self._exposed(reduce, size, hiding, has_tail=False)
-        elif chunks > 1 and self._rule and self._rule.is_reduced_in_runs:
-            rounds = count / layout.pipeline
-            hiding = layout.pipeline * (forward + backward) * overlaps
-            time += (rounds - 1) * self._exposed(reduce, size, hiding, has_tail=False)
+            mean_gather = (
+                self._rank_rates(self._mean_rank)[2],
+                self._mean_rank.num_parameters / chunks,
+            )
+            chunk_gather_time = self._exposed_time(*mean_gather, forward / chunks)
+            staggered_gather_time = layout.pipeline * chunk_gather_time * parallelism.overlap_gather
+            time += max(
+                self._exposed_time(gather_rate, num_params, overlap_window), staggered_gather_time
+            )
+        reduce_rate = (
+            max(reduce_rate, replica_reduce_rate) if overlaps else reduce_rate + replica_reduce_rate
+        )
+        if self._reduces_every_microbatch(num_microbatches):
+            overlap_window = (forward + backward) * overlaps
+            time += (num_microbatches - 1) * self._exposed_time(
+                reduce_rate, num_params, overlap_window, has_tail=False
+            )
+        elif chunks > 1 and self._sharding and self._sharding.reduces_after_each_run:
+            rounds = num_microbatches / layout.pipeline
+            overlap_window = layout.pipeline * (forward + backward) * overlaps
+            time += (rounds - 1) * self._exposed_time(
+                reduce_rate, num_params, overlap_window, has_tail=False
+            )
         # Rank 0 ends its backward passes last; other ranks reduce in the bubble.
-        size, (reduce, across, _) = (passes.ranks[0].parameters, self._rates_on(passes.ranks[0]))
-        reduce = max(reduce, across) if overlaps else reduce + across
+        num_params, (reduce_rate, replica_reduce_rate, _) = (
+            pipeline.ranks[0].num_parameters,
+            self._rank_rates(pipeline.ranks[0]),
+        )
+        reduce_rate = (
+            max(reduce_rate, replica_reduce_rate) if overlaps else reduce_rate + replica_reduce_rate
+        )
         # With virtual stages, a chunk's gradients are final up to a round earlier.
-        earlier = (chunks - 1) * min(layout.pipeline, count) * (backward + forward / 2)
-        return time + self._exposed(reduce, size, (backward + earlier) / chunks * overlaps)
+        lead_time = (chunks - 1) * min(layout.pipeline, num_microbatches) * (backward + forward / 2)
+        return time + self._exposed_time(
+            reduce_rate, num_params, (backward + lead_time) / chunks * overlaps
+        )
 
-    def _exposed(
-        self, rate: Seconds, parameters: Count, compute: Seconds, *, has_tail: bool = True
+    def _exposed_time(
+        self,
+        time_per_param: Seconds,
+        num_params: Count,
+        compute_time: Seconds,
+        *,
+        has_tail: bool = True,
     ) -> Seconds:
-        """Time that collectives add to the compute that they overlap with [s].
+        """Return the time that collectives add to the compute that overlaps them.
 
-        Args:
-            rate: their time per parameter [s].
-            parameters: of all of them [1].
-            compute: that can hide them [s].
-            has_tail: whether one of them has nothing to overlap with.
+        If `has_tail` is set, one of the collectives cannot overlap with anything.
         """
-        total = rate * parameters
-        tail = rate * min(self._unit, parameters) * has_tail
-        hidden = min(total - tail, compute)
-        return total - hidden * self._hidden_share
+        total = time_per_param * num_params
+        tail = time_per_param * min(self._params_per_collective, num_params) * has_tail
+        hidden = min(total - tail, compute_time)
+        return total - hidden * self._overlap_efficiency
 
     @cached_property
-    def _hidden_share(self) -> float:
-        return 1 / (1 + self._pricer().profile.overlap_slowdown)
+    def _overlap_efficiency(self) -> float:
+        return 1 / (1 + self._get_cost_model().profile.overlap_slowdown)
 
     @cached_property
-    def _update(self) -> Seconds:
-        """Time of the optimizer step per parameter [s]."""
-        plan, pricer = self._plan, self._pricer()
+    def _update_time_per_param(self) -> Seconds:
+        plan, cost_model = self._plan, self._get_cost_model()
         if plan.training.has_cpu_optimizer:
-            return pricer.item(host_update(plan, self._unit), "step").busy / self._unit
-        return plan_traffic(plan) / pricer.copy_bandwidth
+            return (
+                cost_model.item_timing(
+                    build_cpu_optimizer_step(plan, self._params_per_collective), "step"
+                ).device_time
+                / self._params_per_collective
+            )
+        return optimizer_traffic_per_param(plan) / cost_model.copy_bandwidth
 
-    def _rates_on(self, rank: RankLoad) -> list[Seconds]:
-        """`_rates` for a rank's mix of dense and expert parameters [s]."""
-        share = rank.experts / max(rank.parameters, 1.0)
-        return [dense + share * (expert - dense) for dense, expert in self._rates]
+    def _rank_rates(self, rank: RankMemory) -> list[Seconds]:
+        """Return `_rates`, weighted by a rank's mix of dense and expert parameters."""
+        expert_fraction = rank.num_expert_parameters / max(rank.num_parameters, 1.0)
+        return [dense + expert_fraction * (expert - dense) for dense, expert in self._rates]
 
     @cached_property
     def _rates(self) -> list[tuple[Seconds, Seconds]]:
@@ -199,29 +258,44 @@ class ShardingEstimate:
 
         The entries are the gradient reduction, HSDP's all-reduce and the all-gather.
         """
-        rule, none = self._rule, (0.0, 0.0)
-        unit = Gradients(self._unit, self._gradient)
-        sent = sent_bytes(self._plan.synchronization, unit)
-        if rule is None:
-            return [self._rate("all-reduce", ("data", "expert-data"), sent), none, none]
-        axes: tuple[Axis, Axis] = ("shard", rule.expert_axis)
-        pattern: Pattern = "all-reduce" if rule.sums_whole else "reduce-scatter"
-        across = none
-        if rule.copies > 1:
-            part = self._updated(self._mean) / self._mean.parameters
-            message = Message("gradients", "all-reduce", "replicate", sent * part)
-            rate = self._pricer().message_time(message) / (self._unit * part)
-            across = rate / self._shards[0], rate / self._shards[1]
-        gather = self._rate("all-gather", axes, self._element * self._unit)
-        return [self._rate(pattern, axes, sent), across, gather]
-
-    def _rate(
-        self, pattern: Pattern, axes: tuple[Axis, Axis], size: Bytes
-    ) -> tuple[Seconds, Seconds]:
-        """Time per dense and per expert parameter of a collective of one unit [s]."""
-        price, shares = self._pricer().message_time, self._expert_share
-        dense, expert = (
-            share and price(Message("states", pattern, axis, size * share)) / share
-            for axis, share in zip(axes, (1 - shares, shares), strict=True)
+        sharding, no_cost = self._sharding, (0.0, 0.0)
+        gradients = GradBuffer(self._params_per_collective, self._grad_dtype_bytes)
+        num_bytes_sent = compressed_bytes(self._plan.synchronization, gradients)
+        if sharding is None:
+            return [
+                self._collective_rate("all-reduce", ("data", "expert-data"), num_bytes_sent),
+                no_cost,
+                no_cost,
+            ]
+        axes: tuple[Axis, Axis] = ("shard", sharding.expert_axis)
+        pattern: Pattern = "all-reduce" if sharding.all_reduces_grads else "reduce-scatter"
+        replica_reduce = no_cost
+        if sharding.num_shard_replicas > 1:
+            shard_fraction = (
+                self._num_updated_params(self._mean_rank) / self._mean_rank.num_parameters
+            )
+            message = Message(
+                "gradients", "all-reduce", "replicate", num_bytes_sent * shard_fraction
+            )
+            rate = self._get_cost_model().message_time(message) / (
+                self._params_per_collective * shard_fraction
+            )
+            replica_reduce = rate / self._shard_sizes[0], rate / self._shard_sizes[1]
+        gather = self._collective_rate(
+            "all-gather", axes, self._dtype_bytes * self._params_per_collective
         )
-        return float(dense) / self._unit, float(expert) / self._unit
+        return [self._collective_rate(pattern, axes, num_bytes_sent), replica_reduce, gather]
+
+    def _collective_rate(
+        self, pattern: Pattern, axes: tuple[Axis, Axis], num_bytes: Bytes
+    ) -> tuple[Seconds, Seconds]:
+        """Return one collective's time per dense and per expert parameter [s]."""
+        message_time, expert_fraction = self._get_cost_model().message_time, self._expert_fraction
+        dense, expert = (
+            fraction
+            and message_time(Message("states", pattern, axis, num_bytes * fraction)) / fraction
+            for axis, fraction in zip(axes, (1 - expert_fraction, expert_fraction), strict=True)
+        )
+        return float(dense) / self._params_per_collective, float(
+            expert
+        ) / self._params_per_collective

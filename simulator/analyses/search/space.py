@@ -1,8 +1,8 @@
-"""The layouts of a job on a given number of nodes.
+"""The search space: the layouts of a job on a given number of nodes.
 
-A layout is chosen in three steps, which the estimates follow: how a layer is computed
-(`LayerLayout`), the pipeline, and the sharding of model states. Only the arithmetic is
-checked here. The plan validator has the last word on every layout that is predicted.
+A layout is chosen in three steps: the layout of one layer (`LayerLayout`), the pipeline, and the
+sharding of model states. This module checks only divisibility. The plan validator checks every
+layout that is predicted.
 """
 
 from __future__ import annotations
@@ -14,28 +14,44 @@ from math import isqrt
 from operator import attrgetter
 from typing import Any, NamedTuple, TypeVar
 
-from rehearsal.simulator.analyses.search.choices import context_methods, module_sets
-from rehearsal.simulator.analyses.search.layout import KEYS, Layout, changes, layout_of, num_workers
-from rehearsal.simulator.analyses.search.request import Request
-from rehearsal.simulator.planning.building import divided
-from rehearsal.simulator.planning.gradient_formats import settled_formats
-from rehearsal.simulator.planning.libraries import unsupported, with_library
-from rehearsal.simulator.planning.nvlink_domains import domain_nodes
+from rehearsal.simulator.analyses.search.key_values import (
+    candidate_context_methods,
+    candidate_recompute_modules,
+)
+from rehearsal.simulator.analyses.search.layout import (
+    LAYOUT_KEYS,
+    Layout,
+    get_layout,
+    layout_overrides,
+    num_workers,
+)
+from rehearsal.simulator.analyses.search.request import SearchRequest
+from rehearsal.simulator.planning.gradient_precision import resolve_gradient_precision
+from rehearsal.simulator.planning.libraries import check_library_support, with_library_defaults
+from rehearsal.simulator.planning.model_builder import tp_sharded_dimensions
+from rehearsal.simulator.planning.nvlink_domains import nodes_per_domain
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.rules.splits import tensor_faults
-from rehearsal.simulator.planning.rules.tokens import context_faults, num_experts
+from rehearsal.simulator.planning.rules.context_and_expert import (
+    check_context_parallelism,
+    num_experts,
+)
+from rehearsal.simulator.planning.rules.parallel_sizes import check_tensor_parallelism
 from rehearsal.simulator.planning.tables.index import ParallelismSection
-from rehearsal.simulator.planning.tables.value_types import ORDERS, RECOMPUTED
-from rehearsal.simulator.planning.text.overrides import overrides_from
-from rehearsal.simulator.planning.text.reading import read_sections
-from rehearsal.simulator.planning.workers import workers_on
-from rehearsal.simulator.primitives.schedules.table import SCHEDULES, Shape, can_pair
+from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS, RECOMPUTE_MODES
+from rehearsal.simulator.planning.text.overrides import overrides_from_mapping
+from rehearsal.simulator.planning.text.parser import parse_sections
+from rehearsal.simulator.planning.workers import even_worker_layout
+from rehearsal.simulator.primitives.schedules.registry import (
+    SCHEDULES,
+    ScheduleConfig,
+    can_overlap_passes,
+)
 
 T = TypeVar("T")
 
 _MAX_CHUNKS = 32
-_ANY_CHUNKS = 8  # more virtual stages than this must divide the layers almost evenly
-_SHARD_STEP = 4  # between the shard group sizes of the first pass
+_MAX_UNEVEN_CHUNKS = 8  # more virtual stages than this must divide the layers almost evenly
+_SHARD_SIZE_RATIO = 4  # between the shard group sizes that are tried first
 
 
 class LayerLayout(NamedTuple):
@@ -52,8 +68,8 @@ class LayerLayout(NamedTuple):
     recompute_modules: tuple[str, ...] | None = None
 
     @classmethod
-    def of(cls, layout: Layout) -> LayerLayout:
-        """Those fields of a layout."""
+    def from_layout(cls, layout: Layout) -> LayerLayout:
+        """Extract the layer-level fields of a layout."""
         return cls._make(_LAYER_FIELDS(layout))
 
 
@@ -62,156 +78,163 @@ _LAYER_FIELDS = attrgetter(*LayerLayout._fields)
 
 @cache
 def divisors(number: int) -> tuple[int, ...]:
-    """All divisors, in ascending order."""
+    """Return all divisors in ascending order."""
     small = [n for n in range(1, isqrt(number) + 1) if number % n == 0]
     return tuple(sorted({*small, *(number // n for n in small)}))
 
 
-class Space:
-    """Enumerates layouts within the kept keys and the plan's library.
+class SearchSpace:
+    """Enumerates the layouts that the pinned keys and the plan's library allow.
 
-    Under a relaxed scheme, `gpus` and `samples` are those of one worker.
-
-    Fields:
-        gpus: that a layout uses [1].
-        samples: that they process in one step [1].
+    Under an asynchronous or local-update scheme, `num_gpus` and `batch_size` are those of one
+    worker.
     """
 
-    def __init__(self, request: Request, nodes: int) -> None:
+    def __init__(self, request: SearchRequest, nodes: int) -> None:
         self._request, self._nodes = request, nodes
         plan = request.plan
-        self._own, self._model = layout_of(plan), plan.build_model()
-        self._heads = divided(self._model).get("heads", 1)
-        self._workers = num_workers(plan, nodes)
-        self.gpus = max(nodes * plan.cluster.devices_per_node // self._workers, 1)
-        self.samples = max(plan.batch.global_ // self._workers, 1)
+        self._user_layout, self._model = get_layout(plan), plan.build_model()
+        self._num_heads = tp_sharded_dimensions(self._model).get("heads", 1)
+        self._num_workers = num_workers(plan, nodes)
+        self.num_gpus = max(nodes * plan.cluster.devices_per_node // self._num_workers, 1)
+        self.batch_size = max(plan.batch.global_ // self._num_workers, 1)
         self._tables = plan.model_dump(by_alias=True, exclude_unset=True, exclude_none=True)
         self._sections = self._worker_sections()
         cluster = plan.cluster.with_derived(nodes=nodes)
-        hosts = 1 if plan.host_level_key else domain_nodes(cluster)
-        self._domain = hosts * cluster.devices_per_node  # GPUs with a fast fabric
+        num_domain_nodes = 1 if plan.host_level_key else nodes_per_domain(cluster)
+        self._domain_size = num_domain_nodes * cluster.devices_per_node  # GPUs with a fast fabric
         self._templates: dict[tuple[object, ...], Plan] = {}
         self._pipelines: dict[LayerLayout, list[Layout]] = {}
         self._shardings: dict[tuple[object, ...], list[tuple[int, int | None]]] = {}
         self._values = self._layer_values()
 
     def _worker_sections(self) -> dict[str, Any]:
-        """Sections of one worker, on identical nodes behind a non-blocking switch."""
-        overrides = overrides_from({KEYS["nodes"]: self._nodes})
-        sections = read_sections(self._tables, overrides)
+        """Return one worker's plan sections, on identical nodes and an ideal switch."""
+        overrides = overrides_from_mapping({LAYOUT_KEYS["nodes"]: self._nodes})
+        sections = parse_sections(self._tables, overrides)
         cluster = sections["cluster"]
-        workers, network = workers_on(cluster, self._workers), cluster.network
+        workers, network = even_worker_layout(cluster, self._num_workers), cluster.network
         sections["cluster"] = cluster.with_derived(
-            nodes=workers.nodes,
-            devices_per_node=cluster.devices_per_node // workers.per_node,
+            nodes=workers.nodes_per_worker,
+            devices_per_node=cluster.devices_per_node // workers.workers_per_node,
             network=network and network.with_derived(topology="switch"),
         )
-        sections["batch"] = sections["batch"].with_derived(global_=self.samples)
+        sections["batch"] = sections["batch"].with_derived(global_=self.batch_size)
         return {**dict(self._request.plan), **sections}
 
     def _layer_values(self) -> dict[str, list[Any]]:
-        """The values of each field of a `LayerLayout` that the model allows."""
-        model, mesh = self._model, self._request.plan.parallelism
-        methods = self._open("context_method", context_methods(self._request))
-        modules = self._open("recompute_modules", module_sets(self._request))
-        plains = [
-            ParallelismSection(context_balanced=mesh.context_balanced).with_derived(
+        """Return the values that the model allows for each field of a `LayerLayout`."""
+        model, parallelism = self._model, self._request.plan.parallelism
+        methods = self._unless_pinned("context_method", candidate_context_methods(self._request))
+        modules = self._unless_pinned(
+            "recompute_modules", candidate_recompute_modules(self._request)
+        )
+        base_sections = [
+            ParallelismSection(context_balanced=parallelism.context_balanced).with_derived(
                 context_method=method or "ring"
             )
             for method in methods
         ]
-        plain = plains[0]
-        degrees = divisors(self.gpus)
-        modes = [
+        base_section = base_sections[0]
+        parallel_sizes = divisors(self.num_gpus)
+        recompute_modes = [
             mode
-            for mode in RECOMPUTED
+            for mode in RECOMPUTE_MODES
             if mode in {"none", "full"}
             or (modules if mode == "selective" else model.attention != "none")
         ]
         values: dict[str, Iterable[Any]] = {
             "tensor": (
-                t
-                for t in degrees
-                if not any(tensor_faults(plain.with_derived(tensor=t), model, None))
+                tp
+                for tp in parallel_sizes
+                if not any(
+                    check_tensor_parallelism(base_section.with_derived(tensor=tp), model, None)
+                )
             ),
             "context": (
-                c
-                for c in degrees
+                cp
+                for cp in parallel_sizes
                 if not all(
-                    any(context_faults(each.with_derived(context=c), model, None))
-                    for each in plains
+                    any(check_context_parallelism(section.with_derived(context=cp), model, None))
+                    for section in base_sections
                 )
             ),
             "expert": divisors(num_experts(model) or 1),
             "expert_tensor": (None, 1),
             "sequence": (True, False),
-            "micro": divisors(self.samples),
-            "recompute": modes,
+            "micro": divisors(self.batch_size),
+            "recompute": recompute_modes,
             "context_method": methods,
             "recompute_modules": modules,
         }
-        return {name: self._open(name, each) for name, each in values.items()}
+        return {
+            name: self._unless_pinned(name, field_values) for name, field_values in values.items()
+        }
 
-    def _open(self, name: str, values: Iterable[T]) -> list[T]:
-        """`values`, or only the plan's own value if the field is kept."""
-        is_kept = name in self._request.kept
-        return [getattr(self._own, name)] if is_kept else list(values)
+    def _unless_pinned(self, name: str, values: Iterable[T]) -> list[T]:
+        """Return `values`, or only the plan's value if the field is pinned."""
+        is_pinned = name in self._request.pinned
+        return [getattr(self._user_layout, name)] if is_pinned else list(values)
 
     def seeds(self) -> Iterator[LayerLayout]:
-        """Starting points across the space, including those with the least memory."""
-        values, node = self._values, self._domain
-        tensors = {values["tensor"][0], _at_most(values["tensor"], node)}
-        contexts = {_at_most(values["context"], c) for c in (1, node)}
-        degrees = {*product(tensors, contexts)}
-        degrees.add((values["tensor"][-1], values["context"][0]))
-        for tensor in sorted(tensors):  # the fewest and the most context ranks that work
+        """Yield diverse starting points, including the most memory-efficient."""
+        values, domain_size = self._values, self._domain_size
+        tp_sizes = {values["tensor"][0], _largest_at_most(values["tensor"], domain_size)}
+        cp_sizes = {_largest_at_most(values["context"], cp) for cp in (1, domain_size)}
+        size_pairs = {*product(tp_sizes, cp_sizes)}
+        size_pairs.add((values["tensor"][-1], values["context"][0]))
+        for tp_size in sorted(tp_sizes):  # the fewest and the most context ranks that work
             usable = [
-                c
-                for c in values["context"]
-                if any(self._usable(tensor, c, values["expert"], "full"))
+                cp
+                for cp in values["context"]
+                if any(self._iter_usable(tp_size, cp, values["expert"], "full"))
             ]
-            degrees.update((tensor, c) for c in (*usable[:1], *usable[-1:]))
-        for tensor, context in sorted(degrees):
+            size_pairs.update((tp_size, cp) for cp in (*usable[:1], *usable[-1:]))
+        for tp_size, cp_size in sorted(size_pairs):
             for mode in (values["recompute"][0], values["recompute"][-1]):
-                usable = list(self._usable(tensor, context, values["expert"], mode))
-                yield from [each for each in usable if each.expert <= node][-1:]
+                usable = list(self._iter_usable(tp_size, cp_size, values["expert"], mode))
+                yield from [seed for seed in usable if seed.expert <= domain_size][-1:]
                 yield from usable[-1:]
 
-    def _usable(
-        self, tensor: int, context: int, experts: Iterable[int], mode: str
+    def _iter_usable(
+        self, tp_size: int, cp_size: int, ep_sizes: Iterable[int], mode: str
     ) -> Iterator[LayerLayout]:
-        """For each EP degree, a layout with the smallest micro-batch, if any exists."""
-        micro = self._values["micro"][0]
-        mode = mode if mode in self._values["recompute"] else self._own.recompute
-        for expert in experts:
-            layer = LayerLayout(tensor, context, expert, None, False, micro, mode)
-            yield from self._completed(layer)[:1]
+        """Yield a valid layout with the smallest micro-batch for each EP size."""
+        micro_batch_size = self._values["micro"][0]
+        mode = mode if mode in self._values["recompute"] else self._user_layout.recompute
+        for ep_size in ep_sizes:
+            layer_layout = LayerLayout(
+                tp_size, cp_size, ep_size, None, False, micro_batch_size, mode
+            )
+            yield from self._usable_variants(layer_layout)[:1]
 
-    def _completed(self, layer: LayerLayout) -> list[LayerLayout]:
-        """The usable combinations of the settings that depend on a layout's others."""
+    def _usable_variants(self, layer_layout: LayerLayout) -> list[LayerLayout]:
+        """Return the valid combinations of the settings that depend on other fields."""
         names = ("sequence", "expert_tensor", "context_method", "recompute_modules")
-        options = product(*(self._options(layer, name) for name in names))
-        variants = (layer._replace(**dict(zip(names, x, strict=True))) for x in options)
-        return [each for each in variants if self.pipelines(each)]
+        options = product(*(self._field_values(layer_layout, name) for name in names))
+        variants = (
+            layer_layout._replace(**dict(zip(names, values, strict=True))) for values in options
+        )
+        return [variant for variant in variants if self.pipelines(variant)]
 
-    def _options(self, layer: LayerLayout, name: str) -> list[Any]:
-        """The values of a field, or only one where it has no effect on a layout."""
-        if name == "context_method" and layer.context == 1:
-            return [self._own.context_method]
-        if name == "recompute_modules" and layer.recompute != "selective":
+    def _field_values(self, layer_layout: LayerLayout, name: str) -> list[Any]:
+        """Return the values of a field, or just one if the field has no effect."""
+        if name == "context_method" and layer_layout.context == 1:
+            return [self._user_layout.context_method]
+        if name == "recompute_modules" and layer_layout.recompute != "selective":
             return [None]
         return self._values[name]
 
-    def neighbours(self, layer: LayerLayout) -> Iterator[LayerLayout]:
-        """Layer layouts one step away.
+    def neighbours(self, layer_layout: LayerLayout) -> Iterator[LayerLayout]:
+        """Yield the layer layouts that are one step away.
 
-        A step also trades one degree for another, or for the micro-batch size, so that
-        a walk can follow the memory limit.
+        A step can also trade one parallel size for another, or for the micro-batch size, so that
+        local search can follow the memory limit.
         """
         for name in ("tensor", "context", "expert", "micro", "recompute"):
             for direction in (1, -1):
-                yield from self._step(layer, {name: direction})
-        for one, other, sign in (
+                yield from self._nearest_in_direction(layer_layout, {name: direction})
+        for first_field, second_field, sign in (
             ("tensor", "micro", 1),
             ("context", "micro", 1),
             ("recompute", "micro", 1),
@@ -219,242 +242,279 @@ class Space:
             ("tensor", "expert", 1),
         ):
             for direction in (1, -1):
-                yield from self._step(layer, {one: direction, other: sign * direction})
+                yield from self._nearest_in_direction(
+                    layer_layout, {first_field: direction, second_field: sign * direction}
+                )
         for mode in (self._values["recompute"][0], self._values["recompute"][-1]):
-            if self.pipelines(layer._replace(recompute=mode)):
-                yield layer._replace(recompute=mode)
-        yield from self._completed(layer)
-        yield from self._multiples(layer)
+            if self.pipelines(layer_layout._replace(recompute=mode)):
+                yield layer_layout._replace(recompute=mode)
+        yield from self._usable_variants(layer_layout)
+        yield from self._iter_batch_multiples(layer_layout)
 
-    def _multiples(self, layer: LayerLayout) -> Iterator[LayerLayout]:
-        """Layouts whose micro-batch is larger by a prime factor.
+    def _iter_batch_multiples(self, layer_layout: LayerLayout) -> Iterator[LayerLayout]:
+        """Yield layouts whose micro-batch is larger by a prime factor.
 
-        The next larger size may divide the batch only under a deep pipeline. With 39
-        samples per GPU, a walk would go from 13 to 16 and stop before it reaches 39.
+        The next larger size may divide the batch only with a deep pipeline. With 39 samples per
+        GPU, local search would go from 13 to 16 and never reach 39.
         """
-        for micro in self._values["micro"]:
-            factor, rest = divmod(micro, layer.micro)
-            larger = layer._replace(micro=micro)
-            if not rest and len(divisors(factor)) == 2 and self.pipelines(larger):
+        for micro_batch_size in self._values["micro"]:
+            factor, remainder = divmod(micro_batch_size, layer_layout.micro)
+            larger = layer_layout._replace(micro=micro_batch_size)
+            if not remainder and len(divisors(factor)) == 2 and self.pipelines(larger):
                 yield larger
 
-    def _step(self, layer: LayerLayout, move: dict[str, int]) -> list[LayerLayout]:
-        """The nearest usable layout in a direction, if there is one."""
-        places = {name: self._values[name].index(getattr(layer, name)) for name in move}
+    def _nearest_in_direction(
+        self, layer_layout: LayerLayout, direction: dict[str, int]
+    ) -> list[LayerLayout]:
+        """Return the nearest valid layout in `direction`, as a list of at most one."""
+        indices = {
+            name: self._values[name].index(getattr(layer_layout, name)) for name in direction
+        }
         while True:
-            places = {name: place + move[name] for name, place in places.items()}
-            if not all(0 <= i < len(self._values[n]) for n, i in places.items()):
+            indices = {name: index + direction[name] for name, index in indices.items()}
+            if not all(0 <= i < len(self._values[name]) for name, i in indices.items()):
                 return []
-            moved = layer._replace(**{n: self._values[n][i] for n, i in places.items()})
-            if (moved.tensor > 1) == (layer.tensor > 1) and self.pipelines(moved):
-                return [moved]
-            if variants := self._completed(moved):
+            changed = layer_layout._replace(
+                **{name: self._values[name][i] for name, i in indices.items()}
+            )
+            if (changed.tensor > 1) == (layer_layout.tensor > 1) and self.pipelines(changed):
+                return [changed]
+            if variants := self._usable_variants(changed):
                 return variants[:1]
 
-    def pipelines(self, layer: LayerLayout) -> list[Layout]:
-        """A layout for each PP degree and rank order that can go with `layer`."""
-        if layer not in self._pipelines:
-            found = list(self._all_pipelines(layer)) if self._is_possible(layer) else []
+    def pipelines(self, layer_layout: LayerLayout) -> list[Layout]:
+        """Return a layout for each PP size and rank order that suits `layer_layout`."""
+        if layer_layout not in self._pipelines:
+            layouts = (
+                list(self._iter_pipelines(layer_layout)) if self._is_possible(layer_layout) else []
+            )
             keys = (*LayerLayout._fields, "pipeline", "order")
-            self._pipelines[layer] = [x for x in found if self.supports(x, keys)]
-        return self._pipelines[layer]
+            self._pipelines[layer_layout] = [
+                layout for layout in layouts if self.supports(layout, keys)
+            ]
+        return self._pipelines[layer_layout]
 
-    def _is_possible(self, layer: LayerLayout) -> bool:
-        tensor, tokens = layer.tensor, self._model.tokens_per_sample
-        if layer.sequence and (tensor == 1 or tokens % (tensor * layer.context)):
+    def _is_possible(self, layer_layout: LayerLayout) -> bool:
+        tp_size, tokens = layer_layout.tensor, self._model.tokens_per_sample
+        if layer_layout.sequence and (tp_size == 1 or tokens % (tp_size * layer_layout.context)):
             return False
-        if layer.expert_tensor and (not layer.sequence or layer.expert % tensor):
+        if layer_layout.expert_tensor and (
+            not layer_layout.sequence or layer_layout.expert % tp_size
+        ):
             return False
         for name in ("context_method", "recompute_modules"):
-            if getattr(layer, name) not in self._options(layer, name):
+            if getattr(layer_layout, name) not in self._field_values(layer_layout, name):
                 return False
-        is_ulysses = layer.context_method == "ulysses"
-        if is_ulysses and layer.context > 1 and self._heads % (tensor * layer.context):
+        is_ulysses = layer_layout.context_method == "ulysses"
+        if (
+            is_ulysses
+            and layer_layout.context > 1
+            and self._num_heads % (tp_size * layer_layout.context)
+        ):
             return False
-        return self.gpus % (tensor * layer.context) == 0
+        return self.num_gpus % (tp_size * layer_layout.context) == 0
 
-    def _all_pipelines(self, layer: LayerLayout) -> Iterator[Layout]:
-        rest = self.gpus // (layer.tensor * layer.context)
-        node = self._domain
-        for pipeline in self._open("pipeline", divisors(rest)):
-            data, remainder = divmod(rest, pipeline)
-            if remainder or self.samples % (data * layer.micro):
+    def _iter_pipelines(self, layer_layout: LayerLayout) -> Iterator[Layout]:
+        remaining_gpus = self.num_gpus // (layer_layout.tensor * layer_layout.context)
+        domain_size = self._domain_size
+        for pp_size in self._unless_pinned("pipeline", divisors(remaining_gpus)):
+            dp_size, remainder = divmod(remaining_gpus, pp_size)
+            if remainder or self.batch_size % (dp_size * layer_layout.micro):
                 continue
-            total = data * self._workers
-            layout = Layout(self._nodes, pipeline=pipeline, data=total, **layer._asdict())
+            global_dp_size = dp_size * self._num_workers
+            layout = Layout(
+                self._nodes, pipeline=pp_size, data=global_dp_size, **layer_layout._asdict()
+            )
             if (
-                pipeline > self._most_stages
-                or data * layer.context % layout.expert_ranks
-                or total not in self._open("data", [total])
+                pp_size > self._max_stages
+                or dp_size * layer_layout.context % layout.expert_ranks
+                or global_dp_size not in self._unless_pinned("data", [global_dp_size])
             ):
                 continue
-            is_placed = min(pipeline, data) > 1 and self.gpus > node > layer.tensor
-            has_choice = is_placed and layer.context == layer.expert == 1
-            for order in self._open("order", ORDERS if has_choice else ORDERS[:1]):
+            does_order_matter = (
+                min(pp_size, dp_size) > 1 and self.num_gpus > domain_size > layer_layout.tensor
+            )
+            has_choice = does_order_matter and layer_layout.context == layer_layout.expert == 1
+            for order in self._unless_pinned(
+                "order", RANK_ORDERS if has_choice else RANK_ORDERS[:1]
+            ):
                 yield layout._replace(order=order)
 
     @property
-    def _most_stages(self) -> int:
-        """The embedding and the head can each be a stage without a block [1]."""
+    def _max_stages(self) -> int:
+        """The stage limit; the embedding and the head can each form their own stage."""
         return len(self._model.layers)
 
-    def microbatches(self, layout: Layout) -> int:
-        """Micro-batches of one replica in a step [1]."""
-        return self.samples * self._workers // (layout.micro * layout.data)
+    def count_microbatches(self, layout: Layout) -> int:
+        """Return the number of micro-batches per replica and step."""
+        return self.batch_size * self._num_workers // (layout.micro * layout.data)
 
     def schedules(self, layout: Layout) -> Iterator[Layout]:
-        """`layout` with each pipeline schedule and number of virtual stages."""
-        pipeline, count = layout.pipeline, self.microbatches(layout)
-        most = min(self._most_stages // pipeline, _MAX_CHUNKS)
-        chunks = [
-            v
-            for v in range(2, most + 1)
-            if v <= _ANY_CHUNKS or self._most_stages % (pipeline * v) <= 2
+        """Yield `layout` with each pipeline schedule and number of virtual stages."""
+        pp_size, num_microbatches = layout.pipeline, self.count_microbatches(layout)
+        max_chunks = min(self._max_stages // pp_size, _MAX_CHUNKS)
+        chunk_counts = [
+            num_chunks
+            for num_chunks in range(2, max_chunks + 1)
+            if num_chunks <= _MAX_UNEVEN_CHUNKS or self._max_stages % (pp_size * num_chunks) <= 2
         ]
-        for name in self._open("schedule", SCHEDULES if pipeline > 1 else ["1f1b"]):
-            if SCHEDULES[name].allows(Shape(pipeline, count)):
+        for name in self._unless_pinned("schedule", SCHEDULES if pp_size > 1 else ["1f1b"]):
+            # A truthy result is the reason why the schedule cannot be used.
+            if SCHEDULES[name].validate(ScheduleConfig(pp_size, num_microbatches)):
                 continue
             is_interleaved = name == "interleaved"
-            found = [
-                layout._replace(schedule=name, chunks=v)
-                for v in self._open("chunks", chunks if is_interleaved else [1])
-                if (v > 1) == is_interleaved
+            variants = [
+                layout._replace(schedule=name, chunks=num_chunks)
+                for num_chunks in self._unless_pinned(
+                    "chunks", chunk_counts if is_interleaved else [1]
+                )
+                if (num_chunks > 1) == is_interleaved
             ]
-            if found and self.supports(found[0], ("schedule",)):
-                for overlap in self._overlaps(found[0]):
-                    yield from (x._replace(overlap_passes=overlap) for x in found)
+            if variants and self.supports(variants[0], ("schedule",)):
+                for overlap in self._overlap_options(variants[0]):
+                    yield from (variant._replace(overlap_passes=overlap) for variant in variants)
 
-    def _overlaps(self, layout: Layout) -> list[bool | None]:
-        """Values of `overlap_passes` to try; it hides the all-to-alls of experts."""
-        own = self._own.overlap_passes
-        if not can_pair(layout.schedule, layout.pipeline):
+    def _overlap_options(self, layout: Layout) -> list[bool | None]:
+        """Return the values of `overlap_passes` to try; it hides MoE all-to-alls."""
+        user_value = self._user_layout.overlap_passes
+        if not can_overlap_passes(layout.schedule, layout.pipeline):
             return [None]
-        if "overlap_passes" in self._request.kept or SCHEDULES[layout.schedule].is_paired:
-            return [own]
-        plain = None if own else own
-        can_gain = (own or layout.expert > 1) and self.microbatches(layout) > 1
+        if (
+            "overlap_passes" in self._request.pinned
+            or SCHEDULES[layout.schedule].overlaps_by_default
+        ):
+            return [user_value]
+        unpaired_value = None if user_value else user_value
+        can_gain = (user_value or layout.expert > 1) and self.count_microbatches(layout) > 1
         paired = layout._replace(overlap_passes=True)
         if can_gain and self.supports(paired, ("overlap_passes",)):
-            return [plain, True]
-        return [plain]
+            return [unpaired_value, True]
+        return [unpaired_value]
 
-    def most_interleaved(self, layout: Layout) -> Layout:
-        """`layout` with the most virtual stages and overlap; it need not be valid."""
+    def with_max_interleaving(self, layout: Layout) -> Layout:
+        """Maximize virtual stages and overlap; the result may be invalid."""
         if layout.pipeline > 1:
-            chunks = max(min(self._most_stages // layout.pipeline, _MAX_CHUNKS), 2)
+            chunks = max(min(self._max_stages // layout.pipeline, _MAX_CHUNKS), 2)
             layout = layout._replace(schedule="interleaved", chunks=chunks)
-        return layout._replace(overlap_passes=self._overlaps(layout)[-1])
+        return layout._replace(overlap_passes=self._overlap_options(layout)[-1])
 
     def shardings(self, layout: Layout) -> list[tuple[int, int | None]]:
-        """The ZeRO stages and shard group sizes to try first with a layout."""
+        """Return the ZeRO stages and shard group sizes to try first with a layout."""
         key = (layout[:6], layout.expert_tensor)
         if key not in self._shardings:
-            *groups, everyone = self._shard_groups(layout)
-            node = self._domain // layout.tensor
-            sizes = [_at_most(groups, max(node, 2))] if groups else []
+            *groups, all_replicas = self._shard_groups(layout)
+            domain_size = self._domain_size // layout.tensor
+            sizes = [_largest_at_most(groups, max(domain_size, 2))] if groups else []
             for size in groups:
-                if size >= _SHARD_STEP * sizes[-1]:
+                if size >= _SHARD_SIZE_RATIO * sizes[-1]:
                     sizes.append(size)
-            self._shardings[key] = self._with_groups(layout, [everyone, *sizes])
+            self._shardings[key] = self._supported_shardings(layout, [all_replicas, *sizes])
         return self._shardings[key]
 
     def _shard_groups(self, layout: Layout) -> list[int]:
-        """Sizes of groups that can shard the states; the last is all replicas."""
-        replicas = layout.data * layout.context // self._workers
-        sizes = (s for s in divisors(replicas) if s % layout.expert_ranks == 0)
-        return [s for s in sizes if s > 1] or [1]
+        """Return the possible shard group sizes; the last one spans all replicas."""
+        replicas = layout.data * layout.context // self._num_workers
+        sizes = (size for size in divisors(replicas) if size % layout.expert_ranks == 0)
+        return [size for size in sizes if size > 1] or [1]
 
-    def _with_groups(self, layout: Layout, groups: list[int]) -> list[tuple[int, int | None]]:
-        """The supported pairs of a ZeRO stage and one of `groups`."""
-        stages = self._open("zero", range(4) if max(groups) > 1 else [0])
+    def _supported_shardings(
+        self, layout: Layout, groups: list[int]
+    ) -> list[tuple[int, int | None]]:
+        """Return the supported pairs of a ZeRO stage and a size from `groups`."""
+        stages = self._unless_pinned("zero", range(4) if max(groups) > 1 else [0])
         return [
             (zero, shard)
             for zero in stages
-            for shard in self._open("shard", groups if zero else [None])
+            for shard in self._unless_pinned("shard", groups if zero else [None])
             if (shard is None) == (zero == 0)
             and (shard is None or shard in self._shard_groups(layout))
             and self.supports(layout._replace(zero=zero, shard=shard), ("zero", "shard"))
         ]
 
-    def keeps_stages(self, layout: Layout) -> bool:
-        """Whether a layout assigns blocks to stages as the kept keys require."""
-        kept = self._request.kept & {"balance", "stages"}
-        return all(getattr(layout, name) == getattr(self._own, name) for name in kept)
+    def respects_pinned_stages(self, layout: Layout) -> bool:
+        """Whether a layout's stage partition agrees with the pinned keys."""
+        pinned = self._request.pinned & {"balance", "stages"}
+        return all(getattr(layout, name) == getattr(self._user_layout, name) for name in pinned)
 
-    def with_own_stages(self, layout: Layout) -> Layout:
-        """`layout` with the plan's own way to assign blocks to stages."""
-        if "balance" not in self._request.kept and not self._own.stages:
+    def with_user_stages(self, layout: Layout) -> Layout:
+        """Return `layout` with the plan's own way of assigning blocks to stages."""
+        if "balance" not in self._request.pinned and not self._user_layout.stages:
             return layout._replace(balance="time", stages=None)
-        return layout._replace(balance=self._own.balance, stages=self._own.stages)
+        return layout._replace(balance=self._user_layout.balance, stages=self._user_layout.stages)
 
     def single_changes(self, layout: Layout) -> Iterator[Layout]:
-        """Layouts with another value of one field; `stages` may need a new value."""
-        everyone = self._shard_groups(layout)[-1]
-        for zero, shard in self._with_groups(layout, self._shard_groups(layout)):
-            if zero == layout.zero or shard in {None, layout.shard, everyone}:
+        """Yield layouts that differ in one field; `stages` may need a new value."""
+        all_replicas = self._shard_groups(layout)[-1]
+        for zero, shard in self._supported_shardings(layout, self._shard_groups(layout)):
+            if zero == layout.zero or shard in {None, layout.shard, all_replicas}:
                 yield layout._replace(zero=zero, shard=shard)
-        layer = LayerLayout.of(layout)
-        others = [
-            each
+        layer_layout = LayerLayout.from_layout(layout)
+        changed_layer_layouts = [
+            variant
             for name, values in self._values.items()
             for value in values
-            for each in self._with_value(layer, name, value)
+            for variant in self._with_value(layer_layout, name, value)
         ]
-        was_sharded_fully = layout.shard in {None, everyone}
-        for other in dict.fromkeys([layer, *others]):
-            for base in self.pipelines(other):
+        was_sharded_fully = layout.shard in {None, all_replicas}
+        for candidate in dict.fromkeys([layer_layout, *changed_layer_layouts]):
+            for base in self.pipelines(candidate):
                 is_same = (base.pipeline, base.order) == (layout.pipeline, layout.order)
-                if not is_same and other != layer:
+                if not is_same and candidate != layer_layout:
                     continue
                 groups = self._shard_groups(base)
                 is_full = was_sharded_fully or layout.shard not in groups
                 shard = layout.shard and (groups[-1] if is_full else layout.shard)
-                for each in self.schedules(base._replace(zero=layout.zero, shard=shard)):
+                for variant in self.schedules(base._replace(zero=layout.zero, shard=shard)):
                     if (
-                        (is_same and other == layer)
-                        or each.pipeline == 1
-                        or (each.schedule, each.chunks) == (layout.schedule, layout.chunks)
+                        (is_same and candidate == layer_layout)
+                        or variant.pipeline == 1
+                        or (variant.schedule, variant.chunks) == (layout.schedule, layout.chunks)
                     ):
-                        yield each
+                        yield variant
 
-    def _with_value(self, layer: LayerLayout, name: str, value: Any) -> list[LayerLayout]:
-        moved = layer._replace(**{name: value})
+    def _with_value(self, layer_layout: LayerLayout, name: str, value: Any) -> list[LayerLayout]:
+        changed = layer_layout._replace(**{name: value})
         if name == "tensor":
-            return self._completed(moved)
+            return self._usable_variants(changed)
         if name in {"context", "recompute"}:
-            return [x for x in self._completed(moved) if x[:5] == moved[:5]]
-        return [moved]
+            return [
+                variant for variant in self._usable_variants(changed) if variant[:5] == changed[:5]
+            ]
+        return [changed]
 
     def supports(self, layout: Layout, fields: Iterable[str]) -> bool:
         """Whether the library can launch a layout, as far as `fields` are concerned."""
         if not self._request.library:
             return True
-        keys = {KEYS[name] for name in fields}
-        return not any(fault.key in keys for fault in unsupported(self.sketch(layout)))
+        keys = {LAYOUT_KEYS[name] for name in fields}
+        return not any(
+            fault.key in keys
+            for fault in check_library_support(self.build_unvalidated_plan(layout))
+        )
 
-    def sketch(self, layout: Layout) -> Plan:
-        """One worker's plan with a layout, built without validation for speed."""
-        template = self.template(layout)
-        data = layout.data // self._workers
-        mesh = template.parallelism.with_derived(
+    def build_unvalidated_plan(self, layout: Layout) -> Plan:
+        """Build one worker's plan for a layout, skipping validation for speed."""
+        template = self.get_template(layout)
+        dp_size = layout.data // self._num_workers
+        parallelism = template.parallelism.with_derived(
             tensor=layout.tensor,
             pipeline=layout.pipeline,
             context=layout.context,
-            data=data,
+            data=dp_size,
             expert=layout.expert,
             virtual_stages=layout.chunks,
             recompute=layout.recompute,
             balance=layout.balance,
             order=layout.order,
             expert_tensor=layout.expert_tensor,
-            shard=layout.shard or data * layout.context,
+            shard=layout.shard or dp_size * layout.context,
             stages=layout.stages,
         )
         batch = template.batch.with_derived(micro=layout.micro)
-        return template.model_copy(update={"parallelism": mesh, "batch": batch})
+        return template.model_copy(update={"parallelism": parallelism, "batch": batch})
 
-    def template(self, layout: Layout) -> Plan:
-        """A plan with the library defaults that apply to a layout."""
+    def get_template(self, layout: Layout) -> Plan:
+        """Return a cached plan with the library defaults that apply to a layout."""
         key = (
             *(layout.tensor > 1, layout.pipeline > 1, layout.expert > 1),
             *(
@@ -468,21 +528,23 @@ class Space:
         )
         if key not in self._templates:
             plan = self._request.plan
-            given = {
+            overrides = {
                 name: value
-                for name, value in changes(plan, layout).items()
+                for name, value in layout_overrides(plan, layout).items()
                 if name.startswith("parallelism.")
             }
             tables = {name: self._sections[name] for name in ("model", "batch", "cluster")}
             tables["parallelism"] = self._tables.get("parallelism", {})
-            mesh = read_sections(tables, overrides_from(given))["parallelism"]
-            sections = with_library({**self._sections, "parallelism": mesh})
+            parallelism = parse_sections(tables, overrides_from_mapping(overrides))["parallelism"]
+            sections = with_library_defaults({**self._sections, "parallelism": parallelism})
             batch = sections["batch"].with_derived(micro=1)
-            sections["training"] = settled_formats(sections["training"], batch, mesh)
+            sections["training"] = resolve_gradient_precision(
+                sections["training"], batch, parallelism
+            )
             self._templates[key] = plan.model_copy(update=sections)
         return self._templates[key]
 
 
-def _at_most(values: list[int], limit: int) -> int:
-    """The largest of ascending `values` within `limit`, or else the first."""
+def _largest_at_most(values: list[int], limit: int) -> int:
+    """Return the largest of the sorted `values` within `limit`, or else the first."""
     return max((value for value in values if value <= limit), default=values[0])

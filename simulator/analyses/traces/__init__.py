@@ -1,5 +1,5 @@
-"""A profiler's trace beside the prediction of the same plan."""
+"""Compare a profiler trace with the prediction for the same plan."""
 
-from rehearsal.simulator.analyses.traces.beside import TraceComparison, compare_trace
+from rehearsal.simulator.analyses.traces.trace_comparison import TraceComparison, compare_trace
 
 __all__ = ["TraceComparison", "compare_trace"]

@@ -1,6 +1,6 @@
-"""A step as Horovod's Timeline has it: messages alone, and no kernels.
+"""Parse a Horovod Timeline, which records collectives but no kernels.
 
-Each tensor is a process of the trace, with one collective a step.
+Each tensor appears as one process of the trace, with one collective per step.
 """
 
 from __future__ import annotations
@@ -10,8 +10,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from statistics import mode
 from typing import Any
 
-from rehearsal.simulator.analyses.traces.intervals import Covered, Interval
-from rehearsal.simulator.analyses.traces.step import TracedStep, kind_of, microseconds
+from rehearsal.simulator.analyses.traces.intervals import Interval, IntervalUnion
+from rehearsal.simulator.analyses.traces.traced_step import (
+    TracedStep,
+    classify_collective,
+    event_interval,
+)
 
 _OPERATIONS = frozenset(
     {"ALLREDUCE", "ALLGATHER", "BROADCAST", "ALLTOALL", "REDUCESCATTER", "ADASUM"}
@@ -20,57 +24,70 @@ _Event = Mapping[str, Any]
 
 
 def is_horovod(events: Iterable[_Event]) -> bool:
-    """Whether events are those of a Horovod Timeline."""
+    """Whether the events come from a Horovod Timeline."""
     return any(str(event.get("name")).removeprefix("NEGOTIATE_") in _OPERATIONS for event in events)
 
 
 def read_horovod(events: Sequence[_Event], num_steps: int | None) -> TracedStep:
-    """Mean step of a timeline.
+    """Return the mean step of a timeline.
 
     Raises:
-        ValueError: no collective ends in it.
+        ValueError: the timeline has no completed collective.
     """
-    tensors: dict[Any, list[tuple[str, Interval]]] = defaultdict(list)
-    for name, tensor, interval in _operations(events):
-        if name in _OPERATIONS and name != "BROADCAST":  # which are sent at the start
-            kind = "all-reduce" if name == "ADASUM" else kind_of(name)
-            tensors[tensor].append((kind, interval))
-    if not tensors:
+    collectives_by_tensor: dict[Any, list[tuple[str, Interval]]] = defaultdict(list)
+    for name, tensor, interval in _iter_operations(events):
+        if name in _OPERATIONS and name != "BROADCAST":  # broadcasts occur only at start-up
+            kind = "all-reduce" if name == "ADASUM" else classify_collective(name)
+            collectives_by_tensor[tensor].append((kind, interval))
+    if not collectives_by_tensor:
         raise ValueError("it contains no completed Horovod collective")
-    count = num_steps or mode(len(found) for found in tensors.values())
-    usual = [found for found in tensors.values() if len(found) == count]
-    first = min(usual or tensors.values(), key=lambda found: found[0][1])
-    messages = [message for found in tensors.values() for message in found]
-    begin = min(each[0] for _, each in messages)
-    end = max(each[1] for _, each in messages)
-    step = (end - begin) / count
-    if len(first) > 1:
-        step = (first[-1][1][0] - first[0][1][0]) / (len(first) - 1)
+    step_count = num_steps or mode(
+        len(collectives) for collectives in collectives_by_tensor.values()
+    )
+    regular_tensors = [
+        collectives
+        for collectives in collectives_by_tensor.values()
+        if len(collectives) == step_count
+    ]
+    first_tensor = min(
+        regular_tensors or collectives_by_tensor.values(), key=lambda collectives: collectives[0][1]
+    )
+    messages = [
+        message for collectives in collectives_by_tensor.values() for message in collectives
+    ]
+    start = min(interval[0] for _, interval in messages)
+    end = max(interval[1] for _, interval in messages)
+    step_time = (end - start) / step_count
+    if len(first_tensor) > 1:
+        step_time = (first_tensor[-1][1][0] - first_tensor[0][1][0]) / (len(first_tensor) - 1)
     return TracedStep(
         source="Horovod Timeline",
-        num_steps=count,
-        step_time_s=step,
+        num_steps=step_count,
+        step_time_s=step_time,
         compute_s=None,
         exposed_s=None,
         under_way_s={
-            kind: Covered(e for own, e in messages if own == kind).within(begin, end) / count
+            kind: IntervalUnion(
+                interval for message_kind, interval in messages if message_kind == kind
+            ).length_within(start, end)
+            / step_count
             for kind in sorted({kind for kind, _ in messages})
         },
         idle_s=None,
     )
 
 
-def _operations(events: Iterable[_Event]) -> Iterable[tuple[str, Any, Interval]]:
-    """Name, tensor and time of what begins and ends; some events are complete."""
-    open_: dict[Any, list[_Event]] = defaultdict(list)
+def _iter_operations(events: Iterable[_Event]) -> Iterable[tuple[str, Any, Interval]]:
+    """Yield `(name, tensor, interval)` for complete events and begin/end pairs."""
+    open_events: dict[Any, list[_Event]] = defaultdict(list)
     for event in events:
-        place = event.get("pid"), event.get("tid")
+        thread = event.get("pid"), event.get("tid")
         if event.get("ph") == "X":
-            yield str(event.get("name")), event.get("pid"), microseconds(event)
+            yield str(event.get("name")), event.get("pid"), event_interval(event)
         elif event.get("ph") == "B":
-            open_[place].append(event)
-        elif event.get("ph") == "E" and open_[place]:
-            begun = open_[place].pop()
-            length = float(event["ts"]) - float(begun["ts"])
-            interval = microseconds({"ts": begun["ts"], "dur": length})
-            yield str(begun.get("name")), begun.get("pid"), interval
+            open_events[thread].append(event)
+        elif event.get("ph") == "E" and open_events[thread]:
+            begin_event = open_events[thread].pop()
+            duration = float(event["ts"]) - float(begin_event["ts"])
+            interval = event_interval({"ts": begin_event["ts"], "dur": duration})
+            yield str(begin_event.get("name")), begin_event.get("pid"), interval

@@ -1,4 +1,4 @@
-"""Times that many intervals cover together."""
+"""Unions of time intervals, for measuring busy and exposed time."""
 
 from __future__ import annotations
 
@@ -12,49 +12,53 @@ from rehearsal.topologies.units import Seconds
 Interval = tuple[Seconds, Seconds]
 
 
-class Covered:
-    """What intervals cover, each instant once."""
+class IntervalUnion:
+    """The union of time intervals, stored as sorted disjoint intervals."""
 
     def __init__(self, intervals: Iterable[Interval]) -> None:
-        self.begins: list[Seconds] = []
+        self.starts: list[Seconds] = []
         self.ends: list[Seconds] = []
-        for begin, end in sorted(intervals):
-            if self.ends and begin <= self.ends[-1]:
+        for start, end in sorted(intervals):
+            if self.ends and start <= self.ends[-1]:
                 self.ends[-1] = max(self.ends[-1], end)
             else:
-                self.begins.append(begin)
+                self.starts.append(start)
                 self.ends.append(end)
-        lengths = (e - b for b, e in zip(self.begins, self.ends, strict=True))
-        self._sums = [0.0, *accumulate(lengths)]
+        lengths = (end - start for start, end in zip(self.starts, self.ends, strict=True))
+        self._prefix_lengths = [0.0, *accumulate(lengths)]
 
-    def before(self, time: Seconds) -> Seconds:
-        """How much is covered before an instant [s].
+    def length_before(self, time: Seconds) -> Seconds:
+        """Return the covered time before `time` [s].
 
-        >>> Covered([(0.0, 2.0), (1.0, 3.0), (5.0, 6.0)]).before(5.5)
+        >>> IntervalUnion([(0.0, 2.0), (1.0, 3.0), (5.0, 6.0)]).length_before(5.5)
         3.5
         """
-        place = bisect_right(self.begins, time)
-        if not place:
+        index = bisect_right(self.starts, time)
+        if not index:
             return 0.0
-        last = min(time, self.ends[place - 1]) - self.begins[place - 1]
-        return self._sums[place - 1] + last
+        partial_length = min(time, self.ends[index - 1]) - self.starts[index - 1]
+        return self._prefix_lengths[index - 1] + partial_length
 
-    def within(self, begin: Seconds, end: Seconds) -> Seconds:
-        """How much is covered between two instants [s]."""
-        return self.before(end) - self.before(begin) if end > begin else 0.0
+    def length_within(self, start: Seconds, end: Seconds) -> Seconds:
+        """Return the covered time between `start` and `end` [s]."""
+        return self.length_before(end) - self.length_before(start) if end > start else 0.0
 
 
-def exposed(messages: Iterable[tuple[str, Interval]], compute: Covered) -> Mapping[str, Seconds]:
-    """Time of messages during which nothing is computed, by kind [s].
+def exposed_time_by_kind(
+    messages: Iterable[tuple[str, Interval]], compute: IntervalUnion
+) -> Mapping[str, Seconds]:
+    """Return the communication time that no compute overlaps, by kind [s].
 
-    An instant with several under way counts for the one that began first, as in
+    Where collectives overlap each other, the time goes to the one that started first, as in
     predictions.
     """
-    found: dict[str, Seconds] = defaultdict(float)
-    until = float("-inf")
-    for kind, (begin, end) in sorted(messages, key=lambda message: message[1]):
-        begin_new = max(begin, until)
-        if end > begin_new:
-            found[kind] += end - begin_new - compute.within(begin_new, end)
-            until = end
-    return found
+    exposed_times: dict[str, Seconds] = defaultdict(float)
+    counted_until = float("-inf")
+    for kind, (start, end) in sorted(messages, key=lambda message: message[1]):
+        uncounted_start = max(start, counted_until)
+        if end > uncounted_start:
+            exposed_times[kind] += (
+                end - uncounted_start - compute.length_within(uncounted_start, end)
+            )
+            counted_until = end
+    return exposed_times

@@ -1,9 +1,9 @@
-"""A step as PyTorch's profiler recorded it (Kineto's JSON).
+"""Parse a PyTorch profiler (Kineto) trace.
 
-On a GPU kernels and copies are what is computed, and NCCL's kernels are messages. On a
-CPU operators are, and messages are what the backend says of them (`gloo:all_reduce`).
-Steps are those that `profiler.step()` marks. The host can run ahead of the GPU, so a
-step ends with the last kernel that it launched.
+On a GPU, kernels and copies count as compute and NCCL kernels as communication. On a CPU, operators
+count as compute and backend events such as `gloo:all_reduce` as communication. Steps are delimited
+by `profiler.step()`. The host can run ahead of the GPU, so a step ends with the last kernel that it
+launched.
 """
 
 from __future__ import annotations
@@ -12,12 +12,20 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from rehearsal.simulator.analyses.traces.intervals import Covered, Interval, exposed
-from rehearsal.simulator.analyses.traces.step import TracedStep, kind_of, microseconds
+from rehearsal.simulator.analyses.traces.intervals import (
+    Interval,
+    IntervalUnion,
+    exposed_time_by_kind,
+)
+from rehearsal.simulator.analyses.traces.traced_step import (
+    TracedStep,
+    classify_collective,
+    event_interval,
+)
 
-_ON_DEVICE = frozenset({"kernel", "gpu_memcpy", "gpu_memset"})
-_LAUNCHES = frozenset({"cuda_runtime", "cuda_driver"})
-_BEFORE_2022 = {
+_DEVICE_CATEGORIES = frozenset({"kernel", "gpu_memcpy", "gpu_memset"})
+_LAUNCH_CATEGORIES = frozenset({"cuda_runtime", "cuda_driver"})
+_LEGACY_CATEGORIES = {
     "Kernel": "kernel",
     "Memcpy": "gpu_memcpy",
     "Memset": "gpu_memset",
@@ -25,9 +33,9 @@ _BEFORE_2022 = {
     "Runtime": "cuda_runtime",
 }
 """Today's names of the categories that older releases of Kineto wrote."""
-_BACKEND = re.compile(r"(?:gloo|nccl|mpi|ucc):(\w+)")
-_NO_COMPUTE = re.compile(r"(?:gloo|nccl|mpi|ucc|c10d|record_param_comms)\b")
-_WAITING = re.compile(r"barrier|recv_any", re.IGNORECASE)
+_BACKEND_OP_PATTERN = re.compile(r"(?:gloo|nccl|mpi|ucc):(\w+)")
+_NON_COMPUTE_PATTERN = re.compile(r"(?:gloo|nccl|mpi|ucc|c10d|record_param_comms)\b")
+_WAIT_OP_PATTERN = re.compile(r"barrier|recv_any", re.IGNORECASE)
 
 _Event = Mapping[str, Any]
 
@@ -35,128 +43,156 @@ _Event = Mapping[str, Any]
 def read_kineto(
     document: Mapping[str, Any], events: Sequence[_Event], num_steps: int | None
 ) -> TracedStep:
-    """Mean step of a trace.
+    """Return the mean step of a trace.
 
     Args:
-        document: all of it but the events.
-        events: complete ones.
-        num_steps: that it has, if it marks none.
+        document: The top-level JSON object of the trace.
+        events: Its complete (`X`) events.
+        num_steps: The step count, for a trace without step markers.
 
     Raises:
-        ValueError: nothing in it computes.
+        ValueError: the trace has no compute events.
     """
-    device = [event for event in events if _category(event) in _ON_DEVICE]
-    messages = list(_messages(device or events, is_device=bool(device)))
+    device_events = [event for event in events if _category(event) in _DEVICE_CATEGORIES]
+    messages = list(_iter_collectives(device_events or events, is_device=bool(device_events)))
     compute = [
-        microseconds(event)
-        for event in device or events
-        if (device or (_category(event) == "cpu_op" and not _is_mark(event)))
-        and not _is_message(event)
-        and not _NO_COMPUTE.match(str(event.get("name")))
+        event_interval(event)
+        for event in device_events or events
+        if (device_events or (_category(event) == "cpu_op" and not _is_step_marker(event)))
+        and not _is_nccl_event(event)
+        and not _NON_COMPUTE_PATTERN.match(str(event.get("name")))
     ]
     if not compute:
         raise ValueError("contains no kernel or operator events; was the profiler active?")
-    begin, end, count = _window(events, [*compute, *(m for _, m in messages)])
-    count = num_steps or count
-    inside = [(kind, _cut(each, begin, end)) for kind, each in messages]
-    covered = Covered(compute)
-    computed = covered.within(begin, end)
-    waits = exposed(inside, covered)
-    kinds = sorted({kind for kind, _ in inside})
-    under_way = {
-        kind: Covered(each for own, each in inside if own == kind).within(begin, end)
+    start, end, step_count = _find_step_window(
+        events, [*compute, *(interval for _, interval in messages)]
+    )
+    step_count = num_steps or step_count
+    clipped_messages = [(kind, _clip(interval, start, end)) for kind, interval in messages]
+    compute_union = IntervalUnion(compute)
+    compute_time = compute_union.length_within(start, end)
+    exposed_times = exposed_time_by_kind(clipped_messages, compute_union)
+    kinds = sorted({kind for kind, _ in clipped_messages})
+    total_times = {
+        kind: IntervalUnion(
+            interval for message_kind, interval in clipped_messages if message_kind == kind
+        ).length_within(start, end)
         for kind in kinds
     }
-    idle = end - begin - computed - sum(waits.values())
-    place = document.get("distributedInfo")
-    place = place if isinstance(place, Mapping) else {}
-    rank, world_size = place.get("rank"), place.get("world_size")
+    idle = end - start - compute_time - sum(exposed_times.values())
+    distributed_info = document.get("distributedInfo")
+    distributed_info = distributed_info if isinstance(distributed_info, Mapping) else {}
+    rank, world_size = distributed_info.get("rank"), distributed_info.get("world_size")
     return TracedStep(
         source="PyTorch profiler" + f", rank {rank}" * (rank is not None),
-        num_steps=count,
-        step_time_s=(end - begin) / count,
-        compute_s=computed / count,
-        exposed_s={kind: time / count for kind, time in waits.items()},
-        under_way_s={kind: time / count for kind, time in under_way.items()},
-        idle_s=idle / count,
+        num_steps=step_count,
+        step_time_s=(end - start) / step_count,
+        compute_s=compute_time / step_count,
+        exposed_s={kind: time / step_count for kind, time in exposed_times.items()},
+        under_way_s={kind: time / step_count for kind, time in total_times.items()},
+        idle_s=idle / step_count,
         world_size=world_size if isinstance(world_size, int) else None,
     )
 
 
 def _category(event: _Event) -> str:
     category = str(event.get("cat"))
-    return _BEFORE_2022.get(category, category)
+    return _LEGACY_CATEGORIES.get(category, category)
 
 
-def _is_mark(event: _Event) -> bool:
+def _is_step_marker(event: _Event) -> bool:
     return str(event.get("name")).startswith("ProfilerStep")
 
 
-def _is_message(event: _Event) -> bool:
+def _is_nccl_event(event: _Event) -> bool:
     return "nccl" in str(event.get("name")).lower()
 
 
-def _messages(events: Iterable[_Event], *, is_device: bool) -> Iterable[tuple[str, Interval]]:
-    """Messages by kind: kernels of NCCL, or what a backend recorded."""
+def _iter_collectives(
+    events: Iterable[_Event], *, is_device: bool
+) -> Iterable[tuple[str, Interval]]:
+    """Yield the kind and interval of each NCCL kernel or CPU backend operation."""
     for event in events:
         name = str(event.get("name"))
         if is_device:
-            if _is_message(event):
-                arguments = event.get("args")
-                known = isinstance(arguments, Mapping) and arguments.get("Collective name")
-                yield kind_of(str(known or name)), microseconds(event)
-        elif (found := _BACKEND.match(name)) and not _WAITING.search(name):
-            yield kind_of(found[1]), microseconds(event)
+            if _is_nccl_event(event):
+                args = event.get("args")
+                collective_name = isinstance(args, Mapping) and args.get("Collective name")
+                yield classify_collective(str(collective_name or name)), event_interval(event)
+        elif (match := _BACKEND_OP_PATTERN.match(name)) and not _WAIT_OP_PATTERN.search(name):
+            yield classify_collective(match[1]), event_interval(event)
 
 
-def _window(events: Sequence[_Event], used: Sequence[Interval]) -> tuple[float, float, int]:
-    """Where the steps begin and end, and how many there are."""
-    marks = [event for event in events if _is_mark(event)]
-    if not marks:
-        return min(used)[0], max(end for _, end in used), 1
-    on_gpu = [event for event in marks if _category(event) == "gpu_user_annotation"]
-    on_host = [event for event in marks if _category(event) != "gpu_user_annotation"]
+def _find_step_window(
+    events: Sequence[_Event], busy_intervals: Sequence[Interval]
+) -> tuple[float, float, int]:
+    """Return the start and end of the profiled steps, and their number."""
+    markers = [event for event in events if _is_step_marker(event)]
+    if not markers:
+        return min(busy_intervals)[0], max(end for _, end in busy_intervals), 1
+    on_gpu = [event for event in markers if _category(event) == "gpu_user_annotation"]
+    on_host = [event for event in markers if _category(event) != "gpu_user_annotation"]
     kernels = _kernels_with_launches(events)
     has_launches = any(launch is not None for launch, _ in kernels)
-    marks = on_host if on_host and (has_launches or not on_gpu) else on_gpu
-    steps = [microseconds(event) for event in marks]
-    begin, end = min(steps)[0], max(end for _, end in steps)
-    # The GPU's marks repeat on every stream.
-    count = len({str(m.get("name")) for m in marks}) if marks is on_gpu else len(marks)
-    own = [
+    markers = on_host if on_host and (has_launches or not on_gpu) else on_gpu
+    steps = [event_interval(event) for event in markers]
+    start, end = min(steps)[0], max(end for _, end in steps)
+    # GPU step markers repeat on every stream.
+    num_steps = (
+        len({str(marker.get("name")) for marker in markers}) if markers is on_gpu else len(markers)
+    )
+    launched_kernels = [
         (interval, launch)
         for launch, interval in kernels
-        if launch is not None and begin <= launch <= end
+        if launch is not None and start <= launch <= end
     ]
-    if not own:
-        return begin, max([end, *(b for _, (a, b) in kernels if a < end)]), count
-    (first, _), launch = min(own)
-    last = max(finish for (_, finish), _ in own)
-    earlier = [min(b, first) for _, (a, b) in kernels if a < first]
-    # If the host ends ahead, it began ahead too: by as long as the first kernel queued.
-    queued = first - launch if last > end else 0.0
-    return max([begin + queued, *earlier]), max(end, last), count
+    if not launched_kernels:
+        return (
+            start,
+            max(
+                [
+                    end,
+                    *(
+                        kernel_end
+                        for _, (kernel_start, kernel_end) in kernels
+                        if kernel_start < end
+                    ),
+                ]
+            ),
+            num_steps,
+        )
+    (first_start, _), launch = min(launched_kernels)
+    last_end = max(finish for (_, finish), _ in launched_kernels)
+    earlier_ends = [
+        min(kernel_end, first_start)
+        for _, (kernel_start, kernel_end) in kernels
+        if kernel_start < first_start
+    ]
+    # If the host finishes ahead of the GPU, it also started ahead, by the time that the first
+    # kernel waited in the queue.
+    queue_time = first_start - launch if last_end > end else 0.0
+    return max([start + queue_time, *earlier_ends]), max(end, last_end), num_steps
 
 
 def _kernels_with_launches(events: Sequence[_Event]) -> list[tuple[float | None, Interval]]:
-    """When each kernel or copy was launched, if that is recorded, and when it ran."""
+    """Return each kernel's or copy's launch time, if recorded, and its interval."""
 
-    def correlation(event: _Event) -> int | None:
-        arguments = event.get("args")
-        found = arguments.get("correlation") if isinstance(arguments, Mapping) else None
-        return found if isinstance(found, int) else None
+    def correlation_id(event: _Event) -> int | None:
+        args = event.get("args")
+        value = args.get("correlation") if isinstance(args, Mapping) else None
+        return value if isinstance(value, int) else None
 
     launches = {
-        correlation(event): microseconds(event)[0]
+        correlation_id(event): event_interval(event)[0]
         for event in events
-        if _category(event) in _LAUNCHES and correlation(event) is not None
+        if _category(event) in _LAUNCH_CATEGORIES and correlation_id(event) is not None
     }
     return [
-        (launches.get(correlation(event)), microseconds(event))
+        (launches.get(correlation_id(event)), event_interval(event))
         for event in events
-        if _category(event) in _ON_DEVICE
+        if _category(event) in _DEVICE_CATEGORIES
     ]
 
 
-def _cut(interval: Interval, begin: float, end: float) -> Interval:
-    return max(interval[0], begin), min(interval[1], end)
+def _clip(interval: Interval, start: float, end: float) -> Interval:
+    return max(interval[0], start), min(interval[1], end)

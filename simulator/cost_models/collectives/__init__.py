@@ -1,7 +1,16 @@
-"""Collectives: for each pattern and algorithm what it costs and what it sends."""
+"""Collective algorithms: the cost and the message schedule of each."""
 
-from rehearsal.simulator.cost_models.collectives.algorithm import Algorithm, Pattern
-from rehearsal.simulator.cost_models.collectives.options import DEFAULTS, Options
-from rehearsal.simulator.cost_models.collectives.table import TABLE
+from rehearsal.simulator.cost_models.collectives.algorithm import (
+    CollectiveAlgorithm,
+    CollectivePattern,
+)
+from rehearsal.simulator.cost_models.collectives.options import DEFAULT_OPTIONS, CollectiveOptions
+from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
 
-__all__ = ["DEFAULTS", "TABLE", "Algorithm", "Options", "Pattern"]
+__all__ = [
+    "COLLECTIVE_ALGORITHMS",
+    "DEFAULT_OPTIONS",
+    "CollectiveAlgorithm",
+    "CollectiveOptions",
+    "CollectivePattern",
+]

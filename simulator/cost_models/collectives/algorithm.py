@@ -1,7 +1,7 @@
-"""One algorithm of one pattern: its cost, its sends, and where it applies.
+"""A collective algorithm: its cost, its message schedule and its constraints.
 
-The sends come from NumPy code that is loaded when they are asked for; the cost is a
-formula, which a plain prediction has without it.
+The cost is a closed form, so a plain prediction needs no NumPy. The modules that build message
+schedules use NumPy and are imported on demand.
 """
 
 from __future__ import annotations
@@ -11,14 +11,18 @@ from dataclasses import dataclass
 from importlib import import_module
 from typing import TYPE_CHECKING, Literal
 
-from rehearsal.simulator.cost_models.collectives.options import DEFAULTS, Options, chosen
+from rehearsal.simulator.cost_models.collectives.options import (
+    DEFAULT_OPTIONS,
+    CollectiveOptions,
+    resolve_options,
+)
 from rehearsal.simulator.cost_models.formulas.collectives import CollectiveCost, collective_time
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.cost_models.collectives.rounds import Round, Step
+    from rehearsal.simulator.cost_models.collectives.rounds import CollectiveStep, Round
 
-Pattern = Literal[
+CollectivePattern = Literal[
     "all-reduce",
     "reduce-scatter",
     "all-gather",
@@ -35,42 +39,36 @@ Pattern = Literal[
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Algorithm:
-    """A row of the table.
+class CollectiveAlgorithm:
+    """One algorithm for one collective, such as a ring all-reduce.
+
+    The `size` that the methods take is in bytes, in NCCL's convention for the pattern.
 
     Attributes:
-        pattern: what it does.
-        name: how.
-        formula: its cost from size, ranks and the options in `priced`.
-        source: of its sends, `module.function` in this package; takes ranks, size
-            and the options in `options`.
-        options: that its sends depend on.
-        priced: that its cost depends on.
-        fault: of ranks and options, why it cannot be done; empty if it can.
-        is_in_switch: whether participant n is a switch that adds.
-        is_only_asked: whether a plan has to name it: no library chooses it by itself.
+        formula: Computes the cost from size, rank count and `cost_options`.
+        schedule_builder: `module.function` in this package that builds the message schedule from
+            rank count, size and `schedule_options`.
+        validate: Returns why a rank count or option is unsupported, or "".
+        is_in_switch: Whether participant n is a switch that reduces.
+        is_explicit_only: Whether a plan must name it, because no library selects it.
     """
 
-    pattern: Pattern
+    pattern: CollectivePattern
     name: str
     formula: Callable[..., CollectiveCost]
-    source: str
-    fault: Callable[[int, Options], str]
-    options: tuple[str, ...] = ()
-    priced: tuple[str, ...] = ()
+    schedule_builder: str
+    validate: Callable[[int, CollectiveOptions], str]
+    schedule_options: tuple[str, ...] = ()
+    cost_options: tuple[str, ...] = ()
     is_in_switch: bool = False
-    is_only_asked: bool = False
+    is_explicit_only: bool = False
 
-    def cost(self, size: Bytes, num_ranks: Count, options: Options = DEFAULTS) -> CollectiveCost:
-        """Rounds, bytes of the busiest ports, and bytes of all sends.
-
-        Args:
-            size: S, in NCCL's convention for the pattern; a number or an array [B].
-            num_ranks: n, a number or an array [1].
-            options: choices within the algorithm.
-        """
-        choices = chosen(self.priced, num_ranks, options)
-        return self.formula(size, num_ranks, **choices)
+    def cost(
+        self, size: Bytes, num_ranks: Count, options: CollectiveOptions = DEFAULT_OPTIONS
+    ) -> CollectiveCost:
+        """Return the rounds and the traffic; sizes and ranks may be arrays."""
+        kwargs = resolve_options(self.cost_options, num_ranks, options)
+        return self.formula(size, num_ranks, **kwargs)
 
     def time(
         self,
@@ -78,96 +76,67 @@ class Algorithm:
         num_ranks: Count,
         latency: Seconds,
         bandwidth: BytesPerSecond,
-        options: Options = DEFAULTS,
+        options: CollectiveOptions = DEFAULT_OPTIONS,
     ) -> Seconds:
-        """Time on an idle crossbar.
+        """Return the time on an idle crossbar.
 
-        Args:
-            size: S, in NCCL's convention for the pattern [B].
-            num_ranks: n [1].
-            latency: α, per message [s].
-            bandwidth: of each participant's link, per direction [B/s].
-            options: choices within the algorithm.
+        `latency` is per message, and `bandwidth` is per link and direction.
         """
         return collective_time(self.cost(size, num_ranks, options), latency, bandwidth)
 
-    def steps(self, num_ranks: Count, size: Bytes = 0.0, options: Options = DEFAULTS) -> Count:
-        """Rounds, one after the other.
-
-        Args:
-            num_ranks: n [1].
-            size: S, on which the pieces of a pipeline depend [B].
-            options: choices within the algorithm.
-        """
+    def num_steps(
+        self, num_ranks: Count, size: Bytes = 0.0, options: CollectiveOptions = DEFAULT_OPTIONS
+    ) -> Count:
+        """Return the number of sequential rounds; `size` matters only if pipelined."""
         return self.cost(size, num_ranks, options).steps
 
-    def wire_bytes(self, size: Bytes, num_ranks: Count, options: Options = DEFAULTS) -> Bytes:
-        """Bytes of all sends.
-
-        Args:
-            size: S, in NCCL's convention for the pattern [B].
-            num_ranks: n [1].
-            options: choices within the algorithm.
-        """
+    def wire_bytes(
+        self, size: Bytes, num_ranks: Count, options: CollectiveOptions = DEFAULT_OPTIONS
+    ) -> Bytes:
+        """Return the total bytes of all sends."""
         return self.cost(size, num_ranks, options).wire_bytes
 
-    def sends(self, num_ranks: int, size: Bytes, options: Options = DEFAULTS) -> list[Step]:
-        """Rounds together with the blocks that they carry.
-
-        Args:
-            num_ranks: n [1].
-            size: S, in NCCL's convention for the pattern [B].
-            options: choices within the algorithm.
+    def build_steps(
+        self, num_ranks: int, size: Bytes, options: CollectiveOptions = DEFAULT_OPTIONS
+    ) -> list[CollectiveStep]:
+        """Build the rounds, together with the data blocks that they carry.
 
         Raises:
-            ValueError: it cannot be done, see `allows`.
+            ValueError: The rank count or an option is unsupported.
         """
-        fault = self.allows(num_ranks, options)
-        if fault:
-            raise ValueError(f"{self.pattern} by {self.name}: {fault}")
-        module, _, function = self.source.partition(".")
-        make = getattr(
+        reason = self.unsupported_reason(num_ranks, options)
+        if reason:
+            raise ValueError(f"{self.pattern} by {self.name}: {reason}")
+        module, _, function = self.schedule_builder.partition(".")
+        builder = getattr(
             import_module(f"rehearsal.simulator.cost_models.collectives.{module}"), function
         )
-        choices = chosen(self.options, num_ranks, options)
-        steps: list[Step] = make(num_ranks, size, **choices)
+        kwargs = resolve_options(self.schedule_options, num_ranks, options)
+        steps: list[CollectiveStep] = builder(num_ranks, size, **kwargs)
         return steps
 
-    def rounds(self, num_ranks: int, size: Bytes, options: Options = DEFAULTS) -> list[Round]:
-        """Sends and their sizes, round by round.
-
-        Args:
-            num_ranks: n [1].
-            size: S, in NCCL's convention for the pattern [B].
-            options: choices within the algorithm.
+    def build_rounds(
+        self, num_ranks: int, size: Bytes, options: CollectiveOptions = DEFAULT_OPTIONS
+    ) -> list[Round]:
+        """Build the senders, receivers and message sizes of each round.
 
         Raises:
-            ValueError: it cannot be done, see `allows`.
+            ValueError: The rank count or an option is unsupported.
         """
-        return [step.round for step in self.sends(num_ranks, size, options)]
+        return [step.round for step in self.build_steps(num_ranks, size, options)]
 
-    def allows(self, num_ranks: int, options: Options = DEFAULTS) -> str:
-        """Reason why it cannot be done; empty if it can.
-
-        Args:
-            num_ranks: n [1].
-            options: choices within the algorithm.
-        """
+    def unsupported_reason(
+        self, num_ranks: int, options: CollectiveOptions = DEFAULT_OPTIONS
+    ) -> str:
+        """Return why the algorithm cannot run, or an empty string if it can."""
         if num_ranks < 1:
             return f"takes at least one rank, not {num_ranks}"
-        return self.fault(num_ranks, options)
+        return self.validate(num_ranks, options)
 
-    def num_participants(self, num_ranks: int, options: Options = DEFAULTS) -> int:
-        """Number of endpoints: ranks, and servers on hosts of their own.
-
-        The switch is no endpoint.
-
-        Args:
-            num_ranks: n, ranks, or workers [1].
-            options: choices within the algorithm.
-        """
+    def num_participants(self, num_ranks: int, options: CollectiveOptions = DEFAULT_OPTIONS) -> int:
+        """Return the number of ranks and dedicated servers; a switch does not count."""
         if self.pattern not in {"push", "pull"} or options.is_colocated:
             return num_ranks
-        if "num_servers" not in self.options:
+        if "num_servers" not in self.schedule_options:
             return num_ranks + 1
-        return num_ranks + int(chosen(["num_servers"], num_ranks, options)["num_servers"])
+        return num_ranks + int(resolve_options(["num_servers"], num_ranks, options)["num_servers"])

@@ -1,7 +1,7 @@
-"""Exchanges at doubling or halving distances, ⌈log₂ n⌉ rounds of them.
+"""Message schedules of recursive doubling and halving, in ⌈log₂ n⌉ rounds.
 
-Where the number of ranks is no power of two, the excess ranks of an all-reduce first
-add theirs to a partner's, and get the result from it in the end.
+If the rank count is not a power of two, each excess rank of an all-reduce first reduces its buffer
+into a partner's and receives the result from it at the end.
 """
 
 from __future__ import annotations
@@ -10,152 +10,134 @@ from functools import partial
 
 import numpy as np
 
-from rehearsal.simulator.cost_models.collectives.rounds import Integers, Step, ranges, step
+from rehearsal.simulator.cost_models.collectives.rounds import (
+    CollectiveStep,
+    IntArray,
+    block_ranges,
+    make_step,
+)
 
 
-def doubling_all_reduce(num_ranks: int, size: float) -> list[Step]:
-    """Sends of a recursive-doubling all-reduce: whole buffers, log₂ n times.
-
-    Args:
-        num_ranks: n, ranks [1].
-        size: S, buffer per rank [B].
-    """
-    active, excess = _folded(num_ranks)
-    place = np.arange(len(active))
-    whole = ranges(np.zeros_like(place), 1)
+def doubling_all_reduce(num_ranks: int, size: float) -> list[CollectiveStep]:
+    """Build a recursive-doubling all-reduce, which sends full buffers log₂ n times."""
+    active, excess = _split_excess_ranks(num_ranks)
+    position = np.arange(len(active))
+    all_blocks = block_ranges(np.zeros_like(position), 1)
     steps = [
-        step(active, active[place ^ (1 << bit)], size, whole, num_blocks=1, adds=True)
+        make_step(
+            active, active[position ^ (1 << bit)], size, all_blocks, num_blocks=1, accumulate=True
+        )
         for bit in range(len(active).bit_length() - 1)
     ]
-    return _with_excess(active, excess, size, steps, num_blocks=1)
+    return _add_excess_steps(active, excess, size, steps, num_blocks=1)
 
 
-def halving_doubling_all_reduce(num_ranks: int, size: float) -> list[Step]:
-    """Sends of Rabenseifner's all-reduce: halves, quarters, and back.
-
-    The largest messages go the shortest distance.
-
-    Args:
-        num_ranks: n, ranks [1].
-        size: S, buffer per rank [B].
-    """
-    active, excess = _folded(num_ranks)
-    members = active[_reversed_bits(len(active))]
-    steps = [*_halving(members, size, adds=True), *reversed(_halving(members, size, adds=False))]
-    return _with_excess(active, excess, size, steps, num_blocks=len(active))
+def halving_doubling_all_reduce(num_ranks: int, size: float) -> list[CollectiveStep]:
+    """Build Rabenseifner's all-reduce: recursive halving, then recursive doubling."""
+    active, excess = _split_excess_ranks(num_ranks)
+    # Bit-reversed order sends the largest messages the shortest distance.
+    members = active[_bit_reversal_permutation(len(active))]
+    steps = [
+        *_halving_steps(members, size, accumulate=True),
+        *reversed(_halving_steps(members, size, accumulate=False)),
+    ]
+    return _add_excess_steps(active, excess, size, steps, num_blocks=len(active))
 
 
-def halving_reduce_scatter(num_ranks: int, size: float) -> list[Step]:
-    """Sends of a recursive-halving reduce-scatter; rank r ends with block r.
-
-    Args:
-        num_ranks: n, ranks, a power of two [1].
-        size: S, input of each rank [B].
-    """
-    return _halving(np.arange(num_ranks), size, adds=True)
+def halving_reduce_scatter(num_ranks: int, size: float) -> list[CollectiveStep]:
+    """Build a recursive-halving reduce-scatter; rank r ends with block r."""
+    return _halving_steps(np.arange(num_ranks), size, accumulate=True)
 
 
-def doubling_all_gather(num_ranks: int, size: float) -> list[Step]:
-    """Sends of a recursive-doubling all-gather; rank r begins with block r.
-
-    Args:
-        num_ranks: n, ranks, a power of two [1].
-        size: S, output of each rank [B].
-    """
-    return _halving(np.arange(num_ranks), size, adds=False)[::-1]
+def doubling_all_gather(num_ranks: int, size: float) -> list[CollectiveStep]:
+    """Build a recursive-doubling all-gather; rank r starts with block r."""
+    return _halving_steps(np.arange(num_ranks), size, accumulate=False)[::-1]
 
 
-def bruck_all_gather(num_ranks: int, size: float) -> list[Step]:
-    """Sends of Bruck's all-gather: in round k, to the rank 2^k before.
-
-    Args:
-        num_ranks: n, ranks [1].
-        size: S, output of each rank [B].
-    """
+def bruck_all_gather(num_ranks: int, size: float) -> list[CollectiveStep]:
+    """Build Bruck's all-gather: in round k, rank r sends to rank r - 2^k."""
     rank = np.arange(num_ranks)
     distances = [1 << bit for bit in range((num_ranks - 1).bit_length())]
     widths = [min(distance, num_ranks - distance) for distance in distances]
     return [
-        step(
+        make_step(
             rank,
             (rank - distance) % num_ranks,
             size * width / num_ranks,
-            partial(_wrapped, width=width, num_ranks=num_ranks),
+            partial(_wrapped_blocks, width=width, num_ranks=num_ranks),
             num_blocks=num_ranks,
-            adds=False,
+            accumulate=False,
         )
         for distance, width in zip(distances, widths, strict=True)
     ]
 
 
-def aggregated_reduce_scatter(num_ranks: int, size: float) -> list[Step]:
-    """Sends of a reduce-scatter by aggregated trees: Bruck's all-gather from its end.
-
-    Args:
-        num_ranks: n, ranks [1].
-        size: S, input of each rank [B].
-    """
+def aggregated_reduce_scatter(num_ranks: int, size: float) -> list[CollectiveStep]:
+    """Build a PAT reduce-scatter, which is Bruck's all-gather in reverse."""
     return [
-        each._replace(
-            round=each.round._replace(sender=each.round.receiver, receiver=each.round.sender),
-            adds=~each.adds,
+        step._replace(
+            round=step.round._replace(sender=step.round.receiver, receiver=step.round.sender),
+            accumulate=~step.accumulate,
         )
-        for each in reversed(bruck_all_gather(num_ranks, size))
+        for step in reversed(bruck_all_gather(num_ranks, size))
     ]
 
 
-def _wrapped(_repetition: int, *, width: int, num_ranks: int) -> Integers:
+def _wrapped_blocks(_repetition: int, *, width: int, num_ranks: int) -> IntArray:
     return (np.arange(num_ranks)[:, None] + np.arange(width)) % num_ranks
 
 
-def _halving(members: Integers, size: float, *, adds: bool) -> list[Step]:
-    """Exchanges of halves, then quarters, until place i is left with block i.
+def _halving_steps(members: IntArray, size: float, *, accumulate: bool) -> list[CollectiveStep]:
+    """Exchange halves, then quarters, until position i is left with block i.
 
-    If nothing is added these are, from last to first, the steps of an all-gather:
-    each place sends what it has, not what it is to give away.
+    Without `accumulate`, the steps in reverse order form an all-gather: each position sends the
+    blocks that it keeps instead of those that it gives away.
     """
-    num = len(members)
-    place = np.arange(num)
-    distances = [num >> bit for bit in range(1, num.bit_length())]
+    num_members = len(members)
+    position = np.arange(num_members)
+    distances = [num_members >> bit for bit in range(1, num_members.bit_length())]
     return [
-        step(
+        make_step(
             members,
-            members[place ^ distance],
-            size * distance / num,
-            ranges((place ^ distance if adds else place) & -distance, distance),
-            num_blocks=num,
-            adds=adds,
+            members[position ^ distance],
+            size * distance / num_members,
+            block_ranges((position ^ distance if accumulate else position) & -distance, distance),
+            num_blocks=num_members,
+            accumulate=accumulate,
         )
         for distance in distances
     ]
 
 
-def _folded(num_ranks: int) -> tuple[Integers, Integers]:
-    """The largest power of two of ranks, and the excess; the i-th has the i-th's."""
-    most = 1 << (num_ranks.bit_length() - 1)
-    num_excess = num_ranks - most
-    pairs = np.arange(2 * num_excess)
-    others = np.arange(2 * num_excess, num_ranks)
-    return np.concatenate([pairs[::2], others]), pairs[1::2]
+def _split_excess_ranks(num_ranks: int) -> tuple[IntArray, IntArray]:
+    """Return 2^k active ranks and the rest; excess rank i pairs with active rank i."""
+    num_active = 1 << (num_ranks.bit_length() - 1)
+    num_excess = num_ranks - num_active
+    paired_ranks = np.arange(2 * num_excess)
+    unpaired_ranks = np.arange(2 * num_excess, num_ranks)
+    return np.concatenate([paired_ranks[::2], unpaired_ranks]), paired_ranks[1::2]
 
 
-def _with_excess(
-    active: Integers, excess: Integers, size: float, steps: list[Step], num_blocks: int
-) -> list[Step]:
+def _add_excess_steps(
+    active: IntArray, excess: IntArray, size: float, steps: list[CollectiveStep], num_blocks: int
+) -> list[CollectiveStep]:
     if not len(excess):
         return steps
     partner = active[: len(excess)]
-    whole = ranges(np.zeros_like(excess), num_blocks)
-    into = step(excess, partner, size, whole, num_blocks=num_blocks, adds=True)
-    back = step(partner, excess, size, whole, num_blocks=num_blocks, adds=False)
-    return [into, *steps, back]
+    all_blocks = block_ranges(np.zeros_like(excess), num_blocks)
+    reduce_step = make_step(
+        excess, partner, size, all_blocks, num_blocks=num_blocks, accumulate=True
+    )
+    result_step = make_step(
+        partner, excess, size, all_blocks, num_blocks=num_blocks, accumulate=False
+    )
+    return [reduce_step, *steps, result_step]
 
 
-def _reversed_bits(num: int) -> Integers:
-    """Each place's bits from last to first."""
-    bits = num.bit_length() - 1
-    place = np.arange(num)
-    turned = np.zeros(num, np.int64)
-    for bit in range(bits):
-        turned |= (place >> bit & 1) << (bits - 1 - bit)
-    return turned
+def _bit_reversal_permutation(length: int) -> IntArray:
+    num_bits = length.bit_length() - 1
+    position = np.arange(length)
+    permutation = np.zeros(length, np.int64)
+    for bit in range(num_bits):
+        permutation |= (position >> bit & 1) << (num_bits - 1 - bit)
+    return permutation

@@ -1,6 +1,6 @@
-"""All-to-all, direct exchange, neighbours, and the barrier.
+"""Message schedules of all-to-all, direct and neighbour exchanges, and the barrier.
 
-Blocks of an all-to-all: rank s has the block s · n + d for rank d.
+In an all-to-all, block s · n + d goes from rank s to rank d.
 """
 
 from __future__ import annotations
@@ -9,132 +9,114 @@ from functools import partial
 
 import numpy as np
 
-from rehearsal.simulator.cost_models.collectives.rounds import Integers, Step, ranges, step
+from rehearsal.simulator.cost_models.collectives.rounds import (
+    CollectiveStep,
+    IntArray,
+    block_ranges,
+    make_step,
+)
 
 
-def partners(place: Integers, length: int) -> list[Integers]:
-    """Partner of each place, round by round, until it met all.
+def pairwise_partners(position: IntArray, group_size: int) -> list[IntArray]:
+    """Return each position's partner in every round of a pairwise exchange.
 
-    Args:
-        place: of each participant in its group.
-        length: of the groups [1]; pairs swap by XOR if it is a power of two,
-            else everyone sends so many places onwards.
+    Partners are paired by XOR if `group_size` is a power of two. Otherwise round k sends to the
+    position k ahead.
     """
-    if length & (length - 1) == 0:
-        return [place ^ distance for distance in range(1, length)]
-    return [(place + distance) % length for distance in range(1, length)]
+    if group_size & (group_size - 1) == 0:
+        return [position ^ distance for distance in range(1, group_size)]
+    return [(position + distance) % group_size for distance in range(1, group_size)]
 
 
-def pairwise_all_to_all(num_ranks: int, size: float) -> list[Step]:
-    """Sends of an all-to-all in n - 1 rounds, one partner in each.
-
-    Args:
-        num_ranks: n, ranks [1].
-        size: S, buffer per rank [B].
-    """
+def pairwise_all_to_all(num_ranks: int, size: float) -> list[CollectiveStep]:
+    """Build an all-to-all of n - 1 rounds with one partner per round."""
     rank = np.arange(num_ranks)
     return [
-        step(
+        make_step(
             rank,
-            to,
+            receiver,
             size / num_ranks,
-            ranges(rank * num_ranks + to, 1),
+            block_ranges(rank * num_ranks + receiver, 1),
             num_blocks=num_ranks**2,
-            adds=False,
+            accumulate=False,
         )
-        for to in partners(rank, num_ranks)
+        for receiver in pairwise_partners(rank, num_ranks)
     ]
 
 
-def direct_all_to_all(num_ranks: int, size: float) -> list[Step]:
-    """Sends of an all-to-all, all at once.
-
-    Args:
-        num_ranks: n, ranks [1].
-        size: S, buffer per rank [B].
-    """
+def direct_all_to_all(num_ranks: int, size: float) -> list[CollectiveStep]:
+    """Build an all-to-all that issues all sends in one round."""
     sender, receiver = _all_pairs(num_ranks)
-    blocks = ranges(sender * num_ranks + receiver, 1)
-    whole = num_ranks**2
-    sent = size / num_ranks
-    made = step(sender, receiver, sent, blocks, num_blocks=whole, adds=False)
-    return [made] if num_ranks > 1 else []
+    blocks = block_ranges(sender * num_ranks + receiver, 1)
+    num_blocks = num_ranks**2
+    message_bytes = size / num_ranks
+    step = make_step(
+        sender, receiver, message_bytes, blocks, num_blocks=num_blocks, accumulate=False
+    )
+    return [step] if num_ranks > 1 else []
 
 
-def bruck_all_to_all(num_ranks: int, size: float) -> list[Step]:
-    """Sends of Bruck's all-to-all: in round k, 2^k places onwards.
+def bruck_all_to_all(num_ranks: int, size: float) -> list[CollectiveStep]:
+    """Build Bruck's all-to-all: in round k, rank r sends to rank r + 2^k.
 
-    A block for the rank i places on goes along in the rounds of the bits of i.
-
-    Args:
-        num_ranks: n, ranks [1].
-        size: S, buffer per rank [B].
+    A block for the rank i positions ahead moves in round k if bit k of i is set.
     """
     rank, distances = np.arange(num_ranks), np.arange(num_ranks)
     steps = []
     for bit in range((num_ranks - 1).bit_length()):
-        going = distances[distances >> bit & 1 == 1]
+        sent_distances = distances[distances >> bit & 1 == 1]
         steps.append(
-            step(
+            make_step(
                 rank,
                 (rank + (1 << bit)) % num_ranks,
-                size * len(going) / num_ranks,
-                partial(_bruck_blocks, going=going, bit=bit, num_ranks=num_ranks),
+                size * len(sent_distances) / num_ranks,
+                partial(_bruck_blocks, sent_distances=sent_distances, bit=bit, num_ranks=num_ranks),
                 num_blocks=num_ranks**2,
-                adds=False,
+                accumulate=False,
             )
         )
     return steps
 
 
-def _bruck_blocks(_repetition: int, *, going: Integers, bit: int, num_ranks: int) -> Integers:
-    came = going % (1 << bit)
-    source = (np.arange(num_ranks)[:, None] - came) % num_ranks
-    return source * num_ranks + (source + going) % num_ranks
+def _bruck_blocks(
+    _repetition: int, *, sent_distances: IntArray, bit: int, num_ranks: int
+) -> IntArray:
+    distance_covered = sent_distances % (1 << bit)
+    source = (np.arange(num_ranks)[:, None] - distance_covered) % num_ranks
+    return source * num_ranks + (source + sent_distances) % num_ranks
 
 
-def direct_reduce_scatter(num_ranks: int, size: float) -> list[Step]:
-    """Sends of a reduce-scatter, all at once; rank r ends with block r.
-
-    Args:
-        num_ranks: n, ranks [1].
-        size: S, input of each rank [B].
-    """
+def direct_reduce_scatter(num_ranks: int, size: float) -> list[CollectiveStep]:
+    """Build a single-round reduce-scatter; rank r ends with block r."""
     sender, receiver = _all_pairs(num_ranks)
-    sent = size / num_ranks
-    blocks = ranges(receiver, 1)
-    made = step(sender, receiver, sent, blocks, num_blocks=num_ranks, adds=True)
-    return [made] if num_ranks > 1 else []
+    message_bytes = size / num_ranks
+    blocks = block_ranges(receiver, 1)
+    step = make_step(sender, receiver, message_bytes, blocks, num_blocks=num_ranks, accumulate=True)
+    return [step] if num_ranks > 1 else []
 
 
-def direct_all_gather(num_ranks: int, size: float) -> list[Step]:
-    """Sends of an all-gather, all at once; rank r begins with block r.
-
-    Args:
-        num_ranks: n, ranks [1].
-        size: S, output of each rank [B].
-    """
+def direct_all_gather(num_ranks: int, size: float) -> list[CollectiveStep]:
+    """Build a single-round all-gather; rank r starts with block r."""
     sender, receiver = _all_pairs(num_ranks)
-    sent = size / num_ranks
-    blocks = ranges(sender, 1)
-    made = step(sender, receiver, sent, blocks, num_blocks=num_ranks, adds=False)
-    return [made] if num_ranks > 1 else []
+    message_bytes = size / num_ranks
+    blocks = block_ranges(sender, 1)
+    step = make_step(
+        sender, receiver, message_bytes, blocks, num_blocks=num_ranks, accumulate=False
+    )
+    return [step] if num_ranks > 1 else []
 
 
-def _all_pairs(num_ranks: int) -> tuple[Integers, Integers]:
-    sender, onwards = np.divmod(np.arange(num_ranks * (num_ranks - 1)), num_ranks - 1)
-    return sender, (sender + onwards + 1) % num_ranks
+def _all_pairs(num_ranks: int) -> tuple[IntArray, IntArray]:
+    sender, offset = np.divmod(np.arange(num_ranks * (num_ranks - 1)), num_ranks - 1)
+    return sender, (sender + offset + 1) % num_ranks
 
 
 def neighbour_exchange(
     num_ranks: int, size: float, *, pairs: tuple[tuple[int, int], ...]
-) -> list[Step]:
-    """One round in which neighbours send to each other.
+) -> list[CollectiveStep]:
+    """Build one round in which the sender of each pair sends `size` bytes.
 
-    Args:
-        num_ranks: n, ranks [1].
-        size: S, of each send [B].
-        pairs: senders and receivers; if none, both neighbours on a ring.
+    Without `pairs`, every rank sends to both of its neighbours on a ring.
     """
     rank = np.arange(num_ranks)
     sender = np.concatenate([rank, rank])
@@ -143,28 +125,21 @@ def neighbour_exchange(
         sender, receiver = np.array(pairs, np.int64).T
     elif num_ranks == 1:
         return []
-    blocks = ranges(np.arange(len(sender)), 1)
-    return [step(sender, receiver, size, blocks, num_blocks=len(sender), adds=False)]
+    blocks = block_ranges(np.arange(len(sender)), 1)
+    return [make_step(sender, receiver, size, blocks, num_blocks=len(sender), accumulate=False)]
 
 
-def barrier(num_ranks: int, size: float) -> list[Step]:
-    """Empty messages of a dissemination barrier.
-
-    In round k every rank tells the one 2^k places on.
-
-    Args:
-        num_ranks: n, ranks [1].
-        size: of no effect [B].
-    """
+def barrier(num_ranks: int, size: float) -> list[CollectiveStep]:
+    """Build a dissemination barrier: in round k, rank r signals rank r + 2^k."""
     rank = np.arange(num_ranks)
     return [
-        step(
+        make_step(
             rank,
             (rank + (1 << bit)) % num_ranks,
             0.0 * size,
-            ranges(np.zeros(num_ranks, np.int64), 0),
+            block_ranges(np.zeros(num_ranks, np.int64), 0),
             num_blocks=1,
-            adds=False,
+            accumulate=False,
         )
         for bit in range((num_ranks - 1).bit_length())
     ]

@@ -1,4 +1,4 @@
-"""What an algorithm may be told besides the ranks and the size, and its defaults."""
+"""Tuning options of collective algorithms, and their defaults."""
 
 from __future__ import annotations
 
@@ -12,21 +12,20 @@ from rehearsal.topologies.units import Bytes, Count
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Options:
-    """Choices within algorithms; each algorithm names those that matter to it.
+class CollectiveOptions:
+    """Options of collective algorithms; each algorithm lists those that it uses.
 
     Attributes:
-        root: rank that has or gets the whole, where one does.
-        per_node: ranks in a node, numbered node by node [1].
-        columns: of a torus, numbered row by row; None for the squarest torus [1].
-        num_rings: of multi-ring, if `orders` does not say [1].
-        orders: of the ranks, one for each ring of multi-ring.
-        grain: latency times bandwidth, which sets the pieces of pipelines, see
-            `rehearsal.simulator.cost_models.formulas.collectives.num_pieces` [B].
-        num_servers: of a sharded parameter server; None for one per worker [1].
-        is_colocated: whether servers are on workers, from worker 0 on.
-        pairs: senders and receivers of a neighbour exchange; if none, every rank
-            sends to both neighbours on a ring.
+        root: Source or destination rank of a rooted collective.
+        per_node: Ranks per node; ranks are numbered node by node.
+        columns: Torus columns, ranks numbered row by row; None for the squarest torus.
+        num_rings: Number of rings of multi-ring, unless `orders` is set.
+        orders: Rank order of each ring of multi-ring.
+        grain: Bandwidth-delay product, which sets the pipeline chunk size [B].
+        num_servers: Shards of a parameter server; None for one per worker.
+        is_colocated: Whether server j runs on worker j.
+        pairs: Senders and receivers of a neighbour exchange. If empty, every rank sends to both of
+            its neighbours on a ring.
     """
 
     root: int = 0
@@ -40,51 +39,52 @@ class Options:
     pairs: tuple[tuple[int, int], ...] = ()
 
 
-DEFAULTS = Options()
+DEFAULT_OPTIONS = CollectiveOptions()
 
 
-def chosen(names: Iterable[str], num_ranks: Count, options: Options) -> dict[str, Any]:
-    """Arguments of these names; what was left open depends on n.
+def resolve_options(
+    names: Iterable[str], num_ranks: Count, options: CollectiveOptions
+) -> dict[str, Any]:
+    """Return the named options as keyword arguments, with defaults filled in.
 
-    Args:
-        names: fields of `Options`, or `mean_sends` and `most_sends` of neighbours.
-        num_ranks: n, ranks [1].
-        options: to look them up in.
+    A name is a field of `CollectiveOptions`, `mean_sends` or `most_sends`.
     """
     return {
-        name: _DERIVED[name](num_ranks, options) if name in _DERIVED else getattr(options, name)
+        name: _OPTION_RESOLVERS[name](num_ranks, options)
+        if name in _OPTION_RESOLVERS
+        else getattr(options, name)
         for name in names
     }
 
 
-def _columns(num_ranks: Count, options: Options) -> Count:
-    """The given number, or the largest divisor of n that is not above √n."""
+def _num_columns(num_ranks: Count, options: CollectiveOptions) -> Count:
+    """Return the explicit value, or the largest divisor of n that is at most √n."""
     if options.columns is not None:
         return options.columns
     ranks = int(num_ranks)
-    return next(c for c in range(isqrt(ranks), 0, -1) if ranks % c == 0)
+    return next(divisor for divisor in range(isqrt(ranks), 0, -1) if ranks % divisor == 0)
 
 
-def _num_servers(num_ranks: Count, options: Options) -> Count:
+def _num_servers(num_ranks: Count, options: CollectiveOptions) -> Count:
     return num_ranks if options.num_servers is None else options.num_servers
 
 
-def _mean_sends(num_ranks: Count, options: Options) -> Count:
+def _mean_sends(num_ranks: Count, options: CollectiveOptions) -> Count:
     if options.pairs:
         return len(options.pairs) / num_ranks
     return 2 * (num_ranks > 1)
 
 
-def _most_sends(num_ranks: Count, options: Options) -> Count:
+def _max_sends(num_ranks: Count, options: CollectiveOptions) -> Count:
     if not options.pairs:
         return 2 * (num_ranks > 1)
     senders, receivers = zip(*options.pairs, strict=True)
     return max(*Counter(senders).values(), *Counter(receivers).values())
 
 
-_DERIVED: dict[str, Callable[[Count, Options], Count]] = {
-    "columns": _columns,
+_OPTION_RESOLVERS: dict[str, Callable[[Count, CollectiveOptions], Count]] = {
+    "columns": _num_columns,
     "num_servers": _num_servers,
     "mean_sends": _mean_sends,
-    "most_sends": _most_sends,
+    "most_sends": _max_sends,
 }

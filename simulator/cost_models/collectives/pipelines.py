@@ -1,7 +1,8 @@
-"""Pieces in a row along edges: chains, two trees at once, and switches that add.
+"""Message schedules of pipelined collectives: chains, double binary trees and SHARP.
 
-An edge of delay d carries piece p in round p + d. Between the moments at which an
-edge begins or ends, all rounds are alike, so few records stand for many pieces.
+An edge with delay d carries chunk p in round p + d. Rounds are identical until an edge starts or
+stops sending, so a few repeated rounds cover many chunks. The bandwidth-delay product `grain` sets
+the chunk size.
 """
 
 from __future__ import annotations
@@ -11,198 +12,189 @@ from itertools import pairwise
 import numpy as np
 
 from rehearsal.simulator.cost_models.collectives.rounds import (
-    Booleans,
-    Integers,
-    Step,
-    pieces,
-    ranges,
-    step,
+    BoolArray,
+    CollectiveStep,
+    IntArray,
+    block_ranges,
+    make_step,
+    pipelined_blocks,
 )
-from rehearsal.simulator.cost_models.formulas.all_reduces import two_tree_pieces
-from rehearsal.simulator.cost_models.formulas.collectives import num_pieces
+from rehearsal.simulator.cost_models.formulas.all_reduces import double_tree_chunks
+from rehearsal.simulator.cost_models.formulas.collectives import optimal_num_chunks
 
 
-def chain_broadcast(num_ranks: int, size: float, *, root: int, grain: float) -> list[Step]:
-    """Sends of a broadcast from rank to rank, in pieces.
-
-    Args:
-        num_ranks: n, ranks [1].
-        size: S, buffer [B].
-        root: rank that has it.
-        grain: sets the size of the pieces, see `num_pieces` [B].
-    """
-    count = int(num_pieces(size, num_ranks - 2, grain))
-    place = np.arange(num_ranks - 1)
-    near, far = (place + root) % num_ranks, (place + 1 + root) % num_ranks
-    return _pipeline(near, far, place, size, count=count)
+def chain_broadcast(
+    num_ranks: int, size: float, *, root: int, grain: float
+) -> list[CollectiveStep]:
+    """Build a pipelined broadcast along a chain that starts at `root`."""
+    num_chunks = int(optimal_num_chunks(size, num_ranks - 2, grain))
+    position = np.arange(num_ranks - 1)
+    sender, receiver = (position + root) % num_ranks, (position + 1 + root) % num_ranks
+    return _pipelined_steps(sender, receiver, position, size, num_chunks=num_chunks)
 
 
-def chain_reduce(num_ranks: int, size: float, *, root: int, grain: float) -> list[Step]:
-    """Sends of a reduce from rank to rank, in pieces; the root is last.
-
-    Args:
-        num_ranks: n, ranks [1].
-        size: S, buffer per rank [B].
-        root: rank that gets the sum.
-        grain: sets the size of the pieces, see `num_pieces` [B].
-    """
-    count = int(num_pieces(size, num_ranks - 2, grain))
-    place = np.arange(num_ranks - 1)
-    near, far = (place + 1 + root) % num_ranks, (place + 2 + root) % num_ranks
-    adds = np.ones(num_ranks - 1, np.bool_)
-    return _pipeline(near, far, place, size, count=count, adds=adds)
+def chain_reduce(num_ranks: int, size: float, *, root: int, grain: float) -> list[CollectiveStep]:
+    """Build a pipelined reduce along a chain that ends at `root`."""
+    num_chunks = int(optimal_num_chunks(size, num_ranks - 2, grain))
+    position = np.arange(num_ranks - 1)
+    sender, receiver = (position + 1 + root) % num_ranks, (position + 2 + root) % num_ranks
+    accumulate = np.ones(num_ranks - 1, np.bool_)
+    return _pipelined_steps(
+        sender, receiver, position, size, num_chunks=num_chunks, accumulate=accumulate
+    )
 
 
-def in_network_all_reduce(num_ranks: int, size: float, *, grain: float) -> list[Step]:
-    """Sends of an all-reduce in the switch: up, and down one round later.
+def in_network_all_reduce(num_ranks: int, size: float, *, grain: float) -> list[CollectiveStep]:
+    """Build an in-network all-reduce, in which participant n is the switch.
 
-    The switch, number n, adds what comes up.
-
-    Args:
-        num_ranks: n, ranks [1].
-        size: S, buffer per rank [B].
-        grain: sets the size of the pieces, see `num_pieces` [B].
+    The switch reduces each chunk and sends it back one round later.
     """
     if num_ranks == 1:
         return []
-    count = int(num_pieces(size, 1, grain))
+    num_chunks = int(optimal_num_chunks(size, 1, grain))
     rank, switch = np.arange(num_ranks), np.full(num_ranks, num_ranks)
-    is_down = np.arange(2 * num_ranks) >= num_ranks
+    is_downlink = np.arange(2 * num_ranks) >= num_ranks
     sender = np.concatenate([rank, switch])
     receiver = np.concatenate([switch, rank])
-    delay = is_down.astype(np.int64)
-    return _pipeline(sender, receiver, delay, size, count=count, adds=~is_down)
+    delay = is_downlink.astype(np.int64)
+    return _pipelined_steps(
+        sender, receiver, delay, size, num_chunks=num_chunks, accumulate=~is_downlink
+    )
 
 
-def two_tree_all_reduce(num_ranks: int, size: float, *, grain: float) -> list[Step]:
-    """Sends of a double-binary-tree all-reduce: reduce, then broadcast.
+def two_tree_all_reduce(num_ranks: int, size: float, *, grain: float) -> list[CollectiveStep]:
+    """Build a double-binary-tree all-reduce: reduce, then broadcast.
 
-    Half of the buffer goes through each tree. The first has ranks in order from left
-    to right, so that leaves are at odd places, counted from 1. The second is its
-    mirror image, or, if n is odd, the first shifted by one: its inner ranks are the
-    leaves of the first.
-
-    Args:
-        num_ranks: n, ranks [1].
-        size: S, buffer per rank [B].
-        grain: sets the size of the pieces, see `two_tree_pieces` [B].
+    Each tree carries half of the buffer. The first is an in-order tree with its leaves at odd
+    1-based positions. The second is its mirror image, or the first shifted by one if n is odd, so
+    its interior ranks are the leaves of the first.
     """
     if num_ranks == 1:
         return []
-    count = int(two_tree_pieces(size, num_ranks, grain))
-    return _two_trees(np.arange(num_ranks)[None, :], size, count)
+    num_chunks = int(double_tree_chunks(size, num_ranks, grain))
+    return _double_tree_steps(np.arange(num_ranks)[None, :], size, num_chunks)
 
 
 def switch_tree_all_reduce(
     num_ranks: int, size: float, *, per_node: int, grain: float
-) -> list[Step]:
-    """Sends of an all-reduce whose nodes add inside and trees between them.
+) -> list[CollectiveStep]:
+    """Build an NVLS-tree all-reduce: reduce within nodes, then trees across nodes.
 
-    Inside its node each rank gets a shard from all others, which a switch that adds
-    sends as one; each shard goes through two trees over the nodes, and back to all.
-
-    Args:
-        num_ranks: n, ranks, numbered node by node [1].
-        size: S, buffer per rank [B].
-        per_node: ranks in a node [1].
-        grain: sets the size of the pieces, see `two_tree_pieces` [B].
+    Each rank receives its shard from all peers on its node, which an NVLink switch sends as one
+    reduced message. Each shard is all-reduced across nodes by a double binary tree and then sent
+    back to all peers.
     """
     nodes = np.arange(num_ranks).reshape(-1, per_node)
-    shard = size / per_node
-    count = int(two_tree_pieces(shard, len(nodes), grain))
-    place = np.arange(per_node)
-    one, other = (ends.ravel() for ends in np.meshgrid(place, place))
-    is_sent = one != other
-    sender, receiver = nodes[:, one[is_sent]], nodes[:, other[is_sent]]
-    ends = sender.ravel(), receiver.ravel()
-    inside = [
-        step(
-            *ends,
-            shard,
-            ranges(holder % per_node * 2 * count, 2 * count),
-            num_blocks=2 * count * per_node,
-            adds=adds,
+    shard_bytes = size / per_node
+    num_chunks = int(double_tree_chunks(shard_bytes, len(nodes), grain))
+    local_rank = np.arange(per_node)
+    local_sender, local_receiver = (grid.ravel() for grid in np.meshgrid(local_rank, local_rank))
+    is_sent = local_sender != local_receiver
+    sender, receiver = nodes[:, local_sender[is_sent]], nodes[:, local_receiver[is_sent]]
+    endpoints = sender.ravel(), receiver.ravel()
+    intra_node_steps = [
+        make_step(
+            *endpoints,
+            shard_bytes,
+            block_ranges(shard_owner % per_node * 2 * num_chunks, 2 * num_chunks),
+            num_blocks=2 * num_chunks * per_node,
+            accumulate=accumulate,
         )
-        for holder, adds in ((ends[1], True), (ends[0], False))
+        for shard_owner, accumulate in ((endpoints[1], True), (endpoints[0], False))
     ]
-    across = _two_trees(nodes.T, shard, count) if len(nodes) > 1 else []
-    return [inside[0], *across, inside[1]] if per_node > 1 else across
+    inter_node_steps = (
+        _double_tree_steps(nodes.T, shard_bytes, num_chunks) if len(nodes) > 1 else []
+    )
+    return (
+        [intra_node_steps[0], *inter_node_steps, intra_node_steps[1]]
+        if per_node > 1
+        else inter_node_steps
+    )
 
 
-def _two_trees(groups: Integers, size: float, count: int) -> list[Step]:
-    """All-reduces by two trees each, one of every row of participants."""
+def _double_tree_steps(groups: IntArray, size: float, num_chunks: int) -> list[CollectiveStep]:
+    """Build a double-binary-tree all-reduce for each row of `groups`."""
     num_groups, num_ranks = groups.shape
     child, parent, level = _in_order_tree(num_ranks)
-    ends = np.stack([child, parent])
-    turned = num_ranks + 1 - ends if num_ranks % 2 == 0 else ends % num_ranks + 1
-    low, high = np.concatenate([ends, turned], axis=1) - 1
-    low, high = groups[:, low].ravel(), groups[:, high].ravel()
+    first_tree = np.stack([child, parent])
+    second_tree = num_ranks + 1 - first_tree if num_ranks % 2 == 0 else first_tree % num_ranks + 1
+    children, parents = np.concatenate([first_tree, second_tree], axis=1) - 1
+    children, parents = groups[:, children].ravel(), groups[:, parents].ravel()
     delay = np.tile(np.concatenate([level, level]), num_groups)
-    half = np.repeat([0, count], num_ranks - 1)
-    first = (2 * count * np.arange(num_groups)[:, None] + half).ravel()
-    adds = np.ones(len(low), np.bool_)
+    tree_offset = np.repeat([0, num_chunks], num_ranks - 1)
+    first_block = (2 * num_chunks * np.arange(num_groups)[:, None] + tree_offset).ravel()
+    accumulate = np.ones(len(children), np.bool_)
     size = size / 2
-    up = _pipeline(low, high, delay, size, count=count, adds=adds, first=first)
-    down = _pipeline(high, low, delay.max() - delay, size, count=count, first=first)
-    return [*up, *down]
+    reduce_steps = _pipelined_steps(
+        children,
+        parents,
+        delay,
+        size,
+        num_chunks=num_chunks,
+        accumulate=accumulate,
+        first_block=first_block,
+    )
+    broadcast_steps = _pipelined_steps(
+        parents, children, delay.max() - delay, size, num_chunks=num_chunks, first_block=first_block
+    )
+    return [*reduce_steps, *broadcast_steps]
 
 
-def _in_order_tree(num_ranks: int) -> tuple[Integers, Integers, Integers]:
-    """Child, parent and level of the child for all edges; places count from 1.
+def _in_order_tree(num_ranks: int) -> tuple[IntArray, IntArray, IntArray]:
+    """Return the child, parent and child level of each edge, with 1-based positions.
 
-    A place with the lowest bit 2^l is at level l. Its parent is 2^l to the left or to
-    the right, at the next level; where that is outside, the first place to the left
-    that is higher. So left of the highest place is a perfect tree. It sets the pace:
-    of every rank there both children are ready at the same time.
+    A position whose lowest set bit is 2^l is at level l. Its parent is 2^l to the left or right, on
+    the next level. If that is out of range, the parent is the nearest higher position to the left.
+    The subtree left of the highest position is thus perfect. It determines the timing: both
+    children of each rank in it are ready at once.
 
-    To the right of the highest place are fewer ranks. If they have as many levels
-    without being as many, they would be ready a bit before the perfect tree is, and
-    the last round would be neither of one piece nor of two. Then the root is the next
-    to the highest instead, and one level above it.
+    The right subtree is smaller. If it has as many levels but fewer ranks, it would be ready
+    slightly earlier, and the last round would carry neither one chunk nor two. The tree is then
+    rotated, so that the second-highest position becomes the root.
     """
-    place = np.arange(1, num_ranks + 1)
-    bit = place & -place
-    parent = (place ^ bit) | bit << 1
-    parent = np.where(parent > num_ranks, place ^ bit, parent)
-    highest = 1 << (num_ranks.bit_length() - 1)
-    is_turned = 3 * highest <= 2 * num_ranks and num_ranks + 1 < 2 * highest
-    root = highest * 3 // 2 if is_turned else highest
-    parent[(parent == root) & (place < root)] = highest
-    parent[highest - 1] = root
-    level = np.log2(bit).astype(np.int64)
-    is_child = place != root
-    return place[is_child], parent[is_child], level[is_child]
+    position = np.arange(1, num_ranks + 1)
+    lowest_bit = position & -position
+    parent = (position ^ lowest_bit) | lowest_bit << 1
+    parent = np.where(parent > num_ranks, position ^ lowest_bit, parent)
+    highest_position = 1 << (num_ranks.bit_length() - 1)
+    is_rotated = 3 * highest_position <= 2 * num_ranks and num_ranks + 1 < 2 * highest_position
+    root = highest_position * 3 // 2 if is_rotated else highest_position
+    parent[(parent == root) & (position < root)] = highest_position
+    parent[highest_position - 1] = root
+    level = np.log2(lowest_bit).astype(np.int64)
+    is_child = position != root
+    return position[is_child], parent[is_child], level[is_child]
 
 
-def _pipeline(  # noqa: PLR0913 - edges and pieces
-    sender: Integers,
-    receiver: Integers,
-    delay: Integers,
+def _pipelined_steps(  # noqa: PLR0913 - edges and chunks
+    sender: IntArray,
+    receiver: IntArray,
+    delay: IntArray,
     size: float,
     *,
-    count: int,
-    adds: Booleans | None = None,
-    first: Integers | None = None,
-) -> list[Step]:
-    """`count` pieces of `size` bytes along edges with delays.
+    num_chunks: int,
+    accumulate: BoolArray | None = None,
+    first_block: IntArray | None = None,
+) -> list[CollectiveStep]:
+    """Send `size` bytes in `num_chunks` chunks along edges that start after `delay`.
 
-    The first piece of each edge is block 0, or what `first` says.
+    Each edge starts with its entry of `first_block`, by default block 0.
     """
-    adds = np.zeros(len(sender), np.bool_) if adds is None else adds
-    start = np.zeros(len(sender), np.int64) if first is None else first
-    moments = np.unique(np.concatenate([delay, delay + count]))
+    accumulate = np.zeros(len(sender), np.bool_) if accumulate is None else accumulate
+    block_offset = np.zeros(len(sender), np.int64) if first_block is None else first_block
+    boundaries = np.unique(np.concatenate([delay, delay + num_chunks]))
     steps = []
-    for begin, end in pairwise(moments.tolist()):
-        active = (delay <= begin) & (begin < delay + count)
+    for first_round, end_round in pairwise(boundaries.tolist()):
+        active = (delay <= first_round) & (first_round < delay + num_chunks)
         steps.append(
-            step(
+            make_step(
                 sender[active],
                 receiver[active],
-                size / count,
-                pieces((start + begin - delay)[active]),
-                num_blocks=int(start.max()) + count,
-                adds=adds[active],
-                count=end - begin,
+                size / num_chunks,
+                pipelined_blocks((block_offset + first_round - delay)[active]),
+                num_blocks=int(block_offset.max()) + num_chunks,
+                accumulate=accumulate[active],
+                count=end_round - first_round,
             )
         )
     return steps

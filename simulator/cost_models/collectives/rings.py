@@ -1,7 +1,7 @@
-"""Rings: every participant sends to the next, in one ring or in many at once.
+"""Message schedules of ring collectives, in which each rank sends to the next.
 
-Rings of equal length run side by side in one round: of all ranks, for multi-ring and
-bidirectional-ring; of the ranks of a node or a row, for hierarchical and torus-2d.
+Rings of equal length run concurrently in one round. They span all ranks for multi-ring and
+bidirectional-ring, and one node or row for hierarchical and torus-2d.
 """
 
 from __future__ import annotations
@@ -11,132 +11,110 @@ from math import gcd
 
 import numpy as np
 
-from rehearsal.simulator.cost_models.collectives.rounds import Integers, Step, step
+from rehearsal.simulator.cost_models.collectives.rounds import CollectiveStep, IntArray, make_step
 
 
-def all_reduce(num_ranks: int, size: float) -> list[Step]:
-    """Sends of a ring all-reduce: reduce-scatter, then all-gather.
-
-    Args:
-        num_ranks: n, ranks [1].
-        size: S, buffer per rank [B].
-    """
-    return _many_rings(np.arange(num_ranks)[None, :], size)
+def all_reduce(num_ranks: int, size: float) -> list[CollectiveStep]:
+    """Build a ring all-reduce: reduce-scatter, then all-gather."""
+    return _concurrent_all_reduce(np.arange(num_ranks)[None, :], size)
 
 
-def bidirectional_all_reduce(num_ranks: int, size: float) -> list[Step]:
-    """Sends of two rings at once, half the buffer in each direction.
-
-    Args:
-        num_ranks: n, ranks [1].
-        size: S, buffer per rank [B].
-    """
+def bidirectional_all_reduce(num_ranks: int, size: float) -> list[CollectiveStep]:
+    """Build an all-reduce on two opposite rings that each carry half the buffer."""
     forward = np.arange(num_ranks)
-    return _many_rings(np.stack([forward, forward[::-1]]), size)
+    return _concurrent_all_reduce(np.stack([forward, forward[::-1]]), size)
 
 
 def multi_ring_all_reduce(
     num_ranks: int, size: float, *, num_rings: int, orders: tuple[tuple[int, ...], ...]
-) -> list[Step]:
-    """Sends of several rings at once, an equal part of the buffer in each.
+) -> list[CollectiveStep]:
+    """Build an all-reduce on concurrent rings that split the buffer evenly.
 
-    Args:
-        num_ranks: n, ranks [1].
-        size: S, buffer per rank [B].
-        num_rings: if no orders are given; ring i goes in the strides of the i-th
-            number that has no divisor in common with n, so rings share few hops [1].
-        orders: of the ranks, one for each ring.
+    Without `orders`, ring i has the i-th stride that is coprime with n, so that the rings share few
+    hops.
     """
     if orders:
-        return _many_rings(np.array(orders, np.int64), size)
+        return _concurrent_all_reduce(np.array(orders, np.int64), size)
     strides = [k for k in range(1, num_ranks + 1) if gcd(k, num_ranks) == 1]
     ranks = np.arange(num_ranks)
-    chosen = [strides[ring % len(strides)] for ring in range(num_rings)]
-    return _many_rings(np.stack([ranks * s % num_ranks for s in chosen]), size)
+    ring_strides = [strides[ring % len(strides)] for ring in range(num_rings)]
+    return _concurrent_all_reduce(
+        np.stack([ranks * stride % num_ranks for stride in ring_strides]), size
+    )
 
 
-def reduce_scatter(num_ranks: int, size: float) -> list[Step]:
-    """Sends of a ring reduce-scatter; rank r ends with block r.
-
-    Args:
-        num_ranks: n, ranks [1].
-        size: S, input of each rank [B].
-    """
+def reduce_scatter(num_ranks: int, size: float) -> list[CollectiveStep]:
+    """Build a ring reduce-scatter; rank r ends with block r."""
     ring = np.arange(num_ranks)[None, :]
-    return ring_pass(ring, size, num_blocks=num_ranks, adds=True)
+    return build_ring_pass(ring, size, num_blocks=num_ranks, accumulate=True)
 
 
-def all_gather(num_ranks: int, size: float) -> list[Step]:
-    """Sends of a ring all-gather; rank r begins with block r.
-
-    Args:
-        num_ranks: n, ranks [1].
-        size: S, output of each rank [B].
-    """
+def all_gather(num_ranks: int, size: float) -> list[CollectiveStep]:
+    """Build a ring all-gather; rank r starts with block r."""
     ring = np.arange(num_ranks)[None, :]
-    return ring_pass(ring, size, num_blocks=num_ranks, adds=False)
+    return build_ring_pass(ring, size, num_blocks=num_ranks, accumulate=False)
 
 
-def _many_rings(orders: Integers, size: float) -> list[Step]:
-    """All-reduce in rings over all ranks; ring i has the i-th part of the blocks."""
+def _concurrent_all_reduce(orders: IntArray, size: float) -> list[CollectiveStep]:
+    """Build an all-reduce in which ring i carries the i-th slice of the blocks."""
     num_rings, num_ranks = orders.shape
-    whole = num_rings * num_ranks
-    base = np.arange(0, whole, num_ranks)
-    scatter = ring_pass(orders, size, num_blocks=whole, adds=True, base=base)
-    gather = ring_pass(orders, size, num_blocks=whole, adds=False, base=base)
-    return [*scatter, *gather]
+    num_blocks = num_rings * num_ranks
+    first_block = np.arange(0, num_blocks, num_ranks)
+    reduce_scatter_steps = build_ring_pass(
+        orders, size, num_blocks=num_blocks, accumulate=True, first_block=first_block
+    )
+    all_gather_steps = build_ring_pass(
+        orders, size, num_blocks=num_blocks, accumulate=False, first_block=first_block
+    )
+    return [*reduce_scatter_steps, *all_gather_steps]
 
 
-def ring_pass(  # noqa: PLR0913 - one pass serves seven algorithms
-    rings: Integers,
+def build_ring_pass(  # noqa: PLR0913 - one pass serves seven algorithms
+    rings: IntArray,
     size: float,
     *,
     num_blocks: int,
-    adds: bool,
-    base: Integers | None = None,
-    width: int = 1,
-    first_part: int = 0,
-) -> list[Step]:
-    """One pass around rings: a reduce-scatter if it adds, else an all-gather.
+    accumulate: bool,
+    first_block: IntArray | None = None,
+    blocks_per_shard: int = 1,
+    first_shard: int = 0,
+) -> list[CollectiveStep]:
+    """Build one pass around rings: reduce-scatter if `accumulate`, else all-gather.
 
-    Place i of a ring ends a reduce-scatter, and begins an all-gather, with part
-    `first_part` + i of the ring's blocks.
+    Position i of a ring ends a reduce-scatter, and starts an all-gather, with shard `first_shard` +
+    i of the ring's blocks.
 
     Args:
-        rings: the participants in order, a row for each ring.
-        size: S, all blocks [B].
-        num_blocks: that the whole is cut into [1].
-        adds: whether receivers add.
-        base: first block of each ring; 0 if not given.
-        width: blocks in each part [1].
-        first_part: of place 0.
+        rings: Participants in ring order, one row per ring.
+        size: Total size of all `num_blocks` blocks [B].
+        first_block: First block of each ring. Defaults to 0.
     """
-    num_rings, length = rings.shape
-    if length == 1:
+    num_rings, ring_size = rings.shape
+    if ring_size == 1:
         return []
-    base = np.zeros(num_rings, np.int64) if base is None else base
+    first_block = np.zeros(num_rings, np.int64) if first_block is None else first_block
     blocks = partial(
         _ring_blocks,
-        place=np.tile(np.arange(length) + first_part - int(adds), num_rings),
-        base=np.repeat(base, length),
-        length=length,
-        width=width,
+        position=np.tile(np.arange(ring_size) + first_shard - int(accumulate), num_rings),
+        first_block=np.repeat(first_block, ring_size),
+        ring_size=ring_size,
+        width=blocks_per_shard,
     )
     return [
-        step(
+        make_step(
             rings.ravel(),
             np.roll(rings, -1, axis=1).ravel(),
-            size * width / num_blocks,
+            size * blocks_per_shard / num_blocks,
             blocks,
             num_blocks=num_blocks,
-            adds=adds,
-            count=length - 1,
+            accumulate=accumulate,
+            count=ring_size - 1,
         )
     ]
 
 
 def _ring_blocks(
-    repetition: int, *, place: Integers, base: Integers, length: int, width: int
-) -> Integers:
-    first = base + (place - repetition) % length * width
-    return first[:, None] + np.arange(width)
+    repetition: int, *, position: IntArray, first_block: IntArray, ring_size: int, width: int
+) -> IntArray:
+    start = first_block + (position - repetition) % ring_size * width
+    return start[:, None] + np.arange(width)

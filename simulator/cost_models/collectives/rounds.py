@@ -1,4 +1,4 @@
-"""Rounds: who sends how much to whom, what may run at once, and which blocks go."""
+"""Message schedules: the rounds of a collective and the data blocks that they carry."""
 
 from __future__ import annotations
 
@@ -9,99 +9,79 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-Integers = NDArray[np.int64]
-Floats = NDArray[np.float64]
-Booleans = NDArray[np.bool_]
+IntArray = NDArray[np.int64]
+FloatArray = NDArray[np.float64]
+BoolArray = NDArray[np.bool_]
 
 NO_BLOCK = -1
 
 
 class Round(NamedTuple):
-    """Sends that may run at once, `count` times in a row.
+    """Concurrent sends, repeated `count` times.
 
-    A participant starts its sends of a round when all its own sends and receives of
-    earlier rounds are done; a send is done when it has arrived.
+    A participant starts its sends of a round once all its sends and receives of earlier rounds are
+    complete. A send is complete when it has arrived.
 
     Fields:
-        sender: participant of each send; in-network, n is the switch.
-        receiver: the same for who receives.
-        size: bytes of each send [B].
-        count: how often the round is repeated [1].
+        sender, receiver: Endpoints of each send. Participant n is a reducing switch.
+        size: Size of each send [B].
     """
 
-    sender: Integers
-    receiver: Integers
-    size: Floats
+    sender: IntArray
+    receiver: IntArray
+    size: FloatArray
     count: int  # type: ignore[assignment]  # hides tuple.count
 
 
-class Step(NamedTuple):
-    """A round with what it carries; to simulate, the round is enough.
+class CollectiveStep(NamedTuple):
+    """A round and the data blocks that it carries; timing needs only the round.
 
-    Every send reads the sender's blocks as they were before the repetition.
+    Every send reads the sender's blocks as they were before the current repetition.
 
     Fields:
-        round: who sends how much to whom.
-        adds: whether the receiver of each send adds to its blocks, or replaces them.
-        blocks: of a repetition, from 0, the blocks that each send carries: one row
-            for each send, filled up with `NO_BLOCK`. Large, so made when asked for.
-        num_blocks: equal blocks that the whole is cut into, in all steps alike [1].
+        accumulate: Whether each receiver adds to its blocks instead of replacing them.
+        blocks: Maps a 0-based repetition to the block indices of each send, one row per send,
+            padded with `NO_BLOCK`. Computed on demand because it is large.
+        num_blocks: Number of equal blocks in the buffer; the same in all steps.
     """
 
     round: Round
-    adds: Booleans
-    blocks: Callable[[int], Integers]
+    accumulate: BoolArray
+    blocks: Callable[[int], IntArray]
     num_blocks: int
 
 
-def step(  # noqa: PLR0913 - the one maker of a record
-    sender: Integers,
-    receiver: Integers,
-    size: float | Floats,
-    blocks: Callable[[int], Integers],
+def make_step(  # noqa: PLR0913 - one argument per field
+    sender: IntArray,
+    receiver: IntArray,
+    size: float | FloatArray,
+    blocks: Callable[[int], IntArray],
     *,
     num_blocks: int,
-    adds: bool | Booleans,
+    accumulate: bool | BoolArray,
     count: int = 1,
-) -> Step:
-    """A step; one size and one `adds` stand for all its sends.
-
-    Args:
-        sender: of each send.
-        receiver: of each send.
-        size: of each send [B].
-        blocks: of a repetition, what each send carries.
-        num_blocks: equal blocks that the whole is cut into [1].
-        adds: whether the receiver adds.
-        count: how often the step is repeated [1].
-    """
+) -> CollectiveStep:
+    """Build a step; a scalar `size` or `accumulate` applies to all sends."""
     sizes = np.full(len(sender), size, np.float64)
-    adding = np.full(len(sender), adds, np.bool_)
-    return Step(Round(sender, receiver, sizes, count), adding, blocks, num_blocks)
+    accumulate_flags = np.full(len(sender), accumulate, np.bool_)
+    return CollectiveStep(
+        Round(sender, receiver, sizes, count), accumulate_flags, blocks, num_blocks
+    )
 
 
-def ranges(first: Integers, width: int) -> Callable[[int], Integers]:
-    """Consecutive blocks for each send, the same in every repetition.
-
-    Args:
-        first: block of each send.
-        width: blocks of each send [1].
-    """
-    return partial(_ranges, first=first, width=width)
+def block_ranges(first_block: IntArray, width: int) -> Callable[[int], IntArray]:
+    """Select `width` consecutive blocks per send, the same in every repetition."""
+    return partial(_block_ranges, first_block=first_block, width=width)
 
 
-def pieces(first: Integers) -> Callable[[int], Integers]:
-    """One block for each send, the next one in each repetition.
-
-    Args:
-        first: block of each send in repetition 0.
-    """
-    return partial(_pieces, first=first)
+def pipelined_blocks(first_block: IntArray) -> Callable[[int], IntArray]:
+    """Select one block per send, advancing by one block in each repetition."""
+    return partial(_pipelined_blocks, first_block=first_block)
 
 
-def _ranges(_repetition: int, first: Integers, width: int) -> Integers:
-    return first[:, None] + np.arange(width)
+def _block_ranges(_repetition: int, first_block: IntArray, width: int) -> IntArray:
+    return first_block[:, None] + np.arange(width)
 
 
-def _pieces(repetition: int, first: Integers) -> Integers:
-    return first[:, None] + repetition
+def _pipelined_blocks(repetition: int, first_block: IntArray) -> IntArray:
+    return first_block[:, None] + repetition

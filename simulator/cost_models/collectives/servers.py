@@ -1,102 +1,75 @@
-"""Parameter servers: workers push gradients and pull parameters.
+"""Message schedules of parameter servers: gradient pushes and parameter pulls.
 
-Workers are 0 … n - 1. Servers are n … n + k - 1, or, if they are colocated, server j
-is on worker j, which then sends itself nothing. Each server holds one k-th.
+Workers are 0 … n - 1 and servers are n … n + k - 1. A colocated server j runs on worker j, which
+sends nothing to itself. Each server holds 1 / k of the parameters.
 """
 
 from __future__ import annotations
 
 import numpy as np
 
-from rehearsal.simulator.cost_models.collectives.rounds import Integers, Step, ranges, step
+from rehearsal.simulator.cost_models.collectives.rounds import (
+    CollectiveStep,
+    IntArray,
+    block_ranges,
+    make_step,
+)
 
 
-def push(num_ranks: int, size: float, *, num_servers: int, is_colocated: bool) -> list[Step]:
-    """Sends of a push: all workers to all servers at once, which add.
-
-    Args:
-        num_ranks: n, workers [1].
-        size: S, gradients of a worker [B].
-        num_servers: k [1].
-        is_colocated: whether servers are on workers.
-    """
-    worker, server, part = _pairs(num_ranks, num_servers, is_colocated=is_colocated)
-    sent = size / num_servers
-    blocks = ranges(part, 1)
-    made = step(worker, server, sent, blocks, num_blocks=num_servers, adds=True)
-    return [made] if len(worker) else []
+def push(
+    num_ranks: int, size: float, *, num_servers: int, is_colocated: bool
+) -> list[CollectiveStep]:
+    """Build a push: all workers send to all servers at once, and the servers reduce."""
+    worker, server, shard = _worker_server_pairs(num_ranks, num_servers, is_colocated=is_colocated)
+    shard_bytes = size / num_servers
+    blocks = block_ranges(shard, 1)
+    step = make_step(worker, server, shard_bytes, blocks, num_blocks=num_servers, accumulate=True)
+    return [step] if len(worker) else []
 
 
-def pull(num_ranks: int, size: float, *, num_servers: int, is_colocated: bool) -> list[Step]:
-    """Sends of a pull: all servers to all workers at once.
-
-    Args:
-        num_ranks: n, workers [1].
-        size: S, parameters of a worker [B].
-        num_servers: k [1].
-        is_colocated: whether servers are on workers.
-    """
-    worker, server, part = _pairs(num_ranks, num_servers, is_colocated=is_colocated)
-    sent = size / num_servers
-    blocks = ranges(part, 1)
-    made = step(server, worker, sent, blocks, num_blocks=num_servers, adds=False)
-    return [made] if len(worker) else []
+def pull(
+    num_ranks: int, size: float, *, num_servers: int, is_colocated: bool
+) -> list[CollectiveStep]:
+    """Build a pull: all servers send to all workers at once."""
+    worker, server, shard = _worker_server_pairs(num_ranks, num_servers, is_colocated=is_colocated)
+    shard_bytes = size / num_servers
+    blocks = block_ranges(shard, 1)
+    step = make_step(server, worker, shard_bytes, blocks, num_blocks=num_servers, accumulate=False)
+    return [step] if len(worker) else []
 
 
-def central_push(num_ranks: int, size: float, *, is_colocated: bool) -> list[Step]:
-    """Sends of a push to one server.
-
-    Args:
-        num_ranks: n, workers [1].
-        size: S, gradients of a worker [B].
-        is_colocated: whether the server is on worker 0.
-    """
+def central_push(num_ranks: int, size: float, *, is_colocated: bool) -> list[CollectiveStep]:
+    """Build a push to a single server."""
     return push(num_ranks, size, num_servers=1, is_colocated=is_colocated)
 
 
-def central_pull(num_ranks: int, size: float, *, is_colocated: bool) -> list[Step]:
-    """Sends of a pull from one server.
-
-    Args:
-        num_ranks: n, workers [1].
-        size: S, parameters of a worker [B].
-        is_colocated: whether the server is on worker 0.
-    """
+def central_pull(num_ranks: int, size: float, *, is_colocated: bool) -> list[CollectiveStep]:
+    """Build a pull from a single server."""
     return pull(num_ranks, size, num_servers=1, is_colocated=is_colocated)
 
 
-def all_reduce(num_ranks: int, size: float) -> list[Step]:
-    """Sends of an all-reduce through a server on rank 0: push, then pull.
-
-    Args:
-        num_ranks: n, workers [1].
-        size: S, buffer per rank [B].
-    """
+def all_reduce(num_ranks: int, size: float) -> list[CollectiveStep]:
+    """Build an all-reduce through a server on rank 0: push, then pull."""
     return [
         *central_push(num_ranks, size, is_colocated=True),
         *central_pull(num_ranks, size, is_colocated=True),
     ]
 
 
-def sharded_all_reduce(num_ranks: int, size: float) -> list[Step]:
-    """Sends of an all-reduce through a server on every rank.
-
-    Args:
-        num_ranks: n, workers and servers [1].
-        size: S, buffer per rank [B].
-    """
+def sharded_all_reduce(num_ranks: int, size: float) -> list[CollectiveStep]:
+    """Build an all-reduce through one server shard on every rank."""
     return [
         *push(num_ranks, size, num_servers=num_ranks, is_colocated=True),
         *pull(num_ranks, size, num_servers=num_ranks, is_colocated=True),
     ]
 
 
-def _pairs(
+def _worker_server_pairs(
     num_ranks: int, num_servers: int, *, is_colocated: bool
-) -> tuple[Integers, Integers, Integers]:
-    """Worker, server and the server's part of all pairs."""
-    worker, part = np.divmod(np.arange(num_ranks * num_servers), num_servers)
+) -> tuple[IntArray, IntArray, IntArray]:
+    """Return the worker, server and shard index of all communicating pairs."""
+    worker, shard = np.divmod(np.arange(num_ranks * num_servers), num_servers)
     if not is_colocated:
-        return worker, part + num_ranks, part
-    is_apart = worker != part
-    return worker[is_apart], part[is_apart], part[is_apart]
+        return worker, shard + num_ranks, shard
+    is_remote = worker != shard
+    return worker[is_remote], shard[is_remote], shard[is_remote]

@@ -1,9 +1,9 @@
-"""The table of collectives: a row for each pattern and algorithm.
+"""The registry of collective algorithms, keyed by pattern and algorithm name.
 
-Message sizes are in NCCL's convention: all-reduce, broadcast, reduce and all-to-all,
-the buffer per rank; all-gather, the total output; reduce-scatter, the total input;
-gather and scatter, all blocks at the root; push and pull, a worker's parameters;
-neighbour-exchange, each send.
+Message sizes follow NCCL's convention. They are the buffer per rank for all-reduce, broadcast,
+reduce and all-to-all, the total output for all-gather, and the total input for reduce-scatter. They
+are all blocks at the root for gather and scatter, a worker's parameters for push and pull, and one
+send for neighbour-exchange.
 """
 
 from __future__ import annotations
@@ -11,203 +11,226 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from rehearsal.simulator.cost_models.collectives import faults
-from rehearsal.simulator.cost_models.collectives.algorithm import Algorithm, Pattern
-from rehearsal.simulator.cost_models.collectives.options import Options
+from rehearsal.simulator.cost_models.collectives import constraints
+from rehearsal.simulator.cost_models.collectives.algorithm import (
+    CollectiveAlgorithm,
+    CollectivePattern,
+)
+from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
 from rehearsal.simulator.cost_models.formulas import all_reduces, exchanges, gathers
 from rehearsal.simulator.cost_models.formulas.collectives import CollectiveCost
 
-_ONE_SERVER = partial(exchanges.server_exchange, num_servers=1)
+_CENTRAL_SERVER_COST = partial(exchanges.server_exchange, num_servers=1)
 
 
-def _row(  # noqa: PLR0913 - the columns of the table
-    pattern: Pattern,
+def _make_entry(  # noqa: PLR0913 - the columns of the table
+    pattern: CollectivePattern,
     name: str,
     formula: Callable[..., CollectiveCost],
-    source: str,
-    *options: str,
-    priced: tuple[str, ...] = (),
-    fault: Callable[[int, Options], str] = faults.none,
+    schedule_builder: str,
+    *schedule_options: str,
+    cost_options: tuple[str, ...] = (),
+    validate: Callable[[int, CollectiveOptions], str] = constraints.unconstrained,
     is_in_switch: bool = False,
-    is_only_asked: bool = False,
-) -> Algorithm:
-    return Algorithm(
+    is_explicit_only: bool = False,
+) -> CollectiveAlgorithm:
+    return CollectiveAlgorithm(
         pattern=pattern,
         name=name,
         formula=formula,
-        source=source,
-        options=options,
-        priced=priced,
-        fault=fault,
+        schedule_builder=schedule_builder,
+        schedule_options=schedule_options,
+        cost_options=cost_options,
+        validate=validate,
         is_in_switch=is_in_switch,
-        is_only_asked=is_only_asked,
+        is_explicit_only=is_explicit_only,
     )
 
 
-def _reductions() -> list[Algorithm]:
-    row = partial(_row, "all-reduce")
+def _all_reduce_algorithms() -> list[CollectiveAlgorithm]:
+    entry = partial(_make_entry, "all-reduce")
     return [
-        row("ring", all_reduces.ring_all_reduce, "rings.all_reduce"),
-        row("bidirectional-ring", all_reduces.ring_all_reduce, "rings.bidirectional_all_reduce"),
-        row(
+        entry("ring", all_reduces.ring_all_reduce, "rings.all_reduce"),
+        entry("bidirectional-ring", all_reduces.ring_all_reduce, "rings.bidirectional_all_reduce"),
+        entry(
             "multi-ring",
             all_reduces.ring_all_reduce,
             "rings.multi_ring_all_reduce",
             *("num_rings", "orders"),
-            fault=faults.rings,
+            validate=constraints.check_rings,
         ),
-        row("tree", all_reduces.tree_all_reduce, "trees.all_reduce"),
-        row(
+        entry("tree", all_reduces.tree_all_reduce, "trees.all_reduce"),
+        entry(
             "double-binary-tree",
             all_reduces.two_tree_all_reduce,
             "pipelines.two_tree_all_reduce",
             "grain",
-            priced=("grain",),
+            cost_options=("grain",),
         ),
-        row("recursive-doubling", all_reduces.doubling_all_reduce, "doubling.doubling_all_reduce"),
-        row(
+        entry(
+            "recursive-doubling", all_reduces.doubling_all_reduce, "doubling.doubling_all_reduce"
+        ),
+        entry(
             "halving-doubling",
             all_reduces.halving_doubling_all_reduce,
             "doubling.halving_doubling_all_reduce",
         ),
-        row(
+        entry(
             "hierarchical",
             all_reduces.two_level_all_reduce,
             "hierarchical.all_reduce",
             "per_node",
-            priced=("per_node",),
-            fault=faults.nodes,
+            cost_options=("per_node",),
+            validate=constraints.check_full_nodes,
         ),
-        row(
+        entry(
             "torus-2d",
             all_reduces.torus_all_reduce,
             "hierarchical.torus_all_reduce",
             "columns",
-            priced=("columns",),
-            fault=faults.torus,
+            cost_options=("columns",),
+            validate=constraints.check_torus,
         ),
-        row(
+        entry(
             "in-network",
             all_reduces.in_network_all_reduce,
             "pipelines.in_network_all_reduce",
             "grain",
-            priced=("grain",),
+            cost_options=("grain",),
             is_in_switch=True,
         ),
-        row(
+        entry(
             "nvls-tree",
             all_reduces.switch_tree_all_reduce,
             "pipelines.switch_tree_all_reduce",
             *("per_node", "grain"),
-            priced=("per_node", "grain"),
-            fault=faults.nodes,
-            is_only_asked=True,
+            cost_options=("per_node", "grain"),
+            validate=constraints.check_full_nodes,
+            is_explicit_only=True,
         ),
-        row(
+        entry(
             "parameter-server",
             exchanges.server_all_reduce,
             "servers.all_reduce",
-            is_only_asked=True,
+            is_explicit_only=True,
         ),
-        row(
+        entry(
             "sharded-servers",
             exchanges.sharded_all_reduce,
             "servers.sharded_all_reduce",
-            is_only_asked=True,
+            is_explicit_only=True,
         ),
     ]
 
 
-def _passes() -> list[Algorithm]:
-    scatter = partial(_row, "reduce-scatter")
-    gather = partial(_row, "all-gather")
-    doubling = gathers.doubling_pass
+def _all_gather_and_reduce_scatter_algorithms() -> list[CollectiveAlgorithm]:
+    reduce_scatter = partial(_make_entry, "reduce-scatter")
+    all_gather = partial(_make_entry, "all-gather")
+    doubling_cost = gathers.doubling_pass
     return [
-        scatter("ring", gathers.ring_pass, "rings.reduce_scatter"),
-        scatter(
+        reduce_scatter("ring", gathers.ring_pass, "rings.reduce_scatter"),
+        reduce_scatter(
             "recursive-halving",
-            doubling,
+            doubling_cost,
             "doubling.halving_reduce_scatter",
-            fault=faults.power_of_two,
+            validate=constraints.check_power_of_two,
         ),
-        scatter("pat", doubling, "doubling.aggregated_reduce_scatter"),
-        scatter("direct", gathers.direct_pass, "exchange.direct_reduce_scatter"),
-        gather("ring", gathers.ring_pass, "rings.all_gather"),
-        gather(
+        reduce_scatter("pat", doubling_cost, "doubling.aggregated_reduce_scatter"),
+        reduce_scatter("direct", gathers.direct_pass, "exchange.direct_reduce_scatter"),
+        all_gather("ring", gathers.ring_pass, "rings.all_gather"),
+        all_gather(
             "recursive-doubling",
-            doubling,
+            doubling_cost,
             "doubling.doubling_all_gather",
-            fault=faults.power_of_two,
+            validate=constraints.check_power_of_two,
         ),
-        gather("pat", doubling, "doubling.bruck_all_gather"),
-        gather("bruck", doubling, "doubling.bruck_all_gather"),
-        gather("direct", gathers.direct_pass, "exchange.direct_all_gather"),
+        all_gather("pat", doubling_cost, "doubling.bruck_all_gather"),
+        all_gather("bruck", doubling_cost, "doubling.bruck_all_gather"),
+        all_gather("direct", gathers.direct_pass, "exchange.direct_all_gather"),
     ]
 
 
-def _rooted() -> list[Algorithm]:
-    row = partial(_row, fault=faults.root)
-    chain = partial(row, priced=("grain",))
+def _rooted_algorithms() -> list[CollectiveAlgorithm]:
+    entry = partial(_make_entry, validate=constraints.check_root)
+    chain = partial(entry, cost_options=("grain",))
     return [
-        row("broadcast", "binomial", gathers.binomial_tree, "trees.broadcast", "root"),
-        chain("broadcast", "chain", gathers.chain, "pipelines.chain_broadcast", *("root", "grain")),
-        row(
+        entry("broadcast", "binomial", gathers.binomial_tree, "trees.broadcast", "root"),
+        chain(
+            "broadcast",
+            "chain",
+            gathers.pipelined_chain,
+            "pipelines.chain_broadcast",
+            *("root", "grain"),
+        ),
+        entry(
             "broadcast",
             "scatter-all-gather",
             gathers.scatter_all_gather,
             "trees.scatter_all_gather_broadcast",
             "root",
         ),
-        row("reduce", "binomial", gathers.binomial_tree, "trees.reduce", "root"),
-        chain("reduce", "chain", gathers.chain, "pipelines.chain_reduce", *("root", "grain")),
-        row("gather", "direct", gathers.direct_gather, "trees.direct_gather", "root"),
-        row("gather", "binomial", gathers.binomial_gather, "trees.gather", "root"),
-        row("scatter", "direct", gathers.direct_gather, "trees.direct_scatter", "root"),
-        row("scatter", "binomial", gathers.binomial_gather, "trees.scatter", "root"),
+        entry("reduce", "binomial", gathers.binomial_tree, "trees.reduce", "root"),
+        chain(
+            "reduce", "chain", gathers.pipelined_chain, "pipelines.chain_reduce", *("root", "grain")
+        ),
+        entry("gather", "direct", gathers.direct_gather, "trees.direct_gather", "root"),
+        entry("gather", "binomial", gathers.binomial_gather, "trees.gather", "root"),
+        entry("scatter", "direct", gathers.direct_gather, "trees.direct_scatter", "root"),
+        entry("scatter", "binomial", gathers.binomial_gather, "trees.scatter", "root"),
     ]
 
 
-def _exchanges() -> list[Algorithm]:
-    row = partial(_row, "all-to-all")
+def _exchange_algorithms() -> list[CollectiveAlgorithm]:
+    entry = partial(_make_entry, "all-to-all")
     return [
-        row("pairwise", exchanges.pairwise_all_to_all, "exchange.pairwise_all_to_all"),
-        row("bruck", exchanges.bruck_all_to_all, "exchange.bruck_all_to_all"),
-        row("direct", exchanges.direct_all_to_all, "exchange.direct_all_to_all"),
-        row(
+        entry("pairwise", exchanges.pairwise_all_to_all, "exchange.pairwise_all_to_all"),
+        entry("bruck", exchanges.bruck_all_to_all, "exchange.bruck_all_to_all"),
+        entry("direct", exchanges.direct_all_to_all, "exchange.direct_all_to_all"),
+        entry(
             "hierarchical",
             exchanges.two_level_all_to_all,
             "hierarchical.all_to_all",
             "per_node",
-            priced=("per_node",),
-            fault=faults.nodes,
+            cost_options=("per_node",),
+            validate=constraints.check_full_nodes,
         ),
-        _row(
+        _make_entry(
             "neighbour-exchange",
             "direct",
             exchanges.neighbour_exchange,
             "exchange.neighbour_exchange",
             "pairs",
-            priced=("mean_sends", "most_sends"),
-            fault=faults.pairs,
+            cost_options=("mean_sends", "most_sends"),
+            validate=constraints.check_pairs,
         ),
-        _row("barrier", "dissemination", exchanges.dissemination_barrier, "exchange.barrier"),
+        _make_entry(
+            "barrier", "dissemination", exchanges.dissemination_barrier, "exchange.barrier"
+        ),
     ]
 
 
-def _servers() -> list[Algorithm]:
+def _parameter_server_algorithms() -> list[CollectiveAlgorithm]:
     colocated = "is_colocated"
-    central = partial(_row, priced=(colocated,))
-    sharded = partial(_row, priced=("num_servers", colocated), fault=faults.servers)
-    every = exchanges.server_exchange
+    central = partial(_make_entry, cost_options=(colocated,))
+    sharded = partial(
+        _make_entry, cost_options=("num_servers", colocated), validate=constraints.check_servers
+    )
+    sharded_cost = exchanges.server_exchange
     return [
-        central("push", "central", _ONE_SERVER, "servers.central_push", colocated),
-        central("pull", "central", _ONE_SERVER, "servers.central_pull", colocated),
-        sharded("push", "sharded", every, "servers.push", *("num_servers", colocated)),
-        sharded("pull", "sharded", every, "servers.pull", *("num_servers", colocated)),
+        central("push", "central", _CENTRAL_SERVER_COST, "servers.central_push", colocated),
+        central("pull", "central", _CENTRAL_SERVER_COST, "servers.central_pull", colocated),
+        sharded("push", "sharded", sharded_cost, "servers.push", *("num_servers", colocated)),
+        sharded("pull", "sharded", sharded_cost, "servers.pull", *("num_servers", colocated)),
     ]
 
 
-TABLE: dict[tuple[Pattern, str], Algorithm] = {
+COLLECTIVE_ALGORITHMS: dict[tuple[CollectivePattern, str], CollectiveAlgorithm] = {
     (algorithm.pattern, algorithm.name): algorithm
-    for algorithm in (*_reductions(), *_passes(), *_rooted(), *_exchanges(), *_servers())
+    for algorithm in (
+        *_all_reduce_algorithms(),
+        *_all_gather_and_reduce_scatter_algorithms(),
+        *_rooted_algorithms(),
+        *_exchange_algorithms(),
+        *_parameter_server_algorithms(),
+    )
 }

@@ -1,4 +1,4 @@
-"""Binomial trees: whole buffers, or blocks of the ranks below, up or down a tree."""
+"""Message schedules of binomial-tree collectives, and of direct gather and scatter."""
 
 from __future__ import annotations
 
@@ -6,178 +6,140 @@ from functools import partial
 
 import numpy as np
 
-from rehearsal.simulator.cost_models.collectives.rings import ring_pass
+from rehearsal.simulator.cost_models.collectives.rings import build_ring_pass
 from rehearsal.simulator.cost_models.collectives.rounds import (
     NO_BLOCK,
-    Integers,
-    Step,
-    ranges,
-    step,
+    CollectiveStep,
+    IntArray,
+    block_ranges,
+    make_step,
 )
 
 
-def all_reduce(num_ranks: int, size: float) -> list[Step]:
-    """Sends of a tree all-reduce: reduce to rank 0, then broadcast.
-
-    Args:
-        num_ranks: n, ranks [1].
-        size: S, buffer per rank [B].
-    """
-    up = reduce(num_ranks, size, root=0)
-    return [*up, *broadcast(num_ranks, size, root=0)]
+def all_reduce(num_ranks: int, size: float) -> list[CollectiveStep]:
+    """Build a tree all-reduce: reduce to rank 0, then broadcast."""
+    reduce_steps = reduce(num_ranks, size, root=0)
+    return [*reduce_steps, *broadcast(num_ranks, size, root=0)]
 
 
-def broadcast(num_ranks: int, size: float, *, root: int) -> list[Step]:
-    """Sends of a binomial broadcast: those who have it double each round.
-
-    Args:
-        num_ranks: n, ranks [1].
-        size: S, buffer [B].
-        root: rank that has it.
-    """
+def broadcast(num_ranks: int, size: float, *, root: int) -> list[CollectiveStep]:
+    """Build a binomial broadcast, which doubles the ranks with the data each round."""
     return [
-        step(
-            (near + root) % num_ranks,
-            (far + root) % num_ranks,
+        make_step(
+            (parent + root) % num_ranks,
+            (child + root) % num_ranks,
             size,
-            ranges(np.zeros_like(near), 1),
+            block_ranges(np.zeros_like(parent), 1),
             num_blocks=1,
-            adds=False,
+            accumulate=False,
         )
-        for near, far, _ in _edges(num_ranks)
+        for parent, child, _ in _tree_edges(num_ranks)
     ]
 
 
-def reduce(num_ranks: int, size: float, *, root: int) -> list[Step]:
-    """Sends of a binomial reduce: a broadcast from its end.
-
-    Args:
-        num_ranks: n, ranks [1].
-        size: S, buffer per rank [B].
-        root: rank that gets the sum.
-    """
+def reduce(num_ranks: int, size: float, *, root: int) -> list[CollectiveStep]:
+    """Build a binomial reduce, which is a broadcast in reverse."""
     return [
-        step(
-            (far + root) % num_ranks,
-            (near + root) % num_ranks,
+        make_step(
+            (child + root) % num_ranks,
+            (parent + root) % num_ranks,
             size,
-            ranges(np.zeros_like(near), 1),
+            block_ranges(np.zeros_like(parent), 1),
             num_blocks=1,
-            adds=True,
+            accumulate=True,
         )
-        for near, far, _ in reversed(_edges(num_ranks))
+        for parent, child, _ in reversed(_tree_edges(num_ranks))
     ]
 
 
-def scatter(num_ranks: int, size: float, *, root: int) -> list[Step]:
-    """Sends of a binomial scatter; rank r ends with block r.
-
-    Args:
-        num_ranks: n, ranks [1].
-        size: S, all blocks [B].
-        root: rank that has them.
-    """
+def scatter(num_ranks: int, size: float, *, root: int) -> list[CollectiveStep]:
+    """Build a binomial scatter; rank r ends with block r."""
     return [
-        _subtrees(near, far, distance, num_ranks, size, root=root, is_up=False)
-        for near, far, distance in _edges(num_ranks)
+        _subtree_step(parent, child, distance, num_ranks, size, root=root, is_gather=False)
+        for parent, child, distance in _tree_edges(num_ranks)
     ]
 
 
-def gather(num_ranks: int, size: float, *, root: int) -> list[Step]:
-    """Sends of a binomial gather; rank r begins with block r.
-
-    Args:
-        num_ranks: n, ranks [1].
-        size: S, all blocks [B].
-        root: rank that gets them.
-    """
+def gather(num_ranks: int, size: float, *, root: int) -> list[CollectiveStep]:
+    """Build a binomial gather; rank r starts with block r."""
     return [
-        _subtrees(near, far, distance, num_ranks, size, root=root, is_up=True)
-        for near, far, distance in reversed(_edges(num_ranks))
+        _subtree_step(parent, child, distance, num_ranks, size, root=root, is_gather=True)
+        for parent, child, distance in reversed(_tree_edges(num_ranks))
     ]
 
 
-def scatter_all_gather_broadcast(num_ranks: int, size: float, *, root: int) -> list[Step]:
-    """Sends of van de Geijn's broadcast: scatter, then a ring all-gather.
-
-    Args:
-        num_ranks: n, ranks [1].
-        size: S, buffer [B].
-        root: rank that has it.
-    """
+def scatter_all_gather_broadcast(num_ranks: int, size: float, *, root: int) -> list[CollectiveStep]:
+    """Build van de Geijn's broadcast: a scatter, then a ring all-gather."""
     ring = (np.arange(num_ranks)[None, :] + root) % num_ranks
-    gathers = ring_pass(ring, size, num_blocks=num_ranks, adds=False, first_part=root)
-    return [*scatter(num_ranks, size, root=root), *gathers]
-
-
-def direct_scatter(num_ranks: int, size: float, *, root: int) -> list[Step]:
-    """Sends of a scatter, all from the root at once.
-
-    Args:
-        num_ranks: n, ranks [1].
-        size: S, all blocks [B].
-        root: rank that has them.
-    """
-    others = np.delete(np.arange(num_ranks), root)
-    made = step(
-        np.full_like(others, root),
-        others,
-        size / num_ranks,
-        ranges(others, 1),
-        num_blocks=num_ranks,
-        adds=False,
+    all_gather_steps = build_ring_pass(
+        ring, size, num_blocks=num_ranks, accumulate=False, first_shard=root
     )
-    return [made] if num_ranks > 1 else []
+    return [*scatter(num_ranks, size, root=root), *all_gather_steps]
 
 
-def direct_gather(num_ranks: int, size: float, *, root: int) -> list[Step]:
-    """Sends of a gather, all to the root at once.
-
-    Args:
-        num_ranks: n, ranks [1].
-        size: S, all blocks [B].
-        root: rank that gets them.
-    """
-    others = np.delete(np.arange(num_ranks), root)
-    made = step(
-        others,
-        np.full_like(others, root),
+def direct_scatter(num_ranks: int, size: float, *, root: int) -> list[CollectiveStep]:
+    """Build a scatter in which the root sends to all ranks at once."""
+    peers = np.delete(np.arange(num_ranks), root)
+    step = make_step(
+        np.full_like(peers, root),
+        peers,
         size / num_ranks,
-        ranges(others, 1),
+        block_ranges(peers, 1),
         num_blocks=num_ranks,
-        adds=False,
+        accumulate=False,
     )
-    return [made] if num_ranks > 1 else []
+    return [step] if num_ranks > 1 else []
 
 
-def _edges(num_ranks: int) -> list[tuple[Integers, Integers, int]]:
-    """Ends near and far from the root, and the distance, from the root outwards."""
+def direct_gather(num_ranks: int, size: float, *, root: int) -> list[CollectiveStep]:
+    """Build a gather in which all ranks send to the root at once."""
+    peers = np.delete(np.arange(num_ranks), root)
+    step = make_step(
+        peers,
+        np.full_like(peers, root),
+        size / num_ranks,
+        block_ranges(peers, 1),
+        num_blocks=num_ranks,
+        accumulate=False,
+    )
+    return [step] if num_ranks > 1 else []
+
+
+def _tree_edges(num_ranks: int) -> list[tuple[IntArray, IntArray, int]]:
+    """Return the parents, children and their distance per level, from the root down."""
     distances = [1 << bit for bit in reversed(range((num_ranks - 1).bit_length()))]
-    nears = [np.arange(0, num_ranks - d, 2 * d) for d in distances]
-    return [(near, near + d, d) for near, d in zip(nears, distances, strict=True)]
+    parents_by_level = [np.arange(0, num_ranks - stride, 2 * stride) for stride in distances]
+    return [
+        (parent, parent + stride, stride)
+        for parent, stride in zip(parents_by_level, distances, strict=True)
+    ]
 
 
-def _subtrees(  # noqa: PLR0913 - an edge, and what goes along it
-    near: Integers,
-    far: Integers,
+def _subtree_step(  # noqa: PLR0913 - an edge and its payload
+    parent: IntArray,
+    child: IntArray,
     distance: int,
     num_ranks: int,
     size: float,
     *,
     root: int,
-    is_up: bool,
-) -> Step:
-    """The blocks of all ranks below `far`, along the edge."""
-    ends = (near + root) % num_ranks, (far + root) % num_ranks
-    sender, receiver = reversed(ends) if is_up else ends
-    blocks = partial(_subtree_blocks, far=far, distance=distance, num_ranks=num_ranks, root=root)
-    below = np.minimum(distance, num_ranks - far)
-    sent = size * below / num_ranks
-    return step(sender, receiver, sent, blocks, num_blocks=num_ranks, adds=False)
+    is_gather: bool,
+) -> CollectiveStep:
+    """Build the step that moves the blocks of each child's subtree along its edge."""
+    endpoints = (parent + root) % num_ranks, (child + root) % num_ranks
+    sender, receiver = reversed(endpoints) if is_gather else endpoints
+    blocks = partial(
+        _subtree_blocks, child=child, distance=distance, num_ranks=num_ranks, root=root
+    )
+    subtree_size = np.minimum(distance, num_ranks - child)
+    message_bytes = size * subtree_size / num_ranks
+    return make_step(
+        sender, receiver, message_bytes, blocks, num_blocks=num_ranks, accumulate=False
+    )
 
 
 def _subtree_blocks(
-    _repetition: int, *, far: Integers, distance: int, num_ranks: int, root: int
-) -> Integers:
-    below = far[:, None] + np.arange(distance)
-    return np.where(below < num_ranks, (below + root) % num_ranks, NO_BLOCK)
+    _repetition: int, *, child: IntArray, distance: int, num_ranks: int, root: int
+) -> IntArray:
+    descendants = child[:, None] + np.arange(distance)
+    return np.where(descendants < num_ranks, (descendants + root) % num_ranks, NO_BLOCK)

@@ -1,1 +1,1 @@
-"""Which algorithm computes a convolution here, and how long does it take?"""
+"""Algorithm selection and time estimates for convolutions."""

@@ -8,74 +8,82 @@ once, were read off DeepBench's convolutions in fp16 on a V100, with channels la
 
 from __future__ import annotations
 
-from rehearsal.models.work import Filtering, Work
-from rehearsal.simulator.cost_models.convolutions.rates import Rates, taps
-from rehearsal.simulator.cost_models.formulas.compute import matrix_time, memory_time
+from rehearsal.models.kernel_work import ConvShape, KernelWork
+from rehearsal.simulator.cost_models.convolutions.rates import ConvRates, num_filter_taps
+from rehearsal.simulator.cost_models.formulas.compute import best_gemm_time, memory_time
 from rehearsal.simulator.cost_models.formulas.elementwise import ceil
 from rehearsal.topologies.units import Bytes, Count, Seconds
 
-_AT_ONCE: Bytes = 64.0
+_CHANNEL_ALIGNMENT_BYTES: Bytes = 64.0
 """Channels of one place are multiplied so many bytes at a time.
 
 In fp16, maps of 8 and 16 channels take as long as if they had 32.
 """
 
-_SUM: Bytes = 4.0  # of a number of a part, when weights' gradients are added
+_WGRAD_ACCUMULATOR_BYTES: Bytes = 4.0  # per element of a partial weight gradient
 
 
-def early_time(work: Work, shape: Filtering, rates: Rates) -> Seconds:
-    """Time of the product and of its bytes, T = √(P² + M²)."""
+def _volta_conv_time(kernel: KernelWork, shape: ConvShape, rates: ConvRates) -> Seconds:
+    """Return √(P² + M²) for GEMM time P and memory time M on V100 and T4.
+
+    These tensor-core kernels load through registers, which overlaps only partly with the math;
+    later GPUs copy asynchronously. The formula and the channel alignment were read off DeepBench's
+    channels-last fp16 convolutions on a V100 (cuDNN 7.6.2).
+    """
     if shape.direction == "input":
-        product = _of_inputs(work, shape, rates)
+        gemm_time = _volta_dgrad_time(kernel, shape, rates)
     else:
-        product = _cut(work, shape, rates)
-    moving = memory_time(work.size, rates.bandwidth)
-    time: Seconds = (product**2 + moving**2) ** 0.5
+        gemm_time = _volta_split_k_time(kernel, shape, rates)
+    transfer_time = memory_time(kernel.bytes_accessed, rates.bandwidth)
+    time: Seconds = (gemm_time**2 + transfer_time**2) ** 0.5
     return time
 
 
-def _cut(work: Work, shape: Filtering, rates: Rates) -> Seconds:
-    """Product for outputs or weights, whose inner dimension may be cut."""
-    channels = taps(shape) * _padded(shape.channels_in, shape)
+def _volta_split_k_time(kernel: KernelWork, shape: ConvShape, rates: ConvRates) -> Seconds:
+    """Return the GEMM time of the forward pass or wgrad, which may use split-K."""
+    channels = num_filter_taps(shape) * _padded_channels(shape.channels_in, shape)
     is_forward = shape.direction == "forward"
-    return matrix_time(
-        work.rows if is_forward else channels,
-        work.columns,
-        channels if is_forward else work.inner,
+    return best_gemm_time(
+        kernel.rows if is_forward else channels,
+        kernel.columns,
+        channels if is_forward else kernel.inner,
         1,
-        size=0.0 * work.size,
-        num_units=rates.num_units,
-        rate=rates.product,
+        size=0.0 * kernel.bytes_accessed,
+        num_units=rates.num_sms,
+        rate=rates.gemm_rate,
         bandwidth=rates.bandwidth,
-        written=(shape.element if is_forward else _SUM) * work.rows * work.columns,
+        output_bytes=(shape.dtype_bytes if is_forward else _WGRAD_ACCUMULATOR_BYTES)
+        * kernel.rows
+        * kernel.columns,
     )
 
 
-def _of_inputs(work: Work, shape: Filtering, rates: Rates) -> Seconds:
-    """Product for inputs, after a kernel that turns the filters around.
+def _volta_dgrad_time(kernel: KernelWork, shape: ConvShape, rates: ConvRates) -> Seconds:
+    """Return the dgrad time, including a kernel that flips the filters.
 
-    Inputs that a stride tells apart meet different taps of a filter: each kind is a
-    product by itself. None is cut.
+    With a stride, each phase of the input pixels meets different filter taps and is a separate
+    GEMM. None of these uses split-K.
     """
-    kinds = min(shape.stride, shape.kernel[0]) * min(shape.stride, shape.kernel[1])
-    places = shape.samples * shape.inputs / shape.channels_in
-    product = matrix_time(
-        places / shape.stride**2,
+    num_phases = min(shape.stride, shape.kernel_size[0]) * min(shape.stride, shape.kernel_size[1])
+    num_input_pixels = shape.samples * shape.input_elements / shape.channels_in
+    gemm_time = best_gemm_time(
+        num_input_pixels / shape.stride**2,
         shape.channels_in,
-        taps(shape) / kinds * _padded(shape.channels_out, shape),
-        kinds,
-        size=0.0 * work.size,
-        num_units=rates.num_units,
-        rate=rates.product,
+        num_filter_taps(shape) / num_phases * _padded_channels(shape.channels_out, shape),
+        num_phases,
+        size=0.0 * kernel.bytes_accessed,
+        num_units=rates.num_sms,
+        rate=rates.gemm_rate,
         bandwidth=rates.bandwidth,
-        splits=(1,),
+        split_k_factors=(1,),
     )
-    filters = shape.element * taps(shape) * shape.channels_in * shape.channels_out
-    turning = rates.kernel_time + memory_time(2 * filters, rates.bandwidth)
-    return product + turning
+    filter_bytes = (
+        shape.dtype_bytes * num_filter_taps(shape) * shape.channels_in * shape.channels_out
+    )
+    flip_time = rates.kernel_time + memory_time(2 * filter_bytes, rates.bandwidth)
+    return gemm_time + flip_time
 
 
-def _padded(channels: Count, shape: Filtering) -> Count:
-    """Channels of a place, as many as are multiplied."""
-    step = _AT_ONCE / shape.element
-    return step * ceil(channels / step)
+def _padded_channels(channels: Count, shape: ConvShape) -> Count:
+    alignment = _CHANNEL_ALIGNMENT_BYTES / shape.dtype_bytes
+    return alignment * ceil(channels / alignment)

@@ -1,10 +1,10 @@
-"""What a device achieves on convolutions, and what one way to compute them takes."""
+"""The rates that a device achieves on convolutions, and an algorithm's estimate."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
-from rehearsal.models.work import Filtering
+from rehearsal.models.kernel_work import ConvShape
 from rehearsal.topologies.units import (
     Bytes,
     BytesPerSecond,
@@ -16,21 +16,19 @@ from rehearsal.topologies.units import (
 )
 
 
-class Shared(NamedTuple):
-    """What convolutions without tensor cores have in common, whatever the device.
+class ConvEfficiencies(NamedTuple):
+    """Device-independent efficiencies of convolutions without tensor cores.
 
-    Fitted on every third convolution of DeepBench in single precision, for three
-    devices together, with a rate and a start for each. The command for it, and what it
-    finds today, stand in `calibration/fits/shared/convolutions.toml`.
+    They were fitted on every third fp32 convolution of DeepBench on three devices jointly, with a
+    rate and a launch time per device. The command and its current result are in
+    `calibration/fits/shared/convolutions.toml`.
 
     Fields:
-        small_tiles: what tiles of a quarter of 128 x 128 reach of the rate.
-        of_weights: what products for gradients of weights reach of the others' rate.
-        of_strides: what products for gradients of inputs reach of it where a filter
-            skips places.
-        gathered: what convolutions reach of the memory's bandwidth, over kernels that
-            copy maps.
-        fused: what F(2x2, 3x3) in one kernel reach of a product's rate.
+        small_tiles: Rate of tiles with a quarter of the area of 128 x 128, relative to it.
+        of_weights: Rate of wgrad GEMMs relative to the other directions.
+        of_strides: Relative rate of dgrad GEMMs of strided convolutions.
+        gathered: Memory bandwidth relative to kernels that copy feature maps.
+        fused: Rate of fused Winograd F(2x2, 3x3) relative to a GEMM.
     """
 
     small_tiles: Ratio = 0.82
@@ -40,80 +38,70 @@ class Shared(NamedTuple):
     fused: Ratio = 0.69
 
 
-class Rates(NamedTuple):
-    """What a device achieves.
+class ConvRates(NamedTuple):
+    """The rates that a device achieves on convolutions.
 
     Fields:
-        num_units: streaming multiprocessors [1].
-        product: of large products in the format of the plan [FLOP/s].
-        vector: of large products in single precision, without tensor cores [FLOP/s].
-        bandwidth: of the memory [B/s].
-        kernel_time: of an empty kernel [s].
-        has_vector: whether the device lists a rate in single precision.
-        is_timed: whether the profile has constants of single convolutions, without
-            tensor cores.
-        is_reordered: whether maps have to be brought into the order of tensor cores,
-            channels last, and back: frameworks keep those of 4 bytes the other way.
-        is_old: whether the device has no tensor cores, and so cuDNN 5 or 6.
-        tiles: that a unit multiplies at once where `is_timed` is so: two of a P100 in
-            fp16 take as long as one [1].
-        is_on_tensor_cores: whether these multiply in the format of the plan.
-        has_image_kernels: whether they filter maps of few channels, too.
-        is_early: whether they are those of V100 and T4, which wait for memory.
-        shared: constants of convolutions that `is_timed` is about.
+        gemm_rate: Rate of large GEMMs in the plan's dtype.
+        fp32_rate: Rate of large fp32 GEMMs without tensor cores.
+        kernel_time: Duration of an empty kernel.
+        is_conv_calibrated: Whether the profile was fitted on single convolutions without tensor
+            cores. Only then do `efficiencies` and `tiles_per_sm` apply.
+        needs_layout_transpose: Whether feature maps must be transposed to channels-last and back
+            for tensor cores. Frameworks keep 4-byte dtypes channels-first.
+        is_pre_volta: Whether the device has no tensor cores, and so runs cuDNN 5 or 6.
+        tiles_per_sm: Tiles that an SM computes at once: two on a P100 in fp16.
+        has_few_channel_kernels: Whether tensor cores also handle inputs like RGB images.
     """
 
-    num_units: Count
-    product: FlopPerSecond
-    vector: FlopPerSecond
+    num_sms: Count
+    gemm_rate: FlopPerSecond
+    fp32_rate: FlopPerSecond
     bandwidth: BytesPerSecond
     kernel_time: Seconds
-    is_timed: bool
-    has_vector: bool = True
-    is_reordered: bool = False
-    is_old: bool = False
-    tiles: Count = 1
-    is_on_tensor_cores: bool = False
-    has_image_kernels: bool = True
-    is_early: bool = False
-    shared: Shared = Shared()
+    is_conv_calibrated: bool
+    has_fp32: bool = True
+    needs_layout_transpose: bool = False
+    is_pre_volta: bool = False
+    tiles_per_sm: Count = 1
+    uses_tensor_cores: bool = False
+    has_few_channel_kernels: bool = True
+    is_volta_or_turing: bool = False
+    efficiencies: ConvEfficiencies = ConvEfficiencies()
 
     @property
-    def places(self) -> Count:
-        """Tiles that all units multiply at once [1]."""
-        return self.num_units * self.tiles
+    def tiles_per_wave(self) -> Count:
+        """The number of tiles that all SMs compute at once."""
+        return self.num_sms * self.tiles_per_sm
 
     @property
-    def gathering(self) -> BytesPerSecond:
-        """What convolutions that `is_timed` is about reach of the memory's [B/s]."""
-        return self.shared.gathered * self.bandwidth
+    def gather_bandwidth(self) -> BytesPerSecond:
+        """The memory bandwidth that calibrated convolutions achieve."""
+        return self.efficiencies.gathered * self.bandwidth
 
 
-class Way(NamedTuple):
-    """One way to compute a convolution.
+class ConvEstimate(NamedTuple):
+    """The estimated cost of a convolution with one algorithm.
 
     Fields:
-        algorithm: by name.
-        variant: such as F(4x4, 3x3); empty if there is but one.
-        time: on the device, kernels' starts included [s].
-        flop: of its products, executed; a model's FLOP do not change [FLOP].
-        size: bytes read and written [B].
-        workspace: bytes set aside while it runs [B].
+        variant: Such as F(4x4, 3x3); empty if the algorithm has only one.
+        time: Device time, including the fixed time of each kernel.
+        flop: Executed GEMM FLOP, which may differ from the model FLOP.
     """
 
     algorithm: str
     variant: str
     time: Seconds
     flop: Flop
-    size: Bytes
+    bytes_accessed: Bytes
     workspace: Bytes
 
 
-def pixels(shape: Filtering) -> Count:
-    """Places of an output map [1]."""
-    return shape.output[0] * shape.output[1]
+def num_output_pixels(shape: ConvShape) -> Count:
+    """Return the height times the width of an output feature map."""
+    return shape.output_size[0] * shape.output_size[1]
 
 
-def taps(shape: Filtering) -> Count:
-    """Weights of a filter, in one channel [1]."""
-    return shape.kernel[0] * shape.kernel[1]
+def num_filter_taps(shape: ConvShape) -> Count:
+    """Return the height times the width of a filter."""
+    return shape.kernel_size[0] * shape.kernel_size[1]

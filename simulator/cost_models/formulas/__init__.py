@@ -1,1 +1,1 @@
-"""Formulas: work and hardware in, seconds out. Each names its source and limits."""
+"""Closed-form cost formulas, each with its assumptions and its source."""

@@ -1,7 +1,8 @@
-"""How much does an all-reduce send, by each algorithm?
+"""Rounds and traffic of each all-reduce algorithm.
 
-See `collectives.py` for what the three numbers of a cost are,
-and for the limits.
+In the formulas, S is the buffer `size` per rank, n ≥ 1 is `num_ranks`, g is `per_node` (which
+divides n) and m is `num_nodes`. The bandwidth-delay product `grain` sets the number k of pipeline
+chunks. See `collectives.py` for the cost model and its limits.
 """
 
 from __future__ import annotations
@@ -11,22 +12,18 @@ from dataclasses import dataclass
 from rehearsal.simulator.cost_models.formulas.collectives import (
     CollectiveCost,
     num_doublings,
-    num_pieces,
+    optimal_num_chunks,
 )
 from rehearsal.simulator.cost_models.formulas.elementwise import floor, log2, minimum, where
 from rehearsal.topologies.units import Bytes, Count
 
 
 def ring_all_reduce(size: Bytes, num_ranks: Count) -> CollectiveCost:
-    """Cost of an all-reduce in rings that share the buffer.
+    """Cost of an all-reduce on one or more rings.
 
     steps = 2 (n - 1), port = 2 (n - 1) / n · S, wire = 2 (n - 1) S
 
-    Args:
-        size: S, buffer per rank [B].
-        num_ranks: n, at least 1 [1].
-
-    Assumes: ring i has an equal part of the buffer; all rings go at once.
+    Assumes: the rings run concurrently and split the buffer evenly.
 
     Source: nccl-tests doc/PERFORMANCE.md, AllReduce.
 
@@ -38,17 +35,12 @@ def ring_all_reduce(size: Bytes, num_ranks: Count) -> CollectiveCost:
 
 
 def two_level_all_reduce(size: Bytes, num_ranks: Count, per_node: Count) -> CollectiveCost:
-    """Cost of an all-reduce by rings inside nodes and across them.
+    """Cost of a hierarchical all-reduce with intra-node and inter-node rings.
 
     steps = 2 (g - 1) + 2 (n / g - 1), port = 2 (n - 1) / n · S, wire = 2 (n - 1) S
 
-    Args:
-        size: S, buffer per rank [B].
-        num_ranks: n, at least 1 [1].
-        per_node: g, ranks in a node; divides n [1].
-
-    Assumes: reduce-scatter inside nodes (rows), all-reduce of shards across nodes
-        (columns), all-gather inside.
+    Assumes: an intra-node reduce-scatter, an inter-node all-reduce of the shards, and an intra-node
+    all-gather.
 
     Source: Mikami et al., Massively Distributed SGD, 2018, 2D-torus all-reduce; the
         bytes telescope, (g - 1) / g + (n / g - 1) / n = (n - 1) / n (from memory).
@@ -57,21 +49,16 @@ def two_level_all_reduce(size: Bytes, num_ranks: Count, per_node: Count) -> Coll
     8.0
     """
     steps = 2 * (per_node - 1) + 2 * (num_ranks / per_node - 1)
-    wire = 2 * (num_ranks - 1) * size
-    return CollectiveCost(steps=steps, port_bytes=wire / num_ranks, wire_bytes=wire)
+    wire_bytes = 2 * (num_ranks - 1) * size
+    return CollectiveCost(steps=steps, port_bytes=wire_bytes / num_ranks, wire_bytes=wire_bytes)
 
 
 def torus_all_reduce(size: Bytes, num_ranks: Count, columns: Count) -> CollectiveCost:
-    """Cost of an all-reduce along rows, then columns, then rows of a torus.
+    """Cost of an all-reduce along the rows, columns and rows of a 2D torus.
 
     As `two_level_all_reduce`, with a row for a node.
 
-    Args:
-        size: S, buffer per rank [B].
-        num_ranks: n, at least 1 [1].
-        columns: g, ranks in a row; divides n [1].
-
-    Assumes: one ring of a row or column at a time.
+    Assumes: the row and column phases run in sequence; `columns` divides n.
 
     Source: Mikami et al., Massively Distributed SGD, 2018 (from memory).
 
@@ -86,11 +73,7 @@ def tree_all_reduce(size: Bytes, num_ranks: Count) -> CollectiveCost:
 
     steps = 2 ⌈log₂ n⌉, port = steps · S, wire = 2 (n - 1) S
 
-    Args:
-        size: S, buffer per rank [B].
-        num_ranks: n, at least 1 [1].
-
-    Assumes: whole buffers, no pipeline.
+    Assumes: full buffers are sent, without pipelining.
 
     Source: Thakur, Rabenseifner and Gropp, Optimization of Collective Communication
         Operations in MPICH, 2005, section on reduce and broadcast (from memory).
@@ -105,18 +88,12 @@ def tree_all_reduce(size: Bytes, num_ranks: Count) -> CollectiveCost:
 
 
 def two_tree_all_reduce(size: Bytes, num_ranks: Count, grain: Bytes) -> CollectiveCost:
-    """Cost of a double-binary-tree all-reduce, in pieces.
+    """Cost of a pipelined double-binary-tree all-reduce.
 
     steps = 2 (k + h - 1 + [3/2 · 2^h ≤ n < 2^(h+1) - 1]), h = ⌊log₂ n⌋
     port = (2 (k + h) - 3 + [n ≥ 3/2 · 2^h]) S / k, wire = 2 (n - 1) S
 
-    Args:
-        size: S, buffer per rank [B].
-        num_ranks: n, at least 1 [1].
-        grain: sets the number of pieces k, see `two_tree_pieces` [B].
-
-    Assumes: k pieces of S / (2k) in each tree, as in
-        `rehearsal.simulator.cost_models.collectives.pipelines`.
+    Assumes: each tree carries k chunks of S / (2k), see `double_tree_chunks`.
 
     Source: Sanders, Speck and Träff, Two-tree algorithms for full bandwidth broadcast,
         reduction and scan, 2009 (from memory); rounds and bytes derived above.
@@ -124,13 +101,13 @@ def two_tree_all_reduce(size: Bytes, num_ranks: Count, grain: Bytes) -> Collecti
     >>> two_tree_all_reduce(0.0, 8, grain=1.0).steps
     6
     """
-    pieces = two_tree_pieces(size, num_ranks, grain)
-    more, rounds = _has_half_more(num_ranks), pieces + floor(log2(num_ranks)) - 1
-    is_perfect = where(num_ranks + 1 == 2 * _largest_power(num_ranks), 1, 0)
-    others = minimum(num_ranks - 1, 1)  # nothing is sent by one rank alone
+    num_chunks = double_tree_chunks(size, num_ranks, grain)
+    extra_level, rounds = _has_extra_level(num_ranks), num_chunks + floor(log2(num_ranks)) - 1
+    is_perfect = where(num_ranks + 1 == 2 * _floor_power_of_two(num_ranks), 1, 0)
+    has_peers = minimum(num_ranks - 1, 1)  # a single rank sends nothing
     return CollectiveCost(
-        steps=2 * (rounds + more - is_perfect) * others,
-        port_bytes=(2 * rounds - 1 + more) * others * size / pieces,
+        steps=2 * (rounds + extra_level - is_perfect) * has_peers,
+        port_bytes=(2 * rounds - 1 + extra_level) * has_peers * size / num_chunks,
         wire_bytes=2 * (num_ranks - 1) * size,
     )
 
@@ -138,153 +115,124 @@ def two_tree_all_reduce(size: Bytes, num_ranks: Count, grain: Bytes) -> Collecti
 def switch_tree_all_reduce(
     size: Bytes, num_ranks: Count, per_node: Count, grain: Bytes
 ) -> CollectiveCost:
-    """Cost of an all-reduce that nodes add inside, and two trees between them.
+    """Cost of an NVLS-tree all-reduce: reduction in nodes, double tree across them.
 
     steps = 2 [g > 1] + those of two trees for S / g over n / g ranks
     port = 2 (g - 1) / g · S + that of the trees, wire = 2 (n - 1) S
 
-    Args:
-        size: S, buffer per rank [B].
-        num_ranks: n, at least 1 [1].
-        per_node: g, ranks in a node; divides n [1].
-        grain: sets the number of pieces, see `two_tree_pieces` [B].
-
-    Assumes: what `two_tree_all_reduce` does; ranks of a node send to each other what
-        its switch adds, where it can.
+    Assumes: as `two_tree_all_reduce`; the ranks of a node send each other what its switch would
+    reduce.
 
     Source: NVLS tree of NVIDIA/nccl v2.30.7, src/graph/connect.cc; derived above.
 
     >>> switch_tree_all_reduce(800.0, 16, per_node=8, grain=1e9).steps
     4.0
     """
-    trees = two_tree_all_reduce(size / per_node, num_ranks / per_node, grain)
-    others = per_node - 1
-    wire = 2 * (num_ranks - 1) * size
+    tree_cost = two_tree_all_reduce(size / per_node, num_ranks / per_node, grain)
+    num_local_peers = per_node - 1
+    wire_bytes = 2 * (num_ranks - 1) * size
     return CollectiveCost(
-        steps=2 * minimum(others, 1) + trees.steps,
-        port_bytes=2 * others / per_node * size + trees.port_bytes,
-        wire_bytes=wire,
+        steps=2 * minimum(num_local_peers, 1) + tree_cost.steps,
+        port_bytes=2 * num_local_peers / per_node * size + tree_cost.port_bytes,
+        wire_bytes=wire_bytes,
     )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LevelsCost:
-    """What an all-reduce costs whose nodes are the ranks of two trees.
+class TwoLevelCost:
+    """The cost of an all-reduce with an intra-node and an inter-node level.
 
     Attributes:
-        inner_steps: rounds inside nodes [1].
-        inner_bytes: that a rank sends inside its node, or its switch adds [B].
-        outer_steps: rounds of the trees [1].
-        outer_bytes: of the trees' busiest node, over all its adapters [B].
+        intra_node_bytes: Bytes that a rank sends in its node, or that its switch reduces.
+        inter_node_bytes: Bytes of the busiest node, over all its NICs.
     """
 
-    inner_steps: Count
-    inner_bytes: Bytes
-    outer_steps: Count
-    outer_bytes: Bytes
+    intra_node_steps: Count
+    intra_node_bytes: Bytes
+    inter_node_steps: Count
+    inter_node_bytes: Bytes
 
 
-def chain_and_trees(size: Bytes, per_node: Count, num_nodes: Count, grain: Bytes) -> LevelsCost:
-    """Cost of an all-reduce along a chain in each node and two trees between them.
+def nccl_tree_cost(size: Bytes, per_node: Count, num_nodes: Count, grain: Bytes) -> TwoLevelCost:
+    """Cost of NCCL's tree all-reduce: a chain per node, a double tree across nodes.
 
     steps = 2 (g - 1), port = 2 S [g > 1], and two trees over m nodes for S
 
-    Args:
-        size: S, buffer per rank [B].
-        per_node: g, ranks in a node [1].
-        num_nodes: m [1].
-        grain: sets the number of pieces, see `two_tree_pieces` [B].
-
-    Assumes: pieces follow each other, so that the slower level sets the rate.
+    Assumes: chunks are pipelined, so the slower level sets the rate.
 
     Source: latency of a tree in NVIDIA/nccl v2.30.7, src/graph/tuning.cc.
 
-    >>> chain_and_trees(0.0, 8, 8, grain=1.0).inner_steps
+    >>> nccl_tree_cost(0.0, 8, 8, grain=1.0).intra_node_steps
     14
     """
-    trees = two_tree_all_reduce(size, num_nodes, grain)
-    return LevelsCost(
-        inner_steps=2 * (per_node - 1),
-        inner_bytes=2 * minimum(per_node - 1, 1) * size,
-        outer_steps=trees.steps,
-        outer_bytes=trees.port_bytes,
+    tree_cost = two_tree_all_reduce(size, num_nodes, grain)
+    return TwoLevelCost(
+        intra_node_steps=2 * (per_node - 1),
+        intra_node_bytes=2 * minimum(per_node - 1, 1) * size,
+        inter_node_steps=tree_cost.steps,
+        inter_node_bytes=tree_cost.port_bytes,
     )
 
 
-def rings_over_rings(size: Bytes, per_node: Count, num_nodes: Count, grain: Bytes) -> LevelsCost:
-    """Cost of an all-reduce by a ring in each node, and one for each part between them.
+def hierarchical_ring_cost(
+    size: Bytes, per_node: Count, num_nodes: Count, grain: Bytes
+) -> TwoLevelCost:
+    """Cost of an all-reduce with a ring per node and an inter-node ring per shard.
 
     steps = 2 (g - 1) and 2 (m - 1), bytes = 2 (g - 1) / g · S and 2 (m - 1) / m · S
 
-    Args:
-        size: S, buffer per rank [B].
-        per_node: g, ranks in a node [1].
-        num_nodes: m [1].
-        grain: of pieces, of which there is one [B].
-
-    Assumes: the level between nodes begins when that inside them has ended.
+    Assumes: the levels run in sequence without pipelining, so `grain` is unused.
 
     Source: Mikami et al., Massively Distributed SGD, 2018, 2D-torus all-reduce.
 
-    >>> rings_over_rings(800.0, 4, 2, grain=1.0).outer_bytes
+    >>> hierarchical_ring_cost(800.0, 4, 2, grain=1.0).inter_node_bytes
     800.0
     """
     del grain
-    return LevelsCost(
-        inner_steps=2 * (per_node - 1),
-        inner_bytes=2 * (per_node - 1) / per_node * size,
-        outer_steps=2 * (num_nodes - 1),
-        outer_bytes=2 * (num_nodes - 1) / num_nodes * size,
+    return TwoLevelCost(
+        intra_node_steps=2 * (per_node - 1),
+        intra_node_bytes=2 * (per_node - 1) / per_node * size,
+        inter_node_steps=2 * (num_nodes - 1),
+        inter_node_bytes=2 * (num_nodes - 1) / num_nodes * size,
     )
 
 
-def switches_and_trees(size: Bytes, per_node: Count, num_nodes: Count, grain: Bytes) -> LevelsCost:
-    """Cost of an all-reduce by a switch that adds in each node, and two trees.
+def nvls_tree_cost(size: Bytes, per_node: Count, num_nodes: Count, grain: Bytes) -> TwoLevelCost:
+    """Cost of an all-reduce with a reducing switch per node and a double tree.
 
     steps = 2 [g > 1], added = S [g > 1], and two trees over m nodes for S
 
-    Args:
-        size: S, buffer per rank [B].
-        per_node: g, ranks in a node [1].
-        num_nodes: m [1].
-        grain: sets the number of pieces, see `two_tree_pieces` [B].
-
-    Assumes: pieces follow each other, so that the slower level sets the rate.
+    Assumes: chunks are pipelined, so the slower level sets the rate.
 
     Source: NVLS tree of NVIDIA/nccl v2.30.7, src/graph/tuning.cc.
 
-    >>> switches_and_trees(0.0, 8, 8, grain=1.0).inner_steps
+    >>> nvls_tree_cost(0.0, 8, 8, grain=1.0).intra_node_steps
     2
     """
-    trees = two_tree_all_reduce(size, num_nodes, grain)
-    others = minimum(per_node - 1, 1)
-    return LevelsCost(
-        inner_steps=2 * others,
-        inner_bytes=others * size,
-        outer_steps=trees.steps,
-        outer_bytes=trees.port_bytes,
+    tree_cost = two_tree_all_reduce(size, num_nodes, grain)
+    has_local_peers = minimum(per_node - 1, 1)
+    return TwoLevelCost(
+        intra_node_steps=2 * has_local_peers,
+        intra_node_bytes=has_local_peers * size,
+        inter_node_steps=tree_cost.steps,
+        inter_node_bytes=tree_cost.port_bytes,
     )
 
 
-def two_tree_pieces(size: Bytes, num_ranks: Count, grain: Bytes) -> Count:
-    """Number of pieces into which each of two trees cuts its half.
+def double_tree_chunks(size: Bytes, num_ranks: Count, grain: Bytes) -> Count:
+    """Number of pipeline chunks in each tree of a double binary tree.
 
-    k as in `num_pieces`, f = h - 3/2 + [n ≥ 3/2 · 2^h] / 2, h = ⌊log₂ n⌋
+    k as in `optimal_num_chunks`, f = h - 3/2 + [n ≥ 3/2 · 2^h] / 2, h = ⌊log₂ n⌋
 
-    Args:
-        size: S, buffer per rank [B].
-        num_ranks: n, at least 1 [1].
-        grain: α · bandwidth, or what stands for it [B].
-
-    Assumes: what `two_tree_all_reduce` does.
+    Assumes: as `two_tree_all_reduce`.
 
     Source: derived above: the time is 2 k α + 2 f S / (k · bandwidth), and a constant.
 
-    >>> two_tree_pieces(1600.0, 12, grain=1.0)
+    >>> double_tree_chunks(1600.0, 12, grain=1.0)
     57
     """
-    fill = floor(log2(num_ranks)) - (3 - _has_half_more(num_ranks)) / 2
-    return num_pieces(size, fill, grain)
+    fill_steps = floor(log2(num_ranks)) - (3 - _has_extra_level(num_ranks)) / 2
+    return optimal_num_chunks(size, fill_steps, grain)
 
 
 def doubling_all_reduce(size: Bytes, num_ranks: Count) -> CollectiveCost:
@@ -293,11 +241,7 @@ def doubling_all_reduce(size: Bytes, num_ranks: Count) -> CollectiveCost:
     steps = log₂ p + 2 [n > p], p the largest power of two up to n
     port = steps · S, wire = (p log₂ p + 2 (n - p)) S
 
-    Args:
-        size: S, buffer per rank [B].
-        num_ranks: n, at least 1 [1].
-
-    Assumes: excess ranks add theirs to a partner before, and get the result after.
+    Assumes: each excess rank first reduces into a partner, which returns the result.
 
     Source: Thakur, Rabenseifner and Gropp, Optimization of Collective Communication
         Operations in MPICH, 2005 (from memory).
@@ -305,12 +249,12 @@ def doubling_all_reduce(size: Bytes, num_ranks: Count) -> CollectiveCost:
     >>> doubling_all_reduce(1.0, 6).wire_bytes
     12.0
     """
-    power = _largest_power(num_ranks)
-    excess = num_ranks - power
+    power_of_two = _floor_power_of_two(num_ranks)
+    excess = num_ranks - power_of_two
     rounds = floor(log2(num_ranks))
     steps = rounds + 2 * minimum(excess, 1)
     return CollectiveCost(
-        steps=steps, port_bytes=steps * size, wire_bytes=(power * rounds + 2 * excess) * size
+        steps=steps, port_bytes=steps * size, wire_bytes=(power_of_two * rounds + 2 * excess) * size
     )
 
 
@@ -320,11 +264,7 @@ def halving_doubling_all_reduce(size: Bytes, num_ranks: Count) -> CollectiveCost
     steps = 2 log₂ p + 2 [n > p], p the largest power of two up to n
     port = (2 (p - 1) / p + 2 [n > p]) S, wire = 2 (p - 1 + n - p) S = 2 (n - 1) S
 
-    Args:
-        size: S, buffer per rank [B].
-        num_ranks: n, at least 1 [1].
-
-    Assumes: excess ranks add theirs to a partner before, and get the result after.
+    Assumes: each excess rank first reduces into a partner, which returns the result.
 
     Source: Thakur, Rabenseifner and Gropp, Optimization of Collective Communication
         Operations in MPICH, 2005 (from memory).
@@ -332,27 +272,21 @@ def halving_doubling_all_reduce(size: Bytes, num_ranks: Count) -> CollectiveCost
     >>> halving_doubling_all_reduce(1.0, 4).port_bytes
     1.5
     """
-    power = _largest_power(num_ranks)
-    folds = 2 * minimum(num_ranks - power, 1)
-    steps = 2 * floor(log2(num_ranks)) + folds
-    shares = 2 * (power - 1) / power + folds
+    power_of_two = _floor_power_of_two(num_ranks)
+    excess_steps = 2 * minimum(num_ranks - power_of_two, 1)
+    steps = 2 * floor(log2(num_ranks)) + excess_steps
+    buffers_per_port = 2 * (power_of_two - 1) / power_of_two + excess_steps
     return CollectiveCost(
-        steps=steps, port_bytes=shares * size, wire_bytes=2 * (num_ranks - 1) * size
+        steps=steps, port_bytes=buffers_per_port * size, wire_bytes=2 * (num_ranks - 1) * size
     )
 
 
 def in_network_all_reduce(size: Bytes, num_ranks: Count, grain: Bytes) -> CollectiveCost:
-    """Cost of an all-reduce in the switch, which adds what comes up.
+    """Cost of an all-reduce that the switch performs, as in SHARP.
 
     steps = k + 1, port = (k + 1) / k · S, wire = 2 n S
 
-    Args:
-        size: S, buffer per rank [B].
-        num_ranks: n, at least 1 [1].
-        grain: sets the number of pieces k, see `num_pieces` [B].
-
-    Assumes: k pieces; a piece goes down while the next goes up; the switch adds at line
-        rate.
+    Assumes: one of the k chunks returns while the next is sent; the switch reduces at line rate.
 
     Source: Graham et al., Scalable Hierarchical Aggregation Protocol (SHARP), 2016
         (from memory); rounds derived above.
@@ -360,19 +294,20 @@ def in_network_all_reduce(size: Bytes, num_ranks: Count, grain: Bytes) -> Collec
     >>> in_network_all_reduce(0.0, 8, grain=1.0).steps
     2
     """
-    pieces = num_pieces(size, 1, grain)
-    others = minimum(num_ranks - 1, 1)  # nothing is sent by one rank alone
-    steps = (pieces + 1) * others
+    num_chunks = optimal_num_chunks(size, 1, grain)
+    has_peers = minimum(num_ranks - 1, 1)  # a single rank sends nothing
+    steps = (num_chunks + 1) * has_peers
     return CollectiveCost(
-        steps=steps, port_bytes=steps * size / pieces, wire_bytes=2 * num_ranks * size * others
+        steps=steps,
+        port_bytes=steps * size / num_chunks,
+        wire_bytes=2 * num_ranks * size * has_peers,
     )
 
 
-def _largest_power(num_ranks: Count) -> Count:
-    """Largest power of two not above `num_ranks`."""
+def _floor_power_of_two(num_ranks: Count) -> Count:
     return 2 ** floor(log2(num_ranks))
 
 
-def _has_half_more(num_ranks: Count) -> Count:
-    """One from 3/2 · 2^h on, else zero."""
-    return where(3 * _largest_power(num_ranks) <= 2 * num_ranks, 1, 0)
+def _has_extra_level(num_ranks: Count) -> Count:
+    """Return 1 if n ≥ 3/2 · 2^⌊log₂ n⌋, else 0."""
+    return where(3 * _floor_power_of_two(num_ranks) <= 2 * num_ranks, 1, 0)

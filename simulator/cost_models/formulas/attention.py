@@ -1,9 +1,8 @@
-"""How long does attention take that never stores its scores?
+"""Time of fused attention kernels such as FlashAttention.
 
-Each thread block of the kernel has 128 queries of a head and goes through the keys that
-they meet. Exponentials and other arithmetic on scores have units of their own, far
-slower than those of products, and are not hidden behind these, but in cuDNN's kernels
-since Hopper.
+Each thread block takes 128 queries of one head and iterates over the keys that they attend to.
+Exponentials and other softmax arithmetic run on special function units, which are far slower than
+tensor cores. They do not overlap with the matmuls, except in cuDNN's kernels since Hopper.
 """
 
 from __future__ import annotations
@@ -23,67 +22,65 @@ from rehearsal.topologies.units import (
     Seconds,
 )
 
-_TILE = 128  # queries of a thread block, and keys that it takes at once
+_TILE_SIZE = 128  # queries per thread block, and keys per iteration
 
 
-def attention_time(  # noqa: PLR0913 - a square, what is done for it, and the device
-    queries: Count,
-    keys: Count,
-    heads: Count,
-    filled: Ratio,
+def attention_time(  # noqa: PLR0913 - shape, work per score and device rates
+    num_queries: Count,
+    num_keys: Count,
+    num_heads: Count,
+    mask_density: Ratio,
     *,
-    flop: Flop,
-    functions: Count,
+    flop_per_score: Flop,
+    exps_per_score: Count,
     size: Bytes,
     num_units: Count,
     rate: FlopPerSecond,
-    function_rate: PerSecond,
+    exp_rate: PerSecond,
     bandwidth: BytesPerSecond,
     sustained_rate: FlopPerSecond = math.inf,
-    ramp: Count = 0.0,
-    tail: Ratio = 0.5,
+    ramp_tiles: Count = 0.0,
+    tail_fraction: Ratio = 0.5,
 ) -> Seconds:
-    """Time of attention in one kernel, and of small ones before and after it.
+    """Time of a fused attention kernel and of the small kernels around it.
 
     T = tiles · SMs · 128² · (F / GEMM rate + exps / exp rate) + S / bandwidth,
     tiles = max(longest, heads ⌈queries / 128⌉ mean / SMs + tail · longest)
 
-    A thread block goes through `mean` tiles of keys, and through `longest` if it has a
-    sample's last queries. Tiles on the mask's diagonal are computed whole. No kernel
-    exceeds the sustained rate.
+    A thread block iterates over `mean` key tiles, or over `longest` if it has the last queries of a
+    sequence. Tiles on the mask's diagonal are computed in full.
 
     Args:
-        queries: of a head [1].
-        keys: that they meet [1].
-        heads: of all samples [1].
-        filled: share of queries · keys that mask and window leave [1].
-        flop: F, of the products for a pair of a query and a key [FLOP].
-        functions: exps, exponentials and the like for such a pair [1].
-        size: S, bytes read and written while no product runs [B].
-        num_units: streaming multiprocessors [1].
-        rate: of products within the kernel, on all units [FLOP/s].
-        function_rate: exponentials of all units [1/s].
-        bandwidth: of the memory, as achieved [B/s].
-        sustained_rate: at which the power limit lets the products go on [FLOP/s].
-        ramp: tiles that a thread block's prologue and epilogue add to both [1].
-        tail: share of the longest thread block that the kernel ends on [1].
+        num_heads: Heads times batch size.
+        mask_density: Fraction of the scores that the mask and the window keep.
+        flop_per_score: F, matmul FLOP per query-key pair.
+        size: S, bytes accessed while no matmul runs.
+        num_units: Number of SMs.
+        rate: Matmul rate of all SMs within the kernel.
+        sustained_rate: Matmul rate that the power limit allows.
+        ramp_tiles: Prologue and epilogue of a thread block, in tiles.
+        tail_fraction: Fraction of the longest thread block that ends the kernel.
 
-    Assumes: a unit that is free takes the next thread block.
+    Assumes: an idle SM takes the next thread block.
 
     Source: Dao-AILab/flash-attention @0251105, csrc/flash_attn/src
         (flash_fwd_launch_template.h, flash_bwd_launch_template.h); softmax cost from
         Shah et al., FlashAttention-3, arXiv:2407.08608, section 3.
 
-    >>> float(attention_time(128, 128, 1, 1, flop=4, functions=0, size=0, num_units=1,
-    ...                      rate=4, function_rate=1, bandwidth=1)) / 128**2
+    >>> attention_time(128, 128, 1, 1, flop_per_score=4, exps_per_score=0, size=0,
+    ...                num_units=1, rate=4, exp_rate=1, bandwidth=1) / 128**2
     1.5
     """
-    across = ceil(keys / _TILE)
-    mean = minimum(across, filled * across + 0.5 * (filled < 1))
-    longest = minimum(across, 2 * mean) + ramp
-    blocks = heads * ceil(queries / _TILE)
-    tiles = maximum(longest, blocks * (mean + ramp) / num_units + tail * longest)
-    pairs = tiles * num_units * _TILE**2
-    products = pairs * flop / rate + pairs * functions / function_rate
-    limited = heads * queries * keys * filled * flop / sustained_rate
-    return maximum(products + memory_time(size, bandwidth), limited)
+    num_key_tiles = ceil(num_keys / _TILE_SIZE)
+    mean_tiles = minimum(num_key_tiles, mask_density * num_key_tiles + 0.5 * (mask_density < 1))
+    max_tiles = minimum(num_key_tiles, 2 * mean_tiles) + ramp_tiles
+    num_blocks = num_heads * ceil(num_queries / _TILE_SIZE)
+    tiles_per_sm = maximum(
+        max_tiles, num_blocks * (mean_tiles + ramp_tiles) / num_units + tail_fraction * max_tiles
+    )
+    num_scores = tiles_per_sm * num_units * _TILE_SIZE**2
+    compute_time = num_scores * flop_per_score / rate + num_scores * exps_per_score / exp_rate
+    power_limited_time = (
+        num_heads * num_queries * num_keys * mask_density * flop_per_score / sustained_rate
+    )
+    return maximum(compute_time + memory_time(size, bandwidth), power_limited_time)

@@ -1,12 +1,11 @@
-"""How much does a collective send, and how long does that take on an idle crossbar?
+"""The α-β cost model of collectives on an idle crossbar.
 
-On a crossbar every participant has one link of full duplex to a switch that never
-blocks. A round of sends takes α and the time of its busiest link, so a collective is
-three numbers: its rounds, the bytes of the busiest link summed over the rounds, and
-the bytes of all sends.
+Every participant has one full-duplex link to a non-blocking switch. A round of sends takes α plus
+the time of its busiest link. Three numbers thus describe a collective: its rounds, the bytes of the
+busiest link summed over the rounds, and its total bytes.
 
-Limits: rounds follow each other as if all waited for the last; reduction is free; no
-contention between collectives, for which there is the network.
+Limits: rounds run in lockstep, and reduction is free. Contention between collectives is left to the
+network simulation.
 """
 
 from __future__ import annotations
@@ -23,17 +22,17 @@ from rehearsal.simulator.cost_models.formulas.elementwise import (
 )
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
 
-_LEAST_GRAIN: Bytes = 1.0
+_MIN_BANDWIDTH_DELAY_BYTES: Bytes = 1.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CollectiveCost:
-    """What a collective sends.
+    """The rounds and the traffic of a collective.
 
     Attributes:
-        steps: rounds, one after the other [1].
-        port_bytes: of the busiest link and direction of each round, summed [B].
-        wire_bytes: of all sends [B].
+        steps: Number of sequential rounds.
+        port_bytes: Bytes on the busiest link and direction, summed over the rounds.
+        wire_bytes: Total bytes of all sends.
     """
 
     steps: Count
@@ -46,12 +45,9 @@ def collective_time(cost: CollectiveCost, latency: Seconds, bandwidth: BytesPerS
 
     T = steps · α + port bytes / bandwidth
 
-    Args:
-        cost: what it sends.
-        latency: α, per message [s].
-        bandwidth: of each participant's link, per direction [B/s].
+    `latency` is α per message, and `bandwidth` is per link and direction.
 
-    Assumes: equal links, full duplex, rounds in step, reduction free.
+    Assumes: identical full-duplex links, rounds in lockstep, and free reduction.
 
     Source: the α-β model of Thakur, Rabenseifner and Gropp, Optimization of Collective
         Communication Operations in MPICH, 2005 (from memory).
@@ -63,57 +59,49 @@ def collective_time(cost: CollectiveCost, latency: Seconds, bandwidth: BytesPerS
     return cost.steps * latency + cost.port_bytes / bandwidth
 
 
-def num_pieces(size: Bytes, fill: Count, grain: Bytes) -> Count:
-    """Number of pieces into which a pipeline cuts a buffer.
+def optimal_num_chunks(size: Bytes, fill_steps: Count, grain: Bytes) -> Count:
+    """Number of chunks that minimizes the time of a pipelined transfer.
 
     k = max(1, ⌈√(f S / g)⌉)
 
-    With k pieces a pipeline takes (k + f) (α + S / (k · bandwidth)), which is least at
-    g = α · bandwidth. Where these are not known a typical product stands for them.
+    With k chunks the transfer takes (k + f) (α + S / (k · bandwidth)).
 
     Args:
-        size: S, buffer [B].
-        fill: f, rounds until the last link is busy [1].
-        grain: g, latency times bandwidth [B].
+        fill_steps: f, rounds until the last link is busy.
+        grain: g = α · bandwidth, or a typical value if these are unknown.
 
-    Assumes: all rounds of the pipeline cost the same.
+    Assumes: all rounds of the pipeline take equally long.
 
     Source: derived above.
 
-    >>> num_pieces(1600.0, 4, grain=1.0)
+    >>> optimal_num_chunks(1600.0, 4, grain=1.0)
     80
     """
-    return maximum(1, ceil((maximum(fill, 0) * size / grain) ** 0.5))
+    return maximum(1, ceil((maximum(fill_steps, 0) * size / grain) ** 0.5))
 
 
-def grain_of(latency: Seconds, bandwidth: BytesPerSecond) -> Bytes:
-    """Grain that cuts pipelines into the fewest rounds of least time.
+def bandwidth_delay_product(latency: Seconds, bandwidth: BytesPerSecond) -> Bytes:
+    """Bandwidth-delay product of a link, which sets the optimal chunk size.
 
     g = max(α · bandwidth, 1 B)
 
-    Args:
-        latency: α, per message [s].
-        bandwidth: of each participant's link; infinite where there is none [B/s].
+    Assumes: a link without latency still sends whole bytes.
 
-    Assumes: links without latency still send whole bytes.
+    Source: derived in `optimal_num_chunks`.
 
-    Source: derived in `num_pieces`.
-
-    >>> grain_of(2.0, 8.0)
+    >>> bandwidth_delay_product(2.0, 8.0)
     16.0
     """
-    return maximum(latency * minimum(bandwidth, float_info.max), _LEAST_GRAIN)
+    # A missing link has infinite bandwidth; the cap avoids 0 · inf.
+    return maximum(latency * minimum(bandwidth, float_info.max), _MIN_BANDWIDTH_DELAY_BYTES)
 
 
 def num_hops(num_ranks: Count) -> Count:
-    """Set bits of all numbers below n: hops of blocks in binomial trees.
+    """Total hops of all blocks in a binomial tree: the set bits of 0 … n - 1.
 
     B(n) = Σ over k of 2^k ⌊n / 2^(k+1)⌋ + max(0, n mod 2^(k+1) - 2^k)
 
-    Args:
-        num_ranks: n, at least 1 [1].
-
-    Assumes: a block for the rank i places on goes one hop for each set bit of i.
+    Assumes: a block for the rank i positions ahead takes one hop per set bit of i.
 
     Source: derived above, counting bit k of 0 … n - 1 by periods of 2^(k+1).
 
@@ -129,14 +117,11 @@ def num_hops(num_ranks: Count) -> Count:
 
 
 def num_doublings(num_ranks: Count) -> Count:
-    """Rounds in which one becomes n by doubling.
+    """Number of doublings needed to reach `num_ranks` from one.
 
     ⌈log₂ n⌉
 
-    Args:
-        num_ranks: n, at least 1 [1].
-
-    Assumes: nothing else.
+    Assumes: there is at least one rank.
 
     Source: derived above.
 

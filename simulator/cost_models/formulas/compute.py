@@ -1,14 +1,14 @@
-"""How long does one kernel take on one device?
+"""Time of one kernel on one device.
 
-A matrix product runs tile by tile over the device's units, in waves; it may divide its
-inner dimension to fill them; it cannot beat the memory. Everything else takes as long
-as its bytes. A fixed time per kernel is what the device spends on starting and
-draining it. The time that the host needs to issue it is separate
-(`rehearsal.simulator.pricing.pricer`).
+A GEMM runs in waves of tiles over the SMs, may use split-K to fill them, and is bounded by memory
+bandwidth. All other kernels are memory-bound. The fixed device time per kernel and the host's
+launch time are added by the caller.
 
-All arguments may be NumPy arrays.
+In the formulas, m, n and k are `rows`, `columns` and `inner`, S is the `size` in bytes that is read
+and written, and `num_units` is the number of SMs. Rates and bandwidths are achieved values of the
+whole device. All arguments may be NumPy arrays.
 
-Limits: two sets of tiles for all devices and formats; no cache reuse between kernels;
+Limits: two sets of tiles serve all devices and dtypes. There is no cache reuse between kernels, and
 clocks are constant.
 """
 
@@ -19,11 +19,11 @@ from functools import cache
 from operator import itemgetter
 
 from rehearsal.simulator.cost_models.formulas.elementwise import (
+    broadcast_candidates,
     ceil,
-    least,
     maximum,
+    min_over_candidates,
     minimum,
-    side_by_side,
     where,
 )
 from rehearsal.topologies.units import (
@@ -36,7 +36,7 @@ from rehearsal.topologies.units import (
     Seconds,
 )
 
-TILES: tuple[tuple[int, int, float], ...] = (
+GEMM_TILES: tuple[tuple[int, int, float], ...] = (
     (256, 128, 1.0),
     (128, 256, 1.0),
     (128, 128, 0.9),
@@ -51,38 +51,38 @@ tenth and quartering it four tenths is NVIDIA's figure 'tile efficiency' (Matrix
 Multiplication Background, section 3), read roughly.
 """
 
-MULTIPLY_ADD: Flop = 2.0
+FLOP_PER_MULTIPLY_ADD: Flop = 2.0
 """What one multiply-add counts as; where dimensions become FLOP."""
 
-INNER_SPLITS = (1, 2, 4, 8, 32, 128, 512)
+SPLIT_K_FACTORS = (1, 2, 4, 8, 32, 128, 512)
 """Parts into which a library may cut the inner dimension to fill the device."""
 
-SHORTEST_INNER = 256
+MIN_SPLIT_K_LENGTH = 256
 """Inner parts shorter than this are not worth their extra pass."""
 
-_LARGE_TILE: Count = 128 * 256  # outputs of the tile that `tile_time` is stated for
-_ROUNDING: Ratio = 1 + 1e-12
+_REFERENCE_TILE_AREA: Count = 128 * 256  # the tile to which `tile_time` refers
+_ROUNDING_TOLERANCE: Ratio = 1 + 1e-12
 
 
 @cache
-def _ways(small_tiles: Ratio, splits: tuple[int, ...]) -> tuple[tuple[float, ...], ...]:
-    """Tiles of a library, the best first, each with all numbers of inner parts."""
-    tiles: tuple[tuple[float, ...], ...] = TILES
+def _tile_configs(small_tiles: Ratio, splits: tuple[int, ...]) -> tuple[tuple[float, ...], ...]:
+    """Return each `(rows, columns, efficiency, split_k)`, most efficient tile first."""
+    tiles: tuple[tuple[float, ...], ...] = GEMM_TILES
     if small_tiles:
-        half: Ratio = math.sqrt(small_tiles)
+        half_tile_efficiency: Ratio = math.sqrt(small_tiles)
         tiles = (
             (128, 128, 1.0),
-            (64, 128, half),
-            (128, 64, half),
+            (64, 128, half_tile_efficiency),
+            (128, 64, half_tile_efficiency),
             (64, 64, small_tiles),
             (32, 128, small_tiles),
             (128, 32, small_tiles),
         )
     best_first = sorted(tiles, key=itemgetter(2), reverse=True)
-    return tuple((*tile, parts) for tile in best_first for parts in splits)
+    return tuple((*tile, split_k) for tile in best_first for split_k in splits)
 
 
-def tiled_time(  # noqa: PLR0913 - a product has four dimensions, a tile two
+def tiled_gemm_time(  # noqa: PLR0913 - a GEMM has four dimensions, a tile two
     rows: Count,
     columns: Count,
     inner: Count,
@@ -95,43 +95,35 @@ def tiled_time(  # noqa: PLR0913 - a product has four dimensions, a tile two
     tile_time: Seconds = 0.0,
     wave_rounding: Ratio = 1.0,
 ) -> Seconds:
-    """Time of a batched product in equal tiles, in waves.
+    """Time of a batched GEMM with one tile size, including wave quantization.
 
     T = ⌈batch ⌈m / tₘ⌉ ⌈n / tₙ⌉ / units⌉ · (2 tₘ tₙ k · units / rate + tile time)
 
     Args:
-        rows, columns, inner, batch: m, n, k and how many products [1].
-        tile_rows, tile_columns: tₘ and tₙ [1].
-        num_units: streaming multiprocessors; each holds one tile at a time [1].
-        rate: of all units together on full tiles [FLOP/s].
-        tile_time: prologue and epilogue of a 128 x 256 tile, scaled by area [s].
-        wave_rounding: share of the rounding up to whole waves that is paid [1].
+        tile_time: Prologue and epilogue of a 128 x 256 tile, scaled by area.
+        wave_rounding: Fraction of the rounding up to full waves that is charged.
 
-    Assumes: a partial tile costs as much as a full one.
+    Assumes: an SM holds one tile at a time; a partial tile costs as much as a full one.
 
     Source: NVIDIA, Matrix Multiplication Background, tile and wave quantization.
 
-    >>> time = tiled_time(256, 128, 64, 108, tile_rows=256, tile_columns=128,
-    ...                   num_units=108, rate=1.0)
+    >>> time = tiled_gemm_time(256, 128, 64, 108, tile_rows=256, tile_columns=128,
+    ...                        num_units=108, rate=1.0)
     >>> float(time) == 2 * 256 * 128 * 64 * 108
     True
     """
-    tiles = batch * ceil(rows / tile_rows) * ceil(columns / tile_columns)
-    whole = ceil(tiles / num_units)
-    waves = whole - (1 - wave_rounding) * (whole - tiles / num_units)
-    ends = tile_time * tile_rows * tile_columns / _LARGE_TILE
-    flop_per_unit: Flop = MULTIPLY_ADD * tile_rows * tile_columns * inner
-    return waves * flop_per_unit * num_units / rate + waves * ends
+    num_tiles = batch * ceil(rows / tile_rows) * ceil(columns / tile_columns)
+    full_waves = ceil(num_tiles / num_units)
+    waves = full_waves - (1 - wave_rounding) * (full_waves - num_tiles / num_units)
+    tile_overhead = tile_time * tile_rows * tile_columns / _REFERENCE_TILE_AREA
+    flop_per_tile: Flop = FLOP_PER_MULTIPLY_ADD * tile_rows * tile_columns * inner
+    return waves * flop_per_tile * num_units / rate + waves * tile_overhead
 
 
 def memory_time(size: Bytes, bandwidth: BytesPerSecond) -> Seconds:
-    """Time to move `size` bytes.
+    """Time to read and write `size` bytes of device memory.
 
     T = S / bandwidth
-
-    Args:
-        size: S, bytes read and written [B].
-        bandwidth: achieved by large kernels [B/s].
 
     Assumes: enough parallelism to saturate the memory.
 
@@ -146,17 +138,11 @@ def memory_time(size: Bytes, bandwidth: BytesPerSecond) -> Seconds:
 def roofline_time(
     flop: Flop, size: Bytes, *, rate: FlopPerSecond, bandwidth: BytesPerSecond
 ) -> Seconds:
-    """Time of a kernel that is limited by arithmetic or by memory.
+    """Time of a kernel that is either compute-bound or memory-bound.
 
     T = max(F / rate, S / bandwidth)
 
-    Args:
-        flop: F, of the kernel [FLOP].
-        size: S, bytes read and written once [B].
-        rate: as achieved [FLOP/s].
-        bandwidth: of the memory, as achieved [B/s].
-
-    Assumes: memory traffic overlaps with arithmetic; the kernel fits its work.
+    Assumes: memory traffic overlaps with arithmetic, without tile quantization.
 
     Source: Williams et al., Roofline, CACM 52(4), 2009.
 
@@ -166,7 +152,7 @@ def roofline_time(
     return maximum(flop / rate, memory_time(size, bandwidth))
 
 
-def matrix_time(  # noqa: PLR0913 - dimensions, bytes and the device
+def best_gemm_time(  # noqa: PLR0913 - dimensions, bytes and the device
     rows: Count,
     columns: Count,
     inner: Count,
@@ -178,61 +164,56 @@ def matrix_time(  # noqa: PLR0913 - dimensions, bytes and the device
     bandwidth: BytesPerSecond,
     sustained_rate: FlopPerSecond = math.inf,
     small_tiles: Ratio = 0.0,
-    written: Bytes | None = None,
-    splits: tuple[int, ...] = INNER_SPLITS,
+    output_bytes: Bytes | None = None,
+    split_k_factors: tuple[int, ...] = SPLIT_K_FACTORS,
     tile_time: Seconds = 0.0,
     wave_rounding: Ratio = 1.0,
 ) -> Seconds:
-    """Time of a batched product with the best tile and inner split.
+    """Time of a batched GEMM with the best tile size and split-K factor.
 
     T = max(S / bandwidth, 2 m n k batch / sustained rate,
             min over tile sizes and split-K of (tiled time + reduction time))
 
-    With the inner dimension split in j parts there are j times as many tiles of k / j;
-    summing their outputs takes 2 j + 2 passes over the output.
+    Split-K by j gives j times as many tiles with an inner dimension of k / j. Reducing their
+    outputs takes 2 j + 2 passes over the output.
 
     Args:
-        rows, columns, inner, batch: m, n, k and how many products [1].
-        size: S, bytes read and written once [B].
-        num_units: streaming multiprocessors [1].
-        rate: of all units together on large tiles [FLOP/s].
-        bandwidth: of the memory, as achieved [B/s].
-        sustained_rate: at which the power limit lets full tiles go on [FLOP/s].
-        small_tiles: what tiles of a quarter of 128 x 128 reach of the rate, where a
-            library has them down to 32 wide; 0 for `TILES` [1].
-        written: size of the output; its share of S if none is given [B].
-        splits: numbers of parts that the inner dimension may have [1].
-        tile_time: prologue and epilogue of a 128 x 256 tile [s].
-        wave_rounding: share of the rounding up to whole waves that is paid [1].
+        sustained_rate: Rate that the power limit allows.
+        small_tiles: Relative rate of tiles with a quarter of the area of 128 x 128, for libraries
+            with tiles down to a width of 32. Use 0 for `GEMM_TILES`.
+        output_bytes: Defaults to the output's fraction of `size`.
+        tile_time, wave_rounding: See `tiled_gemm_time`.
 
-    Assumes: memory traffic overlaps with arithmetic; a tile's idle part takes no power.
+    Assumes: memory traffic overlaps with arithmetic; tile padding draws no power.
 
     Source: roofline of Williams et al., CACM 52(4), 2009, with tile quantization and
         CUTLASS's split-K.
     """
-    flop = MULTIPLY_ADD * rows * columns * inner * batch
-    if written is None:
-        operands = rows * inner + inner * columns + rows * columns
-        written = size * (rows * columns) / operands
-    writing = memory_time(written, bandwidth)
-    best: Seconds = math.inf
-    tiles = _ways(small_tiles, splits)
-    ways = side_by_side(tiles, flop, size, rate, bandwidth, tile_time, wave_rounding)
-    is_one = ways is tiles
-    for tile_rows, tile_columns, efficiency, parts in ways:
-        is_short = (parts > 1) * (inner / parts < SHORTEST_INNER)
-        summing = (parts > 1) * (2 * parts + 2) * writing
-        if is_one:  # of one plan, no tile does better than at its full rate
-            least_time = flop / (rate * efficiency)
-            if least_time > _ROUNDING * best:
-                break  # nor any after it
-            if is_short or least_time + summing > _ROUNDING * best:
+    flop = FLOP_PER_MULTIPLY_ADD * rows * columns * inner * batch
+    if output_bytes is None:
+        num_elements = rows * inner + inner * columns + rows * columns
+        output_bytes = size * (rows * columns) / num_elements
+    write_time = memory_time(output_bytes, bandwidth)
+    best_time: Seconds = math.inf
+    configs = _tile_configs(small_tiles, split_k_factors)
+    candidates = broadcast_candidates(
+        configs, flop, size, rate, bandwidth, tile_time, wave_rounding
+    )
+    is_scalar = candidates is configs
+    for tile_rows, tile_columns, efficiency, split_k in candidates:
+        is_too_short = (split_k > 1) * (inner / split_k < MIN_SPLIT_K_LENGTH)
+        reduction_time = (split_k > 1) * (2 * split_k + 2) * write_time
+        if is_scalar:  # prune configs that cannot win even at their full rate
+            lower_bound = flop / (rate * efficiency)
+            if lower_bound > _ROUNDING_TOLERANCE * best_time:
+                break  # configs are sorted by efficiency
+            if is_too_short or lower_bound + reduction_time > _ROUNDING_TOLERANCE * best_time:
                 continue
-        time = tiled_time(
+        time = tiled_gemm_time(
             rows,
             columns,
-            inner / parts,
-            batch * parts,
+            inner / split_k,
+            batch * split_k,
             tile_rows=tile_rows,
             tile_columns=tile_columns,
             num_units=num_units,
@@ -240,11 +221,13 @@ def matrix_time(  # noqa: PLR0913 - dimensions, bytes and the device
             tile_time=tile_time,
             wave_rounding=wave_rounding,
         )
-        best = minimum(best, least(where(is_short, math.inf, time + summing)))
-    return maximum(maximum(best, flop / sustained_rate), memory_time(size, bandwidth))
+        best_time = minimum(
+            best_time, min_over_candidates(where(is_too_short, math.inf, time + reduction_time))
+        )
+    return maximum(maximum(best_time, flop / sustained_rate), memory_time(size, bandwidth))
 
 
-def grouped_time(  # noqa: PLR0913 - dimensions, bytes and the device
+def grouped_gemm_time(  # noqa: PLR0913 - dimensions, bytes and the device
     rows: Count,
     columns: Count,
     inner: Count,
@@ -259,28 +242,20 @@ def grouped_time(  # noqa: PLR0913 - dimensions, bytes and the device
     wave_rounding: Ratio = 1.0,
     overlap: Ratio = 0.0,
 ) -> Seconds:
-    """Time of many small products in a row, each with a weight of its own.
+    """Time of a grouped GEMM: many small GEMMs, each with its own weight.
 
     T = max((1 - overlap) S / bandwidth + tiled time of the batched GEMM, S / bandwidth,
             2 m n k batch / sustained rate)
 
-    Args:
-        rows, columns, inner, batch: m, n, k and how many products [1].
-        size: S, bytes read and written once [B].
-        num_units: streaming multiprocessors [1].
-        rate: of all units together on large tiles [FLOP/s].
-        bandwidth: of the memory, as achieved [B/s].
-        sustained_rate: at which the power limit lets full tiles go on [FLOP/s].
-        tile_time: prologue and epilogue of a 128 x 256 tile [s].
-        wave_rounding: share of the rounding up to whole waves that is paid [1].
-        overlap: share of the memory traffic that runs beside arithmetic [1].
+    `overlap` is the fraction of the memory traffic that overlaps with arithmetic. See
+    `best_gemm_time` for the other arguments.
 
-    Assumes: a product waits for the rest of its operands.
+    Assumes: each GEMM waits for the remaining memory traffic.
 
     Source: derived from 108 grouped GEMMs on a B200 (MooreThreads/SimuMax,
         b200_bf16_ceperm.json), which a plain roofline underestimates by 25 %.
     """
-    product = matrix_time(
+    gemm_time = best_gemm_time(
         rows,
         columns,
         inner,
@@ -292,6 +267,8 @@ def grouped_time(  # noqa: PLR0913 - dimensions, bytes and the device
         tile_time=tile_time,
         wave_rounding=wave_rounding,
     )
-    moving = memory_time(size, bandwidth)
-    limited = MULTIPLY_ADD * rows * columns * inner * batch / sustained_rate
-    return maximum(maximum((1 - overlap) * moving + product, moving), limited)
+    transfer_time = memory_time(size, bandwidth)
+    power_limited_time = FLOP_PER_MULTIPLY_ADD * rows * columns * inner * batch / sustained_rate
+    return maximum(
+        maximum((1 - overlap) * transfer_time + gemm_time, transfer_time), power_limited_time
+    )

@@ -1,13 +1,12 @@
-"""What does each algorithm of a convolution compute, move and set aside?
+"""FLOP, memory traffic and workspace of convolution algorithms.
 
-An algorithm turns a convolution into matrix products, between passes that rearrange or
-transform the operands. A transformed convolution has `points` independent products,
-one for each point of a tile: (m + k - 1)² points under Winograd's F(m x m, k x k), and
-the T (T / 2 + 1) different frequencies of a real tile of T x T under Fourier's. The
-three tensors take their transformed form once each, read or written, whichever of them
-is the result: the formulas hold for the forward pass and for both gradients.
+Each algorithm turns a convolution into GEMMs, between passes that rearrange or transform the
+operands. A transformed convolution has one independent GEMM per point of a tile: (m + k - 1)²
+points for Winograd's F(m x m, k x k), and T (T / 2 + 1) frequencies for the FFT of a real T x T
+tile. Each of the three tensors is transformed once, whether it is read or written, so the formulas
+hold for forward, dgrad and wgrad.
 
-Limits: FLOP are those of the products; transforms cost the bytes that they move.
+Limits: only GEMM FLOP are counted; transforms cost their memory traffic.
 """
 
 from __future__ import annotations
@@ -16,110 +15,93 @@ from rehearsal.simulator.cost_models.formulas.elementwise import ceil, maximum
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Flop, FlopPerSecond, Ratio
 from rehearsal.topologies.units import Seconds as Time
 
-COMPLEX: Bytes = 8.0
+COMPLEX64_BYTES: Bytes = 8.0
 """A spectrum is kept in single precision, whatever the format of the tensors."""
 
 
-def covering_tiles(height: Count, width: Count, tile: Count) -> Count:
-    """Tiles of `tile` x `tile` outputs that cover one map.
+def num_output_tiles(height: Count, width: Count, tile_size: Count) -> Count:
+    """Number of m x m output tiles that cover a feature map.
 
     ⌈h / m⌉ · ⌈w / m⌉
-
-    Args:
-        height, width: of the output [1].
-        tile: m, outputs that a tile yields along a side [1].
 
     Assumes: a tile at the edge costs as much as a full one.
 
     Source: derived above.
 
-    >>> covering_tiles(7, 7, 4)
+    >>> num_output_tiles(7, 7, 4)
     4
     """
-    return ceil(height / tile) * ceil(width / tile)
+    return ceil(height / tile_size) * ceil(width / tile_size)
 
 
-def fourier_outputs(tile: Count, kernel: Count) -> Count:
-    """Outputs along a side that a transformed tile yields.
+def fft_outputs_per_side(tile_size: Count, filter_size: Count) -> Count:
+    """Number of valid outputs along one side of a T x T FFT tile.
 
     T - k + 1, at least one
 
-    Args:
-        tile: T [1].
-        kernel: k, longer side of the filter [1].
-
-    Assumes: the rest of a cyclic convolution is dropped (overlap and save).
+    Assumes: overlap-save, which drops the rest of the circular convolution.
 
     Source: Mathieu et al., arXiv:1312.5851; Vasilache et al., arXiv:1412.7580 (tiling,
         section 6). From memory.
 
-    >>> fourier_outputs(32, 5)
+    >>> fft_outputs_per_side(32, 5)
     28
     """
-    return maximum(tile - kernel + 1, 1)
+    return maximum(tile_size - filter_size + 1, 1)
 
 
-def fourier_points(tile: Count) -> Count:
-    """Different frequencies of a real tile.
+def num_fft_points(tile_size: Count) -> Count:
+    """Number of distinct frequencies of a real T x T tile.
 
     T (T / 2 + 1), by Hermitian symmetry
-
-    Args:
-        tile: T [1].
 
     Assumes: tiles are real and their sides even.
 
     Source: Hermitian symmetry of the transform of real numbers.
 
-    >>> fourier_points(32)
+    >>> num_fft_points(32)
     544.0
     """
-    return tile * (tile / 2 + 1)
+    return tile_size * (tile_size / 2 + 1)
 
 
-def transformed_ratio(
-    points: Count, products: Count, tiles: Count, pixels: Count, taps: Count
+def transform_flop_ratio(
+    num_points: Count,
+    multiplies_per_point: Count,
+    num_tiles: Count,
+    num_pixels: Count,
+    num_taps: Count,
 ) -> Ratio:
-    """FLOP of the transformed products over those of the convolution.
+    """Ratio of a transformed convolution's GEMM FLOP to the direct convolution's.
 
-    points · products · tiles / (pixels · taps)
+    points · multiplies per point · tiles / (pixels · taps)
 
-    Args:
-        points: of a transformed tile [1].
-        products: real multiplications for one of a point; four of complex ones [1].
-        tiles: that cover one map [1].
-        pixels: of an output map [1].
-        taps: of the filter, height times width [1].
+    A real point takes one real multiplication, and a complex point takes four.
 
     Assumes: transforms are not counted.
 
     Source: Lavin and Gray, arXiv:1509.09308, section 4: 16 multiplications for 36 by
         F(2x2, 3x3), 36 for 144 by F(4x4, 3x3). From memory.
 
-    >>> 1 / transformed_ratio(16, 1, 14 * 14, 28 * 28, 9)
+    >>> 1 / transform_flop_ratio(16, 1, 14 * 14, 28 * 28, 9)
     2.25
-    >>> 1 / transformed_ratio(36, 1, 7 * 7, 28 * 28, 9)
+    >>> 1 / transform_flop_ratio(36, 1, 7 * 7, 28 * 28, 9)
     4.0
     """
-    return points * products * tiles / (pixels * taps)
+    return num_points * multiplies_per_point * num_tiles / (num_pixels * num_taps)
 
 
 def transformed_bytes(
-    points: Count, places: Count, channels_in: Count, channels_out: Count, element: Bytes
+    num_points: Count, num_tiles: Count, channels_in: Count, channels_out: Count, dtype_bytes: Bytes
 ) -> Bytes:
-    """Size of inputs, outputs and filters of a group in transformed form.
+    """Size of one group's inputs, outputs and filters in transformed form.
 
-    S = points · (tiles · (C + K) + C · K) · element
+    S = points · (tiles · (C + K) + C · K) · bytes per point
 
-    It is the workspace; the transforms move it once and the products once more.
+    `num_tiles` counts all samples. S is the workspace; the transforms and the GEMMs each access it
+    once.
 
-    Args:
-        points: of a transformed tile [1].
-        places: tiles of all samples [1].
-        channels_in, channels_out: C and K of a group [1].
-        element: bytes of one point [B].
-
-    Assumes: all tiles are transformed before the first product.
+    Assumes: all tiles are transformed before the first GEMM.
 
     Source: derived above.
 
@@ -127,46 +109,36 @@ def transformed_bytes(
     1081344.0
     """
     channels = channels_in + channels_out
-    return points * (places * channels + channels_in * channels_out) * element
+    return num_points * (num_tiles * channels + channels_in * channels_out) * dtype_bytes
 
 
-def column_bytes(pixels: Count, channels: Count, taps: Count, element: Bytes) -> Bytes:
-    """Size of a sample's inputs, copied for every tap that reads them.
+def im2col_bytes(num_pixels: Count, channels: Count, num_taps: Count, dtype_bytes: Bytes) -> Bytes:
+    """Size of the im2col buffer of one sample, over the channels of all groups.
 
-    S = pixels · C · taps · element
+    S = pixels · C · taps · bytes per element
 
-    Args:
-        pixels: of an output map [1].
-        channels: C, of all groups [1].
-        taps: of the filter [1].
-        element: bytes of one number [B].
-
-    Assumes: samples are taken one after another, as Caffe does (from memory).
+    Assumes: samples are processed one at a time, as in Caffe (from memory).
 
     Source: im2col, Chellapilla et al. 2006. From memory.
 
-    >>> column_bytes(13 * 13, 256, 9, 4.0)
+    >>> im2col_bytes(13 * 13, 256, 9, 4.0)
     1557504.0
     """
-    return pixels * channels * taps * element
+    return num_pixels * channels * num_taps * dtype_bytes
 
 
-def direct_time(flop: Flop, size: Bytes, *, rate: FlopPerSecond, bandwidth: BytesPerSecond) -> Time:
-    """Time of a convolution that sums tap by tap, without a product.
+def direct_conv_time(
+    flop: Flop, size: Bytes, *, rate: FlopPerSecond, bandwidth: BytesPerSecond
+) -> Time:
+    """Time of a direct convolution, which accesses its `size` bytes once.
 
     T = max(FLOP / rate, S / bandwidth)
 
-    Args:
-        flop: two for each multiply-add [FLOP].
-        size: S, inputs, outputs and filters once [B].
-        rate: of all units together [FLOP/s].
-        bandwidth: of the memory, as achieved [B/s].
-
-    Assumes: neighbouring outputs share what they read in the caches.
+    Assumes: neighbouring outputs reuse their inputs from cache.
 
     Source: roofline of Williams et al., CACM 52(4), 2009.
 
-    >>> direct_time(2e9, 1e6, rate=1e12, bandwidth=1e12)
+    >>> direct_conv_time(2e9, 1e6, rate=1e12, bandwidth=1e12)
     0.002
     """
     return maximum(flop / rate, size / bandwidth)

@@ -1,8 +1,7 @@
-"""Rounding, extremes and choices, for numbers and for NumPy arrays.
+"""Rounding, extrema and selection that work on both scalars and NumPy arrays.
 
-A formula is written and typed for floats. A fit passes arrays of profile constants
-through the same code (`calibration/fitting/repricing.py`). NumPy is only imported then,
-so that a plain prediction need not wait for it.
+Formulas are written and typed for floats. A calibration fit passes arrays of profile constants
+through the same code. NumPy is imported only then, so that a plain prediction starts quickly.
 """
 
 from __future__ import annotations
@@ -10,83 +9,83 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-# Formulas ask ten thousand times a plan: so this is made once, and extremes of two
-# numbers are compared here, not by Python's `max` and `min`.
-_NUMBERS: tuple[type, ...] = (int, float)
+# These functions run ten thousand times per plan, so the tuple is built once, and two scalars are
+# compared directly instead of with `max` and `min`.
+_SCALAR_TYPES: tuple[type, ...] = (int, float)
 
 
-def is_number(value: object) -> bool:
-    """Whether a value is that of one plan, and not of many."""
-    return isinstance(value, _NUMBERS)
+def is_scalar(value: object) -> bool:
+    """Return whether `value` is a Python number instead of an array."""
+    return isinstance(value, _SCALAR_TYPES)
 
 
 def ceil(value: float) -> float:
-    """The smallest whole number not below `value`."""
-    return math.ceil(value) if isinstance(value, _NUMBERS) else _arrays("ceil", value)
+    """Return the smallest integer that is at least `value`."""
+    return math.ceil(value) if isinstance(value, _SCALAR_TYPES) else _call_numpy("ceil", value)
 
 
 def floor(value: float) -> float:
-    """The largest whole number not above `value`."""
-    return math.floor(value) if is_number(value) else _arrays("floor", value)
+    """Return the largest integer that is at most `value`."""
+    return math.floor(value) if is_scalar(value) else _call_numpy("floor", value)
 
 
 def log2(value: float) -> float:
-    """Logarithm of `value` to base two."""
-    return math.log2(value) if is_number(value) else _arrays("log2", value)
+    """Return the base-2 logarithm of `value`."""
+    return math.log2(value) if is_scalar(value) else _call_numpy("log2", value)
 
 
 def maximum(a: float, b: float) -> float:
-    """The larger of two numbers, entry by entry."""
+    """Return the element-wise maximum."""
     is_larger: object = b > a
+    # Comparing NumPy values gives neither of Python's two bool objects.
     if is_larger is False:
         return a
-    return b if is_larger is True else _arrays("maximum", a, b)
+    return b if is_larger is True else _call_numpy("maximum", a, b)
 
 
 def minimum(a: float, b: float) -> float:
-    """The smaller of two numbers, entry by entry."""
+    """Return the element-wise minimum."""
     is_smaller: object = b < a
     if is_smaller is False:
         return a
-    return b if is_smaller is True else _arrays("minimum", a, b)
+    return b if is_smaller is True else _call_numpy("minimum", a, b)
 
 
-def where(condition: float, chosen: float, otherwise: float) -> float:
-    """`chosen` where `condition` holds, else `otherwise`, entry by entry."""
-    if isinstance(condition, _NUMBERS):
-        return chosen if condition else otherwise
-    return _arrays("where", condition, chosen, otherwise)
+def where(condition: float, if_true: float, if_false: float) -> float:
+    """Select `if_true` or `if_false` element-wise, like `numpy.where`."""
+    if isinstance(condition, _SCALAR_TYPES):
+        return if_true if condition else if_false
+    return _call_numpy("where", condition, if_true, if_false)
 
 
 def is_any_above_one(value: float) -> bool:
-    """Whether a number, or any of an array of them, is above one."""
-    return value > 1 if is_number(value) else _arrays("max", value) > 1
+    """Return whether a scalar, or any element of an array, exceeds one."""
+    return value > 1 if is_scalar(value) else _call_numpy("max", value) > 1
 
 
-def side_by_side(ways: Sequence[tuple[float, ...]], *given: float) -> Sequence[tuple[float, ...]]:
-    """Ways to do something, to be gone through; of many plans, all of them at once.
+def broadcast_candidates(
+    candidates: Sequence[tuple[float, ...]], *inputs: float
+) -> Sequence[tuple[float, ...]]:
+    """Return `candidates` unchanged, or stacked into one if any input is an array.
 
-    Args:
-        ways: numbers of each.
-        given: all that times follow from; if any of it is an array, the one way that
-            is left has a column of numbers for each place, which broadcast to a row a
-            way.
+    Each field of the stacked candidate is a column vector, so that arithmetic with the inputs
+    yields one row per candidate.
     """
-    if all(map(is_number, given)):
-        return ways
-    import numpy as np  # noqa: PLC0415 - only batches of plans need it
+    if all(map(is_scalar, inputs)):
+        return candidates
+    import numpy as np  # noqa: PLC0415 - only fits need it
 
-    return [tuple(np.array(ways).T[:, :, None])]
-
-
-def least(times: float) -> float:
-    """The smallest of the rows that `side_by_side` makes."""
-    return times if is_number(times) else _arrays("min", times, 0)
+    return [tuple(np.array(candidates).T[:, :, None])]
 
 
-def _arrays(function: str, *arguments: float) -> float:
-    """Result of a NumPy function on arrays, typed as formulas are."""
-    import numpy as np  # noqa: PLC0415 - only batches of plans need it
+def min_over_candidates(times: float) -> float:
+    """Return the minimum over the rows that `broadcast_candidates` creates."""
+    return times if is_scalar(times) else _call_numpy("min", times, 0)
 
-    result: float = getattr(np, function)(*arguments)
+
+def _call_numpy(function_name: str, *arguments: float) -> float:
+    """Call a NumPy function and type its result as a float, as the formulas expect."""
+    import numpy as np  # noqa: PLC0415 - only fits need it
+
+    result: float = getattr(np, function_name)(*arguments)
     return result

@@ -1,7 +1,7 @@
-"""How much do exchanges send: all-to-all, servers, neighbours, a barrier?
+"""Rounds and traffic of all-to-all, parameter servers, neighbours and barriers.
 
-See `collectives.py` for what the three numbers of a cost are,
-and for the limits.
+In the formulas, S is the buffer `size` per rank, n ≥ 1 is `num_ranks` and g is `per_node`, which
+divides n. See `collectives.py` for the cost model and its limits.
 """
 
 from __future__ import annotations
@@ -20,11 +20,7 @@ def pairwise_all_to_all(size: Bytes, num_ranks: Count) -> CollectiveCost:
 
     steps = n - 1, port = (n - 1) / n · S, wire = (n - 1) S
 
-    Args:
-        size: S, buffer per rank [B].
-        num_ranks: n, at least 1 [1].
-
-    Assumes: one partner in a round.
+    Assumes: each rank has one partner per round.
 
     Source: Thakur, Rabenseifner and Gropp, Optimization of Collective Communication
         Operations in MPICH, 2005 (from memory).
@@ -37,24 +33,20 @@ def pairwise_all_to_all(size: Bytes, num_ranks: Count) -> CollectiveCost:
 
 
 def direct_all_to_all(size: Bytes, num_ranks: Count) -> CollectiveCost:
-    """Cost of an all-to-all, all at once.
+    """Cost of a single-round all-to-all.
 
     steps = 1, port = (n - 1) / n · S, wire = (n - 1) S
 
-    Args:
-        size: S, buffer per rank [B].
-        num_ranks: n, at least 1 [1].
-
-    Assumes: a rank may have n - 1 sends under way.
+    Assumes: a rank can have n - 1 sends in flight.
 
     Source: derived above.
 
     >>> direct_all_to_all(800.0, 8).steps
     1
     """
-    wire = (num_ranks - 1) * size
+    wire_bytes = (num_ranks - 1) * size
     return CollectiveCost(
-        steps=minimum(num_ranks - 1, 1), port_bytes=wire / num_ranks, wire_bytes=wire
+        steps=minimum(num_ranks - 1, 1), port_bytes=wire_bytes / num_ranks, wire_bytes=wire_bytes
     )
 
 
@@ -63,11 +55,7 @@ def bruck_all_to_all(size: Bytes, num_ranks: Count) -> CollectiveCost:
 
     steps = ⌈log₂ n⌉, port = B(n) / n · S, wire = B(n) S, B as in `num_hops`
 
-    Args:
-        size: S, buffer per rank [B].
-        num_ranks: n, at least 1 [1].
-
-    Assumes: in round k a rank sends the blocks whose distance has bit k.
+    Assumes: in round k a rank sends the blocks whose distance has bit k set.
 
     Source: Bruck et al., Efficient Algorithms for All-to-All Communications in
         Multiport Message-Passing Systems, 1997 (from memory).
@@ -75,9 +63,9 @@ def bruck_all_to_all(size: Bytes, num_ranks: Count) -> CollectiveCost:
     >>> bruck_all_to_all(800.0, 8).port_bytes
     1200.0
     """
-    wire = num_hops(num_ranks) * size
+    wire_bytes = num_hops(num_ranks) * size
     return CollectiveCost(
-        steps=num_doublings(num_ranks), port_bytes=wire / num_ranks, wire_bytes=wire
+        steps=num_doublings(num_ranks), port_bytes=wire_bytes / num_ranks, wire_bytes=wire_bytes
     )
 
 
@@ -87,41 +75,30 @@ def two_level_all_to_all(size: Bytes, num_ranks: Count, per_node: Count) -> Coll
     steps = (g - 1) + (n / g - 1), port = ((g - 1) / g + (n / g - 1) g / n) S
     wire = n · port
 
-    Args:
-        size: S, buffer per rank [B].
-        num_ranks: n, at least 1 [1].
-        per_node: g, ranks in a node; divides n [1].
-
-    Assumes: first inside nodes by the place of the receiver, then across nodes.
+    Assumes: blocks move to the receiver's local rank first, then across nodes.
 
     Source: derived above.
 
     >>> two_level_all_to_all(800.0, 8, per_node=4).port_bytes
     1000.0
     """
-    nodes = num_ranks / per_node
-    inside = (per_node - 1) / per_node
-    across = (nodes - 1) / nodes
-    port = (inside + across) * size
+    num_nodes = num_ranks / per_node
+    intra_node_fraction = (per_node - 1) / per_node
+    inter_node_fraction = (num_nodes - 1) / num_nodes
+    port_bytes = (intra_node_fraction + inter_node_fraction) * size
     return CollectiveCost(
-        steps=per_node - 1 + nodes - 1, port_bytes=port, wire_bytes=num_ranks * port
+        steps=per_node - 1 + num_nodes - 1, port_bytes=port_bytes, wire_bytes=num_ranks * port_bytes
     )
 
 
 def server_exchange(
     size: Bytes, num_ranks: Count, num_servers: Count, *, is_colocated: bool
 ) -> CollectiveCost:
-    """Cost of a push to parameter servers, or a pull from them.
+    """Cost of a push to m equal parameter-server shards, or of a pull from them.
 
     steps = 1, port = max(1, n / m) S, wire = n S; colocated, n - 1 for n and no 1
 
-    Args:
-        size: S, parameters of a worker [B].
-        num_ranks: n, at least 1 [1].
-        num_servers: m, each with an equal part [1].
-        is_colocated: whether server j is on worker j.
-
-    Assumes: all at once; colocated servers are no more than workers.
+    Assumes: all sends are concurrent; colocated server j runs on worker j, so m ≤ n.
 
     Source: Li et al., Scaling Distributed Machine Learning with the Parameter Server,
         2014, for the roles (from memory); bytes derived above.
@@ -129,51 +106,45 @@ def server_exchange(
     >>> server_exchange(800.0, 8, num_servers=2, is_colocated=False).port_bytes
     3200.0
     """
-    workers = where(is_colocated, num_ranks - 1, num_ranks)  # that send to a server
-    most = workers / num_servers
-    port = where(is_colocated, most, maximum(1, most)) * size
-    return CollectiveCost(steps=minimum(workers, 1), port_bytes=port, wire_bytes=workers * size)
+    num_senders = where(is_colocated, num_ranks - 1, num_ranks)  # per server
+    buffers_per_server = num_senders / num_servers
+    port_bytes = where(is_colocated, buffers_per_server, maximum(1, buffers_per_server)) * size
+    return CollectiveCost(
+        steps=minimum(num_senders, 1), port_bytes=port_bytes, wire_bytes=num_senders * size
+    )
 
 
 def server_all_reduce(size: Bytes, num_ranks: Count) -> CollectiveCost:
-    """Cost of an all-reduce through one server, on a worker.
+    """Cost of an all-reduce through one parameter server on a worker.
 
     steps = 2, port = wire = 2 (n - 1) S
 
-    Args:
-        size: S, buffer per rank [B].
-        num_ranks: n, at least 1 [1].
-
-    Assumes: a push by all at once, then a pull by all at once.
+    Assumes: all workers push concurrently, then pull concurrently.
 
     Source: twice `server_exchange`.
 
     >>> server_all_reduce(800.0, 8).port_bytes
     11200.0
     """
-    return _twice(server_exchange(size, num_ranks, 1, is_colocated=True))
+    return _round_trip(server_exchange(size, num_ranks, 1, is_colocated=True))
 
 
 def sharded_all_reduce(size: Bytes, num_ranks: Count) -> CollectiveCost:
-    """Cost of an all-reduce through a server on every worker.
+    """Cost of an all-reduce through a parameter-server shard on every worker.
 
     steps = 2, port = 2 (n - 1) / n · S, wire = 2 (n - 1) S
 
-    Args:
-        size: S, buffer per rank [B].
-        num_ranks: n, at least 1 [1].
-
-    Assumes: a push by all at once, then a pull by all at once.
+    Assumes: all workers push concurrently, then pull concurrently.
 
     Source: twice `server_exchange`.
 
     >>> sharded_all_reduce(800.0, 8).port_bytes
     1400.0
     """
-    return _twice(server_exchange(size, num_ranks, num_ranks, is_colocated=True))
+    return _round_trip(server_exchange(size, num_ranks, num_ranks, is_colocated=True))
 
 
-def _twice(cost: CollectiveCost) -> CollectiveCost:
+def _round_trip(cost: CollectiveCost) -> CollectiveCost:
     return CollectiveCost(
         steps=2 * cost.steps, port_bytes=2 * cost.port_bytes, wire_bytes=2 * cost.wire_bytes
     )
@@ -182,39 +153,31 @@ def _twice(cost: CollectiveCost) -> CollectiveCost:
 def neighbour_exchange(
     size: Bytes, num_ranks: Count, mean_sends: Ratio, most_sends: Count
 ) -> CollectiveCost:
-    """Cost of an exchange between neighbours.
+    """Cost of an exchange between neighbours, with `size` bytes per send.
 
     steps = 1, port = most sends · S, wire = n · mean sends · S
 
-    Args:
-        size: S, of each send [B].
-        num_ranks: n, at least 1 [1].
-        mean_sends: of a rank, on average [1].
-        most_sends: of one rank, or to one [1].
+    `mean_sends` is the mean per rank; `most_sends` is the maximum from or to one rank.
 
-    Assumes: all at once.
+    Assumes: all sends are concurrent.
 
     Source: derived above.
 
     >>> neighbour_exchange(10.0, 8, mean_sends=2, most_sends=2).wire_bytes
     160.0
     """
-    wire = num_ranks * mean_sends * size
+    wire_bytes = num_ranks * mean_sends * size
     return CollectiveCost(
-        steps=minimum(most_sends, 1), port_bytes=most_sends * size, wire_bytes=wire
+        steps=minimum(most_sends, 1), port_bytes=most_sends * size, wire_bytes=wire_bytes
     )
 
 
 def dissemination_barrier(size: Bytes, num_ranks: Count) -> CollectiveCost:
-    """Cost of a barrier: empty messages.
+    """Cost of a dissemination barrier, whose messages are empty.
 
     steps = ⌈log₂ n⌉, no bytes
 
-    Args:
-        size: S, of no effect [B].
-        num_ranks: n, at least 1 [1].
-
-    Assumes: every rank hears of all.
+    Assumes: every rank is notified of all others, directly or indirectly.
 
     Source: Hensgen, Finkel and Manber, Two Algorithms for Barrier Synchronization, 1988
         (from memory).
@@ -222,5 +185,8 @@ def dissemination_barrier(size: Bytes, num_ranks: Count) -> CollectiveCost:
     >>> dissemination_barrier(0.0, 8).steps
     3
     """
-    nothing = 0 * size
-    return CollectiveCost(steps=num_doublings(num_ranks), port_bytes=nothing, wire_bytes=nothing)
+    # Multiplying keeps the shape if `size` is an array.
+    zero_bytes = 0 * size
+    return CollectiveCost(
+        steps=num_doublings(num_ranks), port_bytes=zero_bytes, wire_bytes=zero_bytes
+    )

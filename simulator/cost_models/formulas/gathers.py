@@ -1,7 +1,8 @@
-"""How much do the one-way collectives send: gathers, scatters, broadcasts, reduces?
+"""Rounds and traffic of all-gather, reduce-scatter and the rooted collectives.
 
-See `collectives.py` for what the three numbers of a cost are,
-and for the limits.
+In the formulas, n ≥ 1 is `num_ranks` and S is the `size` of the unsharded buffer: the output of a
+gather or all-gather, or the input of a scatter or reduce-scatter. See `collectives.py` for the cost
+model and its limits.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from rehearsal.simulator.cost_models.formulas.collectives import (
     CollectiveCost,
     num_doublings,
     num_hops,
-    num_pieces,
+    optimal_num_chunks,
 )
 from rehearsal.simulator.cost_models.formulas.elementwise import minimum
 from rehearsal.topologies.units import Bytes, Count
@@ -20,10 +21,6 @@ def ring_pass(size: Bytes, num_ranks: Count) -> CollectiveCost:
     """Cost of one pass around a ring: an all-gather or a reduce-scatter.
 
     steps = n - 1, port = (n - 1) / n · S, wire = (n - 1) S
-
-    Args:
-        size: S, output of the all-gather or input of the reduce-scatter [B].
-        num_ranks: n, at least 1 [1].
 
     Assumes: equal blocks.
 
@@ -42,11 +39,7 @@ def doubling_pass(size: Bytes, num_ranks: Count) -> CollectiveCost:
 
     steps = ⌈log₂ n⌉, port = (n - 1) / n · S, wire = (n - 1) S
 
-    Args:
-        size: S, output of the all-gather or input of the reduce-scatter [B].
-        num_ranks: n, at least 1 [1].
-
-    Assumes: a power of two, or Bruck's algorithm, whose last round sends what is left.
+    Assumes: n is a power of two, or Bruck's last round sends the remainder.
 
     Source: Thakur, Rabenseifner and Gropp, Optimization of Collective Communication
         Operations in MPICH, 2005; Bruck et al., 1997 (from memory).
@@ -54,31 +47,27 @@ def doubling_pass(size: Bytes, num_ranks: Count) -> CollectiveCost:
     >>> doubling_pass(800.0, 8).steps
     3
     """
-    wire = (num_ranks - 1) * size
+    wire_bytes = (num_ranks - 1) * size
     return CollectiveCost(
-        steps=num_doublings(num_ranks), port_bytes=wire / num_ranks, wire_bytes=wire
+        steps=num_doublings(num_ranks), port_bytes=wire_bytes / num_ranks, wire_bytes=wire_bytes
     )
 
 
 def direct_pass(size: Bytes, num_ranks: Count) -> CollectiveCost:
-    """Cost of an all-gather or reduce-scatter, all at once.
+    """Cost of a single-round all-gather or reduce-scatter.
 
     steps = 1, port = (n - 1) / n · S, wire = (n - 1) S
 
-    Args:
-        size: S, output of the all-gather or input of the reduce-scatter [B].
-        num_ranks: n, at least 1 [1].
-
-    Assumes: a rank may have n - 1 sends under way.
+    Assumes: a rank can have n - 1 sends in flight.
 
     Source: derived above.
 
     >>> direct_pass(800.0, 8).port_bytes
     700.0
     """
-    wire = (num_ranks - 1) * size
+    wire_bytes = (num_ranks - 1) * size
     return CollectiveCost(
-        steps=minimum(num_ranks - 1, 1), port_bytes=wire / num_ranks, wire_bytes=wire
+        steps=minimum(num_ranks - 1, 1), port_bytes=wire_bytes / num_ranks, wire_bytes=wire_bytes
     )
 
 
@@ -87,11 +76,7 @@ def binomial_tree(size: Bytes, num_ranks: Count) -> CollectiveCost:
 
     steps = ⌈log₂ n⌉, port = steps · S, wire = (n - 1) S
 
-    Args:
-        size: S, buffer per rank [B].
-        num_ranks: n, at least 1 [1].
-
-    Assumes: whole buffers, no pipeline.
+    Assumes: full buffers are sent, without pipelining.
 
     Source: Thakur, Rabenseifner and Gropp, Optimization of Collective Communication
         Operations in MPICH, 2005 (from memory).
@@ -103,55 +88,46 @@ def binomial_tree(size: Bytes, num_ranks: Count) -> CollectiveCost:
     return CollectiveCost(steps=steps, port_bytes=steps * size, wire_bytes=(num_ranks - 1) * size)
 
 
-def chain(size: Bytes, num_ranks: Count, grain: Bytes) -> CollectiveCost:
-    """Cost of a broadcast or reduce from rank to rank, in pieces.
+def pipelined_chain(size: Bytes, num_ranks: Count, grain: Bytes) -> CollectiveCost:
+    """Cost of a pipelined broadcast or reduce along a chain of ranks.
 
     steps = k + n - 2, port = steps / k · S, wire = (n - 1) S
 
-    Args:
-        size: S, buffer per rank [B].
-        num_ranks: n, at least 1 [1].
-        grain: sets the number of pieces k, see `num_pieces` [B].
-
-    Assumes: k pieces, each forwarded while the next arrives.
+    Assumes: each of k chunks (`optimal_num_chunks`) is forwarded while the next arrives.
 
     Source: derived above; the pipelined chain of NCCL's ring broadcast.
 
-    >>> chain(0.0, 8, grain=1.0).steps
+    >>> pipelined_chain(0.0, 8, grain=1.0).steps
     7
     """
-    pieces = num_pieces(size, num_ranks - 2, grain)
-    steps = (pieces + num_ranks - 2) * minimum(num_ranks - 1, 1)
+    num_chunks = optimal_num_chunks(size, num_ranks - 2, grain)
+    steps = (num_chunks + num_ranks - 2) * minimum(num_ranks - 1, 1)
     return CollectiveCost(
-        steps=steps, port_bytes=steps * size / pieces, wire_bytes=(num_ranks - 1) * size
+        steps=steps, port_bytes=steps * size / num_chunks, wire_bytes=(num_ranks - 1) * size
     )
 
 
 def chain_over_nodes(
-    size: Bytes, num_ranks: Count, num_nodes: Count, piece: Bytes
+    size: Bytes, num_ranks: Count, num_nodes: Count, chunk_bytes: Bytes
 ) -> CollectiveCost:
-    """Cost of a broadcast or reduce from rank to rank, in pieces of a fixed size.
+    """Cost of a chain broadcast or reduce over m nodes with a fixed chunk size p.
 
     steps = n - 1, port = S + (m - 1) min(p, S), wire = (n - 1) S
 
-    Args:
-        size: S, buffer per rank [B].
-        num_ranks: n, at least 1 [1].
-        num_nodes: m, that have these ranks [1].
-        piece: p, what a node has to have before it sends on [B].
-
-    Assumes: inside nodes pieces are sent on while they arrive.
+    Assumes: store-and-forward between nodes, and cut-through within a node.
 
     Source: derived above; the ring broadcast of NCCL, whose pieces fill a step of its
         buffers.
 
-    >>> chain_over_nodes(100.0, 16, 2, piece=10.0).port_bytes
+    >>> chain_over_nodes(100.0, 16, 2, chunk_bytes=10.0).port_bytes
     110.0
     """
-    others = minimum(num_ranks - 1, 1)
-    waiting = (num_nodes - 1) * minimum(piece, size)
+    has_peers = minimum(num_ranks - 1, 1)
+    fill_bytes = (num_nodes - 1) * minimum(chunk_bytes, size)
     return CollectiveCost(
-        steps=num_ranks - 1, port_bytes=others * (size + waiting), wire_bytes=(num_ranks - 1) * size
+        steps=num_ranks - 1,
+        port_bytes=has_peers * (size + fill_bytes),
+        wire_bytes=(num_ranks - 1) * size,
     )
 
 
@@ -161,10 +137,6 @@ def scatter_all_gather(size: Bytes, num_ranks: Count) -> CollectiveCost:
     steps = ⌈log₂ n⌉ + n - 1, port = 2 (n - 1) / n · S
     wire = (B(n) / n + n - 1) S, B as in `num_hops`
 
-    Args:
-        size: S, buffer [B].
-        num_ranks: n, at least 1 [1].
-
     Assumes: equal blocks.
 
     Source: Thakur, Rabenseifner and Gropp, Optimization of Collective Communication
@@ -173,12 +145,12 @@ def scatter_all_gather(size: Bytes, num_ranks: Count) -> CollectiveCost:
     >>> scatter_all_gather(800.0, 8).port_bytes
     1400.0
     """
-    passes = num_ranks - 1
-    hops = num_hops(num_ranks) / num_ranks
+    ring_steps = num_ranks - 1
+    mean_hops = num_hops(num_ranks) / num_ranks
     return CollectiveCost(
-        steps=num_doublings(num_ranks) + passes,
-        port_bytes=2 * passes / num_ranks * size,
-        wire_bytes=(hops + passes) * size,
+        steps=num_doublings(num_ranks) + ring_steps,
+        port_bytes=2 * ring_steps / num_ranks * size,
+        wire_bytes=(mean_hops + ring_steps) * size,
     )
 
 
@@ -186,10 +158,6 @@ def binomial_gather(size: Bytes, num_ranks: Count) -> CollectiveCost:
     """Cost of a binomial gather or scatter.
 
     steps = ⌈log₂ n⌉, port = (n - 1) / n · S, wire = B(n) / n · S, B as in `num_hops`
-
-    Args:
-        size: S, all blocks, at the root [B].
-        num_ranks: n, at least 1 [1].
 
     Assumes: the root's link is the busiest in every round.
 
@@ -199,21 +167,19 @@ def binomial_gather(size: Bytes, num_ranks: Count) -> CollectiveCost:
     >>> binomial_gather(800.0, 8).wire_bytes
     1200.0
     """
-    block = size / num_ranks
-    wire = num_hops(num_ranks) * block
+    block_bytes = size / num_ranks
+    wire_bytes = num_hops(num_ranks) * block_bytes
     return CollectiveCost(
-        steps=num_doublings(num_ranks), port_bytes=(num_ranks - 1) * block, wire_bytes=wire
+        steps=num_doublings(num_ranks),
+        port_bytes=(num_ranks - 1) * block_bytes,
+        wire_bytes=wire_bytes,
     )
 
 
 def direct_gather(size: Bytes, num_ranks: Count) -> CollectiveCost:
-    """Cost of a gather or scatter, all at once.
+    """Cost of a single-round gather or scatter.
 
     steps = 1, port = wire = (n - 1) / n · S
-
-    Args:
-        size: S, all blocks, at the root [B].
-        num_ranks: n, at least 1 [1].
 
     Assumes: the root's link is the busiest.
 
@@ -222,5 +188,7 @@ def direct_gather(size: Bytes, num_ranks: Count) -> CollectiveCost:
     >>> direct_gather(800.0, 8).wire_bytes
     700.0
     """
-    wire = (num_ranks - 1) * size / num_ranks
-    return CollectiveCost(steps=minimum(num_ranks - 1, 1), port_bytes=wire, wire_bytes=wire)
+    wire_bytes = (num_ranks - 1) * size / num_ranks
+    return CollectiveCost(
+        steps=minimum(num_ranks - 1, 1), port_bytes=wire_bytes, wire_bytes=wire_bytes
+    )

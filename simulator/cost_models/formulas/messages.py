@@ -1,10 +1,9 @@
-"""How long does a transfer take on an idle network?
+"""Time of point-to-point transfers on an idle network.
 
-The bandwidth is what the sender gets: `rehearsal.simulator.pricing.placement` works out
-the share of a node's adapters that is left to it. Collectives are in
-`rehearsal.simulator.cost_models.formulas.collectives`.
+The caller passes the bandwidth that the sender gets, which includes its fraction of the node's
+NICs.
 
-Limits: no contention, for which there is the network.
+Limits: contention is left to the network simulation.
 """
 
 from __future__ import annotations
@@ -14,14 +13,9 @@ from rehearsal.topologies.units import Bytes, BytesPerSecond, Seconds
 
 
 def transfer_time(size: Bytes, latency: Seconds, bandwidth: BytesPerSecond) -> Seconds:
-    """Time of one message over one idle link.
+    """Time of one message over an idle route with bottleneck `bandwidth`.
 
     T = α + S / bandwidth
-
-    Args:
-        size: S [B].
-        latency: α [s].
-        bandwidth: of the narrowest link on the way [B/s].
 
     Assumes: the receiver has posted its receive.
 
@@ -34,24 +28,28 @@ def transfer_time(size: Bytes, latency: Seconds, bandwidth: BytesPerSecond) -> S
 
 
 def exchange_time(
-    device: Bytes, node: Bytes, latency: Seconds, *, inside: BytesPerSecond, outside: BytesPerSecond
+    device_bytes: Bytes,
+    node_bytes: Bytes,
+    latency: Seconds,
+    *,
+    intra_node_bandwidth: BytesPerSecond,
+    inter_node_bandwidth: BytesPerSecond,
 ) -> Seconds:
-    """Time in which neighbours send to each other, all at once.
+    """Time of a concurrent exchange between neighbours.
 
     T = α + max(D / inside, N / outside)
 
     Args:
-        device: D, the most that one device sends or receives [B].
-        node: N, the most that one node sends to others or receives [B].
-        latency: α [s].
-        inside: of a device's link [B/s].
-        outside: of all adapters of a node [B/s].
+        device_bytes: D, the most that one device sends or receives.
+        node_bytes: N, the most that one node sends to or receives from other nodes.
+        intra_node_bandwidth: `inside`, the link of one device.
+        inter_node_bandwidth: `outside`, all NICs of one node.
 
-    Assumes: full duplex; links between the busiest ports are no slower than they.
+    Assumes: links are full duplex, and the busiest ports are the bottleneck.
 
     Source: the α-β model, applied to the busiest device and the busiest node.
 
-    >>> exchange_time(1e9, 2e9, latency=0.5, inside=1e9, outside=1e9)
+    >>> exchange_time(1e9, 2e9, 0.5, intra_node_bandwidth=1e9, inter_node_bandwidth=1e9)
     2.5
     """
-    return latency + maximum(device / inside, node / outside)
+    return latency + maximum(device_bytes / intra_node_bandwidth, node_bytes / inter_node_bandwidth)

@@ -1,9 +1,7 @@
-"""How long do parameter servers' parts of an exchange take?
+"""Time of the host-side stages of a parameter-server push or pull.
 
-Gradients go from the devices of a node to where the node adds them, from there to the
-servers, which add again and update; parameters come back the same way.
-
-See `rehearsal.simulator.pricing.servers` for how they are put together.
+Each node first reduces the gradients of its devices and then sends them to the servers, which
+reduce again and update. Parameters return along the same path.
 """
 
 from __future__ import annotations
@@ -13,43 +11,32 @@ from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
 
 
 def host_copy_time(
-    size: Bytes, num_devices: Count, device: BytesPerSecond, root: BytesPerSecond
+    size: Bytes, num_devices: Count, link_bandwidth: BytesPerSecond, root_bandwidth: BytesPerSecond
 ) -> Seconds:
-    """Time in which devices under a root copy to their host, or from it.
+    """Time for g devices under one PCIe root to copy S bytes each to or from the host.
 
-    T = max(S / device, g S / root)
+    T = max(S / link bandwidth, g S / root bandwidth)
 
-    Args:
-        size: S, of each device [B].
-        num_devices: g, that copy at once [1].
-        device: of one device's link [B/s].
-        root: of all their links together [B/s].
-
-    Assumes: the other direction does not disturb.
+    Assumes: traffic in the opposite direction does not interfere.
 
     Source: derived above.
 
-    >>> host_copy_time(8.0, 4, device=8.0, root=16.0)
+    >>> host_copy_time(8.0, 4, link_bandwidth=8.0, root_bandwidth=16.0)
     2.0
     """
-    return maximum(size / device, num_devices * size / root)
+    return maximum(size / link_bandwidth, num_devices * size / root_bandwidth)
 
 
-def summing_time(size: Bytes, num_inputs: Count, rate: BytesPerSecond) -> Seconds:
-    """Time in which a host adds what it received.
+def host_reduce_time(size: Bytes, num_inputs: Count, rate: BytesPerSecond) -> Seconds:
+    """Time for a host to sum k inputs of S bytes at the memory bandwidth `rate`.
 
     T = (k + 1) S / rate: reads every input, writes the sum.
 
-    Args:
-        size: S, of each input [B].
-        num_inputs: k [1].
-        rate: of a host's memory under such sums [B/s].
-
-    Assumes: no sum fits into caches.
+    Assumes: the data does not fit in cache.
 
     Source: derived above.
 
-    >>> summing_time(8.0, 3, rate=16.0)
+    >>> host_reduce_time(8.0, 3, rate=16.0)
     2.0
     """
     return (num_inputs + 1) * size / rate

@@ -1,15 +1,15 @@
-"""How long does a search among quantised vectors take on one device?
+"""Time of an IVF-PQ similarity search on one device.
 
-An inverted file holds vectors in cells, each as a code of product quantisation: one
-byte for each part of its dimensions. A query finds the nearest cells, and in each it
-makes a table of distances for each part, and looks up one entry for each byte of code.
+An inverted file stores vectors in cells as product-quantization codes, with one byte per subvector.
+A query finds the nearest cells, builds a distance table per subvector in each cell, and looks up
+one table entry per code byte.
 
-Limits: a batch that fills the device; no time of a call by itself.
+Limits: the batch fills the device, and there is no per-call overhead.
 """
 
 from __future__ import annotations
 
-from rehearsal.simulator.cost_models.formulas.compute import MULTIPLY_ADD
+from rehearsal.simulator.cost_models.formulas.compute import FLOP_PER_MULTIPLY_ADD
 from rehearsal.topologies.units import (
     Bytes,
     BytesPerSecond,
@@ -20,22 +20,22 @@ from rehearsal.topologies.units import (
     Seconds,
 )
 
-ENTRIES: Count = 256.0
+PQ_CENTROIDS: Count = 256.0
 """Centroids of each part, which a byte tells apart."""
 
-DISTANCE: Bytes = 4.0
+DISTANCE_BYTES: Bytes = 4.0
 """Of a distance, and of each dimension of a centroid."""
 
-DIFFERENCE: Flop = MULTIPLY_ADD
+FLOP_PER_DIMENSION: Flop = FLOP_PER_MULTIPLY_ADD
 """Of one dimension of a distance, in a product of queries and centroids."""
 
-SELECTION: Ratio = 0.55
+SELECTION_EFFICIENCY: Ratio = 0.55
 """Share of the memory's bandwidth at which the nearest are selected.
 
 Source: Johnson, Douze and Jégou, Billion-scale similarity search with GPUs, abstract.
 """
 
-COMPARED: Ratio = 0.17
+HAMMING_TIME_RATIO: Ratio = 0.17
 """Time to compare the bits of two codes, over that of looking a code up.
 
 Source: Faiss, benchs/README.md, SIFT1M: 1.272 ms where almost none pass, 7.517 ms
@@ -44,52 +44,49 @@ without the comparison.
 
 
 def cell_search_time(
-    centroids: Count,
+    num_centroids: Count,
     dimension: Count,
     *,
-    queries: Count,
+    num_queries: Count,
     rate: FlopPerSecond,
     bandwidth: BytesPerSecond,
 ) -> Seconds:
-    """Time to find the nearest centroids of a batch of queries.
+    """Time to find the nearest of C centroids of dimension d for q queries.
 
     T = q (2 C d / rate + 2 · 4 C / (0.55 bandwidth)) + 4 C d / bandwidth
-
-    Args:
-        centroids: C [1].
-        dimension: d, of each [1].
-        queries: q [1].
-        rate: of large products [FLOP/s].
-        bandwidth: of the memory [B/s].
 
     Assumes: all centroids are compared; distances are written once and read once.
 
     Source: derived above; the product of queries and centroids is Faiss's.
 
-    >>> cell_search_time(1e3, 100, queries=1, rate=2e5, bandwidth=1e30)
+    >>> cell_search_time(1e3, 100, num_queries=1, rate=2e5, bandwidth=1e30)
     1.0
     """
-    product = DIFFERENCE * centroids * dimension / rate
-    selection = 2 * DISTANCE * centroids / (SELECTION * bandwidth)
-    return queries * (product + selection) + DISTANCE * centroids * dimension / bandwidth
+    gemm_time = FLOP_PER_DIMENSION * num_centroids * dimension / rate
+    selection_time = 2 * DISTANCE_BYTES * num_centroids / (SELECTION_EFFICIENCY * bandwidth)
+    return (
+        num_queries * (gemm_time + selection_time)
+        + DISTANCE_BYTES * num_centroids * dimension / bandwidth
+    )
 
 
 def scan_time(
-    code: Bytes, codes: Count, probes: Count, passing: Ratio, scan_rate: BytesPerSecond
+    code_bytes: Bytes,
+    num_codes: Count,
+    num_probes: Count,
+    pass_fraction: Ratio,
+    scan_rate: BytesPerSecond,
 ) -> Seconds:
-    """Time to make the tables of a query's cells, and to look its codes up.
+    """Time for one query to build its distance tables and scan its codes.
 
     T = m (256 p + n s) / rate, s = 1, or 0.17 + the share of codes that pass
 
     Args:
-        code: m, of a vector [B].
-        codes: n, that the query sees [1].
-        probes: p, cells that it sees [1].
-        passing: share of codes whose bits are near enough to look them up; 1 if these
-            are not compared [1].
-        scan_rate: bytes of code that are looked up a second [B/s].
+        code_bytes, num_codes, num_probes: m, n and p.
+        pass_fraction: Fraction of codes that pass the Hamming filter; 1 without it.
+        scan_rate: Code bytes looked up per second.
 
-    Assumes: an entry takes as long to make as to look up.
+    Assumes: computing a table entry takes as long as looking one up.
 
     Source: derived from Faiss, benchs/README.md: with one rate it gives SIFT1B, Deep1B
         and its graph of neighbours on Titan X within 15 % but for a first call.
@@ -97,5 +94,7 @@ def scan_time(
     >>> scan_time(8.0, 744, 1, 1.0, 8000.0)
     1.0
     """
-    seen = codes if passing == 1 else codes * (COMPARED + passing)
-    return code * (ENTRIES * probes + seen) / scan_rate
+    num_lookups = (
+        num_codes if pass_fraction == 1 else num_codes * (HAMMING_TIME_RATIO + pass_fraction)
+    )
+    return code_bytes * (PQ_CENTROIDS * num_probes + num_lookups) / scan_rate

@@ -1,6 +1,5 @@
-"""A workload on a graph: where its messages are sent, and what else is on the way.
+"""Map a workload's messages onto a network graph.
 
-From `mesh` (which devices send?) over `traffic_builder` (in which order, by which
-algorithm, over which links?) to `routing` (every message of a step at its place).
-`simulator/prediction/contention.py` runs the step among others.
+`mesh` finds the devices that communicate. `traffic_builder` selects their order, algorithm and
+links. `routing` does this for every message of a step.
 """

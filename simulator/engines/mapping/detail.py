@@ -16,75 +16,95 @@ from collections.abc import Mapping
 from functools import cache
 
 from rehearsal.simulator.engines.network import Traffic
-from rehearsal.simulator.lowering.message_ops import Sent
-from rehearsal.simulator.primitives.workload import Axis, Beside, Body, Message, Workload, leaves
+from rehearsal.simulator.lowering.message_ops import SentMessage
+from rehearsal.simulator.primitives.workload import (
+    Axis,
+    KernelSequence,
+    Message,
+    OverlappedMessage,
+    Workload,
+    iter_leaf_items,
+)
 
-MAX_EVENTS = 50_000  # messages and phases of a whole step: about a CPU second
-MAX_CALLS = 10_000  # of collectives in the layers of a whole step: about as long
+MAX_EVENTS = 50_000  # messages and phases per step: about one CPU second
+MAX_CALLS = 10_000  # collectives in the layers of a step: about as long
 
 
 def has_too_many_calls(
-    workload: Workload, inline: tuple[Axis, ...], microbatches: tuple[int, int]
+    workload: Workload, inline_axes: tuple[Axis, ...], microbatches: tuple[int, int]
 ) -> bool:
-    """Whether the layers of a step call too many collectives for an op each.
+    """Return whether the layers call too many collectives to simulate one op each.
+
+    The identical layers of each pass are then merged, and their calls form one flow.
 
     Args:
-        workload: as it was lowered.
-        inline: axes whose messages become no ops.
-        microbatches: see `affordable`.
+        inline_axes: Axes whose messages do not become ops.
+        microbatches: See `coarsen_traffic`.
     """
-    simulated, whole = microbatches
-    calls = 0.0
-    for body, ops in _ops(workload).items():
-        each, once = divmod(ops, simulated)
-        for item, _, count in leaves(body.items, body.phase):
-            message = item.message if isinstance(item, Beside) else item
+    num_simulated, num_total = microbatches
+    num_calls = 0.0
+    for sequence, num_ops in _ops_per_sequence(workload).items():
+        per_microbatch, per_step = divmod(num_ops, num_simulated)
+        for item, _, count in iter_leaf_items(sequence.items, sequence.phase):
+            message = item.message if isinstance(item, OverlappedMessage) else item
             if count > 1 and isinstance(message, Message):
-                calls += (each * whole + once) * count * (message.axis not in inline)
-    return calls > MAX_CALLS
+                num_calls += (
+                    (per_microbatch * num_total + per_step)
+                    * count
+                    * (message.axis not in inline_axes)
+                )
+    return num_calls > MAX_CALLS
 
 
-def affordable(
-    traffic: Mapping[Body, Traffic],
-    sent: Mapping[Body, Sent],
+def coarsen_traffic(
+    traffic: Mapping[KernelSequence, Traffic],
+    messages: Mapping[KernelSequence, SentMessage],
     workload: Workload,
     microbatches: tuple[int, int],
-) -> Mapping[Body, Traffic]:
-    """The traffic of a step; each op is one flow if events are too many.
+) -> Mapping[KernelSequence, Traffic]:
+    """Return the traffic of a step, with one flow per op if there are too many events.
+
+    An MoE step has thousands of all-to-alls with thousands of messages each. Beyond `MAX_EVENTS`,
+    each collective is timed once on the idle network, which captures oversubscription, hash
+    collisions and degraded links. It then runs as one flow of that duration and contends by its
+    bytes on each link.
 
     Args:
-        traffic: of one call, for the bodies whose message shares links.
-        sent: the message and the calls of these bodies.
-        workload: whose ops send them.
-        microbatches: of the workload, and of the step that is extrapolated from it, so
-            that both are simulated alike [1].
+        traffic: Traffic of one call, for each sequence whose message shares links.
+        microbatches: Counts of the simulated step and of the full step that is extrapolated from
+            it, so that both get the same level of detail.
     """
-    is_merged = any(sent[body].calls > 1 for body in traffic)
-    if not is_merged and _events(traffic, workload, microbatches) <= MAX_EVENTS:
+    is_merged = any(messages[sequence].num_calls > 1 for sequence in traffic)
+    if not is_merged and _count_events(traffic, workload, microbatches) <= MAX_EVENTS:
         return traffic
-    repeated = cache(Traffic.repeated)  # bodies that send the same share their traffic
-    return {body: repeated(each, sent[body].calls) for body, each in traffic.items()}
+    repeated = cache(Traffic.repeated)  # equal messages share one `Traffic` object
+    return {
+        sequence: repeated(call_traffic, messages[sequence].num_calls)
+        for sequence, call_traffic in traffic.items()
+    }
 
 
-def _events(
-    traffic: Mapping[Body, Traffic], workload: Workload, microbatches: tuple[int, int]
+def _count_events(
+    traffic: Mapping[KernelSequence, Traffic], workload: Workload, microbatches: tuple[int, int]
 ) -> int:
-    """Messages and phases of the whole step, if no collective is one flow [1]."""
-    simulated, whole = microbatches
-    events = 0
-    for body, calls in _ops(workload).items():
-        if body not in traffic:
+    """Count the messages and phases of the full step without coarsening."""
+    num_simulated, num_total = microbatches
+    num_events = 0
+    for sequence, num_calls in _ops_per_sequence(workload).items():
+        if sequence not in traffic:
             continue
-        sent, (each, once) = traffic[body], divmod(calls, simulated)
-        if sent.form == "rounds":
-            # Uneven messages load their links differently, and all of these are solved.
-            events += sent.rounds.num_different * each * whole
-        if sent.num_events > 1:
-            events += sent.num_events * (each * whole + once)
-    return events
+        call_traffic, (per_microbatch, per_step) = (
+            traffic[sequence],
+            divmod(num_calls, num_simulated),
+        )
+        if call_traffic.form == "rounds":
+            # Every distinct message of an uneven round is solved separately.
+            num_events += call_traffic.rounds.num_distinct_messages * per_microbatch * num_total
+        if call_traffic.num_events > 1:
+            num_events += call_traffic.num_events * (per_microbatch * num_total + per_step)
+    return num_events
 
 
-def _ops(workload: Workload) -> dict[Body, int]:
-    """Number of ops with each body [1]."""
-    counts = Counter(workload.outline.places)
-    return {workload.bodies[place]: count for place, count in counts.items()}
+def _ops_per_sequence(workload: Workload) -> dict[KernelSequence, int]:
+    counts = Counter(workload.op_table.sequence_indices)
+    return {workload.sequences[sequence_index]: count for sequence_index, count in counts.items()}

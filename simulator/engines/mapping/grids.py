@@ -1,9 +1,11 @@
-"""How does a group of devices lie in a network that is a grid, however it is turned?
+"""Lay out device groups along the dimensions of a mesh or torus network.
 
-The rows and columns of a torus-2d all-reduce lie along its dimensions, so that every
-message goes to a neighbour. In three dimensions or more a row or column may be a ring
-through several of them. Several rings at once go to and fro along the dimensions in
-one order or another.
+The rows and columns of a torus-2d all-reduce follow the network's dimensions, so that every message
+goes to a neighbour. With three or more dimensions, a row or column may be a ring through several of
+them. Multi-ring uses snake orders.
+
+`shape` is the number of nodes per dimension, the last varying fastest, and is empty for other
+networks. The devices of a node count as one more dimension.
 """
 
 from __future__ import annotations
@@ -15,127 +17,119 @@ from typing import NamedTuple
 
 import numpy as np
 
-from rehearsal.simulator.engines.mapping.mesh import Group
+from rehearsal.simulator.engines.mapping.mesh import DeviceGroup
 from rehearsal.simulator.engines.network import Router
-from rehearsal.topologies.graphs.arrays import Integers
-from rehearsal.topologies.graphs.wiring import Wiring
-from rehearsal.topologies.machine import Machine
+from rehearsal.topologies.cluster_graph import ClusterGraph
+from rehearsal.topologies.graphs.ragged_arrays import IntArray
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 
 
-class Grid(NamedTuple):
-    """Groups in rows.
+class GridLayout(NamedTuple):
+    """Device groups in row-major order, with `columns` devices per row."""
 
-    Fields:
-        groups: devices of each group, row by row.
-        columns: devices in a row [1].
-    """
-
-    groups: tuple[Group, ...]
+    groups: tuple[DeviceGroup, ...]
     columns: int
 
 
-def grids(
-    groups: Sequence[Group], shape: Sequence[int], per_node: int, ordered: Callable[[Group], Group]
-) -> Iterator[Grid]:
-    """Ways to lay rows along some dimensions of a grid, and columns along the others.
+def iter_grid_layouts(
+    groups: Sequence[DeviceGroup],
+    shape: Sequence[int],
+    devices_per_node: int,
+    order_ring: Callable[[DeviceGroup], DeviceGroup],
+) -> Iterator[GridLayout]:
+    """Yield each way to assign grid dimensions to rows and columns.
 
-    There is none where the network is no grid, nor where a group fills no box of it or
-    lies along one dimension only.
-
-    Args:
-        groups: that do the same at once.
-        shape: nodes along each dimension, the last varying fastest; empty for a
-            network that is no grid [1].
-        per_node: devices in a node, which count as one more dimension [1].
-        ordered: puts devices in the order in which they form a ring.
+    Nothing is yielded unless each group fills a box of at least two dimensions.
     """
-    boxes = _boxes(groups, shape, per_node)
+    boxes = _group_boxes(groups, shape, devices_per_node)
     sizes = boxes[0].shape if boxes else ()
-    for rows in _splits(sizes):
-        axes = [axis for axis in range(len(sizes)) if axis not in rows]
-        columns = prod(sizes[axis] for axis in rows)
-        tables = [box.transpose(*axes, *rows).reshape(-1, columns) for box in boxes]
-        across, down = _turn(tables[0][0], ordered), _turn(tables[0][:, 0], ordered)
-        turned = (table[np.ix_(down, across)].ravel().tolist() for table in tables)
-        yield Grid(tuple(map(tuple, turned)), columns)
+    for row_axes in _iter_row_axes(sizes):
+        column_axes = [axis for axis in range(len(sizes)) if axis not in row_axes]
+        columns = prod(sizes[axis] for axis in row_axes)
+        tables = [box.transpose(*column_axes, *row_axes).reshape(-1, columns) for box in boxes]
+        row_order, column_order = (
+            _ring_permutation(tables[0][0], order_ring),
+            _ring_permutation(tables[0][:, 0], order_ring),
+        )
+        reordered = (table[np.ix_(column_order, row_order)].ravel().tolist() for table in tables)
+        yield GridLayout(tuple(map(tuple, reordered)), columns)
 
 
-def snakes(
-    groups: Sequence[Group], shape: Sequence[int], per_node: int
-) -> Iterator[tuple[Group, ...]]:
-    """Groups as rings that go to and fro along one dimension after the other.
-
-    Args:
-        groups: that do the same at once.
-        shape: nodes along each dimension; empty for a network that is no grid [1].
-        per_node: devices in a node, which count as one more dimension [1].
-    """
-    boxes = _boxes(groups, shape, per_node)
+def iter_snake_orders(
+    groups: Sequence[DeviceGroup], shape: Sequence[int], devices_per_node: int
+) -> Iterator[tuple[DeviceGroup, ...]]:
+    """Yield the groups as snake-ordered rings, once per distinct order of dimensions."""
+    boxes = _group_boxes(groups, shape, devices_per_node)
     sizes = boxes[0].shape if boxes else ()
     axes = tuple(range(len(sizes)))
-    turns = [axes[first:] + axes[:first] for first in axes]
-    different = {
-        tuple(sizes[axis] for axis in turn): turn
-        for turn in (*turns, *(turn[::-1] for turn in turns))
+    rotations = [axes[first:] + axes[:first] for first in axes]
+    order_by_shape = {
+        tuple(sizes[axis] for axis in axis_order): axis_order
+        for axis_order in (*rotations, *(axis_order[::-1] for axis_order in rotations))
     }
-    for turn in different.values():
-        yield tuple(tuple(_snake(box.transpose(turn)).tolist()) for box in boxes)
+    for axis_order in order_by_shape.values():
+        yield tuple(tuple(_snake_order(box.transpose(axis_order)).tolist()) for box in boxes)
 
 
-def _snake(box: Integers) -> Integers:
-    """Devices in an order in which each is a neighbour of the one before."""
+def _snake_order(box: IntArray) -> IntArray:
+    """Flatten a box so that consecutive devices are neighbours."""
     if box.ndim < 2:
         return box
-    rows = [_snake(row) for row in box]
-    return np.concatenate([row[:: -1 if n % 2 else 1] for n, row in enumerate(rows)])
+    rows = [_snake_order(row) for row in box]
+    return np.concatenate([row[:: -1 if i % 2 else 1] for i, row in enumerate(rows)])
 
 
 def grid_shape(router: Router) -> tuple[int, ...]:
-    """Nodes along each dimension of a network that is a grid; empty for others."""
-    wiring = router.wiring if isinstance(router, Machine) else router
-    return wiring.network.shape if isinstance(wiring, Wiring) else ()
+    """Return the nodes per dimension of a grid network; empty for other networks."""
+    routed_network = router.inter_node if isinstance(router, ClusterGraph) else router
+    return routed_network.network.shape if isinstance(routed_network, RoutedNetwork) else ()
 
 
-def _boxes(groups: Sequence[Group], shape: Sequence[int], per_node: int) -> list[Integers]:
-    """Groups as equal boxes of a grid, none of them flat; empty if they are none."""
+def _group_boxes(
+    groups: Sequence[DeviceGroup], shape: Sequence[int], devices_per_node: int
+) -> list[IntArray]:
+    """Return the groups as squeezed boxes of one shape; empty if they are not."""
     if not shape:
         return []
-    boxes = [np.squeeze(_box(group, (*shape, per_node))) for group in groups]
-    is_any = all(box.size and box.shape == boxes[0].shape for box in boxes)
-    return boxes if is_any else []
+    boxes = [np.squeeze(_group_box(group, (*shape, devices_per_node))) for group in groups]
+    are_equal_boxes = all(box.size and box.shape == boxes[0].shape for box in boxes)
+    return boxes if are_equal_boxes else []
 
 
-def _box(group: Group, shape: Sequence[int]) -> Integers:
-    """Devices of a group by their places along each dimension; empty if some lack."""
-    places = [
-        np.unique(along, return_inverse=True) for along in np.unravel_index(np.array(group), shape)
+def _group_box(group: DeviceGroup, shape: Sequence[int]) -> IntArray:
+    """Arrange a group by its coordinates; empty if it does not fill a box."""
+    coordinates = [
+        np.unique(axis_coordinates, return_inverse=True)
+        for axis_coordinates in np.unravel_index(np.array(group), shape)
     ]
-    sizes = [len(values) for values, _ in places]
+    sizes = [len(values) for values, _ in coordinates]
     if prod(sizes) != len(group):
         return np.empty(0, np.int64)
     box = np.empty(sizes, np.int64)
-    box[tuple(place for _, place in places)] = group
+    box[tuple(indices for _, indices in coordinates)] = group
     return box
 
 
-def _splits(sizes: Sequence[int]) -> Iterator[list[int]]:
-    """Dimensions of the rows; of equally long ones it only matters how many.
+def _iter_row_axes(sizes: Sequence[int]) -> Iterator[list[int]]:
+    """Yield each choice of row axes; axes of equal size are interchangeable.
 
-    >>> list(_splits((2, 4, 4, 1)))
+    >>> list(_iter_row_axes((2, 4, 4, 1)))
     [[2], [1, 2], [0], [0, 2]]
     """
-    alike = [
-        [axis for axis, other in enumerate(sizes) if other == size]
+    axes_by_size = [
+        [axis for axis, axis_size in enumerate(sizes) if axis_size == size]
         for size in sorted(set(sizes) - {1})
     ]
-    num_axes = sum(map(len, alike))
-    for counts in product(*(range(len(axes) + 1) for axes in alike)):
+    num_axes = sum(map(len, axes_by_size))
+    for counts in product(*(range(len(axes) + 1) for axes in axes_by_size)):
         if 0 < sum(counts) < num_axes:
-            pairs = zip(alike, counts, strict=True)
+            pairs = zip(axes_by_size, counts, strict=True)
             yield [axis for axes, n in pairs for axis in axes[len(axes) - n :]]
 
 
-def _turn(devices: Integers, ordered: Callable[[Group], Group]) -> list[int]:
-    """Places of some devices in the order in which they form a ring."""
-    given = devices.tolist()
-    return [given.index(device) for device in ordered(tuple(given))]
+def _ring_permutation(
+    devices: IntArray, order_ring: Callable[[DeviceGroup], DeviceGroup]
+) -> list[int]:
+    """Return the indices that put `devices` into ring order."""
+    device_list = devices.tolist()
+    return [device_list.index(device) for device in order_ring(tuple(device_list))]

@@ -1,4 +1,4 @@
-"""Which devices take part in a message: the mesh's coordinates written out."""
+"""Map mesh coordinates to the devices that take part in a message."""
 
 from __future__ import annotations
 
@@ -8,69 +8,58 @@ from functools import lru_cache
 
 import numpy as np
 
-from rehearsal.simulator.primitives.mesh import Degrees, Span, group_of, members
-from rehearsal.simulator.primitives.workload import Message, Role
-from rehearsal.topologies.graphs.arrays import Integers
+from rehearsal.simulator.primitives.mesh import GroupLayout, ParallelDims, find_group, list_groups
+from rehearsal.simulator.primitives.workload import Message, SimulatedRank
+from rehearsal.topologies.graphs.ragged_arrays import IntArray
 
-Group = tuple[int, ...]
+DeviceGroup = tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Mesh:
-    """The lengths of the mesh axes, and where its first rank sits.
+class PlacedMesh:
+    """A device mesh whose rank 0 is at `first_device`, possibly after another job."""
 
-    Fields:
-        degrees: ranks of each axis [1].
-        first: device of rank 0; another job may have those before it.
-    """
+    dims: ParallelDims
+    first_device: int = 0
 
-    degrees: Degrees
-    first: int = 0
+    def device(self, pp_rank: int, stage_rank: int) -> int:
+        """Return the device of a rank, given its PP rank and its rank within the stage."""
+        return self.first_device + self.dims.device_index(pp_rank, stage_rank)
 
-    def device(self, pipeline: int, place: int) -> int:
-        """Device of a rank, given by its place in its stage's plane."""
-        return self.first + self.degrees.device(pipeline, place)
+    def groups(self, message: Message, sim_ranks: Sequence[SimulatedRank]) -> list[DeviceGroup]:
+        """Return the groups that send a message at once, with devices in rank order.
 
-    def groups(self, message: Message, roles: Sequence[Role]) -> list[Group]:
-        """Groups that send a message at once, devices in rank order.
-
-        Args:
-            message: collective or transfer.
-            roles: that start it; one that stands for many ranks stands for the
-                groups of all of them.
+        A simulated rank that represents many ranks yields the groups of all of them.
         """
-        role = roles[0]
-        stages: tuple[int, ...] = (role.pipeline,)
+        sim_rank = sim_ranks[0]
+        stages: tuple[int, ...] = (sim_rank.pipeline,)
         if message.axis == "model":
-            stages = tuple(range(int(self.degrees.pipeline)))
+            stages = tuple(range(int(self.dims.pipeline)))
         elif message.axis == "embedding":
-            stages = (0, int(self.degrees.pipeline) - 1)
+            stages = (0, int(self.dims.pipeline) - 1)
         elif message.axis == "pipeline":
             stages = message.pair
-        is_folded = role.multiplicity > 1
-        place = None if is_folded else self.degrees.place(role)
-        return list(_groups(self, self.degrees.span(message.axis), stages, place))
+        is_folded = sim_rank.multiplicity > 1
+        stage_rank = None if is_folded else self.dims.index_in_stage(sim_rank)
+        return list(_device_groups(self, self.dims.group_layout(message.axis), stages, stage_rank))
 
 
 @lru_cache(maxsize=256)
-def _groups(
-    mesh: Mesh, span: Span, stages: tuple[int, ...], place: int | None
-) -> tuple[Group, ...]:
-    """Groups of a span, each in all of some stages.
-
-    Args:
-        mesh: of the devices.
-        span: of a group in a stage.
-        stages: that take part.
-        place: of a rank whose group alone is asked for.
-    """
-    plane = int(mesh.degrees.plane)
-    places = _members(span, plane) if place is None else np.array([group_of(span, place)])
-    devices = [mesh.first + mesh.degrees.device(stage, places) for stage in stages]  # type: ignore[arg-type]  # plain arithmetic, which takes arrays
+def _device_groups(
+    mesh: PlacedMesh, span: GroupLayout, stages: tuple[int, ...], stage_rank: int | None
+) -> tuple[DeviceGroup, ...]:
+    """Return the groups of a span across `stages`, or only that of `stage_rank`."""
+    ranks_per_stage = int(mesh.dims.ranks_per_stage)
+    stage_ranks = (
+        _group_ranks(span, ranks_per_stage)
+        if stage_rank is None
+        else np.array([find_group(span, stage_rank)])
+    )
+    devices = [mesh.first_device + mesh.dims.device_index(stage, stage_ranks) for stage in stages]  # type: ignore[arg-type]  # plain arithmetic, which takes arrays
     return tuple(map(tuple, np.hstack(devices).tolist()))
 
 
 @lru_cache(maxsize=16)
-def _members(span: Span, plane: int) -> Integers:
-    """Ranks of all groups in a plane, a row for each."""
-    return np.array(members(span, plane))
+def _group_ranks(span: GroupLayout, ranks_per_stage: int) -> IntArray:
+    """Return the ranks of all groups within a stage, one row per group."""
+    return np.array(list_groups(span, ranks_per_stage))

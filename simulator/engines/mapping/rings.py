@@ -1,7 +1,7 @@
-"""In which order do the devices of a group form rings, and how many rings?
+"""Choose the order and the number of rings of each device group.
 
-A ring that visits the nodes in a good order puts little on each link; several rings
-that leave every node by different devices use all of its adapters.
+A good node order keeps the load on each link low. Several rings that leave each node through
+different devices use all its NICs.
 """
 
 from __future__ import annotations
@@ -12,130 +12,138 @@ from itertools import groupby
 
 import numpy as np
 
-from rehearsal.simulator.engines.mapping.cables import has_switches
-from rehearsal.simulator.engines.mapping.hosts import Hosts
-from rehearsal.simulator.engines.mapping.mesh import Group
+from rehearsal.simulator.engines.mapping.endpoint_costs import EndpointCosts
+from rehearsal.simulator.engines.mapping.mesh import DeviceGroup
+from rehearsal.simulator.engines.mapping.node_links import has_switches
 from rehearsal.simulator.engines.network import RingOrder, Router, best_ring_order, ring_load
 from rehearsal.simulator.engines.network.ring_order import common_ring_order
-from rehearsal.topologies.graphs.arrays import Integers
-from rehearsal.topologies.racks import Racks
+from rehearsal.topologies.graphs.ragged_arrays import IntArray
+from rehearsal.topologies.nvlink_domains import NvlinkDomainGraph
 
-# Rings of one shape in a collective that each get a search, which takes milliseconds.
-# Behind switches, their place hardly changes the best order.
-_MOST_SEARCHED, _MOST_BEHIND_SWITCHES = 64, 4
+# How many rings of one shape get their own search, which takes milliseconds. Behind switches, a
+# ring's position hardly changes its best order.
+_MAX_SEARCHES, _MAX_SEARCHES_SWITCHED = 64, 4
 
-Places = str | tuple[int, ...]
+NodeOrder = str | tuple[int, ...]
 """Order of the nodes around a ring: `auto`, `rank`, or all of them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
-class Rings:
-    """Orders of groups; it remembers what it has found.
+class RingPlanner:
+    """Finds and caches the ring order of device groups.
 
     Fields:
-        router: links and routes between devices.
-        hosts: which devices share a node, and its adapters.
-        places: order of the nodes around a ring.
-        first: device of the plan's rank 0.
-        orders: of the rings so far, by their nodes in rank order.
-        known: best orders of groups, which others on the same machine may have found.
+        orders: The rings used so far, keyed by their nodes in rank order.
+        shared_orders: Best orders by group, shared with other plans on the same machine.
     """
 
     router: Router
-    hosts: Hosts
-    places: Places
-    first: int = 0
-    orders: dict[Group, RingOrder] = field(default_factory=dict)
-    known: dict[Group, RingOrder] = field(default_factory=dict, repr=False)
-    _turns: dict[Group, Integers] = field(default_factory=dict)
+    endpoint_costs: EndpointCosts
+    node_order: NodeOrder
+    first_device: int = 0
+    orders: dict[DeviceGroup, RingOrder] = field(default_factory=dict)
+    shared_orders: dict[DeviceGroup, RingOrder] = field(default_factory=dict, repr=False)
+    _permutations: dict[DeviceGroup, IntArray] = field(default_factory=dict)
 
-    def all_ordered(self, groups: Sequence[Group]) -> list[Group]:
-        """Devices of a collective's groups in the order in which they form rings.
+    def order_groups(self, groups: Sequence[DeviceGroup]) -> list[DeviceGroup]:
+        """Return the devices of each group in ring order.
 
-        Groups over the same nodes have the same order of nodes.
+        Groups on the same nodes get the same node order.
         """
-        if self.places == "rank" or len(groups[0]) < 3:
+        if self.node_order == "rank" or len(groups[0]) < 3:
             return list(groups)
         devices = np.array(groups)
-        on_nodes = list(map(tuple, (devices // self._per_node).tolist()))
-        new: dict[Group, Group] = {}
-        for nodes, group in zip(on_nodes, groups, strict=True):
+        nodes_by_group = list(map(tuple, (devices // self._devices_per_node).tolist()))
+        unordered: dict[DeviceGroup, DeviceGroup] = {}
+        for nodes, group in zip(nodes_by_group, groups, strict=True):
             if nodes not in self.orders:
-                new.setdefault(nodes, group)
-        common = self._common(list(new.values()))
-        for nodes, group in new.items():
-            self.orders[nodes] = order = common.get(group) or self._order(group)
-            places = {device: place for place, device in enumerate(group)}
-            self._turns[nodes] = np.array([places[device] for device in order.hosts])
-        turns = np.array([self._turns[nodes] for nodes in on_nodes])
-        return list(map(tuple, np.take_along_axis(devices, turns, 1).tolist()))
+                unordered.setdefault(nodes, group)
+        common_orders = self._common_orders(list(unordered.values()))
+        for nodes, group in unordered.items():
+            self.orders[nodes] = order = common_orders.get(group) or self._find_order(group)
+            index_by_device = {device: index for index, device in enumerate(group)}
+            self._permutations[nodes] = np.array(
+                [index_by_device[device] for device in order.hosts]
+            )
+        permutations = np.array([self._permutations[nodes] for nodes in nodes_by_group])
+        return list(map(tuple, np.take_along_axis(devices, permutations, 1).tolist()))
 
-    def _common(self, groups: list[Group]) -> dict[Group, RingOrder]:
-        """Orders of the groups of which too many have one shape to search for each."""
-        most = _MOST_BEHIND_SWITCHES if has_switches(self.router) else _MOST_SEARCHED
-        if len(groups) <= most or self.places != "auto":
+    def _common_orders(self, groups: list[DeviceGroup]) -> dict[DeviceGroup, RingOrder]:
+        """Share one search among groups of one shape if there are too many of them."""
+        max_searches = _MAX_SEARCHES_SWITCHED if has_switches(self.router) else _MAX_SEARCHES
+        if len(groups) <= max_searches or self.node_order != "auto":
             return {}
         devices = np.array(groups)
-        shapes = devices - devices[:, :1] // self._per_node * self._per_node
-        alike: dict[bytes, list[Group]] = {}
+        shapes = devices - devices[:, :1] // self._devices_per_node * self._devices_per_node
+        groups_by_shape: dict[bytes, list[DeviceGroup]] = {}
         for shape, group in zip(shapes, groups, strict=True):
-            alike.setdefault(shape.tobytes(), []).append(group)
+            groups_by_shape.setdefault(shape.tobytes(), []).append(group)
         return {
             group: order
-            for rings in map(tuple, alike.values())
-            if len(rings) > most
+            for rings in map(tuple, groups_by_shape.values())
+            if len(rings) > max_searches
             for group, order in zip(rings, common_ring_order(self.router, rings), strict=True)
         }
 
-    def part(self, group: Group) -> Group:
-        """The same for a ring of some of a group's devices, which is not remembered."""
-        if self.places == "rank" or len(group) < 3:
+    def order_subgroup(self, group: DeviceGroup) -> DeviceGroup:
+        """Return the ring order of part of a group, without recording it."""
+        if self.node_order == "rank" or len(group) < 3:
             return group
-        return self._order(group).hosts
+        return self._find_order(group).hosts
 
-    def turned(self, order: Group) -> list[Group]:
-        """Rings that share a buffer: one for each adapter that they reach.
+    def rings_per_nic(self, order: DeviceGroup) -> list[DeviceGroup]:
+        """Split a ring into one ring per NIC that it can reach.
 
-        A ring leaves a node by one device and so by one adapter. In each further ring
-        the devices of every node are turned by some places, so that another leaves.
+        A ring leaves a node through one device and thus one NIC. Each further ring rotates the
+        devices of every node, so that it leaves through another.
         """
-        per_node = self.hosts.per_node
-        if len(order) > 1 and order[0] // per_node != order[1] // per_node:
+        devices_per_node = self.endpoint_costs.devices_per_node
+        if len(order) > 1 and order[0] // devices_per_node != order[1] // devices_per_node:
             return [order]
-        nodes = [list(devices) for _, devices in groupby(order, lambda device: device // per_node)]
-        reached = min(map(len, nodes))
-        if len(nodes) == 1 or reached == 1:
+        nodes = [
+            list(devices)
+            for _, devices in groupby(order, lambda device: device // devices_per_node)
+        ]
+        min_local_ranks = min(map(len, nodes))
+        if len(nodes) == 1 or min_local_ranks == 1:
             return [order]
-        count = max(1, min(self.hosts.adapters, reached))
+        num_rings = max(1, min(self.endpoint_costs.nics_per_node, min_local_ranks))
         return [
-            tuple(d for devices in nodes for d in _rotated(devices, ring, count))
-            for ring in range(count)
+            tuple(
+                device for devices in nodes for device in _rotate_devices(devices, ring, num_rings)
+            )
+            for ring in range(num_rings)
         ]
 
     @property
-    def _per_node(self) -> int:
-        """Devices of a node of the graph; `hosts` counts an NVLink domain as one."""
+    def _devices_per_node(self) -> int:
+        """Devices per physical node; `endpoint_costs` counts an NVLink domain as one."""
         router = self.router
-        return router.per_node if isinstance(router, Racks) else self.hosts.per_node
+        return (
+            router.gpus_per_node
+            if isinstance(router, NvlinkDomainGraph)
+            else self.endpoint_costs.devices_per_node
+        )
 
-    def _order(self, group: Group) -> RingOrder:
-        if isinstance(self.places, str):
-            if group not in self.known:
-                self.known[group] = best_ring_order(self.router, group)
-            return self.known[group]
-        per_node = self._per_node
-        first = self.first // per_node
-        place = {first + node: place for place, node in enumerate(self.places)}
-        devices = sorted(group, key=lambda device: place[device // per_node])
+    def _find_order(self, group: DeviceGroup) -> RingOrder:
+        if isinstance(self.node_order, str):
+            if group not in self.shared_orders:
+                self.shared_orders[group] = best_ring_order(self.router, group)
+            return self.shared_orders[group]
+        devices_per_node = self._devices_per_node
+        first_node = self.first_device // devices_per_node
+        position_by_node = {
+            first_node + node: position for position, node in enumerate(self.node_order)
+        }
+        devices = sorted(group, key=lambda device: position_by_node[device // devices_per_node])
         return RingOrder(
             hosts=tuple(devices),
             load=ring_load(self.router, devices),
-            given_load=ring_load(self.router, group),
-            is_exact=False,
+            initial_load=ring_load(self.router, group),
+            is_optimal=False,
         )
 
 
-def _rotated(devices: list[int], ring: int, num_rings: int) -> list[int]:
-    """A node's devices in the order of one of several rings."""
-    turn = ring * len(devices) // num_rings
-    return devices[turn:] + devices[:turn]
+def _rotate_devices(devices: list[int], ring: int, num_rings: int) -> list[int]:
+    shift = ring * len(devices) // num_rings
+    return devices[shift:] + devices[:shift]

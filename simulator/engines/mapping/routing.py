@@ -1,9 +1,9 @@
-"""A workload on a graph: every message that shares links has its own place on it.
+"""Route the messages of a workload on a network graph.
 
-Loaded only for plans that name a graph; all of this is NumPy.
+This module uses NumPy and is imported only for plans with a graph.
 
-Limits: messages inside a node whose fabric is a switch share nothing, and are priced
-as on any switch. Another job on the same fabric has the devices of this plan's nodes.
+Limits: messages within a node whose fabric is a switch never contend and are timed as on an ideal
+switch. Other jobs on the network have the same devices as this plan.
 """
 
 from __future__ import annotations
@@ -13,196 +13,208 @@ from dataclasses import dataclass, replace
 from functools import cache, lru_cache, partial
 from typing import NamedTuple
 
-from rehearsal.simulator.engines.mapping.cables import (
+from rehearsal.simulator.engines.mapping.detail import coarsen_traffic, has_too_many_calls
+from rehearsal.simulator.engines.mapping.endpoint_costs import EndpointCosts
+from rehearsal.simulator.engines.mapping.mesh import DeviceGroup, PlacedMesh
+from rehearsal.simulator.engines.mapping.node_links import (
+    compute_host_limits,
     has_switches,
-    host_limits,
-    ideal_clusters,
-    lower_bound,
+    ideal_switch_clusters,
+    lower_bound_estimate,
 )
-from rehearsal.simulator.engines.mapping.detail import affordable, has_too_many_calls
-from rehearsal.simulator.engines.mapping.hosts import Hosts
-from rehearsal.simulator.engines.mapping.mesh import Group, Mesh
-from rehearsal.simulator.engines.mapping.rings import Places, Rings
+from rehearsal.simulator.engines.mapping.rings import NodeOrder, RingPlanner
 from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
 from rehearsal.simulator.engines.network import RingOrder, Router, Traffic
 from rehearsal.simulator.engines.network.host_limits import NO_LIMITS, HostLimits
 from rehearsal.simulator.errors import Infeasible
-from rehearsal.simulator.lowering.message_ops import Merged, Sent, written_out
-from rehearsal.simulator.planning.machine_graph import Rates, build_machine
+from rehearsal.simulator.lowering.message_ops import MergedSequence, SentMessage, split_message_ops
+from rehearsal.simulator.planning.cluster_graph import LinkBandwidths, build_machine
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.pricing.link_fits import adapter_rate
-from rehearsal.simulator.pricing.pricer import Pricer
-from rehearsal.simulator.pricing.textbook import Way
-from rehearsal.simulator.primitives.workload import Axis, Body, Message, Workload
+from rehearsal.simulator.pricing.closed_form import CollectiveEstimate
+from rehearsal.simulator.pricing.cost_model import CostModel
+from rehearsal.simulator.pricing.link_fits import nic_bandwidth
+from rehearsal.simulator.primitives.workload import Axis, KernelSequence, Message, Workload
 from rehearsal.topologies.graphs import GraphError
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
 
-_OF_LAYERS: tuple[Axis, ...] = ("tensor", "context", "expert", "expert-inside")
-_MOST_KNOWN = 500  # messages on one machine that are worth their memory
+_LAYER_AXES: tuple[Axis, ...] = ("tensor", "context", "expert", "expert-inside")
+_MAX_CACHED_TRAFFIC = 500  # per machine
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RoutedWorkload:
-    """A workload, and what its messages do to the network.
+    """A workload with the network traffic of its messages.
 
     Fields:
-        workload: with a body of its own for each message at each place.
-        traffic: of the bodies whose message shares links.
-        sent: of all bodies of one message, that message and who starts it.
-        builder: that made the traffic.
-        merged: the passes whose equal layers are merged.
+        workload: Has a separate kernel sequence for each message and set of senders.
+        traffic: Traffic of each sequence whose message shares links.
+        messages: Message and senders of each single-message sequence.
+        merged_passes: Passes whose identical layers were merged.
     """
 
     workload: Workload
-    traffic: Mapping[Body, Traffic]
-    sent: Mapping[Body, Sent]
+    traffic: Mapping[KernelSequence, Traffic]
+    messages: Mapping[KernelSequence, SentMessage]
     builder: TrafficBuilder
-    merged: Sequence[Merged] = ()
+    merged_passes: Sequence[MergedSequence] = ()
 
 
-class Place(NamedTuple):
-    """Where a job sits on a network.
-
-    Fields:
-        router: links and routes between devices.
-        first: device of its rank 0.
-        limits: of each node, beside those of its links.
-    """
+class NetworkPlacement(NamedTuple):
+    """A job's position on a network, and the host limits of its nodes."""
 
     router: Router
-    first: int = 0
-    limits: HostLimits = NO_LIMITS
+    first_device: int = 0
+    host_limits: HostLimits = NO_LIMITS
 
 
-def plan_place(
+def build_network_placement(
     section: ClusterSection,
     cluster: Cluster,
     profile: Profile,
     seed: int,
     *,
-    has_others: bool = False,
-) -> Place:
-    """Graph of a plan's devices, with the rates that were measured.
+    has_other_senders: bool = False,
+) -> NetworkPlacement:
+    """Build the graph of a plan's devices with the profile's link rates.
 
     Args:
-        section: the plan's hardware, which has a graph.
-        cluster: built of it.
-        profile: constants to price with.
-        seed: of hashed routes.
-        has_others: whether hosts that the plan's workers leave free send, too.
+        seed: Seed of ECMP hashing.
+        has_other_senders: Whether hosts outside the plan's workers also send.
     """
-    rates = Rates(adapter_rate(cluster.network, profile), adapter_rate(cluster.fabric, profile))
-    machine = build_machine(section, rates, seed=seed, has_others=has_others)
+    rates = LinkBandwidths(
+        nic_bandwidth(cluster.network, profile), nic_bandwidth(cluster.fabric, profile)
+    )
+    machine = build_machine(section, rates, seed=seed, include_unused_hosts=has_other_senders)
     assert machine is not None, "only plans with a graph come here"
-    limits = host_limits(machine, cluster, profile, cluster.devices_per_node)
-    return Place(machine, limits=limits)
+    host_limits = compute_host_limits(machine, cluster, profile, cluster.devices_per_node)
+    return NetworkPlacement(machine, host_limits=host_limits)
 
 
-def route(  # noqa: PLR0913 - what goes where, and one option
+def route_workload(  # noqa: PLR0913 - five inputs and one option
     plan: Plan,
-    pricer: Pricer,
+    cost_model: CostModel,
     workload: Workload,
-    place: Place,
-    microbatches: int,
+    placement: NetworkPlacement,
+    num_microbatches: int,
     *,
     may_merge: bool = False,
 ) -> RoutedWorkload:
-    """A plan's workload with its messages on a network.
+    """Route a workload's messages on the network.
 
     Args:
-        plan: that was lowered.
-        pricer: of its work, which knows its hardware and servers.
-        workload: folded or not.
-        place: on the network.
-        microbatches: of the workload, which may be a shortened step [1].
-        may_merge: whether equal layers are merged if their collectives are too many.
+        num_microbatches: Micro-batches in `workload`, which may be a shortened step.
+        may_merge: Whether to merge identical layers that have too many collectives.
 
     Raises:
-        Infeasible: failed links cut a group apart, or its switches cannot add.
+        Infeasible: Failed links disconnect a group, or its switches cannot reduce.
     """
-    builder = replace(make_builder(plan, pricer, place), servers=pricer.servers)
-    has_plain_nodes = plan.cluster.node is None
-    inline = _inside_nodes(pricer) if has_plain_nodes else ()
-    counts = microbatches, plan.num_microbatches
-    is_merged = may_merge and has_too_many_calls(workload, inline, counts)
-    split, sent, merged = written_out(workload, inline, is_merged=is_merged)
+    builder = replace(make_traffic_builder(plan, cost_model, placement), servers=cost_model.servers)
+    has_switched_nodes = plan.cluster.node is None
+    inline_axes = _intra_node_axes(cost_model) if has_switched_nodes else ()
+    microbatch_counts = num_microbatches, plan.num_microbatches
+    is_merged = may_merge and has_too_many_calls(workload, inline_axes, microbatch_counts)
+    split_workload, messages, merged_passes = split_message_ops(
+        workload, inline_axes, merge_repeats=is_merged
+    )
 
     @cache  # each layer has its own messages, but they differ only in their names
-    def carried(message: Sent) -> Traffic | None:
-        is_shared = builder.shares_links(message, has_plain_nodes=has_plain_nodes)
-        return builder.traffic(message) if is_shared else None
+    def traffic_if_shared(message: SentMessage) -> Traffic | None:
+        is_shared = builder.shares_links(message, has_switched_nodes=has_switched_nodes)
+        return builder.build_traffic(message) if is_shared else None
 
     try:
         traffic = {
-            body: found
-            for body, (message, roles, _) in sent.items()
-            if (found := carried(Sent(replace(message, name=""), roles)))
+            sequence: message_traffic
+            for sequence, (message, sim_ranks, _) in messages.items()
+            if (
+                message_traffic := traffic_if_shared(
+                    SentMessage(replace(message, name=""), sim_ranks)
+                )
+            )
         }
-        simulated = affordable(traffic, sent, split, counts)
+        coarsened = coarsen_traffic(traffic, messages, split_workload, microbatch_counts)
     except GraphError as error:
         raise Infeasible(str(error)) from None
-    return RoutedWorkload(split, simulated, sent, builder, merged)
+    return RoutedWorkload(split_workload, coarsened, messages, builder, merged_passes)
 
 
-def _inside_nodes(pricer: Pricer) -> tuple[Axis, ...]:
-    """Axes of the collectives in layers whose groups each lie within a node."""
-    spans = {axis: pricer.degrees.placed(axis) for axis in _OF_LAYERS}
-    per_node = pricer.cluster.devices_per_node
-    return tuple(axis for axis, (ranks, stride) in spans.items() if not per_node % (ranks * stride))
-
-
-def make_builder(plan: Plan, pricer: Pricer, place: Place) -> TrafficBuilder:
-    """What makes traffic of a plan's messages.
-
-    Args:
-        plan: whose collectives they are.
-        pricer: of its hardware, and of the mesh whose groups send.
-        place: on the network.
-    """
-    hosts = Hosts.of(pricer.cluster, pricer.profile)
-    places = plan.synchronization.ring_order
-    # Processors that ranks share feel the bytes on every link.
-    bundled = not plan.cluster.shared_cores
-    known = _known(place, hosts, places, bundled=bundled)
-    if len(known.traffic) > _MOST_KNOWN:
-        known.traffic.clear()
-    ideal = ideal_clusters(place.router, plan.cluster, pricer.cluster, pricer.profile)
-    pricers = [
-        pricer if each is pricer.cluster else replace(pricer, cluster=each) for each in ideal or ()
-    ]
-
-    def on_switch(message: Message, algorithm: str) -> Way | None:
-        if not pricers:
-            return None
-        return lower_bound(algorithm, lambda at: pricers[at].way_of(message, algorithm))
-
-    return TrafficBuilder(
-        router=place.router,
-        mesh=Mesh(pricer.degrees, place.first),
-        hosts=hosts,
-        rings=Rings(
-            router=place.router, hosts=hosts, places=places, first=place.first, known=known.orders
-        ),
-        algorithm=plan.synchronization.algorithm,
-        usual=partial(pricer.algorithm_on_graph, has_switches=has_switches(place.router)),
-        on_switch=on_switch,
-        limits=place.limits,
-        bundled=bundled,
-        made=known.traffic,
+def _intra_node_axes(cost_model: CostModel) -> tuple[Axis, ...]:
+    """Return the layer axes whose groups each lie within one node."""
+    spans = {axis: cost_model.dims.device_layout(axis) for axis in _LAYER_AXES}
+    devices_per_node = cost_model.cluster.devices_per_node
+    return tuple(
+        axis
+        for axis, (group_size, stride) in spans.items()
+        if not devices_per_node % (group_size * stride)
     )
 
 
-class _Known(NamedTuple):
-    """What plans with the same hardware need not find again."""
+def make_traffic_builder(
+    plan: Plan, cost_model: CostModel, placement: NetworkPlacement
+) -> TrafficBuilder:
+    """Build the `TrafficBuilder` for a plan's messages."""
+    endpoint_costs = EndpointCosts.from_cluster(cost_model.cluster, cost_model.profile)
+    node_order = plan.synchronization.ring_order
+    # With shared CPU cores, the bytes on every link cost time.
+    bundled = not plan.cluster.shared_cores
+    cache = _machine_cache(placement, endpoint_costs, node_order, bundled=bundled)
+    if len(cache.traffic) > _MAX_CACHED_TRAFFIC:
+        cache.traffic.clear()
+    ideal_clusters = ideal_switch_clusters(
+        placement.router, plan.cluster, cost_model.cluster, cost_model.profile
+    )
+    ideal_cost_models = [
+        cost_model if cluster is cost_model.cluster else replace(cost_model, cluster=cluster)
+        for cluster in ideal_clusters or ()
+    ]
 
-    orders: dict[Group, RingOrder]
+    def ideal_estimate(message: Message, algorithm: str) -> CollectiveEstimate | None:
+        if not ideal_cost_models:
+            return None
+        return lower_bound_estimate(
+            algorithm,
+            lambda index: ideal_cost_models[index].estimate_with_algorithm(message, algorithm),
+        )
+
+    return TrafficBuilder(
+        router=placement.router,
+        mesh=PlacedMesh(cost_model.dims, placement.first_device),
+        endpoint_costs=endpoint_costs,
+        ring_planner=RingPlanner(
+            router=placement.router,
+            endpoint_costs=endpoint_costs,
+            node_order=node_order,
+            first_device=placement.first_device,
+            shared_orders=cache.orders,
+        ),
+        dp_algorithm=plan.synchronization.algorithm,
+        library_algorithm=partial(
+            cost_model.algorithm_on_graph, has_switches=has_switches(placement.router)
+        ),
+        ideal_estimate=ideal_estimate,
+        host_limits=placement.host_limits,
+        bundled=bundled,
+        traffic_cache=cache.traffic,
+    )
+
+
+class _MachineCache(NamedTuple):
+    """Ring orders and traffic that plans on the same hardware share."""
+
+    orders: dict[DeviceGroup, RingOrder]
     traffic: dict[tuple[object, ...], Traffic]
 
 
 @lru_cache(maxsize=2)
-def _known(place: Place, hosts: Hosts, places: Places, *, bundled: bool) -> _Known:
-    """The same record for devices that are placed alike on the same machine."""
-    del place, hosts, places, bundled
-    return _Known({}, {})
+def _machine_cache(
+    placement: NetworkPlacement,
+    endpoint_costs: EndpointCosts,
+    node_order: NodeOrder,
+    *,
+    bundled: bool,
+) -> _MachineCache:
+    """Return one cache per combination of the arguments, which are only its key."""
+    del placement, endpoint_costs, node_order, bundled
+    return _MachineCache({}, {})

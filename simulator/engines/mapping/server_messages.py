@@ -7,41 +7,46 @@ from collections.abc import Sequence
 import numpy as np
 
 from rehearsal.simulator.cost_models.collectives.rounds import Round
-from rehearsal.simulator.engines.mapping.hosts import Hosts
-from rehearsal.simulator.engines.mapping.mesh import Group
-from rehearsal.simulator.pricing.servers import Servers, server_nodes
+from rehearsal.simulator.engines.mapping.endpoint_costs import EndpointCosts
+from rehearsal.simulator.engines.mapping.mesh import DeviceGroup
+from rehearsal.simulator.pricing.parameter_servers import ParameterServers, place_servers
 from rehearsal.simulator.primitives.workload import Message
 
 
-def server_messages(
-    message: Message, groups: Sequence[Group], hosts: Hosts, servers: Servers, home: int
-) -> tuple[Group, Round]:
-    """Devices that send a push or a pull for their nodes, and the messages of these.
+def build_server_round(
+    message: Message,
+    groups: Sequence[DeviceGroup],
+    endpoint_costs: EndpointCosts,
+    servers: ParameterServers,
+    first_node: int,
+) -> tuple[DeviceGroup, Round]:
+    """Return the devices that push or pull for their nodes, and their messages.
 
-    A node adds what its devices have in common. It sends and receives by as many of
-    them as it has adapters, each with an equal part.
-
-    Args:
-        message: of each device.
-        groups: all devices that push, or pull, at once.
-        hosts: which devices share a node, and its adapters.
-        servers: of the plan.
-        home: the first of the plan's nodes.
+    A node first reduces across its replicas. It then sends and receives through one device per NIC,
+    each with an equal fraction of the bytes.
     """
-    devices = [node for group in groups for node in hosts.nodes(group)]
-    nodes, number = np.unique(devices, return_counts=True)
-    count = len(servers.held)
-    places = server_nodes(count, servers.cluster.num_nodes, is_dedicated=servers.is_dedicated)
-    of_server = home + np.array(places)
-    worker, server = np.repeat(nodes, count), np.tile(of_server, len(nodes))
-    size = np.outer(message.size * number / servers.copies, servers.held).ravel()
-    is_sent = (worker != server) & (size > 0)
-    lanes = min(hosts.adapters, hosts.per_node)
-    ends = np.stack([worker[is_sent], server[is_sent]]) * hosts.per_node
-    ends = (ends[:, :, np.newaxis] + np.arange(lanes) * hosts.per_node // lanes).reshape(2, -1)
-    used, place = np.unique(ends, return_inverse=True)
-    sender, receiver = place.reshape(2, -1)
+    device_nodes = [node for group in groups for node in endpoint_costs.node_indices(group)]
+    nodes, devices_on_node = np.unique(device_nodes, return_counts=True)
+    num_servers = len(servers.shard_fractions)
+    server_offsets = place_servers(
+        num_servers, servers.cluster.num_nodes, is_dedicated=servers.is_dedicated
+    )
+    server_nodes = first_node + np.array(server_offsets)
+    worker, server = np.repeat(nodes, num_servers), np.tile(server_nodes, len(nodes))
+    size = np.outer(
+        message.bytes_accessed * devices_on_node / servers.replicas_per_node,
+        servers.shard_fractions,
+    ).ravel()
+    is_remote = (worker != server) & (size > 0)
+    num_nics = min(endpoint_costs.nics_per_node, endpoint_costs.devices_per_node)
+    endpoints = np.stack([worker[is_remote], server[is_remote]]) * endpoint_costs.devices_per_node
+    endpoints = (
+        endpoints[:, :, np.newaxis]
+        + np.arange(num_nics) * endpoint_costs.devices_per_node // num_nics
+    ).reshape(2, -1)
+    used_devices, indices = np.unique(endpoints, return_inverse=True)
+    sender, receiver = indices.reshape(2, -1)
     if message.pattern == "pull":
         sender, receiver = receiver, sender
-    sizes = np.repeat(size[is_sent] / lanes, lanes)
-    return tuple(used.tolist()), Round(sender, receiver, sizes, 1)
+    sizes = np.repeat(size[is_remote] / num_nics, num_nics)
+    return tuple(used_devices.tolist()), Round(sender, receiver, sizes, 1)

@@ -1,17 +1,13 @@
-"""What does a message of this plan put on which links? From the mesh to the network.
+"""Turn a plan's messages into traffic on the links of a network graph.
 
-A `TrafficBuilder` knows where the ranks sit and which algorithm a collective uses; it
-makes the `Traffic` that engines run or price.
+A collective has the latency of the protocol that it uses on an ideal switch and is never faster
+than there, because that estimate reflects what the library achieves on idle links. Behind switches,
+trees and chains are a steady flow on all their edges at once: NCCL pipelines their chunks and
+overlaps a tree's reduce with its broadcast. The ideal-switch estimate includes the time to fill
+that pipeline.
 
-A collective has the latency of the protocol that it takes on the ideal switch, and
-ends no sooner than there: that price holds what the library achieves on idle links.
-Behind switches, trees and chains are a steady flow on all their edges at once: NCCL
-pipelines their chunks and overlaps a tree's reduction with its broadcast. The time to
-fill that pipeline is in the price on the ideal switch.
-
-Limits: all groups that one folded op stands for begin and end together. Links carry
-bytes at the rate of their first protocol. Trees and chains over several nodes put only
-their messages between nodes on links.
+Limits: all groups that a folded op represents start and end together. Links run at the rate of
+their default protocol. Multi-node trees and chains put only their inter-node messages on links.
 """
 
 from __future__ import annotations
@@ -25,398 +21,442 @@ from typing import Literal, NamedTuple
 
 import numpy as np
 
-from rehearsal.simulator.cost_models.collectives.algorithm import Pattern
-from rehearsal.simulator.cost_models.collectives.options import DEFAULTS, Options
+from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
+from rehearsal.simulator.cost_models.collectives.options import DEFAULT_OPTIONS, CollectiveOptions
 from rehearsal.simulator.cost_models.collectives.rounds import Round
-from rehearsal.simulator.cost_models.collectives.table import TABLE
-from rehearsal.simulator.cost_models.collectives.use import Collective, algorithm_for
-from rehearsal.simulator.cost_models.formulas.all_reduces import chain_and_trees, switches_and_trees
-from rehearsal.simulator.cost_models.formulas.collectives import grain_of
-from rehearsal.simulator.engines.mapping.cables import has_switches
-from rehearsal.simulator.engines.mapping.effort import check_messages
-from rehearsal.simulator.engines.mapping.grids import grid_shape, grids, snakes
-from rehearsal.simulator.engines.mapping.hosts import Hosts
-from rehearsal.simulator.engines.mapping.mesh import Group, Mesh
-from rehearsal.simulator.engines.mapping.rings import Rings
-from rehearsal.simulator.engines.mapping.server_messages import server_messages
+from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.cost_models.collectives.usage import Collective, fixed_algorithm
+from rehearsal.simulator.cost_models.formulas.all_reduces import nccl_tree_cost, nvls_tree_cost
+from rehearsal.simulator.cost_models.formulas.collectives import bandwidth_delay_product
+from rehearsal.simulator.engines.mapping.endpoint_costs import EndpointCosts
+from rehearsal.simulator.engines.mapping.grids import (
+    grid_shape,
+    iter_grid_layouts,
+    iter_snake_orders,
+)
+from rehearsal.simulator.engines.mapping.mesh import DeviceGroup, PlacedMesh
+from rehearsal.simulator.engines.mapping.node_links import has_switches
+from rehearsal.simulator.engines.mapping.rings import RingPlanner
+from rehearsal.simulator.engines.mapping.routing_limits import check_message_count
+from rehearsal.simulator.engines.mapping.server_messages import build_server_round
 from rehearsal.simulator.engines.network import Router, Traffic
 from rehearsal.simulator.engines.network.host_limits import NO_LIMITS, HostLimits
-from rehearsal.simulator.lowering.message_ops import Sent
-from rehearsal.simulator.pricing.servers import Servers
-from rehearsal.simulator.pricing.textbook import AUTO, Way
+from rehearsal.simulator.lowering.message_ops import SentMessage
+from rehearsal.simulator.pricing.closed_form import AUTO, CollectiveEstimate
+from rehearsal.simulator.pricing.parameter_servers import ParameterServers
 from rehearsal.simulator.primitives.workload import Message, Transfer
-from rehearsal.topologies.graphs.arrays import Integers, grouped, renumbered
+from rehearsal.topologies.graphs.ragged_arrays import IntArray, factorize, group_by_key
 from rehearsal.topologies.units import Bytes, Seconds
 
-_USUAL = {"broadcast": "chain", "reduce": "chain"}
-_SAME = 1 - 1e-9  # ratio of times that rounding leaves
-_RINGS = frozenset({"ring", "bidirectional-ring"})
-_IN_ORDER = frozenset({"multi-ring", "hierarchical"})
-_OVER_NODES = {"double-binary-tree": chain_and_trees, "nvls-tree": switches_and_trees}
-_PIPELINED = frozenset({*_OVER_NODES, "chain"})
+_DEFAULT_ALGORITHMS = {"broadcast": "chain", "reduce": "chain"}
+_TIME_TOLERANCE = 1 - 1e-9
+_RING_ALGORITHMS = frozenset({"ring", "bidirectional-ring"})
+_RING_ORDERED_ALGORITHMS = frozenset({"multi-ring", "hierarchical"})
+_TWO_LEVEL_COSTS = {"double-binary-tree": nccl_tree_cost, "nvls-tree": nvls_tree_cost}
+_PIPELINED_ALGORITHMS = frozenset({*_TWO_LEVEL_COSTS, "chain"})
 
 
-class Arrangement(NamedTuple):
-    """How a message is carried: all that its sends follow from.
+class MessageLayout(NamedTuple):
+    """The algorithm and device order that determine the sends of a message.
 
     Fields:
-        pattern: what it does; `send` for a message between two devices.
-        algorithm: of a collective; empty for a send.
-        groups: devices in the order of participants; all do the same at once.
-        size: of each group, in NCCL's convention for the pattern [B].
-        options: choices within the algorithm.
+        algorithm: Empty for a point-to-point `send`.
+        groups: Devices of each group in participant order; all groups run at once.
+        size: Bytes per group, in NCCL's convention for the pattern.
     """
 
-    pattern: Pattern | Literal["send"]
+    pattern: CollectivePattern | Literal["send"]
     algorithm: str
-    groups: tuple[Group, ...]
+    groups: tuple[DeviceGroup, ...]
     size: Bytes
-    options: Options = DEFAULTS
+    options: CollectiveOptions = DEFAULT_OPTIONS
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class TrafficBuilder:
-    """Makes traffic of messages; it remembers what it has made.
+    """Builds and caches the `Traffic` of messages.
 
     Fields:
-        router: links and routes between devices.
-        mesh: which device has which rank.
-        hosts: latencies and limits at either end.
-        rings: in which order groups form rings.
-        algorithm: of the all-reduce between replicas, or `auto`.
-        usual: algorithm of a collective that `auto` leaves to the devices' library.
-        on_switch: price of a collective by an algorithm on the ideal switch; None where
-            that is no lower bound.
-        limits: of each node, beside those of its links.
-        bundled: simulate one link for each bundle of equally loaded links.
-        servers: of parameters, if there are any.
-        options: choices within algorithms, beside those that follow from the places.
-        chosen: collectives so far, and what the first of each kind does.
-        made: traffic so far, also of others on the same machine.
+        dp_algorithm: Algorithm of the data-parallel all-reduce, or `auto`.
+        library_algorithm: Returns the algorithm that the library selects for `auto`.
+        ideal_estimate: Estimates a collective with an algorithm on an ideal switch; returns None if
+            that is not a lower bound.
+        bundled: Whether to simulate one link per bundle of equally loaded links.
+        options: Algorithm options, except those that follow from the placement.
+        traffic_by_collective: The first traffic of each kind of collective so far.
+        traffic_cache: Shared with other plans on the same machine.
     """
 
     router: Router
-    mesh: Mesh
-    hosts: Hosts
-    rings: Rings
-    algorithm: str
-    usual: Callable[[Message], str]
-    on_switch: Callable[[Message, str], Way | None]
-    limits: HostLimits = NO_LIMITS
+    mesh: PlacedMesh
+    endpoint_costs: EndpointCosts
+    ring_planner: RingPlanner
+    dp_algorithm: str
+    library_algorithm: Callable[[Message], str]
+    ideal_estimate: Callable[[Message, str], CollectiveEstimate | None]
+    host_limits: HostLimits = NO_LIMITS
     bundled: bool = False
-    servers: Servers | None = None
-    options: Options = DEFAULTS
-    chosen: dict[Collective, Traffic] = field(default_factory=dict)
-    made: dict[tuple[object, ...], Traffic] = field(default_factory=dict, repr=False)
-    _served_by: dict[tuple[object, ...], Traffic] = field(default_factory=dict)
+    servers: ParameterServers | None = None
+    options: CollectiveOptions = DEFAULT_OPTIONS
+    traffic_by_collective: dict[Collective, Traffic] = field(default_factory=dict)
+    traffic_cache: dict[tuple[object, ...], Traffic] = field(default_factory=dict, repr=False)
+    _server_traffic_cache: dict[tuple[object, ...], Traffic] = field(default_factory=dict)
 
-    def shares_links(self, sent: Sent, *, has_plain_nodes: bool) -> bool:
-        """Whether a message crosses links that others may need.
+    def shares_links(self, placed_message: SentMessage, *, has_switched_nodes: bool) -> bool:
+        """Return whether a message crosses links that other messages may use.
 
-        Args:
-            sent: message and place.
-            has_plain_nodes: whether nodes are switches, on which nothing is shared.
+        `has_switched_nodes` means that each node is a switch without contention.
         """
-        if sent.message.pattern in {"push", "pull"}:
+        if placed_message.message.pattern in {"push", "pull"}:
             return self.servers is not None and self.servers.cluster.num_nodes > 1
-        groups = self.mesh.groups(sent.message, sent.roles)
+        groups = self.mesh.groups(placed_message.message, placed_message.sim_ranks)
         if len(groups[0]) < 2:
             return False
-        return not has_plain_nodes or any(map(self.hosts.is_spread, groups))
+        return not has_switched_nodes or any(map(self.endpoint_costs.is_multi_node, groups))
 
-    def traffic(self, sent: Sent) -> Traffic:
-        """Traffic of a message."""
-        message = sent.message
-        groups = tuple(self.mesh.groups(message, sent.roles))
+    def build_traffic(self, placed_message: SentMessage) -> Traffic:
+        """Return the traffic of a message."""
+        message = placed_message.message
+        groups = tuple(self.mesh.groups(message, placed_message.sim_ranks))
         if message.sends:
-            return self._exchanged(message.sends, groups)
+            return self._exchange_traffic(message.sends, groups)
         match message.pattern:
             case "send" | "neighbour-exchange":
-                return self._sent(message, groups)
+                return self._p2p_traffic(message, groups)
             case "push" | "pull":
-                return self._served(message, groups)
+                return self._server_traffic(message, groups)
             case pattern:
-                return self._collective(pattern, message, groups)
+                return self._message_collective_traffic(pattern, message, groups)
 
-    def arrangement(self, sent: Sent) -> Arrangement | None:
-        """Arrangement of a message; None for neighbours that send unlike sizes.
+    def message_layout(self, placed_message: SentMessage) -> MessageLayout | None:
+        """Return a message's layout; None for a neighbour exchange of unequal sizes.
 
-        A message from each to the next around a ring is an exchange of such pairs.
+        A ring shift becomes a neighbour exchange between consecutive ranks.
         """
-        message = sent.message
-        groups = tuple(self.mesh.groups(message, sent.roles))
+        message = placed_message.message
+        groups = tuple(self.mesh.groups(message, placed_message.sim_ranks))
         if message.sends:
             return None
         match message.pattern:
             case "send":
-                return Arrangement("send", "", groups, message.size)
+                return MessageLayout("send", "", groups, message.bytes_accessed)
             case "neighbour-exchange" as pattern:
-                count = len(groups[0])
-                pairs = tuple((rank, (rank + 1) % count) for rank in range(count))
-                options = Options(pairs=pairs)
-                return Arrangement(pattern, "direct", groups, message.size, options)
+                group_size = len(groups[0])
+                pairs = tuple((rank, (rank + 1) % group_size) for rank in range(group_size))
+                options = CollectiveOptions(pairs=pairs)
+                return MessageLayout(pattern, "direct", groups, message.bytes_accessed, options)
             case pattern:
-                name = self._name(message)
-                return self.arranged(pattern, message.size, groups, name)
+                algorithm = self._select_algorithm(message)
+                return self.collective_layout(pattern, message.bytes_accessed, groups, algorithm)
 
-    def _collective(self, pattern: Pattern, message: Message, groups: tuple[Group, ...]) -> Traffic:
-        """Traffic of a collective, by the algorithm that it takes."""
-        name = self._name(message)
-        ideal = self.on_switch(message, name)
-        traffic = self.placed(pattern, message.size, groups, name, ideal)
-        self._note(message, groups, name, traffic)
+    def _message_collective_traffic(
+        self, pattern: CollectivePattern, message: Message, groups: tuple[DeviceGroup, ...]
+    ) -> Traffic:
+        algorithm = self._select_algorithm(message)
+        ideal_estimate = self.ideal_estimate(message, algorithm)
+        traffic = self.collective_traffic(
+            pattern, message.bytes_accessed, groups, algorithm, ideal_estimate
+        )
+        self._record_collective(message, groups, algorithm, traffic)
         return traffic
 
-    def _note(
-        self, message: Message, groups: tuple[Group, ...], name: str, traffic: Traffic
+    def _record_collective(
+        self, message: Message, groups: tuple[DeviceGroup, ...], algorithm: str, traffic: Traffic
     ) -> None:
-        """Remember the first collective of each kind, and its algorithm."""
-        kind = Collective(
+        """Record the first collective of each kind with its algorithm, for reports."""
+        collective = Collective(
             message.pattern,
             message.axis,
-            float(message.size),
+            float(message.bytes_accessed),
             len(groups[0]),
-            name,
-            self.hosts.fit(groups).protocol,
+            algorithm,
+            self.endpoint_costs.slowest_link_fit(groups).protocol,
         )
-        self.chosen.setdefault(kind, traffic)
+        self.traffic_by_collective.setdefault(collective, traffic)
 
-    def _name(self, message: Message) -> str:
-        """Algorithm of a collective.
+    def _select_algorithm(self, message: Message) -> str:
+        """Return the algorithm of a collective.
 
-        Behind switches it is that of the ideal switch. On other graphs a plan chooses
-        that of the all-reduce between replicas, and where it leaves that to the library
-        of the devices, so are gathers and reduce-scatters.
+        Behind switches it is the same as on an ideal switch. On other graphs the plan sets that of
+        the data-parallel all-reduce. If that is `auto`, the library also selects all-gathers and
+        reduce-scatters.
         """
-        named = algorithm_for(message, self.algorithm)
-        if has_switches(self.router) or (named or self.algorithm) == AUTO:
-            return self.usual(message)
-        return named or _USUAL.get(message.pattern, "ring")
+        fixed = fixed_algorithm(message, self.dp_algorithm)
+        if has_switches(self.router) or (fixed or self.dp_algorithm) == AUTO:
+            return self.library_algorithm(message)
+        return fixed or _DEFAULT_ALGORITHMS.get(message.pattern, "ring")
 
-    def placed(
+    def collective_traffic(
         self,
-        pattern: Pattern,
+        pattern: CollectivePattern,
         size: Bytes,
-        groups: tuple[Group, ...],
-        name: str,
-        ideal: Way | None = None,
+        groups: tuple[DeviceGroup, ...],
+        algorithm: str,
+        ideal_estimate: CollectiveEstimate | None = None,
     ) -> Traffic:
-        """Traffic of a collective under an arrangement.
+        """Return the traffic of a collective that all `groups` run at once.
 
         Args:
-            pattern: what it does.
-            size: in NCCL's convention for the pattern [B].
-            groups: devices of each group in rank order; all do the same at once.
-            name: of the algorithm.
-            ideal: its price on the ideal switch.
+            groups: Devices of each group in rank order.
+            ideal_estimate: The collective's estimate on an ideal switch.
 
         Raises:
-            GraphError: failed links cut a group apart, or its switches cannot add.
+            GraphError: Failed links disconnect a group, or its switches cannot reduce.
         """
-        key = (pattern, size, groups, name, ideal)
-        if key not in self.made:
-            way = self.arranged(pattern, size, groups, name)
-            self.made[key] = self._placed(way, ideal)
-        elif name in _RINGS | _IN_ORDER:
-            self.rings.all_ordered(groups)  # which reports tell, also of kept traffic
-        return self.made[key]
+        key = (pattern, size, groups, algorithm, ideal_estimate)
+        if key not in self.traffic_cache:
+            layout = self.collective_layout(pattern, size, groups, algorithm)
+            self.traffic_cache[key] = self._route_layout(layout, ideal_estimate)
+        elif algorithm in _RING_ALGORITHMS | _RING_ORDERED_ALGORITHMS:
+            # Reports list ring orders even if the traffic is cached.
+            self.ring_planner.order_groups(groups)
+        return self.traffic_cache[key]
 
-    def _placed(self, way: Arrangement, ideal: Way | None = None) -> Traffic:
-        pattern, name, ends, size, options = way
-        start, per_node = self.hosts.fit(ends).start, options.per_node
-        is_piped = name in _PIPELINED and any(map(self.hosts.is_spread, ends))
-        if ideal and is_piped and has_switches(self.router):
-            devices, flow = self._steady_flow(way)
-            traffic = self._carried([devices], [flow], 0.0, ideal.latency, is_collective=True)
-            return replace(traffic, least=ideal.time)
-        if is_piped and 1 < per_node < len(ends[0]):
-            inner_steps: float = per_node - 1
-            if name in _OVER_NODES:
-                num_nodes = len(ends[0]) // per_node
-                levels = _OVER_NODES[name](size, per_node, num_nodes, options.grain)
-                inner_steps, name = levels.inner_steps, "double-binary-tree"
-            else:  # pieces shrink with the part of the buffer that each rank sends
-                options = replace(options, grain=options.grain / per_node**2)
-            start += inner_steps * self.hosts.fabric.hop
+    def _route_layout(
+        self, layout: MessageLayout, ideal_estimate: CollectiveEstimate | None = None
+    ) -> Traffic:
+        pattern, algorithm, groups, size, options = layout
+        base_latency, ranks_per_node = (
+            self.endpoint_costs.slowest_link_fit(groups).start,
+            options.per_node,
+        )
+        is_pipelined = algorithm in _PIPELINED_ALGORITHMS and any(
+            map(self.endpoint_costs.is_multi_node, groups)
+        )
+        if ideal_estimate and is_pipelined and has_switches(self.router):
+            devices, flow = self._steady_flow(layout)
+            traffic = self._route_rounds(
+                [devices], [flow], 0.0, ideal_estimate.latency, is_collective=True
+            )
+            return replace(traffic, min_time=ideal_estimate.time)
+        if is_pipelined and 1 < ranks_per_node < len(groups[0]):
+            intra_node_steps: float = ranks_per_node - 1
+            if algorithm in _TWO_LEVEL_COSTS:
+                num_nodes = len(groups[0]) // ranks_per_node
+                two_level_cost = _TWO_LEVEL_COSTS[algorithm](
+                    size, ranks_per_node, num_nodes, options.grain
+                )
+                intra_node_steps, algorithm = two_level_cost.intra_node_steps, "double-binary-tree"
+            else:  # chunks shrink with each rank's shard
+                options = replace(options, grain=options.grain / ranks_per_node**2)
+            base_latency += intra_node_steps * self.endpoint_costs.fabric_fit.hop
             # The library's channels spread the buffer over the NICs of all ranks.
-            ends = tuple(g[place::per_node] for g in ends for place in range(per_node))
-            size /= per_node
-        check_messages(
-            self.router, (pattern, name), ends, options.num_servers, bundled=self.bundled
+            groups = tuple(
+                group[local_rank::ranks_per_node]
+                for group in groups
+                for local_rank in range(ranks_per_node)
+            )
+            size /= ranks_per_node
+        check_message_count(
+            self.router, (pattern, algorithm), groups, options.num_servers, bundled=self.bundled
         )
-        rounds = TABLE[pattern, name].rounds(len(ends[0]), size, options)  # type: ignore[index]  # no send
-        latency = self.hosts.hop(ends[0])
-        own = start + latency * sum(round_.count for round_ in rounds)
-        if ideal and ideal.latency < own * _SAME:
-            start, latency = (each * ideal.latency / own for each in (start, latency))
-        elif ideal and own < ideal.latency * _SAME:
-            start += ideal.latency - own
-        traffic = self._carried(ends, rounds, latency, start, is_collective=True)
+        spec = COLLECTIVE_ALGORITHMS[pattern, algorithm]  # type: ignore[index]  # never a send
+        rounds = spec.build_rounds(len(groups[0]), size, options)
+        latency = self.endpoint_costs.mean_hop_latency(groups[0])
+        total_latency = base_latency + latency * sum(round_.count for round_ in rounds)
+        # Adjust the latencies so that they sum to the ideal-switch latency.
+        if ideal_estimate and ideal_estimate.latency < total_latency * _TIME_TOLERANCE:
+            base_latency, latency = (
+                part * ideal_estimate.latency / total_latency for part in (base_latency, latency)
+            )
+        elif ideal_estimate and total_latency < ideal_estimate.latency * _TIME_TOLERANCE:
+            base_latency += ideal_estimate.latency - total_latency
+        traffic = self._route_rounds(groups, rounds, latency, base_latency, is_collective=True)
         return replace(
-            traffic, cpu_cost=self.hosts.cpu_cost(way.groups), least=ideal.time if ideal else 0.0
+            traffic,
+            cpu_cost=self.endpoint_costs.cpu_cost(layout.groups),
+            min_time=ideal_estimate.time if ideal_estimate else 0.0,
         )
 
-    def _steady_flow(self, way: Arrangement) -> tuple[Group, Round]:
-        """Devices, and all that the trees or chains of all groups send between nodes.
+    def _steady_flow(self, layout: MessageLayout) -> tuple[DeviceGroup, Round]:
+        """Return the devices and all inter-node sends of the trees or chains as one round.
 
-        Each channel has one GPU on every node of its group, and an equal part of the
-        buffer, which spreads it over the NICs of all ranks.
+        Each channel has one GPU on every node of its group and an equal shard of the buffer, which
+        spreads the traffic over the NICs of all ranks.
         """
-        assert way.pattern != "send"
-        name = "chain" if way.algorithm == "chain" else "double-binary-tree"
-        whole = replace(way.options, grain=inf)
+        assert layout.pattern != "send"
+        algorithm = "chain" if layout.algorithm == "chain" else "double-binary-tree"
+        unchunked = replace(layout.options, grain=inf)
         senders, receivers, sizes = [], [], []
-        for group in filter(self.hosts.is_spread, way.groups):
-            channels = _channels(np.array(group), self.hosts.per_node)
-            nodes, count = channels.shape
-            sends = _all_sends(way.pattern, name, nodes, way.size / count, whole)
+        for group in filter(self.endpoint_costs.is_multi_node, layout.groups):
+            channels = _channel_devices(np.array(group), self.endpoint_costs.devices_per_node)
+            num_nodes, num_channels = channels.shape
+            sends = _flatten_rounds(
+                layout.pattern, algorithm, num_nodes, layout.size / num_channels, unchunked
+            )
             senders.append(channels[sends.sender].ravel())
             receivers.append(channels[sends.receiver].ravel())
-            sizes.append(np.repeat(sends.size, count))
-        ends = np.concatenate([*senders, *receivers])
-        devices, places = np.unique(ends, return_inverse=True)
-        sender, receiver = places.reshape(2, -1)
+            sizes.append(np.repeat(sends.size, num_channels))
+        endpoints = np.concatenate([*senders, *receivers])
+        devices, indices = np.unique(endpoints, return_inverse=True)
+        sender, receiver = indices.reshape(2, -1)
         flow = Round(sender, receiver, np.concatenate(sizes), 1)
         return tuple(devices.tolist()), flow
 
-    def _carried(
+    def _route_rounds(
         self,
-        groups: Sequence[Group],
+        groups: Sequence[DeviceGroup],
         rounds: Sequence[Round],
         latency: Seconds,
-        start: Seconds = 0.0,
+        base_latency: Seconds = 0.0,
         *,
         is_collective: bool = False,
     ) -> Traffic:
-        """Rounds on the graph, within the limits of its nodes."""
-        traffic = Traffic.place(
-            self.limits.on(self.router, is_collective=is_collective),
+        """Route rounds on the graph, subject to the host limits."""
+        traffic = Traffic.from_rounds(
+            self.host_limits.apply_to(self.router, is_collective=is_collective),
             groups,
             rounds,
             latency=latency,
-            start=start,
-            cpu_cost=self.hosts.cpu_cost(groups),
+            base_latency=base_latency,
+            cpu_cost=self.endpoint_costs.cpu_cost(groups),
             bundled=self.bundled,
         )
-        return replace(traffic, num_cables=len(self.router.bandwidth))
+        return replace(traffic, num_physical_links=len(self.router.bandwidth))
 
-    def arranged(
-        self, pattern: Pattern, size: Bytes, groups: tuple[Group, ...], name: str
-    ) -> Arrangement:
-        """Participants in order: rings go where links are free.
-
-        Args:
-            pattern: what it does.
-            size: in NCCL's convention for the pattern [B].
-            groups: devices of each group in rank order; all do the same at once.
-            name: of the algorithm.
-        """
-        if name == "torus-2d":
-            return self._in_rows(size, groups)
+    def collective_layout(
+        self,
+        pattern: CollectivePattern,
+        size: Bytes,
+        groups: tuple[DeviceGroup, ...],
+        algorithm: str,
+    ) -> MessageLayout:
+        """Order the participants of a collective so that rings avoid loaded links."""
+        if algorithm == "torus-2d":
+            return self._torus_layout(size, groups)
         num_rings = 1
-        if name in _RINGS:
-            rings = list(map(self.rings.turned, self.rings.all_ordered(groups)))
+        if algorithm in _RING_ALGORITHMS:
+            rings = list(
+                map(self.ring_planner.rings_per_nic, self.ring_planner.order_groups(groups))
+            )
             num_rings = len(rings[0])
-            groups = tuple(ring for several in rings for ring in several)
-        elif name in _IN_ORDER:
-            groups = tuple(self.rings.all_ordered(groups))
-        options = self.options_of(groups[0])
-        given = Arrangement(pattern, name, groups, size / num_rings, options)
-        if name == "multi-ring" and self.rings.places == "auto":
-            shape, per_node = grid_shape(self.router), self.hosts.per_node
-            turned = snakes(groups, shape, per_node)
-            return self._soonest([given, *(given._replace(groups=g) for g in turned)])
-        return given
+            groups = tuple(ring for group_rings in rings for ring in group_rings)
+        elif algorithm in _RING_ORDERED_ALGORITHMS:
+            groups = tuple(self.ring_planner.order_groups(groups))
+        options = self.group_options(groups[0])
+        default_layout = MessageLayout(pattern, algorithm, groups, size / num_rings, options)
+        if algorithm == "multi-ring" and self.ring_planner.node_order == "auto":
+            shape, devices_per_node = grid_shape(self.router), self.endpoint_costs.devices_per_node
+            snake_orders = iter_snake_orders(groups, shape, devices_per_node)
+            return self._fastest_layout(
+                [
+                    default_layout,
+                    *(
+                        default_layout._replace(groups=snake_groups)
+                        for snake_groups in snake_orders
+                    ),
+                ]
+            )
+        return default_layout
 
-    def _in_rows(self, size: Bytes, groups: tuple[Group, ...]) -> Arrangement:
-        """Rows and columns of a torus, along the better dimensions of a grid."""
-        options = self.options_of(groups[0])
-        given = Arrangement("all-reduce", "torus-2d", groups, size, options)
-        shape, per_node = grid_shape(self.router), self.hosts.per_node
-        ways = [
-            given._replace(groups=grid.groups, options=replace(options, columns=grid.columns))
-            for grid in grids(groups, shape, per_node, self.rings.part)
+    def _torus_layout(self, size: Bytes, groups: tuple[DeviceGroup, ...]) -> MessageLayout:
+        """Lay out a torus-2d all-reduce along the best dimensions of a grid."""
+        options = self.group_options(groups[0])
+        default_layout = MessageLayout("all-reduce", "torus-2d", groups, size, options)
+        shape, devices_per_node = grid_shape(self.router), self.endpoint_costs.devices_per_node
+        layouts = [
+            default_layout._replace(
+                groups=grid.groups, options=replace(options, columns=grid.columns)
+            )
+            for grid in iter_grid_layouts(
+                groups, shape, devices_per_node, self.ring_planner.order_subgroup
+            )
         ]
-        return self._soonest(ways or [given])
+        return self._fastest_layout(layouts or [default_layout])
 
-    def _soonest(self, ways: list[Arrangement]) -> Arrangement:
-        """The way that is done first if rounds wait for their busiest link."""
-        if len(ways) == 1:
-            return ways[0]
-        return min(ways, key=lambda way: self._placed(way).paced_time())
+    def _fastest_layout(self, layouts: list[MessageLayout]) -> MessageLayout:
+        """Return the fastest layout, assuming that rounds wait for their busiest link."""
+        if len(layouts) == 1:
+            return layouts[0]
+        return min(layouts, key=lambda layout: self._route_layout(layout).bottleneck_time())
 
-    def _sent(self, message: Message, groups: tuple[Group, ...]) -> Traffic:
-        """Traffic of one message between two devices, or around a ring."""
-        size, is_ring = message.size, message.pattern == "neighbour-exchange"
+    def _p2p_traffic(self, message: Message, groups: tuple[DeviceGroup, ...]) -> Traffic:
+        """Return the traffic of a point-to-point send or of a ring shift."""
+        size, is_ring = message.bytes_accessed, message.pattern == "neighbour-exchange"
         key = (message.pattern, size, groups)
-        if key not in self.made:
-            latency = self.hosts.fit(groups).transfer
-            rounds = [_to_the_next(size, len(groups[0]), is_ring=is_ring)]
-            self.made[key] = self._carried(groups, rounds, latency, is_collective=is_ring)
-        return self.made[key]
+        if key not in self.traffic_cache:
+            latency = self.endpoint_costs.slowest_link_fit(groups).transfer
+            rounds = [_shift_round(size, len(groups[0]), is_ring=is_ring)]
+            self.traffic_cache[key] = self._route_rounds(
+                groups, rounds, latency, is_collective=is_ring
+            )
+        return self.traffic_cache[key]
 
-    def _exchanged(self, sends: tuple[Transfer, ...], groups: tuple[Group, ...]) -> Traffic:
-        """Traffic of neighbours that send to each other at once."""
+    def _exchange_traffic(
+        self, sends: tuple[Transfer, ...], groups: tuple[DeviceGroup, ...]
+    ) -> Traffic:
+        """Return the traffic of a concurrent exchange between neighbours."""
         key = ("neighbour-exchange", sends, groups)
-        if key not in self.made:
-            latency = self.hosts.fit(groups).transfer
+        if key not in self.traffic_cache:
+            latency = self.endpoint_costs.slowest_link_fit(groups).transfer
             sources, targets, sizes = zip(*sends, strict=True)
-            ends = np.array([sources, targets], np.int64)
-            rounds = [Round(ends[0], ends[1], np.array(sizes, float), 1)]
-            self.made[key] = self._carried(groups, rounds, latency)
-        return self.made[key]
+            endpoints = np.array([sources, targets], np.int64)
+            rounds = [Round(endpoints[0], endpoints[1], np.array(sizes, float), 1)]
+            self.traffic_cache[key] = self._route_rounds(groups, rounds, latency)
+        return self.traffic_cache[key]
 
-    def _served(self, message: Message, groups: tuple[Group, ...]) -> Traffic:
-        """Traffic between some devices' nodes and all parameter servers.
-
-        What is done inside nodes comes first.
-        """
-        key = (message.pattern, message.size, groups)
-        if key not in self._served_by:
+    def _server_traffic(self, message: Message, groups: tuple[DeviceGroup, ...]) -> Traffic:
+        """Return the traffic of a push or pull, which starts after its intra-node work."""
+        key = (message.pattern, message.bytes_accessed, groups)
+        if key not in self._server_traffic_cache:
             assert self.servers is not None, "somebody has what is pushed"
-            home = self.mesh.first // self.hosts.per_node
-            ends, round_ = server_messages(message, groups, self.hosts, self.servers, home)
-            inside = self.servers.time_in_nodes(message.pattern, message.size, message.pair[0])
-            cpu_cost = self.hosts.cpu_cost(groups)
+            first_node = self.mesh.first_device // self.endpoint_costs.devices_per_node
+            devices, round_ = build_server_round(
+                message, groups, self.endpoint_costs, self.servers, first_node
+            )
+            intra_node_time = self.servers.intra_node_time(
+                message.pattern, message.bytes_accessed, message.pair[0]
+            )
+            cpu_cost = self.endpoint_costs.cpu_cost(groups)
             # Nothing crosses the network if the only server is on the sender's node.
-            traffic = self._carried([ends or groups[0]], [round_], 0.0, inside)
-            self._served_by[key] = replace(traffic, cpu_cost=cpu_cost)
-        self._note(message, groups, "sharded", self._served_by[key])
-        return self._served_by[key]
+            traffic = self._route_rounds([devices or groups[0]], [round_], 0.0, intra_node_time)
+            self._server_traffic_cache[key] = replace(traffic, cpu_cost=cpu_cost)
+        self._record_collective(message, groups, "sharded", self._server_traffic_cache[key])
+        return self._server_traffic_cache[key]
 
-    def options_of(self, group: Group) -> Options:
-        """Options of algorithms that follow from a group's place."""
-        nodes = self.hosts.nodes(group)
+    def group_options(self, group: DeviceGroup) -> CollectiveOptions:
+        """Return the algorithm options that follow from a group's placement."""
+        nodes = self.endpoint_costs.node_indices(group)
         counts = set(Counter(nodes).values())
-        per_node = counts.pop() if len(counts) == 1 else 1
-        rate = self.hosts.outside if self.hosts.is_spread(group) else self.hosts.inside
-        grain = grain_of(self.hosts.hop(group), rate)
-        return replace(self.options, per_node=per_node, grain=grain)
+        ranks_per_node = counts.pop() if len(counts) == 1 else 1
+        rate = (
+            self.endpoint_costs.nic_bandwidth
+            if self.endpoint_costs.is_multi_node(group)
+            else self.endpoint_costs.intra_node_bandwidth
+        )
+        grain = bandwidth_delay_product(self.endpoint_costs.mean_hop_latency(group), rate)
+        return replace(self.options, per_node=ranks_per_node, grain=grain)
 
 
 @lru_cache(maxsize=16)
-def _all_sends(pattern: Pattern, name: str, num_ranks: int, size: Bytes, options: Options) -> Round:
-    """The sends of all rounds of a collective as one round."""
-    rounds = TABLE[pattern, name].rounds(num_ranks, size, options)
+def _flatten_rounds(
+    pattern: CollectivePattern,
+    algorithm: str,
+    num_ranks: int,
+    size: Bytes,
+    options: CollectiveOptions,
+) -> Round:
+    """Return the sends of all rounds of a collective as one round."""
+    rounds = COLLECTIVE_ALGORITHMS[pattern, algorithm].build_rounds(num_ranks, size, options)
     return Round(
-        np.concatenate([each.sender for each in rounds]),
-        np.concatenate([each.receiver for each in rounds]),
-        np.concatenate([each.size * each.count for each in rounds]),
+        np.concatenate([round_.sender for round_ in rounds]),
+        np.concatenate([round_.receiver for round_ in rounds]),
+        np.concatenate([round_.size * round_.count for round_ in rounds]),
         1,
     )
 
 
-def _channels(group: Integers, per_node: int) -> Integers:
-    """Devices of a group with a row for each node; short rows repeat their devices."""
-    _, node = renumbered(group // per_node)
-    members, start = grouped(node, int(node.max()) + 1)
-    counts = np.diff(start)[:, None]
-    places = start[:-1, None] + np.arange(counts.max()) % counts
-    return np.asarray(group[members[places]])
+def _channel_devices(group: IntArray, devices_per_node: int) -> IntArray:
+    """Arrange a group with one row per node; shorter rows repeat their devices."""
+    _, node = factorize(group // devices_per_node)
+    members, offsets = group_by_key(node, int(node.max()) + 1)
+    counts = np.diff(offsets)[:, None]
+    indices = offsets[:-1, None] + np.arange(counts.max()) % counts
+    return np.asarray(group[members[indices]])
 
 
-def _to_the_next(size: Bytes, num_ranks: int, *, is_ring: bool) -> Round:
-    """A send of each rank to the next; of the last only around a ring."""
+def _shift_round(size: Bytes, num_ranks: int, *, is_ring: bool) -> Round:
+    """Build a send from each rank to the next; the last sends only in a ring."""
     sender = np.arange(num_ranks if is_ring else num_ranks - 1)
     receiver = (sender + 1) % num_ranks
     return Round(sender, receiver, np.full(len(sender), size), 1)

@@ -1,6 +1,6 @@
-"""Contention: fair rates, traffic on a fluid network with a clock, orders of rings."""
+"""Network contention: max-min fair rates, a fluid simulation and ring orders."""
 
-from rehearsal.simulator.engines.network.fair import Flows, fair_rates
+from rehearsal.simulator.engines.network.fair_rates import Flows, fair_rates
 from rehearsal.simulator.engines.network.fluid import FluidNetwork
 from rehearsal.simulator.engines.network.ring_order import RingOrder, best_ring_order, ring_load
 from rehearsal.simulator.engines.network.router import Router

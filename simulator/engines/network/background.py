@@ -1,4 +1,4 @@
-"""Background traffic: what others send over the same links while a step runs."""
+"""Background traffic that shares the links while a step runs."""
 
 from __future__ import annotations
 
@@ -8,116 +8,104 @@ from typing import Any
 
 import numpy as np
 
-from rehearsal.simulator.engines.network.fair import Flows
+from rehearsal.simulator.engines.network.fair_rates import Flows
+from rehearsal.simulator.engines.network.flow_table import build_single_flow
 from rehearsal.simulator.engines.network.fluid import FluidNetwork
-from rehearsal.simulator.engines.network.jobs import one_flow
 from rehearsal.simulator.engines.network.router import Router
-from rehearsal.topologies.graphs.arrays import Floats, Integers
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Seconds
 
-GoesOn = Callable[[], bool]
+IsRunningFn = Callable[[], bool]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Stream:
-    """A steady flow between two endpoints.
+class ConstantStream:
+    """A steady flow between two endpoints, at `max_rate` or its fair rate if lower.
 
     Fields:
-        link: that it crosses.
-        fraction: of its rate on each link [1].
-        rate: that it takes where its fair share allows so much [B/s].
+        link, fraction: The links that it crosses, and the fraction of its rate on each.
     """
 
-    link: Integers
-    fraction: Floats
-    rate: BytesPerSecond
+    link: IntArray
+    fraction: FloatArray
+    max_rate: BytesPerSecond
 
     @property
     def flow(self) -> Flows:
-        """What it is on the network."""
-        return _flow(self.link, self.fraction)
+        """The flow on the network."""
+        return _single_flow(self.link, self.fraction)
 
-    def begin(self, network: FluidNetwork, goes_on: GoesOn) -> None:
-        """Flow until the clock is no longer looked at."""
-        del goes_on
-        size, flow = np.full(1, np.inf), network.lean(self.flow)
-        network.start_flows(flow, size, _ignore, limit=self.rate)
+    def start(self, network: FluidNetwork, is_running: IsRunningFn) -> None:
+        """Start a flow that never ends."""
+        del is_running
+        size, flow = np.full(1, np.inf), network.prune(self.flow)
+        network.start_flows(flow, size, _ignore_end, max_rate=self.max_rate)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Pulses:
-    """A message that is sent at equal intervals, or as soon as the last has arrived.
+class PeriodicMessages:
+    """A message that repeats every `period`, but not before the last has arrived.
 
     Fields:
-        link: that it crosses.
-        fraction: of its bytes on each link [1].
-        size: of a message [B].
-        period: from one to the next [s].
+        link, fraction: The links that it crosses, and the fraction of its bytes on each.
     """
 
-    link: Integers
-    fraction: Floats
+    link: IntArray
+    fraction: FloatArray
     size: Bytes
     period: Seconds
 
     @property
     def flow(self) -> Flows:
-        """What a message is on the network."""
-        return _flow(self.link, self.fraction)
+        """The flow of one message on the network."""
+        return _single_flow(self.link, self.fraction)
 
-    def begin(self, network: FluidNetwork, goes_on: GoesOn) -> None:
-        """Send a message now, and the next when its time has come and this arrived."""
-        self._send(network, goes_on, one_flow(self.link, self.size * self.fraction, 1))
+    def start(self, network: FluidNetwork, is_running: IsRunningFn) -> None:
+        """Send the first message now."""
+        self._send(network, is_running, build_single_flow(self.link, self.size * self.fraction, 1))
 
-    def _send(self, network: FluidNetwork, goes_on: GoesOn, job: tuple[Flows, Floats]) -> None:
-        if goes_on():
-            next_one = _Second(lambda: self._send(network, goes_on, job))
-            sent = network.start_flow(*job)
-            for event in (sent, network.clock.timeout(self.period)):
-                event.callbacks.append(next_one)
+    def _send(
+        self, network: FluidNetwork, is_running: IsRunningFn, sized_flow: tuple[Flows, FloatArray]
+    ) -> None:
+        if is_running():
+            send_next = _CallOnSecond(lambda: self._send(network, is_running, sized_flow))
+            arrived = network.start_cached_flow(*sized_flow)
+            for event in (arrived, network.clock.timeout(self.period)):
+                event.callbacks.append(send_next)
 
 
-class _Second:
-    """Calls a function when it is called for the second time."""
+class _CallOnSecond:
+    """A callback that calls `function` on its second invocation."""
 
     def __init__(self, function: Callable[[], None]) -> None:
         self.function = function
-        self.calls = 0
+        self.num_calls = 0
 
     def __call__(self, _: Any) -> None:
-        self.calls += 1
-        if self.calls == 2:
+        self.num_calls += 1
+        if self.num_calls == 2:
             self.function()
 
 
-def stream(router: Router, ends: tuple[int, int], rate: BytesPerSecond) -> Stream:
-    """A steady flow from one endpoint to another.
-
-    Args:
-        router: of the network.
-        ends: sender and receiver.
-        rate: at most [B/s].
-    """
-    link, fraction = router.routes([ends]).of(0)
-    return Stream(link, fraction, rate)
+def build_stream(
+    router: Router, endpoints: tuple[int, int], max_rate: BytesPerSecond
+) -> ConstantStream:
+    """Build a steady flow between `(sender, receiver)`."""
+    link, fraction = router.routes([endpoints]).for_pair(0)
+    return ConstantStream(link, fraction, max_rate)
 
 
-def pulses(router: Router, ends: tuple[int, int], size: Bytes, period: Seconds) -> Pulses:
-    """Messages from one endpoint to another.
-
-    Args:
-        router: of the network.
-        ends: sender and receiver.
-        size: of a message [B].
-        period: from one to the next [s].
-    """
-    link, fraction = router.routes([ends]).of(0)
-    return Pulses(link, fraction, size, period)
+def build_periodic_messages(
+    router: Router, endpoints: tuple[int, int], size: Bytes, period: Seconds
+) -> PeriodicMessages:
+    """Build periodic messages between `(sender, receiver)`."""
+    link, fraction = router.routes([endpoints]).for_pair(0)
+    return PeriodicMessages(link, fraction, size, period)
 
 
-def _flow(link: Integers, fraction: Floats) -> Flows:
+def _single_flow(link: IntArray, fraction: FloatArray) -> Flows:
     return Flows(np.array([0, len(link)]), link, fraction, np.ones(1))
 
 
-def _ignore(_: Integers) -> None:
-    """Take no note of ends that never come."""
+def _ignore_end(_: IntArray) -> None:
+    """Do nothing; the flow never ends."""

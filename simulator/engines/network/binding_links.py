@@ -1,17 +1,15 @@
-"""Links that can hold flows back, of all that they cross.
+"""Find the links that can be a bottleneck, so that the others need no simulation.
 
-A link is full when its flows' rates, each times its load there, add up to 1; the load
-is its share / bandwidth. If all flows load another link at least as much, that one is
-full as soon, and fair rates are the same without the first. Most links of a cluster are
-like others in this: the adapters of all devices that do the same, or all links from a
-leaf to its spines.
+A flow's load on a link is its fraction / bandwidth, and a link is saturated when the sum of rate ·
+load reaches 1. If every flow loads a second link at least as much, that link saturates no later,
+and the fair rates are the same without the first. Most links of a cluster are redundant in this
+way, such as the NICs of symmetric devices or the uplinks of a leaf.
 
-Of some flows only one is under way at a time, as of the phases of one collective. Links
-that differ in these alone are one link, with the greatest load of each.
+Some flows are sequential, such as the phases of one collective. Links that differ only in these
+flows merge into one link with each flow's highest load.
 
-Hashed routes load every link differently, so few links are alike. An approximation then
-keeps only the link on which each two flows collide most, and each flow's busiest link
-when all run at once.
+Hashed routing loads every link differently, so few links are redundant. An approximation then keeps
+only the worst collision of each pair of flows, and each flow's busiest link when all run at once.
 """
 
 from __future__ import annotations
@@ -22,206 +20,214 @@ from typing import NamedTuple
 
 import numpy as np
 
-from rehearsal.simulator.engines.network.fair import Flows
-from rehearsal.topologies.graphs.arrays import (
-    Booleans,
-    Floats,
-    Integers,
-    expand,
-    grouped,
-    renumbered,
-    sums,
+from rehearsal.simulator.engines.network.fair_rates import Flows
+from rehearsal.topologies.graphs.ragged_arrays import (
+    BoolArray,
+    FloatArray,
+    IntArray,
+    expand_groups,
+    factorize,
+    group_by_key,
+    segment_sum,
 )
 
-_DIGITS = 12  # of a load; what differs by less does so by rounding
-_MOST = 1 << 23  # loads that are compared with others
-_CALLS = 2000  # loads that take as long as the NumPy calls of one comparison
+_LOAD_DIGITS = 12  # smaller differences are rounding errors
+_MAX_COMPARED_LOADS = 1 << 23
+_NUMPY_OVERHEAD_LOADS = 2000  # fixed cost of one comparison, in loads
 
 
-class _Hops(NamedTuple):
-    """Flows on links; rows are hops."""
+class _HopTable(NamedTuple):
+    """One row for each pair of a flow and a link that it crosses."""
 
-    link: Integers
-    flow: Integers
-    load: Floats
+    link: IntArray
+    flow: IntArray
+    load: FloatArray
 
-    def some(self, which: Booleans) -> _Hops:
-        """Some of the rows."""
-        return _Hops(self.link[which], self.flow[which], self.load[which])
+    def select(self, mask: BoolArray) -> _HopTable:
+        """Return the rows where `mask` is true."""
+        return _HopTable(self.link[mask], self.flow[mask], self.load[mask])
 
-    def beside(self, others: _Hops) -> _Hops:
-        """These rows and others."""
-        return _Hops(
-            np.concatenate([self.link, others.link]),
-            np.concatenate([self.flow, others.flow]),
-            np.concatenate([self.load, others.load]),
+    def concat(self, other: _HopTable) -> _HopTable:
+        """Return these rows followed by those of `other`."""
+        return _HopTable(
+            np.concatenate([self.link, other.link]),
+            np.concatenate([self.flow, other.flow]),
+            np.concatenate([self.load, other.load]),
         )
 
-    def on(self, instead: Integers) -> _Hops:
-        """The same where links stand for others, with a flow's greatest load there."""
-        link = instead[self.link]
+    def remap_links(self, representative: IntArray) -> _HopTable:
+        """Replace links by their representatives, keeping each flow's highest load."""
+        link = representative[self.link]
         order = np.lexsort((-self.load, link, self.flow))
         link, flow = link[order], self.flow[order]
         is_first = np.ones(len(link), bool)
         is_first[1:] = (link[1:] != link[:-1]) | (flow[1:] != flow[:-1])
-        return _Hops(link, flow, self.load[order]).some(is_first)
+        return _HopTable(link, flow, self.load[order]).select(is_first)
 
-    def marks(self, number: int) -> Integers:
-        """A number for each link, which is the same for those with the same loads."""
-        marks = np.zeros(number, np.int64)
-        np.add.at(marks, self.link, _mixed(self.flow, self.load))
-        return marks
+    def link_hashes(self, num_links: int) -> IntArray:
+        """Return a hash per link that is equal for links with the same loads."""
+        hashes = np.zeros(num_links, np.int64)
+        np.add.at(hashes, self.link, _hash_hops(self.flow, self.load))
+        return hashes
 
 
 class BindingLinks:
-    """Which links can hold back any of some flows, in whatever numbers these are there.
-
-    Source: derived above.
-    """
+    """The links that can limit any of the given flows, however many are active."""
 
     def __init__(
         self,
         flows: Iterable[Flows],
-        in_turn: Iterable[Sequence[Flows]],
-        bandwidth: Floats,
+        sequential: Iterable[Sequence[Flows]],
+        bandwidth: FloatArray,
         *,
         is_exact: bool = True,
     ) -> None:
-        """Find them.
+        """Find the binding links.
 
         Args:
-            flows: all that can be under way, together or not.
-            in_turn: the others, in sets of which one is under way at most.
-            bandwidth: of every link [B/s].
-            is_exact: if not, only the worst collisions are kept.
+            flows: Flows that may be active concurrently.
+            sequential: Sets of flows of which at most one is active at a time.
+            is_exact: If false, keep only the worst collisions.
         """
         self._bandwidth = bandwidth
-        sets = [list(flows), *map(list, in_turn)]
-        kinds = [kind for one in sets for kind in one]
-        ends = np.cumsum([sum(len(kind.weight) for kind in one) for one in sets])
-        hops = _hops(kinds, bandwidth)
-        used, link = renumbered(hops.link)
-        hops = _Hops(link, hops.flow, _rounded(hops.load))
-        # Indices into `used` from here on, so that only links in use cost time.
-        marks = hops.marks(len(used))
-        stand_in = _first_alike(marks, np.arange(len(used)))
-        hops = hops.some(stand_in[hops.link] == hops.link)
-        left = np.flatnonzero(stand_in == np.arange(len(used)))
-        hops = hops._replace(link=np.searchsorted(left, hops.link))
-        hops, instead = _merged_in_turn(hops, marks[left], ends)
-        stand_in = left[instead[np.searchsorted(left, stand_in)]]
-        self._instead = np.arange(len(bandwidth))
-        self._instead[used] = used[stand_in]
+        flow_sets = [list(flows), *map(list, sequential)]
+        all_flows = [flow_batch for flow_set in flow_sets for flow_batch in flow_set]
+        set_ends = np.cumsum(
+            [sum(len(flow_batch.weight) for flow_batch in flow_set) for flow_set in flow_sets]
+        )
+        hops = _build_hop_table(all_flows, bandwidth)
+        used_links, link = factorize(hops.link)
+        hops = _HopTable(link, hops.flow, _round_loads(hops.load))
+        # From here on, indices refer to `used_links`, so idle links cost no time.
+        hashes = hops.link_hashes(len(used_links))
+        duplicate_of = _first_with_same_hash(hashes, np.arange(len(used_links)))
+        hops = hops.select(duplicate_of[hops.link] == hops.link)
+        distinct_links = np.flatnonzero(duplicate_of == np.arange(len(used_links)))
+        hops = hops._replace(link=np.searchsorted(distinct_links, hops.link))
+        hops, representative = _merge_sequential_links(hops, hashes[distinct_links], set_ends)
+        duplicate_of = distinct_links[representative[np.searchsorted(distinct_links, duplicate_of)]]
+        self._representative = np.arange(len(bandwidth))
+        self._representative[used_links] = used_links[duplicate_of]
         self._is_binding = np.zeros(len(bandwidth), bool)
-        self._is_binding[used[left[(_highest if is_exact else _collisions)(hops)]]] = True
+        self._is_binding[
+            used_links[
+                distinct_links[(_undominated_links if is_exact else _worst_collision_links)(hops)]
+            ]
+        ] = True
 
-    def lean(self, flows: Flows) -> Flows:
-        """Flows without the links that never hold them back."""
-        hops = _hops([flows], self._bandwidth)
-        hops = hops.some(self._is_binding[self._instead[hops.link]]).on(self._instead)
-        start = np.searchsorted(hops.flow, np.arange(len(flows.start)))
-        share = hops.load * self._bandwidth[hops.link]
-        return Flows(start, hops.link, share, flows.weight)
+    def prune(self, flows: Flows) -> Flows:
+        """Return the flows without the links that can never limit them."""
+        hops = _build_hop_table([flows], self._bandwidth)
+        hops = hops.select(self._is_binding[self._representative[hops.link]]).remap_links(
+            self._representative
+        )
+        offsets = np.searchsorted(hops.flow, np.arange(len(flows.offsets)))
+        fraction = hops.load * self._bandwidth[hops.link]
+        return Flows(offsets, hops.link, fraction, flows.weight)
 
 
-def _hops(flows: Sequence[Flows], bandwidth: Floats) -> _Hops:
-    """Flows one after the other."""
+def _build_hop_table(flows: Sequence[Flows], bandwidth: FloatArray) -> _HopTable:
     if not flows:
-        return _Hops(np.zeros(0, np.int64), np.zeros(0, np.int64), np.zeros(0))
-    counts = np.concatenate([np.diff(each.start) for each in flows])
-    link = np.concatenate([each.link for each in flows])
-    share = np.concatenate([each.share for each in flows])
+        return _HopTable(np.zeros(0, np.int64), np.zeros(0, np.int64), np.zeros(0))
+    counts = np.concatenate([np.diff(flow_batch.offsets) for flow_batch in flows])
+    link = np.concatenate([flow_batch.link for flow_batch in flows])
+    fraction = np.concatenate([flow_batch.fraction for flow_batch in flows])
     flow = np.repeat(np.arange(len(counts)), counts)
-    return _Hops(link, flow, share / bandwidth[link])
+    return _HopTable(link, flow, fraction / bandwidth[link])
 
 
-def _merged_in_turn(hops: _Hops, marks: Integers, ends: Integers) -> tuple[_Hops, Integers]:
-    """Merge links that differ only within one set; also return their stand-ins.
+def _merge_sequential_links(
+    hops: _HopTable, hashes: IntArray, set_ends: IntArray
+) -> tuple[_HopTable, IntArray]:
+    """Merge links that differ only within one sequential set.
 
-    Args:
-        hops: of all flows, on links numbered from 0.
-        marks: of these links.
-        ends: of the flows that may run together, then of each set that runs in turn.
+    `set_ends` has the end index of the concurrent flows, then that of each set. Returns the new
+    hops and the link into which each link was merged.
     """
-    stand_in = links = np.arange(len(marks))
-    for first, last in pairwise(ends):
-        is_mine = (hops.flow >= first) & (hops.flow < last)
-        mine = hops.some(is_mine)
-        others = marks - mine.marks(len(marks))
-        instead = _first_alike(others, links)
-        if np.array_equal(instead[links], links):
+    merged_into = links = np.arange(len(hashes))
+    for first, last in pairwise(set_ends):
+        is_in_set = (hops.flow >= first) & (hops.flow < last)
+        set_hops = hops.select(is_in_set)
+        other_hashes = hashes - set_hops.link_hashes(len(hashes))
+        representative = _first_with_same_hash(other_hashes, links)
+        if np.array_equal(representative[links], links):
             continue
-        mine = mine.on(instead)
-        marks = others + mine.marks(len(marks))
-        hops = hops.some(~is_mine & (instead[hops.link] == hops.link)).beside(mine)
-        stand_in, links = instead[stand_in], links[instead[links] == links]
-    return hops, stand_in
+        set_hops = set_hops.remap_links(representative)
+        hashes = other_hashes + set_hops.link_hashes(len(hashes))
+        hops = hops.select(~is_in_set & (representative[hops.link] == hops.link)).concat(set_hops)
+        merged_into, links = representative[merged_into], links[representative[links] == links]
+    return hops, merged_into
 
 
-def _highest(hops: _Hops) -> Integers:
-    """Links that no other is loaded at least as much as by every flow.
+def _undominated_links(hops: _HopTable) -> IntArray:
+    """Return the links that no other link dominates in the load of every flow.
 
-    The link with the greatest sum of loads is one, and rules out those below it. If
-    that takes too long, the links that are left all stay.
+    The link with the highest total load is one, and eliminates those that it dominates. If that
+    takes too long, all remaining links are kept.
     """
-    links, column = renumbered(hops.link)
-    flows, row = renumbered(hops.flow)
-    total = sums(column, hops.load, len(links))
-    highest, work = [], 0
-    while len(column) and work < _MOST:
-        work += len(column) + _CALLS
-        top = int(total.argmax())
-        highest.append(top)
-        its = np.zeros(len(flows))
-        its[row[column == top]] = hops.load[column == top]
-        is_open = np.zeros(len(links), bool)
-        is_open[column[hops.load > its[row]]] = True
-        total[~is_open] = -1.0
-        keep = is_open[column]
-        hops, column, row = hops.some(keep), column[keep], row[keep]
-    return links[np.append(column, highest).astype(np.int64)]
+    links, column = factorize(hops.link)
+    flows, row = factorize(hops.flow)
+    total_load = segment_sum(column, hops.load, len(links))
+    undominated, num_compared = [], 0
+    while len(column) and num_compared < _MAX_COMPARED_LOADS:
+        num_compared += len(column) + _NUMPY_OVERHEAD_LOADS
+        top_link = int(total_load.argmax())
+        undominated.append(top_link)
+        top_loads = np.zeros(len(flows))
+        top_loads[row[column == top_link]] = hops.load[column == top_link]
+        is_undominated = np.zeros(len(links), bool)
+        is_undominated[column[hops.load > top_loads[row]]] = True
+        total_load[~is_undominated] = -1.0
+        keep = is_undominated[column]
+        hops, column, row = hops.select(keep), column[keep], row[keep]
+    return links[np.append(column, undominated).astype(np.int64)]
 
 
-def _collisions(hops: _Hops) -> Integers:
-    """The busiest link of each flow: alone, with each other flow, and with all."""
+def _worst_collision_links(hops: _HopTable) -> IntArray:
+    """Return each flow's busiest link: alone, with each other flow, and with all."""
     if not len(hops.link):
         return hops.link
-    flows, row = renumbered(hops.flow)
-    most = np.zeros(len(flows))
-    np.maximum.at(most, row, hops.load)
-    use = hops.load / most[row]  # of the link, if the flow ran alone at its full rate
-    total = sums(hops.link, use, 0)
-    on_link, link_start = grouped(hops.link, len(total))
-    of_flow, flow_start = grouped(row, len(flows))
-    kept = []
-    for mine in np.split(of_flow, flow_start[1:-1]):
-        links = hops.link[mine]
-        which, place = expand(link_start, links)
-        other = on_link[place]
-        order = np.lexsort((-use[mine][which] - use[other], row[other]))
-        is_worst = np.diff(row[other][order], prepend=-1) != 0
-        kept += [links[which[order][is_worst]], links[[total[links].argmax()]]]
-    return np.concatenate(kept)
+    flows, row = factorize(hops.flow)
+    max_load = np.zeros(len(flows))
+    np.maximum.at(max_load, row, hops.load)
+    utilization = hops.load / max_load[row]  # if the flow ran alone at full rate
+    total_utilization = segment_sum(hops.link, utilization, 0)
+    hops_by_link, link_offsets = group_by_key(hops.link, len(total_utilization))
+    hops_by_flow, flow_offsets = group_by_key(row, len(flows))
+    worst_links = []
+    for flow_hops in np.split(hops_by_flow, flow_offsets[1:-1]):
+        links = hops.link[flow_hops]
+        hop_index, positions = expand_groups(link_offsets, links)
+        colliding_hops = hops_by_link[positions]
+        order = np.lexsort(
+            (-utilization[flow_hops][hop_index] - utilization[colliding_hops], row[colliding_hops])
+        )
+        is_worst = np.diff(row[colliding_hops][order], prepend=-1) != 0
+        worst_links += [
+            links[hop_index[order][is_worst]],
+            links[[total_utilization[links].argmax()]],
+        ]
+    return np.concatenate(worst_links)
 
 
-def _first_alike(marks: Integers, links: Integers) -> Integers:
-    """For each of some distinct links the first with the same mark; others stay."""
-    _, first, which = np.unique(marks[links], return_index=True, return_inverse=True)
-    alike = np.arange(len(marks))
-    alike[links] = links[first[which]]
-    return alike
+def _first_with_same_hash(hashes: IntArray, links: IntArray) -> IntArray:
+    """Map each of `links` to the first with the same hash, and others to themselves."""
+    _, first, inverse = np.unique(hashes[links], return_index=True, return_inverse=True)
+    representative = np.arange(len(hashes))
+    representative[links] = links[first[inverse]]
+    return representative
 
 
-def _rounded(loads: Floats) -> Floats:
-    """Loads to so few digits that those which differ by rounding are equal."""
+def _round_loads(loads: FloatArray) -> FloatArray:
+    """Round loads so that those that differ only by rounding errors are equal."""
     mantissa, exponent = np.frexp(loads)
-    return np.ldexp(np.round(mantissa * 10.0**_DIGITS), exponent)
+    return np.ldexp(np.round(mantissa * 10.0**_LOAD_DIGITS), exponent)
 
 
-def _mixed(flow: Integers, load: Floats) -> Integers:
-    """A number for each flow and load, of which sums tell sets apart."""
-    mixed = flow.astype(np.uint64) * np.uint64(0x9E3779B97F4A7C15)
-    mixed ^= load.view(np.uint64)
+def _hash_hops(flow: IntArray, load: FloatArray) -> IntArray:
+    """Hash each `(flow, load)`, such that sums of hashes distinguish sets."""
+    hashes = flow.astype(np.uint64) * np.uint64(0x9E3779B97F4A7C15)
+    hashes ^= load.view(np.uint64)
     for factor in (0xBF58476D1CE4E5B9, 0x94D049BB133111EB):  # as SplitMix64 does
-        mixed = (mixed ^ (mixed >> np.uint64(30))) * np.uint64(factor)
-    return (mixed ^ (mixed >> np.uint64(31))).view(np.int64)
+        hashes = (hashes ^ (hashes >> np.uint64(30))) * np.uint64(factor)
+    return (hashes ^ (hashes >> np.uint64(31))).view(np.int64)

@@ -1,10 +1,9 @@
-"""The expanded form: every message on its own, started when both of its ends are ready.
+"""Message-by-message simulation of a collective, its expanded form.
 
-A participant reaches a round when all its messages of earlier rounds are done. A
-message starts when its sender and its receiver have reached its round, takes its
-latency, and then shares links as one flow. What happens to many in one instant is
-handled at once, in arrays, so a ring in step costs as many events as it has rounds;
-what happens to few, one by one (`one_by_one.py`).
+A participant reaches a round when all its messages of earlier rounds are complete. A message starts
+when both of its endpoints have reached its round, waits for its latency, and then shares links as
+one flow. Many simultaneous events are handled together in arrays, so a ring in lockstep costs one
+event per round. A few are handled one by one.
 """
 
 from __future__ import annotations
@@ -15,190 +14,187 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from rehearsal.simulator.engines.network.fair import Flows
+from rehearsal.simulator.engines.network.fair_rates import Flows
+from rehearsal.simulator.engines.network.flow_table import select_flows
 from rehearsal.simulator.engines.network.fluid import FluidNetwork
-from rehearsal.simulator.engines.network.jobs import subset
-from rehearsal.simulator.engines.network.one_by_one import OneByOne
+from rehearsal.simulator.engines.network.one_by_one import ScalarMessagePath
 from rehearsal.simulator.engines.network.routed_messages import RoutedRound
-from rehearsal.topologies.graphs.arrays import Floats, Integers, expand
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, expand_groups
 from rehearsal.topologies.units import BytesPerSecond, SecondsPerByte
 
-FEW = 32  # messages that begin or end together, and are handled one by one
-FEW_HOPS = 512  # links of these
+MAX_SCALAR_MESSAGES = 32  # simultaneous messages that are handled one by one
+MAX_SCALAR_HOPS = 512  # total links of those messages
 
 
-class _Visits(NamedTuple):
-    """Which rounds each participant takes part in, and its messages there.
+class _RoundVisits(NamedTuple):
+    """A two-level CSR index: the rounds that each participant visits, and its messages.
 
     Fields:
-        first: where each participant's visits begin, with the end behind the last.
-        turns: repetitions of each visit's round [1].
-        start: where each visit's messages begin, with the end behind the last.
-        message: the messages.
+        participant_offsets: Start of each participant's visits, plus the final end.
+        message_offsets: Start of each visit's messages, plus the final end.
     """
 
-    first: Integers
-    turns: Integers
-    start: Integers
-    message: Integers
+    participant_offsets: IntArray
+    repetitions: IntArray
+    message_offsets: IntArray
+    messages: IntArray
 
 
-class Expanded:
-    """One run of some rounds, message by message; it owns their progress."""
+class ExpandedSimulation:
+    """The state of one message-by-message run of some rounds."""
 
     def __init__(
         self,
         network: FluidNetwork,
         rounds: Sequence[RoutedRound],
-        delay: Floats,
-        limit: BytesPerSecond = np.inf,
-        work: SecondsPerByte = 0.0,
+        start_delays: FloatArray,
+        max_rate: BytesPerSecond = np.inf,
+        cpu_per_byte: SecondsPerByte = 0.0,
     ) -> None:
-        """Begin; `done` triggers when the last message has arrived.
+        """Start the rounds; `done` triggers when the last message has arrived.
 
         Args:
-            network: that carries the messages.
-            rounds: of participants.
-            delay: before each participant begins [s].
-            limit: of the rate of a message [B/s].
-            work: that every byte on every link makes for processors [s/B].
+            start_delays: Delay before each participant starts [s].
+            max_rate: Rate limit of one message.
+            cpu_per_byte: CPU time per byte and link.
         """
-        self.network, self.limit, self.work = network, limit, work
+        self.network, self.max_rate, self.cpu_per_byte = network, max_rate, cpu_per_byte
         self.done = network.clock.event()
         self.sender = np.concatenate([round_.sender for round_ in rounds])
         self.receiver = np.concatenate([round_.receiver for round_ in rounds])
         self.size = np.concatenate([round_.size for round_ in rounds])
         self.latency = np.concatenate([round_.latency for round_ in rounds])
-        self.flows = network.lean(_joined(rounds))
-        self.has_links = np.diff(self.flows.start) > 0
-        self.few = min(FEW, FEW_HOPS * len(self.sender) // (len(self.flows.link) + 1))
-        self.needed = np.where(self.sender == self.receiver, 1, 2)
-        self.ready = np.zeros(len(self.sender), np.int64)
-        self.visits = _visits(self.sender, self.receiver, rounds, len(delay))
-        self.visit = self.visits.first[:-1].copy()
-        self.turn = np.zeros(len(delay), np.int64)
-        self.pending = np.zeros(len(delay), np.int64)
-        taking_part = np.flatnonzero(np.diff(self.visits.first))
-        self.num_left = len(taking_part)
-        self._in_groups(taking_part, delay[taking_part], self._reach)
+        self.flows = network.prune(_concat_flows(rounds))
+        self.has_links = np.diff(self.flows.offsets) > 0
+        self.max_scalar = min(
+            MAX_SCALAR_MESSAGES, MAX_SCALAR_HOPS * len(self.sender) // (len(self.flows.link) + 1)
+        )
+        self.num_endpoints = np.where(self.sender == self.receiver, 1, 2)
+        self.num_ready = np.zeros(len(self.sender), np.int64)
+        self.visits = _build_visits(self.sender, self.receiver, rounds, len(start_delays))
+        self.current_visit = self.visits.participant_offsets[:-1].copy()
+        self.repetition = np.zeros(len(start_delays), np.int64)
+        self.num_pending = np.zeros(len(start_delays), np.int64)
+        participants = np.flatnonzero(np.diff(self.visits.participant_offsets))
+        self.num_active = len(participants)
+        self._call_after_delays(participants, start_delays[participants], self._enter_round)
 
-    def _reach(self, participants: Integers, _: Any = None) -> None:
-        """Let participants reach the round they are at; start what is ready."""
-        visit = self.visit[participants]
-        self.pending[participants] = np.diff(self.visits.start)[visit]
-        _, place = expand(self.visits.start, visit)
-        message = self.visits.message[place]
-        np.add.at(self.ready, message, 1)
-        is_ready = self.ready[message] == self.needed[message]
-        starting = _once(message[is_ready], len(self.ready))
-        self.ready[starting] = 0
-        self._in_groups(starting, self.latency[starting], self._enter)
+    def _enter_round(self, participants: IntArray, _: Any = None) -> None:
+        """Let participants enter their current round, and start the ready messages."""
+        visit = self.current_visit[participants]
+        self.num_pending[participants] = np.diff(self.visits.message_offsets)[visit]
+        _, positions = expand_groups(self.visits.message_offsets, visit)
+        message = self.visits.messages[positions]
+        np.add.at(self.num_ready, message, 1)
+        is_ready = self.num_ready[message] == self.num_endpoints[message]
+        starting = _unique_keep_last(message[is_ready], len(self.num_ready))
+        self.num_ready[starting] = 0
+        self._call_after_delays(starting, self.latency[starting], self._start_messages)
 
-    def _enter(self, messages: Integers, _: Any = None) -> None:
-        """Put messages on their links; those without any have arrived."""
-        if len(messages) <= self.few:
+    def _start_messages(self, messages: IntArray, _: Any = None) -> None:
+        """Put messages on their links; those without links arrive at once."""
+        if len(messages) <= self.max_scalar:
             for message in messages.tolist():
-                self._one_by_one.enter(message)
+                self._scalar_path.start_message(message)
             return
-        moving = messages[self.has_links[messages]]
-        if len(moving):
+        routed = messages[self.has_links[messages]]
+        if len(routed):
             self.network.start_flows(
-                subset(self.flows, moving),
-                self.size[moving],
-                partial(self._arrive_of, moving),
-                limit=self.limit,
-                work=self.work,
+                select_flows(self.flows, routed),
+                self.size[routed],
+                partial(self._on_flows_end, routed),
+                max_rate=self.max_rate,
+                cpu_per_byte=self.cpu_per_byte,
             )
-        if len(moving) < len(messages):
-            there = messages[~self.has_links[messages]]
-            # By way of the clock: thousands of empty rounds would nest too deep.
+        if len(routed) < len(messages):
+            local = messages[~self.has_links[messages]]
+            # Go through the clock: thousands of empty rounds would recurse too deeply.
             timer = self.network.clock.timeout(0.0)
-            timer.callbacks.append(partial(self.arrive, there))
+            timer.callbacks.append(partial(self.on_arrival, local))
 
-    def _arrive_of(self, messages: Integers, places: Integers) -> None:
-        self.arrive(messages[places])
+    def _on_flows_end(self, messages: IntArray, indices: IntArray) -> None:
+        self.on_arrival(messages[indices])
 
-    def arrive(self, messages: Integers, _: Any = None) -> None:
-        """Let the ends of messages go on, where these were their last in a round."""
-        if len(messages) <= self.few:
-            self._one_by_one.arrive(messages.tolist())
+    def on_arrival(self, messages: IntArray, _: Any = None) -> None:
+        """Advance the endpoints for which these messages were the last of a round."""
+        if len(messages) <= self.max_scalar:
+            self._scalar_path.on_arrival(messages.tolist())
             return
         sender, receiver = self.sender[messages], self.receiver[messages]
-        ends = np.concatenate([sender, receiver[receiver != sender]])
-        np.subtract.at(self.pending, ends, 1)
-        free = _once(ends[self.pending[ends] == 0], len(self.pending))
-        self.turn[free] += 1
-        is_through = self.turn[free] == self.visits.turns[self.visit[free]]
-        through = free[is_through]
-        self.turn[through] = 0
-        self.visit[through] += 1
-        is_over = self.visit[free] == self.visits.first[free + 1]
-        self.finish(int(is_over.sum()))
-        if not is_over.all():
-            self._reach(free[~is_over])
+        endpoints = np.concatenate([sender, receiver[receiver != sender]])
+        np.subtract.at(self.num_pending, endpoints, 1)
+        idle = _unique_keep_last(endpoints[self.num_pending[endpoints] == 0], len(self.num_pending))
+        self.repetition[idle] += 1
+        is_round_done = self.repetition[idle] == self.visits.repetitions[self.current_visit[idle]]
+        advancing = idle[is_round_done]
+        self.repetition[advancing] = 0
+        self.current_visit[advancing] += 1
+        is_finished = self.current_visit[idle] == self.visits.participant_offsets[idle + 1]
+        self.finish_participants(int(is_finished.sum()))
+        if not is_finished.all():
+            self._enter_round(idle[~is_finished])
 
-    def finish(self, participants: int) -> None:
-        """Count participants that have no more to do; with the last, all is over."""
-        self.num_left -= participants
-        if not self.num_left:
+    def finish_participants(self, num_finished: int) -> None:
+        """Count finished participants, and trigger `done` after the last."""
+        self.num_active -= num_finished
+        if not self.num_active:
             self.done.succeed(self.network.clock.now)
 
     @cached_property
-    def _one_by_one(self) -> OneByOne:
-        return OneByOne(self)
+    def _scalar_path(self) -> ScalarMessagePath:
+        return ScalarMessagePath(self)
 
-    def _in_groups(self, members: Integers, delay: Floats, then: Any) -> None:
-        """Call after each delay with those that have it; at once if there is none.
+    def _call_after_delays(self, members: IntArray, delay: FloatArray, callback: Any) -> None:
+        """Call `callback` once per distinct delay, with the members that have it.
 
-        Delays that rounding alone sets apart stay apart.
+        A zero delay calls it at once. Delays that differ only by rounding are not merged.
         """
         if not len(members):
             return
-        is_one = delay.min() == delay.max()
-        for wait in delay[:1] if is_one else np.unique(delay):
-            mine = members if is_one else members[delay == wait]
+        is_uniform = delay.min() == delay.max()
+        for wait in delay[:1] if is_uniform else np.unique(delay):
+            batch = members if is_uniform else members[delay == wait]
             if wait > 0:
                 timer = self.network.clock.timeout(float(wait))
-                timer.callbacks.append(partial(then, mine))
+                timer.callbacks.append(partial(callback, batch))
             else:
-                then(mine)
+                callback(batch)
 
 
-def _once(members: Integers, number: int) -> Integers:
-    """Members without repetitions, the last of each, in their order."""
-    places = np.arange(len(members))
-    last = np.empty(number, np.int64)
-    last[members] = places
-    once: Integers = members[last[members] == places]
-    return once
+def _unique_keep_last(members: IntArray, num_values: int) -> IntArray:
+    """Drop duplicates without sorting, keeping the last occurrence of each."""
+    positions = np.arange(len(members))
+    last = np.empty(num_values, np.int64)
+    last[members] = positions
+    unique: IntArray = members[last[members] == positions]
+    return unique
 
 
-def _joined(rounds: Sequence[RoutedRound]) -> Flows:
-    """Flows of all rounds, one after the other."""
-    counts = [np.diff(round_.flows.start) for round_ in rounds]
+def _concat_flows(rounds: Sequence[RoutedRound]) -> Flows:
+    counts = [np.diff(round_.flows.offsets) for round_ in rounds]
     return Flows(
         np.concatenate([np.zeros(1, np.int64), np.cumsum(np.concatenate(counts))]),
         np.concatenate([round_.flows.link for round_ in rounds]),
-        np.concatenate([round_.flows.share for round_ in rounds]),
+        np.concatenate([round_.flows.fraction for round_ in rounds]),
         np.concatenate([round_.flows.weight for round_ in rounds]),
     )
 
 
-def _visits(
-    sender: Integers, receiver: Integers, rounds: Sequence[RoutedRound], num_participants: int
-) -> _Visits:
-    """Visits of all participants, in order of rounds."""
+def _build_visits(
+    sender: IntArray, receiver: IntArray, rounds: Sequence[RoutedRound], num_participants: int
+) -> _RoundVisits:
+    """Build the visits of all participants, in round order."""
     lengths = [len(round_.sender) for round_ in rounds]
-    of = np.repeat(np.arange(len(rounds)), lengths)
+    round_index = np.repeat(np.arange(len(rounds)), lengths)
     message = np.arange(len(sender))
     is_pair = sender != receiver
     key = np.concatenate([sender, receiver[is_pair]]) * len(rounds)
-    key += np.concatenate([of, of[is_pair]])
+    key += np.concatenate([round_index, round_index[is_pair]])
     message = np.concatenate([message, message[is_pair]])
     order = np.argsort(key, kind="stable")
-    visit, start = np.unique(key[order], return_index=True)
-    participant, of_visit = np.divmod(visit, len(rounds))
+    visit, message_offsets = np.unique(key[order], return_index=True)
+    participant, visit_round = np.divmod(visit, len(rounds))
     counts = np.array([round_.count for round_ in rounds], np.int64)
-    first = np.searchsorted(participant, np.arange(num_participants + 1))
-    ends = np.append(start, len(key))
-    return _Visits(first, counts[of_visit], ends, message[order])
+    participant_offsets = np.searchsorted(participant, np.arange(num_participants + 1))
+    all_offsets = np.append(message_offsets, len(key))
+    return _RoundVisits(participant_offsets, counts[visit_round], all_offsets, message[order])

@@ -1,15 +1,12 @@
-"""The fluid network: jobs that share links at max-min fair rates, on an event clock.
+"""The fluid network, in which flows share links at max-min fair rates.
 
-A job is a vector of bytes per link, a transfer or a whole collective, that progresses
-on all of its links alike. Its rate is what its busiest link carries of it. Rates
-change only when a job starts or ends, and only for jobs connected to it by shared
-links; whatever changes at one instant is solved once. Many flows may start in one
-call, and those that end in one instant are reported in one.
+A flow is a vector of bytes per link that progresses on all its links in proportion. It can be one
+message or a whole collective. Its rate is that on its busiest link. Rates change only when a flow
+starts or ends, and only for flows connected to it through shared links. All changes of one instant
+are solved together.
 
-Flows are in plain numbers (`few_flows.py`) where few meet, and else in arrays
-(`many_flows.py`). No link has both: whoever comes to a link joins those on it.
-
-The clock is a SimPy environment, or anything with `now`, `event` and `timeout`.
+Flows with little contention use `ScalarSolver`, and the rest use `VectorSolver`. No link is used by
+both: a new flow joins the solver that already has its links.
 """
 
 from __future__ import annotations
@@ -23,68 +20,72 @@ from numpy.typing import ArrayLike
 
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network.binding_links import BindingLinks
-from rehearsal.simulator.engines.network.fair import Flows
-from rehearsal.simulator.engines.network.few_flows import FewFlows, Flow, OnEnd, Route, routes_of
-from rehearsal.simulator.engines.network.jobs import one_flow
-from rehearsal.simulator.engines.network.many_flows import ManyFlows, succeed
-from rehearsal.simulator.engines.network.uncontended import UncontendedJob
-from rehearsal.topologies.graphs.arrays import Floats, Integers
+from rehearsal.simulator.engines.network.fair_rates import Flows
+from rehearsal.simulator.engines.network.flow_table import build_single_flow
+from rehearsal.simulator.engines.network.scalar_solver import (
+    Flow,
+    FlowRoute,
+    OnEnd,
+    ScalarSolver,
+    build_flow_routes,
+)
+from rehearsal.simulator.engines.network.uncontended import UncontendedFlow
+from rehearsal.simulator.engines.network.vector_solver import VectorSolver, trigger_done
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
 from rehearsal.topologies.units import BytesPerSecond, Count, Seconds, SecondsPerByte
 
-MOST_LINKS = 128  # of a job in plain numbers
+MAX_SCALAR_LINKS = 128  # per flow
 
 
-class _Prepared(NamedTuple):
-    """A flow as this network sends it.
+class _PreparedFlow(NamedTuple):
+    """A flow in the forms that the solvers need.
 
     Fields:
-        job: as it was given, which must live as long as this for its identity.
-        flow: on the links that can hold it back.
-        route: the same in plain numbers, if these are few.
-        limit: of its rate on its busiest link [B/s].
+        original: The caller's flow, kept alive because its id is the cache key.
+        flow: The flow on its binding links only.
+        route: The scalar form, if it has few links.
     """
 
-    job: Flows
+    original: Flows
     flow: Flows
-    route: Route | None
-    limit: BytesPerSecond
+    route: FlowRoute | None
+    max_rate: BytesPerSecond
 
 
 class FluidNetwork:
-    """Links that jobs share; it owns the jobs under way.
+    """A set of links and the flows that currently share them.
 
     Fields:
-        on_demand: told how many processors all jobs keep busy, at each change [1];
-            nobody if None.
+        on_cpu_demand: Called at each change with the CPU cores that flows keep busy.
     """
 
     def __init__(
         self, clock: Clock, bandwidth: ArrayLike, binding: BindingLinks | None = None
     ) -> None:
-        """Begin with idle links.
+        """Start with idle links of positive `bandwidth` [B/s].
 
-        Args:
-            clock: of the simulation.
-            bandwidth: of every link, above 0 [B/s].
-            binding: which links can hold flows back, if that is known; others are left
-                out of all flows, and carry nothing.
+        With `binding`, all other links are dropped from the flows and carry nothing.
         """
         self.clock = clock
-        self.bandwidth: Floats = np.array(bandwidth, np.float64)
+        self.bandwidth: FloatArray = np.array(bandwidth, np.float64)
         if not np.all((self.bandwidth > 0) & np.isfinite(self.bandwidth)):
             raise ValueError("link bandwidth must be finite and above 0")
-        self.on_demand: Callable[[Count], None] | None = None
+        self.on_cpu_demand: Callable[[Count], None] | None = None
         self._binding = binding
-        self._prepared: dict[int, _Prepared] = {}  # by the identity of their flows
-        self._few = FewFlows(clock, self.bandwidth, self._say_demand, self._start_later)
-        self._many = ManyFlows(clock, self.bandwidth, self._say_demand, self._few.start)
+        self._prepared: dict[int, _PreparedFlow] = {}  # by id of the original flow
+        self._scalar_solver = ScalarSolver(
+            clock, self.bandwidth, self._report_cpu_demand, self._start_later
+        )
+        self._vector_solver = VectorSolver(
+            clock, self.bandwidth, self._report_cpu_demand, self._scalar_solver.start
+        )
 
     @property
-    def solved(self) -> int:
-        """Flows whose rates were computed, summed over all changes [1]."""
-        return self._few.solved + self._many.solved
+    def num_solved(self) -> int:
+        """The number of flow rates computed, summed over all changes."""
+        return self._scalar_solver.num_solved + self._vector_solver.num_solved
 
-    def start(  # noqa: PLR0913 - where it goes, and five options
+    def start(  # noqa: PLR0913 - two inputs and five options
         self,
         links: ArrayLike,
         sizes: ArrayLike,
@@ -92,172 +93,176 @@ class FluidNetwork:
         weight: Count = 1.0,
         latency: Seconds = 0.0,
         limit: BytesPerSecond = np.inf,
-        alone: Seconds = 0.0,
-        work: SecondsPerByte = 0.0,
+        uncontended_time: Seconds = 0.0,
+        cpu_per_byte: SecondsPerByte = 0.0,
     ) -> Any:
-        """An event that triggers when a job is done, with the time as value.
+        """Start a flow and return an event that triggers with its end time.
 
         Args:
-            links: that the job crosses, each once; none takes only the latency.
-            sizes: bytes on each link; links with 0 do not count [B].
-            weight: flows that the job stands for on its busiest link [1].
-            latency: before the first byte moves [s].
-            limit: of the job's rate on its busiest link [B/s].
-            alone: how long it moves if it meets nobody; 0 if that is not known [s].
-            work: that every byte on every link makes for processors [s/B].
+            links: Distinct links that it crosses. Without any, it takes only the latency.
+            sizes: Bytes on each link; links with 0 bytes are ignored.
+            weight: Number of messages that it represents on its busiest link.
+            limit: Maximum rate on its busiest link.
+            uncontended_time: Transfer time without contention; 0 if unknown.
+            cpu_per_byte: CPU time per byte and link.
         """
         link, size = np.asarray(links, np.int64), np.asarray(sizes, np.float64)
         size = np.broadcast_to(size, link.shape)
         if not (weight > 0 and latency >= 0 and limit > 0 and np.all(size >= 0)):
             raise ValueError("weight and limit must be above 0, latency and sizes at least 0")
-        job, largest = one_flow(link, size, weight)
-        return self._start(self._prepare(job, limit), largest, latency, alone, work)
+        flow, peak_bytes = build_single_flow(link, size, weight)
+        return self._start(
+            self._prepare(flow, limit), peak_bytes, latency, uncontended_time, cpu_per_byte
+        )
 
-    def start_flow(  # noqa: PLR0913 - what goes, and four options
+    def start_cached_flow(  # noqa: PLR0913 - two inputs and four options
         self,
-        job: Flows,
-        largest: Floats,
+        flow: Flows,
+        peak_bytes: FloatArray,
         *,
         latency: Seconds = 0.0,
-        limit: BytesPerSecond = np.inf,
-        alone: Seconds = 0.0,
-        work: SecondsPerByte = 0.0,
+        max_rate: BytesPerSecond = np.inf,
+        uncontended_time: Seconds = 0.0,
+        cpu_per_byte: SecondsPerByte = 0.0,
     ) -> Any:
-        """An event as of `start`, whose other arguments these are, for one flow.
+        """Like `start`, for a result of `build_single_flow` that is sent repeatedly.
 
-        Args:
-            job: of `one_flow`, as is its size, for what is sent again and again, always
-                with the same limit.
-            largest: bytes on its busiest link [B].
+        The flow is cached by identity, so `max_rate` must be the same in every call.
         """
-        prepared = self._prepared.get(id(job))
+        prepared = self._prepared.get(id(flow))
         if prepared is None:
-            prepared = self._prepare(job, limit)
-            self._prepared[id(job)] = prepared
-        return self._start(prepared, largest, latency, alone, work)
+            prepared = self._prepare(flow, max_rate)
+            self._prepared[id(flow)] = prepared
+        return self._start(prepared, peak_bytes, latency, uncontended_time, cpu_per_byte)
 
-    def lean(self, flows: Flows) -> Flows:
-        """Flows without the links that never hold them back."""
-        return flows if self._binding is None else self._binding.lean(flows)
+    def prune(self, flows: Flows) -> Flows:
+        """Return the flows without the links that can never limit them."""
+        return flows if self._binding is None else self._binding.prune(flows)
 
-    def _prepare(self, job: Flows, limit: BytesPerSecond) -> _Prepared:
-        flow, route = self.lean(job), None
-        if 0 < len(flow.link) <= MOST_LINKS:
-            (route,) = routes_of(flow, self.bandwidth, limit)
-        return _Prepared(job, flow, route, limit)
+    def _prepare(self, original: Flows, max_rate: BytesPerSecond) -> _PreparedFlow:
+        flow, route = self.prune(original), None
+        if 0 < len(flow.link) <= MAX_SCALAR_LINKS:
+            (route,) = build_flow_routes(flow, self.bandwidth, max_rate)
+        return _PreparedFlow(original, flow, route, max_rate)
 
     def _start(
         self,
-        job: _Prepared,
-        largest: Floats,
+        prepared: _PreparedFlow,
+        peak_bytes: FloatArray,
         latency: Seconds,
-        alone: Seconds,
-        work: SecondsPerByte,
+        uncontended_time: Seconds,
+        cpu_per_byte: SecondsPerByte,
     ) -> Any:
-        """An event as of `start`."""
         done = self.clock.event()
-        finish = partial(succeed, done, self.clock)
-        size = float(largest[0])
-        if job.route:
-            weight = float(job.flow.weight[0])
-            flow = Flow(job.route, size, finish, weight=weight, work=work)
-            self.start_one(flow, alone, latency)
+        finish = partial(trigger_done, done, self.clock)
+        size = float(peak_bytes[0])
+        if prepared.route:
+            weight = float(prepared.flow.weight[0])
+            flow = Flow(prepared.route, size, finish, weight=weight, cpu_per_byte=cpu_per_byte)
+            self.start_scalar_flow(flow, uncontended_time, latency)
             return done
 
-        def enter(_: Any) -> None:
-            now, link = self.clock.now, job.flow.link
+        def after_latency(_: Any) -> None:
+            now, link = self.clock.now, prepared.flow.link
             if not len(link):
                 finish(None)
-            elif alone > 0 and not (self._many.is_on(link) or self._few.is_on(link)):
-                uncontended = UncontendedJob(
-                    flow=job.flow,
+            elif uncontended_time > 0 and not (
+                self._vector_solver.uses_any(link) or self._scalar_solver.uses_any(link)
+            ):
+                uncontended = UncontendedFlow(
+                    flow=prepared.flow,
                     size=size,
-                    limit=job.limit,
-                    since=now,
-                    end=now + alone,
+                    max_rate=prepared.max_rate,
+                    start=now,
+                    end=now + uncontended_time,
                     done=done,
-                    work=work,
+                    cpu_per_byte=cpu_per_byte,
                 )
-                self._many.start_alone(uncontended)
+                self._vector_solver.start_uncontended(uncontended)
             else:
-                self.start_flows(job.flow, largest, finish, limit=job.limit, work=work)
+                self.start_flows(
+                    prepared.flow,
+                    peak_bytes,
+                    finish,
+                    max_rate=prepared.max_rate,
+                    cpu_per_byte=cpu_per_byte,
+                )
 
         if latency > 0:
-            self.clock.timeout(latency).callbacks.append(enter)
+            self.clock.timeout(latency).callbacks.append(after_latency)
         else:
-            enter(None)
+            after_latency(None)
         return done
 
     def start_flows(
         self,
         flows: Flows,
-        sizes: Floats,
+        sizes: FloatArray,
         on_end: OnEnd,
         *,
-        limit: BytesPerSecond = np.inf,
-        work: SecondsPerByte = 0.0,
+        max_rate: BytesPerSecond = np.inf,
+        cpu_per_byte: SecondsPerByte = 0.0,
     ) -> None:
-        """Start flows in this instant.
+        """Start a batch of flows now.
 
         Args:
-            flows: each with at least one link.
-            sizes: of each flow, above 0; infinite for one that never ends [B].
-            on_end: called with the places of those that end in one instant.
-            limit: of the rate of each flow [B/s].
-            work: that every byte on every link makes for processors [s/B].
+            flows: Flows with at least one link each.
+            sizes: Positive bytes of each flow; infinite for one that never ends.
+            on_end: Called with the indices of the flows that end in one instant.
         """
-        self._gather(flows.link)
-        self._many.start(flows, sizes, on_end, limit=limit, work=work)
+        self._move_to_vector_solver(flows.link)
+        self._vector_solver.start(
+            flows, sizes, on_end, max_rate=max_rate, cpu_per_byte=cpu_per_byte
+        )
 
-    def start_one(self, flow: Flow, alone: Seconds = 0.0, latency: Seconds = 0.0) -> None:
-        """Start a flow that is in plain numbers.
-
-        Args:
-            flow: that stands still.
-            alone: how long it moves if it meets nobody; 0 if that is not known [s].
-            latency: before it begins [s].
-        """
-        if self._many.num_hops or (latency and flow.work):
-            self._start_among(flow, alone, latency)
+    def start_scalar_flow(
+        self, flow: Flow, uncontended_time: Seconds = 0.0, latency: Seconds = 0.0
+    ) -> None:
+        """Start an inactive `Flow` after `latency`; see `start` for the arguments."""
+        if self._vector_solver.num_hops or (latency and flow.cpu_per_byte):
+            self._start_in_either_solver(flow, uncontended_time, latency)
         else:
-            self._few.start(flow, alone, latency)
+            self._scalar_solver.start(flow, uncontended_time, latency)
 
-    def _start_among(self, flow: Flow, alone: Seconds, latency: Seconds) -> None:
-        """Start a flow where others may be in arrays, or wait for its demand."""
+    def _start_in_either_solver(
+        self, flow: Flow, uncontended_time: Seconds, latency: Seconds
+    ) -> None:
+        """Start a flow that may meet vectorized flows or must delay its CPU demand."""
         links = flow.route.links
-        is_met = self._many.is_on(links)
-        if latency and (is_met or flow.work):
-            self._start_later(flow, alone, latency)
-        elif not is_met:
-            self._few.start(flow, alone, latency)
-        elif released := self._many.release(links):
-            for each in (*released, flow):
-                self._few.start(each)
+        meets_vector_flows = self._vector_solver.uses_any(links)
+        if latency and (meets_vector_flows or flow.cpu_per_byte):
+            self._start_later(flow, uncontended_time, latency)
+        elif not meets_vector_flows:
+            self._scalar_solver.start(flow, uncontended_time, latency)
+        elif released := self._vector_solver.release(links):
+            for scalar_flow in (*released, flow):
+                self._scalar_solver.start(scalar_flow)
         else:
-            self._gather(np.array(links))
-            self._many.take([flow])
+            self._move_to_vector_solver(np.array(links))
+            self._vector_solver.adopt([flow])
 
-    def _start_later(self, flow: Flow, alone: Seconds, latency: Seconds) -> None:
-        """Start a flow when its latency is over, whoever is there then."""
+    def _start_later(self, flow: Flow, uncontended_time: Seconds, latency: Seconds) -> None:
+        """Start a flow after its latency, with whichever solver has its links then."""
         timer = self.clock.timeout(latency)
-        timer.callbacks.append(lambda _: self.start_one(flow, alone))
+        timer.callbacks.append(lambda _: self.start_scalar_flow(flow, uncontended_time))
 
     def rates(self) -> list[BytesPerSecond]:
-        """Rate of every job that may share [B/s]."""
-        return [flow.rate for flow in self._few.flows()] + self._many.rates()
+        """Return the rate of every active flow, except uncontended vectorized ones."""
+        return [
+            flow.rate for flow in self._scalar_solver.active_flows()
+        ] + self._vector_solver.rates()
 
-    def carried(self) -> Floats:
-        """Bytes that every link has carried until now [B]."""
-        total = self._many.carried()
-        self._few.add_carried(total)
+    def bytes_carried(self) -> FloatArray:
+        """Return the bytes that each link has carried so far."""
+        total = self._vector_solver.bytes_carried()
+        self._scalar_solver.add_bytes_carried(total)
         return total
 
-    def _gather(self, links: Integers) -> None:
-        """Put flows in arrays that are connected to some links."""
-        if self._few.is_on(links):
-            self._many.take(self._few.release(links))
+    def _move_to_vector_solver(self, links: IntArray) -> None:
+        """Hand the scalar flows connected to `links` over to the vector solver."""
+        if self._scalar_solver.uses_any(links):
+            self._vector_solver.adopt(self._scalar_solver.release(links))
 
-    def _say_demand(self) -> None:
-        """Report the number of processors that all jobs keep busy now."""
-        if self.on_demand is not None:
-            self.on_demand(self._few.demand() + self._many.demand())
+    def _report_cpu_demand(self) -> None:
+        if self.on_cpu_demand is not None:
+            self.on_cpu_demand(self._scalar_solver.cpu_demand() + self._vector_solver.cpu_demand())

@@ -1,8 +1,8 @@
-"""Limits of a node that hold however many cables it has: TCP copies and PCIe slots.
+"""Bandwidth limits of a node that hold for any number of links: TCP and PCIe.
 
-Each limit is a pair of further links per node, one for each direction, numbered after
-those of the graph. Messages cross them at the sending and the receiving node. Cables
-keep their own rates, so that oversubscription and cross traffic act on those.
+Each limit adds two virtual links per node, one per direction, numbered after the graph's links.
+Messages cross them at the sending and the receiving node. Physical links keep their rates, so
+oversubscription and cross traffic still act on them.
 """
 
 from __future__ import annotations
@@ -16,37 +16,36 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from rehearsal.simulator.engines.network.router import Router
-from rehearsal.topologies.graphs.arrays import Floats, Integers
-from rehearsal.topologies.graphs.routes import Routes
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
+from rehearsal.topologies.graphs.routing import Routes
 from rehearsal.topologies.units import BytesPerSecond
 
 
 class HostLimits(NamedTuple):
-    """What a node sends, or receives, at most; infinite where cables bind first.
+    """The rate at which a node can send or receive; infinite if its links are slower.
 
     Fields:
-        per_node: endpoints of the graph that are one node [1].
-        total: of all messages [B/s].
-        collectives: of the messages of collectives [B/s].
+        total: Limit for all messages.
+        collectives: Limit for the messages of collectives.
     """
 
-    per_node: int = 1
+    endpoints_per_node: int = 1
     total: BytesPerSecond = inf
     collectives: BytesPerSecond = inf
 
-    def on(self, router: Router, *, is_collective: bool = False) -> Router:
-        """A graph with these limits, for collectives or for other messages."""
+    def apply_to(self, router: Router, *, is_collective: bool = False) -> Router:
+        """Return a router that enforces the limits for collectives or other messages."""
         if self.total == self.collectives == inf:
             return router
-        return _limited(router, self, is_collective)
+        return _cached_limited_router(router, self, is_collective)
 
 
 NO_LIMITS = HostLimits()
 
 
 @dataclass(frozen=True, eq=False)
-class _Limited:
-    """A router with the links of `HostLimits`."""
+class _HostLimitedRouter:
+    """A router with the virtual links of `HostLimits`."""
 
     graph: Router
     limits: HostLimits
@@ -58,7 +57,7 @@ class _Limited:
 
     @property
     def _num_nodes(self) -> int:
-        return -(-self.num_endpoints // self.limits.per_node)
+        return -(-self.num_endpoints // self.limits.endpoints_per_node)
 
     @property
     def _rates(self) -> list[BytesPerSecond]:
@@ -66,26 +65,30 @@ class _Limited:
         return [rate for rate in (limits.total, limits.collectives) if rate < inf]
 
     @cached_property
-    def bandwidth(self) -> Floats:
+    def bandwidth(self) -> FloatArray:
         return np.append(self.graph.bandwidth, np.repeat(self._rates, 2 * self._num_nodes))
 
     @cached_property
-    def representative(self) -> Integers:
-        added = np.arange(len(self.graph.bandwidth), len(self.bandwidth))
-        return np.append(self.graph.representative, added)
+    def representative(self) -> IntArray:
+        virtual_links = np.arange(len(self.graph.bandwidth), len(self.bandwidth))
+        return np.append(self.graph.representative, virtual_links)
 
     def routes(self, pairs: ArrayLike, *, bundled: bool = False) -> Routes:
         routes = self.graph.routes(pairs, bundled=bundled)
-        nodes = np.asarray(pairs, np.int64).reshape(-1, 2) // self.limits.per_node
-        count = len(self._rates) if self.is_collective else self.limits.total < inf
-        is_apart = nodes[:, 0] != nodes[:, 1]
-        blocks = self._num_nodes * np.arange(2 * count)
-        added = len(self.graph.bandwidth) + blocks + np.tile(nodes[is_apart], int(count))
-        places = np.repeat(routes.start[1:][is_apart], len(blocks))
+        nodes = np.asarray(pairs, np.int64).reshape(-1, 2) // self.limits.endpoints_per_node
+        num_limits = len(self._rates) if self.is_collective else self.limits.total < inf
+        is_inter_node = nodes[:, 0] != nodes[:, 1]
+        link_offsets = self._num_nodes * np.arange(2 * num_limits)
+        virtual_links = (
+            len(self.graph.bandwidth)
+            + link_offsets
+            + np.tile(nodes[is_inter_node], int(num_limits))
+        )
+        insert_at = np.repeat(routes.offsets[1:][is_inter_node], len(link_offsets))
         return Routes(
-            routes.start + len(blocks) * np.append(0, np.cumsum(is_apart)),
-            np.insert(routes.link, places, added.ravel()),
-            np.insert(routes.fraction, places, 1.0),
+            routes.offsets + len(link_offsets) * np.append(0, np.cumsum(is_inter_node)),
+            np.insert(routes.link, insert_at, virtual_links.ravel()),
+            np.insert(routes.fraction, insert_at, 1.0),
             routes.latency,
         )
 
@@ -93,10 +96,12 @@ class _Limited:
         return self.graph.describe()
 
     def link_name(self, link: int) -> str:
-        added = link - len(self.graph.bandwidth)
-        if added < 0:
+        virtual_index = link - len(self.graph.bandwidth)
+        if virtual_index < 0:
             return self.graph.link_name(link)
-        return f"host of node {added % self._num_nodes}"
+        return f"host of node {virtual_index % self._num_nodes}"
 
 
-_limited = lru_cache(maxsize=4)(_Limited)  # all traffic shares its arrays
+_cached_limited_router = lru_cache(maxsize=4)(
+    _HostLimitedRouter
+)  # all traffic shares one router's arrays

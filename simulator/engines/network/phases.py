@@ -1,4 +1,7 @@
-"""Phases: a round with its repetitions as one job on the network."""
+"""Phases: a round of messages and its repetitions, collapsed into one fluid flow.
+
+Throughout, `bandwidth` is per link and `max_flow_rate` limits a single message.
+"""
 
 from __future__ import annotations
 
@@ -8,298 +11,282 @@ from functools import cached_property
 
 import numpy as np
 
-from rehearsal.simulator.engines.network.fair import Flows
-from rehearsal.simulator.engines.network.jobs import limited_rates, one_flow, subset
+from rehearsal.simulator.engines.network.fair_rates import Flows
+from rehearsal.simulator.engines.network.flow_table import (
+    build_single_flow,
+    capped_fair_rates,
+    select_flows,
+)
 from rehearsal.simulator.engines.network.routed_messages import RoutedRound
-from rehearsal.topologies.graphs.arrays import Floats, Integers, renumbered, sums
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, factorize, segment_sum
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
 
-_SAME = 2.0**-40  # what differs by less does so by rounding
-_MANY, _CLOSE = 2_000, 1e-3  # messages that are not simulated for so small a gain
+_TOLERANCE = 2.0**-40  # smaller relative differences are rounding errors
+_MANY_MESSAGES, _LOOSE_TOLERANCE = 2_000, 1e-3  # large rounds accept looser bounds
 
 
 @dataclass(frozen=True, eq=False)
-class Phase:
-    """One job, and how long it takes alone.
+class FlowPhase:
+    """One fluid flow and its uncontended time.
 
     Fields:
-        link: that it crosses.
-        share: of the bytes of its busiest link, on each link [1].
-        size: bytes on its busiest link [B].
-        weight: messages on its busiest link [1].
-        latency: of all repetitions [s].
-        limit: of its rate on the busiest link [B/s].
-        transfer: alone on the network, latency apart [s].
+        fraction: Bytes on each link relative to the busiest link.
+        size, weight, max_rate: Bytes, messages and rate limit on the busiest link.
+        latency: Total over all repetitions.
+        transfer_time: Uncontended time without the latency.
     """
 
-    link: Integers
-    share: Floats
+    link: IntArray
+    fraction: FloatArray
     size: Bytes
     weight: Count
     latency: Seconds
-    limit: BytesPerSecond
-    transfer: Seconds
+    max_rate: BytesPerSecond
+    transfer_time: Seconds
 
     @cached_property
-    def flow(self) -> tuple[Flows, Floats]:
-        """The job as a flow, with the bytes of its busiest link [B]."""
-        return one_flow(self.link, self.size * self.share, self.weight)
+    def flow(self) -> tuple[Flows, FloatArray]:
+        """The phase as a flow, with the bytes on its busiest link."""
+        return build_single_flow(self.link, self.size * self.fraction, self.weight)
 
     def time(self) -> Seconds:
-        """Uncontended time [s]."""
-        return self.latency + self.transfer
+        """Return the uncontended time."""
+        return self.latency + self.transfer_time
 
-    def repeats(self, other: Phase) -> bool:
-        """Whether it treats the links as another does, however long."""
-        if (self.weight, self.limit) != (other.weight, other.limit):
+    def has_same_footprint(self, other: FlowPhase) -> bool:
+        """Return whether both phases load the links alike, regardless of duration."""
+        if (self.weight, self.max_rate) != (other.weight, other.max_rate):
             return False
         if not np.array_equal(self.link, other.link):
             return False
-        return bool(np.all(np.abs(self.share - other.share) <= _SAME))
+        return bool(np.all(np.abs(self.fraction - other.fraction) <= _TOLERANCE))
 
 
-def even_phase(round_: RoutedRound, bandwidth: Floats, flow_limit: BytesPerSecond) -> Phase | None:
-    """A round as a job, or None if its messages do not go and end together.
-
-    Args:
-        round_: with its repetitions.
-        bandwidth: of every link [B/s].
-        flow_limit: of the rate of one message [B/s].
-    """
-    if not is_one(round_.latency) or not end_together(round_, bandwidth, flow_limit):
+def even_phase(
+    round_: RoutedRound, bandwidth: FloatArray, max_flow_rate: BytesPerSecond
+) -> FlowPhase | None:
+    """Collapse a round whose messages start and end together; None for others."""
+    if not are_all_close(round_.latency) or not messages_end_together(
+        round_, bandwidth, max_flow_rate
+    ):
         return None
-    least = float(round_.size.max()) / flow_limit
-    time = _longest(round_, bandwidth, flow_limit)
-    return _phase(round_, float(round_.latency.max()), time, least)
+    min_time = float(round_.size.max()) / max_flow_rate
+    time = _max_transfer_time(round_, bandwidth, max_flow_rate)
+    return _build_phase(round_, float(round_.latency.max()), time, min_time)
 
 
-def end_together(round_: RoutedRound, bandwidth: Floats, flow_limit: BytesPerSecond) -> bool:
-    """Whether the messages of a round take equally long if all move at once.
+def messages_end_together(
+    round_: RoutedRound, bandwidth: FloatArray, max_flow_rate: BytesPerSecond
+) -> bool:
+    """Return whether a round's messages take equally long when sent at once.
 
-    Messages of one size do if each crosses a link that is as busy as the busiest, so
-    their rates need not be solved for.
+    Equal-sized messages do if each crosses a link as busy as the busiest, which needs no solving.
     """
-    if not is_one(round_.size):
-        return is_one(_transfer_times(round_, bandwidth, flow_limit))
-    start, link = round_.flows[:2]
-    if not np.diff(start).all():
+    if not are_all_close(round_.size):
+        return are_all_close(_transfer_times(round_, bandwidth, max_flow_rate))
+    offsets, link = round_.flows[:2]
+    if not np.diff(offsets).all():
         return not len(link)
-    longest = _longest(round_, bandwidth, flow_limit) * (1 - _SAME)
+    max_time = _max_transfer_time(round_, bandwidth, max_flow_rate) * (1 - _TOLERANCE)
     load = round_.load
-    is_full = np.zeros(load.link[-1] + 1, bool)
-    is_full[load.link] = load.size / bandwidth[load.link] >= longest
-    is_limited = round_.size[0] / flow_limit >= longest
-    return bool(is_limited or np.logical_or.reduceat(is_full[link], start[:-1]).all())
+    is_bottleneck = np.zeros(load.link[-1] + 1, bool)
+    is_bottleneck[load.link] = load.size / bandwidth[load.link] >= max_time
+    is_rate_capped = round_.size[0] / max_flow_rate >= max_time
+    return bool(is_rate_capped or np.logical_or.reduceat(is_bottleneck[link], offsets[:-1]).all())
 
 
-def _longest(round_: RoutedRound, bandwidth: Floats, flow_limit: BytesPerSecond) -> Seconds:
-    """Transfer time of the slowest message if all of a round move at once [s]."""
-    if not is_one(round_.size):
-        return float(_transfer_times(round_, bandwidth, flow_limit).max())
+def _max_transfer_time(
+    round_: RoutedRound, bandwidth: FloatArray, max_flow_rate: BytesPerSecond
+) -> Seconds:
+    """Return the transfer time of a round's slowest message when all run at once."""
+    if not are_all_close(round_.size):
+        return float(_transfer_times(round_, bandwidth, max_flow_rate).max())
     if not len(round_.flows.link):
         return 0.0
-    return max(_busiest_time(round_, bandwidth), float(round_.size[0]) / flow_limit)
+    return max(_bottleneck_time(round_, bandwidth), float(round_.size[0]) / max_flow_rate)
 
 
-def _busiest_time(round_: RoutedRound, bandwidth: Floats) -> Seconds:
-    """Time that the busiest link needs for one repetition of a round [s]."""
+def _bottleneck_time(round_: RoutedRound, bandwidth: FloatArray) -> Seconds:
+    """Return the time that the busiest link needs for one repetition of a round."""
     load = round_.load
     return float((load.size / bandwidth[load.link]).max(initial=0.0))
 
 
 def uniform_phase(
-    round_: RoutedRound, bandwidth: Floats, flow_limit: BytesPerSecond
-) -> Phase | None:
-    """A round of messages of one size and latency as a job; None for other rounds.
+    round_: RoutedRound, bandwidth: FloatArray, max_flow_rate: BytesPerSecond
+) -> FlowPhase | None:
+    """Collapse a round with one message size and latency; None for others.
 
-    Its busiest link sets the pace; see `paced_phase`.
+    The busiest link sets the time; see `lockstep_phase`.
     """
-    if not (is_one(round_.size) and is_one(round_.latency)):
+    if not (are_all_close(round_.size) and are_all_close(round_.latency)):
         return None
-    time = _longest(round_, bandwidth, flow_limit)
-    return _phase(round_, float(round_.latency[0]), time, time)
+    time = _max_transfer_time(round_, bandwidth, max_flow_rate)
+    return _build_phase(round_, float(round_.latency[0]), time, time)
 
 
 def staggered_time(
-    round_: RoutedRound, bandwidth: Floats, flow_limit: BytesPerSecond
+    round_: RoutedRound, bandwidth: FloatArray, max_flow_rate: BytesPerSecond
 ) -> Seconds | None:
-    """Time of a round's equal messages, sent once [s]; None if bounds leave it open.
+    """Return the time of one round of equal messages; None if the bounds disagree.
 
-    A link is done no sooner than its least latency plus its bytes / bandwidth. No
-    message is slower than its fair share with all at once, so all are done by the
-    greatest latency plus bytes / bandwidth of some link. The two agree if the messages
-    of the decisive link have equally many hops, and are close if messages are long.
-
-    Source: derived above.
+    A link finishes no sooner than its lowest latency plus bytes / bandwidth. No message is slower
+    than its fair rate with all active, so all finish by some link's highest latency plus bytes /
+    bandwidth. The bounds agree if the messages on the decisive link have equal hop counts, and are
+    close for large messages.
     """
-    start, link = round_.flows[:2]
-    if not is_one(round_.size) or not len(link) or flow_limit < np.inf:
+    offsets, link = round_.flows[:2]
+    if not are_all_close(round_.size) or not len(link) or max_flow_rate < np.inf:
         return None
     load = round_.load
-    latency = np.repeat(round_.latency, np.diff(start))
-    first, last = np.full(load.link[-1] + 1, np.inf), np.zeros(load.link[-1] + 1)
-    np.minimum.at(first, link, latency)
-    np.maximum.at(last, link, latency)
-    transfer = load.size / bandwidth[load.link]
-    lower, upper = ((each[load.link] + transfer).max() for each in (first, last))
-    tolerance = _CLOSE if len(round_.size) > _MANY else _SAME
+    latency = np.repeat(round_.latency, np.diff(offsets))
+    min_latency, max_latency = np.full(load.link[-1] + 1, np.inf), np.zeros(load.link[-1] + 1)
+    np.minimum.at(min_latency, link, latency)
+    np.maximum.at(max_latency, link, latency)
+    transfer_time = load.size / bandwidth[load.link]
+    lower, upper = (
+        (link_latency[load.link] + transfer_time).max()
+        for link_latency in (min_latency, max_latency)
+    )
+    tolerance = _LOOSE_TOLERANCE if len(round_.size) > _MANY_MESSAGES else _TOLERANCE
     if upper - lower > upper * tolerance:
         return None
     return float(max(upper, round_.latency.max()))
 
 
-def paced_phase(round_: RoutedRound, bandwidth: Floats, flow_limit: BytesPerSecond) -> Phase | None:
-    """A round that is all there is as a job, or None if that is not exact.
+def lockstep_phase(
+    round_: RoutedRound, bandwidth: FloatArray, max_flow_rate: BytesPerSecond
+) -> FlowPhase | None:
+    """Collapse the only round of a collective; None if that would not be exact.
 
-    If no message slows another, each always takes the same time, and all wait, by way
-    of their neighbours, for the one that takes longest: n repetitions take n times as
-    long as that one, from the first on, however far the others run ahead.
+    If no message slows another, each always takes the same time, and all wait through their
+    neighbours for the slowest. So n repetitions take n times as long as that message, however far
+    the others run ahead.
 
-    So it is where messages do slow each other but are equal in size and latency. The
-    least rate of all, r, is that of the messages on some link that is full. Each pair
-    has one message under way at most, so no link is ever more crowded than when all
-    move at once, and no message is ever slower than r. Hence at the end of a turn of
-    the slowest everyone is ready, and they begin the next one together, at r again.
-
-    Args:
-        round_: with its repetitions.
-        bandwidth: of every link [B/s].
-        flow_limit: of the rate of one message [B/s].
-
-    Source: derived above; the longest chain of messages has n of the longest.
+    The same holds with contention if all messages have one size and latency. The lowest rate r is
+    that on some saturated link. Each pair has at most one message in flight, so no link is busier
+    than when all send at once, and no message is slower than r. When the slowest finish a
+    repetition, all are thus ready and start the next one together.
     """
-    if uniform := uniform_phase(round_, bandwidth, flow_limit):
+    if uniform := uniform_phase(round_, bandwidth, max_flow_rate):
         return uniform
-    times = _transfer_times(round_, bandwidth, flow_limit)
-    alone = np.zeros(len(times))
-    owner = np.repeat(np.arange(len(times)), np.diff(round_.flows.start))
-    hop_times = round_.size[owner] * round_.flows.share / bandwidth[round_.flows.link]
-    np.maximum.at(alone, owner, hop_times)
-    np.maximum(alone, round_.size / flow_limit, out=alone, where=alone > 0)
-    if np.any(times - alone > times * _SAME):
+    times = _transfer_times(round_, bandwidth, max_flow_rate)
+    uncontended_times = np.zeros(len(times))
+    message_index = np.repeat(np.arange(len(times)), np.diff(round_.flows.offsets))
+    hop_times = round_.size[message_index] * round_.flows.fraction / bandwidth[round_.flows.link]
+    np.maximum.at(uncontended_times, message_index, hop_times)
+    np.maximum(
+        uncontended_times,
+        round_.size / max_flow_rate,
+        out=uncontended_times,
+        where=uncontended_times > 0,
+    )
+    if np.any(times - uncontended_times > times * _TOLERANCE):
         return None
     slowest = int((round_.latency + times).argmax())
     time = float(times[slowest])
-    return _phase(round_, float(round_.latency[slowest]), time, time)
+    return _build_phase(round_, float(round_.latency[slowest]), time, time)
 
 
-def _transfer_times(round_: RoutedRound, bandwidth: Floats, flow_limit: BytesPerSecond) -> Floats:
-    """Time of each message if all of a round move at once [s].
-
-    Args:
-        round_: with its messages.
-        bandwidth: of every link [B/s].
-        flow_limit: of the rate of one message [B/s].
-    """
+def _transfer_times(
+    round_: RoutedRound, bandwidth: FloatArray, max_flow_rate: BytesPerSecond
+) -> FloatArray:
+    """Return the transfer time of each message when all of a round run at once."""
     times = np.zeros(len(round_.size))
-    moving = np.flatnonzero(np.diff(round_.flows.start))
-    if len(moving):
-        is_all = len(moving) == len(times)
-        flows = round_.flows if is_all else subset(round_.flows, moving)
-        limits = np.full(len(moving), flow_limit)
-        rates = limited_rates(flows, limits, bandwidth)
-        times[moving] = round_.size[moving] / rates
+    routed = np.flatnonzero(np.diff(round_.flows.offsets))
+    if len(routed):
+        is_all = len(routed) == len(times)
+        flows = round_.flows if is_all else select_flows(round_.flows, routed)
+        max_rates = np.full(len(routed), max_flow_rate)
+        rates = capped_fair_rates(flows, max_rates, bandwidth)
+        times[routed] = round_.size[routed] / rates
     return times
 
 
-def is_one(values: Floats) -> bool:
-    """Whether values differ by no more than rounding."""
-    return bool(values.max() - values.min() <= values.max() * _SAME)
+def are_all_close(values: FloatArray) -> bool:
+    """Return whether values differ only by rounding errors."""
+    return bool(values.max() - values.min() <= values.max() * _TOLERANCE)
 
 
-def paced_time(round_: RoutedRound, bandwidth: Floats) -> Seconds:
-    """A round's longest latency plus the time of its busiest link [s]."""
-    return float(round_.latency.max(initial=0.0)) + _busiest_time(round_, bandwidth)
+def bottleneck_round_time(round_: RoutedRound, bandwidth: FloatArray) -> Seconds:
+    """Return a round's highest latency plus the time of its busiest link."""
+    return float(round_.latency.max(initial=0.0)) + _bottleneck_time(round_, bandwidth)
 
 
-def timed_phase(round_: RoutedRound, bandwidth: Floats, time: Seconds) -> Phase:
-    """A round as a job of a given length.
+def timed_phase(round_: RoutedRound, bandwidth: FloatArray, time: Seconds) -> FlowPhase:
+    """Collapse a round, given the uncontended `time` of one repetition."""
+    # Messages with a lower latency already send before the last one starts.
+    busy_time = _bottleneck_time(round_, bandwidth)
+    latency = max(min(float(round_.latency.max()), time - busy_time), 0.0)
+    return _build_phase(round_, latency, time - latency, time - latency)
 
-    Args:
-        round_: with its repetitions.
-        bandwidth: of every link [B/s].
-        time: of one repetition alone [s].
+
+def _build_phase(
+    round_: RoutedRound, latency: Seconds, transfer_time: Seconds, min_time: Seconds
+) -> FlowPhase:
+    """Collapse a round, given the times of one repetition.
+
+    `min_time` bounds the transfer time from below, however fast the links are.
     """
-    # Those that start early have moved before the last one starts.
-    moving = _busiest_time(round_, bandwidth)
-    latency = max(min(float(round_.latency.max()), time - moving), 0.0)
-    return _phase(round_, latency, time - latency, time - latency)
-
-
-def _phase(round_: RoutedRound, latency: Seconds, transfer: Seconds, least: Seconds) -> Phase:
-    """A round as a job.
-
-    Args:
-        round_: with its repetitions.
-        latency: of one repetition [s].
-        transfer: of one repetition, alone on the network [s].
-        least: that one repetition takes on whatever links [s].
-    """
-    link, size, flows = round_.load
-    largest = float(size.max(initial=0.0))
-    return Phase(
+    link, size, num_messages = round_.load
+    peak_bytes = float(size.max(initial=0.0))
+    return FlowPhase(
         link=link,
-        share=size / largest if len(link) else size,
-        size=largest * round_.count,
-        weight=float(flows[size.argmax()]) if len(link) else 1.0,
+        fraction=size / peak_bytes if len(link) else size,
+        size=peak_bytes * round_.count,
+        weight=float(num_messages[size.argmax()]) if len(link) else 1.0,
         latency=latency * round_.count,
-        limit=largest / least if least > 0 else np.inf,
-        transfer=transfer * round_.count,
+        max_rate=peak_bytes / min_time if min_time > 0 else np.inf,
+        transfer_time=transfer_time * round_.count,
     )
 
 
-def summed(loads: Sequence[tuple[Integers, Floats]]) -> tuple[Integers, Floats]:
-    """Links that any of some loads is on, and the sum on each."""
-    none = np.zeros(0, np.int64)
-    link, of = renumbered(np.concatenate([none, *(link for link, _ in loads)]))
+def sum_link_loads(loads: Sequence[tuple[IntArray, FloatArray]]) -> tuple[IntArray, FloatArray]:
+    """Sum `(links, bytes)` pairs; return the links in use and the total on each."""
+    no_links = np.zeros(0, np.int64)
+    link, link_index = factorize(np.concatenate([no_links, *(link for link, _ in loads)]))
     sizes = np.concatenate([np.zeros(0), *(size for _, size in loads)])
-    return link, sums(of, sizes, len(link))
+    return link, segment_sum(link_index, sizes, len(link))
 
 
-def whole_phase(rounds: Sequence[Phase], bandwidth: Floats, time: Seconds) -> Phase:
-    """A whole collective as one job, which uses each link at its mean rate.
-
-    Args:
-        rounds: of the collective.
-        bandwidth: of every link [B/s].
-        time: that it takes alone [s].
-    """
-    link, size = summed([(each.link, each.size * each.share) for each in rounds])
-    largest = float(size.max(initial=0.0))
-    if not largest:
-        return Phase(link, size, 0.0, 1.0, time, np.inf, 0.0)
-    moving = float((size / bandwidth[link]).max())
-    latency = max(min(sum(each.latency for each in rounds), time - moving), 0.0)
-    # Against other flows it counts as its messages in flight on its busiest link.
-    most = link[size.argmax()]
-    shares = [float(each.share[each.link == most].sum()) for each in rounds]
+def collapse_phases(phases: Sequence[FlowPhase], bandwidth: FloatArray, time: Seconds) -> FlowPhase:
+    """Collapse phases into one flow that takes `time` and loads each link evenly."""
+    link, size = sum_link_loads([(phase.link, phase.size * phase.fraction) for phase in phases])
+    peak_bytes = float(size.max(initial=0.0))
+    if not peak_bytes:
+        return FlowPhase(link, size, 0.0, 1.0, time, np.inf, 0.0)
+    busy_time = float((size / bandwidth[link]).max())
+    latency = max(min(sum(phase.latency for phase in phases), time - busy_time), 0.0)
+    # Its weight is the mean number of messages in flight on its busiest link.
+    busiest_link = link[size.argmax()]
+    fractions = [float(phase.fraction[phase.link == busiest_link].sum()) for phase in phases]
     weight = sum(
-        each.weight * share * each.size * share / largest
-        for each, share in zip(rounds, shares, strict=True)
+        phase.weight * fraction * phase.size * fraction / peak_bytes
+        for phase, fraction in zip(phases, fractions, strict=True)
     )
-    return Phase(
+    return FlowPhase(
         link=link,
-        share=size / largest,
-        size=largest,
+        fraction=size / peak_bytes,
+        size=peak_bytes,
         weight=weight,
         latency=latency,
-        limit=largest / (time - latency),
-        transfer=time - latency,
+        max_rate=peak_bytes / (time - latency),
+        transfer_time=time - latency,
     )
 
 
-def merged(phases: Sequence[Phase]) -> tuple[Phase, ...]:
-    """Phases with those in a row that treat the links alike as one."""
-    result: list[Phase] = []
+def merge_similar_phases(phases: Sequence[FlowPhase]) -> tuple[FlowPhase, ...]:
+    """Merge consecutive phases that load the links alike."""
+    merged: list[FlowPhase] = []
     for phase in phases:
-        if result and phase.repeats(result[-1]):
-            last = result[-1]
-            result[-1] = replace(
+        if merged and phase.has_same_footprint(merged[-1]):
+            last = merged[-1]
+            merged[-1] = replace(
                 last,
                 size=last.size + phase.size,
                 latency=last.latency + phase.latency,
-                transfer=last.transfer + phase.transfer,
+                transfer_time=last.transfer_time + phase.transfer_time,
             )
         else:
-            result.append(phase)
-    return tuple(result)
+            merged.append(phase)
+    return tuple(merged)

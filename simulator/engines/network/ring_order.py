@@ -1,17 +1,15 @@
-"""The order of a ring on a graph: which host sends to which, so that no link is hot.
+"""Find the order of a ring's hosts that minimizes the load on its busiest link.
 
-In a ring every host sends as much to the next. The busiest link sets the pace, so an
-order is worth the time per byte of its worst link, and among equals the sum over all
-links, the way its bytes have to go.
+Every host sends the same amount to the next, so the busiest link sets the time. An order costs the
+time per byte of that link, with the sum over all links as tie-breaker. Internally an order is a row
+of indices into the ring's hosts.
 
-Up to 8 hosts all orders are tried. Beyond, orders that suit the kind of network are
-compared with the given one, which is kept unless one is better: by number; along a
-snake through a grid; to the nearest host not yet visited; node by node where there are
-several devices in each. Up to 64 hosts the best of these is improved by 2-opt, which
-turns a part of the ring around wherever that helps. That is no proof of the best.
+Up to 8 hosts, all orders are tried. Beyond that, the initial order is kept unless a heuristic beats
+it: by host number, a snake through a grid, nearest neighbour, or node by node. Up to 64 hosts,
+2-opt then improves the best one, without proving it optimal.
 
-A healthy Clos network needs no search: a ring in the order of host numbers enters and
-leaves each leaf and each pod once, which is the least that any ring can do.
+A healthy Clos network needs no search. A ring in host order enters and leaves each leaf and pod
+once, which is the minimum.
 """
 
 from __future__ import annotations
@@ -23,216 +21,208 @@ from functools import lru_cache
 import numpy as np
 
 from rehearsal.simulator.engines.network.ring_search import (
-    Costs,
-    Hops,
-    Search,
-    nearest_walks,
-    turned,
+    RingCosts,
+    RingHops,
+    RingSearch,
+    nearest_neighbour_tours,
+    rotate_to_zero,
 )
 from rehearsal.simulator.engines.network.router import Router
-from rehearsal.topologies.graphs.arrays import Integers, grouped
-from rehearsal.topologies.graphs.layouts import Tiers
+from rehearsal.topologies.cluster_graph import ClusterGraph, single_node_network
+from rehearsal.topologies.graphs.layouts import ClosLayout
 from rehearsal.topologies.graphs.network import Network
-from rehearsal.topologies.graphs.paths import host_hops
-from rehearsal.topologies.graphs.wiring import Wiring
-from rehearsal.topologies.machine import Machine, alone
+from rehearsal.topologies.graphs.ragged_arrays import IntArray, group_by_key
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork
+from rehearsal.topologies.graphs.shortest_paths import host_hop_matrix
 
-MAX_EXACT = 8
-MAX_SEARCHED = 64
-_MAX_NEAREST = 1_100  # hosts of which all distances are found
+MAX_EXHAUSTIVE_HOSTS = 8
+MAX_TWO_OPT_HOSTS = 64
+_MAX_GREEDY_HOSTS = 1_100  # needs all pairwise distances
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RingOrder:
-    """An order of hosts around a ring.
+    """An order of hosts around a ring; the last sends to the first.
 
     Fields:
-        hosts: in order; the last sends to the first.
-        load: seconds that the worst link needs for each byte a host sends [s/B].
-        given_load: the same for the order that was given [s/B].
-        is_exact: whether no order is better.
+        load: Time of the busiest link per byte that each host sends [s/B].
+        initial_load: The same for the order that was passed in [s/B].
     """
 
     hosts: tuple[int, ...]
     load: float
-    given_load: float
-    is_exact: bool
+    initial_load: float
+    is_optimal: bool
 
 
 def ring_load(router: Router, hosts: Sequence[int]) -> float:
-    """Time per byte of the worst link of a ring in this order [s/B].
+    """Return the time per byte of the busiest link of a ring in this order [s/B].
 
     load = max over links of Σ fraction of each hop's bytes ÷ bandwidth
 
-    Args:
-        router: links and routes.
-        hosts: endpoints in order; the last sends to the first.
-
     Assumes: every host sends the same amount at the same time.
-
-    Source: derived above.
     """
-    return _loads(router, np.array(hosts, np.int64)[None])[0]
+    return _bottleneck_loads(router, np.array(hosts, np.int64)[None])[0]
 
 
 def best_ring_order(router: Router, hosts: Sequence[int]) -> RingOrder:
-    """The best order found for a ring; it begins with the first host.
+    """Return the best ring order found, starting at the first of `hosts`.
 
-    Args:
-        router: links and routes; of a `Wiring` or `Machine` the shape is used too.
-        hosts: endpoints that take part, each once, in the order to beat.
+    The order of `hosts` is kept unless another is better.
     """
-    return _best_order(router, tuple(hosts))
+    return _cached_best_order(router, tuple(hosts))
 
 
 @lru_cache(maxsize=256)
-def _best_order(router: Router, hosts: tuple[int, ...]) -> RingOrder:
-    """Kept for other plans on the same graph, such as the layouts of a search."""
+def _cached_best_order(router: Router, hosts: tuple[int, ...]) -> RingOrder:
+    """Search once for all plans on the same graph, such as the layouts of a search."""
     ring = np.array(hosts, np.int64)
-    if len(ring) <= MAX_EXACT:
-        order = _searched(Search(router, hosts), ())
+    if len(ring) <= MAX_EXHAUSTIVE_HOSTS:
+        order = _run_search(RingSearch(router, hosts), ())
     else:
-        suited = (np.arange(len(ring)), *_suited(router, ring))
-        orders = np.array(list({each.tobytes(): each for each in suited}.values()))
-        if len(ring) <= MAX_SEARCHED and not _is_healthy_clos(router):
-            order = _searched(Search(router, hosts), tuple(map(tuple, orders.tolist())))
+        heuristic_orders = (np.arange(len(ring)), *_iter_heuristic_orders(router, ring))
+        orders = np.array(
+            list({candidate.tobytes(): candidate for candidate in heuristic_orders}.values())
+        )
+        if len(ring) <= MAX_TWO_OPT_HOSTS and not _is_healthy_clos(router):
+            order = _run_search(RingSearch(router, hosts), tuple(map(tuple, orders.tolist())))
         else:
-            order = orders[_costs(router, ring[orders]).best() if len(orders) > 1 else 0]
-    load, given_load = _loads(router, np.stack([ring[order], ring]))
+            order = orders[_order_costs(router, ring[orders]).argmin() if len(orders) > 1 else 0]
+    load, initial_load = _bottleneck_loads(router, np.stack([ring[order], ring]))
     return RingOrder(
         hosts=tuple(ring[order].tolist()),
         load=load,
-        given_load=given_load,
-        is_exact=len(ring) <= MAX_EXACT,
+        initial_load=initial_load,
+        is_optimal=len(ring) <= MAX_EXHAUSTIVE_HOSTS,
     )
 
 
 @lru_cache(maxsize=64)
 def common_ring_order(router: Router, rings: tuple[tuple[int, ...], ...]) -> list[RingOrder]:
-    """Orders of many rings of one shape, from a search for the first alone.
+    """Order many rings of one shape with a search for only the first.
 
-    All take the first's order of places, unless they load the links less as given.
-    Loads are those of all rings at once.
-
-    Args:
-        router: links and routes.
-        rings: their endpoints, in the order to beat.
+    All rings take the first's permutation unless their initial order is better. Loads are those of
+    all rings at once.
     """
-    given = np.array(rings, np.int64)
-    places = {host: place for place, host in enumerate(rings[0])}
-    moved = given[:, [places[host] for host in _best_order(router, rings[0]).hosts]]
-    orders = given[None] if np.array_equal(moved, given) else np.stack([given, moved])
-    costs = _costs(router, orders)
-    best = costs.best()
-    load, given_load = (_rounded(costs.busiest[each]) for each in (best, 0))
+    initial = np.array(rings, np.int64)
+    index_by_host = {host: index for index, host in enumerate(rings[0])}
+    reordered = initial[
+        :, [index_by_host[host] for host in _cached_best_order(router, rings[0]).hosts]
+    ]
+    orders = initial[None] if np.array_equal(reordered, initial) else np.stack([initial, reordered])
+    costs = _order_costs(router, orders)
+    best = costs.argmin()
+    load, initial_load = (_round_load(costs.busiest[order_index]) for order_index in (best, 0))
     return [
-        RingOrder(hosts=tuple(hosts), load=load, given_load=given_load, is_exact=False)
+        RingOrder(hosts=tuple(hosts), load=load, initial_load=initial_load, is_optimal=False)
         for hosts in orders[best].tolist()
     ]
 
 
 def _is_healthy_clos(router: Router) -> bool:
-    """Whether the graph acts as a tree of switches, inside nodes and between them."""
-    if isinstance(router, Machine):
+    """Return whether the graph acts as a tree of switches, within and across nodes."""
+    if isinstance(router, ClusterGraph):
         node = router.node.network
         is_star = node.num_switches == 1 and node.num_links == 2 * node.num_hosts
-        return is_star and _is_healthy_clos(router.wiring)
+        return is_star and _is_healthy_clos(router.inter_node)
     return (
-        isinstance(router, Wiring)
-        and isinstance(router.network.layout, Tiers)
+        isinstance(router, RoutedNetwork)
+        and isinstance(router.network.layout, ClosLayout)
         and router.spread == "split"
-        and not (router.failed or router.network.slowed)
+        and not (router.failed or router.network.degraded_links)
     )
 
 
 @lru_cache(maxsize=16)
-def _searched(search: Search, suited: tuple[tuple[int, ...], ...]) -> Integers:
-    """The best of all orders, or the best found from some that suit the network."""
-    if not suited:
-        return search.exact()
-    return search.improved(np.concatenate([np.array(suited), search.nearest()]))
+def _run_search(search: RingSearch, initial_orders: tuple[tuple[int, ...], ...]) -> IntArray:
+    """Try all orders, or improve the `initial_orders` if there are any."""
+    if not initial_orders:
+        return search.exhaustive()
+    return search.two_opt(np.concatenate([np.array(initial_orders), search.greedy_orders()]))
 
 
-def _loads(router: Router, orders: Integers) -> list[float]:
-    return [_rounded(load) for load in _costs(router, orders).busiest]
+def _bottleneck_loads(router: Router, orders: IntArray) -> list[float]:
+    return [_round_load(load) for load in _order_costs(router, orders).busiest]
 
 
-def _rounded(load: float) -> float:
-    """The number that a sum of fractions means."""
+def _round_load(load: float) -> float:
+    """Remove the rounding noise from a sum of fractions."""
     return float(f"{load:.12g}")
 
 
-def _costs(router: Router, orders: Integers) -> Costs:
-    """Costs of orders, each a row of hosts, or a row for each of several rings."""
-    ends = np.stack([orders, np.roll(orders, -1, axis=-1)], -1)
-    places = np.arange(orders.size).reshape(len(orders), -1)
-    return Hops(router, ends.reshape(-1, 2)).costs(places)
+def _order_costs(router: Router, orders: IntArray) -> RingCosts:
+    """Return the cost of each order: a row of hosts, or one row per concurrent ring."""
+    endpoint_pairs = np.stack([orders, np.roll(orders, -1, axis=-1)], -1)
+    hop_indices = np.arange(orders.size).reshape(len(orders), -1)
+    return RingHops(router, endpoint_pairs.reshape(-1, 2)).costs(hop_indices)
 
 
-def _suited(router: Router, ring: Integers) -> Iterator[Integers]:
-    """Orders of places that suit a kind of network; they begin with place 0."""
-    yield turned(np.argsort(ring, kind="stable"))
-    if isinstance(router, Machine):
-        yield from _node_by_node(router, ring)
-    if not isinstance(router, Wiring):
+def _iter_heuristic_orders(router: Router, ring: IntArray) -> Iterator[IntArray]:
+    """Yield orders that suit the kind of network, each starting at index 0."""
+    yield rotate_to_zero(np.argsort(ring, kind="stable"))
+    if isinstance(router, ClusterGraph):
+        yield from _iter_node_by_node_orders(router, ring)
+    if not isinstance(router, RoutedNetwork):
         return
     if router.network.shape:
-        yield turned(np.argsort(snake(router.network)[ring], kind="stable"))
-    elif not router.network.levels and MAX_SEARCHED < len(ring) <= _MAX_NEAREST:
-        yield nearest_walks(_hops(router, ring), np.zeros(1, np.int64))[0]
+        yield rotate_to_zero(np.argsort(snake_positions(router.network)[ring], kind="stable"))
+    elif not router.network.levels and MAX_TWO_OPT_HOSTS < len(ring) <= _MAX_GREEDY_HOSTS:
+        yield nearest_neighbour_tours(_hop_distances(router, ring), np.zeros(1, np.int64))[0]
 
 
-def _hops(wiring: Wiring, hosts: Integers) -> Integers:
-    """Links from each of some hosts, by row, to each other [1].
+def _hop_distances(routed_network: RoutedNetwork, hosts: IntArray) -> IntArray:
+    """Return the matrix of hop counts between hosts.
 
-    They only suggest an order, so the failed links of a switched layout do not count.
+    It only guides a heuristic, so failed links of a switched layout are ignored.
     """
-    network = wiring.network
-    if network.layout is not None and (network.num_switches or not wiring.failed):
+    network = routed_network.network
+    if network.layout is not None and (network.num_switches or not routed_network.failed):
         return network.layout.hops(hosts[:, None], hosts)
-    return host_hops(network, hosts, wiring.failed)
+    return host_hop_matrix(network, hosts, routed_network.failed)
 
 
-def snake(network: Network) -> Integers:
-    """Position of each host along a snake through a grid [1].
+def snake_positions(network: Network) -> IntArray:
+    """Return each host's position on a snake through a grid.
 
-    Neighbours on the snake are neighbours in the grid. It runs along the last
-    dimension, there and back again.
+    The snake runs back and forth along the last dimension, so consecutive hosts are neighbours in
+    the grid.
     """
     host = np.arange(network.num_hosts)
-    place = np.zeros_like(host)
-    left = network.num_hosts
+    position = np.zeros_like(host)
+    stride = network.num_hosts
     for size in network.shape:
-        left //= size
-        along = host // left % size
-        place = place * size + np.where(place % 2 == 0, along, size - 1 - along)
-    return place
+        stride //= size
+        coordinate = host // stride % size
+        position = position * size + np.where(position % 2 == 0, coordinate, size - 1 - coordinate)
+    return position
 
 
 @lru_cache(maxsize=4)
-def _one_node(machine: Machine) -> Machine:
-    return Machine(wiring=alone(), node=machine.node)
+def _single_node_machine(machine: ClusterGraph) -> ClusterGraph:
+    return ClusterGraph(inter_node=single_node_network(), node=machine.node)
 
 
-def _node_by_node(machine: Machine, ring: Integers) -> Iterator[Integers]:
-    """Orders that pass each node once, entering it at one device or another.
+def _iter_node_by_node_orders(machine: ClusterGraph, ring: IntArray) -> Iterator[IntArray]:
+    """Yield orders that visit each node once, with every possible entry device.
 
-    Nodes are in the best order for their network, devices in that for their node.
+    Nodes are in the best order for the network, and devices in the best for their node.
     """
     node, device = np.divmod(ring, machine.node.num_devices)
-    names, first, of = np.unique(node, return_index=True, return_inverse=True)
-    nodes = best_ring_order(machine.wiring, node[np.sort(first)].tolist()).hosts
-    inner = _one_node(machine)
-    circles: dict[tuple[int, ...], tuple[int, ...]] = {}
-    rank = np.zeros(len(ring), np.int64)
-    members, start = grouped(of, len(names))
-    for part in np.split(members, start[1:-1]):
-        part = part[np.argsort(device[part])]  # noqa: PLW2901 - the same, in order
-        inside = tuple(device[part].tolist())
-        if inside not in circles:
-            circles[inside] = best_ring_order(inner, inside).hosts
-        rank[part] = np.argsort(np.array(circles[inside]))
-    turn, size = np.argsort(np.array(nodes))[of], np.diff(start)[of]
-    for step in (1, -1):
-        for shift in range(int(size.max())):
-            yield turned(np.lexsort(((step * rank + shift) % size, turn)))
+    node_ids, first_index, node_index = np.unique(node, return_index=True, return_inverse=True)
+    nodes = best_ring_order(machine.inter_node, node[np.sort(first_index)].tolist()).hosts
+    single_node = _single_node_machine(machine)
+    local_rings: dict[tuple[int, ...], tuple[int, ...]] = {}
+    local_position = np.zeros(len(ring), np.int64)
+    members, offsets = group_by_key(node_index, len(node_ids))
+    for node_members in np.split(members, offsets[1:-1]):
+        node_members = node_members[np.argsort(device[node_members])]  # noqa: PLW2901 - sorted by device
+        local_devices = tuple(device[node_members].tolist())
+        if local_devices not in local_rings:
+            local_rings[local_devices] = best_ring_order(single_node, local_devices).hosts
+        local_position[node_members] = np.argsort(np.array(local_rings[local_devices]))
+    node_position, node_size = np.argsort(np.array(nodes))[node_index], np.diff(offsets)[node_index]
+    for direction in (1, -1):
+        for shift in range(int(node_size.max())):
+            yield rotate_to_zero(
+                np.lexsort(((direction * local_position + shift) % node_size, node_position))
+            )

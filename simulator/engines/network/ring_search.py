@@ -16,173 +16,180 @@ import numpy as np
 from typing_extensions import override
 
 from rehearsal.simulator.engines.network.router import Router
-from rehearsal.topologies.graphs.arrays import Floats, Integers, expand, renumbered, sums
+from rehearsal.topologies.graphs.ragged_arrays import (
+    FloatArray,
+    IntArray,
+    expand_groups,
+    factorize,
+    segment_sum,
+)
 
-_MAX_ROUNDS = 100
-_DIGITS = 9  # costs that differ less are equal: sums in another order are no better
-_BATCH = 1 << 22  # orders × links at once, to bound memory
+_MAX_TWO_OPT_ROUNDS = 100
+_COST_DIGITS = 9  # smaller differences come from summation order
+_MAX_BATCH_ELEMENTS = 1 << 22  # orders × links at once, to bound memory
 
 
-class Costs(NamedTuple):
-    """Costs of some orders.
+class RingCosts(NamedTuple):
+    """The time per byte of each order: on its busiest link, and over all links."""
 
-    Fields:
-        busiest: time per byte of the busiest link [s/B].
-        total: the same, summed over all links [s/B].
-    """
+    busiest: FloatArray
+    total: FloatArray
 
-    busiest: Floats
-    total: Floats
-
-    def best(self) -> int:
-        """The first of the orders that cost least."""
-        unit = max(float(self.busiest.max(initial=0.0)), np.finfo(float).tiny)
-        rounded = [np.round(cost / unit, _DIGITS) for cost in self]
+    def argmin(self) -> int:
+        """Return the index of the first cheapest order."""
+        scale = max(float(self.busiest.max(initial=0.0)), np.finfo(float).tiny)
+        rounded = [np.round(cost / scale, _COST_DIGITS) for cost in self]
         return int(np.lexsort((rounded[1], rounded[0]))[0])
 
 
-class Hops:
-    """Routes of some hops, and what orders of these cost."""
+class RingHops:
+    """The routes of candidate ring hops, from which orders are costed."""
 
-    def __init__(self, router: Router, ends: Integers) -> None:
-        routes = router.routes(ends, bundled=True)
-        self.start = routes.start
+    def __init__(self, router: Router, endpoint_pairs: IntArray) -> None:
+        routes = router.routes(endpoint_pairs, bundled=True)
+        self.offsets = routes.offsets
         # Only the links in use, so that few hosts of a large network are cheap.
-        used, self.link = renumbered(routes.link)
-        self.num_links = max(len(used), 1)
-        self.time: Floats = routes.fraction / router.bandwidth[routes.link]
-        self.num_hops = len(ends)
-        self.bundle = _bundle_sizes(router)[used] if len(used) else np.ones(1)
+        used_links, self.link = factorize(routes.link)
+        self.num_links = max(len(used_links), 1)
+        self.time_per_byte: FloatArray = routes.fraction / router.bandwidth[routes.link]
+        self.num_hops = len(endpoint_pairs)
+        self.bundle_size = _bundle_sizes(router)[used_links] if len(used_links) else np.ones(1)
 
-    def costs(self, orders: Integers) -> Costs:
-        """Costs of orders, each a row of hops."""
-        batch = max(_BATCH // self.num_links, 1)
-        parts = [
-            self._costs(orders[first : first + batch]) for first in range(0, len(orders), batch)
+    def costs(self, orders: IntArray) -> RingCosts:
+        """Return the cost of each order, given as a row of hop indices."""
+        batch_size = max(_MAX_BATCH_ELEMENTS // self.num_links, 1)
+        batch_costs = [
+            self._batch_costs(orders[first : first + batch_size])
+            for first in range(0, len(orders), batch_size)
         ]
-        return Costs(*(np.concatenate(part) for part in zip(*parts, strict=True)))
+        return RingCosts(*(np.concatenate(column) for column in zip(*batch_costs, strict=True)))
 
-    def _costs(self, orders: Integers) -> Costs:
+    def _batch_costs(self, orders: IntArray) -> RingCosts:
         shape = len(orders), self.num_links
-        of, place = expand(self.start, orders.reshape(-1))
-        row = of // orders.shape[1]
-        key = row * self.num_links + self.link[place]
-        load = sums(key, self.time[place], shape[0] * shape[1]).reshape(shape)
-        return Costs(load.max(1), (load * self.bundle).sum(1))
+        hop_index, positions = expand_groups(self.offsets, orders.reshape(-1))
+        row = hop_index // orders.shape[1]
+        key = row * self.num_links + self.link[positions]
+        load = segment_sum(key, self.time_per_byte[positions], shape[0] * shape[1]).reshape(shape)
+        return RingCosts(load.max(1), (load * self.bundle_size).sum(1))
 
-    def times(self) -> Costs:
-        """Costs of each hop by itself."""
-        hop = np.repeat(np.arange(self.num_hops), np.diff(self.start))
+    def single_hop_costs(self) -> RingCosts:
+        """Return the cost of each hop by itself."""
+        hop = np.repeat(np.arange(self.num_hops), np.diff(self.offsets))
         busiest = np.zeros(self.num_hops)
-        np.maximum.at(busiest, hop, self.time)
-        total = sums(hop, self.time * self.bundle[self.link], self.num_hops)
-        return Costs(busiest, total)
+        np.maximum.at(busiest, hop, self.time_per_byte)
+        total = segment_sum(hop, self.time_per_byte * self.bundle_size[self.link], self.num_hops)
+        return RingCosts(busiest, total)
 
     @property
     def digest(self) -> bytes:
-        """Equal for hops whose orders cost the same."""
-        columns = (self.start, self.link, self.time, self.bundle)
-        return hashlib.sha256(b"".join(each.tobytes() for each in columns)).digest()
+        """A hash that is equal for hop sets with equal costs."""
+        columns = (self.offsets, self.link, self.time_per_byte, self.bundle_size)
+        return hashlib.sha256(b"".join(column.tobytes() for column in columns)).digest()
 
 
 @lru_cache(maxsize=4)
-def _bundle_sizes(router: Router) -> Integers:
-    """Number of links that each link represents [1]."""
+def _bundle_sizes(router: Router) -> IntArray:
+    """Return the number of links that each link represents."""
     return np.bincount(router.representative)
 
 
-class Search:
-    """A search among all orders of a few hosts.
+class RingSearch:
+    """A search over the ring orders of a few hosts.
 
-    Searches on equal parts of a network are equal, so that one result serves for all.
+    Searches on equal parts of a network compare equal, so one cached result serves all.
     """
 
     def __init__(self, router: Router, hosts: Sequence[int]) -> None:
-        self.size = len(hosts)
-        ends = np.stack([np.repeat(hosts, self.size), np.tile(hosts, self.size)], 1)
-        self.hops = Hops(router, ends)
-        self.alone = Costs(*(each.reshape(self.size, self.size) for each in self.hops.times()))
+        self.num_hosts = len(hosts)
+        endpoint_pairs = np.stack(
+            [np.repeat(hosts, self.num_hosts), np.tile(hosts, self.num_hosts)], 1
+        )
+        self.hops = RingHops(router, endpoint_pairs)
+        self.hop_costs = RingCosts(
+            *(
+                column.reshape(self.num_hosts, self.num_hosts)
+                for column in self.hops.single_hop_costs()
+            )
+        )
         self._digest = self.hops.digest
 
     @override
     def __hash__(self) -> int:
-        """Hash of the costs."""
         return hash(self._digest)
 
     @override
     def __eq__(self, other: object) -> bool:
-        """Whether every order costs the same in both."""
-        return isinstance(other, Search) and self._digest == other._digest
+        """Return whether every order costs the same in both searches."""
+        return isinstance(other, RingSearch) and self._digest == other._digest
 
-    def costs(self, orders: Integers) -> Costs:
-        """Costs of orders, each a row of places."""
-        return self.hops.costs(orders * self.size + np.roll(orders, -1, axis=1))
+    def costs(self, orders: IntArray) -> RingCosts:
+        """Return the cost of each order, given as a row of host indices."""
+        return self.hops.costs(orders * self.num_hosts + np.roll(orders, -1, axis=1))
 
-    def exact(self) -> Integers:
-        """The best of all orders; the first place stays where it is."""
-        return self._best(_all_orders(self.size))
+    def exhaustive(self) -> IntArray:
+        """Return the best of all orders that start at index 0."""
+        return self._best(_all_orders(self.num_hosts))
 
-    def nearest(self) -> Integers:
-        """Walks from each host to the nearest not yet visited."""
-        walks = nearest_walks(self.alone.total, np.arange(self.size))
-        return np.array([turned(walk) for walk in walks])
+    def greedy_orders(self) -> IntArray:
+        """Return the nearest-neighbour tour from each host."""
+        walks = nearest_neighbour_tours(self.hop_costs.total, np.arange(self.num_hosts))
+        return np.array([rotate_to_zero(walk) for walk in walks])
 
-    def improved(self, orders: Integers) -> Integers:
-        """The best order, with parts turned around while that helps (2-opt)."""
+    def two_opt(self, orders: IntArray) -> IntArray:
+        """Take the best of `orders` and reverse segments while that helps."""
         order = self._best(orders)
-        for _ in range(_MAX_ROUNDS):
-            if self._is_bound(order):
+        for _ in range(_MAX_TWO_OPT_ROUNDS):
+            if self._meets_lower_bound(order):
                 break
-            after = self._best(np.concatenate([order[None], _with_parts_turned(order)]))
-            if np.array_equal(after, order):
+            improved = self._best(np.concatenate([order[None], _two_opt_moves(order)]))
+            if np.array_equal(improved, order):
                 break
-            order = after
+            order = improved
         return order
 
-    def _best(self, orders: Integers) -> Integers:
-        """The first of the orders that cost least.
+    def _best(self, orders: IntArray) -> IntArray:
+        """Return the first cheapest order.
 
-        An order's hops by themselves give its total and a floor for its busiest link,
-        so links are summed only for the orders that may beat the most promising.
+        The single-hop costs give an order's total and a lower bound for its busiest link, so link
+        loads are summed only for orders that may beat the most promising one.
         """
         hops = orders, np.roll(orders, -1, axis=1)
-        floors = Costs(self.alone.busiest[hops].max(1), self.alone.total[hops].sum(1))
-        first = floors.best()
-        (busiest,), (total,) = self.costs(orders[first : first + 1])
-        slack = busiest * 10.0**-_DIGITS
-        is_open = floors.total < total - slack
-        is_open[: first + 1] |= floors.total[: first + 1] <= total + slack
-        is_open &= floors.busiest <= busiest + slack
-        is_open |= floors.busiest < busiest - slack
-        is_open[first] = True
-        best: Integers = orders[is_open][self.costs(orders[is_open]).best()]
+        lower_bounds = RingCosts(
+            self.hop_costs.busiest[hops].max(1), self.hop_costs.total[hops].sum(1)
+        )
+        most_promising = lower_bounds.argmin()
+        (busiest,), (total,) = self.costs(orders[most_promising : most_promising + 1])
+        slack = busiest * 10.0**-_COST_DIGITS
+        is_candidate = lower_bounds.total < total - slack
+        is_candidate[: most_promising + 1] |= (
+            lower_bounds.total[: most_promising + 1] <= total + slack
+        )
+        is_candidate &= lower_bounds.busiest <= busiest + slack
+        is_candidate |= lower_bounds.busiest < busiest - slack
+        is_candidate[most_promising] = True
+        best: IntArray = orders[is_candidate][self.costs(orders[is_candidate]).argmin()]
         return best
 
-    def _is_bound(self, order: Integers) -> bool:
-        """Whether every host sends to its nearest, which nothing can beat."""
+    def _meets_lower_bound(self, order: IntArray) -> bool:
+        """Return whether every host sends to its nearest, which is optimal."""
         busiest, total = self.costs(order[None])
-        is_self = np.eye(self.size, dtype=bool)
-        least = [np.where(is_self, np.inf, cost).min(1) for cost in self.alone]
-        is_least = np.isclose(busiest[0], least[0].max(), rtol=1e-9, atol=0)
-        return bool(is_least and np.isclose(total[0], least[1].sum(), 1e-9, 0))
+        is_self = np.eye(self.num_hosts, dtype=bool)
+        nearest_costs = [np.where(is_self, np.inf, cost).min(1) for cost in self.hop_costs]
+        is_minimal = np.isclose(busiest[0], nearest_costs[0].max(), rtol=1e-9, atol=0)
+        return bool(is_minimal and np.isclose(total[0], nearest_costs[1].sum(), 1e-9, 0))
 
 
 @cache
-def _all_orders(size: int) -> Integers:
-    """All orders that begin with place 0."""
-    return np.array([(0, *rest) for rest in permutations(range(1, size))], np.int64)
+def _all_orders(num_hosts: int) -> IntArray:
+    """Return all orders that start at index 0."""
+    return np.array([(0, *rest) for rest in permutations(range(1, num_hosts))], np.int64)
 
 
-def nearest_walks(distance: Floats | Integers, starts: Integers) -> Integers:
-    """Walks to the nearest place that is left, the least if equal; a row for each.
-
-    Args:
-        distance: from each place, by row, to each other.
-        starts: where the walks begin.
-    """
+def nearest_neighbour_tours(distance: FloatArray | IntArray, starts: IntArray) -> IntArray:
+    """Return one greedy tour per start; ties go to the lowest index."""
     costs = np.asarray(distance, np.float64)
     if distance.dtype.kind == "f":
-        costs = (costs / (float(costs.max()) or 1.0)).round(_DIGITS)
+        costs = (costs / (float(costs.max()) or 1.0)).round(_COST_DIGITS)
     walk, order = np.arange(len(starts)), [starts]
     visited = np.zeros((len(starts), len(distance)))
     for _ in range(len(distance) - 1):
@@ -191,16 +198,16 @@ def nearest_walks(distance: Floats | Integers, starts: Integers) -> Integers:
     return np.stack(order, 1)
 
 
-def turned(order: Integers) -> Integers:
-    """The same ring, beginning with place 0."""
+def rotate_to_zero(order: IntArray) -> IntArray:
+    """Rotate a ring so that it starts at index 0."""
     return np.roll(order, -int(np.flatnonzero(order == 0)[0]))
 
 
-def _with_parts_turned(order: Integers) -> Integers:
-    """All orders with one part of it turned around; the first place stays."""
+def _two_opt_moves(order: IntArray) -> IntArray:
+    """Return all orders with one segment reversed; the first entry stays."""
     first, last = np.triu_indices(len(order) - 1, 1)
     first, last = first[:, None] + 1, last[:, None] + 1
-    place = np.arange(len(order))
-    inside = (place >= first) & (place <= last)
-    changed: Integers = order[np.where(inside, first + last - place, place)]
-    return changed
+    position = np.arange(len(order))
+    is_in_segment = (position >= first) & (position <= last)
+    neighbours: IntArray = order[np.where(is_in_segment, first + last - position, position)]
+    return neighbours

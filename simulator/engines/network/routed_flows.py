@@ -1,7 +1,7 @@
 """Flows on a few hundred routes that are known before, thousands of messages at a time.
 
 All flows on one route have the same rate, and are over in virtual time, as those of
-`EqualFlows`. What a route puts on links is a row of a table, so that fair rates are a
+`ClassFlowSolver`. What a route puts on links is a row of a table, so that fair rates are a
 few products of matrices. Most links are not in it: those that stay below their
 bandwidth even if every route has all that its narrowest link gives.
 """
@@ -15,195 +15,203 @@ from typing import Any
 import numpy as np
 
 from rehearsal.simulator.engines.clock import Clock
-from rehearsal.simulator.engines.network.fair import Flows
-from rehearsal.topologies.graphs.arrays import Booleans, Floats, Integers, sums
+from rehearsal.simulator.engines.network.fair_rates import Flows
+from rehearsal.topologies.graphs.ragged_arrays import BoolArray, FloatArray, IntArray, segment_sum
 from rehearsal.topologies.units import Bytes, Seconds
 
-_SAME = 2.0**-40  # of the clock's time, or a link's bandwidth: what rounding leaves
-_FINE = 2.0**36  # of which sums over 2 ** 17 flows are exact
-_KNOWN = 1 << 12  # sets of flows whose rates are remembered
-_DIGITS = 10  # after which shares of two links' bandwidths are the same
+_TOLERANCE = 2.0**-40  # relative to the current time or to a link's bandwidth
+_QUANTIZATION = 2.0**36  # keeps sums over 2 ** 17 flows exact
+_MAX_CACHED_RATES = 1 << 12
+_LOAD_DIGITS = 10  # links whose loads agree to this many digits are merged
 
 
-class RoutedFlows:
-    """Messages under way, each on one of some known routes.
+class RouteTableSolver:
+    """Simulates thousands of messages on a few hundred routes known in advance.
 
-    Args:
-        clock: of the simulation.
-        routes: links of each, and the share of a message on them.
-        bandwidth: of every link, above 0 [B/s].
+    All flows on one route have the same rate, so they end in virtual time, as in `ClassFlowSolver`.
     """
 
-    def __init__(self, clock: Clock, routes: Flows, bandwidth: Floats) -> None:
-        """Begin with no message."""
+    def __init__(self, clock: Clock, routes: Flows, bandwidth: FloatArray) -> None:
+        """Start without messages."""
         self.clock = clock
         self._routes, self._num_links = routes, len(bandwidth)
-        self._fair = FairTable(routes, bandwidth)
-        number = len(routes.weight)
-        self._is_apart = np.diff(routes.start).tolist()  # 0: both ends are one host
-        self._count = np.zeros(number)
-        self._rate = np.zeros(number)
-        self._moved = np.zeros(number)  # by a message that never ends [B]
-        self._next = np.full(number, np.inf)  # where the first message is over [B]
-        self._sent = np.zeros(number)  # by all messages [B]
-        self._ends: list[list[tuple[Bytes, int, Any]]] = [[] for _ in range(number)]
-        self._order = count()
-        self._since: Seconds = clock.now
-        self._alarm: Seconds = np.inf
-        self._is_waiting = False  # for the rates of this instant
+        self._rate_table = FairRateTable(routes, bandwidth)
+        num_routes = len(routes.weight)
+        self._num_hops = np.diff(routes.offsets).tolist()  # 0: both ends are one host
+        self._num_flows = np.zeros(num_routes)
+        self._rate = np.zeros(num_routes)
+        self._virtual_bytes = np.zeros(num_routes)
+        self._next_end = np.full(num_routes, np.inf)  # in virtual bytes
+        self._total_bytes = np.zeros(num_routes)
+        self._end_heaps: list[list[tuple[Bytes, int, Any]]] = [[] for _ in range(num_routes)]
+        self._tie_breaker = count()
+        self._last_update: Seconds = clock.now
+        self._timer_time: Seconds = np.inf
+        self._is_solve_pending = False
 
     def start(self, route: int, size: Bytes) -> Any:
-        """An event that triggers when a message of some bytes has arrived."""
+        """Start a message and return the event of its arrival."""
         done = self.clock.event()
-        if size <= 0 or not self._is_apart[route]:
+        if size <= 0 or not self._num_hops[route]:
             done.succeed()
             return done
         self._advance()
-        ends = self._ends[route]
-        heapq.heappush(ends, (float(self._moved[route]) + size, next(self._order), done))
-        self._next[route] = ends[0][0]
-        self._count[route] += 1
-        self._fair.change(route, 1)
-        self._change()
+        end_heap = self._end_heaps[route]
+        heapq.heappush(
+            end_heap, (float(self._virtual_bytes[route]) + size, next(self._tie_breaker), done)
+        )
+        self._next_end[route] = end_heap[0][0]
+        self._num_flows[route] += 1
+        self._rate_table.add_flows(route, 1)
+        self._schedule_solve()
         return done
 
-    def carried(self) -> Floats:
-        """Bytes that every link has carried until now [B]."""
+    def bytes_carried(self) -> FloatArray:
+        """Return the bytes that each link has carried so far."""
         self._advance()
-        each = np.repeat(self._sent, np.diff(self._routes.start)) * self._routes.share
-        return sums(self._routes.link, each, self._num_links)
+        hop_bytes = (
+            np.repeat(self._total_bytes, np.diff(self._routes.offsets)) * self._routes.fraction
+        )
+        return segment_sum(self._routes.link, hop_bytes, self._num_links)
 
     def _advance(self) -> None:
-        """Move all messages up to now."""
-        time = self.clock.now - self._since
-        if time > 0:
-            self._since = self.clock.now
-            moved = time * self._rate
-            self._moved += moved
-            self._sent += moved * self._count
+        """Advance the virtual time of all routes to now."""
+        elapsed = self.clock.now - self._last_update
+        if elapsed > 0:
+            self._last_update = self.clock.now
+            bytes_per_flow = elapsed * self._rate
+            self._virtual_bytes += bytes_per_flow
+            self._total_bytes += bytes_per_flow * self._num_flows
 
-    def _change(self) -> None:
-        """Give new rates once all that happens in this instant has happened."""
-        if not self._is_waiting:
-            self._is_waiting = True
+    def _schedule_solve(self) -> None:
+        """Recompute the rates after all other events of this instant."""
+        if not self._is_solve_pending:
+            self._is_solve_pending = True
             self.clock.timeout(0.0).callbacks.append(self._solve)
 
     def _solve(self, _: Any) -> None:
-        self._is_waiting = False
-        self._rate = self._fair.rates()
-        self._wake()
+        self._is_solve_pending = False
+        self._rate = self._rate_table.rates()
+        self._set_timer()
 
-    def _wake(self) -> None:
-        """Look again when the first message is over, if no earlier alarm does."""
-        busy = self._count.nonzero()[0]
-        if not len(busy):
+    def _set_timer(self) -> None:
+        """Set the timer for the first message to end, unless an earlier one is pending."""
+        active_routes = self._num_flows.nonzero()[0]
+        if not len(active_routes):
             return
-        left = (self._next[busy] - self._moved[busy]) / self._rate[busy]
-        wait = max(float(left.min()), 0.0)
-        if self.clock.now + wait < self._alarm:
-            self._alarm = self.clock.now + wait
-            self.clock.timeout(wait, self._alarm).callbacks.append(self._look)
+        time_left = (
+            self._next_end[active_routes] - self._virtual_bytes[active_routes]
+        ) / self._rate[active_routes]
+        wait = max(float(time_left.min()), 0.0)
+        if self.clock.now + wait < self._timer_time:
+            self._timer_time = self.clock.now + wait
+            self.clock.timeout(wait, self._timer_time).callbacks.append(self._on_timer)
 
-    def _look(self, timer: Any) -> None:
+    def _on_timer(self, timer: Any) -> None:
         """End the messages whose last byte has arrived."""
-        if timer.value != self._alarm:
+        if timer.value != self._timer_time:
             return
-        self._alarm = np.inf
+        self._timer_time = np.inf
         self._advance()
-        moved = self._moved + self._rate * (_SAME * self.clock.now)
-        over = (self._next <= moved).nonzero()[0].tolist()
-        for route in over:
-            ends = self._ends[route]
-            while ends and ends[0][0] <= moved[route]:
-                self._count[route] -= 1
-                self._fair.change(route, -1)
-                heapq.heappop(ends)[2].succeed()
-            self._next[route] = ends[0][0] if ends else np.inf
-            if not ends:
-                self._moved[route] = 0.0
-        if over:
-            self._change()
+        virtual_bytes = self._virtual_bytes + self._rate * (_TOLERANCE * self.clock.now)
+        finished_routes = (self._next_end <= virtual_bytes).nonzero()[0].tolist()
+        for route in finished_routes:
+            end_heap = self._end_heaps[route]
+            while end_heap and end_heap[0][0] <= virtual_bytes[route]:
+                self._num_flows[route] -= 1
+                self._rate_table.add_flows(route, -1)
+                heapq.heappop(end_heap)[2].succeed()
+            self._next_end[route] = end_heap[0][0] if end_heap else np.inf
+            if not end_heap:
+                self._virtual_bytes[route] = 0.0
+        if finished_routes:
+            self._schedule_solve()
         else:
-            self._wake()
+            self._set_timer()
 
 
-class FairTable:
+class FairRateTable:
     """Max-min fair rates of flows on known routes, by progressive filling.
 
-    Parts of links are whole multiples of a small one, so that sums over flows that come
-    and go stay exact, and a link that nobody is left on has a sum of 0.
-
-    Args:
-        routes: each with a link or none.
-        bandwidth: of every link, above 0 [B/s].
+    Each route is a row of link loads, so filling takes a few matrix products. Links that cannot
+    saturate even with every route at its maximum are omitted. Loads are quantized, so that sums
+    stay exact as flows come and go and an idle link sums to 0.
 
     Source: Bertsekas and Gallager, Data Networks, 2nd edition, section 6.5.2.
     """
 
-    def __init__(self, routes: Flows, bandwidth: Floats) -> None:
-        """Find the links that can be full."""
-        number, hops = len(routes.weight), np.diff(routes.start)
-        route = np.repeat(np.arange(number), hops)
-        part = routes.share / bandwidth[routes.link]  # that 1 B/s takes of a link
-        most = np.zeros(number)
-        np.maximum.at(most, route, part)
+    def __init__(self, routes: Flows, bandwidth: FloatArray) -> None:
+        """Find the links that can saturate."""
+        num_routes, num_hops = len(routes.weight), np.diff(routes.offsets)
+        route = np.repeat(np.arange(num_routes), num_hops)
+        load_per_rate = routes.fraction / bandwidth[routes.link]  # link utilization per B/s
+        max_load = np.zeros(num_routes)
+        np.maximum.at(max_load, route, load_per_rate)
         with np.errstate(divide="ignore"):
-            limit: Floats = 1 / most
-        load = sums(routes.link, part * limit[route], len(bandwidth))
-        table = _table(route, routes.link, part, load > 1 + _SAME, number)
-        self._unit = table.max(initial=0.0) or 1.0
-        self._part: Floats = np.round(table / self._unit * _FINE) / _FINE
-        self._limit = limit * self._unit
-        self._flows = np.zeros(number)
-        self._pull = np.zeros(table.shape[1])  # of all flows on each link
-        self._known: dict[bytes, Floats] = {}  # few workers have few sets of flows
+            max_rate: FloatArray = 1 / max_load
+        load = segment_sum(routes.link, load_per_rate * max_rate[route], len(bandwidth))
+        table = _build_load_table(
+            route, routes.link, load_per_rate, load > 1 + _TOLERANCE, num_routes
+        )
+        self._scale = table.max(initial=0.0) or 1.0
+        self._load_per_rate: FloatArray = (
+            np.round(table / self._scale * _QUANTIZATION) / _QUANTIZATION
+        )
+        self._max_rate = max_rate * self._scale
+        self._num_flows = np.zeros(num_routes)
+        self._demand = np.zeros(table.shape[1])  # per link
+        self._cache: dict[bytes, FloatArray] = {}  # a few workers produce few flow sets
 
-    def change(self, route: int, flows: int) -> None:
-        """Add some flows on a route, or take them away."""
-        self._flows[route] += flows
-        self._pull += flows * self._part[route]
+    def add_flows(self, route: int, count: int) -> None:
+        """Add flows to a route, or remove them if `count` is negative."""
+        self._num_flows[route] += count
+        self._demand += count * self._load_per_rate[route]
 
-    def rates(self) -> Floats:
-        """Rate of each flow on every route; 0 where there is none [B/s]."""
-        key = self._flows.tobytes()
-        found = self._known.get(key)
-        if found is None:
-            found = self._filled()
-            if len(self._known) < _KNOWN:
-                self._known[key] = found
-        return found
+    def rates(self) -> FloatArray:
+        """Return the rate of one flow on each route; 0 for idle routes."""
+        key = self._num_flows.tobytes()
+        rates = self._cache.get(key)
+        if rates is None:
+            rates = self._progressive_fill()
+            if len(self._cache) < _MAX_CACHED_RATES:
+                self._cache[key] = rates
+        return rates
 
-    def _filled(self) -> Floats:
-        part, flows = self._part, self._flows
-        rates = np.zeros(len(flows))
-        free, pull = np.ones(part.shape[1]), self._pull
-        busy = flows.nonzero()[0]
-        while len(busy):
-            crossed = pull.nonzero()[0]
-            levels = np.maximum(free[crossed], 0.0) / pull[crossed]
+    def _progressive_fill(self) -> FloatArray:
+        load_per_rate, num_flows = self._load_per_rate, self._num_flows
+        rates = np.zeros(len(num_flows))
+        spare, demand = np.ones(load_per_rate.shape[1]), self._demand
+        unsettled = num_flows.nonzero()[0]
+        while len(unsettled):
+            used_links = demand.nonzero()[0]
+            levels = np.maximum(spare[used_links], 0.0) / demand[used_links]
             level = float(levels.min(initial=np.inf))
-            alone = self._limit[busy] / flows[busy]
-            # Routes that reach their limit first keep it, and no other rate falls.
-            is_over = alone <= level
-            if is_over.any():
-                rates[busy[is_over]] = alone[is_over]
+            capped_rates = self._max_rate[unsettled] / num_flows[unsettled]
+            # Routes that reach their cap first keep it, which lowers no other rate.
+            settles = capped_rates <= level
+            if settles.any():
+                rates[unsettled[settles]] = capped_rates[settles]
             else:
-                is_over = part[busy, crossed[levels.argmin()]] > 0
-                rates[busy[is_over]] = level
-            over, busy = busy[is_over], busy[~is_over]
-            if len(busy):
-                parts = part[over]
-                free = free - (rates[over] * flows[over]) @ parts
-                pull = pull - flows[over] @ parts  # exactly what is left
-        return rates / self._unit
+                settles = load_per_rate[unsettled, used_links[levels.argmin()]] > 0
+                rates[unsettled[settles]] = level
+            settled, unsettled = unsettled[settles], unsettled[~settles]
+            if len(unsettled):
+                settled_loads = load_per_rate[settled]
+                spare = spare - (rates[settled] * num_flows[settled]) @ settled_loads
+                demand = (
+                    demand - num_flows[settled] @ settled_loads
+                )  # exact, thanks to quantization
+        return rates / self._scale
 
 
-def _table(route: Integers, link: Integers, part: Floats, is_kept: Booleans, number: int) -> Floats:
-    """Parts of kept links by route; links that all routes load alike are one column."""
-    place = np.cumsum(is_kept) - 1
+def _build_load_table(
+    route: IntArray, link: IntArray, load_per_rate: FloatArray, is_kept: BoolArray, num_routes: int
+) -> FloatArray:
+    """Tabulate each route's load on the kept links; equal columns are merged."""
+    column = np.cumsum(is_kept) - 1
     keep = is_kept[link]
-    table = np.zeros((int(is_kept.sum()), number))
-    table[place[link[keep]], route[keep]] = part[keep]
+    table = np.zeros((int(is_kept.sum()), num_routes))
+    table[column[link[keep]], route[keep]] = load_per_rate[keep]
     scale = table.max(initial=0.0) or 1.0
-    _, first = np.unique(np.round(table / scale, _DIGITS), axis=0, return_index=True)
+    _, first = np.unique(np.round(table / scale, _LOAD_DIGITS), axis=0, return_index=True)
     return np.ascontiguousarray(table[np.sort(first)].T)

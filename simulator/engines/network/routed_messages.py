@@ -1,7 +1,7 @@
-"""Routing: rounds between participants become messages between endpoints, with routes.
+"""Route a collective's rounds: participants become endpoints, and sends get links.
 
-All groups do the same rounds. Participant p of group g is number g (n + 1) + p here,
-and n of each group is its switch, which only in-network reduction uses.
+All groups run the same rounds. Participant p of group g has the index g (n + 1) + p. Participant n
+of each group is its switch, which only in-network reduction uses.
 """
 
 from __future__ import annotations
@@ -16,72 +16,71 @@ import numpy as np
 from typing_extensions import override
 
 from rehearsal.simulator.cost_models.collectives.rounds import Round
-from rehearsal.simulator.engines.network.fair import Flows
-from rehearsal.simulator.engines.network.jobs import subset
-from rehearsal.simulator.engines.network.reduction_tree import tree_routes
+from rehearsal.simulator.engines.network.fair_rates import Flows
+from rehearsal.simulator.engines.network.flow_table import select_flows
+from rehearsal.simulator.engines.network.reduction_tree import reduction_tree_routes
 from rehearsal.simulator.engines.network.router import Router
-from rehearsal.topologies.graphs.arrays import Floats, Integers, renumbered, sums
 from rehearsal.topologies.graphs.network import GraphError
-from rehearsal.topologies.graphs.routes import Routes
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, factorize, segment_sum
+from rehearsal.topologies.graphs.routing import Routes
 from rehearsal.topologies.units import Seconds
 
-MAX_KEPT = 20_000  # messages of different rounds
+MAX_KEPT = 20_000  # in distinct rounds
 
 
-class Load(NamedTuple):
-    """What one repetition of a round puts on the links that it uses.
+class LinkLoad(NamedTuple):
+    """The load of one repetition of a round on the links that it uses.
 
     Fields:
-        link: these links, ascending.
-        size: on each [B].
-        messages: on each, in fractions where they split [1].
+        link: Link indices in ascending order.
+        size: Bytes on each link.
+        num_messages: Messages on each link; fractional if they split over paths.
     """
 
-    link: Integers
-    size: Floats
-    messages: Floats
+    link: IntArray
+    size: FloatArray
+    num_messages: FloatArray
 
 
 @dataclass(frozen=True, eq=False)
 class RoutedRound:
-    """Messages that may run at once, `count` times in a row.
+    """Concurrent routed messages, repeated `count` times.
 
     Fields:
-        sender, receiver: participants, numbered through all groups.
-        size: of each message [B].
-        count: repetitions [1].
-        flows: the links of each message; none where nothing has to move.
-        latency: of each message, that of its route included [s].
+        sender, receiver: Participant indices across all groups.
+        flows: Links of each message; none if it transfers nothing.
+        latency: Latency of each message, including that of its route [s].
     """
 
-    sender: Integers
-    receiver: Integers
-    size: Floats
+    sender: IntArray
+    receiver: IntArray
+    size: FloatArray
     count: int
     flows: Flows
-    latency: Floats
+    latency: FloatArray
 
     @cached_property
-    def load(self) -> Load:
-        """Bytes and messages of one repetition on the links in use."""
-        start, hops, share, _ = self.flows
-        link, of = renumbered(hops)
-        size = sums(of, np.repeat(self.size, np.diff(start)) * share, len(link))
+    def load(self) -> LinkLoad:
+        """The bytes and messages of one repetition on the links in use."""
+        offsets, hop_links, fraction, _ = self.flows
+        link, link_index = factorize(hop_links)
+        size = segment_sum(link_index, np.repeat(self.size, np.diff(offsets)) * fraction, len(link))
         order = np.argsort(link, kind="stable")
-        return Load(link[order], size[order], sums(of, share, len(link))[order])
+        return LinkLoad(
+            link[order], size[order], segment_sum(link_index, fraction, len(link))[order]
+        )
 
 
 class RoutedRounds(Sequence[RoutedRound]):
-    """The rounds of all groups with the routes of their messages.
+    """The rounds of all groups, with the routes of their messages.
 
-    All are placed at once and kept, unless they are many; then each is placed anew
-    whenever it is asked for, since routes over many paths would fill the memory.
+    Small collectives are routed once and cached. Large ones route each round on access, because
+    multipath routes would fill the memory.
 
     Fields:
-        num_messages: of all groups and repetitions [1].
-        num_different: the same, but of repetitions only the first [1].
-        is_chained: whether each message has an end that took part in the round before.
-        is_kept: whether all rounds are held with their routes.
+        num_messages: Total over all groups and repetitions.
+        num_distinct_messages: The same without repetitions.
+        is_chained: Whether each message has an endpoint that was in the previous round.
     """
 
     def __init__(
@@ -93,44 +92,42 @@ class RoutedRounds(Sequence[RoutedRound]):
         *,
         bundled: bool = False,
     ) -> None:
-        """Place rounds; equal ones in a row become one.
+        """Route the rounds, merging consecutive equal ones.
 
         Args:
-            router: of the network.
-            groups: endpoints of each, in the order of participants.
-            rounds: of each group.
-            latency: of a message, added to that of its route [s].
-            bundled: put messages only on the links that represent bundles.
+            groups: Endpoints of each group, in participant order.
+            latency: Per-message latency, added to that of the route.
+            bundled: Whether to use only one link per bundle of equally loaded links.
 
         Raises:
-            GraphError: groups are of different sizes, an endpoint is not in the
-                network, or a reduction in the network meets no tree of switches.
+            GraphError: Groups differ in size, an endpoint is not in the network, or in-network
+                reduction finds no tree of switches.
         """
         self._router, self._latency, self._bundled = router, latency, bundled
-        self._endpoints = _endpoints(router, groups)
-        self._rounds = _merged(rounds)
-        sends = [len(round_.sender) * len(groups) for round_ in self._rounds]
+        self._endpoints = _validate_endpoints(router, groups)
+        self._rounds = _merge_equal_rounds(rounds)
+        sends_per_round = [len(round_.sender) * len(groups) for round_ in self._rounds]
         counts = [round_.count for round_ in self._rounds]
-        self.num_messages = sum(n * count for n, count in zip(sends, counts, strict=True))
-        self.num_different = sum(sends)
+        self.num_messages = sum(n * count for n, count in zip(sends_per_round, counts, strict=True))
+        self.num_distinct_messages = sum(sends_per_round)
         self.is_chained = _is_chained(self._rounds)
-        self.is_kept = self.num_different <= MAX_KEPT
-        self._kept = self._placed(self._rounds) if self.is_kept else None
+        self.is_cached = self.num_distinct_messages <= MAX_KEPT
+        self._cached_rounds = self._route(self._rounds) if self.is_cached else None
 
-    def moved(self, places: int) -> RoutedRounds:
-        """The same rounds of groups whose endpoints are some places further."""
-        groups = (self._endpoints + places).tolist()
+    def shifted(self, offset: int) -> RoutedRounds:
+        """Return the same rounds with all endpoints shifted by `offset`."""
+        groups = (self._endpoints + offset).tolist()
         return RoutedRounds(
             self._router, groups, self._rounds, self._latency, bundled=self._bundled
         )
 
-    def on_all_links(self, loads: Floats) -> Floats:
-        """Loads of every link, given those of the links that the routes list."""
+    def expand_bundles(self, loads: FloatArray) -> FloatArray:
+        """Copy the load of each bundle's representative to all its links."""
         return loads[self._router.representative] if self._bundled else loads
 
     @override
     def __len__(self) -> int:
-        """Different rounds."""
+        """Return the number of distinct rounds."""
         return len(self._rounds)
 
     @overload
@@ -141,47 +138,47 @@ class RoutedRounds(Sequence[RoutedRound]):
 
     @override
     def __getitem__(self, index: int | slice) -> RoutedRound | Sequence[RoutedRound]:
-        """A round, or some of them."""
-        if self._kept is not None:
-            return self._kept[index]
+        """Return one routed round, or a slice of them."""
+        if self._cached_rounds is not None:
+            return self._cached_rounds[index]
         if isinstance(index, slice):
-            return self._placed(self._rounds[index])
-        return self._latest(index)
+            return self._route(self._rounds[index])
+        return self._route_one(index)
 
     @lru_cache(maxsize=1)  # noqa: B019 - holds one round of one instance
-    def _latest(self, index: int) -> RoutedRound:
-        return self._placed([self._rounds[index]])[0]
+    def _route_one(self, index: int) -> RoutedRound:
+        return self._route([self._rounds[index]])[0]
 
-    def _placed(self, rounds: Sequence[Round]) -> list[RoutedRound]:
-        """Some rounds with routes, which are asked for in one call."""
+    def _route(self, rounds: Sequence[Round]) -> list[RoutedRound]:
+        """Route several rounds with one call of the router."""
         if not rounds:
             return []
         endpoints = self._endpoints
         sender = np.concatenate([round_.sender for round_ in rounds]).astype(np.int64)
         receiver = np.concatenate([round_.receiver for round_ in rounds]).astype(np.int64)
         size = np.concatenate([round_.size for round_ in rounds]).astype(np.float64)
-        routes = _routes(self._router, endpoints, sender, receiver, bundled=self._bundled)
+        routes = _route_sends(self._router, endpoints, sender, receiver, bundled=self._bundled)
         group = np.arange(len(endpoints))[:, np.newaxis]
-        base = group * (endpoints.shape[1] + 1)
-        cuts = np.cumsum([0, *(len(round_.sender) for round_ in rounds)]).tolist()
-        result = []
-        for round_, first, last in zip(rounds, cuts, cuts[1:], strict=False):
+        group_offset = group * (endpoints.shape[1] + 1)
+        round_offsets = np.cumsum([0, *(len(round_.sender) for round_ in rounds)]).tolist()
+        routed_rounds = []
+        for round_, first, last in zip(rounds, round_offsets, round_offsets[1:], strict=False):
             row = (group * len(sender) + np.arange(first, last)).ravel()
             sizes = np.tile(size[first:last], len(endpoints))
-            result.append(
+            routed_rounds.append(
                 RoutedRound(
-                    sender=(base + sender[first:last]).ravel(),
-                    receiver=(base + receiver[first:last]).ravel(),
+                    sender=(group_offset + sender[first:last]).ravel(),
+                    receiver=(group_offset + receiver[first:last]).ravel(),
                     size=sizes,
                     count=round_.count,
-                    flows=_without_bytes(routes, row, sizes),
+                    flows=_routes_to_flows(routes, row, sizes),
                     latency=routes.latency[row] + self._latency,
                 )
             )
-        return result
+        return routed_rounds
 
 
-def _endpoints(router: Router, groups: Sequence[Sequence[int]]) -> Integers:
+def _validate_endpoints(router: Router, groups: Sequence[Sequence[int]]) -> IntArray:
     sizes = {len(group) for group in groups}
     if len(sizes) != 1:
         raise GraphError(f"groups of {sorted(sizes)} ranks; all groups must be of one size")
@@ -192,8 +189,8 @@ def _endpoints(router: Router, groups: Sequence[Sequence[int]]) -> Integers:
     return endpoints
 
 
-def _merged(rounds: Sequence[Round]) -> list[Round]:
-    """Rounds with equal ones in a row as one, and without empty ones."""
+def _merge_equal_rounds(rounds: Sequence[Round]) -> list[Round]:
+    """Merge consecutive equal rounds and drop empty ones."""
     merged: list[Round] = []
     for round_ in rounds:
         if not len(round_.sender) or not round_.count:
@@ -206,38 +203,38 @@ def _merged(rounds: Sequence[Round]) -> list[Round]:
     return merged
 
 
-def _routes(
-    router: Router, endpoints: Integers, sender: Integers, receiver: Integers, *, bundled: bool
+def _route_sends(
+    router: Router, endpoints: IntArray, sender: IntArray, receiver: IntArray, *, bundled: bool
 ) -> Routes:
-    """Routes of all sends of the first group, then of the next."""
+    """Return the routes of all sends, group by group."""
     switch = endpoints.shape[1]
     if max(sender.max(), receiver.max()) == switch:
-        return tree_routes(router, endpoints, sender, receiver)
-    ends = np.stack([endpoints[:, sender].ravel(), endpoints[:, receiver].ravel()], 1)
-    return router.routes(ends, bundled=bundled)
+        return reduction_tree_routes(router, endpoints, sender, receiver)
+    endpoint_pairs = np.stack([endpoints[:, sender].ravel(), endpoints[:, receiver].ravel()], 1)
+    return router.routes(endpoint_pairs, bundled=bundled)
 
 
-def _without_bytes(routes: Routes, row: Integers, size: Floats) -> Flows:
-    """Some routes as flows; those without bytes lose their links."""
+def _routes_to_flows(routes: Routes, row: IntArray, size: FloatArray) -> Flows:
+    """Convert the selected routes to flows; empty messages get no links."""
     weight = np.ones(len(routes.latency))
-    flows = Flows(routes.start, routes.link, routes.fraction, weight)
+    flows = Flows(routes.offsets, routes.link, routes.fraction, weight)
     if len(row) < len(weight):
-        flows = subset(flows, row)
+        flows = select_flows(flows, row)
     if np.all(size > 0):
         return flows
-    counts = np.diff(flows.start)
+    counts = np.diff(flows.offsets)
     keep = np.repeat(size > 0, counts)
-    start = np.zeros(len(size) + 1, np.int64)
-    np.cumsum(np.where(size > 0, counts, 0), out=start[1:])
-    return Flows(start, flows.link[keep], flows.share[keep], flows.weight)
+    offsets = np.zeros(len(size) + 1, np.int64)
+    np.cumsum(np.where(size > 0, counts, 0), out=offsets[1:])
+    return Flows(offsets, flows.link[keep], flows.fraction[keep], flows.weight)
 
 
 def _is_chained(rounds: Sequence[Round]) -> bool:
-    """Whether each message has an end that took part in the round before."""
-    for before, after in pairwise(rounds):
-        ends = [participants.max() for participants in (*before[:2], *after[:2])]
-        takes_part = np.zeros(max(ends) + 1, bool)
-        takes_part[before.sender] = takes_part[before.receiver] = True
-        if not np.all(takes_part[after.sender] | takes_part[after.receiver]):
+    """Return whether each message has an endpoint that was in the previous round."""
+    for previous, current in pairwise(rounds):
+        max_indices = [participants.max() for participants in (*previous[:2], *current[:2])]
+        takes_part = np.zeros(max(max_indices) + 1, bool)
+        takes_part[previous.sender] = takes_part[previous.receiver] = True
+        if not np.all(takes_part[current.sender] | takes_part[current.receiver]):
             return False
     return True

@@ -1,4 +1,4 @@
-"""What a network has to offer to carry traffic: links, and routes between endpoints."""
+"""The interface that a network needs in order to carry traffic."""
 
 from __future__ import annotations
 
@@ -7,35 +7,33 @@ from typing import Protocol
 
 from numpy.typing import ArrayLike
 
-from rehearsal.topologies.graphs.arrays import Floats, Integers
-from rehearsal.topologies.graphs.routes import Routes
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
+from rehearsal.topologies.graphs.routing import Routes
 
 
 class Router(Hashable, Protocol):
-    """Links, and the routes of pairs of endpoints over them."""
+    """A set of links, and the routes between endpoints over them."""
 
     @property
     def num_endpoints(self) -> int:
-        """Endpoints, numbered from 0 [1]."""
+        """The number of endpoints, which are numbered from 0."""
 
     @property
-    def bandwidth(self) -> Floats:
-        """Bandwidth of every link [B/s]."""
+    def bandwidth(self) -> FloatArray:
+        """The bandwidth of every link [B/s]."""
 
     @property
-    def representative(self) -> Integers:
-        """For each link, the one that represents its bundle of equally loaded links."""
+    def representative(self) -> IntArray:
+        """For each link, the representative of its bundle of equally loaded links."""
 
     def routes(self, pairs: ArrayLike, *, bundled: bool = False) -> Routes:
-        """Routes of some pairs, rows of sender and receiver.
+        """Return the route of each `(sender, receiver)` row of `pairs`.
 
-        Args:
-            pairs: of endpoints.
-            bundled: list only the links that represent bundles.
+        With `bundled`, routes list only the representative link of each bundle.
         """
 
     def describe(self) -> str:
-        """Description, with a network person's figures."""
+        """Return a description of the network with its key figures."""
 
     def link_name(self, link: int) -> str:
-        """Name of a link in messages."""
+        """Return the name of a link for reports and error messages."""

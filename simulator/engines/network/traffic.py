@@ -1,21 +1,22 @@
-"""Traffic: what a collective, or anything else in rounds, does to a network.
+"""The network traffic of a collective or any other sequence of rounds.
 
-Four forms, from few events to many:
+Traffic is simulated in one of four forms:
 
-* fluid: where every round is EVEN, that is all its messages, alone on the network,
-  have one latency and end together, and every message of a round waits for one of the
-  round before. Each round with its repetitions is one job, and so are equal jobs in a
-  row. Alone this is exact; the number of events does not depend on that of ranks.
-  Latencies may differ where one round repeated is all there is and no message slows
-  another, as in a ring over the leaves of a tree: the longest sets the pace.
-* expanded: message by message, for all else.
-* rounds: for all else beyond `MAX_MESSAGES`. Each round is run alone, once, message
-  by message, and becomes a job of that length; the next one waits for all of it.
-  What runs ahead in truth is held back, or does not get in the way of others. Where
-  one round repeated is exact as a job (`phases.paced_phase`), as a ring is in any
-  order, it is one beyond `MAX_PACED` messages already.
-* whole: on request, for steps with very many collectives. All of it is one job that
-  takes as long alone as one of the forms above, and loads each link at its mean rate.
+* fluid: used if every round is even, meaning that its uncontended messages have one latency and end
+  together, and each waits for a message of the previous round. Each round with its repetitions is
+  one flow, and consecutive equal flows merge. This is exact without contention, and the event count
+  is independent of the rank count. Latencies may differ if a single repeated round has no internal
+  contention, as in a ring over the leaves of a tree; the longest then sets the time.
+
+* expanded: message by message, for all other traffic.
+
+* rounds: replaces expanded beyond `MAX_EXPANDED_MESSAGES`. Each round is simulated once in
+  isolation and becomes a flow of that duration, with a barrier after it. No rank can run ahead. If
+  a single repeated round is exact as a flow (`lockstep_phase`), as any ring is, this form starts
+  beyond `MAX_LOCKSTEP_MESSAGES`.
+
+* whole: on request, for steps with very many collectives. The traffic is one flow with the same
+  uncontended time, which loads each link at its mean rate.
 """
 
 from __future__ import annotations
@@ -29,195 +30,186 @@ import numpy as np
 
 from rehearsal.simulator.cost_models.collectives.rounds import Round
 from rehearsal.simulator.engines.clock import Clock
-from rehearsal.simulator.engines.network.alone import Alone, time_alone
-from rehearsal.simulator.engines.network.expanded import Expanded
-from rehearsal.simulator.engines.network.fair import Flows
+from rehearsal.simulator.engines.network.expanded import ExpandedSimulation
+from rehearsal.simulator.engines.network.fair_rates import Flows
 from rehearsal.simulator.engines.network.fluid import FluidNetwork
+from rehearsal.simulator.engines.network.isolated import IsolatedRounds, simulate_isolated
 from rehearsal.simulator.engines.network.phases import (
-    Phase,
-    end_together,
+    FlowPhase,
+    bottleneck_round_time,
+    collapse_phases,
     even_phase,
-    merged,
-    paced_phase,
-    paced_time,
+    lockstep_phase,
+    merge_similar_phases,
+    messages_end_together,
     staggered_time,
-    summed,
+    sum_link_loads,
     timed_phase,
     uniform_phase,
-    whole_phase,
 )
 from rehearsal.simulator.engines.network.routed_messages import RoutedRound, RoutedRounds
 from rehearsal.simulator.engines.network.router import Router
-from rehearsal.topologies.graphs.arrays import Floats, Integers
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds, SecondsPerByte
 
-MAX_MESSAGES = 20_000  # where few of them coincide, seconds
-MAX_PACED = 2_000
+MAX_EXPANDED_MESSAGES = 20_000  # takes seconds if few of them coincide
+MAX_LOCKSTEP_MESSAGES = 2_000
 
 
 class CpuCost(NamedTuple):
-    """What sending makes for the processors of those who send, pass on and receive.
+    """The CPU time that sending, forwarding and receiving cost the hosts.
 
     Fields:
-        byte: processor time of a byte on a link [s/B].
-        message: processor time of a message, at both of its ends [s].
+        per_byte: Time per byte and link.
+        per_message: Time per message, for both endpoints together.
     """
 
-    byte: SecondsPerByte = 0.0
-    message: Seconds = 0.0
+    per_byte: SecondsPerByte = 0.0
+    per_message: Seconds = 0.0
 
     @property
-    def is_any(self) -> bool:
-        """Whether it makes anything."""
-        return self.byte > 0 or self.message > 0
+    def is_nonzero(self) -> bool:
+        """Whether communication costs any CPU time."""
+        return self.per_byte > 0 or self.per_message > 0
 
-    def of(self, num_messages: Count, size: Bytes) -> Seconds:
-        """Processor time of some messages [s].
+    def total_time(self, num_messages: Count, link_bytes: Bytes) -> Seconds:
+        """Return the CPU time of messages with `link_bytes` summed over their links.
 
-        T = n message + size byte
-
-        Args:
-            num_messages: n [1].
-            size: of all of them, on each of their links [B].
-
-        Assumes: processors take as long for every byte, whoever else sends.
-        Source: derived above.
+        Assumes: the cost per byte is independent of other traffic.
         """
-        return num_messages * self.message + size * self.byte
+        return num_messages * self.per_message + link_bytes * self.per_byte
 
 
 NO_CPU_COST = CpuCost()
 
-Form = Literal["fluid", "expanded", "rounds", "whole"]
+SimulationForm = Literal["fluid", "expanded", "rounds", "whole"]
 
 
 @dataclass(frozen=True, eq=False)
 class Traffic:
-    """Rounds on a network: which links, how many bytes, and when.
+    """Routed rounds of messages, with their latencies and rate limits.
 
     Fields:
-        rounds: placed on endpoints.
-        bandwidth: of every link [B/s].
-        start: before anything is sent, once [s].
-        flow_limit: of the rate of one message [B/s].
-        delay: of each participant, before it begins [s].
-        cpu_cost: what sending makes for the processors of the hosts.
-        least: time before which it does not end, however fast the links are [s].
-        num_cables: the first links, without those of `HostLimits`; None for all [1].
-        whole: the one job that it runs as; see `as_one_flow`.
+        bandwidth: Bandwidth of every link [B/s].
+        base_latency: One-time delay before anything is sent.
+        max_flow_rate: Rate limit of one message.
+        start_delays: Delay before each participant starts [s].
+        min_time: Lower bound on the duration, however fast the links are.
+        num_physical_links: Links before the virtual ones of `HostLimits`; None for all.
+        single_flow: The one flow that it runs as; see `as_one_flow`.
     """
 
     rounds: RoutedRounds
-    bandwidth: Floats
-    start: Seconds
-    flow_limit: BytesPerSecond
-    delay: Floats = field(repr=False)
+    bandwidth: FloatArray
+    base_latency: Seconds
+    max_flow_rate: BytesPerSecond
+    start_delays: FloatArray = field(repr=False)
     cpu_cost: CpuCost = NO_CPU_COST
-    least: Seconds = 0.0
-    num_cables: int | None = None
-    whole: Phase | None = None
+    min_time: Seconds = 0.0
+    num_physical_links: int | None = None
+    single_flow: FlowPhase | None = None
 
     @classmethod
-    def place(  # noqa: PLR0913 - three things to place and six options
+    def from_rounds(  # noqa: PLR0913 - three inputs and six options
         cls,
         router: Router,
         groups: Sequence[Sequence[int]],
         rounds: Sequence[Round],
         *,
         latency: Seconds,
-        start: Seconds = 0.0,
-        flow_limit: BytesPerSecond = np.inf,
+        base_latency: Seconds = 0.0,
+        max_flow_rate: BytesPerSecond = np.inf,
         delays: Mapping[int, Seconds] | None = None,
         cpu_cost: CpuCost = NO_CPU_COST,
         bundled: bool = False,
     ) -> Traffic:
-        """Rounds of one or several groups on a network.
+        """Route the rounds that one or more groups run concurrently.
 
         Args:
-            router: of the network.
-            groups: endpoints of each group, in the order of participants; all do the
-                same rounds at the same time.
-            rounds: of each group.
-            latency: of a message, added to that of its route [s].
-            start: before anything is sent, once [s].
-            flow_limit: of one message's rate, for hosts that copy [B/s].
-            delays: by endpoint, how much later it begins [s].
-            cpu_cost: what sending makes for the processors of the hosts.
-            bundled: simulate one link for each bundle of equally loaded links. Times
-                are the same, but the network does not see the bytes on the others.
+            groups: Endpoints of each group, in participant order.
+            latency: Per-message latency, added to that of the route.
+            delays: Start delay by endpoint.
+            bundled: Whether to simulate one link per bundle of equally loaded links. Times are the
+                same, but the network does not see the bytes on the other links.
 
         Raises:
-            GraphError: groups differ in size or are not in the network, or a
-                reduction in the network finds no tree of switches.
+            GraphError: Groups differ in size or are not in the network, or in-network reduction
+                finds no tree of switches.
         """
-        delay = np.zeros(sum(map(len, groups)) + len(groups))
+        start_delays = np.zeros(sum(map(len, groups)) + len(groups))
         if delays:
-            delay[:] = [delays.get(end, 0.0) for group in groups for end in (*group, -1)]
+            start_delays[:] = [
+                delays.get(endpoint, 0.0) for group in groups for endpoint in (*group, -1)
+            ]
         return cls(
             RoutedRounds(router, groups, rounds, latency, bundled=bundled),
             router.bandwidth,
-            start,
-            flow_limit,
-            delay,
+            base_latency,
+            max_flow_rate,
+            start_delays,
             cpu_cost,
         )
 
     @property
     def is_even(self) -> bool:
-        """Whether the fluid form is exact when nothing else is on the network."""
-        return self._even is not None
+        """Whether the fluid form is exact on an otherwise idle network."""
+        return self._even_phases is not None
 
     @property
-    def form(self) -> Form:
-        """How `run` goes about it."""
-        if self.whole:
+    def form(self) -> SimulationForm:
+        """The form in which `run` simulates the traffic."""
+        if self.single_flow:
             return "whole"
         if self.is_even:
             return "fluid"
-        most = MAX_MESSAGES if self._paced is None else MAX_PACED
-        return "expanded" if self.rounds.num_messages <= most else "rounds"
+        max_messages = (
+            MAX_EXPANDED_MESSAGES if self._lockstep_phase is None else MAX_LOCKSTEP_MESSAGES
+        )
+        return "expanded" if self.rounds.num_messages <= max_messages else "rounds"
 
     @property
     def is_exact(self) -> bool:
-        """Whether `run`, alone, ends when message by message would."""
-        if self.form != "rounds" or self._paced is not None:
+        """Whether an uncontended `run` ends when a message-by-message one would."""
+        if self.form != "rounds" or self._lockstep_phase is not None:
             return True
         return len(self.rounds) == 1 and self.rounds[0].count == 1
 
     @cached_property
     def num_events(self) -> int:
-        """Messages or jobs that one `run` starts [1]."""
-        return len(self._phases) if self.is_in_turn() else self.rounds.num_messages
+        """The number of messages or flows that one `run` starts."""
+        return len(self._phases) if self.is_sequential() else self.rounds.num_messages
 
     @cached_property
     def as_one_flow(self) -> Traffic:
-        """The same as one job, which takes as long alone."""
+        """The same traffic as a single flow with the same uncontended time."""
         if self.num_events <= 1:
             is_uneven = self.form == "rounds"
-            return replace(self, whole=self._phases[0]) if is_uneven else self
-        time = self._isolated - self._begin
-        if self.is_in_turn():
-            return replace(self, whole=whole_phase(self._phases, self.bandwidth, time))
-        alone = self._messages
-        whole = _as_one_job(alone, time)
-        return replace(self, whole=replace(whole, link=alone.links[whole.link]))
-
-    def repeated(self, calls: int) -> Traffic:
-        """Some calls of it, back to back, as one job."""
-        once = self.as_one_flow
-        if calls == 1:
-            return once
-        phase = once._phases[0] if once._phases else whole_phase([], self.bandwidth, 0)  # noqa: SLF001 - of this class
-        whole = replace(
-            phase,
-            size=calls * phase.size,
-            latency=calls * phase.latency + (calls - 1) * self._begin,
-            transfer=calls * phase.transfer,
+            return replace(self, single_flow=self._phases[0]) if is_uneven else self
+        time = self._isolated_time - self._start_time
+        if self.is_sequential():
+            return replace(self, single_flow=collapse_phases(self._phases, self.bandwidth, time))
+        isolated = self._isolated_rounds
+        single_flow = _collapse_isolated(isolated, time)
+        return replace(
+            self, single_flow=replace(single_flow, link=isolated.original_links[single_flow.link])
         )
-        return replace(once, whole=whole, least=calls * self.least)
+
+    def repeated(self, num_calls: int) -> Traffic:
+        """Return `num_calls` back-to-back calls as a single flow."""
+        one_call = self.as_one_flow
+        if num_calls == 1:
+            return one_call
+        phase = one_call._phases[0] if one_call._phases else collapse_phases([], self.bandwidth, 0)  # noqa: SLF001 - same class
+        single_flow = replace(
+            phase,
+            size=num_calls * phase.size,
+            latency=num_calls * phase.latency + (num_calls - 1) * self._start_time,
+            transfer_time=num_calls * phase.transfer_time,
+        )
+        return replace(one_call, single_flow=single_flow, min_time=num_calls * self.min_time)
 
     def isolated_time(self) -> Seconds:
-        """Time alone on the network [s].
+        """Return the time on an otherwise idle network.
 
         T = launch latency + the longest chain of dependent messages, each α + its bytes
         at the max-min fair rate of the links it shares with concurrent messages
@@ -225,189 +217,206 @@ class Traffic:
         Source: fair rates, Bertsekas and Gallager, Data Networks, section 6.5.2, from
             memory; the chain, `cost_models.collectives.rounds.Round`.
         """
-        return max(self._isolated, self.least)
+        return max(self._isolated_time, self.min_time)
 
-    def paced_time(self) -> Seconds:
-        """Time alone on the network if each round waits for its busiest link [s].
+    def bottleneck_time(self) -> Seconds:
+        """Return a quick estimate, for comparing layouts of one collective.
 
-        T = start + Σ over rounds (largest α + largest bytes / bandwidth of a link)
+        T = base latency + Σ over rounds (largest α + largest bytes / bandwidth of a link)
 
-        Assumes: all messages of a round are in no one's way but on that link, which
-            makes it quick to compare ways of one collective.
-        Source: derived above.
+        Assumes: the messages of a round contend only on its busiest link.
         """
-        return self._begin + sum(
-            each.count * paced_time(each, self.bandwidth) for each in self.rounds
+        return self._start_time + sum(
+            round_.count * bottleneck_round_time(round_, self.bandwidth) for round_ in self.rounds
         )
 
-    def bytes_on_links(self) -> Floats:
-        """Bytes that cross every link, from start to end [B]."""
-        return total_bytes([(self, 1)])
+    def bytes_on_links(self) -> FloatArray:
+        """Return the total bytes that cross each link."""
+        return total_link_bytes([(self, 1)])
 
     def flows(self, *, expanded: bool = False) -> Iterable[Flows]:
-        """What `run` puts on the network, each kind once."""
-        if self.is_in_turn(expanded=expanded):
+        """Return each distinct set of flows that `run` starts."""
+        if self.is_sequential(expanded=expanded):
             return [phase.flow[0] for phase in self._phases]
         return [round_.flows for round_ in self.rounds]
 
-    def is_in_turn(self, *, expanded: bool = False) -> bool:
-        """Whether only one of these flows is under way at a time, if it runs once."""
+    def is_sequential(self, *, expanded: bool = False) -> bool:
+        """Return whether one run has only one of these flow sets active at a time."""
         return not (expanded or self.form == "expanded") or not self.rounds
 
-    def moved(self, places: int) -> Traffic:
-        """The same traffic of other groups, whose endpoints are some places further."""
-        return replace(self, rounds=self.rounds.moved(places), whole=None)
+    def shifted(self, offset: int) -> Traffic:
+        """Return the same traffic with all endpoints shifted by `offset`."""
+        return replace(self, rounds=self.rounds.shifted(offset), single_flow=None)
 
     def run(self, network: FluidNetwork, *, expanded: bool = False) -> Any:
-        """Send everything; return an event that triggers at the end, with the time.
+        """Send everything and return an event that triggers with the end time.
 
-        Args:
-            network: with the links of the router.
-            expanded: message by message in any case.
+        `expanded` forces a message-by-message simulation.
         """
         clock = network.clock
-        done, earliest = clock.event(), clock.now + self.least
-        if self.is_in_turn(expanded=expanded):
-            _Sequence(network, self._phases, self._work, done, earliest).next(self._begin)
+        done, earliest_end = clock.event(), clock.now + self.min_time
+        if self.is_sequential(expanded=expanded):
+            _PhaseRunner(network, self._phases, self._cpu_per_byte, done, earliest_end).start_next(
+                self._start_time
+            )
             return done
-        delay, rounds = self.delay + self.start, self.rounds[:]
-        sent = Expanded(network, rounds, delay, self.flow_limit, self._work).done
-        if not self.least:
-            return sent
-        sent.callbacks.append(lambda _: _end(clock, done, earliest))
+        start_delays, rounds = self.start_delays + self.base_latency, self.rounds[:]
+        arrived = ExpandedSimulation(
+            network, rounds, start_delays, self.max_flow_rate, self._cpu_per_byte
+        ).done
+        if not self.min_time:
+            return arrived
+        arrived.callbacks.append(lambda _: _trigger_not_before(clock, done, earliest_end))
         return done
 
     @cached_property
-    def _carried(self) -> tuple[Integers, Floats]:
-        """Links that its routes list, and the bytes on each from start to end [B]."""
-        if self.whole or not self.rounds.is_kept:  # without routing it again
-            return summed([(p.link, p.size * p.share) for p in self._phases])
-        return summed([(r.load.link, r.load.size * r.count) for r in self.rounds])
+    def _link_bytes(self) -> tuple[IntArray, FloatArray]:
+        """The links that the routes list, and the total bytes on each."""
+        if self.single_flow or not self.rounds.is_cached:  # avoids routing again
+            return sum_link_loads(
+                [(phase.link, phase.size * phase.fraction) for phase in self._phases]
+            )
+        return sum_link_loads(
+            [(round_.load.link, round_.load.size * round_.count) for round_ in self.rounds]
+        )
 
     @cached_property
-    def _work(self) -> SecondsPerByte:
-        """Processor time of a byte on a link, that of messages spread over theirs."""
-        size = float(self.bytes_on_links().sum()) if self.cpu_cost.is_any else 0.0
-        return self.cpu_cost.of(self.rounds.num_messages, size) / size if size else 0.0
+    def _cpu_per_byte(self) -> SecondsPerByte:
+        """The CPU time per byte and link, including the amortized per-message cost."""
+        link_bytes = float(self.bytes_on_links().sum()) if self.cpu_cost.is_nonzero else 0.0
+        return (
+            self.cpu_cost.total_time(self.rounds.num_messages, link_bytes) / link_bytes
+            if link_bytes
+            else 0.0
+        )
 
     @cached_property
-    def _even(self) -> tuple[Phase, ...] | None:
-        """One job for each round, if all are even."""
-        if self.delay.any() or not self.rounds.is_chained:
+    def _even_phases(self) -> tuple[FlowPhase, ...] | None:
+        """One phase per round if all rounds are even, else None."""
+        if self.start_delays.any() or not self.rounds.is_chained:
             return None
         phases = []
         for round_ in self.rounds:
-            phase = even_phase(round_, self.bandwidth, self.flow_limit)
+            phase = even_phase(round_, self.bandwidth, self.max_flow_rate)
             if phase is None:
                 break
             phases.append(phase)
         else:
-            return merged(phases)
-        if self._paced is None:
+            return merge_similar_phases(phases)
+        if self._lockstep_phase is None:
             return None
-        is_even = end_together(self.rounds[0], self.bandwidth, self.flow_limit)
-        return (self._paced,) if is_even else None
+        is_even = messages_end_together(self.rounds[0], self.bandwidth, self.max_flow_rate)
+        return (self._lockstep_phase,) if is_even else None
 
     @cached_property
-    def _paced(self) -> Phase | None:
-        """One round as a job at the pace of its slowest message, if that is exact."""
+    def _lockstep_phase(self) -> FlowPhase | None:
+        """The only round as one phase timed by its slowest message, if that is exact."""
         if len(self.rounds) != 1:
             return None
-        return paced_phase(self.rounds[0], self.bandwidth, self.flow_limit)
+        return lockstep_phase(self.rounds[0], self.bandwidth, self.max_flow_rate)
 
     @cached_property
-    def _phases(self) -> tuple[Phase, ...]:
-        """One job for each round, even or not."""
-        if self.whole:
-            return (self.whole,)
-        if self._even is not None:
-            return self._even
-        if self._paced is not None:
-            return (self._paced,)
-        return merged([self._timed(round_) for round_ in self.rounds])
+    def _phases(self) -> tuple[FlowPhase, ...]:
+        """One phase per round, whether even or not."""
+        if self.single_flow:
+            return (self.single_flow,)
+        if self._even_phases is not None:
+            return self._even_phases
+        if self._lockstep_phase is not None:
+            return (self._lockstep_phase,)
+        return merge_similar_phases([self._simulate_round(round_) for round_ in self.rounds])
 
     @cached_property
-    def _isolated(self) -> Seconds:
-        if self.whole:
-            return self._begin + self.whole.time()
-        if self._paced is not None and not self.delay.any():
-            return self._begin + self._paced.time()
-        is_once = self.rounds.num_messages == self.rounds.num_different
-        is_one_round = is_once and len(self.rounds) == 1 and not self.delay.any()
+    def _isolated_time(self) -> Seconds:
+        if self.single_flow:
+            return self._start_time + self.single_flow.time()
+        if self._lockstep_phase is not None and not self.start_delays.any():
+            return self._start_time + self._lockstep_phase.time()
+        has_no_repeats = self.rounds.num_messages == self.rounds.num_distinct_messages
+        is_one_round = has_no_repeats and len(self.rounds) == 1 and not self.start_delays.any()
         if self.rounds and self.form == "expanded" and not is_one_round:
-            return time_alone(self._messages)
-        return self._begin + sum(phase.time() for phase in self._phases)
+            return simulate_isolated(self._isolated_rounds)
+        return self._start_time + sum(phase.time() for phase in self._phases)
 
     @cached_property
-    def _begin(self) -> Seconds:
-        """When all participants are there [s]."""
-        return self.start + float(self.delay.max(initial=0.0))
+    def _start_time(self) -> Seconds:
+        """The time at which all participants have started."""
+        return self.base_latency + float(self.start_delays.max(initial=0.0))
 
-    def _timed(self, round_: RoutedRound) -> Phase:
-        """A round as a job as long as its messages take alone."""
-        if uniform := uniform_phase(round_, self.bandwidth, self.flow_limit):
+    def _simulate_round(self, round_: RoutedRound) -> FlowPhase:
+        """Collapse a round into a phase that lasts as long as its messages in isolation."""
+        if uniform := uniform_phase(round_, self.bandwidth, self.max_flow_rate):
             return uniform
-        time = staggered_time(round_, self.bandwidth, self.flow_limit)
+        time = staggered_time(round_, self.bandwidth, self.max_flow_rate)
         if time is None:
-            once, no_delay = [replace(round_, count=1)], self.delay * 0
-            time = time_alone(Alone.of(once, self.bandwidth, no_delay, self.flow_limit))
+            single_round, no_delay = [replace(round_, count=1)], self.start_delays * 0
+            time = simulate_isolated(
+                IsolatedRounds.from_rounds(
+                    single_round, self.bandwidth, no_delay, self.max_flow_rate
+                )
+            )
         return timed_phase(round_, self.bandwidth, time)
 
     @property
-    def _messages(self) -> Alone:
-        """All its messages on a network of their own."""
-        delay = self.delay + self.start
-        return Alone.of(self.rounds[:], self.bandwidth, delay, self.flow_limit)
+    def _isolated_rounds(self) -> IsolatedRounds:
+        """All messages on a private network."""
+        start_delays = self.start_delays + self.base_latency
+        return IsolatedRounds.from_rounds(
+            self.rounds[:], self.bandwidth, start_delays, self.max_flow_rate
+        )
 
 
 @lru_cache(maxsize=32)
-def _as_one_job(alone: Alone, time: Seconds) -> Phase:
-    """Messages that take some time alone as one job, on their renumbered links."""
-    width = alone.bandwidth
-    rounds = [timed_phase(r, width, paced_time(r, width)) for r in alone.rounds]
-    return whole_phase(rounds, width, time)
+def _collapse_isolated(isolated: IsolatedRounds, time: Seconds) -> FlowPhase:
+    """Collapse isolated rounds that take `time` into one phase on their own links."""
+    bandwidth = isolated.bandwidth
+    phases = [
+        timed_phase(round_, bandwidth, bottleneck_round_time(round_, bandwidth))
+        for round_ in isolated.rounds
+    ]
+    return collapse_phases(phases, bandwidth, time)
 
 
-def total_bytes(calls: Sequence[tuple[Traffic, Count]]) -> Floats:
-    """Bytes on every link from some traffic of one builder, each sent several times."""
+def total_link_bytes(calls: Sequence[tuple[Traffic, Count]]) -> FloatArray:
+    """Sum the bytes per link over `(traffic, call count)` pairs of one builder."""
     first = calls[0][0]
     total = np.zeros(len(first.bandwidth))
     for traffic, count in calls:
-        link, size = traffic._carried  # noqa: SLF001 - of this module
+        link, size = traffic._link_bytes  # noqa: SLF001 - same module
         total[link] += count * size
-    return first.rounds.on_all_links(total)[: first.num_cables]
+    return first.rounds.expand_bundles(total)[: first.num_physical_links]
 
 
 @dataclass(slots=True)
-class _Sequence:
-    """Phases one after the other; `done` triggers at the end, not before `earliest`."""
+class _PhaseRunner:
+    """Runs phases in order, then triggers `done`, but not before `earliest_end`."""
 
     network: FluidNetwork
-    phases: Sequence[Phase]
-    work: SecondsPerByte
+    phases: Sequence[FlowPhase]
+    cpu_per_byte: SecondsPerByte
     done: Any
-    earliest: Seconds
-    started: int = 0
+    earliest_end: Seconds
+    num_started: int = 0
 
-    def next(self, wait: Seconds = 0.0) -> None:
-        """Start the next phase after a delay, or end."""
-        if self.started == len(self.phases):
+    def start_next(self, wait: Seconds = 0.0) -> None:
+        """Start the next phase after a delay, or finish."""
+        if self.num_started == len(self.phases):
             clock = self.network.clock
-            _end(clock, self.done, max(self.earliest, clock.now + wait))
+            _trigger_not_before(clock, self.done, max(self.earliest_end, clock.now + wait))
             return
-        phase = self.phases[self.started]
-        self.started += 1
-        self.network.start_flow(
+        phase = self.phases[self.num_started]
+        self.num_started += 1
+        self.network.start_cached_flow(
             *phase.flow,
             latency=wait + phase.latency,
-            limit=phase.limit,
-            alone=phase.transfer,
-            work=self.work,
-        ).callbacks.append(lambda _: self.next())
+            max_rate=phase.max_rate,
+            uncontended_time=phase.transfer_time,
+            cpu_per_byte=self.cpu_per_byte,
+        ).callbacks.append(lambda _: self.start_next())
 
 
-def _end(clock: Clock, done: Any, earliest: Seconds) -> None:
-    """Trigger an event with the time, now or when a moment has come."""
+def _trigger_not_before(clock: Clock, done: Any, earliest: Seconds) -> None:
+    """Trigger an event with the time, now or at `earliest` if that is later."""
     if clock.now >= earliest:
         done.succeed(clock.now)
     else:

@@ -1,7 +1,7 @@
-"""Jobs that have all their links for themselves: no rates to share, one timer each.
+"""Flows that have their links to themselves and need only one timer each.
 
-Most messages of a training step meet nobody. Their end is known when they begin; only
-if somebody else comes to one of their links do they become jobs like others.
+Most messages of a training step meet no other, so their end is known at their start. They become
+ordinary flows only if another flow joins one of their links.
 """
 
 from __future__ import annotations
@@ -11,87 +11,84 @@ from typing import Any
 
 import numpy as np
 
-from rehearsal.simulator.engines.network.fair import Flows
-from rehearsal.topologies.graphs.arrays import Floats, Integers
+from rehearsal.simulator.engines.network.fair_rates import Flows
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds, SecondsPerByte
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
-class UncontendedJob:
-    """A job alone on its links.
+class UncontendedFlow:
+    """A flow that is alone on its links.
 
     Fields:
-        flow: the links that it crosses, and its share on each.
-        size: bytes on its busiest link [B].
-        limit: of its rate on the busiest link [B/s].
-        since, end: of its transfer, as long as it is alone [s].
-        done: event that it is over.
-        work: that every byte on every link makes for processors [s/B].
+        size, max_rate: Bytes and rate limit on its busiest link.
+        start, end: Times of its transfer if it stays alone.
+        done: Event that triggers at its end.
     """
 
     flow: Flows
     size: Bytes
-    limit: BytesPerSecond
-    since: Seconds
+    max_rate: BytesPerSecond
+    start: Seconds
     end: Seconds
     done: Any
-    work: SecondsPerByte = 0.0
+    cpu_per_byte: SecondsPerByte = 0.0
 
     @property
-    def link(self) -> Integers:
-        """Links that it crosses."""
+    def link(self) -> IntArray:
+        """The links that it crosses."""
         return self.flow.link
 
     @property
-    def share(self) -> Floats:
-        """Bytes on each of them, over those of the busiest [1]."""
-        return self.flow.share
+    def fraction(self) -> FloatArray:
+        """The bytes on each link relative to the busiest link."""
+        return self.flow.fraction
 
     @property
-    def demand(self) -> Count:
-        """How many processors it keeps busy [1]."""
-        return float(self.work * self.size * self.share.sum() / (self.end - self.since))
+    def cpu_demand(self) -> Count:
+        """The number of CPU cores that it keeps busy."""
+        return float(self.cpu_per_byte * self.size * self.fraction.sum() / (self.end - self.start))
 
-    def moved(self, now: Seconds) -> Ratio:
-        """Fraction of its bytes that has arrived [1]."""
-        return (now - self.since) / (self.end - self.since)
+    def progress(self, now: Seconds) -> Ratio:
+        """Return the fraction of its bytes that has been sent."""
+        return (now - self.start) / (self.end - self.start)
 
 
-class UncontendedJobs:
-    """The uncontended jobs under way, and which of them each link has."""
+class UncontendedFlows:
+    """The active uncontended flows, indexed by link."""
 
     def __init__(self, num_links: int) -> None:
-        self._jobs: dict[int, UncontendedJob] = {}
-        self._next = 0
-        self._on_link = np.full(num_links, -1)
+        self._flows: dict[int, UncontendedFlow] = {}
+        self._next_id = 0
+        self._flow_by_link = np.full(num_links, -1)
 
-    def add(self, job: UncontendedJob) -> int:
-        """Note that a job has its links; return its number."""
-        number, self._next = self._next, self._next + 1
-        self._jobs[number] = job
-        self._on_link[job.link] = number
-        return number
+    def add(self, flow: UncontendedFlow) -> int:
+        """Register a flow on its links and return its id."""
+        flow_id, self._next_id = self._next_id, self._next_id + 1
+        self._flows[flow_id] = flow
+        self._flow_by_link[flow.link] = flow_id
+        return flow_id
 
-    def take(self, number: int) -> UncontendedJob | None:
-        """A job and forget it; None if somebody has come and it is no more."""
-        job = self._jobs.pop(number, None)
-        if job is not None:
-            self._on_link[job.link] = -1
-        return job
+    def pop(self, flow_id: int) -> UncontendedFlow | None:
+        """Remove and return a flow; None if it has become contended in the meantime."""
+        flow = self._flows.pop(flow_id, None)
+        if flow is not None:
+            self._flow_by_link[flow.link] = -1
+        return flow
 
-    def met_by(self, links: Integers) -> list[int]:
-        """Numbers of the jobs that have some of these links."""
-        if not self._jobs:
+    def ids_on_links(self, links: IntArray) -> list[int]:
+        """Return the ids of the flows on any of these links."""
+        if not self._flows:
             return []
-        met = np.unique(self._on_link[links])
-        numbers: list[int] = met[met >= 0].tolist()
-        return numbers
+        link_owners = np.unique(self._flow_by_link[links])
+        flow_ids: list[int] = link_owners[link_owners >= 0].tolist()
+        return flow_ids
 
-    def demand(self) -> Count:
-        """Number of processors that they keep busy [1]."""
-        return sum(job.demand for job in self._jobs.values() if job.work)
+    def cpu_demand(self) -> Count:
+        """Return the number of CPU cores that the flows keep busy."""
+        return sum(flow.cpu_demand for flow in self._flows.values() if flow.cpu_per_byte)
 
-    def add_carried(self, total: Floats, now: Seconds) -> None:
-        """Add what each link has carried of them until now [B]."""
-        for job in self._jobs.values():
-            total[job.link] += job.share * job.size * job.moved(now)
+    def add_bytes_carried(self, total: FloatArray, now: Seconds) -> None:
+        """Add the bytes that these flows have put on each link so far to `total`."""
+        for flow in self._flows.values():
+            total[flow.link] += flow.fraction * flow.size * flow.progress(now)

@@ -1,4 +1,4 @@
-"""An accelerate YAML configuration, with the arguments of Hugging Face's Trainer."""
+"""Export an accelerate YAML config, with the arguments of Hugging Face's Trainer."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from rehearsal.simulator.interop.exporting.job import Job
-from rehearsal.simulator.interop.exporting.script import option
-from rehearsal.simulator.interop.names import TORCH_CONTEXT
+from rehearsal.simulator.interop.exporting.export_job import ExportJob
+from rehearsal.simulator.interop.exporting.launch_script import format_option
+from rehearsal.simulator.interop.option_names import TORCH_CP_METHODS
 from rehearsal.simulator.planning.libraries.supported import HF_DDP, HF_FSDP
 from rehearsal.topologies.units import parse_quantity
 
-KEYS = (
+SUPPORTED_KEYS = (
     *("model.adapter_rank", "parallelism.reduce_each", "training.offload"),
     *("training.offload_parameters", "training.offload_activations"),
     *("synchronization.bucket", "parallelism.fsdp_version"),
@@ -29,131 +29,131 @@ _OPTIMIZERS = {
 _MIB = parse_quantity("1 MiB", "B")
 
 
-def write(job: Job) -> str:
-    """The YAML text. Its leading comment holds the launch command."""
+def render(job: ExportJob) -> str:
+    """Return the YAML text, whose leading comment holds the launch command."""
     if job.plan.training.library in {"ddp", "fsdp"}:
         # Plain PyTorch allows more than accelerate can configure.
         support = HF_DDP if job.plan.training.library == "ddp" else HF_FSDP
-        job.faults.extend(support.faults(job.plan, job.target))
-    config = dict(_launcher(job))
+        job.issues.extend(support.check(job.plan, job.target))
+    config = dict(_launcher_settings(job))
     arguments = list(_trainer_arguments(job))
-    nodes = ' --machine_rank "$NODE_RANK" --main_process_ip "$MASTER_ADDR"'
-    command = f"accelerate launch --config_file THIS_FILE{nodes * (job.nodes > 1)} train.py"
+    multi_node_options = ' --machine_rank "$NODE_RANK" --main_process_ip "$MASTER_ADDR"'
+    command = f"accelerate launch --config_file THIS_FILE{multi_node_options * (job.num_nodes > 1)} train.py"
     lines = [f"# {comment}" for comment in job.comments()]
     lines += ["# train.py is your script, which parses TrainingArguments:", "#"]
     lines += [" \\\n#     ".join([f"#   {command}", *arguments])]
-    return "\n".join([*lines, *_yaml(config), ""])
+    return "\n".join([*lines, *_yaml_lines(config), ""])
 
 
-def _yaml(table: Mapping[str, Any], indent: str = "") -> Iterator[str]:
+def _yaml_lines(table: Mapping[str, Any], indent: str = "") -> Iterator[str]:
     for name, value in table.items():
         if isinstance(value, Mapping):
             yield f"{indent}{name}:"
-            yield from _yaml(value, f"{indent}  ")
+            yield from _yaml_lines(value, f"{indent}  ")
         else:
             yield f"{indent}{name}: {json.dumps(value)}"  # JSON scalars are valid YAML
 
 
-def _is_sharded(job: Job) -> bool:
-    return job.plan.parallelism.zero > 0 and job.plan.parallelism.replicas > 1
+def _is_sharded(job: ExportJob) -> bool:
+    return job.plan.parallelism.zero > 0 and job.plan.parallelism.num_replicas > 1
 
 
-def _launcher(job: Job) -> Iterator[tuple[str, Any]]:
+def _launcher_settings(job: ExportJob) -> Iterator[tuple[str, Any]]:
     plan, precision = job.plan, job.plan.training.precision
     job.require("training.precision", "bf16", "fp16", "fp32", "tf32")
     # MULTI_GPU selects torchrun, also for CPUs: MULTI_CPU needs MPI to start processes.
-    kind = "FSDP" if _is_sharded(job) else "MULTI_GPU" if plan.world_size > 1 else "NO"
+    distributed_type = "FSDP" if _is_sharded(job) else "MULTI_GPU" if plan.world_size > 1 else "NO"
     yield "compute_environment", "LOCAL_MACHINE"
-    yield "distributed_type", kind
+    yield "distributed_type", distributed_type
     yield "mixed_precision", precision if precision in {"bf16", "fp16"} else "no"
-    yield "num_machines", job.nodes
+    yield "num_machines", job.num_nodes
     yield "num_processes", plan.world_size
-    if job.nodes > 1:
+    if job.num_nodes > 1:
         yield "main_process_port", 29500
     if _is_sharded(job):
-        yield "fsdp_config", {f"fsdp_{name}": value for name, value in _fsdp(job)}
+        yield "fsdp_config", {f"fsdp_{name}": value for name, value in _fsdp_settings(job)}
     elif plan.training.has_cpu_optimizer:
-        job.refuse("training.offload", "it needs FSDP")
+        job.reject("training.offload", "it needs FSDP")
     if plan.training.offload_activations:
-        job.note("Offload activations in your code: activation_offloading in TRL.")
-    if mesh := dict(_mesh(job)):
-        prefixed = {f"parallelism_config_{name}": mesh[name] for name in mesh}
+        job.add_note("Offload activations in your code: activation_offloading in TRL.")
+    if mesh_settings := dict(_mesh_settings(job)):
+        prefixed = {f"parallelism_config_{name}": mesh_settings[name] for name in mesh_settings}
         yield "parallelism_config", prefixed
 
 
-def _fsdp(job: Job) -> Iterator[tuple[str, Any]]:
-    mesh = job.plan.parallelism
-    if mesh.zero == 2:
+def _fsdp_settings(job: ExportJob) -> Iterator[tuple[str, Any]]:
+    parallelism = job.plan.parallelism
+    if parallelism.zero == 2:
         yield "version", 1
         yield "sharding_strategy", "SHARD_GRAD_OP"
         yield "reshard_after_forward", "SHARD_GRAD_OP"
-    elif mesh.fsdp_version == 1:
-        if any(_mesh(job)):
-            job.refuse("parallelism.fsdp_version", "a device mesh needs FSDP2")
-        strategy = "FULL_SHARD" if mesh.reshard else "SHARD_GRAD_OP"
+    elif parallelism.fsdp_version == 1:
+        if any(_mesh_settings(job)):
+            job.reject("parallelism.fsdp_version", "a device mesh needs FSDP2")
+        strategy = "FULL_SHARD" if parallelism.reshard else "SHARD_GRAD_OP"
         if _is_fsdp1_hybrid(job):
-            strategy = "HYBRID_SHARD" if mesh.reshard else "HYBRID_SHARD_ZERO2"
+            strategy = "HYBRID_SHARD" if parallelism.reshard else "HYBRID_SHARD_ZERO2"
         yield "version", 1
         yield "sharding_strategy", strategy
         yield "reshard_after_forward", strategy
     else:
         yield "version", 2
-        yield "reshard_after_forward", mesh.reshard
+        yield "reshard_after_forward", parallelism.reshard
     yield "auto_wrap_policy", "TRANSFORMER_BASED_WRAP"
     yield "state_dict_type", "SHARDED_STATE_DICT"
-    yield "activation_checkpointing", mesh.recompute == "full"
+    yield "activation_checkpointing", parallelism.recompute == "full"
     yield "offload_params", job.plan.training.has_cpu_optimizer
 
 
-def _is_fsdp1_hybrid(job: Job) -> bool:
-    """Whether FSDP1 shards within each node, which needs no device mesh."""
-    mesh, per_node = job.plan.parallelism, job.plan.cluster.devices_per_node
+def _is_fsdp1_hybrid(job: ExportJob) -> bool:
+    """Return whether FSDP1 shards within each node, which needs no device mesh."""
+    parallelism, gpus_per_node = job.plan.parallelism, job.plan.cluster.devices_per_node
     return (
-        mesh.fsdp_version == 1
-        and mesh.tensor * mesh.context == 1
-        and 1 < mesh.shard == per_node < mesh.data
+        parallelism.fsdp_version == 1
+        and parallelism.tensor * parallelism.context == 1
+        and 1 < parallelism.shard == gpus_per_node < parallelism.data
     )
 
 
-def _mesh(job: Job) -> Iterator[tuple[str, Any]]:
-    """Degrees of the device mesh; nothing for plain DDP or FSDP."""
-    mesh = job.plan.parallelism
+def _mesh_settings(job: ExportJob) -> Iterator[tuple[str, Any]]:
+    """Yield the sizes of the device mesh; nothing for pure DDP or FSDP."""
+    parallelism = job.plan.parallelism
     # accelerate's shard size does not count the context-parallel ranks.
-    shards = max(1, mesh.shard // mesh.context) if _is_sharded(job) else 1
-    if mesh.tensor * mesh.context == 1 and shards in {1, mesh.data}:
+    dp_shard_size = max(1, parallelism.shard // parallelism.context) if _is_sharded(job) else 1
+    if parallelism.tensor * parallelism.context == 1 and dp_shard_size in {1, parallelism.data}:
         return
     if _is_fsdp1_hybrid(job):
         return
-    yield "dp_replicate_size", mesh.data // shards
-    yield "dp_shard_size", shards
-    yield "tp_size", mesh.tensor
-    yield "cp_size", mesh.context
-    if mesh.context > 1:
-        yield "cp_comm_strategy", job.named("parallelism.context_method", TORCH_CONTEXT)
-    if mesh.tensor > 1:
-        job.note("Load the model for tensor parallelism, on the device mesh of accelerate.")
+    yield "dp_replicate_size", parallelism.data // dp_shard_size
+    yield "dp_shard_size", dp_shard_size
+    yield "tp_size", parallelism.tensor
+    yield "cp_size", parallelism.context
+    if parallelism.context > 1:
+        yield "cp_comm_strategy", job.library_value("parallelism.context_method", TORCH_CP_METHODS)
+    if parallelism.tensor > 1:
+        job.add_note("Load the model for tensor parallelism, on the device mesh of accelerate.")
 
 
-def _trainer_arguments(job: Job) -> Iterator[str]:
-    plan, mesh, training = job.plan, job.plan.parallelism, job.plan.training
-    yield option("per_device_train_batch_size", plan.batch.micro)
-    yield option("gradient_accumulation_steps", plan.num_microbatches)
-    yield option("max_steps", job.steps)
-    yield option("optim", job.named("training.optimizer", _OPTIMIZERS))
+def _trainer_arguments(job: ExportJob) -> Iterator[str]:
+    plan, parallelism, training = job.plan, job.plan.parallelism, job.plan.training
+    yield format_option("per_device_train_batch_size", plan.batch.micro)
+    yield format_option("gradient_accumulation_steps", plan.num_microbatches)
+    yield format_option("max_steps", job.train_steps)
+    yield format_option("optim", job.library_value("training.optimizer", _OPTIMIZERS))
     if training.optimizer == "momentum":
-        yield option("optim_args", "momentum=0.9")
+        yield format_option("optim_args", "momentum=0.9")
     if training.precision != "fp32":
-        yield option(training.precision, "true")
-    if plan.build_cluster().device.is_processor:
-        yield option("use_cpu", "true")
+        yield format_option(training.precision, "true")
+    if plan.build_cluster().device.is_cpu:
+        yield format_option("use_cpu", "true")
     if _is_sharded(job):
-        if mesh.reduce_each is not False and plan.num_microbatches > 1:
-            each = {"gradient_accumulation_kwargs": {"sync_each_batch": True}}
-            yield option("accelerator_config", json.dumps(each))
+        if parallelism.reduce_each is not False and plan.num_microbatches > 1:
+            sync_config = {"gradient_accumulation_kwargs": {"sync_each_batch": True}}
+            yield format_option("accelerator_config", json.dumps(sync_config))
         return
-    if mesh.recompute == "full":
-        yield option("gradient_checkpointing", "true")
-    if mesh.data > 1:
+    if parallelism.recompute == "full":
+        yield format_option("gradient_checkpointing", "true")
+    if parallelism.data > 1:
         megabytes = max(1, round(plan.synchronization.bucket / _MIB))
-        yield option("ddp_bucket_cap_mb", megabytes)
-        yield option("ddp_find_unused_parameters", "false")
+        yield format_option("ddp_bucket_cap_mb", megabytes)
+        yield format_option("ddp_find_unused_parameters", "false")

@@ -1,4 +1,4 @@
-"""A DeepSpeed JSON configuration."""
+"""Export a DeepSpeed JSON config."""
 
 from __future__ import annotations
 
@@ -6,10 +6,14 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
-from rehearsal.simulator.interop.exporting.job import Job
-from rehearsal.simulator.interop.names import DEEPSPEED, DEEPSPEED_COMMENT, DEEPSPEED_OPTIMIZERS
+from rehearsal.simulator.interop.exporting.export_job import ExportJob
+from rehearsal.simulator.interop.option_names import (
+    DEEPSPEED_COMMENT,
+    DEEPSPEED_OPTIMIZERS,
+    DEEPSPEED_OPTIONS,
+)
 
-KEYS = (
+SUPPORTED_KEYS = (
     *("model.adapter_rank", "training.offload", "training.offload_parameters"),
     *("synchronization.overlap", "synchronization.bucket"),
 )
@@ -17,43 +21,51 @@ KEYS = (
 _Settings = Iterator[tuple[str, Any]]
 
 
-def write(job: Job) -> str:
-    """The JSON text."""
-    job.note(
-        f"Launch with: deepspeed --num_nodes {job.nodes} --num_gpus {job.per_node}"
+def render(job: ExportJob) -> str:
+    """Return the JSON text."""
+    job.add_note(
+        f"Launch with: deepspeed --num_nodes {job.num_nodes} --num_gpus {job.gpus_per_node}"
         " train.py --deepspeed_config THIS_FILE. Set the learning rate."
     )
     config: dict[str, Any] = {}
-    for part in (_batch, _precision, _optimizer, _zero, _degrees, _recomputation):
-        for path, value in part(job):
+    for generate_settings in (
+        _batch_settings,
+        _precision_settings,
+        _optimizer_settings,
+        _zero_settings,
+        _parallelism_settings,
+        _checkpointing_settings,
+    ):
+        for path, value in generate_settings(job):
             *tables, name = path.split(".")
             table = config
-            for each in tables:
-                table = table.setdefault(each, {})
+            for table_name in tables:
+                table = table.setdefault(table_name, {})
             table[name] = value
+    # The generators add notes, so the comments are read only after they have run.
     return json.dumps({DEEPSPEED_COMMENT: job.comments(), **config}, indent=2) + "\n"
 
 
-def _batch(job: Job) -> _Settings:
+def _batch_settings(job: ExportJob) -> _Settings:
     for key in ("batch.global", "batch.micro"):
-        yield DEEPSPEED[key], job.value(key)
+        yield DEEPSPEED_OPTIONS[key], job.get_value(key)
     yield "gradient_accumulation_steps", job.plan.num_microbatches
 
 
-def _precision(job: Job) -> _Settings:
-    precision, gradients = (job.plan.training.precision, job.plan.training.gradient_precision)
+def _precision_settings(job: ExportJob) -> _Settings:
+    precision, gradient_dtype = (job.plan.training.precision, job.plan.training.gradient_precision)
     job.require("training.precision", "bf16", "fp16", "fp32")
     if precision in {"bf16", "fp16"}:
         job.require("training.gradient_precision", precision, "fp32")
         yield f"{precision}.enabled", True
-        yield DEEPSPEED["training.gradient_precision"], gradients
-        yield "communication_data_type", gradients
+        yield DEEPSPEED_OPTIONS["training.gradient_precision"], gradient_dtype
+        yield "communication_data_type", gradient_dtype
 
 
-def _optimizer(job: Job) -> _Settings:
+def _optimizer_settings(job: ExportJob) -> _Settings:
     key, optimizer = "training.optimizer", job.plan.training.optimizer
     names = {**DEEPSPEED_OPTIMIZERS, "sgd": DEEPSPEED_OPTIMIZERS["momentum"]}
-    yield DEEPSPEED[key], job.named(key, names)
+    yield DEEPSPEED_OPTIONS[key], job.library_value(key, names)
     yield "optimizer.params.lr", 0.0001
     if optimizer == "momentum":
         yield "optimizer.params.momentum", 0.9
@@ -61,49 +73,49 @@ def _optimizer(job: Job) -> _Settings:
         yield "zero_allow_untested_optimizer", True
 
 
-def _zero(job: Job) -> _Settings:
-    zero = job.plan.parallelism.zero
-    yield DEEPSPEED["parallelism.zero"], zero
-    if zero:
-        yield DEEPSPEED["synchronization.overlap"], job.plan.synchronization.overlap
-    if zero and job.plan.parallelism.pipeline == 1:
-        yield DEEPSPEED["synchronization.bucket"], job.bucket_elements
-    on_host = {"device": "cpu", "pin_memory": True}
+def _zero_settings(job: ExportJob) -> _Settings:
+    zero_stage = job.plan.parallelism.zero
+    yield DEEPSPEED_OPTIONS["parallelism.zero"], zero_stage
+    if zero_stage:
+        yield DEEPSPEED_OPTIONS["synchronization.overlap"], job.plan.synchronization.overlap
+    if zero_stage and job.plan.parallelism.pipeline == 1:
+        yield DEEPSPEED_OPTIONS["synchronization.bucket"], job.bucket_elements
+    cpu_offload = {"device": "cpu", "pin_memory": True}
     if job.plan.training.offload_parameters:
-        yield "zero_optimization.offload_param", on_host
+        yield "zero_optimization.offload_param", cpu_offload
     if job.plan.training.has_cpu_optimizer:
-        if not zero:
-            job.refuse("training.offload", "it needs parallelism.zero >= 1")
-        yield DEEPSPEED["training.offload"], dict(on_host)
+        if not zero_stage:
+            job.reject("training.offload", "it needs parallelism.zero >= 1")
+        yield DEEPSPEED_OPTIONS["training.offload"], dict(cpu_offload)
 
 
-def _degrees(job: Job) -> _Settings:
-    mesh = job.plan.parallelism
+def _parallelism_settings(job: ExportJob) -> _Settings:
+    parallelism = job.plan.parallelism
     for name in ("tensor", "pipeline", "context", "expert"):
-        if getattr(mesh, name) > 1:
-            yield DEEPSPEED[f"parallelism.{name}"], getattr(mesh, name)
-    if mesh.context > 1:
-        job.note("Register UlyssesSPAttentionHF and shard the batches in your code.")
-    if mesh.expert > 1:
+        if getattr(parallelism, name) > 1:
+            yield DEEPSPEED_OPTIONS[f"parallelism.{name}"], getattr(parallelism, name)
+    if parallelism.context > 1:
+        job.add_note("Register UlyssesSPAttentionHF and shard the batches in your code.")
+    if parallelism.expert > 1:
         yield "expert_parallel.enabled", True
-    if mesh.pipeline > 1:
-        job.note(
+    if parallelism.pipeline > 1:
+        job.add_note(
             "DeepSpeed takes the pipeline from your code: build a PipelineModule with"
-            f" PipeModelDataParallelTopology(num_pp={mesh.pipeline},"
-            f' num_mp={mesh.tensor}, num_dp={mesh.data}) and partition_method="type:"'
+            f" PipeModelDataParallelTopology(num_pp={parallelism.pipeline},"
+            f' num_mp={parallelism.tensor}, num_dp={parallelism.data}) and partition_method="type:"'
             " followed by the class name of your layers."
         )
 
 
-def _recomputation(job: Job) -> _Settings:
-    mesh = job.plan.parallelism
-    is_full = mesh.recompute == "full"
-    if mesh.pipeline > 1:
-        yield DEEPSPEED["parallelism.recompute"], int(is_full)
+def _checkpointing_settings(job: ExportJob) -> _Settings:
+    parallelism = job.plan.parallelism
+    is_full = parallelism.recompute == "full"
+    if parallelism.pipeline > 1:
+        yield DEEPSPEED_OPTIONS["parallelism.recompute"], int(is_full)
     elif is_full:
-        job.note(
+        job.add_note(
             "Enable activation checkpointing of every layer in your model, for example"
             " with model.gradient_checkpointing_enable(). This file only configures it."
         )
     if is_full:
-        yield DEEPSPEED["parallelism.recompute_divided"], mesh.recompute_divided
+        yield DEEPSPEED_OPTIONS["parallelism.recompute_divided"], parallelism.recompute_divided

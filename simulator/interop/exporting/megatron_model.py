@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import fields
 
-from rehearsal.models.transformer_shape import Experts, TransformerShape
-from rehearsal.models.transformer_traits import TRAITS
-from rehearsal.simulator.interop.exporting.job import Job
-from rehearsal.simulator.interop.exporting.script import option
-from rehearsal.simulator.interop.names import MEGATRON
+from rehearsal.models.transformer_shape import MoeShape, TransformerShape
+from rehearsal.models.transformer_traits import TRAITS_BY_FAMILY
+from rehearsal.simulator.interop.exporting.export_job import ExportJob
+from rehearsal.simulator.interop.exporting.launch_script import format_option
+from rehearsal.simulator.interop.option_names import MEGATRON_OPTIONS
 
 # Any other field must have its default, so a field added later is never lost silently.
 _SHAPE_FIELDS = {
@@ -39,109 +39,112 @@ _FEATURE_NAMES = {
 }
 
 
-def flag(key: str, *values: object) -> str:
-    """The Megatron-LM option for a plan key."""
-    return option(MEGATRON[key][0], *values)
+def _key_option(key: str, *values: object) -> str:
+    """Format the Megatron-LM option that corresponds to a plan key."""
+    return format_option(MEGATRON_OPTIONS[key][0], *values)
 
 
-def model_options(job: Job) -> Iterator[str]:
-    """Options for the architecture, or an error if they cannot describe it."""
+def _model_options(job: ExportJob) -> Iterator[str]:
+    """Yield the architecture options, or record that they cannot describe the model."""
     shape = job.model.shape
     if shape is None:
-        job.refuse_model("it is not a transformer")
+        job.reject_model("it is not a transformer")
         return
-    if features := _other_features(shape):
-        job.refuse_model(f"export has no options for its {', '.join(features)}")
+    if features := _unsupported_features(shape):
+        job.reject_model(f"export has no options for its {', '.join(features)}")
         return
     for name in ("layers", "hidden", "feed_forward", "heads", "sequence_length"):
-        yield flag(f"model.{name}", getattr(shape, name))
-    yield option("max-position-embeddings", shape.positions or shape.sequence_length)
+        yield _key_option(f"model.{name}", getattr(shape, name))
+    yield format_option("max-position-embeddings", shape.positions or shape.sequence_length)
     # The plan's vocabulary is already padded.
-    yield flag("model.vocabulary", shape.vocabulary)
-    yield option("make-vocab-size-divisible-by", 1)
-    yield from _attention(shape)
-    yield from _block(shape)
-    if count := job.plan.model.mtp_layers:
+    yield _key_option("model.vocabulary", shape.vocabulary)
+    yield format_option("make-vocab-size-divisible-by", 1)
+    yield from _attention_options(shape)
+    yield from _block_options(shape)
+    if num_mtp_layers := job.plan.model.mtp_layers:
         if shape.positions:
-            job.refuse("model.mtp_layers", "MTP needs rotary position embeddings")
-        yield flag("model.mtp_layers", count)
+            job.reject("model.mtp_layers", "MTP needs rotary position embeddings")
+        yield _key_option("model.mtp_layers", num_mtp_layers)
     if shape.experts:
-        yield from _experts(shape.experts, shape.layers)
+        yield from _expert_options(shape.experts, shape.layers)
 
 
-def _other_features(shape: TransformerShape) -> list[str]:
-    """Names of the model's features that `model_options` does not write."""
-    traits, family = shape.traits, TRAITS[shape.family]
+def _unsupported_features(shape: TransformerShape) -> list[str]:
+    """Return the names of the model's features that have no exported option."""
+    traits, family_traits = shape.traits, TRAITS_BY_FAMILY[shape.family]
     names = [
-        f.name
-        for record, known in ((shape, _SHAPE_FIELDS), (shape.experts, _EXPERT_FIELDS))
+        field.name
+        for record, exported_fields in ((shape, _SHAPE_FIELDS), (shape.experts, _EXPERT_FIELDS))
         if record is not None
-        for f in fields(record)
-        if f.name not in known and getattr(record, f.name) != f.default
+        for field in fields(record)
+        if field.name not in exported_fields and getattr(record, field.name) != field.default
     ]
     names += [
-        f.name
-        for f in fields(traits)
-        if f.name not in _TRAIT_FIELDS and getattr(traits, f.name) != getattr(family, f.name)
+        field.name
+        for field in fields(traits)
+        if field.name not in _TRAIT_FIELDS
+        and getattr(traits, field.name) != getattr(family_traits, field.name)
     ]
     if traits.projection_bias != traits.feed_forward_bias:
         names.append("mixed biases")
-    return [_FEATURE_NAMES.get(n, n.removeprefix("has_").replace("_", " ")) for n in names]
+    return [_FEATURE_NAMES.get(name, name.removeprefix("has_").replace("_", " ")) for name in names]
 
 
-def _attention(shape: TransformerShape) -> Iterator[str]:
+def _attention_options(shape: TransformerShape) -> Iterator[str]:
     if latent := shape.latent:
-        yield option("multi-latent-attention")
+        yield format_option("multi-latent-attention")
         for name in ("query_rank", "kv_rank", "plain_width", "value_width"):
             if getattr(latent, name):
-                yield flag(f"model.{name}", getattr(latent, name))
-        yield flag("model.rotary_width", latent.rotary_width)
+                yield _key_option(f"model.{name}", getattr(latent, name))
+        yield _key_option("model.rotary_width", latent.rotary_width)
     else:
-        yield flag("model.head_width", shape.head)
+        yield _key_option("model.head_width", shape.head_dim)
     if shape.kv_heads != shape.heads:
-        yield option("group-query-attention")
-        yield flag("model.kv_heads", shape.kv_heads)
+        yield format_option("group-query-attention")
+        yield _key_option("model.kv_heads", shape.kv_heads)
     if shape.latent or shape.traits.has_head_norms:
-        yield option("qk-layernorm")
+        yield format_option("qk-layernorm")
     if 0 < shape.window < shape.sequence_length:
-        yield option("window-size", f"{shape.window - 1},0")
+        yield format_option("window-size", f"{shape.window - 1},0")
     if shape.attention == "materialized":
-        yield option("attention-backend", "unfused")
+        yield format_option("attention-backend", "unfused")
 
 
-def _block(shape: TransformerShape) -> Iterator[str]:
+def _block_options(shape: TransformerShape) -> Iterator[str]:
     traits = shape.traits
     if traits.is_rotary:
-        yield option("position-embedding-type", "rope")
+        yield format_option("position-embedding-type", "rope")
     elif not shape.positions:
-        yield option("position-embedding-type", "none")
+        yield format_option("position-embedding-type", "none")
     if traits.norm == "rms":
-        yield option("normalization", "RMSNorm")
+        yield format_option("normalization", "RMSNorm")
     if traits.is_gated:
-        yield option("swiglu")
+        yield format_option("swiglu")
     if not traits.projection_bias:
-        yield option("disable-bias-linear")
+        yield format_option("disable-bias-linear")
         if traits.qkv_bias:
-            yield option("add-qkv-bias")
+            yield format_option("add-qkv-bias")
     if not traits.has_dropout:
-        yield option("hidden-dropout", 0)
-        yield option("attention-dropout", 0)
+        yield format_option("hidden-dropout", 0)
+        yield format_option("attention-dropout", 0)
     if not shape.tied:
-        yield option("untie-embeddings-and-output-weights")
+        yield format_option("untie-embeddings-and-output-weights")
 
 
-def _experts(experts: Experts, layers: int) -> Iterator[str]:
+def _expert_options(experts: MoeShape, num_layers: int) -> Iterator[str]:
     for name in ("experts", "top_k", "expert_feed_forward"):
-        yield flag(f"model.{name}", getattr(experts, name))
+        yield _key_option(f"model.{name}", getattr(experts, name))
     if experts.top_k == 1:
-        yield option("moe-router-pre-softmax")  # a softmax of one logit has no gradient
-    if experts.shared:
-        yield flag("model.shared_experts", experts.shared)
+        yield format_option("moe-router-pre-softmax")  # a softmax of one logit has no gradient
+    if experts.shared_ffn_hidden:
+        yield _key_option("model.shared_experts", experts.shared_ffn_hidden)
     if experts.has_shared_gate:
-        yield option("moe-shared-expert-gate")
-    if dense := experts.dense_layers:
-        yield flag("model.dense_layers", f"([0]*{dense}+[1]*{layers - dense})")
+        yield format_option("moe-shared-expert-gate")
+    if num_dense_layers := experts.dense_layers:
+        yield _key_option(
+            "model.dense_layers", f"([0]*{num_dense_layers}+[1]*{num_layers - num_dense_layers})"
+        )
     if experts.capacity_factor != 1:
-        yield flag("model.capacity_factor", experts.capacity_factor)
-        yield option("moe-pad-expert-input-to-capacity")
-    yield option("moe-grouped-gemm")
+        yield _key_option("model.capacity_factor", experts.capacity_factor)
+        yield format_option("moe-pad-expert-input-to-capacity")
+    yield format_option("moe-grouped-gemm")

@@ -1,146 +1,150 @@
-"""A torchrun command with torchtitan's command-line overrides."""
+"""Export a torchrun command with torchtitan's command-line overrides."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import accumulate, pairwise
 
-from rehearsal.simulator.interop.exporting.job import Job
-from rehearsal.simulator.interop.exporting.script import launch_script, option
-from rehearsal.simulator.interop.names import TORCH_CONTEXT, TORCHTITAN, TORCHTITAN_SCHEDULES
-from rehearsal.simulator.interop.torchtitan_models import flavor_of
+from rehearsal.simulator.interop.exporting.export_job import ExportJob
+from rehearsal.simulator.interop.exporting.launch_script import build_launch_script, format_option
+from rehearsal.simulator.interop.option_names import (
+    TORCH_CP_METHODS,
+    TORCHTITAN_OPTIONS,
+    TORCHTITAN_SCHEDULES,
+)
+from rehearsal.simulator.interop.torchtitan_models import find_flavor
 from rehearsal.simulator.planning.libraries.supported import checkpoint_interval
-from rehearsal.simulator.planning.rules.tokens import num_experts
+from rehearsal.simulator.planning.rules.context_and_expert import num_experts
 
-KEYS = (
+SUPPORTED_KEYS = (
     *("parallelism.recompute_stops", "training.offload", "training.quantized"),
     *("training.moe_dispatcher", "training.offload_parameters"),
 )
 """Keys that this format expresses, in addition to the layout."""
-_RECIPES = {"fp8": "float8", "mxfp8": "mx"}
+_QUANTIZATION_RECIPES = {"fp8": "float8", "mxfp8": "mx"}
 
 
-def write(job: Job) -> str:
-    """The script."""
+def render(job: ExportJob) -> str:
+    """Return the text of the script."""
     overrides = (
-        *_model(job),
-        *_training(job),
-        *_degrees(job),
-        *_pipeline(job),
-        *_recomputation(job),
+        *_model_options(job),
+        *_training_options(job),
+        *_parallel_degree_options(job),
+        *_pipeline_options(job),
+        *_checkpointing_options(job),
     )
-    return launch_script(job, "-m torchtitan.train", {"OVERRIDES": overrides}, {})
+    return build_launch_script(job, "-m torchtitan.train", {"OVERRIDES": overrides}, {})
 
 
-def _override(key: str, *values: object) -> str:
-    return option(TORCHTITAN[key], *values)
+def _key_option(key: str, *values: object) -> str:
+    return format_option(TORCHTITAN_OPTIONS[key], *values)
 
 
-def _model(job: Job) -> Iterator[str]:
+def _model_options(job: ExportJob) -> Iterator[str]:
     shape = job.model.shape
-    job.note(
+    job.add_note(
         "For torchtitan 0.2.2. CONFIG_FILE is the TOML file with your data, tokenizer"
         " and learning rate."
     )
     yield '--job.config_file "${CONFIG_FILE:?set it to a torchtitan TOML file}"'
     if shape is None or shape.family != "llama":
-        job.refuse_model("it is not a Llama-style transformer")
-    elif flavor := flavor_of(shape):
-        yield option("model.name", flavor[0])
-        yield option("model.flavor", flavor[1])
+        job.reject_model("it is not a Llama-style transformer")
+    elif flavor := find_flavor(shape):
+        yield format_option("model.name", flavor[0])
+        yield format_option("model.flavor", flavor[1])
     else:
-        job.note(
+        job.add_note(
             f"torchtitan has no built-in {job.model.name}: register it, and set"
             " model.name and model.flavor in CONFIG_FILE."
         )
-    yield _override("model.sequence_length", job.model.tokens_per_sample)
+    yield _key_option("model.sequence_length", job.model.tokens_per_sample)
 
 
-def _training(job: Job) -> Iterator[str]:
-    plan, mesh = job.plan, job.plan.parallelism
+def _training_options(job: ExportJob) -> Iterator[str]:
+    plan, parallelism = job.plan, job.plan.parallelism
     precision = plan.training.precision
     job.require("training.precision", "bf16", "fp8", "mxfp8", "fp32")
     job.require("training.gradient_precision", "fp32")
     job.require("training.optimizer", "adam")
     # A pipeline splits the local batch into micro-batches itself.
-    local = plan.batch.micro * (plan.num_microbatches if mesh.pipeline > 1 else 1)
-    yield _override("batch.global", plan.batch.global_)
-    yield option("training.local_batch_size", local)
-    yield _override("run.steps", job.steps)
-    yield _override("training.precision", "float32" if precision == "fp32" else "bfloat16")
-    if precision in _RECIPES:
-        yield from _converters(job, _RECIPES[precision])
+    local_batch_size = plan.batch.micro * (plan.num_microbatches if parallelism.pipeline > 1 else 1)
+    yield _key_option("batch.global", plan.batch.global_)
+    yield format_option("training.local_batch_size", local_batch_size)
+    yield _key_option("run.steps", job.train_steps)
+    yield _key_option("training.precision", "float32" if precision == "fp32" else "bfloat16")
+    if precision in _QUANTIZATION_RECIPES:
+        yield from _quantization_options(job, _QUANTIZATION_RECIPES[precision])
     if plan.training.has_cpu_optimizer:
-        if mesh.zero != 3:
-            job.refuse("training.offload", "it needs parallelism.zero = 3")
-        yield _override("training.offload")
+        if parallelism.zero != 3:
+            job.reject("training.offload", "it needs parallelism.zero = 3")
+        yield _key_option("training.offload")
     is_compiled = plan.training.library == "torchtitan-compiled"
-    yield option("compile.enable" if is_compiled else "compile.no_enable")
+    yield format_option("compile.enable" if is_compiled else "compile.no_enable")
     if is_compiled:
-        yield option("compile.components", "model,loss")
+        yield format_option("compile.components", "model,loss")
 
 
-def _converters(job: Job, recipe: str) -> Iterator[str]:
+def _quantization_options(job: ExportJob, recipe: str) -> Iterator[str]:
     scope, converters = job.plan.training.quantized, []
     if scope != "experts":
         converters.append(f"quantize.linear.{recipe}")
     if scope != "dense" and num_experts(job.model):
         converters.append(f"quantize.grouped_mm.{recipe}")
-        yield option(f"quantize.grouped_mm.{recipe}.fqns", "experts")
+        yield format_option(f"quantize.grouped_mm.{recipe}.fqns", "experts")
     if converters:
-        yield option("model.converters", ",".join(converters))
+        yield format_option("model.converters", ",".join(converters))
 
 
-def _degrees(job: Job) -> Iterator[str]:
-    """Every degree, including those of 1, so that none comes from the TOML file."""
-    mesh = job.plan.parallelism
+def _parallel_degree_options(job: ExportJob) -> Iterator[str]:
+    """Yield every degree, even those of 1, so that none comes from the TOML file."""
+    parallelism = job.plan.parallelism
     # torchtitan's shard degree does not count the context-parallel ranks.
-    shards = mesh.shard // mesh.context if mesh.zero == 3 else 1
-    yield _override("parallelism.data", mesh.data // shards)
-    yield _override("parallelism.shard", shards)
+    dp_shard_degree = parallelism.shard // parallelism.context if parallelism.zero == 3 else 1
+    yield _key_option("parallelism.data", parallelism.data // dp_shard_degree)
+    yield _key_option("parallelism.shard", dp_shard_degree)
     for name in ("tensor", "pipeline", "context", "expert"):
-        yield _override(f"parallelism.{name}", getattr(mesh, name))
-    if mesh.expert > 1:
-        degree = 1 if mesh.has_whole_experts else mesh.tensor
-        backend = "deepep" if mesh.expert_neighbours > 1 else "standard"
-        yield _override("parallelism.expert_tensor", degree)
-        yield option("parallelism.expert_parallel_comm_backend", backend)
-    if mesh.zero == 3:
+        yield _key_option(f"parallelism.{name}", getattr(parallelism, name))
+    if parallelism.expert > 1:
+        etp_degree = 1 if parallelism.has_unsharded_experts else parallelism.tensor
+        backend = "deepep" if parallelism.expert_neighbours > 1 else "standard"
+        yield _key_option("parallelism.expert_tensor", etp_degree)
+        yield format_option("parallelism.expert_parallel_comm_backend", backend)
+    if parallelism.zero == 3:
         # With a pipeline, torchtitan's default keeps the parameters gathered.
-        policy = "always" if mesh.pipeline > 1 else "default"
-        yield _override("parallelism.reshard", policy if mesh.reshard else "never")
-    if mesh.async_tensor:
-        yield _override("parallelism.async_tensor")
-    if mesh.context > 1:
+        policy = "always" if parallelism.pipeline > 1 else "default"
+        yield _key_option("parallelism.reshard", policy if parallelism.reshard else "never")
+    if parallelism.async_tensor:
+        yield _key_option("parallelism.async_tensor")
+    if parallelism.context > 1:
         key = "parallelism.context_method"
-        balancer = "headtail" if mesh.context_balanced else "None"
-        yield _override(key, job.named(key, TORCH_CONTEXT))
-        yield option("parallelism.context_parallel_load_balancer", balancer)
+        balancer = "headtail" if parallelism.context_balanced else "None"
+        yield _key_option(key, job.library_value(key, TORCH_CP_METHODS))
+        yield format_option("parallelism.context_parallel_load_balancer", balancer)
 
 
-def _pipeline(job: Job) -> Iterator[str]:
+def _pipeline_options(job: ExportJob) -> Iterator[str]:
     if job.plan.parallelism.pipeline == 1:
         return
     key = "parallelism.schedule"
-    yield _override(key, job.named(key, TORCHTITAN_SCHEDULES))
-    yield _override("batch.micro", job.plan.batch.micro)
+    yield _key_option(key, job.library_value(key, TORCHTITAN_SCHEDULES))
+    yield _key_option("batch.micro", job.plan.batch.micro)
     modules = [
-        [f"layers.{index}" for index in range(first, end)]
-        for first, end in pairwise([0, *accumulate(job.stages)])
+        [f"layers.{index}" for index in range(start, end)]
+        for start, end in pairwise([0, *accumulate(job.layers_per_stage)])
     ]
     modules[0].insert(0, "tok_embeddings")
     modules[-1] += ["norm", "output"]
-    yield option("parallelism.module_fqns_per_model_part")
+    yield format_option("parallelism.module_fqns_per_model_part")
     yield from (f"    {','.join(names)}" for names in modules)
 
 
-def _recomputation(job: Job) -> Iterator[str]:
-    mesh = job.plan.parallelism
-    interval = checkpoint_interval(mesh)
-    if interval or mesh.recompute in {"operators", "compiled-operators"}:
-        yield _override("parallelism.recompute", "selective")
-        yield _override("parallelism.layers", interval or "op")
+def _checkpointing_options(job: ExportJob) -> Iterator[str]:
+    parallelism = job.plan.parallelism
+    interval = checkpoint_interval(parallelism)
+    if interval or parallelism.recompute in {"operators", "compiled-operators"}:
+        yield _key_option("parallelism.recompute", "selective")
+        yield _key_option("parallelism.layers", interval or "op")
     else:
-        yield _override("parallelism.recompute", mesh.recompute)
-    if mesh.recompute_stops:
-        yield option("activation_checkpoint.early_stop")
+        yield _key_option("parallelism.recompute", parallelism.recompute)
+    if parallelism.recompute_stops:
+        yield format_option("activation_checkpoint.early_stop")

@@ -1,4 +1,4 @@
-"""A plan from a DeepSpeed JSON, which says how to train, and not what or on what."""
+"""Import a DeepSpeed JSON config, which names neither the model nor the cluster."""
 
 from __future__ import annotations
 
@@ -7,30 +7,30 @@ from collections.abc import Iterator, Mapping
 from math import gcd, prod
 from typing import Any
 
-from rehearsal.simulator.interop.importing.draft import (
-    CONVERGENCE,
-    NEGLIGIBLE,
-    OUTSIDE_STEP,
-    UNRECOGNIZED,
-    Draft,
+from rehearsal.simulator.interop.importing.cluster_inference import ClusterSize, infer_cluster
+from rehearsal.simulator.interop.importing.file_formats import InputFile
+from rehearsal.simulator.interop.importing.plan_builder import (
+    REASON_CONVERGENCE,
+    REASON_NEGLIGIBLE,
+    REASON_OUTSIDE_STEP,
+    REASON_UNRECOGNIZED,
+    PlanBuilder,
 )
-from rehearsal.simulator.interop.importing.kinds import Document
-from rehearsal.simulator.interop.importing.machine import Place, place
-from rehearsal.simulator.interop.importing.numbers import flag, integer
-from rehearsal.simulator.interop.importing.settings import short
-from rehearsal.simulator.interop.names import (
-    DEEPSPEED,
+from rehearsal.simulator.interop.importing.settings import abbreviate
+from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
+from rehearsal.simulator.interop.option_names import (
     DEEPSPEED_COMMENT,
     DEEPSPEED_OPTIMIZERS,
+    DEEPSPEED_OPTIONS,
     plan_value,
 )
 from rehearsal.topologies.units import format_quantity
 
-_BATCH = (DEEPSPEED["batch.global"], DEEPSPEED["batch.micro"])
-_ROUNDS = "gradient_accumulation_steps"
-_PER_NODE = 8
-_ONE_BIT = {"onebitadam", "onebitlamb", "zerooneadam"}
-_USUAL = {
+_BATCH_KEYS = (DEEPSPEED_OPTIONS["batch.global"], DEEPSPEED_OPTIONS["batch.micro"])
+_ACCUMULATION_KEY = "gradient_accumulation_steps"
+_DEFAULT_GPUS_PER_NODE = 8
+_ONE_BIT_OPTIMIZERS = {"onebitadam", "onebitlamb", "zerooneadam"}
+_MODEL_BY_FILE_NAME = {
     "bert": "bert-large",
     "llama": "llama2-7b",
     "imagenet": "resnet50",
@@ -38,9 +38,10 @@ _USUAL = {
     "gpt2-xl": "gpt2-xl",
 }
 """Networks by a word in the file's name."""
-_REASONS: Mapping[str, str] = {
+_IGNORED_REASONS: Mapping[str, str] = {
     **dict.fromkeys(
-        ("optimizer", "scheduler", "gradient_clipping", "fp16", "bf16", "bfloat16"), CONVERGENCE
+        ("optimizer", "scheduler", "gradient_clipping", "fp16", "bf16", "bfloat16"),
+        REASON_CONVERGENCE,
     ),
     **dict.fromkeys(
         (
@@ -48,24 +49,24 @@ _REASONS: Mapping[str, str] = {
             *("flops_profiler", "csv_monitor", "wandb", "comms_logger", "checkpoint"),
             *("memory_breakdown", "monitor_config", "autotuning", "elasticity"),
         ),
-        OUTSIDE_STEP,
+        REASON_OUTSIDE_STEP,
     ),
     "zero_optimization": "this ZeRO option is not modelled",
     "activation_checkpointing": (
         "activation checkpointing is enabled in the model's code, not in this file;"
         ' for full recomputation use --set parallelism.recompute="full"'
     ),
-    **dict.fromkeys((*_BATCH, _ROUNDS), "see [batch] above for the value used"),
+    **dict.fromkeys((*_BATCH_KEYS, _ACCUMULATION_KEY), "see [batch] above for the value used"),
     **dict.fromkeys(
         (
             *("prescale_gradients", "zero_allow_untested_optimizer", "aio", "amp"),
             *("zero_force_ds_cpu_optimizer", "gradient_predivide_factor"),
             *("torch_autocast", "sparse_gradients"),
         ),
-        NEGLIGIBLE,
+        REASON_NEGLIGIBLE,
     ),
 }
-_LOSSY: Mapping[str, str] = {
+_UNMODELLED_REASONS: Mapping[str, str] = {
     "compression_training": "weight compression is not modelled",
     **dict.fromkeys(
         ("curriculum_learning", "data_efficiency"),
@@ -83,260 +84,296 @@ _LOSSY: Mapping[str, str] = {
 """Settings that change the job unless they are switched off."""
 
 
-def read_deepspeed(config: Document, said: Place, draft: Draft) -> None:
-    """Fill in a plan from a config alone, and the GPUs that a launcher states."""
+def read_deepspeed(config: InputFile, stated_size: ClusterSize, builder: PlanBuilder) -> None:
+    """Fill in a plan from a config alone and the GPU count that a launcher states."""
     content = config.content
-    draft.set("training.library", "deepspeed")
-    _read_network(draft, str(config.path))
-    precision = stated_precision(content)
-    draft.set("training.precision", precision)
+    builder.set("training.library", "deepspeed")
+    _guess_model(builder, str(config.path))
+    precision = configured_precision(content)
+    builder.set("training.precision", precision)
     for name in ("bf16", "fp16"):
-        given = _table(content, name).get("enabled")
-        if isinstance(given, str) and flag(given) is None:
-            remark = f'{name}.enabled is "{short(given)}"'
-            draft.guess("training.precision", name, remark)
-    draft.assume("training.precision", "fp32", "")
-    used = _read_degrees(content, draft) | _read_recomputation(content, draft)
-    _read_engine(content, draft, used | _read_batch(content, said, draft))
+        enabled = _get_table(content, name).get("enabled")
+        if isinstance(enabled, str) and parse_bool(enabled) is None:
+            remark = f'{name}.enabled is "{abbreviate(enabled)}"'
+            builder.guess("training.precision", name, remark)
+    builder.set_default("training.precision", "fp32", "")
+    used_keys = _read_parallel_sizes(content, builder) | _read_recomputation(content, builder)
+    _read_engine_settings(content, builder, used_keys | _read_batch(content, stated_size, builder))
 
 
-def read_engine(config: Document, draft: Draft) -> None:
-    """Apply a config to a job whose model and batch are stated elsewhere."""
+def apply_deepspeed_config(config: InputFile, builder: PlanBuilder) -> None:
+    """Apply a config to a job whose model and batch size come from elsewhere."""
     content = config.content
-    whole, micro, _ = stated_batch(content)
-    if "batch.micro" in draft.values:  # Megatron-DeepSpeed has both
-        for name, key, count in zip(
-            _BATCH, ("batch.global", "batch.micro"), (whole, micro), strict=True
+    global_batch_size, micro_batch_size, _ = configured_batch(content)
+    if "batch.micro" in builder.values:  # Megatron-DeepSpeed has both
+        for name, key, size in zip(
+            _BATCH_KEYS,
+            ("batch.global", "batch.micro"),
+            (global_batch_size, micro_batch_size),
+            strict=True,
         ):
-            if count and count != draft.number(key, count):
-                draft.lose(f"{name} = {count}", "the command line has another value")
-            draft.assume(key, count or None, "")
-    _read_engine(content, draft, _read_degrees(content, draft))
+            if size and size != builder.get_int(key, size):
+                builder.warn(f"{name} = {size}", "the command line has another value")
+            builder.set_default(key, size or None, "")
+    _read_engine_settings(content, builder, _read_parallel_sizes(content, builder))
 
 
-def stated_precision(content: Mapping[str, Any]) -> str | None:
-    """The 16-bit format that a config enables, if any."""
+def configured_precision(content: Mapping[str, Any]) -> str | None:
+    """Return the 16-bit dtype that a config enables, if any."""
     for name, table in (("bf16", "bf16"), ("bf16", "bfloat16"), ("fp16", "fp16")):
-        if flag(_table(content, table).get("enabled")):
+        if parse_bool(_get_table(content, table).get("enabled")):
             return name
-    autocast = _table(content, "torch_autocast")
-    if flag(autocast.get("enabled")):
+    autocast = _get_table(content, "torch_autocast")
+    if parse_bool(autocast.get("enabled")):
         return "bf16" if "bf" in str(autocast.get("dtype")) else "fp16"
-    return "fp16" if flag(_table(content, "amp").get("enabled")) else None
+    return "fp16" if parse_bool(_get_table(content, "amp").get("enabled")) else None
 
 
-def stated_batch(content: Mapping[str, Any]) -> tuple[int, int, int]:
-    """Global batch, micro-batch and accumulation steps; 0 for `"auto"` or none."""
-    whole, micro, rounds = (_count(content.get(name)) for name in (*_BATCH, _ROUNDS))
-    return whole, micro, rounds
+def configured_batch(content: Mapping[str, Any]) -> tuple[int, int, int]:
+    """Return the global batch, micro-batch and accumulation steps; 0 if not fixed."""
+    global_batch_size, micro_batch_size, accumulation_steps = (
+        _positive_int_or_zero(content.get(name)) for name in (*_BATCH_KEYS, _ACCUMULATION_KEY)
+    )
+    return global_batch_size, micro_batch_size, accumulation_steps
 
 
-def _read_engine(content: Mapping[str, Any], draft: Draft, used: set[str]) -> None:
-    """Gradient format, ZeRO and optimizer; then list what was not used."""
-    used = used | {DEEPSPEED_COMMENT} | _read_formats(content, draft)
-    used |= _read_states(content, draft) | _read_optimizer(content, draft)
-    for key, value in _leaves(content):
+def _read_engine_settings(
+    content: Mapping[str, Any], builder: PlanBuilder, used_keys: set[str]
+) -> None:
+    """Read the gradient dtype, ZeRO and the optimizer, then report unused keys."""
+    used_keys = used_keys | {DEEPSPEED_COMMENT} | _read_dtypes(content, builder)
+    used_keys |= _read_zero(content, builder) | _read_optimizer(content, builder)
+    for key, value in _iter_leaves(content):
         table = key.partition(".")[0]
         is_off = value.lower() in {"false", "0", "1", "none", "{}"} or (
-            flag(_table(content, table).get("enabled")) is False
+            parse_bool(_get_table(content, table).get("enabled")) is False
         )
-        lossy = _LOSSY.get(key) or _LOSSY.get(table)
+        unmodelled_reason = _UNMODELLED_REASONS.get(key) or _UNMODELLED_REASONS.get(table)
         line = f"{key} = {value}"
-        if key in used or (key.endswith(".enabled") and is_off):
+        if key in used_keys or (key.endswith(".enabled") and is_off):
             continue
-        if lossy and not is_off:
-            draft.lose(line, lossy)
-        elif table in _REASONS or is_off:
-            draft.leave(line, _REASONS.get(table, "switched off"))
+        if unmodelled_reason and not is_off:
+            builder.warn(line, unmodelled_reason)
+        elif table in _IGNORED_REASONS or is_off:
+            builder.ignore(line, _IGNORED_REASONS.get(table, "switched off"))
         else:
-            draft.lose(line, UNRECOGNIZED)
+            builder.warn(line, REASON_UNRECOGNIZED)
 
 
-def _table(content: Mapping[str, Any], name: str) -> Mapping[str, Any]:
+def _get_table(content: Mapping[str, Any], name: str) -> Mapping[str, Any]:
     value = content.get(name)
     return value if isinstance(value, Mapping) else {}
 
 
-def _setting(content: Mapping[str, Any], key: str) -> Any:
-    """The value that corresponds to a plan key; None if the file has none."""
-    table, _, name = DEEPSPEED[key].partition(".")
-    return _table(content, table).get(name) if name else content.get(table)
+def _get_setting(content: Mapping[str, Any], key: str) -> Any:
+    """Return the config value that corresponds to a plan key, or None."""
+    table, _, name = DEEPSPEED_OPTIONS[key].partition(".")
+    return _get_table(content, table).get(name) if name else content.get(table)
 
 
-def _leaves(content: Mapping[str, Any], depth: int = 2) -> Iterator[tuple[str, str]]:
-    """Dotted keys and values; what is nested deeper stands as it is."""
+def _iter_leaves(content: Mapping[str, Any], depth: int = 2) -> Iterator[tuple[str, str]]:
+    """Yield dotted keys and their values as text, flattening `depth` levels."""
     for name, value in content.items():
         if isinstance(value, Mapping) and value and depth > 1:
-            for key, inner in _leaves(value, depth - 1):
-                yield f"{name}.{key}", inner
+            for key, leaf_value in _iter_leaves(value, depth - 1):
+                yield f"{name}.{key}", leaf_value
         else:
-            yield str(name), short(value)
+            yield str(name), abbreviate(value)
 
 
-def _read_network(draft: Draft, name: str) -> None:
-    """The network, which the file does not say."""
-    if draft.has_model or "model.family" in draft.fixed:
+def _guess_model(builder: PlanBuilder, file_name: str) -> None:
+    """Guess the model from the config's file name."""
+    if builder.has_user_model or "model.family" in builder.user_keys:
         return
-    named = re.search("|".join(_USUAL), name.lower())
-    model = _USUAL[named[0]] if named else "gpt2-medium"
-    draft.guess("model.name", model, "a DeepSpeed config names no model")
+    match = re.search("|".join(_MODEL_BY_FILE_NAME), file_name.lower())
+    model = _MODEL_BY_FILE_NAME[match[0]] if match else "gpt2-medium"
+    builder.guess("model.name", model, "a DeepSpeed config names no model")
 
 
-def _read_states(content: Mapping[str, Any], draft: Draft) -> set[str]:
-    """ZeRO: its stage, what is on the host, its buckets."""
-    zero, found = _table(content, "zero_optimization"), {DEEPSPEED["parallelism.zero"]}
-    given = _setting(content, "parallelism.zero") or 0
-    stage = integer(given)
+def _read_zero(content: Mapping[str, Any], builder: PlanBuilder) -> set[str]:
+    """Read the ZeRO stage, offloading and bucket size; return the keys used."""
+    zero_config, used_keys = (
+        _get_table(content, "zero_optimization"),
+        {DEEPSPEED_OPTIONS["parallelism.zero"]},
+    )
+    raw_stage = _get_setting(content, "parallelism.zero") or 0
+    stage = parse_int(raw_stage)
     if stage not in range(4):
-        stage = draft.number("parallelism.zero", 0)
+        stage = builder.get_int("parallelism.zero", 0)
         reason = f"not a ZeRO stage (0 to 3); stage {stage} is assumed"
-        draft.lose(f"zero_optimization.stage = {short(given)}", reason)
+        builder.warn(f"zero_optimization.stage = {abbreviate(raw_stage)}", reason)
     assert stage is not None
-    if stage or "parallelism.zero" not in draft.notes:  # the BF16 optimizer's stays
-        draft.set("parallelism.zero", stage)
-    found |= _read_offload(zero, stage, draft)
-    if stage == 3 and (group := _count(zero.get("mics_shard_size"))):
-        draft.set("parallelism.shard", group, "MiCS")
-        found.add("zero_optimization.mics_shard_size")
-    overlaps = flag(_setting(content, "synchronization.overlap"))
-    if stage and overlaps is not None:
+    if stage or "parallelism.zero" not in builder.notes:  # keep the BF16 optimizer's stage
+        builder.set("parallelism.zero", stage)
+    used_keys |= _read_offload(zero_config, stage, builder)
+    if stage == 3 and (shard_size := _positive_int_or_zero(zero_config.get("mics_shard_size"))):
+        builder.set("parallelism.shard", shard_size, "MiCS")
+        used_keys.add("zero_optimization.mics_shard_size")
+    overlap_comm = parse_bool(_get_setting(content, "synchronization.overlap"))
+    if stage and overlap_comm is not None:
         # Stage 3 overlaps by default, and stages 1 and 2 do not.
-        if overlaps != (stage == 3):
-            draft.set("synchronization.overlap", overlaps)
-        found.add(DEEPSPEED["synchronization.overlap"])
-    elements = _count(_setting(content, "synchronization.bucket"))
-    if stage in {1, 2} and elements:
-        size = 4 if draft.values.get("training.gradient_precision") == "fp32" else 2
-        bucket = format_quantity(float(size * elements), "B", 3)
-        draft.set("synchronization.bucket", bucket)
-        found.add(DEEPSPEED["synchronization.bucket"])
-    return found
+        if overlap_comm != (stage == 3):
+            builder.set("synchronization.overlap", overlap_comm)
+        used_keys.add(DEEPSPEED_OPTIONS["synchronization.overlap"])
+    bucket_numel = _positive_int_or_zero(_get_setting(content, "synchronization.bucket"))
+    if stage in {1, 2} and bucket_numel:
+        dtype_bytes = 4 if builder.values.get("training.gradient_precision") == "fp32" else 2
+        bucket = format_quantity(float(dtype_bytes * bucket_numel), "B", 3)
+        builder.set("synchronization.bucket", bucket)
+        used_keys.add(DEEPSPEED_OPTIONS["synchronization.bucket"])
+    return used_keys
 
 
-def _read_offload(zero: Mapping[str, Any], stage: int, draft: Draft) -> set[str]:
-    """Offload of the optimizer, and of the parameters under stage 3."""
-    used = set()
-    for key, name, older in (
+def _read_offload(zero_config: Mapping[str, Any], stage: int, builder: PlanBuilder) -> set[str]:
+    """Read optimizer offloading, and parameter offloading under stage 3."""
+    used_keys = set()
+    # The slice keeps parameter offloading only under ZeRO-3.
+    for key, name, legacy_name in (
         ("training.offload", "offload_optimizer", "cpu_offload"),
         ("training.offload_parameters", "offload_param", "cpu_offload_params"),
     )[: 1 + (stage == 3)]:
-        table = _table(zero, name)
+        table = _get_table(zero_config, name)
         device = str(table.get("device")).lower()
-        line = f"zero_optimization.{name} = {short(table)}"
-        if device in {"cpu", "nvme"} or flag(zero.get(older)):
-            draft.set(key, True)
+        line = f"zero_optimization.{name} = {abbreviate(table)}"
+        if device in {"cpu", "nvme"} or parse_bool(zero_config.get(legacy_name)):
+            builder.set(key, True)
         if device == "nvme" or table.get("ratio", 1) != 1:
-            draft.lose(line, "modelled as full offload to host RAM")
+            builder.warn(line, "modelled as full offload to host RAM")
         elif device not in {"cpu", "none"}:
-            draft.lose(line, "not a device (cpu, nvme or none), so nothing is offloaded")
-        used |= {f"zero_optimization.{name}", f"zero_optimization.{older}"}
-    if draft.values.get("training.offload_parameters") and not draft.values.get("training.offload"):
-        draft.lose("offload_param", "modelled with the optimizer offloaded too")
-    return used
+            builder.warn(line, "not a device (cpu, nvme or none), so nothing is offloaded")
+        used_keys |= {f"zero_optimization.{name}", f"zero_optimization.{legacy_name}"}
+    if builder.values.get("training.offload_parameters") and not builder.values.get(
+        "training.offload"
+    ):
+        builder.warn("offload_param", "modelled with the optimizer offloaded too")
+    return used_keys
 
 
-def _read_degrees(content: Mapping[str, Any], draft: Draft) -> set[str]:
-    """AutoTP, AutoEP and pipeline stages."""
-    used = {"expert_parallel.enabled"}
-    has_experts = flag(_table(content, "expert_parallel").get("enabled"))
+def _read_parallel_sizes(content: Mapping[str, Any], builder: PlanBuilder) -> set[str]:
+    """Read AutoTP, AutoEP, Ulysses and the pipeline size; return the keys used."""
+    used_keys = {"expert_parallel.enabled"}
+    has_experts = parse_bool(_get_table(content, "expert_parallel").get("enabled"))
     for name in ("tensor", "pipeline", "context", *["expert"] * bool(has_experts)):
         key = f"parallelism.{name}"
-        if degree := _count(_setting(content, key)):
-            used.add(DEEPSPEED[key])
-        if degree > 1:
-            draft.assume(key, degree, "")
-    if _count(_setting(content, "parallelism.context")) > 1:
-        draft.set("parallelism.context_method", "ulysses")
-    return used
+        if size := _positive_int_or_zero(_get_setting(content, key)):
+            used_keys.add(DEEPSPEED_OPTIONS[key])
+        if size > 1:
+            builder.set_default(key, size, "")
+    if _positive_int_or_zero(_get_setting(content, "parallelism.context")) > 1:
+        builder.set("parallelism.context_method", "ulysses")
+    return used_keys
 
 
-def _read_recomputation(content: Mapping[str, Any], draft: Draft) -> set[str]:
-    key, sharded = "parallelism.recompute", "parallelism.recompute_divided"
-    interval, used = integer(_setting(content, key)), set()
-    is_sharded = flag(_setting(content, sharded))
-    if interval is not None and draft.number("parallelism.pipeline") > 1:
-        draft.set(key, "full" if interval > 0 else "none")
-        used.add(DEEPSPEED[key])
+def _read_recomputation(content: Mapping[str, Any], builder: PlanBuilder) -> set[str]:
+    key, partition_key = "parallelism.recompute", "parallelism.recompute_divided"
+    interval, used_keys = parse_int(_get_setting(content, key)), set()
+    is_sharded = parse_bool(_get_setting(content, partition_key))
+    if interval is not None and builder.get_int("parallelism.pipeline") > 1:
+        builder.set(key, "full" if interval > 0 else "none")
+        used_keys.add(DEEPSPEED_OPTIONS[key])
     elif is_sharded is not None:
-        draft.guess(key, "full", "the file configures checkpointing")
-    elif _count(_setting(content, "parallelism.tensor")) > 1:
-        draft.guess(key, "none", "the file configures no checkpointing")
-    if is_sharded is not None and draft.values.get(key) == "full":
-        used.add(DEEPSPEED[sharded])
-        if is_sharded and draft.number("parallelism.tensor") > 1:
-            draft.set(sharded, True)
-    return used
+        builder.guess(key, "full", "the file configures checkpointing")
+    elif _positive_int_or_zero(_get_setting(content, "parallelism.tensor")) > 1:
+        builder.guess(key, "none", "the file configures no checkpointing")
+    if is_sharded is not None and builder.values.get(key) == "full":
+        used_keys.add(DEEPSPEED_OPTIONS[partition_key])
+        if is_sharded and builder.get_int("parallelism.tensor") > 1:
+            builder.set(partition_key, True)
+    return used_keys
 
 
-def _read_formats(content: Mapping[str, Any], draft: Draft) -> set[str]:
-    precision = draft.values.get("training.precision")
-    used = {f"{name}.enabled" for name in ("fp16", "bf16", "bfloat16", "amp")}
-    if flag(_table(content, "torch_autocast").get("enabled")):
-        used |= {"torch_autocast.enabled", "torch_autocast.dtype"}
-        if not any(flag(_table(content, n).get("enabled")) for n in ("bf16", "fp16")):
-            draft.set("training.autocast", True)
-            draft.set("training.parameter_precision", "fp32")
-            draft.set("training.gradient_precision", "fp32")
-    gradients = _setting(content, "training.gradient_precision")
-    if gradients in (precision, "fp32"):
-        draft.set("training.gradient_precision", gradients)
-        used.add(DEEPSPEED["training.gradient_precision"])
-    return used
+def _read_dtypes(content: Mapping[str, Any], builder: PlanBuilder) -> set[str]:
+    precision = builder.values.get("training.precision")
+    used_keys = {f"{name}.enabled" for name in ("fp16", "bf16", "bfloat16", "amp")}
+    if parse_bool(_get_table(content, "torch_autocast").get("enabled")):
+        used_keys |= {"torch_autocast.enabled", "torch_autocast.dtype"}
+        if not any(
+            parse_bool(_get_table(content, table_name).get("enabled"))
+            for table_name in ("bf16", "fp16")
+        ):
+            builder.set("training.autocast", True)
+            builder.set("training.parameter_precision", "fp32")
+            builder.set("training.gradient_precision", "fp32")
+    gradient_dtype = _get_setting(content, "training.gradient_precision")
+    if gradient_dtype in (precision, "fp32"):
+        builder.set("training.gradient_precision", gradient_dtype)
+        used_keys.add(DEEPSPEED_OPTIONS["training.gradient_precision"])
+    return used_keys
 
 
-def _read_optimizer(content: Mapping[str, Any], draft: Draft) -> set[str]:
-    name = _setting(content, "training.optimizer")
+def _read_optimizer(content: Mapping[str, Any], builder: PlanBuilder) -> set[str]:
+    name = _get_setting(content, "training.optimizer")
     if not isinstance(name, str):
         return set()
-    folded = name.lower().replace("_", "")
-    optimizer = plan_value(DEEPSPEED_OPTIMIZERS, folded)
-    if optimizer is None and folded not in _ONE_BIT:
-        draft.lose(f"optimizer.type = {name}", "unsupported optimizer, modelled as Adam")
-    draft.set("training.optimizer", optimizer or "adam")
-    if folded in _ONE_BIT:
-        draft.set(
+    normalized = name.lower().replace("_", "")
+    optimizer = plan_value(DEEPSPEED_OPTIMIZERS, normalized)
+    if optimizer is None and normalized not in _ONE_BIT_OPTIMIZERS:
+        builder.warn(f"optimizer.type = {name}", "unsupported optimizer, modelled as Adam")
+    builder.set("training.optimizer", optimizer or "adam")
+    if normalized in _ONE_BIT_OPTIMIZERS:
+        builder.set(
             "synchronization.compression",
             "one-bit",
             "1-bit optimizer, modelled after its warm-up phase",
         )
-    return {DEEPSPEED["training.optimizer"]}
+    return {DEEPSPEED_OPTIONS["training.optimizer"]}
 
 
-def _read_batch(content: Mapping[str, Any], said: Place, draft: Draft) -> set[str]:
-    """The batch, and the GPUs over which it divides."""
-    whole, micro, rounds = stated_batch(content)
-    replicas = 0
-    if whole and micro and whole % micro == 0:
-        portions = whole // micro
-        each = rounds or int(_ROUNDS not in content)
-        is_even = each and portions % each == 0
-        replicas = portions // each if is_even else gcd(portions, _PER_NODE)
-    elif whole and not micro:
-        replicas = gcd(whole, _PER_NODE)
-    degrees = ("tensor", "pipeline", "context")
-    replica = max(1, prod(draft.number(f"parallelism.{name}") for name in degrees))
-    likely = Place.of(replicas * replica or max(replica, _PER_NODE))
+def _read_batch(
+    content: Mapping[str, Any], stated_size: ClusterSize, builder: PlanBuilder
+) -> set[str]:
+    """Read the batch sizes and infer the number of GPUs; return the keys used."""
+    global_batch_size, micro_batch_size, accumulation_steps = configured_batch(content)
+    dp_size = 0
+    if global_batch_size and micro_batch_size and global_batch_size % micro_batch_size == 0:
+        total_microbatches = global_batch_size // micro_batch_size
+        steps_per_rank = accumulation_steps or int(_ACCUMULATION_KEY not in content)
+        is_divisible = steps_per_rank and total_microbatches % steps_per_rank == 0
+        dp_size = (
+            total_microbatches // steps_per_rank
+            if is_divisible
+            else gcd(total_microbatches, _DEFAULT_GPUS_PER_NODE)
+        )
+    elif global_batch_size and not micro_batch_size:
+        dp_size = gcd(global_batch_size, _DEFAULT_GPUS_PER_NODE)
+    parallel_keys = ("tensor", "pipeline", "context")
+    gpus_per_replica = max(
+        1, prod(builder.get_int(f"parallelism.{name}") for name in parallel_keys)
+    )
+    likely_size = ClusterSize.from_gpu_count(
+        dp_size * gpus_per_replica or max(gpus_per_replica, _DEFAULT_GPUS_PER_NODE)
+    )
     # All three batch sizes together fix the number of GPUs.
-    if whole == micro * rounds * replicas > 0 and not any(said):
-        said = Place(likely.nodes, likely.per_node if likely.nodes == 1 else 0)
-    nodes = draft.number("cluster.nodes", said.nodes or likely.nodes)
-    per_node = draft.number("cluster.devices_per_node", said.per_node or likely.per_node)
-    replicas = max(1, nodes * per_node // replica)
-    draft.set("batch.micro", micro or None)
-    usual = max(1, whole // (replicas * (rounds or 1)))
-    draft.guess("batch.micro", usual, "the file has no fixed micro-batch size")
-    if whole and whole % max(1, draft.number("batch.micro")) == 0:
-        draft.set("batch.global", whole)
-    draft.is_batch_local = "batch.global" not in draft.values
-    portion = draft.number("batch.micro") * (rounds or 1) * replicas
+    if global_batch_size == micro_batch_size * accumulation_steps * dp_size > 0 and not any(
+        stated_size
+    ):
+        stated_size = ClusterSize(
+            likely_size.num_nodes, likely_size.gpus_per_node if likely_size.num_nodes == 1 else 0
+        )
+    num_nodes = builder.get_int("cluster.nodes", stated_size.num_nodes or likely_size.num_nodes)
+    gpus_per_node = builder.get_int(
+        "cluster.devices_per_node", stated_size.gpus_per_node or likely_size.gpus_per_node
+    )
+    dp_size = max(1, num_nodes * gpus_per_node // gpus_per_replica)
+    builder.set("batch.micro", micro_batch_size or None)
+    guessed_micro_batch = max(1, global_batch_size // (dp_size * (accumulation_steps or 1)))
+    builder.guess("batch.micro", guessed_micro_batch, "the file has no fixed micro-batch size")
+    if global_batch_size and global_batch_size % max(1, builder.get_int("batch.micro")) == 0:
+        builder.set("batch.global", global_batch_size)
+    builder.is_batch_local = "batch.global" not in builder.values
+    derived_global_batch = builder.get_int("batch.micro") * (accumulation_steps or 1) * dp_size
     note = "micro-batch size x accumulation steps x replicas"
-    if whole or (_ROUNDS in content and not rounds):
-        draft.guess("batch.global", portion, note)
-    draft.assume("batch.global", portion, note)
-    place(draft, said, [Place(nodes, per_node)])
-    return {name for name in (*_BATCH, _ROUNDS) if _count(content.get(name))}
+    if global_batch_size or (_ACCUMULATION_KEY in content and not accumulation_steps):
+        builder.guess("batch.global", derived_global_batch, note)
+    builder.set_default("batch.global", derived_global_batch, note)
+    infer_cluster(builder, stated_size, [ClusterSize(num_nodes, gpus_per_node)])
+    return {
+        name
+        for name in (*_BATCH_KEYS, _ACCUMULATION_KEY)
+        if _positive_int_or_zero(content.get(name))
+    }
 
 
-def _count(value: object) -> int:
-    """A whole number above 0, or 0 for anything else, such as `"auto"`."""
-    return max(integer(value) or 0, 0)
+def _positive_int_or_zero(value: object) -> int:
+    """Return a positive integer, or 0 for anything else, such as `"auto"`."""
+    return max(parse_int(value) or 0, 0)

@@ -6,96 +6,98 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, TypeVar
 
-from rehearsal.simulator.interop.importing.draft import UNKNOWN_VALUE, Draft
-from rehearsal.simulator.interop.importing.numbers import flag, integer
-from rehearsal.simulator.interop.importing.shell.expansion import is_unknown, readable
+from rehearsal.simulator.interop.importing.plan_builder import REASON_UNKNOWN_VALUE, PlanBuilder
+from rehearsal.simulator.interop.importing.shell.expansion import display_text, is_unknown
+from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
 
 _Value = TypeVar("_Value")
-_NOTHING = {"", "none", "null"}
+_NULL_VALUES = {"", "none", "null"}
 
 
-class Settings:
-    """Values from YAML or a command line. Getters take all names of one setting."""
+class TrackedSettings:
+    """Values from YAML or a command line; each getter takes all names of a setting."""
 
     def __init__(self, values: Mapping[str, Any]) -> None:
         self.values = {
             name: value
             for name, value in values.items()
-            if str(value).strip().lower() not in _NOTHING
+            if str(value).strip().lower() not in _NULL_VALUES
         }
         self._used: set[str] = set()
         self._unreadable: dict[str, str] = {}
 
-    def raw(self, *names: str) -> Any:
-        """The value under the first of these names, or None."""
-        name = self._first(names)
+    def get_raw(self, *names: str) -> Any:
+        """Return the value of the first of these names that is set, or None."""
+        name = self._find_and_mark_used(names)
         return None if name is None else self.values[name]
 
-    def number(self, *names: str) -> int | None:
-        """A positive integer; None if it is unset, unreadable or not positive."""
-        number = self._typed(names, integer, "an integer")
+    def get_int(self, *names: str) -> int | None:
+        """Return a positive integer, or None if the setting has none."""
+        number = self._parse(names, parse_int, "an integer")
         return number if number and number > 0 else None
 
-    def flag(self, *names: str) -> bool | None:
-        """A boolean; None if it is unset or unreadable."""
-        return self._typed(names, flag, "true or false")
+    def get_bool(self, *names: str) -> bool | None:
+        """Return a boolean, or None if it is unset or unreadable."""
+        return self._parse(names, parse_bool, "true or false")
 
-    def text(self, *names: str) -> str:
-        """A value in lower case; empty if it is unset or unreadable."""
-        return self._typed(names, lambda value: str(value).lower(), "") or ""
+    def get_text(self, *names: str) -> str:
+        """Return a value in lower case; empty if it is unset or unreadable."""
+        return self._parse(names, lambda value: str(value).lower(), "") or ""
 
-    def words(self, *names: str) -> list[str]:
-        """A list, which may be written with commas or spaces."""
-        return re.findall(r"[^\s,'\"\[\]]+", self.text(*names))
+    def get_list(self, *names: str) -> list[str]:
+        """Return a list that is written with commas or spaces."""
+        return re.findall(r"[^\s,'\"\[\]]+", self.get_text(*names))
 
-    def shown(self, *names: str) -> str:
-        """A setting as messages quote it."""
-        name = self._first(names) or names[0]
-        return f"{name} = {short(self.values.get(name))}"
+    def describe(self, *names: str) -> str:
+        """Format a setting as `name = value` for messages."""
+        name = self._find_and_mark_used(names) or names[0]
+        return f"{name} = {abbreviate(self.values.get(name))}"
 
-    def report(self, draft: Draft, explain: Callable[[str, str, Draft], None]) -> None:
-        """List the unreadable settings, and have `explain` list the unread ones."""
+    def report_unused(
+        self, builder: PlanBuilder, explain: Callable[[str, str, PlanBuilder], None]
+    ) -> None:
+        """Warn about unreadable settings, and pass the unread ones to `explain`."""
         for name, value in self.values.items():
             if name in self._unreadable:
-                draft.lose(self.shown(name), self._unreadable[name])
+                builder.warn(self.describe(name), self._unreadable[name])
             elif name not in self._used and value not in ([], {}):
-                explain(name, self.shown(name), draft)
+                explain(name, self.describe(name), builder)
 
-    def _first(self, names: tuple[str, ...]) -> str | None:
+    def _find_and_mark_used(self, names: tuple[str, ...]) -> str | None:
         name = next((name for name in names if name in self.values), None)
         if name is not None:
             value = self.values[name]
-            self._used.update(n for n in names if self.values.get(n) == value)
+            self._used.update(alias for alias in names if self.values.get(alias) == value)
         return name
 
-    def _typed(
-        self, names: tuple[str, ...], read: Callable[[Any], _Value | None], kind: str
+    def _parse(
+        self, names: tuple[str, ...], parse: Callable[[Any], _Value | None], expected: str
     ) -> _Value | None:
-        name = self._first(names)
+        name = self._find_and_mark_used(names)
         if name is None:
             return None
-        if is_unknown(short(self.values[name], is_plain=False)):
-            self._unreadable[name] = UNKNOWN_VALUE
+        if is_unknown(abbreviate(self.values[name], for_display=False)):
+            self._unreadable[name] = REASON_UNKNOWN_VALUE
             return None
-        value = read(self.values[name])
+        value = parse(self.values[name])
         if value is None:
-            self._unreadable[name] = f"not {kind}, so the setting is ignored"
+            self._unreadable[name] = f"not {expected}, so the setting is ignored"
         return value
 
 
-def flat(tables: Mapping[str, Any], path: str = "") -> Iterator[tuple[str, Any]]:
-    """The values of nested tables, by dotted key."""
+def flatten_tables(tables: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield the values of nested tables by dotted key."""
     for name, value in tables.items():
         if isinstance(value, Mapping) and value:
-            yield from flat(value, f"{path}{name}.")
+            yield from flatten_tables(value, f"{prefix}{name}.")
         else:
-            yield f"{path}{name}", value
+            yield f"{prefix}{name}", value
 
 
-def short(value: object, *, is_plain: bool = True) -> str:
-    """A value on one short line; unless plain, in full and with its unknown parts."""
+def abbreviate(value: object, *, for_display: bool = True) -> str:
+    """Format a value as one short line, or in full with its unknown markers."""
     text = " ".join(map(str, value)) if isinstance(value, list) else str(value)
-    if not is_plain:
+    if not for_display:
         return text
-    text = " ".join(readable(text).split())
+    text = " ".join(display_text(text).split())
     return text if len(text) <= 60 else f"{text[:57]}..."

@@ -1,1 +1,1 @@
-"""One layer's passes: what it does, keeps and sends."""
+"""Lower one layer to its kernels, saved activations and collectives."""

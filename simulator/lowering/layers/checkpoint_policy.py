@@ -1,27 +1,26 @@
-"""Recomputation operator by operator: which results a block keeps, and what it repeats.
+"""Per-operator activation checkpointing: which outputs are saved or recomputed.
 
-As torchtitan's selective policy `op` does it: kept are the block's input, the results
-of the first, third, fifth, ... matrix product by weights, and those of attention in one
-kernel; of rows that tensor ranks sum and scatter, the sum as well. The rest is computed
-again, up to the last operator whose input the backward needs. Products that are one
-here but several in torch (queries, keys, values; gate and up) count one by one.
+torchtitan's selective policy `op` saves the block input, the output of every other weight GEMM
+starting with the first, and the output of fused attention. For row-parallel GEMMs it also saves the
+reduce-scatter output. Everything else is recomputed, up to the last operator whose input the
+backward pass needs. GEMMs that are fused here but separate in torch (Q, K, V; gate and up) count
+individually.
 
-For a Llama block of h features, f inner ones and g of grouped keys, without tensor
-parallelism, kept are elements of h (input), h (queries), g (values), h (attention), f
-(gate) and h (down) a token, and a statistic a head. The last h no backward reads; a
-compiler that sees the whole block drops it.
+Take a Llama block with hidden size h, FFN size f and KV width g, without tensor parallelism. Per
+token it saves h (input), h (queries), g (values), h (attention), f (gate) and h (down) elements,
+plus one softmax statistic per head. No backward kernel reads the last h, so a compiler that sees
+the whole block drops it.
 
-MaxText chooses by names instead. With `all-but-qkv` queries, keys and values are kept
-as attention reads them, and with `feed-forward` also its results and their projection,
-so that of a block's products only gate and up are computed again. Scores that attention
-stores are never kept.
+MaxText selects tensors by name. `all-but-qkv` saves queries, keys and values as attention reads
+them. `feed-forward` also saves the attention output and its projection, so gate and up are the only
+recomputed GEMMs. Materialized attention scores are never saved.
 
-Limits: experts' grouped products are not among those that are kept. After a layer's
-last weights nothing is computed again: right for sums and dropout, too little for
-activations and pooling after a convolution (AlexNet's would be free).
+Limits: grouped expert GEMMs are never saved. Nothing after a layer's last weight is recomputed.
+That is right for residual additions and dropout, but misses activations and pooling after a
+convolution, as in AlexNet.
 
 Source: torchtitan, `parallelisms/parallelize_llama.py`, December 2024 (`_save_list`,
-`_get_custom_policy`); that it stops early, torch's checkpoint, from memory; MaxText,
+`_get_custom_policy`); torch's checkpoint for the early stop, from memory; MaxText,
 `layers/models.py` @232060f, `save_qkv_proj` and `save_dot_with_context_except_mlp`.
 """
 
@@ -32,111 +31,121 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
 from rehearsal.models.operators import Linear, Operator, Split
-from rehearsal.models.recomputed_modules import selection
-from rehearsal.models.work import Share
-from rehearsal.simulator.lowering.layers.early_stop import read_again
-from rehearsal.simulator.lowering.layers.experts import loaded
+from rehearsal.models.selective_recompute import select_recomputed
+from rehearsal.simulator.lowering.layers.early_stop import operators_until_early_stop
+from rehearsal.simulator.lowering.layers.expert_parallel import iter_operator_shards
 from rehearsal.topologies.units import Bytes
 
-_BY_NAME = frozenset({"all-but-qkv", "feed-forward"})
+_NAMED_POLICIES = frozenset({"all-but-qkv", "feed-forward"})
 
 
-class _Step(NamedTuple):
-    """An operator, one matrix of it, and whether its result is kept."""
+class _SaveDecision(NamedTuple):
+    """An unfused operator and whether the policy saves its output."""
 
     operator: Operator
-    share: Share
-    is_kept: bool
+    shard: ShardSpec
+    is_saved: bool
 
 
-def kept_by_operators(layer: Layer, share: Share, recompute: str) -> Bytes:
-    """Activations that a block saves from forward to backward [B]."""
-    elements = layer.output_elements / share.sequence
-    kept = share.element * share.samples * elements
-    steps = list(_steps(layer, share, recompute))
+def policy_saved_bytes(layer: Layer, shard: ShardSpec, recompute: str) -> Bytes:
+    """Return the activation bytes that a block saves under a per-operator policy."""
+    elements = layer.output_elements / shard.sp_size
+    saved_bytes = shard.dtype_bytes * shard.samples * elements
+    decisions = list(_iter_save_decisions(layer, shard, recompute))
     if recompute != "operators":
-        steps = steps[: _last_needing(steps)]
-    for operator, operator_share, is_kept in steps:
+        decisions = decisions[: _last_weighted_index(decisions)]
+    for operator, operator_shard, is_saved in decisions:
         if isinstance(operator, Linear):
-            kept = kept + _of_product(operator, operator_share, is_kept=is_kept)
-        elif is_kept and isinstance(operator, FlashAttention):
-            width = operator.value_width or operator.width
-            rows = operator.heads * operator.tokens * width / operator_share.tensor
-            kept = (
-                kept
-                + operator_share.element * operator_share.samples * rows
-                + operator.saved_bytes(operator_share)
+            saved_bytes = saved_bytes + _saved_gemm_bytes(
+                operator, operator_shard, is_saved=is_saved
             )
-    return kept
+        elif is_saved and isinstance(operator, FlashAttention):
+            width = operator.v_head_dim or operator.head_dim
+            output_elements = operator.heads * operator.seq_len * width / operator_shard.tp_size
+            saved_bytes = (
+                saved_bytes
+                + operator_shard.dtype_bytes * operator_shard.samples * output_elements
+                + operator.saved_bytes(operator_shard)
+            )
+    return saved_bytes
 
 
-def repeated_operators(
-    layer: Layer, share: Share, recompute: str = "operators"
-) -> Iterator[tuple[Operator, Share]]:
-    """Operators that the backward of a block recomputes, in forward order."""
-    steps = list(_steps(layer, share, recompute))
-    for step in steps[: _last_needing(steps)]:
-        if not step.is_kept:
-            yield step.operator, step.share
+def iter_recomputed_operators(
+    layer: Layer, shard: ShardSpec, recompute: str = "operators"
+) -> Iterator[tuple[Operator, ShardSpec]]:
+    """Yield the operators that a per-operator policy recomputes, in forward order."""
+    decisions = list(_iter_save_decisions(layer, shard, recompute))
+    for decision in decisions[: _last_weighted_index(decisions)]:
+        if not decision.is_saved:
+            yield decision.operator, decision.shard
 
 
-def repeated_modules(layer: Layer, share: Share, *, stops: bool) -> list[tuple[Operator, Share]]:
-    """Operators that selective recomputation runs again, in forward order.
+def select_recomputed_operators(
+    layer: Layer, shard: ShardSpec, *, early_stop: bool
+) -> list[tuple[Operator, ShardSpec]]:
+    """Return the operators that selective recomputation reruns, in forward order.
 
-    Args:
-        layer: a block.
-        share: of the device.
-        stops: whether a checkpoint ends once its saved tensors are restored.
+    With `early_stop`, a checkpoint ends once its saved tensors are restored.
     """
-    places = selection(layer).repeated
-    found = [each for place, each in enumerate(loaded(layer, share)) if place in places]
-    if stops and layer.selective == ("core_attn",):
-        return found[: len(read_again([operator for operator, _ in found]))]
-    return found
+    indices = select_recomputed(layer).recomputed
+    selected = [
+        entry for index, entry in enumerate(iter_operator_shards(layer, shard)) if index in indices
+    ]
+    if early_stop and layer.recompute_modules == ("core_attn",):
+        return selected[: len(operators_until_early_stop([operator for operator, _ in selected]))]
+    return selected
 
 
-def _last_needing(steps: list[_Step]) -> int:
-    """Place of the last operator with weights, whose input is needed."""
-    places = (place for place, step in enumerate(steps) if step.operator.parameters)
-    return max(places, default=0)
+def _last_weighted_index(decisions: list[_SaveDecision]) -> int:
+    """Return the index of the last operator with weights, whose input is needed."""
+    indices = (index for index, decision in enumerate(decisions) if decision.operator.parameters)
+    return max(indices, default=0)
 
 
-def _steps(layer: Layer, share: Share, recompute: str) -> Iterator[_Step]:
-    if recompute in _BY_NAME:
-        kept = _named(layer.operators, has_results=recompute == "feed-forward")
-        for place, (operator, operator_share) in enumerate(loaded(layer, share)):
+def _iter_save_decisions(layer: Layer, shard: ShardSpec, recompute: str) -> Iterator[_SaveDecision]:
+    if recompute in _NAMED_POLICIES:
+        saved_indices = _named_policy_indices(
+            layer.operators, saves_attention_output=recompute == "feed-forward"
+        )
+        for index, (operator, operator_shard) in enumerate(iter_operator_shards(layer, shard)):
             has_scores = operator.is_core_attention and not isinstance(operator, FlashAttention)
-            yield _Step(operator, operator_share, place in kept and not has_scores)
+            yield _SaveDecision(operator, operator_shard, index in saved_indices and not has_scores)
         return
-    count = 0
-    for operator, operator_share in loaded(layer, share):
+    num_gemms = 0
+    for operator, operator_shard in iter_operator_shards(layer, shard):
         if not isinstance(operator, Linear):
-            yield _Step(operator, operator_share, isinstance(operator, FlashAttention))
+            yield _SaveDecision(operator, operator_shard, isinstance(operator, FlashAttention))
             continue
-        for columns in operator.parts or (operator.columns,):
-            count += 1
-            part = replace(operator, columns=columns, parts=())
-            yield _Step(part, operator_share, count % 2 == 1)
+        for columns in operator.split_sizes or (operator.out_features,):
+            num_gemms += 1
+            unfused_linear = replace(operator, out_features=columns, split_sizes=())
+            yield _SaveDecision(unfused_linear, operator_shard, num_gemms % 2 == 1)
 
 
-def _named(operators: Sequence[Operator], *, has_results: bool) -> range:
-    """Places from a block's first product up to attention, or to its projection."""
-    products = [n for n, each in enumerate(operators) if isinstance(each, Linear)]
-    cores = [n for n, each in enumerate(operators) if each.is_core_attention]
-    if not cores:
+def _named_policy_indices(operators: Sequence[Operator], *, saves_attention_output: bool) -> range:
+    """Return the indices from the first GEMM up to attention or its projection."""
+    gemm_indices = [i for i, operator in enumerate(operators) if isinstance(operator, Linear)]
+    attention_indices = [i for i, operator in enumerate(operators) if operator.is_core_attention]
+    if not attention_indices:
         return range(0)
-    later = (place + 1 for place in products if place > cores[-1])
-    return range(products[0], next(later, cores[-1]) if has_results else cores[0])
+    projection_ends = (index + 1 for index in gemm_indices if index > attention_indices[-1])
+    return range(
+        gemm_indices[0],
+        next(projection_ends, attention_indices[-1])
+        if saves_attention_output
+        else attention_indices[0],
+    )
 
 
-def _of_product(operator: Linear, share: Share, *, is_kept: bool) -> Bytes:
-    """Saved part of a product's result [B]."""
-    columns = operator.columns / (share.tensor if operator.split is Split.COLUMN else 1)
-    rows = operator.rows / (share.sequence if operator.split is Split.NONE else 1)
-    whole = share.element * share.samples * rows * columns
-    kept = whole if is_kept else 0.0
-    if operator.split is Split.ROW and share.sequence > 1:
-        return kept + whole / share.sequence
-    return kept
+def _saved_gemm_bytes(operator: Linear, shard: ShardSpec, *, is_saved: bool) -> Bytes:
+    """Return the saved bytes of a GEMM's output."""
+    columns = operator.out_features / (shard.tp_size if operator.split is Split.COLUMN else 1)
+    rows = operator.num_lookups / (shard.sp_size if operator.split is Split.NONE else 1)
+    output_bytes = shard.dtype_bytes * shard.samples * rows * columns
+    saved_bytes = output_bytes if is_saved else 0.0
+    if operator.split is Split.ROW and shard.sp_size > 1:
+        return saved_bytes + output_bytes / shard.sp_size
+    return saved_bytes

@@ -28,45 +28,46 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from rehearsal.models.work import Share, Work, memory_work
-from rehearsal.simulator.primitives.workload import Beside, Item, Message
+from rehearsal.models.kernel_work import KernelWork, ShardSpec, memory_kernel
+from rehearsal.simulator.primitives.workload import Message, OverlappedMessage, SequenceItem
 
-Product = Callable[[Share], tuple[Work, ...]]
+GemmBuilder = Callable[[ShardSpec], tuple[KernelWork, ...]]
 
 
-def gathered_in_chunks(message: Message, product: Product, share: Share) -> list[Item]:
-    """An all-gather and the product of what it gathers.
+def async_all_gather_gemm(
+    message: Message, gemm: GemmBuilder, shard: ShardSpec
+) -> list[SequenceItem]:
+    """Overlap an all-gather with the GEMM that reads its result."""
+    return [
+        OverlappedMessage(message, _remote_chunks_gemm(gemm, shard)),
+        *_local_chunk_gemm(gemm, shard),
+    ]
 
-    Args:
-        message: the all-gather.
-        product: the kernels of a share.
-        share: of the device, with all tokens of the product.
+
+def async_gemm_reduce_scatter(
+    message: Message, gemm: GemmBuilder, shard: ShardSpec
+) -> list[SequenceItem]:
+    """Overlap a GEMM with the reduce-scatter of its output.
+
+    A final kernel reads the t partial outputs of the local chunk and writes their sum.
     """
-    return [Beside(message, _others(product, share)), *_of_one_chunk(product, share)]
+    bytes_accessed = message.bytes_accessed * (shard.tp_size + 1) / shard.tp_size
+    sum_kernel = memory_kernel(f"{message.name} sum", bytes_accessed)
+    return [
+        *_local_chunk_gemm(gemm, shard),
+        OverlappedMessage(message, _remote_chunks_gemm(gemm, shard)),
+        sum_kernel,
+    ]
 
 
-def scattered_in_chunks(message: Message, product: Product, share: Share) -> list[Item]:
-    """A product and the reduce-scatter of its outputs.
-
-    At the end the t partial outputs of a rank's own chunk are added: t are read, one
-    is written.
-
-    Args:
-        message: the reduce-scatter.
-        product: the kernels of a share.
-        share: of the device, with all tokens of the product.
-    """
-    size = message.size * (share.tensor + 1) / share.tensor
-    summed = memory_work(f"{message.name} sum", size)
-    return [*_of_one_chunk(product, share), Beside(message, _others(product, share)), summed]
+def _local_chunk_gemm(gemm: GemmBuilder, shard: ShardSpec) -> tuple[KernelWork, ...]:
+    return gemm(replace(shard, samples=shard.samples / shard.tp_size))
 
 
-def _of_one_chunk(product: Product, share: Share) -> tuple[Work, ...]:
-    return product(replace(share, samples=share.samples / share.tensor))
-
-
-def _others(product: Product, share: Share) -> tuple[Work, ...]:
-    """Product of all chunks but one, launched chunk by chunk."""
-    count = share.tensor - 1
-    works = product(replace(share, samples=share.samples * count / share.tensor))
-    return tuple(replace(work, launches=work.launches * count) for work in works)
+def _remote_chunks_gemm(gemm: GemmBuilder, shard: ShardSpec) -> tuple[KernelWork, ...]:
+    """Return the GEMM of all remote chunks, with one launch per chunk."""
+    num_remote_chunks = shard.tp_size - 1
+    kernels = gemm(replace(shard, samples=shard.samples * num_remote_chunks / shard.tp_size))
+    return tuple(
+        replace(kernel, launches=kernel.launches * num_remote_chunks) for kernel in kernels
+    )

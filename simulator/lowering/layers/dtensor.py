@@ -1,98 +1,100 @@
-"""Sequence parallelism by torch's DTensor: where it does something else than Megatron.
+"""Where DTensor's sequence parallelism differs from Megatron-LM's.
 
 =====================  =========================  =================================
 operator               Megatron-LM                DTensor
 =====================  =========================  =================================
-column, backward       gathers its input again    kept the gathered input
-  its gradient's sum   may be sent beside a       is not: the next kernel needs it
-                       product
-replicated, weights    sums their gradients over  sums each tensor's in every
-                       tensor ranks once a step   backward
-row, bias              among those                its gradient is whole: the output's
-                                                  was gathered
-replicated embedding   -                          gathers the output's gradient
-fp8                    sends two bytes a number   gathers what is cast already
-several samples        rows of tokens first: a    samples first, so that parts of
-                       part is a block of memory  tokens are strided: copied into
-                                                  blocks to be scattered, and out of
-                                                  them when they were gathered
+column, backward       all-gathers input again    saved the gathered input
+  gradient reduction   may overlap with a GEMM    blocks the next kernel
+replicated weights     one gradient all-reduce    one all-reduce per tensor in
+                       per step                   every backward pass
+row, bias              in that all-reduce         none: the output gradient was
+                                                  all-gathered
+replicated embedding   -                          all-gathers the output gradient
+fp8                    sends 16-bit values        all-gathers the cast values
+micro-batch size > 1   sequence-first layout:     batch-first layout: shards are
+                       shards are contiguous      copied before a reduce-scatter
+                                                  and after an all-gather
 =====================  =========================  =================================
 
-Where products run chunk by chunk (`decomposed`), the writer of what is sent already
-writes blocks. Gradients of inputs are not sent so: they are the sum of several products
-of torch, and its compiler takes apart only a product that is sent as it is.
+Under async TP, the producing kernel already writes contiguous chunks. Input gradients are not sent
+that way: they sum several GEMMs, and the compiler decomposes only a GEMM whose output is sent
+directly.
 
-Limits: that copies are their own kernels; a compiler may join some with their writers.
+Limits: the copies are separate kernels, although a compiler may fuse some of them.
 
-Source: derived from what torch 2.13 sends (`tests/torch/test_splits.py`); copies and
-chunks, its `_functional_collectives.py` and `_inductor/fx_passes/micro_pipeline_tp.py`;
-fp8, pytorch/ao, `float8_tensor_parallel.py`.
+Source: the collectives that torch 2.13 issues; its `_functional_collectives.py` and
+`_inductor/fx_passes/micro_pipeline_tp.py` for copies and chunks; pytorch/ao,
+`float8_tensor_parallel.py` for fp8.
 """
 
 from __future__ import annotations
 
+from rehearsal.models.kernel_work import KernelWork, ShardSpec, memory_kernel
 from rehearsal.models.operators import Embedding, Operator, Split
-from rehearsal.models.work import Share, Work, memory_work
-from rehearsal.simulator.lowering.layers.options import PassOptions
-from rehearsal.simulator.lowering.layers.tensors import operator_tensors
-from rehearsal.simulator.primitives.workload import Item, Message, Pattern
+from rehearsal.simulator.lowering.layers.parameter_tensors import operator_param_sizes
+from rehearsal.simulator.lowering.layers.pass_options import PassOptions
+from rehearsal.simulator.primitives.workload import Message, Pattern, SequenceItem
 from rehearsal.topologies.units import Bytes, Ratio
 
-_Parts = tuple[list[Item], tuple[Work, ...]]
+_BackwardParts = tuple[list[SequenceItem], tuple[KernelWork, ...]]
 
 
-def narrowed(share: Share, options: PassOptions) -> Ratio:
-    """Fraction of a message's bytes that remains where factors are cast before it [1].
+def quantized_size_ratio(shard: ShardSpec, options: PassOptions) -> Ratio:
+    """Return the factor by which casting before a collective shrinks its message.
 
-    As DTensor casts, and as writers do under Transformer Engine.
+    This applies to DTensor, and to Transformer Engine's fused casts.
     """
-    sent = share.operand or share.element if options.is_torch else share.factor
-    return sent / share.element
+    sent_dtype_bytes = (
+        shard.quantized_dtype_bytes or shard.dtype_bytes
+        if options.uses_dtensor
+        else shard.gemm_input_dtype_bytes
+    )
+    return sent_dtype_bytes / shard.dtype_bytes
 
 
-def gathered(message: Message, share: Share, options: PassOptions) -> list[Item]:
-    """An all-gather of tokens, and what puts them in order."""
-    return [message, *_in_order(message, share, options)]
+def all_gather_with_reorder(
+    message: Message, shard: ShardSpec, options: PassOptions
+) -> list[SequenceItem]:
+    """Return a sequence all-gather, followed by any layout copy."""
+    return [message, *_reorder_copy(message, shard, options)]
 
 
-def scattered(message: Message, share: Share, options: PassOptions) -> list[Item]:
-    """Sum of what tensor ranks have of the tokens, put in order before."""
-    return [*_in_order(message, share, options), message]
+def reduce_with_reorder(
+    message: Message, shard: ShardSpec, options: PassOptions
+) -> list[SequenceItem]:
+    """Return a tensor-parallel reduction, preceded by any layout copy."""
+    return [*_reorder_copy(message, shard, options), message]
 
 
-def _in_order(message: Message, share: Share, options: PassOptions) -> list[Item]:
-    """A copy of a message's whole tensor, where samples are several."""
-    is_torch = options.is_torch and share.sequence > 1
-    samples = share.samples * share.context
+def _reorder_copy(message: Message, shard: ShardSpec, options: PassOptions) -> list[SequenceItem]:
+    """Return the layout copy that DTensor needs for more than one sample."""
+    is_torch = options.uses_dtensor and shard.sp_size > 1
+    samples = shard.samples * shard.cp_size
     if not is_torch or samples <= 1:
         return []
-    return [memory_work(f"{message.name} order", 2.0 * message.size * (samples > 1))]
+    return [memory_kernel(f"{message.name} order", 2.0 * message.bytes_accessed * (samples > 1))]
 
 
 def dtensor_backward(
-    operator: Operator, share: Share, parts: _Parts, options: PassOptions
-) -> _Parts:
-    """A replicated operator's backward with what DTensor sends in it.
+    operator: Operator, shard: ShardSpec, parts: _BackwardParts, options: PassOptions
+) -> _BackwardParts:
+    """Add DTensor's collectives to the backward pass of a replicated operator.
 
-    Args:
-        operator: over divided tokens.
-        share: of the device.
-        parts: as Megatron does it, for inputs and for weights.
-        options: how messages are sent.
+    `parts` holds the input-gradient items and weight-gradient kernels of Megatron-LM.
     """
-    inputs, weights = parts
+    dgrad_items, wgrad_kernels = parts
     if operator.split is not Split.NONE or not operator.parameters:
         return parts
     if isinstance(operator, Embedding):
-        size = share.element * share.samples * operator.rows * operator.width
-        message = _message(operator, "all-gather", size)
-        return [*gathered(message, share, options), *inputs], weights
-    sums = [
-        _message(operator, "all-reduce", share.element * size)
-        for size in operator_tensors(operator, share.tensor)
+        size = shard.dtype_bytes * shard.samples * operator.num_lookups * operator.embedding_dim
+        message = _grad_message(operator, "all-gather", size)
+        return [*all_gather_with_reorder(message, shard, options), *dgrad_items], wgrad_kernels
+    all_reduces = [
+        _grad_message(operator, "all-reduce", shard.dtype_bytes * size)
+        for size in operator_param_sizes(operator, shard.tp_size)
     ]
-    return [*inputs, *sums], weights
+    return [*dgrad_items, *all_reduces], wgrad_kernels
 
 
-def _message(operator: Operator, pattern: Pattern, size: Bytes) -> Message:
+def _grad_message(operator: Operator, pattern: Pattern, size: Bytes) -> Message:
     return Message(f"{operator.name} gradient {pattern}", pattern, "tensor", size)

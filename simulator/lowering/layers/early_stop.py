@@ -1,65 +1,62 @@
-"""Where recomputation stops: once all that backward reads is there again.
+"""Early stop of recomputation, once all saved tensors are restored.
 
-torch counts what the forward of a block keeps, and ends the second forward when as much
-is there. A product keeps its factors before it multiplies. So a block's last product is
-not computed again, nor is what comes after it and keeps nothing: the residual sum, and
-what tensor ranks send of the product's result. A dropout keeps its mask, and all before
-it is computed again.
+torch counts the tensors that a block's forward pass saves, and stops recomputing when it has that
+many. A GEMM saves its operands before it runs, so a block's last GEMM is not recomputed. Neither
+are later operators that save nothing, such as the residual addition and the TP collective of the
+output. Dropout saves its mask, so everything before it is recomputed.
 
-For a GPT block without dropout, of the 24 s h² FLOP of products with weights 16 s h²
-are repeated.
+A GPT block without dropout recomputes 16 s h² of its 24 s h² weight-GEMM FLOP.
 
-Limits: an element-wise operator at the end is repeated, also where torch would stop
-inside it; experts whose rows go back to other devices are repeated whole.
+Limits: a final element-wise operator is recomputed even if torch would stop inside it. Experts that
+send their outputs to other GPUs are recomputed in full.
 
-Source: pytorch/pytorch, pull requests 90105 and 96866 (in torch since 2.1, for
-checkpoints that are not reentrant); the operators, what torch 2.13 executes
-(`tests/torch/test_recomputed_flop.py`).
+Source: pytorch/pytorch, pull requests 90105 and 96866 (non-reentrant checkpoints, since torch 2.1);
+the operators that torch 2.13 executes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rehearsal.models.mixture import ExpertLinear, TokenExchange
-from rehearsal.models.operators import BatchedProduct, Convolution, Linear, Operator
-from rehearsal.models.work import Share
+from rehearsal.models.kernel_work import ShardSpec
+from rehearsal.models.moe import ExpertLinear, TokenExchange
+from rehearsal.models.operators import BatchedMatmul, Convolution, Linear, Operator
 from rehearsal.simulator.planning.plan import Plan
 
-_ONE = Share(samples=1)
+_ONE_SAMPLE = ShardSpec(samples=1)
 
 
-def stops(plan: Plan) -> bool:
-    """Whether a plan's recomputation stops where nothing more is read.
+def uses_early_stop(plan: Plan) -> bool:
+    """Return whether the plan's recomputation stops early.
 
-    Left open, it does under torch's own rules; not where stages are computed again
-    early, nor weight by weight, since neither GPipe nor DeepSpeed does so.
+    The default is True for PyTorch, except with early recomputation (GPipe) or per-weight
+    all-gathers (DeepSpeed).
     """
-    mesh = plan.parallelism
-    if mesh.recompute_stops is not None:
-        return mesh.recompute_stops
-    is_plain = mesh.gather == "layer" and not mesh.recompute_early
-    return is_plain and plan.training.framework == "torch"
+    parallelism = plan.parallelism
+    if parallelism.recompute_stops is not None:
+        return parallelism.recompute_stops
+    is_standard_checkpoint = parallelism.gather == "layer" and not parallelism.recompute_early
+    return is_standard_checkpoint and plan.training.framework == "torch"
 
 
-def read_again(operators: Sequence[Operator]) -> Sequence[Operator]:
-    """Those of a block's operators that are computed again, in forward order."""
+def operators_until_early_stop(operators: Sequence[Operator]) -> Sequence[Operator]:
+    """Return the operators of a block that are recomputed before the early stop."""
     end = len(operators)
-    while end and _keeps_nothing(operators[end - 1]):
+    while end and _saves_nothing(operators[end - 1]):
         end -= 1
-    return operators[: end - 1 if end and _is_product(operators[end - 1]) else end]
+    return operators[: end - 1 if end and _is_gemm(operators[end - 1]) else end]
 
 
-def _is_product(operator: Operator) -> bool:
-    """Whether all that an operator keeps is what it multiplies."""
-    return isinstance(operator, BatchedProduct | Convolution | ExpertLinear | Linear)
+def _is_gemm(operator: Operator) -> bool:
+    """Return whether an operator saves only the operands that it multiplies."""
+    return isinstance(operator, BatchedMatmul | Convolution | ExpertLinear | Linear)
 
 
-def _keeps_nothing(operator: Operator) -> bool:
-    """Whether no backward reads anything of an operator.
+def _saves_nothing(operator: Operator) -> bool:
+    """Return whether an operator saves nothing for the backward pass.
 
-    A product whose input another operator keeps counts as keeping it, as torch does.
+    As in torch, a GEMM saves its input even if another operator already did.
     """
-    if isinstance(operator, TokenExchange) or _is_product(operator):
+    if isinstance(operator, TokenExchange) or _is_gemm(operator):
         return False
-    return not operator.saved_bytes(_ONE)
+    return not operator.saved_bytes(_ONE_SAMPLE)

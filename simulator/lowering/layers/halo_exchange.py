@@ -1,53 +1,52 @@
-"""What tensor ranks send each other where they divide the places of a grid.
+"""Halo exchanges between ranks that split a feature map spatially.
 
-A rank's windows read places that its neighbours hold: forward these arrive, backward
-the gradients that belong to them are sent back and added. Every rank sends all of its
-own at once, as through one distributed array.
+A rank's sliding windows read positions that its neighbours hold. The forward pass receives them,
+and the backward pass returns their gradients. Each rank sends all of its halos at once.
 
-Limits: the sample itself is loaded where it is read, so that the first layer receives
-nothing and, as it has no gradient of its input, sends nothing back.
+Limits: each rank loads the input that it reads, so the first layer exchanges nothing.
 
-Source: Dean et al., Large Scale Distributed Deep Networks, NIPS 2012, figure 1, and
-    Coates et al., Deep learning with COTS HPC systems, ICML 2013, section 4 (both from
-    memory): models divided by neurons, with messages where connections cross.
+Source: Dean et al., Large Scale Distributed Deep Networks, NIPS 2012, figure 1; Coates et al., Deep
+learning with COTS HPC systems, ICML 2013, section 4 (both from memory).
 """
 
 from __future__ import annotations
 
+from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.operators import Elementwise, LocallyConnected, Operator, Split
-from rehearsal.models.work import Share
 from rehearsal.simulator.primitives.workload import Message, Repeat, Transfer
 
 
-def border(operator: Operator, share: Share) -> Message | Repeat | None:
-    """Exchanges before an operator's forward pass; None without one."""
-    return _exchanges(operator, share, is_backward=False)
+def forward_halo_exchange(operator: Operator, shard: ShardSpec) -> Message | Repeat | None:
+    """Return the halo exchange before an operator's forward pass, if any."""
+    return _build_halo_exchange(operator, shard, is_backward=False)
 
 
-def gradient_border(operator: Operator, share: Share) -> Message | Repeat | None:
-    """Exchanges after the gradient of an operator's input; None without."""
-    return _exchanges(operator, share, is_backward=True)
+def backward_halo_exchange(operator: Operator, shard: ShardSpec) -> Message | Repeat | None:
+    """Return the halo exchange after an operator's input gradient, if any."""
+    return _build_halo_exchange(operator, shard, is_backward=True)
 
 
-def _exchanges(operator: Operator, share: Share, *, is_backward: bool) -> Message | Repeat | None:
-    if operator.split is not Split.PLACES or share.tensor == 1:
+def _build_halo_exchange(
+    operator: Operator, shard: ShardSpec, *, is_backward: bool
+) -> Message | Repeat | None:
+    if operator.split is not Split.SPATIAL or shard.tp_size == 1:
         return None
     if not isinstance(operator, LocallyConnected | Elementwise):
         return None
     if isinstance(operator, LocallyConnected) and not operator.needs_input_gradient:
         return None
-    sliding = operator.sliding
-    if sliding is None:
+    window = operator.sliding_window
+    if window is None:
         return None
-    number = share.element * share.samples / sliding.passes
+    bytes_per_element = shard.dtype_bytes * shard.samples / window.num_passes
     sends = tuple(
-        Transfer(owner, reader, number * elements)
-        for owner, reader, elements in sliding.borrowed(int(share.tensor))
+        Transfer(owner, reader, bytes_per_element * elements)
+        for owner, reader, elements in window.halo_transfers(int(shard.tp_size))
     )
     name = f"{operator.name} halo exchange"
     if is_backward:
         name = f"{operator.name} gradient halo exchange"
-        sends = tuple(Transfer(to, source, size) for source, to, size in sends)
-    total = sum(send.size for send in sends)
-    message = Message(name, "neighbour-exchange", "tensor", total, sends=sends)
-    return message if sliding.passes == 1 else Repeat((message,), sliding.passes)
+        sends = tuple(Transfer(destination, source, size) for source, destination, size in sends)
+    total_bytes = sum(send.size for send in sends)
+    message = Message(name, "neighbour-exchange", "tensor", total_bytes, sends=sends)
+    return message if window.num_passes == 1 else Repeat((message,), window.num_passes)

@@ -1,9 +1,8 @@
-"""Copies between a GPU and host memory in the passes of a layer.
+"""Copies between GPU and host memory for offloaded weights and activations.
 
-Offloaded parameters are copied to the GPU, shard by shard, before each pass. Offloaded
-activations are copied out after the forward pass and back before the backward pass.
-The copies are prefetched on a stream of their own, so a pass waits only for what its
-kernels do not hide.
+Offloaded parameter shards are copied to the GPU before each pass. Offloaded activations are copied
+out after the forward pass and back before the backward pass. The copies are prefetched on a
+separate stream, so a pass waits only for the exposed part.
 
 Limits: a copy overlaps with the same pass of one layer only, and does not delay the
 all-gather that follows it or compete with the NICs for PCIe.
@@ -16,58 +15,72 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
-from rehearsal.models.work import Share
-from rehearsal.simulator.lowering.formats import element_bytes
-from rehearsal.simulator.lowering.layers.passes import Passes
+from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses
 from rehearsal.simulator.lowering.layers.saved_activations import saved_activation_bytes
-from rehearsal.simulator.lowering.stages import expert_parameters, frozen_weights, layer_parameters
-from rehearsal.simulator.planning.layer_settings import layer_settings
+from rehearsal.simulator.lowering.stage_partition import (
+    count_expert_params,
+    count_layer_params,
+    frozen_weight_bytes,
+)
+from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.primitives.workload import HostTask, Item
+from rehearsal.simulator.primitives.workload import HostTask, SequenceItem
 from rehearsal.topologies.units import Bytes
 
 
-def with_host_copies(plan: Plan, layer: Layer, share: Share, passes: Passes) -> Passes:
-    """A layer's passes, each followed by the wait for its copies."""
-    weights = weight_shard(plan, layer) if plan.training.offload_parameters else 0.0
-    saved = offloaded_activations(plan, layer, share)
-    if not weights and not saved:
+def add_offload_copies(
+    plan: Plan, layer: Layer, shard: ShardSpec, passes: LayerPasses
+) -> LayerPasses:
+    """Append the wait for its offload copies to each of a layer's passes."""
+    weight_bytes = weight_shard_bytes(plan, layer) if plan.training.offload_parameters else 0.0
+    activation_bytes = offloaded_activation_bytes(plan, layer, shard)
+    if not weight_bytes and not activation_bytes:
         return passes
-    again = weights * layer_settings(plan.parallelism, layer).reshard
-    there = _copy(passes.forward, saved, weights)
-    back = _copy(passes.backward, 0.0, saved + again)
+    refetched_bytes = weight_bytes * resolve_layer_settings(plan.parallelism, layer).reshard
+    forward_copy = _offload_copy(passes.forward, activation_bytes, weight_bytes)
+    backward_copy = _offload_copy(passes.backward, 0.0, activation_bytes + refetched_bytes)
     return replace(
         passes,
-        forward=(*passes.forward, there),
-        backward=(*passes.backward, back),
-        backward_input=(*passes.backward_input, replace(back, overlapped=passes.backward_input)),
-        parts=(*passes.parts, ((back,), ())),
+        forward=(*passes.forward, forward_copy),
+        backward=(*passes.backward, backward_copy),
+        backward_input=(
+            *passes.backward_input,
+            replace(backward_copy, overlapped=passes.backward_input),
+        ),
+        operator_backwards=(*passes.operator_backwards, ((backward_copy,), ())),
     )
 
 
-def _copy(items: tuple[Item, ...], sent: Bytes, received: Bytes) -> HostTask:
-    return HostTask("host copies", "copy", sent, received, overlapped=items)
+def _offload_copy(
+    overlapped_items: tuple[SequenceItem, ...], d2h_bytes: Bytes, h2d_bytes: Bytes
+) -> HostTask:
+    return HostTask("host copies", "copy", d2h_bytes, h2d_bytes, overlapped=overlapped_items)
 
 
-def offloaded_activations(plan: Plan, layer: Layer, share: Share) -> Bytes:
-    """What a layer keeps in host memory for the backward pass of a micro-batch [B]."""
+def offloaded_activation_bytes(plan: Plan, layer: Layer, shard: ShardSpec) -> Bytes:
+    """Return the activation bytes that a layer offloads per micro-batch."""
     if not plan.training.offload_activations or layer.role != "block":
         return 0.0
-    mesh = plan.parallelism
-    recompute = layer_settings(mesh, layer).recompute
-    parts = share.tensor if mesh.recompute_divided and recompute == "full" else 1
-    return saved_activation_bytes(layer, share, recompute) / parts
+    parallelism = plan.parallelism
+    recompute = resolve_layer_settings(parallelism, layer).recompute
+    num_shards = shard.tp_size if parallelism.recompute_divided and recompute == "full" else 1
+    return saved_activation_bytes(layer, shard, recompute) / num_shards
 
 
-def weight_shard(plan: Plan, layer: Layer) -> Bytes:
-    """A GPU's share of a layer's weights in the compute precision, under ZeRO-3 [B]."""
-    mesh, element = plan.parallelism, element_bytes(plan.training.precision)
-    settings = layer_settings(mesh, layer)
-    degrees = mesh.tensor, settings.expert
-    whole, experts = frozen_weights(layer, *degrees, element, has_tied=False)
-    whole += element * layer_parameters(layer, *degrees, is_tied_copy=False)
-    experts += element * expert_parameters(layer, *degrees)
-    if settings.zero < 3:
-        return whole
-    return (whole + experts * (mesh.expert_ranks - 1)) / mesh.shard
+def weight_shard_bytes(plan: Plan, layer: Layer) -> Bytes:
+    """Return the bytes of a GPU's shard of a layer's weights in the compute dtype."""
+    parallelism, dtype_bytes = plan.parallelism, get_dtype_bytes(plan.training.precision)
+    settings = resolve_layer_settings(parallelism, layer)
+    parallel_sizes = parallelism.tensor, settings.ep_size
+    total_bytes, expert_bytes = frozen_weight_bytes(
+        layer, *parallel_sizes, dtype_bytes, include_tied=False
+    )
+    total_bytes += dtype_bytes * count_layer_params(layer, *parallel_sizes, is_tied_copy=False)
+    expert_bytes += dtype_bytes * count_expert_params(layer, *parallel_sizes)
+    if settings.zero_stage < 3:
+        return total_bytes
+    # Experts are sharded over only `shard / expert_ranks` GPUs.
+    return (total_bytes + expert_bytes * (parallelism.ep_replicas - 1)) / parallelism.shard

@@ -1,76 +1,75 @@
-"""What a layer keeps of a micro-batch between its passes, on one device.
+"""Activation memory that a layer saves per micro-batch on one GPU.
 
-=================  ==========================================================
-from F to B or I   what backward needs and recomputation does not make again
-from I to W        of operators with weights: inputs, and gradients of outputs
-=================  ==========================================================
+From the forward to the backward pass, a layer saves what is not recomputed. From the input-gradient
+pass (I) to the weight-gradient pass (W), it saves the inputs and output gradients of operators with
+weights.
 
-For a GPT block without tensor parallelism the second is 32 s b h bytes of 16-bit
-activations: inputs of (2 + 2 + 2 + 8) and gradients of (6 + 2 + 8 + 2).
+For a GPT block in 16 bits without tensor parallelism, the latter is 32 s b h bytes: (2 + 2 + 2 + 8)
+of inputs and (6 + 2 + 8 + 2) of gradients.
 
-Limits: of operators with weights other than products, the gradients are not counted.
+Limits: output gradients are counted only for GEMMs.
 
-Source: Korthikanti et al., arXiv:2205.05198, section 4; the split, Qi et al.,
-arXiv:2401.10241, table 1.
+Source: Korthikanti et al., arXiv:2205.05198, section 4; Qi et al., arXiv:2401.10241, table 1, for
+the split backward pass.
 """
 
 from __future__ import annotations
 
-from rehearsal.models.mixture import ExpertLinear
+from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
+from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.operators import Linear, Operator, Split
-from rehearsal.models.recomputed_modules import selection
-from rehearsal.models.work import Share
-from rehearsal.simulator.lowering.layers.checkpoint_policy import kept_by_operators
-from rehearsal.simulator.lowering.layers.experts import loaded
-from rehearsal.simulator.lowering.layers.shares import input_bytes
-from rehearsal.simulator.planning.tables.value_types import BY_OPERATORS
+from rehearsal.models.selective_recompute import select_recomputed
+from rehearsal.simulator.lowering.layers.checkpoint_policy import policy_saved_bytes
+from rehearsal.simulator.lowering.layers.expert_parallel import iter_operator_shards
+from rehearsal.simulator.lowering.layers.layer_shard_spec import block_input_bytes
+from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES
 from rehearsal.topologies.units import Bytes
 
 
-def saved_activation_bytes(layer: Layer, share: Share, recompute: str) -> Bytes:
-    """Activations that a layer saves from forward to backward, per micro-batch [B].
+def saved_activation_bytes(layer: Layer, shard: ShardSpec, recompute: str) -> Bytes:
+    """Return the bytes that a layer saves for its backward pass.
 
-    Under full recomputation a block keeps its input only, and of whole samples that
-    it gathered its own part. What it passes by is kept where it was made, once.
+    Under full recomputation a block saves only its local input shard. Skip connections that pass
+    through the block are counted once, at their producer.
     """
     if layer.role == "block" and recompute == "full":
-        if layer.recorded:
-            return layer.recorded.inputs.at(share)
-        made_here = 1 - layer.passed_by / layer.output_elements
-        return made_here * input_bytes(layer, share) / share.gathered
-    if layer.role == "block" and recompute in BY_OPERATORS:
-        return kept_by_operators(layer, share, recompute)
-    is_dropping = layer.role == "block" and recompute == "selective"
-    dropped = selection(layer).dropped if is_dropping else ()
+        if layer.measurements:
+            return layer.measurements.input_bytes.evaluate(shard)
+        new_fraction = 1 - layer.passthrough_elements / layer.output_elements
+        return new_fraction * block_input_bytes(layer, shard) / shard.cp_gather_size
+    if layer.role == "block" and recompute in PER_OP_RECOMPUTE_MODES:
+        return policy_saved_bytes(layer, shard, recompute)
+    is_selective = layer.role == "block" and recompute == "selective"
+    recomputed_indices = select_recomputed(layer).discarded if is_selective else ()
     return sum(
-        operator.saved_bytes(operator_share)
-        for place, (operator, operator_share) in enumerate(loaded(layer, share))
-        if place not in dropped
+        operator.saved_bytes(operator_shard)
+        for index, (operator, operator_shard) in enumerate(iter_operator_shards(layer, shard))
+        if index not in recomputed_indices
     )
 
 
-def saved_for_weights(layer: Layer, share: Share) -> Bytes:
-    """Activations that a layer keeps from its I to its W, per micro-batch [B]."""
+def wgrad_saved_bytes(layer: Layer, shard: ShardSpec) -> Bytes:
+    """Return the bytes that a layer saves from its I pass to its W pass."""
     return sum(
-        _needed_by_weights(operator, operator_share)
-        for operator, operator_share in loaded(layer, share)
-        if operator.backward_weight(operator_share)
+        _wgrad_operand_bytes(operator, operator_shard)
+        for operator, operator_shard in iter_operator_shards(layer, shard)
+        if operator.backward_weight(operator_shard)
     )
 
 
-def _needed_by_weights(operator: Operator, share: Share) -> Bytes:
-    """Bytes of an operator's input and of its output's gradient.
+def _wgrad_operand_bytes(operator: Operator, shard: ShardSpec) -> Bytes:
+    """Return the bytes of an operator's input and output gradient.
 
-    What sequence parallelism divides was gathered for I, and stays whole.
+    Sequence-parallel tensors were all-gathered for the I pass and stay unsharded.
     """
     if isinstance(operator, ExpertLinear):
-        return operator.kept_for_weight(share)
+        return operator.wgrad_operand_bytes(shard)
     if not isinstance(operator, Linear):
-        return operator.saved_bytes(share)
-    rows: float = operator.rows
-    inner = operator.inner / (share.tensor if operator.split is Split.ROW else 1)
-    columns = operator.columns / (share.tensor if operator.split is Split.COLUMN else 1)
+        return operator.saved_bytes(shard)
+    rows: float = operator.num_lookups
+    inner = operator.in_features / (shard.tp_size if operator.split is Split.ROW else 1)
+    columns = operator.out_features / (shard.tp_size if operator.split is Split.COLUMN else 1)
     if operator.split is Split.NONE:
-        rows = rows / share.sequence
-    return share.element * share.samples * rows * (inner + columns)
+        rows = rows / shard.sp_size
+    return shard.dtype_bytes * shard.samples * rows * (inner + columns)

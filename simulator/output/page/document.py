@@ -1,4 +1,4 @@
-"""Assembles the HTML report."""
+"""Assemble the HTML report."""
 
 from __future__ import annotations
 
@@ -7,38 +7,42 @@ from html import escape
 from pathlib import Path
 
 from rehearsal.simulator.output.page import sections
-from rehearsal.simulator.output.page.grid import Grid
-from rehearsal.simulator.output.page.moves import spoken
-from rehearsal.simulator.output.page.parts import section
-from rehearsal.simulator.output.page.variants import variants_of
+from rehearsal.simulator.output.page.html_elements import render_section
+from rehearsal.simulator.output.page.sensitivity import key_label
+from rehearsal.simulator.output.page.sliders import SliderGrid
+from rehearsal.simulator.output.page.variants import predict_variants
 from rehearsal.simulator.prediction.results.prediction import Prediction
 
-_FOLDER = Path(__file__).parent
-# Nothing is loaded, whatever text a plan brings.
-_POLICY = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'"
+_ASSETS_DIR = Path(__file__).parent
+# The page loads no external resource, whatever text a plan contains.
+_CONTENT_SECURITY_POLICY = (
+    "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'"
+)
 
 
-def page_of(result: Prediction) -> str:
-    """A prediction as one page of HTML, complete in itself.
+def render_page(result: Prediction) -> str:
+    """Render a prediction as a self-contained HTML page.
 
-    Predicts the plan again with keys changed, one by one and in combinations.
+    This also predicts variants of the plan, with keys changed singly and in combination.
     """
-    found, varied, caveat = variants_of(result)
+    sensitivities, slider_grid, caveat = predict_variants(result)
     title = escape(result.plan.title or result.job.model.name)
-    style, script = ((_FOLDER / f"page.{kind}").read_text("utf-8") for kind in ("css", "js"))
+    style, script = (
+        (_ASSETS_DIR / f"page.{extension}").read_text("utf-8") for extension in ("css", "js")
+    )
     body = (
-        sections.answer(result),
-        sections.run(result),
-        sections.breakdown(result),
-        sections.sensitivity(found, caveat),
-        _what_if(varied),
-        sections.timeline(result),
-        sections.memory(result),
-        sections.basis(result),
+        sections.render_headline(result),
+        sections.render_run(result),
+        sections.render_breakdown(result),
+        sections.render_sensitivity(sensitivities, caveat),
+        _render_what_if(slider_grid),
+        sections.render_timeline(result),
+        sections.render_memory(result),
+        sections.render_provenance(result),
     )
     return (
         '<!doctype html>\n<html lang="en">\n<meta charset="utf-8">\n'
-        f'<meta http-equiv="Content-Security-Policy" content="{_POLICY}">\n'
+        f'<meta http-equiv="Content-Security-Policy" content="{_CONTENT_SECURITY_POLICY}">\n'
         '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
         '<meta name="color-scheme" content="light dark">\n'
         f"<title>{title}</title>\n<style>\n{style}</style>\n"
@@ -47,27 +51,29 @@ def page_of(result: Prediction) -> str:
     )
 
 
-def _what_if(varied: Grid) -> str:
-    """Sliders, and a table that follows them."""
-    if not varied.sliders:
+def _render_what_if(slider_grid: SliderGrid) -> str:
+    """Render the sliders and the table that they control."""
+    if not slider_grid.sliders:
         return ""
     rows = "".join(
-        f'<tr><th scope="row">{escape(name)}</th><td></td><td></td></tr>' for name in varied.names
+        f'<tr><th scope="row">{escape(name)}</th><td></td><td></td></tr>'
+        for name in slider_grid.metric_names
     )
     inputs = "".join(
-        f'<label><span>{escape(spoken(slider.key))}</span><input type="range" min="0" '
+        f'<label><span>{escape(key_label(slider.key))}</span><input type="range" min="0" '
         f'max="{len(slider.values) - 1}" value="{start}"><output></output></label>'
-        for slider, start in zip(varied.sliders, varied.start, strict=True)
+        for slider, start in zip(slider_grid.sliders, slider_grid.initial_positions, strict=True)
     )
     content = {
         "values": [
-            [f"{v:,}" if isinstance(v, int) else v for v in slider.values]
-            for slider in varied.sliders
+            [f"{value:,}" if isinstance(value, int) else value for value in slider.values]
+            for slider in slider_grid.sliders
         ],
-        "cells": varied.cells,
+        "cells": slider_grid.cells,
     }
+    # Escape `<` so that the JSON cannot close its `<script>` element.
     data = json.dumps(content, ensure_ascii=False).replace("<", "\\u003c")
-    return section(
+    return render_section(
         "What if",
         "<noscript><p>The sliders need JavaScript.</p></noscript>",
         f'<form id="what-if" hidden>{inputs}<table><thead><tr><td></td>'

@@ -1,87 +1,98 @@
-"""Predicts the variants of a plan that the HTML report's chart and sliders show."""
+"""Predict the plan variants for the HTML report's chart and sliders."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from typing import NamedTuple
 
-from rehearsal.simulator.output.page.grid import Grid, grid, sliders
-from rehearsal.simulator.output.page.grid import questions as grid_questions
-from rehearsal.simulator.output.page.moves import Move, moves, questions
+from rehearsal.simulator.output.page.sensitivity import (
+    Sensitivity,
+    build_sensitivity_requests,
+    rank_sensitivities,
+)
+from rehearsal.simulator.output.page.sliders import SliderGrid, build_slider_grid, choose_sliders
+from rehearsal.simulator.output.page.sliders import build_slider_requests as grid_questions
 from rehearsal.simulator.prediction.results.prediction import Prediction
-from rehearsal.simulator.prediction.sweeping.cores import Cores
-from rehearsal.simulator.prediction.sweeping.measuring import Estimate, Method, measures_of
-from rehearsal.simulator.prediction.sweeping.points import Point, described
-from rehearsal.simulator.prediction.sweeping.predicting import Predictions, Question
+from rehearsal.simulator.prediction.sweeping.evaluation import PointEvaluator, PointRequest
+from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
+from rehearsal.simulator.prediction.sweeping.methods import (
+    FastEstimate,
+    PredictionMethod,
+    extract_metrics,
+)
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint, format_settings
 from rehearsal.simulator.process.progress import Progress
 from rehearsal.topologies.units import Ratio
 
-_MOST_KEYS = 8
-_MOST_CELLS, _FEWEST_CELLS = 64, 8
-_MOST_SPANS = 250_000  # of the predictions of a grid together
-_TOLERANCE: Ratio = 0.05  # of the plan's own estimate, for its variants to be estimated
-_CAVEAT = (
+_MAX_SENSITIVITY_KEYS = 8
+_MAX_GRID_CELLS, _MIN_GRID_CELLS = 64, 8
+_MAX_TOTAL_SPANS = 250_000  # timeline spans of all predictions of a grid
+_ESTIMATE_TOLERANCE: Ratio = 0.05  # variants are estimated if the plan's estimate is this close
+_ESTIMATE_CAVEAT = (
     "The chart and the sliders show estimates, which time each collective alone on the"
     " network. They assume that contention between collectives costs every variant the"
     " same share of its step as it costs this plan."
 )
 
 
-class Variants(NamedTuple):
-    """The sensitivity chart, the sliders, and the approximation in both, if any."""
+class PlanVariants(NamedTuple):
+    """The data of the sensitivity chart and sliders, and a caveat if estimated."""
 
-    moves: list[Move]
-    grid: Grid
+    sensitivities: list[Sensitivity]
+    grid: SliderGrid
     caveat: str
 
 
-def variants_of(result: Prediction) -> Variants:
+def predict_variants(result: Prediction) -> PlanVariants:
     """Predict single changes to a plan, and combinations of them."""
-    plan, method = result.plan, variant_method(result)
-    spans = max(len(result.timeline.spans), 1)
-    most = min(max(_MOST_SPANS // spans, _FEWEST_CELLS), _MOST_CELLS)
-    chosen = sliders(plan, most)
-    alone = questions(plan, method, most)
-    asked = [*alone, *grid_questions(plan, chosen, method)]
-    points = _answers(result, asked)
-    return Variants(
-        moves(result, points[: len(alone)], _MOST_KEYS),
-        grid(plan, chosen, points[len(alone) :]),
-        _CAVEAT if isinstance(method, Estimate) else "",
+    plan, method = result.plan, choose_variant_method(result)
+    num_spans = max(len(result.timeline.spans), 1)
+    max_variants = min(max(_MAX_TOTAL_SPANS // num_spans, _MIN_GRID_CELLS), _MAX_GRID_CELLS)
+    sliders = choose_sliders(plan, max_variants)
+    single_changes = build_sensitivity_requests(plan, method, max_variants)
+    requests = [*single_changes, *grid_questions(plan, sliders, method)]
+    points = _predict_points(result, requests)
+    return PlanVariants(
+        rank_sensitivities(result, points[: len(single_changes)], _MAX_SENSITIVITY_KEYS),
+        build_slider_grid(plan, sliders, points[len(single_changes) :]),
+        _ESTIMATE_CAVEAT if isinstance(method, FastEstimate) else "",
     )
 
 
-def variant_method(result: Prediction) -> Method:
-    """The quickest method that reproduces a prediction."""
+def choose_variant_method(result: Prediction) -> PredictionMethod:
+    """Return the fastest prediction method that reproduces `result`."""
     if not result.routed:
         return "analytical"  # both engines agree where no link is shared
-    if estimate := Estimate().of(result.plan):
+    if estimate := FastEstimate().try_estimate(result.plan):
         correction = result.step_time_s / estimate.step_time_s
-        if abs(correction - 1) <= _TOLERANCE:
-            return Estimate(correction)
+        if abs(correction - 1) <= _ESTIMATE_TOLERANCE:
+            return FastEstimate(correction)
     return result.engine
 
 
-def _answers(result: Prediction, asked: list[Question]) -> list[Point]:
-    """The point of each question; equal changes are predicted once."""
-    names = [frozenset(question.changes.items()) for question in asked]
-    unknown = dict(zip(names, asked, strict=True))
-    points: dict[frozenset[tuple[str, object]], Point] = {}
-    if own := unknown.pop(frozenset(), None):
-        points[frozenset()] = Point(
-            settings=own.settings,
-            devices=own.devices,
+def _predict_points(result: Prediction, requests: list[PointRequest]) -> list[SweepPoint]:
+    """Return the point for each request, predicting identical changes only once."""
+    change_keys = [frozenset(request.changes.items()) for request in requests]
+    pending = dict(zip(change_keys, requests, strict=True))
+    points: dict[frozenset[tuple[str, object]], SweepPoint] = {}
+    if unchanged := pending.pop(frozenset(), None):
+        points[frozenset()] = SweepPoint(
+            settings=unchanged.settings,
+            devices=unchanged.devices,
             plan=result.plan,
             status=result.status,
             reason="",
-            measures=measures_of(result),
+            measures=extract_metrics(result),
         )
-    new, known = list(unknown), len(points)
-    with Progress("simulating variants", len(new)) as progress, Cores() as cores:
-        for index, point in Predictions(result.plan, cores).each([*unknown.values()]):
-            points[new[index]] = point
-            progress.show(len(points) - known, described(point.settings))
+    pending_keys, num_cached = list(pending), len(points)
+    with (
+        Progress("simulating variants", len(pending_keys)) as progress,
+        SweepExecutor() as worker_pool,
+    ):
+        for index, point in PointEvaluator(result.plan, worker_pool).evaluate([*pending.values()]):
+            points[pending_keys[index]] = point
+            progress.update(len(points) - num_cached, format_settings(point.settings))
     return [
-        replace(points[name], settings=question.settings)
-        for name, question in zip(names, asked, strict=True)
+        replace(points[change_key], settings=request.settings)
+        for change_key, request in zip(change_keys, requests, strict=True)
     ]

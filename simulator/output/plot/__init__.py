@@ -1,8 +1,8 @@
-"""Pictures of a prediction: where the step goes, what fills memory, what runs when.
+"""Plots of a prediction: time and memory breakdown, timeline and network.
 
-Every function returns a matplotlib `Figure` and, given a path, writes it as SVG (text
-stays text) or PNG. There is no pyplot and no global state: a figure belongs to whoever
-asked for it, and the same result gives the same bytes.
+Every function returns a matplotlib `Figure`. Given a path, it also saves the figure as PNG, or as
+SVG with selectable text. The functions use neither pyplot nor global state, and the same result
+always gives the same bytes.
 """
 
 from rehearsal.simulator.output.plot.breakdown import plot_breakdown

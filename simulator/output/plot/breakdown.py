@@ -1,4 +1,4 @@
-"""The parts of the step and of memory, as two stacked bars."""
+"""Plot the step time and memory breakdowns as two stacked bars."""
 
 from __future__ import annotations
 
@@ -11,18 +11,22 @@ from matplotlib.figure import Figure
 from matplotlib.layout_engine import ConstrainedLayoutEngine
 
 from rehearsal.simulator.output.plot.style import (
-    ALARM,
-    INK,
-    PARTS,
-    finished,
-    readable_on,
-    title_of,
-    unit_of,
+    ALERT_COLOUR,
+    COMPONENT_STYLES,
+    TEXT_COLOUR,
+    contrasting_text_colour,
+    extract_unit,
+    plot_title,
+    render_figure,
 )
-from rehearsal.simulator.output.reporting.summary import fit_text, layout_text, step_time_text
-from rehearsal.simulator.output.reporting.terms import MEMORY_NAMES, cluster_noun
+from rehearsal.simulator.output.reporting.labels import MEMORY_LABELS, cluster_noun
+from rehearsal.simulator.output.reporting.summary import (
+    format_layout,
+    format_memory_fit,
+    format_step_time_interval,
+)
 from rehearsal.simulator.prediction.results.prediction import Prediction
-from rehearsal.topologies.units import format_memory, format_quantity, number_in
+from rehearsal.topologies.units import convert_to_unit, format_memory, format_quantity
 
 _MEMORY_COLOURS = {
     "weights": "#3b6ea5",
@@ -35,8 +39,8 @@ _MEMORY_COLOURS = {
     "allocator": "#dfe3ea",
     "overhead": "#c3c9d4",
 }
-_LEAST_LABELLED = 0.07  # of the axis: narrower segments have no room for their number
-_LEAST_SHARE = 5e-4  # of the total: what is less is not seen
+_MIN_LABELLED_FRACTION = 0.07  # of the axis; narrower segments get no label
+_MIN_VISIBLE_FRACTION = 5e-4  # of the total
 
 
 def plot_breakdown(result: Prediction, path: str | os.PathLike[str] | None = None) -> Figure:
@@ -45,58 +49,59 @@ def plot_breakdown(result: Prediction, path: str | os.PathLike[str] | None = Non
     Raises:
         UnknownFormat: `path` does not end in `.svg` or `.png`.
     """
-    return finished(lambda: _breakdown(result), path)
+    return render_figure(lambda: _draw_breakdown(result), path)
 
 
 @dataclass(frozen=True, slots=True)
-class _Bar:
-    """One stacked bar: its parts, how long the axis is, and how numbers are written.
+class _StackedBar:
+    """The data of one stacked bar.
 
     Fields:
-        parts: name, colour and amount, in base units.
-        total: what 100 % is.
-        unit: of the axis.
-        write: an amount for people.
+        segments: `(name, colour, amount)`, with amounts in SI base units.
+        total: The amount that counts as 100 %.
     """
 
-    parts: list[tuple[str, str, float]]
+    segments: list[tuple[str, str, float]]
     total: float
     unit: str
-    write: Callable[[float], str]
+    format_value: Callable[[float], str]
 
 
-def _breakdown(result: Prediction) -> Figure:
+def _draw_breakdown(result: Prediction) -> Figure:
     layout = ConstrainedLayoutEngine(h_pad=0.09, w_pad=0.14, hspace=0.09)
     figure = Figure(figsize=(9.0, 5.2), layout=layout)
-    above, below = figure.subplots(2, 1)
+    time_axes, memory_axes = figure.subplots(2, 1)
     figure.suptitle(
-        f"{title_of(result)}\n{layout_text(result)}",
+        f"{plot_title(result)}\n{format_layout(result)}",
         x=0.018,
         ha="left",
         fontsize=11,
         fontweight="bold",
-        color=INK,
+        color=TEXT_COLOUR,
     )
-    _step_bar(above, result)
-    _memory_bar(below, result)
+    _draw_step_bar(time_axes, result)
+    _draw_memory_bar(memory_axes, result)
     return figure
 
 
-def _step_bar(axes: Axes, result: Prediction) -> None:
-    parts = [
-        (*PARTS[key], seconds)
+def _draw_step_bar(axes: Axes, result: Prediction) -> None:
+    segments = [
+        (*COMPONENT_STYLES[key], seconds)
         for key, seconds in asdict(result.breakdown).items()
-        if seconds / result.step_time_s >= _LEAST_SHARE
+        if seconds / result.step_time_s >= _MIN_VISIBLE_FRACTION
     ]
-    unit = unit_of(format_quantity(result.step_time_s, "s"))
+    unit = extract_unit(format_quantity(result.step_time_s, "s"))
     low, high = result.interval_s
-    axes.set_title(f"step time {step_time_text(result)}  ·  MFU {result.mfu:.1%}")
-    bar = _Bar(parts, result.step_time_s, unit, lambda v: format_quantity(v, "s"))
+    axes.set_title(f"step time {format_step_time_interval(result)}  ·  MFU {result.mfu:.1%}")
+    bar = _StackedBar(segments, result.step_time_s, unit, lambda value: format_quantity(value, "s"))
     _draw_bar(axes, bar, end=high)
-    middle = number_in(result.step_time_s, unit)
-    reach = [middle - number_in(low, unit)], [number_in(high, unit) - middle]
+    step_time = convert_to_unit(result.step_time_s, unit)
+    error_range = (
+        [step_time - convert_to_unit(low, unit)],
+        [convert_to_unit(high, unit) - step_time],
+    )
     axes.errorbar(
-        [middle], [0.62], xerr=reach, color=INK, capsize=3, marker="o", markersize=3.5,
+        [step_time], [0.62], xerr=error_range, color=TEXT_COLOUR, capsize=3, marker="o", markersize=3.5,
         linewidth=1,
     )  # fmt: skip
     axes.set_ylim(-0.5, 0.85)
@@ -104,53 +109,55 @@ def _step_bar(axes: Axes, result: Prediction) -> None:
     axes.set_xlabel(f"time per step, mean over {noun}s [{unit}]")
 
 
-def _memory_bar(axes: Axes, result: Prediction) -> None:
+def _draw_memory_bar(axes: Axes, result: Prediction) -> None:
     capacity = result.memory_device.memory
-    parts = [
-        (MEMORY_NAMES[key], _MEMORY_COLOURS[key], size)
+    segments = [
+        (MEMORY_LABELS[key], _MEMORY_COLOURS[key], size)
         for key, size in result.memory.parts().items()
     ]
-    parts = [part for part in parts if part[2] / capacity >= _LEAST_SHARE]
-    unit = unit_of(format_memory(capacity))
+    segments = [segment for segment in segments if segment[2] / capacity >= _MIN_VISIBLE_FRACTION]
+    unit = extract_unit(format_memory(capacity))
     fits = result.memory_peak_bytes <= capacity
-    title = fit_text(result)
+    title = format_memory_fit(result)
     if result.job.plan.parallelism.pipeline > 1:
         title += f", on pipeline rank {result.memory_rank}"
-    axes.set_title(title, color=INK if fits else ALARM)
+    axes.set_title(title, color=TEXT_COLOUR if fits else ALERT_COLOUR)
     end = max(capacity, result.memory_peak_bytes)
-    _draw_bar(axes, _Bar(parts, capacity, unit, format_memory), end=1.04 * end)
-    limit = number_in(capacity, unit)
-    axes.axvline(limit, color=INK if fits else ALARM, linestyle=(0, (4, 2)), linewidth=1.2)
+    _draw_bar(axes, _StackedBar(segments, capacity, unit, format_memory), end=1.04 * end)
+    limit = convert_to_unit(capacity, unit)
+    axes.axvline(
+        limit, color=TEXT_COLOUR if fits else ALERT_COLOUR, linestyle=(0, (4, 2)), linewidth=1.2
+    )
     if not fits:
-        peak = number_in(result.memory_peak_bytes, unit)
-        axes.axvspan(limit, peak, color=ALARM, alpha=0.08, linewidth=0)
-    is_right = limit > 0.5 * number_in(end, unit)
+        peak = convert_to_unit(result.memory_peak_bytes, unit)
+        axes.axvspan(limit, peak, color=ALERT_COLOUR, alpha=0.08, linewidth=0)
+    is_in_right_half = limit > 0.5 * convert_to_unit(end, unit)
     axes.annotate(
-        "capacity", (limit, 0.47), xytext=(-4 if is_right else 4, 0),
-        textcoords="offset points", ha="right" if is_right else "left", va="bottom",
-        color=INK if fits else ALARM, fontsize=8,
+        "capacity", (limit, 0.47), xytext=(-4 if is_in_right_half else 4, 0),
+        textcoords="offset points", ha="right" if is_in_right_half else "left", va="bottom",
+        color=TEXT_COLOUR if fits else ALERT_COLOUR, fontsize=8,
     )  # fmt: skip
     axes.set_ylim(-0.5, 0.7)
     axes.set_xlabel(f"peak memory [{unit}]; percentages are of the capacity")
 
 
-def _draw_bar(axes: Axes, bar: _Bar, *, end: float) -> None:
-    """Draw the parts one after another, each with its number where there is room."""
+def _draw_bar(axes: Axes, bar: _StackedBar, *, end: float) -> None:
+    """Draw the segments side by side, labelling those that are wide enough."""
     left = 0.0
-    for name, colour, amount in bar.parts:
-        width = number_in(amount, bar.unit)
-        share = f"{amount / bar.total:.1%}"
+    for name, colour, amount in bar.segments:
+        width = convert_to_unit(amount, bar.unit)
+        percentage = f"{amount / bar.total:.1%}"
         axes.barh(
             [0.0], [width], left=[left], height=0.8, color=colour, edgecolor="white",
-            linewidth=0.8, label=f"{name}  {bar.write(amount)}  {share}",
+            linewidth=0.8, label=f"{name}  {bar.format_value(amount)}  {percentage}",
         )  # fmt: skip
-        if amount / end >= _LEAST_LABELLED:
+        if amount / end >= _MIN_LABELLED_FRACTION:
             axes.text(
-                left + width / 2, 0, share, ha="center", va="center",
-                color=readable_on(colour), fontsize=9,
+                left + width / 2, 0, percentage, ha="center", va="center",
+                color=contrasting_text_colour(colour), fontsize=9,
             )  # fmt: skip
         left += width
-    axes.set_xlim(0, number_in(end, bar.unit) * 1.01)
+    axes.set_xlim(0, convert_to_unit(end, bar.unit) * 1.01)
     axes.set_yticks([])
     axes.spines["left"].set_visible(False)
     axes.legend(

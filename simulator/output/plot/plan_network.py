@@ -1,4 +1,4 @@
-"""The network of a plan, or the inside of its only node; loads of links as colour."""
+"""Plot a plan's inter-node network, or the topology of its only node."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ from matplotlib.figure import Figure
 from numpy.typing import ArrayLike
 
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.output.plot.network import draw
-from rehearsal.simulator.planning.machine_graph import build_machine, build_wiring
+from rehearsal.simulator.output.plot.network import draw_network
+from rehearsal.simulator.planning.cluster_graph import build_machine, build_routed_network
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.process.limits import Effort, check_limits
-from rehearsal.topologies.graphs.arrays import Floats
-from rehearsal.topologies.graphs.network import CutError
-from rehearsal.topologies.graphs.wiring import Wiring
-from rehearsal.topologies.machine import Machine
+from rehearsal.simulator.process.limits import SimulationCost, check_limits
+from rehearsal.topologies.cluster_graph import ClusterGraph
+from rehearsal.topologies.graphs.network import PartitionError
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 
-_UTILIZATION = "link utilization over the {span}"
-_RING = "link load of a ring over all nodes (1 = one flow)"
-_DEVICE_RING = "link load of a ring over all devices (1 = one flow)"
-_LINK = 60e-6, 1e3  # least CPU time [s] and memory [B] to draw one
+_UTILIZATION_LABEL = "link utilization over the {span}"
+_NODE_RING_LABEL = "link load of a ring over all nodes (1 = one flow)"
+_DEVICE_RING_LABEL = "link load of a ring over all devices (1 = one flow)"
+_COST_PER_LINK = 60e-6, 1e3  # minimum CPU time [s] and memory [B] for drawing
 
 
 class NoNetwork(RehearsalError):  # noqa: N818 - says what holds
@@ -40,14 +40,14 @@ def plot_network(
 ) -> Figure:
     """Plot a plan's network, and save it to `path` if given.
 
-    Links are coloured by `utilization`. Without it, the colour is the load of a ring
-    over all nodes in the plan's ring order. For a single node, the plot shows the
-    intra-node topology and a ring over its devices.
+    Links are coloured by `utilization`. Without it, the colour is the load of a ring over all nodes
+    in the plan's ring order. For a single node, the plot shows the intra-node topology and a ring
+    over its devices.
 
     Args:
         plan: a training or collective plan with a topology graph.
         path: an SVG or PNG file.
-        utilization: per link, inter-node links first, then intra-node links [1].
+        utilization: per link, inter-node links first, then intra-node links.
         seed: seed of the ECMP hash.
 
     Raises:
@@ -55,28 +55,28 @@ def plot_network(
     """
     check_network(plan)
     file = None if path is None else os.fspath(path)
-    loads: Floats | None
+    loads: FloatArray | None
     if plan.cluster.nodes == 1:
         machine = build_machine(plan.cluster, seed=seed)
-        assert isinstance(machine, Machine), "checked above"
+        assert isinstance(machine, ClusterGraph), "checked above"
         network, failed = machine.node.network, machine.node.failed
-        loads, label = _device_loads(machine), _DEVICE_RING
+        loads, label = _device_ring_loads(machine), _DEVICE_RING_LABEL
     else:
-        wiring = build_wiring(plan.cluster, seed=seed)
-        network, failed = wiring.network, wiring.failed
-        loads, label = _ring_loads(plan, wiring), _RING
+        routed_network = build_routed_network(plan.cluster, seed=seed)
+        network, failed = routed_network.network, routed_network.failed
+        loads, label = _node_ring_loads(plan, routed_network), _NODE_RING_LABEL
     if utilization is not None:
         loads = np.asarray(utilization, np.float64)[: network.num_links]
-        label = _UTILIZATION.format(span="step" if _is_step(plan) else "collective")
-    return draw(network, loads, file, label=label, failed=failed)
+        label = _UTILIZATION_LABEL.format(span="step" if _is_training_plan(plan) else "collective")
+    return draw_network(network, loads, file, label=label, failed=failed)
 
 
 def check_network(plan: Plan | CollectivePlan) -> None:
-    """Refuse a plan that names no graph between its nodes, or inside its only one.
+    """Check that a plan has a topology graph that can be plotted.
 
     Raises:
-        NoNetwork: with what to write instead.
-        TooExpensive: it has too many links to draw.
+        NoNetwork: the plan has no topology graph.
+        TooExpensive: the graph has too many links to draw.
     """
     network = plan.cluster.network
     if plan.cluster.nodes == 1:
@@ -91,39 +91,43 @@ def check_network(plan: Plan | CollectivePlan) -> None:
             'topology = "switch" models no individual links to plot; '
             "try --set cluster.network.topology=star"
         )
-    count = build_wiring(plan.cluster, seed=0).network.num_links
-    cause = f"the plot would draw {count:,} links"
-    time, memory = (count * each for each in _LINK)
-    check_limits([Effort(time, "cluster.nodes", cause, "plot fewer nodes", memory)])
+    num_links = build_routed_network(plan.cluster, seed=0).network.num_links
+    cause = f"the plot would draw {num_links:,} links"
+    time, memory = (num_links * cost for cost in _COST_PER_LINK)
+    check_limits([SimulationCost(time, "cluster.nodes", cause, "plot fewer nodes", memory)])
 
 
-def _is_step(plan: Plan | CollectivePlan) -> bool:
+def _is_training_plan(plan: Plan | CollectivePlan) -> bool:
     return not isinstance(plan, CollectivePlan)
 
 
-def _order(plan: Plan | CollectivePlan) -> str | tuple[int, ...]:
+def _get_ring_order(plan: Plan | CollectivePlan) -> str | tuple[int, ...]:
     if isinstance(plan, CollectivePlan):
         return plan.collective.ring_order
     return plan.synchronization.ring_order
 
 
-def _device_loads(machine: Machine) -> Floats:
-    """Load of each link from a ring over the devices of a node."""
+def _device_ring_loads(machine: ClusterGraph) -> FloatArray:
+    """Return the load on each link from a ring over the devices of a node."""
     devices = np.arange(machine.num_endpoints)
-    ends = np.stack([devices, np.roll(devices, -1)], 1)
-    return machine.routes(ends[: len(devices) * (len(devices) > 1)]).loads(
+    endpoint_pairs = np.stack([devices, np.roll(devices, -1)], 1)
+    return machine.routes(endpoint_pairs[: len(devices) * (len(devices) > 1)]).link_loads(
         1.0, len(machine.bandwidth)
     )
 
 
-def _ring_loads(plan: Plan | CollectivePlan, wiring: Wiring) -> Floats | None:
-    """Load of each link from a ring over the nodes; None if it is cut."""
-    order, nodes = _order(plan), plan.cluster.nodes
+def _node_ring_loads(
+    plan: Plan | CollectivePlan, routed_network: RoutedNetwork
+) -> FloatArray | None:
+    """Return the link loads of a ring over the nodes; None if they are disconnected."""
+    order, nodes = _get_ring_order(plan), plan.cluster.nodes
     hosts = np.arange(nodes) if isinstance(order, str) else np.array(order)
     if plan.cluster.network and plan.cluster.network.topology == "rail-optimized":
         hosts *= plan.cluster.devices_per_node
-    ends = np.stack([hosts, np.roll(hosts, -1)], 1)
+    endpoint_pairs = np.stack([hosts, np.roll(hosts, -1)], 1)
     try:
-        return wiring.routes(ends).loads(1.0, wiring.network.num_links)
-    except CutError:
+        return routed_network.routes(endpoint_pairs).link_loads(
+            1.0, routed_network.network.num_links
+        )
+    except PartitionError:
         return None

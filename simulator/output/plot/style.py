@@ -12,13 +12,13 @@ import matplotlib as mpl
 from matplotlib.figure import Figure
 
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.output.reporting.terms import PART_NAMES
-from rehearsal.simulator.planning.node_devices import device_counts
+from rehearsal.simulator.output.reporting.labels import COMPONENT_LABELS
+from rehearsal.simulator.planning.node_devices import count_nodes_by_device
 from rehearsal.simulator.prediction.results.prediction import Prediction
-from rehearsal.simulator.process.writing import whole_file
+from rehearsal.simulator.process.atomic_write import atomic_write
 
 # Colour-blind readers can tell these apart.
-_PART_COLOURS = {
+_COMPONENT_COLOURS = {
     "compute_s": "#3b6ea5",
     "exposed_communication_s": "#e08a3c",
     "bubble_s": "#c3c9d4",
@@ -28,12 +28,14 @@ _PART_COLOURS = {
     "cpu_optimizer_s": "#4f9d8b",
     "host_copies_s": "#d9c25a",
 }
-PARTS = {key: (PART_NAMES[key], colour) for key, colour in _PART_COLOURS.items()}
+COMPONENT_STYLES = {
+    key: (COMPONENT_LABELS[key], colour) for key, colour in _COMPONENT_COLOURS.items()
+}
 """Name and colour of each part of the step."""
-INK, FAINT, ALARM = "#22262e", "#8a919e", "#b3261e"
+TEXT_COLOUR, MUTED_COLOUR, ALERT_COLOUR = "#22262e", "#8a919e", "#b3261e"
 STYLE: dict[Any, Any] = {
-    "axes.edgecolor": FAINT,
-    "axes.labelcolor": INK,
+    "axes.edgecolor": MUTED_COLOUR,
+    "axes.labelcolor": TEXT_COLOUR,
     "axes.labelsize": 9,
     "axes.linewidth": 0.8,
     "axes.spines.right": False,
@@ -47,15 +49,15 @@ STYLE: dict[Any, Any] = {
     "savefig.dpi": 160,
     "svg.fonttype": "none",
     "svg.hashsalt": "rehearsal",
-    "text.color": INK,
+    "text.color": TEXT_COLOUR,
     "text.parse_math": False,  # titles are the user's, dollars and all
-    "xtick.color": FAINT,
-    "xtick.labelcolor": INK,
-    "ytick.color": FAINT,
-    "ytick.labelcolor": INK,
+    "xtick.color": MUTED_COLOUR,
+    "xtick.labelcolor": TEXT_COLOUR,
+    "ytick.color": MUTED_COLOUR,
+    "ytick.labelcolor": TEXT_COLOUR,
 }
 # Without the date, the same figure gives the same bytes.
-_METADATA: dict[str, dict[str, Any]] = {".svg": {"Date": None}, ".png": {}}
+_METADATA_BY_SUFFIX: dict[str, dict[str, Any]] = {".svg": {"Date": None}, ".png": {}}
 
 
 class UnknownFormat(RehearsalError):  # noqa: N818 - says what holds
@@ -66,67 +68,63 @@ class UnknownFormat(RehearsalError):  # noqa: N818 - says what holds
     def __init__(self, path: str | os.PathLike[str]) -> None:
         suffix = Path(path).suffix
         problem = f"unknown image format '{suffix}'" if suffix else "no file extension"
-        near = Path(path).with_suffix(".svg") if Path(path).name else "plot.svg"
+        suggestion = Path(path).with_suffix(".svg") if Path(path).name else "plot.svg"
         super().__init__(
             f"{os.fspath(path) or 'the path'}: {problem}; allowed: "
-            f"{', '.join(_METADATA)}, such as {near}"
+            f"{', '.join(_METADATA_BY_SUFFIX)}, such as {suggestion}"
         )
 
 
-def finished(draw: Callable[[], Figure], path: str | os.PathLike[str] | None) -> Figure:
-    """Drawing by `draw` in the house style, written to `path` if given."""
+def render_figure(draw: Callable[[], Figure], path: str | os.PathLike[str] | None) -> Figure:
+    """Call `draw` with the shared style, and save the figure to `path` if given."""
     if path is not None:
         check_format(path)
     with mpl.rc_context(STYLE):
         figure = draw()
         if path is not None:
-            metadata = _METADATA[Path(path).suffix.lower()]
-            with whole_file(Path(path)) as file:
+            metadata = _METADATA_BY_SUFFIX[Path(path).suffix.lower()]
+            with atomic_write(Path(path)) as file:
                 figure.savefig(file, metadata=metadata, facecolor="white")
     return figure
 
 
-def svg_of(figure: Figure) -> str:
-    """A finished figure as an SVG element of a page, whose ground shows through."""
-    text = io.StringIO()
+def figure_to_svg(figure: Figure) -> str:
+    """Return a figure as an inline SVG element with a transparent background."""
+    buffer = io.StringIO()
     metadata = dict.fromkeys(("Creator", "Date", "Format", "Type"))
     with mpl.rc_context(STYLE):
         if layout := figure.get_layout_engine():
             # Otherwise `savefig` draws everything twice, once to find the layout.
             layout.execute(figure)
             figure.set_layout_engine(None)
-        figure.savefig(text, format="svg", transparent=True, metadata=metadata)
-    drawn = text.getvalue()
-    return drawn[drawn.index("<svg") :]
+        figure.savefig(buffer, format="svg", transparent=True, metadata=metadata)
+    svg = buffer.getvalue()
+    return svg[svg.index("<svg") :]
 
 
 def check_format(path: str | os.PathLike[str]) -> None:
-    """Refuse a path whose suffix is not written.
-
-    Raises:
-        UnknownFormat: with the suffixes that are.
-    """
-    if Path(path).suffix.lower() not in _METADATA:
+    """Raise `UnknownFormat` unless the suffix of `path` is a supported format."""
+    if Path(path).suffix.lower() not in _METADATA_BY_SUFFIX:
         raise UnknownFormat(path)
 
 
-def unit_of(written: str) -> str:
-    """Unit of a formatted quantity: that of the whole serves its axis."""
-    return written.rpartition(" ")[2]
+def extract_unit(quantity: str) -> str:
+    """Return the unit of a formatted quantity, for use on an axis."""
+    return quantity.rpartition(" ")[2]
 
 
-def title_of(result: Prediction) -> str:
-    """Title of a picture."""
+def plot_title(result: Prediction) -> str:
+    """Return the plan's title, or else the model and hardware."""
     plan = result.job.plan
     cluster = result.plan.cluster
     devices = " + ".join(
         f"{nodes * cluster.devices_per_node:,} x {device.name}"
-        for device, nodes in device_counts(cluster)
+        for device, nodes in count_nodes_by_device(cluster)
     )
     return plan.title or f"{result.job.model.name} on {devices}"
 
 
-def readable_on(colour: str) -> str:
-    """Ink or white, whichever reads better on `colour` (#rrggbb)."""
+def contrasting_text_colour(colour: str) -> str:
+    """Return dark or white, whichever is more legible on `colour` (#rrggbb)."""
     red, green, blue = (int(colour[i : i + 2], 16) for i in (1, 3, 5))
-    return INK if 0.299 * red + 0.587 * green + 0.114 * blue > 150 else "white"
+    return TEXT_COLOUR if 0.299 * red + 0.587 * green + 0.114 * blue > 150 else "white"

@@ -1,1 +1,1 @@
-"""What a person gets to read of a result."""
+"""Text reports of results."""

@@ -2,25 +2,25 @@
 
 from __future__ import annotations
 
-from rehearsal.simulator.output.reporting.doubts import collective_doubts
-from rehearsal.simulator.output.reporting.network import network_lines
+from rehearsal.simulator.output.reporting.labels import pluralize
+from rehearsal.simulator.output.reporting.network import iter_network_lines
+from rehearsal.simulator.output.reporting.plausibility import collective_warnings
 from rehearsal.simulator.output.reporting.sources import profile_bases
 from rehearsal.simulator.output.reporting.summary import interval_name
-from rehearsal.simulator.output.reporting.terms import counted
 from rehearsal.simulator.prediction.collective_benchmark.result import CollectiveResult
-from rehearsal.simulator.prediction.results.links import busiest_of
+from rehearsal.simulator.prediction.results.links import rank_links_by_utilization
 from rehearsal.topologies.units import format_quantity
 
-_EXACT = {True: "exact", False: "approximate"}
+_EXACTNESS_LABELS = {True: "exact", False: "approximate"}
 
 
-def collective_report(result: CollectiveResult) -> str:
-    """Time, algorithm bandwidth and bus bandwidth, as nccl-tests reports them."""
+def format_collective_report(result: CollectiveResult) -> str:
+    """Format the time, algorithm bandwidth and bus bandwidth, as nccl-tests does."""
     plan = result.plan
     cluster, section = plan.build_cluster(), plan.collective
     size = format_quantity(section.size, "B")
     node = f"{cluster.devices_per_node} {cluster.device.name}"
-    nodes = f"{counted(cluster.num_nodes, 'node')} x {node}"
+    nodes = f"{pluralize(cluster.num_nodes, 'node')} x {node}"
     calls = f", in {section.calls} calls" if section.calls > 1 else ""
     time = format_quantity(result.time_s, "s")
     low, high = (format_quantity(bound, "s") for bound in result.interval.around(result.time_s))
@@ -34,22 +34,22 @@ def collective_report(result: CollectiveResult) -> str:
         f"  busbw  {format_quantity(result.busbw, 'B/s')}",
         "",
     ]
-    for doubt in collective_doubts(result):
-        lines += [f"  WARNING: {doubt}", ""]
-    for part in result.parts:
-        sent = format_quantity(part.wire_bytes, "B")
-        time = format_quantity(part.time_s, "s")
+    for warning in collective_warnings(result):
+        lines += [f"  WARNING: {warning}", ""]
+    for phase in result.parts:
+        sent = format_quantity(phase.wire_bytes, "B")
+        time = format_quantity(phase.time_s, "s")
         lines.append(
-            f"  {part.pattern}, algorithm {part.algorithm}, protocol {part.protocol}:"
-            f" {time}, {part.steps:g} steps, {sent} on the wire"
-            + f"; {part.form}, {_EXACT[part.is_exact]}"
-            * bool(part.form)
+            f"  {phase.pattern}, algorithm {phase.algorithm}, protocol {phase.protocol}:"
+            f" {time}, {phase.steps:g} steps, {sent} on the wire"
+            + f"; {phase.form}, {_EXACTNESS_LABELS[phase.is_exact]}"
+            * bool(phase.form)
         )
     if (network := result.network) is not None:
-        builder, approximate = network.builder, list(network.approximate)
-        links = busiest_of(builder.router, network.link_bytes, result.time_s, 3)
-        about = network_lines(builder, approximate, links)
-        lines += ["", *(f"  {line}" for line in about)]
+        builder, approximate = network.builder, list(network.approximations)
+        links = rank_links_by_utilization(builder.router, network.link_bytes, result.time_s, 3)
+        network_description = iter_network_lines(builder, approximate, links)
+        lines += ["", *(f"  {line}" for line in network_description)]
     name, basis = profile_bases(result.profile)[0]
     lines += ["", f"  calibration: profile {name}, {basis}"]
     return "\n".join(lines) + "\n"

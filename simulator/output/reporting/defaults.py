@@ -1,36 +1,43 @@
-"""Defaults that affect a prediction, and warnings for those that are rarely meant."""
+"""Describe defaults that affect a prediction, and warn about unlikely ones."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from rehearsal.simulator.output.reporting.terms import cluster_noun, counted
-from rehearsal.simulator.planning.building import has_attention, stores_scores
-from rehearsal.simulator.planning.hardware import build_cluster
+from rehearsal.simulator.output.reporting.labels import cluster_noun, pluralize
+from rehearsal.simulator.planning.cluster_builder import build_cluster
 from rehearsal.simulator.planning.host_memory import HOST_MEMORY
-from rehearsal.simulator.planning.libraries import library_defaults, unsupported
-from rehearsal.simulator.planning.nvlink_domains import domain_nodes, wanted_nodes
+from rehearsal.simulator.planning.libraries import check_library_support, library_defaults
+from rehearsal.simulator.planning.model_builder import has_attention, materializes_attention_scores
+from rehearsal.simulator.planning.nvlink_domains import nodes_per_domain, requested_nodes_per_domain
 from rehearsal.simulator.planning.plan import Plan
 
-_LARGE_NODE = 8  # devices; such a node usually has several NICs
+_MIN_MULTI_NIC_DEVICES = 8  # nodes this large usually have several NICs
 
 
-def chosen_defaults(*plans: Plan) -> list[str]:
-    """Values that were chosen for unset keys, each stated once for all plans."""
-    micro = [p.batch.micro for p in plans if "micro" not in p.batch.model_fields_set]
-    chosen = []
-    if micro:
-        sizes = " to ".join(map(str, dict.fromkeys((min(micro), max(micro)))))
-        chosen.append(f"micro-batch size {sizes}, chosen for speed and memory")
-    return [*chosen, *dict.fromkeys(text for plan in plans for text in _chosen(plan))]
+def describe_automatic_defaults(*plans: Plan) -> list[str]:
+    """Describe the values chosen for unset keys, each once for all plans."""
+    micro_batch_sizes = [
+        plan.batch.micro for plan in plans if "micro" not in plan.batch.model_fields_set
+    ]
+    descriptions = []
+    if micro_batch_sizes:
+        sizes = " to ".join(
+            map(str, dict.fromkeys((min(micro_batch_sizes), max(micro_batch_sizes))))
+        )
+        descriptions.append(f"micro-batch size {sizes}, chosen for speed and memory")
+    return [
+        *descriptions,
+        *dict.fromkeys(text for plan in plans for text in _iter_automatic_defaults(plan)),
+    ]
 
 
-def _chosen(plan: Plan) -> Iterator[str]:
-    """One plan's chosen defaults, except the micro-batch size."""
-    mesh, cluster, network = plan.parallelism, plan.cluster, plan.cluster.network
-    if mesh.zero and not ("zero" in mesh.model_fields_set or plan.training.library):
-        where = " within each node" if mesh.shard < mesh.replicas else ""
-        yield f"parallelism.zero = {mesh.zero}{where}, the fastest layout that fits"
+def _iter_automatic_defaults(plan: Plan) -> Iterator[str]:
+    """Describe one plan's automatic defaults, except the micro-batch size."""
+    parallelism, cluster, network = plan.parallelism, plan.cluster, plan.cluster.network
+    if parallelism.zero and not ("zero" in parallelism.model_fields_set or plan.training.library):
+        scope = " within each node" if parallelism.shard < parallelism.num_replicas else ""
+        yield f"parallelism.zero = {parallelism.zero}{scope}, the fastest layout that fits"
     has_file = cluster.topology_file is not None
     if _recomputes_to_fit(plan):
         yield "full activation checkpointing (parallelism.recompute), to avoid OOM"
@@ -39,9 +46,9 @@ def _chosen(plan: Plan) -> Iterator[str]:
         yield f"activations offloaded to the host ({key}), to avoid OOM"
     if cluster.fabric and not has_file and "fabric" not in cluster.model_fields_set:
         yield f"{cluster.fabric} within a node"
-    hosts = 1 if plan.host_level_key else domain_nodes(cluster)
-    if hosts > 1 and cluster.nvlink_domain is None:
-        size = hosts * cluster.devices_per_node
+    num_domain_nodes = 1 if plan.host_level_key else nodes_per_domain(cluster)
+    if num_domain_nodes > 1 and cluster.nvlink_domain is None:
+        size = num_domain_nodes * cluster.devices_per_node
         yield f"NVLink domains of {size} GPUs across nodes (cluster.nvlink_domain)"
     if (
         cluster.peer_to_peer is None
@@ -55,16 +62,16 @@ def _chosen(plan: Plan) -> Iterator[str]:
     if "network" not in cluster.model_fields_set or (
         has_choice and cluster.nodes > 1 and _has_default_nics(plan)
     ):
-        nics = counted(network.adapters_per_node, f"{network.link} NIC")
+        nics = pluralize(network.adapters_per_node, f"{network.link} NIC")
         yield f"{nics} per node"
 
 
 def _recomputes_to_fit(plan: Plan) -> bool:
     """Whether full recomputation is on although neither plan nor library sets it."""
-    mesh = plan.parallelism
-    is_given = "recompute" in mesh.model_fields_set
-    return mesh.recompute == "full" and not (
-        is_given or "parallelism.recompute" in library_defaults(dict(plan))
+    parallelism = plan.parallelism
+    is_explicit = "recompute" in parallelism.model_fields_set
+    return parallelism.recompute == "full" and not (
+        is_explicit or "parallelism.recompute" in library_defaults(dict(plan))
     )
 
 
@@ -75,63 +82,63 @@ def _has_default_nics(plan: Plan) -> bool:
     )
 
 
-def software_defaults(plan: Plan) -> list[str]:
-    """Assumptions about the software that trains a transformer."""
+def describe_software_defaults(plan: Plan) -> list[str]:
+    """Describe the assumptions about the software that trains a transformer."""
     model = plan.build_model()
     if plan.stage_times or plan.device_step or not has_attention(model):
         return []
-    assumed = []
-    if stores_scores(model) and "attention" not in plan.model.model_fields_set:
-        assumed.append("no FlashAttention (model.attention)")
-    mesh = plan.parallelism
-    if mesh.expert > 1 and "expert_imbalance" not in mesh.model_fields_set:
-        assumed.append("a balanced MoE router (parallelism.expert_imbalance = 1)")
+    descriptions = []
+    if materializes_attention_scores(model) and "attention" not in plan.model.model_fields_set:
+        descriptions.append("no FlashAttention (model.attention)")
+    parallelism = plan.parallelism
+    if parallelism.expert > 1 and "expert_imbalance" not in parallelism.model_fields_set:
+        descriptions.append("a balanced MoE router (parallelism.expert_imbalance = 1)")
     if plan.training.library is None:
-        assumed.append("generic framework settings (training.library is not set)")
-    return assumed
+        descriptions.append("generic framework settings (training.library is not set)")
+    return descriptions
 
 
 def launch_warnings(plan: Plan) -> list[str]:
-    """Warnings for settings that `training.library` cannot launch."""
-    return [fault.text() for fault in unsupported(plan)]
+    """Return warnings for settings that `training.library` cannot launch."""
+    return [issue.format() for issue in check_library_support(plan)]
 
 
 def _domain_warnings(plan: Plan) -> list[str]:
-    """Warnings for NVLink domains that are ignored, or that parallel groups cross."""
-    cluster, mesh = plan.cluster, plan.parallelism
-    hosts = wanted_nodes(cluster)
-    size = hosts * cluster.devices_per_node
-    if hosts == 1:
+    """Warn about NVLink domains that are ignored or that parallel groups straddle."""
+    cluster, parallelism = plan.cluster, plan.parallelism
+    num_domain_nodes = requested_nodes_per_domain(cluster)
+    domain_size = num_domain_nodes * cluster.devices_per_node
+    if num_domain_nodes == 1:
         return []
     if key := plan.host_level_key:
         return [
             (
                 f"NVLink between nodes is not modelled with {key}; to include it,"
-                f" write each domain as one node (devices_per_node = {size})"
+                f" write each domain as one node (devices_per_node = {domain_size})"
             )
         ]
-    spans = {
-        "TP": (mesh.tensor, mesh.tensor),
-        "CP": (mesh.context, mesh.tensor * mesh.context),
-        "EP": (mesh.expert, mesh.tensor * mesh.expert_ranks),
+    group_spans = {
+        "TP": (parallelism.tensor, parallelism.tensor),
+        "CP": (parallelism.context, parallelism.tensor * parallelism.context),
+        "EP": (parallelism.expert, parallelism.tensor * parallelism.ep_replicas),
     }
     return [
         (
-            f"some {name} groups straddle two NVLink domains of {size} GPUs and use the"
-            f" network; cluster.nvlink_domain = {size // span * span} avoids that"
+            f"some {name} groups straddle two NVLink domains of {domain_size} GPUs and use the"
+            f" network; cluster.nvlink_domain = {domain_size // span * span} avoids that"
         )
-        for name, (degree, span) in spans.items()
-        if degree > 1 and span < size < cluster.num_devices and size % span
+        for name, (group_size, span) in group_spans.items()
+        if group_size > 1 and span < domain_size < cluster.num_devices and domain_size % span
     ]
 
 
-def default_warnings(plan: Plan) -> list[str]:
-    """Warnings where the default hardware may not be what the user has."""
+def hardware_default_warnings(plan: Plan) -> list[str]:
+    """Return warnings where the default hardware may differ from the user's."""
     return [*_node_warnings(plan), *_domain_warnings(plan)]
 
 
 def _node_warnings(plan: Plan) -> list[str]:
-    """Warnings for nodes that default to one accelerator, or to one NIC for many."""
+    """Warn about nodes that default to one accelerator, or to one NIC for many."""
     cluster, network = plan.cluster, plan.cluster.network
     noun = cluster_noun(cluster)
     if cluster.nodes == 1 or cluster.topology_file is not None or noun == "CPU":
@@ -144,7 +151,7 @@ def _node_warnings(plan: Plan) -> list[str]:
             )
         ]
     is_shared = network is not None and network.adapters_per_node == 1
-    if is_shared and cluster.devices_per_node >= _LARGE_NODE and _has_default_nics(plan):
+    if is_shared and cluster.devices_per_node >= _MIN_MULTI_NIC_DEVICES and _has_default_nics(plan):
         return [
             (
                 "cluster.network.adapters_per_node is not set, so the"

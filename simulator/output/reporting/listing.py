@@ -1,4 +1,4 @@
-"""What a plan may name, as rows: the catalogue of `simulate list`."""
+"""The catalogue tables of `simulate list`."""
 
 from __future__ import annotations
 
@@ -7,36 +7,36 @@ from dataclasses import asdict
 from typing import Any, get_args
 
 from rehearsal.models import catalogue as networks
-from rehearsal.simulator.output.reporting.columns import aligned
+from rehearsal.simulator.output.reporting.columns import align_columns
 from rehearsal.simulator.planning.tables.schemes import Scheme
-from rehearsal.simulator.planning.tables.value_types import ELSEWHERE, PLANNED
+from rehearsal.simulator.planning.tables.value_types import EQUIVALENT_SETTINGS, UNSUPPORTED_VALUES
 from rehearsal.topologies import catalogue
+from rehearsal.topologies.price_and_carbon import describe_regions
 from rehearsal.topologies.profile_file import profile_names
-from rehearsal.topologies.rates import describe_regions
 
-Row = dict[str, Any]
-
-
-def rows_of(kind: str) -> list[Row]:
-    """Rows of models, devices, links, topologies, schemes, profiles or regions."""
-    return _ROWS[kind]()
+CatalogueRow = dict[str, Any]
 
 
-def table(rows: Sequence[Row], *, without: Collection[str] = ()) -> str:
-    """Rows as columns of text under their headings, `without` some.
+def get_catalogue_rows(kind: str) -> list[CatalogueRow]:
+    """Return the rows for a kind of entry, such as `models`, `devices` or `links`."""
+    return _ROW_BUILDERS[kind]()
 
-    >>> print(table([{"name": "ring", "status": "planned"}]))
+
+def format_catalogue(rows: Sequence[CatalogueRow], *, omit: Collection[str] = ()) -> str:
+    """Format rows as a text table, leaving out the columns in `omit`.
+
+    >>> print(format_catalogue([{"name": "ring", "status": "planned"}]))
     name  status
     ring  planned
     """
     if not rows:
         return "none"
-    headings = [name for name in rows[0] if name not in without]
-    lines = [headings, *([_cell(row[name]) for name in headings] for row in rows)]
-    return "\n".join(aligned(lines, num_left=len(headings)))
+    headings = [name for name in rows[0] if name not in omit]
+    lines = [headings, *([_format_cell(row[name]) for name in headings] for row in rows)]
+    return "\n".join(align_columns(lines, num_left=len(headings)))
 
 
-def _cell(value: object) -> str:
+def _format_cell(value: object) -> str:
     match value:
         case None:
             return "–"
@@ -46,31 +46,32 @@ def _cell(value: object) -> str:
             return str(value)
 
 
-def _models() -> list[Row]:
-    return [asdict(networks.describe(name)) for name in networks.names()]
+def _model_rows() -> list[CatalogueRow]:
+    return [asdict(networks.describe_model(name)) for name in networks.model_names()]
 
 
-def _topologies() -> list[Row]:
+def _topology_rows() -> list[CatalogueRow]:
     from rehearsal.simulator.output.reporting.topology_rows import topology_rows  # noqa: PLC0415 - loads NumPy
 
     return topology_rows()
 
 
-def _names(literal: Any, key: str) -> list[Row]:
-    built = [{"name": name, "status": "built"} for name in get_args(literal)]
-    elsewhere = [
-        {"name": name, "status": f"built, as {other}"} for name, other in ELSEWHERE[key].items()
+def _status_rows(literal: Any, key: str) -> list[CatalogueRow]:
+    implemented = [{"name": name, "status": "built"} for name in get_args(literal)]
+    under_other_keys = [
+        {"name": name, "status": f"built, as {equivalent}"}
+        for name, equivalent in EQUIVALENT_SETTINGS[key].items()
     ]
-    planned = [{"name": name, "status": "planned"} for name in PLANNED.get(key, ())]
-    return built + elsewhere + planned
+    planned = [{"name": name, "status": "planned"} for name in UNSUPPORTED_VALUES.get(key, ())]
+    return implemented + under_other_keys + planned
 
 
-_ROWS: dict[str, Callable[[], list[Row]]] = {
-    "models": _models,
+_ROW_BUILDERS: dict[str, Callable[[], list[CatalogueRow]]] = {
+    "models": _model_rows,
     "devices": lambda: list(catalogue.describe_devices()),
     "links": lambda: list(catalogue.describe_links()),
-    "topologies": _topologies,
-    "schemes": lambda: _names(Scheme, "synchronization.scheme"),
+    "topologies": _topology_rows,
+    "schemes": lambda: _status_rows(Scheme, "synchronization.scheme"),
     "profiles": lambda: [{"name": name} for name in profile_names()],
     "regions": describe_regions,
 }

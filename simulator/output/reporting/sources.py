@@ -1,60 +1,60 @@
-"""The sources behind exactly one prediction: formulas, data sheets, fits."""
+"""List the sources behind one prediction: formulas, data sheets and fits."""
 
 from __future__ import annotations
 
-from rehearsal.simulator.output.reporting.explain import contributions
+from rehearsal.simulator.output.reporting.critical_path import compute_contributions
 from rehearsal.simulator.prediction.intervals.kinds import WORDS
 from rehearsal.simulator.prediction.results.prediction import Prediction
-from rehearsal.topologies.layers import parameters
+from rehearsal.topologies.layers import layer_parameters
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import format_quantity
 
 
-def sources(result: Prediction) -> str:
-    """Sources of every formula and constant behind a result, as text."""
+def format_sources(result: Prediction) -> str:
+    """List the source of every formula and constant behind a result."""
     cluster, profile = result.job.cluster, result.job.profile
-    formulas = sorted({part.source for part in contributions(result)})
+    formulas = sorted({contribution.source for contribution in compute_contributions(result)})
     cost = result.cost
-    rates = [cost.price_source, cost.carbon_source] if cost else []
+    rate_sources = [cost.price_source, cost.carbon_source] if cost else []
     links = {"intra-node": cluster.fabric, "inter-node": cluster.network}
     lines = [
         f"device {cluster.device.name}: {cluster.device.source}",
         *(
-            f"{where} link {link.name}: {link.source}"
-            for where, link in links.items()
+            f"{scope} link {link.name}: {link.source}"
+            for scope, link in links.items()
             if link.name != "none"
         ),
         *(f"profile {name}: {basis}" for name, basis in profile_bases(profile)),
-        *_layers(result),
+        *_format_profile_parameters(result),
         f"interval: {_interval_source(result)}",
         *(f"formula: {source}" for source in formulas),
-        *(f"price or carbon intensity: {source}" for source in rates if source),
+        *(f"price or carbon intensity: {source}" for source in rate_sources if source),
     ]
     return "\n".join(lines) + "\n"
 
 
 def profile_bases(profile: Profile) -> list[tuple[str, str]]:
-    """Name and own basis of a profile, then of each one that it inherits from."""
-    rest, found = profile.basis, []
+    """Return `(name, basis)` for a profile and each profile that it inherits from."""
+    remaining_text, bases = profile.basis, []
     for name in (profile.name, *reversed(profile.bases)):
         # A derived profile appends its name and basis to its parent's.
-        rest, _, own = rest.rpartition(f"; {name}: ")
-        found.append((name, own))
-    return found
+        remaining_text, _, basis = remaining_text.rpartition(f"; {name}: ")
+        bases.append((name, basis))
+    return bases
 
 
-def _layers(result: Prediction) -> list[str]:
-    """The values of the software and site parameters that priced a result."""
+def _format_profile_parameters(result: Prediction) -> list[str]:
+    """List the software and site parameters that a result was computed with."""
     profile = result.job.profile
     return [
-        f"{name} = {format_quantity(profile.parameters[name], each.unit)}: {each.meaning}"
-        for name, each in parameters().items()
+        f"{name} = {format_quantity(profile.parameters[name], parameter.unit)}: {parameter.meaning}"
+        for name, parameter in layer_parameters().items()
         if profile.is_layered
     ]
 
 
 def _interval_source(result: Prediction) -> str:
-    """The measurements whose errors give the step time's interval."""
+    """Name the measurements from which the step time's interval is derived."""
     if result.interval_kind == "profile":
         return "the [error] table of the profile"
     if result.interval_kind == "calibrated":

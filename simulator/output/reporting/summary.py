@@ -1,4 +1,4 @@
-"""The top of the report: the job, the answer, and how far to trust it."""
+"""The summary at the top of the report: the job, the result and its accuracy."""
 
 from __future__ import annotations
 
@@ -7,47 +7,47 @@ from collections.abc import Iterator
 from dataclasses import asdict
 
 from rehearsal.models.model import Model
-from rehearsal.simulator.output.reporting.columns import rate
+from rehearsal.simulator.output.reporting.columns import format_rate
+from rehearsal.simulator.output.reporting.communication import format_collective_name
 from rehearsal.simulator.output.reporting.defaults import (
-    chosen_defaults,
-    default_warnings,
+    describe_automatic_defaults,
+    describe_software_defaults,
+    hardware_default_warnings,
     launch_warnings,
-    software_defaults,
 )
-from rehearsal.simulator.output.reporting.doubts import doubts
-from rehearsal.simulator.output.reporting.messages import message_name
-from rehearsal.simulator.output.reporting.stages import stage_list
-from rehearsal.simulator.output.reporting.terms import (
-    PART_NAMES,
+from rehearsal.simulator.output.reporting.labels import (
+    COMPONENT_LABELS,
     cluster_noun,
-    counted,
     device_noun,
+    pluralize,
 )
-from rehearsal.simulator.planning.building import stores_scores
-from rehearsal.simulator.planning.layer_settings import described
-from rehearsal.simulator.planning.narrow_formats import NARROW_FORMATS
-from rehearsal.simulator.planning.node_devices import device_counts
+from rehearsal.simulator.output.reporting.plausibility import plausibility_warnings
+from rehearsal.simulator.output.reporting.stage_sizes import format_stage_sizes
+from rehearsal.simulator.planning.layer_settings import format_layer_rule
+from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
+from rehearsal.simulator.planning.model_builder import materializes_attention_scores
+from rehearsal.simulator.planning.node_devices import count_nodes_by_device
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.index import ParallelismSection, TrainingSection
-from rehearsal.simulator.planning.text.dumping import toml_value
-from rehearsal.simulator.prediction.intervals.calibrated import runs_on
+from rehearsal.simulator.planning.text.toml_writer import toml_value
+from rehearsal.simulator.prediction.intervals.calibrated import get_calibration_runs
 from rehearsal.simulator.prediction.intervals.kinds import (
     WORDS,
     has_fitted_kernels,
+    has_measured_compute_time,
     has_measured_links,
-    is_paced,
 )
-from rehearsal.simulator.prediction.intervals.probing import link_parameters
 from rehearsal.simulator.prediction.intervals.published import published
 from rehearsal.simulator.prediction.intervals.regimes import REGIMES
-from rehearsal.simulator.prediction.memory.fit import peak_interval
-from rehearsal.simulator.prediction.memory.remedy import remedy
+from rehearsal.simulator.prediction.intervals.sensitivity import link_parameters
+from rehearsal.simulator.prediction.memory.oom_advice import suggest_memory_fix
+from rehearsal.simulator.prediction.memory.oom_risk import peak_interval
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.step.job import ScheduledPlan
-from rehearsal.simulator.pricing.layers import attention_kernel, is_measured
+from rehearsal.simulator.pricing.profile_layers import has_measured_gemms, resolve_attention_kernel
 from rehearsal.topologies.calibrated_runs import CalibratedRuns
 from rehearsal.topologies.hardware import Cluster
-from rehearsal.topologies.layers import default_values
+from rehearsal.topologies.layers import default_parameter_values
 from rehearsal.topologies.units import Ratio, format_memory, format_quantity
 
 NEW_JOB_ERROR: Ratio = 0.17
@@ -55,105 +55,112 @@ NEW_JOB_ERROR: Ratio = 0.17
 NEW_JOB_COVERAGE: Ratio = 0.45
 """Share of their rows inside the 90 % interval. Method of both: docs/accuracy.md."""
 
-_CAUSAL_GAP: Ratio = 0.05  # relative difference from which the causal MFU is shown
-_RUNNER_UP: Ratio = 0.1  # share of the step from which a second bottleneck is named
-_LABEL = 13  # columns
+_MIN_CAUSAL_MFU_GAP: Ratio = 0.05  # relative; smaller gaps are not shown
+_MIN_SECOND_BOTTLENECK: Ratio = 0.1  # fraction of the step time
+_LABEL_WIDTH = 13  # columns
 
 
-def summary_text(result: Prediction) -> str:
-    """The answer, one labelled line per fact, with warnings first."""
+def format_summary(result: Prediction) -> str:
+    """Format the result as one labelled line per fact, with warnings first."""
     rows = [
-        *(("WARNING", text) for text in warnings(result)),
-        ("memory", fit_text(result)),
-        *(("", text) for text in _remedy(result)),
-        ("step time", step_time_text(result)),
-        ("throughput", _throughput(result)),
-        *_utilization(result),
-        ("bottleneck", bottleneck_text(result)),
+        *(("WARNING", text) for text in collect_warnings(result)),
+        ("memory", format_memory_fit(result)),
+        *(("", text) for text in _oom_hint_lines(result)),
+        ("step time", format_step_time_interval(result)),
+        ("throughput", _format_throughput(result)),
+        *_iter_utilization_rows(result),
+        ("bottleneck", format_bottleneck(result)),
         *(
-            ("" if number else "assumed", text)
-            for number, text in enumerate(assumptions(result.plan))
+            ("" if index else "assumed", text)
+            for index, text in enumerate(collect_assumptions(result.plan))
         ),
-        ("accuracy", accuracy_text(result)),
-        ("calibration", f"{calibration_text(result)} (details: --sources)"),
+        ("accuracy", format_accuracy(result)),
+        ("calibration", f"{format_calibration(result)} (details: --sources)"),
     ]
-    return "\n".join(f"  {label:<{_LABEL}}{text}" for label, text in rows)
+    return "\n".join(f"  {label:<{_LABEL_WIDTH}}{text}" for label, text in rows)
 
 
-def warnings(result: Prediction) -> list[str]:
-    """Unsupported layouts, defaults that are rarely meant, and implausible results."""
+def collect_warnings(result: Prediction) -> list[str]:
+    """Return warnings on unsupported layouts, unlikely defaults and odd results."""
     plan = result.plan
-    return [*launch_warnings(plan), *default_warnings(plan), *doubts(result)]
+    return [
+        *launch_warnings(plan),
+        *hardware_default_warnings(plan),
+        *plausibility_warnings(result),
+    ]
 
 
-def assumptions(plan: Plan) -> list[str]:
-    """Defaults that change the answer, for keys that the plan does not set."""
-    return [*chosen_defaults(plan), *software_defaults(plan)]
+def collect_assumptions(plan: Plan) -> list[str]:
+    """Describe the defaults that affect the result."""
+    return [*describe_automatic_defaults(plan), *describe_software_defaults(plan)]
 
 
-def heading(result: Prediction) -> str:
-    """The title, then one line each on hardware, model size and parallel layout."""
+def format_heading(result: Prediction) -> str:
+    """Format the title, then one line each on hardware, model size and layout."""
     plan = result.plan
-    mesh = plan.parallelism
-    devices = counted(result.world_size, cluster_noun(plan.cluster))
+    parallelism = plan.parallelism
+    devices = pluralize(result.world_size, cluster_noun(plan.cluster))
     nodes = " + ".join(
-        f"{counted(count, 'node')} x {plan.cluster.devices_per_node} {device.name}"
-        for device, count in device_counts(plan.cluster)
+        f"{pluralize(count, 'node')} x {plan.cluster.devices_per_node} {device.name}"
+        for device, count in count_nodes_by_device(plan.cluster)
     )
-    microbatches = counted(plan.num_microbatches, "micro-batch", "micro-batches")
+    microbatches = pluralize(plan.num_microbatches, "micro-batch", "micro-batches")
     modes = {"none": "no", "selective": "selective", "full": "full"}
-    recompute = modes.get(mesh.recompute, f"selective ({mesh.recompute})")
-    if mesh.recompute == "selective" and mesh.recompute_modules:
-        recompute = f"selective ({', '.join(mesh.recompute_modules)})"
-    stages = stage_list(result.job.layers_per_stage)
+    recompute = modes.get(parallelism.recompute, f"selective ({parallelism.recompute})")
+    if parallelism.recompute == "selective" and parallelism.recompute_modules:
+        recompute = f"selective ({', '.join(parallelism.recompute_modules)})"
+    stages = format_stage_sizes(result.job.layers_per_stage)
     details = [
-        layout_text(result),
-        *([f"{mesh.schedule} schedule"] if mesh.pipeline > 1 else []),
+        format_layout(result),
+        *([f"{parallelism.schedule} schedule"] if parallelism.pipeline > 1 else []),
         f"{microbatches} of size {plan.batch.micro}",
         f"{recompute} activation checkpointing",
-        _precision(plan.training),
+        _format_precision(plan.training),
     ]
     return "\n".join(
         [
             plan.title or result.job.model.name,
             f"  {result.job.model.name} on {devices}: {nodes}",
-            f"  {parameters_text(result.job.model)}",
+            f"  {format_parameter_count(result.job.model)}",
             "  " + ", ".join(details),
-            *([f"  layers per stage: {stages}"] if mesh.pipeline > 1 else []),
-            *(f"  {described(rule)}" for rule in mesh.layers),
+            *([f"  layers per stage: {stages}"] if parallelism.pipeline > 1 else []),
+            *(f"  {format_layer_rule(rule)}" for rule in parallelism.layers),
         ]
     )
 
 
-def layout_text(result: Prediction) -> str:
-    """The parallel layout, such as `TP 2 (SP) x PP 4 (VPP 2) x DP 8 (ZeRO-1)`."""
-    mesh = result.plan.parallelism
-    virtual = f" (VPP {mesh.virtual_stages})" if mesh.virtual_stages > 1 else ""
+def format_layout(result: Prediction) -> str:
+    """Format the layout, such as `TP 2 (SP) x PP 4 (VPP 2) x DP 8 (ZeRO-1)`."""
+    parallelism = result.plan.parallelism
+    vpp_text = f" (VPP {parallelism.virtual_stages})" if parallelism.virtual_stages > 1 else ""
     axes = [
-        f"TP {mesh.tensor}" + (" (SP)" if mesh.sequence else ""),
-        f"PP {mesh.pipeline}{virtual}",
-        *([f"CP {mesh.context}"] if mesh.context > 1 else []),
-        f"DP {mesh.data}" + _sharding(result.job.plan.parallelism, mesh.replicas),
+        f"TP {parallelism.tensor}" + (" (SP)" if parallelism.sequence else ""),
+        f"PP {parallelism.pipeline}{vpp_text}",
+        *([f"CP {parallelism.context}"] if parallelism.context > 1 else []),
+        f"DP {parallelism.data}"
+        + _format_sharding(result.job.plan.parallelism, parallelism.num_replicas),
     ]
     return " x ".join(axes)
 
 
-def _sharding(mesh: ParallelismSection, replicas: int) -> str:
-    """Expert parallelism and ZeRO within the data-parallel ranks, in brackets."""
+def _format_sharding(parallelism: ParallelismSection, replicas: int) -> str:
+    """Format the EP size and ZeRO stage within the data-parallel ranks."""
     parts = []
-    if mesh.expert > 1:
-        parts.append(f"EP {mesh.expert}" + ", expert TP 1" * mesh.has_whole_experts)
-    if mesh.zero:
-        is_hybrid = mesh.shard < replicas
-        name = f"ZeRO-{mesh.zero}"
-        if mesh.zero == 3:
-            name += "/HSDP" if mesh.shard < mesh.replicas else "/FSDP"
-        parts.append(name + f" in groups of {mesh.shard}" * is_hybrid)
+    if parallelism.expert > 1:
+        parts.append(
+            f"EP {parallelism.expert}" + ", expert TP 1" * parallelism.has_unsharded_experts
+        )
+    if parallelism.zero:
+        is_hybrid = parallelism.shard < replicas
+        name = f"ZeRO-{parallelism.zero}"
+        if parallelism.zero == 3:
+            name += "/HSDP" if parallelism.shard < parallelism.num_replicas else "/FSDP"
+        parts.append(name + f" in groups of {parallelism.shard}" * is_hybrid)
     return f" ({', '.join(parts)})" if parts else ""
 
 
-def parameters_text(model: Model) -> str:
-    """Total parameters, with the trainable or active ones if those are fewer."""
+def format_parameter_count(model: Model) -> str:
+    """Format the parameter count, with trainable or active ones if those are fewer."""
     total = model.parameters + model.frozen_parameters
     text = f"{total:,} parameters"
     if model.frozen_parameters:
@@ -163,54 +170,54 @@ def parameters_text(model: Model) -> str:
     return text
 
 
-def _precision(training: TrainingSection) -> str:
-    """Number format, such as `bf16` or `fixed16.14`."""
-    fraction = training.fraction
-    return training.precision + ("" if fraction is None else f".{fraction}")
+def _format_precision(training: TrainingSection) -> str:
+    """Name the number format, such as `bf16` or `fixed16.14`."""
+    fraction_bits = training.fraction
+    return training.precision + ("" if fraction_bits is None else f".{fraction_bits}")
 
 
-def fit_verdict(result: Prediction) -> str:
-    """`fits`, `OOM`, or the more likely of the two if the peak is near the capacity."""
+def memory_verdict(result: Prediction) -> str:
+    """Return `fits` or `OOM`, or a risk label if the peak is near the capacity."""
     if result.fits == "close":
         return "LIKELY OOM" if result.status == "out_of_memory" else "OOM RISK"
     return "fits" if result.fits == "yes" else "OOM"
 
 
-def fit_text(result: Prediction) -> str:
-    """Whether the job fits, with its peak memory and the capacity."""
+def format_memory_fit(result: Prediction) -> str:
+    """State whether the job fits, with its peak memory and the capacity."""
     device = result.memory_device
     peak, capacity = map(format_memory, (result.memory_peak_bytes, device.memory))
-    text = f"{fit_verdict(result)}: peak {peak} of {capacity} per {device_noun(device)}"
+    text = f"{memory_verdict(result)}: peak {peak} of {capacity} per {device_noun(device)}"
     if result.fits == "close":
         low, high = map(format_memory, peak_interval(result.memory))
         text += f" (90% interval: {low} … {high})"
     return text
 
 
-def _remedy(result: Prediction) -> list[str]:
-    return [remedy_text(result.memory_plan)] if result.status == "out_of_memory" else []
+def _oom_hint_lines(result: Prediction) -> list[str]:
+    return [format_oom_hint(result.memory_plan)] if result.status == "out_of_memory" else []
 
 
-def remedy_text(plan: Plan) -> str:
-    """The cheapest change that avoids OOM."""
-    found = remedy(plan)
-    if found is None:
+def format_oom_hint(plan: Plan) -> str:
+    """Describe the cheapest change that avoids OOM."""
+    fix = suggest_memory_fix(plan)
+    if fix is None:
         return (
             "no sharding, checkpointing or parallelism setting tried avoids OOM:"
             f" use more {cluster_noun(plan.cluster)}s or a smaller model"
         )
-    change, peak = found
+    change, peak = fix
     keys = ", ".join(f"{key} = {toml_value(value)}" for key, value in change.items())
     return f"it would fit with {keys} (peak {format_memory(peak)})"
 
 
 def interval_name(*, is_measured: bool) -> str:
-    """What to call an interval, depending on whether similar runs were measured."""
+    """Name the interval according to whether similar runs were measured."""
     return "90% interval" if is_measured else "assumed 90% interval"
 
 
-def step_time_text(result: Prediction) -> str:
-    """The step time and its interval."""
+def format_step_time_interval(result: Prediction) -> str:
+    """Format the step time and its prediction interval."""
     low, high = (format_quantity(bound, "s") for bound in result.interval_s)
     time = format_quantity(result.step_time_s, "s")
     if result.status == "out_of_memory":
@@ -219,68 +226,70 @@ def step_time_text(result: Prediction) -> str:
     return f"{time}   ({name}: {low} … {high})"
 
 
-def _throughput(result: Prediction) -> str:
-    totals = [f"{rate(result.samples_per_s)} samples/s"]
+def _format_throughput(result: Prediction) -> str:
+    totals = [f"{format_rate(result.samples_per_s)} samples/s"]
     total, unit = result.samples_per_s, "samples/s"
     if result.job.model.tokens_per_sample > 1:
         total, unit = result.tokens_per_s, "tokens/s"
-        totals.insert(0, f"{rate(total)} {unit}")
+        totals.insert(0, f"{format_rate(total)} {unit}")
     if result.world_size == 1:
         return ", ".join(totals)
-    each = f"{rate(total / result.world_size)} {unit}"
+    per_device = f"{format_rate(total / result.world_size)} {unit}"
     noun = cluster_noun(result.plan.cluster)
-    return f"{each} per {noun}   (total: {', '.join(totals)})"
+    return f"{per_device} per {noun}   (total: {', '.join(totals)})"
 
 
-def causal_mfu_text(result: Prediction) -> str:
-    """The MFU without masked attention FLOPs; empty if it is nearly the same."""
-    causal = result.causal_mfu
-    if causal > (1 - _CAUSAL_GAP) * result.mfu:
+def format_causal_mfu(result: Prediction) -> str:
+    """Format the MFU without masked attention FLOPs; empty if nearly the same."""
+    causal_mfu = result.causal_mfu
+    if causal_mfu > (1 - _MIN_CAUSAL_MFU_GAP) * result.mfu:
         return ""
-    return f"{causal:.1%} with causal attention FLOPs halved"
+    return f"{causal_mfu:.1%} with causal attention FLOPs halved"
 
 
-def _utilization(result: Prediction) -> Iterator[tuple[str, str]]:
+def _iter_utilization_rows(result: Prediction) -> Iterator[tuple[str, str]]:
     text = f"{result.mfu:.1%}"
-    if narrow := NARROW_FORMATS.get(result.job.plan.training.precision):
-        text += f" of the {narrow.peak.upper()} peak"
-    flop = format_quantity(result.device_flop_per_s, "FLOP/s")
-    text += f", {flop} per {cluster_noun(result.plan.cluster)}"
-    if causal := causal_mfu_text(result):
-        text += f"   ({causal})"
+    if low_precision_format := LOW_PRECISION_FORMATS.get(result.job.plan.training.precision):
+        text += f" of the {low_precision_format.peak_dtype.upper()} peak"
+    flop_rate = format_quantity(result.device_flop_per_s, "FLOP/s")
+    text += f", {flop_rate} per {cluster_noun(result.plan.cluster)}"
+    if causal_text := format_causal_mfu(result):
+        text += f"   ({causal_text})"
     yield "MFU", text
     if result.hfu > result.mfu:
         yield "HFU", f"{result.hfu:.1%}, including recomputation"
 
 
-def bottleneck_text(result: Prediction) -> str:
-    """The largest part of the step, and the second largest if it matters."""
-    shares = {k: v / result.step_time_s for k, v in asdict(result.breakdown).items()}
-    first, second, *_ = sorted(shares, key=lambda key: -shares[key])
-    text = _part(result, first, f"{shares[first]:.0%} of the step")
-    if shares[second] >= _RUNNER_UP:
-        text += f", then {_part(result, second, f'{shares[second]:.0%}')}"
+def format_bottleneck(result: Prediction) -> str:
+    """Name the largest component of the step, and the second if it is significant."""
+    fractions = {
+        key: seconds / result.step_time_s for key, seconds in asdict(result.breakdown).items()
+    }
+    first, second, *_ = sorted(fractions, key=lambda key: -fractions[key])
+    text = _format_component(result, first, f"{fractions[first]:.0%} of the step")
+    if fractions[second] >= _MIN_SECOND_BOTTLENECK:
+        text += f", then {_format_component(result, second, f'{fractions[second]:.0%}')}"
     return text
 
 
-def _part(result: Prediction, key: str, share: str) -> str:
-    """A part of the step; exposed communication names its largest contributor."""
+def _format_component(result: Prediction, key: str, detail: str) -> str:
+    """Name a component; for exposed communication, also its largest contributor."""
     if key == "exposed_communication_s":
-        rows, slowed = result.messages
-        exposed = defaultdict(float, {"compute slowdown from overlap": slowed})
+        rows, overlap_slowdown = result.messages
+        exposed = defaultdict(float, {"compute slowdown from overlap": overlap_slowdown})
         for row in rows:
-            exposed[message_name(row)] += row.exposed_s
+            exposed[format_collective_name(row)] += row.exposed_s
         largest = max(exposed, key=exposed.__getitem__)
         if exposed[largest] > 0:
-            share += f"; largest: {largest}"
-    return f"{PART_NAMES[key]} ({share})"
+            detail += f"; largest: {largest}"
+    return f"{COMPONENT_LABELS[key]} ({detail})"
 
 
-def accuracy_text(result: Prediction) -> str:
-    """The error to expect, and why the interval understates it."""
+def format_accuracy(result: Prediction) -> str:
+    """State the expected error, and why the interval may understate it."""
     if result.interval_kind == "profile":
-        other = "" if result.is_interval_measured else ", measured on other model types"
-        return f"the interval is the profile's own error range{other}"
+        qualifier = "" if result.is_interval_measured else ", measured on other model types"
+        return f"the interval is the profile's own error range{qualifier}"
     if result.interval_kind == "calibrated":
         return "the interval is narrowed as far as the measured runs resemble this job"
     if result.interval_kind in REGIMES:
@@ -295,18 +304,18 @@ def accuracy_text(result: Prediction) -> str:
     )
 
 
-def calibration_text(result: Prediction) -> str:
-    """The profile, and whether measurements stand behind it for this job."""
+def format_calibration(result: Prediction) -> str:
+    """Name the profile and the measurements that support it for this job."""
     job = result.job
     name = f"profile {job.profile.name}"
-    if runs := runs_on(job.profile, job.cluster.device):
-        return f"{name}, {_runs_text(runs, job.cluster)}"
-    if is_paced(result.plan):
+    if runs := get_calibration_runs(job.profile, job.cluster.device):
+        return f"{name}, {_describe_calibration_runs(runs, job.cluster)}"
+    if has_measured_compute_time(result.plan):
         text = f"compute times from the plan, the rest from {name}"
     elif result.interval_kind == "profile":
         return f"{name}, from its own measurements"
     elif job.profile.is_layered:
-        return f"{name}; {_layers_text(job)}"
+        return f"{name}; {_describe_rate_sources(job)}"
     elif has_fitted_kernels(job.model, job.profile, published().fitted):
         text = f"{name}, fitted to published training runs of this model type"
     else:
@@ -315,22 +324,22 @@ def calibration_text(result: Prediction) -> str:
     return text if has_links else f"{text}; interconnect not calibrated"
 
 
-def _runs_text(runs: CalibratedRuns, cluster: Cluster) -> str:
-    """How many runs a profile was calibrated on, and which links they did not show."""
-    count, most = len(runs.runs), max(run.sizes.get("gpus", 1) for run in runs.runs)
-    text = f"fitted to {count} measured run{'s' * (count > 1)}"
-    text += f" on {'up to ' * (count > 1)}{most:,.0f} GPU{'s' * (most > 1)}"
-    unknown = sorted(link_parameters(cluster) - set(runs.names))
-    return f"{text}; no run shows {' or '.join(unknown)}" if unknown else text
+def _describe_calibration_runs(runs: CalibratedRuns, cluster: Cluster) -> str:
+    """Describe the runs that a profile was fitted to, and the links they missed."""
+    num_runs, max_gpus = len(runs.runs), max(run.sizes.get("gpus", 1) for run in runs.runs)
+    text = f"fitted to {num_runs} measured run{'s' * (num_runs > 1)}"
+    text += f" on {'up to ' * (num_runs > 1)}{max_gpus:,.0f} GPU{'s' * (max_gpus > 1)}"
+    uncalibrated = sorted(link_parameters(cluster) - set(runs.names))
+    return f"{text}; no run shows {' or '.join(uncalibrated)}" if uncalibrated else text
 
 
-def _layers_text(job: ScheduledPlan) -> str:
-    """Where the hardware's rates come from, and which kernels they are."""
+def _describe_rate_sources(job: ScheduledPlan) -> str:
+    """Describe the source of the hardware's kernel rates."""
     device = job.cluster.device
-    if not is_measured(device):
+    if not has_measured_gemms(device):
         return "no microbenchmarks of this device; typical software and site"
-    kernel = attention_kernel(job.plan, device, job.profile)
-    attention = "" if stores_scores(job.model) else f", {kernel} attention"
-    is_own = job.profile.parameters != default_values()
-    site = "the profile's" if is_own else "typical"
+    kernel = resolve_attention_kernel(job.plan, device, job.profile)
+    attention = "" if materializes_attention_scores(job.model) else f", {kernel} attention"
+    is_customized = job.profile.parameters != default_parameter_values()
+    site = "the profile's" if is_customized else "typical"
     return f"kernels from microbenchmarks{attention}; {site} software and site"

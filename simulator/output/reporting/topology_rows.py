@@ -1,7 +1,7 @@
-"""Every family of graphs with the figures of an example: `simulate list topologies`.
+"""The rows of `simulate list topologies`, with statistics of an example graph.
 
-The figures a network person asks for: hosts, switches, cables, the diameter and the
-mean path in links, the bisection in links of a host, and the oversubscription.
+The statistics are the numbers of hosts, switches and cables, the diameter and mean path length in
+links, the bisection bandwidth in host links, and the oversubscription.
 """
 
 from __future__ import annotations
@@ -9,25 +9,28 @@ from __future__ import annotations
 import inspect
 from typing import Any
 
-from rehearsal.simulator.planning.graph_defaults import FROM_CLUSTER, RENAMED
-from rehearsal.topologies.graphs.families import (
-    build,
-    build_node,
-    describe,
-    describe_nodes,
-    node_parameters_of,
-    parameters_of,
+from rehearsal.simulator.planning.topology_defaults import (
+    CLUSTER_KEY_BY_PARAMETER,
+    PLAN_KEY_BY_PARAMETER,
 )
-from rehearsal.topologies.graphs.figures import figures
+from rehearsal.topologies.graphs.families import (
+    build_node,
+    build_topology,
+    describe_nodes,
+    describe_topologies,
+    get_network_parameters,
+    get_node_parameters,
+)
+from rehearsal.topologies.graphs.topology_metrics import compute_metrics
 
-Row = dict[str, Any]
+TopologyRow = dict[str, Any]
 
-_BETWEEN, _INSIDE = "between nodes", "inside a node"
-_HOSTS: dict[str, Any] = {"hosts": 16}
+_INTER_NODE, _INTRA_NODE = "between nodes", "inside a node"
+_DEFAULT_EXAMPLE: dict[str, Any] = {"hosts": 16}
 # Parameters of each example, as the generators take them; about 16 hosts.
 _EXAMPLES: dict[str, dict[str, Any]] = {
-    "random": {**_HOSTS, "probability": 0.35},
-    "random-regular": {**_HOSTS, "degree": 4},
+    "random": {**_DEFAULT_EXAMPLE, "probability": 0.35},
+    "random-regular": {**_DEFAULT_EXAMPLE, "degree": 4},
     "torus": {"shape": [4, 4]},
     "mesh": {"shape": [4, 4]},
     "hypercube": {"dimension": 4},
@@ -43,35 +46,35 @@ _EXAMPLES: dict[str, dict[str, Any]] = {
     "rail-optimized": {"servers": 4, "rails": 8, "spines": 2},
     "dragonfly": {"a": 4, "h": 2, "p": 2, "g": 9},
 }
-_FABRIC = {"fabric_bandwidth": 8.0, "fabric_latency": 0.0}
-_FIGURES = (
+_EXAMPLE_FABRIC = {"fabric_bandwidth": 8.0, "fabric_latency": 0.0}
+_STAT_COLUMNS = (
     *("hosts", "switches", "cables", "diameter", "mean path", "bisection"),
     "oversubscription",
 )
-_NO_FIGURES = dict.fromkeys(_FIGURES)
-_DEVICES = 8
+_EMPTY_STATS = dict.fromkeys(_STAT_COLUMNS)
+_EXAMPLE_DEVICES = 8
 
 
-def topology_rows() -> list[Row]:
-    """A row for each family, first those between nodes."""
+def topology_rows() -> list[TopologyRow]:
+    """Return one row per topology family, inter-node families first."""
     switch = {
-        **_row("switch", "a non-blocking switch, on which nothing is shared", _BETWEEN),
+        **_base_row("switch", "a non-blocking switch, on which nothing is shared", _INTER_NODE),
         "hosts": 16,
         "switches": 1,
         "cables": 16,
         "bisection": 8.0,
         "example": "nodes = 16",
     }
-    networks = [_network_row(row["name"], row["topology"]) for row in describe()]
+    networks = [_network_row(row["name"], row["topology"]) for row in describe_topologies()]
     nodes = [_node_row(row["name"], row["node"]) for row in describe_nodes()]
     return [switch, *networks, *nodes]
 
 
-def _row(name: str, summary: str, where: str) -> Row:
+def _base_row(name: str, summary: str, scope: str) -> TopologyRow:
     return {
         "name": name,
-        "where": where,
-        **_NO_FIGURES,
+        "where": scope,
+        **_EMPTY_STATS,
         "example": "",
         "also": "",
         "parameters": "",
@@ -80,61 +83,71 @@ def _row(name: str, summary: str, where: str) -> Row:
     }
 
 
-def _network_row(name: str, summary: str) -> Row:
-    row = _row(name, summary, _BETWEEN)
-    known = parameters_of(name)
-    row["parameters"] = _written(known)
-    row["also"] = _written({k: v for k, v in known.items() if _is_optional(v)})
+def _network_row(name: str, summary: str) -> TopologyRow:
+    row = _base_row(name, summary, _INTER_NODE)
+    parameters = get_network_parameters(name)
+    row["parameters"] = _format_parameters(parameters)
+    row["also"] = _format_parameters(
+        {key: value for key, value in parameters.items() if _is_optional(value)}
+    )
     if name == "file":
         row["example"] = 'file = "graph.json"'
         return row
-    example = _EXAMPLES.get(name, _HOSTS)
-    hidden = _FABRIC if name == "rail-optimized" else {}
-    found = figures(build(name, bandwidth=1.0, latency=0.0, **example, **hidden))
-    values = {RENAMED.get(key, key): value for key, value in example.items()}
+    example = _EXAMPLES.get(name, _DEFAULT_EXAMPLE)
+    extra_arguments = _EXAMPLE_FABRIC if name == "rail-optimized" else {}
+    stats = compute_metrics(
+        build_topology(name, bandwidth=1.0, latency=0.0, **example, **extra_arguments)
+    )
+    values = {PLAN_KEY_BY_PARAMETER.get(key, key): value for key, value in example.items()}
     return {
         **row,
-        "example": ", ".join(f"{_KEYS.get(k, k)} = {v}" for k, v in values.items()),
-        "hosts": found.num_hosts,
-        "switches": found.num_switches,
-        "cables": found.num_links // 2,
-        "diameter": found.diameter,
-        "mean path": round(found.mean_path_length, 3),
-        "bisection": round(found.bisection_bandwidth, 3),
-        "oversubscription": found.oversubscription,
-        "bisection is": found.bisection_method,
+        "example": ", ".join(
+            f"{_PLAN_KEY_NAMES.get(key, key)} = {value}" for key, value in values.items()
+        ),
+        "hosts": stats.num_hosts,
+        "switches": stats.num_switches,
+        "cables": stats.num_links // 2,
+        "diameter": stats.diameter,
+        "mean path": round(stats.mean_path_length, 3),
+        "bisection": round(stats.bisection_bandwidth, 3),
+        "oversubscription": stats.oversubscription,
+        "bisection is": stats.bisection_method,
     }
 
 
-# What the plan calls a parameter that follows from the cluster.
-_KEYS = {"hosts": "nodes", "servers": "nodes", "rails": "devices_per_node"}
+# The plan keys of generator parameters that are derived from the cluster.
+_PLAN_KEY_NAMES = {"hosts": "nodes", "servers": "nodes", "rails": "devices_per_node"}
 
 
-def _node_row(name: str, summary: str) -> Row:
-    row = _row(name, summary, _INSIDE)
-    known = node_parameters_of(name)
+def _node_row(name: str, summary: str) -> TopologyRow:
+    row = _base_row(name, summary, _INTRA_NODE)
+    parameters = get_node_parameters(name)
     keys = {
         key.removesuffix("_bandwidth"): default
-        for key, default in known.items()
+        for key, default in parameters.items()
         if not key.endswith("_latency")
     }
-    row["parameters"] = _written(keys)
-    row["also"] = _written({k: v for k, v in keys.items() if _is_optional(v)})
-    pcie = ', pcie = "pcie-3-x16"' if "pcie_bandwidth" in known else ""
-    needs = {key: 1.0 for key, default in known.items() if default is inspect.Parameter.empty}
+    row["parameters"] = _format_parameters(keys)
+    row["also"] = _format_parameters(
+        {key: value for key, value in keys.items() if _is_optional(value)}
+    )
+    pcie = ', pcie = "pcie-3-x16"' if "pcie_bandwidth" in parameters else ""
+    required_arguments = {
+        key: 1.0 for key, default in parameters.items() if default is inspect.Parameter.empty
+    }
     node = build_node(
         name,
-        devices=_DEVICES,
+        devices=_EXAMPLE_DEVICES,
         adapters=4,
         adapter_bandwidth=1.0,
         bandwidth=1.0,
         latency=0.0,
-        **needs,
+        **required_arguments,
     )
     return {
         **row,
-        "example": f"devices_per_node = {_DEVICES}{pcie}",
-        "hosts": _DEVICES,
+        "example": f"devices_per_node = {_EXAMPLE_DEVICES}{pcie}",
+        "hosts": _EXAMPLE_DEVICES,
         "switches": node.network.num_switches,
         "cables": node.network.num_links // 2,
     }
@@ -144,12 +157,12 @@ def _is_optional(default: object) -> bool:
     return default is not inspect.Parameter.empty
 
 
-def _written(parameters: dict[str, Any]) -> str:
-    """Parameters as a plan names them, with their defaults."""
+def _format_parameters(parameters: dict[str, Any]) -> str:
+    """List parameters by their plan key names, with their defaults."""
     return ", ".join(
-        RENAMED.get(name, name)
+        PLAN_KEY_BY_PARAMETER.get(name, name)
         if default is inspect.Parameter.empty or default is None
-        else f"{RENAMED.get(name, name)} = {default}"
+        else f"{PLAN_KEY_BY_PARAMETER.get(name, name)} = {default}"
         for name, default in parameters.items()
-        if name not in FROM_CLUSTER
+        if name not in CLUSTER_KEY_BY_PARAMETER
     )

@@ -1,21 +1,25 @@
 """Training libraries: their defaults, and the layouts that they can launch.
 
-`training.library` names a record in `LIBRARIES`. Its defaults fill in the keys that a
-plan does not set, and `unsupported` checks a plan against what it supports.
+`training.library` names a record in `LIBRARIES`. Its defaults fill in the keys that a plan does not
+set, and `check_library_support` checks a plan against it.
 """
 
-from rehearsal.simulator.planning.libraries.applying import (
+from rehearsal.simulator.planning.libraries.apply_defaults import (
+    annotate_library_defaults,
     library_defaults,
-    with_library,
-    with_library_named,
+    with_library_defaults,
 )
-from rehearsal.simulator.planning.libraries.records import LIBRARIES, LibraryRecord, unsupported
+from rehearsal.simulator.planning.libraries.registry import (
+    LIBRARIES,
+    LibraryRecord,
+    check_library_support,
+)
 
 __all__ = [
     "LIBRARIES",
     "LibraryRecord",
+    "annotate_library_defaults",
+    "check_library_support",
     "library_defaults",
-    "unsupported",
-    "with_library",
-    "with_library_named",
+    "with_library_defaults",
 ]

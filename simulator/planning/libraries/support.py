@@ -1,4 +1,4 @@
-"""The terms in which a library's supported layouts are stated, and the check."""
+"""Types that describe a library's supported layouts, and the check against them."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
-from rehearsal.simulator.errors import Fault
+from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.tables.index import (
     BatchSection,
     ClusterSection,
@@ -16,10 +16,10 @@ from rehearsal.simulator.planning.tables.index import (
     SynchronizationSection,
     TrainingSection,
 )
-from rehearsal.simulator.planning.text.dumping import toml_value
+from rehearsal.simulator.planning.text.toml_writer import toml_value
 
 
-class Job(Protocol):
+class PlanSections(Protocol):
     """The tables of a `Plan` that decide whether a library can launch it."""
 
     model: ModelSection
@@ -30,80 +30,87 @@ class Job(Protocol):
     cluster: ClusterSection
 
 
-class Feature(NamedTuple):
-    """An optional part of a layout, which a library either has or lacks."""
+class LayoutFeature(NamedTuple):
+    """An optional feature of a parallel layout, which a library may lack."""
 
     name: str
     is_used: Callable[[ParallelismSection], bool]
 
 
-def _has_uneven_stages(mesh: ParallelismSection) -> bool:
-    return len(set(mesh.stages or ())) > 1
+def _has_uneven_stages(parallelism: ParallelismSection) -> bool:
+    return len(set(parallelism.stages or ())) > 1
 
 
-def is_hybrid_sharded(mesh: ParallelismSection) -> bool:
-    """Whether states are sharded within groups of the data-parallel ranks (HSDP)."""
-    return mesh.zero > 0 and mesh.shard < mesh.replicas
+def is_hybrid_sharded(parallelism: ParallelismSection) -> bool:
+    """Return whether states are sharded within subgroups of the DP ranks (HSDP)."""
+    return parallelism.zero > 0 and parallelism.shard < parallelism.num_replicas
 
 
-FEATURES: Mapping[str, Feature] = {
-    "tensor": Feature("tensor parallelism", lambda m: m.tensor > 1),
-    "pipeline": Feature("pipeline parallelism", lambda m: m.pipeline > 1),
-    "context": Feature("context parallelism", lambda m: m.context > 1),
-    "expert": Feature("expert parallelism", lambda m: m.expert > 1),
-    "sequence": Feature("sequence parallelism", lambda m: m.sequence),
-    "async_tensor": Feature("asynchronous tensor parallelism", lambda m: m.async_tensor),
-    "expert_tensor": Feature(
-        "unsharded experts with tensor parallelism", lambda m: m.has_whole_experts
+FEATURES: Mapping[str, LayoutFeature] = {
+    "tensor": LayoutFeature("tensor parallelism", lambda layout: layout.tensor > 1),
+    "pipeline": LayoutFeature("pipeline parallelism", lambda layout: layout.pipeline > 1),
+    "context": LayoutFeature("context parallelism", lambda layout: layout.context > 1),
+    "expert": LayoutFeature("expert parallelism", lambda layout: layout.expert > 1),
+    "sequence": LayoutFeature("sequence parallelism", lambda layout: layout.sequence),
+    "async_tensor": LayoutFeature(
+        "asynchronous tensor parallelism", lambda layout: layout.async_tensor
     ),
-    "expert_neighbours": Feature(
-        "hierarchical token dispatch (DeepEP)", lambda m: m.expert_neighbours > 1
+    "expert_tensor": LayoutFeature(
+        "unsharded experts with tensor parallelism", lambda layout: layout.has_unsharded_experts
     ),
-    "context_balanced": Feature(
+    "expert_neighbours": LayoutFeature(
+        "hierarchical token dispatch (DeepEP)", lambda layout: layout.expert_neighbours > 1
+    ),
+    "context_balanced": LayoutFeature(
         "context parallelism without load balancing",
-        lambda m: m.context > 1 and not m.context_balanced,
+        lambda layout: layout.context > 1 and not layout.context_balanced,
     ),
-    "shard": Feature("hybrid sharding (HSDP)", is_hybrid_sharded),
-    "reshard": Feature("keeping parameters gathered", lambda m: not m.reshard),
-    "overlap_gather": Feature("overlapping the parameter all-gather", lambda m: m.overlap_gather),
-    "stages": Feature("uneven pipeline stages", _has_uneven_stages),
-    "balance": Feature("uneven pipeline stages", lambda m: m.pipeline > 1 and m.balance == "time"),
-    "order": Feature(
+    "shard": LayoutFeature("hybrid sharding (HSDP)", is_hybrid_sharded),
+    "reshard": LayoutFeature("keeping parameters gathered", lambda layout: not layout.reshard),
+    "overlap_gather": LayoutFeature(
+        "overlapping the parameter all-gather", lambda layout: layout.overlap_gather
+    ),
+    "stages": LayoutFeature("uneven pipeline stages", _has_uneven_stages),
+    "balance": LayoutFeature(
+        "uneven pipeline stages", lambda layout: layout.pipeline > 1 and layout.balance == "time"
+    ),
+    "order": LayoutFeature(
         "placing pipeline ranks before data-parallel ranks",
-        lambda m: m.order == "tensor-pipeline-data" and min(m.pipeline, m.data) > 1,
+        lambda layout: (
+            layout.order == "tensor-pipeline-data" and min(layout.pipeline, layout.data) > 1
+        ),
     ),
-    "overlap_passes": Feature(
-        "overlapping forward and backward passes", lambda m: bool(m.overlap_passes)
+    "overlap_passes": LayoutFeature(
+        "overlapping forward and backward passes", lambda layout: bool(layout.overlap_passes)
     ),
-    "recompute_divided": Feature(
-        "sharding checkpointed activations", lambda m: m.recompute_divided
+    "recompute_divided": LayoutFeature(
+        "sharding checkpointed activations", lambda layout: layout.recompute_divided
     ),
-    "recompute_modules": Feature(
+    "recompute_modules": LayoutFeature(
         "recomputing named modules",
-        lambda m: m.recompute == "selective" and m.recompute_modules is not None,
+        lambda layout: layout.recompute == "selective" and layout.recompute_modules is not None,
     ),
-    "recompute_early": Feature("early recomputation", lambda m: m.recompute_early),
-    "recompute_all": Feature(
-        "exempting a micro-batch from recomputation", lambda m: not m.recompute_all
+    "recompute_early": LayoutFeature("early recomputation", lambda layout: layout.recompute_early),
+    "recompute_all": LayoutFeature(
+        "exempting a micro-batch from recomputation", lambda layout: not layout.recompute_all
     ),
 }
 """Features by their key in `[parallelism]`."""
 
 
-class Conflict(NamedTuple):
-    """A combination that a library rejects although it supports each part.
+class LayoutConflict(NamedTuple):
+    """A combination of features that a library rejects although it supports each.
 
     Fields:
-        key: the key in `[parallelism]` to change.
-        name: completes "does not support ...".
-        remedy: what to write instead.
-        applies: whether a job has the combination.
+        key: The key in `[parallelism]` to change.
+        name: Completes the message "does not support ...".
+        applies: Returns whether a plan has the combination.
     """
 
     key: str
     name: str
-    remedy: str
-    applies: Callable[[Job], bool]
+    hint: str
+    applies: Callable[[PlanSections], bool]
 
 
 def _no_overrides(_: ParallelismSection) -> bool:
@@ -111,66 +118,74 @@ def _no_overrides(_: ParallelismSection) -> bool:
 
 
 def only_recomputes(rule: LayerSection) -> bool:
-    """Whether a per-layer override only turns full recomputation on or off."""
-    keys = rule.model_dump(exclude_none=True, exclude={"match", "blocks", "stage_blocks"})
-    return keys.keys() == {"recompute"} and rule.recompute in {"none", "full"}
+    """Return whether a per-layer override only turns full recomputation on or off."""
+    overrides = rule.model_dump(exclude_none=True, exclude={"match", "blocks", "stage_blocks"})
+    return overrides.keys() == {"recompute"} and rule.recompute in {"none", "full"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Support:
+class LibrarySupport:
     """The layouts that a library can launch.
 
     Fields:
-        version: the release or commit that this was checked against.
-        source: the files that were read.
-        zero: ZeRO stages.
-        features: keys of `FEATURES`.
-        schedules: pipeline schedules.
-        context_methods: kinds of context parallelism, if it has that feature.
-        recompute: activation checkpointing modes.
-        allows_overrides: whether it can launch a layout's `[[parallelism.layers]]`.
-        conflicts: combinations of the above that it rejects.
+        version: The release or commit that the rules were checked against.
+        source: The library's source files that were read.
+        features: Keys of `FEATURES`.
+        allows_overrides: Returns whether it can launch `[[parallelism.layers]]` rules.
+        conflicts: Combinations of supported features that it rejects.
     """
 
     version: str
     source: str
-    zero: tuple[int, ...]
+    zero_stages: tuple[int, ...]
     features: tuple[str, ...] = ()
     schedules: tuple[str, ...] = ()
     context_methods: tuple[str, ...] = ("ring", "all-gather")
-    recompute: tuple[str, ...] = ("none", "full")
+    recompute_modes: tuple[str, ...] = ("none", "full")
     allows_overrides: Callable[[ParallelismSection], bool] = _no_overrides
-    conflicts: tuple[Conflict, ...] = ()
+    conflicts: tuple[LayoutConflict, ...] = ()
 
-    def faults(self, job: Job, library: str) -> Iterator[Fault]:
-        """One error for each setting of `job` that `library` cannot launch."""
-        for key, name, remedy in self._missing(job):
+    def check(self, plan: PlanSections, library: str) -> Iterator[PlanIssue]:
+        """Yield an issue for each setting of `plan` that `library` cannot launch."""
+        for key, name, hint in self._iter_unsupported(plan):
             problem = f"{library} does not support {name}"
             involves = ("training.library",)
-            yield Fault(f"parallelism.{key}", problem, remedy, involves=involves)
+            yield PlanIssue(f"parallelism.{key}", problem, hint, related_keys=involves)
 
-    def _missing(self, job: Job) -> Iterator[tuple[str, str, str]]:
-        mesh = job.parallelism
+    def _iter_unsupported(self, plan: PlanSections) -> Iterator[tuple[str, str, str]]:
+        parallelism = plan.parallelism
         for key, feature in FEATURES.items():
-            if key not in self.features and feature.is_used(mesh):
+            if key not in self.features and feature.is_used(parallelism):
                 yield key, feature.name, "remove the key, or use another library"
-        if mesh.replicas > 1 and mesh.zero not in self.zero:
-            yield "zero", f"ZeRO stage {mesh.zero}", _use(self.zero)
-        if mesh.pipeline > 1 and self.schedules and mesh.schedule not in self.schedules:
-            yield "schedule", f"the {mesh.schedule} schedule", _use(self.schedules)
-        method, methods = mesh.context_method, self.context_methods
-        if mesh.context > 1 and "context" in self.features and method not in methods:
-            remedy = f"for context_method, {_use(methods)}"
-            yield "context", f"{method} context parallelism", remedy
-        if mesh.recompute not in self.recompute:
-            yield "recompute", f'recompute = "{mesh.recompute}"', _use(self.recompute)
-        if mesh.layers and not self.allows_overrides(mesh):
+        if parallelism.num_replicas > 1 and parallelism.zero not in self.zero_stages:
+            yield "zero", f"ZeRO stage {parallelism.zero}", _format_choices(self.zero_stages)
+        if (
+            parallelism.pipeline > 1
+            and self.schedules
+            and parallelism.schedule not in self.schedules
+        ):
+            yield (
+                "schedule",
+                f"the {parallelism.schedule} schedule",
+                _format_choices(self.schedules),
+            )
+        method, methods = parallelism.context_method, self.context_methods
+        if parallelism.context > 1 and "context" in self.features and method not in methods:
+            hint = f"for context_method, {_format_choices(methods)}"
+            yield "context", f"{method} context parallelism", hint
+        if parallelism.recompute not in self.recompute_modes:
+            yield (
+                "recompute",
+                f'recompute = "{parallelism.recompute}"',
+                _format_choices(self.recompute_modes),
+            )
+        if parallelism.layers and not self.allows_overrides(parallelism):
             yield "layers", "these per-layer overrides", "remove [[parallelism.layers]]"
         for conflict in self.conflicts:
-            if conflict.applies(job):
-                yield conflict.key, conflict.name, conflict.remedy
+            if conflict.applies(plan):
+                yield conflict.key, conflict.name, conflict.hint
 
 
-def _use(values: tuple[object, ...]) -> str:
-    *others, last = map(toml_value, values)
-    return f"use {', '.join(others)} or {last}" if others else f"use {last}"
+def _format_choices(values: tuple[object, ...]) -> str:
+    *leading, last = map(toml_value, values)
+    return f"use {', '.join(leading)} or {last}" if leading else f"use {last}"

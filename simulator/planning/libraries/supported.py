@@ -9,99 +9,111 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 
-from rehearsal.simulator.planning.building import build_model, divided
 from rehearsal.simulator.planning.libraries.support import (
-    Conflict,
-    Job,
-    Support,
+    LayoutConflict,
+    LibrarySupport,
+    PlanSections,
     is_hybrid_sharded,
     only_recomputes,
 )
+from rehearsal.simulator.planning.model_builder import build_model, tp_sharded_dimensions
 from rehearsal.simulator.planning.tables.index import ParallelismSection
 
 
-def _checkpointed(mesh: ParallelismSection, key: str, pattern: str) -> int | None:
-    """The number in `pattern`, if the only override recomputes the blocks of `key`."""
-    if len(mesh.layers) != 1 or mesh.recompute != "none":
+def _parse_checkpoint_rule(parallelism: ParallelismSection, key: str, pattern: str) -> int | None:
+    """Return the number in `pattern` if the only override recomputes `key`'s blocks."""
+    if len(parallelism.layers) != 1 or parallelism.recompute != "none":
         return None
-    (rule,) = mesh.layers
-    given = rule.model_dump(exclude_none=True)
-    found = re.fullmatch(pattern, given.pop(key, "").strip())
-    is_plain = given.pop("match") in {"block", "block*", "*block", "*block*", "*"}
-    return int(found[1]) if found and is_plain and given == {"recompute": "full"} else None
+    (rule,) = parallelism.layers
+    rule_values = rule.model_dump(exclude_none=True)
+    match = re.fullmatch(pattern, rule_values.pop(key, "").strip())
+    matches_all_blocks = rule_values.pop("match") in {"block", "block*", "*block", "*block*", "*"}
+    return (
+        int(match[1])
+        if match and matches_all_blocks and rule_values == {"recompute": "full"}
+        else None
+    )
 
 
-def checkpointed_per_stage(mesh: ParallelismSection) -> int | None:
-    """N, if the first N blocks of each stage are recomputed (Megatron's `block`)."""
+def checkpointed_blocks_per_stage(parallelism: ParallelismSection) -> int | None:
+    """Return N if each stage recomputes its first N blocks (Megatron's `block`)."""
     key = "stage_blocks"
-    if mesh.num_stages == 1 and mesh.layers and mesh.layers[0].stage_blocks is None:
+    if (
+        parallelism.num_stages == 1
+        and parallelism.layers
+        and parallelism.layers[0].stage_blocks is None
+    ):
         key = "blocks"
-    return _checkpointed(mesh, key, r"0?:([1-9]\d*)")
+    return _parse_checkpoint_rule(parallelism, key, r"0?:([1-9]\d*)")
 
 
-def checkpoint_interval(mesh: ParallelismSection) -> int | None:
-    """N, if every Nth block is recomputed (torchtitan's selective checkpointing)."""
-    return _checkpointed(mesh, "blocks", r"0?::([1-9]\d*)")
+def checkpoint_interval(parallelism: ParallelismSection) -> int | None:
+    """Return N if every Nth block is recomputed (torchtitan's selective mode)."""
+    return _parse_checkpoint_rule(parallelism, "blocks", r"0?::([1-9]\d*)")
 
 
-def _chooses_blocks(mesh: ParallelismSection) -> bool:
-    return all(map(only_recomputes, mesh.layers))
+def _overrides_only_recompute(parallelism: ParallelismSection) -> bool:
+    return all(map(only_recomputes, parallelism.layers))
 
 
-def _has_experts(job: Job) -> bool:
-    return any(layer.expert_parameters for layer in set(build_model(job.model).layers))
+def _has_experts(plan: PlanSections) -> bool:
+    return any(layer.expert_parameters for layer in set(build_model(plan.model).layers))
 
 
-def _is_named(job: Job, *prefixes: str) -> bool:
-    name = build_model(job.model).name
+def _model_name_starts_with(plan: PlanSections, *prefixes: str) -> bool:
+    name = build_model(plan.model).name
     return name.lower().replace("_", "-").startswith(prefixes)
 
 
-def _tokens(job: Job) -> int:
-    return build_model(job.model).tokens_per_sample
+def _sequence_length(plan: PlanSections) -> int:
+    return build_model(plan.model).tokens_per_sample
 
 
-def _recomputes(job: Job, *modules: str) -> bool:
-    mesh = job.parallelism
-    named = mesh.recompute_modules if mesh.recompute == "selective" else None
-    return any(module in modules for module in named or ())
+def _recomputes_any(plan: PlanSections, *modules: str) -> bool:
+    parallelism = plan.parallelism
+    recomputed_modules = (
+        parallelism.recompute_modules if parallelism.recompute == "selective" else None
+    )
+    return any(module in modules for module in recomputed_modules or ())
 
 
-def _splits_kv_heads(job: Job) -> bool:
-    mesh = job.parallelism
-    if mesh.context == 1 or mesh.context_method != "ulysses":
+def _has_indivisible_kv_heads(plan: PlanSections) -> bool:
+    parallelism = plan.parallelism
+    if parallelism.context == 1 or parallelism.context_method != "ulysses":
         return False
     # MLA has no grouped heads to split.
-    kv_heads = divided(build_model(job.model)).get("kv_heads", 0)
-    return kv_heads % (mesh.tensor * mesh.context) > 0
+    kv_heads = tp_sharded_dimensions(build_model(plan.model)).get("kv_heads", 0)
+    return kv_heads % (parallelism.tensor * parallelism.context) > 0
 
 
-def _micro_batches(job: Job) -> int:
-    return job.batch.global_ // (job.batch.micro * job.parallelism.data)
+def _num_microbatches(plan: PlanSections) -> int:
+    return plan.batch.global_ // (plan.batch.micro * plan.parallelism.data)
 
 
-def _is_model_parallel(mesh: ParallelismSection) -> bool:
-    return mesh.tensor * mesh.pipeline * mesh.context * mesh.expert > 1
+def _is_model_parallel(parallelism: ParallelismSection) -> bool:
+    return parallelism.tensor * parallelism.pipeline * parallelism.context * parallelism.expert > 1
 
 
-_SHARDED_PIPELINE = Conflict(
+_ZERO_WITH_PIPELINE = LayoutConflict(
     "zero",
     "ZeRO stage 2 or 3 with pipeline parallelism",
     "use zero = 1",
-    lambda job: job.parallelism.pipeline > 1 and job.parallelism.zero > 1,
+    lambda plan: plan.parallelism.pipeline > 1 and plan.parallelism.zero > 1,
 )
-_SHARDED_CONTEXT = Conflict(
+_SHARD_GROUP_SPLITS_CP = LayoutConflict(
     "shard",
     "a shard group that does not contain whole context-parallel groups",
     "use a multiple of parallelism.context",
-    lambda job: job.parallelism.zero > 0 and job.parallelism.shard % job.parallelism.context > 0,
+    lambda plan: (
+        plan.parallelism.zero > 0 and plan.parallelism.shard % plan.parallelism.context > 0
+    ),
 )
 
-MEGATRON = Support(
+MEGATRON = LibrarySupport(
     version="Megatron-LM 0.20.0 (d98e8a64)",
     source="megatron/training/arguments.py, core/transformer/transformer_config.py,"
     " core/transformer/moe/moe_layer.py",
-    zero=(0, 1, 2, 3),
+    zero_stages=(0, 1, 2, 3),
     features=(
         *("tensor", "pipeline", "context", "expert", "sequence", "async_tensor"),
         *("expert_tensor", "expert_neighbours", "shard", "overlap_gather", "stages"),
@@ -110,208 +122,217 @@ MEGATRON = Support(
     ),
     schedules=("1f1b", "interleaved"),
     context_methods=("ring", "all-gather", "ulysses"),
-    recompute=("none", "selective", "full"),
-    allows_overrides=lambda mesh: checkpointed_per_stage(mesh) is not None,
+    recompute_modes=("none", "selective", "full"),
+    allows_overrides=lambda parallelism: checkpointed_blocks_per_stage(parallelism) is not None,
     conflicts=(
         # Torch FSDP2 and Megatron-FSDP v2 reject pipelines, and v1 has no test of one.
-        _SHARDED_PIPELINE,
-        Conflict(
+        _ZERO_WITH_PIPELINE,
+        LayoutConflict(
             "sequence",
             "MoE layers with tensor parallelism but without sequence parallelism",
             "set sequence = true",
-            lambda job: (
-                job.parallelism.tensor > 1 and not job.parallelism.sequence and _has_experts(job)
+            lambda plan: (
+                plan.parallelism.tensor > 1 and not plan.parallelism.sequence and _has_experts(plan)
             ),
         ),
-        Conflict(
+        LayoutConflict(
             "context",
             "a sequence length that is not a multiple of 2 x context",
             "lower context",
-            lambda job: (
-                job.parallelism.context > 1 and _tokens(job) % (2 * job.parallelism.context) > 0
+            lambda plan: (
+                plan.parallelism.context > 1
+                and _sequence_length(plan) % (2 * plan.parallelism.context) > 0
             ),
         ),
-        Conflict(
+        LayoutConflict(
             "context",
             "Ulysses with KV heads that are not divisible by tensor x context",
             'lower context, or use context_method = "ring"',
-            _splits_kv_heads,
+            _has_indivisible_kv_heads,
         ),
-        Conflict(
+        LayoutConflict(
             "recompute_divided",
             "sharding checkpointed activations with sequence parallelism",
             "remove the key",
-            lambda job: job.parallelism.recompute_divided and job.parallelism.sequence,
+            lambda plan: plan.parallelism.recompute_divided and plan.parallelism.sequence,
         ),
-        Conflict(
+        LayoutConflict(
             "overlap_gather",
             "overlapping the parameter all-gather but not the gradient reduction",
             "set synchronization.overlap = true, or overlap_gather = false",
-            lambda job: job.parallelism.overlap_gather and not job.synchronization.overlap,
+            lambda plan: plan.parallelism.overlap_gather and not plan.synchronization.overlap,
         ),
-        Conflict(
+        LayoutConflict(
             "overlap_sends",
             "overlapped pipeline sends without the interleaved schedule",
             "remove the key",
-            lambda job: (
-                bool(job.parallelism.overlap_sends)
-                and job.parallelism.pipeline > 1
-                and job.parallelism.schedule == "1f1b"
+            lambda plan: (
+                bool(plan.parallelism.overlap_sends)
+                and plan.parallelism.pipeline > 1
+                and plan.parallelism.schedule == "1f1b"
             ),
         ),
-        Conflict(
+        LayoutConflict(
             "overlap_sends",
             "blocking sends in an interleaved pipeline of 2 ranks",
             "remove the key",
-            lambda job: (
-                job.parallelism.overlap_sends is False
-                and job.parallelism.pipeline == 2
-                and job.parallelism.schedule == "interleaved"
+            lambda plan: (
+                plan.parallelism.overlap_sends is False
+                and plan.parallelism.pipeline == 2
+                and plan.parallelism.schedule == "interleaved"
             ),
         ),
-        Conflict(
+        LayoutConflict(
             "overlap_passes",
             "overlapping passes without expert parallelism or with full recomputation",
             "remove the key",
-            lambda job: (
-                bool(job.parallelism.overlap_passes)
+            lambda plan: (
+                bool(plan.parallelism.overlap_passes)
                 and (
-                    job.parallelism.expert == 1
-                    or job.parallelism.recompute == "full"
-                    or bool(job.parallelism.layers)
+                    plan.parallelism.expert == 1
+                    or plan.parallelism.recompute == "full"
+                    or bool(plan.parallelism.layers)
                 )
             ),
         ),
-        Conflict(
+        LayoutConflict(
             "overlap_passes",
             "overlapping passes with recomputed MoE layers or several MTP layers",
             "remove the key",
-            lambda job: (
-                bool(job.parallelism.overlap_passes)
-                and (_recomputes(job, "moe") or (job.model.mtp_layers or 0) > 1)
+            lambda plan: (
+                bool(plan.parallelism.overlap_passes)
+                and (_recomputes_any(plan, "moe") or (plan.model.mtp_layers or 0) > 1)
             ),
         ),
-        Conflict(
+        LayoutConflict(
             "recompute_modules",
             "recomputing moe_act or layernorm with delayed FP8 scaling",
             "remove them, or training.scale_group",
-            lambda job: (
-                job.training.scale_group != "none" and _recomputes(job, "moe_act", "layernorm")
+            lambda plan: (
+                plan.training.scale_group != "none"
+                and _recomputes_any(plan, "moe_act", "layernorm")
             ),
         ),
     ),
 )
 
-DEEPSPEED = Support(
+DEEPSPEED = LibrarySupport(
     version="DeepSpeed 0.20.3",
     source="deepspeed/runtime/: engine.py, pipe/engine.py, pipe/module.py,"
     " zero/config.py; module_inject/auto_ep_folding.py",
-    zero=(0, 1, 2, 3),
+    zero_stages=(0, 1, 2, 3),
     features=(*("tensor", "pipeline", "context", "expert", "expert_tensor"), "recompute_divided"),
     schedules=("1f1b",),
     context_methods=("ulysses",),
     conflicts=(
-        _SHARDED_PIPELINE,
-        Conflict(
+        _ZERO_WITH_PIPELINE,
+        LayoutConflict(
             "context",
             "Ulysses with tensor, pipeline or expert parallelism",
             "remove context",
-            lambda job: (
-                job.parallelism.context > 1
-                and job.parallelism.tensor * job.parallelism.pipeline * job.parallelism.expert > 1
+            lambda plan: (
+                plan.parallelism.context > 1
+                and plan.parallelism.tensor * plan.parallelism.pipeline * plan.parallelism.expert
+                > 1
             ),
         ),
-        Conflict(
+        LayoutConflict(
             "expert",
             "expert and tensor parallelism with sharded experts or a pipeline",
             "use tensor = 1, or expert_tensor = 1 without a pipeline",
-            lambda job: (
-                min(job.parallelism.expert, job.parallelism.tensor) > 1
-                and (not job.parallelism.has_whole_experts or job.parallelism.pipeline > 1)
+            lambda plan: (
+                min(plan.parallelism.expert, plan.parallelism.tensor) > 1
+                and (not plan.parallelism.has_unsharded_experts or plan.parallelism.pipeline > 1)
             ),
         ),
     ),
 )
 
 _TORCHTITAN_CONFLICTS = (
-    _SHARDED_CONTEXT,
-    Conflict(
+    _SHARD_GROUP_SPLITS_CP,
+    LayoutConflict(
         "zero",
         "DDP combined with another kind of parallelism",
         "use zero = 3",
-        lambda job: (
-            job.parallelism.zero == 0
-            and job.parallelism.replicas > 1
-            and _is_model_parallel(job.parallelism)
+        lambda plan: (
+            plan.parallelism.zero == 0
+            and plan.parallelism.num_replicas > 1
+            and _is_model_parallel(plan.parallelism)
         ),
     ),
-    Conflict(
+    LayoutConflict(
         "context",
         "a sequence length that is not a multiple of 2 x tensor x context",
         "lower tensor or context",
-        lambda job: (
-            job.parallelism.tensor * job.parallelism.context > 1
-            and _tokens(job) % (2 * job.parallelism.tensor * job.parallelism.context) > 0
+        lambda plan: (
+            plan.parallelism.tensor * plan.parallelism.context > 1
+            and _sequence_length(plan) % (2 * plan.parallelism.tensor * plan.parallelism.context)
+            > 0
         ),
     ),
-    Conflict(
+    LayoutConflict(
         "schedule",
         "the 1f1b schedule with fewer micro-batches than stages",
         'lower batch.micro, or use "gpipe"',
-        lambda job: (
-            job.parallelism.schedule == "1f1b" and _micro_batches(job) < job.parallelism.pipeline
+        lambda plan: (
+            plan.parallelism.schedule == "1f1b"
+            and _num_microbatches(plan) < plan.parallelism.pipeline
         ),
     ),
 )
 _TORCHTITAN_0_2_CONFLICTS = (
-    Conflict(
+    LayoutConflict(
         "sequence",
         "tensor parallelism without sequence parallelism",
         "set sequence = true",
-        lambda job: job.parallelism.tensor > 1 and not job.parallelism.sequence,
+        lambda plan: plan.parallelism.tensor > 1 and not plan.parallelism.sequence,
     ),
-    Conflict(
+    LayoutConflict(
         "expert_neighbours",
         "DeepEP with expert tensor parallelism",
         "set expert_tensor = 1",
-        lambda job: (
-            job.parallelism.expert_neighbours > 1
-            and job.parallelism.tensor > 1
-            and not job.parallelism.has_whole_experts
+        lambda plan: (
+            plan.parallelism.expert_neighbours > 1
+            and plan.parallelism.tensor > 1
+            and not plan.parallelism.has_unsharded_experts
         ),
     ),
-    Conflict(
+    LayoutConflict(
         "pipeline",
         "pipeline parallelism for Qwen3 and gpt-oss",
         "remove the key",
-        lambda job: job.parallelism.pipeline > 1 and _is_named(job, "qwen3", "gpt-oss"),
+        lambda plan: (
+            plan.parallelism.pipeline > 1 and _model_name_starts_with(plan, "qwen3", "gpt-oss")
+        ),
     ),
-    Conflict(
+    LayoutConflict(
         "context",
         "context parallelism for DeepSeek and gpt-oss, which use FlexAttention",
         "remove the key",
-        lambda job: job.parallelism.context > 1 and _is_named(job, "deepseek", "gpt-oss"),
+        lambda plan: (
+            plan.parallelism.context > 1 and _model_name_starts_with(plan, "deepseek", "gpt-oss")
+        ),
     ),
 )
-TORCHTITAN = Support(
+TORCHTITAN = LibrarySupport(
     version="torchtitan 0.2.2, torch 2.13",
     source="torchtitan/: config/job_config.py, distributed/, models/*/infra/;"
     " torch/distributed/pipelining/schedules.py",
-    zero=(0, 3),
+    zero_stages=(0, 3),
     features=(
         *("tensor", "pipeline", "context", "expert", "sequence", "expert_tensor"),
         *("expert_neighbours", "context_balanced", "shard", "reshard", "stages"),
         "balance",
     ),
     schedules=("1f1b", "gpipe", "interleaved", "zb-v", "dualpipe-v"),
-    recompute=("none", "operators", "full"),
-    allows_overrides=lambda mesh: checkpoint_interval(mesh) is not None,
+    recompute_modes=("none", "operators", "full"),
+    allows_overrides=lambda parallelism: checkpoint_interval(parallelism) is not None,
     conflicts=(*_TORCHTITAN_CONFLICTS, *_TORCHTITAN_0_2_CONFLICTS),
 )
 TORCHTITAN_COMPILED = replace(
     TORCHTITAN,
     features=(*TORCHTITAN.features, "async_tensor"),
-    recompute=("none", "operators", "compiled-operators", "full"),
+    recompute_modes=("none", "operators", "compiled-operators", "full"),
 )
 TORCHTITAN_2026_08 = replace(
     TORCHTITAN,
@@ -321,112 +342,112 @@ TORCHTITAN_2026_08 = replace(
     allows_overrides=lambda _: False,
     conflicts=(
         *_TORCHTITAN_CONFLICTS,
-        Conflict(
+        LayoutConflict(
             "expert_tensor",
             "sharding experts over both expert and tensor ranks",
             "set expert_tensor = 1",
-            lambda job: (
-                min(job.parallelism.expert, job.parallelism.tensor) > 1
-                and not job.parallelism.has_whole_experts
+            lambda plan: (
+                min(plan.parallelism.expert, plan.parallelism.tensor) > 1
+                and not plan.parallelism.has_unsharded_experts
             ),
         ),
     ),
 )
 
-DDP = Support(
+DDP = LibrarySupport(
     version="torch 2.13",
     source="torch/nn/parallel/distributed.py",
-    zero=(0,),
-    allows_overrides=_chooses_blocks,
+    zero_stages=(0,),
+    allows_overrides=_overrides_only_recompute,
 )
-_ZERO_2_ALONE = Conflict(
+_ZERO_2_WITH_OTHER_PARALLELISM = LayoutConflict(
     "zero",
     "ZeRO stage 2 (SHARD_GRAD_OP) with HSDP, tensor or context parallelism",
     "use zero = 3",
-    lambda job: (
-        job.parallelism.zero == 2
-        and (is_hybrid_sharded(job.parallelism) or _is_model_parallel(job.parallelism))
+    lambda plan: (
+        plan.parallelism.zero == 2
+        and (is_hybrid_sharded(plan.parallelism) or _is_model_parallel(plan.parallelism))
     ),
 )
-FSDP = Support(
+FSDP = LibrarySupport(
     version="torch 2.13",
     source="torch/distributed/fsdp/",
-    zero=(2, 3),
+    zero_stages=(2, 3),
     features=("shard", "reshard"),
-    allows_overrides=_chooses_blocks,
-    conflicts=(_ZERO_2_ALONE,),
+    allows_overrides=_overrides_only_recompute,
+    conflicts=(_ZERO_2_WITH_OTHER_PARALLELISM,),
 )
-HF_DDP = Support(
+HF_DDP = LibrarySupport(
     version="accelerate 1.16.0, transformers 5.27.1",
     source="accelerate/: parallelism_config.py, utils/dataclasses.py;"
     " transformers/training_args.py",
-    zero=(0,),
+    zero_stages=(0,),
 )
 HF_FSDP = replace(
     HF_DDP,
-    zero=(2, 3),
+    zero_stages=(2, 3),
     features=("tensor", "context", "shard", "reshard"),
     conflicts=(
-        _ZERO_2_ALONE,
-        _SHARDED_CONTEXT,
-        Conflict(
+        _ZERO_2_WITH_OTHER_PARALLELISM,
+        _SHARD_GROUP_SPLITS_CP,
+        LayoutConflict(
             "shard",
             "replicating over all data-parallel ranks under FSDP",
             "use a shard group larger than parallelism.context",
-            lambda job: (
-                job.parallelism.data > 1 and job.parallelism.shard == job.parallelism.context
+            lambda plan: (
+                plan.parallelism.data > 1 and plan.parallelism.shard == plan.parallelism.context
             ),
         ),
     ),
 )
 
-LLM_FOUNDRY = Support(
+LLM_FOUNDRY = LibrarySupport(
     version="Composer (008dac70)",
     source="composer/utils/parallelism.py",
-    zero=(0, 2, 3),
+    zero_stages=(0, 2, 3),
     features=("tensor", "shard", "reshard"),
-    allows_overrides=_chooses_blocks,
+    allows_overrides=_overrides_only_recompute,
 )
-MAXTEXT = Support(
+MAXTEXT = LibrarySupport(
     version="MaxText (000b810b)",
     source="src/maxtext/configs/base.yml",
-    zero=(0, 1, 3),
+    zero_stages=(0, 1, 3),
     features=(
         *("tensor", "pipeline", "context", "expert", "sequence", "context_balanced"),
         "shard",
     ),
     schedules=("gpipe",),
-    recompute=("none", "feed-forward", "all-but-qkv", "full"),
+    recompute_modes=("none", "feed-forward", "all-but-qkv", "full"),
 )
-INTERNEVO = Support(
+INTERNEVO = LibrarySupport(
     version="InternEvo (00de6134)",
     source="configs/7B_sft.py",
-    zero=(0, 1, 3),
+    zero_stages=(0, 1, 3),
     features=("tensor", "pipeline", "sequence", "shard", "overlap_gather"),
     schedules=("1f1b", "interleaved"),
-    allows_overrides=lambda mesh: checkpointed_per_stage(mesh) is not None,
+    allows_overrides=lambda parallelism: checkpointed_blocks_per_stage(parallelism) is not None,
 )
-NANOTRON = Support(
+NANOTRON = LibrarySupport(
     version="nanotron (2411b022)",
     source="src/nanotron/: config/parallelism_config.py, helpers.py",
-    zero=(0, 1),
+    zero_stages=(0, 1),
     features=("tensor", "pipeline", "context", "expert", "sequence"),
     schedules=("1f1b", "gpipe"),
 )
-FMS_FSDP = Support(
+FMS_FSDP = LibrarySupport(
     version="fms-fsdp (00f20d5e)",
     source="fms_fsdp/config/training.py",
-    zero=(0, 3),
+    zero_stages=(0, 3),
     features=("shard",),
-    allows_overrides=lambda mesh: checkpoint_interval(mesh) is not None,
+    allows_overrides=lambda parallelism: checkpoint_interval(parallelism) is not None,
     conflicts=(
-        Conflict(
+        LayoutConflict(
             "shard",
             "shard groups other than one node or all GPUs",
             "use cluster.devices_per_node",
-            lambda job: (
-                is_hybrid_sharded(job.parallelism)
-                and job.parallelism.shard != job.cluster.devices_per_node
+            lambda plan: (
+                is_hybrid_sharded(plan.parallelism)
+                and plan.parallelism.shard != plan.cluster.devices_per_node
             ),
         ),
     ),

@@ -1,4 +1,4 @@
-"""Validates background traffic and loads the plans of background jobs."""
+"""Validate background traffic and load the plans of background jobs."""
 
 # ruff: noqa: PLC0415 - plans are read by what checks plans
 
@@ -8,194 +8,209 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from rehearsal.simulator.errors import Fault, PlanError
+from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.tables.cluster import BackgroundSection, ClusterSection
-from rehearsal.simulator.planning.tables.value_types import shown
+from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.topologies.units import Seconds, format_quantity
 
 if TYPE_CHECKING:
     from rehearsal.simulator.planning.plan import Plan
 
 _TABLE = "cluster.background"
-_FORMS = "set from, to and rate for a flow, or plan and first_node for another job"
-# Keys of a flow, and the fields that hold them.
-_FLOW = {"from": "from_", "to": "to", "rate": "rate", "size": "size", "period": "period"}
-# Shorter ones cost events without end, for what a steady flow does as well.
-_LEAST_PERIOD: Seconds = 10e-6
-_NO_ROOM = "use a larger network or fewer nodes"
-_PAIR = {"size": "1 GB", "period": "100 ms"}
+_FLOW_OR_JOB_HINT = "set from, to and rate for a flow, or plan and first_node for another job"
+# The plan keys of a flow and the fields that hold them.
+_FLOW_FIELD_BY_KEY = {
+    "from": "from_",
+    "to": "to",
+    "rate": "rate",
+    "size": "size",
+    "period": "period",
+}
+# Shorter periods create too many events and act like a continuous flow.
+_MIN_PERIOD: Seconds = 10e-6
+_NO_FREE_NODES_HINT = "use a larger network or fewer nodes"
+_PERIODIC_FLOW_EXAMPLES = {"size": "1 GB", "period": "100 ms"}
 
 
-def background_faults(cluster: ClusterSection, num_nodes: int) -> Iterator[Fault]:
-    """Faults in the cross traffic of a plan.
+def check_background_traffic(cluster: ClusterSection, num_hosts: int) -> Iterator[PlanIssue]:
+    """Yield the issues of `cluster.background`.
 
     Args:
-        cluster: the plan's hardware.
-        num_nodes: hosts of its network, those that it leaves free included [1].
+        num_hosts: All hosts of the network, including those that the job does not use.
     """
     if not cluster.background:
         return
     network = cluster.network
     if network is None or cluster.nodes == 1:
-        yield Fault(
+        yield PlanIssue(
             _TABLE, "a single-node job has no network to share with background traffic", "remove it"
         )
         return
     if network.topology == "switch":
         problem = 'topology = "switch" has no shared links, so background traffic has no effect'
-        remedy = 'set topology = "star" in [cluster.network]'
-        yield Fault(_TABLE, problem, remedy, involves=("cluster.network.topology",))
+        hint = 'set topology = "star" in [cluster.network]'
+        yield PlanIssue(_TABLE, problem, hint, related_keys=("cluster.network.topology",))
         return
-    taken = dict.fromkeys(range(cluster.nodes), "used by this job")
-    for number, traffic in enumerate(cluster.background):
-        key = f"{_TABLE}[{number}]"
-        faults = list(_form_faults(key, traffic))
-        yield from faults
-        if faults:
+    owner_by_node = dict.fromkeys(range(cluster.nodes), "used by this job")
+    for index, traffic in enumerate(cluster.background):
+        key = f"{_TABLE}[{index}]"
+        issues = list(_check_flow_or_job(key, traffic))
+        yield from issues
+        if issues:
             continue
         if traffic.plan is None:
-            yield from _flow_faults(key, traffic, num_nodes)
+            yield from _check_flow(key, traffic, num_hosts)
         else:
-            yield from _job_faults(key, traffic, cluster, num_nodes, taken)
+            yield from _check_background_job(key, traffic, cluster, num_hosts, owner_by_node)
 
 
-def _form_faults(key: str, traffic: BackgroundSection) -> Iterator[Fault]:
-    """Faults where the keys are neither those of a flow nor those of a job."""
-    has = [name for name in _FLOW if getattr(traffic, _FLOW[name]) is not None]
+def _check_flow_or_job(key: str, traffic: BackgroundSection) -> Iterator[PlanIssue]:
+    """Check that the keys describe either a flow or a job."""
+    flow_keys = [
+        name
+        for name in _FLOW_FIELD_BY_KEY
+        if getattr(traffic, _FLOW_FIELD_BY_KEY[name]) is not None
+    ]
     if traffic.plan is not None:
-        if has:
-            problem = f"mixes the keys of a job (plan) and of a flow ({', '.join(has)})"
-            yield Fault(key, problem, _FORMS)
-    elif not has:
-        yield Fault(key, "describes neither a flow nor a job", _FORMS)
+        if flow_keys:
+            problem = f"mixes the keys of a job (plan) and of a flow ({', '.join(flow_keys)})"
+            yield PlanIssue(key, problem, _FLOW_OR_JOB_HINT)
+    elif not flow_keys:
+        yield PlanIssue(key, "describes neither a flow nor a job", _FLOW_OR_JOB_HINT)
     else:
         if traffic.first_node is not None:
             problem = "applies only to a background job, but plan is not set"
-            yield Fault(f"{key}.first_node", problem, _FORMS)
+            yield PlanIssue(f"{key}.first_node", problem, _FLOW_OR_JOB_HINT)
         for name in ("from", "to"):
-            if name not in has:
-                yield Fault(f"{key}.{name}", "is missing", f"add {name} = 0")
-        yield from _amount_faults(key, has)
+            if name not in flow_keys:
+                yield PlanIssue(f"{key}.{name}", "is missing", f"add {name} = 0")
+        yield from _check_flow_rate(key, flow_keys)
 
 
-def _amount_faults(key: str, has: list[str]) -> Iterator[Fault]:
-    """Faults where a flow has neither a rate, nor a size and a period."""
-    pair = [name for name in _PAIR if name in has]
-    if "rate" in has and pair:
+def _check_flow_rate(key: str, flow_keys: list[str]) -> Iterator[PlanIssue]:
+    """Check that a flow has either a rate, or a size and a period."""
+    periodic_keys = [name for name in _PERIODIC_FLOW_EXAMPLES if name in flow_keys]
+    if "rate" in flow_keys and periodic_keys:
         problem = "cannot be combined with size or period"
-        yield Fault(f"{key}.rate", problem, "remove one of them")
-    elif "rate" not in has and not pair:
-        remedy = 'add rate = "5 Gbit/s", or a size and a period'
-        yield Fault(key, "the flow has no rate", remedy)
-    elif "rate" not in has:
-        for name, example in _PAIR.items():
-            if name not in pair:
-                yield Fault(f"{key}.{name}", "is missing", f'add {name} = "{example}"')
+        yield PlanIssue(f"{key}.rate", problem, "remove one of them")
+    elif "rate" not in flow_keys and not periodic_keys:
+        hint = 'add rate = "5 Gbit/s", or a size and a period'
+        yield PlanIssue(key, "the flow has no rate", hint)
+    elif "rate" not in flow_keys:
+        for name, example in _PERIODIC_FLOW_EXAMPLES.items():
+            if name not in periodic_keys:
+                yield PlanIssue(f"{key}.{name}", "is missing", f'add {name} = "{example}"')
 
 
-def _flow_faults(key: str, traffic: BackgroundSection, num_nodes: int) -> Iterator[Fault]:
+def _check_flow(key: str, traffic: BackgroundSection, num_hosts: int) -> Iterator[PlanIssue]:
     for name, node in (("from", traffic.from_), ("to", traffic.to)):
-        if node is not None and node >= num_nodes:
-            remedy = f"node indices are 0 to {num_nodes - 1}"
-            yield Fault(f"{key}.{name}", f"there is no node {node}", remedy)
+        if node is not None and node >= num_hosts:
+            hint = f"node indices are 0 to {num_hosts - 1}"
+            yield PlanIssue(f"{key}.{name}", f"there is no node {node}", hint)
     if traffic.from_ == traffic.to:
         problem = f"node {traffic.from_} is both the source and the destination"
-        yield Fault(f"{key}.to", problem, "choose a different node")
-    if traffic.size and traffic.period and traffic.period < _LEAST_PERIOD:
+        yield PlanIssue(f"{key}.to", problem, "choose a different node")
+    if traffic.size and traffic.period and traffic.period < _MIN_PERIOD:
         rate = format_quantity(traffic.size / traffic.period, "B/s")
-        yield Fault(
+        yield PlanIssue(
             f"{key}.period",
             "a period below 10 us is equivalent to a continuous flow",
             f'replace size and period with rate = "{rate}"',
         )
 
 
-def _job_faults(
+def _check_background_job(
     key: str,
     traffic: BackgroundSection,
     cluster: ClusterSection,
-    num_nodes: int,
-    taken: dict[int, str],
-) -> Iterator[Fault]:
-    """Faults in another job, whose nodes are taken.
-
-    Args:
-        key: of its table.
-        traffic: that it makes.
-        cluster: the plan's hardware.
-        num_nodes: hosts of the network [1].
-        taken: nodes that are in use, and whose they are.
-    """
-    key, place = f"{key}.plan", f"{key}.first_node"
-    name = shown(Path(str(traffic.plan)).name)
+    num_hosts: int,
+    owner_by_node: dict[int, str],
+) -> Iterator[PlanIssue]:
+    """Check a background job and record its nodes in `owner_by_node`."""
+    key, first_node_key = f"{key}.plan", f"{key}.first_node"
+    name = format_value(Path(str(traffic.plan)).name)
     try:
-        other_plan = other_job(traffic)
+        background_plan = load_background_plan(traffic)
     except PlanError as error:
-        first = error.faults[0]
-        problem = f"{name}: {first.key}: {first.problem}"
-        yield Fault(key, problem, first.remedy)
+        first_issue = error.faults[0]
+        problem = f"{name}: {first_issue.key}: {first_issue.problem}"
+        yield PlanIssue(key, problem, first_issue.hint)
         return
-    begin, nodes = traffic.first_node, other_plan.cluster.nodes
-    used = range(begin or 0, (begin or 0) + nodes)
-    if begin is None:
-        yield Fault(place, "is missing", _room(nodes, num_nodes, taken, "add "))
-    elif used.stop > num_nodes:
-        problem = f"the job needs {begin} + {nodes} = {begin + nodes} hosts, but the network has"
-        problem = f"{problem} {num_nodes}"
-        yield Fault(key, problem, _NO_ROOM, involves=(place,))
-    elif problem := _overlap(used, taken):
-        remedy = _room(nodes, num_nodes, taken)
-        yield Fault(place, problem, remedy, involves=(key, "cluster.nodes"))
+    first_node, num_job_nodes = traffic.first_node, background_plan.cluster.nodes
+    job_nodes = range(first_node or 0, (first_node or 0) + num_job_nodes)
+    if first_node is None:
+        yield PlanIssue(
+            first_node_key,
+            "is missing",
+            _suggest_first_node(num_job_nodes, num_hosts, owner_by_node, "add "),
+        )
+    elif job_nodes.stop > num_hosts:
+        problem = (
+            f"the job needs {first_node} + {num_job_nodes} = {first_node + num_job_nodes} hosts, but the network"
+            " has"
+        )
+        problem = f"{problem} {num_hosts}"
+        yield PlanIssue(key, problem, _NO_FREE_NODES_HINT, related_keys=(first_node_key,))
+    elif problem := _describe_overlap(job_nodes, owner_by_node):
+        hint = _suggest_first_node(num_job_nodes, num_hosts, owner_by_node)
+        yield PlanIssue(first_node_key, problem, hint, related_keys=(key, "cluster.nodes"))
     else:
-        taken.update(dict.fromkeys(used, f"used by {name}"))
-    inside, here = other_plan.cluster.devices_per_node, cluster.devices_per_node
-    if inside != here:
-        problem = f"that job has {inside} GPUs per node, but this one has {here}"
-        yield Fault(key, problem, "use the same number of GPUs per node in both plans")
+        owner_by_node.update(dict.fromkeys(job_nodes, f"used by {name}"))
+    job_gpus_per_node, gpus_per_node = (
+        background_plan.cluster.devices_per_node,
+        cluster.devices_per_node,
+    )
+    if job_gpus_per_node != gpus_per_node:
+        problem = (
+            f"that job has {job_gpus_per_node} GPUs per node, but this one has {gpus_per_node}"
+        )
+        yield PlanIssue(key, problem, "use the same number of GPUs per node in both plans")
 
 
-def _overlap(used: range, taken: dict[int, str]) -> str:
-    """Nodes that are in use already, and whose the first of them is; or ""."""
-    both = [node for node in used if node in taken]
-    if not both:
+def _describe_overlap(job_nodes: range, owner_by_node: dict[int, str]) -> str:
+    """Describe the nodes that are already in use and their owner, or return ""."""
+    shared_nodes = [node for node in job_nodes if node in owner_by_node]
+    if not shared_nodes:
         return ""
-    owner = taken[both[0]]
-    last = max(node for node in both if taken[node] == owner)
-    if last == both[0]:
-        return f"node {last} is {owner}"
-    return f"nodes {both[0]}-{last} are {owner}"
+    owner = owner_by_node[shared_nodes[0]]
+    last_node = max(node for node in shared_nodes if owner_by_node[node] == owner)
+    if last_node == shared_nodes[0]:
+        return f"node {last_node} is {owner}"
+    return f"nodes {shared_nodes[0]}-{last_node} are {owner}"
 
 
-def _room(nodes: int, num_nodes: int, taken: dict[int, str], verb: str = "try ") -> str:
-    """The first place with so many free nodes in a row, as a remedy."""
-    for begin in range(num_nodes - nodes + 1):
-        if not any(node in taken for node in range(begin, begin + nodes)):
-            return f"{verb}first_node = {begin}"
-    return _NO_ROOM
+def _suggest_first_node(
+    num_job_nodes: int, num_hosts: int, owner_by_node: dict[int, str], verb: str = "try "
+) -> str:
+    """Return a hint with the first run of `num_job_nodes` free nodes."""
+    for first_node in range(num_hosts - num_job_nodes + 1):
+        if not any(node in owner_by_node for node in range(first_node, first_node + num_job_nodes)):
+            return f"{verb}first_node = {first_node}"
+    return _NO_FREE_NODES_HINT
 
 
-def other_job(traffic: BackgroundSection) -> Plan:
-    """Plan of another job on the same network.
+def load_background_plan(traffic: BackgroundSection) -> Plan:
+    """Load the plan of a background job.
 
     Raises:
-        PlanError: it is no plan, or has cross traffic of its own.
+        PlanError: If the plan is invalid or cannot run as a background job.
     """
     from rehearsal.simulator.planning.plan import Plan
-    from rehearsal.simulator.planning.text.reading import read_mapping
+    from rehearsal.simulator.planning.text.parser import load_toml
 
     assert traffic.plan is not None
-    _, mapping = read_mapping(traffic.plan)
+    _, mapping = load_toml(traffic.plan)
     cluster = mapping.get("cluster")
     if isinstance(cluster, Mapping) and cluster.get("background"):
         problem = "a background job cannot have background traffic of its own"
-        raise PlanError([Fault(_TABLE, problem, "remove it from one of the two plans")])
+        raise PlanError([PlanIssue(_TABLE, problem, "remove it from one of the two plans")])
     plan = Plan.load(traffic.plan)
     if plan.is_run:
         problem = "a background job must be synchronous and run on identical nodes"
-        remedy = 'use a job with scheme = "all-reduce" and no stragglers, jitter or pauses'
-        raise PlanError([Fault("synchronization.scheme", problem, remedy)])
+        hint = 'use a job with scheme = "all-reduce" and no stragglers, jitter or pauses'
+        raise PlanError([PlanIssue("synchronization.scheme", problem, hint)])
     if plan.synchronization.dedicated_servers:
         problem = "a background job cannot have dedicated parameter servers"
         key = "synchronization.dedicated_servers"
-        raise PlanError([Fault(key, problem, "set it to false")])
+        raise PlanError([PlanIssue(key, problem, "set it to false")])
     return plan

@@ -6,78 +6,73 @@ from collections.abc import Iterator
 from fnmatch import fnmatchcase
 
 from rehearsal.models.model import Model
-from rehearsal.simulator.errors import Fault
-from rehearsal.simulator.planning.chosen_blocks import numbers, parts, stage_sizes
-from rehearsal.simulator.planning.layer_settings import holds
+from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.planning.block_selection import (
+    get_blocks_per_stage,
+    parse_block_indices,
+    split_selectors,
+)
+from rehearsal.simulator.planning.layer_settings import rule_matches
 from rehearsal.simulator.planning.tables.index import LayerSection, ParallelismSection
 
-_MODEL = ("model.layers", "model.name")
-_SLICES = (
+_MODEL_DEPTH_KEYS = ("model.layers", "model.name")
+_SLICE_SYNTAX_HINT = (
     'use indices from 0 or Python slices: "3", ":8" for the first 8, "-8:" for the'
     ' last 8, "::4" for every fourth'
 )
 
 
-def number_faults(parallelism: ParallelismSection, model: Model) -> Iterator[Fault]:
-    """Faults in the block numbers of choices for layers.
-
-    Args:
-        parallelism: with the choices.
-        model: whose blocks they count, none told apart yet.
-    """
+def _check_block_indices(parallelism: ParallelismSection, model: Model) -> Iterator[PlanIssue]:
+    """Check the block indices of all rules, before the blocks are tagged."""
     for index, rule in enumerate(parallelism.layers):
         key = f"parallelism.layers[{index}]"
-        yield from _rule_faults(parallelism, rule, key, model)
+        yield from _check_rule_block_indices(parallelism, rule, key, model)
 
 
-def unmatched_faults(parallelism: ParallelismSection, model: Model) -> Iterator[Fault]:
-    """Names and numbers that no block has together.
-
-    Args:
-        parallelism: with the choices.
-        model: with its blocks told apart.
-    """
+def _check_unmatched_rules(parallelism: ParallelismSection, model: Model) -> Iterator[PlanIssue]:
+    """Report rules whose pattern matches none of their selected blocks."""
     for index, rule in enumerate(parallelism.layers):
-        is_named = any(fnmatchcase(layer.name, rule.match) for layer in model.layers)
-        if is_named and not any(holds(rule, index, layer) for layer in model.layers):
+        name_matches = any(fnmatchcase(layer.name, rule.match) for layer in model.layers)
+        if name_matches and not any(rule_matches(rule, index, layer) for layer in model.layers):
             key = f"parallelism.layers[{index}].match"
             problem = f"'{rule.match}' matches none of the selected blocks"
-            yield Fault(key, problem, "change the pattern or the block indices")
+            yield PlanIssue(key, problem, "change the pattern or the block indices")
 
 
-def _rule_faults(
+def _check_rule_block_indices(
     parallelism: ParallelismSection, rule: LayerSection, key: str, model: Model
-) -> Iterator[Fault]:
-    """Faults in the numbers of one table."""
+) -> Iterator[PlanIssue]:
     if rule.blocks is not None:
-        at = f"{key}.blocks"
-        yield from _text_faults(rule.blocks, model.num_blocks, model.name, at, _MODEL)
+        indices_key = f"{key}.blocks"
+        yield from _check_block_selectors(
+            rule.blocks, model.num_blocks, model.name, indices_key, _MODEL_DEPTH_KEYS
+        )
     if rule.stage_blocks is None:
         return
-    at = f"{key}.stage_blocks"
+    indices_key = f"{key}.stage_blocks"
     if parallelism.balance == "time":
         problem = 'cannot be combined with balance = "time", which chooses the stages later'
-        remedy = "set parallelism.stages, or select layers with blocks"
-        yield Fault(at, problem, remedy, involves=("parallelism.balance",))
+        hint = "set parallelism.stages, or select layers with blocks"
+        yield PlanIssue(indices_key, problem, hint, related_keys=("parallelism.balance",))
         return
-    most = max(stage_sizes(parallelism, model))
-    where = f"the largest stage of {model.name}"
-    involves = (*_MODEL, "parallelism.pipeline", "parallelism.stages")
-    yield from _text_faults(rule.stage_blocks, most, where, at, involves)
+    max_blocks = max(get_blocks_per_stage(parallelism, model))
+    scope = f"the largest stage of {model.name}"
+    involves = (*_MODEL_DEPTH_KEYS, "parallelism.pipeline", "parallelism.stages")
+    yield from _check_block_selectors(rule.stage_blocks, max_blocks, scope, indices_key, involves)
 
 
-def _text_faults(
-    text: str, count: int, where: str, key: str, involves: tuple[str, ...]
-) -> Iterator[Fault]:
-    """The first part of a text that chooses nothing among some blocks."""
-    for part in parts(text):
+def _check_block_selectors(
+    text: str, num_blocks: int, scope: str, key: str, involves: tuple[str, ...]
+) -> Iterator[PlanIssue]:
+    """Report the first index or slice that is invalid or selects no block."""
+    for selector in split_selectors(text):
         try:
-            chosen = numbers(part, count)
+            selected = parse_block_indices(selector, num_blocks)
         except ValueError as error:
-            yield Fault(key, str(error), _SLICES)
+            yield PlanIssue(key, str(error), _SLICE_SYNTAX_HINT)
             return
-        if not chosen:
-            problem = f"'{part}' selects none of the {count} blocks of {where}"
-            remedy = f"the last index is {count - 1}" if count else "remove it"
-            yield Fault(key, problem, remedy, involves=involves)
+        if not selected:
+            problem = f"'{selector}' selects none of the {num_blocks} blocks of {scope}"
+            hint = f"the last index is {num_blocks - 1}" if num_blocks else "remove it"
+            yield PlanIssue(key, problem, hint, related_keys=involves)
             return

@@ -1,4 +1,4 @@
-"""Checks a prediction against the bounds in `[expect]`."""
+"""Check a prediction against the bounds in `[expect]`."""
 
 from __future__ import annotations
 
@@ -9,22 +9,24 @@ from rehearsal.simulator.planning.tables.index import ExpectSection
 from rehearsal.simulator.planning.tables.value_types import Threshold
 from rehearsal.topologies.units import format_quantity
 
-# Keys of `[expect]` and of the result's JSON, where they differ.
+# The keys of `[expect]` that have another name in the result's JSON.
 _JSON_KEYS = {"step_time": "step_time_s", "memory_peak": "memory_peak_bytes"}
 
 
-def failures(expect: ExpectSection, values: Mapping[str, Any]) -> list[str]:
-    """A line for each bound that `values`, the result's JSON, breaks."""
-    lines = []
+def failed_expectations(expect: ExpectSection, result_json: Mapping[str, Any]) -> list[str]:
+    """Return a message for each bound that the result violates."""
+    messages = []
     for name in type(expect).model_fields:
         bound = getattr(expect, name)
         if not isinstance(bound, Threshold):
             continue
-        predicted = values.get(_JSON_KEYS.get(name, name))
-        wanted = f"{bound.comparison} {format_quantity(bound.value, bound.unit)}"
+        predicted = result_json.get(_JSON_KEYS.get(name, name))
+        expected = f"{bound.comparison} {format_quantity(bound.value, bound.unit)}"
         if predicted is None:
-            lines.append(f"expect.{name}: expected {wanted}, but there is no prediction for it")
-        elif not bound.holds(predicted):
-            got = format_quantity(predicted, bound.unit)
-            lines.append(f"expect.{name}: expected {wanted}, predicted {got}")
-    return lines
+            messages.append(
+                f"expect.{name}: expected {expected}, but there is no prediction for it"
+            )
+        elif not bound.is_satisfied_by(predicted):
+            actual = format_quantity(predicted, bound.unit)
+            messages.append(f"expect.{name}: expected {expected}, predicted {actual}")
+    return messages

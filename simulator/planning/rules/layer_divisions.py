@@ -9,91 +9,94 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from rehearsal.models.flash_attention import FlashAttention
-from rehearsal.models.mixture import ExpertLinear
 from rehearsal.models.model import Layer, Model
-from rehearsal.simulator.errors import Fault
-from rehearsal.simulator.planning.layer_settings import layer_settings, named_by
+from rehearsal.models.moe import ExpertLinear
+from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.planning.layer_settings import matching_layers, resolve_layer_settings
 from rehearsal.simulator.planning.tables.index import LayerSection, ParallelismSection
 
-_INVOLVES = ("parallelism.zero",)
+_ZERO_KEYS = ("parallelism.zero",)
 
 
-def layer_division_faults(parallelism: ParallelismSection, model: Model) -> Iterator[Fault]:
-    """Choices that the layers they name cannot follow, or that say nothing.
-
-    Args:
-        parallelism: with the choices.
-        model: with its blocks told apart.
-    """
+def _check_parallelism_overrides(
+    parallelism: ParallelismSection, model: Model
+) -> Iterator[PlanIssue]:
+    """Check the per-layer overrides of ZeRO, context and expert parallelism."""
     for index, rule in enumerate(parallelism.layers):
         key = f"parallelism.layers[{index}]"
-        named = named_by(rule, index, model)
-        yield from _token_faults(rule, key, named)
-        yield from _state_faults(parallelism, rule, key, named)
+        matched_layers = matching_layers(rule, index, model)
+        yield from _check_cp_and_ep_overrides(rule, key, matched_layers)
+        yield from _check_zero_override(parallelism, rule, key, matched_layers)
         if rule.zero is not None:
-            yield from _table_faults(parallelism, model, key, named)
+            yield from _check_tied_weights(parallelism, model, key, matched_layers)
 
 
-def _token_faults(rule: LayerSection, key: str, named: list[Layer]) -> Iterator[Fault]:
-    """Choices of tokens and experts."""
-    operators = [operator for layer in named for operator in layer.operators]
-    outside_blocks = next((layer for layer in named if layer.role != "block"), None)
-    if rule.context and outside_blocks:
+def _check_cp_and_ep_overrides(
+    rule: LayerSection, key: str, matched_layers: list[Layer]
+) -> Iterator[PlanIssue]:
+    operators = [operator for layer in matched_layers for operator in layer.operators]
+    non_block_layer = next((layer for layer in matched_layers if layer.role != "block"), None)
+    if rule.context and non_block_layer:
         problem = (
             "context parallelism can be disabled only for transformer blocks, not for"
-            f" {outside_blocks.name}"
+            f" {non_block_layer.name}"
         )
-        yield Fault(f"{key}.context", problem, "match blocks only")
+        yield PlanIssue(f"{key}.context", problem, "match blocks only")
     if rule.context and rule.context_method:
         problem = "has no effect with context = 1, where each rank already has all keys and values"
-        yield Fault(f"{key}.context_method", problem, "remove one of them")
-    elif named and rule.context_method and not _any_of(FlashAttention, operators):
+        yield PlanIssue(f"{key}.context_method", problem, "remove one of them")
+    elif matched_layers and rule.context_method and not _has_operator(FlashAttention, operators):
         problem = "the matched layers have no attention that context parallelism applies to"
-        yield Fault(f"{key}.context_method", problem, "remove it")
-    if named and rule.expert and not _any_of(ExpertLinear, operators):
+        yield PlanIssue(f"{key}.context_method", problem, "remove it")
+    if matched_layers and rule.expert and not _has_operator(ExpertLinear, operators):
         problem = "the matched layers have no experts"
-        yield Fault(f"{key}.expert", problem, "remove it")
+        yield PlanIssue(f"{key}.expert", problem, "remove it")
 
 
-def _any_of(kind: type, operators: Sequence[object]) -> bool:
-    return any(isinstance(operator, kind) for operator in operators)
+def _has_operator(operator_class: type, operators: Sequence[object]) -> bool:
+    return any(isinstance(operator, operator_class) for operator in operators)
 
 
-def _state_faults(
-    parallelism: ParallelismSection, rule: LayerSection, key: str, named: list[Layer]
-) -> Iterator[Fault]:
-    """Choices of how many replicas divide the states."""
+def _check_zero_override(
+    parallelism: ParallelismSection, rule: LayerSection, key: str, matched_layers: list[Layer]
+) -> Iterator[PlanIssue]:
     if rule.zero is not None and rule.zero > parallelism.zero:
         problem = f"per-layer ZeRO stage {rule.zero} exceeds parallelism.zero = {parallelism.zero}"
-        remedy = f"set parallelism.zero = {rule.zero} and a lower stage for the other layers"
-        yield Fault(f"{key}.zero", problem, remedy, involves=_INVOLVES)
+        hint = f"set parallelism.zero = {rule.zero} and a lower stage for the other layers"
+        yield PlanIssue(f"{key}.zero", problem, hint, related_keys=_ZERO_KEYS)
     elif rule.reshard is not None:
-        yield from _reshard_faults(parallelism, rule, key, named)
+        yield from _check_reshard_override(parallelism, rule, key, matched_layers)
 
 
-def _reshard_faults(
-    parallelism: ParallelismSection, rule: LayerSection, key: str, named: list[Layer]
-) -> Iterator[Fault]:
-    """A reshard of layers that are never gathered."""
-    divided = {layer_settings(parallelism, layer).zero for layer in named}
-    if 3 in divided or not named:
+def _check_reshard_override(
+    parallelism: ParallelismSection, rule: LayerSection, key: str, matched_layers: list[Layer]
+) -> Iterator[PlanIssue]:
+    """Report `reshard` on layers whose parameters are never sharded."""
+    zero_stages = {
+        resolve_layer_settings(parallelism, layer).zero_stage for layer in matched_layers
+    }
+    if 3 in zero_stages or not matched_layers:
         return
-    said = "true" if rule.reshard else "false"
-    problem = f"{said} has no effect, because the parameters of the matched layers are not sharded"
-    remedy = "set zero = 3, or remove it"
-    yield Fault(f"{key}.reshard", problem, remedy, involves=_INVOLVES)
+    value_text = "true" if rule.reshard else "false"
+    problem = (
+        f"{value_text} has no effect, because the parameters of the matched layers are not sharded"
+    )
+    hint = "set zero = 3, or remove it"
+    yield PlanIssue(f"{key}.reshard", problem, hint, related_keys=_ZERO_KEYS)
 
 
-def _table_faults(
-    parallelism: ParallelismSection, model: Model, key: str, named: list[Layer]
-) -> Iterator[Fault]:
-    """Layers that share a table and divide it differently."""
-    by_name = {layer.name: layer for layer in model.layers}
+def _check_tied_weights(
+    parallelism: ParallelismSection, model: Model, key: str, matched_layers: list[Layer]
+) -> Iterator[PlanIssue]:
+    """Report layers with tied weights but different ZeRO stages."""
+    layer_by_name = {layer.name: layer for layer in model.layers}
     for layer in model.layers:
-        source = by_name.get(layer.tied_to or "")
-        if source is None or not {layer, source} & set(named):
+        tied_layer = layer_by_name.get(layer.tied_to or "")
+        if tied_layer is None or not {layer, tied_layer} & set(matched_layers):
             continue
-        pair = (layer, source)
-        if len({layer_settings(parallelism, one).zero for one in pair}) > 1:
-            problem = f"{layer.name} and {source.name} have tied weights but different ZeRO stages"
-            yield Fault(f"{key}.zero", problem, "match both layers or neither")
+        pair = (layer, tied_layer)
+        if len({resolve_layer_settings(parallelism, member).zero_stage for member in pair}) > 1:
+            problem = (
+                f"{layer.name} and {tied_layer.name} have tied weights but different ZeRO stages"
+            )
+            yield PlanIssue(f"{key}.zero", problem, "match both layers or neither")

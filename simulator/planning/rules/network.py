@@ -1,6 +1,6 @@
-"""Validates the inter-node topology and its parameters.
+"""Validate the inter-node topology and its parameters.
 
-A plan on a switch has no graph; only its keys are looked at, and nothing is loaded.
+A plan on a switch has no graph, so the graph modules are imported only on demand.
 """
 
 # ruff: noqa: PLC0415 - a plan on a switch loads no graphs
@@ -14,228 +14,246 @@ from math import ceil
 from pathlib import Path
 from typing import Any
 
-from rehearsal.simulator.errors import Fault
-from rehearsal.simulator.planning.graph_defaults import (
-    EXACT,
-    FROM_CLUSTER,
+from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
+from rehearsal.simulator.planning.tables.value_types import format_value
+from rehearsal.simulator.planning.topology_defaults import (
+    CLUSTER_KEY_BY_PARAMETER,
+    EXACT_SIZE_TOPOLOGIES,
     MAX_CABLES,
     MAX_HOSTS,
-    RENAMED,
+    PLAN_KEY_BY_PARAMETER,
     balanced_dragonfly,
-    cables_of,
-    completed,
-    family_of,
-    given,
-    hosts_of,
+    count_hosts,
+    estimate_num_cables,
+    explicit_topology_parameters,
+    most_square_grid,
+    resolve_topology_parameters,
     smallest_fat_tree,
-    squarest,
-    suggestion,
+    suggest_parameter,
+    topology_family,
 )
-from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
-from rehearsal.simulator.planning.tables.value_types import shown
 
 _TABLE = "cluster.network"
-_TOPOLOGY = f"{_TABLE}.topology"
-_LINKLESS = 'topology = "switch" has no individual links'
-_STAR = f'set topology = "star" in [{_TABLE}] to address links by name'
+_TOPOLOGY_KEY = f"{_TABLE}.topology"
+_NO_LINKS_PROBLEM = 'topology = "switch" has no individual links'
+_USE_STAR_HINT = f'set topology = "star" in [{_TABLE}] to address links by name'
 
 
-def network_faults(cluster: ClusterSection) -> Iterator[Fault]:
-    """Faults in the graph between the nodes.
-
-    Args:
-        cluster: of valid devices and links.
-    """
+def check_network(cluster: ClusterSection) -> Iterator[PlanIssue]:
+    """Yield the issues of the inter-node graph; devices and links must be valid."""
     network = cluster.network
     if network is None:
         return
-    foreign = list(_foreign(network))
-    yield from foreign
+    foreign_issues = list(_check_foreign_parameters(network))
+    yield from foreign_issues
     if network.topology == "switch":
         for name in ("failed", "degraded"):
             if getattr(network, name):
                 key = f"{_TABLE}.{name}"
-                yield Fault(key, _LINKLESS, _STAR, involves=(_TOPOLOGY,))
+                yield PlanIssue(
+                    key, _NO_LINKS_PROBLEM, _USE_STAR_HINT, related_keys=(_TOPOLOGY_KEY,)
+                )
         if network.routing == "dimension-order" and cluster.node is not None:
             problem = 'dimension-order routing requires a torus or mesh, not a "switch"'
-            yield Fault(f"{_TABLE}.routing", problem, "remove it")
+            yield PlanIssue(f"{_TABLE}.routing", problem, "remove it")
         return
-    if foreign:
+    if foreign_issues:
         return
-    missing = list(_missing(cluster, network))
-    yield from missing
-    if missing:
+    missing_issues = list(_check_missing_parameters(cluster, network))
+    yield from missing_issues
+    if missing_issues:
         return
-    wrong = list(_sizes(cluster, network))
-    yield from wrong
-    if not wrong and cluster.nodes > 1:
-        yield from _graph_faults(cluster, network)
+    size_issues = list(_check_network_size(cluster, network))
+    yield from size_issues
+    if not size_issues and cluster.nodes > 1:
+        yield from _check_graph(cluster, network)
 
 
-def _takes(family: str) -> dict[str, Any]:
-    """Parameters of a family as a plan names them, with defaults."""
-    from rehearsal.topologies.graphs.families import parameters_of
+def _family_parameters(family: str) -> dict[str, Any]:
+    """Return the parameters of a topology family with their defaults, by plan key."""
+    from rehearsal.topologies.graphs.families import get_network_parameters
 
     if family == "switch":
         return {}
     parameters = {
-        RENAMED.get(name, name): default
-        for name, default in parameters_of(family).items()
-        if name not in FROM_CLUSTER
+        PLAN_KEY_BY_PARAMETER.get(name, name): default
+        for name, default in get_network_parameters(family).items()
+        if name not in CLUSTER_KEY_BY_PARAMETER
     }
     if family == "random":
         parameters["degree"] = None
     return parameters
 
 
-def _foreign(network: NetworkSection) -> Iterator[Fault]:
-    """Parameters that belong to other families."""
+def _check_foreign_parameters(network: NetworkSection) -> Iterator[PlanIssue]:
+    """Report parameters that belong to other topology families."""
     if network.probability is not None and network.degree is not None:
-        key, other = f"{_TABLE}.degree", f"{_TABLE}.probability"
+        key, probability_key = f"{_TABLE}.degree", f"{_TABLE}.probability"
         if network.topology == "random":
             problem = "probability and degree are both set"
-            yield Fault(key, problem, "remove one of them", involves=(other,))
+            yield PlanIssue(key, problem, "remove one of them", related_keys=(probability_key,))
             return
-    names = given(network)
-    if not names:
+    explicit_names = explicit_topology_parameters(network)
+    if not explicit_names:
         return
-    from rehearsal.topologies.graphs.families import FAMILIES
+    from rehearsal.topologies.graphs.families import NETWORK_FAMILIES
 
     family = network.topology
-    takes = _takes(family)
-    listed = ", ".join(takes) or "no parameters"
-    for name in names:
-        if name not in takes:
-            owners = [other for other in FAMILIES if name in _takes(other)]
-            problem = f"is a parameter of {' and '.join(owners)}, not of {family}"
-            remedy = f"{family} takes {listed}"
-            yield Fault(f"{_TABLE}.{name}", problem, remedy, involves=(_TOPOLOGY,))
+    accepted = _family_parameters(family)
+    accepted_text = ", ".join(accepted) or "no parameters"
+    for name in explicit_names:
+        if name not in accepted:
+            owner_families = [
+                other_family
+                for other_family in NETWORK_FAMILIES
+                if name in _family_parameters(other_family)
+            ]
+            problem = f"is a parameter of {' and '.join(owner_families)}, not of {family}"
+            hint = f"{family} takes {accepted_text}"
+            yield PlanIssue(f"{_TABLE}.{name}", problem, hint, related_keys=(_TOPOLOGY_KEY,))
 
 
-def _missing(cluster: ClusterSection, network: NetworkSection) -> Iterator[Fault]:
-    """Parameters that neither stand in the plan nor follow from the nodes."""
-    family = family_of(network)
-    have = completed(cluster, network)
-    for name, default in _takes(family).items():
-        follows = name == "hosts_per_leaf"  # from what is missing beside it
-        if default is Parameter.empty and name not in have and not follows:
-            yield Fault(
+def _check_missing_parameters(
+    cluster: ClusterSection, network: NetworkSection
+) -> Iterator[PlanIssue]:
+    """Report required parameters that are neither set nor derived."""
+    family = topology_family(network)
+    parameters = resolve_topology_parameters(cluster, network)
+    for name, default in _family_parameters(family).items():
+        is_derived = name == "hosts_per_leaf"  # from the other missing parameters
+        if default is Parameter.empty and name not in parameters and not is_derived:
+            yield PlanIssue(
                 f"{_TABLE}.{name}",
                 f"is required by the {family} topology",
-                f"add {suggestion(family, name, cluster.nodes)}",
-                involves=(_TOPOLOGY,),
+                f"add {suggest_parameter(family, name, cluster.nodes)}",
+                related_keys=(_TOPOLOGY_KEY,),
             )
 
 
-def _sizes(cluster: ClusterSection, network: NetworkSection) -> Iterator[Fault]:
-    """Faults where the parameters do not fit the nodes, or make too many."""
-    family, nodes = family_of(network), cluster.nodes
-    have = completed(cluster, network)
-    key = next((f"{_TABLE}.{name}" for name in given(network)), _TOPOLOGY)
-    involves = (*(f"{_TABLE}.{name}" for name in have), "cluster.nodes", _TOPOLOGY)
-    made = hosts_of(family, have)
-    if made is None:
-        devices = cluster.devices_per_node if family == "rail-optimized" else 1
-        hosts = nodes * devices
-    elif nodes == 1 and not given(network):
+def _check_network_size(cluster: ClusterSection, network: NetworkSection) -> Iterator[PlanIssue]:
+    """Check that the topology fits the nodes and is not too large."""
+    family, num_nodes = topology_family(network), cluster.nodes
+    parameters = resolve_topology_parameters(cluster, network)
+    key = next(
+        (f"{_TABLE}.{name}" for name in explicit_topology_parameters(network)), _TOPOLOGY_KEY
+    )
+    involves = (*(f"{_TABLE}.{name}" for name in parameters), "cluster.nodes", _TOPOLOGY_KEY)
+    host_count = count_hosts(family, parameters)
+    if host_count is None:
+        hosts_per_node = cluster.devices_per_node if family == "rail-optimized" else 1
+        num_hosts = num_nodes * hosts_per_node
+    elif num_nodes == 1 and not explicit_topology_parameters(network):
         return
     else:
-        hosts, text = made
-        if hosts < nodes or (hosts > nodes and family in EXACT):
-            plural = "node" if nodes == 1 else "nodes"
-            problem = f"{text} hosts, but the plan has {nodes} {plural}"
-            yield Fault(key, problem, _fitting(family, nodes, have), involves=involves)
+        num_hosts, formula = host_count
+        if num_hosts < num_nodes or (num_hosts > num_nodes and family in EXACT_SIZE_TOPOLOGIES):
+            noun = "node" if num_nodes == 1 else "nodes"
+            problem = f"{formula} hosts, but the plan has {num_nodes} {noun}"
+            yield PlanIssue(
+                key, problem, _suggest_size(family, num_nodes, parameters), related_keys=involves
+            )
             return
-    if hosts > MAX_HOSTS:
-        problem = f"the topology is too large: {hosts} hosts"
-        remedy = f"the limit is {MAX_HOSTS}"
-        yield Fault(key, problem, remedy, involves=involves)
-    elif (cables := cables_of(family, hosts, have)) > MAX_CABLES:
-        problem = f"the topology is too large: {family} with {hosts} hosts has up to {cables} links"
-        remedy = f"the limit is {MAX_CABLES}"
-        yield Fault(key, problem, remedy, involves=involves)
+    if num_hosts > MAX_HOSTS:
+        problem = f"the topology is too large: {num_hosts} hosts"
+        hint = f"the limit is {MAX_HOSTS}"
+        yield PlanIssue(key, problem, hint, related_keys=involves)
+    elif (num_cables := estimate_num_cables(family, num_hosts, parameters)) > MAX_CABLES:
+        problem = (
+            f"the topology is too large: {family} with {num_hosts} hosts has up to {num_cables}"
+            " links"
+        )
+        hint = f"the limit is {MAX_CABLES}"
+        yield PlanIssue(key, problem, hint, related_keys=involves)
 
 
-def _fitting(family: str, nodes: int, have: dict[str, Any]) -> str:
-    """Parameters that would make room for the nodes."""
+def _suggest_size(family: str, num_nodes: int, parameters: dict[str, Any]) -> str:
+    """Return a hint with parameters that fit `num_nodes` nodes."""
     match family:
         case "torus" | "mesh":
-            return f"try shape = {list(squarest(nodes))}"
+            return f"try shape = {list(most_square_grid(num_nodes))}"
         case "hypercube":
-            dimension = max(1, (nodes - 1).bit_length())
-            if 2**dimension == nodes:
+            dimension = max(1, (num_nodes - 1).bit_length())
+            if 2**dimension == num_nodes:
                 return f"try dimension = {dimension}"
             return f"a hypercube needs a power of two, so try nodes = {2**dimension}"
         case "fat-tree":
-            return f"try k = {smallest_fat_tree(nodes)}"
+            return f"try k = {smallest_fat_tree(num_nodes)}"
         case "leaf-spine":
-            return f"try hosts_per_leaf = {ceil(nodes / have['leaves'])}"
+            return f"try hosts_per_leaf = {ceil(num_nodes / parameters['leaves'])}"
         case "clos":
-            width = ceil(nodes / (have["pods"] * have["leaves_per_pod"]))
-            return f"try hosts_per_leaf = {width}"
+            hosts_per_leaf = ceil(num_nodes / (parameters["pods"] * parameters["leaves_per_pod"]))
+            return f"try hosts_per_leaf = {hosts_per_leaf}"
         case _:
-            values = balanced_dragonfly(nodes).items()
-            written = ", ".join(f"{name} = {value}" for name, value in values)
-            return f"try {written}"
+            values = balanced_dragonfly(num_nodes).items()
+            assignments = ", ".join(f"{name} = {value}" for name, value in values)
+            return f"try {assignments}"
 
 
-def _graph_faults(cluster: ClusterSection, network: NetworkSection) -> Iterator[Fault]:
-    """Faults that only the graph itself can tell."""
-    from rehearsal.simulator.planning.machine_graph import build_network, links_of, sheet_rates
+def _check_graph(cluster: ClusterSection, network: NetworkSection) -> Iterator[PlanIssue]:
+    """Build the graph and check its hosts, named links and routing."""
+    from rehearsal.simulator.planning.cluster_graph import (
+        build_network,
+        datasheet_bandwidths,
+        find_cable_links,
+    )
     from rehearsal.topologies.graphs.network import GraphError
-    from rehearsal.topologies.graphs.wiring import Wiring
+    from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 
     try:
-        graph = build_network(cluster, network, sheet_rates(cluster))
+        graph = build_network(cluster, network, datasheet_bandwidths(cluster))
     except GraphError as error:
-        yield _of_graph(error, network)
+        yield _graph_error_to_issue(error, network)
         return
     if graph.num_hosts < cluster.nodes:
         problem = f"has {graph.num_hosts} hosts, but the plan has {cluster.nodes} nodes"
-        yield Fault(f"{_TABLE}.file", problem, involves=("cluster.nodes", _TOPOLOGY))
+        yield PlanIssue(f"{_TABLE}.file", problem, related_keys=("cluster.nodes", _TOPOLOGY_KEY))
     cables = [
-        *((f"failed[{n}]", ends) for n, ends in enumerate(network.failed)),
-        *((f"degraded[{n}].link", d.link) for n, d in enumerate(network.degraded)),
+        *((f"failed[{index}]", endpoints) for index, endpoints in enumerate(network.failed)),
+        *(
+            (f"degraded[{index}].link", degraded.link)
+            for index, degraded in enumerate(network.degraded)
+        ),
     ]
-    for name, ends in cables:
+    for name, endpoints in cables:
         try:
-            links_of(graph, ends)
+            find_cable_links(graph, endpoints)
         except GraphError as error:
-            yield said(f"{_TABLE}.{name}", error, (_TOPOLOGY,))
+            yield issue_from_error(f"{_TABLE}.{name}", error, (_TOPOLOGY_KEY,))
     try:
         if network.routing:
-            Wiring(network=graph, paths=network.routing)
+            RoutedNetwork(network=graph, paths=network.routing)
     except GraphError as error:
-        yield said(f"{_TABLE}.routing", error, (_TOPOLOGY,))
+        yield issue_from_error(f"{_TABLE}.routing", error, (_TOPOLOGY_KEY,))
 
 
-def _of_graph(error: Exception, network: NetworkSection) -> Fault:
-    """Fault of a graph that cannot be built, at the parameter it names."""
-    keys = {name: f"{_TABLE}.{name}" for name in given(network)}
+def _graph_error_to_issue(error: Exception, network: NetworkSection) -> PlanIssue:
+    """Attribute a graph error to the plan key that its message mentions."""
+    keys = {name: f"{_TABLE}.{name}" for name in explicit_topology_parameters(network)}
     if network.file is not None:
-        # Where it was looked for is the plan's folder; its name is enough.
-        name = shown(Path(network.file).name)
+        # The path is relative to the plan's folder, so the file name is enough.
+        name = format_value(Path(network.file).name)
         text = str(error).replace(network.file, name)
-        return said(keys["file"], ValueError(text), (_TOPOLOGY,))
-    keys |= {name: key for name, key in FROM_CLUSTER.items() if key != "cluster.fabric"}
-    named = [key for name, key in keys.items() if re.search(rf"\b{name}\b", str(error))]
-    involves = tuple(dict.fromkeys((*named, "cluster.nodes", _TOPOLOGY)))
-    return said(named[0] if named else _TOPOLOGY, error, involves)
+        return issue_from_error(keys["file"], ValueError(text), (_TOPOLOGY_KEY,))
+    keys |= {name: key for name, key in CLUSTER_KEY_BY_PARAMETER.items() if key != "cluster.fabric"}
+    mentioned_keys = [key for name, key in keys.items() if re.search(rf"\b{name}\b", str(error))]
+    involves = tuple(dict.fromkeys((*mentioned_keys, "cluster.nodes", _TOPOLOGY_KEY)))
+    return issue_from_error(mentioned_keys[0] if mentioned_keys else _TOPOLOGY_KEY, error, involves)
 
 
-def said(key: str, error: Exception, involves: Iterable[str] = ()) -> Fault:
-    """A fault from a message `problem; remedy`."""
-    problem, _, remedy = str(error).partition("; ")
-    return Fault(key, problem, remedy, involves=tuple(involves))
+def issue_from_error(key: str, error: Exception, involves: Iterable[str] = ()) -> PlanIssue:
+    """Convert an error with a message of the form `problem; hint` to an issue."""
+    problem, _, hint = str(error).partition("; ")
+    return PlanIssue(key, problem, hint, related_keys=tuple(involves))
 
 
 def num_network_nodes(cluster: ClusterSection) -> int:
-    """Hosts of a valid network, or its servers on rails [1]."""
+    """Return the number of nodes that a valid network can hold."""
     network = cluster.network
     if network is None or network.topology == "switch" or cluster.nodes == 1:
         return cluster.nodes
-    from rehearsal.simulator.planning.machine_graph import build_network, sheet_rates
+    from rehearsal.simulator.planning.cluster_graph import build_network, datasheet_bandwidths
 
-    hosts = build_network(cluster, network, sheet_rates(cluster)).num_hosts
-    is_rails = network.topology == "rail-optimized"
-    return hosts // (cluster.devices_per_node if is_rails else 1)
+    num_hosts = build_network(cluster, network, datasheet_bandwidths(cluster)).num_hosts
+    is_rail_optimized = network.topology == "rail-optimized"
+    return num_hosts // (cluster.devices_per_node if is_rail_optimized else 1)

@@ -1,4 +1,4 @@
-"""Validates the intra-node topology and the ring order."""
+"""Validate the intra-node topology, its `topology_file` and the ring order."""
 
 # ruff: noqa: PLC0415 - a plan on a switch loads no graphs
 
@@ -7,22 +7,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 from inspect import Parameter
 
-from rehearsal.simulator.errors import Fault
-from rehearsal.simulator.planning.rules.network import said
+from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.planning.rules.network import issue_from_error
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.value_types import shown
+from rehearsal.simulator.planning.tables.value_types import format_value
 
 _TABLE = "cluster.node"
-_TOPOLOGY = f"{_TABLE}.topology"
-_RAILS = "cluster.network.topology"
+_TOPOLOGY_KEY = f"{_TABLE}.topology"
+_NETWORK_TOPOLOGY_KEY = "cluster.network.topology"
 
 
-def node_faults(cluster: ClusterSection) -> Iterator[Fault]:
-    """Faults in the graph inside a node.
-
-    Args:
-        cluster: of valid devices and links.
-    """
+def check_node_topology(cluster: ClusterSection) -> Iterator[PlanIssue]:
+    """Yield the issues of the intra-node graph; devices and links must be valid."""
     node = cluster.node
     if node is None:
         return
@@ -31,82 +27,93 @@ def node_faults(cluster: ClusterSection) -> Iterator[Fault]:
             "cannot be combined with a rail-optimized network, which models each node as one switch"
         )
         key = "cluster.topology_file" if cluster.topology_file else _TABLE
-        yield Fault(key, problem, "remove it", involves=(_RAILS,))
+        yield PlanIssue(key, problem, "remove it", related_keys=(_NETWORK_TOPOLOGY_KEY,))
         return
     if cluster.topology_file is not None:
-        yield from _inside_faults(cluster)
+        yield from _check_node_graph(cluster)
         return
-    names = [n for n in type(node).model_fields if getattr(node, n) is not None]
-    if names == ["topology"] and node.topology == "switch":
+    explicit_names = [
+        field_name
+        for field_name in type(node).model_fields
+        if getattr(node, field_name) is not None
+    ]
+    if explicit_names == ["topology"] and node.topology == "switch":
         return
-    from rehearsal.topologies.graphs.families import NODES, node_parameters_of
+    from rehearsal.topologies.graphs.families import NODE_FAMILIES, get_node_parameters
 
-    takes = {
-        kind: {name.removesuffix("_bandwidth"): d for name, d in known.items()}
-        for kind, known in ((kind, node_parameters_of(kind)) for kind in NODES)
+    parameters_by_topology = {
+        topology: {name.removesuffix("_bandwidth"): default for name, default in parameters.items()}
+        for topology, parameters in (
+            (topology, get_node_parameters(topology)) for topology in NODE_FAMILIES
+        )
     }
-    mine = takes[node.topology]
-    foreign = [name for name in names if name not in mine and name != "topology"]
-    for name in foreign:
-        owners = [kind for kind in NODES if name in takes[kind]]
-        listed = [name for name in mine if name in type(node).model_fields]
-        problem = f"is a parameter of {' and '.join(owners)}, not of {node.topology}"
-        remedy = f"{node.topology} takes {', '.join(listed)}"
-        yield Fault(f"{_TABLE}.{name}", problem, remedy, involves=(_TOPOLOGY,))
-    if mine.get("pcie") is Parameter.empty and node.pcie is None:
+    accepted = parameters_by_topology[node.topology]
+    foreign_names = [name for name in explicit_names if name not in accepted and name != "topology"]
+    for name in foreign_names:
+        owner_topologies = [
+            topology for topology in NODE_FAMILIES if name in parameters_by_topology[topology]
+        ]
+        accepted_keys = [name for name in accepted if name in type(node).model_fields]
+        problem = f"is a parameter of {' and '.join(owner_topologies)}, not of {node.topology}"
+        hint = f"{node.topology} takes {', '.join(accepted_keys)}"
+        yield PlanIssue(f"{_TABLE}.{name}", problem, hint, related_keys=(_TOPOLOGY_KEY,))
+    if accepted.get("pcie") is Parameter.empty and node.pcie is None:
         problem = f"is required, because GPUs in a {node.topology} node reach the NICs over PCIe"
-        remedy = 'add pcie = "pcie-3-x16"'
-        involves = (_TOPOLOGY,)
-        yield Fault(f"{_TABLE}.pcie", problem, remedy, involves=involves)
-    elif not foreign:
-        yield from _inside_faults(cluster)
+        hint = 'add pcie = "pcie-3-x16"'
+        involves = (_TOPOLOGY_KEY,)
+        yield PlanIssue(f"{_TABLE}.pcie", problem, hint, related_keys=involves)
+    elif not foreign_names:
+        yield from _check_node_graph(cluster)
 
 
-def _inside_faults(cluster: ClusterSection) -> Iterator[Fault]:
-    from rehearsal.simulator.planning.machine_graph import build_inside
+def _check_node_graph(cluster: ClusterSection) -> Iterator[PlanIssue]:
+    from rehearsal.simulator.planning.cluster_graph import build_datasheet_node
     from rehearsal.topologies.graphs.network import GraphError
 
     try:
-        build_inside(cluster)
+        build_datasheet_node(cluster)
     except GraphError as error:
         involves = ("cluster.devices_per_node",)
-        yield said(_TOPOLOGY, error, involves)
+        yield issue_from_error(_TOPOLOGY_KEY, error, involves)
 
 
-def order_faults(
-    order: str | tuple[int, ...], nodes: int, table: str = "synchronization"
-) -> Iterator[Fault]:
-    """Nodes that a ring's order has twice, too many or too few of.
+def check_ring_order(
+    order: str | tuple[int, ...], num_nodes: int, table: str = "synchronization"
+) -> Iterator[PlanIssue]:
+    """Report duplicate, out-of-range and missing nodes in an explicit ring order.
 
     Args:
-        order: of the plan.
-        nodes: in the cluster [1].
-        table: where it stands.
+        table: The plan table that holds `ring_order`.
     """
     if isinstance(order, str):
         return
     key, involves = f"{table}.ring_order", ("cluster.nodes",)
     seen: set[int] = set()
-    twice = {node for node in order if node in seen or seen.add(node)}  # type: ignore[func-returns-value]
-    beyond = sorted(node for node in seen if node >= nodes)
-    if twice:
-        yield Fault(key, f"lists {_nodes(sorted(twice))} twice", "list each node once")
-    if beyond:
-        remedy = f"node indices are 0 to {nodes - 1}"
-        problem = f"there is no {_nodes(beyond)}"
-        yield Fault(key, problem, remedy, involves=involves)
-    num_missing = nodes - len(seen) + len(beyond)
+    # `set.add` returns None, so a first occurrence is recorded but not selected.
+    duplicates = {node for node in order if node in seen or seen.add(node)}  # type: ignore[func-returns-value]
+    out_of_range = sorted(node for node in seen if node >= num_nodes)
+    if duplicates:
+        yield PlanIssue(
+            key, f"lists {_format_nodes(sorted(duplicates))} twice", "list each node once"
+        )
+    if out_of_range:
+        hint = f"node indices are 0 to {num_nodes - 1}"
+        problem = f"there is no {_format_nodes(out_of_range)}"
+        yield PlanIssue(key, problem, hint, related_keys=involves)
+    num_missing = num_nodes - len(seen) + len(out_of_range)
     if num_missing:
-        first = [n for n in range(min(nodes, len(seen) + 8)) if n not in seen]
-        problem = f"omits {_nodes(first, num_missing)}"
-        remedy = f"list all {nodes} nodes of the cluster"
-        yield Fault(key, problem, remedy, involves=involves)
+        first_missing = [
+            index for index in range(min(num_nodes, len(seen) + 8)) if index not in seen
+        ]
+        problem = f"omits {_format_nodes(first_missing, num_missing)}"
+        hint = f"list all {num_nodes} nodes of the cluster"
+        yield PlanIssue(key, problem, hint, related_keys=involves)
 
 
-def _nodes(numbers: list[int], count: int | None = None) -> str:
-    """`node 3`, or `nodes 3, 4 and 12 more`."""
-    count = count or len(numbers)
-    shown_ones = numbers[:4]
-    text = ", ".join(shown(number) for number in shown_ones)
-    more = f" and {count - len(shown_ones)} more" if count > len(shown_ones) else ""
-    return f"node{'s' * (count > 1)} {text}{more}"
+def _format_nodes(indices: list[int], count: int | None = None) -> str:
+    """Format node indices as `node 3` or `nodes 3, 4 and 12 more`."""
+    count = count or len(indices)
+    listed = indices[:4]
+    text = ", ".join(format_value(index) for index in listed)
+    suffix = f" and {count - len(listed)} more" if count > len(listed) else ""
+    return f"node{'s' * (count > 1)} {text}{suffix}"

@@ -1,4 +1,4 @@
-"""Validates the pipeline schedule, micro-batch count and stage sizes."""
+"""Validate the pipeline schedule, micro-batch count and stage sizes."""
 
 from __future__ import annotations
 
@@ -6,209 +6,228 @@ from collections.abc import Iterator
 from math import gcd
 
 from rehearsal.models.model import Model
-from rehearsal.models.multi_token import num_mtp_layers
-from rehearsal.simulator.errors import Fault
-from rehearsal.simulator.planning.rules.splits import nearest_divisor, quotient
+from rehearsal.models.multi_token_prediction import num_mtp_layers
+from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.planning.rules.parallel_sizes import nearest_divisor, quotient_or_zero
 from rehearsal.simulator.planning.tables.index import (
     BatchSection,
     ParallelismSection,
     SynchronizationSection,
     TrainingSection,
 )
-from rehearsal.simulator.primitives.schedules.table import SCHEDULES, Shape, can_pair
+from rehearsal.simulator.primitives.schedules.registry import (
+    SCHEDULES,
+    ScheduleConfig,
+    can_overlap_passes,
+)
 
-# Of one step: beyond this, predictions take hours and say nothing more.
-_MAX_ACTIONS = 1_048_576
+# Larger steps take hours to simulate and give no further insight.
+_MAX_PASSES_PER_STEP = 1_048_576
 
 
-def schedule_faults(parallelism: ParallelismSection) -> Iterator[Fault]:
-    """Faults where the pipeline schedule, or sequence parallelism, lacks something."""
-    chunks, schedule = parallelism.virtual_stages, parallelism.schedule
+def check_schedule(parallelism: ParallelismSection) -> Iterator[PlanIssue]:
+    """Check the prerequisites of the pipeline schedule and of sequence parallelism."""
+    num_virtual_stages, schedule = parallelism.virtual_stages, parallelism.schedule
     is_interleaved = schedule == "interleaved"
     involves = ("parallelism.schedule",)
     key = "parallelism.virtual_stages"
-    if chunks > 1 and not is_interleaved:
+    if num_virtual_stages > 1 and not is_interleaved:
         problem = (
-            f"{chunks} virtual stages require the interleaved schedule, but schedule is"
+            f"{num_virtual_stages} virtual stages require the interleaved schedule, but schedule is"
             f' "{schedule}"'
         )
-        remedy = 'set schedule = "interleaved", or remove virtual_stages'
-        yield Fault(key, problem, remedy, involves=involves)
-    if is_interleaved and chunks < 2:
-        problem = f"the interleaved schedule requires at least 2 virtual stages, got {chunks}"
-        yield Fault(key, problem, "add virtual_stages = 2", involves=involves)
+        hint = 'set schedule = "interleaved", or remove virtual_stages'
+        yield PlanIssue(key, problem, hint, related_keys=involves)
+    if is_interleaved and num_virtual_stages < 2:
+        problem = (
+            f"the interleaved schedule requires at least 2 virtual stages, got {num_virtual_stages}"
+        )
+        yield PlanIssue(key, problem, "add virtual_stages = 2", related_keys=involves)
     if is_interleaved and parallelism.pipeline < 2:
         problem = "the interleaved schedule requires a PP size of at least 2, got 1"
-        yield Fault("parallelism.pipeline", problem, involves=involves)
+        yield PlanIssue("parallelism.pipeline", problem, related_keys=involves)
     if parallelism.sequence and parallelism.tensor < 2:
         problem = "sequence parallelism requires tensor parallelism, but tensor = 1"
-        remedy = "increase tensor, or remove sequence"
-        yield Fault("parallelism.sequence", problem, remedy)
+        hint = "increase tensor, or remove sequence"
+        yield PlanIssue("parallelism.sequence", problem, hint)
     if parallelism.async_tensor and not parallelism.sequence:
         problem = "asynchronous tensor parallelism requires sequence parallelism"
         involves = ("parallelism.sequence",)
-        remedy = "add sequence = true, or remove async_tensor"
-        yield Fault("parallelism.async_tensor", problem, remedy, involves=involves)
-    if parallelism.overlap_passes and not can_pair(schedule, parallelism.pipeline):
-        able = sorted(n for n in SCHEDULES if can_pair(n, parallelism.pipeline))
+        hint = "add sequence = true, or remove async_tensor"
+        yield PlanIssue("parallelism.async_tensor", problem, hint, related_keys=involves)
+    if parallelism.overlap_passes and not can_overlap_passes(schedule, parallelism.pipeline):
+        pairing_schedules = sorted(
+            name for name in SCHEDULES if can_overlap_passes(name, parallelism.pipeline)
+        )
         problem = f"the {schedule} schedule cannot overlap a forward with a backward pass"
-        remedy = f"schedules that can: {', '.join(able)}"
+        hint = f"schedules that can: {', '.join(pairing_schedules)}"
         involves = ("parallelism.schedule",)
-        yield Fault("parallelism.overlap_passes", problem, remedy, involves=involves)
+        yield PlanIssue("parallelism.overlap_passes", problem, hint, related_keys=involves)
 
 
-def sending_faults(parallelism: ParallelismSection, training: TrainingSection) -> Iterator[Fault]:
-    """Fault if tensor ranks cannot send what `scatter_sends` says."""
+def check_scatter_sends(
+    parallelism: ParallelismSection, training: TrainingSection
+) -> Iterator[PlanIssue]:
+    """Check `scatter_sends` against sequence parallelism and the framework."""
     key, is_scattered = "parallelism.scatter_sends", parallelism.scatter_sends
     if parallelism.sequence and is_scattered is False:
         problem = (
             "cannot be false with sequence parallelism, where each TP rank holds only"
             " its slice of an activation"
         )
-        remedy = "remove scatter_sends or sequence"
-        yield Fault(key, problem, remedy, involves=("parallelism.sequence",))
+        hint = "remove scatter_sends or sequence"
+        yield PlanIssue(key, problem, hint, related_keys=("parallelism.sequence",))
     if training.framework == "torch" and is_scattered and not parallelism.sequence:
         problem = 'PyTorch pipelines (framework = "torch") always send full activations'
-        remedy = "remove scatter_sends or training.framework"
-        yield Fault(key, problem, remedy, involves=("training.framework",))
+        hint = "remove scatter_sends or training.framework"
+        yield PlanIssue(key, problem, hint, related_keys=("training.framework",))
 
 
-def neighbour_faults(
+def check_rank_order(
     parallelism: ParallelismSection, synchronization: SynchronizationSection | None
-) -> Iterator[Fault]:
-    """Faults where the replicas of a stage have to be neighbours."""
+) -> Iterator[PlanIssue]:
+    """Report features that need the DP ranks of a stage to be consecutive."""
     if parallelism.order == "tensor-data-pipeline":
         return
-    key, remedy = "parallelism.order", "remove order"
+    key, hint = "parallelism.order", "remove order"
     for name in ("context", "expert"):
-        if (degree := getattr(parallelism, name)) > 1:
+        if (size := getattr(parallelism, name)) > 1:
             problem = (
                 f"rank order {parallelism.order} does not support context or expert"
-                f" parallelism, but {name} = {degree}"
+                f" parallelism, but {name} = {size}"
             )
-            yield Fault(key, problem, remedy, involves=(f"parallelism.{name}",))
+            yield PlanIssue(key, problem, hint, related_keys=(f"parallelism.{name}",))
     if synchronization and not synchronization.spec.reduces_in_step:
         problem = (
             f"rank order {parallelism.order} requires the all-reduce scheme, got"
             f" {synchronization.scheme}"
         )
-        yield Fault(key, problem, remedy, involves=("synchronization.scheme",))
+        yield PlanIssue(key, problem, hint, related_keys=("synchronization.scheme",))
     if synchronization and synchronization.compression_between_nodes:
         problem = (
             f"rank order {parallelism.order} leaves too few data-parallel ranks per"
             " node for compression_between_nodes"
         )
         involves = ("synchronization.compression_between_nodes",)
-        yield Fault(key, problem, remedy, involves=involves)
+        yield PlanIssue(key, problem, hint, related_keys=involves)
 
 
-def batch_faults(
-    batch: BatchSection, parallelism: ParallelismSection, data: int
-) -> Iterator[Fault]:
-    """Faults if the batch does not divide into micro-batches, or into too many."""
-    samples, portion = batch.global_, batch.micro * data
+def check_batch(
+    batch: BatchSection, parallelism: ParallelismSection, dp_size: int
+) -> Iterator[PlanIssue]:
+    """Check that the batch splits into a valid number of micro-batches."""
+    global_batch_size, samples_per_round = batch.global_, batch.micro * dp_size
     key = "batch.global"
     involves = ("batch.micro", "parallelism.data")
-    count, rest = divmod(samples, portion)
-    product = f"{samples} / (micro-batch size {batch.micro} x DP {data})"
-    if rest:
+    num_microbatches, remainder = divmod(global_batch_size, samples_per_round)
+    formula = f"{global_batch_size} / (micro-batch size {batch.micro} x DP {dp_size})"
+    if remainder:
         problem = (
-            f"the number of micro-batches must be an integer, but {product} ="
-            f" {samples / portion:.4g}"
+            f"the number of micro-batches must be an integer, but {formula} ="
+            f" {global_batch_size / samples_per_round:.4g}"
         )
-        remedy = f"try global = {(count + 1) * portion}"
-        yield Fault(key, problem, remedy, involves=involves)
+        hint = f"try global = {(num_microbatches + 1) * samples_per_round}"
+        yield PlanIssue(key, problem, hint, related_keys=involves)
         return
-    pipeline = parallelism.pipeline
-    if parallelism.schedule == "interleaved" and count % pipeline:
-        nearest = -(-count // pipeline) * pipeline
-        yield Fault(
+    pp_size = parallelism.pipeline
+    if parallelism.schedule == "interleaved" and num_microbatches % pp_size:
+        rounded_up = -(-num_microbatches // pp_size) * pp_size
+        yield PlanIssue(
             key,
             (
                 "the interleaved schedule requires the number of micro-batches,"
-                f" {product} = {count}, to be divisible by PP size {pipeline}"
+                f" {formula} = {num_microbatches}, to be divisible by PP size {pp_size}"
             ),
-            f"try global = {nearest * portion}",
-            involves=(*involves, "parallelism.pipeline"),
+            f"try global = {rounded_up * samples_per_round}",
+            related_keys=(*involves, "parallelism.pipeline"),
         )
-    yield from _shape_faults(parallelism, count, key)
-    stages = parallelism.num_stages
-    if count * stages > _MAX_ACTIONS:
+    yield from _check_schedule_shape(parallelism, num_microbatches, key)
+    num_stages = parallelism.num_stages
+    if num_microbatches * num_stages > _MAX_PASSES_PER_STEP:
         problem = (
-            f"the step is too large to simulate: {count} micro-batches x {stages}"
-            f" stages = {count * stages} passes"
+            f"the step is too large to simulate: {num_microbatches} micro-batches x {num_stages}"
+            f" stages = {num_microbatches * num_stages} passes"
         )
-        remedy = f"the limit is {_MAX_ACTIONS}, so increase batch.micro"
-        yield Fault(key, problem, remedy, involves=involves)
+        hint = f"the limit is {_MAX_PASSES_PER_STEP}, so increase batch.micro"
+        yield PlanIssue(key, problem, hint, related_keys=involves)
 
 
-def _shape_faults(parallelism: ParallelismSection, count: int, key: str) -> Iterator[Fault]:
-    """Faults where micro-batches do not suit a schedule but the interleaved one."""
+def _check_schedule_shape(
+    parallelism: ParallelismSection, num_microbatches: int, key: str
+) -> Iterator[PlanIssue]:
+    """Check the micro-batch count against any schedule but the interleaved one."""
     name = parallelism.schedule
-    shape = Shape(parallelism.pipeline, count, parallelism.virtual_stages)
-    problem = SCHEDULES[name].allows(shape)
+    shape = ScheduleConfig(parallelism.pipeline, num_microbatches, parallelism.virtual_stages)
+    problem = SCHEDULES[name].validate(shape)
     if problem and name != "interleaved":
-        problem = f"the {name} schedule {problem}, got {count} micro-batches"
-        remedy = "change batch.global or batch.micro, or use another schedule, such as zb-h1"
+        problem = f"the {name} schedule {problem}, got {num_microbatches} micro-batches"
+        hint = "change batch.global or batch.micro, or use another schedule, such as zb-h1"
         involves = ("parallelism.schedule", "parallelism.pipeline", "batch.micro")
-        yield Fault(key, problem, remedy, involves=involves)
+        yield PlanIssue(key, problem, hint, related_keys=involves)
 
 
-def stage_faults(
-    parallelism: ParallelismSection, model: Model, devices: int | None
-) -> Iterator[Fault]:
-    """Faults if the blocks do not divide over the stages."""
-    blocks, stages = model.num_blocks, parallelism.num_stages
+def check_stages(
+    parallelism: ParallelismSection, model: Model, num_devices: int | None
+) -> Iterator[PlanIssue]:
+    """Check that the model's blocks can be partitioned into the pipeline stages."""
+    num_blocks, num_stages = model.num_blocks, parallelism.num_stages
     if parallelism.stages is not None:
-        yield from _given_stage_faults(parallelism, parallelism.stages, model)
+        yield from _check_explicit_stages(parallelism, parallelism.stages, model)
         return
-    if (parallelism.balance == "time" or model.is_captured) and blocks >= stages:
+    if (parallelism.balance == "time" or model.is_captured) and num_blocks >= num_stages:
         return
-    blocks -= num_mtp_layers(model)
-    if blocks % stages == 0:
+    num_blocks -= num_mtp_layers(model)
+    if num_blocks % num_stages == 0:
         return
-    pipeline, chunks = parallelism.pipeline, stages // parallelism.pipeline
-    split = f"PP {pipeline}" + (f" x {chunks} virtual stages" if chunks > 1 else "")
-    problem = f"the {blocks} layers of {model.name} are not divisible by {split}"
-    if blocks % chunks == 0:
-        both = gcd(blocks // chunks, quotient(devices, parallelism.tensor * parallelism.context))
-        remedy = f"try pipeline = {nearest_divisor(both, pipeline)}"
-        if blocks >= stages:
-            remedy += ', or balance = "time"'
-    else:
-        remedy = (
-            f"virtual_stages must also divide {blocks}, unless parallelism.stages"
-            f" lists the layer counts of all {stages} stages"
+    pp_size, num_virtual_stages = parallelism.pipeline, num_stages // parallelism.pipeline
+    layout_text = f"PP {pp_size}" + (
+        f" x {num_virtual_stages} virtual stages" if num_virtual_stages > 1 else ""
+    )
+    problem = f"the {num_blocks} layers of {model.name} are not divisible by {layout_text}"
+    if num_blocks % num_virtual_stages == 0:
+        common_divisor = gcd(
+            num_blocks // num_virtual_stages,
+            quotient_or_zero(num_devices, parallelism.tensor * parallelism.context),
         )
-    yield Fault(
+        hint = f"try pipeline = {nearest_divisor(common_divisor, pp_size)}"
+        if num_blocks >= num_stages:
+            hint += ', or balance = "time"'
+    else:
+        hint = (
+            f"virtual_stages must also divide {num_blocks}, unless parallelism.stages"
+            f" lists the layer counts of all {num_stages} stages"
+        )
+    yield PlanIssue(
         "parallelism.pipeline",
-        f"{problem} ({blocks / stages:.4g} layers per stage)",
-        remedy,
-        involves=("parallelism.virtual_stages", "model.layers", "model.name"),
+        f"{problem} ({num_blocks / num_stages:.4g} layers per stage)",
+        hint,
+        related_keys=("parallelism.virtual_stages", "model.layers", "model.name"),
     )
 
 
-def _given_stage_faults(
-    parallelism: ParallelismSection, sizes: tuple[int, ...], model: Model
-) -> Iterator[Fault]:
-    """Faults in stages whose blocks the plan counts."""
-    key, stages = "parallelism.stages", parallelism.num_stages
+def _check_explicit_stages(
+    parallelism: ParallelismSection, blocks_per_stage: tuple[int, ...], model: Model
+) -> Iterator[PlanIssue]:
+    """Check the block counts in `parallelism.stages`."""
+    key, num_stages = "parallelism.stages", parallelism.num_stages
     if parallelism.balance != "layers":
-        yield Fault(
+        yield PlanIssue(
             key,
             'cannot be combined with balance = "time", which chooses the stages itself',
             "remove one of them",
         )
-    if len(sizes) != stages:
-        problem = f"has {len(sizes)} entries, but there are {stages} stages"
-        yield Fault(key, problem, involves=("parallelism.pipeline",))
+    if len(blocks_per_stage) != num_stages:
+        problem = f"has {len(blocks_per_stage)} entries, but there are {num_stages} stages"
+        yield PlanIssue(key, problem, related_keys=("parallelism.pipeline",))
         return
-    if model.num_blocks - sum(sizes) not in {0, num_mtp_layers(model)}:
-        problem = f"sums to {sum(sizes)} layers, but {model.name} has {model.num_blocks}"
-        yield Fault(key, problem, involves=("model.layers", "model.name"))
+    if model.num_blocks - sum(blocks_per_stage) not in {0, num_mtp_layers(model)}:
+        problem = f"sums to {sum(blocks_per_stage)} layers, but {model.name} has {model.num_blocks}"
+        yield PlanIssue(key, problem, related_keys=("model.layers", "model.name"))
     roles = {layer.role for layer in model.layers}
     may_be_empty = {0} if "embedding" in roles else set()
-    may_be_empty |= {stages - 1} if "head" in roles else set()
-    empty = [i for i, size in enumerate(sizes) if size == 0 and i not in may_be_empty]
-    if empty:
-        yield Fault(key, f"stage {empty[0]} would have no layers")
+    may_be_empty |= {num_stages - 1} if "head" in roles else set()
+    empty_stages = [
+        i for i, size in enumerate(blocks_per_stage) if size == 0 and i not in may_be_empty
+    ]
+    if empty_stages:
+        yield PlanIssue(key, f"stage {empty_stages[0]} would have no layers")

@@ -1,43 +1,45 @@
-"""Validates `[run]`."""
+"""Validate `[run]`."""
 
 from __future__ import annotations
 
 import difflib
 from collections.abc import Iterator
 
-from rehearsal.simulator.errors import Fault
+from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.tables.index import RunSection
-from rehearsal.simulator.planning.tables.value_types import shown
-from rehearsal.topologies.rates import region_names
+from rehearsal.simulator.planning.tables.value_types import format_value
+from rehearsal.topologies.price_and_carbon import region_names
 
-LENGTHS = ("tokens", "samples", "epochs", "steps")
+RUN_LENGTH_KEYS = ("tokens", "samples", "epochs", "steps")
 """Keys that say how long a run is, of which it takes one."""
 
 
-def run_faults(run: RunSection) -> Iterator[Fault]:
-    """Faults in the length of a run, and in what its electricity is."""
-    given = [name for name in LENGTHS if getattr(run, name) is not None]
-    if not given:
-        remedy = f"add one of {', '.join(LENGTHS)}"
-        yield Fault("run", "the length of the run is not set", remedy)
-    if len(given) > 1:
-        first, *others = (f"run.{name}" for name in given)
-        problem = f"cannot be combined with {' and '.join(others)}, which also sets the run length"
-        yield Fault(first, problem, "remove one of them", involves=tuple(others))
+def check_run(run: RunSection) -> Iterator[PlanIssue]:
+    """Yield the issues of the run length and the electricity region."""
+    length_keys = [name for name in RUN_LENGTH_KEYS if getattr(run, name) is not None]
+    if not length_keys:
+        hint = f"add one of {', '.join(RUN_LENGTH_KEYS)}"
+        yield PlanIssue("run", "the length of the run is not set", hint)
+    if len(length_keys) > 1:
+        first_key, *other_keys = (f"run.{name}" for name in length_keys)
+        problem = (
+            f"cannot be combined with {' and '.join(other_keys)}, which also sets the run length"
+        )
+        yield PlanIssue(first_key, problem, "remove one of them", related_keys=tuple(other_keys))
     if run.epochs is not None and run.dataset is None:
-        remedy = "add run.dataset, the number of samples per epoch"
-        yield Fault("run.epochs", "requires the dataset size", remedy)
+        hint = "add run.dataset, the number of samples per epoch"
+        yield PlanIssue("run.epochs", "requires the dataset size", hint)
     if run.region is not None:
-        yield from _region_faults(run, run.region)
+        yield from _check_region(run, run.region)
 
 
-def _region_faults(run: RunSection, region: str) -> Iterator[Fault]:
+def _check_region(run: RunSection, region: str) -> Iterator[PlanIssue]:
     if run.carbon_intensity is not None:
         problem = "cannot be combined with run.carbon_intensity"
-        others = ("run.carbon_intensity",)
-        yield Fault("run.region", problem, "remove one of them", involves=others)
+        involves = ("run.carbon_intensity",)
+        yield PlanIssue("run.region", problem, "remove one of them", related_keys=involves)
     if region not in region_names():
-        near = difflib.get_close_matches(region.lower(), region_names(), n=1)
-        guess = f"did you mean '{near[0]}'? " if near else ""
-        remedy = f"{guess}allowed: `simulate list regions`, or set carbon_intensity"
-        yield Fault("run.region", f"unknown region {shown(region)}", remedy)
+        close_matches = difflib.get_close_matches(region.lower(), region_names(), n=1)
+        suggestion = f"did you mean '{close_matches[0]}'? " if close_matches else ""
+        hint = f"{suggestion}allowed: `simulate list regions`, or set carbon_intensity"
+        yield PlanIssue("run.region", f"unknown region {format_value(region)}", hint)

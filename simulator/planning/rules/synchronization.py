@@ -1,13 +1,13 @@
-"""Validates the settings of each synchronization scheme."""
+"""Validate the settings of each synchronization scheme."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
 from rehearsal.models.model import Model
-from rehearsal.simulator.cost_models.collectives.table import TABLE
-from rehearsal.simulator.errors import Fault
-from rehearsal.simulator.planning.hardware import build_cluster
+from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.planning.cluster_builder import build_cluster
 from rehearsal.simulator.planning.tables.index import (
     BatchSection,
     ClusterSection,
@@ -15,271 +15,284 @@ from rehearsal.simulator.planning.tables.index import (
     StageTimesSection,
     SynchronizationSection,
 )
-from rehearsal.simulator.planning.tables.schemes import schemes_with
+from rehearsal.simulator.planning.tables.schemes import schemes_accepting
 
-_SCHEME = "synchronization.scheme"
-_WORKERS = "synchronization.workers"
-_SPLITS = tuple(f"parallelism.{name}" for name in ("tensor", "pipeline", "context"))
-_OF_SERVERS = ("servers", "dedicated_servers", "server_device", "whole_variables")
-_SOCKETS = ("qpi", "upi")  # links that keep the caches of processors coherent
+_SCHEME_KEY = "synchronization.scheme"
+_WORKERS_KEY = "synchronization.workers"
+_MODEL_PARALLEL_KEYS = tuple(f"parallelism.{name}" for name in ("tensor", "pipeline", "context"))
+_SERVER_KEYS = ("servers", "dedicated_servers", "server_device", "whole_variables")
+_SOCKET_LINKS = ("qpi", "upi")  # cache-coherent links between CPU sockets
 
 
-def scheme_faults(synchronization: SynchronizationSection) -> Iterator[Fault]:
-    """Faults in keys that only other schemes have."""
+def check_scheme_keys(synchronization: SynchronizationSection) -> Iterator[PlanIssue]:
+    """Report keys that belong only to other schemes."""
     scheme = synchronization.scheme
-    given = synchronization.model_fields_set
+    explicit_keys = synchronization.model_fields_set
     for name, field in SynchronizationSection.model_fields.items():
-        if name not in given or getattr(synchronization, name) == field.default:
+        if name not in explicit_keys or getattr(synchronization, name) == field.default:
             continue
-        schemes = schemes_with(name)
+        schemes = schemes_accepting(name)
         if schemes is None or scheme in schemes:
             continue
-        *others, last = schemes
-        names = f"{', '.join(others)} or {last}" if others else last
+        *leading, last = schemes
+        names = f"{', '.join(leading)} or {last}" if leading else last
         problem = f"applies only to {names}, but scheme is {scheme}"
-        remedy = "remove it, or change the scheme"
-        yield Fault(f"synchronization.{name}", problem, remedy, involves=(_SCHEME,))
+        hint = "remove it, or change the scheme"
+        yield PlanIssue(f"synchronization.{name}", problem, hint, related_keys=(_SCHEME_KEY,))
 
 
-def centre_faults(synchronization: SynchronizationSection) -> Iterator[Fault]:
-    """Faults in keys of what elastic averaging does not draw workers to."""
+def check_easgd_centre(synchronization: SynchronizationSection) -> Iterator[PlanIssue]:
+    """Report keys that have no effect with the chosen centre of elastic averaging."""
     if "centre" not in synchronization.spec.keys:
         return
-    names: tuple[str, ...] = ("neighbors",)
-    other = "neighbors"
+    unused_keys: tuple[str, ...] = ("neighbors",)
+    other_centre = "neighbors"
     problem = (
         'has no effect with centre = "servers", where workers average with the parameter servers'
     )
     if synchronization.centre == "neighbors":
-        names, other = _OF_SERVERS, "servers"
+        unused_keys, other_centre = _SERVER_KEYS, "servers"
         problem = 'has no effect with centre = "neighbors", which uses no parameter servers'
     fields = SynchronizationSection.model_fields
-    for name in names:
+    for name in unused_keys:
         if getattr(synchronization, name) != fields[name].default:
-            remedy = f'remove it, or set centre = "{other}"'
-            centre = ("synchronization.centre",)
-            yield Fault(f"synchronization.{name}", problem, remedy, involves=centre)
+            hint = f'remove it, or set centre = "{other_centre}"'
+            involves = ("synchronization.centre",)
+            yield PlanIssue(f"synchronization.{name}", problem, hint, related_keys=involves)
 
 
-def fragment_faults(synchronization: SynchronizationSection, model: Model) -> Iterator[Fault]:
-    """Faults in how layers are divided into fragments."""
+def check_fragments(synchronization: SynchronizationSection, model: Model) -> Iterator[PlanIssue]:
+    """Check that there are no more fragments than layers with parameters."""
     if not synchronization.by_layer:
         return
-    count = sum(layer.parameters > 0 for layer in model.layers)
-    if synchronization.fragments > count:
+    num_layers = sum(layer.parameters > 0 for layer in model.layers)
+    if synchronization.fragments > num_layers:
         problem = (
-            f"{synchronization.fragments} fragments exceed the {count} layers that have parameters"
+            f"{synchronization.fragments} fragments exceed the {num_layers} layers that have"
+            " parameters"
         )
-        involved = ("synchronization.by_layer",)
-        yield Fault("synchronization.fragments", problem, f"use at most {count}", involves=involved)
+        involves = ("synchronization.by_layer",)
+        yield PlanIssue(
+            "synchronization.fragments", problem, f"use at most {num_layers}", related_keys=involves
+        )
 
 
-def worker_faults(
+def check_workers(
     synchronization: SynchronizationSection,
     cluster: ClusterSection,
     stage_times: StageTimesSection | None,
-    data: int,
-) -> Iterator[Fault]:
-    """Faults in how workers of a relaxed scheme divide replicas and nodes.
-
-    Args:
-        synchronization: how replicas agree.
-        cluster: the hardware.
-        stage_times: profiled times, if the plan has them.
-        data: replicas [1].
-    """
-    if not synchronization.spec.is_relaxed:
+    dp_size: int,
+) -> Iterator[PlanIssue]:
+    """Check that the workers of a non-synchronous scheme fit the DP ranks and nodes."""
+    if not synchronization.spec.has_independent_workers:
         return
     if stage_times:
         problem = f"{synchronization.scheme} is not supported with [stage_times]"
-        yield Fault(_SCHEME, problem, "use [device_step] instead", involves=("stage_times",))
-    yield from _key_faults(synchronization, synchronization.workers or data)
-    count = synchronization.workers or data
-    if data % count:
-        problem = f"DP size {data} is not divisible by {count} workers"
-        remedy = f"use a divisor of {data}"
-        yield Fault(_WORKERS, problem, remedy, involves=("parallelism.data",))
+        yield PlanIssue(
+            _SCHEME_KEY, problem, "use [device_step] instead", related_keys=("stage_times",)
+        )
+    yield from _check_scheme_limits(synchronization, synchronization.workers or dp_size)
+    num_workers = synchronization.workers or dp_size
+    if dp_size % num_workers:
+        problem = f"DP size {dp_size} is not divisible by {num_workers} workers"
+        hint = f"use a divisor of {dp_size}"
+        yield PlanIssue(_WORKERS_KEY, problem, hint, related_keys=("parallelism.data",))
         return
     if synchronization.has_threads:
-        yield from _memory_faults(synchronization, cluster, data)
-    devices, per_node = cluster.num_devices // count, cluster.devices_per_node
-    yield from _place_faults(synchronization.scheme, cluster, devices)
-    if devices % per_node and per_node % devices:
-        problem = f"workers of {devices} GPUs do not align with nodes of {per_node} GPUs"
-        remedy = "a worker must span whole nodes, or a node must hold whole workers"
-        keys = ("cluster.devices_per_node",)
-        yield Fault(_WORKERS, problem, remedy, involves=keys)
+        yield from _check_shared_memory(synchronization, cluster, dp_size)
+    devices_per_worker, devices_per_node = (
+        cluster.num_devices // num_workers,
+        cluster.devices_per_node,
+    )
+    yield from _check_worker_cluster(synchronization.scheme, cluster, devices_per_worker)
+    if devices_per_worker % devices_per_node and devices_per_node % devices_per_worker:
+        problem = f"workers of {devices_per_worker} GPUs do not align with nodes of {devices_per_node} GPUs"
+        hint = "a worker must span whole nodes, or a node must hold whole workers"
+        involves = ("cluster.devices_per_node",)
+        yield PlanIssue(_WORKERS_KEY, problem, hint, related_keys=involves)
 
 
-def worker_group_faults(
-    synchronization: SynchronizationSection, parallelism: ParallelismSection, data: int
-) -> Iterator[Fault]:
-    """Faults in groups that communicate in every step, and must fit inside a worker.
-
-    Args:
-        synchronization: how replicas agree.
-        parallelism: of the whole plan.
-        data: replicas [1].
-    """
-    count = synchronization.workers or data
-    if not synchronization.spec.is_relaxed or data % count:
+def check_worker_groups(
+    synchronization: SynchronizationSection, parallelism: ParallelismSection, dp_size: int
+) -> Iterator[PlanIssue]:
+    """Check that the groups that communicate in every step fit inside a worker."""
+    num_workers = synchronization.workers or dp_size
+    if not synchronization.spec.has_independent_workers or dp_size % num_workers:
         return
-    replicas = data * parallelism.context
-    ranks = replicas // count
-    involves = (_SCHEME, _WORKERS)
-    for name, size in (("expert", parallelism.expert_ranks), ("shard", parallelism.shard or 1)):
-        if ranks % size and not replicas % size:
+    num_replicas = dp_size * parallelism.context
+    ranks_per_worker = num_replicas // num_workers
+    involves = (_SCHEME_KEY, _WORKERS_KEY)
+    for name, size in (("expert", parallelism.ep_replicas), ("shard", parallelism.shard or 1)):
+        if ranks_per_worker % size and not num_replicas % size:
             problem = (
                 f"a group of {size} ranks must fit inside a worker, and each of the"
-                f" {count} workers has {ranks}"
+                f" {num_workers} workers has {ranks_per_worker}"
             )
-            remedy = f"use a smaller {name} or fewer {_WORKERS}"
-            yield Fault(f"parallelism.{name}", problem, remedy, involves=involves)
-    row = TABLE.get(("all-reduce", synchronization.algorithm))
-    if row and not row.allows(replicas) and (reason := row.allows(ranks)):
-        problem, remedy = (f"inside a worker, {reason}", "use another algorithm, such as ring")
-        yield Fault("synchronization.algorithm", problem, remedy, involves=involves)
-
-
-def portion_faults(
-    synchronization: SynchronizationSection, cluster: ClusterSection, batch: BatchSection, data: int
-) -> Iterator[Fault]:
-    """Faults in how a batch is cut into portions, or divided among threads.
-
-    Args:
-        synchronization: how replicas agree.
-        cluster: the hardware.
-        batch: samples of a step.
-        data: replicas [1].
-    """
-    count = synchronization.workers or data
-    if synchronization.has_threads and _has_one_memory(
-        cluster, _sharing(synchronization, cluster, count)
+            hint = f"use a smaller {name} or fewer {_WORKERS_KEY}"
+            yield PlanIssue(f"parallelism.{name}", problem, hint, related_keys=involves)
+    algorithm = COLLECTIVE_ALGORITHMS.get(("all-reduce", synchronization.algorithm))
+    # `allows` returns the reason for a rejection, so a false value means allowed.
+    if (
+        algorithm
+        and not algorithm.unsupported_reason(num_replicas)
+        and (reason := algorithm.unsupported_reason(ranks_per_worker))
     ):
-        threads = cluster.num_devices * build_cluster(cluster).device.num_units
-        if not threads:
+        problem, hint = (f"inside a worker, {reason}", "use another algorithm, such as ring")
+        yield PlanIssue("synchronization.algorithm", problem, hint, related_keys=involves)
+
+
+def check_batch_portions(
+    synchronization: SynchronizationSection,
+    cluster: ClusterSection,
+    batch: BatchSection,
+    dp_size: int,
+) -> Iterator[PlanIssue]:
+    """Check that the batch splits evenly across threads and into `portions`."""
+    num_workers = synchronization.workers or dp_size
+    if synchronization.has_threads and _has_shared_memory(
+        cluster, _num_devices_sharing_weights(synchronization, cluster, num_workers)
+    ):
+        num_threads = cluster.num_devices * build_cluster(cluster).device.num_units
+        if not num_threads:
             problem = (
                 f"this scheme runs one thread per core, but {cluster.device} has no core count"
             )
-            yield Fault("cluster.device", problem, "use a CPU")
-        elif batch.global_ % (threads * batch.micro):
+            yield PlanIssue("cluster.device", problem, "use a CPU")
+        elif batch.global_ % (num_threads * batch.micro):
             problem = (
                 f"global batch size {batch.global_} does not split into whole"
-                f" micro-batches across {threads} threads (one per core)"
+                f" micro-batches across {num_threads} threads (one per core)"
             )
-            remedy = f"use a multiple of {threads * batch.micro}, or change cluster.cores"
-            yield Fault("batch.global", problem, remedy, involves=("batch.micro", "cluster.cores"))
-    portions = synchronization.portions
-    if portions is None or data % count:
+            hint = f"use a multiple of {num_threads * batch.micro}, or change cluster.cores"
+            yield PlanIssue(
+                "batch.global", problem, hint, related_keys=("batch.micro", "cluster.cores")
+            )
+    num_portions = synchronization.portions
+    if num_portions is None or dp_size % num_workers:
         return
     key = "synchronization.portions"
-    if portions < count:
-        problem = f"{portions} batch portions are too few for {count} workers"
-        yield Fault(key, problem, f"use at least {count}", involves=(_WORKERS,))
-    least = batch.micro * (data // count)
-    if batch.global_ % (portions * least):
+    if num_portions < num_workers:
+        problem = f"{num_portions} batch portions are too few for {num_workers} workers"
+        yield PlanIssue(key, problem, f"use at least {num_workers}", related_keys=(_WORKERS_KEY,))
+    min_portion_size = batch.micro * (dp_size // num_workers)
+    if batch.global_ % (num_portions * min_portion_size):
         problem = (
-            f"global batch size {batch.global_} does not split evenly into {portions} portions"
+            f"global batch size {batch.global_} does not split evenly into {num_portions} portions"
         )
-        remedy = f"each portion must be a multiple of {least} samples"
-        yield Fault(key, problem, remedy, involves=("batch.global", "batch.micro"))
+        hint = f"each portion must be a multiple of {min_portion_size} samples"
+        yield PlanIssue(key, problem, hint, related_keys=("batch.global", "batch.micro"))
 
 
-def _place_faults(scheme: str, cluster: ClusterSection, devices: int) -> Iterator[Fault]:
-    """What of a cluster workers cannot have a part of yet.
-
-    Args:
-        scheme: of the plan.
-        cluster: the hardware.
-        devices: of a worker [1].
-    """
-    beyond = f"{scheme} is not supported with {{}}"
+def _check_worker_cluster(
+    scheme: str, cluster: ClusterSection, devices_per_worker: int
+) -> Iterator[PlanIssue]:
+    """Report cluster features that these schemes do not support."""
+    template = f"{scheme} is not supported with {{}}"
     for name, feature in (
         ("background", "background traffic"),
         ("shared_cores", "shared CPU cores"),
     ):
         if getattr(cluster, name):
-            remedy, keys = "remove it", (_SCHEME,)
-            yield Fault(f"cluster.{name}", beyond.format(feature), remedy, involves=keys)
-    if devices < cluster.devices_per_node and cluster.node is not None:
-        problem = beyond.format("an explicit intra-node topology and several workers per node")
+            hint, involves = "remove it", (_SCHEME_KEY,)
+            yield PlanIssue(
+                f"cluster.{name}", template.format(feature), hint, related_keys=involves
+            )
+    if devices_per_worker < cluster.devices_per_node and cluster.node is not None:
+        problem = template.format("an explicit intra-node topology and several workers per node")
         key = "cluster.topology_file" if cluster.topology_file else "cluster.node"
-        yield Fault(key, problem, "remove it")
+        yield PlanIssue(key, problem, "remove it")
 
 
-def _sharing(synchronization: SynchronizationSection, cluster: ClusterSection, workers: int) -> int:
-    """Devices whose threads share weights [1]."""
-    is_all = synchronization.spec.shares_memory
-    return cluster.num_devices if is_all else cluster.num_devices // workers
+def _num_devices_sharing_weights(
+    synchronization: SynchronizationSection, cluster: ClusterSection, num_workers: int
+) -> int:
+    """Return the number of devices whose threads update the same weights."""
+    spans_all_devices = synchronization.spec.shares_memory
+    return cluster.num_devices if spans_all_devices else cluster.num_devices // num_workers
 
 
-def _has_one_memory(cluster: ClusterSection, devices: int) -> bool:
-    """Whether some neighbouring devices read and write the same memory."""
-    return devices == 1 or (devices <= cluster.devices_per_node and cluster.fabric in _SOCKETS)
+def _has_shared_memory(cluster: ClusterSection, num_devices: int) -> bool:
+    """Return whether `num_devices` adjacent devices share one address space."""
+    return num_devices == 1 or (
+        num_devices <= cluster.devices_per_node and cluster.fabric in _SOCKET_LINKS
+    )
 
 
-def _memory_faults(
-    synchronization: SynchronizationSection, cluster: ClusterSection, replicas: int
-) -> Iterator[Fault]:
-    """Faults where threads would not share their memory.
-
-    Args:
-        synchronization: how replicas agree.
-        cluster: the hardware.
-        replicas: of the plan [1].
-    """
-    threads, per_node = f"{synchronization.scheme}'s threads", cluster.devices_per_node
-    devices = _sharing(synchronization, cluster, synchronization.workers or replicas)
-    if not _has_one_memory(cluster, devices):
-        nodes = devices // per_node
-        what = f"{nodes} nodes" if nodes > 1 else f"{devices} devices"
-        problem = f"{threads} need shared memory, but the plan spreads them over {what}"
-        remedy = f"use one device, or CPUs of one node connected by {' or '.join(_SOCKETS)}"
-        yield Fault(_SCHEME, problem, remedy, involves=("cluster.nodes",))
-    elif replicas < cluster.num_devices:
-        problem = f"{threads} each need the whole model"
-        yield Fault(_SCHEME, problem, "set tensor, pipeline and context to 1", involves=_SPLITS)
-
-
-def _key_faults(synchronization: SynchronizationSection, count: int) -> Iterator[Fault]:
-    """Faults among the keys of one scheme.
-
-    Args:
-        synchronization: how replicas agree.
-        cluster: the hardware.
-        count: workers [1].
-    """
-    keys = synchronization
-    section = "synchronization"
-    if keys.backups >= count:
-        problem = f"{keys.backups} backup workers out of {count} leave no worker to wait for"
-        involved = (_WORKERS, "parallelism.data")
-        yield Fault(f"{section}.backups", problem, f"use at most {count - 1}", involves=involved)
-    if keys.quorum > count:
-        problem = f"a quorum of {keys.quorum} exceeds the {count} workers"
-        involved = (_WORKERS, "parallelism.data")
-        yield Fault(f"{section}.quorum", problem, f"use at most {count}", involves=involved)
-    period = (f"{section}.period",)
-    for name in ("prefetch", "overlap_steps"):
-        steps, limit = getattr(keys, name), keys.period - (name == "overlap_steps")
-        if steps > limit:
-            problem = f"{steps} steps are too many for a synchronization period of {keys.period}"
-            yield Fault(f"{section}.{name}", problem, f"use at most {limit}", involves=period)
-    if keys.prefetch and keys.exchanges_in_background:
-        problem = "has no effect with ad-psgd, which always exchanges parameters in the background"
-        key, exchange = f"{section}.prefetch", (f"{section}.exchange",)
-        yield Fault(key, problem, "remove it", involves=exchange)
-    if count % (keys.groups or 1):
-        problem = f"{count} workers are not divisible into {keys.groups} groups"
-        remedy = f"use a divisor of {count}"
-        involved = (_WORKERS, "parallelism.data")
-        yield Fault(f"{section}.groups", problem, remedy, involves=involved)
-    if keys.global_period > 1 and keys.groups is None:
-        problem = "applies only to hierarchical local SGD, but groups is not set"
-        remedy = f"set {section}.groups, or use a longer period instead"
-        yield Fault(f"{section}.global_period", problem, remedy, involves=period)
-    if keys.fragments > keys.period:
-        problem = (
-            f"{keys.fragments} fragments exceed the synchronization period of {keys.period} steps"
+def _check_shared_memory(
+    synchronization: SynchronizationSection, cluster: ClusterSection, num_replicas: int
+) -> Iterator[PlanIssue]:
+    """Check that the scheme's threads share memory and each hold the whole model."""
+    subject, devices_per_node = f"{synchronization.scheme}'s threads", cluster.devices_per_node
+    num_devices = _num_devices_sharing_weights(
+        synchronization, cluster, synchronization.workers or num_replicas
+    )
+    if not _has_shared_memory(cluster, num_devices):
+        num_nodes = num_devices // devices_per_node
+        extent = f"{num_nodes} nodes" if num_nodes > 1 else f"{num_devices} devices"
+        problem = f"{subject} need shared memory, but the plan spreads them over {extent}"
+        hint = f"use one device, or CPUs of one node connected by {' or '.join(_SOCKET_LINKS)}"
+        yield PlanIssue(_SCHEME_KEY, problem, hint, related_keys=("cluster.nodes",))
+    elif num_replicas < cluster.num_devices:
+        problem = f"{subject} each need the whole model"
+        yield PlanIssue(
+            _SCHEME_KEY,
+            problem,
+            "set tensor, pipeline and context to 1",
+            related_keys=_MODEL_PARALLEL_KEYS,
         )
-        yield Fault(f"{section}.fragments", problem, f"use at most {keys.period}", involves=period)
+
+
+def _check_scheme_limits(
+    synchronization: SynchronizationSection, num_workers: int
+) -> Iterator[PlanIssue]:
+    """Check a scheme's keys against the number of workers and the period."""
+    settings = synchronization
+    section = "synchronization"
+    if settings.backups >= num_workers:
+        problem = (
+            f"{settings.backups} backup workers out of {num_workers} leave no worker to wait for"
+        )
+        involves = (_WORKERS_KEY, "parallelism.data")
+        yield PlanIssue(
+            f"{section}.backups", problem, f"use at most {num_workers - 1}", related_keys=involves
+        )
+    if settings.quorum > num_workers:
+        problem = f"a quorum of {settings.quorum} exceeds the {num_workers} workers"
+        involves = (_WORKERS_KEY, "parallelism.data")
+        yield PlanIssue(
+            f"{section}.quorum", problem, f"use at most {num_workers}", related_keys=involves
+        )
+    period_keys = (f"{section}.period",)
+    for name in ("prefetch", "overlap_steps"):
+        steps, limit = getattr(settings, name), settings.period - (name == "overlap_steps")
+        if steps > limit:
+            problem = (
+                f"{steps} steps are too many for a synchronization period of {settings.period}"
+            )
+            yield PlanIssue(
+                f"{section}.{name}", problem, f"use at most {limit}", related_keys=period_keys
+            )
+    if settings.prefetch and settings.exchanges_in_background:
+        problem = "has no effect with ad-psgd, which always exchanges parameters in the background"
+        key, exchange_keys = f"{section}.prefetch", (f"{section}.exchange",)
+        yield PlanIssue(key, problem, "remove it", related_keys=exchange_keys)
+    if num_workers % (settings.groups or 1):
+        problem = f"{num_workers} workers are not divisible into {settings.groups} groups"
+        hint = f"use a divisor of {num_workers}"
+        involves = (_WORKERS_KEY, "parallelism.data")
+        yield PlanIssue(f"{section}.groups", problem, hint, related_keys=involves)
+    if settings.global_period > 1 and settings.groups is None:
+        problem = "applies only to hierarchical local SGD, but groups is not set"
+        hint = f"set {section}.groups, or use a longer period instead"
+        yield PlanIssue(f"{section}.global_period", problem, hint, related_keys=period_keys)
+    if settings.fragments > settings.period:
+        problem = (
+            f"{settings.fragments} fragments exceed the synchronization period of"
+            f" {settings.period} steps"
+        )
+        yield PlanIssue(
+            f"{section}.fragments",
+            problem,
+            f"use at most {settings.period}",
+            related_keys=period_keys,
+        )

@@ -78,36 +78,36 @@ ALIASES: Mapping[str, tuple[str, ...]] = {
 }
 """Aliases by canonical dotted key."""
 
-BOOLEANS: Mapping[str, Mapping[bool, str]] = {
+BOOLEAN_ALIASES: Mapping[str, Mapping[bool, str]] = {
     "parallelism.recompute": {True: "full", False: "none"}
 }
 """Keys that also accept `true` and `false`, and the values that these stand for."""
 
-_KEYS = {
+_KEY_BY_ALIAS = {
     f"{key.rpartition('.')[0]}.{alias}": key
     for key, aliases in ALIASES.items()
     for alias in aliases
 }
-_TABLES = frozenset(key.rpartition(".")[0] for key in ALIASES)
+_TABLES_WITH_ALIASES = frozenset(key.rpartition(".")[0] for key in ALIASES)
 
 
 def canonical_key(key: str) -> str:
-    """The dotted key that an alias stands for; any other key is returned unchanged.
+    """Return the dotted key that an alias stands for; other keys are unchanged.
 
     >>> canonical_key("cluster.gpus_per_node"), canonical_key("cluster.nodes")
     ('cluster.devices_per_node', 'cluster.nodes')
     """
-    return _KEYS.get(key, key)
+    return _KEY_BY_ALIAS.get(key, key)
 
 
-def spellings(key: str) -> list[str]:
-    """A canonical dotted key, followed by its dotted aliases."""
+def key_and_aliases(key: str) -> list[str]:
+    """Return a canonical dotted key, followed by its dotted aliases."""
     table = key.rpartition(".")[0]
     return [key, *(f"{table}.{alias}" for alias in ALIASES.get(key, ()))]
 
 
 def canonical_tables(content: Mapping[str, Any], table: str = "") -> dict[str, Any]:
-    """A copy of nested tables with aliases replaced by canonical keys.
+    """Return a copy of nested tables with aliases replaced by canonical keys.
 
     An alias of a key that is already set stays, so that validation reports it.
 
@@ -115,16 +115,16 @@ def canonical_tables(content: Mapping[str, Any], table: str = "") -> dict[str, A
     {'parallelism': {'recompute': 'full'}}
     """
     renamed: dict[str, Any] = {}
-    for written, value in content.items():
-        path = f"{table}.{written}" if table else str(written)
+    for raw_name, value in content.items():
+        path = f"{table}.{raw_name}" if table else str(raw_name)
         key = canonical_key(path) if table else path
-        name = written if key == path else key.rpartition(".")[2]
-        if name != written and (name in content or name in renamed):
-            renamed[written] = value
-        elif key in _TABLES and isinstance(value, Mapping):
+        name = raw_name if key == path else key.rpartition(".")[2]
+        if name != raw_name and (name in content or name in renamed):
+            renamed[raw_name] = value
+        elif key in _TABLES_WITH_ALIASES and isinstance(value, Mapping):
             renamed[name] = canonical_tables(value, key)
-        elif key in BOOLEANS and isinstance(value, bool):
-            renamed[name] = BOOLEANS[key][value]
+        elif key in BOOLEAN_ALIASES and isinstance(value, bool):
+            renamed[name] = BOOLEAN_ALIASES[key][value]
         else:
             renamed[name] = value
     return renamed

@@ -1,7 +1,7 @@
 """`[cluster]` and its subtables: nodes, interconnects and stragglers.
 
-The parameters of all topologies share `[cluster.network]`. Their defaults, derived from
-the node count, are in `planning/graph_defaults.py`.
+The parameters of all topologies share `[cluster.network]`. Their defaults, derived from the node
+count, are in `planning/topology_defaults.py`.
 """
 
 from __future__ import annotations
@@ -11,33 +11,33 @@ from typing import TYPE_CHECKING, Annotated, Literal
 from pydantic import Field
 from typing_extensions import override
 
-from rehearsal.simulator.planning.node_file import read_node_file
 from rehearsal.simulator.planning.tables.network_value_types import (
-    AdaptersOn,
     Cable,
-    Ends,
+    EndpointsParser,
     Multipath,
+    NicAttachment,
     NodeTopology,
     Routing,
     Topology,
 )
 from rehearsal.simulator.planning.tables.section import (
-    Degree,
+    DerivingSection,
+    PositiveCount,
     Section,
-    SettledSection,
-    without_default,
+    remove_schema_default,
 )
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES, Quantity
+from rehearsal.simulator.planning.topology_file import load_topology_file
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.device_file import UnknownName
-from rehearsal.topologies.node_files.inside import NodeFileError
+from rehearsal.topologies.device_file import UnknownHardwareError
+from rehearsal.topologies.node_files.node_topology import NodeFileError
 
 if TYPE_CHECKING:
     from typing import Self
 
-    from rehearsal.simulator.planning.node_file import NodeFile
+    from rehearsal.simulator.planning.topology_file import TopologyFile
 
-_MAX_LISTED = 65_536
+_MAX_LIST_LENGTH = 65_536
 _Ratio = Annotated[float, Field(gt=0, le=1)]
 _Oversubscription = Annotated[float, Field(gt=0, le=MAX_DEVICES)]
 
@@ -45,7 +45,7 @@ _Oversubscription = Annotated[float, Field(gt=0, le=MAX_DEVICES)]
 class DegradedSection(Section):
     """A full-duplex link that runs below its nominal bandwidth."""
 
-    link: Annotated[Cable, Ends()] = Field(
+    link: Annotated[Cable, EndpointsParser()] = Field(
         description="The two endpoints of the link, by label or index.",
         examples=[["host 3", "host 4"]],
     )
@@ -67,7 +67,7 @@ class NetworkSection(Section):
         examples=["infiniband-hdr"],
         json_schema_extra={"catalogue": "links"},
     )
-    adapters_per_node: Degree = Field(default=1, description="NICs per node.")
+    adapters_per_node: PositiveCount = Field(default=1, description="NICs per node.")
     bandwidth: Annotated[float | None, Quantity("B/s")] = Field(
         default=None,
         description="Bandwidth of one NIC in one direction. Default: the link type's bandwidth.",
@@ -89,28 +89,36 @@ class NetworkSection(Section):
         description="How traffic uses equal-cost paths: split evenly, hashed by source"
         " and destination (ECMP), or sent over a single path.",
     )
-    shape: Annotated[tuple[Degree, ...], Field(strict=False)] | None = Field(
+    shape: Annotated[tuple[PositiveCount, ...], Field(strict=False)] | None = Field(
         default=None,
         min_length=1,
         max_length=20,
         description="Number of nodes along each dimension (torus, mesh).",
         examples=[[4, 4]],
     )
-    dimension: Degree | None = Field(default=None, description="Number of dimensions (hypercube).")
-    k: Degree | None = Field(default=None, description="Ports per switch; must be even (fat-tree).")
-    leaves: Degree | None = Field(default=None, description="Number of leaf switches (leaf-spine).")
-    hosts_per_leaf: Degree | None = Field(
+    dimension: PositiveCount | None = Field(
+        default=None, description="Number of dimensions (hypercube)."
+    )
+    k: PositiveCount | None = Field(
+        default=None, description="Ports per switch; must be even (fat-tree)."
+    )
+    leaves: PositiveCount | None = Field(
+        default=None, description="Number of leaf switches (leaf-spine)."
+    )
+    hosts_per_leaf: PositiveCount | None = Field(
         default=None, description="Nodes per leaf switch (leaf-spine, clos)."
     )
     spines: Annotated[int, Field(ge=0, le=MAX_DEVICES)] | None = Field(
         default=None, description="Number of spine switches (leaf-spine, rail-optimized)."
     )
-    pods: Degree | None = Field(default=None, description="Number of pods (clos).")
-    leaves_per_pod: Degree | None = Field(default=None, description="Leaf switches per pod (clos).")
-    spines_per_pod: Degree | None = Field(
+    pods: PositiveCount | None = Field(default=None, description="Number of pods (clos).")
+    leaves_per_pod: PositiveCount | None = Field(
+        default=None, description="Leaf switches per pod (clos)."
+    )
+    spines_per_pod: PositiveCount | None = Field(
         default=None, description="Spine switches per pod (clos)."
     )
-    cores_per_spine: Degree | None = Field(
+    cores_per_spine: PositiveCount | None = Field(
         default=None,
         description="Core switches above each spine switch, shared by all pods (clos).",
     )
@@ -122,19 +130,21 @@ class NetworkSection(Section):
     core_oversubscription: _Oversubscription | None = Field(
         default=None, description="Downlink bandwidth ÷ uplink bandwidth of a spine switch (clos)."
     )
-    groups: Degree | None = Field(
+    groups: PositiveCount | None = Field(
         default=None,
         description="Number of node groups; each group has one leaf switch per rail"
         " (rail-optimized).",
     )
-    a: Degree | None = Field(default=None, description="Routers per group (dragonfly).")
-    h: Degree | None = Field(default=None, description="Global links per router (dragonfly).")
-    p: Degree | None = Field(default=None, description="Nodes per router (dragonfly).")
-    g: Degree | None = Field(default=None, description="Number of groups (dragonfly).")
+    a: PositiveCount | None = Field(default=None, description="Routers per group (dragonfly).")
+    h: PositiveCount | None = Field(
+        default=None, description="Global links per router (dragonfly)."
+    )
+    p: PositiveCount | None = Field(default=None, description="Nodes per router (dragonfly).")
+    g: PositiveCount | None = Field(default=None, description="Number of groups (dragonfly).")
     probability: _Ratio | None = Field(
         default=None, description="Probability that a link connects two given nodes (random)."
     )
-    degree: Degree | None = Field(
+    degree: PositiveCount | None = Field(
         default=None, description="Links per node (random, random-regular)."
     )
     seed: Annotated[int, Field(ge=0, le=MAX_DEVICES)] | None = Field(
@@ -146,15 +156,15 @@ class NetworkSection(Section):
         " to the plan (topology = file). A vertex may set kind to host or switch. An"
         " edge may set bandwidth and latency, as strings with a unit.",
     )
-    failed: Annotated[tuple[Annotated[Cable, Ends()], ...], Field(strict=False)] = Field(
+    failed: Annotated[tuple[Annotated[Cable, EndpointsParser()], ...], Field(strict=False)] = Field(
         default=(),
-        max_length=_MAX_LISTED,
+        max_length=_MAX_LIST_LENGTH,
         description="Failed links, each given by its two endpoints.",
         examples=[[["host 3", "host 4"]]],
     )
     degraded: Annotated[tuple[DegradedSection, ...], Field(strict=False)] = Field(
         default=(),
-        max_length=_MAX_LISTED,
+        max_length=_MAX_LIST_LENGTH,
         description="Links with reduced bandwidth: { link = [...], factor = 0.5 }.",
     )
 
@@ -189,10 +199,10 @@ class NodeSection(Section):
         default=None,
         description="Number of PCIe switches; 0 attaches the GPUs directly to the host bridges.",
     )
-    links: Degree | None = Field(
+    links: PositiveCount | None = Field(
         default=None, description="NVLinks per GPU: 6 or 4 (hybrid-cube-mesh)."
     )
-    adapters_on: AdaptersOn | None = Field(
+    adapters_on: NicAttachment | None = Field(
         default=None, description="Where the NICs attach: to a PCIe switch or to a CPU socket."
     )
 
@@ -223,7 +233,7 @@ class BackgroundSection(Section):
         default=None,
         description="Index of the other job's first node. Its nodes must not overlap"
         " those of any other job.",
-        json_schema_extra=without_default,
+        json_schema_extra=remove_schema_default,
     )
 
 
@@ -265,7 +275,7 @@ class PauseSection(Section):
     )
 
 
-class ClusterSection(SettledSection):
+class ClusterSection(DerivingSection):
     """The hardware that the plan runs on."""
 
     device: str = Field(
@@ -275,9 +285,9 @@ class ClusterSection(SettledSection):
         examples=["a100-sxm4-80gb"],
         json_schema_extra={"catalogue": "devices"},
     )
-    nodes: Degree = Field(default=1, description="Number of nodes.")
-    devices_per_node: Degree = Field(default=1, description="GPUs per node.")
-    nvlink_domain: Degree | None = Field(
+    nodes: PositiveCount = Field(default=1, description="Number of nodes.")
+    devices_per_node: PositiveCount = Field(default=1, description="GPUs per node.")
+    nvlink_domain: PositiveCount | None = Field(
         default=None,
         description="GPUs of the job that share one NVLink domain across consecutive"
         " nodes, such as 64 of the 72 in an NVL72 rack. Set it to `devices_per_node`"
@@ -285,7 +295,7 @@ class ClusterSection(SettledSection):
         " 2 to 4 GPUs, equal shares of racks of 72 GPUs.",
         examples=[64],
     )
-    cores: Degree | None = Field(
+    cores: PositiveCount | None = Field(
         default=None,
         description="Number of CPU cores or SMs of each device that are used for"
         " compute. Default: all.",
@@ -313,7 +323,7 @@ class ClusterSection(SettledSection):
     )
     stragglers: Annotated[tuple[StragglerSection, ...], Field(strict=False)] = Field(
         default=(),
-        max_length=_MAX_LISTED,
+        max_length=_MAX_LIST_LENGTH,
         description="Nodes that are slower than the rest or have a different GPU type.",
     )
     jitter: Annotated[float, Field(ge=0, le=10)] = Field(
@@ -346,7 +356,7 @@ class ClusterSection(SettledSection):
         " algorithms. MPI reduces GPU tensors on the host, as Horovod does when built"
         " without NCCL. Default: the device's own backend (NCCL, RCCL or Gloo).",
     )
-    shared_cores: Degree | None = Field(
+    shared_cores: PositiveCount | None = Field(
         default=None,
         description="Number of CPU cores shared by all ranks when they run on one"
         " machine (event engine). Kernels are time-sliced when they outnumber the"
@@ -354,7 +364,9 @@ class ClusterSection(SettledSection):
         " Default: each device has its own compute resources.",
     )
     background: Annotated[tuple[BackgroundSection, ...], Field(strict=False)] = Field(
-        default=(), max_length=_MAX_LISTED, description="Background traffic on the same network."
+        default=(),
+        max_length=_MAX_LIST_LENGTH,
+        description="Background traffic on the same network.",
     )
     profile: str | None = Field(
         default=None,
@@ -365,74 +377,76 @@ class ClusterSection(SettledSection):
     )
 
     @override
-    def _settle(self) -> None:
-        """Settle what joins devices and nodes where the plan does not say it."""
-        file = self._readable_file()
-        # The record is frozen for everyone else; nobody has seen it yet.
-        if file:
+    def _derive_values(self) -> None:
+        """Fill in the unset links from the topology file or the device's defaults."""
+        topology = self._try_read_topology_file()
+        # Bypassing the frozen model is safe: no caller has seen the instance yet.
+        if topology:
             if "devices_per_node" not in self.model_fields_set:
-                object.__setattr__(self, "devices_per_node", file.inside.devices)
-            object.__setattr__(self, "fabric", file.fabric)
-            if self.node is None and not file.is_switch:
+                object.__setattr__(self, "devices_per_node", topology.node_topology.num_devices)
+            object.__setattr__(self, "fabric", topology.fabric)
+            if self.node is None and not topology.is_switch:
                 object.__setattr__(self, "node", NodeSection())
-        self._take_usual_links()
-        if file and file.adapters and self.network:
-            self._take_adapters(self.network, file)
+        self._apply_default_links()
+        if topology and topology.num_nics and self.network:
+            self._apply_file_nics(self.network, topology)
 
-    def _readable_file(self) -> NodeFile | None:
-        """What the file of a node says; None also where the rules refuse it."""
+    def _try_read_topology_file(self) -> TopologyFile | None:
+        """Read the topology file, or return None if it is unset or invalid."""
         if self.topology_file is None:
             return None
         try:
             return self.read_topology_file()
-        except (UnknownName, NodeFileError):
+        except (UnknownHardwareError, NodeFileError):
             return None
 
-    def read_topology_file(self) -> NodeFile | None:
-        """What the file of a node says; None without such a file.
+    def read_topology_file(self) -> TopologyFile | None:
+        """Read the topology file, or return None if the plan names none.
 
         Raises:
-            UnknownName: there is no such device or link.
-            NodeFileError: the file says nothing of a node of such devices.
+            UnknownName: If the device or link is not in the catalogue.
+            NodeFileError: If the file does not describe a node of this device.
         """
         if self.topology_file is None:
             return None
-        return read_node_file(self.topology_file, self.device, self.fabric)
+        return load_topology_file(self.topology_file, self.device, self.fabric)
 
-    def _take_adapters(self, network: NetworkSection, file: NodeFile) -> None:
-        """Take the adapters of a node from its file, as far as the plan names none."""
+    def _apply_file_nics(self, network: NetworkSection, topology: TopologyFile) -> None:
+        """Take the NIC settings that the plan does not set from the topology file."""
         values: dict[str, object] = {}
         if "network" not in self.model_fields_set:
-            values = {"adapters_per_node": file.adapters}
-            if speed := file.speed_beside(network.link):
-                values["bandwidth"] = speed
+            values = {"adapters_per_node": topology.num_nics}
+            if bandwidth := topology.nic_bandwidth_override(network.link):
+                values["bandwidth"] = bandwidth
         elif "adapters_per_node" not in network.model_fields_set:
-            values = {"adapters_per_node": file.adapters}
+            values = {"adapters_per_node": topology.num_nics}
         object.__setattr__(self, "network", network.model_copy(update=values))
 
-    def _take_usual_links(self) -> None:
-        """Give several devices or nodes the links that such ones usually have."""
-        joined = max(self.devices_per_node, self.nvlink_domain or 1)
-        needs_fabric = self.fabric is None and joined > 1
+    def _apply_default_links(self) -> None:
+        """Use the device's default fabric and network where the plan needs them."""
+        num_linked_devices = max(self.devices_per_node, self.nvlink_domain or 1)
+        needs_fabric = self.fabric is None and num_linked_devices > 1
         needs_network = self.network is None and self.nodes > 1
         if needs_fabric or needs_network:
             try:
-                device = catalogue.device(self.device)
-            except UnknownName:
-                return  # which the rules refuse, with all that is wrong
+                device = catalogue.get_device(self.device)
+            except UnknownHardwareError:
+                return  # validation reports it, with all other errors
             if needs_fabric and device.fabric:
                 object.__setattr__(self, "fabric", device.fabric)
             if needs_network and device.network:
-                adapters = round(device.adapters_per_device * self.devices_per_node)
-                usual = NetworkSection(link=device.network, adapters_per_node=max(adapters, 1))
-                object.__setattr__(self, "network", usual)
+                num_nics = round(device.adapters_per_device * self.devices_per_node)
+                default_network = NetworkSection(
+                    link=device.network, adapters_per_node=max(num_nics, 1)
+                )
+                object.__setattr__(self, "network", default_network)
 
-    def with_usual_adapters(self) -> Self:
-        """A cluster with an adapter for each device, if the plan names only their link.
+    def with_default_nics(self) -> Self:
+        """Return the cluster with one NIC per GPU if the plan names only the link type.
 
-        So it is in nodes that are sold with one for each; adapters of TCP and those of
-        which the plan gives the rate are taken to be single ones. The number still
-        counts as left out.
+        This applies to RDMA links and to nodes that ship with one NIC per GPU. A TCP link, or one
+        with an explicit bandwidth, remains a single NIC. The count is not marked as set by the
+        user.
         """
         network = self.network
         if (
@@ -442,27 +456,27 @@ class ClusterSection(SettledSection):
         ):
             return self
         try:
-            device, link = catalogue.device(self.device), catalogue.link(network.link)
-        except UnknownName:
-            return self  # which the rules refuse
-        is_usual = device.network and device.adapters_per_device == 1
-        if not is_usual or link.kind not in {"infiniband", "rdma"}:
+            device, link = catalogue.get_device(self.device), catalogue.get_link(network.link)
+        except UnknownHardwareError:
+            return self  # validation reports it
+        has_nic_per_gpu = device.network and device.adapters_per_device == 1
+        if not has_nic_per_gpu or link.kind not in {"infiniband", "rdma"}:
             return self
-        usual = network.with_derived(adapters_per_node=self.devices_per_node)
-        return self.model_copy(update={"network": usual})
+        default_network = network.with_derived(adapters_per_node=self.devices_per_node)
+        return self.model_copy(update={"network": default_network})
 
     @property
     def num_devices(self) -> int:
-        """Accelerators in all nodes [1]."""
+        """Total number of devices in the cluster."""
         return self.nodes * self.devices_per_node
 
     @property
-    def is_uneven(self) -> bool:
-        """Whether nodes need unlike times for the same step."""
+    def has_uneven_nodes(self) -> bool:
+        """Whether nodes differ in step time: stragglers, jitter or pauses."""
         return bool(self.stragglers or self.jitter or self.pauses)
 
     @property
     def has_graph(self) -> bool:
-        """Whether the plan names a graph, between its nodes or inside them."""
-        between = self.network is not None and self.network.topology != "switch"
-        return self.node is not None or (between and self.nodes > 1)
+        """Whether the plan names an inter-node or intra-node topology graph."""
+        has_network_graph = self.network is not None and self.network.topology != "switch"
+        return self.node is not None or (has_network_graph and self.nodes > 1)

@@ -23,34 +23,34 @@ from rehearsal.simulator.planning.tables.cluster import (
 )
 from rehearsal.simulator.planning.tables.device_step import DeviceStepSection
 from rehearsal.simulator.planning.tables.layers import LayerSection
+from rehearsal.simulator.planning.tables.measured_times import StageTimesSection
 from rehearsal.simulator.planning.tables.model import ModelSection
-from rehearsal.simulator.planning.tables.network_value_types import Order, RingOrder
+from rehearsal.simulator.planning.tables.network_value_types import RingOrder, RingOrderParser
 from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
 from rehearsal.simulator.planning.tables.run import RunSection
 from rehearsal.simulator.planning.tables.section import (
     DERIVED,
-    Degree,
     Dimension,
+    PositiveCount,
     Section,
-    without_default,
+    remove_schema_default,
 )
 from rehearsal.simulator.planning.tables.similarity_search import SimilaritySearchSection
-from rehearsal.simulator.planning.tables.stage_times import StageTimesSection
 from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
 from rehearsal.simulator.planning.tables.training import TrainingSection
 from rehearsal.simulator.planning.tables.value_types import (
     MAX_DIMENSION,
     MAX_LAYERS,
-    Bound,
     Quantity,
     Threshold,
+    ThresholdParser,
 )
 
 __all__ = [
-    "ARRAYS",
+    "ARRAY_TABLES",
     "DERIVED",
     "SECTIONS",
-    "TEXTS",
+    "TEXT_KEYS",
     "BackgroundSection",
     "BatchSection",
     "ClusterSection",
@@ -69,14 +69,14 @@ __all__ = [
     "StragglerSection",
     "SynchronizationSection",
     "TrainingSection",
-    "keys_in",
-    "keys_of",
     "plan_keys",
-    "table_of",
+    "section_keys",
+    "strip_array_indices",
+    "table_keys",
 ]
 
-# Above 1 only as fast convolutions do without FLOP that are counted.
-_HIGHEST_MFU = 10.0
+# MFU can exceed 1, because fast convolution algorithms skip FLOP that are counted.
+_MAX_MFU = 10.0
 
 
 class BatchSection(Section):
@@ -96,7 +96,7 @@ class BatchSection(Section):
         " micro-batches per pipeline rank (the largest such size if it needs less than"
         " 16 GiB).",
         examples=[2],
-        json_schema_extra=without_default,
+        json_schema_extra=remove_schema_default,
     )
     mean_length: Annotated[float, Field(ge=1, le=MAX_DIMENSION)] | None = Field(
         default=None,
@@ -122,19 +122,19 @@ class BatchSection(Section):
 class ExpectSection(Section):
     """Assertions on the prediction. The exit code is 4 if one fails."""
 
-    step_time: Annotated[Threshold | None, Bound("s")] = Field(
+    step_time: Annotated[Threshold | None, ThresholdParser("s")] = Field(
         default=None, description="Bound on the time per optimizer step."
     )
-    memory_peak: Annotated[Threshold | None, Bound("B")] = Field(
+    memory_peak: Annotated[Threshold | None, ThresholdParser("B")] = Field(
         default=None, description="Bound on the peak memory per GPU."
     )
-    mfu: Annotated[Threshold | None, Bound("1", most=_HIGHEST_MFU)] = Field(
+    mfu: Annotated[Threshold | None, ThresholdParser("1", max_value=_MAX_MFU)] = Field(
         default=None, description="Bound on the model FLOPs utilization (MFU), from 0 to 1."
     )
-    samples_per_s: Annotated[Threshold | None, Bound("1")] = Field(
+    samples_per_s: Annotated[Threshold | None, ThresholdParser("1")] = Field(
         default=None, description="Bound on the total throughput in samples per second."
     )
-    tokens_per_s: Annotated[Threshold | None, Bound("1")] = Field(
+    tokens_per_s: Annotated[Threshold | None, ThresholdParser("1")] = Field(
         default=None, description="Bound on the total throughput in tokens per second."
     )
 
@@ -147,7 +147,7 @@ class CollectiveSection(Section):
         " operations with ' + '.",
         examples=["all-reduce", "reduce + broadcast"],
     )
-    size: Annotated[float, Quantity("B", at_most="1 EiB")] = Field(
+    size: Annotated[float, Quantity("B", max_value="1 EiB")] = Field(
         description="Message size in NCCL's convention: the buffer of one rank. For"
         " all-gather it is the full output, and for reduce-scatter the full input."
     )
@@ -161,17 +161,17 @@ class CollectiveSection(Section):
         description="Restricts the collective to one protocol of the calibration"
         " profile, like NCCL_PROTO. Default: the fastest protocol.",
     )
-    ranks: Degree | None = Field(
+    ranks: PositiveCount | None = Field(
         default=None, description="Number of participating ranks. Default: all GPUs."
     )
-    servers: Degree | None = Field(
+    servers: PositiveCount | None = Field(
         default=None,
         description="Number of parameter servers in a sharded push or pull. Default: one per rank.",
     )
     calls: Annotated[int, Field(ge=1, le=MAX_LAYERS)] = Field(
         default=1, description="Number of consecutive calls into which the message is split evenly."
     )
-    ring_order: Annotated[RingOrder, Order()] = Field(
+    ring_order: Annotated[RingOrder, RingOrderParser()] = Field(
         default="auto",
         description="Order of the nodes in the ring on an explicit topology: `auto`"
         " (chosen by link load), `rank`, or a list of all node indices.",
@@ -199,39 +199,39 @@ SECTIONS: dict[str, type[Section]] = {
     "collective": CollectiveSection,
     "similarity_search": SimilaritySearchSection,
 }
-TEXTS = ("title", "description")
-ARRAYS = (
+TEXT_KEYS = ("title", "description")
+ARRAY_TABLES = (
     *("cluster.network.degraded", "cluster.background", "cluster.stragglers"),
     "parallelism.layers",
 )
 """Tables that may stand several times, as `[[cluster.background]]`."""
 
 
-def keys_of(section: type[Section]) -> list[str]:
-    """TOML keys of `section`, in order."""
+def section_keys(section: type[Section]) -> list[str]:
+    """Return the TOML keys of a section class, in order."""
     fields = section.model_fields.items()
     return [field.alias or name for name, field in fields]
 
 
-def table_of(key: str) -> str:
-    """Return `key` without the numbers of an array's tables.
+def strip_array_indices(key: str) -> str:
+    """Return `key` without its array indices.
 
-    >>> table_of("cluster.background[1].rate")
+    >>> strip_array_indices("cluster.background[1].rate")
     'cluster.background.rate'
     """
     return re.sub(r"\[\d+\]", "", key)
 
 
-def keys_in(table: str) -> list[str]:
-    """Keys that may stand in `table`; the top of the file is ''."""
+def table_keys(table: str) -> list[str]:
+    """Return the keys that `table` allows; the top level of the file is ''."""
     if table:
-        return keys_of(SECTIONS[table_of(table)])
-    return [*TEXTS, *(name for name in SECTIONS if "." not in name)]
+        return section_keys(SECTIONS[strip_array_indices(table)])
+    return [*TEXT_KEYS, *(name for name in SECTIONS if "." not in name)]
 
 
 @cache
 def plan_keys() -> tuple[str, ...]:
-    """Every dotted key of a plan that holds a value."""
-    tables = [table for table in SECTIONS if table not in ARRAYS]
-    keys = [f"{table}.{key}" for table in tables for key in keys_in(table)]
-    return (*TEXTS, *(key for key in keys if key not in SECTIONS or key in ARRAYS))
+    """Return every dotted key of a plan that holds a value."""
+    tables = [table for table in SECTIONS if table not in ARRAY_TABLES]
+    keys = [f"{table}.{key}" for table in tables for key in table_keys(table)]
+    return (*TEXT_KEYS, *(key for key in keys if key not in SECTIONS or key in ARRAY_TABLES))

@@ -15,7 +15,7 @@ from rehearsal.simulator.planning.tables.value_types import (
     Recompute,
 )
 
-BlockNumbers = Annotated[str, Field(max_length=200)]
+BlockIndices = Annotated[str, Field(max_length=200)]
 
 
 class LayerSection(Section):
@@ -26,13 +26,13 @@ class LayerSection(Section):
         " several entries match a layer, the first that sets a key wins.",
         examples=["fc*"],
     )
-    blocks: BlockNumbers | None = Field(
+    blocks: BlockIndices | None = Field(
         default=None,
         description="Indices of the matching transformer blocks to select, counted from"
         " 0, as integers or Python slices. Default: all.",
         examples=[":8", "-8:", "::4", "0, 5, 8:16"],
     )
-    stage_blocks: BlockNumbers | None = Field(
+    stage_blocks: BlockIndices | None = Field(
         default=None,
         description="Like `blocks`, but counted from 0 within each (virtual) pipeline"
         " stage. Stages without such a block are skipped.",
@@ -94,6 +94,6 @@ class LayerSection(Section):
     )
 
     @property
-    def counts_blocks(self) -> bool:
-        """Whether it holds for blocks of some numbers only."""
+    def selects_blocks(self) -> bool:
+        """Whether the rule selects blocks by index."""
         return self.blocks is not None or self.stage_blocks is not None

@@ -8,43 +8,43 @@ from typing import Annotated, Any, cast, get_args
 from pydantic import Field
 from typing_extensions import override
 
-from rehearsal.models.adapters import Matrices, Targets
 from rehearsal.models.catalogue import Family, Kernels
-from rehearsal.models.quantization import Quantization
-from rehearsal.models.transformer_shape import Attention
-from rehearsal.simulator.planning.tables.section import Dimension, DimensionOrNone, Section
+from rehearsal.models.lora import LoraTargetGroup, LoraTargets
+from rehearsal.models.quantization import WeightFormat
+from rehearsal.models.transformer_shape import AttentionKind
+from rehearsal.simulator.planning.tables.section import Dimension, DimensionOrZero, Section
 from rehearsal.simulator.planning.tables.value_types import MAX_CAPACITY, MAX_LAYERS
-from rehearsal.topologies.section import Parsed, Refusal, shown
+from rehearsal.topologies.section import FieldCodec, InvalidValueError, format_value
 
-_MOST_TARGETS = 100
+_MAX_LORA_TARGETS = 100
 
 
 @dataclass(frozen=True, slots=True)
-class _Targets(Parsed):
-    """Marks LoRA targets: the name of a group, or a list of names."""
+class _LoraTargetsParser(FieldCodec):
+    """Parses LoRA targets: the name of a group, or a list of module names."""
 
     @override
-    def parse(self, value: object) -> Targets:
-        """The targets in `value`."""
-        if value in get_args(Matrices):
-            return cast("Matrices", value)
+    def parse(self, value: object) -> LoraTargets:
+        """Return the validated LoRA targets."""
+        if value in get_args(LoraTargetGroup):
+            return cast("LoraTargetGroup", value)
         names = tuple(value) if isinstance(value, list | tuple) else ()
-        is_text = all(isinstance(name, str) and name for name in names)
-        if is_text and 0 < len(names) <= _MOST_TARGETS:
+        are_strings = all(isinstance(name, str) and name for name in names)
+        if are_strings and 0 < len(names) <= _MAX_LORA_TARGETS:
             return names
-        groups = ", ".join(get_args(Matrices))
-        raise Refusal(
-            f"expected LoRA targets, got {shown(value)}",
+        groups = ", ".join(get_args(LoraTargetGroup))
+        raise InvalidValueError(
+            f"expected LoRA targets, got {format_value(value)}",
             f'use one of {groups}, or a list of modules such as ["q_proj", "v_proj"]',
         )
 
     @override
     def schema(self) -> dict[str, Any]:
-        """JSON Schema of either."""
-        names = {"type": "array", "items": {"type": "string", "minLength": 1}}
-        limits = {"minItems": 1, "maxItems": _MOST_TARGETS}
-        groups = {"type": "string", "enum": list(get_args(Matrices))}
-        return {"anyOf": [groups, {**names, **limits}]}
+        """Return the JSON Schema of a group name or a list of names."""
+        list_schema = {"type": "array", "items": {"type": "string", "minLength": 1}}
+        limits = {"minItems": 1, "maxItems": _MAX_LORA_TARGETS}
+        group_schema = {"type": "string", "enum": list(get_args(LoraTargetGroup))}
+        return {"anyOf": [group_schema, {**list_schema, **limits}]}
 
 
 class ModelSection(Section):
@@ -97,7 +97,7 @@ class ModelSection(Section):
         description="Whether the LM head shares the weight of the token embedding."
         " Default: as in the model; true for the gpt and bert families.",
     )
-    attention: Attention | None = Field(
+    attention: AttentionKind | None = Field(
         default=None,
         description="Attention implementation: `flash` (FlashAttention);"
         " `materialized`, which stores the full score matrix; or `masked`, which is"
@@ -135,7 +135,7 @@ class ModelSection(Section):
         " 2026). Default: 1.",
         examples=[8],
     )
-    loss_metrics: DimensionOrNone | None = Field(
+    loss_metrics: DimensionOrZero | None = Field(
         default=None,
         description="Number of extra cross-entropy evaluations per training step for"
         " metrics, on the same logits and without gradients. Default: 0.",
@@ -160,10 +160,10 @@ class ModelSection(Section):
     expert_feed_forward: Dimension | None = Field(
         default=None, description="Intermediate size of each expert. Default: `feed_forward`."
     )
-    shared_experts: DimensionOrNone | None = Field(
+    shared_experts: DimensionOrZero | None = Field(
         default=None, description="Number of shared experts, which process every token."
     )
-    dense_layers: DimensionOrNone | None = Field(
+    dense_layers: DimensionOrZero | None = Field(
         default=None, description="Number of initial layers with a dense MLP instead of experts."
     )
     capacity_factor: Annotated[float, Field(gt=0, le=MAX_CAPACITY)] | None = Field(
@@ -172,7 +172,7 @@ class ModelSection(Section):
         " perfectly balanced routing. Default: 1.",
         examples=[1.25],
     )
-    query_rank: DimensionOrNone | None = Field(
+    query_rank: DimensionOrZero | None = Field(
         default=None,
         description="Multi-head latent attention (MLA): rank of the query compression;"
         " 0 disables it.",
@@ -207,7 +207,7 @@ class ModelSection(Section):
         " trained. Default: all weights are trained.",
         examples=[16],
     )
-    adapter_matrices: Annotated[Targets, _Targets()] | None = Field(
+    adapter_matrices: Annotated[LoraTargets, _LoraTargetsParser()] | None = Field(
         default=None,
         description="Linear layers that get LoRA adapters: `all` in the transformer"
         " layers (PEFT's `all-linear`), those of `attention` or the `mlp`, one adapter"
@@ -216,7 +216,7 @@ class ModelSection(Section):
         " `embed_tokens` and `experts` (the routed experts). Default: all.",
         examples=[["q_proj", "v_proj"]],
     )
-    quantization: Quantization | None = Field(
+    quantization: WeightFormat | None = Field(
         default=None,
         description="Storage format of the frozen weights under LoRA: bitsandbytes'"
         " `nf4` (QLoRA), `fp4` or `int8`; `int4` (GPTQ, AWQ); block-scaled `fp8`; or"

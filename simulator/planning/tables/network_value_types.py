@@ -7,9 +7,10 @@ from typing import Any, Literal
 
 from typing_extensions import override
 
-from rehearsal.topologies.section import Parsed, Refusal, shown
+from rehearsal.topologies.section import FieldCodec, InvalidValueError, format_value
 
-# Written out, so that a plan on a switch loads no graphs; a test compares.
+# Listed here so that a plan on a switch imports no graph modules. A test keeps the list in sync
+# with the generators.
 Topology = Literal[
     "switch",
     "ring",
@@ -32,59 +33,61 @@ NodeTopology = Literal[
     "switch", "full", "nvlink-pairs", "hybrid-cube-mesh", "pcie-single-root", "pcie-dual-root"
 ]
 RingOrder = Literal["auto", "rank"] | tuple[int, ...]
-AdaptersOn = Literal["switch", "socket"]
+NicAttachment = Literal["switch", "socket"]
 Routing = Literal["shortest", "up-down", "dimension-order"]
 Multipath = Literal["split", "hashed", "one"]
 
-End = int | str
-Cable = tuple[End, End]
-_CABLE = '["host 3", "host 4"]'
-_ORDERS = '"auto", "rank", or a list of all node indices, such as [0, 2, 1, 3]'
+Endpoint = int | str
+Cable = tuple[Endpoint, Endpoint]
+_CABLE_EXAMPLE = '["host 3", "host 4"]'
+_RING_ORDER_CHOICES = '"auto", "rank", or a list of all node indices, such as [0, 2, 1, 3]'
 
 
-def _is_number(value: object) -> bool:
+def _is_index(value: object) -> bool:
     return isinstance(value, int) and not isinstance(value, bool) and value >= 0
 
 
 @dataclass(frozen=True, slots=True)
-class Ends(Parsed):
-    """Marks the two ends of a cable, by label or number: `Annotated[Cable, Ends()]`."""
+class EndpointsParser(FieldCodec):
+    """Parses the two endpoints of a cable, each given by label or index."""
 
     @override
     def parse(self, value: object) -> Cable:
-        """The two ends in `value`."""
+        """Return the validated pair of endpoints."""
         if isinstance(value, list | tuple) and len(value) == 2:
-            a, b = value
-            if all(isinstance(end, str) or _is_number(end) for end in value):
-                return a, b
-        problem = f"expected the two endpoints of a link, got {shown(value)}"
-        raise Refusal(problem, f"write {_CABLE}, or the indices of both")
+            source, target = value
+            if all(isinstance(endpoint, str) or _is_index(endpoint) for endpoint in value):
+                return source, target
+        problem = f"expected the two endpoints of a link, got {format_value(value)}"
+        raise InvalidValueError(problem, f"write {_CABLE_EXAMPLE}, or the indices of both")
 
     @override
     def schema(self) -> dict[str, Any]:
-        """JSON Schema of the pair."""
-        number = {"type": "integer", "minimum": 0}
-        end = {"anyOf": [{"type": "string"}, number]}
-        return {"type": "array", "items": end, "minItems": 2, "maxItems": 2}
+        """Return the JSON Schema of the pair."""
+        index_schema = {"type": "integer", "minimum": 0}
+        endpoint_schema = {"anyOf": [{"type": "string"}, index_schema]}
+        return {"type": "array", "items": endpoint_schema, "minItems": 2, "maxItems": 2}
 
 
 @dataclass(frozen=True, slots=True)
-class Order(Parsed):
-    """Marks the order of nodes around a ring: a word, or all their numbers."""
+class RingOrderParser(FieldCodec):
+    """Parses a ring order: `auto`, `rank`, or a list of all node indices."""
 
     @override
     def parse(self, value: object) -> RingOrder:
-        """Order in `value`."""
+        """Return the validated ring order."""
         if value == "auto":
             return "auto"
         if value == "rank":
             return "rank"
-        if isinstance(value, list | tuple) and value and all(map(_is_number, value)):
+        if isinstance(value, list | tuple) and value and all(map(_is_index, value)):
             return tuple(value)
-        raise Refusal(f"expected a node order, got {shown(value)}", f"write {_ORDERS}")
+        raise InvalidValueError(
+            f"expected a node order, got {format_value(value)}", f"write {_RING_ORDER_CHOICES}"
+        )
 
     @override
     def schema(self) -> dict[str, Any]:
-        """JSON Schema of either."""
-        numbers = {"type": "array", "items": {"type": "integer", "minimum": 0}}
-        return {"anyOf": [{"enum": ["auto", "rank"]}, {**numbers, "minItems": 1}]}
+        """Return the JSON Schema of a keyword or a list of indices."""
+        list_schema = {"type": "array", "items": {"type": "integer", "minimum": 0}}
+        return {"anyOf": [{"enum": ["auto", "rank"]}, {**list_schema, "minItems": 1}]}

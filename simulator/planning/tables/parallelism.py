@@ -10,48 +10,48 @@ from typing_extensions import override
 from rehearsal.simulator.planning.tables.layers import LayerSection
 from rehearsal.simulator.planning.tables.section import (
     DERIVED,
-    Degree,
-    SettledSection,
-    without_default,
+    DerivingSection,
+    PositiveCount,
+    remove_schema_default,
 )
 from rehearsal.simulator.planning.tables.value_types import (
     MAX_CAPACITY,
     MAX_LAYERS,
-    Balance,
     ContextMethod,
-    Gather,
-    Order,
+    GatherGranularity,
+    RankOrder,
     Recompute,
     RecomputedModule,
     Schedule,
+    StageBalance,
 )
-from rehearsal.simulator.primitives.mesh import Degrees
-from rehearsal.simulator.primitives.schedules.table import SCHEDULES
+from rehearsal.simulator.primitives.mesh import ParallelDims
+from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 
-_MAX_RULES = 1000
+_MAX_LAYER_RULES = 1000
 
 
-class ParallelismSection(SettledSection):
+class ParallelismSection(DerivingSection):
     """The parallel layout: group sizes, sharding, pipeline and checkpointing."""
 
-    tensor: Degree = Field(default=1, description="Tensor-parallel (TP) size.")
-    pipeline: Degree = Field(default=1, description="Pipeline-parallel (PP) size.")
-    context: Degree = Field(
+    tensor: PositiveCount = Field(default=1, description="Tensor-parallel (TP) size.")
+    pipeline: PositiveCount = Field(default=1, description="Pipeline-parallel (PP) size.")
+    context: PositiveCount = Field(
         default=1,
         description="Context-parallel (CP) size: the number of GPUs across which each"
         " sequence is split.",
     )
-    data: Degree = Field(
+    data: PositiveCount = Field(
         default=DERIVED,
         description="Data-parallel (DP) size. Default: GPU count / (tensor * context * pipeline).",
-        json_schema_extra=without_default,
+        json_schema_extra=remove_schema_default,
     )
-    expert: Degree = Field(
+    expert: PositiveCount = Field(
         default=1,
         description="Expert-parallel (EP) size. An EP group consists of consecutive DP"
         " x CP ranks, and includes the TP ranks if expert_tensor = 1.",
     )
-    expert_tensor: Degree | None = Field(
+    expert_tensor: PositiveCount | None = Field(
         default=None,
         description="Tensor-parallel size within each expert: either `tensor` (the"
         " default) or 1. With 1, experts are not sharded and the TP ranks become part"
@@ -66,12 +66,12 @@ class ParallelismSection(SettledSection):
         " the fastest layout that fits is chosen: stage 0, stage 3 within each node"
         " (HSDP) or stage 3 across nodes; with pipeline parallelism, stage 0 or 1.",
     )
-    shard: Degree = Field(
+    shard: PositiveCount = Field(
         default=DERIVED,
         description="Size of the ZeRO/FSDP shard group, made of consecutive DP x CP"
         " ranks. A smaller group gives hybrid sharding (HSDP). Default: all DP x CP"
         " ranks.",
-        json_schema_extra=without_default,
+        json_schema_extra=remove_schema_default,
     )
     prefetch: Annotated[int, Field(ge=0, le=MAX_LAYERS)] = Field(
         default=1,
@@ -103,7 +103,7 @@ class ParallelismSection(SettledSection):
         " micro-batch. If false, unsharded gradients accumulate until the last one."
         " Default: true unless pipeline parallelism is used.",
     )
-    gather: Gather = Field(
+    gather: GatherGranularity = Field(
         default="layer",
         description="Granularity of ZeRO-3 all-gathers and reduce-scatters: one per"
         " `layer` (FSDP), or one per `weight` (DeepSpeed), which is freed after every"
@@ -155,19 +155,19 @@ class ParallelismSection(SettledSection):
         " are dropped, so the other ranks wait for it.",
         examples=[1.2],
     )
-    expert_neighbours: Degree = Field(
+    expert_neighbours: PositiveCount = Field(
         default=1,
         description="Group size for hierarchical MoE dispatch, usually the GPUs per"
         " node. A token is sent once to each destination group and forwarded within it."
         " 1 sends it directly to each of its experts.",
     )
-    expert_nodes: Degree | None = Field(
+    expert_nodes: PositiveCount | None = Field(
         default=None,
         description="Maximum number of `expert_neighbours` groups (nodes) that a token"
         " is sent to (node-limited routing). Default: no limit.",
         examples=[4],
     )
-    order: Order = Field(
+    order: RankOrder = Field(
         default="tensor-data-pipeline",
         description="Rank order, innermost axis first. tensor-pipeline-data places the"
         " pipeline stages of one replica on adjacent GPUs (Megatron-LM's"
@@ -193,7 +193,7 @@ class ParallelismSection(SettledSection):
         " Default: determined by `balance`.",
         examples=[[2, 3, 3, 2]],
     )
-    balance: Balance = Field(
+    balance: StageBalance = Field(
         default="layers",
         description="How layers are assigned to pipeline stages if `stages` is unset:"
         " `layers` gives each stage the same number, and `time` minimizes the time of"
@@ -263,56 +263,55 @@ class ParallelismSection(SettledSection):
     )
     layers: Annotated[tuple[LayerSection, ...], Field(strict=False)] = Field(
         default=(),
-        max_length=_MAX_RULES,
+        max_length=_MAX_LAYER_RULES,
         description="Per-layer overrides of the settings in this table.",
     )
 
     @override
-    def _settle(self) -> None:
-        """Naming modules turns selective recomputation on."""
+    def _derive_values(self) -> None:
+        """Default to selective recomputation if `recompute_modules` is set."""
         if self.recompute_modules and "recompute" not in self.model_fields_set:
             object.__setattr__(self, "recompute", "selective")
 
     @property
-    def degrees(self) -> Degrees:
-        """How many ranks each axis has."""
-        return Degrees(
+    def parallel_dims(self) -> ParallelDims:
+        """The size of each axis of the device mesh."""
+        return ParallelDims(
             tensor=self.tensor,
             data=self.data,
             pipeline=self.pipeline,
             context=self.context,
-            expert=self.expert_ranks,
+            expert=self.ep_replicas,
             shard=self.shard,
-            neighbours=self.expert_neighbours,
-            has_whole_experts=self.has_whole_experts,
-            has_near_stages=self.order == "tensor-pipeline-data",
+            dispatch_group_size=self.expert_neighbours,
+            has_unsharded_experts=self.has_unsharded_experts,
+            is_pp_before_dp=self.order == "tensor-pipeline-data",
         )
 
     @property
-    def replicas(self) -> int:
-        """Ranks that hold the same dense parameters, d · c [1]."""
+    def num_replicas(self) -> int:
+        """Number of ranks that hold the same dense parameters: DP x CP."""
         return self.data * self.context
 
     @property
-    def has_whole_experts(self) -> bool:
-        """Whether tensor ranks have experts of their own, and no parts of all."""
+    def has_unsharded_experts(self) -> bool:
+        """Whether each TP rank holds entire experts instead of a shard of each."""
         return self.expert_tensor == 1 and self.tensor > 1
 
     @property
-    def expert_ranks(self) -> int:
-        """Replicas that hold different experts [1].
+    def ep_replicas(self) -> int:
+        """Number of DP x CP ranks in an expert-parallel group.
 
-        Each has t ranks, which are among the devices that divide experts where these
-        are whole.
+        With unsharded experts the EP group also includes the TP ranks, so this is EP / TP.
         """
-        if not self.has_whole_experts:
+        if not self.has_unsharded_experts:
             return self.expert
-        return max(1, self.expert // self.tensor)  # less than one is refused
+        return max(1, self.expert // self.tensor)  # validation rejects EP < TP
 
     @property
     def num_stages(self) -> int:
-        """Virtual stages in all [1]."""
-        return self.pipeline * (SCHEDULES[self.schedule].chunks or self.virtual_stages)
+        """Total number of virtual pipeline stages."""
+        return self.pipeline * (SCHEDULES[self.schedule].num_chunks or self.virtual_stages)
 
     @property
     def placement(self) -> tuple[tuple[int, ...], ...]:
@@ -320,13 +319,13 @@ class ParallelismSection(SettledSection):
         return SCHEDULES[self.schedule].placement(self.pipeline, self.virtual_stages)
 
     @property
-    def sends_overlap(self) -> bool:
-        """Whether a pipeline rank goes on while it sends."""
-        is_split = SCHEDULES[self.schedule].has_parts
-        return is_split if self.overlap_sends is None else self.overlap_sends
+    def overlaps_sends(self) -> bool:
+        """Whether pipeline sends overlap with compute."""
+        splits_backward = SCHEDULES[self.schedule].splits_backward
+        return splits_backward if self.overlap_sends is None else self.overlap_sends
 
     @property
-    def passes_overlap(self) -> bool:
-        """Whether a forward and a backward pass run as one, where they can."""
-        is_usual = SCHEDULES[self.schedule].is_paired
-        return is_usual if self.overlap_passes is None else self.overlap_passes
+    def overlaps_passes(self) -> bool:
+        """Whether a forward pass overlaps with another micro-batch's backward pass."""
+        default = SCHEDULES[self.schedule].overlaps_by_default
+        return default if self.overlap_passes is None else self.overlap_passes

@@ -11,7 +11,7 @@ from rehearsal.simulator.planning.tables.value_types import MAX_AMOUNT, MAX_LAYE
 from rehearsal.topologies.units import parse_quantity
 
 _Amount = Annotated[float, Field(gt=0, le=MAX_AMOUNT)]
-_Share = Annotated[float, Field(ge=0, le=10)]
+_Fraction = Annotated[float, Field(ge=0, le=10)]
 _Price = Annotated[float, Field(ge=0, le=MAX_AMOUNT)]
 
 
@@ -37,7 +37,7 @@ class RunSection(Section):
         " catalogue's dated price for each node's GPU.",
         examples=[2.5],
     )
-    power: Annotated[float | None, Quantity("W", at_most="1 MW")] = Field(
+    power: Annotated[float | None, Quantity("W", max_value="1 MW")] = Field(
         default=None,
         description="Power draw per GPU during training, for all nodes. Default: the"
         " data-sheet power limit (TDP) of each node's GPU.",
@@ -48,16 +48,16 @@ class RunSection(Section):
         " Default: one eighth of a GPU node's price, or the price of one CPU in a CPU"
         " cluster.",
     )
-    server_power: Annotated[float | None, Quantity("W", at_most="1 MW")] = Field(
+    server_power: Annotated[float | None, Quantity("W", max_value="1 MW")] = Field(
         default=None,
         description="Power draw of a dedicated parameter server. Default: that of a GPU"
         " node without its GPUs, or of one CPU and its host.",
     )
-    host_power: _Share = Field(
+    host_power: _Fraction = Field(
         default=0.5,
         description="Power draw of hosts, NICs and fans, as a fraction of the GPUs' power draw.",
     )
-    cooling: _Share = Field(
+    cooling: _Fraction = Field(
         default=0.2,
         description="Cooling and power-delivery overhead, as a fraction of the nodes'"
         " power draw (PUE - 1).",

@@ -1,9 +1,8 @@
-"""Facts about each synchronization scheme, one row per scheme.
+"""The properties of each synchronization scheme.
 
-Other modules ask a row (`plan.synchronization.spec`) instead of comparing names. What a
-scheme does is implemented three times, each with a table of its own: timing in
-`prediction/runs/schemes`, numerics in `analyses/learning/schemes`, and real execution
-in `calibration/torch_engine/apart`.
+Other modules query `plan.synchronization.spec` instead of comparing scheme names. Each scheme is
+implemented three times, each with its own registry: timing in `prediction/runs/schemes`, numerics
+in `analyses/learning/schemes`, and real execution in `calibration/torch_engine/async_training`.
 """
 
 from __future__ import annotations
@@ -31,16 +30,16 @@ Scheme = Literal[
     "project-adam",
 ]
 
-ELASTICITY = 0.9  # pull of the centre on all workers together; Zhang et al., 2015
-OUTER_RATE = 0.7  # of DiLoCo's outer Nesterov step; Douillard et al., 2023
+ELASTICITY = 0.9  # EASGD's total moving rate; Zhang et al., 2015
+OUTER_LEARNING_RATE = 0.7  # DiLoCo's Nesterov step; Douillard et al., 2023
 OUTER_MOMENTUM = 0.9
 
-_MOST_PERIODS = 100  # that are run before post-local SGD begins anew
-_Message = Literal["push", "pull", "broadcast", "send"]
+_MAX_CYCLE_PERIODS = 100  # longest repeating cycle of post-local SGD
+_MessageKind = Literal["push", "pull", "broadcast", "send"]
 
 
-class Keys(Protocol):
-    """The keys of `[synchronization]` on which facts depend."""
+class SchemeSettings(Protocol):
+    """The keys of `[synchronization]` that a scheme's properties depend on."""
 
     n_push: int
     n_fetch: int
@@ -54,160 +53,167 @@ class Keys(Protocol):
 
     @property
     def has_central_servers(self) -> bool:
-        """Whether each worker pushes to servers and pulls, whatever others do."""
+        """Whether workers push to and pull from servers independently."""
 
     @property
     def exchanges_in_background(self) -> bool:
         """Whether parameters are averaged continuously, overlapped with the steps."""
 
 
-def synchronous_periods(keys: Keys) -> Fraction:
-    """Share of periods in which all take their mean in every step (post-local SGD).
+def synchronous_period_fraction(settings: SchemeSettings) -> Fraction:
+    """Return the fraction of periods that average after every step (post-local SGD).
 
-    That nearest to the plan's among fractions of up to a hundred periods.
+    The plan's value is rounded to a fraction with a denominator of at most 100.
     """
-    return Fraction(keys.synchronous_share).limit_denominator(_MOST_PERIODS)
+    return Fraction(settings.synchronous_share).limit_denominator(_MAX_CYCLE_PERIODS)
 
 
-def _always(_: Keys) -> bool:
+def _always(_: SchemeSettings) -> bool:
     return True
 
 
-def _never(_: Keys) -> bool:
+def _never(_: SchemeSettings) -> bool:
     return False
 
 
-def _period(keys: Keys) -> int:
-    return keys.period * keys.global_period * synchronous_periods(keys).denominator
+def _default_cycle_steps(settings: SchemeSettings) -> int:
+    return (
+        settings.period * settings.global_period * synchronous_period_fraction(settings).denominator
+    )
 
 
-def _softsync(keys: Keys, workers: int) -> int:
-    return max(workers // (keys.softsync or workers), 1)
+def _softsync_pushes(settings: SchemeSettings, num_workers: int) -> int:
+    return max(num_workers // (settings.softsync or num_workers), 1)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SchemeSpec:
-    """Facts about one scheme; those that depend on its keys are functions of them.
+    """The properties of one scheme; callable fields depend on the scheme's settings.
 
     Fields:
-        keys: of `[synchronization]` that it accepts, apart from those of all schemes.
-        is_relaxed: whether workers go on without waiting for all in every step.
-        shares_memory: whether workers are threads that write the same weights.
-        has_outer_step: whether DiLoCo's outer optimizer applies the workers' changes.
-        averages_updates: whether each of p workers' updates counts 1 / p.
-        servers_multiply: whether servers compute gradients of fully connected layers.
-        runs_multi_device: whether a real run supports workers of several devices.
-        period: steps after which what a worker exchanges repeats [1].
-        pushes_per_update: gradients that make one update, given the workers [1].
-        survives_restart: whether the others go on while one worker restarts.
-        never_waits: whether a worker goes on whatever the others do.
-        variable_messages: kinds whose number differs from run to run.
+        keys: The `[synchronization]` keys that it accepts besides the common ones.
+        has_independent_workers: Whether workers proceed without a barrier in each step.
+        shares_memory: Whether workers are threads that write the same weights.
+        has_outer_step: Whether DiLoCo's outer optimizer applies the workers' deltas.
+        averages_updates: Whether each of p workers' updates is scaled by 1 / p.
+        servers_run_gemms: Whether servers compute the gradients of dense layers.
+        supports_multi_device_workers: Whether a real run can launch such workers.
+        cycle_steps: Steps after which a worker's communication pattern repeats.
+        pushes_per_update: Gradients per update, given the number of workers.
+        survives_restart: Whether the other workers continue while one restarts.
+        never_waits: Whether a worker never blocks on another worker.
+        variable_messages: Message kinds whose count varies from run to run.
     """
 
     keys: tuple[str, ...]
-    is_relaxed: bool = True
+    has_independent_workers: bool = True
     shares_memory: bool = False
     has_outer_step: bool = False
     averages_updates: bool = False
-    servers_multiply: bool = False
-    runs_multi_device: bool = True
-    period: Callable[[Keys], int] = _period
-    pushes_per_update: Callable[[Keys, int], int] = _softsync
-    survives_restart: Callable[[Keys], bool] = _never
-    never_waits: Callable[[Keys], bool] = _never
-    variable_messages: Callable[[Keys], tuple[_Message, ...]] = lambda _: ()
+    servers_run_gemms: bool = False
+    supports_multi_device_workers: bool = True
+    cycle_steps: Callable[[SchemeSettings], int] = _default_cycle_steps
+    pushes_per_update: Callable[[SchemeSettings, int], int] = _softsync_pushes
+    survives_restart: Callable[[SchemeSettings], bool] = _never
+    never_waits: Callable[[SchemeSettings], bool] = _never
+    variable_messages: Callable[[SchemeSettings], tuple[_MessageKind, ...]] = lambda _: ()
 
     @property
     def has_servers(self) -> bool:
-        """Whether it can use parameter servers."""
+        """Whether the scheme can use parameter servers."""
         return "servers" in self.keys
 
     @property
     def reduces_in_step(self) -> bool:
         """Whether all replicas all-reduce their gradients within each step."""
-        return not self.is_relaxed and not self.has_servers
+        return not self.has_independent_workers and not self.has_servers
 
     @property
     def pushes_in_step(self) -> bool:
         """Whether all replicas push their gradients to servers within each step."""
-        return not self.is_relaxed and self.has_servers
+        return not self.has_independent_workers and self.has_servers
 
 
-_WORKERS = ("workers", "bandwidth", "latency")
-_SERVERS = ("servers", "dedicated_servers", "server_device", "whole_variables")
-_COMPRESSION = ("compression", "compression_rank", "compression_share")
-_PUSHING = (*_WORKERS, *_SERVERS, *_COMPRESSION)
-_MEANS = (*_WORKERS, "period", "payload", "by_layer")
+_WORKER_KEYS = ("workers", "bandwidth", "latency")
+_SERVER_KEYS = ("servers", "dedicated_servers", "server_device", "whole_variables")
+_COMPRESSION_KEYS = ("compression", "compression_rank", "compression_share")
+_GRADIENT_PUSH_KEYS = (*_WORKER_KEYS, *_SERVER_KEYS, *_COMPRESSION_KEYS)
+_AVERAGING_KEYS = (*_WORKER_KEYS, "period", "payload", "by_layer")
 
-SPECS: Mapping[Scheme, SchemeSpec] = {
+SCHEME_SPECS: Mapping[Scheme, SchemeSpec] = {
     "all-reduce": SchemeSpec(
-        keys=(*_COMPRESSION, "compression_between_nodes"),
-        is_relaxed=False,
-        pushes_per_update=lambda _, workers: workers,
+        keys=(*_COMPRESSION_KEYS, "compression_between_nodes"),
+        has_independent_workers=False,
+        pushes_per_update=lambda _, num_workers: num_workers,
     ),
     "parameter-server": SchemeSpec(
-        keys=(*_SERVERS, *_COMPRESSION, "sum_on", "pull"),
-        is_relaxed=False,
-        pushes_per_update=lambda _, workers: workers,
+        keys=(*_SERVER_KEYS, *_COMPRESSION_KEYS, "sum_on", "pull"),
+        has_independent_workers=False,
+        pushes_per_update=lambda _, num_workers: num_workers,
     ),
     "asynchronous": SchemeSpec(
-        keys=(*_PUSHING, "softsync"), survives_restart=_always, never_waits=_always
+        keys=(*_GRADIENT_PUSH_KEYS, "softsync"), survives_restart=_always, never_waits=_always
     ),
     "downpour": SchemeSpec(
-        keys=(*_PUSHING, "n_push", "n_fetch"),
-        period=lambda keys: lcm(keys.n_push, keys.n_fetch),
+        keys=(*_GRADIENT_PUSH_KEYS, "n_push", "n_fetch"),
+        cycle_steps=lambda settings: lcm(settings.n_push, settings.n_fetch),
         survives_restart=_always,
         never_waits=_always,
     ),
     "sandblaster": SchemeSpec(
-        keys=(*_PUSHING, "n_push", "portions", "backup_portions"),
-        runs_multi_device=False,
-        pushes_per_update=lambda keys, workers: keys.portions or workers,
+        keys=(*_GRADIENT_PUSH_KEYS, "n_push", "portions", "backup_portions"),
+        supports_multi_device_workers=False,
+        pushes_per_update=lambda settings, num_workers: settings.portions or num_workers,
         survives_restart=_always,
-        # At the end of a batch a worker pushes what it has.
-        variable_messages=lambda keys: ("push",) if keys.n_push > 1 else (),
+        # A worker pushes its partial sum at the end of a batch.
+        variable_messages=lambda settings: ("push",) if settings.n_push > 1 else (),
     ),
     "stale-synchronous": SchemeSpec(
-        keys=(*_PUSHING, "bound"),
+        keys=(*_GRADIENT_PUSH_KEYS, "bound"),
         averages_updates=True,
-        variable_messages=lambda keys: ("pull", "broadcast") if keys.bound else (),
+        variable_messages=lambda settings: ("pull", "broadcast") if settings.bound else (),
     ),
     "backup-workers": SchemeSpec(
-        keys=(*_PUSHING, "backups"), pushes_per_update=lambda keys, workers: workers - keys.backups
+        keys=(*_GRADIENT_PUSH_KEYS, "backups"),
+        pushes_per_update=lambda settings, num_workers: num_workers - settings.backups,
     ),
     "elastic-averaging": SchemeSpec(
-        keys=(*_WORKERS, *_SERVERS, "period", "centre", "prefetch", "neighbors"),
-        survives_restart=lambda keys: keys.has_central_servers,
+        keys=(*_WORKER_KEYS, *_SERVER_KEYS, "period", "centre", "prefetch", "neighbors"),
+        survives_restart=lambda settings: settings.has_central_servers,
         never_waits=_always,
     ),
-    "local-sgd": SchemeSpec(keys=(*_MEANS, "groups", "global_period", "synchronous_share")),
-    "diloco": SchemeSpec(keys=(*_MEANS, "fragments", "overlap_steps"), has_outer_step=True),
+    "local-sgd": SchemeSpec(
+        keys=(*_AVERAGING_KEYS, "groups", "global_period", "synchronous_share")
+    ),
+    "diloco": SchemeSpec(
+        keys=(*_AVERAGING_KEYS, "fragments", "overlap_steps"), has_outer_step=True
+    ),
     "asynchronous-diloco": SchemeSpec(
-        keys=(*_WORKERS, *_SERVERS, "period", "quorum", "grace", "dynamic_steps"),
+        keys=(*_WORKER_KEYS, *_SERVER_KEYS, "period", "quorum", "grace", "dynamic_steps"),
         has_outer_step=True,
         survives_restart=_always,
     ),
     "gossip": SchemeSpec(
-        keys=(*_WORKERS, "exchange", "neighbors", "prefetch"),
-        runs_multi_device=False,
-        survives_restart=lambda keys: keys.exchanges_in_background,
-        never_waits=lambda keys: keys.exchanges_in_background,
-        variable_messages=lambda keys: ("send",) if keys.exchanges_in_background else (),
+        keys=(*_WORKER_KEYS, "exchange", "neighbors", "prefetch"),
+        supports_multi_device_workers=False,
+        survives_restart=lambda settings: settings.exchanges_in_background,
+        never_waits=lambda settings: settings.exchanges_in_background,
+        variable_messages=lambda settings: ("send",) if settings.exchanges_in_background else (),
     ),
     "hogwild": SchemeSpec(
         keys=("writes", "support", "latency"), shares_memory=True, never_waits=_always
     ),
     "project-adam": SchemeSpec(
-        keys=(*_WORKERS, *_SERVERS, "n_push", "copies", "threads"),
-        servers_multiply=True,
-        runs_multi_device=False,
-        period=lambda keys: keys.n_push,
+        keys=(*_WORKER_KEYS, *_SERVER_KEYS, "n_push", "copies", "threads"),
+        servers_run_gemms=True,
+        supports_multi_device_workers=False,
+        cycle_steps=lambda settings: settings.n_push,
         survives_restart=_always,
         never_waits=_always,
     ),
 }
 
 
-def schemes_with(key: str) -> tuple[Scheme, ...] | None:
-    """Schemes that accept a key of `[synchronization]`; None for all."""
-    return tuple(name for name, spec in SPECS.items() if key in spec.keys) or None
+def schemes_accepting(key: str) -> tuple[Scheme, ...] | None:
+    """Return the schemes that accept a `[synchronization]` key; None means all."""
+    return tuple(name for name, spec in SCHEME_SPECS.items() if key in spec.keys) or None

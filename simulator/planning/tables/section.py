@@ -1,7 +1,7 @@
-"""What every table of a plan file has in common: a frozen, strict pydantic model.
+"""Base classes and field types of plan tables: frozen, strict pydantic models.
 
 class BatchSection(Section):
-    micro: Degree = Field(default=1, description="Samples a replica processes.")
+    micro: Dimension = Field(default=1, description="Micro-batch size.")
 """
 
 from __future__ import annotations
@@ -15,28 +15,28 @@ from rehearsal.topologies.section import Section
 
 __all__ = ["Section"]  # declared below `simulator`, for profiles too
 
-Degree = Annotated[int, Field(ge=1, le=MAX_DEVICES)]
+PositiveCount = Annotated[int, Field(ge=1, le=MAX_DEVICES)]
 Dimension = Annotated[int, Field(ge=1, le=MAX_DIMENSION)]
-DERIVED = 0  # stands for a count until the plan has worked it out
-DimensionOrNone = Annotated[int, Field(ge=0, le=MAX_DIMENSION)]
+DERIVED = 0  # placeholder for a count that the plan derives later
+DimensionOrZero = Annotated[int, Field(ge=0, le=MAX_DIMENSION)]
 
 
-class SettledSection(Section):
+class DerivingSection(Section):
     """A table that derives omitted values from the others after validation."""
 
     @model_validator(mode="wrap")
     @classmethod
-    def _settled(cls, data: Any, validate: ModelWrapValidatorHandler[Self]) -> Self:
+    def _validate_and_derive(cls, data: Any, validate: ModelWrapValidatorHandler[Self]) -> Self:
         # An "after" validator would run again on an instance, and change it.
         section = validate(data)
         if section is not data:
-            section._settle()  # noqa: SLF001 - its own class
+            section._derive_values()  # noqa: SLF001 - its own class
         return section
 
-    def _settle(self) -> None:
+    def _derive_values(self) -> None:
         """Check keys against each other and derive omitted values, once."""
 
 
-def without_default(schema: dict[str, Any]) -> None:
-    """Take the default out of a schema: it stands for what is worked out."""
+def remove_schema_default(schema: dict[str, Any]) -> None:
+    """Remove a placeholder default from a field's JSON Schema."""
     schema.pop("default", None)

@@ -6,10 +6,10 @@ from typing import Annotated
 
 from pydantic import Field
 
-from rehearsal.simulator.planning.tables.section import Degree, Dimension, Section
+from rehearsal.simulator.planning.tables.section import Dimension, PositiveCount, Section
 from rehearsal.simulator.planning.tables.value_types import MAX_AMOUNT, MAX_LAYERS, Quantity
 
-_Width = Annotated[int, Field(ge=1, le=MAX_LAYERS)]
+_Count = Annotated[int, Field(ge=1, le=MAX_LAYERS)]
 
 
 class SimilaritySearchSection(Section):
@@ -18,10 +18,10 @@ class SimilaritySearchSection(Section):
     vectors: Annotated[float, Field(ge=1, le=MAX_AMOUNT)] = Field(
         description="Number of vectors in the index.", examples=[5e8]
     )
-    dimension: _Width = Field(
+    dimension: _Count = Field(
         description="Vector dimension, after any dimensionality reduction.", examples=[96]
     )
-    code_bytes: _Width = Field(
+    code_bytes: _Count = Field(
         description="Product quantization (PQ) code size in bytes per vector; one byte"
         " per sub-quantizer.",
         examples=[8],
@@ -51,9 +51,9 @@ class SimilaritySearchSection(Section):
         description="Fraction of codes that pass the Hamming-distance filter of"
         " polysemous codes. Default: no filter.",
     )
-    batch: _Width = Field(default=10_000, description="Queries per batch.")
-    k: _Width = Field(default=10, description="Number of nearest neighbours returned per query.")
-    shards: Degree | None = Field(
+    batch: _Count = Field(default=10_000, description="Queries per batch.")
+    k: _Count = Field(default=10, description="Number of nearest neighbours returned per query.")
+    shards: PositiveCount | None = Field(
         default=None,
         description="Number of GPUs across which the index is sharded. The remaining"
         " GPUs hold replicas and share the queries. Default: all GPUs.",

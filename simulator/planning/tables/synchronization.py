@@ -1,6 +1,6 @@
 """`[synchronization]`: how replicas synchronize gradients or parameters.
 
-`schemes.py` says which schemes have a key; every other scheme refuses it.
+`schemes.py` lists the keys of each scheme; validation rejects them for all others.
 """
 
 from __future__ import annotations
@@ -9,26 +9,26 @@ from typing import Annotated
 
 from pydantic import Field
 
-from rehearsal.simulator.planning.tables.network_value_types import Order, RingOrder
-from rehearsal.simulator.planning.tables.schemes import SPECS, Scheme, SchemeSpec
-from rehearsal.simulator.planning.tables.section import Degree, Section
+from rehearsal.simulator.planning.tables.network_value_types import RingOrder, RingOrderParser
+from rehearsal.simulator.planning.tables.schemes import SCHEME_SPECS, Scheme, SchemeSpec
+from rehearsal.simulator.planning.tables.section import PositiveCount, Section
 from rehearsal.simulator.planning.tables.value_types import (
     MAX_DEVICES,
     MAX_LAYERS,
-    Algorithm,
-    Centre,
+    AllReduceAlgorithm,
     Compression,
-    Exchange,
-    Neighbors,
-    Payload,
-    Pull,
+    EasgdCentre,
+    GossipAlgorithm,
+    NeighborGraph,
+    PayloadDtype,
+    PullTiming,
     Quantity,
-    SumPlace,
-    Writes,
+    ReduceLocation,
+    WritePolicy,
 )
 
 _Steps = Annotated[int, Field(ge=1, le=MAX_LAYERS)]
-_MAX_ROUNDS = 1000  # each of them is simulated
+_MAX_GLOBAL_PERIOD = 1000  # every period is simulated
 
 
 class SynchronizationSection(Section):
@@ -40,13 +40,13 @@ class SynchronizationSection(Section):
         " parameter-server synchronize all replicas in every step. In the other"
         " schemes, workers may continue with stale or diverging weights.",
     )
-    workers: Degree | None = Field(
+    workers: PositiveCount | None = Field(
         default=None,
         description="Number of workers. A worker is a group of consecutive"
         " data-parallel ranks that all-reduce gradients among themselves in every step."
         " Default: one worker per data-parallel rank.",
     )
-    servers: Degree | None = Field(
+    servers: PositiveCount | None = Field(
         default=None,
         description="Number of parameter servers, each on its own host. Default: one on"
         " every node.",
@@ -63,7 +63,7 @@ class SynchronizationSection(Section):
         " the calibration profile.",
         json_schema_extra={"catalogue": "devices"},
     )
-    sum_on: SumPlace = Field(
+    sum_on: ReduceLocation = Field(
         default="host",
         description="Where a node reduces its GPUs' gradients before pushing them: on"
         " the host, each variable on the least loaded GPU (MXNet), or sharded evenly"
@@ -77,13 +77,13 @@ class SynchronizationSection(Section):
         " servers, whose gRPC transport reaches a quarter of a fast link's bandwidth"
         " unless the profile covers that link.",
     )
-    pull: Pull = Field(
+    pull: PullTiming = Field(
         default="after-push",
         description="When workers pull parameters from the servers: as soon as they are"
         " updated, layer by layer as the next forward pass needs them, or all at once"
         " before that pass.",
     )
-    softsync: Degree | None = Field(
+    softsync: PositiveCount | None = Field(
         default=None,
         description="The n of n-softsync: servers accumulate workers / n gradients"
         " before each update. Default: one update per gradient.",
@@ -93,7 +93,7 @@ class SynchronizationSection(Section):
         description="Number of steps (for sandblaster, portions) over which a worker"
         " accumulates gradients before pushing them.",
     )
-    copies: Degree = Field(
+    copies: PositiveCount = Field(
         default=3,
         description="Number of servers that hold each parameter shard. The primary"
         " sends updates to the others over dedicated NICs.",
@@ -107,7 +107,7 @@ class SynchronizationSection(Section):
     n_fetch: _Steps = Field(
         default=1, description="Number of steps between two parameter pulls of a worker."
     )
-    portions: Degree | None = Field(
+    portions: PositiveCount | None = Field(
         default=None,
         description="Number of portions into which the global batch is split; idle"
         " workers take the next portion. Default: one per worker.",
@@ -130,13 +130,13 @@ class SynchronizationSection(Section):
     period: _Steps = Field(
         default=1, description="Number of local steps between parameter synchronizations."
     )
-    groups: Degree | None = Field(
+    groups: PositiveCount | None = Field(
         default=None,
         description="Number of groups of consecutive workers, such as nodes or sites,"
         " that average parameters internally (hierarchical local SGD). Default: one"
         " group.",
     )
-    global_period: Annotated[int, Field(ge=1, le=_MAX_ROUNDS)] = Field(
+    global_period: Annotated[int, Field(ge=1, le=_MAX_GLOBAL_PERIOD)] = Field(
         default=1,
         description="Number of periods between global averages. After the other"
         " periods, each group averages only internally.",
@@ -146,7 +146,7 @@ class SynchronizationSection(Section):
         description="Initial fraction of the run during which all workers average after"
         " every step (post-local SGD).",
     )
-    centre: Centre = Field(
+    centre: EasgdCentre = Field(
         default="servers",
         description="What elastic averaging pulls each worker towards: centre"
         " parameters on servers, or the parameters of its `neighbors`, with no server.",
@@ -156,12 +156,12 @@ class SynchronizationSection(Section):
         description="Number of steps in advance that a worker requests the parameters"
         " it averages with. For gossip, 1 overlaps the exchange with the step.",
     )
-    payload: Payload | None = Field(
+    payload: PayloadDtype | None = Field(
         default=None,
         description="Data type in which parameter deltas are sent. Default: that of the"
         " parameters.",
     )
-    fragments: Degree = Field(
+    fragments: PositiveCount = Field(
         default=1,
         description="Number of parameter fragments that are synchronized in turn during"
         " each period (Streaming DiLoCo).",
@@ -178,7 +178,7 @@ class SynchronizationSection(Section):
         description="Number of local steps that workers run while a parameter average"
         " is in flight.",
     )
-    quorum: Degree = Field(
+    quorum: PositiveCount = Field(
         default=1,
         description="Number of workers that an outer step waits for. Late workers join"
         " the next outer step.",
@@ -194,18 +194,18 @@ class SynchronizationSection(Section):
         description="Whether slower workers run fewer than `period` local steps, so"
         " that all workers finish with the fastest.",
     )
-    exchange: Exchange = Field(
+    exchange: GossipAlgorithm = Field(
         default="d-psgd",
         description="Gossip algorithm: d-psgd exchanges parameters with all neighbours"
         " in each step, sgp sends to one and receives from another, and ad-psgd"
         " exchanges with one at a time in the background.",
     )
-    neighbors: Neighbors = Field(
+    neighbors: NeighborGraph = Field(
         default="ring",
         description="Communication graph of the workers. `exponential` connects workers"
         " at distances 1, 2, 4, and so on.",
     )
-    writes: Writes = Field(
+    writes: WritePolicy = Field(
         default="free",
         description="When a thread may write the shared weights: at any time"
         " (lock-free), in round-robin order, or under a lock held for its whole step.",
@@ -232,7 +232,7 @@ class SynchronizationSection(Section):
         description="Gradient compression method. All methods except the 16-bit casts"
         " use error feedback.",
     )
-    compression_rank: Degree = Field(
+    compression_rank: PositiveCount = Field(
         default=1, description="Rank of the PowerSGD approximation of each gradient matrix."
     )
     compression_share: Annotated[float, Field(gt=0, le=1)] = Field(
@@ -244,7 +244,7 @@ class SynchronizationSection(Section):
         " so that only inter-node traffic is compressed. If false, every rank"
         " compresses its own gradients.",
     )
-    algorithm: Algorithm = Field(
+    algorithm: AllReduceAlgorithm = Field(
         default="auto",
         description="All-reduce algorithm. `auto` follows the backend's (such as"
         " NCCL's) choice for the message size and topology.",
@@ -258,7 +258,7 @@ class SynchronizationSection(Section):
         description="Gradient bucket size per all-reduce or push (bucket_cap_mb in PyTorch DDP).",
         json_schema_extra={"default": "25 MB"},
     )
-    ring_order: Annotated[RingOrder, Order()] = Field(
+    ring_order: Annotated[RingOrder, RingOrderParser()] = Field(
         default="auto",
         description="Order of the nodes in the ring: `auto` (chosen by link load),"
         " `rank`, or a list of all node indices.",
@@ -266,14 +266,14 @@ class SynchronizationSection(Section):
 
     @property
     def spec(self) -> SchemeSpec:
-        """Facts about the scheme."""
-        return SPECS[self.scheme]
+        """The properties of the selected scheme."""
+        return SCHEME_SPECS[self.scheme]
 
     @property
     def has_central_servers(self) -> bool:
-        """Whether each worker pushes to servers and pulls, whatever others do."""
+        """Whether workers push to and pull from servers independently."""
         spec = self.spec
-        return spec.is_relaxed and spec.has_servers and self.centre == "servers"
+        return spec.has_independent_workers and spec.has_servers and self.centre == "servers"
 
     @property
     def exchanges_in_background(self) -> bool:
@@ -282,10 +282,10 @@ class SynchronizationSection(Section):
 
     @property
     def has_threads(self) -> bool:
-        """Whether cores train by themselves, and share their weights."""
+        """Whether each core trains independently on shared weights."""
         return self.spec.shares_memory or self.threads
 
     @property
     def cycle_steps(self) -> int:
-        """Steps after which what a worker exchanges repeats [1]."""
-        return self.spec.period(self)
+        """Number of steps after which a worker's communication pattern repeats."""
+        return self.spec.cycle_steps(self)

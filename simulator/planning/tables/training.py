@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal, cast
 
 from pydantic import Field
 
-from rehearsal.simulator.planning.narrow_formats import wide_format
+from rehearsal.simulator.planning.low_precision import high_precision_dtype
 from rehearsal.simulator.planning.tables.section import Section
 from rehearsal.simulator.planning.tables.value_types import (
     MAX_LAYERS,
@@ -17,19 +17,19 @@ from rehearsal.simulator.planning.tables.value_types import (
     Library,
     Optimizer,
     Precision,
-    Quantized,
+    QuantizedGemms,
     ScaleGroup,
 )
 from rehearsal.topologies.layers import AttentionKernel
 
 
-def _gradient_precision(training: dict[str, Any]) -> GradientPrecision:
-    """What Megatron-LM sums in, or else what passes leave; libraries have their own.
+def _default_gradient_precision(training: dict[str, Any]) -> GradientPrecision:
+    """Return fp32 for Megatron-style bf16 training, otherwise the compute dtype.
 
     Source: NVIDIA/Megatron-LM, megatron/training/arguments.py
         (`accumulate_allreduce_grads_in_fp32`, which bf16 switches on).
     """
-    precision = wide_format(training["precision"])
+    precision = high_precision_dtype(training["precision"])
     is_megatron = training["framework"] == "megatron" and training["library"] is None
     if is_megatron and precision == "bf16":
         return "fp32"
@@ -53,7 +53,7 @@ class TrainingSection(Section):
         " everything else runs in bf16. The fixed-point formats use stochastic"
         " rounding.",
     )
-    quantized: Quantized = Field(
+    quantized: QuantizedGemms = Field(
         default="all",
         description="Which GEMMs of the transformer layers run in FP8 or FP4: all,"
         " only the routed `experts`, or only the `dense` ones.",
@@ -69,7 +69,7 @@ class TrainingSection(Section):
         " native PyTorch, which `simulate run` executes.",
     )
     gradient_precision: GradientPrecision = Field(
-        default_factory=_gradient_precision,
+        default_factory=_default_gradient_precision,
         description="Data type of gradient accumulation and reduction. Default: the"
         " compute precision (fp32 for tf32, bf16 for FP8 and FP4). With framework ="
         " megatron, these and bf16 default to fp32, but bf16 is kept on a single GPU"

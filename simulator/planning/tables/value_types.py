@@ -1,7 +1,7 @@
 """Value types of plan keys: strings with units in files, SI numbers in memory.
 
-`Quantity` and `Threshold` sit in the annotations of the records, and are all that
-the loader, the dump and the JSON Schema know about units.
+The loader, the TOML writer and the JSON Schema learn about units only from the `Quantity` and
+`ThresholdParser` annotations on the fields.
 """
 
 from __future__ import annotations
@@ -14,15 +14,21 @@ from typing import Any, Literal, get_args
 
 from typing_extensions import override
 
-from rehearsal.topologies.section import Parsed, Quantity, Refusal, quantity_of, shown
-from rehearsal.topologies.units import exact_quantity
+from rehearsal.topologies.section import (
+    FieldCodec,
+    InvalidValueError,
+    Quantity,
+    format_value,
+    parse_quantity_value,
+)
+from rehearsal.topologies.units import format_exact_quantity
 
-__all__ = ["Quantity", "shown"]  # declared below `simulator`, for profiles too
+__all__ = ["Quantity", "format_value"]  # declared below `simulator`, for profiles too
 
 Precision = Literal[
     "fp16", "bf16", "fp32", "tf32", "fp8", "fp8-block", "mxfp8", "nvfp4", "fixed16", "fixed8"
 ]
-Quantized = Literal["all", "experts", "dense"]
+QuantizedGemms = Literal["all", "experts", "dense"]
 GradientPrecision = Literal["fp32", "fp16", "bf16", "fixed16", "fixed8"]
 ConvolutionAlgorithm = Literal[
     "auto", "direct", "gemm", "implicit-gemm", "winograd", "fft", "cudnn-5.0"
@@ -31,15 +37,15 @@ Optimizer = Literal["adam", "adam-8bit", "adafactor", "adagrad", "lbfgs", "momen
 Schedule = Literal[
     "1f1b", "gpipe", "interleaved", "zb-h1", "zb-h2", "zb-v", "zb-auto", "dualpipe", "dualpipe-v"
 ]
-Order = Literal["tensor-data-pipeline", "tensor-pipeline-data"]
-ORDERS: tuple[Order, ...] = get_args(Order)
-Balance = Literal["layers", "time"]
+RankOrder = Literal["tensor-data-pipeline", "tensor-pipeline-data"]
+RANK_ORDERS: tuple[RankOrder, ...] = get_args(RankOrder)
+StageBalance = Literal["layers", "time"]
 ContextMethod = Literal["ring", "all-gather", "ulysses"]
 Recompute = Literal[
     "none", "selective", "operators", "compiled-operators", "feed-forward", "all-but-qkv", "full"
 ]
-RECOMPUTED: tuple[Recompute, ...] = get_args(Recompute)
-BY_OPERATORS = frozenset(RECOMPUTED) - {"none", "selective", "full"}
+RECOMPUTE_MODES: tuple[Recompute, ...] = get_args(Recompute)
+PER_OP_RECOMPUTE_MODES = frozenset(RECOMPUTE_MODES) - {"none", "selective", "full"}
 """Kinds of recomputation that choose among the operators of a transformer's block."""
 RecomputedModule = Literal[
     "core_attn", "mla_up_proj", "layernorm", "mlp", "moe", "moe_act", "shared_experts"
@@ -75,16 +81,16 @@ ScaleGroup = Literal["none", "tensor", "stage"]
 LayerSplit = Literal["samples", "neurons"]
 DenseScheme = Literal["all-at-once", "in-turn", "in-slices"]
 DenseUpdates = Literal["once", "each-portion"]
-Gather = Literal["layer", "weight"]
-Payload = Literal["fp32", "fp16", "bf16", "int8", "int4"]
+GatherGranularity = Literal["layer", "weight"]
+PayloadDtype = Literal["fp32", "fp16", "bf16", "int8", "int4"]
 Compression = Literal["fp16", "bf16", "sign", "one-bit", "top-k", "random-k", "power-sgd"]
-Exchange = Literal["d-psgd", "sgp", "ad-psgd"]
-Writes = Literal["free", "in-turn", "locked"]
-Centre = Literal["servers", "neighbors"]
-Neighbors = Literal["ring", "wheel", "exponential", "complete", "random"]
-SumPlace = Literal["host", "device", "devices"]
-Pull = Literal["after-push", "before-use", "before-forward"]
-Algorithm = Literal[
+GossipAlgorithm = Literal["d-psgd", "sgp", "ad-psgd"]
+WritePolicy = Literal["free", "in-turn", "locked"]
+EasgdCentre = Literal["servers", "neighbors"]
+NeighborGraph = Literal["ring", "wheel", "exponential", "complete", "random"]
+ReduceLocation = Literal["host", "device", "devices"]
+PullTiming = Literal["after-push", "before-use", "before-forward"]
+AllReduceAlgorithm = Literal[
     "auto",
     "ring",
     "bidirectional-ring",
@@ -100,29 +106,29 @@ Algorithm = Literal[
     "parameter-server",
     "sharded-servers",
 ]
-Comparison = Literal["<", "<=", ">", ">="]
+ComparisonOperator = Literal["<", "<=", ">", ">="]
 
-HALVED: tuple[Compression, ...] = ("fp16", "bf16")
+CAST_COMPRESSIONS: tuple[Compression, ...] = ("fp16", "bf16")
 """Compression that is a cast to another number format, and keeps no error."""
 
-GATHERED: tuple[Compression, ...] = ("sign", "one-bit", "top-k")
+ALL_GATHER_COMPRESSIONS: tuple[Compression, ...] = ("sign", "one-bit", "top-k")
 """Compression whose results cannot be summed on their way."""
 
-MAX_DEVICES = 16_777_216  # 2 ** 24; the largest machines have some 2 ** 18
+MAX_DEVICES = 16_777_216  # 2 ** 24; the largest clusters have about 2 ** 18
 MAX_LAYERS = 1_048_576  # 2 ** 20
-MAX_CAPACITY = 1_048_576.0  # 2 ** 20, as all rows at one of as many experts
-MAX_AMOUNT = 1e15  # of tokens, steps or dollars
-MAX_DIMENSION = 1_073_741_824  # 2 ** 30, of anything that a layer or batch counts
+MAX_CAPACITY = 1_048_576.0  # 2 ** 20: that many experts, all tokens sent to one
+MAX_AMOUNT = 1e15  # tokens, steps or dollars
+MAX_DIMENSION = 1_073_741_824  # 2 ** 30, for any layer or batch dimension
 
-# Names from the literature: the answer is "not built yet" instead of "unknown".
-PLANNED: dict[str, tuple[str, ...]] = {
+# Names from the literature that are reported as unsupported instead of unknown.
+UNSUPPORTED_VALUES: dict[str, tuple[str, ...]] = {
     "parallelism.schedule": ("zero-bubble", "chimera", "hanayo", "seq1f1b"),
     "training.precision": ("mxfp4", "int8"),
     "training.optimizer": ("lamb", "lars", "lion", "shampoo"),
 }
 
-# Names that others have for what another key says.
-ELSEWHERE: dict[str, dict[str, str]] = {
+# Values that users may try here but that a different setting expresses.
+EQUIVALENT_SETTINGS: dict[str, dict[str, str]] = {
     "synchronization.scheme": {
         "easgd": 'scheme = "elastic-averaging"',
         "zero-1": "parallelism.zero = 1",
@@ -132,62 +138,55 @@ ELSEWHERE: dict[str, dict[str, str]] = {
     }
 }
 
-_BOUNDS = {"s": "< 60 s", "B": "< 80 GB", "1": "> 0.4"}
+_EXAMPLE_BOUNDS = {"s": "< 60 s", "B": "< 80 GB", "1": "> 0.4"}
 
 
-_HOLDS = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
+_COMPARATORS = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
 _THRESHOLD = re.compile(r"(<=|>=|<|>)\s*(.*)", re.DOTALL)
 
 
 @dataclass(frozen=True, slots=True)
 class Threshold:
-    """A bound on a predicted number, such as '< 60 s'.
+    """A bound on a predicted number, such as '< 60 s'; `value` is in SI units."""
 
-    Fields:
-        comparison: `<`, `<=`, `>` or `>=`.
-        value: the bound, in SI units.
-        unit: of the value.
-    """
-
-    comparison: Comparison
+    comparison: ComparisonOperator
     value: float
     unit: str
 
-    def holds(self, predicted: float) -> bool:
-        """Whether `predicted` is on the right side."""
-        return bool(_HOLDS[self.comparison](predicted, self.value))
+    def is_satisfied_by(self, predicted: float) -> bool:
+        """Return whether `predicted` satisfies the bound."""
+        return bool(_COMPARATORS[self.comparison](predicted, self.value))
 
-    def text(self) -> str:
-        """Text that is read back to the same threshold."""
-        return f"{self.comparison} {exact_quantity(self.value, self.unit)}"
+    def to_text(self) -> str:
+        """Return the text that parses back to the same threshold."""
+        return f"{self.comparison} {format_exact_quantity(self.value, self.unit)}"
 
 
 @dataclass(frozen=True, slots=True)
-class Bound(Parsed):
-    """Marks a `Threshold` that text writes: `Annotated[Threshold, Bound("s")]`.
+class ThresholdParser(FieldCodec):
+    """Parses a `Threshold`: `Annotated[Threshold, ThresholdParser("s")]`.
 
     Fields:
-        unit: of the value.
-        most: beyond which a bare number was meant in per cent.
+        max_value: A larger bare number is assumed to be a mistyped percentage.
     """
 
     unit: str
-    most: float = math.inf
+    max_value: float = math.inf
 
     @override
     def parse(self, text: object) -> Threshold:
-        """Threshold that `text` states."""
+        """Return the threshold that `text` states."""
         match = _THRESHOLD.fullmatch(text.strip()) if isinstance(text, str) else None
-        example = _BOUNDS[self.unit]
+        example = _EXAMPLE_BOUNDS[self.unit]
         if match is None:
-            problem = f"expected a bound, got {shown(text)}"
-            raise Refusal(problem, f'start with <, <=, > or >=, as in "{example}"')
+            problem = f"expected a bound, got {format_value(text)}"
+            raise InvalidValueError(problem, f'start with <, <=, > or >=, as in "{example}"')
         comparison = match[1]
         assert comparison in {"<", "<=", ">", ">="}
-        value = quantity_of(match[2], self.unit, example)
-        if value > self.most:
-            problem = f"{shown(text)} is {value:.0%}"
-            raise Refusal(problem, f'write "{comparison} {match[2]} %" for a percentage')
+        value = parse_quantity_value(match[2], self.unit, example)
+        if value > self.max_value:
+            problem = f"{format_value(text)} is {value:.0%}"
+            raise InvalidValueError(problem, f'write "{comparison} {match[2]} %" for a percentage')
         return Threshold(
             comparison,  # type: ignore[arg-type]  # the pattern admits no other
             value,
@@ -195,16 +194,16 @@ class Bound(Parsed):
         )
 
     @override
-    def write(self, value: Threshold) -> str:
-        """Text that `parse` reads back to the same threshold."""
-        return value.text()
+    def serialize(self, value: Threshold) -> str:
+        """Return the text that `parse` reads back to the same threshold."""
+        return value.to_text()
 
     @override
     def schema(self) -> dict[str, Any]:
-        """JSON Schema of the text."""
+        """Return the JSON Schema of the text form."""
         pattern = Quantity(self.unit).schema()["pattern"].removeprefix("^")
         return {
             "type": "string",
             "pattern": rf"^\s*(<=|>=|<|>){pattern}",
-            "examples": [_BOUNDS[self.unit]],
+            "examples": [_EXAMPLE_BOUNDS[self.unit]],
         }

@@ -1,4 +1,4 @@
-"""Files that a plan names: found beside the plan, and part of what it says."""
+"""Resolve, list and hash the files that a plan refers to."""
 
 from __future__ import annotations
 
@@ -11,149 +11,148 @@ from operator import getitem
 from pathlib import Path
 from typing import Any
 
-from rehearsal.simulator.planning.model_source import config_file
+from rehearsal.simulator.planning.model_source import resolve_config_path
 from rehearsal.simulator.planning.tables.aliases import canonical_key
-from rehearsal.topologies.profile_file import is_file_name, tables_of
+from rehearsal.topologies.profile_file import is_file_name, parse_toml_cached
 from rehearsal.topologies.section import Section
-from rehearsal.topologies.text_files import HeldFile, decoded, hold, read_bytes
+from rehearsal.topologies.text_files import PinnedFile, decode_text, pin_file, read_bytes
 
 Tables = dict[str, Any]
-_Change = Callable[[str], str]
-_NAMING = ("model", "synchronization", "cluster")  # the tables that can name files
-_LARGEST = "100 MB"  # more than any reader of these files accepts
-_DEEPEST = 4  # files that name files; bounds a cycle
+_PathTransform = Callable[[str], str]
+_TABLES_WITH_FILES = ("model", "synchronization", "cluster")  # the tables that can name files
+_MAX_FILE_SIZE = "100 MB"  # more than any reader of these files accepts
+_MAX_REFERENCE_DEPTH = 4  # files can refer to files; this bounds a cycle
 
 
-def anchored(mapping: Mapping[str, Any], folder: Path) -> Tables:
-    """A plan's tables with the files in them found from a folder.
-
-    Args:
-        mapping: tables by name, as TOML gives them, right or wrong.
-        folder: of the plan.
-    """
-    return _replaced(mapping, lambda name: os.fspath(folder.absolute() / name))
+def resolve_paths(mapping: Mapping[str, Any], folder: Path) -> Tables:
+    """Return a plan's raw tables with their file paths resolved against `folder`."""
+    return _map_paths(mapping, lambda name: os.fspath(folder.absolute() / name))
 
 
-def anchored_overrides(overrides: Mapping[str, Any], folder: Path) -> dict[str, Any]:
-    """Values by dotted key, with their files found from a folder.
+def resolve_override_paths(overrides: Mapping[str, Any], folder: Path) -> dict[str, Any]:
+    """Resolve the file paths in dotted-key overrides against `folder`.
 
     A file that exists only in the working directory is still found there.
     """
 
-    def find(name: str) -> str:
-        beside = os.fspath(folder.absolute() / name)
-        is_elsewhere = os.path.exists(name) and not os.path.exists(beside)  # noqa: PTH110
-        return name if is_elsewhere else beside
+    def resolve(name: str) -> str:
+        resolved_path = os.fspath(folder.absolute() / name)
+        exists_only_in_cwd = os.path.exists(name) and not os.path.exists(resolved_path)  # noqa: PTH110
+        return name if exists_only_in_cwd else resolved_path
 
-    found = {}
+    resolved = {}
     for key, value in overrides.items():
         path = canonical_key(key).split(".")
         nested = reduce(lambda inner, part: {part: inner}, reversed(path), value)
-        found[key] = reduce(getitem, path, _replaced(nested, find))
-    return found
+        resolved[key] = reduce(getitem, path, _map_paths(nested, resolve))
+    return resolved
 
 
-def fingerprinted(tables: Mapping[str, Any]) -> Tables:
-    """Tables in which files stand by what they contain, not by their names."""
-    return _replaced(tables, _digest)
+def with_file_digests(tables: Mapping[str, Any]) -> Tables:
+    """Return the tables with each file path replaced by a hash of its contents."""
+    return _map_paths(tables, _file_digest)
 
 
-def file_names(tables: Mapping[str, Any]) -> list[str]:
-    """Files that a plan's tables name."""
+def referenced_files(tables: Mapping[str, Any]) -> list[str]:
+    """Return the paths of all files that a plan's tables refer to."""
     names: list[str] = []
 
-    def note(name: str) -> str:
+    def collect(name: str) -> str:
         names.append(name)
         return name
 
-    _replaced(tables, note)
+    _map_paths(tables, collect)
     return names
 
 
 def has_files(tables: Mapping[str, Any]) -> bool:
-    """Whether part of what tables say is in files, which may change."""
-    return bool(file_names(tables))
+    """Return whether the tables refer to any file."""
+    return bool(referenced_files(tables))
 
 
-def files_of(name: str, table: object) -> tuple[str, ...]:
-    """Files that the validated table of a name names."""
-    is_naming = name in _NAMING and isinstance(table, Section)
-    return _files_of(name, table) if is_naming else ()
+def section_files(name: str, table: object) -> tuple[str, ...]:
+    """Return the paths that the validated table `name` refers to."""
+    may_have_files = name in _TABLES_WITH_FILES and isinstance(table, Section)
+    return _section_files_cached(name, table) if may_have_files else ()
 
 
 @lru_cache(maxsize=64)
-def _files_of(name: str, table: Section) -> tuple[str, ...]:
-    return tuple(file_names({name: table.model_dump()}))
+def _section_files_cached(name: str, table: Section) -> tuple[str, ...]:
+    return tuple(referenced_files({name: table.model_dump()}))
 
 
-def held_files(tables: Mapping[str, object]) -> tuple[HeldFile, ...]:
-    """The files that validated tables name, kept readable even if they are deleted."""
-    held = []
-    for name in [file for key in _NAMING for file in files_of(key, tables.get(key))]:
+def snapshot_files(tables: Mapping[str, object]) -> tuple[PinnedFile, ...]:
+    """Keep the files that validated tables refer to readable after their deletion."""
+    snapshots = []
+    for name in [
+        file for key in _TABLES_WITH_FILES for file in section_files(key, tables.get(key))
+    ]:
         with suppress(OSError, ValueError):
-            held.append(hold(Path(config_file(name)), _LARGEST))
-    return tuple(held)
+            snapshots.append(pin_file(Path(resolve_config_path(name)), _MAX_FILE_SIZE))
+    return tuple(snapshots)
 
 
-def _digest(name: str, depth: int = 0) -> str:
-    """SHA-256 of a file and of those that it names; its name if it is unreadable."""
+def _file_digest(name: str, depth: int = 0) -> str:
+    """Hash a file and the files it refers to; return its name if it is unreadable."""
     try:
-        content = read_bytes(Path(config_file(name)), _LARGEST)
+        content = read_bytes(Path(resolve_config_path(name)), _MAX_FILE_SIZE)
     except (OSError, ValueError):
         return name
     digest = hashlib.sha256(content)
-    if depth < _DEEPEST and is_file_name(name):
-        for inner in _named_in(content, Path(name).parent):
-            digest.update(_digest(inner, depth + 1).encode())
+    if depth < _MAX_REFERENCE_DEPTH and is_file_name(name):
+        for nested_path in _nested_references(content, Path(name).parent):
+            digest.update(_file_digest(nested_path, depth + 1).encode())
     return digest.hexdigest()
 
 
-def _named_in(content: bytes, folder: Path) -> list[str]:
-    """Files that a profile (its base) or the plan of a background job names."""
+def _nested_references(content: bytes, folder: Path) -> list[str]:
+    """Return the files that a profile (its base) or a background plan refers to."""
     try:
-        tables = tables_of(decoded(content))
+        tables = parse_toml_cached(decode_text(content))
     except (ValueError, RecursionError):
         return []
     base = str(tables.get("base"))
-    names = file_names(anchored(tables, folder))
+    names = referenced_files(resolve_paths(tables, folder))
     return [*dict.fromkeys(names), *[base] * is_file_name(base)]
 
 
-def _replaced(mapping: Mapping[str, Any], change: _Change) -> Tables:
-    """A copy of `mapping` with each name of a file in it changed."""
+def _map_paths(mapping: Mapping[str, Any], transform: _PathTransform) -> Tables:
+    """Return a copy of `mapping` with `transform` applied to every file path."""
     content = dict(mapping)
     if "model" in content:
-        content["model"] = _changed(content["model"], "file", change)
+        content["model"] = _map_key(content["model"], "file", transform)
     if "synchronization" in content:
         table = content["synchronization"]
-        content["synchronization"] = _moved(table, "server_device", change)
+        content["synchronization"] = _map_if_path(table, "server_device", transform)
     cluster = content.get("cluster")
     if not isinstance(cluster, Mapping):
         return content
     cluster = dict(cluster)
     for key in ("device", "profile"):
-        cluster = _moved(cluster, key, change)
-    cluster = _changed(cluster, "topology_file", change)
+        cluster = _map_if_path(cluster, key, transform)
+    cluster = _map_key(cluster, "topology_file", transform)
     content["cluster"] = cluster
-    slower = cluster.get("stragglers")
-    if isinstance(slower, list | tuple):
-        cluster["stragglers"] = [_moved(each, "device", change) for each in slower]
+    stragglers = cluster.get("stragglers")
+    if isinstance(stragglers, list | tuple):
+        cluster["stragglers"] = [
+            _map_if_path(straggler, "device", transform) for straggler in stragglers
+        ]
     if "network" in cluster:
-        cluster["network"] = _changed(cluster["network"], "file", change)
+        cluster["network"] = _map_key(cluster["network"], "file", transform)
     jobs = cluster.get("background")
     if isinstance(jobs, list | tuple):
-        cluster["background"] = [_changed(job, "plan", change) for job in jobs]
+        cluster["background"] = [_map_key(job, "plan", transform) for job in jobs]
     return content
 
 
-def _moved(table: Any, key: str, change: _Change) -> Any:
-    """A table in which `key` is changed if it names a file, not an entry."""
+def _map_if_path(table: Any, key: str, transform: _PathTransform) -> Any:
+    """Transform the value of `key` if it is a file path and not a catalogue name."""
     name = table.get(key) if isinstance(table, Mapping) else None
     is_file = isinstance(name, str) and is_file_name(name)
-    return _changed(table, key, change) if is_file else table
+    return _map_key(table, key, transform) if is_file else table
 
 
-def _changed(table: Any, key: str, change: _Change) -> Any:
+def _map_key(table: Any, key: str, transform: _PathTransform) -> Any:
     if not isinstance(table, Mapping) or not isinstance(table.get(key), str):
         return table
-    return {**table, key: change(table[key])}
+    return {**table, key: transform(table[key])}

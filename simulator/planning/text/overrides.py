@@ -7,30 +7,29 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from rehearsal.simulator.errors import Fault, PlanError
+from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.tables.aliases import canonical_key, canonical_tables
-from rehearsal.simulator.planning.tables.value_types import shown
-from rehearsal.simulator.planning.text.python_values import builtin
+from rehearsal.simulator.planning.tables.value_types import format_value
+from rehearsal.simulator.planning.text.python_values import to_builtin_types
 
 
 class Override(NamedTuple):
-    """A value that replaces one of the file; None takes the key out.
+    """A value that replaces the one in the file; None removes the key.
 
     Fields:
-        key: canonical dotted path, such as `parallelism.tensor`.
-        value: as TOML would give it.
-        given: how it was asked for, such as `--set parallelism.tensor=4`.
-        written: the key as the user wrote it, which may be an alias.
+        key: The canonical dotted key, such as `parallelism.tensor`.
+        origin: The request as shown in errors, such as `--set parallelism.tensor=4`.
+        raw_key: The key as the user wrote it, which may be an alias.
     """
 
     key: str
     value: Any
-    given: str
-    written: str
+    origin: str
+    raw_key: str
 
 
 def parse_value(text: str) -> Any:
-    """Value of `text` in TOML; the text itself where it is none.
+    """Parse `text` as a TOML value, or return it unchanged if it is not one.
 
     >>> [parse_value(t) for t in ("4", "true", "25 MB", "fp16", "")]
     [4, True, '25 MB', 'fp16', None]
@@ -45,71 +44,77 @@ def parse_value(text: str) -> Any:
 
 
 def parse_override(text: str, option: str = "--set") -> Override:
-    """Override that `--set KEY=VALUE` asks for."""
+    """Parse the argument of `--set KEY=VALUE`."""
     key, equals, value = text.partition("=")
-    given = f"{option} {text}"
+    origin = f"{option} {text}"
     if not equals or not key.strip():
-        remedy = f"for example, {option} parallelism.tensor=4"
-        fault = Fault("", "is not of the form KEY=VALUE", remedy, given=given)
-        raise PlanError([fault], "the command line")
+        hint = f"for example, {option} parallelism.tensor=4"
+        issue = PlanIssue("", "is not of the form KEY=VALUE", hint, override=origin)
+        raise PlanError([issue], "the command line")
     key = key.strip()
-    return Override(canonical_key(key), parse_value(value), given, key)
+    return Override(canonical_key(key), parse_value(value), origin, key)
 
 
-def overrides_from(values: Mapping[str, Any]) -> list[Override]:
-    """Overrides given as dotted keys in Python or in a score file."""
-    pairs = builtin(values).items()
-    return [Override(canonical_key(k), v, f"override {k}={shown(v)}", k) for k, v in pairs]
+def overrides_from_mapping(values: Mapping[str, Any]) -> list[Override]:
+    """Build overrides from values by dotted key, given in Python or a score file."""
+    pairs = to_builtin_types(values).items()
+    return [Override(canonical_key(k), v, f"override {k}={format_value(v)}", k) for k, v in pairs]
 
 
-def overridden(
+def apply_overrides(
     mapping: Mapping[str, Any], overrides: Sequence[Override]
-) -> tuple[dict[str, Any], list[Fault]]:
-    """A copy of `mapping` with the overrides in it, and their faults.
+) -> tuple[dict[str, Any], list[PlanIssue]]:
+    """Return a copy of `mapping` with the overrides applied, and their issues.
 
     Aliases are resolved, so an override replaces a key under any of its names.
     """
     content = canonical_tables(mapping)
-    faults: list[Fault] = []
-    first: dict[str, Override] = {}
+    issues: list[PlanIssue] = []
+    first_by_key: dict[str, Override] = {}
     for override in overrides:
-        earlier = first.setdefault(override.key, override)
-        if earlier.written != override.written:
-            problem = f"sets the same key as {earlier.given}"
-            faults.append(
-                Fault(override.written, problem, "remove one of them", given=override.given)
+        earlier = first_by_key.setdefault(override.key, override)
+        if earlier.raw_key != override.raw_key:
+            problem = f"sets the same key as {earlier.origin}"
+            issues.append(
+                PlanIssue(override.raw_key, problem, "remove one of them", override=override.origin)
             )
         *tables, name = override.key.split(".")
         table = content
         for depth, part in enumerate(tables, start=1):
-            inner = table.get(part, {})
-            if not isinstance(inner, Mapping):
+            subtable = table.get(part, {})
+            if not isinstance(subtable, Mapping):
                 path = ".".join(tables[:depth])
                 problem = f"'{path}' holds a value, not a table"
-                faults.append(Fault(override.key, problem, given=override.given))
+                issues.append(PlanIssue(override.key, problem, override=override.origin))
                 break
-            table[part] = dict(inner)
+            # Copy each table on the path, so that the caller's mapping is not modified.
+            table[part] = dict(subtable)
             table = table[part]
         else:
             if override.value is None:
                 table.pop(name, None)
             else:
                 table[name] = override.value
-    return canonical_tables(content), faults
+    # Resolve aliases again: an override's value may be a table or a boolean.
+    return canonical_tables(content), issues
 
 
-def given_by(overrides: Sequence[Override], faults: Sequence[Fault]) -> list[Fault]:
-    """Faults, each with the override that brought it, if one did."""
-    marked = []
-    for fault in faults:
-        keys = (fault.key, *fault.involves)
-        exact = [o for key in keys for o in overrides if o.key == key]
-        related = [o for o in overrides if _is_within(fault.key, o.key)]
-        found = fault.given or next((o.given for o in (*exact, *related)), "")
-        marked.append(replace(fault, given=found))
-    return marked
+def attribute_to_overrides(
+    overrides: Sequence[Override], issues: Sequence[PlanIssue]
+) -> list[PlanIssue]:
+    """Tag each issue with the override that caused it, if any."""
+    attributed = []
+    for issue in issues:
+        keys = (issue.key, *issue.related_keys)
+        exact_matches = [override for key in keys for override in overrides if override.key == key]
+        related = [override for override in overrides if _is_nested_key(issue.key, override.key)]
+        origin = issue.override or next(
+            (override.origin for override in (*exact_matches, *related)), ""
+        )
+        attributed.append(replace(issue, override=origin))
+    return attributed
 
 
-def _is_within(one: str, other: str) -> bool:
-    """Whether one of two keys is a table, or an array, around the other."""
-    return one.startswith((f"{other}.", f"{other}[")) or other.startswith(f"{one}.")
+def _is_nested_key(key: str, other_key: str) -> bool:
+    """Return whether one of two keys is a table or array that contains the other."""
+    return key.startswith((f"{other_key}.", f"{other_key}[")) or other_key.startswith(f"{key}.")

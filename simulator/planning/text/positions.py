@@ -1,4 +1,4 @@
-"""Where a key stands in a TOML text; asked only once something is wrong."""
+"""Find the line and column of a key in TOML text, for error messages."""
 
 from __future__ import annotations
 
@@ -8,65 +8,65 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-Place = tuple[int, int]
+Position = tuple[int, int]
 KeyPath = tuple[str | int, ...]
 """Keys from the top of a file inwards; numbers count an array's tables from 0."""
 
 
-def line_and_column(text: str, offset: int) -> Place:
-    """Line and column, from 1, of the character at `offset`."""
-    before = text[:offset]
-    return before.count("\n") + 1, offset - (before.rfind("\n") + 1) + 1
+def line_and_column(text: str, offset: int) -> Position:
+    """Return the 1-based line and column of the character at `offset`."""
+    preceding_text = text[:offset]
+    return preceding_text.count("\n") + 1, offset - (preceding_text.rfind("\n") + 1) + 1
 
 
-def finder(text: str) -> Callable[[KeyPath], tuple[Place, bool]]:
-    """A function from the path of a key to its place in the TOML `text`.
+def build_key_locator(text: str) -> Callable[[KeyPath], tuple[Position, bool]]:
+    """Build a function that maps a key's path to its position in the TOML `text`.
 
-    The function also says whether that very key stands there; if not, the place is
-    that of the innermost table around it, or the beginning of the file.
+    The function also returns whether the key is present. If it is not, the position is that of the
+    innermost enclosing table, or the start of the file.
     """
     import spanned_toml  # noqa: PLC0415 - a happy path never pays for it
 
     text = text.replace("\r\n", "\n")
     try:
         document = spanned_toml.loads(text)
-    except (ValueError, RecursionError):  # not of one mind with tomllib
+    except (ValueError, RecursionError):  # this parser rejects some text that tomllib accepts
         return lambda _: ((1, 1), False)
 
-    def find(path: KeyPath) -> tuple[Place, bool]:
+    def locate(path: KeyPath) -> tuple[Position, bool]:
         node: Any = document
         offset = 0
         for part in path:
-            inner = node.inner()
-            is_there = False
+            value = node.inner()
+            is_present = False
             if isinstance(part, int):
-                is_there = isinstance(inner, list) and part < len(inner)
-            elif isinstance(inner, dict):
-                spans = {name.inner(): name.span() for name in inner}
-                is_there = part in spans
-                offset = spans[part].start if is_there else offset
-            if not is_there:
+                is_present = isinstance(value, list) and part < len(value)
+            elif isinstance(value, dict):
+                spans = {name.inner(): name.span() for name in value}
+                is_present = part in spans
+                offset = spans[part].start if is_present else offset
+            if not is_present:
                 return line_and_column(text, offset), False
-            node = inner[part]
+            node = value[part]
             if isinstance(part, int):
-                offset = _first_key(node, offset)
+                offset = _first_key_offset(node, offset)
         return line_and_column(text, offset), True
 
-    return find
+    return locate
 
 
-def _first_key(node: Any, otherwise: int) -> int:
-    """Line of the first key of a table; its heading has no place."""
+def _first_key_offset(node: Any, default: int) -> int:
+    """Return the offset of a table's first key, since its header has no span."""
     keys = node.inner()
     if not isinstance(keys, dict):
-        return otherwise
-    return min((name.span().start for name in keys), default=otherwise)
+        return default
+    return min((name.span().start for name in keys), default=default)
 
 
-def key_path(key: str) -> KeyPath:
-    """Names in a dotted key without quotes, and the indices in it.
+def split_key(key: str) -> KeyPath:
+    """Split a dotted key into its unquoted names and its indices.
 
-    >>> key_path("cluster.background[1].rate")
+    >>> split_key("cluster.background[1].rate")
     ('cluster', 'background', 1, 'rate')
     """
     names = re.findall(r"'[^']*'|\"[^\"]*\"|[^.\[]+|\[\d+\]", key)

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 
 from rehearsal.simulator.planning.tables.aliases import ALIASES
 
-KEYS: dict[str, tuple[str, ...]] = {
+KEY_SYNONYMS: dict[str, tuple[str, ...]] = {
     "model.layers": ("n_layers", "n_layer", "depth", "num_blocks", "n_blocks"),
     "model.hidden": ("d_model", "n_embd", "dim", "hidden_dim", "embed_dim", "width"),
     "model.heads": ("num_heads", "n_heads", "n_head"),
@@ -119,7 +119,7 @@ KEYS: dict[str, tuple[str, ...]] = {
     "training.offload": ("cpu_offload",),
 }
 
-_WRITE: dict[str, tuple[str, ...]] = {
+_OPTIONS_BY_SETTING: dict[str, tuple[str, ...]] = {
     "parallelism.zero = 1": ("use_distributed_optimizer", "distributed_optimizer"),
     "parallelism.zero = 2": ("zero2",),
     "parallelism.zero = 3": ("fsdp", "fsdp2", "fully_shard", "zero3"),
@@ -132,9 +132,13 @@ _WRITE: dict[str, tuple[str, ...]] = {
     'training.precision = "fp8"': ("fp8", "float8"),
 }
 
-_NO_TIME = "it does not affect step time, so remove it"
+_NO_EFFECT_ADVICE = "it does not affect step time, so remove it"
 ADVICE: dict[str, str] = {
-    **{name: f"set {what} instead" for what, names in _WRITE.items() for name in names},
+    **{
+        name: f"set {setting} instead"
+        for setting, names in _OPTIONS_BY_SETTING.items()
+        for name in names
+    },
     **dict.fromkeys(
         (
             *("gradient_accumulation_steps", "gradient_accumulation", "accumulation"),
@@ -160,11 +164,11 @@ ADVICE: dict[str, str] = {
             *("eps", "warmup", "warmup_steps", "lora_alpha"),
             *("clip_grad", "gradient_clipping", "loss_scale", "dataset", "data_path"),
         ),
-        _NO_TIME,
+        _NO_EFFECT_ADVICE,
     ),
 }
 
-VALUES: dict[str, dict[str, str]] = {
+VALUE_SYNONYMS: dict[str, dict[str, str]] = {
     "precision": {
         **dict.fromkeys(("bfloat16", "torch.bfloat16", "bf16_mixed"), "bf16"),
         **dict.fromkeys(("float16", "half", "torch.float16", "fp16_mixed"), "fp16"),
@@ -222,41 +226,43 @@ VALUES: dict[str, dict[str, str]] = {
         **dict.fromkeys(("ps", "parameter_servers"), "parameter-server"),
     },
 }
-VALUES["gradient_precision"] = VALUES["parameter_precision"] = VALUES["precision"]
+VALUE_SYNONYMS["gradient_precision"] = VALUE_SYNONYMS["parameter_precision"] = VALUE_SYNONYMS[
+    "precision"
+]
 
 
-def folded(name: str) -> str:
-    """A name as it is compared: small, without leading dashes, `_` for `-`.
+def normalize_option(name: str) -> str:
+    """Return a name in lower case, without leading dashes and with `_` for `-`.
 
-    >>> folded("--Micro-Batch-Size")
+    >>> normalize_option("--Micro-Batch-Size")
     'micro_batch_size'
     """
     return name.strip().lstrip("-").lower().replace("-", "_")
 
 
-_OURS: Mapping[str, str] = {
-    name: key for key, names in (*KEYS.items(), *ALIASES.items()) for name in names
+_KEY_BY_SYNONYM: Mapping[str, str] = {
+    name: key for key, names in (*KEY_SYNONYMS.items(), *ALIASES.items()) for name in names
 }
 
 
-def key_of(name: str) -> str | None:
-    """Dotted key, or the table, that others call `name`.
+def key_for_synonym(name: str) -> str | None:
+    """Return the dotted key or table that other libraries call `name`.
 
-    >>> key_of("TP"), key_of("colour")
+    >>> key_for_synonym("TP"), key_for_synonym("colour")
     ('parallelism.tensor', None)
     """
-    return _OURS.get(folded(name))
+    return _KEY_BY_SYNONYM.get(normalize_option(name))
 
 
-def advice_on(table: str, name: str) -> str | None:
-    """Advice on an option in `table` that has no equivalent plan key."""
-    return ADVICE.get(f"{table}.{folded(name)}") or ADVICE.get(folded(name))
+def advice_for_option(table: str, name: str) -> str | None:
+    """Return advice for an option in `table` that has no equivalent plan key."""
+    return ADVICE.get(f"{table}.{normalize_option(name)}") or ADVICE.get(normalize_option(name))
 
 
-def value_of(key: str, value: str) -> str | None:
-    """Our word for others' value of `key`, the last part of its dotted name.
+def value_for_synonym(key: str, value: str) -> str | None:
+    """Return the plan's term for another library's value of the undotted `key`.
 
-    >>> value_of("precision", "bfloat16")
+    >>> value_for_synonym("precision", "bfloat16")
     'bf16'
     """
-    return VALUES.get(key, {}).get(folded(value))
+    return VALUE_SYNONYMS.get(key, {}).get(normalize_option(value))

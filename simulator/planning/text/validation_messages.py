@@ -1,7 +1,7 @@
-"""Converts pydantic validation errors into a problem and a remedy.
+"""Convert pydantic validation errors into a problem and a hint.
 
-Pydantic's own sentences and class names never reach the reader. Messages that need to
-know a plan's keys are here, the others in `topologies.key_faults`.
+Pydantic's own messages and class names never reach the user. This module has the messages that
+depend on a plan's keys; `topologies` has the generic ones.
 """
 
 from __future__ import annotations
@@ -9,25 +9,34 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, get_args
 
-from rehearsal.simulator.errors import Fault
-from rehearsal.simulator.planning.tables.index import ARRAYS, SECTIONS, keys_in, table_of
-from rehearsal.simulator.planning.tables.value_types import ELSEWHERE, PLANNED, shown
-from rehearsal.simulator.planning.text.hints import (
-    MOST_LISTED,
-    choices,
-    joined,
-    renamed,
-    unknown_key,
+from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.planning.tables.index import (
+    ARRAY_TABLES,
+    SECTIONS,
+    strip_array_indices,
+    table_keys,
 )
-from rehearsal.simulator.planning.text.synonyms import value_of
-from rehearsal.topologies.key_faults import explained
+from rehearsal.simulator.planning.tables.value_types import (
+    EQUIVALENT_SETTINGS,
+    UNSUPPORTED_VALUES,
+    format_value,
+)
+from rehearsal.simulator.planning.text.suggestions import (
+    MAX_LISTED_CHOICES,
+    format_choices,
+    intended_key_at,
+    join_key,
+    unknown_key_issue,
+)
+from rehearsal.simulator.planning.text.synonyms import value_for_synonym
+from rehearsal.topologies.validation import explain_error
 
 if TYPE_CHECKING:
     from pydantic import ValidationError
     from pydantic_core import ErrorDetails
 
 _Context = dict[str, Any]
-_Message = Callable[[str, Any, _Context], Fault]
+_IssueBuilder = Callable[[str, Any, _Context], PlanIssue]
 
 _EXAMPLES = {
     "stage_times.forward": 'forward = "18.5 ms"',
@@ -58,7 +67,7 @@ _EXAMPLES = {
     "cluster.network.degraded.factor": "factor = 0.5",
     "parallelism.layers.match": 'match = "fc*"',
 }
-_ARRAYS = {
+_ARRAY_EXAMPLES = {
     "parallelism.stages": "[2, 3, 3, 2]",
     "parallelism.recompute_modules": '["mlp", "layernorm"]',
     "model.widths": "[784, 512, 10]",
@@ -66,112 +75,116 @@ _ARRAYS = {
     "cluster.network.shape": "[4, 4]",
     "cluster.network.failed": '[["host 3", "host 4"]]',
 }
-_MOST_TOLD = 250  # mistakes of a section; an array may have thousands
+_MAX_ERRORS_PER_SECTION = 250  # an array may have thousands
 # Consequences of another error on the same value.
-_ECHOES = {"default_factory_not_called"}
+_FOLLOW_UP_ERRORS = {"default_factory_not_called"}
 
 
-def missing(key: str) -> Fault:
-    """Fault of a key or table that has to be there."""
+def missing_key_issue(key: str) -> PlanIssue:
+    """Build the issue for a required key or table that is missing."""
     is_table = key in SECTIONS
     problem = "the table is missing" if is_table else "is missing"
-    return Fault(key, problem, f"add {_EXAMPLES[table_of(key)]}")
+    return PlanIssue(key, problem, f"add {_EXAMPLES[strip_array_indices(key)]}")
 
 
-def not_a_table(table: str, value: object) -> Fault:
-    """Fault of a value where a table has to be."""
-    known = keys_in(table)
-    more = ", ..." if len(known) > MOST_LISTED else ""
-    keys = ", ".join(known[:MOST_LISTED]) + more
-    return Fault(table, f"expected a table, got {shown(value)}", f"its keys are: {keys}")
+def not_a_table_issue(table: str, value: object) -> PlanIssue:
+    """Build the issue for a value in the place of a table."""
+    allowed_keys = table_keys(table)
+    ellipsis = ", ..." if len(allowed_keys) > MAX_LISTED_CHOICES else ""
+    keys = ", ".join(allowed_keys[:MAX_LISTED_CHOICES]) + ellipsis
+    return PlanIssue(table, f"expected a table, got {format_value(value)}", f"its keys are: {keys}")
 
 
-def faults_of(table: str, error: ValidationError) -> Iterator[Fault]:
-    """Faults that the validator found in `table`, one a mistake."""
-    details = error.errors(include_url=False)[:_MOST_TOLD]
-    parents = {d["loc"][:-1] for d in details}
-    unknown = [d for d in details if d["type"] == "extra_forbidden"]
-    meant = {renamed(table, d["loc"]) for d in unknown}
+def issues_from_validation_error(table: str, error: ValidationError) -> Iterator[PlanIssue]:
+    """Yield one issue for each mistake that pydantic found in `table`."""
+    details = error.errors(include_url=False)[:_MAX_ERRORS_PER_SECTION]
+    parents = {entry["loc"][:-1] for entry in details}
+    unknown_key_errors = [entry for entry in details if entry["type"] == "extra_forbidden"]
+    intended_keys = {intended_key_at(table, entry["loc"]) for entry in unknown_key_errors}
     for detail in details:
-        key = joined(*table.split("."), *detail["loc"])
-        if detail["type"] in _ECHOES:
+        key = join_key(*table.split("."), *detail["loc"])
+        if detail["type"] in _FOLLOW_UP_ERRORS:
             continue
         if detail["type"] == "too_short" and detail["loc"] in parents:
-            continue  # its items are at fault, and have been left out of the count
-        if detail["type"] == "missing" and key in meant:
-            continue  # it is there, misspelt
-        yield _fault(table, key, detail)
+            continue  # pydantic did not count the invalid items, which are reported
+        if detail["type"] == "missing" and key in intended_keys:
+            continue  # already reported as a misspelled key
+        yield _issue_from_detail(table, key, detail)
 
 
-def _fault(table: str, key: str, detail: ErrorDetails) -> Fault:
+def _issue_from_detail(table: str, key: str, detail: ErrorDetails) -> PlanIssue:
     kind, value = detail["type"], detail["input"]
     if kind in {"extra_forbidden", "invalid_key"}:
-        owner = joined(*table.split("."), *detail["loc"][:-1])
-        return unknown_key(owner, str(detail["loc"][-1]))
-    if kind not in _MESSAGES:
-        return Fault(key, *explained(detail))
-    return _MESSAGES[kind](key, value, detail.get("ctx", {}))
+        parent_path = join_key(*table.split("."), *detail["loc"][:-1])
+        return unknown_key_issue(parent_path, str(detail["loc"][-1]))
+    if kind not in _ISSUE_BUILDERS:
+        return PlanIssue(key, *explain_error(detail))
+    return _ISSUE_BUILDERS[kind](key, value, detail.get("ctx", {}))
 
 
-def _wrong_length(bound: str, name: str) -> _Message:
-    """Message for an array beyond the limit called `name`."""
-    return lambda key, value, context: Fault(
+def _length_issue_builder(bound: str, name: str) -> _IssueBuilder:
+    """Return an issue builder for an array that violates the length limit `name`."""
+    return lambda key, value, context: PlanIssue(
         key, f"expected {bound} {context[name]} numbers, got {len(value)}"
     )
 
 
-def _literal(key: str, value: object) -> Fault:
-    name = table_of(key).rpartition(".")[2]
-    allowed = allowed_at(key)
+def _invalid_choice_issue(key: str, value: object) -> PlanIssue:
+    name = strip_array_indices(key).rpartition(".")[2]
+    allowed = allowed_values(key)
     if not isinstance(value, str):
-        problem = f"expected a string, got {shown(value)}"
-        return Fault(key, problem, f"allowed: {', '.join(allowed)}")
-    if spelling := ELSEWHERE.get(key, {}).get(value.lower()):
-        problem = f"{shown(value)} is configured with a different key"
-        return Fault(key, problem, f"set {spelling}, and remove {name}")
-    if value.lower() in PLANNED.get(key, ()):
-        problem = f"{shown(value)} is not supported"
-        return Fault(key, problem, f"allowed: {', '.join(allowed)}")
+        problem = f"expected a string, got {format_value(value)}"
+        return PlanIssue(key, problem, f"allowed: {', '.join(allowed)}")
+    if setting := EQUIVALENT_SETTINGS.get(key, {}).get(value.lower()):
+        problem = f"{format_value(value)} is configured with a different key"
+        return PlanIssue(key, problem, f"set {setting}, and remove {name}")
+    if value.lower() in UNSUPPORTED_VALUES.get(key, ()):
+        problem = f"{format_value(value)} is not supported"
+        return PlanIssue(key, problem, f"allowed: {', '.join(allowed)}")
     label = name.replace("_", " ")
-    more = "`simulate list topologies`" if name == "topology" else ""
-    near = value_of(name, value)
-    remedy = choices(value, allowed, more, near if near in allowed else None)
-    return Fault(key, f"unknown {label} {shown(value)}", remedy)
+    list_command = "`simulate list topologies`" if name == "topology" else ""
+    synonym = value_for_synonym(name, value)
+    hint = format_choices(value, allowed, list_command, synonym if synonym in allowed else None)
+    return PlanIssue(key, f"unknown {label} {format_value(value)}", hint)
 
 
-def allowed_at(key: str) -> list[str]:
-    """Texts that the literal type of a key admits."""
-    table, _, name = table_of(key).rpartition(".")
+def allowed_values(key: str) -> list[str]:
+    """Return the strings that a key's literal type allows."""
+    table, _, name = strip_array_indices(key).rpartition(".")
     annotation = SECTIONS[table].model_fields[name].annotation
-    texts: list[str] = []
+    values: list[str] = []
     pending = list(get_args(annotation))
     while pending:
         argument = pending.pop(0)
         if isinstance(argument, str):
-            texts.append(argument)
+            values.append(argument)
         pending.extend(get_args(argument))
-    return texts
+    return values
 
 
-def _array(key: str, value: object, _: _Context) -> Fault:
-    name = table_of(key)
-    if name in ARRAYS:
-        problem = f"expected an array of tables, got {shown(value)}"
-        return Fault(key, problem, f"start each entry with [[{name}]]")
-    return Fault(key, f"expected an array, got {shown(value)}", f"for example, {_ARRAYS[name]}")
+def _not_an_array_issue(key: str, value: object, _: _Context) -> PlanIssue:
+    name = strip_array_indices(key)
+    if name in ARRAY_TABLES:
+        problem = f"expected an array of tables, got {format_value(value)}"
+        return PlanIssue(key, problem, f"start each entry with [[{name}]]")
+    return PlanIssue(
+        key,
+        f"expected an array, got {format_value(value)}",
+        f"for example, {_ARRAY_EXAMPLES[name]}",
+    )
 
 
-def _too_long(key: str, value: Any, context: _Context) -> Fault:
-    is_tables = table_of(key) in ARRAYS
-    what = "tables" if is_tables else "numbers"
-    return Fault(key, f"expected at most {context['max_length']} {what}, got {len(value)}")
+def _too_long_issue(key: str, value: Any, context: _Context) -> PlanIssue:
+    is_table_array = strip_array_indices(key) in ARRAY_TABLES
+    item_kind = "tables" if is_table_array else "numbers"
+    return PlanIssue(key, f"expected at most {context['max_length']} {item_kind}, got {len(value)}")
 
 
-_MESSAGES: dict[str, _Message] = {
-    "missing": lambda key, _, __: missing(key),
-    "model_type": lambda key, value, _: not_a_table(key, value),
-    "literal_error": lambda key, value, _: _literal(key, value),
-    "tuple_type": _array,
-    "too_short": _wrong_length("at least", "min_length"),
-    "too_long": _too_long,
+_ISSUE_BUILDERS: dict[str, _IssueBuilder] = {
+    "missing": lambda key, _, __: missing_key_issue(key),
+    "model_type": lambda key, value, _: not_a_table_issue(key, value),
+    "literal_error": lambda key, value, _: _invalid_choice_issue(key, value),
+    "tuple_type": _not_an_array_issue,
+    "too_short": _length_issue_builder("at least", "min_length"),
+    "too_long": _too_long_issue,
 }

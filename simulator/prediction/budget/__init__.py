@@ -1,5 +1,5 @@
-"""What a whole run takes, beyond its steps: days, money, energy and failures."""
+"""The duration, cost, energy and failures of a whole training run."""
 
-from rehearsal.simulator.prediction.budget.cost import RunCost, run_cost
+from rehearsal.simulator.prediction.budget.cost import RunCost, estimate_run_cost
 
-__all__ = ["RunCost", "run_cost"]
+__all__ = ["RunCost", "estimate_run_cost"]

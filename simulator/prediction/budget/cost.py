@@ -1,8 +1,8 @@
-"""What a plan's whole run takes: days, money, energy and carbon.
+"""Estimate the duration, cost, energy and carbon of a whole training run.
 
-Devices take their power, and cost their price, from the first step to the last, while
-they wait for a repair too. Spare nodes are paid, and take no power. Dedicated parameter
-servers are paid and take power as long as the devices do.
+Devices draw power and are billed from the first step to the last, even while they wait for a
+repair. Spare nodes are billed but draw no power. Dedicated parameter servers are billed and draw
+power for as long as the devices.
 """
 
 from __future__ import annotations
@@ -12,21 +12,26 @@ from math import ceil, inf
 from typing import Any
 
 from rehearsal.simulator.errors import Infeasible
-from rehearsal.simulator.lowering.formats import element_bytes, optimizer_bytes
-from rehearsal.simulator.lowering.replicas.states import kept_precision
+from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
+from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes, optimizer_state_bytes
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.sample_lengths import useful_fill
 from rehearsal.simulator.planning.tables.index import RunSection
-from rehearsal.simulator.prediction.budget.failures import Risk, best_interval, stretch, waiting
-from rehearsal.simulator.prediction.budget.hardware import (
-    num_servers,
-    power_of,
-    price_of,
+from rehearsal.simulator.prediction.budget.failures import (
+    FailureModel,
+    optimal_checkpoint_interval,
+    repair_wait_fraction,
+    wall_time_factor,
+)
+from rehearsal.simulator.prediction.budget.price_and_power import (
+    count_dedicated_servers,
+    mean_device_power,
+    mean_device_price,
     server_power,
     server_price,
 )
-from rehearsal.simulator.prediction.budget.sampled import sampled_time
-from rehearsal.topologies import rates
+from rehearsal.simulator.prediction.budget.sampled import simulate_failures
+from rehearsal.topologies import price_and_carbon
 from rehearsal.topologies.units import (
     Bytes,
     Count,
@@ -36,37 +41,37 @@ from rehearsal.topologies.units import (
     Ratio,
     Seconds,
     Watts,
+    convert_to_unit,
     format_duration,
-    number_in,
 )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunCost:
-    """A run from its first step to its last.
+    """The totals of a training run from its first step to its last.
 
     Fields:
-        steps: optimizer steps that count [1].
-        training_s: of these, if nothing came between [s].
-        time_s: with checkpoints, failures and repairs, as a mean [s].
-        goodput: the first time over the second [1].
-        workers: that go on while others start again; 1 if a failure stops all [1].
-        failures: as a mean [1].
-        mean_time_to_failure_s: while the job trains [s].
-        checkpoint_bytes: parameters and optimizer of the whole job [B].
-        checkpoint_pause_s: how long training stops for one [s].
-        checkpoint_steps: between two, as the plan says or the best [1].
-        best_checkpoint_steps: with which the run is shortest [1].
-        device_hours: paid ones, of spare nodes too [1].
-        price: of one, averaged over nodes; None where no price is known [US dollars].
-        money: of all, and of the servers [US dollars].
-        power_w: mean of a device; None where no data sheet states it [W].
-        energy_j: with hosts and cooling; None where no power is known [J].
-        carbon_kg: of that energy; None without a region [kg].
-        price_source, carbon_source: where the numbers are from; empty for a plan's own.
-        servers: dedicated parameter servers [1].
-        server_price: of one for an hour; None without any, or a price [US dollars].
-        server_power_w: of one; None without any, or where no power is known [W].
+        steps: Optimizer steps, excluding repeated ones.
+        training_s: Time of these steps without interruptions.
+        time_s: Expected time including checkpoints, failures and repairs.
+        goodput: `training_s` ÷ `time_s`.
+        workers: Workers that restart independently. 1 if a failure stops the job.
+        failures: Expected number of failures.
+        mean_time_to_failure_s: Counted while the job trains.
+        checkpoint_bytes: Parameters and optimizer state of the whole job.
+        checkpoint_pause_s: How long one checkpoint stalls training.
+        checkpoint_steps: Checkpoint interval: the plan's, or else the optimal one.
+        best_checkpoint_steps: The interval that minimizes the run time.
+        device_hours: Billed device-hours, including spare nodes.
+        price: US dollars per device-hour, averaged over nodes. None if unknown.
+        money: Total cost in US dollars, including parameter servers.
+        power_w: Mean power per device. None if unknown.
+        energy_j: Total energy, including hosts and cooling. None if unknown.
+        carbon_kg: CO2 equivalent of that energy. None without a region.
+        price_source, carbon_source: Citations. Empty if the plan sets the value.
+        servers: Number of dedicated parameter servers.
+        server_price: US dollars per server-hour. None without servers or a price.
+        server_power_w: Power per server. None without servers, or if unknown.
     """
 
     steps: int
@@ -93,164 +98,168 @@ class RunCost:
     server_power_w: Watts | None = None
 
     def to_json(self) -> dict[str, Any]:
-        """Plain data, every number in SI base units but hours and dollars."""
+        """Return the fields as a dict, in SI base units except hours and dollars."""
         return asdict(self)
 
 
-def run_cost(plan: Plan, step_time: Seconds) -> RunCost:
-    """What the run of a plan takes that says how long it is.
-
-    Args:
-        plan: with `[run]`.
-        step_time: of one optimizer step, as predicted [s].
+def estimate_run_cost(plan: Plan, step_time: Seconds) -> RunCost:
+    """Estimate the totals of a plan's `[run]` from its predicted step time.
 
     Raises:
-        Infeasible: failures come faster than checkpoints, and the run never ends.
+        Infeasible: Failures are so much more frequent than checkpoints that the run never ends.
     """
-    run = _section(plan)
-    steps, risk = num_steps(plan), risk_of(plan)
-    training = steps * step_time
-    best = _in_steps(best_interval(risk.pause, risk.mean_time), step_time, steps)
-    chosen = best
+    run = _run_section(plan)
+    steps, failure_model = count_run_steps(plan), build_failure_model(plan)
+    training_time = steps * step_time
+    best_steps = _interval_in_steps(
+        optimal_checkpoint_interval(failure_model.checkpoint_pause, failure_model.mtbf),
+        step_time,
+        steps,
+    )
+    interval_steps = best_steps
     if run.checkpoint_interval is not None:
-        chosen = _in_steps(run.checkpoint_interval, step_time, steps)
-    time = training * stretch(chosen * step_time, risk)
-    if time > _NEVER:
-        often = format_duration(risk.mean_time)
-        between = format_duration(chosen * step_time + risk.pause)
-        problem = f"failures occur every {often}, but checkpoints are {between} apart"
+        interval_steps = _interval_in_steps(run.checkpoint_interval, step_time, steps)
+    total_time = training_time * wall_time_factor(interval_steps * step_time, failure_model)
+    if total_time > _MAX_RUN_TIME:
+        mtbf_text = format_duration(failure_model.mtbf)
+        interval_text = format_duration(interval_steps * step_time + failure_model.checkpoint_pause)
+        problem = f"failures occur every {mtbf_text}, but checkpoints are {interval_text} apart"
         raise Infeasible(f"the run never ends: {problem}")
-    nodes = plan.cluster.nodes + run.spares
-    hours = number_in(time, "h") * nodes * plan.cluster.devices_per_node
-    price = price_of(plan)
-    power = power_of(plan)
-    servers = num_servers(plan)
-    per_server = server_price(plan, price.value) if servers and price else None
-    of_servers = servers * (per_server or 0.0) * number_in(time, "h")
-    energy = None if power is None else _energy(plan, power, time)
-    carbon, carbon_source = _carbon(run, energy)
-    workers = num_independent(plan)
-    is_up = (1 - waiting(risk)) * risk.mean_time / (risk.mean_time + risk.restart)
-    failure_rate: PerSecond = workers / risk.nodes + 1 / risk.job
+    num_nodes = plan.cluster.nodes + run.spares
+    device_hours = convert_to_unit(total_time, "h") * num_nodes * plan.cluster.devices_per_node
+    price = mean_device_price(plan)
+    power = mean_device_power(plan)
+    num_servers = count_dedicated_servers(plan)
+    server_hourly_price = server_price(plan, price.value) if num_servers and price else None
+    server_cost = num_servers * (server_hourly_price or 0.0) * convert_to_unit(total_time, "h")
+    energy = None if power is None else _total_energy(plan, power, total_time)
+    carbon, carbon_source = _carbon_emissions(run, energy)
+    num_workers = count_independent_workers(plan)
+    uptime_fraction = (
+        (1 - repair_wait_fraction(failure_model))
+        * failure_model.mtbf
+        / (failure_model.mtbf + failure_model.restart_time)
+    )
+    failure_rate: PerSecond = num_workers / failure_model.node_mtbf + 1 / failure_model.job_mtbf
     return RunCost(
         steps=steps,
-        training_s=training,
-        time_s=time,
-        goodput=training / time,
-        workers=workers,
-        failures=time * is_up * failure_rate,
+        training_s=training_time,
+        time_s=total_time,
+        goodput=training_time / total_time,
+        workers=num_workers,
+        failures=total_time * uptime_fraction * failure_rate,
         mean_time_to_failure_s=1 / failure_rate if failure_rate else inf,
         checkpoint_bytes=checkpoint_bytes(plan),
-        checkpoint_pause_s=risk.pause,
-        checkpoint_steps=chosen,
-        best_checkpoint_steps=best,
-        device_hours=hours,
+        checkpoint_pause_s=failure_model.checkpoint_pause,
+        checkpoint_steps=interval_steps,
+        best_checkpoint_steps=best_steps,
+        device_hours=device_hours,
         price=price.value if price else None,
-        money=price.value * hours + of_servers if price else None,
+        money=price.value * device_hours + server_cost if price else None,
         power_w=power,
         energy_j=energy,
         carbon_kg=carbon,
         price_source=f"{price.date}, {price.source}" if price and price.date else "",
         carbon_source=carbon_source,
-        servers=servers,
-        server_price=per_server,
-        server_power_w=server_power(plan, power) if servers and power else None,
+        servers=num_servers,
+        server_price=server_hourly_price,
+        server_power_w=server_power(plan, power) if num_servers and power else None,
     )
 
 
-_NEVER: Seconds = 1e20
-_MOST_SAMPLED = 64  # workers; the mean of more hardly differs from run to run
+_MAX_RUN_TIME: Seconds = 1e20
+_MAX_SAMPLED_WORKERS = 64  # the mean over more workers barely varies
 
 
-def sampled_run(plan: Plan, step_time: Seconds, seed: int) -> Seconds:
-    """Time of a run with failures drawn at random; for arguments see `run_cost` [s]."""
-    cost, risk = run_cost(plan, step_time), risk_of(plan)
+def sample_run_duration(plan: Plan, step_time: Seconds, seed: int) -> Seconds:
+    """Return the duration of a run with randomly drawn failures [s]."""
+    cost, failure_model = estimate_run_cost(plan, step_time), build_failure_model(plan)
     interval = cost.checkpoint_steps * step_time
-    count = min(cost.workers, _MOST_SAMPLED)
+    num_workers = min(cost.workers, _MAX_SAMPLED_WORKERS)
     times = [
-        sampled_time(cost.training_s, interval, risk, seed * count + worker)
-        for worker in range(count)
+        simulate_failures(cost.training_s, interval, failure_model, seed * num_workers + worker)
+        for worker in range(num_workers)
     ]
-    return sum(times) / count
+    return sum(times) / num_workers
 
 
-def num_steps(plan: Plan) -> int:
-    """Optimizer steps of a plan's run [1]."""
-    run = _section(plan)
+def count_run_steps(plan: Plan) -> int:
+    """Return the number of optimizer steps in a plan's run."""
+    run = _run_section(plan)
     if run.steps is not None:
         return ceil(run.steps)
     samples = run.samples
     if run.tokens is not None:
-        samples = run.tokens / plan.build_model().tokens_per_sample / useful_fill(plan).tokens
+        samples = (
+            run.tokens / plan.build_model().tokens_per_sample / useful_fill(plan).token_fraction
+        )
     if run.epochs is not None and run.dataset is not None:
         samples = run.epochs * run.dataset
     assert samples is not None
     return ceil(samples / plan.batch.global_)
 
 
-def num_independent(plan: Plan) -> int:
-    """Workers that go on while one starts again; 1 if all wait for it [1]."""
-    keys = plan.synchronization
-    if not keys.spec.survives_restart(keys):
+def count_independent_workers(plan: Plan) -> int:
+    """Return how many workers restart independently, or 1 if a failure stops all."""
+    sync = plan.synchronization
+    if not sync.spec.survives_restart(sync):
         return 1
-    return min(keys.workers or plan.parallelism.data, plan.cluster.nodes)
+    return min(sync.workers or plan.parallelism.data, plan.cluster.nodes)
 
 
-def risk_of(plan: Plan) -> Risk:
-    """What interrupts a plan's run, or that of each worker where others go on.
+def build_failure_model(plan: Plan) -> FailureModel:
+    """Build the failure model of a run, or of one worker if they are independent.
 
-    These divide the spare nodes.
-
-    Where training goes on while a checkpoint is written, a failure takes back what was
-    done meanwhile too, which counts as part of the restart.
+    Independent workers divide the spare nodes among them. With asynchronous checkpoints, a failure
+    also loses the work done during the write, which counts as restart time.
     """
-    run, workers = _section(plan), num_independent(plan)
-    nodes = plan.cluster.nodes / workers
-    written = checkpoint_bytes(plan) / (nodes * run.checkpoint_rate)
-    pause = written if run.checkpoint_pause is None else run.checkpoint_pause
-    return Risk(
-        nodes=run.node_mtbf / nodes,
-        job=float("inf") if run.job_mtbf is None else run.job_mtbf,
-        pause=pause,
-        restart=run.restart + max(written - pause, 0.0),
-        repair=run.repair or 0.0,
-        spares=run.spares // workers,
+    run, num_workers = _run_section(plan), count_independent_workers(plan)
+    nodes_per_worker = plan.cluster.nodes / num_workers
+    write_time = checkpoint_bytes(plan) / (nodes_per_worker * run.checkpoint_rate)
+    pause = write_time if run.checkpoint_pause is None else run.checkpoint_pause
+    return FailureModel(
+        node_mtbf=run.node_mtbf / nodes_per_worker,
+        job_mtbf=float("inf") if run.job_mtbf is None else run.job_mtbf,
+        checkpoint_pause=pause,
+        restart_time=run.restart + max(write_time - pause, 0.0),
+        repair_time=run.repair or 0.0,
+        num_spares=run.spares // num_workers,
     )
 
 
 def checkpoint_bytes(plan: Plan) -> Bytes:
-    """Parameters that learn and the optimizer's states, of the whole job [B]."""
-    training, kept = plan.training, kept_precision(plan)
-    each = element_bytes(kept) + optimizer_bytes(
-        training.optimizer, kept, training.history, has_master=training.master_weights
+    """Return the size of the whole job's trainable parameters and optimizer state."""
+    training, param_precision = plan.training, param_storage_precision(plan)
+    bytes_per_param = get_dtype_bytes(param_precision) + optimizer_state_bytes(
+        training.optimizer, param_precision, training.history, has_master=training.master_weights
     )
-    return float(each * plan.build_model().parameters)
+    return float(bytes_per_param * plan.build_model().parameters)
 
 
-def _section(plan: Plan) -> RunSection:
+def _run_section(plan: Plan) -> RunSection:
     assert plan.run is not None, "a plan without [run] has no length"
     return plan.run
 
 
-def _in_steps(interval: Seconds, step_time: Seconds, most: int) -> int:
-    """Whole steps that come nearest to an interval [1]."""
-    return most if interval >= most * step_time else max(round(interval / step_time), 1)
+def _interval_in_steps(interval: Seconds, step_time: Seconds, max_steps: int) -> int:
+    """Round an interval to a number of steps between 1 and `max_steps`."""
+    return max_steps if interval >= max_steps * step_time else max(round(interval / step_time), 1)
 
 
-def _energy(plan: Plan, power: Watts, time: Seconds) -> Joules:
-    """Energy of all nodes and parameter servers, and of what cools them [J]."""
-    run = _section(plan)
-    nodes = power * (1 + run.host_power) * plan.cluster.num_devices
-    servers = num_servers(plan) * server_power(plan, power)
-    return (nodes + servers) * (1 + run.cooling) * time
+def _total_energy(plan: Plan, power: Watts, time: Seconds) -> Joules:
+    """Return the energy of all nodes and parameter servers, including cooling."""
+    run = _run_section(plan)
+    nodes_power = power * (1 + run.host_power) * plan.cluster.num_devices
+    servers_power = count_dedicated_servers(plan) * server_power(plan, power)
+    return (nodes_power + servers_power) * (1 + run.cooling) * time
 
 
-def _carbon(run: RunSection, energy: Joules | None) -> tuple[Kilograms | None, str]:
-    """Carbon of some energy, and where its rate is from."""
+def _carbon_emissions(run: RunSection, energy: Joules | None) -> tuple[Kilograms | None, str]:
+    """Return the emissions of `energy` and the source of the carbon intensity."""
     if energy is None or (run.carbon_intensity is None and run.region is None):
         return None, ""
-    spent = number_in(energy, "kWh")
+    energy_kwh = convert_to_unit(energy, "kWh")
     if run.region is None:
-        return (run.carbon_intensity or 0.0) * spent, ""
-    known = rates.carbon(run.region)
-    return known.value * spent, f"{run.region} in {known.date}, {known.source}"
+        return (run.carbon_intensity or 0.0) * energy_kwh, ""
+    intensity = price_and_carbon.carbon_intensity(run.region)
+    return intensity.value * energy_kwh, f"{run.region} in {intensity.date}, {intensity.source}"

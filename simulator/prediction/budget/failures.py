@@ -1,19 +1,15 @@
-"""What failures cost a run that saves its state now and then, in closed form.
+"""The time that failures add to a checkpointed run, in closed form and by sampling.
 
-Failures come at random, at a constant rate, while the job trains or saves. Each takes
-back what was done since the last checkpoint, and the job then starts again. With d the
-pause for a checkpoint, T the training between two, M the mean time between failures
-and R the time to start again, a useful second takes
+Failures occur at a constant rate while the job trains or saves. Each loses the work since the last
+checkpoint and forces a restart. With checkpoint pause d, checkpoint interval T, mean time between
+failures M and restart time R, one useful second takes `(M + R) (exp((T + d) / M) - 1) / T` seconds.
+The minimum is near T = sqrt(2 d M).
 
-    (M + R) (exp((T + d) / M) - 1) / T
-
-seconds, and least with T near sqrt(2 d M).
-
-Source: Young, A first order approximation to the optimum checkpoint interval, CACM
-17(9), 1974; Daly, A higher order estimate of the optimum checkpoint interval for
-restart dumps, FGCS 22(3), 2006, equation 37 (both from memory). Daly lets failures
-interrupt a restart too, which makes no difference while R is small beside M; here they
-do not, as nodes that fail meanwhile are replaced by the same restart.
+Source: Young, A first order approximation to the optimum checkpoint interval, CACM 17(9), 1974;
+Daly, A higher order estimate of the optimum checkpoint interval for restart dumps, FGCS 22(3),
+2006, equation 37 (both from memory). Daly also lets failures interrupt a restart, which is
+negligible for R much smaller than M. Here they do not, because the same restart replaces nodes that
+fail in the meantime.
 """
 
 from __future__ import annotations
@@ -23,87 +19,83 @@ from typing import NamedTuple
 
 from rehearsal.topologies.units import Count, Ratio, Seconds
 
-_LONGEST = 50.0  # mean times between failures from one checkpoint to the next
-_NOTHING: Ratio = 1e-12
+_MAX_MTBFS_PER_INTERVAL = 50.0  # beyond this, the run counts as stalled
+_NEGLIGIBLE_PROBABILITY: Ratio = 1e-12
 
 
-class Risk(NamedTuple):
-    """What interrupts a run, and for how long.
+class FailureModel(NamedTuple):
+    """How often a run is interrupted, and for how long.
 
     Fields:
-        nodes: mean time between failures of any node of the job [s].
-        job: the same of failures that leave all nodes whole [s].
-        pause: for a checkpoint [s].
-        restart: from a failure until training goes on [s].
-        repair: until a failed node is back [s].
-        spares: nodes that replace failed ones [1].
+        node_mtbf: Mean time between failures of any node in the job.
+        job_mtbf: Mean time between failures that damage no node.
+        restart_time: Time from a failure until training resumes.
+        repair_time: Time until a failed node is back.
     """
 
-    nodes: Seconds = inf
-    job: Seconds = inf
-    pause: Seconds = 0.0
-    restart: Seconds = 0.0
-    repair: Seconds = 0.0
-    spares: int = 0
+    node_mtbf: Seconds = inf
+    job_mtbf: Seconds = inf
+    checkpoint_pause: Seconds = 0.0
+    restart_time: Seconds = 0.0
+    repair_time: Seconds = 0.0
+    num_spares: int = 0
 
     @property
-    def mean_time(self) -> Seconds:
-        """Mean time between failures of any kind [s]."""
-        rate = 1 / self.nodes + 1 / self.job
+    def mtbf(self) -> Seconds:
+        """The mean time between failures of any kind."""
+        rate = 1 / self.node_mtbf + 1 / self.job_mtbf
         return 1 / rate if rate else inf
 
 
-def best_interval(pause: Seconds, mean_time: Seconds) -> Seconds:
-    """Training between two checkpoints that makes a run shortest.
+def optimal_checkpoint_interval(checkpoint_pause: Seconds, mtbf: Seconds) -> Seconds:
+    """Return the training time between checkpoints that minimizes the run time.
 
-    Args:
-        pause: for a checkpoint [s].
-        mean_time: between failures [s].
-
-    >>> round(best_interval(60.0, 11124.0))  # 19.3 min to first order
+    >>> round(optimal_checkpoint_interval(60.0, 11124.0))  # 19.3 min to first order
     1113
     """
-    if isinf(mean_time):
+    if isinf(mtbf):
         return inf
-    if pause >= 2 * mean_time:
-        return mean_time
-    ratio = pause / (2 * mean_time)
-    first = sqrt(2 * pause * mean_time)
-    return first * (1 + sqrt(ratio) / 3 + ratio / 9) - pause
+    if checkpoint_pause >= 2 * mtbf:
+        return mtbf
+    ratio = checkpoint_pause / (2 * mtbf)
+    first_order = sqrt(2 * checkpoint_pause * mtbf)
+    return first_order * (1 + sqrt(ratio) / 3 + ratio / 9) - checkpoint_pause
 
 
-def stretch(interval: Seconds, risk: Risk) -> Ratio:
-    """Seconds of a run for each second of training that counts; infinite if it stalls.
+def wall_time_factor(interval: Seconds, failure_model: FailureModel) -> Ratio:
+    """Return the wall time per second of useful training, or inf if the run stalls.
 
-    Args:
-        interval: of training between two checkpoints [s].
-        risk: what interrupts the run.
+    `interval` is the training time between two checkpoints.
     """
-    mean_time, whole = risk.mean_time, interval + risk.pause
-    if isinf(mean_time):
-        return whole / interval
-    working = 1 - waiting(risk)
-    if whole > _LONGEST * mean_time or not working:
+    mtbf, period = failure_model.mtbf, interval + failure_model.checkpoint_pause
+    if isinf(mtbf):
+        return period / interval
+    availability = 1 - repair_wait_fraction(failure_model)
+    if period > _MAX_MTBFS_PER_INTERVAL * mtbf or not availability:
         return inf
-    return (mean_time + risk.restart) * expm1(whole / mean_time) / interval / working
+    return (mtbf + failure_model.restart_time) * expm1(period / mtbf) / interval / availability
 
 
-def waiting(risk: Risk) -> Ratio:
-    """Share of a run in which the job waits for a node to be repaired.
+def repair_wait_fraction(failure_model: FailureModel) -> Ratio:
+    """Return the fraction of a run spent waiting for a node to be repaired.
 
-    With s spares, s + 1 nodes are away then. Repairs go on side by side, and no more
-    nodes fail meanwhile, as a full exchange takes no more calls: Erlang's loss formula,
-    for any distribution of repair times.
+    With s spares, the job waits while s + 1 nodes are in repair. Repairs run in parallel and no
+    nodes fail during the wait, so Erlang's loss formula applies for any distribution of repair
+    times.
 
     Source: Erlang, 1917 (from memory).
     """
-    if isinf(risk.nodes) or not risk.repair:
+    if isinf(failure_model.node_mtbf) or not failure_model.repair_time:
         return 0.0
-    is_running: Ratio = risk.mean_time / (risk.mean_time + risk.restart)
-    load: Count = is_running * risk.repair / risk.nodes
-    lost: Ratio = 1.0
-    for place in range(1, risk.spares + 2):
-        lost = load * lost / (place + load * lost)
-        if lost < _NOTHING:
+    running_fraction: Ratio = failure_model.mtbf / (failure_model.mtbf + failure_model.restart_time)
+    offered_load: Count = running_fraction * failure_model.repair_time / failure_model.node_mtbf
+    blocking_probability: Ratio = 1.0
+    for num_in_repair in range(1, failure_model.num_spares + 2):
+        blocking_probability = (
+            offered_load
+            * blocking_probability
+            / (num_in_repair + offered_load * blocking_probability)
+        )
+        if blocking_probability < _NEGLIGIBLE_PROBABILITY:
             return 0.0
-    return lost
+    return blocking_probability

@@ -6,42 +6,44 @@ from heapq import heappop, heappush
 from math import ceil, inf, isinf
 from random import Random
 
-from rehearsal.simulator.prediction.budget.failures import Risk
+from rehearsal.simulator.prediction.budget.failures import FailureModel
 from rehearsal.topologies.units import Seconds
 
-_MOST = 5_000  # failures; beyond, the rest of a run goes on at their pace
+_MAX_SAMPLED_FAILURES = 5_000  # the rest of a run is extrapolated
 
 
-def sampled_time(training: Seconds, interval: Seconds, risk: Risk, seed: int) -> Seconds:
-    """Time of a run from its first step to its last checkpoint [s].
+def simulate_failures(
+    training_time: Seconds, interval: Seconds, failure_model: FailureModel, seed: int
+) -> Seconds:
+    """Return the duration of a run with random failures, to check the closed form.
 
     Args:
-        training: all that has to be done once [s].
-        interval: of training between two checkpoints [s].
-        risk: what interrupts the run.
-        seed: of the failures.
+        training_time: Duration of the run without interruptions.
+        interval: Training time between two checkpoints.
     """
-    random = Random(seed)  # noqa: S311 - a sample, no secret
-    left, now = training, 0.0
-    away: list[Seconds] = []  # when nodes come back that have failed
-    for _ in range(_MOST):
-        to_node, to_job = _drawn(random, risk.nodes), _drawn(random, risk.job)
-        until = min(to_node, to_job)
-        needed = left + risk.pause * ceil(left / interval)
-        if until >= needed:
-            return now + needed
-        left -= until // (interval + risk.pause) * interval
-        now += until
-        if to_node < to_job and risk.repair:
-            heappush(away, now + risk.repair)
-            while away and away[0] <= now:
-                heappop(away)
-            if len(away) > risk.spares:
-                now = heappop(away)
-        now += risk.restart
-    return now * training / (training - left) if left < training else inf
+    rng = Random(seed)  # noqa: S311 - a sample, no secret
+    remaining, now = training_time, 0.0
+    repair_end_times: list[Seconds] = []  # a heap
+    for _ in range(_MAX_SAMPLED_FAILURES):
+        time_to_node_failure, time_to_job_failure = (
+            _sample_time_to_failure(rng, failure_model.node_mtbf),
+            _sample_time_to_failure(rng, failure_model.job_mtbf),
+        )
+        time_to_failure = min(time_to_node_failure, time_to_job_failure)
+        time_to_finish = remaining + failure_model.checkpoint_pause * ceil(remaining / interval)
+        if time_to_failure >= time_to_finish:
+            return now + time_to_finish
+        remaining -= time_to_failure // (interval + failure_model.checkpoint_pause) * interval
+        now += time_to_failure
+        if time_to_node_failure < time_to_job_failure and failure_model.repair_time:
+            heappush(repair_end_times, now + failure_model.repair_time)
+            while repair_end_times and repair_end_times[0] <= now:
+                heappop(repair_end_times)
+            if len(repair_end_times) > failure_model.num_spares:
+                now = heappop(repair_end_times)
+        now += failure_model.restart_time
+    return now * training_time / (training_time - remaining) if remaining < training_time else inf
 
 
-def _drawn(random: Random, mean_time: Seconds) -> Seconds:
-    """Time to the next of failures that have no memory [s]."""
-    return inf if isinf(mean_time) else random.expovariate(1 / mean_time)
+def _sample_time_to_failure(rng: Random, mtbf: Seconds) -> Seconds:
+    return inf if isinf(mtbf) else rng.expovariate(1 / mtbf)

@@ -1,1 +1,1 @@
-"""Plans of one collective by itself, as nccl-tests would measure it."""
+"""Predict a single collective, as nccl-tests would measure it."""

@@ -1,132 +1,136 @@
-"""How the keys of a plan of one collective have to fit together."""
+"""Cross-key validation of a collective plan."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from typing import get_args
 
-from rehearsal.simulator.cost_models.collectives.algorithm import Pattern
-from rehearsal.simulator.cost_models.collectives.options import Options
-from rehearsal.simulator.cost_models.collectives.table import TABLE
-from rehearsal.simulator.errors import Fault
-from rehearsal.simulator.planning.hardware import build_cluster
-from rehearsal.simulator.planning.rules.checks import faults_between
-from rehearsal.simulator.planning.rules.node import order_faults
+from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
+from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
+from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.planning.cluster_builder import build_cluster
+from rehearsal.simulator.planning.rules.node import check_ring_order
+from rehearsal.simulator.planning.rules.validation import validate_sections
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.index import CollectiveSection
 from rehearsal.simulator.planning.tables.section import Section
-from rehearsal.simulator.planning.tables.value_types import shown
-from rehearsal.simulator.planning.text.hints import choices
-from rehearsal.simulator.pricing.link_fits import link_fits
-from rehearsal.simulator.pricing.textbook import AUTO, candidates
+from rehearsal.simulator.planning.tables.value_types import format_value
+from rehearsal.simulator.planning.text.suggestions import format_choices
+from rehearsal.simulator.pricing.closed_form import AUTO, find_algorithms
+from rehearsal.simulator.pricing.link_fits import get_protocol_fits
 from rehearsal.topologies.profile_file import load_profile
 
-_JOIN = "+"
+_SEPARATOR = "+"
 
 
-def collective_faults(sections: Mapping[str, Section | str]) -> list[Fault]:
-    """Faults in a plan of one collective, all at once."""
+def validate_collective_plan(sections: Mapping[str, Section | str]) -> list[PlanIssue]:
+    """Return all issues in the sections of a collective plan."""
     cluster, collective = sections["cluster"], sections["collective"]
     assert isinstance(cluster, ClusterSection)
     assert isinstance(collective, CollectiveSection)
-    found = faults_between({"cluster": cluster})
+    issues = validate_sections({"cluster": cluster})
     for name in ("stragglers", "jitter", "pauses"):
         if getattr(cluster, name):
             problem = "applies only to training steps, not to a single collective"
-            found.append(Fault(f"cluster.{name}", problem, "remove it"))
-    found += _name_faults(collective)
-    if not found:
-        found += _rank_faults(collective, cluster)
-        found += _order_faults(collective, cluster)
-        found += _protocol_faults(collective, cluster)
-    return found
+            issues.append(PlanIssue(f"cluster.{name}", problem, "remove it"))
+    issues += _check_names(collective)
+    if not issues:
+        issues += _check_ranks(collective, cluster)
+        issues += _check_ring_order(collective, cluster)
+        issues += _check_protocol(collective, cluster)
+    return issues
 
 
-def parts(collective: CollectiveSection) -> list[tuple[Pattern, str]]:
-    """Patterns that run in a row, each with its algorithm."""
-    patterns = _words(collective.pattern)
-    algorithms = _words(collective.algorithm)
+def parse_patterns(collective: CollectiveSection) -> list[tuple[CollectivePattern, str]]:
+    """Return the `(pattern, algorithm)` pairs that run in sequence."""
+    patterns = _split_names(collective.pattern)
+    algorithms = _split_names(collective.algorithm)
     if algorithms == [AUTO]:
         algorithms *= len(patterns)
     return list(zip(patterns, algorithms, strict=True))  # type: ignore[arg-type]  # checked
 
 
-def options_of(collective: CollectiveSection, cluster: ClusterSection) -> Options:
-    """Choices within algorithms that a plan makes."""
-    per_node = cluster.devices_per_node
-    ranks = collective.ranks or cluster.num_devices
-    return Options(
-        per_node=per_node if ranks % per_node == 0 else 1,
+def collective_options(collective: CollectiveSection, cluster: ClusterSection) -> CollectiveOptions:
+    """Return the algorithm options that follow from a plan."""
+    devices_per_node = cluster.devices_per_node
+    num_ranks = collective.ranks or cluster.num_devices
+    return CollectiveOptions(
+        per_node=devices_per_node if num_ranks % devices_per_node == 0 else 1,
         num_servers=collective.servers,
         is_colocated=True,
     )
 
 
-def _words(text: str) -> list[str]:
-    return [word.strip() for word in text.split(_JOIN)]
+def _split_names(text: str) -> list[str]:
+    return [name.strip() for name in text.split(_SEPARATOR)]
 
 
-def _name_faults(collective: CollectiveSection) -> Iterator[Fault]:
-    patterns, algorithms = _words(collective.pattern), _words(collective.algorithm)
-    known = get_args(Pattern)
-    wrong = [pattern for pattern in patterns if pattern not in known]
-    for pattern in wrong:
-        remedy = choices(pattern, known)
-        yield Fault("collective.pattern", f"unknown pattern {shown(pattern)}", remedy)
-    if wrong or algorithms == [AUTO]:
+def _check_names(collective: CollectiveSection) -> Iterator[PlanIssue]:
+    patterns, algorithms = _split_names(collective.pattern), _split_names(collective.algorithm)
+    valid_patterns = get_args(CollectivePattern)
+    unknown_patterns = [pattern for pattern in patterns if pattern not in valid_patterns]
+    for pattern in unknown_patterns:
+        hint = format_choices(pattern, valid_patterns)
+        yield PlanIssue("collective.pattern", f"unknown pattern {format_value(pattern)}", hint)
+    if unknown_patterns or algorithms == [AUTO]:
         return
     if len(algorithms) != len(patterns):
         problem = f"lists {len(algorithms)} algorithms instead of {len(patterns)}"
-        remedy = "give one algorithm per pattern, joined by ' + ', or remove the key"
-        yield Fault("collective.algorithm", problem, remedy)
+        hint = "give one algorithm per pattern, joined by ' + ', or remove the key"
+        yield PlanIssue("collective.algorithm", problem, hint)
         return
     for pattern, algorithm in zip(patterns, algorithms, strict=True):
-        names = [AUTO, *(name for kind, name in TABLE if kind == pattern)]
+        names = [AUTO, *(name for kind, name in COLLECTIVE_ALGORITHMS if kind == pattern)]
         if algorithm not in names:
-            problem = f"unknown {pattern} algorithm {shown(algorithm)}"
-            yield Fault("collective.algorithm", problem, choices(algorithm, names))
+            problem = f"unknown {pattern} algorithm {format_value(algorithm)}"
+            yield PlanIssue("collective.algorithm", problem, format_choices(algorithm, names))
 
 
-def _rank_faults(collective: CollectiveSection, cluster: ClusterSection) -> Iterator[Fault]:
-    devices = cluster.num_devices
-    ranks = collective.ranks or devices
-    if ranks > devices:
-        problem = f"{ranks} ranks exceed the {devices} devices of the cluster"
-        yield Fault("collective.ranks", problem, "add nodes, or use fewer ranks")
+def _check_ranks(collective: CollectiveSection, cluster: ClusterSection) -> Iterator[PlanIssue]:
+    num_devices = cluster.num_devices
+    num_ranks = collective.ranks or num_devices
+    if num_ranks > num_devices:
+        problem = f"{num_ranks} ranks exceed the {num_devices} devices of the cluster"
+        yield PlanIssue("collective.ranks", problem, "add nodes, or use fewer ranks")
         return
-    if (collective.servers or 0) > ranks:
-        problem = f"{collective.servers} servers exceed the {ranks} ranks"
-        yield Fault("collective.servers", problem, "use at most one server per rank")
+    if (collective.servers or 0) > num_ranks:
+        problem = f"{collective.servers} servers exceed the {num_ranks} ranks"
+        yield PlanIssue("collective.servers", problem, "use at most one server per rank")
         return
-    options = options_of(collective, cluster)
-    for pattern, algorithm in parts(collective):
-        rows = candidates(pattern, algorithm)
-        why = [row.allows(ranks, options) for row in rows]
-        if all(why):
-            yield Fault("collective.algorithm", why[0], "choose another algorithm, or 'auto'")
+    options = collective_options(collective, cluster)
+    for pattern, algorithm in parse_patterns(collective):
+        algorithms = find_algorithms(pattern, algorithm)
+        reasons = [candidate.unsupported_reason(num_ranks, options) for candidate in algorithms]
+        if all(reasons):
+            yield PlanIssue(
+                "collective.algorithm", reasons[0], "choose another algorithm, or 'auto'"
+            )
 
 
-def _order_faults(collective: CollectiveSection, cluster: ClusterSection) -> Iterator[Fault]:
+def _check_ring_order(
+    collective: CollectiveSection, cluster: ClusterSection
+) -> Iterator[PlanIssue]:
     order = collective.ring_order
     if order != "auto" and not cluster.has_graph:
         problem = 'has no effect, because topology = "switch" is non-blocking'
         involves = ("cluster.network.topology",)
-        yield Fault("collective.ring_order", problem, "remove it", involves=involves)
-    yield from order_faults(order, cluster.nodes, "collective")
+        yield PlanIssue("collective.ring_order", problem, "remove it", related_keys=involves)
+    yield from check_ring_order(order, cluster.nodes, "collective")
 
 
-def _protocol_faults(collective: CollectiveSection, cluster: ClusterSection) -> Iterator[Fault]:
+def _check_protocol(collective: CollectiveSection, cluster: ClusterSection) -> Iterator[PlanIssue]:
     if collective.protocol is None:
         return
-    built = build_cluster(cluster)
-    profile = load_profile(cluster.profile or built.device.profile)
-    ranks = collective.ranks or cluster.num_devices
-    link = built.network if ranks > cluster.devices_per_node else built.fabric
-    known = [fit.protocol for fit in link_fits(link, profile)]
-    if cluster.has_graph and collective.protocol in known[1:]:
-        problem = f"a topology graph supports only protocol {known[0]} on {link.name}"
-        yield Fault("collective.protocol", problem, "remove it")
-    if collective.protocol not in known:
-        problem = f"no protocol {shown(collective.protocol)} is known for {link.name}"
-        remedy = choices(collective.protocol, known)
-        yield Fault("collective.protocol", problem, remedy)
+    hardware = build_cluster(cluster)
+    profile = load_profile(cluster.profile or hardware.device.profile)
+    num_ranks = collective.ranks or cluster.num_devices
+    link = hardware.network if num_ranks > cluster.devices_per_node else hardware.fabric
+    protocols = [fit.protocol for fit in get_protocol_fits(link, profile)]
+    if cluster.has_graph and collective.protocol in protocols[1:]:
+        problem = f"a topology graph supports only protocol {protocols[0]} on {link.name}"
+        yield PlanIssue("collective.protocol", problem, "remove it")
+    if collective.protocol not in protocols:
+        problem = f"no protocol {format_value(collective.protocol)} is known for {link.name}"
+        hint = format_choices(collective.protocol, protocols)
+        yield PlanIssue("collective.protocol", problem, hint)

@@ -1,6 +1,6 @@
-"""One collective on a graph: how long it takes there, and what links carry.
+"""Predict a single collective on a network graph: its time and its link traffic.
 
-Loaded only for plans that name a graph; all of this is NumPy.
+This module uses NumPy and is imported only for plans with a graph.
 """
 
 from __future__ import annotations
@@ -12,202 +12,228 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from rehearsal.simulator.cost_models.collectives.algorithm import Algorithm, Pattern
-from rehearsal.simulator.cost_models.collectives.table import TABLE
-from rehearsal.simulator.engines.mapping.cables import has_switches, ideal_clusters, lower_bound
-from rehearsal.simulator.engines.mapping.domains import in_domains
-from rehearsal.simulator.engines.mapping.hosts import Hosts
-from rehearsal.simulator.engines.mapping.mesh import Group, Mesh
-from rehearsal.simulator.engines.mapping.rings import Rings
-from rehearsal.simulator.engines.mapping.routing import plan_place
+from rehearsal.simulator.cost_models.collectives.algorithm import (
+    CollectiveAlgorithm,
+    CollectivePattern,
+)
+from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.engines.mapping.endpoint_costs import EndpointCosts
+from rehearsal.simulator.engines.mapping.mesh import DeviceGroup, PlacedMesh
+from rehearsal.simulator.engines.mapping.node_links import (
+    has_switches,
+    ideal_switch_clusters,
+    lower_bound_estimate,
+)
+from rehearsal.simulator.engines.mapping.nvlink_domains import with_nvlink_domains
+from rehearsal.simulator.engines.mapping.rings import RingPlanner
+from rehearsal.simulator.engines.mapping.routing import build_network_placement
 from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
 from rehearsal.simulator.engines.network import Router, Traffic
 from rehearsal.simulator.errors import Infeasible
-from rehearsal.simulator.prediction.collective_benchmark.checks import options_of, parts
-from rehearsal.simulator.prediction.collective_benchmark.parts import CollectivePart, alone, asked
+from rehearsal.simulator.prediction.background_traffic import simulate_collective_series
+from rehearsal.simulator.prediction.collective_benchmark.checks import (
+    collective_options,
+    parse_patterns,
+)
+from rehearsal.simulator.prediction.collective_benchmark.patterns import (
+    CollectivePart,
+    predict_single_rank,
+    resolve_group_and_algorithms,
+)
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.prediction.contention import simulate_row
-from rehearsal.simulator.prediction.effort import check_routing_effort
-from rehearsal.simulator.prediction.results.links import approximation, busiest_of, network_json
-from rehearsal.simulator.pricing.choice import algorithm_on_graph, choose
-from rehearsal.simulator.pricing.textbook import AUTO, Way
-from rehearsal.simulator.primitives.mesh import Degrees
+from rehearsal.simulator.prediction.results.links import (
+    describe_approximation,
+    network_json,
+    rank_links_by_utilization,
+)
+from rehearsal.simulator.prediction.simulation_cost import check_routing_cost
+from rehearsal.simulator.pricing.algorithm_selection import (
+    select_algorithm,
+    select_algorithm_on_graph,
+)
+from rehearsal.simulator.pricing.closed_form import AUTO, CollectiveEstimate
+from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import Message
 from rehearsal.topologies.graphs import GraphError
-from rehearsal.topologies.graphs.arrays import Floats
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Bytes, Seconds
 
 
-class _Way(NamedTuple):
-    """An algorithm, and what it does to the network."""
+class _RoutedPattern(NamedTuple):
+    """An algorithm and its traffic on the network."""
 
-    row: Algorithm
+    algorithm: CollectiveAlgorithm
     traffic: Traffic
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class CollectiveNetwork:
-    """What a collective does to a network.
+    """The load that a collective puts on a network.
 
     Fields:
-        builder: that placed it.
-        link_bytes: of every link, in the order of the router [B].
-        approximate: what is not exact, and why.
+        link_bytes: Bytes on every link, in the router's order.
+        approximations: What was not simulated exactly, and why.
     """
 
     builder: TrafficBuilder
-    link_bytes: Floats
-    approximate: tuple[str, ...]
+    link_bytes: FloatArray
+    approximations: tuple[str, ...]
 
-    def utilization(self, time: Seconds) -> Floats:
-        """Bytes ÷ (bandwidth · time) of every link [1].
-
-        Args:
-            time: of the collective [s].
-        """
-        width = self.builder.router.bandwidth * (time or np.inf)
-        return np.asarray(self.link_bytes / width)
+    def utilization(self, time: Seconds) -> FloatArray:
+        """Return bytes / (bandwidth · time) of every link for a collective of `time`."""
+        capacity_bytes = self.builder.router.bandwidth * (time or np.inf)
+        return np.asarray(self.link_bytes / capacity_bytes)
 
     def to_json(self, time: Seconds) -> dict[str, Any]:
-        """Plain data in SI units.
-
-        Args:
-            time: of the collective [s].
-        """
-        links = busiest_of(self.builder.router, self.link_bytes, time, 8)
+        """Return JSON data in SI units for a collective that took `time`."""
+        links = rank_links_by_utilization(self.builder.router, self.link_bytes, time, 8)
         return {
             "link_bytes": float(self.link_bytes.sum()),
-            **network_json(self.builder, list(self.approximate), links),
-            "left_out": [],  # algorithms that were too large; programs may read it
+            **network_json(self.builder, list(self.approximations), links),
+            "left_out": [],  # always empty; kept for programs that read it
         }
 
 
-def run(
+def predict_on_graph(
     plan: CollectivePlan, profile: Profile, seed: int = 0
 ) -> tuple[tuple[CollectivePart, ...], CollectiveNetwork]:
-    """Parts of a collective, and what they do to the network.
-
-    Args:
-        plan: what runs, and where; it names a graph.
-        profile: constants to price with.
-        seed: of hashed routes.
+    """Predict each pattern of a collective and its load on the plan's graph.
 
     Raises:
-        Infeasible: failed links cut the ranks apart, or switches cannot add.
+        Infeasible: Failed links disconnect the ranks, or switches cannot reduce.
     """
-    check_routing_effort(plan.cluster)
-    builder = _builder(plan, profile, seed)
-    carried = np.zeros(len(builder.router.bandwidth))
+    check_routing_cost(plan.cluster)
+    builder = _make_builder(plan, profile, seed)
+    link_bytes = np.zeros(len(builder.router.bandwidth))
     if plan.num_ranks == 1:
-        network = CollectiveNetwork(builder=builder, link_bytes=carried, approximate=())
-        return alone(plan, profile), network
-    calls, ranks = plan.collective.calls, tuple(range(plan.num_ranks))
-    size = plan.collective.size / calls
+        network = CollectiveNetwork(builder=builder, link_bytes=link_bytes, approximations=())
+        return predict_single_rank(plan, profile), network
+    num_calls, ranks = plan.collective.calls, tuple(range(plan.num_ranks))
+    size = plan.collective.size / num_calls
     try:
-        ways = [
-            _way(builder, pattern, algorithm, size, ranks)
-            for pattern, algorithm in parts(plan.collective)
+        routed_patterns = [
+            _route_pattern(builder, pattern, algorithm, size, ranks)
+            for pattern, algorithm in parse_patterns(plan.collective)
         ]
     except GraphError as error:
         raise Infeasible(str(error)) from None
-    times = _times(plan, builder, [way.traffic for way in ways])
-    found = tuple(_part(plan, builder, way, time) for way, time in zip(ways, times, strict=True))
-    for way in ways:
-        carried += calls * way.traffic.bytes_on_links()
-    approximate = (
-        approximation(f"{way.row.name} {way.row.pattern}", way.traffic)
-        for way in ways
-        if not way.traffic.is_exact
+    times = _pattern_times(plan, builder, [routed.traffic for routed in routed_patterns])
+    predictions = tuple(
+        _build_part(plan, builder, routed, time)
+        for routed, time in zip(routed_patterns, times, strict=True)
     )
-    network = CollectiveNetwork(builder=builder, link_bytes=carried, approximate=tuple(approximate))
-    return found, network
+    for routed in routed_patterns:
+        link_bytes += num_calls * routed.traffic.bytes_on_links()
+    approximations = (
+        describe_approximation(
+            f"{routed.algorithm.name} {routed.algorithm.pattern}", routed.traffic
+        )
+        for routed in routed_patterns
+        if not routed.traffic.is_exact
+    )
+    network = CollectiveNetwork(
+        builder=builder, link_bytes=link_bytes, approximations=tuple(approximations)
+    )
+    return predictions, network
 
 
-def _part(
-    plan: CollectivePlan, builder: TrafficBuilder, way: _Way, time: Seconds
+def _build_part(
+    plan: CollectivePlan, builder: TrafficBuilder, routed: _RoutedPattern, time: Seconds
 ) -> CollectivePart:
-    """Prediction for a pattern that took `time` in all."""
-    calls, ranks = plan.collective.calls, tuple(range(plan.num_ranks))
-    size, row = plan.collective.size / calls, way.row
-    options = builder.arranged(row.pattern, size, (ranks,), row.name).options
+    """Build the prediction for a pattern whose calls took `time` in total."""
+    num_calls, ranks = plan.collective.calls, tuple(range(plan.num_ranks))
+    size, algorithm = plan.collective.size / num_calls, routed.algorithm
+    options = builder.collective_layout(algorithm.pattern, size, (ranks,), algorithm.name).options
     return CollectivePart(
-        pattern=row.pattern,
-        algorithm=row.name,
-        protocol=builder.hosts.fit([ranks]).protocol,
+        pattern=algorithm.pattern,
+        algorithm=algorithm.name,
+        protocol=builder.endpoint_costs.slowest_link_fit([ranks]).protocol,
         time_s=time,
-        steps=calls * row.steps(len(ranks), size, options),
-        wire_bytes=calls * row.wire_bytes(size, len(ranks), options),
-        form=way.traffic.form,
-        is_exact=way.traffic.is_exact,
+        steps=num_calls * algorithm.num_steps(len(ranks), size, options),
+        wire_bytes=num_calls * algorithm.wire_bytes(size, len(ranks), options),
+        form=routed.traffic.form,
+        is_exact=routed.traffic.is_exact,
     )
 
 
-def _builder(plan: CollectivePlan, profile: Profile, seed: int) -> TrafficBuilder:
+def _make_builder(plan: CollectivePlan, profile: Profile, seed: int) -> TrafficBuilder:
     cluster = plan.build_cluster()
-    place = plan_place(plan.cluster, cluster, profile, seed)
-    router, _, limits = in_domains(place, plan.cluster, cluster, profile)
-    hosts = Hosts.of(cluster, profile)
+    placement = build_network_placement(plan.cluster, cluster, profile, seed)
+    router, _, host_limits = with_nvlink_domains(placement, plan.cluster, cluster, profile)
+    endpoint_costs = EndpointCosts.from_cluster(cluster, profile)
     return TrafficBuilder(
         router=router,
-        mesh=Mesh(Degrees(1, plan.num_ranks, 1)),
-        hosts=hosts,
-        rings=Rings(router=router, hosts=hosts, places=plan.collective.ring_order),
-        algorithm=AUTO,
-        usual=partial(_usual, plan, profile, router),
-        on_switch=partial(_on_switch, plan, profile, router),
-        limits=limits,
-        options=options_of(plan.collective, plan.cluster),
+        mesh=PlacedMesh(ParallelDims(1, plan.num_ranks, 1)),
+        endpoint_costs=endpoint_costs,
+        ring_planner=RingPlanner(
+            router=router, endpoint_costs=endpoint_costs, node_order=plan.collective.ring_order
+        ),
+        dp_algorithm=AUTO,
+        library_algorithm=partial(_library_algorithm, plan, profile, router),
+        ideal_estimate=partial(_ideal_estimate, plan, profile, router),
+        host_limits=host_limits,
+        options=collective_options(plan.collective, plan.cluster),
     )
 
 
-def _usual(plan: CollectivePlan, profile: Profile, router: Router, message: Message) -> str:
-    """Algorithm that the devices' library takes."""
-    options = options_of(plan.collective, plan.cluster)
-    pattern: Pattern = message.pattern  # type: ignore[assignment]  # no send
-    members, allowed = asked(plan, profile, pattern, AUTO, options)
-    return algorithm_on_graph(
-        pattern, message.size, members, allowed, has_switches=has_switches(router)
+def _library_algorithm(
+    plan: CollectivePlan, profile: Profile, router: Router, message: Message
+) -> str:
+    """Return the algorithm that the devices' library selects."""
+    options = collective_options(plan.collective, plan.cluster)
+    pattern: CollectivePattern = message.pattern  # type: ignore[assignment]  # no send
+    group, allowed = resolve_group_and_algorithms(plan, profile, pattern, AUTO, options)
+    return select_algorithm_on_graph(
+        pattern, message.bytes_accessed, group, allowed, has_switches=has_switches(router)
     )
 
 
-def _on_switch(
-    plan: CollectivePlan, profile: Profile, router: Router, message: Message, name: str
-) -> Way | None:
-    """Price by an algorithm on the ideal switch; None where that is no lower bound."""
-    ideal = ideal_clusters(router, plan.cluster, plan.build_cluster(), profile)
-    if ideal is None:
+def _ideal_estimate(
+    plan: CollectivePlan, profile: Profile, router: Router, message: Message, algorithm: str
+) -> CollectiveEstimate | None:
+    """Estimate an algorithm on an ideal switch; None if that is not a lower bound."""
+    ideal_clusters = ideal_switch_clusters(router, plan.cluster, plan.build_cluster(), profile)
+    if ideal_clusters is None:
         return None
-    options = options_of(plan.collective, plan.cluster)
-    pattern: Pattern = message.pattern  # type: ignore[assignment]  # no send
+    options = collective_options(plan.collective, plan.cluster)
+    pattern: CollectivePattern = message.pattern  # type: ignore[assignment]  # no send
 
-    def price(which: int) -> Way:
-        members, allowed = asked(plan, profile, pattern, name, options, ideal[which])
-        return choose(pattern, message.size, members, allowed)
+    def estimate_on(index: int) -> CollectiveEstimate:
+        group, allowed = resolve_group_and_algorithms(
+            plan, profile, pattern, algorithm, options, ideal_clusters[index]
+        )
+        return select_algorithm(pattern, message.bytes_accessed, group, allowed)
 
     try:
-        return lower_bound(name, price)
+        return lower_bound_estimate(algorithm, estimate_on)
     except ValueError:  # no protocol serves it there
         return None
 
 
-def _way(
-    builder: TrafficBuilder, pattern: Pattern, algorithm: str, size: Bytes, ranks: Group
-) -> _Way:
-    """Algorithm of a pattern, and its traffic."""
+def _route_pattern(
+    builder: TrafficBuilder,
+    pattern: CollectivePattern,
+    algorithm: str,
+    size: Bytes,
+    ranks: DeviceGroup,
+) -> _RoutedPattern:
+    """Select the algorithm of a pattern and route its traffic."""
     message = Message(pattern, pattern, "data", size)  # type: ignore[arg-type]  # or a gather
     if algorithm == AUTO:
-        algorithm = builder.usual(message)
-    ideal = builder.on_switch(message, algorithm)
-    traffic = builder.placed(pattern, size, (ranks,), algorithm, ideal)
-    return _Way(TABLE[pattern, algorithm], traffic)
+        algorithm = builder.library_algorithm(message)
+    ideal_estimate = builder.ideal_estimate(message, algorithm)
+    traffic = builder.collective_traffic(pattern, size, (ranks,), algorithm, ideal_estimate)
+    return _RoutedPattern(COLLECTIVE_ALGORITHMS[pattern, algorithm], traffic)
 
 
-def _times(plan: CollectivePlan, builder: TrafficBuilder, row: list[Traffic]) -> list[Seconds]:
-    """Time of each part, all its calls together [s]."""
-    calls, background = plan.collective.calls, plan.cluster.background
+def _pattern_times(
+    plan: CollectivePlan, builder: TrafficBuilder, traffic_by_pattern: list[Traffic]
+) -> list[Seconds]:
+    """Return the total time of all calls of each pattern."""
+    num_calls, background = plan.collective.calls, plan.cluster.background
     if not background:
-        return [calls * traffic.isolated_time() for traffic in row]
-    every = [traffic for traffic in row for _ in range(calls)]
-    end = simulate_row(every, background, builder)
-    return [after - before for before, after in pairwise([0.0, *end[calls - 1 :: calls]])]
+        return [num_calls * traffic.isolated_time() for traffic in traffic_by_pattern]
+    all_calls = [traffic for traffic in traffic_by_pattern for _ in range(num_calls)]
+    end_times = simulate_collective_series(all_calls, background, builder)
+    return [end - start for start, end in pairwise([0.0, *end_times[num_calls - 1 :: num_calls]])]

@@ -1,9 +1,9 @@
-"""One collective on a cluster: what a benchmark such as nccl-tests measures.
+"""The plan of a single collective on a cluster, as nccl-tests would measure it.
 
     plan = CollectivePlan.load("plans/all-reduce-8-a100.toml")
     predict_collective(plan).time_s
 
-Such a file has the table `[collective]`, and `[cluster]` as plans of training have.
+Its file has a `[collective]` table and the same `[cluster]` table as a training plan.
 """
 
 from __future__ import annotations
@@ -14,20 +14,20 @@ from typing import Any, ClassVar
 from typing_extensions import override
 
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.planning.hardware import build_cluster
+from rehearsal.simulator.planning.cluster_builder import build_cluster
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.index import CollectiveSection
-from rehearsal.simulator.planning.text.dumping import to_toml
-from rehearsal.simulator.planning.text.reading import COLLECTIVE
-from rehearsal.simulator.prediction.collective_benchmark.checks import collective_faults
+from rehearsal.simulator.planning.text.parser import COLLECTIVE_PLAN
+from rehearsal.simulator.planning.text.toml_writer import to_toml
+from rehearsal.simulator.prediction.collective_benchmark.checks import validate_collective_plan
 from rehearsal.topologies.hardware import Cluster
 
 __all__ = ["CollectivePlan", "is_collective"]
 
 
 def is_collective(mapping: Mapping[str, Any]) -> bool:
-    """Whether tables, right or wrong, are meant as a plan of one collective."""
+    """Return whether unvalidated tables are meant as a collective plan."""
     return "collective" in mapping
 
 
@@ -40,28 +40,28 @@ class CollectivePlan(PlanFile):
         cluster: the hardware.
     """
 
-    kind: ClassVar = COLLECTIVE
+    kind: ClassVar = COLLECTIVE_PLAN
     collective: CollectiveSection
     cluster: ClusterSection
 
     @override
-    def _settle(self) -> None:
-        """Refuse sections that do not fit."""
+    def _derive_values(self) -> None:
+        """Raise `PlanError` if the sections are inconsistent."""
         sections = {name: getattr(self, name) for name in type(self).model_fields}
-        faults = collective_faults(sections)
-        if faults:
-            raise PlanError(faults)
+        issues = validate_collective_plan(sections)
+        if issues:
+            raise PlanError(issues)
 
     @property
     def num_ranks(self) -> int:
-        """Devices that take part [1]."""
+        """The number of devices that take part."""
         return self.collective.ranks or self.cluster.num_devices
 
     def build_cluster(self) -> Cluster:
-        """Hardware, with the plan's own bandwidth and latency in it."""
+        """Build the cluster, with the plan's bandwidth and latency overrides."""
         return build_cluster(self.cluster)
 
     def dump(self) -> str:
-        """Plan as TOML text, defaults included."""
+        """Return the plan as TOML text, including defaults."""
         tables = self.model_dump(by_alias=True, exclude_none=True)
         return to_toml(self.written(tables))

@@ -1,7 +1,7 @@
-"""How long one collective takes: the answer.
+"""The predicted time and bandwidth of a single collective.
 
-Where the plan names a graph, its links are shared (`network.py`); else `parts.py` says.
-The time is the collective's own, without what the host needs to issue it.
+Plans with a graph use `network.py`, and all others `patterns.py`. The time excludes the host's
+launch overhead.
 """
 
 from __future__ import annotations
@@ -9,11 +9,14 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
-from rehearsal.simulator.cost_models.collectives.algorithm import Pattern
-from rehearsal.simulator.prediction.collective_benchmark.parts import CollectivePart, on_switches
+from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
+from rehearsal.simulator.prediction.collective_benchmark.patterns import (
+    CollectivePart,
+    predict_on_switches,
+)
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.intervals.published import Interval, collective_interval
-from rehearsal.simulator.pricing.layers import with_measured_links
+from rehearsal.simulator.pricing.profile_layers import with_measured_links
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds
@@ -24,13 +27,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CollectiveResult:
-    """A predicted collective.
+    """The prediction for a collective.
 
     Fields:
-        plan: as written.
-        profile: that priced it.
-        parts: in the order in which they run.
-        network: what they do to the links of a graph; None on switches.
+        parts: One entry per pattern, in execution order.
+        network: Load on the links of a graph; None on ideal switches.
     """
 
     plan: CollectivePlan
@@ -40,28 +41,28 @@ class CollectiveResult:
 
     @property
     def time_s(self) -> Seconds:
-        """Time of all parts [s]."""
+        """The total time of all patterns [s]."""
         return sum(part.time_s for part in self.parts)
 
     @property
     def algbw(self) -> BytesPerSecond:
-        """Algorithm bandwidth, size over time [B/s]; zero if it takes no time."""
+        """The algorithm bandwidth, size / time [B/s]; zero if it takes no time."""
         time = self.time_s
         return self.plan.collective.size / time if time else 0.0
 
     @property
     def busbw(self) -> BytesPerSecond:
-        """Bus bandwidth as nccl-tests defines it [B/s]."""
-        ranks = self.plan.num_ranks
-        return self.algbw * sum(bus_factor(p.pattern, ranks) for p in self.parts)
+        """The bus bandwidth as nccl-tests defines it [B/s]."""
+        num_ranks = self.plan.num_ranks
+        return self.algbw * sum(bus_factor(part.pattern, num_ranks) for part in self.parts)
 
     @property
     def interval(self) -> Interval:
-        """Where nine of ten measured times lie beside the predicted one."""
+        """The 90 % prediction interval of the time."""
         return collective_interval(self.plan)
 
     def to_json(self) -> dict[str, Any]:
-        """Plain data in SI units."""
+        """Return JSON data in SI units."""
         interval = self.interval
         return {
             "collective_time_s": self.time_s,
@@ -78,48 +79,50 @@ class CollectiveResult:
         }
 
 
-def bus_factor(pattern: Pattern, num_ranks: Count) -> Ratio:
-    """Bus bandwidth over algorithm bandwidth.
+def bus_factor(pattern: CollectivePattern, num_ranks: Count) -> Ratio:
+    """Return the ratio of bus bandwidth to algorithm bandwidth.
 
-    All-reduce 2 (n - 1) / n; all-gather, reduce-scatter, all-to-all, gather and scatter
-    (n - 1) / n; others 1.
+    It is 2 (n - 1) / n for all-reduce, (n - 1) / n for all-gather, reduce-scatter, all-to-all,
+    gather and scatter, and 1 otherwise.
 
     Source: nccl-tests doc/PERFORMANCE.md.
 
     >>> bus_factor("all-reduce", 8)
     1.75
     """
-    once = (num_ranks - 1) / num_ranks
+    remote_fraction = (num_ranks - 1) / num_ranks
     if pattern == "all-reduce":
-        return 2 * once
-    shared = {"all-gather", "reduce-scatter", "all-to-all", "gather", "scatter"}
-    return once if pattern in shared else 1.0
+        return 2 * remote_fraction
+    sharded_patterns = {"all-gather", "reduce-scatter", "all-to-all", "gather", "scatter"}
+    return remote_fraction if pattern in sharded_patterns else 1.0
 
 
 def predict_collective(
     plan: CollectivePlan, profile: Profile | None = None, *, seed: int = 0
 ) -> CollectiveResult:
-    """Prediction of a collective.
+    """Predict the time of a collective.
 
     Args:
-        plan: what runs, and where.
-        profile: constants to price with; the plan's own if left out.
-        seed: of hashed routes.
+        plan: The collective and its cluster.
+        profile: Calibration profile. Defaults to the plan's.
+        seed: Seed of ECMP hashing.
 
     Raises:
-        PlanError: the protocol does not serve the algorithm.
-        Infeasible: failed links cut the ranks apart, or switches cannot add.
+        PlanError: The protocol does not support the algorithm.
+        Infeasible: Failed links disconnect the ranks, or switches cannot reduce.
     """
     if profile is None:
         cluster = plan.build_cluster()
-        named = load_profile(plan.cluster.profile or cluster.device.profile)
-        # A fit of the network reproduces its log only with the NVLink of its base.
-        is_fit = f"links.{cluster.network.name}" in named.stated
-        profile = named if is_fit else with_measured_links(named, cluster.device)
+        base_profile = load_profile(plan.cluster.profile or cluster.device.profile)
+        # A network fit reproduces its log only with its base profile's NVLink fits.
+        has_network_fit = f"links.{cluster.network.name}" in base_profile.stated
+        profile = (
+            base_profile if has_network_fit else with_measured_links(base_profile, cluster.device)
+        )
     if plan.cluster.has_graph:
-        from rehearsal.simulator.prediction.collective_benchmark.network import run  # noqa: PLC0415 - NumPy
+        from rehearsal.simulator.prediction.collective_benchmark.network import predict_on_graph  # noqa: PLC0415 - NumPy
 
-        ran, network = run(plan, profile, seed)
-        return CollectiveResult(plan=plan, profile=profile, parts=ran, network=network)
-    ran = on_switches(plan, profile)
-    return CollectiveResult(plan=plan, profile=profile, parts=ran)
+        parts, network = predict_on_graph(plan, profile, seed)
+        return CollectiveResult(plan=plan, profile=profile, parts=parts, network=network)
+    parts = predict_on_switches(plan, profile)
+    return CollectiveResult(plan=plan, profile=profile, parts=parts)

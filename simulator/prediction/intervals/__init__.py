@@ -1,1 +1,1 @@
-"""Between what a measured time would lie, by how much is known of such plans."""
+"""Prediction intervals for step times, based on the errors of similar runs."""

@@ -1,8 +1,8 @@
-"""How much the user's own runs narrow the interval of a plan.
+"""Narrow a prediction interval using the user's calibration runs.
 
-The error of a prediction has three parts: the site's parameters, which the runs
-determine as far as they depend on them; an error of the model that similar jobs share;
-and scatter. An interval shrinks with the standard deviation of their sum.
+The prediction error has three components: the site parameters, which the runs constrain; a model
+error that similar jobs share; and noise. The interval shrinks with the standard deviation of their
+sum.
 """
 
 from __future__ import annotations
@@ -17,39 +17,39 @@ from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio
 
-# Chosen for the coverage of published runs; `fitting.after_calibration` measures it.
-_SCATTER: Ratio = 0.04
-_SHARED: Ratio = 0.08
-_REACH = 2.0  # doublings of a size, over which the shared error decorrelates
-_SETTING = 2.0  # doublings that another setting counts as
-_MISFIT = 3.0  # variance on other jobs over that which the fit leaves on its own
+# Tuned for the coverage that `calibration` measures on published runs.
+_NOISE_STD: Ratio = 0.04
+_MODEL_ERROR_STD: Ratio = 0.08
+_CORRELATION_LENGTH = 2.0  # of the model error, in doublings of a job size
+_SETTING_DISTANCE = 2.0  # doublings that one differing setting counts as
+_MISFIT_VARIANCE_FACTOR = 3.0  # out-of-sample ÷ in-sample variance of the fit
 
 
-def runs_on(profile: Profile, device: Device) -> CalibratedRuns | None:
-    """The runs that a profile was calibrated on, if they ran on this device."""
+def get_calibration_runs(profile: Profile, device: Device) -> CalibratedRuns | None:
+    """Return a profile's calibration runs, or None unless they ran on `device`."""
     runs = profile.calibration
     return runs if runs and runs.device == device.name else None
 
 
-def sizes_of(plan: Plan) -> dict[str, float]:
-    """Sizes of a job, which are compared by their ratios."""
-    model, mesh = plan.build_model(), plan.parallelism
+def job_sizes(plan: Plan) -> dict[str, float]:
+    """Return the numeric properties of a job, which are compared by ratio."""
+    model, parallelism = plan.build_model(), plan.parallelism
     sizes = {
         "gpus": plan.world_size,
         "parameters": model.parameters,
         "sequence_length": model.tokens_per_sample,
         "micro_batch": plan.batch.micro,
         "micro_batches": plan.num_microbatches,
-        "tensor": mesh.tensor,
-        "pipeline": mesh.pipeline,
-        "context": mesh.context,
-        "expert": mesh.expert,
+        "tensor": parallelism.tensor,
+        "pipeline": parallelism.pipeline,
+        "context": parallelism.context,
+        "expert": parallelism.expert,
     }
     return {name: float(max(size, 1)) for name, size in sizes.items()}
 
 
-def settings_of(plan: Plan) -> dict[str, str]:
-    """Settings of a job, which are equal or not."""
+def job_settings(plan: Plan) -> dict[str, str]:
+    """Return the categorical properties of a job, which are compared for equality."""
     settings = {
         "zero": plan.parallelism.zero,
         "recompute": plan.parallelism.recompute,
@@ -61,34 +61,45 @@ def settings_of(plan: Plan) -> dict[str, str]:
     return {name: str(value) for name, value in settings.items()}
 
 
-def narrowing(plan: Plan, effects: Mapping[str, Ratio], runs: CalibratedRuns) -> Ratio:
-    """Standard deviation of a plan's error after the runs, over that before [1].
+def narrowing_factor(plan: Plan, sensitivities: Mapping[str, Ratio], runs: CalibratedRuns) -> Ratio:
+    """Return the standard deviation of a plan's error after ÷ before calibration.
 
-    Args:
-        plan: to predict.
-        effects: of the parameters on it, from `probing.effects`.
-        runs: of its profile.
+    `sensitivities` is the result of `compute_sensitivities` for the plan.
     """
-    site = sum(site_variances(effects, runs).values())
-    distance = min(_distance(plan, run) for run in runs.runs)
-    unshared = _SHARED**2 * (1 - exp(-distance / _REACH))
-    after = max(site, 0.0) + unshared + _MISFIT * runs.misfit**2 + _SCATTER**2
-    before = sum(effect**2 for effect in effects.values()) + _SHARED**2 + _SCATTER**2
-    return sqrt(after / before)
+    site_variance = sum(site_variances(sensitivities, runs).values())
+    distance = min(_job_distance(plan, run) for run in runs.runs)
+    model_variance = _MODEL_ERROR_STD**2 * (1 - exp(-distance / _CORRELATION_LENGTH))
+    posterior_variance = (
+        max(site_variance, 0.0)
+        + model_variance
+        + _MISFIT_VARIANCE_FACTOR * runs.misfit**2
+        + _NOISE_STD**2
+    )
+    prior_variance = (
+        sum(sensitivity**2 for sensitivity in sensitivities.values())
+        + _MODEL_ERROR_STD**2
+        + _NOISE_STD**2
+    )
+    return sqrt(posterior_variance / prior_variance)
 
 
-def site_variances(effects: Mapping[str, Ratio], runs: CalibratedRuns) -> dict[str, float]:
-    """Each parameter's part of the variance of a log step time, after the runs [1]."""
-    own = [effects.get(name, 0.0) for name in runs.names]
-    fitted = {
-        name: effect * sum(map(mul, row, own))
-        for name, effect, row in zip(runs.names, own, runs.covariance, strict=True)
+def site_variances(sensitivities: Mapping[str, Ratio], runs: CalibratedRuns) -> dict[str, float]:
+    """Return each parameter's contribution to the posterior variance of log time."""
+    fitted_sensitivities = [sensitivities.get(name, 0.0) for name in runs.names]
+    fitted_variances = {
+        name: sensitivity * sum(map(mul, row, fitted_sensitivities))
+        for name, sensitivity, row in zip(
+            runs.names, fitted_sensitivities, runs.covariance, strict=True
+        )
     }
-    return {name: fitted.get(name, effect**2) for name, effect in effects.items()}
+    return {
+        name: fitted_variances.get(name, sensitivity**2)
+        for name, sensitivity in sensitivities.items()
+    }
 
 
-def _distance(plan: Plan, run: CalibratedRun) -> float:
-    sizes, settings = sizes_of(plan).items(), settings_of(plan).items()
+def _job_distance(plan: Plan, run: CalibratedRun) -> float:
+    sizes, settings = job_sizes(plan).items(), job_settings(plan).items()
     doublings = sum(abs(log2(size / run.sizes.get(name, size))) for name, size in sizes)
-    others = sum(value != run.settings.get(name, value) for name, value in settings)
-    return doublings + _SETTING * others
+    num_different_settings = sum(value != run.settings.get(name, value) for name, value in settings)
+    return doublings + _SETTING_DISTANCE * num_different_settings

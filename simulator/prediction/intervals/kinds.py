@@ -1,10 +1,9 @@
-"""Kinds of predictions that err alike, and which kind a plan's is.
+"""Classify predictions into kinds that have similar errors.
 
-Each is as wide as the errors of published rows of its kind, which
-`rehearsal.calibration.scoring.intervals` measures. What is known of the kernels counts
-most: a measured step of one device, or steps of such networks that the profile's
-constants were fitted on. Transformers that the software and site layers price have the
-kinds of `regimes`.
+Each kind's interval is as wide as the errors of the published measurements of that kind. What
+matters most is how well the kernels are known: from a measured single-device step, or from a
+profile fitted to similar models. Transformers that use the software and site layers are classified
+by `regimes` instead.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Count
 
-Kind = Literal[
+IntervalKind = Literal[
     Regime,
     "measured-step",
     "measured-device",
@@ -32,7 +31,7 @@ Kind = Literal[
     "calibrated",
 ]
 
-WORDS: Mapping[Kind, str] = {
+WORDS: Mapping[IntervalKind, str] = {
     **{regime: words for regime, words in REGIMES.items()},  # noqa: C416 - wider keys
     "measured-step": "training steps whose single-GPU time is given",
     "measured-device": "other models on calibrated hardware",
@@ -46,66 +45,68 @@ WORDS: Mapping[Kind, str] = {
 }
 """Description of each kind."""
 
-_REMOTE = frozenset({"infiniband", "rdma"})
+_RDMA_KINDS = frozenset({"infiniband", "rdma"})
 """Kinds of links on which libraries take alike beside the data sheet."""
 
-_EARLY = frozenset({"fermi", "kepler", "maxwell"})
+_PRE_2016_ARCHITECTURES = frozenset({"fermi", "kepler", "maxwell"})
 """Architectures of the years in which libraries learnt to convolve."""
 
 
-def network_of(model: Model) -> str:
-    """Which networks have the same kernels: all transformers, or those of a family."""
+def kernel_family(model: Model) -> str:
+    """Return the group of models with the same kernels: `transformer` or a family."""
     return model.family if model.attention == "none" else "transformer"
 
 
-def kind_of(
+def classify_prediction(
     plan: Plan,
     model: Model,
     cluster: Cluster,
     profile: Profile,
-    fitted: Mapping[str, frozenset[str]],
-) -> Kind:
-    """Kind of a prediction of one step that has no regime.
+    fitted_profiles: Mapping[str, frozenset[str]],
+) -> IntervalKind:
+    """Return the interval kind of a step prediction that has no regime.
 
     Args:
-        plan: of everything, where workers are apart.
-        model, cluster, profile: what it was priced with.
-        fitted: names of profiles with constants from steps, by kind of network.
+        plan: The whole plan, not one worker's, in an asynchronous run.
+        fitted_profiles: Names of the profiles fitted to step times, by kernel family.
     """
     if profile.is_layered:
         return "assumed"
-    if not is_paced(plan):
-        if cluster.device.architecture in _EARLY:
+    if not has_measured_compute_time(plan):
+        if cluster.device.architecture in _PRE_2016_ARCHITECTURES:
             return "early-device"
-        has_kernels = has_fitted_kernels(model, profile, fitted)
-        if not has_kernels or not has_measured_links(cluster, profile):
+        kernels_are_fitted = has_fitted_kernels(model, profile, fitted_profiles)
+        if not kernels_are_fitted or not has_measured_links(cluster, profile):
             return "other-hardware"
     if plan.is_run or plan.cluster.has_graph:
         return "assumed"
-    return "measured-step" if is_paced(plan) else "measured-device"
+    return "measured-step" if has_measured_compute_time(plan) else "measured-device"
 
 
-def is_paced(plan: Plan) -> bool:
-    """Whether a plan says how long its kernels take."""
+def has_measured_compute_time(plan: Plan) -> bool:
+    """Return whether the plan gives a measured device step or measured stage times."""
     return plan.device_step is not None or plan.stage_times is not None
 
 
-def collective_kind(num_nodes: Count) -> Kind:
-    """Kind of a collective alone; networks differ more than what joins devices."""
+def collective_kind(num_nodes: Count) -> IntervalKind:
+    """Return the interval kind of a standalone collective.
+
+    Inter-node networks vary more than intra-node fabrics.
+    """
     return "collective" if num_nodes == 1 else "collective-nodes"
 
 
 def has_fitted_kernels(
-    model: Model, profile: Profile, fitted: Mapping[str, frozenset[str]]
+    model: Model, profile: Profile, fitted_profiles: Mapping[str, frozenset[str]]
 ) -> bool:
-    """Whether the profile or a parent was fitted to training steps of such models."""
-    names = fitted.get(network_of(model), frozenset())
+    """Return whether the profile or a base was fitted to steps of similar models."""
+    names = fitted_profiles.get(kernel_family(model), frozenset())
     return not names.isdisjoint((profile.name, *profile.bases))
 
 
 def has_measured_links(cluster: Cluster, profile: Profile) -> bool:
-    """Whether the profile has measurements for the cluster's links."""
-    inside, between = cluster.fabric, cluster.network
-    return (cluster.devices_per_node == 1 or inside.name in profile.links) and (
-        cluster.num_nodes == 1 or between.name in profile.links or between.kind in _REMOTE
+    """Return whether the profile has measurements for the cluster's links."""
+    fabric, network = cluster.fabric, cluster.network
+    return (cluster.devices_per_node == 1 or fabric.name in profile.links) and (
+        cluster.num_nodes == 1 or network.name in profile.links or network.kind in _RDMA_KINDS
     )

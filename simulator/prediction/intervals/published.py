@@ -1,6 +1,6 @@
-"""Intervals as they are stored: errors of published rows, by kind and source.
+"""Prediction intervals from the stored errors of published measurements.
 
-`python -m rehearsal.calibration.scoring.intervals` writes the file, and says how.
+`python -m rehearsal.calibration.scoring.intervals` writes the file and documents the method.
 """
 
 from __future__ import annotations
@@ -13,10 +13,17 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.intervals.calibrated import narrowing, runs_on
-from rehearsal.simulator.prediction.intervals.kinds import Kind, collective_kind, kind_of
-from rehearsal.simulator.prediction.intervals.probing import effects
-from rehearsal.simulator.prediction.intervals.regimes import has_regime, regime_of
+from rehearsal.simulator.prediction.intervals.calibrated import (
+    get_calibration_runs,
+    narrowing_factor,
+)
+from rehearsal.simulator.prediction.intervals.kinds import (
+    IntervalKind,
+    classify_prediction,
+    collective_kind,
+)
+from rehearsal.simulator.prediction.intervals.regimes import classify_regime, has_regime
+from rehearsal.simulator.prediction.intervals.sensitivity import compute_sensitivities
 from rehearsal.simulator.prediction.step.job import ScheduledPlan
 from rehearsal.topologies.units import Ratio, Seconds
 
@@ -24,24 +31,23 @@ if TYPE_CHECKING:
     from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
     from rehearsal.simulator.prediction.results.metrics import Breakdown
 
-FORMAT = 2
+FORMAT_VERSION = 2
 """Format of the file that is written, and the only one that is read."""
 
-FILE = Path(__file__).with_name("published.json")
+INTERVALS_FILE = Path(__file__).with_name("published.json")
 
 
 @dataclass(frozen=True, slots=True)
 class Interval:
-    """Where nine of ten measured times lie beside their prediction.
+    """A 90 % prediction interval, relative to the predicted time.
 
     Fields:
-        kind: of prediction.
-        low, high: measured ÷ predicted - 1 [1].
-        is_measured: whether it rests on measurements of such plans.
-        widening: how many times as wide as without messages [1].
+        low, high: Bounds on measured ÷ predicted - 1.
+        is_measured: Whether the interval is based on measurements of similar plans.
+        widening: Width relative to a step without exposed communication.
     """
 
-    kind: Kind
+    kind: IntervalKind
     low: Ratio
     high: Ratio
     is_measured: bool = True
@@ -49,122 +55,129 @@ class Interval:
 
     @property
     def basis(self) -> str:
-        """The same in a word."""
+        """Either `measured` or `assumed`."""
         return "measured" if self.is_measured else "assumed"
 
-    def holds(self, error: float) -> bool:
-        """Whether a measured ÷ predicted - 1 lies within."""
+    def contains(self, error: float) -> bool:
+        """Return whether `error`, as measured ÷ predicted - 1, is in the interval."""
         return self.low <= error <= self.high
 
-    def widened(self, times: Ratio) -> Interval:
-        """The interval of a step with messages, from that of one without."""
-        low, high = times * self.low, times * self.high
-        return Interval(self.kind, low, high, self.is_measured, times)
+    def widen(self, factor: Ratio) -> Interval:
+        """Scale the interval of a communication-free step by `factor`."""
+        low, high = factor * self.low, factor * self.high
+        return Interval(self.kind, low, high, self.is_measured, factor)
 
-    def calibrated(self, share: Ratio) -> Interval:
-        """The interval after calibration: `share` times as wide, on a log scale."""
-        low, high = ((1 + end) ** share - 1 for end in (max(self.low, -1), self.high))
+    def narrow_by_calibration(self, factor: Ratio) -> Interval:
+        """Return the calibrated interval, `factor` times as wide on a log scale."""
+        low, high = ((1 + bound) ** factor - 1 for bound in (max(self.low, -1), self.high))
         return Interval("calibrated", low, high, self.is_measured)
 
     def around(self, time: Seconds) -> tuple[Seconds, Seconds]:
-        """Both ends for a predicted time [s]."""
+        """Return the lower and upper bound for a predicted time."""
         return (1 + self.low) * time, (1 + self.high) * time
 
 
 @dataclass(frozen=True, slots=True)
-class Published:
-    """What the file says.
+class PublishedIntervals:
+    """The contents of the intervals file.
 
     Fields:
-        fitted: names of profiles with constants from steps, by kind of network.
-        intervals: by kind; of a step without messages, where `twice_at` has the kind.
-        twice_at: share of a step that waits for messages where the interval is twice as
-            wide as without, for kinds whose width depends on it [1].
-        covered: share of a source's rows that lie in the interval of all other sources,
-            as the mean over the sources of a kind [1].
-        errors: measured ÷ predicted - 1, over the `widening` of the row, by kind and
-            source [1].
+        fitted: Names of the profiles fitted to step times, by kernel family.
+        intervals: Interval by kind. For kinds in `twice_at`, it applies to a step without exposed
+            communication.
+        twice_at: Fraction of exposed communication at which the interval doubles in width.
+        covered: Leave-one-source-out coverage, averaged over the sources of a kind.
+        errors: (measured ÷ predicted - 1) ÷ widening of each measurement, by kind and source.
     """
 
     fitted: Mapping[str, frozenset[str]]
-    intervals: Mapping[Kind, Interval]
-    twice_at: Mapping[Kind, Ratio]
-    covered: Mapping[Kind, Ratio]
-    errors: Mapping[Kind, Mapping[str, tuple[float, ...]]]
+    intervals: Mapping[IntervalKind, Interval]
+    twice_at: Mapping[IntervalKind, Ratio]
+    covered: Mapping[IntervalKind, Ratio]
+    errors: Mapping[IntervalKind, Mapping[str, tuple[float, ...]]]
 
 
 @cache
-def published() -> Published:
-    """The stored intervals."""
-    return parse(json.loads(FILE.read_text("utf-8")))
+def published() -> PublishedIntervals:
+    """Load the stored intervals."""
+    return parse_intervals(json.loads(INTERVALS_FILE.read_text("utf-8")))
 
 
-def parse(content: Mapping[str, Any]) -> Published:
-    """Stored intervals in plain data.
+def parse_intervals(content: Mapping[str, Any]) -> PublishedIntervals:
+    """Parse the JSON content of the intervals file.
 
     Raises:
-        ValueError: they are in another format.
+        ValueError: The format version is unsupported.
     """
-    if content.get("format") != FORMAT:
+    if content.get("format") != FORMAT_VERSION:
         raise ValueError(
-            f"format {content.get('format')} of {FILE.name} is not {FORMAT}: rewrite"
+            f"format {content.get('format')} of {INTERVALS_FILE.name} is not {FORMAT_VERSION}: rewrite"
             " it with `python -m rehearsal.calibration.scoring.intervals`"
         )
     kinds = content["kinds"]
-    return Published(
-        fitted={name: frozenset(on) for name, on in content["fitted"].items()},
-        intervals={
-            kind: Interval(kind, each["low"], each["high"], kind != "assumed")
-            for kind, each in kinds.items()
+    return PublishedIntervals(
+        fitted={
+            name: frozenset(profile_names) for name, profile_names in content["fitted"].items()
         },
-        twice_at={kind: each["twice_at"] for kind, each in kinds.items() if "twice_at" in each},
-        covered={kind: each["covered"] for kind, each in kinds.items()},
+        intervals={
+            kind: Interval(kind, entry["low"], entry["high"], kind != "assumed")
+            for kind, entry in kinds.items()
+        },
+        twice_at={kind: entry["twice_at"] for kind, entry in kinds.items() if "twice_at" in entry},
+        covered={kind: entry["covered"] for kind, entry in kinds.items()},
         errors={
-            kind: {source: tuple(errors) for source, errors in each["errors"].items()}
-            for kind, each in kinds.items()
+            kind: {source: tuple(errors) for source, errors in entry["errors"].items()}
+            for kind, entry in kinds.items()
         },
     )
 
 
-def widening(twice_at: Ratio, parts: Breakdown) -> Ratio:
-    """How many times as wide as without messages a step's interval is [1].
+def widening_factor(doubling_fraction: Ratio, breakdown: Breakdown) -> Ratio:
+    """Return how much exposed communication widens the interval of a step.
 
-    1 + exposed communication / (step time · `twice_at`)
-
-    Kernels that were measured are known, and messages are not.
+    The factor is 1 + exposed communication / (step time · `doubling_fraction`), because measured
+    kernels are more certain than communication.
     """
-    return 1 + parts.exposed_communication_s / (parts.total * twice_at)
+    return 1 + breakdown.exposed_communication_s / (breakdown.total * doubling_fraction)
 
 
-def step_interval(plan: Plan, job: ScheduledPlan, parts: Callable[[], Breakdown]) -> Interval:
-    """Interval of a predicted step.
+def step_interval(
+    plan: Plan, job: ScheduledPlan, get_breakdown: Callable[[], Breakdown]
+) -> Interval:
+    """Return the prediction interval of a step.
 
     Args:
-        plan: of everything, where workers are apart.
-        job: that was priced; then one worker's.
-        parts: of the step; only called if the width depends on them.
+        plan: The whole plan, even in an asynchronous run.
+        job: The simulated job, which is one worker's in an asynchronous run.
+        get_breakdown: Called only if the width depends on the time breakdown.
     """
-    interval = _uncalibrated(plan, job, parts)
-    runs = runs_on(job.profile, job.cluster.device)
+    interval = _uncalibrated_interval(plan, job, get_breakdown)
+    runs = get_calibration_runs(job.profile, job.cluster.device)
     if runs is None or plan.is_run:
         return interval
-    _, own = effects(plan, job.profile.parameters)
-    return interval.calibrated(narrowing(plan, own, runs))
+    _, sensitivities = compute_sensitivities(plan, job.profile.parameters)
+    return interval.narrow_by_calibration(narrowing_factor(plan, sensitivities, runs))
 
 
-def _uncalibrated(plan: Plan, job: ScheduledPlan, parts: Callable[[], Breakdown]) -> Interval:
-    stored, own = published(), job.profile.error
-    if own is not None:
-        is_measured = job.model.family in own.families
-        return Interval("profile", own.low, own.high, is_measured)
+def _uncalibrated_interval(
+    plan: Plan, job: ScheduledPlan, get_breakdown: Callable[[], Breakdown]
+) -> Interval:
+    stored, profile_error = published(), job.profile.error
+    if profile_error is not None:
+        is_measured = job.model.family in profile_error.families
+        return Interval("profile", profile_error.low, profile_error.high, is_measured)
     if has_regime(plan, job.profile):
-        return stored.intervals[regime_of(job)]
-    kind = kind_of(plan, job.model, job.cluster, job.profile, stored.fitted)
-    interval, twice_at = stored.intervals[kind], stored.twice_at.get(kind)
-    return interval.widened(widening(twice_at, parts())) if twice_at else interval
+        return stored.intervals[classify_regime(job)]
+    kind = classify_prediction(plan, job.model, job.cluster, job.profile, stored.fitted)
+    interval, doubling_fraction = stored.intervals[kind], stored.twice_at.get(kind)
+    return (
+        interval.widen(widening_factor(doubling_fraction, get_breakdown()))
+        if doubling_fraction
+        else interval
+    )
 
 
 def collective_interval(plan: CollectivePlan) -> Interval:
-    """Interval of a predicted collective."""
+    """Return the prediction interval of a standalone collective."""
     has_graph, num_nodes = plan.cluster.has_graph, plan.cluster.nodes
     return published().intervals["assumed" if has_graph else collective_kind(num_nodes)]

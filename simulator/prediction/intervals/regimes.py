@@ -1,4 +1,4 @@
-"""The regime of a transformer job, which decides the width of its interval."""
+"""The regime of a transformer job, which determines the width of its interval."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from typing import Literal
 
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.rules.tokens import num_experts
+from rehearsal.simulator.planning.rules.context_and_expert import num_experts
 from rehearsal.simulator.prediction.step.job import ScheduledPlan
-from rehearsal.simulator.pricing.layers import is_measured
-from rehearsal.simulator.pricing.link_fits import REMOTE
+from rehearsal.simulator.pricing.link_fits import RDMA_KINDS
+from rehearsal.simulator.pricing.profile_layers import has_measured_gemms
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio
 
@@ -28,47 +28,52 @@ REGIMES: Mapping[Regime, str] = {
 }
 """Description of each regime."""
 
-_LONG = 32_768  # tokens
-_LAUNCH_BOUND: Ratio = 0.8  # of the device's time; hosts differ by more than the rest
+_LONG_CONTEXT_TOKENS = 32_768  # tokens
+_LAUNCH_BOUND_RATIO: Ratio = 0.8  # host ÷ device time; hosts vary by more than 20 %
 
 
 def has_regime(plan: Plan, profile: Profile) -> bool:
-    """Whether the cross-validated runs resemble a plan: lockstep, on a plain switch."""
+    """Return whether a plan is like the cross-validated runs: synchronous, no graph."""
     return profile.is_layered and not plan.is_run and not plan.cluster.has_graph
 
 
-def regime_of(job: ScheduledPlan) -> Regime:
-    """The first regime that describes a job, in the order of the tests below."""
+def classify_regime(job: ScheduledPlan) -> Regime:
+    """Return the first regime whose condition the job meets."""
     plan = job.plan
     is_hugging_face = (plan.training.library or "").startswith("hf-")
-    tests: Mapping[Regime, bool] = {
+    conditions: Mapping[Regime, bool] = {
         "unmeasured-device": not _has_measured_hardware(job),
-        "launch-bound": _host_share(job) > _LAUNCH_BOUND,
+        "launch-bound": _host_to_device_ratio(job) > _LAUNCH_BOUND_RATIO,
         "moe": num_experts(job.model) > 0,
-        "long-context": job.model.tokens_per_sample >= _LONG,
+        "long-context": job.model.tokens_per_sample >= _LONG_CONTEXT_TOKENS,
         "fine-tuning": plan.model.adapter_rank is not None or is_hugging_face,
         "very-large": plan.world_size >= 1024,
     }
-    return next((regime for regime, holds in tests.items() if holds), "dense")
+    return next((regime for regime, applies in conditions.items() if applies), "dense")
 
 
 def _has_measured_hardware(job: ScheduledPlan) -> bool:
     cluster, links = job.cluster, job.profile.links
-    inside, between = cluster.fabric, cluster.network
+    fabric, network = cluster.fabric, cluster.network
     return (
-        is_measured(cluster.device)
-        and (cluster.devices_per_node == 1 or inside.kind == "nvlink" or inside.name in links)
-        and (cluster.num_nodes == 1 or between.kind in REMOTE or between.name in links)
+        has_measured_gemms(cluster.device)
+        and (cluster.devices_per_node == 1 or fabric.kind == "nvlink" or fabric.name in links)
+        and (cluster.num_nodes == 1 or network.kind in RDMA_KINDS or network.name in links)
     )
 
 
-def _host_share(job: ScheduledPlan) -> Ratio:
-    """Host time to issue a middle stage's layers, over their device time [1]."""
+def _host_to_device_ratio(job: ScheduledPlan) -> Ratio:
+    """Return host launch time ÷ device time for the layers of the middle stage."""
     if job.profile.is_blocking:
         return 0.0
-    host = busy = 0.0
-    for passes, count in job.stages[len(job.stages) // 2].passes:
-        forward = job.pricer.items(passes.forward, "forward")
-        both = forward.then(job.pricer.items(passes.backward, "backward"))
-        host, busy = host + count * both.host, busy + count * both.busy
-    return host / busy if busy else 0.0
+    host_time = device_time = 0.0
+    for passes, count in job.stages[len(job.stages) // 2].layer_passes:
+        forward = job.cost_model.items_timing(passes.forward, "forward")
+        forward_backward = forward.followed_by(
+            job.cost_model.items_timing(passes.backward, "backward")
+        )
+        host_time, device_time = (
+            host_time + count * forward_backward.host_time,
+            device_time + count * forward_backward.device_time,
+        )
+    return host_time / device_time if device_time else 0.0

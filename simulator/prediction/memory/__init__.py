@@ -1,7 +1,6 @@
-"""What has to fit on a device: the parts, and the moment when they are most.
+"""Predict the peak memory per GPU and its breakdown.
 
-`parts` names them, `needs` says what a layer takes while its backward runs, `walk`
-follows a rank's schedule, `live` tells live tensors from what the allocator holds,
-`peak` finds the fullest rank, `fit` says whether a device is large enough for it, and
-`remedy` names the nearest change to a plan under which it is.
+`layer_memory` sizes each layer, `pass_memory` and `tracker` follow a rank's schedule, and
+`live_tensors` separates allocated from reserved memory. `peak` finds the rank that needs the most.
+`oom_risk` compares it with the capacity, and `oom_advice` suggests the cheapest change that fits.
 """

@@ -1,10 +1,10 @@
-"""Live tensors of a captured model under FSDP2, hook by hook.
+"""The live tensors of a captured model under FSDP2, hook by hook.
 
-An all-gather fills a flat buffer, which is then copied out into the parameters. The
-forward keeps that buffer until the next unit's is copied out. The backward frees it
-after the copy, and prefetches the next unit into a new one. Whole gradients are copied
-into the input of a reduce-scatter, which stays until the next one begins. The root
-unit's parameters and whole gradients stay until the backward ends.
+An all-gather fills a flat buffer, which is then copied out into the parameters. The forward pass
+keeps that buffer until the next unit's copy-out. The backward pass frees it after the copy and
+prefetches the next unit into a new one. Unsharded gradients are copied into the reduce-scatter
+input, which lives until the next reduce-scatter starts. The root unit's parameters and unsharded
+gradients live until the backward pass ends.
 
 Source: torch 2.13, `_fsdp_param_group.py` (`wait_for_unshard`, `pre_backward`,
 `post_backward`) and `_fsdp_collectives.py` (`foreach_reduce`).
@@ -16,150 +16,189 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from rehearsal.models.model import Layer
-from rehearsal.simulator.lowering.layers.shares import layer_share
-from rehearsal.simulator.lowering.replicas.sharding.rule import Sharding, sharding_of
-from rehearsal.simulator.lowering.replicas.sharding.units import Unit, parts_of
-from rehearsal.simulator.lowering.stage_work import make_share
-from rehearsal.simulator.lowering.stages import layer_parameters
+from rehearsal.simulator.lowering.data_parallel.sharding.config import (
+    ShardingConfig,
+    get_sharding_config,
+)
+from rehearsal.simulator.lowering.data_parallel.sharding.units import ShardingUnit, get_unit_spans
+from rehearsal.simulator.lowering.layers.layer_shard_spec import layer_shard_spec
+from rehearsal.simulator.lowering.stage_lowering import build_shard_spec
+from rehearsal.simulator.lowering.stage_partition import count_layer_params
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.memory.needs import Needs
-from rehearsal.simulator.prediction.memory.stretches import Stretches
-from rehearsal.simulator.prediction.memory.walk import Moment
-from rehearsal.simulator.primitives.schedules.actions import Action, Row
+from rehearsal.simulator.prediction.memory.layer_memory import LayerMemory
+from rehearsal.simulator.prediction.memory.pass_memory import MemorySnapshot
+from rehearsal.simulator.prediction.memory.tracker import MemoryTracker
+from rehearsal.simulator.primitives.schedules.actions import Action, RankSchedule
 from rehearsal.topologies.units import Bytes
 
 
-class _Call(NamedTuple):
-    """A layer in its FSDP unit.
+class _LayerCall(NamedTuple):
+    """One call of a layer in its FSDP unit.
 
     Fields:
-        layer, needs, unit: the layer, what it takes, and its unit.
-        gathered: the unit's parameters; 0 in the root [B].
-        gradients: of the layer's own parameters, as computed [B].
-        output: of the layer, and so the gradient of that [B].
-        new: sharded gradients that its reduce-scatter allocates for good [B].
+        gathered_bytes: The unit's unsharded parameters; 0 for the root unit.
+        grad_bytes: The layer's unsharded gradients in the compute dtype.
+        new_grad_bytes: The gradient shards that its reduce-scatter allocates.
     """
 
     layer: Layer
-    needs: Needs
-    unit: Unit
-    gathered: Bytes
-    gradients: Bytes
-    output: Bytes
-    new: Bytes
+    memory: LayerMemory
+    unit: ShardingUnit
+    gathered_bytes: Bytes
+    grad_bytes: Bytes
+    output_bytes: Bytes
+    new_grad_bytes: Bytes
 
 
 def is_captured_fsdp(plan: Plan) -> bool:
-    """Whether a plan runs a capture under FSDP2 with its default prefetching."""
-    rule, training = sharding_of(plan), plan.training
-    if rule is None or plan.build_model().layers[0].recorded is None:
+    """Return whether a plan runs a captured model under FSDP2's default prefetch."""
+    sharding, training = get_sharding_config(plan), plan.training
+    if sharding is None or plan.build_model().layers[0].measurements is None:
         return False
-    is_default = rule.prefetch == 1 and rule.is_reduced_each and rule.copies_out
-    is_other = rule.gathers_weights or training.gradient_copies or training.offload
-    return rule.stage == 3 and is_default and not (is_other or plan.parallelism.layers)
+    is_default = (
+        sharding.prefetch == 1 and sharding.reduces_every_microbatch and sharding.has_copy_out
+    )
+    is_unsupported = sharding.gathers_per_weight or training.gradient_copies or training.offload
+    return (
+        sharding.zero_stage == 3 and is_default and not (is_unsupported or plan.parallelism.layers)
+    )
 
 
-def fsdp_moments(stretches: Stretches, row: Row, new: Mapping[Layer, Bytes]) -> Iterator[Moment]:
-    """Moments of the last micro-batch; `new` are the gradients that it allocates."""
-    plan, rule = stretches.plan, sharding_of(stretches.plan)
-    assert rule
-    mesh, usual = plan.parallelism, make_share(plan)
-    parts = parts_of(plan, rule, stretches.stages)[0]
+def iter_fsdp_snapshots(
+    tracker: MemoryTracker, rank_schedule: RankSchedule, new_grad_bytes: Mapping[Layer, Bytes]
+) -> Iterator[MemorySnapshot]:
+    """Yield the memory snapshots of the last micro-batch."""
+    plan, sharding = tracker.plan, get_sharding_config(tracker.plan)
+    assert sharding
+    parallelism, default_shard = plan.parallelism, build_shard_spec(plan)
+    spans = get_unit_spans(plan, sharding, tracker.stages)[0]
     calls = []
-    for layer, part in zip(stretches.stages[0].stage.layers, parts, strict=True):
-        share = layer_share(mesh, layer, usual)
-        own = layer_parameters(layer, mesh.tensor, mesh.expert, is_tied_copy=False)
+    for layer, span in zip(tracker.stages[0].stage.layers, spans, strict=True):
+        shard = layer_shard_spec(parallelism, layer, default_shard)
+        num_params = count_layer_params(
+            layer, parallelism.tensor, parallelism.expert, is_tied_copy=False
+        )
         calls.append(
-            _Call(
+            _LayerCall(
                 layer,
-                stretches.usual[layer],
-                part.unit,
-                0.0 if part.unit.is_root else _gathered(rule, part.unit),
-                rule.element * own,
-                share.element * share.samples * layer.output_elements / share.sequence,
-                new.get(layer, 0.0),
+                tracker.layer_memory[layer],
+                span.unit,
+                0.0 if span.unit.is_root else _gathered_bytes(sharding, span.unit),
+                sharding.param_dtype_bytes * num_params,
+                shard.dtype_bytes * shard.samples * layer.output_elements / shard.sp_size,
+                new_grad_bytes.get(layer, 0.0),
             )
         )
-    root = next((part.unit for part in parts if part.unit.is_root), Unit("root", 0.0))
-    forward = next(action for action in reversed(row) if action.kind == "F")
-    yield from _forward(calls, _gathered(rule, root), forward)
-    yield from _backward(calls, rule, root, row[-1])
+    root = next((span.unit for span in spans if span.unit.is_root), ShardingUnit("root", 0.0))
+    forward = next(action for action in reversed(rank_schedule) if action.kind == "F")
+    yield from _forward_snapshots(calls, _gathered_bytes(sharding, root), forward)
+    yield from _backward_snapshots(calls, sharding, root, rank_schedule[-1])
 
 
-def _gathered(rule: Sharding, unit: Unit) -> Bytes:
-    return rule.element * (unit.gathered + unit.padding)
+def _gathered_bytes(sharding: ShardingConfig, unit: ShardingUnit) -> Bytes:
+    return sharding.param_dtype_bytes * (unit.num_gathered_params + unit.padding)
 
 
-def _forward(calls: Sequence[_Call], root: Bytes, action: Action) -> Iterator[Moment]:
-    kept, held, flat = 0.0, root, root
+def _forward_snapshots(
+    calls: Sequence[_LayerCall], root_bytes: Bytes, action: Action
+) -> Iterator[MemorySnapshot]:
+    saved_bytes, gathered_bytes, flat_buffer = 0.0, root_bytes, root_bytes
     for call in calls:
-        own, name = call.gathered, call.layer.name
-        if own:
-            yield Moment(kept, 0.0, 0.0, held + flat + 2 * own, action, name)
-            flat = own
-        yield Moment(kept, call.needs.forward, 0.0, held + flat + own, action, name)
-        kept += call.needs.saved
-        held += own * _stays(call)
+        unit_bytes, name = call.gathered_bytes, call.layer.name
+        if unit_bytes:
+            yield MemorySnapshot(
+                saved_bytes, 0.0, 0.0, gathered_bytes + flat_buffer + 2 * unit_bytes, action, name
+            )
+            flat_buffer = unit_bytes
+        yield MemorySnapshot(
+            saved_bytes,
+            call.memory.forward_peak,
+            0.0,
+            gathered_bytes + flat_buffer + unit_bytes,
+            action,
+            name,
+        )
+        saved_bytes += call.memory.saved
+        gathered_bytes += unit_bytes * _stays_gathered(call)
 
 
-def _stays(call: _Call) -> bool:
-    """Whether a block's parameters stay gathered from its forward to its backward."""
-    return not call.unit.is_resharded
+def _stays_gathered(call: _LayerCall) -> bool:
+    """Return whether a block stays gathered from its forward to its backward pass."""
+    return not call.unit.reshard_after_forward
 
 
-def _backward(
-    calls: Sequence[_Call], rule: Sharding, root: Unit, action: Action
-) -> Iterator[Moment]:
-    kept = sum(call.needs.saved for call in calls)
-    held = _gathered(rule, root) + sum(each.gathered * _stays(each) for each in calls)
-    prefetches = _prefetches(calls)
-    flat = next(prefetches, 0.0)
-    waiting = sent = made = 0.0  # the root's gradients, a reduce-scatter input, shards
+def _backward_snapshots(
+    calls: Sequence[_LayerCall], sharding: ShardingConfig, root: ShardingUnit, action: Action
+) -> Iterator[MemorySnapshot]:
+    saved_bytes = sum(call.memory.saved for call in calls)
+    gathered_bytes = _gathered_bytes(sharding, root) + sum(
+        other_call.gathered_bytes * _stays_gathered(other_call) for other_call in calls
+    )
+    prefetches = _iter_prefetch_bytes(calls)
+    flat_buffer = next(prefetches, 0.0)
+    root_grads = reduce_input = grad_shards = 0.0
 
-    def moment(call: _Call, working: Bytes, buffers: Bytes) -> Moment:
-        return Moment(kept, working, 0.0, held + buffers, action, call.layer.name, made)
+    def snapshot(call: _LayerCall, working: Bytes, buffers: Bytes) -> MemorySnapshot:
+        return MemorySnapshot(
+            saved_bytes,
+            working,
+            0.0,
+            gathered_bytes + buffers,
+            action,
+            call.layer.name,
+            grad_shards,
+        )
 
-    for place, call in reversed([*enumerate(calls)]):
-        needs, own = call.needs, 0.0
-        if _is_gathered_again(call) and _has_backward(call):
-            own = call.gathered
-            yield moment(call, call.output, waiting + sent + 2 * own)
-            flat = next(prefetches, 0.0)
-        working = needs.recomputed + (needs.allocating or 0.0)
-        yield moment(call, working, waiting + sent + flat + own)
-        kept -= needs.saved
-        held -= call.gathered * _stays(call)
+    for index, call in reversed([*enumerate(calls)]):
+        memory, unit_bytes = call.memory, 0.0
+        if _is_regathered(call) and _has_backward(call):
+            unit_bytes = call.gathered_bytes
+            yield snapshot(call, call.output_bytes, root_grads + reduce_input + 2 * unit_bytes)
+            flat_buffer = next(prefetches, 0.0)
+        working = memory.recomputed + (memory.allocating_peak or 0.0)
+        yield snapshot(call, working, root_grads + reduce_input + flat_buffer + unit_bytes)
+        saved_bytes -= memory.saved
+        gathered_bytes -= call.gathered_bytes * _stays_gathered(call)
         if call.unit.is_root:
-            waiting += call.gradients
-        elif call.unit.parameters:
-            sent = _sent(rule, call.unit)
-            passing = calls[place - 1].output if place else 0.0
-            whole = max(call.gradients, sent / rule.shards)
-            yield moment(call, passing, waiting + sent + flat + whole)
-            made += call.new
-    held = 0.0
-    sent = _sent(rule, root)
-    yield moment(calls[0], 0.0, flat + sent + max(waiting, sent / rule.shards))
+            root_grads += call.grad_bytes
+        elif call.unit.num_params:
+            reduce_input = _reduce_scatter_input_bytes(sharding, call.unit)
+            input_grad_bytes = calls[index - 1].output_bytes if index else 0.0
+            unsharded_grads = max(call.grad_bytes, reduce_input / sharding.num_shards)
+            yield snapshot(
+                call, input_grad_bytes, root_grads + reduce_input + flat_buffer + unsharded_grads
+            )
+            grad_shards += call.new_grad_bytes
+    gathered_bytes = 0.0
+    reduce_input = _reduce_scatter_input_bytes(sharding, root)
+    yield snapshot(
+        calls[0],
+        0.0,
+        flat_buffer + reduce_input + max(root_grads, reduce_input / sharding.num_shards),
+    )
 
 
-def _prefetches(calls: Sequence[_Call]) -> Iterator[Bytes]:
-    """Flat buffers in backward order; none for a block that runs twice in a row [B]."""
-    running = None
-    for place, call in reversed([*enumerate(calls)]):
-        if call.layer.recorded and _is_gathered_again(call):
-            block = call.layer.recorded.reused or place
-            yield call.gathered * (block != running)
-            running = block
+def _iter_prefetch_bytes(calls: Sequence[_LayerCall]) -> Iterator[Bytes]:
+    """Yield the flat buffer sizes in backward order; 0 for a repeated block."""
+    previous_block = None
+    for index, call in reversed([*enumerate(calls)]):
+        if call.layer.measurements and _is_regathered(call):
+            block = call.layer.measurements.reused_layer or index
+            yield call.gathered_bytes * (block != previous_block)
+            previous_block = block
 
 
-def _has_backward(call: _Call) -> bool:
-    return bool(call.layer.recorded and call.layer.recorded.has_backward)
+def _has_backward(call: _LayerCall) -> bool:
+    return bool(call.layer.measurements and call.layer.measurements.has_backward)
 
 
-def _is_gathered_again(call: _Call) -> bool:
-    return bool(call.gathered) and call.unit.is_in_backward and not _stays(call)
+def _is_regathered(call: _LayerCall) -> bool:
+    return (
+        bool(call.gathered_bytes)
+        and call.unit.is_gathered_in_backward
+        and not _stays_gathered(call)
+    )
 
 
-def _sent(rule: Sharding, unit: Unit) -> Bytes:
-    """Input of a unit's reduce-scatter [B]."""
-    return rule.gradient * (unit.parameters + unit.padding)
+def _reduce_scatter_input_bytes(sharding: ShardingConfig, unit: ShardingUnit) -> Bytes:
+    return sharding.grad_dtype_bytes * (unit.num_params + unit.padding)

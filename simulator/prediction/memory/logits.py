@@ -1,16 +1,16 @@
-"""Memory that the loss needs during its backward pass, besides what it saved.
+"""The extra memory of the loss during its backward pass.
 
-torch's `cross_entropy` saves the log-softmax in fp32. Its backward then holds two more
+torch's `build_cross_entropy` saves the log-softmax in fp32. Its backward then holds two more
 fp32 tensors: the gradients of the log-softmax and of the logits. Megatron-LM's
 vocabulary-parallel loss overwrites a single copy.
 
-torch's loss needs the whole vocabulary. Without DTensor's `loss_parallel`, every tensor
-rank all-gathers the logits and computes the same loss.
+torch's loss needs the whole vocabulary. Without DTensor's `loss_parallel`, every TP rank
+all-gathers the logits and computes the same loss.
 
 Limits: that all-gather and the repeated loss are not in the step time.
 
-Source: torch 2.13 and transformers 5.27 on fake tensors; the two buffers of the gather,
-Megatron-LM's `_gather_along_last_dim`, from memory.
+Source: torch 2.13 and transformers 5.27 on fake tensors; Megatron-LM's `_gather_along_last_dim` for
+the two all-gather buffers, from memory.
 """
 
 from __future__ import annotations
@@ -18,47 +18,47 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from rehearsal.models.functions import Loss
+from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
 from rehearsal.models.operators import Elementwise, Linear
-from rehearsal.models.work import Share
 from rehearsal.simulator.cost_models.formulas.elementwise import maximum
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies.units import Bytes
 
-_FP32 = 4.0
+_FP32_BYTES = 4.0
 _TORCH_KERNELS = {"eager", "fused-norm", "huggingface", "huggingface-autocast"}
 
 
 class LossSetup(NamedTuple):
-    """How a plan runs torch's `cross_entropy`. Fused losses ignore it.
+    """How a plan runs torch's `build_cross_entropy`. Fused losses ignore it.
 
     Fields:
-        is_gathered: whether every tensor rank has the logits of the whole vocabulary.
-        is_upcast: whether the logits are cast to fp32 first.
+        is_gathered: Whether every TP rank has the logits of the whole vocabulary.
+        is_upcast: Whether the logits are cast to fp32 first.
     """
 
     is_gathered: bool = False
     is_upcast: bool = True
 
 
-class Logits(NamedTuple):
-    """Corrections to what a head's operators need by themselves [B each].
+class LogitsMemory(NamedTuple):
+    """Corrections in bytes to the memory of the head's individual operators.
 
     Fields:
-        saved: more than the loss operator saves.
-        temporaries: live while the loss's backward runs.
-        freed: all-gather buffers, which are too small for the allocator to reuse.
-        other_chunks: gradients of the logits that a chunked loss does not hold.
+        extra_saved: Saved in addition to what the loss operator reports.
+        temporaries: Live during the backward pass of the loss.
+        gather_buffers: Freed, but too small for the allocator to reuse.
+        chunking_savings: Logit gradients that a chunked loss does not hold at once.
     """
 
-    saved: Bytes = 0.0
+    extra_saved: Bytes = 0.0
     temporaries: Bytes = 0.0
-    freed: Bytes = 0.0
-    other_chunks: Bytes = 0.0
+    gather_buffers: Bytes = 0.0
+    chunking_savings: Bytes = 0.0
 
 
-def loss_setup(plan: Plan) -> LossSetup:
-    """The setup that a plan states, or that follows from its kernels and precision."""
+def get_loss_setup(plan: Plan) -> LossSetup:
+    """Return the loss setup that a plan sets or its kernels and dtype imply."""
     training, kernels = plan.training, plan.model.kernels
     is_torch = training.framework == "torch"
     is_parallel = training.loss_parallel
@@ -66,40 +66,37 @@ def loss_setup(plan: Plan) -> LossSetup:
         is_parallel = bool(is_torch or training.library or kernels not in _TORCH_KERNELS)
     # Autocast and transformers' causal models upcast; a plain 16-bit script does not.
     shape = plan.build_model().shape
-    code = shape.transformers_code if shape else None
-    is_plain = is_torch and not training.master_weights
-    is_upcast = code.upcasts_logits if code else not is_plain
+    hf_code = shape.hf_implementation if shape else None
+    is_pure_16bit = is_torch and not training.master_weights
+    is_upcast = hf_code.upcasts_logits if hf_code else not is_pure_16bit
     return LossSetup(not is_parallel, is_upcast or training.autocast)
 
 
-def logits_memory(layer: Layer, share: Share, copies: float, setup: LossSetup) -> Logits:
-    """What the loss of a layer adds on one device; nothing if it has none.
-
-    Args:
-        layer: whose last operator may be a loss.
-        share: of the device.
-        copies: of the logits in fp32 that are live at once, at least [1].
-        setup: of the plan.
-    """
+def logits_memory(
+    layer: Layer, shard: ShardSpec, min_fp32_copies: float, setup: LossSetup
+) -> LogitsMemory:
+    """Return the memory that a layer's loss adds on one GPU, if it has a loss."""
     loss = layer.operators[-1]
     if not isinstance(loss, Elementwise) or not isinstance(loss.function, Loss):
-        return Logits()
-    products = (op for op in reversed(layer.operators) if isinstance(op, Linear))
-    linear = next(products, None)
-    if linear is None:  # images, as of U-Net, which have no logits of words
-        return Logits()
-    logits = share.samples * linear.rows * linear.columns / share.tensor
-    chunk = logits / loss.function.chunks
-    scale, freed = 1.0, 0.0
+        return LogitsMemory()
+    linears = (op for op in reversed(layer.operators) if isinstance(op, Linear))
+    linear = next(linears, None)
+    if linear is None:  # an image loss, as in U-Net, has no logits
+        return LogitsMemory()
+    num_logits = shard.samples * linear.num_lookups * linear.out_features / shard.tp_size
+    logits_per_chunk = num_logits / loss.function.num_chunks
+    scale, gather_buffers = 1.0, 0.0
     if loss.temporary_bytes:
-        scale = 1.0 if setup.is_upcast else share.element / _FP32
+        scale = 1.0 if setup.is_upcast else shard.dtype_bytes / _FP32_BYTES
         if setup.is_gathered:
-            scale = scale * share.tensor
-            freed = 2 * share.element * chunk * share.tensor * (share.tensor > 1)
-    stated = _FP32 * (copies - 1) * logits
-    return Logits(
-        saved=(scale - 1) * loss.saved_bytes(share),
-        temporaries=maximum(scale * loss.temporaries(share), stated),
-        freed=freed,
-        other_chunks=share.element * (logits - chunk),
+            scale = scale * shard.tp_size
+            gather_buffers = (
+                2 * shard.dtype_bytes * logits_per_chunk * shard.tp_size * (shard.tp_size > 1)
+            )
+    declared_bytes = _FP32_BYTES * (min_fp32_copies - 1) * num_logits
+    return LogitsMemory(
+        extra_saved=(scale - 1) * loss.saved_bytes(shard),
+        temporaries=maximum(scale * loss.transient_bytes(shard), declared_bytes),
+        gather_buffers=gather_buffers,
+        chunking_savings=shard.dtype_bytes * (num_logits - logits_per_chunk),
     )

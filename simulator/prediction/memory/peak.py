@@ -1,13 +1,10 @@
-"""What has to fit: the parts of a device's memory at its fullest moment, and when.
+"""Find the peak GPU memory of a step, its breakdown and where it occurs.
 
-Weights and optimizer state are there all the time, and so are gradients but for
-`new_gradients`; the rest is followed along each rank's schedule (`walk`).
+Weights, optimizer state and all but the lazily allocated gradients are always resident.
+`MemoryTracker` follows everything else along each rank's schedule.
 
-`Memory.total` is what has to fit: all tensors, what the allocator holds between them,
-and the context with its libraries. `allocated` and `reserved` are what torch reports.
-
-Limits: the allocator is not simulated. It holds the blocks that `walk` adds up, of
-which `live` finds those in use, and a share more that is the same for all plans.
+Limits: the caching allocator is not simulated. It reserves the tracked blocks plus a fixed
+fraction.
 
 Source: Rajbhandari et al., arXiv:1910.02054, section 3 (states); Korthikanti et al.,
 arXiv:2205.05198, section 4 (activations).
@@ -22,44 +19,59 @@ from itertools import islice
 from math import inf
 from typing import NamedTuple
 
+from rehearsal.models.kernel_work import KernelWork, ShardSpec
 from rehearsal.models.model import Layer
 from rehearsal.models.operators import Convolution
-from rehearsal.models.work import Share, Work
-from rehearsal.simulator.cost_models.convolutions.choice import workspace
-from rehearsal.simulator.cost_models.convolutions.rates import Rates
-from rehearsal.simulator.lowering.layers.shares import layer_share
-from rehearsal.simulator.lowering.replicas.scheme import Scheme, held_states, scheme_of
-from rehearsal.simulator.lowering.replicas.sharding.rule import sharding_of
-from rehearsal.simulator.lowering.replicas.states import States, frozen_bytes, held_by_zero
-from rehearsal.simulator.lowering.replicas.tables import table_states
-from rehearsal.simulator.lowering.stage_work import (
+from rehearsal.simulator.cost_models.convolutions.rates import ConvRates
+from rehearsal.simulator.cost_models.convolutions.selection import conv_workspace_bytes
+from rehearsal.simulator.lowering.data_parallel.embedding_tables import table_state_bytes
+from rehearsal.simulator.lowering.data_parallel.model_states import (
+    ModelStateBytes,
+    count_params_by_zero_stage,
+    frozen_bytes,
+)
+from rehearsal.simulator.lowering.data_parallel.scheme import (
+    DataParallelScheme,
+    select_scheme,
+    total_state_bytes,
+)
+from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
+from rehearsal.simulator.lowering.layers.layer_shard_spec import layer_shard_spec
+from rehearsal.simulator.lowering.stage_lowering import (
     LoweredStage,
+    build_shard_spec,
     distinct_layers,
-    layers_of,
-    make_share,
-    stages_of,
+    get_rank_stages,
+    get_stage_layers,
 )
-from rehearsal.simulator.planning.layer_settings import layer_settings
+from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.memory.live import is_followed, live_peak
-from rehearsal.simulator.prediction.memory.parts import Memory, Peak
-from rehearsal.simulator.prediction.memory.step_copies import (
-    copied_places,
-    update_bytes,
-    updated_at_once,
+from rehearsal.simulator.prediction.memory.breakdown import MemoryBreakdown, PeakMemory
+from rehearsal.simulator.prediction.memory.live_tensors import find_live_peak, supports_live_peak
+from rehearsal.simulator.prediction.memory.optimizer_copies import (
+    grad_copy_block_bytes,
+    num_updated_at_once,
+    update_temp_bytes_per_param,
 )
-from rehearsal.simulator.prediction.memory.stretches import Stretches, plan_needs
-from rehearsal.simulator.prediction.memory.walk import Moment
-from rehearsal.simulator.prediction.step.job import ScheduledPlan, in_order
-from rehearsal.simulator.prediction.step.steady import short_steps
-from rehearsal.simulator.primitives.schedules.actions import Kind, Schedule
-from rehearsal.simulator.primitives.schedules.table import SCHEDULES
+from rehearsal.simulator.prediction.memory.pass_memory import MemorySnapshot
+from rehearsal.simulator.prediction.memory.tracker import MemoryTracker, estimate_memory_by_layer
+from rehearsal.simulator.prediction.step.job import ScheduledPlan, add_schedule
+from rehearsal.simulator.prediction.step.steady_state import iter_short_steps
+from rehearsal.simulator.primitives.schedules.actions import PassKind, Schedule
+from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.topologies.units import Bytes, Count, Ratio
 
-__all__ = ["Memory", "Peak", "least", "memory", "peak", "step_peak"]
+__all__ = [
+    "MemoryBreakdown",
+    "PeakMemory",
+    "find_peak",
+    "find_step_peak",
+    "min_required_bytes",
+    "peak_breakdown_and_rank",
+]
 
-_TRIES = 2  # short steps; a peak that still moves is at the end of the step
-_WORDS: Mapping[Kind, str] = {
+_MAX_SHORT_STEPS = 2  # a peak that keeps moving is at the end of the step
+_PASS_DESCRIPTIONS: Mapping[PassKind, str] = {
     "F": "forward pass",
     "B": "backward pass",
     "I": "input-gradient pass",
@@ -67,293 +79,309 @@ _WORDS: Mapping[Kind, str] = {
 }
 
 
-def memory(job: ScheduledPlan) -> tuple[Memory, int]:
-    """Parts on the fullest device, and its pipeline rank."""
-    fullest = peak(job)
-    return fullest.parts, fullest.rank
+def peak_breakdown_and_rank(job: ScheduledPlan) -> tuple[MemoryBreakdown, int]:
+    """Return the peak memory breakdown and the pipeline rank that has it."""
+    peak_memory = find_peak(job)
+    return peak_memory.breakdown, peak_memory.rank
 
 
-def peak(job: ScheduledPlan, limit: Bytes = inf, ranks: tuple[int, ...] | None = None) -> Peak:
-    """Parts on the fullest device, its pipeline rank, and the moment.
+def find_peak(
+    job: ScheduledPlan, limit: Bytes = inf, ranks: tuple[int, ...] | None = None
+) -> PeakMemory:
+    """Return the peak memory of a scheduled plan, cached across networks.
 
-    Links say nothing of it: a plan with others has what it had before.
-
-    Args:
-        job: as far as its stages and their order.
-        limit: one device that needs more than this is answer enough [B].
-        ranks: of the pipeline to look at; None for all.
+    The search covers the pipeline `ranks`, by default all of them. It ends at the first rank that
+    needs more than `limit` bytes.
     """
-    profile = job.pricer.profile
-    algorithms = job.pricer.achieved.convolution_rates, profile.convolutions
+    profile = job.cost_model.profile
+    algorithms = job.cost_model.device_rates.convolution_rates, profile.convolutions
     constants = job.profile.allocator_share, job.profile.device_overhead
-    arranged = job.with_rows(job.rows)
-    passes = _Passes(job.stages, job.rows, algorithms, constants, limit, arranged)
-    return _peak(passes, ranks)
+    scheduled_plan = job.with_schedule(job.schedule)
+    key = _PeakKey(job.stages, job.schedule, algorithms, constants, limit, scheduled_plan)
+    return _cached_peak(key, ranks)
 
 
-def step_peak(
+def find_step_peak(
     base: ScheduledPlan, limit: Bytes = inf, ranks: tuple[int, ...] | None = None
-) -> Peak:
-    """The same for a plan in no order yet.
+) -> PeakMemory:
+    """Like `find_peak`, for a plan that has no schedule yet.
 
-    The short step fills the pipeline. If its last round of micro-batches changed
-    nothing on the fullest rank, no further one does; and if few need more than the
-    limit, so do all.
+    A short step already fills the pipeline. If its last round of micro-batches does not change the
+    peak, later rounds do not either. If it exceeds `limit`, so does the full step.
     """
-    base = base.with_rows(())
-    for less, short, _ in islice(short_steps(base), _TRIES):
-        few = peak(short, limit, ranks)
-        if few.parts.total > limit or few == peak(less, limit, (few.rank,)):
-            return few
-    return peak(in_order(base), limit, ranks)
+    base = base.with_schedule(())
+    for shorter, short, _ in islice(iter_short_steps(base), _MAX_SHORT_STEPS):
+        short_peak = find_peak(short, limit, ranks)
+        if short_peak.breakdown.total > limit or short_peak == find_peak(
+            shorter, limit, (short_peak.rank,)
+        ):
+            return short_peak
+    return find_peak(add_schedule(base), limit, ranks)
 
 
 @dataclass(frozen=True, slots=True)
-class _Passes:
-    """All that the memory of a plan depends on.
+class _PeakKey:
+    """Cache key with everything that a plan's memory depends on.
 
     Fields:
-        stages: by identity, so that they stand for all that their plan says of work.
-        rows: of the schedule.
-        algorithms: what convolutions are chosen by.
-        constants: of the profile.
-        limit: that is answer enough [B].
-        job: with all this.
+        stages: Compared by identity, which stands in for the plan.
+        algorithms: The inputs of the convolution algorithm choice.
+        constants: The profile's allocator fraction and context size.
     """
 
     stages: tuple[LoweredStage, ...]
-    rows: Schedule = field(hash=False)  # long, and few go with the same stages
-    algorithms: tuple[Rates, tuple[str, ...]]
+    schedule: Schedule = field(hash=False)  # slow to hash, rarely differs
+    algorithms: tuple[ConvRates, tuple[str, ...]]
     constants: tuple[Ratio, Bytes]
     limit: Bytes
     job: ScheduledPlan = field(compare=False)
 
 
 @lru_cache(maxsize=64)
-def _peak(passes: _Passes, ranks: tuple[int, ...] | None) -> Peak:
-    job, limit = passes.job, passes.limit
-    layers = _layers(replace(passes, rows=(), limit=inf))
-    most: Peak | None = None
-    largest = -inf
-    for rank in ranks or layers.candidates:
-        rank_peak = _rank_peak(job, rank, layers)
-        if (total := rank_peak.parts.total) > largest:
-            most, largest = rank_peak, total
-        if largest > limit:
+def _cached_peak(key: _PeakKey, ranks: tuple[int, ...] | None) -> PeakMemory:
+    job, limit = key.job, key.limit
+    footprints = _build_footprints(replace(key, schedule=(), limit=inf))
+    worst_peak: PeakMemory | None = None
+    max_total = -inf
+    for rank in ranks or footprints.candidate_ranks:
+        rank_peak = _rank_peak(job, rank, footprints)
+        if (total := rank_peak.breakdown.total) > max_total:
+            worst_peak, max_total = rank_peak, total
+        if max_total > limit:
             break
-    assert most
-    return most
+    assert worst_peak
+    return worst_peak
 
 
-class _Layers(NamedTuple):
-    """What ranks and their layers need, whatever the order of passes.
+class _RankFootprints(NamedTuple):
+    """The schedule-independent memory data of all ranks.
 
     Fields:
-        stretches: that passes are made of.
-        held: by each rank.
-        candidates: ranks that may be the fullest.
+        candidate_ranks: The ranks that can have the highest peak.
     """
 
-    stretches: Stretches
-    held: tuple[_Held, ...]
-    candidates: Sequence[int]
+    tracker: MemoryTracker
+    resident: tuple[_ResidentMemory, ...]
+    candidate_ranks: Sequence[int]
 
 
 @lru_cache(maxsize=64)
-def _layers(passes: _Passes) -> _Layers:
-    job = passes.job
-    scheme = scheme_of(job.plan)
-    first: dict[tuple[tuple[Layer, ...], ...], int] = {}  # rank with these layers
-    held: list[_Held] = []
+def _build_footprints(key: _PeakKey) -> _RankFootprints:
+    job = key.job
+    scheme = select_scheme(job.plan)
+    first_rank_by_layers: dict[tuple[tuple[Layer, ...], ...], int] = {}
+    resident: list[_ResidentMemory] = []
     for rank in range(job.plan.parallelism.pipeline):
-        mine = stages_of(job.stages, rank)
-        alike = first.setdefault(layers_of(mine), rank)
-        if alike == rank:
-            held.append(_held_by(job.plan, scheme, mine))
+        rank_stages = get_rank_stages(job.stages, rank)
+        twin_rank = first_rank_by_layers.setdefault(get_stage_layers(rank_stages), rank)
+        if twin_rank == rank:
+            resident.append(_resident_memory(job.plan, scheme, rank_stages))
         else:
-            held.append(_Held(mine, *held[alike][1:]))
-    stretches = Stretches.of(job.plan, scheme, job.stages, _workspaces(job))
-    is_falling = _later_ranks_need_less(job.plan, stretches)
-    ranks = first.values() if is_falling else range(len(held))
-    return _Layers(stretches, tuple(held), tuple(ranks))
+            resident.append(_ResidentMemory(rank_stages, *resident[twin_rank][1:]))
+    tracker = MemoryTracker.build(job.plan, scheme, job.stages, _workspace_bytes(job))
+    is_decreasing = _later_ranks_need_less(job.plan, tracker)
+    ranks = first_rank_by_layers.values() if is_decreasing else range(len(resident))
+    return _RankFootprints(tracker, tuple(resident), tuple(ranks))
 
 
-def _later_ranks_need_less(plan: Plan, stretches: Stretches) -> bool:
-    """Whether no rank needs more than an earlier one with the same layers.
+def _later_ranks_need_less(plan: Plan, tracker: MemoryTracker) -> bool:
+    """Return whether no rank needs more than an earlier one with the same layers.
 
-    That holds if ranks differ only in how far their forward passes run ahead, a forward
-    pass only allocates, a backward pass only frees, and buffers do not depend on the
-    order. ZeRO-1 reduces gradients in place; ZeRO-2 and ZeRO-3 have such buffers.
+    That holds if ranks differ only in their warm-up, forward passes only allocate, backward passes
+    only free, and buffers do not depend on the order. ZeRO-1 reduces gradients in place, but the
+    buffers of ZeRO-2 and ZeRO-3 do depend on it.
     """
-    mesh = plan.parallelism
-    is_in_place = mesh.zero == 1 and not mesh.layers and mesh.fsdp_version != 1
+    parallelism = plan.parallelism
+    is_in_place = parallelism.zero == 1 and not parallelism.layers and parallelism.fsdp_version != 1
     return (
-        SCHEDULES[mesh.schedule].differs_in_warm_up
-        and (is_in_place or sharding_of(plan) is None)
-        and not (stretches.new or stretches.early or stretches.outputs)
+        SCHEDULES[parallelism.schedule].differs_only_in_warmup
+        and (is_in_place or get_sharding_config(plan) is None)
+        and not (
+            tracker.new_grad_bytes or tracker.early_input_bytes or tracker.retained_output_bytes
+        )
     )
 
 
-def least(job: ScheduledPlan, ranks: tuple[int, ...] | None = None) -> Bytes:
-    """Memory that the fullest device needs in any order of its passes [B].
+def min_required_bytes(job: ScheduledPlan, ranks: tuple[int, ...] | None = None) -> Bytes:
+    """Return a lower bound on the peak under any schedule.
 
-    That is states, context and libraries.
+    It covers model states, CUDA context and libraries.
     """
-    scheme = scheme_of(job.plan)
-    chosen = ranks or range(job.plan.parallelism.pipeline)
-    held_by_rank = (stages_of(job.stages, rank) for rank in chosen)
-    states = (sum(_states(job.plan, scheme, held)) for held in held_by_rank)
-    return max(states) * (1 + job.profile.allocator_share) + job.profile.device_overhead
+    scheme = select_scheme(job.plan)
+    pipeline_ranks = ranks or range(job.plan.parallelism.pipeline)
+    stages_by_rank = (get_rank_stages(job.stages, rank) for rank in pipeline_ranks)
+    state_bytes = (
+        sum(_model_state_bytes(job.plan, scheme, rank_stages)) for rank_stages in stages_by_rank
+    )
+    return max(state_bytes) * (1 + job.profile.allocator_share) + job.profile.device_overhead
 
 
-class _Held(NamedTuple):
-    """What a rank has whatever the order of its passes.
-
-    Fields:
-        stages: of the rank.
-        states: of their parameters [B].
-        updated: parameters that it updates at once [1].
-        step: what only their update needs [B].
-    """
+class _ResidentMemory(NamedTuple):
+    """The schedule-independent memory of one rank."""
 
     stages: tuple[LoweredStage, ...]
-    states: States
-    updated: Count
-    step: Bytes
+    states: ModelStateBytes
+    num_updated_at_once: Count
+    optimizer_temp_bytes: Bytes
 
 
-def _held_by(plan: Plan, scheme: Scheme, mine: tuple[LoweredStage, ...]) -> _Held:
-    """What a rank with some stages holds."""
-    updated = updated_at_once(plan, scheme.updated_parameters(held_by_zero(mine)))
-    states = _states(plan, scheme, mine)
-    return _Held(mine, states, updated, update_bytes(plan) * updated)
+def _resident_memory(
+    plan: Plan, scheme: DataParallelScheme, rank_stages: tuple[LoweredStage, ...]
+) -> _ResidentMemory:
+    num_updated = num_updated_at_once(
+        plan, scheme.num_updated_params(count_params_by_zero_stage(rank_stages))
+    )
+    states = _model_state_bytes(plan, scheme, rank_stages)
+    return _ResidentMemory(
+        rank_stages, states, num_updated, update_temp_bytes_per_param(plan) * num_updated
+    )
 
 
-def _states(plan: Plan, scheme: Scheme, stages: tuple[LoweredStage, ...]) -> States:
-    """States of what a device sums and updates, of frozen weights and of tables."""
-    weights, gradients, optimizer = held_states(scheme, held_by_zero(stages))
-    tables = table_states(plan, [low.stage for low in stages])
-    return States(
+def _model_state_bytes(
+    plan: Plan, scheme: DataParallelScheme, stages: tuple[LoweredStage, ...]
+) -> ModelStateBytes:
+    """Return a GPU's model states, including frozen weights and sparse tables."""
+    weights, gradients, optimizer = total_state_bytes(scheme, count_params_by_zero_stage(stages))
+    tables = table_state_bytes(plan, [lowered.stage for lowered in stages])
+    return ModelStateBytes(
         weights + frozen_bytes(plan, stages) + tables.weights,
         gradients + tables.gradients,
         optimizer + tables.optimizer,
     )
 
 
-def _fullest_moment(job: ScheduledPlan, rank: int, layers: _Layers) -> Moment:
-    """The moment at which a rank's passes need the most memory.
+def _peak_snapshot(job: ScheduledPlan, rank: int, footprints: _RankFootprints) -> MemorySnapshot:
+    """Return the snapshot at which a rank's passes need the most memory.
 
-    Paired passes of one stage alternate layer by layer, so the backward pass frees
-    what the forward pass allocates. They need one layer more than unpaired ones.
+    Overlapped passes of one stage alternate layer by layer, so the backward pass frees what the
+    forward pass allocates. They need one layer more than sequential passes.
     """
-    plan, mine, row = job.plan, layers.held[rank].stages, job.rows[rank]
-    is_paired = plan.parallelism.num_stages == 1 and plan.parallelism.passes_overlap
+    plan, rank_stages, rank_schedule = (
+        job.plan,
+        footprints.resident[rank].stages,
+        job.schedule[rank],
+    )
+    is_paired = plan.parallelism.num_stages == 1 and plan.parallelism.overlaps_passes
     if not is_paired or plan.num_microbatches == 1:
-        return layers.stretches.fullest(mine, row)
-    unpaired = tuple(sorted(row, key=lambda action: action.microbatch))
-    moment = layers.stretches.fullest(mine, unpaired)
-    needs = plan_needs(plan, mine)
-    ahead = max(needs[layer].saved for layer in needs if layer.role == "block")
-    return moment._replace(activations=moment.activations + ahead)
+        return footprints.tracker.find_peak_snapshot(rank_stages, rank_schedule)
+    unpaired = tuple(sorted(rank_schedule, key=lambda action: action.microbatch))
+    snapshot = footprints.tracker.find_peak_snapshot(rank_stages, unpaired)
+    memory_by_layer = estimate_memory_by_layer(plan, rank_stages)
+    extra_layer_bytes = max(
+        memory_by_layer[layer].saved for layer in memory_by_layer if layer.role == "block"
+    )
+    return snapshot._replace(activations=snapshot.activations + extra_layer_bytes)
 
 
-def _rank_peak(job: ScheduledPlan, rank: int, layers: _Layers) -> Peak:
+def _rank_peak(job: ScheduledPlan, rank: int, footprints: _RankFootprints) -> PeakMemory:
     plan = job.plan
-    mine, states, updated, updating = layers.held[rank]
-    moment = _fullest_moment(job, rank, layers)
-    late = layers.stretches.allocated_late(mine)
-    step = Moment(working=updating, gradients=late)
-    places = 0.0
+    rank_stages, states, num_updated, optimizer_temp = footprints.resident[rank]
+    snapshot = _peak_snapshot(job, rank, footprints)
+    lazy_grad_bytes = footprints.tracker.lazy_grad_bytes(rank_stages)
+    optimizer_snapshot = MemorySnapshot(working=optimizer_temp, gradients=lazy_grad_bytes)
+    copy_block_bytes = 0.0
     if plan.training.gradient_copies:
-        # The step's copies come when all gradients are there, in places of their own.
-        places = max(moment.total, late) + copied_places(plan, mine, updated)
-    if step.total > moment.total:
-        moment = step
-    absent = late - moment.gradients
-    allocated = sum(states) - late + moment.total
-    parts = Memory(
+        # The optimizer's copies follow the last gradient and need new blocks.
+        copy_block_bytes = max(snapshot.total, lazy_grad_bytes) + grad_copy_block_bytes(
+            plan, rank_stages, num_updated
+        )
+    if optimizer_snapshot.total > snapshot.total:
+        snapshot = optimizer_snapshot
+    unallocated_grads = lazy_grad_bytes - snapshot.gradients
+    allocated = sum(states) - lazy_grad_bytes + snapshot.total
+    breakdown = MemoryBreakdown(
         weights=states.weights,
-        gradients=states.gradients - absent,
+        gradients=states.gradients - unallocated_grads,
         optimizer=states.optimizer,
-        activations=moment.activations,
-        working=moment.working,
-        workspace=moment.workspace,
-        buffers=moment.buffers,
-        allocator=job.profile.allocator_share * allocated + max(places - moment.total, 0.0),
+        activations=snapshot.activations,
+        working=snapshot.working,
+        workspace=snapshot.workspace,
+        buffers=snapshot.buffers,
+        allocator=job.profile.allocator_share * allocated
+        + max(copy_block_bytes - snapshot.total, 0.0),
         overhead=job.profile.device_overhead,
-        updating=step.working + absent,
+        updating=optimizer_snapshot.working + unallocated_grads,
     )
-    held = Peak(parts, rank, _in_words(moment))
-    return _with_live_tensors(job, layers, held) if is_followed(plan) else held
+    reserved_peak = PeakMemory(breakdown, rank, _describe_snapshot(snapshot))
+    return (
+        _with_live_tensors(job, footprints, reserved_peak)
+        if supports_live_peak(plan)
+        else reserved_peak
+    )
 
 
-def _with_live_tensors(job: ScheduledPlan, layers: _Layers, held: Peak) -> Peak:
-    """The same reserved memory, divided into live tensors and the allocator's rest."""
-    _, states, _, updating = layers.held[0]
-    moment, late = live_peak(layers.stretches, job.rows[0])
-    step = Moment(working=updating, gradients=late)
-    moment = step if step.total > moment.total else moment
-    absent = late - moment.gradients
+def _with_live_tensors(
+    job: ScheduledPlan, footprints: _RankFootprints, reserved_peak: PeakMemory
+) -> PeakMemory:
+    """Split the same reserved memory into live tensors and allocator cache."""
+    _, states, _, optimizer_temp = footprints.resident[0]
+    snapshot, lazy_grad_bytes = find_live_peak(footprints.tracker, job.schedule[0])
+    optimizer_snapshot = MemorySnapshot(working=optimizer_temp, gradients=lazy_grad_bytes)
+    snapshot = optimizer_snapshot if optimizer_snapshot.total > snapshot.total else snapshot
+    unallocated_grads = lazy_grad_bytes - snapshot.gradients
     live = replace(
-        held.parts,
-        gradients=states.gradients - absent,
-        activations=moment.activations,
-        working=moment.working,
-        buffers=moment.buffers,
-        updating=updating + absent,
+        reserved_peak.breakdown,
+        gradients=states.gradients - unallocated_grads,
+        activations=snapshot.activations,
+        working=snapshot.working,
+        buffers=snapshot.buffers,
+        updating=optimizer_temp + unallocated_grads,
     )
-    unused = max(held.parts.reserved - live.allocated, 0.0)
+    unused = max(reserved_peak.breakdown.reserved - live.allocated, 0.0)
     if job.plan.model.kernels == "xla":
         unused = job.profile.allocator_share * live.allocated
-    return Peak(replace(live, allocator=unused), held.rank, _in_words(moment))
+    return PeakMemory(
+        replace(live, allocator=unused), reserved_peak.rank, _describe_snapshot(snapshot)
+    )
 
 
-def _workspaces(job: ScheduledPlan) -> dict[tuple[Layer, Kind], Bytes]:
-    """Largest workspace of each layer's convolutions, by kind of pass."""
-    mesh = job.plan.parallelism
-    workspaces: dict[tuple[Layer, Kind], Bytes] = {}
+def _workspace_bytes(job: ScheduledPlan) -> dict[tuple[Layer, PassKind], Bytes]:
+    """Return each layer's largest convolution workspace, by pass kind."""
+    parallelism = job.plan.parallelism
+    workspaces: dict[tuple[Layer, PassKind], Bytes] = {}
     for layer in filter(_has_convolutions, distinct_layers(job.stages)):
-        usual = make_share(job.plan)
-        recompute = layer_settings(mesh, layer).recompute
-        is_again = layer.role == "block" and recompute == "full"
-        for direction, work in _convolutions(layer, layer_share(mesh, layer, usual)):
-            rates = job.pricer.achieved.convolution_rates
-            size = workspace(work, rates, job.pricer.profile.convolutions)
-            for kind in _passes(direction, is_repeated=is_again):
+        default_shard = build_shard_spec(job.plan)
+        recompute = resolve_layer_settings(parallelism, layer).recompute
+        is_recomputed = layer.role == "block" and recompute == "full"
+        for direction, kernel in _iter_conv_kernels(
+            layer, layer_shard_spec(parallelism, layer, default_shard)
+        ):
+            rates = job.cost_model.device_rates.convolution_rates
+            size = conv_workspace_bytes(kernel, rates, job.cost_model.profile.convolutions)
+            for kind in _passes_running(direction, is_recomputed=is_recomputed):
                 workspaces[layer, kind] = max(workspaces.get((layer, kind), 0.0), size)
     return workspaces
 
 
 @lru_cache(maxsize=1024)
 def _has_convolutions(layer: Layer) -> bool:
-    return any(isinstance(each, Convolution) for each in layer.operators)
+    return any(isinstance(operator, Convolution) for operator in layer.operators)
 
 
-def _convolutions(layer: Layer, share: Share) -> Iterator[tuple[Kind, Work]]:
-    """Convolutions of a layer: of outputs F, of gradients I and W."""
+def _iter_conv_kernels(layer: Layer, shard: ShardSpec) -> Iterator[tuple[PassKind, KernelWork]]:
+    """Yield a layer's convolution kernels as fprop (F), dgrad (I) or wgrad (W)."""
     for operator in layer.operators:
         if not isinstance(operator, Convolution):
             continue
-        works: dict[Kind, tuple[Work, ...]] = {
-            "F": operator.forward(share),
-            "I": operator.backward_input(share),
-            "W": operator.backward_weight(share),
+        kernels_by_kind: dict[PassKind, tuple[KernelWork, ...]] = {
+            "F": operator.forward(shard),
+            "I": operator.backward_input(shard),
+            "W": operator.backward_weight(shard),
         }
-        for kind, kernels in works.items():
-            yield from ((kind, work) for work in kernels)
+        for kind, kernels in kernels_by_kind.items():
+            yield from ((kind, kernel) for kernel in kernels)
 
 
-def _passes(direction: Kind, *, is_repeated: bool) -> tuple[Kind, ...]:
-    """Passes in which outputs, or a gradient, are computed."""
+def _passes_running(direction: PassKind, *, is_recomputed: bool) -> tuple[PassKind, ...]:
+    """Return the pass kinds that run the kernels of `direction`."""
     if direction == "F":
-        return ("F", "B", "I") if is_repeated else ("F",)
+        return ("F", "B", "I") if is_recomputed else ("F",)
     return ("B", "I") if direction == "I" else ("B", "W")
 
 
-def _in_words(moment: Moment) -> str:
-    """Description of a moment."""
-    if moment.action is None:
+def _describe_snapshot(snapshot: MemorySnapshot) -> str:
+    if snapshot.action is None:
         return "optimizer step"
-    stage, kind, microbatch = moment.action
-    place = f"{_WORDS[kind]} of stage {stage}, micro-batch {microbatch}"
-    return f"{place} ({moment.layer})" if moment.layer else place
+    stage, kind, microbatch = snapshot.action
+    description = f"{_PASS_DESCRIPTIONS[kind]} of stage {stage}, micro-batch {microbatch}"
+    return f"{description} ({snapshot.layer})" if snapshot.layer else description

@@ -1,5 +1,5 @@
-"""What a run says: where the time went, and what was waited for.
+"""The results of a simulation: where the time went and what ranks waited for.
 
-`timeline` holds the spans of either engine; `metrics`, `messages`, `utilization` and
-`links` derive from them what anyone reports, and `of_step` puts it together.
+`timeline` holds the spans from either engine. `metrics`, `messages`, `utilization` and `links`
+derive the reported numbers from them, and `step_prediction` assembles the `Prediction`.
 """

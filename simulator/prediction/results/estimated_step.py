@@ -1,56 +1,56 @@
-"""A quick estimate of a step on a large topology graph, for many variants of a plan."""
+"""A fast step-time estimate on a large topology graph, for sweeps over a plan."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
-from rehearsal.simulator.engines.mapping.domains import in_domains
-from rehearsal.simulator.engines.mapping.routing import plan_place
-from rehearsal.simulator.engines.mapping.sampled_prices import sampled_pricer
-from rehearsal.simulator.planning.ideal_switch import on_a_switch
+from rehearsal.simulator.engines.mapping.nvlink_domains import with_nvlink_domains
+from rehearsal.simulator.engines.mapping.routing import build_network_placement
+from rehearsal.simulator.engines.mapping.sampled_cost_model import build_sampled_cost_model
+from rehearsal.simulator.planning.ideal_switch import with_ideal_switch
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.effort import check_effort
-from rehearsal.simulator.prediction.results.of_step import prediction_of
 from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.results.step_prediction import build_prediction
 from rehearsal.simulator.prediction.results.timed_step import time_step
 from rehearsal.simulator.prediction.results.timeline import Timeline
-from rehearsal.simulator.prediction.step.job import staged
-from rehearsal.simulator.process.collector import collector_paused
+from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
+from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.topologies.units import Ratio
 
 
-@collector_paused()
+@gc_disabled()
 def estimate_step(plan: Plan, max_overlap: Ratio) -> Prediction | None:
-    """Predict a plan as on a switch, with messages as slow as they are on its graph.
+    """Predict a plan as if on a switch, with communication times from its graph.
 
     Args:
-        plan: whose micro-batch size is set.
-        max_overlap: share of the step in which messages may run at the same time [1].
+        plan: A plan with a fixed micro-batch size.
+        max_overlap: Maximum fraction of the step in which messages may be concurrent.
 
     Returns:
-        None where that could miss much contention: if messages overlap for longer, or
-        the graph carries anything but the plan's own collectives.
+        None if the estimate could miss significant contention: messages overlap for longer, or the
+            graph carries traffic other than the plan's collectives.
     """
-    # Only the cluster is taken over, to keep the automatic defaults that were chosen.
-    switched = plan.model_copy(update={"cluster": on_a_switch(plan).cluster})
-    if not _has_only_collectives(plan) or switched.cluster.has_graph:
+    # Replace only the cluster, to keep the automatic defaults already chosen.
+    switch_plan = plan.model_copy(update={"cluster": with_ideal_switch(plan).cluster})
+    if not _has_only_collectives(plan) or switch_plan.cluster.has_graph:
         return None
-    check_effort(plan)
-    stages = staged(plan)
-    hardware = (plan.cluster, stages.cluster, stages.profile)
-    place = in_domains(plan_place(*hardware, seed=0), *hardware)
-    pricer = sampled_pricer(plan, stages.pricer, place)
-    timed = time_step(replace(stages, plan=switched, pricer=pricer))
-    _, timeline = timed.rounds.one_more
+    check_simulation_cost(plan)
+    partitioned = partition_plan(plan)
+    hardware = (plan.cluster, partitioned.cluster, partitioned.profile)
+    placement = with_nvlink_domains(build_network_placement(*hardware, seed=0), *hardware)
+    cost_model = build_sampled_cost_model(plan, partitioned.cost_model, placement)
+    timed_step = time_step(replace(partitioned, plan=switch_plan, cost_model=cost_model))
+    _, timeline = timed_step.extrapolation.longer
     # Stages on one node share its NICs, so their messages may overlap at any time.
-    overlap = 1.0 if pricer.degrees.has_near_stages else _overlap(timeline)
+    overlap = 1.0 if cost_model.dims.is_pp_before_dp else _message_overlap_fraction(timeline)
     if overlap > max_overlap:
         return None
-    return prediction_of(timed, "analytical", seed=0)
+    return build_prediction(timed_step, "analytical", seed=0)
 
 
 def _has_only_collectives(plan: Plan) -> bool:
-    """Whether a plan has a graph between its nodes that carries only collectives."""
+    """Return whether a plan's inter-node graph carries only its own collectives."""
     cluster = plan.cluster
     return (
         cluster.has_graph
@@ -60,15 +60,15 @@ def _has_only_collectives(plan: Plan) -> bool:
     )
 
 
-def _overlap(timeline: Timeline) -> Ratio:
-    """Share of a step in which a rank's messages overlap; the mean over ranks [1].
+def _message_overlap_fraction(timeline: Timeline) -> Ratio:
+    """Return the mean fraction of a step in which a rank's messages overlap.
 
     Sharing links would delay each of two overlapping messages by at most that time.
     """
     overlap = 0.0
     for busy in timeline.busy:
-        latest = 0.0
-        for start, end in sorted(busy.sent):
-            overlap += max(min(end, latest) - start, 0.0)
-            latest = max(latest, end)
+        latest_end = 0.0
+        for start, end in sorted(busy.comm_spans):
+            overlap += max(min(end, latest_end) - start, 0.0)
+            latest_end = max(latest_end, end)
     return overlap / (len(timeline.roles) * timeline.step_time)

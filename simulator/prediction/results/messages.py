@@ -1,14 +1,15 @@
-"""What is sent in a step, how long it would take alone, and what waits for it.
+"""The messages of a step by kind, with their uncontended and exposed times.
 
-Every message of a body is one of a kind: what it does, between whom, of which size, run
-how. Of its time, that part is exposed during which its device computes nothing:
+A message's kind is its pattern, group, size and algorithm. Its exposed time is the time during
+which its device computes nothing:
 
-* all of it, if it is between kernels; of a message beside kernels, what it adds;
-* of a message on a stream of its own, the idle time of the compute stream while it is
-  under way. An instant with several under way counts for the one that began first.
+* A blocking message on the compute stream is fully exposed. For a message that overlaps specific
+  kernels, only the time it adds is exposed.
+* A message on a communication stream is exposed while the compute stream idles. If several are in
+  flight, the one that started first is charged.
 
-With how much longer kernels take for messages beside them, exposed times add up to the
-exposed communication of `rehearsal.simulator.prediction.results.metrics`.
+The exposed times and the compute slowdown from overlap sum to the exposed communication of the
+step's `Breakdown`.
 """
 
 from __future__ import annotations
@@ -18,31 +19,37 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
-from rehearsal.simulator.cost_models.collectives.use import Collective
-from rehearsal.simulator.prediction.results.metrics import gaps, messages_of
+from rehearsal.simulator.cost_models.collectives.usage import Collective
+from rehearsal.simulator.prediction.results.metrics import communication_spans, find_idle_intervals
 from rehearsal.simulator.prediction.results.timeline import Span, Timeline
-from rehearsal.simulator.primitives.workload import Axis, Beside, Body, Message, Pattern, leaves
+from rehearsal.simulator.primitives.workload import (
+    Axis,
+    KernelSequence,
+    Message,
+    OverlappedMessage,
+    Pattern,
+    iter_leaf_items,
+)
 from rehearsal.topologies.units import Bytes, Count, Seconds
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.prediction.results.long_step import Rounds
+    from rehearsal.simulator.prediction.results.extrapolation import StepExtrapolation
     from rehearsal.simulator.prediction.step.job import Job
 
-_ROUNDING = 1e-11  # of sums in another order
-_WITHOUT_CHOICE = {"send", "neighbour-exchange"}
+_ROUNDING_TOLERANCE = 1e-11  # from summing in a different order
+_PATTERNS_WITHOUT_ALGORITHM = {"send", "neighbour-exchange"}
 
 
-class Kind(NamedTuple):
-    """What tells one message from another in a report.
+class MessageKind(NamedTuple):
+    """The properties by which reports group messages.
 
     Fields:
-        name: the pattern; of a send also its direction, `send F` or `send B`.
-        op: the pattern.
-        axis: of the mesh, whose group takes part.
-        ranks: that take part [1].
-        algorithm: name in the table of collectives; empty for others.
-        protocol: of the links; empty where there is no algorithm.
-        bytes: of each, in NCCL's convention [B].
+        name: The pattern. Sends include their direction: `send F` or `send B`.
+        op: The communication pattern.
+        axis: Mesh axis of the process group.
+        ranks: Size of the process group.
+        algorithm, protocol: Empty if the message is not a collective with a choice of algorithm.
+        bytes: Size of each message, in NCCL's convention.
     """
 
     name: str
@@ -55,238 +62,260 @@ class Kind(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
-    """In how many messages of a kind equal devices take part.
+class RankMessageCount:
+    """How many messages of one kind a simulated rank takes part in.
 
     Fields:
-        devices: that do the same as one of them [1].
-        count: of messages, each of them [1].
+        num_devices: Real devices that the simulated rank stands for.
+        count: Messages per device.
     """
 
-    devices: int
+    num_devices: int
     count: Count
 
 
 @dataclass(frozen=True, slots=True)
-class Messages:
-    """Messages of one kind in one step.
+class MessageStats:
+    """The messages of one kind in one step.
 
     Fields:
-        kind: of all of them.
-        parts: what devices take part in, by number of their role.
-        alone_s: how long they take on idle links, mean over all devices [s].
-        exposed_s: how long nothing is computed for them, mean over all devices [s].
+        counts_by_rank: Message counts by simulated rank.
+        alone_s: Total time on idle links, averaged over all devices.
+        exposed_s: Total exposed time, averaged over all devices.
     """
 
-    kind: Kind
-    parts: dict[int, Part]
+    kind: MessageKind
+    counts_by_rank: dict[int, RankMessageCount]
     alone_s: Seconds
     exposed_s: Seconds
 
     @property
     def count(self) -> Count:
-        """Messages in which a device takes part, mean over those that do [1]."""
-        return mean_count([self])
+        """The mean number of messages per participating device."""
+        return mean_message_count([self])
 
     def to_json(self) -> dict[str, str | float]:
-        """Plain data, every number in SI base units."""
-        figures = {"count": self.count, "alone_s": self.alone_s}
-        return {**self.kind._asdict(), **figures, "exposed_s": self.exposed_s}
+        """Return the row as a dict in SI base units."""
+        stats = {"count": self.count, "alone_s": self.alone_s}
+        return {**self.kind._asdict(), **stats, "exposed_s": self.exposed_s}
 
 
-def mean_count(rows: Iterable[Messages]) -> Count:
-    """Number of messages of a device, mean over those that take part [1].
+def mean_message_count(rows: Iterable[MessageStats]) -> Count:
+    """Return the mean number of messages per participating device over `rows`.
 
-    Rows of unlike sizes may belong to unlike devices: then their counts do not add up.
-
-    Args:
-        rows: of the same step.
+    Rows of different sizes may involve different devices, so their counts cannot simply be added.
     """
-    devices: dict[int, int] = {}
+    devices_by_rank: dict[int, int] = {}
     total = 0.0
     for row in rows:
-        for role, part in row.parts.items():
-            devices[role] = part.devices
-            total += part.devices * part.count
-    return total / sum(devices.values())
+        for rank, rank_count in row.counts_by_rank.items():
+            devices_by_rank[rank] = rank_count.num_devices
+            total += rank_count.num_devices * rank_count.count
+    return total / sum(devices_by_rank.values())
 
 
-class _Content(NamedTuple):
-    """Messages of one kind in one body: how many, and their time alone and inline."""
+class _MessageTotals(NamedTuple):
+    """The totals for the messages of one kind in one kernel sequence."""
 
-    number: Count
-    alone: Seconds
-    inline: Seconds
-
-
-_Contents = dict[Kind, _Content]
+    num_messages: Count
+    uncontended_time: Seconds
+    blocking_time: Seconds
 
 
-def rounds_messages(rounds: Rounds) -> tuple[list[Messages], Seconds]:
-    """The same as `step_messages` for a step that is known from its rounds."""
-    rows, slowed = step_messages(*rounds.few)
-    if not rounds.rest:
-        return rows, slowed
-    others, its_slowed = step_messages(*rounds.one_more)
+_TotalsByKind = dict[MessageKind, _MessageTotals]
 
-    def whole(few: float, one_more: float) -> float:
-        return few + rounds.rest * (one_more - few)
+
+def extrapolate_message_stats(
+    extrapolation: StepExtrapolation,
+) -> tuple[list[MessageStats], Seconds]:
+    """Return `compute_message_stats` for a step extrapolated from short ones."""
+    rows, slowdown_time = compute_message_stats(*extrapolation.shorter)
+    if not extrapolation.num_extra_rounds:
+        return rows, slowdown_time
+    longer_rows, longer_slowdown_time = compute_message_stats(*extrapolation.longer)
+
+    def extrapolate(shorter: float, longer: float) -> float:
+        return shorter + extrapolation.num_extra_rounds * (longer - shorter)
 
     return [
-        Messages(
+        MessageStats(
             row.kind,
             {
-                place: Part(part.devices, whole(part.count, other.parts[place].count))
-                for place, part in row.parts.items()
+                rank: RankMessageCount(
+                    rank_count.num_devices,
+                    extrapolate(rank_count.count, longer_row.counts_by_rank[rank].count),
+                )
+                for rank, rank_count in row.counts_by_rank.items()
             },
-            whole(row.alone_s, other.alone_s),
-            whole(row.exposed_s, other.exposed_s),
+            extrapolate(row.alone_s, longer_row.alone_s),
+            extrapolate(row.exposed_s, longer_row.exposed_s),
         )
-        for row, other in zip(rows, others, strict=True)
-    ], whole(slowed, its_slowed)
+        for row, longer_row in zip(rows, longer_rows, strict=True)
+    ], extrapolate(slowdown_time, longer_slowdown_time)
 
 
-def step_messages(job: Job, timeline: Timeline) -> tuple[list[Messages], Seconds]:
-    """Messages of a step by kind, and what kernels lose beside them [s].
+def compute_message_stats(job: Job, timeline: Timeline) -> tuple[list[MessageStats], Seconds]:
+    """Return a step's messages by kind, and the compute slowdown from overlap [s].
 
     Both are means over devices.
     """
-    contents = _contents(job)
-    counts: dict[Kind, dict[int, Count]] = defaultdict(lambda: defaultdict(float))
-    alone: dict[Kind, Seconds] = defaultdict(float)
-    exposed: dict[Kind, Seconds] = defaultdict(float)
-    slowed, num_devices = 0.0, 0
-    on_rank: list[list[Span]] = [[] for _ in timeline.roles]
+    totals_by_sequence = _message_totals_by_sequence(job)
+    counts: dict[MessageKind, dict[int, Count]] = defaultdict(lambda: defaultdict(float))
+    uncontended_by_kind: dict[MessageKind, Seconds] = defaultdict(float)
+    exposed_by_kind: dict[MessageKind, Seconds] = defaultdict(float)
+    slowdown_time, num_devices = 0.0, 0
+    spans_by_rank: list[list[Span]] = [[] for _ in timeline.roles]
     for span in timeline.spans:
-        on_rank[span.rank].append(span)
-    weights = [role.multiplicity for role in timeline.roles]
-    for place, (spans, begin) in enumerate(zip(on_rank, timeline.begins, strict=True)):
-        weight = weights[place]
+        spans_by_rank[span.rank].append(span)
+    weights = [sim_rank.multiplicity for sim_rank in timeline.roles]
+    for rank, (spans, step_start) in enumerate(zip(spans_by_rank, timeline.begins, strict=True)):
+        weight = weights[rank]
         num_devices += weight
         for span in spans:
-            for kind, content in contents[span.op.body].items():
-                counts[kind][place] += content.number
-                alone[kind] += weight * content.alone
-        lost = _inline(job, spans, contents, exposed, weight)
-        slowed += weight * lost
-        for span, time in _waited_for(spans, begin, begin + timeline.step_time):
-            _share(contents[span.op.body], weight * time, exposed)
+            for kind, totals in totals_by_sequence[span.op.sequence].items():
+                counts[kind][rank] += totals.num_messages
+                uncontended_by_kind[kind] += weight * totals.uncontended_time
+        rank_slowdown = _charge_compute_stream(
+            job, spans, totals_by_sequence, exposed_by_kind, weight
+        )
+        slowdown_time += weight * rank_slowdown
+        for span, exposed_time in _exposed_times(
+            spans, step_start, step_start + timeline.step_time
+        ):
+            _apportion_exposed_time(
+                totals_by_sequence[span.op.sequence], weight * exposed_time, exposed_by_kind
+            )
     rows = [
-        Messages(
+        MessageStats(
             kind,
-            {place: Part(weights[place], number) for place, number in counts[kind].items()},
-            alone[kind] / num_devices,
-            exposed[kind] / num_devices,
+            {rank: RankMessageCount(weights[rank], count) for rank, count in counts[kind].items()},
+            uncontended_by_kind[kind] / num_devices,
+            exposed_by_kind[kind] / num_devices,
         )
         for kind in counts
     ]
-    is_slowed = slowed > _ROUNDING * timeline.step_time * num_devices
-    return rows, slowed / num_devices if is_slowed else 0.0
+    is_slowed = slowdown_time > _ROUNDING_TOLERANCE * timeline.step_time * num_devices
+    return rows, slowdown_time / num_devices if is_slowed else 0.0
 
 
-def _inline(
+def _charge_compute_stream(
     job: Job,
     spans: list[Span],
-    contents: dict[Body, _Contents],
-    exposed: dict[Kind, Seconds],
+    totals_by_sequence: dict[KernelSequence, _TotalsByKind],
+    exposed_by_kind: dict[MessageKind, Seconds],
     weight: int,
 ) -> Seconds:
-    """Count messages on a rank's compute stream; return what its kernels lose [s]."""
-    carried = {} if job.routed is None else job.routed.traffic
-    slowed = 0.0
+    """Add the exposed time on a rank's compute stream, and return its slowdown [s]."""
+    routed_traffic = {} if job.routed is None else job.routed.traffic
+    slowdown_time = 0.0
     for span in spans:
         if span.stream != "compute":
             continue
-        content = contents[span.op.body]
-        if span.op.body in carried:
-            _share(content, weight * span.communication, exposed)
+        totals_by_kind = totals_by_sequence[span.op.sequence]
+        if span.op.sequence in routed_traffic:
+            _apportion_exposed_time(totals_by_kind, weight * span.communication, exposed_by_kind)
             continue
-        slowed += span.communication
-        for kind, messages in content.items():
-            exposed[kind] += weight * messages.inline
-            slowed -= messages.inline
-    return slowed
+        slowdown_time += span.communication
+        for kind, totals in totals_by_kind.items():
+            exposed_by_kind[kind] += weight * totals.blocking_time
+            slowdown_time -= totals.blocking_time
+    return slowdown_time
 
 
-def _share(content: _Contents, time: Seconds, exposed: dict[Kind, Seconds]) -> None:
-    """Divide a time among the messages of a body as they take time alone."""
-    total = sum(messages.alone for messages in content.values())
-    for kind, messages in content.items():
-        exposed[kind] += time * (messages.alone / total if total else 1 / len(content))
+def _apportion_exposed_time(
+    totals_by_kind: _TotalsByKind, time: Seconds, exposed_by_kind: dict[MessageKind, Seconds]
+) -> None:
+    """Split `time` among message kinds in proportion to their uncontended times."""
+    total_time = sum(totals.uncontended_time for totals in totals_by_kind.values())
+    for kind, totals in totals_by_kind.items():
+        exposed_by_kind[kind] += time * (
+            totals.uncontended_time / total_time if total_time else 1 / len(totals_by_kind)
+        )
 
 
-def _waited_for(spans: list[Span], begin: Seconds, end: Seconds) -> list[tuple[Span, Seconds]]:
-    """Messages on streams of their own, and how long a rank idles for each."""
+def _exposed_times(
+    spans: list[Span], step_start: Seconds, step_end: Seconds
+) -> list[tuple[Span, Seconds]]:
+    """Return each communication-stream span and how long the rank idles for it."""
     waits: list[tuple[Span, Seconds]] = []
-    idle = gaps(spans, begin, end)
-    clock, first = begin, 0
-    for span in messages_of(spans):
-        start, clock = max(span.start, clock), max(span.end, clock)
-        while first < len(idle) and idle[first][1] <= start:
-            first += 1
-        time, place = 0.0, first
-        while place < len(idle) and idle[place][0] < span.end:
-            low, high = idle[place]
-            time += max(0.0, min(high, span.end) - max(low, start))
-            place += 1
-        if time > 0:
-            waits.append((span, time))
+    idle_intervals = find_idle_intervals(spans, step_start, step_end)
+    charged_until, first_idle = step_start, 0
+    for span in communication_spans(spans):
+        start, charged_until = max(span.start, charged_until), max(span.end, charged_until)
+        while first_idle < len(idle_intervals) and idle_intervals[first_idle][1] <= start:
+            first_idle += 1
+        exposed_time, index = 0.0, first_idle
+        while index < len(idle_intervals) and idle_intervals[index][0] < span.end:
+            idle_start, idle_end = idle_intervals[index]
+            exposed_time += max(0.0, min(idle_end, span.end) - max(idle_start, start))
+            index += 1
+        if exposed_time > 0:
+            waits.append((span, exposed_time))
     return waits
 
 
-def _contents(job: Job) -> dict[Body, _Contents]:
-    """Messages in every body of a job."""
-    how = _Ways(job)
-    return {body: how.contents(body) for body in job.prices}
+def _message_totals_by_sequence(job: Job) -> dict[KernelSequence, _TotalsByKind]:
+    classifier = _MessageClassifier(job)
+    return {sequence: classifier.totals_by_kind(sequence) for sequence in job.timings}
 
 
-class _Ways:
-    """Says how messages are run; of each it works that out once."""
+class _MessageClassifier:
+    """Determines the kind of each message in a job, with a cache."""
 
     def __init__(self, job: Job) -> None:
         self._job = job
-        self._kinds: dict[tuple[Message, bool], Kind] = {}
+        self._kinds: dict[tuple[Message, bool], MessageKind] = {}
         routed = job.routed
-        self._carried = {} if routed is None else routed.traffic
-        chosen = () if routed is None else routed.builder.chosen
-        self._chosen = {collective.opened: collective for collective in chosen}
+        self._routed_traffic = {} if routed is None else routed.traffic
+        choices = () if routed is None else routed.builder.traffic_by_collective
+        self._choice_by_collective = {
+            collective.without_algorithm: collective for collective in choices
+        }
 
-    def contents(self, body: Body) -> _Contents:
-        """Messages in a body."""
-        by_kind: _Contents = {}
-        pricer = self._job.pricer
-        is_carried = body in self._carried
-        for item, phase, count in leaves(body.items, body.phase):
-            message = item.message if isinstance(item, Beside) else item
+    def totals_by_kind(self, sequence: KernelSequence) -> _TotalsByKind:
+        """Return the message totals of one kernel sequence."""
+        by_kind: _TotalsByKind = {}
+        cost_model = self._job.cost_model
+        is_routed = sequence in self._routed_traffic
+        for item, phase, count in iter_leaf_items(sequence.items, sequence.phase):
+            message = item.message if isinstance(item, OverlappedMessage) else item
             if not isinstance(message, Message):
                 continue
-            if is_carried:
-                alone = inline = float(self._job.prices[body].communication) / count
+            if is_routed:
+                uncontended_time = blocking_time = (
+                    float(self._job.timings[sequence].comm_time) / count
+                )
             else:
-                alone = float(pricer.message_time(message))
-                inline = float(pricer.item(item, phase).communication)
-            kind = self._kind(message, is_carried=is_carried)
-            if alone == 0 and kind.ranks < 2:
+                uncontended_time = float(cost_model.message_time(message))
+                blocking_time = float(cost_model.item_timing(item, phase).comm_time)
+            kind = self._get_kind(message, is_routed=is_routed)
+            if uncontended_time == 0 and kind.ranks < 2:
                 continue
-            before = by_kind.get(kind, _Content(0.0, 0.0, 0.0))
-            by_kind[kind] = _Content(
-                before.number + count, before.alone + count * alone, before.inline + count * inline
+            previous = by_kind.get(kind, _MessageTotals(0.0, 0.0, 0.0))
+            by_kind[kind] = _MessageTotals(
+                previous.num_messages + count,
+                previous.uncontended_time + count * uncontended_time,
+                previous.blocking_time + count * blocking_time,
             )
         return by_kind
 
-    def _kind(self, message: Message, *, is_carried: bool) -> Kind:
-        key = (message, is_carried)
+    def _get_kind(self, message: Message, *, is_routed: bool) -> MessageKind:
+        key = (message, is_routed)
         if key not in self._kinds:
-            self._kinds[key] = self._new_kind(message, is_carried=is_carried)
+            self._kinds[key] = self._classify(message, is_routed=is_routed)
         return self._kinds[key]
 
-    def _new_kind(self, message: Message, *, is_carried: bool) -> Kind:
-        op, axis, size = message.pattern, message.axis, float(message.size)
-        ranks = int(self._job.pricer.group(message).num_ranks)
+    def _classify(self, message: Message, *, is_routed: bool) -> MessageKind:
+        op, axis, size = message.pattern, message.axis, float(message.bytes_accessed)
+        num_ranks = int(self._job.cost_model.comm_group(message).num_ranks)
         name = message.name if op == "send" else op
         algorithm = protocol = ""
-        if message.time is None and op not in _WITHOUT_CHOICE and ranks > 1:
-            collective = Collective(op, axis, size, ranks)
-            how = self._chosen[collective] if is_carried else self._job.pricer.choice(message)
-            algorithm, protocol = how.algorithm, how.protocol
-        return Kind(name, op, axis, ranks, algorithm, protocol, size)
+        if message.time is None and op not in _PATTERNS_WITHOUT_ALGORITHM and num_ranks > 1:
+            collective = Collective(op, axis, size, num_ranks)
+            choice = (
+                self._choice_by_collective[collective]
+                if is_routed
+                else self._job.cost_model.collective_estimate(message)
+            )
+            algorithm, protocol = choice.algorithm, choice.protocol
+        return MessageKind(name, op, axis, num_ranks, algorithm, protocol, size)

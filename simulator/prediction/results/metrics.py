@@ -1,21 +1,17 @@
-"""Where a step's time went: the same functions for every engine's timeline.
+"""The time breakdown and the communication table of a step, for any engine.
 
-Each rank's step is cut without gaps or overlaps into
+Each rank's step is partitioned into:
 
-* compute: kernels, as long as they take by themselves, or in turn with others on
-  cores that devices share;
-* exposed communication: messages on the compute stream, how much longer kernels take
-  for messages beside them, and idle time while a message of the same rank is under
-  way;
-* host: the device waits for kernels to be issued;
-* bubble: it idles for lack of input, or until all stages can agree on the norm;
-* synchronization: it waits for the others' optimizer at the end of the step;
-* other: what none of these explains.
+* compute: kernels at their standalone speed, or time-sliced on shared CPU cores;
+* exposed communication: messages on the compute stream, the slowdown of kernels that overlap
+  communication, and idle time while one of the rank's messages is in flight;
+* host: the device waits for kernel launches;
+* bubble: the device waits for input, or for the gradient norm of all stages;
+* synchronization: the device waits for other ranks' optimizers at the end of the step;
+* other: any remainder.
 
-With offloading, the CPU optimizer step and exposed copies to and from the host are then
-taken out of compute (`offload_time`).
-
-Parts are averaged over devices, so that they add up to the step time.
+With offloading, the CPU optimizer step and exposed host copies are then moved out of compute. All
+components are averaged over devices and sum to the step time.
 """
 
 from __future__ import annotations
@@ -26,24 +22,24 @@ from dataclasses import dataclass
 from math import fsum
 
 from rehearsal.simulator.prediction.results.timeline import Span, Timeline
-from rehearsal.simulator.primitives.mesh import Degrees
+from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import (
     Axis,
-    Beside,
-    Body,
+    KernelSequence,
     Message,
+    OverlappedMessage,
     Pattern,
     Workload,
-    leaves,
+    iter_leaf_items,
 )
 from rehearsal.topologies.units import Bytes, Seconds
 
-_ROUNDING = 1e-13  # of sums in another order
+_ROUNDING_TOLERANCE = 1e-13  # from summing in a different order
 
 
 @dataclass(frozen=True, slots=True)
 class Breakdown:
-    """Parts of the step, averaged over devices; they add up to it [s each]."""
+    """The components of the step time, averaged over devices [s]."""
 
     compute_s: Seconds
     exposed_communication_s: Seconds
@@ -70,14 +66,13 @@ class Breakdown:
 
 
 @dataclass(frozen=True, slots=True)
-class LedgerRow:
-    """Messages of one kind in one step, over the whole job.
+class CommTableRow:
+    """The calls of one pattern on one mesh axis in a step, over the whole job.
 
     Fields:
-        op: the pattern.
-        axis: whose groups took part.
-        bytes: message sizes summed over calls; each group's call counts once [B].
-        count: calls [1].
+        op: The communication pattern.
+        bytes: Message sizes summed over calls. A call counts once per group.
+        count: Number of calls.
     """
 
     op: Pattern
@@ -86,113 +81,125 @@ class LedgerRow:
     count: int
 
 
-Window = tuple[Seconds, Seconds]
+TimeWindow = tuple[Seconds, Seconds]
 """When something begins and ends [s]."""
 
 
-def breakdown(timeline: Timeline) -> Breakdown:
-    """Parts of the step, averaged over devices."""
-    return breakdowns(timeline, ())[0]
+def compute_breakdown(timeline: Timeline) -> Breakdown:
+    """Return the time breakdown of a step, averaged over devices."""
+    return compute_breakdowns(timeline, ())[0]
 
 
-def breakdowns(timeline: Timeline, windows: Sequence[Window]) -> list[Breakdown]:
-    """Parts of the step, averaged over devices, and those of a part of it, if any.
+def compute_breakdowns(timeline: Timeline, windows: Sequence[TimeWindow]) -> list[Breakdown]:
+    """Return the breakdown of a step and, if `windows` is given, of that window.
 
     Args:
-        timeline: of the step.
-        windows: of each rank, from the end of a kernel to that of another [s].
+        windows: One time window per rank, from the end of a kernel to the end of another.
     """
-    sums = [[0.0] * 6 for _ in range(2 if windows else 1)]
-    for rank, (role, busy) in enumerate(zip(timeline.roles, timeline.busy, strict=True)):
-        begin, sent = timeline.begins[rank], _merged(sorted(busy.sent))
-        found = [_rank_parts(busy.computing, sent, begin, begin + timeline.step_time)]
+    totals = [[0.0] * 6 for _ in range(2 if windows else 1)]
+    for rank, (sim_rank, activity) in enumerate(zip(timeline.roles, timeline.busy, strict=True)):
+        start, comm_intervals = timeline.begins[rank], _merge_intervals(sorted(activity.comm_spans))
+        rank_components = [
+            _rank_breakdown(
+                activity.compute_spans, comm_intervals, start, start + timeline.step_time
+            )
+        ]
         if windows:
-            begin, end = windows[rank]
-            inside = [times for times in busy.computing if begin < times[1] <= end]
-            found.append(_rank_parts(inside, sent, begin, end))
-        for total, parts in zip(sums, found, strict=True):
-            for place, part in enumerate(parts):
-                total[place] += role.multiplicity * part
-    devices = sum(role.multiplicity for role in timeline.roles)
-    return [Breakdown(*(part / devices for part in total)) for total in sums]
+            start, end = windows[rank]
+            spans_in_window = [
+                span_times for span_times in activity.compute_spans if start < span_times[1] <= end
+            ]
+            rank_components.append(_rank_breakdown(spans_in_window, comm_intervals, start, end))
+        for total, components in zip(totals, rank_components, strict=True):
+            for index, component in enumerate(components):
+                total[index] += sim_rank.multiplicity * component
+    num_devices = sum(sim_rank.multiplicity for sim_rank in timeline.roles)
+    return [Breakdown(*(component / num_devices for component in total)) for total in totals]
 
 
-def _rank_parts(
-    computing: Sequence[tuple[Seconds, Seconds, Seconds, Seconds]],
-    sent: Sequence[Window],
-    begin: Seconds,
-    end: Seconds,
+def _rank_breakdown(
+    compute_spans: Sequence[tuple[Seconds, Seconds, Seconds, Seconds]],
+    comm_intervals: Sequence[TimeWindow],
+    window_start: Seconds,
+    window_end: Seconds,
 ) -> tuple[float, ...]:
-    """Six parts of one rank's step, in the order of `Breakdown`.
+    """Return the first six components of `Breakdown` for one rank.
 
     Args:
-        computing: of the rank; see `Busy`.
-        sent: when messages were under way beside that, in order and disjoint.
-        begin, end: of the step, or of a part of it [s].
+        compute_spans: See `RankActivity`.
+        comm_intervals: When messages were in flight, sorted and disjoint.
     """
     compute = exposed = host = 0.0
-    idle: list[Window] = []
-    latest = begin
-    for start, finish, kernels, messages in computing:
-        compute += kernels
-        exposed += messages
-        host += (finish - start) - kernels - messages
-        if start != latest:
-            idle.append((latest, start))
-        latest = finish
-    idle.append((latest, end))
-    hidden = _covered(idle, sent)
-    bare = [high - low - under for (low, high), under in zip(idle, hidden, strict=True)]
-    exposed += sum(hidden)
-    parts = (compute, exposed, sum(bare[:-1]), bare[-1], host)
-    time = end - begin
-    rest = time - sum(parts)
-    return (*parts, rest if abs(rest) > _ROUNDING * time else 0.0)
+    idle_intervals: list[TimeWindow] = []
+    previous_end = window_start
+    for start, finish, kernel_time, comm_time in compute_spans:
+        compute += kernel_time
+        exposed += comm_time
+        host += (finish - start) - kernel_time - comm_time
+        if start != previous_end:
+            idle_intervals.append((previous_end, start))
+        previous_end = finish
+    idle_intervals.append((previous_end, window_end))
+    comm_during_idle = _overlap_durations(idle_intervals, comm_intervals)
+    pure_idle = [
+        idle_end - idle_start - comm_overlap
+        for (idle_start, idle_end), comm_overlap in zip(
+            idle_intervals, comm_during_idle, strict=True
+        )
+    ]
+    exposed += sum(comm_during_idle)
+    # The last idle interval follows the rank's last kernel: synchronization.
+    components = (compute, exposed, sum(pure_idle[:-1]), pure_idle[-1], host)
+    duration = window_end - window_start
+    remainder = duration - sum(components)
+    return (*components, remainder if abs(remainder) > _ROUNDING_TOLERANCE * duration else 0.0)
 
 
-def messages_of(spans: list[Span]) -> list[Span]:
-    """Messages on streams of their own, as they begin.
+def communication_spans(spans: list[Span]) -> list[Span]:
+    """Return the spans on communication streams, sorted by start time.
 
-    A group of one sends nothing, however late its host.
+    Collectives over a group of one send nothing and are skipped.
     """
-    sent = [s for s in spans if s.op.stream != "compute" and s.communication > 0]
-    return sorted(sent, key=lambda span: (span.start, span.end))
+    comm_spans = [span for span in spans if span.op.stream != "compute" and span.communication > 0]
+    return sorted(comm_spans, key=lambda span: (span.start, span.end))
 
 
-def gaps(spans: list[Span], begin: Seconds, end: Seconds) -> list[tuple[Seconds, Seconds]]:
-    """Idle intervals of a rank's compute stream: before each op, and at the end.
+def find_idle_intervals(
+    spans: list[Span], step_start: Seconds, step_end: Seconds
+) -> list[tuple[Seconds, Seconds]]:
+    """Return the idle intervals of a compute stream: before each op, and at the end.
 
-    Args:
-        spans: of the rank, in program order.
-        begin, end: of the step on it [s].
+    `spans` are those of one rank, in program order.
     """
-    computing = [span for span in spans if span.op.stream == "compute"]
-    starts = [*(span.start for span in computing), end]
-    ends = [begin, *(span.end for span in computing)]
+    compute_spans = [span for span in spans if span.op.stream == "compute"]
+    starts = [*(span.start for span in compute_spans), step_end]
+    ends = [step_start, *(span.end for span in compute_spans)]
     return list(zip(ends, starts, strict=True))
 
 
-def _covered(idle: Sequence[Window], sent: Sequence[Window]) -> list[Seconds]:
-    """How much of idle times messages cover, both in order and the latter disjoint."""
-    covered: list[Seconds] = []
-    first, count = 0, len(sent)
-    for start, end in idle:
-        while first < count and sent[first][1] <= start:
-            first += 1
-        time, place = 0.0, first
-        while place < count and sent[place][0] < end:
-            low, high = sent[place]
-            begin = low if low > start else start  # noqa: FURB136 - faster than max
-            under = (high if high < end else end) - begin  # noqa: FURB136 - same
-            if under > 0:
-                time += under
-            place += 1
-        covered.append(time)
-    return covered
+def _overlap_durations(
+    idle_intervals: Sequence[TimeWindow], comm_intervals: Sequence[TimeWindow]
+) -> list[Seconds]:
+    """Return how much of each idle interval the sorted, disjoint messages cover."""
+    durations: list[Seconds] = []
+    first_comm, count = 0, len(comm_intervals)
+    for start, end in idle_intervals:
+        while first_comm < count and comm_intervals[first_comm][1] <= start:
+            first_comm += 1
+        duration, index = 0.0, first_comm
+        while index < count and comm_intervals[index][0] < end:
+            comm_start, comm_end = comm_intervals[index]
+            overlap_start = comm_start if comm_start > start else start  # noqa: FURB136 - faster than max
+            overlap = (comm_end if comm_end < end else end) - overlap_start  # noqa: FURB136 - same
+            if overlap > 0:
+                duration += overlap
+            index += 1
+        durations.append(duration)
+    return durations
 
 
-def _merged(intervals: list[Window]) -> list[Window]:
-    merged: list[Window] = []
+def _merge_intervals(intervals: list[TimeWindow]) -> list[TimeWindow]:
+    merged: list[TimeWindow] = []
     for start, end in intervals:
         if merged and start <= merged[-1][1]:
             merged[-1] = (merged[-1][0], max(end, merged[-1][1]))
@@ -201,53 +208,56 @@ def _merged(intervals: list[Window]) -> list[Window]:
     return merged
 
 
-Calls = Mapping[tuple[Pattern, Axis, Bytes], int]
+CallCounts = Mapping[tuple[Pattern, Axis, Bytes], int]
 """How often messages of a pattern, axis and size are sent in a step."""
 
 
-def ledger(workload: Workload, degrees: Degrees) -> tuple[LedgerRow, ...]:
-    """Messages of one step, by pattern and axis, over the whole job."""
-    return ledger_rows(calls_of(workload, degrees))
+def build_comm_table(workload: Workload, dims: ParallelDims) -> tuple[CommTableRow, ...]:
+    """Return the communication table of one step, over the whole job."""
+    return comm_table_from_calls(count_calls(workload, dims))
 
 
-def calls_of(workload: Workload, degrees: Degrees) -> Calls:
-    """Calls of one step over the whole job.
+def count_calls(workload: Workload, dims: ParallelDims) -> CallCounts:
+    """Count the communication calls of one step over the whole job.
 
-    They are counted by size before anything is multiplied, so that sums are the same
-    to the last bit however many ranks stand for all.
+    Calls are counted per size before multiplying, so that byte totals are bit-identical however the
+    ranks are folded.
     """
     calls: dict[tuple[Pattern, Axis, Bytes], int] = defaultdict(int)
-    sums = {body: list(_sent(body)) for body in {op.body for op in workload.ops}}
-    axes = {item.axis for messages in sums.values() for item, _ in messages}
-    members = {axis: int(degrees.span(axis).ranks) for axis in axes}
-    runs = Counter((op.body, op.ranks[0]) for op in workload.ops)
-    for (body, rank), number in runs.items():
-        multiplicity = workload.roles[rank].multiplicity
-        for item, count in sums[body]:
-            groups = max(1, multiplicity // members[item.axis])
-            calls[item.pattern, item.axis, item.size] += number * count * groups
+    messages_by_sequence = {
+        sequence: list(_iter_messages(sequence))
+        for sequence in {op.sequence for op in workload.ops}
+    }
+    axes = {item.axis for messages in messages_by_sequence.values() for item, _ in messages}
+    group_sizes = {axis: int(dims.group_layout(axis).ranks) for axis in axes}
+    op_counts = Counter((op.sequence, op.ranks[0]) for op in workload.ops)
+    for (sequence, rank), num_ops in op_counts.items():
+        multiplicity = workload.sim_ranks[rank].multiplicity
+        for item, count in messages_by_sequence[sequence]:
+            num_groups = max(1, multiplicity // group_sizes[item.axis])
+            calls[item.pattern, item.axis, item.bytes_accessed] += num_ops * count * num_groups
     return calls
 
 
-def ledger_rows(calls: Calls) -> tuple[LedgerRow, ...]:
-    """Calls by pattern and axis."""
-    kinds: dict[tuple[Pattern, Axis], list[tuple[Bytes, int]]] = defaultdict(list)
+def comm_table_from_calls(calls: CallCounts) -> tuple[CommTableRow, ...]:
+    """Aggregate call counts by pattern and mesh axis."""
+    sizes_by_kind: dict[tuple[Pattern, Axis], list[tuple[Bytes, int]]] = defaultdict(list)
     for (pattern, axis, size), count in calls.items():
-        kinds[pattern, axis].append((size, count))
+        sizes_by_kind[pattern, axis].append((size, count))
     return tuple(
-        LedgerRow(
+        CommTableRow(
             op=pattern,
             axis=axis,
             bytes=fsum(size * count for size, count in sizes),
             count=sum(count for _, count in sizes),
         )
-        for (pattern, axis), sizes in sorted(kinds.items())
+        for (pattern, axis), sizes in sorted(sizes_by_kind.items())
     )
 
 
-def _sent(body: Body) -> Iterator[tuple[Message, int]]:
-    """Each message of a body with how often it is sent."""
-    for item, _, count in leaves(body.items, body.phase):
-        message = item.message if isinstance(item, Beside) else item
+def _iter_messages(sequence: KernelSequence) -> Iterator[tuple[Message, int]]:
+    """Yield each message of a kernel sequence and its repeat count."""
+    for item, _, count in iter_leaf_items(sequence.items, sequence.phase):
+        message = item.message if isinstance(item, OverlappedMessage) else item
         if isinstance(message, Message):
             yield message, int(count)

@@ -1,38 +1,38 @@
-"""Separates the time that GPUs wait for their hosts from their compute time."""
+"""Separate the time that GPUs wait for CPU offloading from their compute time."""
 
 from __future__ import annotations
 
 from collections import Counter
 from dataclasses import replace
 
-from rehearsal.simulator.prediction.results.long_step import Rounds
+from rehearsal.simulator.prediction.results.extrapolation import StepExtrapolation
 from rehearsal.simulator.prediction.results.metrics import Breakdown
 from rehearsal.simulator.prediction.step.job import Job
-from rehearsal.simulator.primitives.workload import HostTask, leaves
+from rehearsal.simulator.primitives.workload import HostTask, iter_leaf_items
 from rehearsal.topologies.units import Seconds
 
 
-def with_offload(parts: Breakdown, rounds: Rounds) -> Breakdown:
-    """The parts of a step; both waits block the compute stream like a kernel."""
-    if not rounds.few[0].plan.training.offloads:
-        return parts
-    waits = rounds.total(lambda job, _: _waits(job))
+def split_out_offload_time(breakdown: Breakdown, extrapolation: StepExtrapolation) -> Breakdown:
+    """Move CPU optimizer and host copy time, which block like kernels, out of compute."""
+    if not extrapolation.shorter[0].plan.training.offloads:
+        return breakdown
+    waits = extrapolation.extrapolate_totals(lambda job, _: _offload_wait_times(job))
     return replace(
-        parts,
-        compute_s=parts.compute_s - waits["update"] - waits["copy"],
+        breakdown,
+        compute_s=breakdown.compute_s - waits["update"] - waits["copy"],
         cpu_optimizer_s=waits["update"],
         host_copies_s=waits["copy"],
     )
 
 
-def _waits(job: Job) -> dict[str, Seconds]:
-    """Mean time per GPU, by kind of `HostTask` [s]."""
-    roles, waits = job.workload.roles, {"update": 0.0, "copy": 0.0}
-    gpus = sum(role.multiplicity for role in roles)
-    runs = Counter((op.body, rank) for op in job.workload.ops for rank in op.ranks)
-    for (body, rank), number in runs.items():
-        for item, phase, count in leaves(body.items, body.phase):
+def _offload_wait_times(job: Job) -> dict[str, Seconds]:
+    """Return the mean time per GPU by kind of host task."""
+    sim_ranks, waits = job.workload.sim_ranks, {"update": 0.0, "copy": 0.0}
+    num_gpus = sum(role.multiplicity for role in sim_ranks)
+    op_counts = Counter((op.sequence, rank) for op in job.workload.ops for rank in op.ranks)
+    for (sequence, rank), num_ops in op_counts.items():
+        for item, phase, count in iter_leaf_items(sequence.items, sequence.phase):
             if isinstance(item, HostTask) and item.kind in waits:
-                time = number * count * job.pricer.item(item, phase).busy
-                waits[item.kind] += time * roles[rank].multiplicity / gpus
+                time = num_ops * count * job.cost_model.item_timing(item, phase).device_time
+                waits[item.kind] += time * sim_ranks[rank].multiplicity / num_gpus
     return waits

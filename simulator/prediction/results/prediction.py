@@ -1,4 +1,4 @@
-"""The data that every engine predicts, and its JSON."""
+"""The `Prediction` that every engine returns, and its JSON form."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from typing import TYPE_CHECKING, Any, Literal, get_args
 
 from typing_extensions import override
 
-from rehearsal.simulator.planning.node_devices import mean_peak
+from rehearsal.simulator.planning.node_devices import mean_peak_flops
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.budget.cost import RunCost, run_cost
-from rehearsal.simulator.prediction.intervals.kinds import Kind
-from rehearsal.simulator.prediction.memory.fit import Fit, fit, peak_interval
-from rehearsal.simulator.prediction.memory.host import HostMemory, host_memory
-from rehearsal.simulator.prediction.memory.peak import Memory
-from rehearsal.simulator.prediction.memory.remedy import remedy
-from rehearsal.simulator.prediction.results.long_step import Rounds
-from rehearsal.simulator.prediction.results.messages import Messages, rounds_messages
-from rehearsal.simulator.prediction.results.metrics import Breakdown, LedgerRow
+from rehearsal.simulator.prediction.budget.cost import RunCost, estimate_run_cost
+from rehearsal.simulator.prediction.intervals.kinds import IntervalKind
+from rehearsal.simulator.prediction.memory.host_memory import HostMemory, estimate_host_memory
+from rehearsal.simulator.prediction.memory.oom_advice import suggest_memory_fix
+from rehearsal.simulator.prediction.memory.oom_risk import FitVerdict, fit_verdict, peak_interval
+from rehearsal.simulator.prediction.memory.peak import MemoryBreakdown
+from rehearsal.simulator.prediction.results.extrapolation import StepExtrapolation
+from rehearsal.simulator.prediction.results.messages import MessageStats, extrapolate_message_stats
+from rehearsal.simulator.prediction.results.metrics import Breakdown, CommTableRow
 from rehearsal.simulator.prediction.results.timeline import Timeline
-from rehearsal.simulator.prediction.results.utilization import unmasked_share
+from rehearsal.simulator.prediction.results.utilization import causal_flop_fraction
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.version import SCHEMA_VERSION
 from rehearsal.topologies.hardware import Cluster, Device
@@ -35,7 +35,7 @@ from rehearsal.topologies.units import (
 if TYPE_CHECKING:
     from rehearsal.simulator.engines.mapping.routing import RoutedWorkload
     from rehearsal.simulator.prediction.runs.record import RunRecord
-    from rehearsal.topologies.graphs.arrays import Floats
+    from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 Status = Literal["completed", "out_of_memory", "deadlock"]
 Engine = Literal["analytical", "event"]
@@ -52,9 +52,9 @@ class Prediction:
         engine: `event` or `analytical`.
         step_time_s: time of one optimizer step [s].
         samples_per_s, tokens_per_s: throughput of the whole job.
-        mfu: model FLOPs utilization, counting the full attention matrix [1].
-        hfu: hardware FLOPs utilization, which also counts recomputation [1].
-        world_size: number of devices [1].
+        mfu: model FLOPs utilization, counting the full attention matrix.
+        hfu: hardware FLOPs utilization, which also counts recomputation.
+        world_size: number of devices.
         memory_peak_bytes: highest peak of any device, including the CUDA context [B].
         memory: the peak, split into weights, gradients, activations and so on.
         memory_rank: pipeline rank that has the peak.
@@ -84,18 +84,18 @@ class Prediction:
     hfu: Ratio
     world_size: int
     memory_peak_bytes: Bytes
-    memory: Memory
+    memory: MemoryBreakdown
     memory_rank: int
     memory_when: str
     breakdown: Breakdown
-    ledger: tuple[LedgerRow, ...]
+    ledger: tuple[CommTableRow, ...]
     interval_s: tuple[Seconds, Seconds]
-    interval_kind: Kind = "assumed"
+    interval_kind: IntervalKind = "assumed"
     is_interval_measured: bool
     provenance: dict[str, str | int]
     job: Job
     timeline: Timeline
-    rounds: Rounds | None = None
+    rounds: StepExtrapolation | None = None
     run: RunRecord | None = None
     is_expanded: bool = False
 
@@ -116,18 +116,18 @@ class Prediction:
 
     @property
     def memory_plan(self) -> Plan:
-        """The plan that `memory` describes: one worker's under a relaxed scheme."""
+        """The plan that `memory` describes: one worker's in an asynchronous run."""
         return self.job.plan if self.run is None else self.run.memory_plan
 
     @property
-    def fits(self) -> Fit:
+    def fits(self) -> FitVerdict:
         """`yes`, `no` (OOM), or `close` if the capacity is within prediction error."""
-        return fit(self.memory, self.memory_device.memory)
+        return fit_verdict(self.memory, self.memory_device.memory)
 
     @property
     def host_memory(self) -> HostMemory:
         """Host RAM per node that offloading takes, by kind of tensor."""
-        return host_memory(self.known_from.one_more[0])
+        return estimate_host_memory(self.known_from.longer[0])
 
     @property
     def cost(self) -> RunCost | None:
@@ -138,48 +138,48 @@ class Prediction:
         """
         if self.plan.run is None:
             return None
-        return run_cost(self.plan, self.step_time_s)
+        return estimate_run_cost(self.plan, self.step_time_s)
 
     @property
     def device_flop_per_s(self) -> FlopPerSecond:
         """Model FLOP/s per device, as torchtitan prints it."""
-        return self.mfu * mean_peak(self.plan)
+        return self.mfu * mean_peak_flops(self.plan)
 
     @property
     def causal_mfu(self) -> Ratio:
-        """MFU with causal attention FLOPs halved, as the mask skips the rest [1]."""
-        return self.mfu * unmasked_share(self.job.model)
+        """MFU with causal attention FLOPs halved, as the mask skips the rest."""
+        return self.mfu * causal_flop_fraction(self.job.model)
 
     @property
-    def link_bytes(self) -> Floats | None:
+    def link_bytes(self) -> FloatArray | None:
         """Bytes per step on each link; None without a topology graph [B]."""
         if self.routed is None:
             return None
-        from rehearsal.simulator.prediction.results.links import link_bytes  # noqa: PLC0415 - NumPy
+        from rehearsal.simulator.prediction.results.links import compute_link_bytes  # noqa: PLC0415 - NumPy
 
-        return link_bytes(self)
+        return compute_link_bytes(self)
 
     @property
-    def known_from(self) -> Rounds:
+    def known_from(self) -> StepExtrapolation:
         """The short steps that this one is extrapolated from, or the step itself."""
         step = (self.job, self.timeline)
-        return self.rounds or Rounds(step, step, 0)
+        return self.rounds or StepExtrapolation(step, step, 0)
 
     @property
     def routed(self) -> RoutedWorkload | None:
         """Messages routed over the topology graph; None without one."""
-        return self.known_from.one_more[0].routed
+        return self.known_from.longer[0].routed
 
     @property
-    def messages(self) -> tuple[list[Messages], Seconds]:
+    def messages(self) -> tuple[list[MessageStats], Seconds]:
         """Communication by kind, and the compute slowdown from overlap [s]."""
-        rows, slowed = self.known_from.derived(rounds_messages)
-        return [*rows, *(self.run.messages if self.run else ())], slowed
+        rows, slowdown_time = self.known_from.memoize(extrapolate_message_stats)
+        return [*rows, *(self.run.messages if self.run else ())], slowdown_time
 
     def to_json(self) -> dict[str, Any]:
-        """The object that `--json` prints, in SI base units."""
+        """Return the object that `--json` prints, in SI base units."""
         network = {}
-        messages, slowed = self.messages
+        messages, slowdown_time = self.messages
         if self.routed is not None:
             from rehearsal.simulator.prediction.results.links import to_json  # noqa: PLC0415 - NumPy
 
@@ -208,38 +208,38 @@ class Prediction:
             "memory_when": self.memory_when,
             "host_memory_bytes": self.host_memory.total,
             "host_memory": asdict(self.host_memory),
-            **self._remedy(),
+            **self._oom_fix_json(),
             "breakdown": asdict(self.breakdown),
             "ledger": [asdict(row) for row in self.ledger],
-            "staleness": self._staleness(),
+            "staleness": self._staleness_json(),
             "interval_s": list(self.interval_s),
             "interval_basis": "measured" if self.is_interval_measured else "assumed",
             "interval_kind": self.interval_kind,
             "messages": [row.to_json() for row in messages],
-            "kernels_slowed_s": slowed,
+            "kernels_slowed_s": slowdown_time,
             **network,
             **({"run": self.run.to_json()} if self.run else {}),
             **({"cost": cost.to_json()} if (cost := self.cost) else {}),
             "provenance": self.provenance,
         }
 
-    def _staleness(self) -> dict[str, float]:
-        """Gradient staleness in updates; zero for synchronous training."""
+    def _staleness_json(self) -> dict[str, float]:
+        """Return the gradient staleness in updates, which is 0 if synchronous."""
         if self.run is None:
             return {"mean": 0.0, "p50": 0.0, "p99": 0.0, "max": 0.0}
         return self.run.all_staleness._asdict()
 
-    def _remedy(self) -> dict[str, Any]:
-        """On OOM, the cheapest change that fits."""
+    def _oom_fix_json(self) -> dict[str, Any]:
+        """Return the cheapest change that avoids an OOM, if there is one."""
         if self.status != "out_of_memory":
             return {}
-        nearest = remedy(self.memory_plan)
-        if nearest is None:
+        fix = suggest_memory_fix(self.memory_plan)
+        if fix is None:
             return {"remedy": None}
-        return {"remedy": {"change": nearest[0], "memory_peak_bytes": nearest[1]}}
+        return {"remedy": {"change": fix[0], "memory_peak_bytes": fix[1]}}
 
     @override
     def __repr__(self) -> str:
-        """One line; the spans behind it are too many to print."""
+        """Return a one-line summary, without the timeline."""
         time = format_quantity(self.step_time_s, "s")
         return f"<Result {self.status}: {time} per step, engine {self.engine}>"

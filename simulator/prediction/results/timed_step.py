@@ -1,85 +1,99 @@
-"""The step time of a plan under a given engine, without the rest of a prediction."""
+"""Compute only the step time of a plan, without the rest of a prediction."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import NamedTuple
 
-from rehearsal.simulator.engines.graph import Graph, Times, raise_deadlock
+from rehearsal.simulator.engines.graph import OpGraph, OpTimes, raise_deadlock
 from rehearsal.simulator.engines.longest_path import longest_path
-from rehearsal.simulator.prediction.results.long_step import Ran, Rounds, long_step
-from rehearsal.simulator.prediction.results.reading import reading_wait
-from rehearsal.simulator.prediction.results.timeline import Timeline, timeline
-from rehearsal.simulator.prediction.step.job import Job, ScheduledPlan, in_order, job_graph, priced
-from rehearsal.simulator.prediction.step.nic_limit import nic_wait
-from rehearsal.simulator.prediction.step.steady import Run, few_rounds
+from rehearsal.simulator.prediction.results.data_loading import data_loader_wait
+from rehearsal.simulator.prediction.results.extrapolation import (
+    JobTimeline,
+    StepExtrapolation,
+    extrapolate_long_step,
+)
+from rehearsal.simulator.prediction.results.timeline import Timeline, build_timeline
+from rehearsal.simulator.prediction.step.job import (
+    Job,
+    ScheduledPlan,
+    add_schedule,
+    build_job_graph,
+    lower_and_time,
+)
+from rehearsal.simulator.prediction.step.nic_limit import nic_wait_time
+from rehearsal.simulator.prediction.step.steady_state import SimulatedStep, find_steady_state
 from rehearsal.topologies.units import Seconds
 
 
 class TimedStep(NamedTuple):
-    """A step that an engine has run, and the stalls that are added to its timeline.
+    """A simulated step, and the stalls that are added to its timeline.
 
     Fields:
-        step: the job and its timeline.
-        rounds: the shorter steps that it is extrapolated from, or the step itself.
-        nic_wait: for NICs that messages share [s].
-        input_wait: for the input pipeline [s].
+        step: The job and its timeline.
+        extrapolation: The short steps that it is extrapolated from, or the step itself.
+        nic_wait: Time that messages queue for shared NICs.
+        input_wait: Time spent waiting for the data loader.
     """
 
-    step: Ran
-    rounds: Rounds
+    step: JobTimeline
+    extrapolation: StepExtrapolation
     nic_wait: Seconds
     input_wait: Seconds
 
     @property
     def step_time(self) -> Seconds:
-        """Time of the whole step [s]."""
+        """The step time including stalls."""
         return self.step[1].step_time + self.nic_wait + self.input_wait
 
 
-def run_ops(job: Job, engine: Callable[[Graph], Times] = longest_path) -> Run:
-    """Run every op of a job.
+def run_ops(job: Job, engine: Callable[[OpGraph], OpTimes] = longest_path) -> SimulatedStep:
+    """Simulate every op of a job.
 
     Raises:
-        DeadlockError: its schedule cannot finish.
+        DeadlockError: The schedule cannot finish.
     """
-    graph = job_graph(job)
+    graph = build_job_graph(job)
     times = engine(graph)
     if min(times.end) < 0:
         raise_deadlock(job.workload, times.end)
-    return Run(job, graph, times)
+    return SimulatedStep(job, graph, times)
 
 
 def time_step(
-    stages: ScheduledPlan,
-    run: Callable[[Job], Run] = run_ops,
+    partitioned: ScheduledPlan,
+    run_job: Callable[[Job], SimulatedStep] = run_ops,
     *,
     seed: int = 0,
     is_folded: bool = True,
     may_extrapolate: bool = True,
 ) -> TimedStep:
-    """Time a step, from a few micro-batches if its pipeline reaches a steady state."""
+    """Time a step, extrapolating if its pipeline reaches a steady state."""
 
-    def spans(job: Job) -> Timeline:
-        return timeline(job, run(job).times)
+    def simulate_timeline(job: Job) -> Timeline:
+        return build_timeline(job, run_job(job).times)
 
     if is_folded and may_extrapolate:
-        steady = few_rounds(stages, run, seed=seed)
+        steady = find_steady_state(partitioned, run_job, seed=seed)
         if steady is not None:
-            return _with_stalls(*long_step(stages, steady, spans, seed))
-    job = priced(in_order(stages), is_folded=is_folded, seed=seed, may_merge=may_extrapolate)
-    return whole_step(job, spans(job))
+            return _add_stalls(*extrapolate_long_step(partitioned, steady, simulate_timeline, seed))
+    job = lower_and_time(
+        add_schedule(partitioned), is_folded=is_folded, seed=seed, may_merge=may_extrapolate
+    )
+    return time_full_step(job, simulate_timeline(job))
 
 
-def whole_step(job: Job, spans: Timeline) -> TimedStep:
-    """Time a step of which every op was run."""
-    step = (job, spans)
-    return _with_stalls(step, Rounds(step, step, 0))
+def time_full_step(job: Job, step_timeline: Timeline) -> TimedStep:
+    """Add the stalls to a step in which every op was simulated."""
+    step = (job, step_timeline)
+    return _add_stalls(step, StepExtrapolation(step, step, 0))
 
 
-def _with_stalls(step: Ran, rounds: Rounds) -> TimedStep:
-    job, spans = step
-    short, less = rounds.one_more[0], rounds.few[0]
-    queued = nic_wait(short, spans.step_time, less, max(rounds.rest - 1, 0))
-    wait = reading_wait(job.plan, spans.step_time + queued)
-    return TimedStep(step, rounds, queued, wait)
+def _add_stalls(step: JobTimeline, extrapolation: StepExtrapolation) -> TimedStep:
+    job, step_timeline = step
+    longer_job, shorter_job = extrapolation.longer[0], extrapolation.shorter[0]
+    nic_stall = nic_wait_time(
+        longer_job, step_timeline.step_time, shorter_job, max(extrapolation.num_extra_rounds - 1, 0)
+    )
+    input_wait = data_loader_wait(job.plan, step_timeline.step_time + nic_stall)
+    return TimedStep(step, extrapolation, nic_stall, input_wait)

@@ -1,30 +1,28 @@
-"""What happened when: the spans that every engine returns and every report reads."""
+"""The timeline of a step: the spans that engines produce and reports read."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from rehearsal.simulator.engines.graph import Times
-from rehearsal.simulator.engines.order import order_of
-from rehearsal.simulator.prediction.results.unread import Unread
+from rehearsal.simulator.engines.dependencies import get_workload_order
+from rehearsal.simulator.engines.graph import OpTimes
+from rehearsal.simulator.prediction.results.lazy_fields import LazyFields
 from rehearsal.simulator.prediction.step.job import Job
-from rehearsal.simulator.prediction.step.step_time import step_begins, step_time
-from rehearsal.simulator.primitives.workload import Op, Role, Stream
+from rehearsal.simulator.prediction.step.step_time import step_start_times, step_time
+from rehearsal.simulator.primitives.workload import Op, SimulatedRank, Stream
 from rehearsal.topologies.units import Seconds
 
 
 class Span(NamedTuple):
-    """One op on one rank.
+    """The execution of one op on one rank.
 
     Fields:
-        op: what ran.
-        rank: index into `Timeline.roles`.
-        start: its stream and all it depends on were ready [s].
-        end: it finished [s].
-        compute, communication: how much of it kernels and messages took; to the
-            latter counts how much longer kernels took for the messages beside them;
-            the rest is the device waiting for its host [s].
+        rank: Index of the simulated rank.
+        start: When its stream and all its dependencies were ready.
+        compute: Time spent in kernels.
+        communication: Time spent in messages, plus the slowdown of kernels that overlap them. The
+            rest of the span is waiting for the host.
     """
 
     op: Op
@@ -36,22 +34,21 @@ class Span(NamedTuple):
 
     @property
     def stream(self) -> Stream:
-        """The stream that it occupied."""
+        """The stream on which the op ran."""
         return self.op.stream
 
 
-class Busy(NamedTuple):
-    """When kernels and messages of one rank were under way.
+class RankActivity(NamedTuple):
+    """When one rank was computing and when it was communicating.
 
     Fields:
-        computing: start, end, `compute` and `communication` of the spans on the stream
-            of kernels, in program order.
-        sent: start and end of all others that sent anything; a group of one sends
-            nothing, however late its host.
+        compute_spans: `(start, end, compute, communication)` of each span on the compute stream, in
+            program order.
+        comm_spans: `(start, end)` of each span on other streams that sent any data.
     """
 
-    computing: list[tuple[Seconds, Seconds, Seconds, Seconds]]
-    sent: list[tuple[Seconds, Seconds]]
+    compute_spans: list[tuple[Seconds, Seconds, Seconds, Seconds]]
+    comm_spans: list[tuple[Seconds, Seconds]]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -59,92 +56,99 @@ class Timeline:
     """The spans of one step, in program order per rank and stream.
 
     Fields:
-        roles: the ranks simulated, and how many real ones each stands for.
-        spans: one per op and rank.
-        step_time: end of the last span, or, where steps follow one another without
-            a gap, the longest time of a rank from its first span to its last [s].
-        begins: when the step begins on each rank [s].
+        roles: The simulated ranks, and how many real ranks each stands for.
+        spans: One per op and rank.
+        step_time: End of the last span. If consecutive steps overlap, the longest time of any rank
+            from its first span to its last.
+        begins: Start time of the step on each rank.
     """
 
-    roles: tuple[Role, ...]
+    roles: tuple[SimulatedRank, ...]
     spans: tuple[Span, ...]
     step_time: Seconds
     begins: tuple[Seconds, ...]
 
     @property
-    def busy(self) -> list[Busy]:
-        """What each rank was busy with."""
-        return _busy_in(self)
+    def busy(self) -> list[RankActivity]:
+        """The compute and communication activity of each rank."""
+        return _activity_from_spans(self)
 
 
-def _busy_in(timeline: Timeline) -> list[Busy]:
-    """What each rank was busy with, by its spans."""
-    ranks = [Busy([], []) for _ in timeline.roles]
+def _activity_from_spans(timeline: Timeline) -> list[RankActivity]:
+    activities = [RankActivity([], []) for _ in timeline.roles]
     for op, rank, start, end, compute, communication in timeline.spans:
         if op.stream == "compute":
-            ranks[rank].computing.append((start, end, compute, communication))
+            activities[rank].compute_spans.append((start, end, compute, communication))
         elif communication > 0:
-            ranks[rank].sent.append((start, end))
-    return ranks
+            activities[rank].comm_spans.append((start, end))
+    return activities
 
 
-class LaterTimeline(Unread, Timeline):
-    """Spans that are written out when somebody first looks at them."""
+class LazyTimeline(LazyFields, Timeline):
+    """A timeline whose spans are built on first access."""
 
     __slots__ = ("_unread", "busy")
 
 
-def timeline(job: Job, times: Times) -> Timeline:
-    """Spans of a job whose ops ran at `times`."""
-    known = {
-        "roles": job.workload.roles,
+def build_timeline(job: Job, times: OpTimes) -> Timeline:
+    """Build the timeline of a job whose ops ran at `times`."""
+    eager_fields = {
+        "roles": job.workload.sim_ranks,
         "step_time": step_time(job, times),
-        "begins": step_begins(job, times),
+        "begins": step_start_times(job, times),
     }
-    is_changed = bool(times.under_way or times.slowed or times.crowded)
-    return LaterTimeline.made(
-        known,
+    has_contention = bool(times.network_time or times.overlap_delay or times.contention_delay)
+    return LazyTimeline.made(
+        eager_fields,
         {
-            "spans": lambda _: _spans(job, times),
-            "busy": lambda spans: _busy_in(spans) if is_changed else _busy(job, times),
+            "spans": lambda _: _build_spans(job, times),
+            "busy": lambda lazy_timeline: (
+                _activity_from_spans(lazy_timeline)
+                if has_contention
+                else _activity_from_times(job, times)
+            ),
         },
     )
 
 
-def _busy(job: Job, times: Times) -> list[Busy]:
-    """What each rank was busy with, where ops took what they cost."""
-    order = order_of(job.workload)
-    ready, end, places = times.ready, times.end, order.places
+def _activity_from_times(job: Job, times: OpTimes) -> list[RankActivity]:
+    """Return each rank's activity without building spans, if no op was slowed."""
+    order = get_workload_order(job.workload)
+    ready, end, sequence_index = times.ready, times.end, order.sequence_indices
     is_compute = order.dependencies.is_compute
-    prices = [job.prices[body] for body in order.bodies]
-    kernels = [float(each.compute) for each in prices]
-    messages = [float(each.communication) for each in prices]
+    timings = [job.timings[sequence] for sequence in order.sequences]
+    compute_times = [float(timing.compute_time) for timing in timings]
+    comm_times = [float(timing.comm_time) for timing in timings]
     return [
-        Busy(
+        RankActivity(
             [
-                (ready[i], end[i], kernels[places[i]], messages[places[i]])
+                (ready[i], end[i], compute_times[sequence_index[i]], comm_times[sequence_index[i]])
                 for i in program
                 if is_compute[i]
             ],
-            [(ready[i], end[i]) for i in program if not is_compute[i] and messages[places[i]] > 0],
+            [
+                (ready[i], end[i])
+                for i in program
+                if not is_compute[i] and comm_times[sequence_index[i]] > 0
+            ],
         )
-        for program in order.dependencies.programs
+        for program in order.dependencies.ops_by_rank
     ]
 
 
-def _spans(job: Job, times: Times) -> tuple[Span, ...]:
-    """What ran when, in the order of the job's ops."""
-    parts = {
-        body: (float(price.compute), float(price.communication))
-        for body, price in job.prices.items()
+def _build_spans(job: Job, times: OpTimes) -> tuple[Span, ...]:
+    """Build the spans in the order of the job's ops."""
+    times_by_sequence = {
+        sequence: (float(timing.compute_time), float(timing.comm_time))
+        for sequence, timing in job.timings.items()
     }
-    under_way, slowed = times.under_way, times.slowed
-    ends = zip(job.workload.ops, times.ready, times.end, strict=True)
+    contended_times, slowdowns = times.network_time, times.overlap_delay
+    op_times = zip(job.workload.ops, times.ready, times.end, strict=True)
     return tuple(
-        Span(op, rank, ready, end, computed, lost + slowed.get(index, 0.0))
-        for index, (op, ready, end) in enumerate(ends)
-        for compute, communication in (parts[op.body],)
-        for lost in (under_way.get(index, communication),)
-        for computed in (compute + times.crowded.get(index, 0.0),)
+        Span(op, rank, ready, end, compute_time, comm_time + slowdowns.get(index, 0.0))
+        for index, (op, ready, end) in enumerate(op_times)
+        for compute, communication in (times_by_sequence[op.sequence],)
+        for comm_time in (contended_times.get(index, communication),)
+        for compute_time in (compute + times.contention_delay.get(index, 0.0),)
         for rank in op.ranks
     )

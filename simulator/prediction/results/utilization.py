@@ -1,7 +1,7 @@
-"""How much of the devices' peak does a step use: FLOP needed, and FLOP executed.
+"""Model and hardware FLOPs utilization (MFU and HFU).
 
-Both over the peak of the plan's number format, on all devices. Where products run in
-formats with several peaks (fp8), neither says how well any of them was used.
+Both are relative to the peak of all devices in the plan's precision. If GEMMs run in formats with
+different peaks (fp8), neither shows how well any one format is used.
 """
 
 from __future__ import annotations
@@ -11,24 +11,27 @@ from functools import lru_cache
 from itertools import groupby
 
 from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.softmax import MaskedSoftmax
-from rehearsal.models.work import Share
 from rehearsal.simulator.lowering.layers.checkpoint_policy import (
-    repeated_modules,
-    repeated_operators,
+    iter_recomputed_operators,
+    select_recomputed_operators,
 )
-from rehearsal.simulator.lowering.layers.early_stop import read_again, stops
-from rehearsal.simulator.planning.layer_settings import layer_settings
-from rehearsal.simulator.planning.narrow_formats import peak_rate
+from rehearsal.simulator.lowering.layers.early_stop import (
+    operators_until_early_stop,
+    uses_early_stop,
+)
+from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
+from rehearsal.simulator.planning.low_precision import peak_flops
 from rehearsal.simulator.planning.sample_lengths import useful_fill
-from rehearsal.simulator.planning.tables.value_types import BY_OPERATORS
+from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES
 from rehearsal.simulator.prediction.step.job import ScheduledPlan
 from rehearsal.topologies.units import Flop, Ratio, Seconds
 
 
 def model_flop_utilization(job: ScheduledPlan, step_time: Seconds) -> Ratio:
-    """MFU: model FLOP (no recomputation) per second over all devices' peak.
+    """Return the MFU: model FLOP/s, without recomputation, over the total peak.
 
     MFU = B (forward + backward FLOP of a sample) / (T · N · peak)
 
@@ -38,11 +41,11 @@ def model_flop_utilization(job: ScheduledPlan, step_time: Seconds) -> Ratio:
 
 
 def hardware_flop_utilization(job: ScheduledPlan, step_time: Seconds) -> Ratio:
-    """HFU: executed FLOP per second over all devices' peak.
+    """Return the HFU: executed FLOP/s over the total peak.
 
-    HFU = (model FLOP + recomputed forward FLOP) / (T · N · peak)
+    HFU: executed FLOP per second over all devices' peak.
 
-    Convolutions count as products, whatever algorithm computes them.
+    Convolutions count as GEMMs, whichever algorithm computes them.
 
     Source: Korthikanti et al., arXiv:2205.05198 (from memory).
     """
@@ -50,83 +53,91 @@ def hardware_flop_utilization(job: ScheduledPlan, step_time: Seconds) -> Ratio:
 
 
 def peak_flop_rate(job: ScheduledPlan) -> float:
-    """Peak of all devices in the plan's number format [FLOP/s]."""
+    """Return the total peak FLOP/s of all devices in the plan's precision."""
     plan = job.plan
-    return plan.world_size * peak_rate(job.cluster.device, plan.training.precision)
+    return plan.world_size * peak_flops(job.cluster.device, plan.training.precision)
 
 
 def model_flop(job: ScheduledPlan) -> Flop:
-    """FLOP that a step needs; padding needs none."""
+    """Return the model FLOP of one step, excluding padding."""
     if job.plan.batch.mean_length is None:
         return job.plan.batch.global_ * _sample_flop(job.model)
-    tokens, attended = useful_fill(job.plan)
-    share = Share(samples=tokens, attended=attended)
+    token_fraction, attention_fraction = useful_fill(job.plan)
+    shard = ShardSpec(samples=token_fraction, attended_fraction=attention_fraction)
     return job.plan.batch.global_ * sum(
-        count * work.flop
+        count * kernel.flop
         for layer, count in Counter(job.model.layers).items()
         for op in layer.operators
-        for run in (op.forward, op.backward_input, op.backward_weight)
-        for work in run(share)
+        for get_kernels in (op.forward, op.backward_input, op.backward_weight)
+        for kernel in get_kernels(shard)
     )
 
 
 @lru_cache(maxsize=64)
 def _sample_flop(model: Model) -> Flop:
-    """FLOP of both passes of a sample."""
+    """Return the forward and backward FLOP of one sample."""
     return model.forward_flop() + model.backward_flop()
 
 
 @lru_cache(maxsize=64)
-def unmasked_share(model: Model) -> Ratio:
-    """Share of the model FLOPs that remains if causal attention counts half."""
+def causal_flop_fraction(model: Model) -> Ratio:
+    """Return the fraction of model FLOP left if causal attention counts half."""
     counts = Counter(model.layers)
-    masked = sum(count * _masked_flop(layer) for layer, count in counts.items())
-    return 1 - masked / _sample_flop(model) if masked else 1.0
+    masked_flop = sum(count * _masked_flop(layer) for layer, count in counts.items())
+    return 1 - masked_flop / _sample_flop(model) if masked_flop else 1.0
 
 
 def _masked_flop(layer: Layer) -> Flop:
-    """FLOPs of one sample above the diagonal of a layer's causal attention."""
-    share, flop = Share(samples=1), 0.0
+    """Return the FLOP per sample above the diagonal of a layer's causal attention."""
+    shard, flop = ShardSpec(samples=1), 0.0
     # A decoder layer can hold causal self-attention and unmasked cross-attention.
     for is_core, group in groupby(layer.operators, lambda op: op.is_core_attention):
         ops = list(group)
         if is_core and any(
             isinstance(op, FlashAttention | MaskedSoftmax) and op.is_causal for op in ops
         ):
-            works = (w for op in ops for w in (*op.forward(share), *op.backward_input(share)))
-            flop += sum(work.flop for work in works) / 2
+            kernels = (
+                kernel for op in ops for kernel in (*op.forward(shard), *op.backward_input(shard))
+            )
+            flop += sum(kernel.flop for kernel in kernels) / 2
     return flop
 
 
 def hardware_flop(job: ScheduledPlan) -> Flop:
-    """FLOP of a step, recomputed forward passes included.
+    """Return the FLOP of one step, including recomputed forward passes.
 
     For GPT with full recomputation this is 96 B s l h² (1 + s / 6h + V / 16lh).
 
     Source: Narayanan et al., arXiv:2104.04473, appendix.
     """
-    mesh = job.plan.parallelism
-    is_stopped = stops(job.plan)
+    parallelism = job.plan.parallelism
+    stops_early = uses_early_stop(job.plan)
     counts = Counter(job.model.layers)  # equal layers are one object
-    dropped = {layer: layer_settings(mesh, layer).recompute for layer in counts}
-    repeated = sum(
-        count * _repeated_flop(layer, dropped[layer], is_stopped=is_stopped)
+    recompute_by_layer = {
+        layer: resolve_layer_settings(parallelism, layer).recompute for layer in counts
+    }
+    recomputed_flop = sum(
+        count * _recomputed_flop(layer, recompute_by_layer[layer], stops_early=stops_early)
         for layer, count in counts.items()
     )
     if job.plan.batch.mean_length is not None:
-        repeated *= model_flop(job) / (job.plan.batch.global_ * _sample_flop(job.model))
-    return model_flop(job) + job.plan.batch.global_ * repeated
+        recomputed_flop *= model_flop(job) / (job.plan.batch.global_ * _sample_flop(job.model))
+    return model_flop(job) + job.plan.batch.global_ * recomputed_flop
 
 
-def _repeated_flop(layer: Layer, recompute: str, *, is_stopped: bool) -> Flop:
-    """FLOP that a layer's backward pass repeats, a sample."""
+def _recomputed_flop(layer: Layer, recompute: str, *, stops_early: bool) -> Flop:
+    """Return the FLOP per sample that a layer recomputes in its backward pass."""
     if layer.role != "block" or recompute == "none":
         return 0.0
-    share = Share(samples=1)
-    if recompute in BY_OPERATORS:
-        repeated = [op for op, _ in repeated_operators(layer, share, recompute)]
+    shard = ShardSpec(samples=1)
+    if recompute in PER_OP_RECOMPUTE_MODES:
+        recomputed_ops = [op for op, _ in iter_recomputed_operators(layer, shard, recompute)]
     elif recompute == "selective":
-        repeated = [op for op, _ in repeated_modules(layer, share, stops=is_stopped)]
+        recomputed_ops = [
+            op for op, _ in select_recomputed_operators(layer, shard, early_stop=stops_early)
+        ]
     else:
-        repeated = [*(read_again(layer.operators) if is_stopped else layer.operators)]
-    return sum(work.flop for op in repeated for work in op.forward(share))
+        recomputed_ops = [
+            *(operators_until_early_stop(layer.operators) if stops_early else layer.operators)
+        ]
+    return sum(kernel.flop for op in recomputed_ops for kernel in op.forward(shard))

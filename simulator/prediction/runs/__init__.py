@@ -1,6 +1,6 @@
-"""Runs: workers that repeat their steps and do not wait for all others.
+"""Multi-step simulation of asynchronous, local-update and heterogeneous training.
 
-`simulate_run` is what `simulate` does with a plan whose scheme is relaxed. A worker is
-a group of devices that agree in every step; a step of it is an ordinary prediction of
-a smaller plan. Its time, and what the scheme sends, then make a run on one clock.
+A worker is a group of devices that synchronize in every step. One step of a worker is an ordinary
+prediction of a smaller plan. `simulate_run` then runs the workers as SimPy processes, with that
+step time and the messages of the synchronization scheme.
 """

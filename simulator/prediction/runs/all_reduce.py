@@ -1,10 +1,10 @@
-"""All-reduces among the workers of a run, priced as every other one.
+"""All-reduces between the workers of a run, timed by the ordinary cost model.
 
-All devices of a worker take part: those that hold the same parameters have a part of
-them each, as within one FSDP group; so every adapter of a node is in use.
+All devices of a worker take part. Devices that hold the same parameters each reduce one shard, as
+in an FSDP group, so every NIC of a node is used.
 
-Where groups of workers, such as sites, have a connection of their own, they sum within
-themselves on the plan's cluster, and one exchange a group then crosses it.
+If groups of workers, such as sites, have their own connection, each group first reduces internally
+on the plan's cluster. One message per group then crosses that connection.
 """
 
 from __future__ import annotations
@@ -14,133 +14,150 @@ from functools import cached_property, reduce
 from operator import add
 from typing import TYPE_CHECKING
 
-from rehearsal.simulator.lowering.message_ops import Sent
-from rehearsal.simulator.prediction.runs.setting import Setting
-from rehearsal.simulator.pricing.pricer import Pricer
-from rehearsal.simulator.primitives.mesh import Degrees
-from rehearsal.simulator.primitives.workload import Message, Role
+from rehearsal.simulator.lowering.message_ops import SentMessage
+from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.pricing.cost_model import CostModel
+from rehearsal.simulator.primitives.mesh import ParallelDims
+from rehearsal.simulator.primitives.workload import Message, SimulatedRank
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.units import Bytes, Count, Seconds
 
 if TYPE_CHECKING:
     from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
     from rehearsal.simulator.engines.network import Traffic
-    from rehearsal.topologies.graphs.arrays import Floats
+    from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 
 @dataclass(frozen=True, eq=False)
-class Sums:
-    """What it costs workers to sum something, when nothing else is sent.
+class WorkerAllReduce:
+    """The cost of an all-reduce between workers on an otherwise idle network.
 
     Fields:
-        setting: what the run is of.
-        in_groups: whether each of the plan's groups sums by itself, else all together.
+        within_groups: Whether each of the plan's groups reduces separately.
     """
 
-    setting: Setting
-    in_groups: bool = False
+    context: RunContext
+    within_groups: bool = False
 
     @property
-    def members(self) -> int:
-        """Workers that sum together; without groups, each has one of its own [1]."""
-        count = self.setting.workers.count
-        return count // (self.setting.keys.groups or count) if self.in_groups else count
+    def group_size(self) -> int:
+        """The number of workers per all-reduce. A group defaults to one worker."""
+        num_workers = self.context.workers.num_workers
+        return (
+            num_workers // (self.context.sync.groups or num_workers)
+            if self.within_groups
+            else num_workers
+        )
 
     def time(self, size: Bytes) -> Seconds:
-        """Time of a sum, that of the slowest group.
+        """Return the time of the slowest group's all-reduce.
 
-        Args:
-            size: of all parameters, in the format in which they are sent [B].
+        `size` is that of all parameters, in the format in which they are sent.
         """
-        setting = self.setting
-        if self.members == 1:
+        context = self.context
+        if self.group_size == 1:
             return 0.0
-        if self.in_groups or setting.keys.bandwidth is None:
-            return self._among_devices(size)
+        if self.within_groups or context.sync.bandwidth is None:
+            return self._time_across_devices(size)
         message = Message("parameters", "all-reduce", "data", size)
-        degrees = Degrees(tensor=1, data=setting.outer.num_nodes, pipeline=1)
-        return self._inside.time(size) + _on_switch(setting, setting.outer, message, degrees)
+        dims = ParallelDims(tensor=1, data=context.inter_worker_cluster.num_nodes, pipeline=1)
+        return self._intra_group.time(size) + _time_on_switch(
+            context, context.inter_worker_cluster, message, dims
+        )
 
-    def sent(self, size: Bytes) -> Bytes:
-        """Bytes that each worker sends, and receives, for a sum [B]."""
-        if self.in_groups or self.setting.keys.bandwidth is None:
-            return all_reduce_bytes(size, self.members)
-        inside, ends = self._inside, self.setting.outer.num_nodes
-        return inside.sent(size) + all_reduce_bytes(size, ends) / inside.members
+    def bytes_sent(self, size: Bytes) -> Bytes:
+        """Return the bytes that each worker sends, and receives, in one all-reduce."""
+        if self.within_groups or self.context.sync.bandwidth is None:
+            return all_reduce_bytes(size, self.group_size)
+        intra_group, num_groups = self._intra_group, self.context.inter_worker_cluster.num_nodes
+        return (
+            intra_group.bytes_sent(size)
+            + all_reduce_bytes(size, num_groups) / intra_group.group_size
+        )
 
-    def on_links(self, size: Bytes) -> Floats:
-        """Bytes on each link between the plan's nodes, for the sums of all groups."""
-        links = self.setting.links
+    def link_bytes(self, size: Bytes) -> FloatArray:
+        """Return the bytes on each inter-node link for one all-reduce of all groups."""
+        links = self.context.node_links
         assert links is not None, "only a graph has links"
-        carried = reduce(add, (each.bytes_on_links() for each in self._traffic(size)))
-        return carried[: links.wiring.network.num_links]
+        bytes_per_link = reduce(
+            add, (traffic.bytes_on_links() for traffic in self._group_traffic(size))
+        )
+        return bytes_per_link[: links.routed_network.network.num_links]
 
     @property
-    def _inside(self) -> Sums:
-        """Sums of those that share a connection to the others."""
-        return Sums(self.setting, in_groups=True)
+    def _intra_group(self) -> WorkerAllReduce:
+        """The all-reduce among workers that share a connection to the other groups."""
+        return WorkerAllReduce(self.context, within_groups=True)
 
-    def _among_devices(self, size: Bytes) -> Seconds:
-        """Time of a sum in which all devices take part."""
-        setting = self.setting
-        if setting.plan.cluster.has_graph:
-            return max(each.isolated_time() for each in self._traffic(size))
-        cluster = setting.cluster if self.in_groups else setting.outer
-        return _on_switch(setting, cluster, self._message(size), self._degrees)
+    def _time_across_devices(self, size: Bytes) -> Seconds:
+        """Return the time of an all-reduce in which all devices take part."""
+        context = self.context
+        if context.plan.cluster.has_graph:
+            return max(traffic.isolated_time() for traffic in self._group_traffic(size))
+        cluster = context.cluster if self.within_groups else context.inter_worker_cluster
+        return _time_on_switch(context, cluster, self._shard_message(size), self._dims)
 
     @property
-    def _degrees(self) -> Degrees:
-        """The mesh, with a group in each place of the pipeline."""
-        workers, members = self.setting.workers, self.members
-        groups = workers.count // members
-        return Degrees(tensor=workers.devices, data=members, pipeline=groups)
+    def _dims(self) -> ParallelDims:
+        """The mesh of the all-reduce, with the groups along the pipeline axis."""
+        workers, group_size = self.context.workers, self.group_size
+        num_groups = workers.num_workers // group_size
+        return ParallelDims(tensor=workers.devices_per_worker, data=group_size, pipeline=num_groups)
 
-    def _message(self, size: Bytes) -> Message:
-        part = size * self.setting.share / self.setting.replicas
-        return Message("parameters", "all-reduce", "data", part)
+    def _shard_message(self, size: Bytes) -> Message:
+        shard_bytes = size * self.context.shard_fraction / self.context.replicas_per_worker
+        return Message("parameters", "all-reduce", "data", shard_bytes)
 
-    def _traffic(self, size: Bytes) -> list[Traffic]:
-        """What the sum of each group does to the links that devices share."""
-        message, workers = self._message(size), self.setting.workers
-        devices, groups = workers.devices * self.members, workers.count // self.members
-        roles = (Role(0, group, 0, devices) for group in range(groups))
-        return [self._builder.traffic(Sent(message, (role,))) for role in roles]
+    def _group_traffic(self, size: Bytes) -> list[Traffic]:
+        """Return the link traffic of each group's all-reduce."""
+        message, workers = self._shard_message(size), self.context.workers
+        devices_per_group, num_groups = (
+            workers.devices_per_worker * self.group_size,
+            workers.num_workers // self.group_size,
+        )
+        sim_ranks = (SimulatedRank(0, group, 0, devices_per_group) for group in range(num_groups))
+        return [
+            self._traffic_builder.build_traffic(SentMessage(message, (sim_rank,)))
+            for sim_rank in sim_ranks
+        ]
 
     @cached_property
-    def _builder(self) -> TrafficBuilder:
-        from rehearsal.simulator.engines.mapping.routing import make_builder, plan_place  # noqa: PLC0415 - NumPy
+    def _traffic_builder(self) -> TrafficBuilder:
+        from rehearsal.simulator.engines.mapping.routing import (  # noqa: PLC0415 - NumPy
+            build_network_placement,
+            make_traffic_builder,
+        )
 
-        setting = self.setting
-        plan, cluster = setting.plan, setting.cluster
-        place = plan_place(plan.cluster, cluster, setting.profile, setting.seed)
-        pricer = _pricer(setting, cluster, self._degrees)
-        return make_builder(plan, pricer, place)
+        context = self.context
+        plan, cluster = context.plan, context.cluster
+        placement = build_network_placement(plan.cluster, cluster, context.profile, context.seed)
+        cost_model = _inter_worker_cost_model(context, cluster, self._dims)
+        return make_traffic_builder(plan, cost_model, placement)
 
 
-def all_reduce_bytes(size: Bytes, workers: Count) -> Bytes:
-    """Bytes that each of some workers sends, and receives, to sum something.
+def all_reduce_bytes(size: Bytes, num_workers: Count) -> Bytes:
+    """Return the bytes that each worker sends, and receives, in an all-reduce.
 
-    2 (p - 1) / p · S
+    For p workers and S bytes, this is 2 (p - 1) / p · S.
 
-    Args:
-        size: S, of what they sum [B].
-        workers: p [1].
-
-    Source: Thakur, Rabenseifner and Gropp, Optimization of Collective Communication
-        Operations in MPICH, 2005 (from memory): nothing sends less.
+    Source: Thakur, Rabenseifner and Gropp, Optimization of Collective Communication Operations in
+    MPICH, 2005 (from memory). It is a lower bound.
 
     >>> all_reduce_bytes(8.0, 4)
     12.0
     """
-    return 2 * (workers - 1) / workers * size
+    return 2 * (num_workers - 1) / num_workers * size
 
 
-def _on_switch(setting: Setting, cluster: Cluster, message: Message, degrees: Degrees) -> Seconds:
-    """Time of a message of all workers when nothing is shared."""
-    return _pricer(setting, cluster, degrees).message_time(message)
+def _time_on_switch(
+    context: RunContext, cluster: Cluster, message: Message, dims: ParallelDims
+) -> Seconds:
+    """Return the time of a collective of all workers on a non-blocking switch."""
+    return _inter_worker_cost_model(context, cluster, dims).message_time(message)
 
 
-def _pricer(setting: Setting, cluster: Cluster, degrees: Degrees) -> Pricer:
-    """Pricer of what workers send each other."""
-    own = setting.step.job.pricer
-    return replace(own, cluster=cluster, degrees=degrees, servers=None)
+def _inter_worker_cost_model(
+    context: RunContext, cluster: Cluster, dims: ParallelDims
+) -> CostModel:
+    worker_cost_model = context.median_step.job.cost_model
+    return replace(worker_cost_model, cluster=cluster, dims=dims, servers=None)

@@ -1,4 +1,4 @@
-"""A barrier: workers that wait for the last of them."""
+"""A reusable SimPy barrier."""
 
 from __future__ import annotations
 
@@ -6,26 +6,21 @@ import simpy
 
 
 class Barrier:
-    """Lets workers go on together, again and again.
+    """A reusable barrier for `num_workers` processes."""
 
-    Args:
-        clock: of the run.
-        count: workers that have to arrive [1].
-    """
-
-    def __init__(self, clock: simpy.Environment, count: int) -> None:
-        """Begin with nobody there."""
-        self._clock = clock
-        self._count = count
-        self._arrived = 0
-        self._open = clock.event()
+    def __init__(self, env: simpy.Environment, num_workers: int) -> None:
+        """Create a barrier at which no worker has arrived."""
+        self._env = env
+        self._num_workers = num_workers
+        self._num_arrived = 0
+        self._released = env.event()
 
     def arrive(self) -> simpy.Event:
-        """Event that everybody has arrived."""
-        event = self._open
-        self._arrived += 1
-        if self._arrived == self._count:
-            self._arrived = 0
-            self._open = self._clock.event()
+        """Register an arrival and return the event that fires once all have arrived."""
+        event = self._released
+        self._num_arrived += 1
+        if self._num_arrived == self._num_workers:
+            self._num_arrived = 0
+            self._released = self._env.event()
             event.succeed()
         return event

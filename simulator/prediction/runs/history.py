@@ -1,7 +1,7 @@
-"""What happens to parameters in a run, in order of time, for those who ask.
+"""An optional log of the parameter reads and updates in a run, in time order.
 
-Parameters never change times, so a run can first take place, and its history then be
-replayed with real gradients (`simulator/analyses/learning`).
+Parameter values never affect timing, so a run can be simulated first and its history replayed later
+with real gradients (`simulator/analyses/learning`).
 """
 
 from __future__ import annotations
@@ -12,10 +12,12 @@ from typing import Literal, NamedTuple
 
 from rehearsal.topologies.units import Seconds
 
-_COMPARED = 4  # equal cycles that establish a steady state
-_SIMULATED = 2  # cycles at the end, which are never copied
+_STEADY_STATE_CYCLES = 4  # equal cycles that establish a steady state
+_FINAL_SIMULATED_CYCLES = 2  # never copied
 
-What = Literal["pull", "show", "push", "add", "drop", "join", "take", "merge", "mix", "swap"]
+ParameterEventKind = Literal[
+    "pull", "show", "push", "add", "drop", "join", "take", "merge", "mix", "swap"
+]
 """What may happen:
 
 pull: a worker asks for parameters, and gets them as they are at this moment
@@ -31,95 +33,95 @@ swap: two workers take their mean
 """
 
 
-class Happening(NamedTuple):
-    """One thing that changes somebody's parameters.
+class ParameterEvent(NamedTuple):
+    """One read or update of parameters.
 
     Fields:
-        time: of the clock [s].
-        what: happens.
-        worker: to whom, or by whom.
-        steps: that this worker has done by then [1].
-        other: number of what else takes part: a worker, or a piece of the parameters.
+        worker: The worker that acts or is affected.
+        steps: Steps that this worker has completed by then.
+        target: Index of the peer worker or the parameter chunk involved, if any.
     """
 
     time: Seconds
-    what: What
+    kind: ParameterEventKind
     worker: int
     steps: int
-    other: int = 0
+    target: int = 0
 
 
-class History:
-    """Happenings of a run, which ends once its workers have done enough steps.
+class RunHistory:
+    """The parameter events of a run that lasts for a given number of steps.
 
     Fields:
-        happenings: in order.
-        totals: steps of all workers by each happening [1].
-        steps: of all workers, after which the run may end [1].
+        cumulative_steps: Steps completed by all workers at each event.
+        target_steps: Total steps of all workers after which the run may end.
     """
 
-    def __init__(self, workers: int, steps: int) -> None:
-        """Begin with nothing.
+    def __init__(self, num_workers: int, target_steps: int) -> None:
+        """Create an empty history."""
+        self.events: list[ParameterEvent] = []
+        self.cumulative_steps: list[int] = []
+        self.target_steps = target_steps
+        self._steps_by_worker = [0] * num_workers
+        self._total_steps = 0
+        self._last_checked_steps = 0  # at the last search for a steady state
+        self._extrapolated: tuple[Seconds, int] | None = None  # time, and steps per worker
 
-        Args:
-            workers: of the run [1].
-            steps: of all workers, after which it may end [1].
-        """
-        self.happenings: list[Happening] = []
-        self.totals: list[int] = []
-        self.steps = steps
-        self._done = [0] * workers
-        self._total = 0
-        self._checked = 0  # the total at the last search for a steady state
-        self._skipped: tuple[Seconds, int] | None = None  # time, and steps per worker
-
-    def add(self, happening: Happening) -> None:
-        """Note what happens."""
-        if self._skipped:
-            happening = _later(happening, *self._skipped)
-        self.happenings.append(happening)
-        before = self._done[happening.worker]
-        if happening.steps > before:
-            self._done[happening.worker] = happening.steps
-            self._total += happening.steps - before
-        self.totals.append(self._total)
+    def add(self, event: ParameterEvent) -> None:
+        """Append an event."""
+        if self._extrapolated:
+            event = _shift_event(event, *self._extrapolated)
+        self.events.append(event)
+        previous_steps = self._steps_by_worker[event.worker]
+        if event.steps > previous_steps:
+            self._steps_by_worker[event.worker] = event.steps
+            self._total_steps += event.steps - previous_steps
+        self.cumulative_steps.append(self._total_steps)
 
     @property
-    def is_full(self) -> bool:
-        """Whether workers have done enough steps."""
-        return self._total >= self.steps
+    def is_complete(self) -> bool:
+        """Whether the workers have completed `target_steps`."""
+        return self._total_steps >= self.target_steps
 
-    def extrapolate(self, cycle: int) -> None:
-        """Copy the steady state, if the run has reached it, until almost full.
+    def extrapolate(self, cycle_steps: int) -> None:
+        """Repeat the steady state, once reached, until the history is almost complete.
 
-        What the run adds afterwards is shifted behind the copies.
+        Events that are added afterwards are shifted past the copies.
 
         Args:
-            cycle: steps after which a worker's code and step times repeat [1].
+            cycle_steps: Steps after which a worker's actions and step times repeat.
         """
-        steps, total = cycle * len(self._done), self._total
-        if total < max(2 * self._checked, (_COMPARED + 2) * steps) or self._skipped:
-            return
-        self._checked = total
-        count = bisect_left(self.totals, total) - bisect_left(self.totals, total - steps)
-        last = self.happenings[-_COMPARED * count :]
-        if len(last) <= count or count == 0:
-            return
-        time = last[count].time - last[0].time
-        if not all(
-            isclose(after.time - before.time, time)
-            and after == _later(before, 0.0, cycle)._replace(time=after.time)
-            for before, after in zip(last, last[count:], strict=False)
+        steps_per_cycle, total_steps = cycle_steps * len(self._steps_by_worker), self._total_steps
+        # Check only when the step count has doubled, to keep the total cost linear.
+        if (
+            total_steps
+            < max(2 * self._last_checked_steps, (_STEADY_STATE_CYCLES + 2) * steps_per_cycle)
+            or self._extrapolated
         ):
             return
-        copies = max((self.steps - total) // steps - _SIMULATED, 0)
-        for copy in range(1, copies + 1):
-            for happening in last[-count:]:
-                self.add(_later(happening, copy * time, copy * cycle))
-        self._skipped = copies * time, copies * cycle
+        self._last_checked_steps = total_steps
+        events_per_cycle = bisect_left(self.cumulative_steps, total_steps) - bisect_left(
+            self.cumulative_steps, total_steps - steps_per_cycle
+        )
+        recent_events = self.events[-_STEADY_STATE_CYCLES * events_per_cycle :]
+        if len(recent_events) <= events_per_cycle or events_per_cycle == 0:
+            return
+        cycle_time = recent_events[events_per_cycle].time - recent_events[0].time
+        if not all(
+            isclose(later.time - earlier.time, cycle_time)
+            and later == _shift_event(earlier, 0.0, cycle_steps)._replace(time=later.time)
+            for earlier, later in zip(recent_events, recent_events[events_per_cycle:], strict=False)
+        ):
+            return
+        num_copies = max(
+            (self.target_steps - total_steps) // steps_per_cycle - _FINAL_SIMULATED_CYCLES, 0
+        )
+        for copy in range(1, num_copies + 1):
+            for event in recent_events[-events_per_cycle:]:
+                self.add(_shift_event(event, copy * cycle_time, copy * cycle_steps))
+        self._extrapolated = num_copies * cycle_time, num_copies * cycle_steps
 
 
-def _later(happening: Happening, delay: Seconds, more: int) -> Happening:
-    """The same happening after some more time and steps."""
-    time, what, worker, steps, other = happening
-    return Happening(time + delay, what, worker, steps + more, other)
+def _shift_event(event: ParameterEvent, delay: Seconds, extra_steps: int) -> ParameterEvent:
+    time, kind, worker, steps, target = event
+    return ParameterEvent(time + delay, kind, worker, steps + extra_steps, target)

@@ -1,4 +1,4 @@
-"""Exchanges between neighbours on links of the plan's graph, or ports of a switch."""
+"""Exchanges between neighbouring workers over a topology graph or a switch."""
 
 from __future__ import annotations
 
@@ -8,44 +8,37 @@ import numpy as np
 import simpy
 
 from rehearsal.simulator.engines.clock import Clock
-from rehearsal.simulator.engines.network.shared_routes import shared_routes
-from rehearsal.simulator.prediction.runs.node_links import Messages, NodeLinks
+from rehearsal.simulator.engines.network.shared_routes import build_shared_routes
+from rehearsal.simulator.prediction.runs.node_links import NodeLinks, NodeMessages
 from rehearsal.simulator.prediction.runs.node_ports import NodePorts
 from rehearsal.topologies.units import Bytes, Seconds
 
 
 class NeighborLinks:
-    """Groups of messages between nodes, which meet on one network.
+    """Groups of inter-node messages that contend for one network.
 
     Fields:
-        latencies: of the links on the longest way of each group [s].
+        latencies: Latency of the slowest route of each group.
     """
 
     def __init__(
-        self, clock: Clock, links: NodeLinks | NodePorts, messages: Messages, groups: int
+        self, env: Clock, links: NodeLinks | NodePorts, messages: NodeMessages, num_groups: int
     ) -> None:
-        """Begin with idle links.
-
-        Args:
-            clock: of the run.
-            links: between the nodes.
-            messages: of all groups.
-            groups: their number [1].
-        """
-        routes, found = links.routes(messages, groups)
-        self.latencies: Sequence[Seconds] = found
-        self._routes = shared_routes(clock, routes, links.bandwidth)
-        self._clock = clock
-        is_apart = messages.sender != messages.receiver
-        longest = np.zeros(groups)
-        np.maximum.at(longest, messages.group[is_apart], messages.share[is_apart])
-        self._least_per_byte = (longest / links.connection).tolist()
+        """Route all message groups over idle links."""
+        routes, latencies = links.routes(messages, num_groups)
+        self.latencies: Sequence[Seconds] = latencies
+        self._routes = build_shared_routes(env, routes, links.bandwidth)
+        self._env = env
+        is_remote = messages.sender != messages.receiver
+        max_fraction = np.zeros(num_groups)
+        np.maximum.at(max_fraction, messages.group[is_remote], messages.fraction[is_remote])
+        self._min_time_per_byte = (max_fraction / links.connection_rate).tolist()
 
     def start(self, group: int, size: Bytes) -> simpy.Event:
-        """Event that a group has arrived, all of whose messages move alike.
+        """Start a group's messages, which progress together, and return the end event.
 
-        It takes at least as long as its longest message needs on one connection.
+        The group takes at least as long as its largest message needs on one connection.
         """
-        carried = self._routes.start(group, size)
-        least = size * self._least_per_byte[group]
-        return carried & self._clock.timeout(least) if least else carried
+        arrived = self._routes.start(group, size)
+        min_time = size * self._min_time_per_byte[group]
+        return arrived & self._env.timeout(min_time) if min_time else arrived

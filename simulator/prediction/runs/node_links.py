@@ -1,6 +1,6 @@
-"""Links between the nodes of workers and servers, where a plan names a graph of them.
+"""The links between the nodes of workers and servers on a topology graph.
 
-Loaded only for such plans; all of this is NumPy.
+This module needs NumPy.
 """
 
 from __future__ import annotations
@@ -10,152 +10,160 @@ from typing import NamedTuple
 
 import numpy as np
 
-from rehearsal.simulator.engines.mapping.cables import host_limits
+from rehearsal.simulator.engines.mapping.node_links import compute_host_limits
 from rehearsal.simulator.engines.network import Router
-from rehearsal.simulator.engines.network.fair import Flows
+from rehearsal.simulator.engines.network.fair_rates import Flows
 from rehearsal.simulator.errors import Infeasible
-from rehearsal.simulator.planning.machine_graph import Rates, build_wiring
+from rehearsal.simulator.planning.cluster_graph import LinkBandwidths, build_routed_network
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.pricing.link_fits import adapter_rate, connection_rate
-from rehearsal.topologies.graphs.arrays import Floats, Integers, sums
-from rehearsal.topologies.graphs.figures import oversubscription
-from rehearsal.topologies.graphs.loads import link_loads
-from rehearsal.topologies.graphs.network import CutError
-from rehearsal.topologies.graphs.wiring import Wiring
+from rehearsal.simulator.pricing.link_fits import connection_bandwidth, nic_bandwidth
+from rehearsal.topologies.graphs.link_loads import compute_link_loads
+from rehearsal.topologies.graphs.network import PartitionError
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, segment_sum
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork
+from rehearsal.topologies.graphs.topology_metrics import compute_oversubscription
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import BytesPerSecond, Seconds
 
-_PAIRS = 1 << 14  # routed at once, to bound memory
-_SAME = 1 + 1e-9  # ratio of rates that rounding leaves
+_MAX_PAIRS_PER_BATCH = 1 << 14  # bounds memory
+_EQUAL_RATE_TOLERANCE = 1 + 1e-9  # allows for rounding
 
 
-class Messages(NamedTuple):
-    """Messages between nodes, in groups that are on their way together.
+class NodeMessages(NamedTuple):
+    """Messages between nodes, in groups that are sent together.
 
     Fields:
-        group: of each message.
-        sender, receiver: its nodes.
-        share: of the bytes of its group [1].
+        fraction: Each message's fraction of its group's bytes.
     """
 
-    group: Integers
-    sender: Integers
-    receiver: Integers
-    share: Floats
+    group: IntArray
+    sender: IntArray
+    receiver: IntArray
+    fraction: FloatArray
 
     @property
-    def back(self) -> Messages:
+    def replies(self) -> NodeMessages:
         """The same messages from the receivers to the senders."""
         return self._replace(sender=self.receiver, receiver=self.sender)
 
-    def and_back(self, groups: int) -> Messages:
-        """These messages, and behind their groups those back."""
-        return Messages(
-            np.append(self.group, self.group + groups),
+    def with_replies(self, group_offset: int) -> NodeMessages:
+        """Append the reverse messages, with `group_offset` added to their groups."""
+        return NodeMessages(
+            np.append(self.group, self.group + group_offset),
             np.append(self.sender, self.receiver),
             np.append(self.receiver, self.sender),
-            np.append(self.share, self.share),
+            np.append(self.fraction, self.fraction),
         )
 
-    def of_first(self) -> Messages:
-        """Messages of the first group only."""
-        return Messages(*(values[self.group == 0] for values in self))
+    def first_group(self) -> NodeMessages:
+        """Return the messages of group 0."""
+        return NodeMessages(*(values[self.group == 0] for values in self))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class NodeLinks:
-    """A plan's network as its nodes see it.
+    """The plan's network as seen by its nodes.
 
     Fields:
-        wiring: links and routes.
-        rails: hosts of the network that are one node [1].
-        limited: the same links, and the limits of the nodes after them.
-        connection: most that one node sends to one other [B/s].
+        rails: Network hosts per node.
+        router: The same links, followed by virtual links for the per-node rate limits.
+        connection_rate: Maximum rate from one node to one other node.
     """
 
-    wiring: Wiring
+    routed_network: RoutedNetwork
     rails: int
-    limited: Router
-    connection: BytesPerSecond
+    router: Router
+    connection_rate: BytesPerSecond
 
     @classmethod
-    def of(
+    def from_cluster(
         cls, section: ClusterSection, cluster: Cluster, profile: Profile, seed: int
     ) -> NodeLinks:
-        """Links of a cluster, with the rates that were measured."""
-        rates = Rates(adapter_rate(cluster.network, profile), adapter_rate(cluster.fabric, profile))
-        wiring = build_wiring(section, rates, seed=seed)
-        is_railed = section.network and section.network.topology == "rail-optimized"
-        rails = section.devices_per_node if is_railed else 1
+        """Build the links of a cluster with the profile's achieved rates."""
+        rates = LinkBandwidths(
+            nic_bandwidth(cluster.network, profile), nic_bandwidth(cluster.fabric, profile)
+        )
+        routed_network = build_routed_network(section, rates, seed=seed)
+        is_rail_optimized = section.network and section.network.topology == "rail-optimized"
+        rails = section.devices_per_node if is_rail_optimized else 1
         return cls(
-            wiring=wiring,
+            routed_network=routed_network,
             rails=rails,
-            limited=host_limits(wiring, cluster, profile, rails).on(wiring),
-            connection=connection_rate(cluster.network, profile),
+            router=compute_host_limits(routed_network, cluster, profile, rails).apply_to(
+                routed_network
+            ),
+            connection_rate=connection_bandwidth(cluster.network, profile),
         )
 
     @property
-    def bandwidth(self) -> Floats:
-        """Bandwidth of every link, and of the limits of the nodes [B/s]."""
-        return self.limited.bandwidth
+    def bandwidth(self) -> FloatArray:
+        """The bandwidth of every link, including the per-node limits [B/s]."""
+        return self.router.bandwidth
 
     @property
-    def is_switch(self) -> bool:
-        """Whether nothing but the hosts' own cables can ever be full.
+    def is_non_blocking(self) -> bool:
+        """Whether only the hosts' own cables can saturate.
 
-        So it is in tiers with as much bandwidth upwards as downwards, evenly used.
+        This holds for a tiered network without oversubscription, failures or uneven routing.
         """
-        wiring, network = self.wiring, self.wiring.network
-        own = network.bandwidth[network.source < network.num_hosts]
-        ratio = oversubscription(network)
+        routed_network, network = self.routed_network, self.routed_network.network
+        host_bandwidths = network.bandwidth[network.source < network.num_hosts]
+        ratio = compute_oversubscription(network)
         return (
             ratio is not None
-            and ratio <= _SAME
-            and wiring.spread == "split"
-            and not wiring.failed
-            and float(own.max()) <= float(own.min()) * _SAME
+            and ratio <= _EQUAL_RATE_TOLERANCE
+            and routed_network.spread == "split"
+            and not routed_network.failed
+            and float(host_bandwidths.max()) <= float(host_bandwidths.min()) * _EQUAL_RATE_TOLERANCE
         )
 
-    def routes(self, messages: Messages, groups: int) -> tuple[Flows, list[Seconds]]:
-        """Links of each group with the share of its bytes on them, and its latency.
-
-        Args:
-            messages: of all groups.
-            groups: their number [1].
+    def routes(self, messages: NodeMessages, num_groups: int) -> tuple[Flows, list[Seconds]]:
+        """Return the fraction of each group's bytes on each link, and its latency.
 
         Raises:
-            Infeasible: failed links cut some way.
+            Infeasible: Failed links separate a sender from its receiver.
         """
-        size = len(self.bandwidth)
-        keys, shares = [np.zeros(0, np.int64)], [np.zeros(0)]
-        latency = np.zeros(groups)
-        ends, rows, parts = self._between_hosts(messages)
-        for first in range(0, len(ends), _PAIRS):
+        num_links = len(self.bandwidth)
+        keys, fractions = [np.zeros(0, np.int64)], [np.zeros(0)]
+        latency = np.zeros(num_groups)
+        endpoints, groups, message_fractions = self._to_host_pairs(messages)
+        for batch_start in range(0, len(endpoints), _MAX_PAIRS_PER_BATCH):
             try:
-                found = self.limited.routes(ends[first : first + _PAIRS])
-            except CutError as error:
+                batch_routes = self.router.routes(
+                    endpoints[batch_start : batch_start + _MAX_PAIRS_PER_BATCH]
+                )
+            except PartitionError as error:
                 raise Infeasible(str(error)) from None
-            hops = np.diff(found.start)
-            row, part = rows[first : first + _PAIRS], parts[first : first + _PAIRS]
-            np.maximum.at(latency, row, found.latency)
-            key, of = np.unique(np.repeat(row, hops) * size + found.link, return_inverse=True)
+            hops = np.diff(batch_routes.offsets)
+            group, message_fraction = (
+                groups[batch_start : batch_start + _MAX_PAIRS_PER_BATCH],
+                message_fractions[batch_start : batch_start + _MAX_PAIRS_PER_BATCH],
+            )
+            np.maximum.at(latency, group, batch_routes.latency)
+            key, inverse = np.unique(
+                np.repeat(group, hops) * num_links + batch_routes.link, return_inverse=True
+            )
             keys.append(key)
-            shares.append(sums(of, found.fraction * np.repeat(part, hops), len(key)))
-        key, of = np.unique(np.concatenate(keys), return_inverse=True)
-        share = sums(of, np.concatenate(shares), len(key))
-        start = np.searchsorted(key, np.arange(groups + 1) * size)
-        return Flows(start, key % size, share, np.ones(groups)), latency.tolist()
+            fractions.append(
+                segment_sum(
+                    inverse, batch_routes.fraction * np.repeat(message_fraction, hops), len(key)
+                )
+            )
+        key, inverse = np.unique(np.concatenate(keys), return_inverse=True)
+        fraction = segment_sum(inverse, np.concatenate(fractions), len(key))
+        offsets = np.searchsorted(key, np.arange(num_groups + 1) * num_links)
+        return Flows(offsets, key % num_links, fraction, np.ones(num_groups)), latency.tolist()
 
-    def loads(self, messages: Messages, amounts: Floats) -> Floats:
-        """Load of every link, given what each group sends."""
-        ends, row, part = self._between_hosts(messages)
-        return link_loads(self.wiring, ends, part * amounts[row])
+    def link_loads(self, messages: NodeMessages, amounts: FloatArray) -> FloatArray:
+        """Return the load on every link, given the amount that each group sends."""
+        endpoints, group, fraction = self._to_host_pairs(messages)
+        return compute_link_loads(self.routed_network, endpoints, fraction * amounts[group])
 
-    def _between_hosts(self, messages: Messages) -> tuple[Integers, Integers, Floats]:
-        """Pairs of hosts, with the group and share of each; a rail keeps to itself."""
+    def _to_host_pairs(self, messages: NodeMessages) -> tuple[IntArray, IntArray, FloatArray]:
+        """Return host pairs, groups and fractions. Messages stay on their rail."""
         rail = np.tile(np.arange(self.rails), len(messages.group))
         nodes = np.stack([messages.sender, messages.receiver], 1)
-        ends = np.repeat(nodes, self.rails, axis=0) * self.rails + rail[:, np.newaxis]
+        endpoints = np.repeat(nodes, self.rails, axis=0) * self.rails + rail[:, np.newaxis]
         group = np.repeat(messages.group, self.rails)
-        return ends, group, np.repeat(messages.share / self.rails, self.rails)
+        return endpoints, group, np.repeat(messages.fraction / self.rails, self.rails)

@@ -1,4 +1,4 @@
-"""Which nodes send to which others when workers exchange something."""
+"""The inter-node messages that make up the exchanges of workers."""
 
 from __future__ import annotations
 
@@ -6,70 +6,92 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from rehearsal.simulator.prediction.runs.neighbors import Graph
-from rehearsal.simulator.prediction.runs.node_links import Messages
-from rehearsal.simulator.prediction.runs.setting import Setting
-from rehearsal.simulator.pricing.servers import assigned, server_nodes, variables
-from rehearsal.topologies.graphs.arrays import Floats, Integers, sums
+from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.runs.gossip_graphs import NeighborLists
+from rehearsal.simulator.prediction.runs.node_links import NodeMessages
+from rehearsal.simulator.pricing.parameter_servers import (
+    assign_variables,
+    place_servers,
+    variable_sizes,
+)
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, segment_sum
 
 
-def server_messages(setting: Setting) -> Messages:
-    """Messages of a push: a group for each worker, with a message to every server.
+def server_messages(context: RunContext) -> NodeMessages:
+    """Return the messages of a push: one group per worker, one message per server.
 
-    Servers lie evenly on the cluster's nodes, or on the hosts behind them. A worker of
-    several nodes sends from all of them alike.
+    Servers are spread evenly over the cluster's nodes, or over dedicated hosts that follow them. A
+    multi-node worker sends equally from all its nodes.
     """
-    keys, nodes, span = setting.keys, setting.outer.num_nodes, setting.span
-    count = keys.servers or nodes
-    servers = np.array(server_nodes(count, nodes, is_dedicated=keys.dedicated_servers))
-    held = np.ones(count)
-    if keys.whole_variables:
-        sizes = variables(setting.step.job.model)
-        held = sums(np.array(assigned(sizes, count)), np.array(sizes), count)
-    servers, held = servers[held > 0], held[held > 0]
-    senders = np.arange(setting.workers.count * span)
-    return Messages(
-        group=np.repeat(senders // span, len(servers)),
-        sender=np.repeat(_nodes(setting, senders), len(servers)),
-        receiver=np.tile(servers, len(senders)),
-        share=np.tile(held / held.sum() / span, len(senders)),
+    sync, num_nodes, nodes_per_worker = (
+        context.sync,
+        context.inter_worker_cluster.num_nodes,
+        context.nodes_per_worker,
+    )
+    num_servers = sync.servers or num_nodes
+    server_node_ids = np.array(
+        place_servers(num_servers, num_nodes, is_dedicated=sync.dedicated_servers)
+    )
+    shard_sizes = np.ones(num_servers)
+    if sync.whole_variables:
+        sizes = variable_sizes(context.median_step.job.model)
+        shard_sizes = segment_sum(
+            np.array(assign_variables(sizes, num_servers)), np.array(sizes), num_servers
+        )
+    server_node_ids, shard_sizes = server_node_ids[shard_sizes > 0], shard_sizes[shard_sizes > 0]
+    senders = np.arange(context.workers.num_workers * nodes_per_worker)
+    return NodeMessages(
+        group=np.repeat(senders // nodes_per_worker, len(server_node_ids)),
+        sender=np.repeat(_node_indices(context, senders), len(server_node_ids)),
+        receiver=np.tile(server_node_ids, len(senders)),
+        fraction=np.tile(shard_sizes / shard_sizes.sum() / nodes_per_worker, len(senders)),
     )
 
 
-def neighbor_messages(setting: Setting, senders: Graph) -> Messages:
-    """Messages of exchanges: a group for each, with all that one worker receives.
+def neighbor_messages(context: RunContext, senders: NeighborLists) -> NodeMessages:
+    """Return one message group for everything that a worker receives in a round.
 
-    Args:
-        setting: what the run is of.
-        senders: of each worker, round after round.
+    `senders` lists each worker's senders, with all rounds concatenated.
     """
-    counts = [len(others) for others in senders]
+    counts = [len(peers) for peers in senders]
     group = np.repeat(np.arange(len(senders)), counts)
-    from_ = np.array([other for others in senders for other in others], np.int64)
-    to = group % setting.workers.count
-    share = 1 / np.repeat(np.maximum(counts, 1.0), counts)
-    return _between(setting, group, from_, to, share)
+    source_workers = np.array([peer for peers in senders for peer in peers], np.int64)
+    target_workers = group % context.workers.num_workers
+    fraction = 1 / np.repeat(np.maximum(counts, 1.0), counts)
+    return _worker_messages_by_node(context, group, source_workers, target_workers, fraction)
 
 
-def pair_messages(setting: Setting, pairs: Sequence[tuple[int, int]]) -> Messages:
-    """Messages of pairs of workers: a group for each, with one in either direction."""
-    one, other = np.array(pairs, np.int64).T
-    group, share = np.arange(len(pairs)), np.ones(len(pairs))
-    return _between(setting, group, one, other, share).and_back(0)
+def pair_messages(context: RunContext, pairs: Sequence[tuple[int, int]]) -> NodeMessages:
+    """Return one message group per pair of workers, covering both directions."""
+    first, second = np.array(pairs, np.int64).T
+    group, fraction = np.arange(len(pairs)), np.ones(len(pairs))
+    return _worker_messages_by_node(context, group, first, second, fraction).with_replies(0)
 
 
-def _between(
-    setting: Setting, group: Integers, from_: Integers, to: Integers, share: Floats
-) -> Messages:
-    """Messages between workers; each node sends its part to the one in its place."""
-    span = setting.span
-    place = np.tile(np.arange(span), len(group))
+def _worker_messages_by_node(
+    context: RunContext,
+    group: IntArray,
+    source_workers: IntArray,
+    target_workers: IntArray,
+    fraction: FloatArray,
+) -> NodeMessages:
+    """Split worker messages so that each node sends to its counterpart in the peer."""
+    nodes_per_worker = context.nodes_per_worker
+    node_offset = np.tile(np.arange(nodes_per_worker), len(group))
     sender, receiver = (
-        _nodes(setting, np.repeat(workers, span) * span + place) for workers in (from_, to)
+        _node_indices(
+            context, np.repeat(workers, nodes_per_worker) * nodes_per_worker + node_offset
+        )
+        for workers in (source_workers, target_workers)
     )
-    return Messages(np.repeat(group, span), sender, receiver, np.repeat(share / span, span))
+    return NodeMessages(
+        np.repeat(group, nodes_per_worker),
+        sender,
+        receiver,
+        np.repeat(fraction / nodes_per_worker, nodes_per_worker),
+    )
 
 
-def _nodes(setting: Setting, parts: Integers) -> Integers:
-    """Node of each of some workers, or of their parts that fill one."""
-    return parts // setting.per_node
+def _node_indices(context: RunContext, worker_slots: IntArray) -> IntArray:
+    """Return the node of each worker, or of each one-node slice of a larger worker."""
+    return worker_slots // context.workers_per_port

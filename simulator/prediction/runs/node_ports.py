@@ -1,4 +1,4 @@
-"""Ports of nodes on a switch, where messages of unlike workers share them."""
+"""The ports of nodes on a non-blocking switch, shared by the workers' messages."""
 
 from __future__ import annotations
 
@@ -6,42 +6,36 @@ from typing import NamedTuple
 
 import numpy as np
 
-from rehearsal.simulator.engines.network.fair import Flows
-from rehearsal.simulator.prediction.runs.node_links import Messages
-from rehearsal.topologies.graphs.arrays import Floats, sums
+from rehearsal.simulator.engines.network.fair_rates import Flows
+from rehearsal.simulator.prediction.runs.node_links import NodeMessages
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray, segment_sum
 from rehearsal.topologies.units import BytesPerSecond, Seconds
 
 
 class NodePorts(NamedTuple):
-    """Nodes with one port each way, and nothing between them that can be full.
+    """Nodes with one full-duplex port each on a non-blocking switch.
 
     Fields:
-        nodes: their number [1].
-        rate: of every port [B/s].
-        connection: most that one node sends to one other [B/s].
+        rate: Bandwidth of each port.
+        connection_rate: Maximum rate from one node to one other node.
     """
 
-    nodes: int
+    num_nodes: int
     rate: BytesPerSecond
-    connection: BytesPerSecond = float("inf")
+    connection_rate: BytesPerSecond = float("inf")
 
     @property
-    def bandwidth(self) -> Floats:
-        """Bandwidth of all ports: those out of the nodes, then those into them."""
-        return np.full(2 * self.nodes, self.rate)
+    def bandwidth(self) -> FloatArray:
+        """The bandwidth of all egress ports, followed by all ingress ports."""
+        return np.full(2 * self.num_nodes, self.rate)
 
-    def routes(self, messages: Messages, groups: int) -> tuple[Flows, list[Seconds]]:
-        """Ports of each group with the share of its bytes on them, and no latency.
-
-        Args:
-            messages: of all groups.
-            groups: their number [1].
-        """
-        size = 2 * self.nodes
-        is_apart = messages.sender != messages.receiver
-        group, sender, receiver, part = (each[is_apart] for each in messages)
-        port = np.append(sender, self.nodes + receiver)
-        key, of = np.unique(np.tile(group, 2) * size + port, return_inverse=True)
-        share = sums(of, np.tile(part, 2), len(key))
-        start = np.searchsorted(key, np.arange(groups + 1) * size)
-        return Flows(start, key % size, share, np.ones(groups)), [0.0] * groups
+    def routes(self, messages: NodeMessages, num_groups: int) -> tuple[Flows, list[Seconds]]:
+        """Return the fraction of each group's bytes on each port, and zero latencies."""
+        num_ports = 2 * self.num_nodes
+        is_remote = messages.sender != messages.receiver
+        group, sender, receiver, message_fraction = (column[is_remote] for column in messages)
+        port = np.append(sender, self.num_nodes + receiver)
+        key, inverse = np.unique(np.tile(group, 2) * num_ports + port, return_inverse=True)
+        fraction = segment_sum(inverse, np.tile(message_fraction, 2), len(key))
+        offsets = np.searchsorted(key, np.arange(num_groups + 1) * num_ports)
+        return Flows(offsets, key % num_ports, fraction, np.ones(num_groups)), [0.0] * num_groups

@@ -1,7 +1,7 @@
-"""Times of a worker's steps, where nodes are unlike and steps random.
+"""Step times of a worker with stragglers, jitter and random pauses.
 
-Only what devices and hosts do takes longer; messages take what they take. Nodes of one
-worker wait for the slowest of them in every step.
+Only device and host time is slowed, not communication. The nodes of a worker wait for the slowest
+one in every step.
 """
 
 from __future__ import annotations
@@ -15,65 +15,71 @@ from rehearsal.simulator.planning.tables.cluster import PauseSection
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.topologies.units import Ratio, Seconds
 
-_MANY_PAUSES = 100  # in a step, beyond which their Poisson count is drawn as a normal
+_NORMAL_APPROXIMATION_THRESHOLD = 100  # pauses per step; above, Poisson ≈ normal
 
 
-def own_time(step: Prediction) -> Seconds:
-    """Part of a step that is not messages [s].
+def non_communication_time(step: Prediction) -> Seconds:
+    """Return the part of a step that is not communication.
 
-    A pipeline stage idles for the other stages' kernels at most as long as these run.
-    Any further idle time is spent waiting for their messages.
+    A pipeline stage waits for the other stages' kernels at most as long as they run. Any further
+    idle time is spent waiting for their messages.
     """
-    parts, stages = step.breakdown, step.plan.parallelism.pipeline
-    own = parts.total - parts.exposed_communication_s
-    if stages == 1:
-        return own
-    idle = parts.bubble_s + parts.synchronization_s
-    return own - max(idle - (stages - 1) * (parts.compute_s + parts.host_s), 0.0)
+    breakdown, num_stages = step.breakdown, step.plan.parallelism.pipeline
+    busy_time = breakdown.total - breakdown.exposed_communication_s
+    if num_stages == 1:
+        return busy_time
+    idle_time = breakdown.bubble_s + breakdown.synchronization_s
+    return busy_time - max(
+        idle_time - (num_stages - 1) * (breakdown.compute_s + breakdown.host_s), 0.0
+    )
 
 
-def step_times(
+def sample_step_times(
     step: Prediction,
     slowdowns: Sequence[Ratio],
     jitter: Ratio,
     pauses: PauseSection | None,
     rng: Random,
 ) -> Iterator[Seconds]:
-    """Times of a worker's steps, without end [s].
+    """Return an endless iterator over a worker's step times.
 
     Args:
-        step: of a worker that nothing disturbs.
-        slowdowns: of its nodes [1].
-        jitter: standard deviation of a node's time over its mean [1].
-        pauses: that come to each node.
-        rng: of this worker.
+        step: The undisturbed step.
+        slowdowns: Straggler factor of each of the worker's nodes.
+        jitter: Coefficient of variation of a node's time.
+        pauses: Random pauses of each node.
     """
-    own, step_time = own_time(step), step.step_time_s
-    slowest = max(slowdowns)
+    compute_time, step_time = non_communication_time(step), step.step_time_s
+    max_slowdown = max(slowdowns)
     if not jitter and pauses is None:
-        return repeat(step_time + (slowest - 1) * own)
-    return _random_times(step_time, own, slowdowns, jitter, pauses, rng)
+        return repeat(step_time + (max_slowdown - 1) * compute_time)
+    return _iter_random_times(step_time, compute_time, slowdowns, jitter, pauses, rng)
 
 
-def _random_times(  # noqa: PLR0913, PLR0917 - those of `step_times`
+def _iter_random_times(  # noqa: PLR0913, PLR0917 - those of `step_times`
     step_time: Seconds,
-    own: Seconds,
+    compute_time: Seconds,
     slowdowns: Sequence[Ratio],
     jitter: Ratio,
     pauses: PauseSection | None,
     rng: Random,
 ) -> Iterator[Seconds]:
-    sigma = sqrt(log1p(jitter * jitter))  # of the logarithm; its mean makes that 1
-    wait = [rng.expovariate(1 / pauses.every) for _ in slowdowns] if pauses else []
+    sigma = sqrt(log1p(jitter * jitter))  # log-normal noise with a mean of 1
+    time_to_pause = [rng.expovariate(1 / pauses.every) for _ in slowdowns] if pauses else []
     while True:
-        times = [own * slow * exp(rng.gauss(-sigma * sigma / 2, sigma)) for slow in slowdowns]
+        node_times = [
+            compute_time * slowdown * exp(rng.gauss(-sigma * sigma / 2, sigma))
+            for slowdown in slowdowns
+        ]
         if pauses:
-            for node, time in enumerate(times):
-                if (mean := time / pauses.every) > _MANY_PAUSES:
-                    times[node] += round(rng.gauss(mean, sqrt(mean))) * pauses.lasts
+            for node, time in enumerate(node_times):
+                if (mean_pauses := time / pauses.every) > _NORMAL_APPROXIMATION_THRESHOLD:
+                    node_times[node] += (
+                        round(rng.gauss(mean_pauses, sqrt(mean_pauses))) * pauses.lasts
+                    )
                     continue
-                while wait[node] < time:
-                    wait[node] += rng.expovariate(1 / pauses.every)
-                    times[node] += pauses.lasts
-                wait[node] -= time
-        yield step_time - own + max(times)
+                while time_to_pause[node] < time:
+                    time_to_pause[node] += rng.expovariate(1 / pauses.every)
+                    node_times[node] += pauses.lasts
+                time_to_pause[node] -= time
+        yield step_time - compute_time + max(node_times)

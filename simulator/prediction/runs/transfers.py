@@ -11,113 +11,117 @@ from typing import Any, NamedTuple
 import simpy
 from typing_extensions import override
 
-from rehearsal.simulator.prediction.results.messages import Kind, Messages, Part
-from rehearsal.simulator.prediction.runs.run import Run
-from rehearsal.simulator.prediction.runs.setting import Setting
-from rehearsal.simulator.prediction.runs.worker import Pace, Worker
-from rehearsal.simulator.pricing.servers import server_nodes
+from rehearsal.simulator.prediction.results.messages import (
+    MessageKind,
+    MessageStats,
+    RankMessageCount,
+)
+from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation
+from rehearsal.simulator.prediction.runs.worker import SimulatedWorker, WorkerRates
+from rehearsal.simulator.pricing.parameter_servers import place_servers
 from rehearsal.simulator.primitives.workload import Pattern
 from rehearsal.topologies.units import Bytes, BytesPerSecond, PerSecond, Seconds
 
 
-class Transfer(NamedTuple):
-    """One kind of message that a worker exchanges with others, or with servers.
+class WorkerTransfer(NamedTuple):
+    """One kind of message that a worker exchanges with peers or servers.
 
     Fields:
-        payload: what it carries, such as `parameter`.
-        op: the pattern.
-        workers: that take part [1].
-        size: of each, over all devices of a worker [B].
-        rate: messages of a worker, mean over workers [1/s].
-        time: of one on idle links [s].
+        payload: What it carries, such as `parameter`.
+        size: Bytes per message, over all devices of a worker.
+        rate: Messages per second and worker.
+        time: Time of one message on idle links.
     """
 
     payload: str
     op: Pattern
-    workers: int
+    num_workers: int
     size: Bytes
     rate: PerSecond
     time: Seconds
 
 
 @dataclass(frozen=True, slots=True)
-class WorkerMessages(Messages):
-    """Messages between workers, per global step: their count may be a fraction."""
+class WorkerMessageStats(MessageStats):
+    """Messages between workers per global step. The count may be fractional."""
 
     @override
     def to_json(self) -> dict[str, str | float]:
-        """Plain data, with the time of one message and the steps between two."""
+        """Return the row with the time per message and the steps between messages."""
         period = {"each_s": self.alone_s / self.count, "every_steps": 1 / self.count}
-        return Messages.to_json(self) | period
+        return MessageStats.to_json(self) | period
 
 
-def time_alone(
-    setting: Setting,
-    send: Callable[[Run, Worker], Generator[simpy.Event, Any, Any]],
-    number: int = -1,
+def uncontended_time(
+    context: RunContext,
+    send: Callable[[RunSimulation, SimulatedWorker], Generator[simpy.Event, Any, Any]],
+    worker_index: int = -1,
 ) -> Seconds:
-    """Time of something that one worker sends while all others are idle [s]."""
-    run = Run(setting, 1)
-    run.clock.run(until=run.clock.process(send(run, run.workers[number])))
-    return run.clock.now
+    """Return the time of one worker's `send` while all others are idle."""
+    run = RunSimulation(context, 1)
+    run.env.run(until=run.env.process(send(run, run.workers[worker_index])))
+    return run.env.now
 
 
-def served_time(
-    setting: Setting,
-    send: Callable[[Run, Worker], Generator[simpy.Event, Any, Any]],
+def mean_server_transfer_time(
+    context: RunContext,
+    send: Callable[[RunSimulation, SimulatedWorker], Generator[simpy.Event, Any, Any]],
     rates: Sequence[BytesPerSecond],
 ) -> Seconds:
-    """Idle time of a push or pull, mean over all that the workers make [s].
+    """Return the uncontended time of a push or pull, averaged over all messages.
 
-    A worker on a server's node is done sooner than the others, and may make far more.
-
-    Args:
-        setting: what the run is of.
-        send: makes one.
-        rates: at which each worker does so [B/s].
+    A worker on a server's node finishes sooner and may send far more often, so each worker is
+    weighted by its entry in `rates`.
     """
-    keys, nodes = setting.keys, setting.outer.num_nodes
-    colocated = 0 if keys.dedicated_servers else keys.servers or nodes
-    hosts = set(server_nodes(colocated, nodes))
-    kinds: dict[int, list[int]] = defaultdict(list)
-    for number in range(len(rates)):
-        first = number * setting.span // setting.per_node
-        kinds[len(hosts.intersection(range(first, first + setting.span)))].append(number)
-    times = [time_alone(setting, send, alike[-1]) for alike in kinds.values()]
-    weights = [sum(rates[number] for number in alike) for alike in kinds.values()]
+    sync, num_nodes = context.sync, context.inter_worker_cluster.num_nodes
+    num_colocated = 0 if sync.dedicated_servers else sync.servers or num_nodes
+    server_hosts = set(place_servers(num_colocated, num_nodes))
+    workers_by_local_servers: dict[int, list[int]] = defaultdict(list)
+    for worker_index in range(len(rates)):
+        first_node = worker_index * context.nodes_per_worker // context.workers_per_port
+        workers_by_local_servers[
+            len(server_hosts.intersection(range(first_node, first_node + context.nodes_per_worker)))
+        ].append(worker_index)
+    times = [
+        uncontended_time(context, send, similar_workers[-1])
+        for similar_workers in workers_by_local_servers.values()
+    ]
+    weights = [
+        sum(rates[worker_index] for worker_index in similar_workers)
+        for similar_workers in workers_by_local_servers.values()
+    ]
     return fmean(times, weights if any(weights) else None)
 
 
-def sent_rate(paces: Sequence[Pace], size: Bytes) -> PerSecond:
-    """Messages of some size that a worker sends, mean over workers [1/s]."""
-    return fmean(pace.sent for pace in paces) / size
+def mean_send_rate(worker_rates: Sequence[WorkerRates], size: Bytes) -> PerSecond:
+    """Return the mean number of `size`-byte messages a worker sends per second."""
+    return fmean(rates.sent_bytes_per_s for rates in worker_rates) / size
 
 
-def received_rate(paces: Sequence[Pace], size: Bytes) -> PerSecond:
-    """Messages of some size that a worker receives, mean over workers [1/s]."""
-    return fmean(pace.received for pace in paces) / size
+def mean_receive_rate(worker_rates: Sequence[WorkerRates], size: Bytes) -> PerSecond:
+    """Return the mean number of `size`-byte messages a worker receives per second."""
+    return fmean(rates.received_bytes_per_s for rates in worker_rates) / size
 
 
-def worker_messages(
-    transfers: Sequence[Transfer], devices: int, step_time: Seconds, exposed: Seconds
-) -> tuple[WorkerMessages, ...]:
-    """Rows of some transfers, which share the exposed time as they take time alone.
+def build_worker_message_stats(
+    transfers: Sequence[WorkerTransfer], num_devices: int, step_time: Seconds, exposed_time: Seconds
+) -> tuple[WorkerMessageStats, ...]:
+    """Build one table row per transfer, for a global step of `step_time`.
 
-    Args:
-        transfers: of a run.
-        devices: of all workers [1].
-        step_time: in which they process a global batch [s].
-        exposed: time of a step in which exchanges block a worker [s].
+    `exposed_time` is split among the rows in proportion to their uncontended times.
     """
-    used = [each for each in transfers if each.rate > 0]
-    alone = [each.rate * step_time * each.time for each in used]
-    total = sum(alone)
+    active_transfers = [transfer for transfer in transfers if transfer.rate > 0]
+    uncontended_times = [transfer.rate * step_time * transfer.time for transfer in active_transfers]
+    total = sum(uncontended_times)
     return tuple(
-        WorkerMessages(
-            Kind(f"{payload} {op}", op, "data", workers, "", "", size),
-            {0: Part(devices, rate * step_time)},
+        WorkerMessageStats(
+            MessageKind(f"{payload} {op}", op, "data", num_workers, "", "", size),
+            {0: RankMessageCount(num_devices, rate * step_time)},
             time,
-            exposed * (time / total if total else 1 / len(used)),
+            exposed_time * (time / total if total else 1 / len(active_transfers)),
         )
-        for (payload, op, workers, size, rate, _), time in zip(used, alone, strict=True)
+        for (payload, op, num_workers, size, rate, _), time in zip(
+            active_transfers, uncontended_times, strict=True
+        )
     )

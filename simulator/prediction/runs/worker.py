@@ -1,4 +1,4 @@
-"""One worker of a run: its own steps, and where its time goes."""
+"""One simulated worker: its steps and the accounting of its time."""
 
 from __future__ import annotations
 
@@ -12,193 +12,180 @@ import simpy
 
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, PerSecond, Ratio, Seconds
 
-_ROUNDING = 2.0**-20  # of steps
-_STARVED = 4  # periods in a row without a step, after which no warm-up is awaited
+_STEP_TOLERANCE = 2.0**-20  # in steps
+_MAX_IDLE_PERIODS = 4  # in a row; a starved worker then skips its warm-up
 
 
-class Mark(NamedTuple):
-    """How far a worker was at some moment.
-
-    Fields:
-        time: of the clock [s].
-        steps: done [1].
-        computing: time of all its steps [s].
-        waiting: time in which it waited for other workers [s].
-        lost: steps whose gradients nobody used [1].
-        sent, received: by exchanges with others [B].
-    """
+class WorkerSnapshot(NamedTuple):
+    """A worker's cumulative counters at one point in time. See `WorkerRates`."""
 
     time: Seconds
     steps: int
-    computing: Seconds
-    waiting: Seconds
-    lost: int
-    sent: Bytes
-    received: Bytes
+    compute_time: Seconds
+    wait_time: Seconds
+    lost_steps: int
+    bytes_sent: Bytes
+    bytes_received: Bytes
 
 
-class Worker:
-    """A group of devices that steps together.
+class SimulatedWorker:
+    """A group of devices that step together.
 
     Fields:
-        number: from 0.
-        steps: begun so far [1].
-        staleness: how often a gradient of it was applied so many updates after its
-            parameters were read.
-        sent, received: by exchanges with others so far [B].
+        steps: Steps started so far.
+        staleness: Histogram of the staleness of its gradients, in updates.
+        bytes_sent, bytes_received: Totals of its exchanges so far.
     """
 
     def __init__(
-        self, clock: simpy.Environment, number: int, times: Iterator[Seconds], warm_up: int
+        self, env: simpy.Environment, index: int, step_times: Iterator[Seconds], warmup_steps: int
     ) -> None:
-        """Begin with nothing done.
-
-        Args:
-            clock: of the run.
-            number: from 0.
-            times: of its steps, without end [s].
-            warm_up: steps that no rate is taken from [1].
-        """
-        self.number = number
+        """Create an idle worker whose first `warmup_steps` are not measured."""
+        self.index = index
         self.steps = 0
         self.staleness: Counter[int] = Counter()
-        self.sent = self.received = 0.0
-        self._clock = clock
-        self._times = times
-        self._warm_up = warm_up
-        self._moment = self._latest = 0.0
-        self._computing = self._waiting = 0.0
-        self._lost = 0
-        self._idle = self._lapped = 0  # periods without a step; steps at the last one
-        self._until = 0.0  # when its last steps end
-        self._each = 1.0  # time of one of them
-        self._first: Mark | None = None
-        self._last: Mark | None = None
+        self.bytes_sent = self.bytes_received = 0.0
+        self._env = env
+        self._step_times = step_times
+        self._warmup_steps = warmup_steps
+        self._progress = self._current_step_time = 0.0
+        self._compute_time = self._wait_time = 0.0
+        self._lost_steps = 0
+        self._idle_periods = self._steps_at_last_period = 0
+        self._busy_until = 0.0
+        self._mean_step_time = 1.0  # of the last `compute`
+        self._first_snapshot: WorkerSnapshot | None = None
+        self._last_snapshot: WorkerSnapshot | None = None
 
     def compute(self, steps: int = 1) -> simpy.Event:
-        """Some steps of its own: an event at their end."""
-        time = next(self._times) if steps == 1 else self._time_of(steps)
+        """Start `steps` local steps and return the event of their completion."""
+        duration = next(self._step_times) if steps == 1 else self._draw_duration(steps)
         self.steps += steps
-        self._computing += time
-        self._until = self._clock.now + time
-        self._each = time / steps
-        return self._clock.timeout(time)
+        self._compute_time += duration
+        self._busy_until = self._env.now + duration
+        self._mean_step_time = duration / steps
+        return self._env.timeout(duration)
 
-    def _time_of(self, steps: int) -> Seconds:
-        """Time of its next steps [s]."""
-        if isinstance(self._times, repeat):
-            time: Seconds = next(self._times)
-            return steps * time
-        return fsum(islice(self._times, steps))
-
-    @property
-    def current(self) -> tuple[Seconds, Seconds]:
-        """When the steps of the last `compute` end, and the time of each [s]."""
-        return self._until, self._each
-
-    def give_up(self) -> None:
-        """Note that it stops before the end of its last step, whose work is lost."""
-        self._computing -= self._until - self._clock.now
-        self.drop()
+    def _draw_duration(self, steps: int) -> Seconds:
+        """Return the total time of the next `steps` steps."""
+        if isinstance(self._step_times, repeat):
+            step_time: Seconds = next(self._step_times)
+            return steps * step_time
+        return fsum(islice(self._step_times, steps))
 
     @property
-    def finished(self) -> int:
-        """Steps that are over, if those that were begun together are alike [1]."""
-        left = max(self._until - self._clock.now, 0) / self._each
-        return self.steps - ceil(left - _ROUNDING)
+    def current_compute(self) -> tuple[Seconds, Seconds]:
+        """The end time of the last `compute` call, and its mean time per step."""
+        return self._busy_until, self._mean_step_time
 
-    def compute_to(self, moment: Count) -> simpy.Event:
-        """Steps of its own up to a moment, which may lie within one: an event at it.
-
-        Args:
-            moment: steps done by then, from the first [1].
-        """
-        begun = ceil(moment)
-        time = (min(moment, self.steps) - self._moment) * self._latest
-        if begun > self.steps:
-            whole = self._time_of(begun - self.steps - 1)
-            self._latest = next(self._times)
-            time += whole + (1 - (begun - moment)) * self._latest
-        self.steps, self._moment = begun, moment
-        self._computing += time
-        return self._clock.timeout(time)
-
-    def exchanged(self, size: Bytes) -> None:
-        """Note that it has sent and received some bytes."""
-        self.sent += size
-        self.received += size
-
-    def waited(self, since: Seconds) -> None:
-        """Note that it has waited for others since some moment."""
-        self._waiting += self._clock.now - since
+    def abort_step(self) -> None:
+        """Stop before the end of the current step and count it as lost."""
+        self._compute_time -= self._busy_until - self._env.now
+        self.record_lost_step()
 
     @property
-    def is_known(self) -> bool:
-        """Whether a rate can be taken from it."""
-        return self._last is not None
+    def completed_steps(self) -> int:
+        """The steps completed by now, assuming equal steps within a `compute` call."""
+        remaining_steps = max(self._busy_until - self._env.now, 0) / self._mean_step_time
+        return self.steps - ceil(remaining_steps - _STEP_TOLERANCE)
 
-    def applied(self, staleness: int) -> None:
-        """Note that a gradient of it was applied so many updates late."""
-        if self._first is not None:
+    def compute_until(self, progress: Count) -> simpy.Event:
+        """Compute up to the fractional step count `progress`, and return that event."""
+        steps_started = ceil(progress)
+        duration = (min(progress, self.steps) - self._progress) * self._current_step_time
+        if steps_started > self.steps:
+            full_steps_time = self._draw_duration(steps_started - self.steps - 1)
+            self._current_step_time = next(self._step_times)
+            duration += full_steps_time + (1 - (steps_started - progress)) * self._current_step_time
+        self.steps, self._progress = steps_started, progress
+        self._compute_time += duration
+        return self._env.timeout(duration)
+
+    def record_exchange(self, size: Bytes) -> None:
+        """Count `size` bytes as both sent and received."""
+        self.bytes_sent += size
+        self.bytes_received += size
+
+    def record_wait(self, wait_start: Seconds) -> None:
+        """Count the time since `wait_start` as waiting for other workers."""
+        self._wait_time += self._env.now - wait_start
+
+    @property
+    def is_measured(self) -> bool:
+        """Whether the worker has completed a period after its warm-up."""
+        return self._last_snapshot is not None
+
+    def record_staleness(self, staleness: int) -> None:
+        """Record that a gradient was applied `staleness` updates late."""
+        if self._first_snapshot is not None:
             self.staleness[staleness] += 1
 
-    def drop(self) -> None:
-        """Note that nobody used its last gradient."""
-        self._lost += 1
+    def record_lost_step(self) -> None:
+        """Record that the last gradient was discarded."""
+        self._lost_steps += 1
 
-    def lap(self) -> None:
-        """Note the end of a period of steps and exchanges."""
-        mark = Mark(
-            self._clock.now,
+    def end_period(self) -> None:
+        """Take a snapshot at the end of a period of steps and exchanges."""
+        snapshot = WorkerSnapshot(
+            self._env.now,
             self.steps,
-            self._computing,
-            self._waiting,
-            self._lost,
-            self.sent,
-            self.received,
+            self._compute_time,
+            self._wait_time,
+            self._lost_steps,
+            self.bytes_sent,
+            self.bytes_received,
         )
-        self._idle = self._idle + 1 if self.steps == self._lapped else 0
-        self._lapped = self.steps
-        if self._first is not None:
-            self._last = mark
-        elif self.steps >= self._warm_up or self._idle >= _STARVED:
-            self._first = mark
+        self._idle_periods = (
+            self._idle_periods + 1 if self.steps == self._steps_at_last_period else 0
+        )
+        self._steps_at_last_period = self.steps
+        if self._first_snapshot is not None:
+            self._last_snapshot = snapshot
+        elif self.steps >= self._warmup_steps or self._idle_periods >= _MAX_IDLE_PERIODS:
+            self._first_snapshot = snapshot
 
-    def pace(self) -> Pace:
-        """What the worker did between its first and last mark, a second."""
-        assert self._first is not None
-        assert self._last is not None
-        first, last = self._first, self._last
-        time = last.time - first.time
-        return Pace(*((b - a) / time for a, b in zip(first[1:], last[1:], strict=True)))
+    def measure_rates(self) -> WorkerRates:
+        """Return the rates between the first and the last snapshot."""
+        assert self._first_snapshot is not None
+        assert self._last_snapshot is not None
+        first, last = self._first_snapshot, self._last_snapshot
+        elapsed = last.time - first.time
+        # This relies on `WorkerSnapshot` and `WorkerRates` having the same field order.
+        return WorkerRates(
+            *(
+                (end_value - start_value) / elapsed
+                for start_value, end_value in zip(first[1:], last[1:], strict=True)
+            )
+        )
 
 
-class Pace(NamedTuple):
-    """What a worker does in a second.
+class WorkerRates(NamedTuple):
+    """The measured throughput of one worker.
 
     Fields:
-        steps: of its own [1/s].
-        computing: share of its time in these steps [1].
-        waiting: share in which it waits for other workers; the rest are exchanges [1].
-        lost: of its steps, those whose gradients nobody used [1/s].
-        sent, received: by exchanges [B/s].
+        compute_fraction: Fraction of time in local steps.
+        wait_fraction: Fraction of time waiting for other workers. The rest is communication.
+        lost_steps_per_s: Rate of steps whose gradients were discarded.
     """
 
-    steps: PerSecond
-    computing: Ratio
-    waiting: Ratio
-    lost: PerSecond
-    sent: BytesPerSecond
-    received: BytesPerSecond
+    steps_per_s: PerSecond
+    compute_fraction: Ratio
+    wait_fraction: Ratio
+    lost_steps_per_s: PerSecond
+    sent_bytes_per_s: BytesPerSecond
+    received_bytes_per_s: BytesPerSecond
 
 
-def after(first: Pace, then: Pace, share: Ratio) -> Pace:
-    """Pace of a worker over a run that begins with another one.
-
-    Args:
-        first, then: its two paces.
-        share: of its steps that it does at the first [1].
-    """
-    early, late = share / first.steps, (1 - share) / then.steps
-    pairs = zip(first, then, strict=True)
-    return Pace(*((early * a + late * b) / (early + late) for a, b in pairs))
+def combine_phases(first: WorkerRates, second: WorkerRates, fraction: Ratio) -> WorkerRates:
+    """Return the mean rates of a run that does `fraction` of its steps at `first`."""
+    first_duration, second_duration = (
+        fraction / first.steps_per_s,
+        (1 - fraction) / second.steps_per_s,
+    )
+    pairs = zip(first, second, strict=True)
+    return WorkerRates(
+        *(
+            (first_duration * a + second_duration * b) / (first_duration + second_duration)
+            for a, b in pairs
+        )
+    )

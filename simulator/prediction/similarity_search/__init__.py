@@ -1,1 +1,1 @@
-"""Plans of a search for the nearest of very many vectors."""
+"""Predictions for distributed nearest-neighbour search, as in Faiss."""

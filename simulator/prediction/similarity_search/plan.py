@@ -1,9 +1,7 @@
-"""A search for the nearest of very many vectors, divided over devices.
+"""The plan of a similarity search sharded over devices, and its validation.
 
-    plan = SimilaritySearchPlan.load("plans/deep1b-4-titan-x.toml")
-    predict_search(plan).query_time_s
-
-Such a file has the table `[similarity_search]`, and `[cluster]` as other plans have.
+A plan file has a `[similarity_search]` table and the usual `[cluster]`. Load it with
+`SimilaritySearchPlan.load` and pass it to `predict_search`.
 """
 
 from __future__ import annotations
@@ -13,13 +11,13 @@ from typing import ClassVar
 from typing_extensions import override
 
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.planning.hardware import build_cluster
+from rehearsal.simulator.planning.cluster_builder import build_cluster
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.similarity_search import SimilaritySearchSection
-from rehearsal.simulator.planning.text.dumping import to_toml
-from rehearsal.simulator.planning.text.reading import SIMILARITY_SEARCH
-from rehearsal.simulator.prediction.similarity_search.checks import search_faults
+from rehearsal.simulator.planning.text.parser import SIMILARITY_SEARCH_PLAN
+from rehearsal.simulator.planning.text.toml_writer import to_toml
+from rehearsal.simulator.prediction.similarity_search.checks import find_search_issues
 from rehearsal.topologies.hardware import Cluster
 
 __all__ = ["SimilaritySearchPlan"]
@@ -34,33 +32,33 @@ class SimilaritySearchPlan(PlanFile):
         cluster: the hardware.
     """
 
-    kind: ClassVar = SIMILARITY_SEARCH
+    kind: ClassVar = SIMILARITY_SEARCH_PLAN
     similarity_search: SimilaritySearchSection
     cluster: ClusterSection
 
     @override
-    def _settle(self) -> None:
-        """Refuse sections that do not fit."""
+    def _derive_values(self) -> None:
+        """Raise `PlanError` if the sections conflict."""
         sections = {name: getattr(self, name) for name in type(self).model_fields}
-        faults = search_faults(sections)
-        if faults:
-            raise PlanError(faults)
+        issues = find_search_issues(sections)
+        if issues:
+            raise PlanError(issues)
 
     @property
-    def shards(self) -> int:
-        """Devices that divide the index [1]."""
+    def num_shards(self) -> int:
+        """The number of devices over which the index is sharded."""
         return self.similarity_search.shards or self.cluster.num_devices
 
     @property
-    def copies(self) -> int:
-        """Copies of the index, which share the queries [1]."""
-        return self.cluster.num_devices // self.shards
+    def num_replicas(self) -> int:
+        """The number of index replicas, which split the queries."""
+        return self.cluster.num_devices // self.num_shards
 
     def build_cluster(self) -> Cluster:
-        """Hardware, with the plan's own bandwidth and latency in it."""
+        """Build the cluster, with the plan's bandwidth and latency overrides."""
         return build_cluster(self.cluster)
 
     def dump(self) -> str:
-        """Plan as TOML text, defaults included."""
+        """Return the plan as TOML text, including defaults."""
         tables = self.model_dump(by_alias=True, exclude_none=True)
         return to_toml(self.written(tables))

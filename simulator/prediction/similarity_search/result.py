@@ -1,10 +1,10 @@
-"""How long a query takes, and what a device has to hold: the answer.
+"""Predict the query time and memory of a similarity search.
 
-Every copy of the index gets its part of the queries. The devices that divide a copy
-each hold a part of every cell, so that each finds the cells and makes their tables.
+The queries are split among the replicas of the index. Each shard of a replica holds a slice of
+every cell, so every device finds the nearest cells and builds their lookup tables.
 
-Limits: queries and results cross idle links, before and after the search; no memory is
-counted for queries under way.
+Limits: queries and results cross idle links before and after the search. Queries in flight take no
+memory.
 """
 
 from __future__ import annotations
@@ -13,41 +13,41 @@ from dataclasses import asdict, dataclass
 from math import ceil, isqrt
 from typing import Any
 
-from rehearsal.simulator.cost_models.collectives.algorithm import Pattern
+from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
 from rehearsal.simulator.cost_models.formulas.similarity import (
-    DISTANCE,
-    ENTRIES,
+    DISTANCE_BYTES,
+    PQ_CENTROIDS,
     cell_search_time,
     scan_time,
 )
 from rehearsal.simulator.planning.tables.similarity_search import SimilaritySearchSection
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
-from rehearsal.simulator.pricing.choice import choose
-from rehearsal.simulator.pricing.placement import group
-from rehearsal.simulator.primitives.mesh import Degrees
+from rehearsal.simulator.pricing.algorithm_selection import select_algorithm
+from rehearsal.simulator.pricing.placement import build_axis_group
+from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, PerSecond, Ratio, Seconds
 
-SCANNED: Ratio = 0.3
+SCAN_EFFICIENCY: Ratio = 0.3
 """Bytes of code that are looked up a second, over the memory's bandwidth.
 
 Source: derived from Faiss, benchs/README.md: SIFT1B on one Titan X, 64 probes, 0.353 s
 for 10,000 queries.
 """
 
-_ANSWER: Bytes = 12.0  # a distance and a number of 8 B
+_BYTES_PER_NEIGHBOR: Bytes = 12.0  # an fp32 distance and an int64 id
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SearchParts:
-    """Time of a batch, by what it is spent on.
+class SimilaritySearchBreakdown:
+    """The time breakdown of one batch of queries.
 
     Fields:
-        cells_s: finding the nearest cells [s].
-        scan_s: making tables and looking codes up [s].
-        exchange_s: giving queries to the devices, and gathering their results [s].
+        cells_s: Finding the nearest cells.
+        scan_s: Building lookup tables and scanning codes.
+        exchange_s: Broadcasting queries and gathering results.
     """
 
     cells_s: Seconds
@@ -56,13 +56,11 @@ class SearchParts:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SearchMemory:
-    """What a device holds.
+class SimilaritySearchMemory:
+    """The memory of the index on one device.
 
     Fields:
-        codes, ids: of its vectors [B].
-        centroids: of the cells [B].
-        tables: that were computed before [B].
+        tables: Precomputed lookup tables.
     """
 
     codes: Bytes
@@ -72,146 +70,145 @@ class SearchMemory:
 
     @property
     def total(self) -> Bytes:
-        """All of it [B]."""
+        """The sum of all components."""
         return self.codes + self.ids + self.centroids + self.tables
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SearchResult:
-    """A predicted similarity search.
+class SimilaritySearchResult:
+    """The prediction of a similarity search.
 
     Fields:
-        plan: as written.
-        profile: that priced it.
-        parts: of a batch.
-        memory: of a device.
-        codes: that a query looks through, in all shards [1].
-        scan_rate: bytes of code that a device looks up a second [B/s].
+        codes_per_query: Codes that one query scans, over all shards.
+        scan_rate: Bytes of code that one device scans per second.
     """
 
     plan: SimilaritySearchPlan
     profile: Profile
-    parts: SearchParts
-    memory: SearchMemory
-    codes: Count
+    breakdown: SimilaritySearchBreakdown
+    memory: SimilaritySearchMemory
+    codes_per_query: Count
     scan_rate: BytesPerSecond
 
     @property
     def batch_time_s(self) -> Seconds:
-        """From a batch of queries to its results [s]."""
-        return self.parts.cells_s + self.parts.scan_s + self.parts.exchange_s
+        """The latency of one batch of queries."""
+        return self.breakdown.cells_s + self.breakdown.scan_s + self.breakdown.exchange_s
 
     @property
     def query_time_s(self) -> Seconds:
-        """Time of a batch over its queries [s]."""
+        """The batch time divided by the batch size."""
         return self.batch_time_s / self.plan.similarity_search.batch
 
     @property
     def queries_per_s(self) -> PerSecond:
-        """Throughput of the whole cluster [1/s]."""
+        """The throughput of the whole cluster."""
         return 1 / self.query_time_s
 
     @property
     def fits(self) -> bool:
-        """Whether a device has the memory."""
+        """Whether the index fits in device memory."""
         return self.memory.total <= self.plan.build_cluster().device.memory
 
     def to_json(self) -> dict[str, Any]:
-        """Plain data in SI units."""
+        """Return the result as a dict in SI units."""
         return {
             "status": "completed" if self.fits else "out_of_memory",
             "query_time_s": self.query_time_s,
             "queries_per_s": self.queries_per_s,
             "batch_time_s": self.batch_time_s,
-            "breakdown": asdict(self.parts),
-            "codes": self.codes,
+            "breakdown": asdict(self.breakdown),
+            "codes": self.codes_per_query,
             "scan_rate_bytes_per_s": self.scan_rate,
             "memory": {**asdict(self.memory), "total": self.memory.total},
-            "shards": self.plan.shards,
-            "copies": self.plan.copies,
+            "shards": self.plan.num_shards,
+            "copies": self.plan.num_replicas,
             "profile": self.profile.name,
         }
 
 
-def predict_search(plan: SimilaritySearchPlan, profile: Profile | None = None) -> SearchResult:
-    """Prediction of a similarity search.
-
-    Args:
-        plan: the index, what is asked, and where.
-        profile: constants to price with; the plan's own if left out.
-    """
+def predict_search(
+    plan: SimilaritySearchPlan, profile: Profile | None = None
+) -> SimilaritySearchResult:
+    """Predict a similarity search. `profile` defaults to the plan's."""
     search, device = plan.similarity_search, plan.build_cluster().device
     if profile is None:
         profile = load_profile(plan.cluster.profile or device.profile)
-    queries = ceil(search.batch / plan.copies)
-    codes = min(
+    num_queries = ceil(search.batch / plan.num_replicas)
+    codes_per_query = min(
         search.probes * search.vectors / search.cells * search.imbalance,
         search.max_codes or search.vectors,
         search.vectors,
     )
-    scan_rate = search.scan_rate or SCANNED * device.memory_bandwidth
-    passing = 1.0 if search.passing is None else search.passing
-    scan = scan_time(search.code_bytes, codes / plan.shards, search.probes, passing, scan_rate)
-    parts = SearchParts(
-        cells_s=_cell_search_time(search, queries, device, profile),
-        scan_s=queries * scan,
-        exchange_s=_exchange_time(plan, queries, profile),
+    scan_rate = search.scan_rate or SCAN_EFFICIENCY * device.memory_bandwidth
+    pass_fraction = 1.0 if search.passing is None else search.passing
+    query_scan_time = scan_time(
+        search.code_bytes,
+        codes_per_query / plan.num_shards,
+        search.probes,
+        pass_fraction,
+        scan_rate,
     )
-    return SearchResult(
+    breakdown = SimilaritySearchBreakdown(
+        cells_s=_cell_search_time(search, num_queries, device, profile),
+        scan_s=num_queries * query_scan_time,
+        exchange_s=_exchange_time(plan, num_queries, profile),
+    )
+    return SimilaritySearchResult(
         plan=plan,
         profile=profile,
-        parts=parts,
-        memory=_memory(plan),
-        codes=codes,
+        breakdown=breakdown,
+        memory=_index_memory(plan),
+        codes_per_query=codes_per_query,
         scan_rate=scan_rate,
     )
 
 
 def _cell_search_time(
-    search: SimilaritySearchSection, queries: Count, device: Device, profile: Profile
+    search: SimilaritySearchSection, num_queries: Count, device: Device, profile: Profile
 ) -> Seconds:
-    """Time in which a device finds the cells of a batch [s]."""
-    centroids, dimension = _centroids(search)
+    """Return the time in which a device finds the nearest cells for a batch."""
+    num_centroids, dimension = _centroid_shape(search)
     peak = device.peak.get("fp32") or max(device.peak.values())
     return cell_search_time(
-        centroids,
+        num_centroids,
         dimension,
-        queries=queries,
+        num_queries=num_queries,
         rate=profile.matrix_efficiency * peak,
         bandwidth=device.memory_bandwidth,
     )
 
 
-def _centroids(search: SimilaritySearchSection) -> tuple[Count, Count]:
-    """Number of centroids, and their dimensions."""
+def _centroid_shape(search: SimilaritySearchSection) -> tuple[Count, Count]:
+    """Return the number of centroids and their dimension."""
     if search.multi_index:
         return 2 * isqrt(search.cells), search.dimension / 2
     return search.cells, search.dimension
 
 
-def _exchange_time(plan: SimilaritySearchPlan, queries: Count, profile: Profile) -> Seconds:
-    """Time to give queries to all shards, and to gather their nearest vectors [s]."""
-    if plan.shards == 1:
+def _exchange_time(plan: SimilaritySearchPlan, num_queries: Count, profile: Profile) -> Seconds:
+    """Return the time to broadcast the queries and gather the shards' results."""
+    if plan.num_shards == 1:
         return 0.0
-    search, degrees = plan.similarity_search, Degrees(1, plan.shards, plan.copies)
-    members = group("data", degrees, plan.build_cluster(), profile)
-    messages: tuple[tuple[Pattern, Bytes], ...] = (
-        ("broadcast", queries * search.dimension * DISTANCE),
-        ("gather", queries * search.k * _ANSWER * plan.shards),
+    search, dims = plan.similarity_search, ParallelDims(1, plan.num_shards, plan.num_replicas)
+    shard_group = build_axis_group("data", dims, plan.build_cluster(), profile)
+    messages: tuple[tuple[CollectivePattern, Bytes], ...] = (
+        ("broadcast", num_queries * search.dimension * DISTANCE_BYTES),
+        ("gather", num_queries * search.k * _BYTES_PER_NEIGHBOR * plan.num_shards),
     )
-    return sum(choose(pattern, size, members).time for pattern, size in messages)
+    return sum(select_algorithm(pattern, size, shard_group).time for pattern, size in messages)
 
 
-def _memory(plan: SimilaritySearchPlan) -> SearchMemory:
+def _index_memory(plan: SimilaritySearchPlan) -> SimilaritySearchMemory:
     search = plan.similarity_search
-    vectors = search.vectors / plan.shards
-    centroids, dimension = _centroids(search)
-    tables = centroids * search.code_bytes * ENTRIES * DISTANCE
+    vectors_per_shard = search.vectors / plan.num_shards
+    num_centroids, dimension = _centroid_shape(search)
+    table_bytes = num_centroids * search.code_bytes * PQ_CENTROIDS * DISTANCE_BYTES
     if search.multi_index:
-        tables /= 2  # a centroid has a half of the parts
-    return SearchMemory(
-        codes=vectors * search.code_bytes,
-        ids=vectors * search.id_bytes,
-        centroids=centroids * dimension * DISTANCE,
-        tables=tables * search.tables,
+        table_bytes /= 2  # each centroid covers half of the sub-quantizers
+    return SimilaritySearchMemory(
+        codes=vectors_per_shard * search.code_bytes,
+        ids=vectors_per_shard * search.id_bytes,
+        centroids=num_centroids * dimension * DISTANCE_BYTES,
+        tables=table_bytes * search.tables,
     )

@@ -1,1 +1,1 @@
-"""One training step: stage balance, schedule, priced ops and steady state."""
+"""Predict one training step: partition, schedule, op timings and steady state."""

@@ -1,73 +1,75 @@
 """A communication stream that falls further behind with every micro-batch.
 
-HSDP on a slow link is the usual case: compute repeats with a period T, while the
-all-reduces of a round need W > T and queue up. If their stream never idles and only the
-end of the step waits for it, each further round adds W: T as before, and W - T of
-exposed communication. This holds for one rank whose messages contend for no link.
+The typical case is HSDP on a slow link. Compute repeats with period T, but the all-reduces of a
+round take W > T and queue up. Suppose their stream never idles and only the end of the step waits
+for it. Then each further round adds W, of which W - T is exposed communication. This holds for one
+simulated rank without link contention.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rehearsal.simulator.engines.graph import Graph, Times
+from rehearsal.simulator.engines.graph import OpGraph, OpTimes
 from rehearsal.topologies.units import Seconds
 
 
-def back_to_back(
-    graph: Graph, times: Times, stream: Sequence[int], since: Seconds, rounding: Seconds
+def find_back_to_back_ops(
+    graph: OpGraph, times: OpTimes, stream: Sequence[int], since: Seconds, tolerance: Seconds
 ) -> list[int]:
-    """A stream's messages from the one under way at a moment until it first idles."""
+    """Return a stream's ops from the one running at `since` until it first idles."""
     queue: list[int] = []
     for index in stream:
         ready, end = times.ready[index], times.end[index]
         if end <= since:
             continue
         if (
-            ready > (times.end[queue[-1]] if queue else since) + rounding
-            or not graph.busy[index]
-            or end - ready > graph.busy[index] + rounding
-            or graph.host_waits[index]
+            ready > (times.end[queue[-1]] if queue else since) + tolerance
+            or not graph.device_time[index]
+            or end - ready > graph.device_time[index] + tolerance
+            or graph.blocks_host[index]
         ):
             break
         queue.append(index)
     return queue
 
 
-def only_the_end_waits(
-    graph: Graph, times: Times, queue: Sequence[int], last: int, lag: Seconds
+def only_step_end_waits(
+    graph: OpGraph, times: OpTimes, queue: Sequence[int], last_round_start: int, lag: Seconds
 ) -> bool:
-    """Whether each other op ends well before a queue does, or starts after it.
+    """Return whether every other op ends well before `queue` or starts after it.
 
     Args:
-        graph: of one rank, whose program is all ops in order.
-        times: of a short step.
-        queue: messages that run back to back.
-        last: the first op of the last full round.
-        lag: that the queue gains in a round. With this margin, the answer also holds
-            for the step with one round less [s].
+        graph: The ops of one rank, in program order.
+        times: The op times of a short step.
+        queue: Messages that run back to back.
+        last_round_start: The first op of the last full round.
+        lag: The backlog growth per round [s]. With this margin, the result also holds for the step
+            with one round less.
     """
     ready, end, queued = times.ready, times.end, set(queue)
-    drained = end[queue[-1]]
+    drain_time = end[queue[-1]]
     if any(
-        other not in queued and ready[other] < drained
+        successor not in queued and ready[successor] < drain_time
         for index in queue
-        for other in graph.successors[index]
+        for successor in graph.successors[index]
     ):
         return False
     is_host_early = True  # until it waits for an op behind the queue
-    for index in range(last, len(end)):
-        if index not in queued and ready[index] < drained:
-            needed = (ready[i] for i in graph.successors[index] if i in queued)
-            if end[index] + lag > min(needed, default=drained):
+    for index in range(last_round_start, len(end)):
+        if index not in queued and ready[index] < drain_time:
+            needed_times = (ready[i] for i in graph.successors[index] if i in queued)
+            if end[index] + lag > min(needed_times, default=drain_time):
                 return False
         elif is_host_early:
             # The host must not delay these ops, since it gains less in a round.
-            issue = times.host_start[index]
-            if graph.host_waits[index]:
-                issue = times.host_start[index - 1] + graph.host[index - 1]
+            issue_time = times.host_start[index]
+            if graph.blocks_host[index]:
+                issue_time = times.host_start[index - 1] + graph.host_time[index - 1]
                 is_host_early = False
-            lead = max(graph.host[index], graph.issued[index] - graph.busy[index])
-            if issue + lead + lag > ready[index]:
+            launch_lead = max(
+                graph.host_time[index], graph.end_if_idle[index] - graph.device_time[index]
+            )
+            if issue_time + launch_lead + lag > ready[index]:
                 return False
     return True

@@ -3,39 +3,44 @@
 from __future__ import annotations
 
 from rehearsal.models.model import Layer, Model
-from rehearsal.simulator.lowering.balance import balanced_sizes
-from rehearsal.simulator.lowering.layers.passes import Passes
-from rehearsal.simulator.lowering.stage_work import computed_share, plan_passes
+from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses
+from rehearsal.simulator.lowering.stage_balance import balance_stages
+from rehearsal.simulator.lowering.stage_lowering import build_timing_shard_spec, lower_layer
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.pricing.pricer import Pricer
+from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.topologies.units import Seconds
 
 
-def balanced_by_time(plan: Plan, model: Model, pricer: Pricer) -> tuple[int, ...] | None:
-    """Blocks of each stage by priced time; None if a plan wants no balance.
+def balance_stages_by_time(
+    plan: Plan, model: Model, cost_model: CostModel
+) -> tuple[int, ...] | None:
+    """Return the blocks per stage that balance the estimated times, if requested.
 
-    Transfers are left out: all stages but the ends send the same.
+    Sends are ignored, because all stages but the first and last send the same.
     """
-    mesh = plan.parallelism
-    if mesh.balance != "time":
+    parallelism = plan.parallelism
+    if parallelism.balance != "time":
         return None
-    share = computed_share(plan)
-    times = {layer: _time(plan_passes(plan, layer, share), pricer) for layer in set(model.layers)}
+    shard = build_timing_shard_spec(plan)
+    time_by_layer = {
+        layer: _layer_time(lower_layer(plan, layer, shard), cost_model)
+        for layer in set(model.layers)
+    }
 
-    return balanced_sizes(
-        tuple(times[layer] for layer in model.layers if layer.role == "block"),
-        mesh.num_stages,
-        before=_total(model, times, "embedding"),
-        after=_total(model, times, "head"),
+    return balance_stages(
+        tuple(time_by_layer[layer] for layer in model.layers if layer.role == "block"),
+        parallelism.num_stages,
+        embedding_time=_role_time(model, time_by_layer, "embedding"),
+        head_time=_role_time(model, time_by_layer, "head"),
     )
 
 
-def _time(passes: Passes, pricer: Pricer) -> Seconds:
-    """Device time of a layer's forward and backward."""
-    forward = pricer.items(passes.forward, "forward").busy
-    return float(forward + pricer.items(passes.backward, "backward").busy)
+def _layer_time(passes: LayerPasses, cost_model: CostModel) -> Seconds:
+    """Return the GPU time of a layer's forward and backward pass."""
+    forward_time = cost_model.items_timing(passes.forward, "forward").device_time
+    return float(forward_time + cost_model.items_timing(passes.backward, "backward").device_time)
 
 
-def _total(model: Model, times: dict[Layer, Seconds], role: str) -> Seconds:
-    """Time of the layers of a role."""
-    return sum(times[layer] for layer in model.layers if layer.role == role)
+def _role_time(model: Model, time_by_layer: dict[Layer, Seconds], role: str) -> Seconds:
+    """Return the total time of the layers with `role`."""
+    return sum(time_by_layer[layer] for layer in model.layers if layer.role == role)

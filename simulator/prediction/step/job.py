@@ -1,6 +1,6 @@
-"""A job: a plan's workload placed on its cluster, with every body priced.
+"""Build a `Job`: a plan's workload on its cluster, with a timing for every op.
 
-This is what an engine runs: one method wide, `run(job) -> Times`.
+An engine runs a job and returns the start and end time of each op.
 """
 
 from __future__ import annotations
@@ -10,260 +10,274 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from rehearsal.models.model import Model
-from rehearsal.simulator.cost_models.convolutions.choice import LIBRARIES
-from rehearsal.simulator.cost_models.formulas.lateness import lateness
-from rehearsal.simulator.engines.graph import Graph, build_graph
-from rehearsal.simulator.lowering.known import known_stages, known_workload
-from rehearsal.simulator.lowering.stage_work import LoweredStage
-from rehearsal.simulator.lowering.unfold import unfold
-from rehearsal.simulator.planning.narrow_formats import peak_rate, wide_format
+from rehearsal.simulator.cost_models.convolutions.selection import LEGACY_CONV_LIBRARIES
+from rehearsal.simulator.cost_models.formulas.stragglers import straggler_slowdown
+from rehearsal.simulator.engines.graph import OpGraph, build_graph
+from rehearsal.simulator.lowering.cache import get_lowered_stages, get_workload
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage
+from rehearsal.simulator.lowering.unfold import unfold_workload
+from rehearsal.simulator.planning.low_precision import high_precision_dtype, peak_flops
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.step.balancing import balanced_by_time
-from rehearsal.simulator.prediction.step.prices import prices_of
-from rehearsal.simulator.prediction.step.routed_prices import routed_prices
-from rehearsal.simulator.prediction.step.scheduling import scheduled
-from rehearsal.simulator.pricing.known_groups import changed_profile
-from rehearsal.simulator.pricing.layers import layered_profile
-from rehearsal.simulator.pricing.measured_step import paced, plan_crowding
-from rehearsal.simulator.pricing.price import Price
-from rehearsal.simulator.pricing.pricer import Pricer
-from rehearsal.simulator.pricing.servers import plan_servers
+from rehearsal.simulator.prediction.step.balancing import balance_stages_by_time
+from rehearsal.simulator.prediction.step.op_timings import estimate_timings
+from rehearsal.simulator.prediction.step.routed_prices import estimate_routed_timings
+from rehearsal.simulator.prediction.step.scheduling import choose_schedule
+from rehearsal.simulator.pricing.cache import override_profile
+from rehearsal.simulator.pricing.cost_model import CostModel
+from rehearsal.simulator.pricing.measured_step import (
+    node_contention_slowdown,
+    scale_to_measured_step,
+)
+from rehearsal.simulator.pricing.parameter_servers import build_parameter_servers
+from rehearsal.simulator.pricing.price import OpTiming
+from rehearsal.simulator.pricing.profile_layers import build_layered_profile
 from rehearsal.simulator.primitives.schedules.actions import Schedule
-from rehearsal.simulator.primitives.workload import Body, Workload
+from rehearsal.simulator.primitives.workload import KernelSequence, Workload
 from rehearsal.topologies.hardware import Cluster
-from rehearsal.topologies.layers import Values
-from rehearsal.topologies.profile import Profile, launched_as_a_whole, launched_one_by_one
+from rehearsal.topologies.layers import ParameterValues
+from rehearsal.topologies.profile import Profile, with_blocking_launch, with_graph_launch
 from rehearsal.topologies.units import Count, Ratio
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.engines.mapping.routing import Place, RoutedWorkload
+    from rehearsal.simulator.engines.mapping.routing import NetworkPlacement, RoutedWorkload
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ScheduledPlan:
-    """A plan's stages and their order: all that memory depends on.
+    """A plan with its lowered stages and schedule, which determine its memory.
 
     Fields:
-        plan: as written.
-        model, cluster, profile: what the plan names.
-        pricer: of its work.
-        stages: virtual stages, with what each holds.
-        rows: the schedule; empty where no order is chosen yet.
+        schedule: Empty until `add_schedule` has run.
     """
 
     plan: Plan
     model: Model
     cluster: Cluster
     profile: Profile
-    pricer: Pricer
+    cost_model: CostModel
     stages: tuple[LoweredStage, ...]
-    rows: Schedule
+    schedule: Schedule
 
-    def with_rows(self, rows: Schedule) -> ScheduledPlan:
-        """The same stages in some order, without the ops and prices of a job."""
+    def with_schedule(self, schedule: Schedule) -> ScheduledPlan:
+        """Return the same stages with `schedule`, without a job's ops and timings."""
         return ScheduledPlan(
-            self.plan, self.model, self.cluster, self.profile, self.pricer, self.stages, rows
+            self.plan,
+            self.model,
+            self.cluster,
+            self.profile,
+            self.cost_model,
+            self.stages,
+            schedule,
         )
 
     @property
     def layers_per_stage(self) -> list[int]:
-        """Blocks of each virtual stage in forward order, without embedding and head."""
+        """The blocks of each virtual stage, not counting embedding and head."""
         stages = (lowered.stage.layers for lowered in self.stages)
         return [sum(layer.role == "block" for layer in layers) for layers in stages]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Job(ScheduledPlan):
-    """A priced workload and what it came from.
+    """A scheduled plan with the ops of one step and their timings.
 
     Fields:
-        workload: the ops of one step.
-        prices: of every body in it.
-        routed: what its messages do to the network; None where nothing is shared.
+        routed: The routes of its messages; None if no links are shared.
     """
 
     workload: Workload
-    prices: dict[Body, Price]
+    timings: dict[KernelSequence, OpTiming]
     routed: RoutedWorkload | None = None
 
 
-def prepare(
+def build_job(
     plan: Plan,
     *,
     is_folded: bool = True,
     profile: Profile | None = None,
     seed: int = 0,
-    place: Place | None = None,
+    placement: NetworkPlacement | None = None,
 ) -> Job:
-    """Job of a plan.
+    """Build the job of a plan.
 
     Args:
-        plan: what to train, how to split it and on what.
-        is_folded: simulate one rank for all that do the same, if they share no cores.
-        profile: constants to price with; the device's own if left out.
-        seed: of hashed routes.
-        place: on the network of another job; on its own if left out.
+        plan: The model, its parallelism and the cluster.
+        is_folded: Simulate one of each group of identical ranks, unless they share CPU cores.
+        profile: Overrides the device's calibration profile.
+        seed: The seed of hashed routing.
+        placement: A placement on another job's network.
 
     Raises:
-        Infeasible: failed links cut its network apart.
-        ValueError: its workers are apart or unlike, so that no one step is its own.
+        Infeasible: Failed links disconnect the network.
+        ValueError: The workers are asynchronous or heterogeneous.
     """
     if plan.is_run:
         raise ValueError("asynchronous or heterogeneous workers have no common step")
-    base = arrange(plan, profile)
-    return priced(base, is_folded=is_folded, seed=seed, place=place, may_merge=False)
+    scheduled_plan = schedule_plan(plan, profile)
+    return lower_and_time(
+        scheduled_plan, is_folded=is_folded, seed=seed, placement=placement, may_merge=False
+    )
 
 
-def priced(
-    base: ScheduledPlan,
+def lower_and_time(
+    scheduled_plan: ScheduledPlan,
     *,
     is_folded: bool = True,
     seed: int = 0,
-    place: Place | None = None,
+    placement: NetworkPlacement | None = None,
     may_merge: bool = True,
 ) -> Job:
-    """Job of a plan that has its order; for most arguments see `prepare`.
+    """Lower a scheduled plan, route its messages and estimate the op times.
 
-    With `may_merge`, a folded step on a graph merges its equal layers if they call too
-    many collectives (`engines/mapping/detail.py`).
+    With `may_merge`, a folded step on a routed network merges identical layers if they have too
+    many collectives. `build_job` describes the other arguments.
     """
-    plan = base.plan
-    workload = known_workload(plan, base.stages, base.rows)
+    plan = scheduled_plan.plan
+    workload = get_workload(plan, scheduled_plan.stages, scheduled_plan.schedule)
     if not is_folded or plan.cluster.shared_cores:
-        workload, may_merge = unfold(workload, plan.parallelism.degrees), False
+        workload, may_merge = unfold_workload(workload, plan.parallelism.parallel_dims), False
     routed = None
-    if place is not None or plan.cluster.has_graph:
-        from rehearsal.simulator.engines.mapping.domains import in_domains  # noqa: PLC0415 - NumPy
-        from rehearsal.simulator.engines.mapping.routing import plan_place, route  # noqa: PLC0415 - NumPy
-
-        here = place or plan_place(
-            plan.cluster,
-            base.cluster,
-            base.profile,
-            seed,
-            has_others=plan.synchronization.dedicated_servers,
+    if placement is not None or plan.cluster.has_graph:
+        from rehearsal.simulator.engines.mapping.nvlink_domains import with_nvlink_domains  # noqa: PLC0415 - NumPy
+        from rehearsal.simulator.engines.mapping.routing import (  # noqa: PLC0415 - NumPy
+            build_network_placement,
+            route_workload,
         )
-        if place is None:
-            here = in_domains(here, plan.cluster, base.cluster, base.profile)
-        microbatches = 1 + max(action.microbatch for action in base.rows[0])
-        routed = route(plan, base.pricer, workload, here, microbatches, may_merge=may_merge)
+
+        job_placement = placement or build_network_placement(
+            plan.cluster,
+            scheduled_plan.cluster,
+            scheduled_plan.profile,
+            seed,
+            has_other_senders=plan.synchronization.dedicated_servers,
+        )
+        if placement is None:
+            job_placement = with_nvlink_domains(
+                job_placement, plan.cluster, scheduled_plan.cluster, scheduled_plan.profile
+            )
+        num_microbatches = 1 + max(action.microbatch for action in scheduled_plan.schedule[0])
+        routed = route_workload(
+            plan,
+            scheduled_plan.cost_model,
+            workload,
+            job_placement,
+            num_microbatches,
+            may_merge=may_merge,
+        )
         workload = routed.workload
-    prices = prices_of(base.pricer, workload)
+    timings = estimate_timings(scheduled_plan.cost_model, workload)
     if routed:
-        prices = routed_prices(base.pricer, routed, prices)
+        timings = estimate_routed_timings(scheduled_plan.cost_model, routed, timings)
     return Job(
         plan,
-        base.model,
-        base.cluster,
-        base.profile,
-        base.pricer,
-        base.stages,
-        base.rows,
+        scheduled_plan.model,
+        scheduled_plan.cluster,
+        scheduled_plan.profile,
+        scheduled_plan.cost_model,
+        scheduled_plan.stages,
+        scheduled_plan.schedule,
         workload,
-        prices,
+        timings,
         routed,
     )
 
 
-def arrange(plan: Plan, profile: Profile | None = None) -> ScheduledPlan:
-    """A plan's stages and their order; for the arguments see `staged`."""
-    return in_order(staged(plan, profile))
+def schedule_plan(plan: Plan, profile: Profile | None = None) -> ScheduledPlan:
+    """Partition a plan into stages and add its pipeline schedule."""
+    return add_schedule(partition_plan(plan, profile))
 
 
-def in_order(stages: ScheduledPlan) -> ScheduledPlan:
-    """A plan's stages in the order of its schedule."""
-    return replace(stages, rows=scheduled(stages.plan, stages.stages, stages.pricer))
+def add_schedule(partitioned: ScheduledPlan) -> ScheduledPlan:
+    """Add the pipeline schedule to a partitioned plan."""
+    return replace(
+        partitioned,
+        schedule=choose_schedule(partitioned.plan, partitioned.stages, partitioned.cost_model),
+    )
 
 
-def staged(plan: Plan, profile: Profile | None = None) -> ScheduledPlan:
-    """A plan's stages in no order yet.
+def partition_plan(plan: Plan, profile: Profile | None = None) -> ScheduledPlan:
+    """Partition a plan into lowered stages, without a schedule.
 
-    Args:
-        plan: what to train, how to split it and on what.
-        profile: constants to price with; the device's own if left out.
+    `profile` overrides the device's calibration profile.
     """
     model, cluster = plan.build_model(), plan.build_cluster()
-    chosen = profile or plan_profile(plan, cluster)
-    pricer = make_pricer(plan, cluster, chosen)
-    stages = known_stages(plan, model, balanced_by_time(plan, model, pricer))
-    if pricer.servers:
-        pricer = replace(pricer, servers=pricer.servers.with_stages(stages))
-    return ScheduledPlan(plan, model, cluster, chosen, pricer, stages, ())
+    resolved_profile = profile or resolve_plan_profile(plan, cluster)
+    cost_model = build_cost_model(plan, cluster, resolved_profile)
+    stages = get_lowered_stages(plan, model, balance_stages_by_time(plan, model, cost_model))
+    if cost_model.servers:
+        cost_model = replace(cost_model, servers=cost_model.servers.with_stages(stages))
+    return ScheduledPlan(plan, model, cluster, resolved_profile, cost_model, stages, ())
 
 
-def job_graph(job: Job) -> Graph:
-    """Graph that an engine runs."""
+def build_job_graph(job: Job) -> OpGraph:
+    """Build the dependency graph that an engine runs."""
     cores = job.plan.cluster.shared_cores or inf
-    return build_graph(job.workload, job.prices, job.profile.overlap_slowdown, cores)
+    return build_graph(job.workload, job.timings, job.profile.overlap_slowdown, cores)
 
 
-def plan_profile(plan: Plan, cluster: Cluster, values: Values | None = None) -> Profile:
-    """Profile that prices a plan; for `values` see `layered_profile`.
+def resolve_plan_profile(
+    plan: Plan, cluster: Cluster, overrides: ParameterValues | None = None
+) -> Profile:
+    """Return the calibration profile of a plan, with any `overrides` applied.
 
-    Messages that hosts carry keep no multiprocessor from kernels.
+    Collectives that run on the host use no SMs, so they do not slow kernels.
     """
-    profile = layered_profile(plan, cluster.device, values)
-    return replace(profile, overlap_slowdown=0.0) if cluster.adds_on_hosts else profile
+    profile = build_layered_profile(plan, cluster.device, overrides)
+    return replace(profile, overlap_slowdown=0.0) if cluster.reduces_on_host else profile
 
 
-def make_pricer(plan: Plan, cluster: Cluster, profile: Profile) -> Pricer:
-    """Pricer of the plan's work on a cluster."""
+def build_cost_model(plan: Plan, cluster: Cluster, profile: Profile) -> CostModel:
+    """Build the cost model of a plan on a cluster."""
     convolution, precision = plan.training.convolution, plan.training.precision
-    offered = profile.convolutions
+    conv_algorithms = profile.convolutions
     if convolution != "auto":
-        offered = LIBRARIES.get(convolution) or (convolution,)
+        conv_algorithms = LEGACY_CONV_LIBRARIES.get(convolution) or (convolution,)
     if plan.training.cuda_graph:
-        profile = launched_as_a_whole(profile)
+        profile = with_graph_launch(profile)
     elif plan.training.launch_blocking:
-        profile = launched_one_by_one(profile)
+        profile = with_blocking_launch(profile)
     is_eager = plan.model.kernels in {None, "eager"}
-    profile = changed_profile(
+    profile = override_profile(
         profile,
-        convolutions=offered,
+        convolutions=conv_algorithms,
         has_channels_last=plan.training.channels_last,
         has_image_kernels=plan.model.kernels != "compiled",
         maps_host=profile.maps_host if is_eager else 1.0,
         sustained_efficiency=_sustained_efficiency(plan, profile),
     )
-    passes = max(plan.num_microbatches, 1)  # none where a batch looks at other splits
-    pricer = Pricer(
+    num_microbatches = max(plan.num_microbatches, 1)  # a search may probe other layouts
+    cost_model = CostModel(
         cluster=cluster,
         profile=profile,
-        peak=cluster.device.peak[wide_format(precision)],
-        narrow_peak=peak_rate(cluster.device, precision),
-        degrees=plan.parallelism.degrees,
-        algorithm=plan.synchronization.algorithm,
-        kernels=None if plan.cluster.cores else profile.kernels.get(precision),
-        servers=plan_servers(plan, cluster, profile),
-        lateness=plan_lateness(plan, profile, passes),
+        peak_flops=cluster.device.peak[high_precision_dtype(precision)],
+        low_precision_peak_flops=peak_flops(cluster.device, precision),
+        dims=plan.parallelism.parallel_dims,
+        dp_algorithm=plan.synchronization.algorithm,
+        kernel_table=None if plan.cluster.cores else profile.kernels.get(precision),
+        servers=build_parameter_servers(plan, cluster, profile),
+        straggler_factor=plan_straggler_factor(plan, profile, num_microbatches),
     )
-    return paced(plan, pricer)
+    return scale_to_measured_step(plan, cost_model)
 
 
 def _sustained_efficiency(plan: Plan, profile: Profile) -> Ratio:
-    """Share of peak at which a plan's large products go on.
+    """Return the fraction of peak FLOP/s that the plan's large GEMMs sustain.
 
-    Compiled kernels are younger than the libraries whose products in bf16 are slow.
+    Compiled kernels are newer than the libraries with slow bf16 GEMMs.
     """
     is_slow = plan.training.precision == "bf16" and plan.model.kernels != "compiled"
     return (is_slow and profile.bf16_efficiency) or profile.sustained_efficiency
 
 
-def plan_lateness(plan: Plan, profile: Profile, passes: Count) -> Ratio:
-    """Time of a plan's kernels on the slowest device over their mean [1].
+def plan_straggler_factor(plan: Plan, profile: Profile, num_microbatches: Count) -> Ratio:
+    """Return the kernel time of the slowest GPU relative to the mean.
 
-    Who is late finds free what others have shared with it until then. So a step is held
-    up by what kernels take alone, not by what a node's devices take from each other;
-    and not at all where each device sends to parameter servers by itself, since the
-    messages of others fill the links meanwhile.
-
-    Args:
-        plan: of all devices.
-        profile: that says how unlike they are.
-        passes: micro-batches of a step [1].
+    A late GPU no longer contends with the others in its node, so only the uncontended kernel time
+    delays the step. With parameter servers the factor is 1, because the other GPUs keep the links
+    busy in the meantime.
     """
     if plan.synchronization.scheme == "parameter-server":
         return 1.0
-    spread = profile.pass_spread / plan_crowding(plan)
-    lasting = lateness(profile.device_spread, plan.world_size, 1)
-    return lasting * lateness(spread, plan.world_size, passes)
+    pass_spread = profile.pass_spread / node_contention_slowdown(plan)
+    persistent_factor = straggler_slowdown(profile.device_spread, plan.world_size, 1)
+    return persistent_factor * straggler_slowdown(pass_spread, plan.world_size, num_microbatches)

@@ -1,11 +1,11 @@
-"""The time that a step waits because concurrent messages share a node's NICs.
+"""The extra step time when concurrent messages share a node's NICs.
 
-On an ideal switch each message is priced as if it had the NICs to itself. Messages on
-different streams overlap, such as HSDP's reduce-scatter and all-reduce, or a stage's
-sends in both directions. A step therefore lasts at least as long as the busiest node
-needs for all its bytes. On a graph the event engine shares the links itself.
+On an ideal switch, each message is timed as if it had the NICs to itself. But messages on different
+streams overlap, such as HSDP's reduce-scatter and all-reduce, or a stage's sends in both
+directions. A step therefore takes at least as long as the busiest node needs to transfer all its
+bytes. On a routed network, the event engine models this.
 
-Limits: this is a floor for the whole step, so contention within a part of it is missed.
+Limits: this bounds the whole step, so it misses contention within a part of the step.
 """
 
 from __future__ import annotations
@@ -13,116 +13,133 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator
 
-from rehearsal.simulator.lowering.known import known_workload
+from rehearsal.simulator.lowering.cache import get_workload
 from rehearsal.simulator.prediction.step.job import Job, ScheduledPlan
-from rehearsal.simulator.pricing.link_fits import link_fits, long_rate
-from rehearsal.simulator.primitives.mesh import Degrees
-from rehearsal.simulator.primitives.workload import Axis, Beside, Message, Pattern, leaves
+from rehearsal.simulator.pricing.link_fits import get_protocol_fits, large_message_bandwidth
+from rehearsal.simulator.primitives.mesh import ParallelDims
+from rehearsal.simulator.primitives.workload import (
+    Axis,
+    Message,
+    OverlappedMessage,
+    Pattern,
+    iter_leaf_items,
+)
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
-_NODES = 4  # of each stage that are looked at; the placement of groups repeats
+_MAX_NODES_PER_STAGE = 4  # enough, because the placement of groups repeats
 
-_Kind = tuple[Pattern, Axis, tuple[int, int]]
+_MessageKind = tuple[Pattern, Axis, tuple[int, int]]
 _Port = tuple[int, str]  # a node, and "in" or "out"
 
 
-def nic_wait(
-    job: Job, step_time: Seconds, less: ScheduledPlan | None = None, more: int = 0
+def nic_wait_time(
+    job: Job, step_time: Seconds, shorter: ScheduledPlan | None = None, extra_rounds: int = 0
 ) -> Seconds:
-    """Time by which the bytes through the busiest node's NICs outlast a step [s].
+    """Return the time by which the busiest node's NIC traffic outlasts the step.
 
     Args:
-        job: the step, or a short one that it is extrapolated from.
-        step_time: of the whole step, with each message alone on the NICs [s].
-        less: the short step with one round of micro-batches less.
-        more: rounds of the whole step beyond those of `job` [1].
+        job: The step, or the short step from which it is extrapolated.
+        step_time: The full step's time without NIC contention [s].
+        shorter: The short step with one round of micro-batches less.
+        extra_rounds: The rounds of the full step beyond those of `job`.
     """
     cluster = job.cluster
     if cluster.num_nodes == 1 or job.routed is not None:
         return 0.0
-    growth = 1 - len(less.rows[0]) / len(job.rows[0]) if less else 0.0
-    if _message_time(job) * (1 + more * growth) <= step_time:
+    growth = 1 - len(shorter.schedule[0]) / len(job.schedule[0]) if shorter else 0.0
+    # A cheap upper bound usually makes counting the bytes unnecessary.
+    if _max_serial_message_time(job) * (1 + extra_rounds * growth) <= step_time:
         return 0.0
-    loads = _port_bytes(job)
-    fewer = _port_bytes(less) if less and more else loads
-    busiest = max((size + more * (size - fewer[port]) for port, size in loads.items()), default=0)
+    bytes_by_port = _port_bytes(job)
+    shorter_bytes_by_port = _port_bytes(shorter) if shorter and extra_rounds else bytes_by_port
+    max_port_bytes = max(
+        (
+            size + extra_rounds * (size - shorter_bytes_by_port[port])
+            for port, size in bytes_by_port.items()
+        ),
+        default=0,
+    )
     link = cluster.network
-    rate = max(long_rate(fit, link) for fit in link_fits(link, job.profile))
-    return max(busiest / (cluster.adapters_per_node * rate) - step_time, 0.0)
+    rate = max(large_message_bandwidth(fit, link) for fit in get_protocol_fits(link, job.profile))
+    return max(max_port_bytes / (cluster.adapters_per_node * rate) - step_time, 0.0)
 
 
-def _message_time(job: Job) -> Seconds:
-    """Upper bound on the time of a node's messages, one after the other [s]."""
+def _max_serial_message_time(job: Job) -> Seconds:
+    """Return an upper bound on the time of a node's messages in sequence [s]."""
     slowdown = 1 + job.profile.overlap_slowdown
-    times = [0.0] * len(job.workload.roles)
-    for body, ranks, count in job.workload.calls():
-        price = job.prices[body]
+    time_by_rank = [0.0] * len(job.workload.sim_ranks)
+    for sequence, ranks, count in job.workload.iter_calls():
+        timing = job.timings[sequence]
         for rank in ranks:
-            times[rank] += count * (price.communication + slowdown * price.hidden)
-    degrees, per_node = job.pricer.degrees, job.cluster.devices_per_node
-    shares_nodes = degrees.has_near_stages or degrees.plane % per_node
-    return max(times) * (min(degrees.pipeline, per_node) if shares_nodes else 1)
+            time_by_rank[rank] += count * (timing.comm_time + slowdown * timing.overlapped_time)
+    dims, devices_per_node = job.cost_model.dims, job.cluster.devices_per_node
+    shares_nodes = dims.is_pp_before_dp or dims.ranks_per_stage % devices_per_node
+    return max(time_by_rank) * (min(dims.pipeline, devices_per_node) if shares_nodes else 1)
 
 
 def _port_bytes(step: ScheduledPlan) -> dict[_Port, Bytes]:
-    """Bytes that enter and leave the first nodes of each stage [B]."""
-    workload = known_workload(step.plan, step.stages, step.rows)
-    sizes: dict[tuple[int, _Kind], Bytes] = defaultdict(float)
-    for body, (stage, *_), number in workload.calls():
-        for item, _, count in leaves(body.items, body.phase):
-            sent = item.message if isinstance(item, Beside) else item
-            if isinstance(sent, Message) and sent.time is None and not sent.sends:
-                kind = sent.pattern, sent.axis, sent.pair
-                sizes[stage, kind] += number * count * sent.size
-    degrees, per_node = step.pricer.degrees, step.cluster.devices_per_node
-    loads: dict[_Port, Bytes] = defaultdict(float)
-    for (stage, kind), size in sizes.items():
-        for place in range(min(int(degrees.plane), _NODES * per_node)):
-            for port, share in _shares(step, kind, stage, place):
-                loads[port] += share * size
-    return loads
+    """Return the bytes that enter and leave the first nodes of each stage."""
+    workload = get_workload(step.plan, step.stages, step.schedule)
+    bytes_by_kind: dict[tuple[int, _MessageKind], Bytes] = defaultdict(float)
+    for sequence, (stage, *_), num_ops in workload.iter_calls():
+        for item, _, count in iter_leaf_items(sequence.items, sequence.phase):
+            message = item.message if isinstance(item, OverlappedMessage) else item
+            if isinstance(message, Message) and message.time is None and not message.sends:
+                kind = message.pattern, message.axis, message.pair
+                bytes_by_kind[stage, kind] += num_ops * count * message.bytes_accessed
+    dims, devices_per_node = step.cost_model.dims, step.cluster.devices_per_node
+    bytes_by_port: dict[_Port, Bytes] = defaultdict(float)
+    for (stage, kind), size in bytes_by_kind.items():
+        for local_rank in range(
+            min(int(dims.ranks_per_stage), _MAX_NODES_PER_STAGE * devices_per_node)
+        ):
+            for port, fraction in _iter_port_fractions(step, kind, stage, local_rank):
+                bytes_by_port[port] += fraction * size
+    return bytes_by_port
 
 
-def _shares(
-    step: ScheduledPlan, kind: _Kind, stage: int, place: int
+def _iter_port_fractions(
+    step: ScheduledPlan, kind: _MessageKind, stage: int, local_rank: int
 ) -> Iterator[tuple[_Port, Ratio]]:
-    """Fractions of a message's size that one rank puts through NICs [1]."""
+    """Yield the fraction of a message's size that a rank puts through each port."""
     pattern, axis, pair = kind
-    degrees, per_node = step.pricer.degrees, step.cluster.devices_per_node
+    dims, devices_per_node = step.cost_model.dims, step.cluster.devices_per_node
     if pattern == "send":
-        sender, receiver = (degrees.device(end, place) // per_node for end in pair)
+        sender, receiver = (dims.device_index(end, local_rank) // devices_per_node for end in pair)
         if sender != receiver:
             yield from (((sender, "out"), 1.0), ((receiver, "in"), 1.0))
         return
-    device = degrees.device(stage, place)
-    node, group = device // per_node, _devices(degrees, axis, device, place)
-    local = sum(each in group for each in range(node * per_node, (node + 1) * per_node))
-    nodes = min(len(group), group[-1] // per_node - group[0] // per_node + 1)
-    away = 1 - local / len(group)
+    device = dims.device_index(stage, local_rank)
+    node, group = device // devices_per_node, _group_devices(dims, axis, device, local_rank)
+    num_local = sum(
+        peer in group for peer in range(node * devices_per_node, (node + 1) * devices_per_node)
+    )
+    num_nodes = min(len(group), group[-1] // devices_per_node - group[0] // devices_per_node + 1)
+    remote_fraction = 1 - num_local / len(group)
     match pattern:
         case "push" | "pull" if step.plan.synchronization.dedicated_servers:
-            yield (node, "out" if pattern == "push" else "in"), 1 / local
+            yield (node, "out" if pattern == "push" else "in"), 1 / num_local
             return
         case "push" | "pull":
-            share = (1 - 1 / step.cluster.num_nodes) / local
-        case "all-reduce" if step.pricer.algorithm == "in-network":
-            share = (nodes > 1) / local
+            fraction = (1 - 1 / step.cluster.num_nodes) / num_local
+        case "all-reduce" if step.cost_model.dp_algorithm == "in-network":
+            fraction = (num_nodes > 1) / num_local
         case "all-reduce":
-            share = 2 * (1 - 1 / nodes) / local
+            fraction = 2 * (1 - 1 / num_nodes) / num_local
         case "all-gather" | "reduce-scatter":
-            share = away / local
+            fraction = remote_fraction / num_local
         case "all-to-all":
-            share = away
+            fraction = remote_fraction
         case "neighbour-exchange":
-            share = (nodes > 1) / local
+            fraction = (num_nodes > 1) / num_local
         case _:
             return
-    yield from (((node, "out"), share), ((node, "in"), share))
+    yield from (((node, "out"), fraction), ((node, "in"), fraction))
 
 
-def _devices(degrees: Degrees, axis: Axis, device: int, place: int) -> range:
-    """Devices of the group that a rank is in, within its stage."""
-    count, stride = map(int, degrees.span(axis))
-    apart = stride if axis == "model" else int(degrees.placed(axis).stride)
-    first = device - place // stride % count * apart
-    return range(first, first + count * apart, apart)
+def _group_devices(dims: ParallelDims, axis: Axis, device: int, local_rank: int) -> range:
+    """Return the devices of a rank's process group within its stage."""
+    count, stride = map(int, dims.group_layout(axis))
+    device_stride = stride if axis == "model" else int(dims.device_layout(axis).stride)
+    first_device = device - local_rank // stride % count * device_stride
+    return range(first_device, first_device + count * device_stride, device_stride)

@@ -6,50 +6,69 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from rehearsal.simulator.pricing.price import Price, in_a_row, message
-from rehearsal.simulator.pricing.pricer import Pricer
-from rehearsal.simulator.primitives.workload import Beside, Body, Item, Phase, Repeat
+from rehearsal.simulator.pricing.cost_model import CostModel
+from rehearsal.simulator.pricing.price import OpTiming, concat_timings, message_timing
+from rehearsal.simulator.primitives.workload import (
+    KernelSequence,
+    OverlappedMessage,
+    Phase,
+    Repeat,
+    SequenceItem,
+)
 
 if TYPE_CHECKING:
     from rehearsal.simulator.engines.mapping.routing import RoutedWorkload
 
 
-def routed_prices(
-    pricer: Pricer, routed: RoutedWorkload, on_switch: Mapping[Body, Price]
-) -> dict[Body, Price]:
-    """Price of every body, with the time that each message takes alone on the graph.
+def estimate_routed_timings(
+    cost_model: CostModel, routed: RoutedWorkload, switch_timings: Mapping[KernelSequence, OpTiming]
+) -> dict[KernelSequence, OpTiming]:
+    """Return all timings, with each message's uncontended time on its route.
 
-    Merged layers launch their kernels in another order, in which the CPU could not run
-    ahead during their collectives. So the first op of such a pass takes the launch
-    stalls of the unmerged pass, and the last all of its CPU time.
+    Merging layers reorders their launches, so the CPU could no longer run ahead during the
+    collectives. To correct that, the first op of a merged pass takes the launch stalls of the
+    unmerged pass, and the last op takes all of its CPU time.
     """
-    prices, per_call = dict(on_switch), {}
-    for body, traffic in routed.traffic.items():
-        item, _, calls = routed.sent[body]
-        time = traffic.isolated_time() / calls
-        per_call[body] = message(time, pricer.message_host_time(item))
-        prices[body] = per_call[body].repeat(calls)
-    for body, parts in routed.merged:
-        sent = {id(routed.sent[p].message): per_call[p] for p in parts if p in per_call}
-        whole = _price(pricer, body.items, body.phase, sent)
+    timings, per_call = dict(switch_timings), {}
+    for sequence, traffic in routed.traffic.items():
+        item, _, num_calls = routed.messages[sequence]
+        time = traffic.isolated_time() / num_calls
+        per_call[sequence] = message_timing(time, cost_model.message_host_time(item))
+        timings[sequence] = per_call[sequence].repeat(num_calls)
+    for sequence, parts in routed.merged_passes:
+        timing_by_message_id = {
+            id(routed.messages[part].message): per_call[part] for part in parts if part in per_call
+        }
+        unmerged = _time_items(cost_model, sequence.items, sequence.phase, timing_by_message_id)
         for part in parts:
-            prices[part] = replace(prices[part], issued=0.0, host=0.0)
-        first, last = prices[parts[0]], prices[parts[-1]]
-        prices[parts[0]] = replace(first, issued=first.busy + whole.issued - whole.busy)
-        prices[parts[-1]] = replace(last, host=whole.host)
-    return prices
+            timings[part] = replace(timings[part], end_if_idle=0.0, host_time=0.0)
+        first, last = timings[parts[0]], timings[parts[-1]]
+        timings[parts[0]] = replace(
+            first, end_if_idle=first.device_time + unmerged.end_if_idle - unmerged.device_time
+        )
+        timings[parts[-1]] = replace(last, host_time=unmerged.host_time)
+    return timings
 
 
-def _price(pricer: Pricer, items: Iterable[Item], phase: Phase, sent: Mapping[int, Price]) -> Price:
-    """Price of items in a row, given those of some messages by their identity."""
+def _time_items(
+    cost_model: CostModel,
+    items: Iterable[SequenceItem],
+    phase: Phase,
+    timing_by_message_id: Mapping[int, OpTiming],
+) -> OpTiming:
+    """Return the timing of consecutive items, overriding that of some messages."""
 
-    def of(item: Item) -> Price:
+    def time_item(item: SequenceItem) -> OpTiming:
         if isinstance(item, Repeat):
-            once = _price(pricer, item.items, item.phase or phase, sent)
-            return once.repeat(item.count)
-        if isinstance(item, Beside):
-            works = pricer.items(item.works, phase)
-            return of(item.message).beside(works, pricer.profile.overlap_slowdown)
-        return sent.get(id(item)) or pricer.item(item, phase)
+            single_timing = _time_items(
+                cost_model, item.items, item.phase or phase, timing_by_message_id
+            )
+            return single_timing.repeat(item.count)
+        if isinstance(item, OverlappedMessage):
+            kernel_timing = cost_model.items_timing(item.kernels, phase)
+            return time_item(item.message).overlapped_with(
+                kernel_timing, cost_model.profile.overlap_slowdown
+            )
+        return timing_by_message_id.get(id(item)) or cost_model.item_timing(item, phase)
 
-    return in_a_row(map(of, items))
+    return concat_timings(map(time_item, items))

@@ -1,46 +1,63 @@
-"""The schedule of a job: an automatic one goes by the job's own prices."""
+"""Choose a job's pipeline schedule; `zb-auto` uses the estimated pass times."""
 
 from __future__ import annotations
 
 from rehearsal.simulator.lowering.pipeline import boundary_bytes
-from rehearsal.simulator.lowering.plan_schedule import rows_of, weight_share
-from rehearsal.simulator.lowering.stage_work import LoweredStage
+from rehearsal.simulator.lowering.plan_schedule import (
+    build_plan_schedule,
+    wgrad_activation_fraction,
+)
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.pricing.pricer import Pricer
-from rehearsal.simulator.primitives.schedules.actions import Kind, Schedule
-from rehearsal.simulator.primitives.schedules.automatic import Times
+from rehearsal.simulator.pricing.cost_model import CostModel
+from rehearsal.simulator.primitives.schedules.actions import PassKind, Schedule
+from rehearsal.simulator.primitives.schedules.zero_bubble_search import PassTimes
 from rehearsal.simulator.primitives.workload import Message
 from rehearsal.topologies.units import Seconds
 
-_PARTS: tuple[Kind, ...] = ("F", "I", "W")
+_SPLIT_PASS_KINDS: tuple[PassKind, ...] = ("F", "I", "W")
 
 
-def scheduled(plan: Plan, stages: tuple[LoweredStage, ...], pricer: Pricer) -> Schedule:
-    """The plan's schedule, one row per pipeline rank.
+def choose_schedule(
+    plan: Plan, stages: tuple[LoweredStage, ...], cost_model: CostModel
+) -> Schedule:
+    """Return the plan's schedule, with one action list per pipeline rank.
 
-    Where it is searched for, all ranks are taken to be as slow as the slowest, and all
-    transfers as the first. A profile's passes are taken as they were profiled.
+    The `zb-auto` search assumes that every stage is as slow as the slowest and every send as long
+    as the first. Profiled stage times are used as given.
     """
     if plan.parallelism.schedule != "zb-auto":
-        return rows_of(plan)
-    share = weight_share(plan, plan.build_model())
-    times = plan.stage_times
-    if times is not None:
-        passes = (times.forward, times.backward_input, times.backward_weight)
-        return rows_of(plan, Times(*passes, times.transfer, share))
-    forward, inputs, weights = (_slowest(stages, kind, pricer) for kind in _PARTS)
-    transfer = _transfer(plan, stages, pricer)
-    return rows_of(plan, Times(forward, inputs, weights, transfer, share))
+        return build_plan_schedule(plan)
+    wgrad_fraction = wgrad_activation_fraction(plan, plan.build_model())
+    stage_times = plan.stage_times
+    if stage_times is not None:
+        pass_times = (stage_times.forward, stage_times.backward_input, stage_times.backward_weight)
+        return build_plan_schedule(
+            plan, PassTimes(*pass_times, stage_times.transfer, wgrad_fraction)
+        )
+    forward_time, dgrad_time, wgrad_time = (
+        _max_pass_time(stages, kind, cost_model) for kind in _SPLIT_PASS_KINDS
+    )
+    send_time = _first_send_time(plan, stages, cost_model)
+    return build_plan_schedule(
+        plan, PassTimes(forward_time, dgrad_time, wgrad_time, send_time, wgrad_fraction)
+    )
 
 
-def _slowest(stages: tuple[LoweredStage, ...], kind: Kind, pricer: Pricer) -> Seconds:
-    """The longest device time of a kind of pass."""
-    return max(float(pricer.body(low.bodies[kind]).busy) for low in stages)
+def _max_pass_time(
+    stages: tuple[LoweredStage, ...], kind: PassKind, cost_model: CostModel
+) -> Seconds:
+    """Return the longest GPU time of a pass kind over all stages."""
+    return max(
+        float(cost_model.sequence_timing(lowered.sequences[kind]).device_time) for lowered in stages
+    )
 
 
-def _transfer(plan: Plan, stages: tuple[LoweredStage, ...], pricer: Pricer) -> Seconds:
-    """Time of a send between the first two stages."""
+def _first_send_time(
+    plan: Plan, stages: tuple[LoweredStage, ...], cost_model: CostModel
+) -> Seconds:
+    """Return the time of a send between the first two stages."""
     if len(stages) == 1:
         return 0.0
     message = Message("send", "send", "pipeline", boundary_bytes(plan, stages[0]))
-    return float(pricer.message_time(message))
+    return float(cost_model.message_time(message))

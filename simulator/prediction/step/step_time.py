@@ -1,36 +1,35 @@
-"""When a step begins and ends, from when its ops did."""
+"""Derive the start and the duration of a step from its op times."""
 
 from __future__ import annotations
 
-from rehearsal.simulator.engines.graph import Times
+from rehearsal.simulator.engines.graph import OpTimes
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.topologies.units import Seconds
 
 
-def step_time(job: Job, times: Times) -> Seconds:
-    """Time from the start of a step to that of the next [s].
+def step_time(job: Job, times: OpTimes) -> Seconds:
+    """Return the time from the start of a step to the start of the next [s].
 
-    With all ranks meeting at its end, that is the end of its last op. If they never
-    meet (post-validation), the next step begins on a rank while others are still at
-    this one, and the rank that is busy longest sets the pace.
+    If all ranks synchronize at the end, that is the end of the last op. With post-validation they
+    do not, so steps overlap and the busiest rank sets the time.
     """
     if not job.plan.training.post_validation:
         return max(times.end)
-    begins = step_begins(job, times)
-    ends = [0.0] * len(begins)
-    for ranks, end in zip(job.workload.outline.ranks, times.end, strict=True):
+    starts = step_start_times(job, times)
+    ends = [0.0] * len(starts)
+    for ranks, end in zip(job.workload.op_table.ranks, times.end, strict=True):
         for rank in ranks:
             ends[rank] = max(ends[rank], end)
-    return max(end - begin for begin, end in zip(begins, ends, strict=True))
+    return max(end - start for start, end in zip(starts, ends, strict=True))
 
 
-def step_begins(job: Job, times: Times) -> tuple[Seconds, ...]:
-    """Start of the step on each rank [s]."""
-    ranks = len(job.workload.roles)
+def step_start_times(job: Job, times: OpTimes) -> tuple[Seconds, ...]:
+    """Return the start time of the step on each rank [s]."""
+    num_ranks = len(job.workload.sim_ranks)
     if not job.plan.training.post_validation:
-        return (0.0,) * ranks
-    begins = [float("inf")] * ranks
-    for of_op, ready in zip(job.workload.outline.ranks, times.ready, strict=True):
-        for rank in of_op:
-            begins[rank] = min(begins[rank], ready)
-    return tuple(begins)
+        return (0.0,) * num_ranks
+    starts = [float("inf")] * num_ranks
+    for op_ranks, ready in zip(job.workload.op_table.ranks, times.ready, strict=True):
+        for rank in op_ranks:
+            starts[rank] = min(starts[rank], ready)
+    return tuple(starts)

@@ -1,1 +1,1 @@
-"""Many predictions of one kind: on all cores or a cluster, and kept as they come."""
+"""Sweeps of many predictions, run in parallel and cached on disk."""

@@ -1,4 +1,4 @@
-"""One point of a scaling curve: what was set, and what was predicted."""
+"""The points of a sweep: their settings and their predicted metrics."""
 
 from __future__ import annotations
 
@@ -12,28 +12,22 @@ from rehearsal.simulator.prediction.results.metrics import Breakdown
 from rehearsal.simulator.prediction.results.prediction import Status
 from rehearsal.topologies.units import Bytes, Flop, FlopPerSecond, PerSecond, Ratio, Seconds
 
-SIZES = frozenset({"cluster.nodes", "cluster.devices_per_node"})
+CLUSTER_SIZE_KEYS = frozenset({"cluster.nodes", "cluster.devices_per_node"})
 """Keys that change the number of devices."""
 
 PointStatus = Status | Literal["invalid", "infeasible"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Measures:
-    """What is kept of a prediction.
+class PointMetrics:
+    """The metrics of a prediction that a sweep keeps.
 
     Fields:
-        devices: that take part [1].
-        step_time_s: of one optimizer step [s].
-        interval_s: where the measured time would lie in nine of ten cases [s].
-        samples_per_s: throughput of the whole job.
-        tokens_per_s: the same in tokens; None where samples have none.
-        sample_flop: that the model needs for a sample, forward and backward [FLOP].
-        mfu: model FLOP/s over peak [1].
-        breakdown: parts of the step, averaged over devices.
-        memory_peak_bytes: on the fullest device [B].
-        memory_capacity_bytes: of a device [B].
-        is_estimate: whether contention between collectives on a graph was skipped.
+        interval_s: 90 % prediction interval of the step time.
+        tokens_per_s: None if samples have no tokens.
+        sample_flop: Forward and backward model FLOP per sample.
+        memory_peak_bytes: The highest peak of any device.
+        is_estimate: Whether contention between collectives on a graph was ignored.
     """
 
     devices: int
@@ -50,16 +44,16 @@ class Measures:
 
     @property
     def fits(self) -> bool:
-        """Whether the fullest device has enough memory."""
+        """Whether the peak memory fits on the device."""
         return self.memory_peak_bytes <= self.memory_capacity_bytes
 
     @property
     def flop_per_s(self) -> FlopPerSecond:
-        """Model FLOP of the whole job in a second, which unlike models share."""
+        """The model FLOP/s of the whole job, which is comparable across models."""
         return self.samples_per_s * self.sample_flop
 
-    def slowed(self, factor: Ratio) -> Measures:
-        """The measures if every part of the step took `factor` times as long."""
+    def scale_times(self, factor: Ratio) -> PointMetrics:
+        """Return the metrics with every component of the step `factor` times as long."""
         low, high = self.interval_s
         return replace(
             self,
@@ -68,31 +62,31 @@ class Measures:
             samples_per_s=self.samples_per_s / factor,
             tokens_per_s=self.tokens_per_s and self.tokens_per_s / factor,
             mfu=self.mfu / factor,
-            breakdown=Breakdown(*(factor * part for part in astuple(self.breakdown))),
+            breakdown=Breakdown(*(factor * component for component in astuple(self.breakdown))),
         )
 
-    def share(self, part: str) -> Ratio:
-        """Fraction of the step that a part takes, such as `bubble_s` [1]."""
-        seconds: Seconds = getattr(self.breakdown, part)
+    def time_fraction(self, component: str) -> Ratio:
+        """Return the fraction of the step in a component such as `bubble_s`."""
+        seconds: Seconds = getattr(self.breakdown, component)
         return seconds / self.step_time_s
 
-    def device_seconds_per_sample(self, part: str) -> Seconds:
-        """Cost of a part: N · seconds / B, constant in perfect scaling."""
-        return self.devices * self.share(part) / self.samples_per_s
+    def device_seconds_per_sample(self, component: str) -> Seconds:
+        """Return a component's device time per sample, constant in perfect scaling."""
+        return self.devices * self.time_fraction(component) / self.samples_per_s
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Point:
-    """One combination of values.
+class SweepPoint:
+    """One combination of settings in a sweep, and its outcome.
 
     Fields:
-        settings: the value of each key that varies.
-        devices: in the cluster; None where the settings do not say [1].
-        plan: what was predicted; None if the settings make no plan.
-        status: `completed`, `out_of_memory` or `deadlock`, as of a result; `invalid`
-            if the settings make no plan, `infeasible` if that cannot run otherwise.
-        reason: why there is no prediction; empty if there is one.
-        measures: the prediction; under `out_of_memory`, what it would be if it fitted.
+        settings: The value of each swept key.
+        devices: Devices in the cluster. None if the settings do not determine it.
+        plan: None if the settings give no valid plan.
+        status: A prediction's status, `invalid` for an invalid plan, or `infeasible` for one that
+            cannot run.
+        reason: Why there is no prediction, or empty.
+        measures: The predicted metrics. If `out_of_memory`, they assume that the job fits.
     """
 
     settings: Mapping[str, Any]
@@ -100,52 +94,57 @@ class Point:
     plan: Plan | None
     status: PointStatus
     reason: str = ""
-    measures: Measures | None = None
+    measures: PointMetrics | None = None
 
     @property
     def is_feasible(self) -> bool:
-        """Whether it can run: it is valid and fits in memory."""
+        """Whether the point is valid and fits in memory."""
         return self.status == "completed"
 
 
-def same_work(a: Measures, b: Measures) -> bool:
-    """Whether a sample costs as many FLOP, so that samples/s compare."""
-    return isclose(a.sample_flop, b.sample_flop)  # but for rounding
+def have_same_sample_flop(a: PointMetrics, b: PointMetrics) -> bool:
+    """Return whether samples cost the same FLOP, so that samples/s are comparable."""
+    return isclose(a.sample_flop, b.sample_flop)
 
 
-def are_alike(points: Iterable[Point]) -> bool:
-    """Whether samples cost as much in all points that can run."""
-    feasible = [p.measures for p in points if p.measures and p.is_feasible]
-    return all(same_work(feasible[0], measures) for measures in feasible[1:])
+def are_comparable(points: Iterable[SweepPoint]) -> bool:
+    """Return whether samples cost the same FLOP in all feasible points."""
+    feasible = [point.measures for point in points if point.measures and point.is_feasible]
+    return all(have_same_sample_flop(feasible[0], metrics) for metrics in feasible[1:])
 
 
-def curves(points: Iterable[Point]) -> dict[tuple[tuple[str, Any], ...], list[Point]]:
-    """Points that differ by the number of devices only, by their other settings."""
-    found: dict[tuple[tuple[str, Any], ...], list[Point]] = {}
+def group_into_curves(
+    points: Iterable[SweepPoint],
+) -> dict[tuple[tuple[str, Any], ...], list[SweepPoint]]:
+    """Group the points that differ only in cluster size, by their other settings."""
+    points_by_settings: dict[tuple[tuple[str, Any], ...], list[SweepPoint]] = {}
     for point in points:
-        others = ((k, v) for k, v in point.settings.items() if k not in SIZES)
-        found.setdefault(tuple(others), []).append(point)
-    return found
+        other_settings = (
+            (key, value) for key, value in point.settings.items() if key not in CLUSTER_SIZE_KEYS
+        )
+        points_by_settings.setdefault(tuple(other_settings), []).append(point)
+    return points_by_settings
 
 
 def short_names(keys: tuple[str, ...]) -> dict[str, str]:
-    """The last part of each dotted key, or all of it where two would agree.
+    """Map each dotted key to its last component, unless that is ambiguous.
 
     >>> short_names(("cluster.nodes", "batch.micro"))
     {'cluster.nodes': 'nodes', 'batch.micro': 'micro'}
     """
-    last = [key.rpartition(".")[2] for key in keys]
+    suffixes = [key.rpartition(".")[2] for key in keys]
     return {
-        key: name if last.count(name) == 1 else key for key, name in zip(keys, last, strict=True)
+        key: name if suffixes.count(name) == 1 else key
+        for key, name in zip(keys, suffixes, strict=True)
     }
 
 
-def described(settings: Mapping[str, Any]) -> str:
-    """Settings as people say them: `nodes = 8, micro = 2`."""
+def format_settings(settings: Mapping[str, Any]) -> str:
+    """Format settings as `nodes = 8, micro = 2`."""
     names = short_names(tuple(settings))
     return ", ".join(f"{names[key]} = {value}" for key, value in settings.items())
 
 
-def counted(devices: int) -> str:
-    """`1 device` or `1,024 devices`."""
-    return f"{devices:,} device{'s' * (devices != 1)}"
+def format_device_count(num_devices: int) -> str:
+    """Format a count as `1 device` or `1,024 devices`."""
+    return f"{num_devices:,} device{'s' * (num_devices != 1)}"

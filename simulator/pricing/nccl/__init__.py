@@ -1,1 +1,1 @@
-"""How NCCL chooses the algorithm and protocol of a collective."""
+"""A model of how NCCL selects the algorithm and protocol of a collective."""

@@ -1,17 +1,17 @@
-"""What RCCL, AMD's fork of NCCL, expects of an algorithm: it runs the least.
+"""The tuning model of RCCL, AMD's fork of NCCL.
 
     t = λ + S / (w f(S) B)
 
-λ is NCCL's with other latencies. The rates w and f were set so that the library chooses
-well, and are no times: by them long rings between nodes take ten times as long as they
-do. So choices follow from this, and their times from what NCCL expects.
+λ has NCCL's form with other latencies. The factors w and f were tuned to make good selections and
+do not predict times: they overestimate large multi-node rings tenfold. So this model only selects
+the algorithm, and NCCL's model gives its time.
 
-Source: ROCm/rocm-systems 0065b2aa, projects/rccl/src/graph/tuning.cc: the tables that
-it names for gfx90a, gfx942 and gfx950.
+Source: ROCm/rocm-systems 0065b2aa, projects/rccl/src/graph/tuning.cc: its tables for gfx90a, gfx942
+and gfx950.
 
-Limits: hosts have AMD's processors, and adapters are not AMD's own. Protocols, which
-RCCL takes from the size between nodes, are those of the least time. Direct all-reduces
-over xGMI, which its newest code has for some sizes, are left out.
+Limits: hosts have AMD CPUs and non-AMD NICs. The fastest protocol is used, whereas RCCL selects it
+by size between nodes. The direct xGMI all-reduces that recent versions use for some sizes are not
+modelled.
 """
 
 from __future__ import annotations
@@ -20,48 +20,47 @@ from collections.abc import Iterator
 from math import floor, log2
 from typing import Literal, NamedTuple, get_args
 
-from rehearsal.simulator.cost_models.collectives.algorithm import Pattern
-from rehearsal.simulator.pricing.nccl.constants import MICROSECOND, NEVER, POSTING
-from rehearsal.simulator.pricing.nccl.model import PASSES, Communicator
+from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
+from rehearsal.simulator.pricing.nccl.constants import INFINITY, MICROSECOND, NET_OVERHEAD
+from rehearsal.simulator.pricing.nccl.tuner import NUM_PASSES, Communicator
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
 Architecture = Literal["cdna-2", "cdna-3", "cdna-4"]
 
-AMD: dict[str, Architecture] = {each: each for each in get_args(Architecture)}
-AMD["cdna"] = "cdna-3"
+AMD_ARCHITECTURES: dict[str, Architecture] = {each: each for each in get_args(Architecture)}
+AMD_ARCHITECTURES["cdna"] = "cdna-3"
 """Architectures by what data sheets call them."""
 
-_FIRST: Bytes = 64.0  # that f begins with; each next share is for twice as much
-_BASES = (12, 12, 17)  # latencies of LL, LL128 and Simple, whatever the steps [us]
-_POSTING = (2, 2, 6)  # the same of messages to the network, over Intel's hosts [1]
+_CORRECTION_BASE_BYTES: Bytes = 64.0  # size of the first entry of f; each next entry doubles it
+_BASE_LATENCIES_US = (12, 12, 17)  # LL, LL128 and Simple
+_NET_OVERHEAD_FACTORS = (2, 2, 6)  # per protocol, relative to one message on an Intel host
 
 
-class Steps(NamedTuple):
-    """Constants of rings or trees, each for LL, LL128 and Simple.
-
-    Fields:
-        inside, between: latency of a step in a node, and between nodes [us].
-        few, many: w for up to two nodes, and for more [1].
-        shares: f at 64 B, 128 B and so on; the last also for all beyond [1].
-    """
-
-    inside: tuple[float, ...]
-    between: tuple[float, ...]
-    few: tuple[Ratio, ...]
-    many: tuple[Ratio, ...]
-    shares: tuple[tuple[Ratio, ...], ...]
-
-
-class Tuning(NamedTuple):
-    """Constants of an architecture.
+class RcclAlgorithmConstants(NamedTuple):
+    """The constants of rings or trees, each for LL, LL128 and Simple.
 
     Fields:
-        ring, tree: of the algorithms.
-        has_simple_tree: whether trees under Simple are open in a single node.
+        intra_node_us, inter_node_us: Latency of one step.
+        bw_ratio_two_nodes, bw_ratio_many_nodes: w for up to two nodes, and for more.
+        correction_factors: f at 64 B, 128 B and so on; the last also applies beyond.
     """
 
-    ring: Steps
-    tree: Steps
+    intra_node_us: tuple[float, ...]
+    inter_node_us: tuple[float, ...]
+    bw_ratio_two_nodes: tuple[Ratio, ...]
+    bw_ratio_many_nodes: tuple[Ratio, ...]
+    correction_factors: tuple[tuple[Ratio, ...], ...]
+
+
+class RcclTuning(NamedTuple):
+    """The constants of one GPU architecture.
+
+    Fields:
+        has_simple_tree: Whether trees may use the Simple protocol within one node.
+    """
+
+    ring: RcclAlgorithmConstants
+    tree: RcclAlgorithmConstants
     has_simple_tree: bool
 
 
@@ -69,13 +68,17 @@ def _tenths(*values: float) -> tuple[Ratio, ...]:
     return tuple(value / 10 for value in values)
 
 
-_SMALL_RING_3 = _tenths(*[1] * 11, 10, 2, 10, 4, 4, 1, 2, 2, 1)
-_SMALL_TREE_3 = _tenths(*[1] * 6, *[10] * 5, 6, 10, 9, 10, 10, 1)
-_STEPS_3 = Steps((0.8, 0.8, 2.1), (9.5, 9.5, 320), (0.08, 0.08, 1), (0.08, 0.08, 1), ())
-_TREES_3 = Steps((0.9, 0.9, 2.3), (10.5, 10.5, 25), (0.06, 0.06, 0.11), (0.06, 0.06, 0.59), ())
-_TUNINGS: dict[Architecture, Tuning] = {
-    "cdna-2": Tuning(
-        Steps(
+_CDNA3_RING_LL_FACTORS = _tenths(*[1] * 11, 10, 2, 10, 4, 4, 1, 2, 2, 1)
+_CDNA3_TREE_LL_FACTORS = _tenths(*[1] * 6, *[10] * 5, 6, 10, 9, 10, 10, 1)
+_CDNA3_RING = RcclAlgorithmConstants(
+    (0.8, 0.8, 2.1), (9.5, 9.5, 320), (0.08, 0.08, 1), (0.08, 0.08, 1), ()
+)
+_CDNA3_TREE = RcclAlgorithmConstants(
+    (0.9, 0.9, 2.3), (10.5, 10.5, 25), (0.06, 0.06, 0.11), (0.06, 0.06, 0.59), ()
+)
+_TUNINGS: dict[Architecture, RcclTuning] = {
+    "cdna-2": RcclTuning(
+        RcclAlgorithmConstants(
             (0.8, 2.2, 3.6),
             (9.5, 19.8, 15.1),
             (0.04, 0.34, 1),
@@ -86,7 +89,7 @@ _TUNINGS: dict[Architecture, Tuning] = {
                 _tenths(*(10, 8, 2, 10, 10, 3, 10, 1, 1, 2, 2, 1, 5, 10, 8, 8, 10, 9, 10)),
             ),
         ),
-        Steps(
+        RcclAlgorithmConstants(
             (0.8, 1.4, 2.5),
             (11.8, 18.2, 20.8),
             (0.04, 0.22, 0.91),
@@ -102,24 +105,34 @@ _TUNINGS: dict[Architecture, Tuning] = {
         ),
         has_simple_tree=True,
     ),
-    "cdna-3": Tuning(
-        _STEPS_3._replace(shares=(_SMALL_RING_3, _SMALL_RING_3, _tenths(*[1] * 22, 7, 2, 10))),
-        _TREES_3._replace(
-            shares=(_SMALL_TREE_3, _SMALL_TREE_3, _tenths(*[1] * 15, 7, *[10] * 5, 7, 7, 5, 6))
+    "cdna-3": RcclTuning(
+        _CDNA3_RING._replace(
+            correction_factors=(
+                _CDNA3_RING_LL_FACTORS,
+                _CDNA3_RING_LL_FACTORS,
+                _tenths(*[1] * 22, 7, 2, 10),
+            )
+        ),
+        _CDNA3_TREE._replace(
+            correction_factors=(
+                _CDNA3_TREE_LL_FACTORS,
+                _CDNA3_TREE_LL_FACTORS,
+                _tenths(*[1] * 15, 7, *[10] * 5, 7, 7, 5, 6),
+            )
         ),
         has_simple_tree=False,
     ),
-    "cdna-4": Tuning(
-        _STEPS_3._replace(
-            shares=(
-                _SMALL_RING_3,
+    "cdna-4": RcclTuning(
+        _CDNA3_RING._replace(
+            correction_factors=(
+                _CDNA3_RING_LL_FACTORS,
                 _tenths(*[1] * 11, *(10, 2, 10, 4, 4, 1, 2, 1, 1, 1, 1, 55, 1, 1, 10)),
                 _tenths(*[1] * 20, 9, 1, 10, 1, 6, 10),
             )
         ),
-        _TREES_3._replace(
-            shares=(
-                _SMALL_TREE_3,
+        _CDNA3_TREE._replace(
+            correction_factors=(
+                _CDNA3_TREE_LL_FACTORS,
                 _tenths(*(*[1] * 6, *[10] * 5, 6, 10, 9, *[10] * 5), *(20, 20, 10, 1, 9, 9, 1)),
                 _tenths(*[1] * 15, 7, 10, *[1] * 5, 7, 1.5, 6, 1, 6),
             )
@@ -129,62 +142,84 @@ _TUNINGS: dict[Architecture, Tuning] = {
 }
 
 
-def expected_time(
-    pattern: Pattern, algorithm: str, size: Bytes, group: Communicator, architecture: Architecture
+def rccl_tuner_time(
+    pattern: CollectivePattern,
+    algorithm: str,
+    size: Bytes,
+    comm: Communicator,
+    architecture: Architecture,
 ) -> Seconds:
-    """Least time that RCCL expects of an algorithm; for ever if it has none.
+    """Return RCCL's estimate for an algorithm with its best protocol.
 
-    Args:
-        pattern: all-reduce, all-gather or reduce-scatter.
-        algorithm: `ring`, or `double-binary-tree` for an all-reduce.
-        size: S [B].
-        group: the ranks and their channels; at least two.
-        architecture: of the devices.
+    The result is infinite for anything but `ring` and `double-binary-tree`.
     """
     tuning = _TUNINGS[architecture]
     if algorithm == "ring":
-        return min(_rings(pattern, size, group, tuning.ring))
+        return min(_ring_times(pattern, size, comm, tuning.ring))
     if algorithm == "double-binary-tree":
-        return min(_trees(size, group, tuning))
-    return NEVER
+        return min(_tree_times(size, comm, tuning))
+    return INFINITY
 
 
-def _rings(pattern: Pattern, size: Bytes, group: Communicator, steps: Steps) -> Iterator[Seconds]:
+def _ring_times(
+    pattern: CollectivePattern, size: Bytes, comm: Communicator, constants: RcclAlgorithmConstants
+) -> Iterator[Seconds]:
     """λ = α₀ + r [(n - m) max(αᵢ, o) + (m - 1) αₑ], B = β n / (r (n - 1))."""
-    passes, ranks, nodes = PASSES[pattern], group.num_ranks, group.num_nodes
-    rate = _rate(group) * ranks / (passes * (ranks - 1))
-    for place, base in enumerate(_BASES):
-        posting = _POSTING[place] * POSTING / MICROSECOND * (nodes > 1)
-        inside = (ranks - nodes) * max(steps.inside[place], posting)
-        waits = passes * (inside + (nodes - 1) * steps.between[place])
-        share = _share(steps.shares[place], size) if nodes > 1 else 1
-        sent = size / (rate * _width(steps, place, group) * share)
-        yield MICROSECOND * (base + waits) + sent
+    num_passes, num_ranks, num_nodes = NUM_PASSES[pattern], comm.num_ranks, comm.num_nodes
+    rate = _total_bandwidth(comm) * num_ranks / (num_passes * (num_ranks - 1))
+    for protocol_index, base_latency in enumerate(_BASE_LATENCIES_US):
+        net_overhead = (
+            _NET_OVERHEAD_FACTORS[protocol_index] * NET_OVERHEAD / MICROSECOND * (num_nodes > 1)
+        )
+        intra_node_latency = (num_ranks - num_nodes) * max(
+            constants.intra_node_us[protocol_index], net_overhead
+        )
+        step_latency = num_passes * (
+            intra_node_latency + (num_nodes - 1) * constants.inter_node_us[protocol_index]
+        )
+        correction = (
+            _correction(constants.correction_factors[protocol_index], size) if num_nodes > 1 else 1
+        )
+        transfer_time = size / (
+            rate * _bandwidth_ratio(constants, protocol_index, comm) * correction
+        )
+        yield MICROSECOND * (base_latency + step_latency) + transfer_time
 
 
-def _trees(size: Bytes, group: Communicator, tuning: Tuning) -> Iterator[Seconds]:
+def _tree_times(size: Bytes, comm: Communicator, tuning: RcclTuning) -> Iterator[Seconds]:
     """λ = α₀ + 2 [(g - 1) αᵢ + k αₑ], B = β / 2."""
-    steps, nodes = tuning.tree, group.num_nodes
-    for place, base in enumerate(_BASES):
-        inside = (group.per_node - 1) * steps.inside[place]
-        waits = 2 * (inside + group.levels * steps.between[place])
-        rate = _rate(group) / 2 * _width(steps, place, group)
-        time = MICROSECOND * (base + waits) + size / (rate * _share(steps.shares[place], size))
-        is_simple = place == len(_BASES) - 1
-        is_open = tuning.has_simple_tree or not is_simple
-        yield time if is_open or nodes > 1 else NEVER
+    constants, num_nodes = tuning.tree, comm.num_nodes
+    for protocol_index, base_latency in enumerate(_BASE_LATENCIES_US):
+        intra_node_latency = (comm.ranks_per_node - 1) * constants.intra_node_us[protocol_index]
+        step_latency = 2 * (
+            intra_node_latency + comm.tree_depth * constants.inter_node_us[protocol_index]
+        )
+        rate = _total_bandwidth(comm) / 2 * _bandwidth_ratio(constants, protocol_index, comm)
+        time = MICROSECOND * (base_latency + step_latency) + size / (
+            rate * _correction(constants.correction_factors[protocol_index], size)
+        )
+        is_simple = protocol_index == len(_BASE_LATENCIES_US) - 1
+        is_enabled = tuning.has_simple_tree or not is_simple
+        yield time if is_enabled or num_nodes > 1 else INFINITY
 
 
-def _rate(group: Communicator) -> float:
-    """Rate of all channels, c b [B/s]."""
-    channels = group.ring
-    return channels.number * (channels.between if group.num_nodes > 1 else channels.inside)
+def _total_bandwidth(comm: Communicator) -> float:
+    channels = comm.ring
+    return channels.num_channels * (
+        channels.inter_node_bw if comm.num_nodes > 1 else channels.intra_node_bw
+    )
 
 
-def _width(steps: Steps, place: int, group: Communicator) -> Ratio:
-    return steps.many[place] if group.num_nodes > 2 else steps.few[place]
+def _bandwidth_ratio(
+    constants: RcclAlgorithmConstants, protocol_index: int, comm: Communicator
+) -> Ratio:
+    return (
+        constants.bw_ratio_many_nodes[protocol_index]
+        if comm.num_nodes > 2
+        else constants.bw_ratio_two_nodes[protocol_index]
+    )
 
 
-def _share(shares: tuple[Ratio, ...], size: Bytes) -> Ratio:
-    place = floor(log2(max(size, _FIRST) / _FIRST))
-    return shares[min(place, len(shares) - 1)]
+def _correction(factors: tuple[Ratio, ...], size: Bytes) -> Ratio:
+    index = floor(log2(max(size, _CORRECTION_BASE_BYTES) / _CORRECTION_BASE_BYTES))
+    return factors[min(index, len(factors) - 1)]

@@ -1,5 +1,4 @@
-"""Pipeline schedules as data: one row of actions per pipeline rank.
+"""Pipeline schedules as data: one sequence of actions per pipeline rank.
 
-Engines never learn a schedule's name: they see ops in the order of its rows. A
-schedule also says where its stages sit, as its placement.
+Engines do not know which schedule they run. They see only the resulting op order.
 """

@@ -1,8 +1,7 @@
-"""What a schedule is made of, and its text.
+"""The actions of a pipeline schedule, and their text form.
 
-`2F0` is stage 2, forward, micro-batch 0; rows are comma-separated text and round-trip.
-Stages are virtual stages: in forward order, 0 … p·v - 1. The letters are torch's; the
-zero-bubble paper writes B for I.
+`2F0` is virtual stage 2, forward, micro-batch 0. The letters are those of
+`torch.distributed.pipelining`; the zero-bubble paper writes B for I.
 """
 
 from __future__ import annotations
@@ -12,43 +11,41 @@ from typing import Literal, NamedTuple
 
 from typing_extensions import override
 
-Kind = Literal["F", "B", "I", "W"]
-_KINDS: dict[str, Kind] = {"F": "F", "B": "B", "I": "I", "W": "W"}
+PassKind = Literal["F", "B", "I", "W"]
+_PASS_KINDS: dict[str, PassKind] = {"F": "F", "B": "B", "I": "I", "W": "W"}
 _ACTION = re.compile(r"(\d+)([FBIW])(\d+)")
 
 
 class Action(NamedTuple):
-    """One pass of one micro-batch through one stage.
+    """One pass of one micro-batch through one virtual stage.
 
     Fields:
-        stage: virtual stage, 0 … p·v - 1.
-        kind: `F` forward; `B` backward for inputs and weights, or, in two parts, `I`
-            backward for inputs and `W` backward for weights.
-        microbatch: 0 … m - 1.
+        kind: `F` for forward, `B` for the full backward, `I` for the input gradients only, `W` for
+            the weight gradients only.
     """
 
     stage: int
-    kind: Kind
+    kind: PassKind
     microbatch: int
 
     @override
     def __str__(self) -> str:
-        """Such as `2F0`."""
+        """Return the text form, such as `2F0`."""
         return f"{self.stage}{self.kind}{self.microbatch}"
 
     @classmethod
     def parse(cls, text: str) -> Action:
-        """Action that `text` writes, such as `2F0`.
+        """Parse the text form, such as `2F0`.
 
         Raises:
-            ValueError: the text is no action.
+            ValueError: The text is not an action.
         """
         match = _ACTION.fullmatch(text.strip())
         if match is None:
             raise ValueError(f"'{text}' is no action; write such as '2F0' or '0B3'")
         stage, kind, microbatch = match.groups()
-        return cls(int(stage), _KINDS[kind], int(microbatch))
+        return cls(int(stage), _PASS_KINDS[kind], int(microbatch))
 
 
-Row = tuple[Action, ...]
-Schedule = tuple[Row, ...]
+RankSchedule = tuple[Action, ...]
+Schedule = tuple[RankSchedule, ...]

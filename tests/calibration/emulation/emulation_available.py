@@ -1,8 +1,10 @@
-"""Whether this machine can emulate a network: a mark for tests that need one."""
+"""A pytest mark that skips tests where network emulation is unavailable."""
 
 import pytest
 
-from rehearsal.calibration.emulation.machine import abilities
+from rehearsal.calibration.emulation.capabilities import probe_support
 
-WHY_NOT = abilities().reason or ("" if abilities().has_fair else "its kernel has no htb or u32")
-needs_emulation = pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT or "it can")
+SKIP_REASON = probe_support().unavailable_reason or (
+    "" if probe_support().has_fair_queueing else "its kernel has no htb or u32"
+)
+needs_emulation = pytest.mark.skipif(bool(SKIP_REASON), reason=SKIP_REASON or "it can")

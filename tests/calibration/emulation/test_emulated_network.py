@@ -1,4 +1,4 @@
-"""Emulated networks: processes in hosts, routes, cables, and nothing left behind."""
+"""Emulated networks: processes in hosts, routing, link failures and cleanup."""
 
 import os
 import signal
@@ -13,61 +13,60 @@ import pytest
 from emulation_available import needs_emulation
 
 from rehearsal.calibration.emulation.errors import EmulationError
-from rehearsal.calibration.emulation.exchange import Flow, exchange
 from rehearsal.calibration.emulation.network import EmulatedNetwork
-from rehearsal.calibration.emulation.shape import Shape
-from rehearsal.topologies.graphs import build
-from rehearsal.topologies.graphs.wiring import Wiring
+from rehearsal.calibration.emulation.traffic import Flow, run_flows
+from rehearsal.calibration.emulation.traffic_shaping import TrafficShaping
+from rehearsal.topologies.graphs import build_topology
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 
 pytestmark = needs_emulation
 
 LINK = {"bandwidth": 12.5e6, "latency": 0.0}
-MARK = "EMULATION_TEST"
-DEADLINE = 20.0  # seconds for processes to vanish; they take milliseconds
+MARKER_VARIABLE = "EMULATION_TEST"
+EXIT_TIMEOUT = 20.0  # seconds; exits usually take milliseconds
 
 
-def emulated(family="ring", hosts=4, **parameters):
-    network = build(family, hosts=hosts, **parameters, **LINK)
-    return EmulatedNetwork(Wiring(network=network))
+def make_network(family="ring", hosts=4, **parameters):
+    network = build_topology(family, hosts=hosts, **parameters, **LINK)
+    return EmulatedNetwork(RoutedNetwork(network=network))
 
 
 @pytest.fixture
-def mark(monkeypatch):
-    """A word in the environment of everything that this test starts."""
-    word = uuid.uuid4().hex
-    monkeypatch.setenv(MARK, word)
-    return f"{MARK}={word}".encode()
+def env_marker(monkeypatch):
+    """An environment entry that every process started by this test inherits."""
+    token = uuid.uuid4().hex
+    monkeypatch.setenv(MARKER_VARIABLE, token)
+    return f"{MARKER_VARIABLE}={token}".encode()
 
 
-def left_behind(mark, spaces):
-    """Processes that carry the mark, or are in one of the namespaces."""
-    found = []
+def find_leftover_processes(env_marker, namespaces):
+    """Return the PIDs that have the marker or are in one of the namespaces."""
+    pids = []
     for folder in Path("/proc").glob("[0-9]*"):
         try:
-            is_ours = mark in (folder / "environ").read_bytes().split(b"\0")
-            is_inside = str((folder / "ns" / "net").readlink()) in spaces
-        except OSError:  # ended meanwhile, or of another user
+            has_marker = env_marker in (folder / "environ").read_bytes().split(b"\0")
+            is_inside = str((folder / "ns" / "net").readlink()) in namespaces
+        except OSError:  # exited, or owned by another user
             continue
-        if is_ours or is_inside:
-            found.append(int(folder.name))
-    return [process for process in found if process != os.getpid()]
+        if has_marker or is_inside:
+            pids.append(int(folder.name))
+    return [pid for pid in pids if pid != os.getpid()]
 
 
-def gone(mark, spaces):
-    """Whether nothing is left, once it has had time to end."""
-    end = time.monotonic() + DEADLINE
-    while left_behind(mark, spaces) and time.monotonic() < end:
+def wait_for_cleanup(env_marker, namespaces):
+    """Return whether all processes exit before the timeout."""
+    deadline = time.monotonic() + EXIT_TIMEOUT
+    while find_leftover_processes(env_marker, namespaces) and time.monotonic() < deadline:
         time.sleep(0.02)
-    return not left_behind(mark, spaces)
+    return not find_leftover_processes(env_marker, namespaces)
 
 
-def spaces_of(network):
-    """The network namespaces of the hosts."""
-    return {str(Path(file).readlink()) for _, _, file in network._entrances}
+def host_namespaces(network):
+    return {str(Path(file).readlink()) for _, _, file in network._namespace_paths}
 
 
-def sleeping(network, host):
-    """Start a process with a child of its own, which are both in for long."""
+def start_sleeper(network, host):
+    """Start a long-running process that has a child of its own."""
     process = network.run(
         host, ["/bin/sh", "-c", "sleep 1000 & echo begun; wait"], stdout=subprocess.PIPE
     )
@@ -77,7 +76,7 @@ def sleeping(network, host):
 
 
 def test_a_process_runs_in_its_host_with_its_environment_and_exit_code():
-    with emulated() as network:
+    with make_network() as network:
         program = "import os, sys; print(os.environ['WORD']); sys.exit(7)"
         process = network.run(
             2, [sys.executable, "-c", program], {"WORD": "inside"}, stdout=subprocess.PIPE
@@ -87,15 +86,15 @@ def test_a_process_runs_in_its_host_with_its_environment_and_exit_code():
 
 
 def test_every_host_has_its_address_on_its_interface():
-    with emulated("wheel", hosts=5) as network:
+    with make_network("wheel", hosts=5) as network:
         for host in network.hosts:
             show = ["ip", "address", "show", "dev", network.interface(host)]
             process = network.run(host, show, stdout=subprocess.PIPE, text=True)
             assert f"inet {network.address(host)}/32" in process.communicate()[0]
 
 
-# Acknowledgements and headers come on top of the payload: 52 of 9000 bytes, and one
-# acknowledgement of 66 bytes for every packet at most. Connecting takes some more.
+# Headers add 52 of 9000 bytes, and ACKs at most 66 bytes per packet. Connection setup adds a little
+# more.
 @pytest.mark.parametrize(
     ("family", "parameters", "pair"),
     [
@@ -105,55 +104,58 @@ def test_every_host_has_its_address_on_its_interface():
         ("star", {"hosts": 4}, (3, 1)),
     ],
 )
-def test_exactly_the_predicted_links_carry_the_bytes(family, parameters, pair):
+def test_only_the_predicted_links_carry_traffic(family, parameters, pair):
     size = 400_000
-    with emulated(family, **parameters) as network:
-        before = network.carried()
+    with make_network(family, **parameters) as network:
+        before = network.bytes_sent()
         assert not before.any()
-        exchange(network, [Flow(*pair, size)])
-        carried = network.carried()
-        there, back = (network.wiring.routes([ends]).of(0)[0] for ends in (pair, pair[::-1]))
-        assert {*there, *back} == set(carried.nonzero()[0].tolist())
-        assert all(size <= carried[link] <= 1.02 * size + 2000 for link in there)
-        assert all(carried[link] <= 0.02 * size + 2000 for link in back)
+        run_flows(network, [Flow(*pair, size)])
+        bytes_sent = network.bytes_sent()
+        forward_links, reverse_links = (
+            network.wiring.routes([endpoints]).for_pair(0)[0] for endpoints in (pair, pair[::-1])
+        )
+        assert {*forward_links, *reverse_links} == set(bytes_sent.nonzero()[0].tolist())
+        assert all(size <= bytes_sent[link] <= 1.02 * size + 2000 for link in forward_links)
+        assert all(bytes_sent[link] <= 0.02 * size + 2000 for link in reverse_links)
 
 
-def test_an_unplugged_cable_is_named_and_can_be_plugged_in_again():
-    with emulated("ring", hosts=4) as network:
-        link = int(network.wiring.routes([(0, 1)]).of(0)[0][0])
+def test_disconnected_link_is_reported_and_can_be_reconnected():
+    with make_network("ring", hosts=4) as network:
+        link = int(network.wiring.routes([(0, 1)]).for_pair(0)[0][0])
         network.set_link(link, up=False)
         assert sorted((link, link ^ 1)) == list(network.links_down())
         with pytest.raises(EmulationError, match=r"host \d.*disconnected links: host 0 → host 1"):
-            exchange(network, [Flow(0, 1, 1000)], limit=2)
+            run_flows(network, [Flow(0, 1, 1000)], timeout=2)
         network.set_link(link ^ 1, up=True)
         assert network.links_down() == ()
-        assert len(exchange(network, [Flow(0, 1, 1000), Flow(1, 0, 1000)])) == 2
+        assert len(run_flows(network, [Flow(0, 1, 1000), Flow(1, 0, 1000)])) == 2
 
 
-def test_a_cable_unplugged_under_way_breaks_the_flow_and_is_named():
-    wiring = Wiring(network=build("ring", hosts=6, **LINK), spread="one")
-    _, far = sorted(
-        wiring.routes([(0, 2)]).of(0)[0].tolist(), key=lambda link: wiring.network.target[link] == 2
+def test_link_failure_during_a_flow_is_reported():
+    wiring = RoutedNetwork(network=build_topology("ring", hosts=6, **LINK), spread="one")
+    _, last_link = sorted(
+        wiring.routes([(0, 2)]).for_pair(0)[0].tolist(),
+        key=lambda link: wiring.network.target[link] == 2,
     )
     # Two retries end after 0.2 + 0.4 + 0.8 s; the flow would take 8 s.
-    with EmulatedNetwork(wiring, Shape(num_retries=2)) as network:
-        unplug = threading.Timer(0.5, network.set_link, (far,), {"up": False})
+    with EmulatedNetwork(wiring, TrafficShaping(num_retries=2)) as network:
+        unplug = threading.Timer(0.5, network.set_link, (last_link,), {"up": False})
         unplug.start()
         with pytest.raises(EmulationError, match=r"host 0 .*: host 1 → host 2"):
-            exchange(network, [Flow(0, 2, 100_000_000)])
+            run_flows(network, [Flow(0, 2, 100_000_000)])
         unplug.join()
 
 
-def test_unplugging_leaves_other_cables_alone():
-    with emulated("ring", hosts=4) as network:
-        link = int(network.wiring.routes([(0, 1)]).of(0)[0][0])
+def test_disconnecting_a_link_does_not_affect_other_links():
+    with make_network("ring", hosts=4) as network:
+        link = int(network.wiring.routes([(0, 1)]).for_pair(0)[0][0])
         network.set_link(link, up=False)
-        assert len(exchange(network, [Flow(1, 2, 1000), Flow(3, 2, 1000)])) == 2
+        assert len(run_flows(network, [Flow(1, 2, 1000), Flow(3, 2, 1000)])) == 2
 
 
-ENTERING = """
+ENTER_HOST_SCRIPT = """
 import subprocess, sys
-from rehearsal.calibration.emulation.namespace_entry import Entrance, enter
+from rehearsal.calibration.emulation.setns import Entrance, enter
 
 enter(Entrance(*sys.argv[1:4]))
 show = ["ip", "-brief", "address", "show", "dev", sys.argv[4]]
@@ -164,47 +166,47 @@ sys.exit(5)
 """
 
 
-def entering(network, host, then):
-    """Start a process outside that enters a host by itself."""
-    words = [*network.entrance(host), network.interface(host), then]
+def start_entering_process(network, host, action):
+    """Start a process outside the network that then enters a host with setns."""
+    arguments = [*network.namespace_paths(host), network.interface(host), action]
     return subprocess.Popen(
-        [sys.executable, "-c", ENTERING, *words], stdin=-1, stdout=-1, text=True
+        [sys.executable, "-c", ENTER_HOST_SCRIPT, *arguments], stdin=-1, stdout=-1, text=True
     )
 
 
-def test_a_process_from_outside_enters_a_host():
-    with emulated() as network:
-        process = entering(network, 3, "end")
+def test_an_external_process_can_enter_a_host():
+    with make_network() as network:
+        process = start_entering_process(network, 3, "end")
         assert f"{network.address(3)}/32" in process.communicate()[0]
         assert process.returncode == 5
 
 
-def test_a_process_that_entered_ends_with_the_network(mark):
-    with emulated() as network:
-        spaces = spaces_of(network)
-        process = entering(network, 3, "wait")
+def test_a_process_that_entered_ends_with_the_network(env_marker):
+    with make_network() as network:
+        namespaces = host_namespaces(network)
+        process = start_entering_process(network, 3, "wait")
         assert network.address(3) in process.stdout.readline()
     with process.stdin, process.stdout:
-        assert process.wait(DEADLINE) == -signal.SIGKILL
-    assert gone(mark, spaces)
+        assert process.wait(EXIT_TIMEOUT) == -signal.SIGKILL
+    assert wait_for_cleanup(env_marker, namespaces)
 
 
-@pytest.mark.parametrize("blow", [signal.SIGKILL, signal.SIGTERM])
-def test_a_signal_ends_the_process_inside_and_shows(blow):
-    with emulated() as network:
+@pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGTERM])
+def test_signals_reach_the_inner_process_and_set_the_return_code(signum):
+    with make_network() as network:
         process = network.run(
             1, ["/bin/sh", "-c", "echo $$; exec sleep 999"], stdout=subprocess.PIPE
         )
         with process.stdout:
             assert process.stdout.readline()
-            process.send_signal(blow)
-            # The pipe ends when nobody inside holds it any more.
+            process.send_signal(signum)
+            # EOF means that no process inside still holds the pipe.
             assert process.stdout.read() == b""
-        assert process.wait(DEADLINE) == -blow
+        assert process.wait(EXIT_TIMEOUT) == -signum
 
 
-def test_a_process_inside_stops_and_goes_on():
-    with emulated() as network:
+def test_inner_process_can_be_stopped_and_continued():
+    with make_network() as network:
         process = network.run(
             1, ["/bin/sh", "-c", "echo 1; read word; echo 2"], stdin=-1, stdout=-1
         )
@@ -217,64 +219,69 @@ def test_a_process_inside_stops_and_goes_on():
         assert process.returncode == 0
 
 
-def test_nothing_is_left_when_the_block_is_left(mark):
-    with emulated() as network:
-        spaces = spaces_of(network)
-        processes = [sleeping(network, host) for host in network.hosts]
-        assert left_behind(mark, spaces)
-    assert left_behind(mark, spaces) == []
+def test_no_process_survives_the_context(env_marker):
+    with make_network() as network:
+        namespaces = host_namespaces(network)
+        processes = [start_sleeper(network, host) for host in network.hosts]
+        assert find_leftover_processes(env_marker, namespaces)
+    assert find_leftover_processes(env_marker, namespaces) == []
     assert all(process.returncode is not None for process in processes)
 
 
-@pytest.mark.parametrize("kind", [ValueError, KeyboardInterrupt])
-def test_nothing_is_left_after_an_exception(mark, kind):
-    spaces = set()
-    with pytest.raises(kind):
-        interrupted(kind, spaces)
-    assert spaces
-    assert left_behind(mark, spaces) == []
+@pytest.mark.parametrize("exception_type", [ValueError, KeyboardInterrupt])
+def test_no_process_survives_an_exception(env_marker, exception_type):
+    namespaces = set()
+    with pytest.raises(exception_type):
+        raise_inside_network(exception_type, namespaces)
+    assert namespaces
+    assert find_leftover_processes(env_marker, namespaces) == []
 
 
-def interrupted(kind, spaces):
-    """Leave a block by an exception, with processes under way."""
-    with emulated() as network:
-        spaces |= spaces_of(network)
-        sleeping(network, 0)
-        raise kind
+def raise_inside_network(exception_type, namespaces):
+    """Raise inside the context while processes are running."""
+    with make_network() as network:
+        namespaces |= host_namespaces(network)
+        start_sleeper(network, 0)
+        raise exception_type
 
 
-def test_nothing_is_left_if_building_fails(mark, monkeypatch):
-    network = emulated()
-    network._chambers[2].tc.append("qdisc add dev nowhere root pfifo")
+def test_no_process_survives_a_failed_build(env_marker, monkeypatch):
+    network = make_network()
+    network._namespace_configs[2].tc_commands.append("qdisc add dev nowhere root pfifo")
     with pytest.raises(EmulationError, match=r"host 2: tc: .*nowhere"), network:
         pass
-    assert left_behind(mark, ()) == []
+    assert find_leftover_processes(env_marker, ()) == []
 
 
-def test_a_dead_supervisor_takes_everything_along_and_is_named(mark):
-    with emulated() as network:
-        spaces = spaces_of(network)
-        process = sleeping(network, 3)
+def test_supervisor_death_kills_all_processes_and_is_reported(env_marker):
+    with make_network() as network:
+        namespaces = host_namespaces(network)
+        process = start_sleeper(network, 3)
         network._supervisor.kill()
-        assert gone_but(mark, spaces, {process.pid, network._supervisor.pid})
+        assert wait_for_cleanup_except(
+            env_marker, namespaces, {process.pid, network._supervisor.pid}
+        )
         with pytest.raises(EmulationError, match="has exited"):
-            network.carried()
-    assert left_behind(mark, spaces) == []
+            network.bytes_sent()
+    assert find_leftover_processes(env_marker, namespaces) == []
 
 
-def gone_but(mark, spaces, own):
-    """The same, but for our own children, which are dead until we look."""
-    end = time.monotonic() + DEADLINE
-    while set(left_behind(mark, spaces)) - own and time.monotonic() < end:
+def wait_for_cleanup_except(env_marker, namespaces, ignored_pids):
+    """Like `wait_for_cleanup`, ignoring children that remain until reaped."""
+    deadline = time.monotonic() + EXIT_TIMEOUT
+    while (
+        set(find_leftover_processes(env_marker, namespaces)) - ignored_pids
+        and time.monotonic() < deadline
+    ):
         time.sleep(0.02)
-    return not set(left_behind(mark, spaces)) - own
+    return not set(find_leftover_processes(env_marker, namespaces)) - ignored_pids
 
 
-PARENT = """
+PARENT_SCRIPT = """
 import os, signal, subprocess, sys, time
 from rehearsal.calibration.emulation.network import EmulatedNetwork
 from rehearsal.topologies.graphs import build
-from rehearsal.topologies.graphs.wiring import Wiring
+from rehearsal.topologies.graphs.routed_network import Wiring
 
 signal.signal(signal.SIGINT, signal.default_int_handler)  # ignored in background jobs
 graph = build("ring", hosts=4, bandwidth=12.5e6, latency=0.0)
@@ -297,34 +304,37 @@ with EmulatedNetwork(Wiring(network=graph)) as network:
 """
 
 
-@pytest.mark.parametrize("blow", [signal.SIGKILL, signal.SIGTERM, signal.SIGINT])
-def test_nothing_is_left_if_the_parent_is_killed(mark, blow):
+@pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGTERM, signal.SIGINT])
+def test_no_process_survives_the_death_of_the_parent(env_marker, signum):
     parent = subprocess.Popen(
-        [sys.executable, "-c", PARENT], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
+        [sys.executable, "-c", PARENT_SCRIPT],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+        text=True,
     )
     with parent.stdout:
-        holder, spaces = parent.stdout.readline().split(maxsplit=1)
-    spaces = set(spaces.split())
+        pipe_holder_pid, namespaces = parent.stdout.readline().split(maxsplit=1)
+    namespaces = set(namespaces.split())
     try:
-        assert len(spaces) == 4
-        assert len(left_behind(mark, spaces)) > 8
-        parent.send_signal(blow)
-        parent.wait(DEADLINE)
-        # The holder has the mark too, but it is not of the network.
-        assert gone_but(mark, spaces, {int(holder)})
+        assert len(namespaces) == 4
+        assert len(find_leftover_processes(env_marker, namespaces)) > 8
+        parent.send_signal(signum)
+        parent.wait(EXIT_TIMEOUT)
+        # The pipe holder has the marker too, but is not part of the network.
+        assert wait_for_cleanup_except(env_marker, namespaces, {int(pipe_holder_pid)})
     finally:
-        os.kill(int(holder), signal.SIGKILL)
+        os.kill(int(pipe_holder_pid), signal.SIGKILL)
         parent.kill()
         parent.wait()
-    assert gone(mark, spaces)
+    assert wait_for_cleanup(env_marker, namespaces)
 
 
-def test_a_host_that_is_not_there_is_refused():
-    with emulated() as network, pytest.raises(EmulationError, match=r"0 … 3"):
+def test_unknown_host_is_rejected():
+    with make_network() as network, pytest.raises(EmulationError, match=r"0 … 3"):
         network.run(4, ["true"])
 
 
-def test_a_closed_network_says_so():
-    network = emulated()
+def test_using_a_closed_network_raises():
+    network = make_network()
     with pytest.raises(EmulationError, match="closed"):
-        network.carried()
+        network.bytes_sent()

@@ -1,8 +1,7 @@
-"""Traffic on emulated links: shaped rates, equal shares, and predicted contention.
+"""Traffic on emulated links: shaped rates, fair sharing and contention.
 
-Nothing is faster than its links, but for the burst that leaves an idle one at once.
-Other work on the machine can only make an exchange longer, so it is repeated until one
-was hardly disturbed.
+Apart from the initial burst, no flow can beat its link rate. Machine load can only slow flows down,
+so each experiment is repeated until one run is undisturbed.
 """
 
 from random import Random
@@ -11,41 +10,38 @@ from statistics import median
 import pytest
 from emulation_available import needs_emulation
 
-from rehearsal.calibration.emulation.exchange import Flow, exchange
 from rehearsal.calibration.emulation.network import EmulatedNetwork
-from rehearsal.calibration.emulation.prediction import Constants, predict
-from rehearsal.calibration.emulation.shape import Shape
-from rehearsal.topologies.graphs import build
-from rehearsal.topologies.graphs.wiring import Wiring
+from rehearsal.calibration.emulation.prediction import LinkParams, predict_flow_times
+from rehearsal.calibration.emulation.traffic import Flow, run_flows
+from rehearsal.calibration.emulation.traffic_shaping import TrafficShaping
+from rehearsal.topologies.graphs import build_topology
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 
 BANDWIDTH = 12.5e6  # 100 Mbit/s
 LINK = {"bandwidth": BANDWIDTH, "latency": 0.0}
-SHAPE = Shape()
-CONSTANTS = Constants(SHAPE.payload_share, 0.0)
-BURSTS = 1.1  # of 20 kB in 300 kB
-DISTURBED = 1.25  # what starting threads and waking them may add to a time
-TRIES = 20
+SHAPING = TrafficShaping()
+LINK_PARAMS = LinkParams(SHAPING.payload_fraction, 0.0)
+BURST_TOLERANCE = 1.1  # a 20 kB burst in a 300 kB flow
+NOISE_TOLERANCE = 1.25  # for starting and waking threads
+MAX_ATTEMPTS = 20
 
 
-def wiring_of(family, **parameters):
-    return Wiring(network=build(family, **parameters, **LINK), spread="one")
+def build_routed_network(family, **parameters):
+    return RoutedNetwork(network=build_topology(family, **parameters, **LINK), spread="one")
 
 
-def alone(size):
-    """Time of so many bytes on a link that nothing else uses."""
-    return size / (SHAPE.payload_share * BANDWIDTH)
+def uncontended_time(size):
+    return size / (SHAPING.payload_fraction * BANDWIDTH)
 
 
-def measured(network, flows, expected):
-    """Times of the exchange that other work disturbed least.
-
-    Args:
-        expected: of the flow that ends last.
-    """
+def measure_best_run(network, flows, expected_makespan):
+    """Return the flow times of the least disturbed of several runs."""
     runs = []
-    while len(runs) < TRIES and not (runs and max(runs[-1]) < DISTURBED * expected):
-        runs.append(exchange(network, flows))
-    assert min(map(max, runs)) > expected / BURSTS
+    while len(runs) < MAX_ATTEMPTS and not (
+        runs and max(runs[-1]) < NOISE_TOLERANCE * expected_makespan
+    ):
+        runs.append(run_flows(network, flows))
+    assert min(map(max, runs)) > expected_makespan / BURST_TOLERANCE
     return min(runs, key=max)
 
 
@@ -53,67 +49,72 @@ def measured(network, flows, expected):
 @pytest.mark.parametrize("queueing", ["fair", "first-come"])
 def test_one_flow_has_the_shaped_rate(queueing):
     size = 1_500_000
-    with EmulatedNetwork(wiring_of("ring", hosts=2), Shape(queueing=queueing)) as network:
-        (time,) = measured(network, [Flow(0, 1, size)], alone(size))
-    assert time < DISTURBED * alone(size)
+    with EmulatedNetwork(
+        build_routed_network("ring", hosts=2), TrafficShaping(queueing=queueing)
+    ) as network:
+        (time,) = measure_best_run(network, [Flow(0, 1, size)], uncontended_time(size))
+    assert time < NOISE_TOLERANCE * uncontended_time(size)
 
 
 @needs_emulation
-def test_two_flows_have_half_a_link_each():
+def test_two_flows_share_a_link_equally():
     size = 1_000_000
     flows = [Flow(0, 2, size), Flow(1, 2, size)]
-    with EmulatedNetwork(wiring_of("star", hosts=3)) as network:
-        first, second = measured(network, flows, alone(2 * size))
-    # A flow that were served first would end in half the time of the other.
+    with EmulatedNetwork(build_routed_network("star", hosts=3)) as network:
+        first, second = measure_best_run(network, flows, uncontended_time(2 * size))
+    # With strict priority, one flow would finish in half the time of the other.
     assert 0.7 * second < first < second / 0.7
-    assert max(first, second) < DISTURBED * alone(2 * size)
+    assert max(first, second) < NOISE_TOLERANCE * uncontended_time(2 * size)
 
 
 @needs_emulation
-def test_directions_of_a_cable_do_not_share():
+def test_links_are_full_duplex():
     size = 1_000_000
     flows = [Flow(0, 1, size), Flow(1, 0, size)]
-    with EmulatedNetwork(wiring_of("ring", hosts=2)) as network:
-        times = measured(network, flows, alone(size))
-    # If they shared it would be twice as long; acknowledgements are 1 %.
-    assert max(times) < DISTURBED * alone(size)
+    with EmulatedNetwork(build_routed_network("ring", hosts=2)) as network:
+        times = measure_best_run(network, flows, uncontended_time(size))
+    # Half duplex would take twice as long. ACKs add only 1 %.
+    assert max(times) < NOISE_TOLERANCE * uncontended_time(size)
 
 
 @needs_emulation
 def test_contention_is_as_predicted():
-    wiring = wiring_of("ring", hosts=5)
+    wiring = build_routed_network("ring", hosts=5)
     rng = Random(7)
     flows = [
         Flow(sender, (sender + 1 + rng.randrange(2)) % 5, rng.randrange(300_000, 900_000))
         for sender in range(5)
     ]
-    expected = predict(wiring, flows, CONSTANTS)
+    expected = predict_flow_times(wiring, flows, LINK_PARAMS)
     with EmulatedNetwork(wiring) as network:
-        exchange(network, flows)
-        carried = network.carried()
-        actual = measured(network, flows, max(expected))
-    ratios = [a / e for a, e in zip(actual, expected, strict=True)]
-    assert 1 / BURSTS < median(ratios) < DISTURBED
+        run_flows(network, flows)
+        bytes_sent = network.bytes_sent()
+        actual = measure_best_run(network, flows, max(expected))
+    ratios = [
+        actual_time / expected_time
+        for actual_time, expected_time in zip(actual, expected, strict=True)
+    ]
+    assert 1 / BURST_TOLERANCE < median(ratios) < NOISE_TOLERANCE
     sizes = [flow.size for flow in flows]
     pairs = [flow[:2] for flow in flows]
-    payload = wiring.routes(pairs).loads(sizes, wiring.network.num_links)
-    assert all(carried >= payload)
+    payload = wiring.routes(pairs).link_loads(sizes, wiring.network.num_links)
+    assert all(bytes_sent >= payload)
     # Headers, and acknowledgements of the other direction: 66 of 9000 bytes.
-    assert sum(carried) < 1.03 * sum(payload) + 20_000
+    assert sum(bytes_sent) < 1.03 * sum(payload) + 20_000
 
 
 @needs_emulation
-def test_a_flow_over_more_links_is_as_fast_as_over_one():
+def test_multi_hop_flow_is_as_fast_as_a_single_hop():
     size = 1_000_000
-    with EmulatedNetwork(wiring_of("ring", hosts=6)) as network:
-        (time,) = measured(network, [Flow(0, 3, size)], alone(size))
-    assert time < DISTURBED * alone(size)
+    with EmulatedNetwork(build_routed_network("ring", hosts=6)) as network:
+        (time,) = measure_best_run(network, [Flow(0, 3, size)], uncontended_time(size))
+    assert time < NOISE_TOLERANCE * uncontended_time(size)
 
 
 def test_predictions_share_links_and_add_the_latency():
-    wiring = wiring_of("star", hosts=3)
+    wiring = build_routed_network("star", hosts=3)
     rate = 0.5 * BANDWIDTH
     flows = [Flow(0, 2, 1_000_000), Flow(1, 2, 3_000_000), Flow(2, 0, 1_000_000, 1.0)]
-    actual = predict(wiring, flows, Constants(share=0.5, latency=0.01))
+    actual = predict_flow_times(wiring, flows, LinkParams(efficiency=0.5, latency=0.01))
     expected = [0.01 + 2e6 / rate, 0.01 + 4e6 / rate, 0.01 + 1e6 / rate]
-    assert expected == pytest.approx(actual, rel=1e-12)  # sums in another order
+    assert expected == pytest.approx(actual, rel=1e-12)  # floating-point order differs

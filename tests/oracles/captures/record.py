@@ -21,9 +21,9 @@ LLAMA = {
 }
 
 if __name__ == "__main__":
-    here = Path(__file__).parent
-    capture(modules.unet).save(here / "unet.json")
+    captures_dir = Path(__file__).parent
+    capture(modules.unet).save(captures_dir / "unet.json")
     with TemporaryDirectory() as folder:
         config = Path(folder, "llama.json")
         config.write_text(json.dumps(LLAMA))
-        capture(config, sequence_length=768).save(here / "llama.json")
+        capture(config, sequence_length=768).save(captures_dir / "llama.json")

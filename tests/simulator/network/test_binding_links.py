@@ -1,4 +1,4 @@
-"""Links that are left out change no rate, however many of each flow there are."""
+"""Pruning non-binding links changes no rate, for any number of each flow."""
 
 from itertools import pairwise
 
@@ -7,72 +7,82 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal.simulator.engines.network.binding_links import BindingLinks
-from rehearsal.simulator.engines.network.fair import Flows, fair_rates
-from rehearsal.simulator.engines.network.jobs import subset
+from rehearsal.simulator.engines.network.fair_rates import Flows, fair_rates
+from rehearsal.simulator.engines.network.flow_table import select_flows
 
-laws = settings(derandomize=True, deadline=None, max_examples=100, database=None)
+property_settings = settings(derandomize=True, deadline=None, max_examples=100, database=None)
 
 
-def flows_of(*hops):
-    """Flows, each given as the share on every link it crosses."""
-    start = np.cumsum([0, *map(len, hops)])
+def make_flows(*hops):
+    """Build flows from one `{link: fraction}` dict each."""
+    offsets = np.cumsum([0, *map(len, hops)])
     links = [link for flow in hops for link in flow]
-    shares = [share for flow in hops for share in flow.values()]
-    return Flows(start, np.array(links), np.array(shares), np.ones(len(hops)))
+    fractions = [share for flow in hops for share in flow.values()]
+    return Flows(offsets, np.array(links), np.array(fractions), np.ones(len(hops)))
 
 
-def crossed(flows, binding):
-    """Links and shares of each flow, as far as they matter."""
-    lean = binding.lean(flows)
-    hops = list(zip(lean.link.tolist(), lean.share.tolist(), strict=True))
-    return [hops[first:last] for first, last in pairwise(lean.start.tolist())]
+def pruned_hops(flows, binding):
+    """Return the `(link, fraction)` pairs of each flow after pruning."""
+    pruned = binding.prune(flows)
+    hops = list(zip(pruned.link.tolist(), pruned.fraction.tolist(), strict=True))
+    return [hops[first:last] for first, last in pairwise(pruned.offsets.tolist())]
 
 
-def test_of_equal_links_one_is_left():
-    adapters = flows_of({0: 1.0, 1: 1.0, 2: 0.5}, {0: 1.0, 1: 1.0, 2: 0.5, 3: 1.0})
-    binding = BindingLinks([adapters], [], np.array([2.0, 2.0, 1.0, 4.0]))
-    assert crossed(adapters, binding) == [[(0, 1.0)], [(0, 1.0)]]
+def test_equally_loaded_links_collapse_to_one():
+    flows = make_flows({0: 1.0, 1: 1.0, 2: 0.5}, {0: 1.0, 1: 1.0, 2: 0.5, 3: 1.0})
+    binding = BindingLinks([flows], [], np.array([2.0, 2.0, 1.0, 4.0]))
+    assert pruned_hops(flows, binding) == [[(0, 1.0)], [(0, 1.0)]]
 
 
-def test_a_link_that_others_need_more_is_kept():
-    crossing = flows_of({0: 1.0, 1: 0.5}, {1: 0.5})
-    binding = BindingLinks([crossing], [], np.ones(2))
-    assert crossed(crossing, binding) == [[(0, 1.0), (1, 0.5)], [(1, 0.5)]]
+def test_link_with_a_higher_load_from_another_flow_is_kept():
+    flows = make_flows({0: 1.0, 1: 0.5}, {1: 0.5})
+    binding = BindingLinks([flows], [], np.ones(2))
+    assert pruned_hops(flows, binding) == [[(0, 1.0), (1, 0.5)], [(1, 0.5)]]
 
 
-def test_links_that_differ_in_phases_are_one_with_the_greatest_load():
-    sent, first, second = (
-        flows_of(hops) for hops in ({0: 1.0, 1: 1.0}, {0: 1.0, 1: 0.5}, {1: 0.5})
+def test_links_that_differ_only_in_sequential_flows_merge_with_the_highest_load():
+    concurrent, first_phase, second_phase = (
+        make_flows(hops) for hops in ({0: 1.0, 1: 1.0}, {0: 1.0, 1: 0.5}, {1: 0.5})
     )
-    binding = BindingLinks([sent], [[first, second]], np.ones(2))
-    found = [crossed(flows, binding) for flows in (sent, first, second)]
-    assert found == [[[(0, 1.0)]], [[(0, 1.0)]], [[(0, 0.5)]]]
+    binding = BindingLinks([concurrent], [[first_phase, second_phase]], np.ones(2))
+    actual = [pruned_hops(flows, binding) for flows in (concurrent, first_phase, second_phase)]
+    assert actual == [[[(0, 1.0)]], [[(0, 1.0)]], [[(0, 0.5)]]]
 
 
-hops = st.dictionaries(st.integers(0, 5), st.sampled_from([0.25, 0.5, 1.0]), min_size=1, max_size=6)
-kinds = st.lists(hops, min_size=1, max_size=4)
+flow_strategy = st.dictionaries(
+    st.integers(0, 5), st.sampled_from([0.25, 0.5, 1.0]), min_size=1, max_size=6
+)
+flow_set_strategy = st.lists(flow_strategy, min_size=1, max_size=4)
 
 
-@laws
+@property_settings
 @given(
-    kinds,
-    st.lists(kinds, max_size=3),
+    flow_set_strategy,
+    st.lists(flow_set_strategy, max_size=3),
     st.lists(st.sampled_from([1.0, 2.0, 3.0]), min_size=6, max_size=6),
     st.lists(st.integers(0, 3), min_size=1, max_size=7),
 )
-def test_rates_are_the_same_without_the_other_links(kinds, sets, bandwidth, sent):
-    flows, in_turn, width = (flows_of(*kinds), [flows_of(*one) for one in sets], bandwidth)
-    binding = BindingLinks([flows], [[one] for one in in_turn], np.array(width))
-    under_way = [subset(flows, np.array(sent) % len(kinds))]
-    under_way += [subset(one, np.array(sent[:1]) % len(one.weight)) for one in in_turn]
-    lean = [binding.lean(each) for each in under_way]
-    assert min(np.diff(each.start).min() for each in lean) > 0
-    found, expected = (fair_rates(joined(each), np.array(width)) for each in (lean, under_way))
-    np.testing.assert_allclose(found, expected, rtol=1e-11)
+def test_pruning_preserves_fair_rates(concurrent_hops, sequential_hops, bandwidth, active_indices):
+    flows, sequential, capacities = (
+        make_flows(*concurrent_hops),
+        [make_flows(*flow_set) for flow_set in sequential_hops],
+        bandwidth,
+    )
+    binding = BindingLinks([flows], [[flow_set] for flow_set in sequential], np.array(capacities))
+    active = [select_flows(flows, np.array(active_indices) % len(concurrent_hops))]
+    active += [
+        select_flows(flow_set, np.array(active_indices[:1]) % len(flow_set.weight))
+        for flow_set in sequential
+    ]
+    pruned = [binding.prune(batch) for batch in active]
+    assert min(np.diff(batch.offsets).min() for batch in pruned) > 0
+    actual, expected = (
+        fair_rates(concat_flows(batch), np.array(capacities)) for batch in (pruned, active)
+    )
+    np.testing.assert_allclose(actual, expected, rtol=1e-11)
 
 
-def joined(flows):
-    """Flows one after the other."""
-    counts = np.concatenate([np.diff(each.start) for each in flows])
-    columns = zip(*(each[1:] for each in flows), strict=True)
+def concat_flows(flows):
+    counts = np.concatenate([np.diff(batch.offsets) for batch in flows])
+    columns = zip(*(batch[1:] for batch in flows), strict=True)
     return Flows(np.cumsum([0, *counts]), *map(np.concatenate, columns))

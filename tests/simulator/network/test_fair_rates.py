@@ -1,4 +1,4 @@
-"""Rates are max-min fair: by the conditions, and by a slow obvious filling."""
+"""Rates satisfy the max-min conditions and match a naive progressive filling."""
 
 from fractions import Fraction
 
@@ -7,218 +7,237 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.engines.network.fair import Flows, fair_rates, fill
-from rehearsal.simulator.engines.network.jobs import connected
-from rehearsal.topologies.graphs import build, routes
+from rehearsal.simulator.engines.network.fair_rates import Flows, fair_rates, progressive_fill
+from rehearsal.simulator.engines.network.flow_table import connected_flows
+from rehearsal.topologies.graphs import build_topology, compute_routes
 
-EXACT = 1e-12
-laws = settings(derandomize=True, deadline=None, max_examples=300, database=None)
-
-
-def flows_of(shares, weights):
-    """Flows from one `{link: share}` each."""
-    start = np.cumsum([0, *map(len, shares)])
-    link = np.array([link for each in shares for link in each], np.int64)
-    share = np.array([part for each in shares for part in each.values()], float)
-    return Flows(start, link, share, np.array(weights, float))
+RTOL = 1e-12
+property_settings = settings(derandomize=True, deadline=None, max_examples=300, database=None)
 
 
-def slow_rates(shares, weights, bandwidth):
-    """Fill all flows alike in exact arithmetic until nothing can grow."""
-    left = [Fraction(width) for width in bandwidth]
-    rates = [None if each else np.inf for each in shares]
+def make_flows(fractions, weights):
+    """Build flows from one `{link: fraction}` dict each."""
+    offsets = np.cumsum([0, *map(len, fractions)])
+    link = np.array([link for flow_links in fractions for link in flow_links], np.int64)
+    fraction = np.array([value for flow_links in fractions for value in flow_links.values()], float)
+    return Flows(offsets, link, fraction, np.array(weights, float))
+
+
+def reference_rates(fractions, weights, bandwidth):
+    """Compute max-min fair rates by progressive filling in exact arithmetic."""
+    spare = [Fraction(capacity) for capacity in bandwidth]
+    rates = [None if flow_links else np.inf for flow_links in fractions]
     while None in rates:
         growing = [flow for flow, rate in enumerate(rates) if rate is None]
-        slope = [Fraction(0)] * len(left)
+        slope = [Fraction(0)] * len(spare)
         for flow in growing:
-            for link, share in shares[flow].items():
-                slope[link] += Fraction(share) * Fraction(weights[flow])
-        levels = [a / b if b else None for a, b in zip(left, slope, strict=True)]
+            for link, fraction in fractions[flow].items():
+                slope[link] += Fraction(fraction) * Fraction(weights[flow])
+        levels = [
+            link_spare / link_slope if link_slope else None
+            for link_spare, link_slope in zip(spare, slope, strict=True)
+        ]
         lowest = min(level for level in levels if level is not None)
         for flow in growing:
-            if any(levels[link] == lowest for link in shares[flow]):
+            if any(levels[link] == lowest for link in fractions[flow]):
                 rates[flow] = lowest * Fraction(weights[flow])
-                for link, share in shares[flow].items():
-                    left[link] -= rates[flow] * Fraction(share)
+                for link, fraction in fractions[flow].items():
+                    spare[link] -= rates[flow] * Fraction(fraction)
     return [float(rate) for rate in rates]
 
 
-widths = st.lists(st.sampled_from([1.0, 1.5, 4.0, 10.0, 100.0]), min_size=1, max_size=7)
-# Multiples of the least, whose sums are exact, and others.
-amounts = st.sampled_from([0.125, 0.25, 0.5, 1.0, 1.0, 1.0, 1 / 3, 0.7])
-heavy = st.sampled_from([0.5, 1.0, 1.0, 1.0, 2.0, 3.0, 64.0, 0.1])
+bandwidth_strategy = st.lists(st.sampled_from([1.0, 1.5, 4.0, 10.0, 100.0]), min_size=1, max_size=7)
+# Multiples of the smallest value have exact sums; the others do not.
+fraction_strategy = st.sampled_from([0.125, 0.25, 0.5, 1.0, 1.0, 1.0, 1 / 3, 0.7])
+weight_strategy = st.sampled_from([0.5, 1.0, 1.0, 1.0, 2.0, 3.0, 64.0, 0.1])
 
 
 @st.composite
 def scenarios(draw):
-    bandwidth = draw(widths)
+    bandwidth = draw(bandwidth_strategy)
     link = st.integers(0, len(bandwidth) - 1)
-    shares = draw(st.lists(st.dictionaries(link, amounts), min_size=1, max_size=12))
-    weights = [draw(heavy) for _ in shares]
-    return shares, weights, np.array(bandwidth)
+    fractions = draw(st.lists(st.dictionaries(link, fraction_strategy), min_size=1, max_size=12))
+    weights = [draw(weight_strategy) for _ in fractions]
+    return fractions, weights, np.array(bandwidth)
 
 
-def load(flows, rates, num_links):
-    each = np.repeat(rates, np.diff(flows.start))
-    return np.bincount(flows.link, each * flows.share, num_links)
+def link_loads(flows, rates, num_links):
+    hop_rates = np.repeat(rates, np.diff(flows.offsets))
+    return np.bincount(flows.link, hop_rates * flows.fraction, num_links)
 
 
 def check_max_min(flows, rates, bandwidth):
-    carried = load(flows, rates, len(bandwidth))
-    assert np.all(carried <= bandwidth * (1 + EXACT))
+    loads = link_loads(flows, rates, len(bandwidth))
+    assert np.all(loads <= bandwidth * (1 + RTOL))
     per_weight = rates / flows.weight
-    own = np.repeat(per_weight, np.diff(flows.start))
-    greatest = np.zeros(len(bandwidth))
-    np.maximum.at(greatest, flows.link, own)
-    is_full = carried >= bandwidth * (1 - EXACT)
-    is_bottleneck = is_full[flows.link] & (own >= greatest[flows.link] * (1 - EXACT))
-    for flow in np.flatnonzero(np.diff(flows.start)):
-        assert is_bottleneck[flows.start[flow] : flows.start[flow + 1]].any()
+    hop_levels = np.repeat(per_weight, np.diff(flows.offsets))
+    max_level = np.zeros(len(bandwidth))
+    np.maximum.at(max_level, flows.link, hop_levels)
+    is_saturated = loads >= bandwidth * (1 - RTOL)
+    is_bottleneck = is_saturated[flows.link] & (hop_levels >= max_level[flows.link] * (1 - RTOL))
+    for flow in np.flatnonzero(np.diff(flows.offsets)):
+        assert is_bottleneck[flows.offsets[flow] : flows.offsets[flow + 1]].any()
 
 
 @given(scenarios())
-@laws
-def test_no_flow_can_gain_but_from_one_that_has_less(scenario):
-    shares, weights, bandwidth = scenario
-    flows = flows_of(shares, weights)
+@property_settings
+def test_rates_satisfy_the_max_min_conditions(scenario):
+    fractions, weights, bandwidth = scenario
+    flows = make_flows(fractions, weights)
     rates = fair_rates(flows, bandwidth)
-    finite = [each for each in range(len(shares)) if shares[each]]
-    assert np.all(np.isinf(np.delete(rates, finite)))
-    linked = flows_of([shares[f] for f in finite], [weights[f] for f in finite])
-    check_max_min(linked, rates[finite], bandwidth)
+    with_links = [index for index in range(len(fractions)) if fractions[index]]
+    assert np.all(np.isinf(np.delete(rates, with_links)))
+    linked_flows = make_flows(
+        [fractions[flow_index] for flow_index in with_links],
+        [weights[flow_index] for flow_index in with_links],
+    )
+    check_max_min(linked_flows, rates[with_links], bandwidth)
 
 
 @given(scenarios())
-@laws
-def test_rates_equal_those_of_slow_filling(scenario):
-    shares, weights, bandwidth = scenario
-    rates = fair_rates(flows_of(shares, weights), bandwidth)
-    assert rates == pytest.approx(slow_rates(shares, weights, bandwidth), rel=EXACT)
+@property_settings
+def test_rates_match_the_reference(scenario):
+    fractions, weights, bandwidth = scenario
+    rates = fair_rates(make_flows(fractions, weights), bandwidth)
+    assert rates == pytest.approx(reference_rates(fractions, weights, bandwidth), rel=RTOL)
 
 
 @given(scenarios(), st.sampled_from([0.25, 3.0, 1e6]))
-@laws
-def test_rates_scale_with_bandwidth_and_not_with_weights(scenario, factor):
-    shares, weights, bandwidth = scenario
-    flows = flows_of(shares, weights)
+@property_settings
+def test_rates_scale_with_bandwidth_but_not_with_weights(scenario, factor):
+    fractions, weights, bandwidth = scenario
+    flows = make_flows(fractions, weights)
     rates = fair_rates(flows, bandwidth)
-    wider = fair_rates(flows, bandwidth * factor)
-    assert wider == pytest.approx(rates * factor, rel=EXACT)
-    heavier = flows._replace(weight=flows.weight * factor)
-    assert fair_rates(heavier, bandwidth) == pytest.approx(rates, rel=EXACT)
+    scaled_rates = fair_rates(flows, bandwidth * factor)
+    assert scaled_rates == pytest.approx(rates * factor, rel=RTOL)
+    reweighted = flows._replace(weight=flows.weight * factor)
+    assert fair_rates(reweighted, bandwidth) == pytest.approx(rates, rel=RTOL)
 
 
 @given(scenarios(), st.randoms(use_true_random=False))
-@laws
-def test_the_order_of_flows_and_the_names_of_links_do_not_matter(scenario, random):
-    shares, weights, bandwidth = scenario
-    rates = fair_rates(flows_of(shares, weights), bandwidth)
-    flows, names = list(range(len(shares))), list(range(len(bandwidth)))
+@property_settings
+def test_rates_are_invariant_to_flow_order_and_link_numbering(scenario, random):
+    fractions, weights, bandwidth = scenario
+    rates = fair_rates(make_flows(fractions, weights), bandwidth)
+    flows, link_permutation = list(range(len(fractions))), list(range(len(bandwidth)))
     random.shuffle(flows)
-    random.shuffle(names)
-    renamed = [{names[k]: v for k, v in shares[flow].items()} for flow in flows]
-    moved = np.empty(len(bandwidth))
-    moved[names] = bandwidth
-    again = fair_rates(flows_of(renamed, [weights[flow] for flow in flows]), moved)
-    assert again == pytest.approx(rates[flows], rel=EXACT)
+    random.shuffle(link_permutation)
+    renamed = [
+        {link_permutation[link]: fraction for link, fraction in fractions[flow].items()}
+        for flow in flows
+    ]
+    permuted_bandwidth = np.empty(len(bandwidth))
+    permuted_bandwidth[link_permutation] = bandwidth
+    permuted_rates = fair_rates(
+        make_flows(renamed, [weights[flow] for flow in flows]), permuted_bandwidth
+    )
+    assert permuted_rates == pytest.approx(rates[flows], rel=RTOL)
 
 
 @given(scenarios(), st.integers(0, 6))
-@laws
-def test_flows_that_share_no_link_do_not_touch_each_other(scenario, link):
-    shares, weights, bandwidth = scenario
-    some = np.zeros(len(bandwidth), bool)
-    some[link % len(bandwidth)] = True
-    linked = [each for each in range(len(shares)) if shares[each]]
-    if not linked:
+@property_settings
+def test_disconnected_flows_do_not_affect_each_other(scenario, link):
+    fractions, weights, bandwidth = scenario
+    link_mask = np.zeros(len(bandwidth), bool)
+    link_mask[link % len(bandwidth)] = True
+    with_links = [index for index in range(len(fractions)) if fractions[index]]
+    if not with_links:
         return
-    shares, weights = [shares[f] for f in linked], [weights[f] for f in linked]
-    flows = flows_of(shares, weights)
-    part = np.flatnonzero(connected(flows, some))
-    alone = flows_of([shares[f] for f in part], [weights[f] for f in part])
-    expected = fair_rates(flows, bandwidth)[part]
-    assert fair_rates(alone, bandwidth) == pytest.approx(expected, rel=EXACT)
+    fractions, weights = (
+        [fractions[flow_index] for flow_index in with_links],
+        [weights[flow_index] for flow_index in with_links],
+    )
+    flows = make_flows(fractions, weights)
+    component = np.flatnonzero(connected_flows(flows, link_mask))
+    component_flows = make_flows(
+        [fractions[flow_index] for flow_index in component],
+        [weights[flow_index] for flow_index in component],
+    )
+    expected = fair_rates(flows, bandwidth)[component]
+    assert fair_rates(component_flows, bandwidth) == pytest.approx(expected, rel=RTOL)
 
 
 @st.composite
-def plain_scenarios(draw):
-    """All weights and shares alike."""
-    shares, weights, bandwidth = draw(scenarios())
-    shares = [dict.fromkeys(each, 1.0) for each in shares]
-    return shares, [draw(heavy)] * len(weights), bandwidth
+def uniform_scenarios(draw):
+    """Draw scenarios with equal weights and fractions."""
+    fractions, weights, bandwidth = draw(scenarios())
+    fractions = [dict.fromkeys(flow_links, 1.0) for flow_links in fractions]
+    return fractions, [draw(weight_strategy)] * len(weights), bandwidth
 
 
-@given(plain_scenarios())
-@laws
-def test_rates_of_flows_that_are_all_alike_equal_those_of_slow_filling(scenario):
-    shares, weights, bandwidth = scenario
-    rates = fair_rates(flows_of(shares, weights), bandwidth)
-    assert rates == pytest.approx(slow_rates(shares, weights, bandwidth), rel=EXACT)
+@given(uniform_scenarios())
+@property_settings
+def test_uniform_flows_match_the_reference(scenario):
+    fractions, weights, bandwidth = scenario
+    rates = fair_rates(make_flows(fractions, weights), bandwidth)
+    assert rates == pytest.approx(reference_rates(fractions, weights, bandwidth), rel=RTOL)
 
 
 def num_levels(rates, weights):
-    """How many different levels there are, to within rounding."""
+    """Count the distinct rates per weight, up to rounding."""
     level = rates / weights
     return len(np.unique(np.round(np.log(level[np.isfinite(level)]), 9)))
 
 
 @given(scenarios())
-@laws
-def test_there_are_no_more_rounds_than_levels(scenario):
-    shares, weights, bandwidth = scenario
-    rates, rounds = fill(flows_of(shares, weights), bandwidth)
-    assert rounds <= num_levels(rates, weights)
+@property_settings
+def test_filling_takes_at_most_one_round_per_level(scenario):
+    fractions, weights, bandwidth = scenario
+    rates, num_rounds = progressive_fill(make_flows(fractions, weights), bandwidth)
+    assert num_rounds <= num_levels(rates, weights)
 
 
 def random_flows(rng, hops, num_links):
-    """Flows of so many links each, with any weights and shares."""
-    drawn = [rng.choice(num_links, count, replace=False) for count in hops]
-    start = np.cumsum([0, *hops])
-    share = rng.uniform(0.05, 1.0, start[-1])
-    link = np.concatenate(drawn).astype(np.int64)
-    return Flows(start, link, share, rng.uniform(0.1, 10.0, len(hops)))
+    """Build flows with the given hop counts and random weights and fractions."""
+    links_by_flow = [rng.choice(num_links, count, replace=False) for count in hops]
+    offsets = np.cumsum([0, *hops])
+    fraction = rng.uniform(0.05, 1.0, offsets[-1])
+    link = np.concatenate(links_by_flow).astype(np.int64)
+    return Flows(offsets, link, fraction, rng.uniform(0.1, 10.0, len(hops)))
 
 
 @given(st.integers(0, 2**32 - 1))
-@settings(laws, max_examples=50)
-def test_flows_of_one_link_and_of_hundreds_share_fairly(seed):
+@settings(property_settings, max_examples=50)
+def test_flows_with_very_different_hop_counts_are_max_min_fair(seed):
     rng = np.random.default_rng(seed)
     num_links = 300
     bandwidth = 10.0 ** rng.uniform(-1.0, 1.0, num_links)
     hops = rng.choice([1, 2, 3, 7, 20, 150, 300], 40, p=[0.3, 0.3, 0.2, *[0.05] * 4])
     flows = random_flows(rng, hops, num_links)
-    rates, rounds = fill(flows, bandwidth)
+    rates, num_rounds = progressive_fill(flows, bandwidth)
     check_max_min(flows, rates, bandwidth)
-    assert rounds <= num_levels(rates, flows.weight)
+    assert num_rounds <= num_levels(rates, flows.weight)
 
 
-def test_weights_too_far_apart_for_exact_sums_are_summed_anew():
-    # Flow 0 pulls 2^60 times as hard, until link 0 is full; flow 1 has link 1 then.
-    flows = flows_of([{0: 1, 1: 1}, {1: 1}], [2.0**60, 1.0])
+def test_extreme_weight_ratios_do_not_lose_precision():
+    # Flow 0 has 2^60 times the weight until link 0 saturates; flow 1 gets the rest.
+    flows = make_flows([{0: 1, 1: 1}, {1: 1}], [2.0**60, 1.0])
     assert fair_rates(flows, np.array([1.0, 4.0])).tolist() == [1.0, 3.0]
 
 
-def test_where_there_are_no_links_nothing_limits():
-    assert fair_rates(flows_of([], []), np.ones(2)).tolist() == []
-    assert fair_rates(flows_of([{}], [2.0]), np.ones(2)).tolist() == [np.inf]
+def test_flow_without_links_has_an_infinite_rate():
+    assert fair_rates(make_flows([], []), np.ones(2)).tolist() == []
+    assert fair_rates(make_flows([{}], [2.0]), np.ones(2)).tolist() == [np.inf]
 
 
-def test_the_textbook_case():
-    # Two links of 1; one flow over both, one over each: all get a half.
-    flows = flows_of([{0: 1, 1: 1}, {0: 1}, {1: 1}], [1, 1, 1])
+def test_textbook_example_with_two_links():
+    # Two links of 1 B/s, one flow over both and one over each: all get half.
+    flows = make_flows([{0: 1, 1: 1}, {0: 1}, {1: 1}], [1, 1, 1])
     assert fair_rates(flows, np.ones(2)).tolist() == [0.5, 0.5, 0.5]
-    # The second link of 2: what the long flow cannot use goes to the short one.
+    # With a second link of 2 B/s, the short flow gets what the long one cannot use.
     assert fair_rates(flows, np.array([1.0, 2.0])).tolist() == [0.5, 0.5, 1.5]
 
 
 @pytest.mark.parametrize("spread", ["one", "hashed", "split"])
-def test_a_thousand_random_flows_on_a_fat_tree(spread):
-    network = build("fat-tree", k=8, bandwidth=12.5e9, latency=1e-6)
+def test_random_flows_on_a_fat_tree_are_max_min_fair(spread):
+    network = build_topology("fat-tree", k=8, bandwidth=12.5e9, latency=1e-6)
     rng = np.random.default_rng(7)
     sender = rng.integers(0, network.num_hosts, 1000)
     receiver = (sender + rng.integers(1, network.num_hosts, 1000)) % network.num_hosts
-    found = routes(network, np.stack([sender, receiver], 1), spread=spread)
-    flows = Flows(found.start, found.link, found.fraction, rng.choice([1.0, 2.0], 1000))
-    rates, rounds = fill(flows, network.bandwidth)
+    flow_routes = compute_routes(network, np.stack([sender, receiver], 1), spread=spread)
+    flows = Flows(
+        flow_routes.offsets, flow_routes.link, flow_routes.fraction, rng.choice([1.0, 2.0], 1000)
+    )
+    rates, num_rounds = progressive_fill(flows, network.bandwidth)
     check_max_min(flows, rates, network.bandwidth)
-    assert rounds <= min(num_levels(rates, flows.weight), 50)
+    assert num_rounds <= min(num_levels(rates, flows.weight), 50)

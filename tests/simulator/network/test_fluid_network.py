@@ -1,4 +1,4 @@
-"""Jobs on the clock end when a slow event loop says; every byte is counted."""
+"""The fluid network matches a naive event loop and accounts for every byte."""
 
 import subprocess
 import sys
@@ -10,54 +10,64 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal.simulator.engines.clock import Clock
-from rehearsal.simulator.engines.network.background import Stream
+from rehearsal.simulator.engines.network.background import ConstantStream
 from rehearsal.simulator.engines.network.fluid import FluidNetwork
-from tests.simulator.network.test_fair_rates import flows_of, slow_rates
+from tests.simulator.network.test_fair_rates import make_flows, reference_rates
 
-laws = settings(derandomize=True, deadline=None, max_examples=150, database=None)
+property_settings = settings(derandomize=True, deadline=None, max_examples=150, database=None)
 
 
-def simulated(jobs, bandwidth, *, says_alone=False):
-    """End of each job `(start, {link: bytes}, weight, latency)`, and the network."""
+def simulate_flows(flows, bandwidth, *, pass_uncontended_time=False):
+    """Simulate `(start, {link: bytes}, weight, latency)` flows; return ends, network."""
     clock = Clock()
     network = FluidNetwork(clock, bandwidth)
-    ends = [None] * len(jobs)
+    ends = [None] * len(flows)
 
-    def run(index, at, sizes, weight, latency):
-        yield clock.timeout(at)
+    def send(index, start_time, sizes, weight, latency):
+        yield clock.timeout(start_time)
         links = list(sizes)
-        amounts = [sizes[link] for link in links]
-        alone = max((b / bandwidth[link] for link, b in sizes.items()), default=0.0)
-        job = network.start(
-            *(links, amounts), weight=weight, latency=latency, alone=alone if says_alone else 0.0
+        link_bytes = [sizes[link] for link in links]
+        uncontended_time = max(
+            (num_bytes / bandwidth[link] for link, num_bytes in sizes.items()), default=0.0
         )
-        ends[index] = yield job
+        done = network.start(
+            *(links, link_bytes),
+            weight=weight,
+            latency=latency,
+            uncontended_time=uncontended_time if pass_uncontended_time else 0.0,
+        )
+        ends[index] = yield done
 
-    for index, job in enumerate(jobs):
-        clock.process(run(index, *job))
+    for index, flow in enumerate(flows):
+        clock.process(send(index, *flow))
     clock.run()
     return ends, network
 
 
-def slow_ends(jobs, bandwidth):
-    """The same by a loop over events, all rates anew at each of them."""
-    begin = [at + latency for at, _, _, latency in jobs]
-    left = [max(sizes.values(), default=0.0) for _, sizes, _, _ in jobs]
-    shares = [{k: v / left[j] for k, v in jobs[j][1].items()} for j in range(len(jobs))]
-    ends = [b if not size else None for b, size in zip(begin, left, strict=True)]
+def reference_end_times(flows, bandwidth):
+    """Return the end times from a loop that recomputes all rates at every event."""
+    start_times = [start_time + latency for start_time, _, _, latency in flows]
+    remaining = [max(sizes.values(), default=0.0) for _, sizes, _, _ in flows]
+    fractions = [
+        {link: num_bytes / remaining[j] for link, num_bytes in flows[j][1].items()}
+        for j in range(len(flows))
+    ]
+    ends = [start if not size else None for start, size in zip(start_times, remaining, strict=True)]
     now = 0.0
     while None in ends:
-        going = [j for j in range(len(jobs)) if ends[j] is None and begin[j] <= now]
-        weights = [jobs[j][2] for j in going]
-        rates = slow_rates([shares[j] for j in going], weights, bandwidth)
-        events = [b for b in begin if b > now]
-        events += [now + left[j] / r for j, r in zip(going, rates, strict=True)]
-        after = min(events)
-        for j, rate in zip(going, rates, strict=True):
-            left[j] -= rate * (after - now)
-            if left[j] <= 1e-9:
-                ends[j] = after
-        now = after
+        active = [j for j in range(len(flows)) if ends[j] is None and start_times[j] <= now]
+        weights = [flows[j][2] for j in active]
+        rates = reference_rates([fractions[j] for j in active], weights, bandwidth)
+        events = [start for start in start_times if start > now]
+        events += [
+            now + remaining[j] / flow_rate for j, flow_rate in zip(active, rates, strict=True)
+        ]
+        next_time = min(events)
+        for j, rate in zip(active, rates, strict=True):
+            remaining[j] -= rate * (next_time - now)
+            if remaining[j] <= 1e-9:
+                ends[j] = next_time
+        now = next_time
     return ends
 
 
@@ -67,116 +77,119 @@ def scenarios(draw):
     link = st.integers(0, len(bandwidth) - 1)
     size = st.sampled_from([1.0, 3.0, 10.0, 64.0])
     times = st.sampled_from([0.0, 0.0, 0.5, 1.0, 7.25])
-    job = st.tuples(
+    flow = st.tuples(
         times, st.dictionaries(link, size, max_size=4), st.sampled_from([1.0, 1.0, 2.0, 5.0]), times
     )
-    return draw(st.lists(job, min_size=1, max_size=8)), bandwidth
+    return draw(st.lists(flow, min_size=1, max_size=8)), bandwidth
 
 
 @given(scenarios())
-@laws
-def test_jobs_end_when_the_slow_loop_says(scenario):
-    jobs, bandwidth = scenario
-    ends, _ = simulated(jobs, bandwidth)
-    assert ends == pytest.approx(slow_ends(jobs, bandwidth), rel=1e-9)
+@property_settings
+def test_end_times_match_the_reference(scenario):
+    flows, bandwidth = scenario
+    ends, _ = simulate_flows(flows, bandwidth)
+    assert ends == pytest.approx(reference_end_times(flows, bandwidth), rel=1e-9)
 
 
 @given(scenarios())
-@laws
-def test_who_meets_nobody_needs_no_rates(scenario):
-    jobs, bandwidth = scenario
-    expected, plain = simulated(jobs, bandwidth)
-    ends, network = simulated(jobs, bandwidth, says_alone=True)
+@property_settings
+def test_uncontended_fast_path_gives_the_same_result_with_fewer_solves(scenario):
+    flows, bandwidth = scenario
+    expected, baseline = simulate_flows(flows, bandwidth)
+    ends, network = simulate_flows(flows, bandwidth, pass_uncontended_time=True)
     assert ends == pytest.approx(expected, rel=1e-9)
-    assert network.carried() == pytest.approx(plain.carried(), rel=1e-12)
-    assert network.solved <= plain.solved
+    assert network.bytes_carried() == pytest.approx(baseline.bytes_carried(), rel=1e-12)
+    assert network.num_solved <= baseline.num_solved
 
 
-def test_one_job_alone_is_never_solved():
-    ends, network = simulated([(0.0, {0: 4.0}, 1.0, 0.0)], [2.0], says_alone=True)
-    assert (ends, network.solved) == ([2.0], 0)
+def test_single_uncontended_flow_needs_no_solve():
+    ends, network = simulate_flows([(0.0, {0: 4.0}, 1.0, 0.0)], [2.0], pass_uncontended_time=True)
+    assert (ends, network.num_solved) == ([2.0], 0)
 
 
 @given(scenarios(), st.booleans())
-@laws
-def test_links_carry_the_bytes_of_their_jobs(scenario, says_alone):
-    jobs, bandwidth = scenario
-    _, network = simulated(jobs, bandwidth, says_alone=says_alone)
+@property_settings
+def test_link_bytes_equal_the_sum_of_flow_sizes(scenario, pass_uncontended_time):
+    flows, bandwidth = scenario
+    _, network = simulate_flows(flows, bandwidth, pass_uncontended_time=pass_uncontended_time)
     expected = np.zeros(len(bandwidth))
-    for _, sizes, _, _ in jobs:
+    for _, sizes, _, _ in flows:
         for link, size in sizes.items():
             expected[link] += size
-    assert network.carried() == pytest.approx(expected, rel=1e-12)
+    assert network.bytes_carried() == pytest.approx(expected, rel=1e-12)
     assert network.rates() == []
 
 
 @given(scenarios(), st.sampled_from([0.5, 4.0]))
-@laws
-def test_twice_the_bandwidth_and_half_the_latency_is_half_the_time(scenario, factor):
-    jobs, bandwidth = scenario
-    ends, _ = simulated(jobs, bandwidth)
-    faster = [(at / factor, sizes, w, delay / factor) for at, sizes, w, delay in jobs]
-    again, _ = simulated(faster, [width * factor for width in bandwidth])
-    assert [end * factor for end in again] == pytest.approx(ends, rel=1e-12)
+@property_settings
+def test_time_scales_inversely_with_bandwidth_and_latency(scenario, factor):
+    flows, bandwidth = scenario
+    ends, _ = simulate_flows(flows, bandwidth)
+    faster = [
+        (start_time / factor, sizes, weight, delay / factor)
+        for start_time, sizes, weight, delay in flows
+    ]
+    scaled_ends, _ = simulate_flows(faster, [capacity * factor for capacity in bandwidth])
+    assert [end * factor for end in scaled_ends] == pytest.approx(ends, rel=1e-12)
 
 
 @given(scenarios())
-@laws
-def test_the_same_jobs_end_at_the_same_times_to_the_bit(scenario):
-    assert simulated(*scenario)[0] == simulated(*scenario)[0]
+@property_settings
+def test_end_times_are_deterministic(scenario):
+    assert simulate_flows(*scenario)[0] == simulate_flows(*scenario)[0]
 
 
-def test_a_job_without_links_takes_its_latency():
-    assert simulated([(1.0, {}, 1.0, 0.25)], [1.0])[0] == [1.25]
+def test_flow_without_links_takes_only_its_latency():
+    assert simulate_flows([(1.0, {}, 1.0, 0.25)], [1.0])[0] == [1.25]
 
 
-def test_bytes_under_way_are_counted():
+def test_link_bytes_include_unfinished_flows():
     clock = Clock()
     network = FluidNetwork(clock, [2.0, 2.0])
     network.start([0, 1], [8.0, 4.0])
     clock.run(until=3.0)
-    assert network.carried().tolist() == [6.0, 3.0]
+    assert network.bytes_carried().tolist() == [6.0, 3.0]
     assert network.rates() == [2.0]
 
 
-def test_only_what_is_connected_to_a_change_is_solved_again():
-    # Two jobs on each of 50 links that nothing joins, of different lengths.
-    jobs = [(0.0, {k // 2: 1.0 + k}, 1.0, 0.0) for k in range(100)]
-    _, network = simulated(jobs, [1.0] * 50)
-    assert network.solved == 100 + 50  # all once, then the longer of each pair
+def test_only_flows_connected_to_a_change_are_solved_again():
+    # Two flows of different sizes on each of 50 independent links.
+    flows = [(0.0, {k // 2: 1.0 + k}, 1.0, 0.0) for k in range(100)]
+    _, network = simulate_flows(flows, [1.0] * 50)
+    assert network.num_solved == 100 + 50  # all once, then the longer of each pair
 
 
-def test_one_instant_is_solved_once():
-    jobs = [(0.0, {0: 1.0}, 1.0, 0.0)] * 20
-    ends, network = simulated(jobs, [1.0])
+def test_simultaneous_changes_are_solved_once():
+    flows = [(0.0, {0: 1.0}, 1.0, 0.0)] * 20
+    ends, network = simulate_flows(flows, [1.0])
     assert ends == [20.0] * 20
-    assert network.solved == 20
+    assert network.num_solved == 20
 
 
-def stream(network, shares, rate):
-    """Begin background on the first links, which never ends."""
-    links = np.arange(len(shares))
-    Stream(links, np.array(shares), rate).begin(network, lambda: True)
+def start_background_stream(network, fractions, rate):
+    """Start endless background traffic on the first links."""
+    links = np.arange(len(fractions))
+    ConstantStream(links, np.array(fractions), rate).start(network, lambda: True)
 
 
-def test_background_takes_its_rate():
+def test_background_stream_takes_its_rate():
     clock = Clock()
     network = FluidNetwork(clock, [10.0, 10.0])
-    stream(network, [1.0, 0.5], 4.0)
+    start_background_stream(network, [1.0, 0.5], 4.0)
     clock.run(network.start([0], [12.0]))
-    assert clock.now == pytest.approx(2.0, rel=1e-12)  # 6 of 10 are left to it
-    assert network.carried().tolist() == pytest.approx([20.0, 4.0])
+    assert clock.now == pytest.approx(2.0, rel=1e-12)  # it gets 6 of 10 B/s
+    assert network.bytes_carried().tolist() == pytest.approx([20.0, 4.0])
 
 
-def test_background_of_a_high_rate_gets_no_more_than_its_fair_share():
+def test_background_stream_is_limited_to_its_fair_share():
     clock = Clock()
     network = FluidNetwork(clock, [10.0])
-    stream(network, [1.0], 100.0)
+    start_background_stream(network, [1.0], 100.0)
     clock.run(network.start([0], [10.0]))
     assert clock.now == pytest.approx(2.0, rel=1e-12)
 
 
-def test_a_limit_leaves_the_rest_to_others():
+def test_rate_limited_flow_leaves_bandwidth_to_others():
     clock = Clock()
     network = FluidNetwork(clock, [10.0])
     slow = network.start([0], [4.0], limit=2.0)
@@ -186,61 +199,67 @@ def test_a_limit_leaves_the_rest_to_others():
 
 
 @given(scenarios(), st.booleans())
-@laws
-def test_cores_work_as_long_as_all_bytes_need(scenario, says_alone):
-    """Summed over time, what jobs keep busy is their bytes on links by so much each."""
-    jobs, bandwidth = scenario
+@property_settings
+def test_integrated_cpu_demand_equals_bytes_times_cost_per_byte(scenario, pass_uncontended_time):
+    flows, bandwidth = scenario
     clock = Clock()
     network = FluidNetwork(clock, bandwidth)
-    heard = [(0.0, 0.0)]
-    network.on_demand = lambda cores: heard.append((clock.now, cores))
+    demand_log = [(0.0, 0.0)]
+    network.on_cpu_demand = lambda cores: demand_log.append((clock.now, cores))
 
-    def run(at, sizes, weight, latency):
-        yield clock.timeout(at)
-        alone = max((b / bandwidth[link] for link, b in sizes.items()), default=0.0)
+    def send(start_time, sizes, weight, latency):
+        yield clock.timeout(start_time)
+        uncontended_time = max(
+            (num_bytes / bandwidth[link] for link, num_bytes in sizes.items()), default=0.0
+        )
         yield network.start(
             *(list(sizes), list(sizes.values())),
             weight=weight,
             latency=latency,
-            alone=alone * says_alone,
-            work=0.25,
+            uncontended_time=uncontended_time * pass_uncontended_time,
+            cpu_per_byte=0.25,
         )
 
-    for job in jobs:
-        clock.process(run(*job))
+    for flow in flows:
+        clock.process(send(*flow))
     clock.run()
-    worked = sum(cores * (end - begin) for (begin, cores), (end, _) in pairwise(heard))
-    needed = 0.25 * sum(sum(sizes.values()) for _, sizes, _, _ in jobs)
-    assert worked == pytest.approx(needed, rel=1e-6, abs=1e-9)
-    assert heard[-1][1] == pytest.approx(0.0, abs=1e-9)
+    cpu_time = sum(cores * (end - start) for (start, cores), (end, _) in pairwise(demand_log))
+    expected = 0.25 * sum(sum(sizes.values()) for _, sizes, _, _ in flows)
+    assert cpu_time == pytest.approx(expected, rel=1e-6, abs=1e-9)
+    assert demand_log[-1][1] == pytest.approx(0.0, abs=1e-9)
 
 
 @given(scenarios())
-@laws
-def test_flows_started_together_end_as_jobs_started_one_by_one(scenario):
-    jobs, bandwidth = scenario
-    jobs = [(0.0, sizes, weight, 0.0) for _, sizes, weight, _ in jobs if sizes]
-    expected, _ = simulated(jobs, bandwidth)
+@property_settings
+def test_batched_start_matches_individual_starts(scenario):
+    flows, bandwidth = scenario
+    flows = [(0.0, sizes, weight, 0.0) for _, sizes, weight, _ in flows if sizes]
+    expected, _ = simulate_flows(flows, bandwidth)
     clock = Clock()
     network = FluidNetwork(clock, bandwidth)
-    most = np.array([max(sizes.values()) for _, sizes, _, _ in jobs])
-    shares = [{k: v / max(s.values()) for k, v in s.items()} for _, s, _, _ in jobs]
-    ends = np.zeros(len(jobs))
+    peak_bytes = np.array([max(sizes.values()) for _, sizes, _, _ in flows])
+    fractions = [
+        {link: num_bytes / max(flow_sizes.values()) for link, num_bytes in flow_sizes.items()}
+        for _, flow_sizes, _, _ in flows
+    ]
+    ends = np.zeros(len(flows))
 
-    def note(places):
-        ends[places] = clock.now
+    def record_end(indices):
+        ends[indices] = clock.now
 
-    if jobs:
-        network.start_flows(flows_of(shares, [job[2] for job in jobs]), most, note)
+    if flows:
+        network.start_flows(
+            make_flows(fractions, [flow[2] for flow in flows]), peak_bytes, record_end
+        )
         clock.run()
-    in_turn = [end or 0.0 for end in expected]
-    assert ends.tolist() == pytest.approx(in_turn, rel=1e-12)
+    expected_ends = [end or 0.0 for end in expected]
+    assert ends.tolist() == pytest.approx(expected_ends, rel=1e-12)
 
 
 def step_time(upgraded):
-    """A step of three transfers: `x`; and beside it `y` and then, elsewhere, `z`.
+    """Return the time of transfer x concurrent with y followed by z.
 
-    x goes over links 0 and 1, y over 1, z over 2. Link 0 is the one to upgrade.
+    x uses links 0 and 1, y link 1, and z link 2. Link 0 is the one that is upgraded.
     """
     clock = Clock()
     network = FluidNetwork(clock, [10.0 if upgraded else 1.0, 10.0, 1.0])
@@ -271,18 +290,18 @@ def test_a_faster_link_can_lengthen_a_step():
         ([0], [1.0], {"limit": 0.0}),
     ],
 )
-def test_jobs_that_make_no_sense_are_refused(links, sizes, options):
+def test_invalid_flows_are_rejected(links, sizes, options):
     network = FluidNetwork(Clock(), [1.0])
     with pytest.raises(ValueError, match=r"weight|twice"):
         network.start(links, sizes, **options)
 
 
-def test_links_without_bandwidth_are_refused():
+def test_zero_bandwidth_links_are_rejected():
     with pytest.raises(ValueError, match="bandwidth"):
         FluidNetwork(Clock(), [1.0, 0.0])
 
 
-def test_contention_loads_neither_matplotlib_nor_networkx_nor_scipy():
+def test_network_engine_does_not_import_matplotlib_networkx_or_scipy():
     code = (
         "import sys, rehearsal.simulator.engines.network, rehearsal.topologies.graphs\n"
         "assert not {'matplotlib', 'networkx', 'scipy'} & set(sys.modules)"

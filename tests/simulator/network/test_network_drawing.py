@@ -1,4 +1,4 @@
-"""Every family can be drawn, the same each time, with its loads as colour."""
+"""Every topology family is drawn deterministically, with link loads as colours."""
 
 from itertools import combinations
 
@@ -7,10 +7,10 @@ import pytest
 
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.output.plot import NoNetwork, plot_network
-from rehearsal.simulator.output.plot.network import draw, positions
+from rehearsal.simulator.output.plot.network import draw_network, node_positions
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.links import utilization
-from rehearsal.topologies.graphs import build, routes
+from rehearsal.topologies.graphs import build_topology, compute_routes
 
 LINK = {"bandwidth": 12.5e9, "latency": 5e-7}
 FAMILIES = [
@@ -26,21 +26,21 @@ FAMILIES = [
 
 @pytest.mark.parametrize(("family", "parameters"), FAMILIES)
 @pytest.mark.parametrize("suffix", ["svg", "png"])
-def test_the_same_network_gives_the_same_bytes(tmp_path, family, parameters, suffix):
-    network = build(family, **parameters, **LINK)
-    load = routes(network, [(0, 1), (2, 0)]).loads(1.0, network.num_links)
+def test_drawing_is_byte_identical_across_runs(tmp_path, family, parameters, suffix):
+    network = build_topology(family, **parameters, **LINK)
+    load = compute_routes(network, [(0, 1), (2, 0)]).link_loads(1.0, network.num_links)
     paths = [tmp_path / f"{name}.{suffix}" for name in "ab"]
     for path in paths:
-        draw(network, load, path)
+        draw_network(network, load, path)
     assert paths[0].read_bytes() == paths[1].read_bytes()
 
 
 @pytest.mark.parametrize(("family", "parameters"), FAMILIES)
-def test_no_two_nodes_are_in_one_place(family, parameters):
-    network = build(family, **parameters, **LINK)
-    places = np.round(positions(network), 6)
-    assert places.shape == (network.num_nodes, 2)
-    assert len(np.unique(places, axis=0)) == network.num_nodes
+def test_node_positions_are_distinct(family, parameters):
+    network = build_topology(family, **parameters, **LINK)
+    coordinates = np.round(node_positions(network), 6)
+    assert coordinates.shape == (network.num_nodes, 2)
+    assert len(np.unique(coordinates, axis=0)) == network.num_nodes
 
 
 @pytest.mark.parametrize(
@@ -48,24 +48,24 @@ def test_no_two_nodes_are_in_one_place(family, parameters):
     [*FAMILIES, ("fat-tree", {"k": 8}), ("star", {"hosts": 60}), ("ring", {"hosts": 64})],
 )
 def test_labels_are_shown_and_do_not_overlap(family, parameters):
-    (axes,) = draw(build(family, **parameters, **LINK)).axes
+    (axes,) = draw_network(build_topology(family, **parameters, **LINK)).axes
     boxes = [text.get_window_extent() for text in axes.texts]
     assert len(boxes) >= 3
     assert not any(a.overlaps(b) for a, b in combinations(boxes, 2))
 
 
-def test_without_loads_there_is_no_scale():
-    network = build("ring", hosts=4, **LINK)
-    assert len(draw(network).axes) == 1
-    assert len(draw(network, np.zeros(8)).axes) == 2
+def test_colour_bar_appears_only_with_loads():
+    network = build_topology("ring", hosts=4, **LINK)
+    assert len(draw_network(network).axes) == 1
+    assert len(draw_network(network, np.zeros(8)).axes) == 2
 
 
-def test_what_cannot_be_drawn_is_refused(tmp_path):
-    network = build("ring", hosts=4, **LINK)
+def test_bad_file_type_or_load_length_is_rejected(tmp_path):
+    network = build_topology("ring", hosts=4, **LINK)
     with pytest.raises(ValueError, match=r"\.svg or \.png"):
-        draw(network, path=tmp_path / "net.gif")
+        draw_network(network, path=tmp_path / "net.gif")
     with pytest.raises(ValueError, match="8 links"):
-        draw(network, [1.0])
+        draw_network(network, [1.0])
 
 
 PLAN = {
@@ -76,7 +76,7 @@ PLAN = {
 
 
 @pytest.mark.parametrize("family", ["ring", "torus", "star", "fat-tree", "random"])
-def test_the_network_of_a_plan_is_drawn_with_its_load(tmp_path, family):
+def test_plan_network_is_drawn_with_its_ring_load(tmp_path, family):
     plan = Plan.from_mapping(PLAN, {"cluster.network.topology": family})
     path = tmp_path / "network.svg"
     figure = plot_network(plan, path)
@@ -84,29 +84,29 @@ def test_the_network_of_a_plan_is_drawn_with_its_load(tmp_path, family):
     assert path.stat().st_size > 0
 
 
-def test_utilization_of_inner_links_is_left_out_of_the_drawing():
+def test_utilization_of_intra_node_links_is_ignored():
     plan = Plan.from_mapping(PLAN, {"cluster.network.topology": "ring"})
     figure = plot_network(plan, utilization=np.linspace(0, 0.5, 100))
     assert "utilization" in figure.axes[1].get_ylabel()
 
 
-def test_a_network_that_is_cut_is_drawn_without_load():
-    changes = {"topology": "star", "failed": [["host 3", "switch 0"]]}
+def test_disconnected_network_is_drawn_without_loads():
+    overrides = {"topology": "star", "failed": [["host 3", "switch 0"]]}
     plan = Plan.from_mapping(
-        PLAN, {f"cluster.network.{key}": value for key, value in changes.items()}
+        PLAN, {f"cluster.network.{key}": value for key, value in overrides.items()}
     )
     assert len(plot_network(plan).axes) == 1
 
 
-def test_a_plan_without_a_graph_has_nothing_to_draw():
+def test_plan_without_a_graph_raises_no_network():
     with pytest.raises(NoNetwork, match=r"try --set cluster\.network\.topology=star"):
         plot_network(Plan.from_mapping(PLAN))
-    changes = {"cluster.nodes": 1, "cluster.network.topology": "ring"}
+    overrides = {"cluster.nodes": 1, "cluster.network.topology": "ring"}
     with pytest.raises(NoNetwork, match=r"one node.*cluster\.node\.topology"):
-        plot_network(Plan.from_mapping(PLAN, changes))
+        plot_network(Plan.from_mapping(PLAN, overrides))
 
 
-def one_node():
+def single_node_plan():
     cluster = {
         "device": "v100-sxm2-16gb",
         "devices_per_node": 8,
@@ -118,9 +118,9 @@ def one_node():
     return Plan.from_mapping(PLAN | tables)
 
 
-def test_the_inside_of_a_plans_only_node_is_drawn(tmp_path):
+def test_single_node_plan_draws_the_intra_node_topology(tmp_path):
     path = tmp_path / "node.svg"
-    plan = one_node()
+    plan = single_node_plan()
     assert "ring over all devices" in plot_network(plan).axes[1].get_ylabel()
     result = simulate(plan)
     figure = plot_network(plan, path, utilization=utilization(result))

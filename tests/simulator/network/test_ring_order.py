@@ -1,4 +1,4 @@
-"""Orders of rings: good ones are found on every graph, and a wrong one is worse."""
+"""The ring-order search finds good orders on every kind of graph."""
 
 import random
 from itertools import pairwise, permutations
@@ -8,15 +8,19 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.engines.network.ring_order import best_ring_order, ring_load, snake
-from rehearsal.simulator.engines.network.ring_search import Search
-from rehearsal.topologies.graphs import build
+from rehearsal.simulator.engines.network.ring_order import (
+    best_ring_order,
+    ring_load,
+    snake_positions,
+)
+from rehearsal.simulator.engines.network.ring_search import RingSearch
+from rehearsal.topologies.cluster_graph import ClusterGraph, single_node_network
+from rehearsal.topologies.graphs import build_topology
 from rehearsal.topologies.graphs.families import build_node
-from rehearsal.topologies.graphs.wiring import Wiring, usual_paths
-from rehearsal.topologies.machine import Machine, alone
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork, default_path_policy
 
 LINK = {"bandwidth": 2.0, "latency": 1e-6}
-ENDS = {"adapter_bandwidth": 1.0, "bandwidth": 12.0, "latency": 1e-6}
+NODE_LINKS = {"adapter_bandwidth": 1.0, "bandwidth": 12.0, "latency": 1e-6}
 RAILS = {"spines": 0, "fabric_bandwidth": 20.0, "fabric_latency": 1e-7}
 FAMILIES = [
     ("wheel", {"hosts": 12}),
@@ -30,30 +34,30 @@ FAMILIES = [
 ]
 
 
-def wiring_of(family, **parameters):
-    network = build(family, **parameters, **LINK)
-    return Wiring(network=network, paths=usual_paths(network))
+def make_router(family, **parameters):
+    network = build_topology(family, **parameters, **LINK)
+    return RoutedNetwork(network=network, paths=default_path_policy(network))
 
 
-def shuffled(size, seed=0):
-    hosts = list(range(size))
+def shuffled_hosts(num_hosts, seed=0):
+    hosts = list(range(num_hosts))
     random.Random(seed).shuffle(hosts)
     return hosts
 
 
-def machine_of(family, devices, adapters, nodes, **parameters):
-    ends = {"devices": devices, "adapters": adapters, **ENDS}
-    node = build_node(family, **ends, **parameters)
-    if nodes == 1:
-        return Machine(wiring=alone(), node=node)
-    network = build("star", hosts=nodes, bandwidth=adapters * 1.0, latency=1e-6)
-    return Machine(wiring=Wiring(network=network), node=node)
+def make_machine(family, num_devices, num_nics, num_nodes, **parameters):
+    node_options = {"devices": num_devices, "adapters": num_nics, **NODE_LINKS}
+    node = build_node(family, **node_options, **parameters)
+    if num_nodes == 1:
+        return ClusterGraph(inter_node=single_node_network(), node=node)
+    network = build_topology("star", hosts=num_nodes, bandwidth=num_nics * 1.0, latency=1e-6)
+    return ClusterGraph(inter_node=RoutedNetwork(network=network), node=node)
 
 
-def test_in_order_every_link_of_a_ring_carries_one_hop():
-    wiring = wiring_of("ring", hosts=8)
-    assert ring_load(wiring, range(8)) == 0.5
-    assert ring_load(wiring, [0, 2, 4, 6, 1, 3, 5, 7]) > 0.5
+def test_natural_order_on_a_ring_loads_each_link_once():
+    router = make_router("ring", hosts=8)
+    assert ring_load(router, range(8)) == 0.5
+    assert ring_load(router, [0, 2, 4, 6, 1, 3, 5, 7]) > 0.5
 
 
 @pytest.mark.parametrize(
@@ -64,145 +68,145 @@ def test_in_order_every_link_of_a_ring_carries_one_hop():
         ("mesh", {"shape": [2, 3]}),
     ],
 )
-def test_no_order_of_a_small_graph_is_better(family, parameters):
-    wiring = wiring_of(family, **parameters)
-    best = best_ring_order(wiring, range(6))
-    loads = [ring_load(wiring, (0, *rest)) for rest in permutations(range(1, 6))]
-    assert best.is_exact
+def test_order_on_a_small_graph_is_optimal(family, parameters):
+    router = make_router(family, **parameters)
+    best = best_ring_order(router, range(6))
+    loads = [ring_load(router, (0, *rest)) for rest in permutations(range(1, 6))]
+    assert best.is_optimal
     assert best.load == min(loads)
-    assert best.load == ring_load(wiring, best.hosts)
+    assert best.load == ring_load(router, best.hosts)
 
 
 @settings(derandomize=True, deadline=None, max_examples=40)
 @given(st.sampled_from(FAMILIES), st.integers(1, 16), st.integers(0, 99))
-def test_the_order_chosen_is_never_worse_than_the_one_given(family, size, seed):
-    wiring = wiring_of(family[0], **family[1])
-    hosts = shuffled(wiring.num_endpoints, seed)[:size]
-    best = best_ring_order(wiring, hosts)
+def test_best_order_is_never_worse_than_the_initial_order(family, num_hosts, seed):
+    router = make_router(family[0], **family[1])
+    hosts = shuffled_hosts(router.num_endpoints, seed)[:num_hosts]
+    best = best_ring_order(router, hosts)
     assert sorted(hosts) == sorted(best.hosts)
     assert hosts[0] == best.hosts[0]
-    assert best.given_load == ring_load(wiring, hosts)
-    assert best.load == ring_load(wiring, best.hosts)
-    assert best.load <= best.given_load
+    assert best.initial_load == ring_load(router, hosts)
+    assert best.load == ring_load(router, best.hosts)
+    assert best.load <= best.initial_load
 
 
-@pytest.mark.parametrize("size", [6, 8, 9, 16, 33, 64, 300])
-def test_a_shuffled_ring_is_found_again(size):
-    wiring = wiring_of("ring", hosts=size)
-    best = best_ring_order(wiring, shuffled(size))
+@pytest.mark.parametrize("num_hosts", [6, 8, 9, 16, 33, 64, 300])
+def test_shuffled_ring_topology_is_recovered(num_hosts):
+    router = make_router("ring", hosts=num_hosts)
+    best = best_ring_order(router, shuffled_hosts(num_hosts))
     assert best.load == 0.5
-    assert best.given_load > 0.5
+    assert best.initial_load > 0.5
     steps = {abs(a - b) for a, b in pairwise([*best.hosts, best.hosts[0]])}
-    assert steps == {1, size - 1}
+    assert steps == {1, num_hosts - 1}
 
 
 @pytest.mark.parametrize("family", ["torus", "mesh"])
 @pytest.mark.parametrize("shape", [[4, 4], [5, 7], [4, 2, 3], [10, 12], [5, 5, 5]])
-def test_a_grid_of_any_size_has_an_order_that_loads_no_link_twice(family, shape):
-    wiring = wiring_of(family, shape=shape)
-    best = best_ring_order(wiring, shuffled(wiring.num_endpoints))
+def test_best_order_on_a_grid_uses_no_link_twice(family, shape):
+    router = make_router(family, shape=shape)
+    best = best_ring_order(router, shuffled_hosts(router.num_endpoints))
     assert best.load == 0.5
 
 
 @pytest.mark.parametrize("shape", [[4, 5], [3, 4, 5], [2, 2, 2, 2], [7]])
-def test_neighbours_on_the_snake_are_neighbours_in_the_grid(shape):
-    network = build("mesh", shape=shape, **LINK)
-    place = snake(network)
-    assert sorted(place) == list(range(network.num_hosts))
-    order = np.argsort(place).tolist()
+def test_snake_neighbours_are_grid_neighbours(shape):
+    network = build_topology("mesh", shape=shape, **LINK)
+    positions = snake_positions(network)
+    assert sorted(positions) == list(range(network.num_hosts))
+    order = np.argsort(positions).tolist()
     assert all(network.links_between(a, b) for a, b in pairwise(order))
 
 
-def test_crossing_leaves_only_where_it_must():
-    wiring = wiring_of("leaf-spine", leaves=2, hosts_per_leaf=4, spines=1, oversubscription=4)
-    across = [0, 4, 1, 5, 2, 6, 3, 7]
-    assert ring_load(wiring, across) == 4 * ring_load(wiring, range(8))
-    assert best_ring_order(wiring, across).load == ring_load(wiring, range(8))
+def test_best_order_minimizes_leaf_crossings():
+    router = make_router("leaf-spine", leaves=2, hosts_per_leaf=4, spines=1, oversubscription=4)
+    alternating = [0, 4, 1, 5, 2, 6, 3, 7]
+    assert ring_load(router, alternating) == 4 * ring_load(router, range(8))
+    assert best_ring_order(router, alternating).load == ring_load(router, range(8))
 
 
-def test_large_tiers_keep_leaves_together():
-    wiring = wiring_of("leaf-spine", leaves=16, hosts_per_leaf=8, spines=2, oversubscription=4)
-    best = best_ring_order(wiring, shuffled(128))
-    assert best.load == ring_load(wiring, range(128)) < best.given_load
+def test_large_leaf_spine_order_keeps_each_leaf_contiguous():
+    router = make_router("leaf-spine", leaves=16, hosts_per_leaf=8, spines=2, oversubscription=4)
+    best = best_ring_order(router, shuffled_hosts(128))
+    assert best.load == ring_load(router, range(128)) < best.initial_load
 
 
-def test_on_rails_a_ring_goes_through_servers():
-    wiring = wiring_of("rail-optimized", servers=4, rails=4, **RAILS)
+def test_ring_on_rails_goes_server_by_server():
+    router = make_router("rail-optimized", servers=4, rails=4, **RAILS)
     by_rail = [4 * server + rail for rail in range(4) for server in range(4)]
-    assert ring_load(wiring, by_rail) == 0.5
+    assert ring_load(router, by_rail) == 0.5
     # Only the last device of a server sends out of it, half over each of two rails.
-    assert best_ring_order(wiring, shuffled(16)).load == 0.25
+    assert best_ring_order(router, shuffled_hosts(16)).load == 0.25
 
 
-def test_an_order_is_found_around_a_cut_cable():
-    network = build("torus", shape=[4, 4], **LINK)
-    gap = network.links_between(0, 1) + network.links_between(1, 0)
-    wiring = Wiring(network=network, paths="dimension-order", failed=gap)
-    best = best_ring_order(wiring, shuffled(16))
-    assert best.load == 0.5 < best.given_load
-    ends = list(pairwise([*best.hosts, best.hosts[0]]))
-    assert not np.isin(gap, wiring.routes(ends).link).any()
+def test_best_order_avoids_a_failed_link():
+    network = build_topology("torus", shape=[4, 4], **LINK)
+    failed_links = network.links_between(0, 1) + network.links_between(1, 0)
+    router = RoutedNetwork(network=network, paths="dimension-order", failed=failed_links)
+    best = best_ring_order(router, shuffled_hosts(16))
+    assert best.load == 0.5 < best.initial_load
+    ring_hops = list(pairwise([*best.hosts, best.hosts[0]]))
+    assert not np.isin(failed_links, router.routes(ring_hops).link).any()
 
 
-def test_the_ring_of_a_cube_mesh_uses_double_links_only():
-    machine = machine_of("hybrid-cube-mesh", 8, 4, 1, pcie_bandwidth=1.0)
+def test_ring_on_a_hybrid_cube_mesh_uses_only_double_links():
+    machine = make_machine("hybrid-cube-mesh", 8, 4, 1, pcie_bandwidth=1.0)
     best = best_ring_order(machine, range(8))
-    assert ring_load(machine, range(8)) == 1.0  # 3 → 4 and 7 → 0 are no neighbours
+    assert ring_load(machine, range(8)) == 1.0  # 3 → 4 and 7 → 0 have no direct link
     assert best.load == 0.25  # a pair of links of 2 B/s each
-    assert best.is_exact
+    assert best.is_optimal
 
 
-@pytest.mark.parametrize("nodes", [2, 4, 12])
+@pytest.mark.parametrize("num_nodes", [2, 4, 12])
 @pytest.mark.parametrize(
-    ("family", "adapters", "parameters"),
+    ("family", "num_nics", "parameters"),
     [
         ("hybrid-cube-mesh", 4, {"pcie_bandwidth": 1.0}),
         ("pcie-dual-root", 1, {}),
         ("switch", 8, {}),
     ],
 )
-def test_a_ring_of_devices_enters_and_leaves_each_node_once(family, adapters, parameters, nodes):
-    machine = machine_of(family, 8, adapters, nodes, **parameters)
-    best = best_ring_order(machine, shuffled(8 * nodes))
-    assert best.load == 1.0  # one hop over an adapter
-    assert best.given_load >= best.load
-    places = [device // 8 for device in best.hosts]
-    changes = sum(a != b for a, b in pairwise([*places, places[0]]))
-    assert changes == nodes
+def test_device_ring_enters_and_leaves_each_node_once(family, num_nics, parameters, num_nodes):
+    machine = make_machine(family, 8, num_nics, num_nodes, **parameters)
+    best = best_ring_order(machine, shuffled_hosts(8 * num_nodes))
+    assert best.load == 1.0  # one hop per NIC
+    assert best.initial_load >= best.load
+    ring_nodes = [device // 8 for device in best.hosts]
+    num_crossings = sum(a != b for a, b in pairwise([*ring_nodes, ring_nodes[0]]))
+    assert num_crossings == num_nodes
 
 
-def test_some_devices_of_some_nodes_are_ordered_too():
-    machine = machine_of("pcie-dual-root", 4, 1, 6)
-    some = [0, 20, 3, 21, 1, 9, 22, 2, 10, 23]
-    best = best_ring_order(machine, some)
-    assert sorted(some) == sorted(best.hosts)
-    assert best.load == 1.0 < best.given_load
+def test_ring_over_partial_nodes_is_optimized():
+    machine = make_machine("pcie-dual-root", 4, 1, 6)
+    members = [0, 20, 3, 21, 1, 9, 22, 2, 10, 23]
+    best = best_ring_order(machine, members)
+    assert sorted(members) == sorted(best.hosts)
+    assert best.load == 1.0 < best.initial_load
 
 
 @pytest.mark.parametrize("seed", range(6))
-@pytest.mark.parametrize("devices", [1, 4])
+@pytest.mark.parametrize("num_devices", [1, 4])
 @pytest.mark.parametrize(
     ("family", "parameters"),
     [("fat-tree", {"k": 6}), ("leaf-spine", {"leaves": 6, "spines": 2, "hosts_per_leaf": 5})],
 )
-def test_a_search_finds_no_better_ring_on_a_healthy_clos(family, parameters, devices, seed):
-    router = wiring_of(family, **parameters)
-    if devices > 1:
-        node = build_node("switch", devices=devices, adapters=2, **ENDS)
-        router = Machine(wiring=router, node=node)
-    hosts = shuffled(router.num_endpoints, seed)[:20]
-    order = np.array([hosts.index(h) for h in best_ring_order(router, hosts).hosts])
-    search = Search(router, hosts)
-    searched = search.improved(np.concatenate([order[None], search.nearest()]))
-    for ours, theirs in search.costs(np.stack([order, searched])):
-        assert ours == pytest.approx(theirs)
+def test_two_opt_cannot_improve_the_order_on_a_healthy_clos(family, parameters, num_devices, seed):
+    router = make_router(family, **parameters)
+    if num_devices > 1:
+        node = build_node("switch", devices=num_devices, adapters=2, **NODE_LINKS)
+        router = ClusterGraph(inter_node=router, node=node)
+    hosts = shuffled_hosts(router.num_endpoints, seed)[:20]
+    order = np.array([hosts.index(host) for host in best_ring_order(router, hosts).hosts])
+    search = RingSearch(router, hosts)
+    searched = search.two_opt(np.concatenate([order[None], search.greedy_orders()]))
+    for heuristic_cost, searched_cost in search.costs(np.stack([order, searched])):
+        assert heuristic_cost == pytest.approx(searched_cost)
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_skipping_hopeless_orders_keeps_the_best(seed):
+def test_lower_bound_pruning_keeps_the_best_order(seed):
     sizes = {"leaves": 3, "hosts_per_leaf": 4, "spines": 2, "oversubscription": 4}
-    network = build("leaf-spine", bandwidth=1e10, latency=0.0, **sizes)
-    wiring = Wiring(network=network, spread="hashed", seed=seed)
-    search = Search(wiring, np.random.default_rng(seed).permutation(12)[:7].tolist())
+    network = build_topology("leaf-spine", bandwidth=1e10, latency=0.0, **sizes)
+    router = RoutedNetwork(network=network, spread="hashed", seed=seed)
+    search = RingSearch(router, np.random.default_rng(seed).permutation(12)[:7].tolist())
     orders = np.array([(0, *rest) for rest in permutations(range(1, 7))])
-    assert search.exact().tolist() == orders[search.costs(orders).best()].tolist()
+    assert search.exhaustive().tolist() == orders[search.costs(orders).argmin()].tolist()

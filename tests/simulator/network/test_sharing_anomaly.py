@@ -1,9 +1,8 @@
-"""Max-min fairness is no optimum: with less in its way, a set of flows can end later.
+"""Max-min fairness is not optimal: less contention can increase the makespan.
 
-Both examples are the smallest there are. All sets of flows with whole numbers were
-tried, up to a size of 6 on 2 links and of 4 on 3, starts up to 3 and bandwidths up to
-4: two flows on two links have no anomaly of either kind, nor has an earlier start with
-two flows on three links.
+Both examples are minimal. All integer flow sets were tried, with sizes up to 6 on 2 links and up to
+4 on 3 links, starts up to 3 and bandwidths up to 4. Two flows on two links show neither anomaly,
+and two flows on three links show none from an earlier start.
 """
 
 import pytest
@@ -11,50 +10,44 @@ import pytest
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network import FluidNetwork
 
-EXACT = 1e-12
+RTOL = 1e-12
 
 
-def last_end(flows, bandwidth):
-    """When the last of some flows `(start, size, links)` ends."""
+def makespan(flows, bandwidth):
+    """Return when the last of the `(start, size, links)` flows ends."""
     clock = Clock()
     network = FluidNetwork(clock, bandwidth)
 
-    def run(start, size, links):
+    def send(start, size, links):
         yield clock.timeout(start)
         yield network.start(links, [size] * len(links))
 
     for flow in flows:
-        clock.process(run(*flow))
+        clock.process(send(*flow))
     clock.run()
     return clock.now
 
 
-def test_a_faster_link_makes_two_flows_end_later():
-    """Flow a, 1 byte over links 0 and 1; flow b, 2 bytes over 1 and 2; from 0 s.
+def test_faster_link_can_increase_the_makespan():
+    """Flow a sends 1 B over links 0 and 1, and flow b 2 B over links 1 and 2.
 
-    Links 1 and 2 carry 3 and 2 B/s. With link 0 at 1 B/s, a has 1 and leaves 2 of
-    link 1 to b, as much as link 2 carries: both end at 1 s. With link 0 at 2 B/s, each
-    has half of link 1, 1.5 B/s. a ends at 2/3 s, when b has moved 1 byte; its other
-    byte takes 1/2 s, as link 2 carries no more than 2: b ends at 7/6 s.
-
-    The narrow link kept a out of the way of b, which had more to move.
+    Links 1 and 2 carry 3 and 2 B/s. With link 0 at 1 B/s, a gets 1 B/s and b 2 B/s, so both end at
+    1 s. With link 0 at 2 B/s, each gets half of link 1, or 1.5 B/s. Then a ends at 2/3 s, when b
+    has sent 1 B. Link 2 limits b's second byte to 2 B/s, so b ends at 7/6 s.
     """
     flows = [(0.0, 1.0, [0, 1]), (0.0, 2.0, [1, 2])]
-    assert last_end(flows, [1.0, 3.0, 2.0]) == pytest.approx(1.0, rel=EXACT)
-    assert last_end(flows, [2.0, 3.0, 2.0]) == pytest.approx(7 / 6, rel=EXACT)
+    assert makespan(flows, [1.0, 3.0, 2.0]) == pytest.approx(1.0, rel=RTOL)
+    assert makespan(flows, [2.0, 3.0, 2.0]) == pytest.approx(7 / 6, rel=RTOL)
 
 
-def test_a_flow_that_is_ready_earlier_makes_three_flows_end_later():
-    """Flow a over link 0, b over 1, c over both; 1 byte each, links of 1 B/s.
+def test_earlier_start_can_increase_the_makespan():
+    """Flow a uses link 0, b link 1 and c both, with 1 B each on links of 1 B/s.
 
-    c starts at 0 s and b at 1 s. If a starts at 1 s too, c has both links until it
-    ends at 1 s, then a and b have one each: all is over at 2 s. If a starts at 0 s, it
-    has half of link 0 and c the other half. At 1 s c has half a byte to go, now beside
-    b as well. At 2 s a and c end; b has half a byte left, alone: 2.5 s.
-
-    a came earlier and ended when it did before; what it took from c, c took from b.
+    c starts at 0 s and b at 1 s. If a also starts at 1 s, c ends at 1 s, and a and b end at 2 s. If
+    a starts at 0 s, it halves c's rate. At 1 s, c has half a byte left and now also contends with
+    b. At 2 s, a and c end, and b needs another 0.5 s.
     """
-    others = [(1.0, 1.0, [1]), (0.0, 1.0, [0, 1])]
+    other_flows = [(1.0, 1.0, [1]), (0.0, 1.0, [0, 1])]
     late, early = (1.0, 1.0, [0]), (0.0, 1.0, [0])
-    assert last_end([late, *others], [1.0, 1.0]) == pytest.approx(2.0, rel=EXACT)
-    assert last_end([early, *others], [1.0, 1.0]) == pytest.approx(2.5, rel=EXACT)
+    assert makespan([late, *other_flows], [1.0, 1.0]) == pytest.approx(2.0, rel=RTOL)
+    assert makespan([early, *other_flows], [1.0, 1.0]) == pytest.approx(2.5, rel=RTOL)

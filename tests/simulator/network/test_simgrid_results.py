@@ -1,4 +1,4 @@
-"""The stored comparison with SimGrid holds for today's routes and rates."""
+"""The stored comparison with SimGrid holds for the current routes and rates."""
 
 import importlib
 import tomllib
@@ -9,16 +9,16 @@ import pytest
 BENCHMARKS = Path(__file__).parents[3] / "benchmarks"
 
 
-def test_the_stored_worst_cases_still_end_when_simgrid_said(monkeypatch):
+def test_stored_worst_cases_still_match_simgrid(monkeypatch):
     monkeypatch.syspath_prepend(str(BENCHMARKS))
     benchmark = importlib.import_module("simgrid_flows")
     path = BENCHMARKS / "results" / "simgrid-flows-2026-11.toml"
     stored = tomllib.loads(path.read_text(encoding="utf-8"))
-    sets = [each for each in stored["set"] if each["precision"] == "fine"]
-    assert sets
-    for each in sets:
-        cases = list(benchmark.cases(each["name"], each["cases"], stored["seed"]))
-        for row in each["worst"]:
-            case, flow = cases[row["case"]], row["flow"]
-            took = benchmark.fluid_ends(case)[flow] - case.flows[flow].start
-            assert took == pytest.approx(row["simgrid_s"], rel=1e-6)
+    flow_sets = [flow_set for flow_set in stored["set"] if flow_set["precision"] == "fine"]
+    assert flow_sets
+    for flow_set in flow_sets:
+        cases = list(benchmark.cases(flow_set["name"], flow_set["cases"], stored["seed"]))
+        for worst_case in flow_set["worst"]:
+            case, flow = cases[worst_case["case"]], worst_case["flow"]
+            duration = benchmark.fluid_ends(case)[flow] - case.flows[flow].start_time
+            assert duration == pytest.approx(worst_case["simgrid_s"], rel=1e-6)

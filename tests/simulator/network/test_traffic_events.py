@@ -1,4 +1,4 @@
-"""How many events a collective takes: constant in step, more where symmetry ends."""
+"""A collective in lockstep takes a constant number of events, others take more."""
 
 import numpy as np
 import pytest
@@ -6,135 +6,140 @@ import pytest
 from rehearsal.simulator.cost_models.collectives.rounds import Round
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network import FluidNetwork, Traffic
-from rehearsal.topologies.graphs import build
-from rehearsal.topologies.graphs.wiring import Wiring, usual_paths
+from rehearsal.topologies.graphs import build_topology
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork, default_path_policy
 
-# Powers of two: no rounding, and so the same instants everywhere.
-WIDTH, LATENCY, SIZE = 2.0**35, 2.0**-22, 2.0**30
-LINK = {"bandwidth": WIDTH, "latency": LATENCY}
-MACRO = 4  # latency, and the end of transfer, of the job, of the traffic
-FEW_LINKS = 3  # the same without the latency, where the end is known at once
+# Powers of two avoid rounding, so simultaneous events stay simultaneous.
+BANDWIDTH, LATENCY, SIZE = 2.0**35, 2.0**-22, 2.0**30
+LINK = {"bandwidth": BANDWIDTH, "latency": LATENCY}
+FLUID_EVENTS = 4  # the latency, and the ends of the transfer, the flow and the traffic
+SCALAR_FLUID_EVENTS = 3  # no latency event if the end is known at once
 
 
-class Counting(Clock):
-    """A clock that counts what happens."""
+class CountingClock(Clock):
+    """A clock that counts the events that it processes."""
 
     def __init__(self):
         super().__init__()
-        self.events = 0
+        self.num_events = 0
 
     def step(self):
         super().step()
-        self.events += 1
+        self.num_events += 1
 
 
-def ring(ranks, order=None):
-    rank = np.arange(ranks) if order is None else np.array(order)
-    count = 2 * (ranks - 1)
-    sizes = np.full(ranks, SIZE / ranks)
+def ring_all_reduce_rounds(num_ranks, order=None):
+    rank = np.arange(num_ranks) if order is None else np.array(order)
+    count = 2 * (num_ranks - 1)
+    sizes = np.full(num_ranks, SIZE / num_ranks)
     return [Round(rank, np.roll(rank, -1), sizes, count)]
 
 
-def place(router, ranks, rounds=None, **options):
-    rounds = rounds or ring(ranks)
-    return Traffic.place(router, [range(ranks)], rounds, latency=0.0, **options)
+def route_ring(router, num_ranks, rounds=None, **options):
+    rounds = rounds or ring_all_reduce_rounds(num_ranks)
+    return Traffic.from_rounds(router, [range(num_ranks)], rounds, latency=0.0, **options)
 
 
-def events_of(router, jobs, **options):
-    """Events of the clock, and the time."""
-    clock = Counting()
+def count_events(router, traffics, **options):
+    """Return the number of clock events and the end time."""
+    clock = CountingClock()
     network = FluidNetwork(clock, router.bandwidth)
-    for job in jobs:
-        job.run(network, **options)
+    for traffic in traffics:
+        traffic.run(network, **options)
     clock.run()
-    return clock.events, clock.now
+    return clock.num_events, clock.now
 
 
-def wired(family, **parameters):
-    network = build(family, **parameters, **LINK)
-    return Wiring(network=network, paths=usual_paths(network))
+def make_router(family, **parameters):
+    network = build_topology(family, **parameters, **LINK)
+    return RoutedNetwork(network=network, paths=default_path_policy(network))
 
 
-def tree(ranks):
-    """A three-level fat-tree of at least so many hosts."""
-    return wired(
+def make_fat_tree(num_ranks):
+    """Build a three-level fat-tree with at least `num_ranks` hosts."""
+    return make_router(
         "clos",
         pods=4,
         leaves_per_pod=4,
-        hosts_per_leaf=max(4, ranks // 16),
+        hosts_per_leaf=max(4, num_ranks // 16),
         spines_per_pod=4,
         cores_per_spine=4,
     )
 
 
-@pytest.mark.parametrize("ranks", [64, 1024, 16_384])
-def test_a_ring_in_step_takes_as_many_events_whatever_its_ranks(ranks):
-    routers = [wired("ring", hosts=ranks), wired("star", hosts=ranks), tree(ranks)]
+@pytest.mark.parametrize("num_ranks", [64, 1024, 16_384])
+def test_event_count_of_a_lockstep_ring_is_independent_of_rank_count(num_ranks):
+    routers = [
+        make_router("ring", hosts=num_ranks),
+        make_router("star", hosts=num_ranks),
+        make_fat_tree(num_ranks),
+    ]
     for router, hops in zip(routers, (1, 2, 6), strict=True):
-        job = place(router, ranks)
-        events, time = events_of(router, [job])
-        assert job.form == "fluid"
-        assert events in {FEW_LINKS, MACRO}
-        # The longest route sets the pace: over all tiers of the tree.
-        rounds = 2 * (ranks - 1)
-        expected = rounds * (hops * LATENCY + SIZE / ranks / WIDTH)
+        traffic = route_ring(router, num_ranks)
+        num_events, time = count_events(router, [traffic])
+        assert traffic.form == "fluid"
+        assert num_events in {SCALAR_FLUID_EVENTS, FLUID_EVENTS}
+        # The longest route, over all tiers of the tree, sets the time.
+        num_rounds = 2 * (num_ranks - 1)
+        expected = num_rounds * (hops * LATENCY + SIZE / num_ranks / BANDWIDTH)
         assert time == pytest.approx(expected, rel=1e-9)
 
 
-def test_message_by_message_takes_events_for_each_round():
-    for ranks in (64, 128):
-        router = wired("ring", hosts=ranks)
-        events, _ = events_of(router, [place(router, ranks)], expanded=True)
-        # Latency, start, end and the solution after it in each of the rounds; and
-        # then all is done.
-        assert events == 4 * 2 * (ranks - 1) + 1
+def test_expanded_form_takes_four_events_per_round():
+    for num_ranks in (64, 128):
+        router = make_router("ring", hosts=num_ranks)
+        num_events, _ = count_events(router, [route_ring(router, num_ranks)], expanded=True)
+        # Latency, start, end and a solve in each round, plus the final event.
+        assert num_events == 4 * 2 * (num_ranks - 1) + 1
 
 
-def test_a_slow_link_takes_an_event_for_each_message():
-    router = wired("ring", hosts=16)
-    network = router.network.degraded({10: 0.5})
-    slow = Wiring(network=network)
-    job = place(slow, 16)
-    events, time = events_of(slow, [job])
-    # And the first latency, and the end.
-    assert (job.form, events) == ("expanded", 30 * 16 + 2)
-    expected = 2 * events_of(router, [place(router, 16)])[1] - 30 * LATENCY
+def test_slow_link_takes_one_event_per_message():
+    router = make_router("ring", hosts=16)
+    network = router.network.with_degraded_links({10: 0.5})
+    degraded_router = RoutedNetwork(network=network)
+    traffic = route_ring(degraded_router, 16)
+    num_events, time = count_events(degraded_router, [traffic])
+    # Plus the first latency and the final event.
+    assert (traffic.form, num_events) == ("expanded", 30 * 16 + 2)
+    expected = 2 * count_events(router, [route_ring(router, 16)])[1] - 30 * LATENCY
     assert time == pytest.approx(expected, rel=1e-9)
 
 
-def test_a_straggler_takes_an_event_for_each_message():
-    router = wired("ring", hosts=16)
-    on_time, late = place(router, 16), place(router, 16, delays={5: 2.0**-10})
-    events, time = events_of(router, [late])
-    # And those who begin now, those who begin later, and the end.
-    assert (late.form, events) == ("expanded", 30 * 16 + 4)
+def test_straggler_takes_one_event_per_message():
+    router = make_router("ring", hosts=16)
+    on_time, late = route_ring(router, 16), route_ring(router, 16, delays={5: 2.0**-10})
+    num_events, time = count_events(router, [late])
+    # Plus the events of the on-time start, the late start and the end.
+    assert (late.form, num_events) == ("expanded", 30 * 16 + 4)
     assert time == pytest.approx(2.0**-10 + on_time.isolated_time(), rel=1e-9)
 
 
-def test_two_rings_on_one_link_take_the_events_of_both():
+def test_two_rings_on_one_link_take_a_constant_number_of_events():
     # Both rings of four hosts pass from one switch to the other over one cable.
-    router = wired("leaf-spine", leaves=2, hosts_per_leaf=4, spines=1)
-    narrow = router.network.degraded({16: 0.25, 17: 0.25, 18: 0.25, 19: 0.25})
-    router = Wiring(network=narrow, paths="up-down")
-    jobs = [
-        Traffic.place(router, [group], ring(4), latency=0.0)
+    router = make_router("leaf-spine", leaves=2, hosts_per_leaf=4, spines=1)
+    degraded = router.network.with_degraded_links({16: 0.25, 17: 0.25, 18: 0.25, 19: 0.25})
+    router = RoutedNetwork(network=degraded, paths="up-down")
+    traffics = [
+        Traffic.from_rounds(router, [group], ring_all_reduce_rounds(4), latency=0.0)
         for group in ([0, 1, 4, 5], [2, 3, 6, 7])
     ]
-    alone = [job.isolated_time() for job in jobs]
-    events, time = events_of(router, jobs)
-    # Of both the end of transfer, of the job, of the traffic; the timer of the first,
-    # which was alone until the second came; that one's latency; the solution of rates.
-    assert events == 9
-    assert time > 1.9 * max(alone)
-    together = Traffic.place(router, [[0, 1, 4, 5], [2, 3, 6, 7]], ring(4), latency=0.0)
-    assert together.isolated_time() == pytest.approx(time, rel=1e-2)
+    isolated_times = [traffic.isolated_time() for traffic in traffics]
+    num_events, time = count_events(router, traffics)
+    # Each has the ends of its transfer, flow and traffic. The other three are the first ring's
+    # uncontended timer, the second ring's latency and one solve.
+    assert num_events == 9
+    assert time > 1.9 * max(isolated_times)
+    combined = Traffic.from_rounds(
+        router, [[0, 1, 4, 5], [2, 3, 6, 7]], ring_all_reduce_rounds(4), latency=0.0
+    )
+    assert combined.isolated_time() == pytest.approx(time, rel=1e-2)
 
 
-def test_two_rings_of_different_length_share_until_the_shorter_ends():
-    router = wired("ring", hosts=8)
-    short = [each._replace(size=each.size / 4) for each in ring(8)]
-    jobs = [place(router, 8), place(router, 8, short)]
-    events, time = events_of(router, jobs)
-    assert [job.form for job in jobs] == ["fluid", "fluid"]
-    assert events == 10  # and the longer is solved again when the shorter is over
-    assert time == pytest.approx(1.25 * 14 * SIZE / 8 / WIDTH + 14 * LATENCY, rel=1e-9)
+def test_two_rings_of_different_size_contend_until_the_smaller_ends():
+    router = make_router("ring", hosts=8)
+    small_rounds = [round_._replace(size=round_.size / 4) for round_ in ring_all_reduce_rounds(8)]
+    traffics = [route_ring(router, 8), route_ring(router, 8, small_rounds)]
+    num_events, time = count_events(router, traffics)
+    assert [traffic.form for traffic in traffics] == ["fluid", "fluid"]
+    assert num_events == 10  # one more solve when the smaller ends
+    assert time == pytest.approx(1.25 * 14 * SIZE / 8 / BANDWIDTH + 14 * LATENCY, rel=1e-9)

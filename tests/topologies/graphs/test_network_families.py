@@ -1,4 +1,4 @@
-"""Every family: counts, figures known from theory, and refusals that teach."""
+"""Sizes, theoretical metrics and argument errors of every network family."""
 
 import inspect
 import math
@@ -7,9 +7,15 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from rehearsal.topologies.graphs import FAMILIES, GraphError, build, describe, figures
-from rehearsal.topologies.graphs.bisection import _all_halves, bisection, cut_bandwidth
-from rehearsal.topologies.graphs.families import parameters_of
+from rehearsal.topologies.graphs import (
+    NETWORK_FAMILIES,
+    GraphError,
+    build_topology,
+    compute_metrics,
+    describe_topologies,
+)
+from rehearsal.topologies.graphs.bisection import _iter_all_halves, cut_bandwidth, find_bisection
+from rehearsal.topologies.graphs.families import get_network_parameters
 
 LINK = {"bandwidth": 12.5e9, "latency": 5e-7}
 CLOS = {"pods": 4, "leaves_per_pod": 2, "hosts_per_leaf": 2}
@@ -45,49 +51,49 @@ CASES = [
 
 
 @pytest.mark.parametrize(("family", "parameters", "expected"), CASES)
-def test_figures_are_those_of_theory(family, parameters, expected):
-    hosts, switches, cables, diameter, width = expected
-    network = build(family, **parameters, **LINK)
-    found = figures(network)
-    assert (found.num_hosts, found.num_switches) == (hosts, switches)
-    assert found.num_links == 2 * cables
+def test_metrics_match_theory(family, parameters, expected):
+    hosts, switches, cables, diameter, bisection_links = expected
+    network = build_topology(family, **parameters, **LINK)
+    metrics = compute_metrics(network)
+    assert (metrics.num_hosts, metrics.num_switches) == (hosts, switches)
+    assert metrics.num_links == 2 * cables
     if diameter is not None:
-        assert found.diameter == diameter
-    if width is not None:
-        expected_width = width * LINK["bandwidth"]
-        assert found.bisection_bandwidth == pytest.approx(expected_width, rel=1e-12)
+        assert metrics.diameter == diameter
+    if bisection_links is not None:
+        expected_bandwidth = bisection_links * LINK["bandwidth"]
+        assert metrics.bisection_bandwidth == pytest.approx(expected_bandwidth, rel=1e-12)
 
 
 @pytest.mark.parametrize(("family", "parameters", "expected"), CASES)
-def test_paths_and_connection_are_those_of_networkx(family, parameters, expected):
-    network = build(family, **parameters, **LINK)
+def test_path_lengths_and_connectivity_match_networkx(family, parameters, expected):
+    network = build_topology(family, **parameters, **LINK)
     graph = nx.Graph(zip(network.source.tolist(), network.target.tolist(), strict=True))
     assert nx.is_connected(graph)
     assert len(graph) == network.num_nodes == len(network.labels)
     lengths = dict(nx.all_pairs_shortest_path_length(graph))
     hosts = range(network.num_hosts)
-    between = [lengths[a][b] for a in hosts for b in hosts if a != b]
-    found = figures(network)
-    assert found.diameter == max(between)
-    assert found.mean_path_length == pytest.approx(sum(between) / len(between))
+    host_distances = [lengths[a][b] for a in hosts for b in hosts if a != b]
+    metrics = compute_metrics(network)
+    assert metrics.diameter == max(host_distances)
+    assert metrics.mean_path_length == pytest.approx(sum(host_distances) / len(host_distances))
 
 
 @pytest.mark.parametrize(
     ("family", "parameters"),
     [case[:2] for case in CASES if case[2][0] <= 12 or case[0] in {"torus", "clos"}],
 )
-def test_the_known_half_is_the_worst_even_cut(family, parameters):
-    network = build(family, **parameters, **LINK)
-    if not network.half or network.num_hosts > 16:
+def test_known_bisection_is_the_minimum_balanced_cut(family, parameters):
+    network = build_topology(family, **parameters, **LINK)
+    if not network.bisection_half or network.num_hosts > 16:
         return
-    assert len(network.half) == network.num_hosts // 2
-    halves = list(_all_halves(network.num_hosts))[:: 1 if len(network.levels) < 1 else 7]
-    worst = min(cut_bandwidth(network, half) for half in halves)
-    assert bisection(network).bandwidth <= worst * (1 + 1e-12)
+    assert len(network.bisection_half) == network.num_hosts // 2
+    halves = list(_iter_all_halves(network.num_hosts))[:: 1 if len(network.levels) < 1 else 7]
+    min_cut = min(cut_bandwidth(network, half) for half in halves)
+    assert find_bisection(network).bandwidth <= min_cut * (1 + 1e-12)
 
 
-def test_links_come_in_pairs_and_cannot_be_written():
-    network = build("torus", shape=[3, 4], **LINK)
+def test_links_come_in_reverse_pairs_and_are_read_only():
+    network = build_topology("torus", shape=[3, 4], **LINK)
     assert np.array_equal(network.source[::2], network.target[1::2])
     assert np.array_equal(network.target[::2], network.source[1::2])
     assert network.link_name(0) == "host 0 → host 4"
@@ -99,63 +105,66 @@ def test_links_come_in_pairs_and_cannot_be_written():
 @pytest.mark.parametrize(
     ("oversubscription", "core", "expected"), [(1, 1, 1), (2, 1, 2), (2, 3, 6)]
 )
-def test_oversubscription_is_what_was_asked_for(oversubscription, core, expected):
-    network = build(
+def test_oversubscription_matches_parameters(oversubscription, core, expected):
+    network = build_topology(
         "clos", **CLOS, oversubscription=oversubscription, core_oversubscription=core, **LINK
     )
-    found = figures(network)
-    assert found.oversubscription == pytest.approx(expected)
-    half = network.num_hosts / 2 * LINK["bandwidth"]
-    assert found.bisection_bandwidth == pytest.approx(half / expected)
-    assert figures(build("ring", hosts=4, **LINK)).oversubscription is None
+    metrics = compute_metrics(network)
+    assert metrics.oversubscription == pytest.approx(expected)
+    full_bisection = network.num_hosts / 2 * LINK["bandwidth"]
+    assert metrics.bisection_bandwidth == pytest.approx(full_bisection / expected)
+    assert compute_metrics(build_topology("ring", hosts=4, **LINK)).oversubscription is None
 
 
-def test_random_graphs_are_connected_and_the_same_for_the_same_seed():
+def test_random_graphs_are_reproducible_by_seed():
     sparse = {"hosts": 16, "probability": 0.15, **LINK}
-    first, again = (build("random", seed=5, **sparse) for _ in range(2))
-    other = build("random", seed=6, **sparse)
-    assert np.array_equal(first.source, again.source)
-    assert not np.array_equal(first.source, other.source)
-    regular = build("random-regular", hosts=20, degree=3, seed=1, **LINK)
+    first, same_seed = (build_topology("random", seed=5, **sparse) for _ in range(2))
+    other_seed = build_topology("random", seed=6, **sparse)
+    assert np.array_equal(first.source, same_seed.source)
+    assert not np.array_equal(first.source, other_seed.source)
+    regular = build_topology("random-regular", hosts=20, degree=3, seed=1, **LINK)
     assert np.all(np.bincount(regular.source) == 3)
 
 
-def test_large_random_graphs_have_a_bound_that_says_so():
-    network = build("random-regular", hosts=64, degree=4, **LINK)
-    found = bisection(network)
-    assert not found.is_exact
-    assert found.method.startswith("upper bound")
-    assert len(found.half) == 32
-    assert cut_bandwidth(network, found.half) == found.bandwidth
-    halves = cut_bandwidth(network, range(32))
-    assert found.bandwidth < halves
+def test_bisection_of_large_random_graph_is_marked_as_upper_bound():
+    network = build_topology("random-regular", hosts=64, degree=4, **LINK)
+    cut = find_bisection(network)
+    assert not cut.is_exact
+    assert cut.method.startswith("upper bound")
+    assert len(cut.half) == 32
+    assert cut_bandwidth(network, cut.half) == cut.bandwidth
+    rank_order_cut = cut_bandwidth(network, range(32))
+    assert cut.bandwidth < rank_order_cut
 
 
-def test_a_degraded_link_narrows_the_cut():
-    ring = build("ring", hosts=8, **LINK)
-    slow = ring.degraded({6: 0.5, 7: 0.5})
-    assert bisection(slow).bandwidth == 1.5 * LINK["bandwidth"]
-    assert bisection(slow).is_exact
-    one_way = build("star", hosts=4, **LINK).degraded({0: 0.1})
-    assert bisection(one_way).bandwidth == pytest.approx(1.1 * LINK["bandwidth"])
+def test_degraded_link_reduces_bisection_bandwidth():
+    ring = build_topology("ring", hosts=8, **LINK)
+    slow = ring.with_degraded_links({6: 0.5, 7: 0.5})
+    assert find_bisection(slow).bandwidth == 1.5 * LINK["bandwidth"]
+    assert find_bisection(slow).is_exact
+    one_way = build_topology("star", hosts=4, **LINK).with_degraded_links({0: 0.1})
+    assert find_bisection(one_way).bandwidth == pytest.approx(1.1 * LINK["bandwidth"])
 
 
-def test_dragonfly_groups_are_joined_two_by_two():
-    network = build("dragonfly", a=4, h=2, p=2, g=9, **LINK)
-    router = network.source >= network.num_hosts
-    router &= network.target >= network.num_hosts
-    groups = [(ends[router] - network.num_hosts) // 4 for ends in (network.source, network.target)]
+def test_dragonfly_connects_every_pair_of_groups():
+    network = build_topology("dragonfly", a=4, h=2, p=2, g=9, **LINK)
+    is_router_link = network.source >= network.num_hosts
+    is_router_link &= network.target >= network.num_hosts
+    groups = [
+        (endpoints[is_router_link] - network.num_hosts) // 4
+        for endpoints in (network.source, network.target)
+    ]
     pairs = [pair for pair in zip(*groups, strict=True) if pair[0] != pair[1]]
     assert len(pairs) == len(set(pairs)) == 9 * 8
     ports = np.bincount(network.source, minlength=network.num_nodes)
     assert set(ports[network.num_hosts :].tolist()) == {2 + 3 + 2}
 
 
-def test_the_table_describes_every_family():
-    rows = describe()
-    assert [row["name"] for row in rows] == list(FAMILIES)
+def test_describe_lists_every_network_family():
+    rows = describe_topologies()
+    assert [row["name"] for row in rows] == list(NETWORK_FAMILIES)
     assert all(row["topology"] and row["parameters"] for row in rows)
-    assert parameters_of("ring") == {"hosts": inspect.Parameter.empty}
+    assert get_network_parameters("ring") == {"hosts": inspect.Parameter.empty}
     random = next(row for row in rows if row["name"] == "random")
     assert random["parameters"] == "hosts, probability, seed = 0"
 
@@ -186,18 +195,18 @@ def test_the_table_describes_every_family():
         ("random-regular", {"hosts": 5, "degree": 3}, "even"),
     ],
 )
-def test_what_makes_no_network_is_refused(family, parameters, message):
+def test_invalid_network_parameters_are_rejected(family, parameters, message):
     with pytest.raises(GraphError, match=message):
-        build(family, **parameters, **LINK)
+        build_topology(family, **parameters, **LINK)
 
 
 @pytest.mark.parametrize(("bandwidth", "latency"), [(0.0, 0.0), (math.inf, 0.0), (1.0, -1.0)])
-def test_impossible_links_are_refused(bandwidth, latency):
+def test_invalid_bandwidth_or_latency_is_rejected(bandwidth, latency):
     with pytest.raises(GraphError, match=r"link (bandwidth|latency) must be"):
-        build("ring", hosts=4, bandwidth=bandwidth, latency=latency)
+        build_topology("ring", hosts=4, bandwidth=bandwidth, latency=latency)
 
 
 @pytest.mark.parametrize("factors", [{0: 0.0}, {99: 0.5}])
-def test_impossible_degradation_is_refused(factors):
+def test_invalid_degradation_is_rejected(factors):
     with pytest.raises(GraphError, match="link"):
-        build("ring", hosts=4, **LINK).degraded(factors)
+        build_topology("ring", hosts=4, **LINK).with_degraded_links(factors)

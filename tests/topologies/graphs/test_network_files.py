@@ -1,4 +1,4 @@
-"""Networks from NetworkX files, and what is said of files that are none."""
+"""Loading networks from NetworkX JSON and GraphML files."""
 
 import json
 
@@ -6,13 +6,13 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from rehearsal.topologies.graphs import GraphError, build, figures
-from rehearsal.topologies.graphs.files import from_file
+from rehearsal.topologies.graphs import GraphError, build_topology, compute_metrics
+from rehearsal.topologies.graphs.graph_files import from_file
 
 LINK = {"bandwidth": 12.5e9, "latency": 5e-7}
 
 
-def star():
+def star_graph():
     graph = nx.Graph()
     graph.add_node("tor", kind="switch")
     for host in ("a", "b", "c"):
@@ -22,7 +22,7 @@ def star():
     return graph
 
 
-def write(path, graph, edges="edges"):
+def write_graph(path, graph, edges="edges"):
     if path.suffix == ".json":
         path.write_text(json.dumps(nx.node_link_data(graph, edges=edges)))
     else:
@@ -31,12 +31,12 @@ def write(path, graph, edges="edges"):
 
 @pytest.mark.parametrize("name", ["net.json", "net.graphml"])
 @pytest.mark.parametrize("edges", ["edges", "links"])
-def test_files_of_networkx_are_read(tmp_path, name, edges):
-    write(tmp_path / name, star(), edges)
-    network = build("file", path=str(tmp_path / name), **LINK)
+def test_networkx_json_and_graphml_are_loaded(tmp_path, name, edges):
+    write_graph(tmp_path / name, star_graph(), edges)
+    network = build_topology("file", path=str(tmp_path / name), **LINK)
     assert network.labels == ("a", "b", "c", "tor")
     assert (network.num_hosts, network.num_switches) == (3, 1)
-    assert figures(network).diameter == 2
+    assert compute_metrics(network).diameter == 2
     (link,) = network.links_between(0, 3)
     assert (network.bandwidth[link], network.latency[link]) == (1.25e9, 2e-6)
     (link,) = network.links_between(3, 1)
@@ -44,12 +44,12 @@ def test_files_of_networkx_are_read(tmp_path, name, edges):
 
 
 @pytest.mark.parametrize("name", ["net.json", "net.graphml"])
-def test_directed_links_may_differ_both_ways(tmp_path, name):
+def test_directed_links_may_have_asymmetric_bandwidth(tmp_path, name):
     graph = nx.DiGraph()
     graph.add_edge("a", "b", bandwidth="1 GB/s")
     graph.add_edge("b", "a", bandwidth="2 GB/s")
-    write(tmp_path / name, graph)
-    network = build("file", path=tmp_path / name, **LINK)
+    write_graph(tmp_path / name, graph)
+    network = build_topology("file", path=tmp_path / name, **LINK)
     assert network.num_links == 2
     assert network.bandwidth[network.links_between(0, 1)[0]] == 1e9
     assert network.bandwidth[network.links_between(1, 0)[0]] == 2e9
@@ -60,8 +60,8 @@ def nodes(*names):
     return [{"id": name} for name in names]
 
 
-def edge(a, b, **more):
-    return {"source": a, "target": b, **more}
+def edge(a, b, **attributes):
+    return {"source": a, "target": b, **attributes}
 
 
 @pytest.mark.parametrize(
@@ -97,11 +97,11 @@ def edge(a, b, **more):
         ({"nodes": [{"id": "s", "kind": "switch"}], "edges": []}, "at least 1"),
     ],
 )
-def test_json_that_is_no_network_is_refused(tmp_path, content, message):
+def test_invalid_graph_json_is_rejected(tmp_path, content, message):
     path = tmp_path / "net.json"
     path.write_text(content if isinstance(content, str) else json.dumps(content))
     with pytest.raises(GraphError, match=message) as caught:
-        build("file", path=path, **LINK)
+        build_topology("file", path=path, **LINK)
     assert str(caught.value).startswith(str(path))
 
 
@@ -113,10 +113,10 @@ def test_json_that_is_no_network_is_refused(tmp_path, content, message):
         ("net.graphml", "<a/>", "not successfully read|file not"),
     ],
 )
-def test_other_files_are_refused(tmp_path, name, content, message):
+def test_unsupported_suffix_and_invalid_graphml_are_rejected(tmp_path, name, content, message):
     (tmp_path / name).write_text(content)
     with pytest.raises(GraphError, match=message):
-        build("file", path=tmp_path / name, **LINK)
+        build_topology("file", path=tmp_path / name, **LINK)
 
 
 @pytest.mark.parametrize("name", ["net.json", "net.graphml"])
@@ -128,30 +128,30 @@ def test_other_files_are_refused(tmp_path, name, content, message):
         ({"latencies": "1 us"}, "edge 'tor' – 'a': .*, did you mean 'latency'"),
     ],
 )
-def test_misspelt_attributes_are_refused(tmp_path, name, change, message):
-    graph = star()
+def test_misspelt_attributes_are_rejected(tmp_path, name, change, message):
+    graph = star_graph()
     (graph.nodes["a"] if "Kind" in change else graph.edges["tor", "a"]).update(change)
-    write(tmp_path / name, graph)
+    write_graph(tmp_path / name, graph)
     with pytest.raises(GraphError, match=message) as caught:
-        build("file", path=tmp_path / name, **LINK)
+        build_topology("file", path=tmp_path / name, **LINK)
     assert str(caught.value).startswith(str(tmp_path / name))
 
 
-def test_other_attributes_may_be_there(tmp_path):
-    graph = star()
+def test_unrelated_attributes_are_ignored(tmp_path):
+    graph = star_graph()
     graph.nodes["a"].update(rack="r1", type="server")
     graph.edges["a", "tor"].update(weight=2, width=3, colour="red")
-    write(tmp_path / "net.json", graph)
-    assert build("file", path=tmp_path / "net.json", **LINK).num_hosts == 3
+    write_graph(tmp_path / "net.json", graph)
+    assert build_topology("file", path=tmp_path / "net.json", **LINK).num_hosts == 3
 
 
-def test_a_missing_file_is_named(tmp_path):
+def test_missing_file_error_names_the_file(tmp_path):
     with pytest.raises(GraphError, match=r"gone\.json: No such file"):
-        build("file", path=tmp_path / "gone.json", **LINK)
+        build_topology("file", path=tmp_path / "gone.json", **LINK)
 
 
 @pytest.mark.parametrize(
-    "said",
+    "attributes",
     [
         {"speed": "10 Gbit/s"},
         {"Capacity": "1.25 GB/s"},
@@ -159,15 +159,15 @@ def test_a_missing_file_is_named(tmp_path):
         {"LinkSpeed": "10", "LinkSpeedUnits": "G"},
     ],
 )
-def test_a_speed_may_have_the_names_that_others_give_it(tmp_path, said):
+def test_bandwidth_attribute_aliases_are_accepted(tmp_path, attributes):
     path = tmp_path / "two.json"
-    edge = {"source": 0, "target": 1, **said}
+    edge = {"source": 0, "target": 1, **attributes}
     path.write_text(json.dumps({"nodes": [{"id": 0}, {"id": 1}], "edges": [edge]}))
     network = from_file(path=path, bandwidth=1.0, latency=0.0)
     assert network.bandwidth.tolist() == [1.25e9, 1.25e9]
 
 
-def test_a_speed_without_a_unit_is_refused(tmp_path):
+def test_bandwidth_without_unit_is_rejected(tmp_path):
     path = tmp_path / "two.json"
     edge = {"source": 0, "target": 1, "speed": 10}
     path.write_text(json.dumps({"nodes": [{"id": 0}, {"id": 1}], "edges": [edge]}))

@@ -1,4 +1,4 @@
-"""Nodes: what joins their devices, and that devices pass nothing on."""
+"""Intra-node topologies: routes between devices and NICs."""
 
 from dataclasses import replace
 
@@ -7,15 +7,15 @@ import pytest
 
 from rehearsal.topologies.graphs import GraphError
 from rehearsal.topologies.graphs.families import (
-    NODES,
+    NODE_FAMILIES,
     build_node,
     describe_nodes,
-    node_parameters_of,
+    get_node_parameters,
 )
-from rehearsal.topologies.graphs.nodes import adapter_shares, node_routes
+from rehearsal.topologies.graphs.node_graph import compute_nic_fractions, compute_node_routes
 
 FABRIC = {"bandwidth": 60.0, "latency": 2.0}
-ENDS = {"adapter_bandwidth": 5.0, **FABRIC}
+NODE_ARGS = {"adapter_bandwidth": 5.0, **FABRIC}
 PCIE = {"pcie_bandwidth": 10.0, "pcie_latency": 0.5}
 CASES = [
     ("switch", 8, 8, {}),
@@ -33,7 +33,7 @@ CASES = [
     ("pcie-dual-root", 8, 2, {"adapters_on": "socket", "switches": 4}),
 ]
 # Links between the devices of a DGX-1 with V100, as nvidia-smi prints them.
-DGX1 = [
+DGX1_NVLINKS = [
     [0, 1, 1, 2, 2, 0, 0, 0],
     [1, 0, 2, 1, 0, 2, 0, 0],
     [1, 2, 0, 2, 0, 0, 1, 0],
@@ -43,81 +43,85 @@ DGX1 = [
     [0, 0, 1, 0, 1, 2, 0, 2],
     [0, 0, 0, 1, 2, 1, 2, 0],
 ]
-each_node = pytest.mark.parametrize(("family", "devices", "adapters", "parameters"), CASES)
+parametrize_nodes = pytest.mark.parametrize(("family", "devices", "adapters", "parameters"), CASES)
 
 
-def node_of(family, devices, adapters, parameters):
-    return build_node(family, devices=devices, adapters=adapters, **ENDS, **parameters)
+def make_node(family, num_devices, num_nics, parameters):
+    return build_node(family, devices=num_devices, adapters=num_nics, **NODE_ARGS, **parameters)
 
 
-def path(node, found, a, b):
-    """The nodes that a message passes, first and last included."""
-    links = list(found.of(a * node.network.num_hosts + b)[0])
-    passed = [a]
+def trace_path(node, routes, a, b):
+    """Return the graph nodes on a route, including both endpoints."""
+    links = list(routes.for_pair(a * node.network.num_hosts + b)[0])
+    visited = [a]
     while links:
-        (link,) = (each for each in links if node.network.source[each] == passed[-1])
+        (link,) = (
+            candidate for candidate in links if node.network.source[candidate] == visited[-1]
+        )
         links.remove(link)
-        passed.append(int(node.network.target[link]))
-    return passed
+        visited.append(int(node.network.target[link]))
+    return visited
 
 
-def names(node, a, b):
-    return [node.network.labels[each] for each in path(node, node_routes(node), a, b)]
+def path_labels(node, a, b):
+    return [
+        node.network.labels[index] for index in trace_path(node, compute_node_routes(node), a, b)
+    ]
 
 
-@each_node
-def test_routes_lead_there_and_no_device_or_adapter_passes_them_on(
+@parametrize_nodes
+def test_routes_reach_target_without_relaying_through_devices_or_nics(
     family, devices, adapters, parameters
 ):
-    node = node_of(family, devices, adapters, parameters)
-    found = node_routes(node)
-    size = node.network.num_hosts
-    assert (devices, adapters) == (node.num_devices, node.num_adapters)
-    for a in range(size):
-        for b in range(size):
-            passed = path(node, found, a, b)
-            assert passed[-1] == b
-            assert all(each >= size for each in passed[1:-1])
-    assert np.all(found.fraction == 1)
+    node = make_node(family, devices, adapters, parameters)
+    routes = compute_node_routes(node)
+    num_endpoints = node.network.num_hosts
+    assert (devices, adapters) == (node.num_devices, node.num_nics)
+    for a in range(num_endpoints):
+        for b in range(num_endpoints):
+            visited = trace_path(node, routes, a, b)
+            assert visited[-1] == b
+            assert all(hop >= num_endpoints for hop in visited[1:-1])
+    assert np.all(routes.fraction == 1)
 
 
-@each_node
-def test_every_device_has_its_share_of_the_nearest_adapters(family, devices, adapters, parameters):
-    node = node_of(family, devices, adapters, parameters)
-    shares = adapter_shares(node, node_routes(node))
-    assert (devices, adapters) == shares.shape
-    assert np.full(devices, float(adapters > 0)) == pytest.approx(shares.sum(1))
+@parametrize_nodes
+def test_nic_fractions_of_each_device_sum_to_one(family, devices, adapters, parameters):
+    node = make_node(family, devices, adapters, parameters)
+    nic_fractions = compute_nic_fractions(node, compute_node_routes(node))
+    assert (devices, adapters) == nic_fractions.shape
+    assert np.full(devices, float(adapters > 0)) == pytest.approx(nic_fractions.sum(1))
 
 
-@pytest.mark.parametrize("adapters", [1, 2, 3, 4, 8, 16])
-def test_equally_near_adapters_are_divided_evenly(adapters):
-    node = node_of("switch", 8, adapters, {})
-    shares = adapter_shares(node, node_routes(node))
-    if adapters <= 8:
-        expected = [device * adapters // 8 for device in range(8)]
-        assert expected == shares.argmax(1).tolist()
-        assert np.all(shares.max(1) == 1)
+@pytest.mark.parametrize("num_nics", [1, 2, 3, 4, 8, 16])
+def test_equidistant_nics_are_divided_evenly(num_nics):
+    node = make_node("switch", 8, num_nics, {})
+    nic_fractions = compute_nic_fractions(node, compute_node_routes(node))
+    if num_nics <= 8:
+        expected = [device * num_nics // 8 for device in range(8)]
+        assert expected == nic_fractions.argmax(1).tolist()
+        assert np.all(nic_fractions.max(1) == 1)
     else:
-        assert np.all(shares.max(1) == 0.5)
-        assert np.all(shares.sum(0) == 0.5)
+        assert np.all(nic_fractions.max(1) == 0.5)
+        assert np.all(nic_fractions.sum(0) == 0.5)
 
 
-def test_devices_take_the_adapter_on_their_own_switch():
-    node = node_of("pcie-dual-root", 8, 2, {})
-    shares = adapter_shares(node, node_routes(node))
-    assert shares.argmax(1).tolist() == [0] * 4 + [1] * 4
+def test_devices_use_nic_on_their_own_pcie_switch():
+    node = make_node("pcie-dual-root", 8, 2, {})
+    nic_fractions = compute_nic_fractions(node, compute_node_routes(node))
+    assert nic_fractions.argmax(1).tolist() == [0] * 4 + [1] * 4
 
 
-def test_the_fabric_is_preferred_even_where_pcie_is_as_short_and_quicker():
-    node = node_of("switch", 8, 4, PCIE | {"pcie_latency": 0.0})
-    assert names(node, 0, 1) == ["device 0", "switch", "device 1"]
-    assert names(node, 0, 8) == ["device 0", "PCIe switch 0", "adapter 0"]
+def test_fabric_is_preferred_over_lower_latency_pcie():
+    node = make_node("switch", 8, 4, PCIE | {"pcie_latency": 0.0})
+    assert path_labels(node, 0, 1) == ["device 0", "switch", "device 1"]
+    assert path_labels(node, 0, 8) == ["device 0", "PCIe switch 0", "adapter 0"]
 
 
-def test_sockets_are_crossed_where_they_must_be():
-    node = node_of("pcie-dual-root", 8, 1, {"socket_bandwidth": 3.0})
-    assert names(node, 0, 3) == ["device 0", "PCIe switch 0", "device 3"]
-    assert names(node, 0, 4) == [
+def test_routes_cross_sockets_only_when_necessary():
+    node = make_node("pcie-dual-root", 8, 1, {"socket_bandwidth": 3.0})
+    assert path_labels(node, 0, 3) == ["device 0", "PCIe switch 0", "device 3"]
+    assert path_labels(node, 0, 4) == [
         "device 0",
         "PCIe switch 0",
         "host bridge 0",
@@ -125,66 +129,70 @@ def test_sockets_are_crossed_where_they_must_be():
         "PCIe switch 1",
         "device 4",
     ]
-    links, _ = node_routes(node).of(4)
+    links, _ = compute_node_routes(node).for_pair(4)
     assert node.network.bandwidth[links].min() == 3.0
-    single = node_of("pcie-single-root", 8, 1, {})
-    assert names(single, 0, 4)[2] == "host bridge 0"
+    single_root = make_node("pcie-single-root", 8, 1, {})
+    assert path_labels(single_root, 0, 4)[2] == "host bridge 0"
 
 
-@pytest.mark.parametrize(("links", "most"), [(6, 2), (4, 1)])
-def test_the_cube_is_that_of_a_dgx1(links, most):
-    node = node_of("hybrid-cube-mesh", 8, 4, PCIE | {"links": links})
-    network, first = node.network, node.num_fabric_links
-    width = np.zeros((8, 8))
-    ends = network.source[:first], network.target[:first]
-    np.add.at(width, ends, network.bandwidth[:first] / (FABRIC["bandwidth"] / links))
-    assert np.minimum(DGX1, most) == pytest.approx(width)
-    assert np.full(8, links) == pytest.approx(width.sum(0))
-    assert names(node, 0, 4) == ["device 0", "device 4"]
-    assert "host bridge 1" in names(node, 0, 5)
+@pytest.mark.parametrize(("links", "max_per_pair"), [(6, 2), (4, 1)])
+def test_hybrid_cube_mesh_matches_dgx1(links, max_per_pair):
+    node = make_node("hybrid-cube-mesh", 8, 4, PCIE | {"links": links})
+    network, num_fabric_links = node.network, node.num_fabric_links
+    nvlink_counts = np.zeros((8, 8))
+    endpoints = network.source[:num_fabric_links], network.target[:num_fabric_links]
+    np.add.at(
+        nvlink_counts,
+        endpoints,
+        network.bandwidth[:num_fabric_links] / (FABRIC["bandwidth"] / links),
+    )
+    assert np.minimum(DGX1_NVLINKS, max_per_pair) == pytest.approx(nvlink_counts)
+    assert np.full(8, links) == pytest.approx(nvlink_counts.sum(0))
+    assert path_labels(node, 0, 4) == ["device 0", "device 4"]
+    assert "host bridge 1" in path_labels(node, 0, 5)
 
 
 def test_direct_links_share_the_bandwidth_of_a_device():
-    node = node_of("full", 4, 1, PCIE)
+    node = make_node("full", 4, 1, PCIE)
     assert np.all(node.network.bandwidth[: node.num_fabric_links] == 20.0)
     assert node.num_fabric_links == 12
 
 
-def test_a_failed_fabric_link_leaves_pcie():
-    node = node_of("hybrid-cube-mesh", 8, 4, PCIE)
-    (there,) = node.network.links_between(0, 4)
-    broken = replace(node, failed=(there, there ^ 1))
-    assert "host bridge 0" in names(broken, 0, 4)
-    assert names(broken, 1, 5) == ["device 1", "device 5"]
+def test_failed_nvlink_falls_back_to_pcie():
+    node = make_node("hybrid-cube-mesh", 8, 4, PCIE)
+    (nvlink,) = node.network.links_between(0, 4)
+    broken = replace(node, failed=(nvlink, nvlink ^ 1))
+    assert "host bridge 0" in path_labels(broken, 0, 4)
+    assert path_labels(broken, 1, 5) == ["device 1", "device 5"]
 
 
-def test_devices_of_a_failed_adapter_take_the_next():
-    node = node_of("switch", 4, 4, {})
-    (out,) = node.network.links_between(8, 5)
-    broken = replace(node, failed=(out, out ^ 1))
-    shares = adapter_shares(broken, node_routes(broken))
-    assert shares.argmax(1).tolist() == [0, 0, 2, 3]
+def test_devices_of_failed_nic_use_another_nic():
+    node = make_node("switch", 4, 4, {})
+    (nic_link,) = node.network.links_between(8, 5)
+    broken = replace(node, failed=(nic_link, nic_link ^ 1))
+    nic_fractions = compute_nic_fractions(broken, compute_node_routes(broken))
+    assert nic_fractions.argmax(1).tolist() == [0, 0, 2, 3]
 
 
-def test_a_device_or_all_adapters_cut_off_are_named():
-    node = node_of("switch", 4, 1, {})
+def test_unreachable_device_or_nic_is_named_in_error():
+    node = make_node("switch", 4, 1, {})
     with pytest.raises(GraphError, match="no route from device 0 to device 1"):
-        node_routes(replace(node, failed=(0,)))
-    lost = replace(node, failed=node.network.links_between(5, 4))
+        compute_node_routes(replace(node, failed=(0,)))
+    without_nic = replace(node, failed=node.network.links_between(5, 4))
     with pytest.raises(GraphError, match="device 0 has no route to a NIC"):
-        adapter_shares(lost, node_routes(lost))
+        compute_nic_fractions(without_nic, compute_node_routes(without_nic))
 
 
-def test_the_table_describes_every_kind_of_node():
+def test_describe_lists_every_node_family():
     rows = describe_nodes()
-    assert list(NODES) == [row["name"] for row in rows]
+    assert list(NODE_FAMILIES) == [row["name"] for row in rows]
     assert all(row["node"] for row in rows)
-    assert node_parameters_of("pcie-single-root")["switches"] == 2
+    assert get_node_parameters("pcie-single-root")["switches"] == 2
     assert "pcie_bandwidth, pcie_latency = 0.0" in rows[1]["parameters"]
 
 
 @pytest.mark.parametrize(
-    ("family", "devices", "parameters", "message"),
+    ("family", "num_devices", "parameters", "message"),
     [
         ("swich", 8, {}, "unknown node 'swich'; did you mean 'switch'"),
         ("switch", 0, {}, "at least 1 GPU"),
@@ -196,6 +204,6 @@ def test_the_table_describes_every_kind_of_node():
         ("switch", 8, {"plx": 2}, "switch has no parameter 'plx'; it takes pcie_bandwidth"),
     ],
 )
-def test_what_makes_no_node_is_refused(family, devices, parameters, message):
+def test_invalid_node_parameters_are_rejected(family, num_devices, parameters, message):
     with pytest.raises(GraphError, match=message):
-        node_of(family, devices, 1, parameters)
+        make_node(family, num_devices, 1, parameters)

@@ -1,9 +1,7 @@
-"""The rules of CUDA and NCCL, checked on a CPU run with Gloo.
+"""Check the rules of CUDA and NCCL on a CPU run with Gloo.
 
-    checked = check(plan)
-    assert checked.violations == []
-
-or, for plan files: `python -m tests.torch.nccl_rules PLAN.toml...`
+Assert that `check_nccl_rules(plan).violations` is empty, or check plan files with `python -m
+tests.torch.nccl_rules PLAN.toml...`.
 
 The plan runs through `simulate run`'s own code on the device `cpu:0`, which computes on
 the CPU and stands for the GPU. `placement` tracks which tensors would be in GPU memory,
@@ -17,62 +15,67 @@ from functools import partial
 from typing import NamedTuple
 from unittest import mock
 
-from rehearsal.calibration.torch_engine import running
-from rehearsal.calibration.torch_engine.validation import Comparison, compare
-from tests.torch.nccl_rules.messages import logged
-from tests.torch.nccl_rules.placement import GPU, tracked
-from tests.torch.nccl_rules.replay import violations_in
+from rehearsal.calibration.torch_engine import runner
+from rehearsal.calibration.torch_engine.validation import RunComparison, predict_and_run
+from tests.torch.nccl_rules.messages import log_messages
+from tests.torch.nccl_rules.placement import GPU, track_placement
+from tests.torch.nccl_rules.replay import find_violations
 
 
-class Checked(NamedTuple):
-    """Broken rules, the run beside its prediction, and each rank's message log."""
+class RuleCheckResult(NamedTuple):
+    """The violations, the run's comparison and each rank's message log."""
 
     violations: list[str]
-    comparison: Comparison
+    comparison: RunComparison
     logs: list[list]
 
 
-def check(plan, *, worlds=None, fault=ExitStack, backend="nccl", **options):
-    """Run a plan under the rules.
+def check_nccl_rules(plan, *, worlds=None, inject_bug=ExitStack, backend="nccl", **options):
+    """Run a training plan that fits on this machine, and check the rules.
 
     Args:
-        plan: any training plan that fits on this machine.
-        worlds: a `small_plans.Worlds`, to reuse processes between plans.
-        fault: picklable; returns a context manager that each rank runs inside.
-        backend: that would carry the GPU tensors.
-        options: of `running.Options`.
+        worlds: A `WorldPool`, to reuse processes between plans.
+        inject_bug: Picklable; returns a context manager that each rank runs inside.
+        backend: The backend that would carry the GPU tensors.
+        options: Fields of `RunOptions`.
     """
-    seen, start = [], running.world_of
+    observations, original_start_world = [], runner.start_world
 
-    class Observed(NamedTuple):
+    class ObservedWorld(NamedTuple):
         run_all: object
 
         def run(self, task, **_):
-            answers = self.run_all(partial(observed, task, fault))
-            seen.extend(answer[1:] for answer in answers)
-            return [answer[0] for answer in answers]
+            results = self.run_all(partial(run_observed, task, inject_bug))
+            observations.extend(result[1:] for result in results)
+            return [result[0] for result in results]
 
     @contextmanager
-    def world_of(plan, options):
+    def start_observed_world(plan, options):
         if worlds is not None:
-            yield Observed(partial(worlds.run, size=running.num_processes(plan)))
+            yield ObservedWorld(partial(worlds.run, size=runner.num_processes(plan)))
             return
-        with start(plan, options) as world:
-            yield Observed(world.run)
+        with original_start_world(plan, options) as world:
+            yield ObservedWorld(world.run)
 
     # DDP rebuilds its buckets in the second step.
     defaults = {"warm_up": 2, "steps": 1, "is_profiled": False}
-    with mock.patch.object(running, "world_of", world_of):
-        chosen = running.Options(device=GPU, **defaults | options)
-        comparison = compare("plan", plan, chosen)
-    logs = [log for _, log in seen]
-    found = set().union(*(own for own, _ in seen), violations_in(logs, backend))
-    return Checked(sorted(found), comparison, logs)
+    with mock.patch.object(runner, "start_world", start_observed_world):
+        run_options = runner.RunOptions(device=GPU, **defaults | options)
+        comparison = predict_and_run("plan", plan, run_options)
+    logs = [log for _, log in observations]
+    violations = set().union(
+        *(rank_violations for rank_violations, _ in observations), find_violations(logs, backend)
+    )
+    return RuleCheckResult(sorted(violations), comparison, logs)
 
 
-def observed(task, fault, member):
-    """One rank's result, the violations it can see by itself, and its message log."""
+def run_observed(task, inject_bug, rank_context):
+    """Return one rank's result, its locally visible violations and its message log."""
     violations = set()
-    with fault(), logged(violations) as log, tracked(violations, log.collective):
-        result = task(member)
+    with (
+        inject_bug(),
+        log_messages(violations) as log,
+        track_placement(violations, log.log_collective),
+    ):
+        result = task(rank_context)
     return result, violations, log.events

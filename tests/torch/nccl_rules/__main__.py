@@ -3,12 +3,12 @@
 import sys
 
 from rehearsal.simulator.planning.plan import Plan
-from tests.torch.nccl_rules import check
+from tests.torch.nccl_rules import check_nccl_rules
 
-found = [
+violation_lines = [
     f"{path}: {violation}"
     for path in sys.argv[1:]
-    for violation in check(Plan.load(path)).violations
+    for violation in check_nccl_rules(Plan.load(path)).violations
 ]
-sys.stdout.write("\n".join(found or ["no rule is broken"]) + "\n")
-sys.exit(bool(found))
+sys.stdout.write("\n".join(violation_lines or ["no rule is broken"]) + "\n")
+sys.exit(bool(violation_lines))

@@ -16,101 +16,105 @@ docstring of `torch.distributed.batch_isend_irecv`; pytorch/pytorch#108378.
 
 from collections import Counter, defaultdict, deque
 
-from tests.torch.nccl_rules.messages import Call, Wait
+from tests.torch.nccl_rules.messages import LoggedCall, LoggedWait
 from tests.torch.nccl_rules.placement import DEVICE, HOST
 
 
-def violations_in(logs, backend="nccl"):
-    """Descriptions of the rules that the ranks' logs break."""
-    found, on_nccl = set(), []
-    for calls in _matched(logs):
+def find_violations(logs, backend="nccl"):
+    """Describe the rules that the ranks' logs break."""
+    violations, nccl_messages = set(), []
+    for calls in _match_calls(logs):
         call = next(iter(calls.values()))
-        places = {each.place for each in calls.values()}
+        placements = {rank_call.placement for rank_call in calls.values()}
         if call.is_gloo or backend == "gloo":
             # Torch's own buffers are unmarked, and on the GPU like the model.
-            is_on_gpu = DEVICE in places or not (HOST in places or call.is_gloo)
+            is_on_gpu = DEVICE in placements or not (HOST in placements or call.is_gloo)
             if call.peer is not None and is_on_gpu:
-                found.add(f"{call.line}: Gloo cannot send or receive a GPU tensor")
-        elif {HOST, DEVICE} <= places:
-            found.add(f"{call.line}: some ranks call NCCL and others Gloo")
-        elif HOST not in places:
-            on_nccl.append(calls)
-            found |= set(_mismatches(calls))
-    return found or _Replay(logs, on_nccl).deadlocks()
+                violations.add(f"{call.source}: Gloo cannot send or receive a GPU tensor")
+        elif {HOST, DEVICE} <= placements:
+            violations.add(f"{call.source}: some ranks call NCCL and others Gloo")
+        elif HOST not in placements:
+            nccl_messages.append(calls)
+            violations |= set(_find_mismatches(calls))
+    return violations or _DeadlockReplay(logs, nccl_messages).find_deadlocks()
 
 
-def _matched(logs):
-    """The calls that make up each message, by rank."""
+def _match_calls(logs):
+    """Group the calls into messages, each a mapping from rank to call."""
     messages = defaultdict(dict)
     for rank, log in enumerate(logs):
-        seen = Counter()
-        for call in (event for event in log if isinstance(event, Call)):
-            way = {"send": (rank, call.peer), "recv": (call.peer, rank)}.get(call.op)
-            channel = call.group, call.ranks, way
-            messages[channel, seen[channel]][rank] = call
-            seen[channel] += 1
+        count_by_channel = Counter()
+        for call in (event for event in log if isinstance(event, LoggedCall)):
+            direction = {"send": (rank, call.peer), "recv": (call.peer, rank)}.get(call.op)
+            channel = call.group, call.ranks, direction
+            messages[channel, count_by_channel[channel]][rank] = call
+            count_by_channel[channel] += 1
     return messages.values()
 
 
-def _mismatches(calls):
+def _find_mismatches(calls):
     call = next(iter(calls.values()))
     if len(calls) != (len(call.ranks) if call.peer is None else 2):
-        yield f"{call.line}: {call.op} is not matched by all its peers"
-    if len({(each.size, each.tag) for each in calls.values()}) > 1:
-        yield f"{call.line}: a send meets a receive of another size or tag"
-    if len({each.is_batched for each in calls.values()}) > 1:
-        yield f"{call.line}: only one side is batched, so the communicators differ"
+        yield f"{call.source}: {call.op} is not matched by all its peers"
+    if len({(rank_call.size, rank_call.tag) for rank_call in calls.values()}) > 1:
+        yield f"{call.source}: a send meets a receive of another size or tag"
+    if len({rank_call.is_batched for rank_call in calls.values()}) > 1:
+        yield f"{call.source}: only one side is batched, so the communicators differ"
 
 
 def _communicator(rank, call):
-    """Its group, its ranks, and whether it belongs to one pair."""
+    """Identify a call's communicator by group, ranks and whether it is per pair."""
     if call.peer is None or call.is_batched:
         return call.group, call.ranks, False
     return call.group, tuple(sorted((rank, call.peer))), True
 
 
-class _Replay:
-    """Runs the logs until no rank can go on. A kernel is a (rank, call number)."""
+class _DeadlockReplay:
+    """Replays the logs until no rank can advance; a kernel is `(rank, call id)`."""
 
     def __init__(self, logs, messages):
-        self.calls, self.unfinished = {}, defaultdict(list)
+        self.calls, self.peer_kernels = {}, defaultdict(list)
         for calls in messages:
-            kernels = [(rank, call.number) for rank, call in calls.items()]
+            kernels = [(rank, call.call_id) for rank, call in calls.items()]
             for kernel, call in zip(kernels, calls.values(), strict=True):
                 self.calls[kernel] = call
-                self.unfinished[kernel].append(kernels)
+                self.peer_kernels[kernel].append(kernels)
         self.programs = [
-            deque(event for event in log if (rank, event.number) in self.calls)
+            deque(event for event in log if (rank, event.call_id) in self.calls)
             for rank, log in enumerate(logs)
         ]
-        self.streams, self.joined = defaultdict(deque), defaultdict(set)
+        self.streams, self.joined_ranks = defaultdict(deque), defaultdict(set)
         self.launched, self.running, self.done = set(), set(), set()
 
-    def deadlocks(self):
+    def find_deadlocks(self):
         progress = None
-        while progress != (now := self._progress()):
-            progress = now
+        while progress != (current := self._progress_counters()):
+            progress = current
             for rank, program in enumerate(self.programs):
-                while program and self._passes(rank, program[0]):
+                while program and self._try_event(rank, program[0]):
                     program.popleft()
             for stream in self.streams.values():
                 self._advance(stream)
-        stuck = [(rank, p[0].number) for rank, p in enumerate(self.programs) if p]
-        stuck = [stream[0] for stream in self.streams.values() if stream] or stuck
-        return {f"{self.calls[kernel].line}: deadlock under NCCL" for kernel in stuck}
+        stuck_kernels = [
+            (rank, pending_events[0].call_id)
+            for rank, pending_events in enumerate(self.programs)
+            if pending_events
+        ]
+        stuck_kernels = [stream[0] for stream in self.streams.values() if stream] or stuck_kernels
+        return {f"{self.calls[kernel].source}: deadlock under NCCL" for kernel in stuck_kernels}
 
-    def _progress(self):
-        joined = sum(map(len, self.joined.values()))
-        return sum(map(len, self.programs)), joined, len(self.running), len(self.done)
+    def _progress_counters(self):
+        num_joined = sum(map(len, self.joined_ranks.values()))
+        return sum(map(len, self.programs)), num_joined, len(self.running), len(self.done)
 
-    def _passes(self, rank, event):
-        """Whether a rank gets past an event; a call's kernel is then launched."""
-        kernel = rank, event.number
-        if isinstance(event, Wait):
+    def _try_event(self, rank, event):
+        """Return whether a rank gets past an event, launching a call's kernel if so."""
+        kernel = rank, event.call_id
+        if isinstance(event, LoggedWait):
             return kernel in self.done
         communicator = _communicator(rank, event)
-        self.joined[communicator].add(rank)
-        if len(self.joined[communicator]) < len(communicator[1]):
+        self.joined_ranks[communicator].add(rank)
+        if len(self.joined_ranks[communicator]) < len(communicator[1]):
             return False
         if kernel not in self.launched:
             self.launched.add(kernel)
@@ -120,6 +124,6 @@ class _Replay:
     def _advance(self, stream):
         while stream:
             self.running.add(stream[0])
-            if not all(map(self.running.issuperset, self.unfinished[stream[0]])):
+            if not all(map(self.running.issuperset, self.peer_kernels[stream[0]])):
                 return
             self.done.add(stream.popleft())

@@ -1,1 +1,1 @@
-"""Small problems with real gradients."""
+"""Small training problems with real gradients."""

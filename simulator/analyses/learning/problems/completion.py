@@ -1,8 +1,8 @@
-"""Matrix completion: a matrix of low rank, of which some noisy entries are known.
+"""Low-rank matrix completion from noisy observed entries.
 
-    f(L, R) = mean over known entries (i, j) of  1/2 (L_i · R_j - M_ij)²
+    f(L, R) = mean over observed entries (i, j) of  1/2 (L_i · R_j - M_ij)²
 
-A sample is an entry, and touches one row of L and one of R.
+A sample is one entry. It touches one row of L and one row of R.
 """
 
 from __future__ import annotations
@@ -11,48 +11,48 @@ from typing import ClassVar
 
 import numpy as np
 
-from rehearsal.topologies.graphs.arrays import Floats, Integers, sums
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, segment_sum
 
-_ROWS, _RANK, _KNOWN = 60, 3, 2400  # rows, and as many columns
-_NOISE = 0.1
+_NUM_ROWS, _RANK, _NUM_OBSERVED = 60, 3, 2400  # the matrix is square
+_NOISE_STD = 0.1
 
 
-class Completion:
-    """Squared errors of a product of two factors; see `Problem`."""
+class MatrixCompletion:
+    """Squared error of a rank-3 factorization; implements `Problem`."""
 
     name: ClassVar[str] = "completion"
     rate: ClassVar[float] = 16.0
     target: ClassVar[float] = 0.02
 
     def __init__(self, seed: int) -> None:
-        """Draw a matrix, and which entries are known."""
+        """Draw a random matrix and its observed entries."""
         rng = np.random.default_rng(seed)
-        left, right = rng.standard_normal((2, _ROWS, _RANK))
-        known = rng.choice(_ROWS * _ROWS, _KNOWN, replace=False)
-        self.samples = _KNOWN
-        self._row, self._column = np.divmod(known, _ROWS)
-        self._value = (left @ right.T).ravel()[known]
-        self._value += _NOISE * rng.standard_normal(_KNOWN)
-        self.start: Floats = 0.5 * rng.standard_normal(2 * _ROWS * _RANK)
+        left, right = rng.standard_normal((2, _NUM_ROWS, _RANK))
+        observed = rng.choice(_NUM_ROWS * _NUM_ROWS, _NUM_OBSERVED, replace=False)
+        self.samples = _NUM_OBSERVED
+        self._row, self._column = np.divmod(observed, _NUM_ROWS)
+        self._value = (left @ right.T).ravel()[observed]
+        self._value += _NOISE_STD * rng.standard_normal(_NUM_OBSERVED)
+        self.start: FloatArray = 0.5 * rng.standard_normal(2 * _NUM_ROWS * _RANK)
 
-    def loss(self, parameters: Floats) -> float:
-        """Mean loss over all known entries [1]."""
-        left, right = parameters.reshape(2, _ROWS, _RANK)
+    def loss(self, parameters: FloatArray) -> float:
+        """Return the mean loss over all observed entries."""
+        left, right = parameters.reshape(2, _NUM_ROWS, _RANK)
         errors = (left[self._row] * right[self._column]).sum(axis=1) - self._value
-        return float(errors @ errors) / 2 / _KNOWN
+        return float(errors @ errors) / 2 / _NUM_OBSERVED
 
-    def gradient(self, parameters: Floats, samples: Integers) -> Floats:
-        """Gradient of the mean loss over some entries."""
-        gradient: Floats = self.gradients(parameters[None], samples[None])[0]
+    def gradient(self, parameters: FloatArray, samples: IntArray) -> FloatArray:
+        """Return the gradient of the mean loss over `samples`."""
+        gradient: FloatArray = self.gradients(parameters[None], samples[None])[0]
         return gradient
 
-    def gradients(self, parameters: Floats, samples: Integers) -> Floats:
-        """`gradient` of each row; see `StackedProblem`."""
-        first = 2 * _ROWS * np.arange(len(samples))[:, None]
-        rows = first + np.stack([self._row[samples], _ROWS + self._column[samples]])
-        places = _RANK * rows[..., None] + np.arange(_RANK)
-        factors = parameters.take(places)  # the left ones, then the right ones
+    def gradients(self, parameters: FloatArray, samples: IntArray) -> FloatArray:
+        """Return `gradient` for each row; implements `StackedProblem`."""
+        row_offsets = 2 * _NUM_ROWS * np.arange(len(samples))[:, None]
+        rows = row_offsets + np.stack([self._row[samples], _NUM_ROWS + self._column[samples]])
+        flat_indices = _RANK * rows[..., None] + np.arange(_RANK)
+        factors = parameters.take(flat_indices)  # left factors, then right factors
         errors = (factors[0] * factors[1]).sum(axis=-1) - self._value[samples]
-        each = errors[..., None] / samples.shape[1] * factors[::-1]
-        found = sums(places.ravel(), each.ravel(), parameters.size)
-        return found.reshape(parameters.shape)
+        sample_gradients = errors[..., None] / samples.shape[1] * factors[::-1]
+        summed = segment_sum(flat_indices.ravel(), sample_gradients.ravel(), parameters.size)
+        return summed.reshape(parameters.shape)

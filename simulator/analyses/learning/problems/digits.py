@@ -1,8 +1,8 @@
-"""A small network on handwritten digits: 64 pixels, 16 hidden units, 10 classes.
+"""A small MLP on handwritten digits: 64 pixels, 16 hidden units, 10 classes.
 
-A pixel that is always 1 stands for the biases of the hidden units.
+An extra pixel that is always 1 provides the bias of the hidden layer.
 
-The data are those that scikit-learn ships; `digits.licence.txt` has credit and licence.
+The dataset is the one in scikit-learn; `digits.licence.txt` has credit and licence.
 """
 
 from __future__ import annotations
@@ -14,101 +14,102 @@ from typing import ClassVar
 
 import numpy as np
 
-from rehearsal.topologies.graphs.arrays import Floats, Integers
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
 
-_DATA = Path(__file__).with_name("digits.csv.gz")
-_PIXELS, _HIDDEN, _CLASSES = 65, 16, 10  # one pixel is always 1
-_BLOCK = 240  # images at once: more would make BLAS start threads, which is slower
-_DARKEST = 16.0
-_SATURATED = 20.0  # from here on, tanh is 1 in double precision
+_DATA_PATH = Path(__file__).with_name("digits.csv.gz")
+_NUM_PIXELS, _HIDDEN_SIZE, _NUM_CLASSES = 65, 16, 10  # one pixel is always 1
+_BLOCK_SIZE = 240  # images per call; larger blocks make BLAS use threads, which is slower
+_MAX_PIXEL_VALUE = 16.0
+_TANH_SATURATION = 20.0  # from here on, tanh is 1 in double precision
 
 
 class Digits:
-    """Cross-entropy of a network of two layers; see `Problem`."""
+    """Cross-entropy loss of a two-layer MLP; implements `Problem`."""
 
     name: ClassVar[str] = "digits"
     rate: ClassVar[float] = 1.0
     target: ClassVar[float] = 0.2
 
     def __init__(self, seed: int) -> None:
-        """Draw the first weights."""
-        self._images, self._digits = read_digits()
-        self.samples = len(self._digits)
+        """Load the dataset and initialize the weights."""
+        self._images, self._labels = read_digits()
+        self.samples = len(self._labels)
         rng = np.random.default_rng(seed)
-        first = rng.normal(0, _PIXELS**-0.5, _PIXELS * _HIDDEN)
-        second = rng.normal(0, _HIDDEN**-0.5, _HIDDEN * _CLASSES)
-        self.start: Floats = np.append(first, second)
+        hidden_weight = rng.normal(0, _NUM_PIXELS**-0.5, _NUM_PIXELS * _HIDDEN_SIZE)
+        output_weight = rng.normal(0, _HIDDEN_SIZE**-0.5, _HIDDEN_SIZE * _NUM_CLASSES)
+        self.start: FloatArray = np.append(hidden_weight, output_weight)
 
-    def loss(self, parameters: Floats) -> float:
-        """Mean cross-entropy over all images [1]."""
+    def loss(self, parameters: FloatArray) -> float:
+        """Return the mean cross-entropy over all images."""
         total = 0.0
-        for first in range(0, self.samples, _BLOCK):
-            block = slice(first, first + _BLOCK)
-            _, scores = _forward(parameters, self._images[block])
-            right = scores[self._digits[block], np.arange(scores.shape[1])]
-            total += float((np.log(np.exp(scores).sum(axis=0)) - right).sum())
+        for start in range(0, self.samples, _BLOCK_SIZE):
+            block = slice(start, start + _BLOCK_SIZE)
+            _, logits = _forward(parameters, self._images[block])
+            label_logits = logits[self._labels[block], np.arange(logits.shape[1])]
+            total += float((np.log(np.exp(logits).sum(axis=0)) - label_logits).sum())
         return total / self.samples
 
-    def gradient(self, parameters: Floats, samples: Integers) -> Floats:
-        """Gradient of the mean cross-entropy over some images."""
+    def gradient(self, parameters: FloatArray, samples: IntArray) -> FloatArray:
+        """Return the gradient of the mean cross-entropy over `samples`."""
         weight = 1 / samples.shape[-1]
-        total = self._summed(parameters, samples[..., :_BLOCK], weight)
-        for first in range(_BLOCK, samples.shape[-1], _BLOCK):
-            block = samples[..., first : first + _BLOCK]
-            total += self._summed(parameters, block, weight)
+        total = self._weighted_gradient_sum(parameters, samples[..., :_BLOCK_SIZE], weight)
+        for start in range(_BLOCK_SIZE, samples.shape[-1], _BLOCK_SIZE):
+            block = samples[..., start : start + _BLOCK_SIZE]
+            total += self._weighted_gradient_sum(parameters, block, weight)
         return total
 
-    gradients = gradient  # of a `StackedProblem`: all products broadcast
+    gradients = gradient  # implements `StackedProblem`: all matmuls broadcast
 
-    def _summed(self, parameters: Floats, samples: Integers, weight: float) -> Floats:
-        """Weighted sum of the gradients of some images."""
+    def _weighted_gradient_sum(
+        self, parameters: FloatArray, samples: IntArray, weight: float
+    ) -> FloatArray:
         images = self._images.take(samples, axis=0)
-        hidden, scores = _forward(parameters, images)
-        odds = np.exp(scores, out=scores)
-        odds *= weight / odds.sum(axis=0)
-        odds[self._digits[samples].ravel(), np.arange(samples.size)] -= weight
-        error = np.ascontiguousarray(odds.T).reshape(*samples.shape, _CLASSES)
-        inner = error @ _layers(parameters)[1].swapaxes(-1, -2)
-        inner *= 1 - hidden * hidden
-        total = np.empty(parameters.shape)
-        first, second = _layers(total)
-        np.matmul(images.swapaxes(-1, -2), inner, out=first)
-        np.matmul(hidden.swapaxes(-1, -2), error, out=second)
-        return total
+        hidden, logits = _forward(parameters, images)
+        probs = np.exp(logits, out=logits)
+        probs *= weight / probs.sum(axis=0)
+        probs[self._labels[samples].ravel(), np.arange(samples.size)] -= weight
+        logits_grad = np.ascontiguousarray(probs.T).reshape(*samples.shape, _NUM_CLASSES)
+        hidden_grad = logits_grad @ _split_weights(parameters)[1].swapaxes(-1, -2)
+        hidden_grad *= 1 - hidden * hidden
+        gradient = np.empty(parameters.shape)
+        hidden_weight_grad, output_weight_grad = _split_weights(gradient)
+        np.matmul(images.swapaxes(-1, -2), hidden_grad, out=hidden_weight_grad)
+        np.matmul(hidden.swapaxes(-1, -2), logits_grad, out=output_weight_grad)
+        return gradient
 
 
 @cache
-def read_digits() -> tuple[Floats, Integers]:
-    """Images with pixels from 0 to 1, the last always 1, and their digits."""
-    with gzip.open(_DATA, "rt", encoding="ascii") as file:
+def read_digits() -> tuple[FloatArray, IntArray]:
+    """Return the images, scaled to [0, 1] with a final bias pixel, and the labels."""
+    with gzip.open(_DATA_PATH, "rt", encoding="ascii") as file:
         table = np.loadtxt(file, delimiter=",")
-    digits = table[:, -1].astype(np.int64)
-    table[:, -1] = _DARKEST
-    return table / _DARKEST, digits
+    labels = table[:, -1].astype(np.int64)
+    table[:, -1] = _MAX_PIXEL_VALUE
+    return table / _MAX_PIXEL_VALUE, labels
 
 
-def _layers(parameters: Floats) -> tuple[Floats, Floats]:
-    """Weights of either layer, as views; leading axes are kept."""
-    stack, split = parameters.shape[:-1], _PIXELS * _HIDDEN
-    first = parameters[..., :split].reshape(*stack, _PIXELS, _HIDDEN)
-    return first, parameters[..., split:].reshape(*stack, _HIDDEN, _CLASSES)
+def _split_weights(parameters: FloatArray) -> tuple[FloatArray, FloatArray]:
+    """Return views of the two weight matrices, keeping any leading axes."""
+    batch_shape, split = parameters.shape[:-1], _NUM_PIXELS * _HIDDEN_SIZE
+    hidden_weight = parameters[..., :split].reshape(*batch_shape, _NUM_PIXELS, _HIDDEN_SIZE)
+    return hidden_weight, parameters[..., split:].reshape(*batch_shape, _HIDDEN_SIZE, _NUM_CLASSES)
 
 
-def _forward(parameters: Floats, images: Floats) -> tuple[Floats, Floats]:
-    """Hidden units, and logits less their maximum, with one column per image.
+def _forward(parameters: FloatArray, images: FloatArray) -> tuple[FloatArray, FloatArray]:
+    """Return the hidden activations and the max-shifted logits, a column per image.
 
-    NumPy reduces over ten long rows many times faster than within short ones.
+    NumPy reduces across ten long rows many times faster than within short rows.
     """
-    first, second = _layers(parameters)
-    hidden = _tanh(images @ first)
-    scores = np.ascontiguousarray((hidden @ second).reshape(-1, _CLASSES).T)
-    scores -= scores.max(axis=0)
-    return hidden, scores
+    hidden_weight, output_weight = _split_weights(parameters)
+    hidden = _tanh(images @ hidden_weight)
+    logits = np.ascontiguousarray((hidden @ output_weight).reshape(-1, _NUM_CLASSES).T)
+    logits -= logits.max(axis=0)
+    return hidden, logits
 
 
-def _tanh(values: Floats) -> Floats:
-    """1 - 2 / (exp(2 x) + 1) in place, which takes half the time of `np.tanh`."""
-    np.minimum(values, _SATURATED, out=values)
+def _tanh(values: FloatArray) -> FloatArray:
+    """Compute tanh in place as 1 - 2 / (exp(2 x) + 1), twice as fast as `np.tanh`."""
+    np.minimum(values, _TANH_SATURATION, out=values)
     values *= 2
     np.exp(values, out=values)
     values += 1

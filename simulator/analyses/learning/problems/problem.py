@@ -1,45 +1,45 @@
-"""What is asked of a problem: samples, a loss over all of them, and gradients."""
+"""The interface of a training problem."""
 
 from __future__ import annotations
 
 from typing import Protocol, runtime_checkable
 
-from rehearsal.topologies.graphs.arrays import Floats, Integers
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
 
 
 class Problem(Protocol):
-    """A loss that is a mean over samples.
+    """A loss function that is a mean over the samples of a dataset.
 
     Fields:
-        samples: how many there are [1].
-        start: parameters to begin with.
+        samples: Size of the dataset.
+        start: Initial parameters.
     """
 
     samples: int
-    start: Floats
+    start: FloatArray
 
     @property
     def name(self) -> str:
-        """What tables and pictures call it."""
+        """The name shown in tables and plots."""
 
     @property
     def rate(self) -> float:
-        """Rate of plain SGD, near the highest at which whole batches learn [1]."""
+        """Default SGD learning rate, near the highest stable one for full batches."""
 
     @property
     def target(self) -> float:
-        """A loss that is worth waiting for [1]."""
+        """Default target loss."""
 
-    def loss(self, parameters: Floats) -> float:
-        """Loss over all samples [1]."""
+    def loss(self, parameters: FloatArray) -> float:
+        """Return the loss over the full dataset."""
 
-    def gradient(self, parameters: Floats, samples: Integers) -> Floats:
-        """Gradient of the mean loss over some samples, by their numbers."""
+    def gradient(self, parameters: FloatArray, samples: IntArray) -> FloatArray:
+        """Return the gradient of the mean loss over the given sample indices."""
 
 
 @runtime_checkable
 class StackedProblem(Protocol):
     """A problem that can also compute many gradients in one call."""
 
-    def gradients(self, parameters: Floats, samples: Integers) -> Floats:
-        """`Problem.gradient` of each row of `parameters` and of `samples`."""
+    def gradients(self, parameters: FloatArray, samples: IntArray) -> FloatArray:
+        """Return `Problem.gradient` for each row of `parameters` and `samples`."""

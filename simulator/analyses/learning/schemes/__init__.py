@@ -1,1 +1,1 @@
-"""What each scheme does to parameters when something happens in its run."""
+"""The parameter update rules of each synchronization scheme."""

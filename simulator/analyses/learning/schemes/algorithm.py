@@ -1,32 +1,32 @@
-"""What the replay of a run asks of a scheme."""
+"""The interface through which a replay drives a synchronization scheme."""
 
 from __future__ import annotations
 
 from typing import ClassVar, Protocol
 
-from rehearsal.simulator.prediction.runs.history import Happening, What
-from rehearsal.topologies.graphs.arrays import Floats
+from rehearsal.simulator.prediction.runs.history import ParameterEvent, ParameterEventKind
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 
-class Algorithm(Protocol):
-    """Parameters of all workers, and of servers if there are any.
+class TrainingAlgorithm(Protocol):
+    """Holds the parameters of all workers and of any servers.
 
     Fields:
-        passive: happenings that neither need a worker's steps nor change its model.
+        passive_events: Event types that neither need a worker's steps nor change its model.
     """
 
-    passive: ClassVar[frozenset[What]]
+    passive_events: ClassVar[frozenset[ParameterEventKind]]
 
     @property
-    def updates(self) -> int:
-        """Updates of what workers share, so far [1]."""
+    def num_updates(self) -> int:
+        """Number of updates of the shared parameters so far."""
 
-    def happen(self, event: Happening) -> None:
-        """Change parameters as the scheme does when this happens."""
+    def handle_event(self, event: ParameterEvent) -> None:
+        """Apply the scheme's update rule for one event."""
 
-    def prepare(self, worker: int, steps: int) -> None:
-        """Hint that a worker's next non-passive happening comes at this step count."""
+    def prefetch(self, worker: int, end_step: int) -> None:
+        """Hint that the worker's next non-passive event comes at `end_step`."""
 
     @property
-    def shared(self) -> Floats:
-        """Parameters that one would keep if the run ended here."""
+    def shared_parameters(self) -> FloatArray:
+        """The parameters that would be saved if the run ended now."""

@@ -1,11 +1,11 @@
-"""Asynchronous DiLoCo: outer steps with the changes of those workers that are there.
+"""Asynchronous DiLoCo: outer steps use the deltas of the workers that have arrived.
 
     pull:  x = outer
-    join:  after its own steps, a worker's change outer_then - x is there
-    merge: outer = outer - sqrt(m / p) · Nesterov(mean of the m changes that are there)
+    join:  after its local steps, a worker submits the delta outer_pulled - x
+    merge: outer = outer - sqrt(m / p) · Nesterov(mean of the m submitted deltas)
 
-Source: Liu et al., arXiv:2401.09135; the weight of a single change, 1 / sqrt(p), is
-that of the authors' notebook (from reading notes).
+Source: Liu et al., arXiv:2401.09135; the weight of a single delta, 1 / sqrt(p), is that of the
+authors' notebook (from reading notes).
 """
 
 from __future__ import annotations
@@ -15,45 +15,45 @@ from typing import ClassVar
 
 import numpy as np
 
-from rehearsal.simulator.analyses.learning.outer import OuterStep
-from rehearsal.simulator.analyses.learning.task import Model, Task
-from rehearsal.simulator.prediction.runs.history import Happening, What
-from rehearsal.topologies.graphs.arrays import Floats
+from rehearsal.simulator.analyses.learning.outer_optimizer import OuterOptimizer
+from rehearsal.simulator.analyses.learning.task import ModelReplica, TrainingTask
+from rehearsal.simulator.prediction.runs.history import ParameterEvent, ParameterEventKind
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 
 class AsynchronousDiloco:
-    """Outer parameters, and models that left them some time ago; see `Algorithm`."""
+    """Outer parameters and the workers' stale replicas; a `TrainingAlgorithm`."""
 
-    passive: ClassVar[frozenset[What]] = frozenset({"merge"})
+    passive_events: ClassVar[frozenset[ParameterEventKind]] = frozenset({"merge"})
 
-    def __init__(self, task: Task) -> None:
-        """Begin with equal parameters everywhere."""
-        self.updates = 0
-        self.shared: Floats = task.problem.start.copy()
-        self._models = [Model(task, worker) for worker in task.workers]
-        self._pulled = [self.shared] * len(self._models)
-        self._step = OuterStep(task.others)
-        self._joined: list[Floats] = []
+    def __init__(self, task: TrainingTask) -> None:
+        """Start all replicas from the same parameters."""
+        self.num_updates = 0
+        self.shared_parameters: FloatArray = task.problem.start.copy()
+        self._models = [ModelReplica(task, worker) for worker in task.workers]
+        self._pulled_parameters = [self.shared_parameters] * len(self._models)
+        self._outer_optimizer = OuterOptimizer(task.hyperparameters)
+        self._pending_deltas: list[FloatArray] = []
 
-    def prepare(self, worker: int, steps: int) -> None:
-        """Let the worker's steps up to its next exchange be computed early."""
-        self._models[worker].prepare(steps)
+    def prefetch(self, worker: int, end_step: int) -> None:
+        """Prefetch the worker's steps up to its next exchange."""
+        self._models[worker].prefetch(end_step)
 
-    def happen(self, event: Happening) -> None:
-        """Change parameters as servers and workers do."""
-        if event.what == "merge":
+    def handle_event(self, event: ParameterEvent) -> None:
+        """Apply a pull, join or merge event."""
+        if event.kind == "merge":
             self._merge()
             return
         model = self._models[event.worker]
-        if event.what == "pull":
-            self._pulled[event.worker] = model.parameters = self.shared
-        elif event.what == "join":
+        if event.kind == "pull":
+            self._pulled_parameters[event.worker] = model.parameters = self.shared_parameters
+        elif event.kind == "join":
             model.advance(event.steps)
-            self._joined.append(self._pulled[event.worker] - model.parameters)
+            self._pending_deltas.append(self._pulled_parameters[event.worker] - model.parameters)
 
     def _merge(self) -> None:
-        weight = sqrt(len(self._joined) / len(self._models))
-        change = self._step(np.mean(self._joined, axis=0))
-        self.shared = self.shared - weight * change
-        self._joined = []
-        self.updates += 1
+        weight = sqrt(len(self._pending_deltas) / len(self._models))
+        update = self._outer_optimizer(np.mean(self._pending_deltas, axis=0))
+        self.shared_parameters = self.shared_parameters - weight * update
+        self._pending_deltas = []
+        self.num_updates += 1

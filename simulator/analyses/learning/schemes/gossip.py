@@ -1,13 +1,14 @@
-"""Gossip in step: after each of its own, a worker mixes in what its neighbours sent.
+"""Synchronous gossip: after each step, a worker mixes in its neighbours' models.
 
-    push:  after a step, x and its weight w are on their way
-    mix:   x = Σ a x,  w = Σ a w,  over itself and those that sent to it
+    push:  after a step, the worker sends x and its push-sum weight w
+    mix:   x = Σ a x,  w = Σ a w,  over the worker and its senders
     steps: x = x - optimizer(gradient(x / w))
 
-With `prefetch` x leaves before its step, which is added to the mixture.
+With the plan key `prefetch`, x is sent before the step, and the step's update is added after
+mixing.
 
-D-PSGD: a is such that w stays 1. SGP: half stays, and half goes to one other, so that
-the sums of x and w stay what they are, whoever sends to whom.
+In D-PSGD the mixing weights a keep w at 1. In SGP a worker keeps half and sends half to one peer,
+which conserves the sums of x and w on any graph.
 
 Source: Lian et al., arXiv:1705.09056; Assran et al., arXiv:1811.10792.
 """
@@ -20,96 +21,100 @@ from typing import ClassVar
 
 import numpy as np
 
-from rehearsal.simulator.analyses.learning.task import Model, Task
-from rehearsal.simulator.prediction.runs.history import Happening, What
-from rehearsal.simulator.prediction.runs.neighbors import gossip_rounds, mean_weight
-from rehearsal.simulator.prediction.runs.schemes.gossip import gossip_graph
-from rehearsal.topologies.graphs.arrays import Floats
+from rehearsal.simulator.analyses.learning.task import ModelReplica, TrainingTask
+from rehearsal.simulator.prediction.runs.gossip_graphs import gossip_rounds, metropolis_weight
+from rehearsal.simulator.prediction.runs.history import ParameterEvent, ParameterEventKind
+from rehearsal.simulator.prediction.runs.schemes.gossip import build_gossip_graph
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 
-class Gossip:
-    """Models that neighbours mix; see `Algorithm`.
+class SynchronousGossip:
+    """D-PSGD and SGP; a `TrainingAlgorithm`.
 
     Fields:
-        held: parameters of each worker times its weight, and behind them this weight.
+        push_sum_states: For each worker, x followed by its weight w.
     """
 
-    passive: ClassVar[frozenset[What]] = frozenset()
+    passive_events: ClassVar[frozenset[ParameterEventKind]] = frozenset()
 
-    def __init__(self, task: Task) -> None:
-        """Begin with equal parameters everywhere."""
-        exchange, graph = task.setting.keys.exchange, gossip_graph(task.setting)
-        self._is_halved, self._graph = exchange == "sgp", graph
-        self._is_early = task.setting.keys.prefetch > 0
+    def __init__(self, task: TrainingTask) -> None:
+        """Start all replicas from the same parameters."""
+        exchange, graph = task.run_config.sync.exchange, build_gossip_graph(task.run_config)
+        self._is_push_sum, self._graph = exchange == "sgp", graph
+        self._sends_before_step = task.run_config.sync.prefetch > 0
         self._rounds = gossip_rounds(exchange, graph)
-        self._readers = [
-            Counter(other for others in each for other in others) for each in self._rounds
+        self._num_receivers = [
+            Counter(sender for senders in gossip_round for sender in senders)
+            for gossip_round in self._rounds
         ]
-        self._models = [Model(task, worker) for worker in task.workers]
-        self.held: list[Floats] = [np.append(task.problem.start, 1.0)] * len(graph)
-        self._sent: dict[tuple[int, int], tuple[Floats, int]] = {}
-        self._mixed = 0
+        self._models = [ModelReplica(task, worker) for worker in task.workers]
+        self.push_sum_states: list[FloatArray] = [np.append(task.problem.start, 1.0)] * len(graph)
+        self._in_flight: dict[tuple[int, int], tuple[FloatArray, int]] = {}
+        self._num_mixes = 0
 
     @property
-    def updates(self) -> int:
-        """Steps that all workers have mixed [1]."""
-        return self._mixed // len(self._models)
+    def num_updates(self) -> int:
+        """Number of completed mixing steps per worker."""
+        return self._num_mixes // len(self._models)
 
     @property
-    def shared(self) -> Floats:
-        """Mean of all models, with halves that are on their way."""
-        halves = [sent for sent, _ in self._sent.values()] if self._is_halved else []
-        total = np.sum([*self.held, *halves], axis=0)
-        mean: Floats = total[:-1] / total[-1]
+    def shared_parameters(self) -> FloatArray:
+        """The mean of all replicas, including SGP messages in flight."""
+        in_flight = [state for state, _ in self._in_flight.values()] if self._is_push_sum else []
+        total = np.sum([*self.push_sum_states, *in_flight], axis=0)
+        mean: FloatArray = total[:-1] / total[-1]
         return mean
 
-    def prepare(self, worker: int, steps: int) -> None:
-        """Let the worker's steps up to its next exchange be computed early."""
-        model, held = self._models[worker], self.held[worker]
-        model.parameters = held[:-1] / held[-1]
-        model.prepare(steps)
+    def prefetch(self, worker: int, end_step: int) -> None:
+        """Prefetch the worker's steps up to its next exchange."""
+        model, state = self._models[worker], self.push_sum_states[worker]
+        model.parameters = state[:-1] / state[-1]
+        model.prefetch(end_step)
 
-    def happen(self, event: Happening) -> None:
-        """Let a worker do a step, or mix."""
+    def handle_event(self, event: ParameterEvent) -> None:
+        """Apply a push or mix event."""
         worker, step = event.worker, event.steps
-        turn = (step - 1) % len(self._rounds)
-        if event.what == "push":
-            if not self._models[worker].is_prepared:
-                self.prepare(worker, step)
-            if not self._is_early:
-                self.held[worker] = self.held[worker] + self._change(worker, step)
-            if readers := self._readers[turn][worker]:
-                if self._is_halved:
-                    self.held[worker] = 0.5 * self.held[worker]
-                self._sent[worker, step] = self.held[worker], readers
-        elif event.what == "mix":
-            self._mix(worker, step, self._rounds[turn][worker])
-            if self._is_early:
-                self.held[worker] = self.held[worker] + self._change(worker, step)
-            self._mixed += 1
+        round_index = (step - 1) % len(self._rounds)
+        if event.kind == "push":
+            if not self._models[worker].is_prefetching:
+                self.prefetch(worker, step)
+            if not self._sends_before_step:
+                self.push_sum_states[worker] = self.push_sum_states[worker] + self._local_update(
+                    worker, step
+                )
+            if num_receivers := self._num_receivers[round_index][worker]:
+                if self._is_push_sum:
+                    self.push_sum_states[worker] = 0.5 * self.push_sum_states[worker]
+                self._in_flight[worker, step] = self.push_sum_states[worker], num_receivers
+        elif event.kind == "mix":
+            self._mix(worker, step, self._rounds[round_index][worker])
+            if self._sends_before_step:
+                self.push_sum_states[worker] = self.push_sum_states[worker] + self._local_update(
+                    worker, step
+                )
+            self._num_mixes += 1
 
-    def _change(self, worker: int, steps: int) -> Floats:
-        """What a worker's prepared step changes."""
+    def _local_update(self, worker: int, end_step: int) -> FloatArray:
+        """Run the worker's prefetched step and return the change in its state."""
         model = self._models[worker]
         before = model.parameters
-        model.advance(steps)
-        change = np.zeros(len(before) + 1)  # the weight stays
-        np.subtract(model.parameters, before, out=change[:-1])
-        return change
+        model.advance(end_step)
+        update = np.zeros(len(before) + 1)  # the weight w is unchanged
+        np.subtract(model.parameters, before, out=update[:-1])
+        return update
 
     def _mix(self, worker: int, step: int, senders: Sequence[int]) -> None:
-        """Add what others have sent to a worker after a step."""
-        parts = [self._part(worker, other) for other in senders]
-        mixture = self.held[worker]
-        if not self._is_halved:
-            mixture = (1 - sum(parts)) * mixture
-        for other, part in zip(senders, parts, strict=True):
-            sent, readers = self._sent.pop((other, step))
-            if readers > 1:
-                self._sent[other, step] = sent, readers - 1
-            mixture = mixture + part * sent
-        self.held[worker] = mixture
+        """Mix the states that `senders` sent in `step` into the worker's state."""
+        weights = [self._mixing_weight(worker, sender) for sender in senders]
+        mixture = self.push_sum_states[worker]
+        if not self._is_push_sum:
+            mixture = (1 - sum(weights)) * mixture
+        for sender, weight in zip(senders, weights, strict=True):
+            state, num_receivers = self._in_flight.pop((sender, step))
+            if num_receivers > 1:
+                self._in_flight[sender, step] = state, num_receivers - 1
+            mixture = mixture + weight * state
+        self.push_sum_states[worker] = mixture
 
-    def _part(self, worker: int, other: int) -> float:
-        """Part of what another has sent that a worker adds [1]."""
-        return 1.0 if self._is_halved else mean_weight(self._graph, worker, other)
+    def _mixing_weight(self, worker: int, sender: int) -> float:
+        return 1.0 if self._is_push_sum else metropolis_weight(self._graph, worker, sender)

@@ -1,4 +1,4 @@
-"""The `[model]` table of a fine-tuning job: checkpoint, length, LoRA and kernels."""
+"""Import the model of a fine-tuning job: checkpoint, length, LoRA and kernels."""
 
 from __future__ import annotations
 
@@ -6,238 +6,265 @@ import re
 from pathlib import Path
 
 from rehearsal.models import catalogue
-from rehearsal.models.huggingface.hub import config_path
-from rehearsal.models.repositories import catalogue_name, resembled_name
-from rehearsal.simulator.interop.importing.draft import Draft
-from rehearsal.simulator.interop.importing.files import Files
-from rehearsal.simulator.interop.importing.finetuning.tools import TORCHTUNE, TRAINER, Tool
-from rehearsal.simulator.interop.importing.numbers import flag
-from rehearsal.simulator.interop.importing.settings import Settings, short
-from rehearsal.simulator.interop.importing.shell.expansion import known_part
+from rehearsal.models.huggingface.hub import fetch_config
+from rehearsal.models.repositories import catalogue_name, guess_catalogue_name
+from rehearsal.simulator.interop.importing.finetuning.tool_defaults import (
+    TORCHTUNE,
+    TRAINER,
+    FinetuningTool,
+)
+from rehearsal.simulator.interop.importing.job_files import JobFiles
+from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
+from rehearsal.simulator.interop.importing.settings import TrackedSettings, abbreviate
+from rehearsal.simulator.interop.importing.shell.expansion import strip_unknown
+from rehearsal.simulator.interop.importing.value_parsing import parse_bool
 
-MODEL_NAMES = (
+MODEL_NAME_OPTIONS = (
     *("model_name_or_path", "base_model", "model_id_or_path", "model_path", "model_id"),
     *("pretrained_model_name_or_path", "model", "model_name", "config_name"),
 )
-_LENGTHS = (
+_LENGTH_OPTIONS = (
     *("sequence_len", "cutoff_len", "max_seq_length", "max_seq_len", "block_size"),
     *("model_max_length", "max_length", "seq_length", "seq_len", "max_len"),
     "pack_length",
 )
-_METHODS = ("adapter", "finetuning_type", "train_type", "tuner_type", "sft_type")
-_TARGETS = (
+_METHOD_OPTIONS = ("adapter", "finetuning_type", "train_type", "tuner_type", "sft_type")
+_LORA_TARGET_OPTIONS = (
     *("lora_target_modules", "target_modules", "lora_target", "lora_targets"),
     *("lora_modules", "trainable"),
 )
 _REPOSITORY = re.compile(r"\w[\w.-]*/[\w.-]+")
-_FOLDERS = re.compile(r"(models?|checkpoints?|ckpts?|outputs?|saves?|data|path)/")
-SUPERVISED = (
+_LOCAL_FOLDER_PREFIX = re.compile(r"(models?|checkpoints?|ckpts?|outputs?|saves?|data|path)/")
+REASON_MODELLED_AS_SFT = (
     "modelled as supervised fine-tuning, without paired samples, generation or a second model"
 )
 _MULTIMODAL = re.compile(r"(?<![a-z])(vl|omni)(?![a-z])")
-_STORED = {
+_QUANTIZATION_BY_NAME = {
     r"aqlm|gguf|exl2|fp8|(?<![\d.])[2356]-?bit": None,
     r"int8|8-?bit|w8a": "int8",
     r"gptq|awq|int4|w4a": "int4",
     r"bnb|nf4|4-?bit": "nf4",
 }
 """Quantization by a pattern of a checkpoint's name; the first match counts."""
-_ATTENTION = {
+_ATTENTION_KERNEL_NAMES = {
     "flash-2": {"flash_attention_2", "fa2", "flash_attn", "true"},
     "flash-3": {"flash_attention_3", "fa3"},
     "sdpa": {"sdpa"},
 }
 
 
-def read_model(settings: Settings, tool: Tool, files: Files, draft: Draft) -> None:
-    """Fill in the table `model`."""
-    _read_checkpoint(settings, files, draft)
-    _read_length(settings, draft)
-    _read_lora(settings, tool, draft)
-    _guess_quantization(settings, draft)
-    _read_kernels(settings, draft)
+def read_model(
+    settings: TrackedSettings, tool: FinetuningTool, files: JobFiles, builder: PlanBuilder
+) -> None:
+    """Fill in the `[model]` table."""
+    _read_checkpoint(settings, files, builder)
+    _read_length(settings, builder)
+    _read_lora(settings, tool, builder)
+    _guess_quantization(settings, builder)
+    _read_kernels(settings, builder)
 
 
-def _read_checkpoint(settings: Settings, files: Files, draft: Draft) -> None:
-    given = settings.raw(*MODEL_NAMES)
-    if draft.has_model:
+def _read_checkpoint(settings: TrackedSettings, files: JobFiles, builder: PlanBuilder) -> None:
+    raw_name = settings.get_raw(*MODEL_NAME_OPTIONS)
+    if builder.has_user_model:
         return
-    if given is None:
+    if raw_name is None:
         if files.get("fine-tuning") or files.get("script"):
-            draft.lacks_model("the job names no model")
+            builder.report_unknown_model("the job names no model")
         else:
-            draft.guess("model.name", "gpt2-medium", "the file names no model")
+            builder.guess("model.name", "gpt2-medium", "the file names no model")
         return
-    name = str(given).strip("'\"").rstrip("/")
+    name = str(raw_name).strip("'\"").rstrip("/")
     folder = files.find(name)
     if folder and (folder / "config.json").is_file():
-        draft.set("model.file", str(folder.absolute()))
+        builder.set("model.file", str(folder.absolute()))
     elif catalogue.is_published(name):
-        draft.set("model.name", name)
-    elif known := catalogue_name(name):
-        draft.set("model.name", name, f"{known} in the catalogue")
+        builder.set("model.name", name)
+    elif builtin_name := catalogue_name(name):
+        builder.set("model.name", name, f"{builtin_name} in the catalogue")
     else:
-        _read_other(name, draft)
+        _read_hub_model(name, builder)
 
 
-def _read_other(name: str, draft: Draft) -> None:
-    """A model from the Hub, or else the catalogue's that the name suggests."""
-    is_repository = _REPOSITORY.fullmatch(name) and not _FOLDERS.match(name)
-    similar = resembled_name(known_part(name))
-    if is_repository and (not similar or _can_fetch(name)):
-        draft.set("model.name", name)  # validation explains a failed download
-    elif similar:
-        remark = f"from the name {short(name)}, whose config.json was not found"
-        draft.guess("model.name", similar, remark)
+def _read_hub_model(name: str, builder: PlanBuilder) -> None:
+    """Use a Hub repository, or else the catalogue model that the name resembles."""
+    is_repository = _REPOSITORY.fullmatch(name) and not _LOCAL_FOLDER_PREFIX.match(name)
+    similar_name = guess_catalogue_name(strip_unknown(name))
+    if is_repository and (not similar_name or _can_fetch(name)):
+        builder.set("model.name", name)  # validation explains a failed download
+    elif similar_name:
+        remark = f"from the name {abbreviate(name)}, whose config.json was not found"
+        builder.guess("model.name", similar_name, remark)
         if _MULTIMODAL.search(Path(name).name.lower()):
             reason = "only its language model is modelled, without the encoders"
-            draft.lose(short(Path(name).name), reason)
+            builder.warn(abbreviate(Path(name).name), reason)
     else:
-        draft.lacks_model(f"{short(name)} is not a known model or a checkpoint folder")
+        builder.report_unknown_model(
+            f"{abbreviate(name)} is not a known model or a checkpoint folder"
+        )
 
 
 def _can_fetch(repository: str) -> bool:
     try:
-        config_path(repository)
+        fetch_config(repository)
     except ValueError:
         return False
     return True
 
 
-def _read_length(settings: Settings, draft: Draft) -> None:
-    length = settings.number(*_LENGTHS)
-    model = str(draft.values.get("model.name")).lower()
-    source = settings.number("max_source_length", "source_max_len")
-    target = settings.number("max_target_length", "target_max_len")
-    if not length and (target := target or settings.number("max_completion_length")):
-        source = source or settings.number("max_prompt_length")
+def _read_length(settings: TrackedSettings, builder: PlanBuilder) -> None:
+    length = settings.get_int(*_LENGTH_OPTIONS)
+    model = str(builder.values.get("model.name")).lower()
+    source_length = settings.get_int("max_source_length", "source_max_len")
+    target_length = settings.get_int("max_target_length", "target_max_len")
+    if not length and (target_length := target_length or settings.get_int("max_completion_length")):
+        source_length = source_length or settings.get_int("max_prompt_length")
     if re.search(r"t5|bart|pegasus", model):
-        length = source or length
-        draft.set("model.decoder_length", target)
-    elif source and not length:
-        length = source + (target or 0)
-    draft.set("model.sequence_length", length)
-    usual = 512 if re.search("bert|t5|bart", model) else 1024 if "gpt2" in model else 2048
-    draft.guess("model.sequence_length", usual, "the job sets no maximum length")
-    is_packed = settings.flag("sample_packing", "packing", "neat_packing")
-    is_padded = settings.flag("pad_to_sequence_len", "pad_to_max_length")
-    is_full = is_packed or is_padded or "block_size" in settings.values
-    if length and not is_full and "batch.mean_length" not in draft.values:
-        draft.lose(
+        length = source_length or length
+        builder.set("model.decoder_length", target_length)
+    elif source_length and not length:
+        length = source_length + (target_length or 0)
+    builder.set("model.sequence_length", length)
+    default_length = 512 if re.search("bert|t5|bart", model) else 1024 if "gpt2" in model else 2048
+    builder.guess("model.sequence_length", default_length, "the job sets no maximum length")
+    is_packed = settings.get_bool("sample_packing", "packing", "neat_packing")
+    is_padded = settings.get_bool("pad_to_sequence_len", "pad_to_max_length")
+    is_full_length = is_packed or is_padded or "block_size" in settings.values
+    if length and not is_full_length and "batch.mean_length" not in builder.values:
+        builder.warn(
             "samples are not packed",
             f"each is assumed to have {length} tokens; for shorter ones use --set"
             " batch.mean_length=…",
         )
 
 
-def _read_lora(settings: Settings, tool: Tool, draft: Draft) -> None:
-    method = settings.text(*_METHODS, "peft_type", "peft_method")
-    switch = settings.flag("use_peft", "use_lora", "lora_enable", "use_peft_lora", "lora")
-    rank = settings.number("lora_r", "lora_rank", "lora_dim")
-    targets = settings.words(*_TARGETS)
-    is_linear = settings.flag("lora_target_linear")
-    storage = _storage(settings, tool, draft, is_implied=method == "qlora")
+def _read_lora(settings: TrackedSettings, tool: FinetuningTool, builder: PlanBuilder) -> None:
+    method = settings.get_text(*_METHOD_OPTIONS, "peft_type", "peft_method")
+    lora_flag = settings.get_bool("use_peft", "use_lora", "lora_enable", "use_peft_lora", "lora")
+    rank = settings.get_int("lora_r", "lora_rank", "lora_dim")
+    targets = settings.get_list(*_LORA_TARGET_OPTIONS)
+    targets_all_linear = settings.get_bool("lora_target_linear")
+    quantization = _read_quantization(settings, tool, builder, is_qlora=method == "qlora")
     if method not in {"", "lora", "qlora", "full"}:
-        draft.lose(settings.shown(*_METHODS), "modelled as full fine-tuning")
-    has_lora = method in {"lora", "qlora"} if method else switch
+        builder.warn(settings.describe(*_METHOD_OPTIONS), "modelled as full fine-tuning")
+    has_lora = method in {"lora", "qlora"} if method else lora_flag
     if has_lora is None:
-        has_lora = tool.has_lora or (tool is TRAINER and bool(rank or storage))
+        has_lora = tool.has_lora or (tool is TRAINER and bool(rank or quantization))
         if has_lora and not tool.has_lora:
-            draft.lose("LoRA is not switched on", "assumed from the other options")
-    if not has_lora and "model.adapter_rank" not in draft.values:
-        if rank and not method and switch is None:
-            draft.lose(f"LoRA rank {rank}", "ignored, because LoRA is not switched on")
-        if storage:
-            draft.lose(f"{storage} weights", "only modelled with LoRA, so ignored")
+            builder.warn("LoRA is not switched on", "assumed from the other options")
+    if not has_lora and "model.adapter_rank" not in builder.values:
+        if rank and not method and lora_flag is None:
+            builder.warn(f"LoRA rank {rank}", "ignored, because LoRA is not switched on")
+        if quantization:
+            builder.warn(f"{quantization} weights", "only modelled with LoRA, so ignored")
         return
-    draft.set("model.adapter_rank", rank or tool.rank)
-    draft.guess("model.adapter_rank", 16, "the job sets no LoRA rank")
-    _set_targets(targets, tool, draft, is_linear=bool(is_linear))
-    draft.set("model.quantization", storage)
-    is_stated = any(re.search("bit|quant", name) for name in settings.values)
-    if tool is TRAINER and not is_stated and "qlora" in draft.source.lower():
+    builder.set("model.adapter_rank", rank or tool.lora_rank)
+    builder.guess("model.adapter_rank", 16, "the job sets no LoRA rank")
+    _set_lora_targets(targets, tool, builder, targets_all_linear=bool(targets_all_linear))
+    builder.set("model.quantization", quantization)
+    mentions_quantization = any(re.search("bit|quant", name) for name in settings.values)
+    if tool is TRAINER and not mentions_quantization and "qlora" in builder.source.lower():
         remark = "the file is named after QLoRA, which its program may switch on"
-        draft.guess("model.quantization", "nf4", remark)
-    double = settings.flag(
+        builder.guess("model.quantization", "nf4", remark)
+    double_quant_flag = settings.get_bool(
         *("bnb_4bit_use_double_quant", "double_quantization", "double_quant"),
         *("use_bnb_nested_quant", "use_nested_quant"),
     )
-    if storage in {"nf4", "fp4"}:
-        is_double = tool.has_double_quantization if double is None else double
-        draft.set("model.double_quantization", is_double)
+    if quantization in {"nf4", "fp4"}:
+        use_double_quant = (
+            tool.has_double_quantization if double_quant_flag is None else double_quant_flag
+        )
+        builder.set("model.double_quantization", use_double_quant)
 
 
-def _set_targets(targets: list[str], tool: Tool, draft: Draft, *, is_linear: bool) -> None:
-    if is_linear or {"all", "all-linear", "all_linear"} & set(targets):
-        others = [name for name in targets if name in {"lm_head", "embed_tokens"}]
-        draft.set("model.adapter_matrices", ["all", *others] if others else "all")
+def _set_lora_targets(
+    targets: list[str], tool: FinetuningTool, builder: PlanBuilder, *, targets_all_linear: bool
+) -> None:
+    if targets_all_linear or {"all", "all-linear", "all_linear"} & set(targets):
+        extra_modules = [name for name in targets if name in {"lm_head", "embed_tokens"}]
+        builder.set("model.adapter_matrices", ["all", *extra_modules] if extra_modules else "all")
     elif targets and all(re.fullmatch(r"[\w.]+", name) for name in targets):
         names = dict.fromkeys(name.rpartition(".")[2] for name in targets)
-        draft.set("model.adapter_matrices", list(names))
+        builder.set("model.adapter_matrices", list(names))
     elif targets:
-        remark = f"patterns are not read ({short(targets)})"
-        draft.guess("model.adapter_matrices", "all", remark)
+        remark = f"patterns are not read ({abbreviate(targets)})"
+        builder.guess("model.adapter_matrices", "all", remark)
     else:
-        draft.set("model.adapter_matrices", tool.targets)
-        draft.guess("model.adapter_matrices", "all", "the job lists no LoRA targets")
+        builder.set("model.adapter_matrices", tool.lora_targets)
+        builder.guess("model.adapter_matrices", "all", "the job lists no LoRA targets")
 
 
-def _storage(settings: Settings, tool: Tool, draft: Draft, *, is_implied: bool) -> str | None:
-    """The format of quantized base weights, or None."""
+def _read_quantization(
+    settings: TrackedSettings, tool: FinetuningTool, builder: PlanBuilder, *, is_qlora: bool
+) -> str | None:
+    """Return the storage format of quantized base weights, or None."""
     names = ("quantization_bit", "quant_bits", "bits", "load_in_kbits")
-    bits = settings.number(*names)
-    four = settings.flag("load_in_4bit", "use_4bit_quantization", "use_4bit", "use_qlora")
-    kind = settings.text("bnb_4bit_quant_type", "quantization_type", "quant_type")
-    method = settings.text("quantization_method", "quant_method")
-    if settings.flag("gptq") or settings.flag("q_lora"):
+    bits = settings.get_int(*names)
+    load_in_4bit = settings.get_bool(
+        "load_in_4bit", "use_4bit_quantization", "use_4bit", "use_qlora"
+    )
+    quant_type = settings.get_text("bnb_4bit_quant_type", "quantization_type", "quant_type")
+    method = settings.get_text("quantization_method", "quant_method")
+    if settings.get_bool("gptq") or settings.get_bool("q_lora"):
         return "int4"
-    if settings.flag("load_in_8bit", "use_8bit_quantization") or bits == 8:
+    if settings.get_bool("load_in_8bit", "use_8bit_quantization") or bits == 8:
         return "int8"
-    if four or bits == 4 or (is_implied and four is None):
+    if load_in_4bit or bits == 4 or (is_qlora and load_in_4bit is None):
         if method in {"", "bnb", "bitsandbytes"} or tool is TORCHTUNE:
-            return "fp4" if kind == "fp4" else "nf4"
+            return "fp4" if quant_type == "fp4" else "nf4"
         return "int4"
     if bits not in {None, 16, 32}:
-        draft.lose(settings.shown(*names), "only 4 and 8 bits are modelled")
+        builder.warn(settings.describe(*names), "only 4 and 8 bits are modelled")
     return None
 
 
-def _guess_quantization(settings: Settings, draft: Draft) -> None:
-    """The format of a checkpoint whose `config.json` was not read, from its name."""
-    if not draft.is_guess("model.name") or "model.quantization" in draft.values:
+def _guess_quantization(settings: TrackedSettings, builder: PlanBuilder) -> None:
+    """Guess the quantization of a checkpoint without a `config.json` from its name."""
+    if not builder.is_guess("model.name") or "model.quantization" in builder.values:
         return
-    name = Path(str(settings.raw(*MODEL_NAMES))).name
-    found = [stored for key, stored in _STORED.items() if re.search(key, name.lower())]
-    if found and found[0] and "model.adapter_rank" in draft.values:
-        draft.guess("model.quantization", found[0], f"from the name {short(name)}")
-    elif found:
+    name = Path(str(settings.get_raw(*MODEL_NAME_OPTIONS))).name
+    formats = [
+        weight_format
+        for pattern, weight_format in _QUANTIZATION_BY_NAME.items()
+        if re.search(pattern, name.lower())
+    ]
+    if formats and formats[0] and "model.adapter_rank" in builder.values:
+        builder.guess("model.quantization", formats[0], f"from the name {abbreviate(name)}")
+    elif formats:
         reason = "its quantization is ignored; with LoRA, use --set model.quantization=…"
-        draft.lose(short(name), reason)
+        builder.warn(abbreviate(name), reason)
 
 
-def _read_kernels(settings: Settings, draft: Draft) -> None:
-    parts = ("rope", "rms_norm", "glu_activation", "swiglu", "layer_norm")
-    has_parts = [settings.flag(f"liger_{part}") for part in parts]
-    has_loss = settings.flag("liger_fused_linear_cross_entropy")
-    if settings.flag("use_liger_kernel", "enable_liger_kernel", "use_liger"):
-        draft.set("model.kernels", "liger")
-    elif any(has_parts) or has_loss:
-        draft.set("model.kernels", "liger")
-        draft.set("model.fused_loss", None if has_loss else False)
-    elif flag(settings.raw("torch_compile", "compile")):
-        draft.set("model.kernels", "compiled")
-    loss = settings.text("loss._component_")
+def _read_kernels(settings: TrackedSettings, builder: PlanBuilder) -> None:
+    liger_kernels = ("rope", "rms_norm", "glu_activation", "swiglu", "layer_norm")
+    liger_flags = [settings.get_bool(f"liger_{liger_kernel}") for liger_kernel in liger_kernels]
+    has_fused_loss = settings.get_bool("liger_fused_linear_cross_entropy")
+    if settings.get_bool("use_liger_kernel", "enable_liger_kernel", "use_liger"):
+        builder.set("model.kernels", "liger")
+    elif any(liger_flags) or has_fused_loss:
+        builder.set("model.kernels", "liger")
+        builder.set("model.fused_loss", None if has_fused_loss else False)
+    elif parse_bool(settings.get_raw("torch_compile", "compile")):
+        builder.set("model.kernels", "compiled")
+    loss = settings.get_text("loss._component_")
     if "chunked" in loss or "linearcrossentropy" in loss:
-        draft.set("model.loss_chunks", settings.number("loss.num_output_chunks") or 8)
+        builder.set("model.loss_chunks", settings.get_int("loss.num_output_chunks") or 8)
     if re.search(r"dpo|kl|ppo", loss):
-        draft.lose(settings.shown("loss._component_"), SUPERVISED)
-    kernel = settings.text(
+        builder.warn(settings.describe("loss._component_"), REASON_MODELLED_AS_SFT)
+    kernel = settings.get_text(
         *("attn_implementation", "attn_impl", "flash_attn", "flash_attention"),
         *("use_flash_attn", "use_flash_attention_2"),
     )
     if kernel in {"eager", "disabled"}:
-        draft.set("model.attention", "materialized")
-    elif name := next((n for n in _ATTENTION if kernel in _ATTENTION[n]), None):
-        draft.set("training.attention_kernel", name)
+        builder.set("model.attention", "materialized")
+    elif name := next(
+        (
+            candidate
+            for candidate in _ATTENTION_KERNEL_NAMES
+            if kernel in _ATTENTION_KERNEL_NAMES[candidate]
+        ),
+        None,
+    ):
+        builder.set("training.attention_kernel", name)
     elif kernel not in {"", "auto", "false"}:
-        draft.leave(f"attention kernel {short(kernel)}", "the default kernel is assumed")
+        builder.ignore(f"attention kernel {abbreviate(kernel)}", "the default kernel is assumed")

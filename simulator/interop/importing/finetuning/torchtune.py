@@ -1,4 +1,4 @@
-"""A torchtune config in the terms of Hugging Face's Trainer.
+"""Translate a torchtune config to the option names of Hugging Face's Trainer.
 
 Source: pytorch/torchtune 0.6, `recipes/configs` and `models/*/_model_builders.py`.
 """
@@ -10,9 +10,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from rehearsal.models import catalogue
-from rehearsal.simulator.interop.importing.numbers import flag
+from rehearsal.simulator.interop.importing.value_parsing import parse_bool
 
-_RENAMED = {
+_TRAINER_NAME_BY_KEY = {
     "batch_size": "per_device_train_batch_size",
     "tokenizer.max_seq_len": "max_seq_len",
     "dataset.max_seq_len": "max_seq_len",
@@ -30,7 +30,7 @@ _RENAMED = {
     "dtype": "mixed_precision",
     "compile.model": "compile",
 }
-_BUILDERS = (
+_BUILDER_NAME_REWRITES = (
     (r"^q?(lora|dora)_", ""),
     (r"_(base|instruct)$", ""),
     (r"^llama3(_[13])?_(8b|70b|405b)$", r"llama3-\2"),
@@ -48,33 +48,33 @@ _BUILDERS = (
 _REFERENCE = re.compile(r"\$\{([\w.]+)\}")
 
 
-def translated(config: Mapping[str, Any]) -> dict[str, Any]:
+def translate_torchtune_config(config: Mapping[str, Any]) -> dict[str, Any]:
     """Rename the dotted keys of a config, and resolve its model builder."""
     values: dict[str, Any] = {}
     for name, value in config.items():
         reference = _REFERENCE.fullmatch(str(value))
         if value is not None:
             resolved = config.get(reference[1], value) if reference else value
-            values[_RENAMED.get(name, name)] = resolved
+            values[_TRAINER_NAME_BY_KEY.get(name, name)] = resolved
     builder = str(values.get("model._component_")).rpartition(".")[2]
     name = builder
-    for pattern, replacement in _BUILDERS:
+    for pattern, replacement in _BUILDER_NAME_REWRITES:
         name = re.sub(pattern, replacement, name)
     values["model_name_or_path"] = name if catalogue.is_published(name) else builder
     if "lora_" in builder:
         values["use_lora"] = True
-        values["target_modules"] = _targets(values)
-    if flag(values.pop("model.quantize_base", False)) or builder.startswith("qlora_"):
+        values["target_modules"] = _pop_lora_targets(values)
+    if parse_bool(values.pop("model.quantize_base", False)) or builder.startswith("qlora_"):
         values["load_in_4bit"] = True
     return values
 
 
-def _targets(values: dict[str, Any]) -> list[str]:
-    """PEFT's names of the modules with adapters; removes torchtune's keys."""
+def _pop_lora_targets(values: dict[str, Any]) -> list[str]:
+    """Remove torchtune's LoRA keys and return the target modules by PEFT's names."""
     names = re.findall(r"\w+", str(values.pop("model.lora_attn_modules", "")))
     targets = [name.replace("output_proj", "o_proj") for name in names]
-    if flag(values.pop("model.apply_lora_to_mlp", False)):
+    if parse_bool(values.pop("model.apply_lora_to_mlp", False)):
         targets.append("mlp")
-    if flag(values.pop("model.apply_lora_to_output", False)):
+    if parse_bool(values.pop("model.apply_lora_to_output", False)):
         targets.append("lm_head")
     return targets

@@ -1,1 +1,1 @@
-"""Arguments of Megatron-LM, and of its descendants, as keys of a plan."""
+"""Import the arguments of Megatron-LM and its forks as plan keys."""

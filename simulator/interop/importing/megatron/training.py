@@ -1,117 +1,119 @@
-"""Number formats, optimizer, batch and messages of Megatron-LM's arguments."""
+"""Import Megatron-LM's batch, precision, optimizer and gradient sync arguments."""
 
 from __future__ import annotations
 
-from rehearsal.simulator.interop.importing.draft import Draft
-from rehearsal.simulator.interop.importing.megatron.options import Options
-from rehearsal.simulator.interop.names import (
-    MEGATRON,
+from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
+from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
+from rehearsal.simulator.interop.option_names import (
     MEGATRON_FP8_RECIPES,
     MEGATRON_OPTIMIZERS,
+    MEGATRON_OPTIONS,
     plan_value,
 )
 from rehearsal.topologies.units import format_quantity
 
-# Options that Megatron-LM dropped, or that only its descendants of that time have.
-_OLD = (
+# Options that Megatron-LM has removed, or that only forks of old versions have.
+_LEGACY_OPTIONS = (
     *("checkpoint-activations", "activations-checkpoint-method", "DDP-impl"),
     *("data-impl", "deepspeed", "model-parallel-size", "batch-size"),
     *("scaled-upper-triang-masked-softmax-fusion", "checkpoint-num-layers"),
 )
-_KERNELS = {"flash": "flash-2", "fused": "cudnn"}
-_FORMATS = {"fp32": "fp32", "bf16": "bf16", "fp16": "fp16"}
+_KERNEL_BY_BACKEND = {"flash": "flash-2", "fused": "cudnn"}
+_GRADIENT_DTYPES = {"fp32": "fp32", "bf16": "bf16", "fp16": "fp16"}
 
 
-def read_batch(options: Options, draft: Draft) -> None:
-    """Fill in the table `batch`, and how long the run is."""
-    micro = options.number(*MEGATRON["batch.micro"])
-    draft.set("batch.micro", micro)
-    draft.guess("batch.micro", 1, "--micro-batch-size has no known value")
-    whole = options.number(*MEGATRON["batch.global"])
-    draft.set("batch.global", whole)
+def read_batch(options: CommandOptions, builder: PlanBuilder) -> None:
+    """Fill in the `[batch]` table and the run length."""
+    micro_batch_size = options.get_int(*MEGATRON_OPTIONS["batch.micro"])
+    builder.set("batch.micro", micro_batch_size)
+    builder.guess("batch.micro", 1, "--micro-batch-size has no known value")
+    global_batch_size = options.get_int(*MEGATRON_OPTIONS["batch.global"])
+    builder.set("batch.global", global_batch_size)
     for option, key in (
         ("train-tokens", "tokens"),
         ("train-samples", "samples"),
-        (*MEGATRON["run.steps"], "steps"),
+        (*MEGATRON_OPTIONS["run.steps"], "steps"),
     ):
-        amount = options.number(option)
-        if amount and not any(name.startswith("run.") for name in draft.values):
-            draft.set(f"run.{key}", amount)
+        amount = options.get_int(option)
+        if amount and not any(name.startswith("run.") for name in builder.values):
+            builder.set(f"run.{key}", amount)
     if options.has("rampup-batch-size"):
-        draft.lose(
-            options.shown("rampup-batch-size"),
+        builder.warn(
+            options.describe("rampup-batch-size"),
             ("batch size ramp-up is not modelled; the full batch is used from the first step"),
         )
 
 
-def read_training(options: Options, draft: Draft) -> None:
-    """Fill in the tables `training` and `synchronization`."""
-    is_old = options.has(*_OLD) and not options.has("use-mcore-models")
-    if not is_old:
-        draft.set("training.library", "megatron-lm")
-    _read_formats(options, draft)
-    name = (options.text(*MEGATRON["training.optimizer"]) or "adam").lower()
+def read_training(options: CommandOptions, builder: PlanBuilder) -> None:
+    """Fill in the `[training]` and `[synchronization]` tables."""
+    is_legacy = options.has(*_LEGACY_OPTIONS) and not options.has("use-mcore-models")
+    if not is_legacy:
+        builder.set("training.library", "megatron-lm")
+    _read_precision(options, builder)
+    name = (options.get_text(*MEGATRON_OPTIONS["training.optimizer"]) or "adam").lower()
     optimizer = plan_value(MEGATRON_OPTIMIZERS, name)
     if optimizer is None:
-        draft.lose(options.shown("optimizer"), "unsupported optimizer, modelled as Adam")
-    draft.set("training.optimizer", optimizer or "adam")
-    if options.has(*MEGATRON["training.offload"]):
-        draft.set("training.offload", True)
-    if options.has(*MEGATRON["training.cuda_graph"]) and (
-        options.text("cuda-graph-impl") != "none" or options.has("enable-cuda-graph")
+        builder.warn(options.describe("optimizer"), "unsupported optimizer, modelled as Adam")
+    builder.set("training.optimizer", optimizer or "adam")
+    if options.has(*MEGATRON_OPTIONS["training.offload"]):
+        builder.set("training.offload", True)
+    if options.has(*MEGATRON_OPTIONS["training.cuda_graph"]) and (
+        options.get_text("cuda-graph-impl") != "none" or options.has("enable-cuda-graph")
     ):
-        draft.set("training.cuda_graph", True)
-    if not is_old and options.has(*MEGATRON["training.fused_accumulation"]):
-        draft.set("training.fused_accumulation", False)
-    if options.text("cross-entropy-fusion-impl") == "te":
-        draft.set("model.fused_loss", True)
-    backend = options.text("attention-backend")
+        builder.set("training.cuda_graph", True)
+    if not is_legacy and options.has(*MEGATRON_OPTIONS["training.fused_accumulation"]):
+        builder.set("training.fused_accumulation", False)
+    if options.get_text("cross-entropy-fusion-impl") == "te":
+        builder.set("model.fused_loss", True)
+    backend = options.get_text("attention-backend")
     if options.has("use-flash-attn", "use-flash-attn-v2", "use-flash-attn-triton"):
-        draft.set("model.attention", "flash")
-    elif not is_old:
-        is_stored = backend in {"unfused", "local"}
-        draft.set("model.attention", "materialized" if is_stored else "flash")
-    elif draft.values.get("model.family") == "llama":
-        draft.set("model.attention", "materialized")
-    draft.set("training.attention_kernel", _KERNELS.get(backend or ""))
-    _read_messages(options, draft, is_old=is_old)
+        builder.set("model.attention", "flash")
+    elif not is_legacy:
+        is_unfused = backend in {"unfused", "local"}
+        builder.set("model.attention", "materialized" if is_unfused else "flash")
+    elif builder.values.get("model.family") == "llama":
+        builder.set("model.attention", "materialized")
+    builder.set("training.attention_kernel", _KERNEL_BY_BACKEND.get(backend or ""))
+    _read_gradient_sync(options, builder, is_legacy=is_legacy)
 
 
-def _read_formats(options: Options, draft: Draft) -> None:
+def _read_precision(options: CommandOptions, builder: PlanBuilder) -> None:
     precision = "bf16" if options.has("bf16") else "fp32"
     if options.has("fp16"):
         precision = "fp16"
-    whole_sums = options.has(
+    accumulates_in_fp32 = options.has(
         "accumulate-allreduce-grads-in-fp32", "accumulate-all-reduce-grads-in-fp32"
     )
-    gradients = precision if precision == "fp16" and not whole_sums else "fp32"
+    gradient_dtype = precision if precision == "fp16" and not accumulates_in_fp32 else "fp32"
     if options.has("grad-reduce-in-bf16"):
-        gradients = "bf16"
-    chosen = options.text("main-grads-dtype", "megatron-fsdp-main-grads-dtype")
-    gradients = _FORMATS.get(chosen or "", gradients)
-    options.raw("fp8-format", "fp4-format")
+        gradient_dtype = "bf16"
+    main_grads_dtype = options.get_text("main-grads-dtype", "megatron-fsdp-main-grads-dtype")
+    gradient_dtype = _GRADIENT_DTYPES.get(main_grads_dtype or "", gradient_dtype)
+    # Mark their values as read; only the presence of these options matters.
+    options.get_raw("fp8-format", "fp4-format")
     if options.has("fp8-format", "fp8-hybrid", "fp8-e4m3"):
-        recipe = plan_value(MEGATRON_FP8_RECIPES, options.text("fp8-recipe") or "delayed")
+        recipe = plan_value(MEGATRON_FP8_RECIPES, options.get_text("fp8-recipe") or "delayed")
         if recipe is None:
-            draft.lose(options.shown("fp8-recipe"), "modelled with one scale per tensor")
+            builder.warn(options.describe("fp8-recipe"), "modelled with one scale per tensor")
         precision = recipe or "fp8"
     if options.has("fp4-format"):
         precision = "nvfp4"
     if precision == "fp32" and not options.has_defaults:
-        draft.guess("training.precision", precision, "neither --bf16 nor --fp16 is set")
-    draft.assume("training.precision", precision, "")
-    draft.set("training.gradient_precision", gradients)
+        builder.guess("training.precision", precision, "neither --bf16 nor --fp16 is set")
+    builder.set_default("training.precision", precision, "")
+    builder.set("training.gradient_precision", gradient_dtype)
 
 
-def _read_messages(options: Options, draft: Draft, *, is_old: bool) -> None:
-    is_beside = (
-        options.has(*MEGATRON["synchronization.overlap"]) or options.text("DDP-impl") == "torch"
+def _read_gradient_sync(options: CommandOptions, builder: PlanBuilder, *, is_legacy: bool) -> None:
+    is_overlapped = (
+        options.has(*MEGATRON_OPTIONS["synchronization.overlap"])
+        or options.get_text("DDP-impl") == "torch"
     )
-    draft.set("synchronization.overlap", is_beside)
-    elements = options.number(*MEGATRON["synchronization.bucket"])
-    if elements:
-        size = 4 if draft.values["training.gradient_precision"] == "fp32" else 2
-        bucket = format_quantity(float(elements * size), "B", 3)
-        draft.set("synchronization.bucket", bucket)
-    if is_old and options.has("deepspeed") and draft.number("parallelism.zero", 0) == 1:
-        draft.set("training.gradient_copies", True)
+    builder.set("synchronization.overlap", is_overlapped)
+    bucket_numel = options.get_int(*MEGATRON_OPTIONS["synchronization.bucket"])
+    if bucket_numel:
+        dtype_bytes = 4 if builder.values["training.gradient_precision"] == "fp32" else 2
+        bucket = format_quantity(float(bucket_numel * dtype_bytes), "B", 3)
+        builder.set("synchronization.bucket", bucket)
+    if is_legacy and options.has("deepspeed") and builder.get_int("parallelism.zero", 0) == 1:
+        builder.set("training.gradient_copies", True)

@@ -1,1 +1,1 @@
-"""Shell scripts read for the words of their commands; nothing is executed."""
+"""Extract the commands of a shell script without executing anything."""

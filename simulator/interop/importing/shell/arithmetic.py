@@ -1,4 +1,4 @@
-"""What `$(( ))` comes to, where all that is in it is known."""
+"""Evaluate shell arithmetic, `$(( ))`, when all of its variables are known."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any
 
-_LONGEST = 400
-_LARGEST = 2**63
-_DEEPEST = 40
-_BINARY: Mapping[type[ast.operator], Callable[[int, int], int]] = {
+_MAX_LENGTH = 400
+_MAX_VALUE = 2**63
+_MAX_DEPTH = 40
+_BINARY_OPERATORS: Mapping[type[ast.operator], Callable[[int, int], int]] = {
     ast.Add: operator.add,
     ast.Sub: operator.sub,
     ast.Mult: operator.mul,
     ast.FloorDiv: operator.floordiv,
     ast.Mod: operator.mod,
 }
-_COMPARED: Mapping[type[ast.cmpop], Callable[[int, int], bool]] = {
+_COMPARISON_OPERATORS: Mapping[type[ast.cmpop], Callable[[int, int], bool]] = {
     ast.Eq: operator.eq,
     ast.NotEq: operator.ne,
     ast.Lt: operator.lt,
@@ -28,50 +28,51 @@ _COMPARED: Mapping[type[ast.cmpop], Callable[[int, int], bool]] = {
 }
 
 
-def computed(text: str, value_of: Callable[[str], str]) -> int | None:
-    """Whole number that an expression gives; None where part of it is unknown.
+def evaluate_arithmetic(text: str, lookup: Callable[[str], str]) -> int | None:
+    """Return the integer value of an expression, or None if part of it is unknown.
 
-    >>> computed("8 * nodes / 3", {"nodes": "4"}.get)
+    >>> evaluate_arithmetic("8 * nodes / 3", {"nodes": "4"}.get)
     10
     """
-    if len(text) > _LONGEST:
+    if len(text) > _MAX_LENGTH:
         return None
-    python = re.sub(r"(?<!/)/(?!/)", "//", text.strip())
-    python = python.replace("&&", " and ").replace("||", " or ").replace("$", "")
+    # Shell division is integer division. The text is only parsed, never executed.
+    python_source = re.sub(r"(?<!/)/(?!/)", "//", text.strip())
+    python_source = python_source.replace("&&", " and ").replace("||", " or ").replace("$", "")
     try:
-        return _value(ast.parse(python, mode="eval").body, value_of, 0)
+        return _evaluate_node(ast.parse(python_source, mode="eval").body, lookup, 0)
     except (SyntaxError, ValueError, ArithmeticError, RecursionError, MemoryError):
         return None
 
 
-def _value(node: ast.AST, value_of: Callable[[str], str], depth: int) -> int:
-    """Number that a node stands for.
+def _evaluate_node(node: ast.AST, lookup: Callable[[str], str], depth: int) -> int:
+    """Return the value of an AST node.
 
     Raises:
-        ValueError: it is not known, or no arithmetic.
+        ValueError: If the node is unknown or is not arithmetic.
     """
-    if depth > _DEEPEST:
+    if depth > _MAX_DEPTH:
         raise ValueError("is nested too deeply")
 
-    def inner(part: Any) -> int:
-        return _value(part, value_of, depth + 1)
+    def evaluate(child: Any) -> int:
+        return _evaluate_node(child, lookup, depth + 1)
 
     match node:
         case ast.Constant(value=bool() | int() as value):
             result = int(value)
         case ast.Name(id=name):
-            result = int(value_of(name) or 0)
+            result = int(lookup(name) or 0)
         case ast.UnaryOp(op=ast.USub(), operand=operand):
-            result = -inner(operand)
-        case ast.BinOp(left=left, op=sign, right=right) if type(sign) in _BINARY:
-            result = _BINARY[type(sign)](inner(left), inner(right))
-        case ast.Compare(left=left, ops=[sign], comparators=[right]):
-            result = int(_COMPARED[type(sign)](inner(left), inner(right)))
-        case ast.BoolOp(op=sign, values=values):
-            every = all if isinstance(sign, ast.And) else any
-            result = int(every(map(inner, values)))
+            result = -evaluate(operand)
+        case ast.BinOp(left=left, op=op, right=right) if type(op) in _BINARY_OPERATORS:
+            result = _BINARY_OPERATORS[type(op)](evaluate(left), evaluate(right))
+        case ast.Compare(left=left, ops=[op], comparators=[right]):
+            result = int(_COMPARISON_OPERATORS[type(op)](evaluate(left), evaluate(right)))
+        case ast.BoolOp(op=op, values=values):
+            combine = all if isinstance(op, ast.And) else any
+            result = int(combine(map(evaluate, values)))
         case _:
             raise ValueError("is not a supported arithmetic expression")
-    if abs(result) >= _LARGEST:
+    if abs(result) >= _MAX_VALUE:
         raise ValueError("is too large")
     return result

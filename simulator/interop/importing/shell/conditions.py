@@ -1,7 +1,7 @@
-"""Whether `[ … ]` holds in a script whose arguments are not given.
+"""Evaluate `[ … ]` tests in a script that is not being run.
 
-What is unknown counts as empty, and no file is there: so defaults are taken, and
-checks that would end the script are passed over.
+Unknown values count as empty and no file exists. The script therefore takes its defaults and skips
+the checks that would end it.
 """
 
 from __future__ import annotations
@@ -9,10 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from fnmatch import fnmatchcase
 
-from rehearsal.simulator.interop.importing.shell.arithmetic import computed
-from rehearsal.simulator.interop.importing.shell.expansion import Variables, joined, known_part
+from rehearsal.simulator.interop.importing.shell.arithmetic import evaluate_arithmetic
+from rehearsal.simulator.interop.importing.shell.expansion import (
+    ShellVariables,
+    expand_text,
+    strip_unknown,
+)
 
-_NUMBERS: Mapping[str, Callable[[int, int], bool]] = {
+_INTEGER_COMPARISONS: Mapping[str, Callable[[int, int], bool]] = {
     "-eq": lambda a, b: a == b,
     "-ne": lambda a, b: a != b,
     "-lt": lambda a, b: a < b,
@@ -23,33 +27,34 @@ _NUMBERS: Mapping[str, Callable[[int, int], bool]] = {
 _BRACKETS = {"[", "[[", "]", "]]", "test"}
 
 
-def holds(raw: Sequence[str], variables: Variables) -> bool:
-    """Whether a test holds, its words as they stand in the script."""
-    if raw[0].startswith("(("):
-        text = joined('"' + raw[0][2:-2] + '"', variables)
-        value = computed(known_part(text), lambda name: str(variables.get(name, "")))
+def evaluate_test(raw_words: Sequence[str], variables: ShellVariables) -> bool:
+    """Return whether a test succeeds, given its unexpanded words."""
+    if raw_words[0].startswith("(("):
+        text = expand_text('"' + raw_words[0][2:-2] + '"', variables)
+        value = evaluate_arithmetic(strip_unknown(text), lambda name: str(variables.get(name, "")))
         return bool(value)
-    words = [word for word in raw if word not in _BRACKETS]
-    parts: list[list[str]] = [[]]
-    signs = []
+    words = [word for word in raw_words if word not in _BRACKETS]
+    clauses: list[list[str]] = [[]]
+    operators = []
     for word in words:
         if word in {"&&", "||", "-a", "-o"}:
-            signs.append(word)
-            parts.append([])
+            operators.append(word)
+            clauses.append([])
         elif word not in {"(", ")"}:
-            parts[-1].append(word)
-    result = _part_holds(parts[0], variables)
-    for sign, part in zip(signs, parts[1:], strict=True):
-        other = _part_holds(part, variables)
-        result = (result and other) if sign in {"&&", "-a"} else (result or other)
+            clauses[-1].append(word)
+    result = _evaluate_clause(clauses[0], variables)
+    for operator, clause in zip(operators, clauses[1:], strict=True):
+        clause_result = _evaluate_clause(clause, variables)
+        result = (
+            (result and clause_result) if operator in {"&&", "-a"} else (result or clause_result)
+        )
     return result
 
 
-def _part_holds(raw: Sequence[str], variables: Variables) -> bool:
-    """Whether one comparison holds."""
-    if raw[:1] == ["!"]:
-        return not _part_holds(raw[1:], variables)
-    words = [known_part(joined(word, variables)) for word in raw]
+def _evaluate_clause(raw_words: Sequence[str], variables: ShellVariables) -> bool:
+    if raw_words[:1] == ["!"]:
+        return not _evaluate_clause(raw_words[1:], variables)
+    words = [strip_unknown(expand_text(word, variables)) for word in raw_words]
     match words:
         case ["-z", value]:
             return not value
@@ -59,10 +64,10 @@ def _part_holds(raw: Sequence[str], variables: Variables) -> bool:
             return fnmatchcase(left, right)
         case [left, "!=", right]:
             return not fnmatchcase(left, right)
-        case [left, sign, right] if sign in _NUMBERS:
-            return _NUMBERS[sign](_number(left), _number(right))
+        case [left, operator, right] if operator in _INTEGER_COMPARISONS:
+            return _INTEGER_COMPARISONS[operator](_to_int(left), _to_int(right))
     return False
 
 
-def _number(text: str) -> int:
+def _to_int(text: str) -> int:
     return int(text) if text.strip().lstrip("-").isdecimal() else 0

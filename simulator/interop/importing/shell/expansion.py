@@ -1,4 +1,4 @@
-"""Words of a shell script with their variables filled in, as far as these are known."""
+"""Expand the variables in the words of a shell script, as far as they are known."""
 
 from __future__ import annotations
 
@@ -6,207 +6,212 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from rehearsal.simulator.interop.importing.shell.arithmetic import computed
-from rehearsal.simulator.interop.importing.shell.tokens import part_end, tokens
+from rehearsal.simulator.interop.importing.shell.arithmetic import evaluate_arithmetic
+from rehearsal.simulator.interop.importing.shell.tokenizer import segment_end, tokenize
 
-_OPEN, _CLOSE = "\ue000", "\ue001"  # around what only a run could say
-_BLANK = "\ue002"  # in it, so that nothing divides it
-_UNKNOWN = re.compile(f"{_OPEN}([^{_CLOSE}]*){_CLOSE}")
+_UNKNOWN_START, _UNKNOWN_END = "\ue000", "\ue001"  # enclose a runtime-only value
+_UNKNOWN_SPACE = "\ue002"  # replaces its spaces, to prevent word splitting
+_UNKNOWN = re.compile(f"{_UNKNOWN_START}([^{_UNKNOWN_END}]*){_UNKNOWN_END}")
 _PARAMETER = re.compile(
     r"(?P<count>#?)(?P<name>!?\w+|[@*#?$!-])(?:\[(?P<index>[^]]*)\])?(?P<rest>.*)", re.DOTALL
 )
 _NAME = re.compile(r"[A-Za-z_]\w*|[0-9@*#?$!-]")
-_FOLDER = re.compile(r"\s*(pwd|dirname .*|cd .*pwd.*|realpath .*|readlink .*)\s*", re.DOTALL)
-_LONGEST = 200_000
-_DEEPEST = 20
+_DIRECTORY_COMMAND = re.compile(
+    r"\s*(pwd|dirname .*|cd .*pwd.*|realpath .*|readlink .*)\s*", re.DOTALL
+)
+_MAX_LENGTH = 200_000
+_MAX_DEPTH = 20
 
-Variables = dict[str, str | list[str]]
-
-
-class TooLong(ValueError):  # noqa: N818 - says what holds
-    """A variable that doubles again and again, or is nested without end."""
+ShellVariables = dict[str, str | list[str]]
 
 
-class _Piece(NamedTuple):
-    """Part of a word: a value of its own that unquoted blanks may still divide."""
+class ShellLimitError(ValueError):
+    """A script or one of its values exceeds a limit on size or nesting."""
+
+
+class _WordSegment(NamedTuple):
+    """An expanded part of a word; if unquoted, it is subject to word splitting."""
 
     values: list[str]
-    is_split: bool
+    is_splittable: bool
 
 
-def arguments(words: Sequence[str]) -> Variables:
-    """Variables of a script or function that is started with some words."""
-    numbered: Variables = {str(place): word for place, word in enumerate(words, 1)}
+def positional_variables(words: Sequence[str]) -> ShellVariables:
+    """Return `$1`, `$2`, … and `$@` for a script or function called with `words`."""
+    numbered: ShellVariables = {str(index): word for index, word in enumerate(words, 1)}
     return {**numbered, "@": list(words)}
 
 
-def unknown(what: str) -> str:
-    """Stand-in for a value that only a run of the script could give."""
-    return f"{_OPEN}{_shown(what).replace(' ', _BLANK)}{_CLOSE}"
+def unknown_marker(expression: str) -> str:
+    """Return a placeholder for a value that is known only when the script runs."""
+    return f"{_UNKNOWN_START}{_abbreviate(expression).replace(' ', _UNKNOWN_SPACE)}{_UNKNOWN_END}"
 
 
 def is_unknown(word: str) -> bool:
-    """Whether part of a word is not known."""
-    return _OPEN in word
+    """Return whether a word contains an unknown value."""
+    return _UNKNOWN_START in word
 
 
-def readable(word: str) -> str:
-    """A word as people read it, what is unknown as the script has it.
+def display_text(word: str) -> str:
+    """Return a word with each unknown value shown as the script writes it.
 
-    >>> readable("a" + unknown("$TP"))
+    >>> display_text("a" + unknown_marker("$TP"))
     'a$TP'
     """
-    return _UNKNOWN.sub(r"\1", word).replace(_BLANK, " ")
+    return _UNKNOWN.sub(r"\1", word).replace(_UNKNOWN_SPACE, " ")
 
 
-def known_part(word: str) -> str:
-    """A word without what is unknown, as a shell has it where nothing is set."""
+def strip_unknown(word: str) -> str:
+    """Return a word without its unknown values, as if those were unset."""
     return _UNKNOWN.sub("", word)
 
 
-def fields(raw: str, variables: Variables, depth: int = 0) -> list[str]:
-    """Fields that a word becomes; none where it is an empty variable.
-
-    Args:
-        raw: word as it stands in the script.
-        variables: by name; arrays are lists.
-        depth: of words within words.
+def expand_fields(raw: str, variables: ShellVariables, depth: int = 0) -> list[str]:
+    """Expand a word and split it into fields; an empty variable yields none.
 
     Raises:
-        TooLong: the value has no end.
+        ShellLimitError: If the value is too long or nested too deeply.
     """
-    found: list[str] = []
-    is_open = False  # whether the last field may grow
-    for piece in _pieces(raw, variables, depth):
-        text = " ".join(piece.values)
-        parts = text.split() if piece.is_split else piece.values
-        if piece.is_split and text[:1].isspace():
-            is_open = False
-        for number, part in enumerate(parts):
-            if is_open and number == 0:
-                found[-1] += part
+    fields: list[str] = []
+    extends_last = False  # whether the last field may grow
+    for segment in _iter_segments(raw, variables, depth):
+        text = " ".join(segment.values)
+        parts = text.split() if segment.is_splittable else segment.values
+        if segment.is_splittable and text[:1].isspace():
+            extends_last = False
+        for index, part in enumerate(parts):
+            if extends_last and index == 0:
+                fields[-1] += part
             else:
-                found.append(part)
-            is_open = True
-        if piece.is_split and parts and text[-1:].isspace():
-            is_open = False
-    if sum(map(len, found)) > _LONGEST:
-        raise TooLong(f"a shell variable expands to more than {_LONGEST:,} characters")
-    return found
+                fields.append(part)
+            extends_last = True
+        if segment.is_splittable and parts and text[-1:].isspace():
+            extends_last = False
+    if sum(map(len, fields)) > _MAX_LENGTH:
+        raise ShellLimitError(f"a shell variable expands to more than {_MAX_LENGTH:,} characters")
+    return fields
 
 
-def joined(raw: str, variables: Variables, depth: int = 0) -> str:
-    """Text that a word becomes where nothing divides it, as in an assignment."""
-    text = "".join(" ".join(p.values) for p in _pieces(raw, variables, depth))
-    if len(text) > _LONGEST:
-        raise TooLong(f"a shell variable expands to more than {_LONGEST:,} characters")
+def expand_text(raw: str, variables: ShellVariables, depth: int = 0) -> str:
+    """Expand a word without word splitting, as in an assignment."""
+    text = "".join(" ".join(segment.values) for segment in _iter_segments(raw, variables, depth))
+    if len(text) > _MAX_LENGTH:
+        raise ShellLimitError(f"a shell variable expands to more than {_MAX_LENGTH:,} characters")
     return text
 
 
-def document(text: str, variables: Variables) -> str:
-    """Here document with its variables filled in."""
-    return joined('"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"', variables)
+def expand_here_document(text: str, variables: ShellVariables) -> str:
+    """Expand the variables in a here document."""
+    return expand_text('"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"', variables)
 
 
-def _pieces(raw: str, variables: Variables, depth: int) -> Iterator[_Piece]:
-    """Parts of a word: quoted, expanded or plain."""
-    if depth > _DEEPEST:
-        raise TooLong("shell variables are nested too deeply or refer to each other in a cycle")
-    place = 0
-    while place < len(raw):
-        sign, end = raw[place], part_end(raw, place)
-        part = raw[place:end]
-        if sign == "'":
-            yield _Piece([part[1:-1]], is_split=False)
-        elif sign == '"':
-            yield from _quoted(part[1:-1], variables, depth)
-        elif sign == "\\":
-            yield _Piece([part[1:].replace("\n", "")], is_split=False)
-        elif sign in "$`":
-            end = max(end, _name_end(raw, place))
-            values = _expanded(raw[place:end], variables, depth)
-            yield _Piece(values, is_split=True)
+def _iter_segments(raw: str, variables: ShellVariables, depth: int) -> Iterator[_WordSegment]:
+    """Yield the quoted, expanded and literal segments of a word."""
+    if depth > _MAX_DEPTH:
+        raise ShellLimitError(
+            "shell variables are nested too deeply or refer to each other in a cycle"
+        )
+    position = 0
+    while position < len(raw):
+        char, end = raw[position], segment_end(raw, position)
+        part = raw[position:end]
+        if char == "'":
+            yield _WordSegment([part[1:-1]], is_splittable=False)
+        elif char == '"':
+            yield from _expand_double_quoted(part[1:-1], variables, depth)
+        elif char == "\\":
+            yield _WordSegment([part[1:].replace("\n", "")], is_splittable=False)
+        elif char in "$`":
+            end = max(end, _name_end(raw, position))
+            values = _expand_substitution(raw[position:end], variables, depth)
+            yield _WordSegment(values, is_splittable=True)
         else:
-            plain = re.compile(r"[^'\"\\$`]+").match(raw, place)
-            end = plain.end() if plain else end
-            yield _Piece([raw[place:end]], is_split=False)
-        place = end
+            literal = re.compile(r"[^'\"\\$`]+").match(raw, position)
+            end = literal.end() if literal else end
+            yield _WordSegment([raw[position:end]], is_splittable=False)
+        position = end
 
 
-def _quoted(text: str, variables: Variables, depth: int) -> Iterator[_Piece]:
-    """What stands in double quotes: one value, or those of a whole array."""
+def _expand_double_quoted(
+    text: str, variables: ShellVariables, depth: int
+) -> Iterator[_WordSegment]:
+    """Yield double-quoted text as one value, or as the elements of an array."""
     array = re.fullmatch(r"\$(?:\{(\w+)\[@\]\}|@|\{@\})", text)
     if array:
         value = variables.get(array[1] or "@", [])
-        yield _Piece(value if isinstance(value, list) else [value], is_split=False)
+        yield _WordSegment(value if isinstance(value, list) else [value], is_splittable=False)
         return
-    place, parts = 0, []
-    while place < len(text):
-        sign = text[place]
-        if sign == "\\":
-            following = text[place + 1 : place + 2]
-            parts.append("" if following == "\n" else following)
-            if following not in '\n"\\$`':
-                parts[-1] = sign + following
-            place += 2
-        elif sign in "$`":
-            end = max(part_end(text, place), _name_end(text, place))
-            parts.append(" ".join(_expanded(text[place:end], variables, depth)))
-            place = end
+    position, parts = 0, []
+    while position < len(text):
+        char = text[position]
+        if char == "\\":
+            next_char = text[position + 1 : position + 2]
+            parts.append("" if next_char == "\n" else next_char)
+            if next_char not in '\n"\\$`':
+                parts[-1] = char + next_char
+            position += 2
+        elif char in "$`":
+            end = max(segment_end(text, position), _name_end(text, position))
+            parts.append(" ".join(_expand_substitution(text[position:end], variables, depth)))
+            position = end
         else:
-            parts.append(sign)
-            place += 1
-    yield _Piece(["".join(parts)], is_split=False)
+            parts.append(char)
+            position += 1
+    yield _WordSegment(["".join(parts)], is_splittable=False)
 
 
-def _name_end(text: str, place: int) -> int:
-    """Where `$NAME` ends, without braces."""
-    name = _NAME.match(text, place + 1) if text[place] == "$" else None
-    return name.end() if name else place
+def _name_end(text: str, position: int) -> int:
+    """Return the end position of a `$NAME` without braces."""
+    name = _NAME.match(text, position + 1) if text[position] == "$" else None
+    return name.end() if name else position
 
 
-def _expanded(part: str, variables: Variables, depth: int) -> list[str]:
-    """Values of `$NAME`, `${NAME…}`, `$(…)`, `$((…))` or a command in backquotes."""
-    if part.startswith("$(("):
-        inner = joined('"' + part[3:-2] + '"', variables, depth + 1)
-        if is_unknown(inner):
-            return [unknown(part)]
+def _expand_substitution(source: str, variables: ShellVariables, depth: int) -> list[str]:
+    """Expand `$NAME`, `${NAME…}`, `$(…)`, `$((…))` or a command in backquotes."""
+    if source.startswith("$(("):
+        expression = expand_text('"' + source[3:-2] + '"', variables, depth + 1)
+        if is_unknown(expression):
+            return [unknown_marker(source)]
         # A variable that the script does not set comes from its environment.
-        result = computed(inner, lambda name: _plain(variables, name, unset="?"))
-        return [unknown(part) if result is None else str(result)]
-    if part.startswith(("$(", "`")):
-        command = part[2:-1] if part[0] == "$" else part[1:-1]
-        return [_answer(command, variables, depth, part)]
-    if part == "$":
-        return [part]
-    inside = part[2:-1] if part.startswith("${") else part[1:]
-    return _parameter(inside, variables, depth, part)
+        result = evaluate_arithmetic(
+            expression, lambda name: _variable_text(variables, name, default="?")
+        )
+        return [unknown_marker(source) if result is None else str(result)]
+    if source.startswith(("$(", "`")):
+        command = source[2:-1] if source[0] == "$" else source[1:-1]
+        return [_command_output(command, variables, depth, source)]
+    if source == "$":
+        return [source]
+    parameter = source[2:-1] if source.startswith("${") else source[1:]
+    return _expand_parameter(parameter, variables, depth, source)
 
 
-def _answer(command: str, variables: Variables, depth: int, part: str) -> str:
-    """What a command would print, where that needs no run."""
-    if _FOLDER.fullmatch(command):
+def _command_output(command: str, variables: ShellVariables, depth: int, source: str) -> str:
+    """Return a command's output if it can be determined without running it."""
+    if _DIRECTORY_COMMAND.fullmatch(command):
         return "."
-    words = [token.text for token in tokens(command)]
+    words = [token.text for token in tokenize(command)]
     if words[:1] == ["echo"] and words[2:] in ([], ["|", "bc"]) and words[1:]:
-        text = joined(words[1], variables, depth + 1)
+        text = expand_text(words[1], variables, depth + 1)
         if not words[2:]:
             return text
-        result = None if is_unknown(text) else computed(text, lambda _: "?")
-        return unknown(part) if result is None else str(result)
+        result = None if is_unknown(text) else evaluate_arithmetic(text, lambda _: "?")
+        return unknown_marker(source) if result is None else str(result)
     if words[:1] == ["expr"]:
-        text = " ".join(joined(word, variables, depth + 1) for word in words[1:])
-        result = None if is_unknown(text) else computed(text, lambda _: "")
-        return unknown(part) if result is None else str(result)
-    return unknown(part)
+        text = " ".join(expand_text(word, variables, depth + 1) for word in words[1:])
+        result = None if is_unknown(text) else evaluate_arithmetic(text, lambda _: "")
+        return unknown_marker(source) if result is None else str(result)
+    return unknown_marker(source)
 
 
-def _parameter(inside: str, variables: Variables, depth: int, part: str) -> list[str]:
-    """Values of a parameter, with its default where it has none."""
-    match = _PARAMETER.fullmatch(inside)
+def _expand_parameter(
+    parameter: str, variables: ShellVariables, depth: int, source: str
+) -> list[str]:
+    """Expand a parameter, using its default if it is unset."""
+    match = _PARAMETER.fullmatch(parameter)
     if match is None:
-        return [unknown(part)]
-    name, rest = match["name"], match["rest"]
+        return [unknown_marker(source)]
+    name, modifier = match["name"], match["rest"]
     value = variables.get("@" if name in {"#", "*"} else name)
     if match["count"] or name == "#":
         return [str(len(value) if isinstance(value, list) else len(value or ""))]
@@ -216,31 +221,31 @@ def _parameter(inside: str, variables: Variables, depth: int, part: str) -> list
     if match["index"] not in {None, "@", "*"} and isinstance(value, list):
         index = match["index"]
         values = value[int(index) : int(index) + 1] if index.isdecimal() else []
-    operation = rest.lstrip(":")
+    operation = modifier.lstrip(":")
     # A program's output is unknown but not empty, so no default replaces it.
     is_set = bool(values) and (
-        not is_unknown(values[0]) or readable(values[0]).startswith(("$(", "`"))
+        not is_unknown(values[0]) or display_text(values[0]).startswith(("$(", "`"))
     )
     if operation[:1] in {"-", "="} and operation:
         if not is_set:
-            values = [joined(operation[1:], variables, depth + 1)]
+            values = [expand_text(operation[1:], variables, depth + 1)]
             variables.update({name: values[0]} if operation[0] == "=" else {})
         return values
     if operation[:1] == "+":
-        return [joined(operation[1:], variables, depth + 1)] if is_set else []
+        return [expand_text(operation[1:], variables, depth + 1)] if is_set else []
     if value is None:
-        return [unknown(part)]
-    if rest in {",,", "^^"}:
-        return [v.lower() if rest == ",," else v.upper() for v in values]
-    return [unknown(part)] if rest and operation[:1] != "?" else values
+        return [unknown_marker(source)]
+    if modifier in {",,", "^^"}:
+        return [element.lower() if modifier == ",," else element.upper() for element in values]
+    return [unknown_marker(source)] if modifier and operation[:1] != "?" else values
 
 
-def _plain(variables: Mapping[str, str | list[str]], name: str, unset: str) -> str:
-    value = variables.get(name, unset)
+def _variable_text(variables: Mapping[str, str | list[str]], name: str, default: str) -> str:
+    value = variables.get(name, default)
     return value if isinstance(value, str) else " ".join(value)
 
 
-def _shown(text: str) -> str:
-    """A short text on one line, without stand-ins in it."""
-    flat = " ".join(readable(text).split())
-    return flat if len(flat) <= 60 else f"{flat[:57]}..."
+def _abbreviate(text: str) -> str:
+    """Return a text as one short line, without unknown markers."""
+    single_line = " ".join(display_text(text).split())
+    return single_line if len(single_line) <= 60 else f"{single_line[:57]}..."

@@ -1,1 +1,1 @@
-"""Schemes of relaxed synchronisation: what workers do, and when they wait."""
+"""Timing models of the synchronization schemes, as SimPy worker processes."""

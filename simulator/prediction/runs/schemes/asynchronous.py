@@ -1,11 +1,11 @@
-"""Asynchronous parameter servers: nobody waits for another worker.
+"""Asynchronous parameter servers: no worker waits for another.
 
-    worker:  every n_fetch steps: pull parameters; blocks
-             compute; every n_push steps: push the sum of its updates; blocks
-    servers: add each push on arrival; under n-softsync, p / n of them at once
+A worker pulls the parameters every `n_fetch` steps and pushes its accumulated updates every
+`n_push` steps. Both block. The servers apply each push on arrival, or p / n pushes at once under
+n-softsync.
 
-One push and one pull a step is asynchronous SGD; with longer periods it is Downpour
-SGD, whose workers move by their own gradients in between.
+One push and one pull per step is asynchronous SGD. Longer periods give Downpour SGD, whose workers
+apply their own gradients in between.
 
 Source: Dean et al., Large scale distributed deep networks, 2012, section 4.1; Zhang et
 al., arXiv:1511.05950, section 2 (n-softsync).
@@ -18,52 +18,57 @@ from typing import ClassVar
 
 from typing_extensions import override
 
-from rehearsal.simulator.prediction.runs.run import Process, Run
-from rehearsal.simulator.prediction.runs.schemes.served import Served
-from rehearsal.simulator.prediction.runs.servers import Servers
-from rehearsal.simulator.prediction.runs.setting import Setting
-from rehearsal.simulator.prediction.runs.worker import Worker
+from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.runs.parameter_servers import ParameterServers
+from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
+from rehearsal.simulator.prediction.runs.schemes.parameter_server import ParameterServerScheme
+from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
 from rehearsal.topologies.units import Bytes
 
 
-class Asynchronous(Served):
-    """Workers that pull, compute and push, each in its own time."""
+class AsynchronousScheme(ParameterServerScheme):
+    """Workers that pull, compute and push independently."""
 
     has_optimizer: ClassVar[bool] = False
-    device_bytes: Bytes = 0.0
+    buffer_bytes: Bytes = 0.0
 
-    def __init__(self, setting: Setting) -> None:
-        """Read periods, and how many gradients make an update."""
-        keys = setting.keys
-        super().__init__(setting)
-        self._n_push, self._n_fetch = keys.n_push, keys.n_fetch
-        self._per_update = keys.spec.pushes_per_update(keys, setting.workers.count)
-        self.steps_per_update = float(self._n_push * self._per_update)
+    def __init__(self, context: RunContext) -> None:
+        """Read the push and fetch periods and the pushes per update."""
+        sync = context.sync
+        super().__init__(context)
+        self._n_push, self._n_fetch = sync.n_push, sync.n_fetch
+        self._pushes_per_update = sync.spec.pushes_per_update(sync, context.workers.num_workers)
+        self.steps_per_update = float(self._n_push * self._pushes_per_update)
 
     @override
-    def simulate(self) -> Run:
-        """Let workers work until the rate of each is known."""
-        cycle = self._setting.keys.cycle_steps
-        run = Run(self._setting, cycle)
-        servers = Servers(run.clock, self._setting, per_update=self._per_update)
-        run.go(partial(self._work, run, servers), is_spread=True, cycle=cycle)
+    def simulate(self) -> RunSimulation:
+        cycle_steps = self._context.sync.cycle_steps
+        run = RunSimulation(self._context, cycle_steps)
+        servers = ParameterServers(
+            run.env, self._context, pushes_per_update=self._pushes_per_update
+        )
+        run.run_workers(
+            partial(self._worker_loop, run, servers), stagger=True, cycle_steps=cycle_steps
+        )
         return run
 
     @override
-    def _pulls_and_pushes(self) -> tuple[int, int]:
-        steps = self._setting.keys.cycle_steps * self._setting.workers.count
+    def _count_pulls_and_pushes(self) -> tuple[int, int]:
+        steps = self._context.sync.cycle_steps * self._context.workers.num_workers
         return steps // self._n_fetch, steps // self._n_push
 
-    def _work(self, run: Run, servers: Servers, worker: Worker) -> Process:
-        read, push, fetch = 0, self._n_push, self._n_fetch
+    def _worker_loop(
+        self, run: RunSimulation, servers: ParameterServers, worker: SimulatedWorker
+    ) -> SimProcess:
+        pulled_version, n_push, n_fetch = 0, self._n_push, self._n_fetch
         while True:
-            if worker.steps % fetch == 0:
-                run.lap(worker)
-                run.note("pull", worker.number)
-                read = yield from servers.pull(worker)
-            done = worker.steps
-            yield worker.compute(min(push - done % push, fetch - done % fetch))
-            if worker.steps % push == 0:
-                applied = yield from servers.push(worker)
-                run.note("add", worker.number)
-                worker.applied(applied - read)
+            if worker.steps % n_fetch == 0:
+                run.end_period(worker)
+                run.record_event("pull", worker.index)
+                pulled_version = yield from servers.pull(worker)
+            steps_done = worker.steps
+            yield worker.compute(min(n_push - steps_done % n_push, n_fetch - steps_done % n_fetch))
+            if worker.steps % n_push == 0:
+                applied_version = yield from servers.push(worker)
+                run.record_event("add", worker.index)
+                worker.record_staleness(applied_version - pulled_version)

@@ -1,19 +1,18 @@
-"""Asynchronous DiLoCo: servers take an outer step with the changes that are there.
+"""Asynchronous DiLoCo: the servers take an outer step once a quorum has pushed.
 
-    worker:  pull the common parameters; H steps of its own; push the change; wait
-    servers: once K workers have pushed, wait a grace period for others; take an outer
-             step with the mean of all these; let them go on
+A worker pulls the global parameters, runs H local steps, pushes its delta and waits. Once K workers
+have pushed, the servers wait a grace period for others, take an outer step with the mean delta, and
+release those workers.
 
-With K = 1 and no grace every change is an outer step of its own. A worker that comes
-later takes part in the next one, so that no work is lost.
-
-    dynamic steps:  H_i = H · t_fastest / t_i, so that all workers come at the same time
+With K = 1 and no grace period, every delta is its own outer step. A late worker joins the next
+outer step, so no work is lost. With dynamic steps, worker i runs H · t_fastest / t_i steps, so that
+all workers arrive together.
 
 Source: Liu et al., arXiv:2401.09135, and the authors' notebook; Douillard et al.,
 arXiv:2604.21428, for quorums.
 
-Limits: the outer step takes as long as the sums; workers wait for their own push and
-pull, of all parameters at once.
+Limits: the outer step takes as long as adding the deltas. Workers block on their own push and pull,
+each of which covers all parameters.
 """
 
 from __future__ import annotations
@@ -24,118 +23,117 @@ from typing import ClassVar
 import simpy
 from typing_extensions import override
 
-from rehearsal.simulator.prediction.runs.run import Process, Run
-from rehearsal.simulator.prediction.runs.schemes.served import Served
-from rehearsal.simulator.prediction.runs.servers import Servers
-from rehearsal.simulator.prediction.runs.setting import Setting
-from rehearsal.simulator.prediction.runs.worker import Worker
+from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.runs.parameter_servers import ParameterServers
+from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
+from rehearsal.simulator.prediction.runs.schemes.parameter_server import ParameterServerScheme
+from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
 from rehearsal.topologies.units import Bytes, Seconds
 
 
-class AsynchronousDiloco(Served):
-    """Workers that go on once enough of them have pushed."""
+class AsynchronousDilocoScheme(ParameterServerScheme):
+    """Workers that continue once a quorum of them has pushed."""
 
     has_optimizer: ClassVar[bool] = True
-    pushed: ClassVar[str] = "update"
+    push_payload_name: ClassVar[str] = "update"
 
-    def __init__(self, setting: Setting) -> None:
-        """Read how many steps each worker does alone."""
-        keys = setting.keys
-        super().__init__(setting)
-        self._periods = own_periods(setting)
-        self.steps_per_update = float(keys.period)
-        self.device_bytes: Bytes = setting.parameter_bytes * setting.share
+    def __init__(self, context: RunContext) -> None:
+        """Determine each worker's local steps per period."""
+        sync = context.sync
+        super().__init__(context)
+        self._periods = local_steps_per_worker(context)
+        self.steps_per_update = float(sync.period)
+        self.buffer_bytes: Bytes = context.parameter_bytes * context.shard_fraction
 
     @override
-    def simulate(self) -> Run:
-        """Let workers work until the rate of each is known."""
-        keys, count = self._setting.keys, self._setting.workers.count
-        run = Run(self._setting, keys.period)
-        servers = Servers(run.clock, self._setting, has_optimizer=False)
-        merges = Merges(run, keys.quorum, count, keys.grace)
-        run.go(partial(self._work, run, servers, merges), is_spread=False)
-        self.steps_per_update = merges.steps / merges.version
+    def simulate(self) -> RunSimulation:
+        sync, num_workers = self._context.sync, self._context.workers.num_workers
+        run = RunSimulation(self._context, sync.period)
+        servers = ParameterServers(run.env, self._context, has_optimizer=False)
+        outer_steps = OuterStepQuorum(run, sync.quorum, num_workers, sync.grace)
+        run.run_workers(partial(self._worker_loop, run, servers, outer_steps), stagger=False)
+        self.steps_per_update = outer_steps.merged_steps / outer_steps.version
         return run
 
     @override
-    def periods(self) -> tuple[int, ...]:
-        """Steps of each worker in a period, fewer for slow ones if asked for [1]."""
+    def steps_per_period(self) -> tuple[int, ...]:
+        """Return each worker's steps per period, fewer for slow ones if dynamic."""
         return self._periods
 
-    def _work(self, run: Run, servers: Servers, merges: Merges, worker: Worker) -> Process:
-        steps = self._periods[worker.number]
+    def _worker_loop(
+        self,
+        run: RunSimulation,
+        servers: ParameterServers,
+        outer_steps: OuterStepQuorum,
+        worker: SimulatedWorker,
+    ) -> SimProcess:
+        steps = self._periods[worker.index]
         while True:
-            run.lap(worker)
-            read = merges.version
-            run.note("pull", worker.number)
+            run.end_period(worker)
+            pulled_version = outer_steps.version
+            run.record_event("pull", worker.index)
             yield from servers.pull(worker)
             yield worker.compute(steps)
             yield from servers.send(worker)
-            since = run.clock.now
-            run.note("join", worker.number)
-            version = yield merges.join(steps)
-            worker.waited(since)
-            worker.applied(version - read)
+            wait_start = run.env.now
+            run.record_event("join", worker.index)
+            version = yield outer_steps.join(steps)
+            worker.record_wait(wait_start)
+            worker.record_staleness(version - pulled_version)
 
 
-def own_periods(setting: Setting) -> tuple[int, ...]:
-    """Steps that each worker does before it exchanges parameters [1]."""
-    keys, numbers = setting.keys, range(setting.workers.count)
-    if not keys.dynamic_steps:
-        return (keys.period,) * len(numbers)
-    times = [setting.usual_time(number) for number in numbers]
-    return tuple(max(round(keys.period * min(times) / time), 1) for time in times)
+def local_steps_per_worker(context: RunContext) -> tuple[int, ...]:
+    """Return the local steps that each worker runs between exchanges."""
+    sync, worker_indices = context.sync, range(context.workers.num_workers)
+    if not sync.dynamic_steps:
+        return (sync.period,) * len(worker_indices)
+    step_times = [context.noiseless_step_time(worker_index) for worker_index in worker_indices]
+    return tuple(
+        max(round(sync.period * min(step_times) / step_time), 1) for step_time in step_times
+    )
 
 
-class Merges:
-    """Outer steps, each with the changes of those workers that are there.
+class OuterStepQuorum:
+    """Triggers an outer step with the deltas of the workers that have arrived.
 
     Fields:
-        version: outer steps so far [1].
-        steps: of workers, whose changes these contain [1].
+        version: Number of outer steps so far.
+        merged_steps: Total local steps that those outer steps contain.
     """
 
-    def __init__(self, run: Run, quorum: int, count: int, grace: Seconds) -> None:
-        """Begin with nobody there.
-
-        Args:
-            run: of all workers.
-            quorum: workers that an outer step waits for [1].
-            count: of all workers [1].
-            grace: time in which others still take part [s].
-        """
-        self.version = self.steps = 0
-        self._run, self._clock, self._grace = run, run.clock, grace
-        self._quorum, self._count = quorum, count
-        self._joined = self._joined_steps = 0
-        self._over = run.clock.event()
+    def __init__(self, run: RunSimulation, quorum: int, num_workers: int, grace: Seconds) -> None:
+        """Wait for `quorum` workers per outer step, and then `grace` for others."""
+        self.version = self.merged_steps = 0
+        self._run, self._env, self._grace = run, run.env, grace
+        self._quorum, self._num_workers = quorum, num_workers
+        self._num_joined = self._joined_steps = 0
+        self._done = run.env.event()
 
     def join(self, steps: int) -> simpy.Event:
-        """Event of the outer step; its value is the version that this one changes.
+        """Add a worker's delta of `steps` steps, and return the outer step's event.
 
-        Args:
-            steps: that a worker has done alone [1].
+        The value of the event is the version that the outer step updates.
         """
-        over = self._over
-        self._joined += 1
+        done = self._done
+        self._num_joined += 1
         self._joined_steps += steps
-        is_enough = self._joined == self._quorum
-        if self._joined == self._count or (is_enough and not self._grace):
+        has_quorum = self._num_joined == self._quorum
+        if self._num_joined == self._num_workers or (has_quorum and not self._grace):
             self._merge()
-        elif is_enough:
-            self._clock.process(self._merge_later(over))
-        return over
+        elif has_quorum:
+            self._env.process(self._merge_after_grace(done))
+        return done
 
-    def _merge_later(self, over: simpy.Event) -> Process:
-        """Take the outer step after the grace period, unless all came before."""
-        yield self._clock.timeout(self._grace)
-        if not over.triggered:
+    def _merge_after_grace(self, done: simpy.Event) -> SimProcess:
+        """Take the outer step after the grace period, unless all workers came earlier."""
+        yield self._env.timeout(self._grace)
+        if not done.triggered:
             self._merge()
 
     def _merge(self) -> None:
-        over, self._over = self._over, self._clock.event()
-        self.steps += self._joined_steps
-        self._joined = self._joined_steps = 0
+        done, self._done = self._done, self._env.event()
+        self.merged_steps += self._joined_steps
+        self._num_joined = self._joined_steps = 0
         self.version += 1
-        self._run.note("merge", 0, steps=0)
-        over.succeed(self.version - 1)
+        self._run.record_event("merge", 0, steps=0)
+        done.succeed(self.version - 1)

@@ -1,9 +1,7 @@
-"""Synchronous steps that do not wait for the last workers.
+"""Synchronous SGD with backup workers: an update does not wait for stragglers.
 
-    worker:  pull; compute; push; wait for the next update
-    servers: add the first N gradients of N + b, update, drop those that come later
-
-A worker that comes too late has lost its batch, and starts again from the new
+A worker pulls, computes, pushes and waits for the next update. The servers update after the first N
+of N + b gradients and drop the rest. A late worker loses its batch and restarts from the new
 parameters.
 
 Source: Chen et al., Revisiting Distributed Synchronous SGD, 2016;
@@ -20,68 +18,71 @@ from typing import ClassVar
 import simpy
 from typing_extensions import override
 
-from rehearsal.simulator.prediction.runs.run import Process, Run
-from rehearsal.simulator.prediction.runs.schemes.served import Served
-from rehearsal.simulator.prediction.runs.servers import Servers
-from rehearsal.simulator.prediction.runs.setting import Setting
-from rehearsal.simulator.prediction.runs.worker import Worker
+from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.runs.parameter_servers import ParameterServers
+from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
+from rehearsal.simulator.prediction.runs.schemes.parameter_server import ParameterServerScheme
+from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
 from rehearsal.topologies.units import Bytes
 
 
-class BackupWorkers(Served):
-    """Workers of which an update needs only some."""
+class BackupWorkersScheme(ParameterServerScheme):
+    """Workers of which only the fastest contribute to each update."""
 
     has_optimizer: ClassVar[bool] = False
-    device_bytes: Bytes = 0.0
+    buffer_bytes: Bytes = 0.0
 
-    def __init__(self, setting: Setting) -> None:
-        """Read how many gradients an update needs."""
-        super().__init__(setting)
-        self._needed = setting.workers.count - setting.keys.backups
-        self.steps_per_update = float(self._needed)
+    def __init__(self, context: RunContext) -> None:
+        """Determine how many gradients an update needs."""
+        super().__init__(context)
+        self._gradients_per_update = context.workers.num_workers - context.sync.backups
+        self.steps_per_update = float(self._gradients_per_update)
 
     @override
-    def simulate(self) -> Run:
-        """Let workers work until the rate of each is known."""
-        run = Run(self._setting, 1)
-        servers = Servers(run.clock, self._setting, per_update=self._needed)
-        updates = Updates(run.clock)
-        run.go(partial(_work, run, servers, updates), is_spread=False)
+    def simulate(self) -> RunSimulation:
+        run = RunSimulation(self._context, 1)
+        servers = ParameterServers(
+            run.env, self._context, pushes_per_update=self._gradients_per_update
+        )
+        notifier = UpdateNotifier(run.env)
+        run.run_workers(partial(_worker_loop, run, servers, notifier), stagger=False)
         return run
 
 
-class Updates:
-    """Tells those who wait that the servers have new parameters."""
+class UpdateNotifier:
+    """Wakes the workers that wait for new parameters."""
 
-    def __init__(self, clock: simpy.Environment) -> None:
-        """Begin with nobody waiting."""
-        self._clock = clock
-        self.next = clock.event()
+    def __init__(self, env: simpy.Environment) -> None:
+        """Create a notifier without waiters."""
+        self._env = env
+        self.next_update = env.event()
 
-    def tell(self) -> None:
-        """Let all go on who wait for the next update."""
-        updated, self.next = self.next, self._clock.event()
+    def notify_all(self) -> None:
+        """Wake all workers that wait for the next update."""
+        updated, self.next_update = self.next_update, self._env.event()
         updated.succeed()
 
 
-def _work(run: Run, servers: Servers, updates: Updates, worker: Worker) -> Process:
+def _worker_loop(
+    run: RunSimulation, servers: ParameterServers, notifier: UpdateNotifier, worker: SimulatedWorker
+) -> SimProcess:
     while True:
-        run.lap(worker)
-        read = servers.version
-        run.note("pull", worker.number)
+        run.end_period(worker)
+        pulled_version = servers.version
+        run.record_event("pull", worker.index)
         yield from servers.pull(worker)
         yield worker.compute()
         yield from servers.send(worker)
-        if servers.version != read:
-            worker.drop()
-            run.note("drop", worker.number)
+        if servers.version != pulled_version:
+            worker.record_lost_step()
+            run.record_event("drop", worker.index)
             continue
-        servers.add()
-        run.note("add", worker.number)
-        worker.applied(0)
-        if servers.version != read:
-            updates.tell()
+        servers.apply_gradient()
+        run.record_event("add", worker.index)
+        worker.record_staleness(0)
+        if servers.version != pulled_version:
+            notifier.notify_all()
             continue
-        since = run.clock.now
-        yield updates.next
-        worker.waited(since)
+        wait_start = run.env.now
+        yield notifier.next_update
+        worker.record_wait(wait_start)

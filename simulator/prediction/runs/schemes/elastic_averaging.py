@@ -1,12 +1,11 @@
-"""Elastic averaging: workers are drawn to a centre, or to each other.
+"""Elastic averaging SGD: workers move towards a centre, or towards each other.
 
-    worker, every tau steps:  c = pull the centre; blocks, and waits for its last push
-                              push d = alpha (x - c), which overlaps the next steps
-                              x = x - d
-    servers:                  centre += d on arrival
-    prefetch q:               the centre is asked for q steps before it is used
-    neighbours, no servers:   c = pull x of all linked workers, as it is; blocks
-                              x = x - alpha sum (x - c)
+Every tau steps, a worker waits for its last push and pulls the centre c. It computes d = alpha (x -
+c), sets x = x - d, and pushes d while it continues. The servers add d to the centre on arrival.
+With prefetch q, the centre is requested q steps before it is used.
+
+Without servers, a worker pulls the current parameters c of all its neighbours and sets x = x -
+alpha sum (x - c).
 
 Source: Zhang, Choromanska and LeCun, arXiv:1412.6651, and the authors' code.
 """
@@ -20,184 +19,192 @@ from typing import Any, ClassVar, Protocol
 import simpy
 from typing_extensions import override
 
-from rehearsal.simulator.prediction.results.metrics import LedgerRow
+from rehearsal.simulator.prediction.results.metrics import CommTableRow
+from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.runs.gossip_graphs import to_undirected
 from rehearsal.simulator.prediction.runs.neighbor_links import NeighborLinks
-from rehearsal.simulator.prediction.runs.neighbors import linked
 from rehearsal.simulator.prediction.runs.node_messages import neighbor_messages
 from rehearsal.simulator.prediction.runs.node_ports import NodePorts
-from rehearsal.simulator.prediction.runs.run import Process, Run
+from rehearsal.simulator.prediction.runs.parameter_servers import ParameterServers
+from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
 from rehearsal.simulator.prediction.runs.schemes.gossip import (
-    gossip_graph,
+    build_gossip_graph,
+    message_latency,
     neighbor_transfers,
-    port_rate,
-    transfer,
+    worker_port_bandwidth,
 )
-from rehearsal.simulator.prediction.runs.schemes.served import Served
-from rehearsal.simulator.prediction.runs.servers import Servers
-from rehearsal.simulator.prediction.runs.setting import Setting
-from rehearsal.simulator.prediction.runs.transfers import Transfer
-from rehearsal.simulator.prediction.runs.worker import Pace, Worker
-from rehearsal.simulator.pricing.link_fits import connection_rate
+from rehearsal.simulator.prediction.runs.schemes.parameter_server import ParameterServerScheme
+from rehearsal.simulator.prediction.runs.transfers import WorkerTransfer
+from rehearsal.simulator.prediction.runs.worker import SimulatedWorker, WorkerRates
+from rehearsal.simulator.pricing.link_fits import connection_bandwidth
 from rehearsal.topologies.units import Seconds
 
-_MOVE = 5  # reads of x, c and x again, writes of d and x
-_ADD = 3  # reads of two models, a write: of a sum, and at last of x
+_ELASTIC_UPDATE_PASSES = 5  # reads x, c and x again; writes d and x
+_PASSES_PER_NEIGHBOR = 3  # reads two models, writes their sum (finally x)
 
 
-class ElasticAveraging(Served):
-    """Workers around a centre, or among neighbours."""
+class ElasticAveragingScheme(ParameterServerScheme):
+    """Workers that are coupled to a centre or to their neighbours."""
 
     has_optimizer: ClassVar[bool] = True
-    pushed: ClassVar[str] = "update"
+    push_payload_name: ClassVar[str] = "update"
 
-    def __init__(self, setting: Setting) -> None:
-        """Read the period, and when the centre is asked for."""
-        keys = setting.keys
-        super().__init__(setting)
-        self._period, self._prefetch = keys.period, keys.prefetch
+    def __init__(self, context: RunContext) -> None:
+        """Read the period and the prefetch distance."""
+        sync = context.sync
+        super().__init__(context)
+        self._period, self._prefetch = sync.period, sync.prefetch
         self.steps_per_update = float(self._period)
-        # The centre and d, or the sum of neighbours' parameters and the next of them.
-        self.device_bytes = 2 * setting.parameter_bytes * setting.share
+        # Two buffers: the centre and d, or the neighbours' sum and the next neighbour.
+        self.buffer_bytes = 2 * context.parameter_bytes * context.shard_fraction
 
     @override
-    def simulate(self) -> Run:
-        """Let workers work until the rate of each is known."""
-        run = Run(self._setting, self._period)
-        is_central = self._setting.keys.centre == "servers"
-        centre = OnServers(run) if is_central else AmongNeighbors(run)
-        run.go(partial(self._work, run, centre), is_spread=True)
+    def simulate(self) -> RunSimulation:
+        run = RunSimulation(self._context, self._period)
+        is_central = self._context.sync.centre == "servers"
+        centre = ServerCentre(run) if is_central else NeighborCentre(run)
+        run.run_workers(partial(self._worker_loop, run, centre), stagger=True)
         return run
 
     @override
-    def transfers(self, paces: Sequence[Pace]) -> Sequence[Transfer]:
-        """Pushes and pulls of the centre, or pulls of neighbours' parameters."""
-        if self._setting.keys.centre == "servers":
-            return super().transfers(paces)
-        return neighbor_transfers(self._setting, "pull", paces)
+    def transfers(self, worker_rates: Sequence[WorkerRates]) -> Sequence[WorkerTransfer]:
+        """Return the pushes and pulls of the centre, or the pulls from neighbours."""
+        if self._context.sync.centre == "servers":
+            return super().transfers(worker_rates)
+        return neighbor_transfers(self._context, "pull", worker_rates)
 
     @override
-    def _ledger(self) -> Iterator[LedgerRow]:
-        setting = self._setting
-        if setting.keys.has_central_servers:
-            yield from super()._ledger()
-        elif pulls := sum(map(len, linked(gossip_graph(setting)))):
-            yield LedgerRow("pull", "data", pulls * setting.parameter_bytes, pulls)
+    def _comm_table(self) -> Iterator[CommTableRow]:
+        context = self._context
+        if context.sync.has_central_servers:
+            yield from super()._comm_table()
+        elif num_pulls := sum(map(len, to_undirected(build_gossip_graph(context)))):
+            yield CommTableRow("pull", "data", num_pulls * context.parameter_bytes, num_pulls)
 
-    def _work(self, run: Run, centre: Centre, worker: Worker) -> Process:
-        start, pushed = run.clock.process, run.clock.event()
+    def _worker_loop(
+        self, run: RunSimulation, centre: ElasticCentre, worker: SimulatedWorker
+    ) -> SimProcess:
+        start_process, pushed = run.env.process, run.env.event()
         pushed.succeed()
-        pulled = start(_pull(centre, worker, pushed))
+        pulled = start_process(_pull_after_push(centre, worker, pushed))
         while True:
-            run.lap(worker)
-            read = yield pulled
-            yield run.clock.timeout(centre.move_time(worker))
-            run.note("mix", worker.number)
-            pushed = centre.push(worker, read)
+            run.end_period(worker)
+            pulled_version = yield pulled
+            yield run.env.timeout(centre.elastic_update_time(worker))
+            run.record_event("mix", worker.index)
+            pushed = centre.push(worker, pulled_version)
             if self._period > self._prefetch:
                 yield worker.compute(self._period - self._prefetch)
-            pulled = start(_pull(centre, worker, pushed))
+            pulled = start_process(_pull_after_push(centre, worker, pushed))
             if self._prefetch:
                 yield worker.compute(self._prefetch)
 
 
-def _pull(centre: Centre, worker: Worker, pushed: simpy.Event) -> Generator[simpy.Event, Any, int]:
-    """Bring the centre once the last push is over; the value is its version."""
+def _pull_after_push(
+    centre: ElasticCentre, worker: SimulatedWorker, pushed: simpy.Event
+) -> Generator[simpy.Event, Any, int]:
+    """Pull the centre once the last push is done, and return its version."""
     yield pushed
     return (yield from centre.pull(worker))
 
 
-class Centre(Protocol):
-    """What workers are drawn to."""
+class ElasticCentre(Protocol):
+    """The parameters that workers move towards."""
 
-    def pull(self, worker: Worker) -> Generator[simpy.Event, Any, int]:
-        """Bring it to a worker; the value is its version."""
+    def pull(self, worker: SimulatedWorker) -> Generator[simpy.Event, Any, int]:
+        """Send the centre to a worker, and return its version."""
 
-    def move_time(self, worker: Worker) -> Seconds:
-        """Time in which a worker moves towards what it has pulled [s]."""
+    def elastic_update_time(self, worker: SimulatedWorker) -> Seconds:
+        """Return the time in which a worker moves towards the pulled parameters."""
 
-    def push(self, worker: Worker, read: int) -> simpy.Event:
-        """Event that it knows of a worker's move, made with some version."""
+    def push(self, worker: SimulatedWorker, pulled_version: int) -> simpy.Event:
+        """Publish a worker's update and return the event of its completion."""
 
 
-class OnServers:
-    """A centre on servers, which is drawn to workers as they are to it."""
+class ServerCentre:
+    """A centre on parameter servers, which also moves towards the workers."""
 
-    def __init__(self, run: Run) -> None:
-        """Begin with idle servers."""
-        self._run, self._clock = run, run.clock
-        self._servers = Servers(run.clock, run.setting, has_optimizer=False)
-        self._move_time = run.setting.passes_time(_MOVE)
+    def __init__(self, run: RunSimulation) -> None:
+        """Create idle servers."""
+        self._run, self._env = run, run.env
+        self._servers = ParameterServers(run.env, run.context, has_optimizer=False)
+        self._update_time = run.context.memory_pass_time(_ELASTIC_UPDATE_PASSES)
 
-    def pull(self, worker: Worker) -> Generator[simpy.Event, Any, int]:
-        """Bring the centre to a worker; the value is its version."""
-        self._run.note("pull", worker.number)
+    def pull(self, worker: SimulatedWorker) -> Generator[simpy.Event, Any, int]:
+        """Send the centre to a worker, and return its version."""
+        self._run.record_event("pull", worker.index)
         version = self._servers.version
         yield from self._servers.pull(worker)
         return version
 
-    def move_time(self, _: Worker) -> Seconds:
-        """Time in which a worker moves towards the centre [s]."""
-        return self._move_time
+    def elastic_update_time(self, _: SimulatedWorker) -> Seconds:
+        """Return the time in which a worker moves towards the centre."""
+        return self._update_time
 
-    def push(self, worker: Worker, read: int) -> simpy.Event:
-        """Event that a difference is added to the centre; its worker goes on."""
-        return self._clock.process(self._add(worker, read))
+    def push(self, worker: SimulatedWorker, pulled_version: int) -> simpy.Event:
+        """Push a worker's difference in the background, and return that process."""
+        return self._env.process(self._push_difference(worker, pulled_version))
 
-    def _add(self, worker: Worker, read: int) -> Process:
-        applied = yield from self._servers.push(worker)
-        self._run.note("add", worker.number)
-        worker.applied(applied - read)
+    def _push_difference(self, worker: SimulatedWorker, pulled_version: int) -> SimProcess:
+        applied_version = yield from self._servers.push(worker)
+        self._run.record_event("add", worker.index)
+        worker.record_staleness(applied_version - pulled_version)
 
 
-class AmongNeighbors:
-    """Parameters of linked workers, which they give at any time.
+class NeighborCentre:
+    """The current parameters of a worker's neighbours, readable at any time.
 
-    Both of two workers move by what they pull of each other, so that nothing is pushed.
-    The version of what a worker is drawn to is the number of its neighbours' moves.
+    Both workers of a pair pull from each other, so nothing is pushed. The version of a worker's
+    centre is the total number of its neighbours' updates.
     """
 
-    def __init__(self, run: Run) -> None:
-        """Begin with idle links, or ports of a switch."""
-        setting, count = run.setting, run.setting.workers.count
-        self._run, self._setting = run, setting
-        self._graph = linked(gossip_graph(setting))
-        self._moves = [0] * count
+    def __init__(self, run: RunSimulation) -> None:
+        """Route the pulls over the topology graph or the ports of a switch."""
+        context, num_workers = run.context, run.context.workers.num_workers
+        self._run, self._context = run, context
+        self._graph = to_undirected(build_gossip_graph(context))
+        self._update_counts = [0] * num_workers
         self._links: NeighborLinks | None = None
-        if count > 1:
-            connection = connection_rate(setting.outer.network, setting.profile)
-            nodes, rate = count // setting.per_node, port_rate(setting)
-            ports = NodePorts(nodes, rate, connection * setting.span)
-            between = setting.links or ports
-            messages = neighbor_messages(setting, self._graph)
-            self._links = NeighborLinks(run.clock, between, messages, count)
+        if num_workers > 1:
+            max_connection_rate = connection_bandwidth(
+                context.inter_worker_cluster.network, context.profile
+            )
+            num_nodes, rate = (
+                num_workers // context.workers_per_port,
+                worker_port_bandwidth(context),
+            )
+            ports = NodePorts(num_nodes, rate, max_connection_rate * context.nodes_per_worker)
+            network = context.node_links or ports
+            messages = neighbor_messages(context, self._graph)
+            self._links = NeighborLinks(run.env, network, messages, num_workers)
 
-    def pull(self, worker: Worker) -> Generator[simpy.Event, Any, int]:
-        """Bring a worker the parameters of all its neighbours, as they are."""
-        number, size = worker.number, self._setting.parameter_bytes
-        neighbors, version = self._graph[number], self._version(number)
-        for other in neighbors:
-            done = self._run.workers[other].finished
-            self._run.note("show", other, steps=done)
-        self._run.note("pull", number)
+    def pull(self, worker: SimulatedWorker) -> Generator[simpy.Event, Any, int]:
+        """Send the current parameters of all its neighbours to a worker."""
+        worker_index, size = worker.index, self._context.parameter_bytes
+        neighbors, version = self._graph[worker_index], self._version(worker_index)
+        for neighbor in neighbors:
+            steps_done = self._run.workers[neighbor].completed_steps
+            self._run.record_event("show", neighbor, steps=steps_done)
+        self._run.record_event("pull", worker_index)
         if self._links is not None:
-            yield self._links.start(number, len(neighbors) * size)
-            latency = self._links.latencies[number] + transfer(self._setting)
-            yield self._run.clock.timeout(latency)
-        worker.received += len(neighbors) * size
-        for other in neighbors:
-            self._run.workers[other].sent += size
+            yield self._links.start(worker_index, len(neighbors) * size)
+            latency = self._links.latencies[worker_index] + message_latency(self._context)
+            yield self._run.env.timeout(latency)
+        worker.bytes_received += len(neighbors) * size
+        for neighbor in neighbors:
+            self._run.workers[neighbor].bytes_sent += size
         return version
 
-    def move_time(self, worker: Worker) -> Seconds:
-        """Time in which a worker adds up its neighbours' parameters, and moves [s]."""
-        return self._setting.passes_time(_ADD * len(self._graph[worker.number]))
+    def elastic_update_time(self, worker: SimulatedWorker) -> Seconds:
+        """Return the time to sum the neighbours' parameters and update the worker."""
+        return self._context.memory_pass_time(_PASSES_PER_NEIGHBOR * len(self._graph[worker.index]))
 
-    def push(self, worker: Worker, read: int) -> simpy.Event:
-        """Event that a worker has moved, which its neighbours see when they pull."""
-        worker.applied(self._version(worker.number) - read)
-        self._moves[worker.number] += 1
-        moved = self._run.clock.event()
-        return moved.succeed()
+    def push(self, worker: SimulatedWorker, pulled_version: int) -> simpy.Event:
+        """Count a worker's update, which its neighbours see at their next pull."""
+        worker.record_staleness(self._version(worker.index) - pulled_version)
+        self._update_counts[worker.index] += 1
+        updated = self._run.env.event()
+        return updated.succeed()
 
-    def _version(self, number: int) -> int:
-        return sum(self._moves[other] for other in self._graph[number])
+    def _version(self, worker_index: int) -> int:
+        return sum(self._update_counts[neighbor] for neighbor in self._graph[worker_index])

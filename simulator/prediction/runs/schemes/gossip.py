@@ -1,17 +1,15 @@
-"""Gossip: workers exchange parameters with neighbours, and nobody waits for all.
+"""Gossip SGD: workers average with their neighbours, without a global barrier.
 
-    d-psgd:  step; send x to all neighbours, receive theirs, x = mean of these
-    sgp:     step; send half of x to one, add what another has sent
-             with prefetch, both begin with the step: the gradient is added at its end
-    ad-psgd: beside the steps, again and again: swap copies c of x with one neighbour,
-             then x += (theirs - c) / 2, which keeps the updates made meanwhile
+* D-PSGD: after each step, a worker sends x to all neighbours and averages with theirs.
+* SGP: after each step, it sends half of x to one neighbour and adds what it receives. With
+  prefetch, both start with the step, and the gradient is added at its end.
+* AD-PSGD: a background process repeatedly swaps copies c of x with one neighbour and sets x +=
+  (theirs - c) / 2, which keeps the updates made in the meantime.
 
-Source: Lian et al., arXiv:1705.09056 and arXiv:1710.06952; Assran et al.,
-arXiv:1811.10792, and its authors' code; BaguaSys/bagua, `async_model_average`, for
-averaging copies while training goes on.
+On a topology graph, all messages that a worker receives in one exchange progress together.
 
-On a graph of links all that a worker receives in an exchange moves alike, on the ways
-between its node and its neighbours'.
+Source: Lian et al., arXiv:1705.09056 and arXiv:1710.06952; Assran et al., arXiv:1811.10792, and its
+authors' code; BaguaSys/bagua, `async_model_average`, for averaging copies during training.
 """
 
 from __future__ import annotations
@@ -26,320 +24,355 @@ import simpy
 from typing_extensions import override
 
 from rehearsal.simulator.engines.clock import Clock
-from rehearsal.simulator.prediction.results.metrics import LedgerRow
+from rehearsal.simulator.prediction.results.metrics import CommTableRow
+from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.runs.gossip_graphs import (
+    NeighborLists,
+    build_neighbor_graph,
+    gossip_rounds,
+)
 from rehearsal.simulator.prediction.runs.neighbor_links import NeighborLinks
-from rehearsal.simulator.prediction.runs.neighbors import Graph, gossip_rounds, neighbors_of
 from rehearsal.simulator.prediction.runs.node_messages import neighbor_messages, pair_messages
-from rehearsal.simulator.prediction.runs.run import Process, Run
-from rehearsal.simulator.prediction.runs.schemes.scheme import Scheme
-from rehearsal.simulator.prediction.runs.servers import node_rate
-from rehearsal.simulator.prediction.runs.setting import Setting
-from rehearsal.simulator.prediction.runs.transfers import Transfer, received_rate, time_alone
-from rehearsal.simulator.prediction.runs.worker import Pace, Worker
-from rehearsal.simulator.pricing.link_fits import adapter_rate, connection_rate, link_fit
+from rehearsal.simulator.prediction.runs.parameter_servers import node_bandwidth
+from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
+from rehearsal.simulator.prediction.runs.schemes.base import SchemeTiming
+from rehearsal.simulator.prediction.runs.transfers import (
+    WorkerTransfer,
+    mean_receive_rate,
+    uncontended_time,
+)
+from rehearsal.simulator.prediction.runs.worker import SimulatedWorker, WorkerRates
+from rehearsal.simulator.pricing.link_fits import connection_bandwidth, get_link_fit, nic_bandwidth
 from rehearsal.simulator.primitives.workload import Pattern
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
 
 if TYPE_CHECKING:
     from rehearsal.simulator.prediction.runs.neighbor_links import NeighborLinks
 
-_MEAN = 3  # reads of two models, a write
+_AVERAGING_MEMORY_PASSES = 3  # reads two models, writes one
 
 
-def gossip_graph(setting: Setting) -> Graph:
-    """To whom each worker sends."""
-    return neighbors_of(setting.keys.neighbors, setting.workers.count, setting.seed)
+def build_gossip_graph(context: RunContext) -> NeighborLists:
+    """Return the receivers of each worker."""
+    return build_neighbor_graph(context.sync.neighbors, context.workers.num_workers, context.seed)
 
 
-class Gossip(Scheme):
-    """Workers that exchange parameters with neighbours."""
+class GossipScheme(SchemeTiming):
+    """Workers that exchange parameters with their neighbours."""
 
     has_optimizer: ClassVar[bool] = True
 
-    def __init__(self, setting: Setting) -> None:
-        """Read who exchanges with whom."""
-        super().__init__(setting)
-        self._kind = setting.keys.exchange
-        self._is_early = setting.keys.prefetch > 0
-        self._graph = gossip_graph(setting)
+    def __init__(self, context: RunContext) -> None:
+        """Build the gossip graph."""
+        super().__init__(context)
+        self._algorithm = context.sync.exchange
+        self._overlaps_step = context.sync.prefetch > 0
+        self._graph = build_gossip_graph(context)
         self.neighbors = self._graph
         self.steps_per_update = 1.0
-        copies = 2 if self._kind == "ad-psgd" else 1  # received, and the one being sent
-        self.device_bytes: Bytes = copies * setting.parameter_bytes * setting.share
+        copies = 2 if self._algorithm == "ad-psgd" else 1  # received, and the one being sent
+        self.buffer_bytes: Bytes = copies * context.parameter_bytes * context.shard_fraction
 
     @override
-    def simulate(self) -> Run:
-        """Let workers work until the rate of each is known."""
-        run = Run(self._setting, 1)
-        if self._kind == "ad-psgd":
-            beside = Beside(run, self._setting, self._graph)
-            run.go(partial(_step_beside, run, beside), is_spread=True)
+    def simulate(self) -> RunSimulation:
+        run = RunSimulation(self._context, 1)
+        if self._algorithm == "ad-psgd":
+            averager = BackgroundAverager(run, self._context, self._graph)
+            run.run_workers(partial(_ad_psgd_worker_loop, run, averager), stagger=True)
             return run
-        rounds = gossip_rounds(self._kind, self._graph)
-        done = Steps(run.clock, self._setting.workers.count)
-        exchanges = Exchanges(run.clock, self._setting, rounds)
-        run.go(partial(self._work, run, done, exchanges), is_spread=False)
+        rounds = gossip_rounds(self._algorithm, self._graph)
+        step_counter = StepCounter(run.env, self._context.workers.num_workers)
+        exchanges = GossipExchanges(run.env, self._context, rounds)
+        run.run_workers(partial(self._worker_loop, run, step_counter, exchanges), stagger=False)
         return run
 
     @override
-    def transfers(self, paces: Sequence[Pace]) -> Sequence[Transfer]:
-        """Parameters that a worker sends to its neighbours."""
-        return neighbor_transfers(self._setting, "send", paces)
+    def transfers(self, worker_rates: Sequence[WorkerRates]) -> Sequence[WorkerTransfer]:
+        """Return the parameter messages that a worker sends to its neighbours."""
+        return neighbor_transfers(self._context, "send", worker_rates)
 
     @override
-    def _ledger(self) -> Iterator[LedgerRow]:
+    def _comm_table(self) -> Iterator[CommTableRow]:
         if len(self._graph) > 1:
-            sends = sum(map(len, gossip_rounds(self._kind, self._graph)[0]))
-            size = sends * self._setting.parameter_bytes
-            yield LedgerRow("send", "data", size, sends)
+            num_sends = sum(map(len, gossip_rounds(self._algorithm, self._graph)[0]))
+            size = num_sends * self._context.parameter_bytes
+            yield CommTableRow("send", "data", size, num_sends)
 
-    def _work(self, run: Run, done: Steps, exchanges: Exchanges, worker: Worker) -> Process:
-        setting, number, rounds = self._setting, worker.number, exchanges.rounds
+    def _worker_loop(
+        self,
+        run: RunSimulation,
+        step_counter: StepCounter,
+        exchanges: GossipExchanges,
+        worker: SimulatedWorker,
+    ) -> SimProcess:
+        context, worker_index, rounds = self._context, worker.index, exchanges.rounds
         while True:
-            run.lap(worker)
-            computed = worker.compute()
-            if not self._is_early:
-                yield computed
-            run.note("push", number)
-            done.finish(number)
-            turn = (worker.steps - 1) % len(rounds)
-            since = run.clock.now
-            for other in rounds[turn][number]:
-                while done.of(other) < worker.steps:
-                    yield done.next(other)
-            if not self._is_early:
-                worker.waited(since)
-            received = len(rounds[turn][number])
-            yield from exchanges.receive(turn, number)
-            yield computed
-            yield run.clock.timeout(setting.passes_time(1 + received))
-            run.note("mix", number)
-            worker.exchanged(received * setting.parameter_bytes)
-            worker.applied(0)
+            run.end_period(worker)
+            step_done = worker.compute()
+            if not self._overlaps_step:
+                yield step_done
+            run.record_event("push", worker_index)
+            step_counter.finish(worker_index)
+            round_index = (worker.steps - 1) % len(rounds)
+            wait_start = run.env.now
+            for peer in rounds[round_index][worker_index]:
+                while step_counter.completed(peer) < worker.steps:
+                    yield step_counter.next_step(peer)
+            if not self._overlaps_step:
+                worker.record_wait(wait_start)
+            num_senders = len(rounds[round_index][worker_index])
+            yield from exchanges.receive(round_index, worker_index)
+            yield step_done
+            yield run.env.timeout(context.memory_pass_time(1 + num_senders))
+            run.record_event("mix", worker_index)
+            worker.record_exchange(num_senders * context.parameter_bytes)
+            worker.record_staleness(0)
 
 
-class Exchanges:
-    """Parameters on their way between neighbours.
+class GossipExchanges:
+    """The parameter messages between neighbours.
 
     Fields:
-        rounds: from whom each worker receives, in rounds that repeat.
+        rounds: Each worker's senders in each of the repeating rounds.
     """
 
-    def __init__(self, clock: Clock, setting: Setting, rounds: Sequence[Graph]) -> None:
-        """Price all rounds, or find their ways over the plan's links."""
+    def __init__(self, env: Clock, context: RunContext, rounds: Sequence[NeighborLists]) -> None:
+        """Time all rounds on a switch, or route them over the topology graph."""
         self.rounds = rounds
-        self._clock, self._setting = clock, setting
+        self._env, self._context = env, context
         self._links: NeighborLinks | None = None
-        if setting.links is None:
-            self._times = [_exchange_times(setting, each) for each in rounds]
+        if context.node_links is None:
+            self._exchange_times = [
+                _exchange_times(context, round_senders) for round_senders in rounds
+            ]
             return
-        senders = [others for each in rounds for others in each]
-        messages = neighbor_messages(setting, senders)
-        self._links = NeighborLinks(clock, setting.links, messages, len(senders))
+        senders = [peers for round_senders in rounds for peers in round_senders]
+        messages = neighbor_messages(context, senders)
+        self._links = NeighborLinks(env, context.node_links, messages, len(senders))
 
-    def receive(self, turn: int, number: int) -> Process:
-        """Bring a worker the parameters of a round.
-
-        Args:
-            turn: which round.
-            number: of the worker.
-        """
+    def receive(self, round_index: int, worker_index: int) -> SimProcess:
+        """Deliver the parameters of one round to a worker."""
         if self._links is None:
-            yield self._clock.timeout(self._times[turn][number])
+            yield self._env.timeout(self._exchange_times[round_index][worker_index])
             return
-        setting = self._setting
-        group = turn * setting.workers.count + number
-        size = len(self.rounds[turn][number]) * setting.parameter_bytes
+        context = self._context
+        group = round_index * context.workers.num_workers + worker_index
+        size = len(self.rounds[round_index][worker_index]) * context.parameter_bytes
         yield self._links.start(group, size)
-        yield self._clock.timeout(self._links.latencies[group] + transfer(setting))
+        yield self._env.timeout(self._links.latencies[group] + message_latency(context))
 
 
-def neighbor_transfers(setting: Setting, op: Pattern, paces: Sequence[Pace]) -> Sequence[Transfer]:
-    """Parameters that go from one worker to a neighbour."""
-    if len(paces) == 1:
+def neighbor_transfers(
+    context: RunContext, op: Pattern, worker_rates: Sequence[WorkerRates]
+) -> Sequence[WorkerTransfer]:
+    """Return the parameter messages from one worker to one neighbour."""
+    if len(worker_rates) == 1:
         return ()
     # On idle links a message has the port of its node to itself.
-    size, time = setting.parameter_bytes, message_time(setting, 1 / setting.per_node)
-    if setting.outer.num_nodes == 1:
-        time = message_time(setting)
-    if setting.links is not None:
-        rounds = [[others[:1] for others in gossip_graph(setting)]]
-        time = time_alone(
-            setting, lambda run, to: Exchanges(run.clock, setting, rounds).receive(0, to.number)
+    size, time = (
+        context.parameter_bytes,
+        parameter_message_time(context, 1 / context.workers_per_port),
+    )
+    if context.inter_worker_cluster.num_nodes == 1:
+        time = parameter_message_time(context)
+    if context.node_links is not None:
+        rounds = [[peers[:1] for peers in build_gossip_graph(context)]]
+        time = uncontended_time(
+            context,
+            lambda run, receiver: GossipExchanges(run.env, context, rounds).receive(
+                0, receiver.index
+            ),
         )
-    return (Transfer("parameter", op, 2, size, received_rate(paces, size), time),)
+    return (WorkerTransfer("parameter", op, 2, size, mean_receive_rate(worker_rates, size), time),)
 
 
-def _exchange_times(setting: Setting, senders: Graph) -> list[Seconds]:
-    """Time until each worker has the parameters of all that send to it [s].
+def _exchange_times(context: RunContext, senders: NeighborLists) -> list[Seconds]:
+    """Return the time until each worker has received from all its senders.
 
-    The ports of both sides are shared by all that they send, or receive, at once. Of
-    workers that share a node, only those with neighbours elsewhere use its adapters.
+    Concurrent messages share the ports at both ends. Of the workers on a node, only those with
+    remote neighbours use its NICs.
     """
-    per_node = 1 if setting.outer.num_nodes == 1 else setting.per_node
-    pairs = [(other, to) for to, others in enumerate(senders) for other in others]
-    sent = Counter(other for other, _ in pairs)
-    nodes = [(other // per_node, to // per_node) for other, to in pairs]
-    leaving = Counter(a for a, b in nodes if a != b)
-    coming = Counter(b for a, b in nodes if a != b)
+    workers_per_node = (
+        1 if context.inter_worker_cluster.num_nodes == 1 else context.workers_per_port
+    )
+    pairs = [(sender, receiver) for receiver, peers in enumerate(senders) for sender in peers]
+    sends_by_worker = Counter(sender for sender, _ in pairs)
+    node_pairs = [
+        (sender // workers_per_node, receiver // workers_per_node) for sender, receiver in pairs
+    ]
+    egress_by_node = Counter(a for a, b in node_pairs if a != b)
+    ingress_by_node = Counter(b for a, b in node_pairs if a != b)
     times = []
-    for number, mine in enumerate(senders):
-        most = max([len(mine), *(sent[other] for other in mine)])
-        if per_node == 1 or not mine:
-            times.append(message_time(setting, most) if mine else 0.0)
+    for worker_index, worker_senders in enumerate(senders):
+        max_concurrent = max(
+            [len(worker_senders), *(sends_by_worker[sender] for sender in worker_senders)]
+        )
+        if workers_per_node == 1 or not worker_senders:
+            times.append(parameter_message_time(context, max_concurrent) if worker_senders else 0.0)
             continue
-        here = number // per_node
-        away = {other // per_node for other in mine} - {here}
-        passing = max([max(leaving[node], coming[here]) for node in away], default=0)
-        inside = most / adapter_rate(setting.outer.fabric, setting.profile)
-        alone = 1 / _connection(setting) if away else 0.0
-        slowest = max(inside, passing / node_rate(setting), alone)
-        times.append(slowest * setting.parameter_bytes + transfer(setting))
+        local_node = worker_index // workers_per_node
+        remote_nodes = {sender // workers_per_node for sender in worker_senders} - {local_node}
+        max_node_messages = max(
+            [max(egress_by_node[node], ingress_by_node[local_node]) for node in remote_nodes],
+            default=0,
+        )
+        fabric_time_per_byte = max_concurrent / nic_bandwidth(
+            context.inter_worker_cluster.fabric, context.profile
+        )
+        connection_time_per_byte = 1 / _worker_connection_rate(context) if remote_nodes else 0.0
+        time_per_byte = max(
+            fabric_time_per_byte,
+            max_node_messages / node_bandwidth(context),
+            connection_time_per_byte,
+        )
+        times.append(time_per_byte * context.parameter_bytes + message_latency(context))
     return times
 
 
-def message_time(setting: Setting, beside: Count = 1.0) -> Seconds:
-    """Time of a worker's parameters on their way to another [s].
-
-    Args:
-        setting: what the run is of.
-        beside: such messages that share a port [1].
-    """
-    port = port_rate(setting) / setting.per_node
-    slowest = max(beside / port, 1 / _connection(setting))
-    return slowest * setting.parameter_bytes + transfer(setting)
+def parameter_message_time(context: RunContext, num_concurrent: Count = 1.0) -> Seconds:
+    """Return the time to send a worker's parameters if `num_concurrent` share a port."""
+    worker_port_rate = worker_port_bandwidth(context) / context.workers_per_port
+    time_per_byte = max(num_concurrent / worker_port_rate, 1 / _worker_connection_rate(context))
+    return time_per_byte * context.parameter_bytes + message_latency(context)
 
 
-def _connection(setting: Setting) -> BytesPerSecond:
-    """What a worker's nodes send to one other worker, each over a connection [B/s]."""
-    cluster = setting.outer
+def _worker_connection_rate(context: RunContext) -> BytesPerSecond:
+    """Return the maximum rate between two workers, with one connection per node."""
+    cluster = context.inter_worker_cluster
     link = cluster.fabric if cluster.num_nodes == 1 else cluster.network
-    return connection_rate(link, setting.profile) * setting.span
+    return connection_bandwidth(link, context.profile) * context.nodes_per_worker
 
 
-def port_rate(setting: Setting) -> BytesPerSecond:
-    """What a worker's nodes, or on a single node its devices, send at once [B/s]."""
-    if setting.outer.num_nodes == 1:
-        return adapter_rate(setting.outer.fabric, setting.profile)
-    return node_rate(setting) * setting.span
+def worker_port_bandwidth(context: RunContext) -> BytesPerSecond:
+    """Return the egress rate of a worker's nodes, or its fabric on a single node."""
+    if context.inter_worker_cluster.num_nodes == 1:
+        return nic_bandwidth(context.inter_worker_cluster.fabric, context.profile)
+    return node_bandwidth(context) * context.nodes_per_worker
 
 
-def transfer(setting: Setting) -> Seconds:
-    """Latency of a message, that of links on a graph apart [s]."""
-    cluster = setting.outer
+def message_latency(context: RunContext) -> Seconds:
+    """Return the latency of a message, excluding that of the links on a graph."""
+    cluster = context.inter_worker_cluster
     link = cluster.fabric if cluster.num_nodes == 1 else cluster.network
-    return link_fit(link, setting.profile).transfer
+    return get_link_fit(link, context.profile).transfer
 
 
-class Steps:
-    """Steps that workers have finished, for those that wait for one of them."""
+class StepCounter:
+    """Counts each worker's completed steps, so that others can wait for them."""
 
-    def __init__(self, clock: Clock, count: int) -> None:
-        """Begin with no step done."""
-        self._clock = clock
-        self._done = [0] * count
-        self._next = [clock.event() for _ in range(count)]
+    def __init__(self, env: Clock, num_workers: int) -> None:
+        """Start all counters at zero."""
+        self._env = env
+        self._completed = [0] * num_workers
+        self._next_step_events = [env.event() for _ in range(num_workers)]
 
-    def finish(self, number: int) -> None:
-        """Note that a worker has finished a step."""
-        self._done[number] += 1
-        event, self._next[number] = self._next[number], self._clock.event()
+    def finish(self, worker_index: int) -> None:
+        """Record that a worker has completed a step."""
+        self._completed[worker_index] += 1
+        event, self._next_step_events[worker_index] = (
+            self._next_step_events[worker_index],
+            self._env.event(),
+        )
         event.succeed()
 
-    def of(self, number: int) -> int:
-        """Steps that a worker has finished [1]."""
-        return self._done[number]
+    def completed(self, worker_index: int) -> int:
+        """Return the number of steps that a worker has completed."""
+        return self._completed[worker_index]
 
-    def next(self, number: int) -> simpy.Event:
-        """Event that a worker has finished one more."""
-        return self._next[number]
+    def next_step(self, worker_index: int) -> simpy.Event:
+        """Return the event of a worker completing its next step."""
+        return self._next_step_events[worker_index]
 
 
-class Beside:
-    """Exchanges that go on beside the steps.
+class BackgroundAverager:
+    """The AD-PSGD exchanges, which run in the background and never block a step.
 
-    Workers with odd numbers ask neighbours with even ones, which answer one after the
-    other, so that nobody waits in a circle. Steps never wait for an exchange.
+    Odd workers initiate exchanges with even neighbours, which serve them one at a time. This
+    prevents deadlock.
 
     Fields:
-        versions: updates that each model has seen, of its own and by exchanges [1].
+        versions: Updates of each worker's model, from its steps and from exchanges.
     """
 
-    def __init__(self, run: Run, setting: Setting, graph: Graph) -> None:
-        """Begin all exchanges."""
-        clock = run.clock
-        self._busy = [simpy.Resource(clock) for _ in graph]  # one exchange at a time
-        self._counted: dict[int, Seconds] = {}  # until when bytes in flight are counted
-        self._left: dict[int, Bytes] = {}  # of them, not counted yet
+    def __init__(self, run: RunSimulation, context: RunContext, graph: NeighborLists) -> None:
+        """Start the exchange processes."""
+        env = run.env
+        self._locks = [simpy.Resource(env) for _ in graph]  # one exchange at a time
+        self._counted_until: dict[int, Seconds] = {}  # for bytes in flight
+        self._uncounted_bytes: dict[int, Bytes] = {}
         self.versions = [0] * len(graph)
-        self._clock, self._setting, self._run = clock, setting, run
-        self._mean = setting.passes_time(_MEAN)
-        self._time = message_time(setting) + self._mean
+        self._env, self._context, self._run = env, context, run
+        self._averaging_time = context.memory_pass_time(_AVERAGING_MEMORY_PASSES)
+        self._exchange_time = parameter_message_time(context) + self._averaging_time
         self._workers = run.workers
-        asked = {
-            number: [other for other in graph[number] if other % 2 == 0]
-            for number in range(1, len(graph), 2)
+        even_neighbors = {
+            worker_index: [peer for peer in graph[worker_index] if peer % 2 == 0]
+            for worker_index in range(1, len(graph), 2)
         }
-        pairs = [(one, other) for one, others in asked.items() for other in others]
+        pairs = [(initiator, peer) for initiator, peers in even_neighbors.items() for peer in peers]
         self._groups = {pair: group for group, pair in enumerate(pairs)}
         self._links: NeighborLinks | None = None
-        if setting.links is not None and pairs:
-            messages = pair_messages(setting, pairs)
-            self._links = NeighborLinks(clock, setting.links, messages, len(pairs))
-        for number, others in asked.items():
-            if others:
-                rng = Random(f"{setting.seed} {number}")  # noqa: S311 - no secret
-                clock.process(self._exchange(number, others, rng))
+        if context.node_links is not None and pairs:
+            messages = pair_messages(context, pairs)
+            self._links = NeighborLinks(env, context.node_links, messages, len(pairs))
+        for worker_index, peers in even_neighbors.items():
+            if peers:
+                rng = Random(f"{context.seed} {worker_index}")  # noqa: S311 - no secret
+                env.process(self._exchange_loop(worker_index, peers, rng))
 
-    def _swap(self, pair: tuple[int, int]) -> Process:
-        """Bring both of a pair the other's parameters, and let them take the mean."""
+    def _swap(self, pair: tuple[int, int]) -> SimProcess:
+        """Swap and average the parameters of a pair of workers."""
         if self._links is None:
-            yield self._clock.timeout(self._time)
+            yield self._env.timeout(self._exchange_time)
             return
-        setting, group = self._setting, self._groups[pair]
-        yield self._links.start(group, setting.parameter_bytes)
-        latency = self._links.latencies[group] + transfer(setting)
-        yield self._clock.timeout(latency + self._mean)
+        context, group = self._context, self._groups[pair]
+        yield self._links.start(group, context.parameter_bytes)
+        latency = self._links.latencies[group] + message_latency(context)
+        yield self._env.timeout(latency + self._averaging_time)
 
-    def _exchange(self, number: int, others: list[int], rng: Random) -> Process:
+    def _exchange_loop(self, worker_index: int, peers: list[int], rng: Random) -> SimProcess:
         while True:
-            other = rng.choice(others)
-            pair = number, other
-            with self._busy[number].request() as mine:
-                yield mine
-                with self._busy[other].request() as theirs:
-                    yield theirs
-                    for one in pair:
-                        self._run.note("show", one)
-                        self._counted[one] = self._clock.now
-                        self._left[one] = self._setting.parameter_bytes
+            peer = rng.choice(peers)
+            pair = worker_index, peer
+            with self._locks[worker_index].request() as own_lock:
+                yield own_lock
+                with self._locks[peer].request() as peer_lock:
+                    yield peer_lock
+                    for member in pair:
+                        self._run.record_event("show", member)
+                        self._counted_until[member] = self._env.now
+                        self._uncounted_bytes[member] = self._context.parameter_bytes
                     yield from self._swap(pair)
-                    self._run.note("swap", number, other=other)
-            for one in pair:
-                self.versions[one] += 1
-                self._workers[one].exchanged(self._left.pop(one))
+                    self._run.record_event("swap", worker_index, target=peer)
+            for member in pair:
+                self.versions[member] += 1
+                self._workers[member].record_exchange(self._uncounted_bytes.pop(member))
 
-    def count_in_flight(self, worker: Worker) -> None:
-        """Count the bytes that have moved so far: an exchange may outlast the run."""
-        number, now = worker.number, self._clock.now
-        if number not in self._left or not self._time:
+    def count_in_flight(self, worker: SimulatedWorker) -> None:
+        """Count the bytes sent so far, because an exchange may outlast the run."""
+        worker_index, now = worker.index, self._env.now
+        if worker_index not in self._uncounted_bytes or not self._exchange_time:
             return
-        part = (now - self._counted[number]) / self._time
-        moved = min(part * self._setting.parameter_bytes, self._left[number])
-        self._counted[number] = now
-        self._left[number] -= moved
-        worker.exchanged(moved)
+        fraction = (now - self._counted_until[worker_index]) / self._exchange_time
+        new_bytes = min(
+            fraction * self._context.parameter_bytes, self._uncounted_bytes[worker_index]
+        )
+        self._counted_until[worker_index] = now
+        self._uncounted_bytes[worker_index] -= new_bytes
+        worker.record_exchange(new_bytes)
 
 
-def _step_beside(run: Run, beside: Beside, worker: Worker) -> Process:
-    """A worker's steps, each of which updates its parameters at once."""
-    number = worker.number
+def _ad_psgd_worker_loop(
+    run: RunSimulation, averager: BackgroundAverager, worker: SimulatedWorker
+) -> SimProcess:
+    """Run a worker's steps, each of which updates its parameters immediately."""
+    worker_index = worker.index
     while True:
-        beside.count_in_flight(worker)
-        run.lap(worker)
-        read = beside.versions[number]
-        run.note("pull", number)
+        averager.count_in_flight(worker)
+        run.end_period(worker)
+        pulled_version = averager.versions[worker_index]
+        run.record_event("pull", worker_index)
         yield worker.compute()
-        worker.applied(beside.versions[number] - read)
-        run.note("add", number)
-        beside.versions[number] += 1
+        worker.record_staleness(averager.versions[worker_index] - pulled_version)
+        run.record_event("add", worker_index)
+        averager.versions[worker_index] += 1

@@ -1,21 +1,21 @@
-"""HOGWILD!: threads on shared memory, which write the same weights without a lock.
+"""HOGWILD!: threads that update shared weights without locks.
 
-    thread:   read the weights that a sample touches; compute; add to each of them
-    in turn:  the same, but a thread writes only when the one before it has
-    locked:   nobody else reads or writes during a step
+A thread reads the weights that its samples touch, computes, and adds to each of them. Two baselines
+are also modelled: `in-turn`, where threads write in round-robin order, and `locked`, where a step
+excludes all other threads.
 
-Nothing is sent, but what one core has written comes to the next one cache line at a
-time: all lines that a sample touches, if another thread had them last. A turn, or a
-lock, is one more line, which all that wait for it read again.
+There are no messages, but data moves between cores one cache line at a time: every line that a
+sample touches and that another thread wrote last. A turn or a lock is one more line, which every
+waiting thread rereads.
 
-Source: Niu et al., arXiv:1106.5730, sections 2 and 7. Times of lines are those of two
-Xeon X5570: Molka et al., Memory performance and cache coherency effects on an Intel
-Nehalem multiprocessor system, 2009 (from memory). That waiting costs a read for each
-that waits: Anderson, The performance of spin lock alternatives, 1990 (from memory).
+Source: Niu et al., arXiv:1106.5730, sections 2 and 7. Cache-line times are for two Xeon X5570:
+Molka et al., Memory performance and cache coherency effects on an Intel Nehalem multiprocessor
+system, 2009 (from memory). One read per waiting thread: Anderson, The performance of spin lock
+alternatives, 1990 (from memory).
 
-Limits: a thread is a core. Samples touch weights at random, and these are in caches.
-Lines come one after the other, as for atomic additions. Kernels are priced as dense;
-the step of a thread on sparse samples is better given (`[device_step]`).
+Limits: each thread has its own core. Samples touch random weights, which are in cache. Lines move
+one at a time, as for atomic adds. Kernels are timed as dense, so for sparse samples set the
+thread's step time with `[device_step]`.
 """
 
 from __future__ import annotations
@@ -26,133 +26,153 @@ from typing import ClassVar
 import simpy
 from typing_extensions import override
 
-from rehearsal.simulator.lowering.formats import element_bytes
-from rehearsal.simulator.prediction.runs.run import Process, Run
-from rehearsal.simulator.prediction.runs.schemes.scheme import Scheme
-from rehearsal.simulator.prediction.runs.setting import Setting
-from rehearsal.simulator.prediction.runs.worker import Worker
+from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
+from rehearsal.simulator.prediction.runs.schemes.base import SchemeTiming
+from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
 from rehearsal.topologies.units import Bytes, Count, Seconds, parse_quantity
 
-_LINE: Bytes = 64.0
-_INSIDE: Seconds = parse_quantity("28 ns", "s")  # written by a core of one processor
-_ACROSS: Seconds = parse_quantity("105 ns", "s")  # written by one of another
+_CACHE_LINE_BYTES: Bytes = 64.0
+_SAME_SOCKET_LINE_TIME: Seconds = parse_quantity("28 ns", "s")
+_CROSS_SOCKET_LINE_TIME: Seconds = parse_quantity("105 ns", "s")
 
 
-class Hogwild(Scheme):
+class HogwildScheme(SchemeTiming):
     """Threads that share their weights."""
 
     has_optimizer: ClassVar[bool] = True
 
-    def __init__(self, setting: Setting) -> None:
-        """Count the lines of a step, and price them."""
-        super().__init__(setting)
-        threads, memory = setting.workers.count, setting.step.memory
-        line = setting.keys.latency
-        if line is None:
-            line = line_time(threads, setting.cluster.devices_per_node)
-        self._lines = moved_lines(setting)
-        self._move = self._lines * line
-        self._turn = (1 + threads / 2) * line * (threads > 1)
+    def __init__(self, context: RunContext) -> None:
+        """Estimate the cache-coherence time of a step."""
+        super().__init__(context)
+        num_threads, memory = context.workers.num_workers, context.median_step.memory
+        line_time = context.sync.latency
+        if line_time is None:
+            line_time = mean_line_transfer_time(num_threads, context.cluster.devices_per_node)
+        self._lines_per_step = contended_lines_per_step(context)
+        self._coherence_time = self._lines_per_step * line_time
+        self._handoff_time = (1 + num_threads / 2) * line_time * (num_threads > 1)
         self.steps_per_update = 1.0
-        self.collisions = (threads - 1) * setting.keys.support**2 * setting.parameters
-        own = memory.total - memory.weights - memory.optimizer - memory.overhead
-        self.device_bytes: Bytes = (setting.cluster.device.num_units - 1) * own
+        self.collisions = (num_threads - 1) * context.sync.support**2 * context.num_parameters
+        per_thread_bytes = memory.total - memory.weights - memory.optimizer - memory.overhead
+        self.buffer_bytes: Bytes = (context.cluster.device.num_units - 1) * per_thread_bytes
 
     @override
-    def simulate(self) -> Run:
-        """Let workers work until the rate of each is known."""
-        run = Run(self._setting, 1)
-        weights = Weights(run.clock, self._setting.workers.count)
-        work = {"free": self._free, "in-turn": self._in_turn, "locked": self._locked}
-        chosen = work[self._setting.keys.writes]
-        run.go(partial(chosen, run, weights), is_spread=True)
+    def simulate(self) -> RunSimulation:
+        run = RunSimulation(self._context, 1)
+        weights = SharedWeights(run.env, self._context.workers.num_workers)
+        loops_by_mode = {
+            "free": self._lock_free_loop,
+            "in-turn": self._round_robin_loop,
+            "locked": self._locked_loop,
+        }
+        worker_loop = loops_by_mode[self._context.sync.writes]
+        run.run_workers(partial(worker_loop, run, weights), stagger=True)
         return run
 
-    def _free(self, run: Run, weights: Weights, worker: Worker) -> Process:
+    def _lock_free_loop(
+        self, run: RunSimulation, weights: SharedWeights, worker: SimulatedWorker
+    ) -> SimProcess:
         while True:
-            run.lap(worker)
-            read = weights.version
-            run.note("pull", worker.number)
+            run.end_period(worker)
+            read_version = weights.version
+            run.record_event("pull", worker.index)
             yield worker.compute()
-            yield run.clock.timeout(self._move)
-            self._write(run, weights, worker, read)
+            yield run.env.timeout(self._coherence_time)
+            self._write(run, weights, worker, read_version)
 
-    def _in_turn(self, run: Run, weights: Weights, worker: Worker) -> Process:
+    def _round_robin_loop(
+        self, run: RunSimulation, weights: SharedWeights, worker: SimulatedWorker
+    ) -> SimProcess:
         while True:
-            run.lap(worker)
-            read = weights.version
-            run.note("pull", worker.number)
+            run.end_period(worker)
+            read_version = weights.version
+            run.record_event("pull", worker.index)
             yield worker.compute()
-            since = run.clock.now
-            yield weights.turns[worker.number]
-            worker.waited(since)
-            yield run.clock.timeout(self._turn + self._move)
-            self._write(run, weights, worker, read)
-            weights.pass_on(worker.number)
+            wait_start = run.env.now
+            yield weights.turns[worker.index]
+            worker.record_wait(wait_start)
+            yield run.env.timeout(self._handoff_time + self._coherence_time)
+            self._write(run, weights, worker, read_version)
+            weights.pass_turn(worker.index)
 
-    def _locked(self, run: Run, weights: Weights, worker: Worker) -> Process:
+    def _locked_loop(
+        self, run: RunSimulation, weights: SharedWeights, worker: SimulatedWorker
+    ) -> SimProcess:
         while True:
-            run.lap(worker)
-            since = run.clock.now
-            with weights.lock.request() as mine:
-                yield mine
-                worker.waited(since)
-                read = weights.version
-                run.note("pull", worker.number)
-                yield run.clock.timeout(self._turn + self._move)
+            run.end_period(worker)
+            wait_start = run.env.now
+            with weights.lock.request() as lock_request:
+                yield lock_request
+                worker.record_wait(wait_start)
+                read_version = weights.version
+                run.record_event("pull", worker.index)
+                yield run.env.timeout(self._handoff_time + self._coherence_time)
                 yield worker.compute()
-                self._write(run, weights, worker, read)
+                self._write(run, weights, worker, read_version)
 
-    def _write(self, run: Run, weights: Weights, worker: Worker, read: int) -> None:
-        run.note("add", worker.number)
-        worker.exchanged(self._lines * _LINE)
-        worker.applied(weights.version - read)
+    def _write(
+        self, run: RunSimulation, weights: SharedWeights, worker: SimulatedWorker, read_version: int
+    ) -> None:
+        run.record_event("add", worker.index)
+        worker.record_exchange(self._lines_per_step * _CACHE_LINE_BYTES)
+        worker.record_staleness(weights.version - read_version)
         weights.version += 1
 
 
-class Weights:
-    """What all threads read and write.
+class SharedWeights:
+    """The weights that all threads read and write.
 
     Fields:
-        version: updates so far [1].
-        turns: events that it is a thread's turn to write.
-        lock: of those that write under one.
+        version: Number of updates so far.
+        turns: For each thread, the event that it may write in round-robin mode.
     """
 
-    def __init__(self, clock: simpy.Environment, threads: int) -> None:
-        """Begin with the first thread's turn."""
+    def __init__(self, env: simpy.Environment, num_threads: int) -> None:
+        """Give the first turn to thread 0."""
         self.version = 0
-        self.turns = [clock.event() for _ in range(threads)]
+        self.turns = [env.event() for _ in range(num_threads)]
         self.turns[0].succeed()
-        self.lock = simpy.Resource(clock)
-        self._clock = clock
+        self.lock = simpy.Resource(env)
+        self._env = env
 
-    def pass_on(self, number: int) -> None:
-        """End a thread's turn."""
-        self.turns[number] = self._clock.event()
-        self.turns[(number + 1) % len(self.turns)].succeed()
+    def pass_turn(self, thread_index: int) -> None:
+        """End a thread's turn and start the next thread's."""
+        self.turns[thread_index] = self._env.event()
+        self.turns[(thread_index + 1) % len(self.turns)].succeed()
 
 
-def moved_lines(setting: Setting) -> Count:
-    """Cache lines that a step touches and another thread had last [1].
+def contended_lines_per_step(context: RunContext) -> Count:
+    """Return the cache lines per step that another thread wrote last.
 
-    (p - 1) / p · N / w · (1 - (1 - s)^(w b)), with w weights in a line
+    This is (p - 1) / p · N / w · (1 - (1 - s)^(w b)) for p threads, N weights, w weights per line,
+    support s and b samples per step.
     """
-    threads = setting.workers.count
-    weights = _LINE / element_bytes(setting.plan.training.precision)
-    samples = setting.plan.batch.global_ / threads
-    touched: float = 1 - (1 - setting.keys.support) ** (weights * samples)
-    return (threads - 1) / threads * setting.parameters / weights * touched
+    num_threads = context.workers.num_workers
+    weights_per_line = _CACHE_LINE_BYTES / get_dtype_bytes(context.plan.training.precision)
+    samples_per_thread = context.plan.batch.global_ / num_threads
+    touched_fraction: float = 1 - (1 - context.sync.support) ** (
+        weights_per_line * samples_per_thread
+    )
+    return (
+        (num_threads - 1)
+        / num_threads
+        * context.num_parameters
+        / weights_per_line
+        * touched_fraction
+    )
 
 
-def line_time(threads: int, processors: int) -> Seconds:
-    """Mean time of a cache line from one of the other threads [s].
+def mean_line_transfer_time(num_threads: int, num_sockets: int) -> Seconds:
+    """Return the mean time to fetch a cache line from another thread.
 
-    Args:
-        threads: evenly on all processors [1].
-        processors: of the machine [1].
+    The threads are spread evenly over the sockets.
     """
-    if threads == 1:
+    if num_threads == 1:
         return 0.0
-    near = threads / processors - 1
-    return (near * _INSIDE + (threads - 1 - near) * _ACROSS) / (threads - 1)
+    same_socket_peers = num_threads / num_sockets - 1
+    return (
+        same_socket_peers * _SAME_SOCKET_LINE_TIME
+        + (num_threads - 1 - same_socket_peers) * _CROSS_SOCKET_LINE_TIME
+    ) / (num_threads - 1)

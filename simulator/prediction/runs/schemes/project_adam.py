@@ -1,18 +1,17 @@
-"""Project Adam: machines that send what a gradient is made of, where it is large.
+"""Project Adam: workers send activations and errors instead of large gradients.
 
-    machine:  beside the next k images it pushes, for the last k, the summed gradients
-              of convolutions, and for a fully connected layer of m x n weights its
-              inputs and errors, k (m + n) numbers; it pulls parameters meanwhile
-    servers:  multiply these vectors; update; write parameters to the other copies over
-              adapters that do nothing else, all updates since the last time at once
+While it computes the next k images, a worker pulls the parameters and pushes the results of the
+last k: summed gradients for convolutions, and the k (m + n) inputs and errors for each fully
+connected layer of m x n weights. The servers multiply those vectors, update, and replicate all new
+updates to the other copies over dedicated NICs.
 
-A machine waits for no other: only for its own last exchange, where that takes longer
-than k images. An epoch ends with 75 % of its images, so that nobody waits there.
+A worker never waits for another, only for its own last exchange if that takes longer than k images.
+An epoch ends after 75 % of its images, so there is no wait at its end.
 
-Source: Chilimbi et al., Project Adam, 2014, as public reading notes tell it.
+Source: Chilimbi et al., Project Adam, 2014, as described in public reading notes.
 
-Limits: no vector is needed on two servers. What copies cost is time in memory on the
-servers; their adapters are as fast as those of a node.
+Limits: no vector is needed on two servers. Replication costs the servers only memory bandwidth, and
+their NICs are as fast as a node's.
 """
 
 from __future__ import annotations
@@ -23,144 +22,162 @@ from typing import ClassVar
 import simpy
 from typing_extensions import override
 
+from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.operators import Linear
-from rehearsal.models.work import Share
-from rehearsal.simulator.lowering.formats import element_bytes
-from rehearsal.simulator.prediction.runs.run import Process, Run
-from rehearsal.simulator.prediction.runs.schemes.served import Served
-from rehearsal.simulator.prediction.runs.servers import (
-    Push,
-    Servers,
-    busy,
-    host_of,
-    memory_rate,
-    node_rate,
+from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.runs.parameter_servers import (
+    ParameterServers,
+    PushPayload,
+    effective_server_count,
+    get_server_cpu,
+    node_bandwidth,
+    server_memory_rate,
 )
-from rehearsal.simulator.prediction.runs.setting import Setting
-from rehearsal.simulator.prediction.runs.worker import Worker
-from rehearsal.simulator.pricing.kernels import Achieved, formula_time
+from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
+from rehearsal.simulator.prediction.runs.schemes.parameter_server import ParameterServerScheme
+from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
+from rehearsal.simulator.pricing.kernels import DeviceRates, analytical_kernel_time
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import Bytes, Count, Seconds
 
-_WORD = 4  # bytes of a number on a server
+_FP32_BYTES = 4  # servers compute in fp32
 
 
-class ProjectAdam(Served):
-    """Machines whose servers form gradients."""
+class ProjectAdamScheme(ParameterServerScheme):
+    """Workers whose servers compute the gradients of fully connected layers."""
 
     has_optimizer: ClassVar[bool] = False
 
-    def __init__(self, setting: Setting) -> None:
-        """Read k, and price what it decides."""
-        keys, workers = setting.keys, setting.workers.count
-        super().__init__(setting)
-        self._every = keys.n_push
-        images = keys.n_push * setting.plan.batch.global_ / workers
-        self._push = Push(pushed_bytes(setting, images), product_time(setting, images))
-        self.steps_per_update = float(keys.n_push)
-        kept = self._push.size + setting.parameter_bytes
-        self.device_bytes: Bytes = kept * setting.share
+    def __init__(self, context: RunContext) -> None:
+        """Compute the size and the server time of a push."""
+        sync, num_workers = context.sync, context.workers.num_workers
+        super().__init__(context)
+        self._n_push = sync.n_push
+        num_images = sync.n_push * context.plan.batch.global_ / num_workers
+        self._payload = PushPayload(
+            push_payload_bytes(context, num_images), server_gemm_time(context, num_images)
+        )
+        self.steps_per_update = float(sync.n_push)
+        buffer_bytes = self._payload.size + context.parameter_bytes
+        self.buffer_bytes: Bytes = buffer_bytes * context.shard_fraction
 
     @property
     @override
     def push_bytes(self) -> Bytes:
-        """Gradients of convolutions, and vectors of fully connected layers [B]."""
-        return self._push.size
+        """The size of the convolution gradients and the fully connected vectors."""
+        return self._payload.size
 
     @override
-    def simulate(self) -> Run:
-        """Let workers work until the rate of each is known."""
-        run = Run(self._setting, self._every)
-        servers = Servers(run.clock, self._setting, push=self._push)
-        copies = Copies(run.clock, self._setting, servers)
-        run.go(partial(self._work, run, servers, copies), is_spread=True)
+    def simulate(self) -> RunSimulation:
+        run = RunSimulation(self._context, self._n_push)
+        servers = ParameterServers(run.env, self._context, payload=self._payload)
+        replicator = ParameterReplicator(run.env, self._context, servers)
+        run.run_workers(partial(self._worker_loop, run, servers, replicator), stagger=True)
         return run
 
-    def _work(self, run: Run, servers: Servers, copies: Copies, worker: Worker) -> Process:
-        start = run.clock.process
-        pushed, pulled = run.clock.event().succeed(), run.clock.event().succeed(0)
-        read = 0
+    def _worker_loop(
+        self,
+        run: RunSimulation,
+        servers: ParameterServers,
+        replicator: ParameterReplicator,
+        worker: SimulatedWorker,
+    ) -> SimProcess:
+        start_process = run.env.process
+        pushed, pulled = run.env.event().succeed(), run.env.event().succeed(0)
+        pulled_version = 0
         while True:
-            run.lap(worker)
+            run.end_period(worker)
             versions = []
-            for _ in range(self._every):
+            for _ in range(self._n_push):
                 if pulled.triggered:
-                    read = yield pulled
-                    run.note("take", worker.number)
-                versions.append(read)
+                    pulled_version = yield pulled
+                    run.record_event("take", worker.index)
+                versions.append(pulled_version)
                 yield worker.compute()
             yield pushed
-            read = yield pulled
-            run.note("take", worker.number)
-            run.note("push", worker.number)
-            run.note("pull", worker.number)
-            pushed = start(_push(run, servers, copies, worker, versions))
-            pulled = start(servers.pull(worker))
+            pulled_version = yield pulled
+            run.record_event("take", worker.index)
+            run.record_event("push", worker.index)
+            run.record_event("pull", worker.index)
+            pushed = start_process(_push_in_background(run, servers, replicator, worker, versions))
+            pulled = start_process(servers.pull(worker))
 
 
-def _push(
-    run: Run, servers: Servers, copies: Copies, worker: Worker, versions: list[int]
-) -> Process:
-    """Bring what some steps have learnt to the servers while their worker goes on."""
-    applied = yield from servers.push(worker)
-    run.note("add", worker.number)
-    for read in versions:
-        worker.applied(applied - read)
-    copies.follow()
+def _push_in_background(
+    run: RunSimulation,
+    servers: ParameterServers,
+    replicator: ParameterReplicator,
+    worker: SimulatedWorker,
+    versions: list[int],
+) -> SimProcess:
+    applied_version = yield from servers.push(worker)
+    run.record_event("add", worker.index)
+    for pulled_version in versions:
+        worker.record_staleness(applied_version - pulled_version)
+    replicator.replicate()
 
 
-class Copies:
-    """Copies of the parameters on other servers, which follow the first."""
+class ParameterReplicator:
+    """Keeps the backup copies of the parameters on other servers up to date."""
 
-    def __init__(self, clock: simpy.Environment, setting: Setting, servers: Servers) -> None:
-        """Begin with equal copies."""
-        others, part = setting.keys.copies - 1, _WORD * setting.parameters
-        size = others * part / busy(setting)
-        self._clock, self._servers = clock, servers
-        self._sending = size / node_rate(setting)
-        self._access = 2 * size / memory_rate(setting)  # reads its own, writes others'
+    def __init__(
+        self, env: simpy.Environment, context: RunContext, servers: ParameterServers
+    ) -> None:
+        """Compute the time of one replication."""
+        num_backups, parameter_bytes = context.sync.copies - 1, _FP32_BYTES * context.num_parameters
+        size = num_backups * parameter_bytes / effective_server_count(context)
+        self._env, self._servers = env, servers
+        self._send_time = size / node_bandwidth(context)
+        self._memory_time = 2 * size / server_memory_rate(context)  # one read and one write
         self._is_writing = False
 
-    def follow(self) -> None:
-        """Bring what has changed to the other copies, unless that goes on already."""
-        if self._sending and not self._is_writing:
-            self._clock.process(self._write())
+    def replicate(self) -> None:
+        """Start replicating the latest updates, unless that is already in progress."""
+        if self._send_time and not self._is_writing:
+            self._env.process(self._replication_loop())
 
-    def _write(self) -> Process:
+    def _replication_loop(self) -> SimProcess:
         self._is_writing, version = True, -1
         while version != self._servers.version:
             version = self._servers.version
-            yield self._clock.timeout(self._servers.turn(self._access))
-            yield self._clock.timeout(self._sending)
+            yield self._env.timeout(self._servers.enqueue(self._memory_time))
+            yield self._env.timeout(self._send_time)
         self._is_writing = False
 
 
-def pushed_bytes(setting: Setting, images: Count) -> Bytes:
-    """Size of what a worker pushes for some images [B].
+def push_payload_bytes(context: RunContext, num_images: Count) -> Bytes:
+    """Return the size of a worker's push for `num_images` images.
 
-    element · (N - Σ m n + images · Σ (m + n)), over fully connected layers
+    It has N - Σ m n + images · Σ (m + n) elements, summed over fully connected layers.
     """
-    layers = _fully_connected(setting)
-    summed = setting.parameters - sum(layer.parameters for layer in layers)
-    vectors = sum(layer.rows * (layer.inner + layer.columns) for layer in layers)
-    element = element_bytes(setting.plan.training.gradient_precision)
-    return element * (summed + images * vectors)
-
-
-def product_time(setting: Setting, images: Count) -> Seconds:
-    """Time in which a server multiplies its part of the vectors of some images [s]."""
-    host = host_of(setting)
-    assert host is not None, "checked with the plan"
-    peak = host.peak["fp32"]
-    achieved = Achieved(host, load_profile(host.profile), peak, peak)
-    share = Share(samples=images, element=_WORD, gradient=_WORD)
-    products = (
-        work for layer in _fully_connected(setting) for work in layer.backward_weight(share)
+    layers = _fully_connected_layers(context)
+    num_gradients = context.num_parameters - sum(layer.parameters for layer in layers)
+    elements_per_image = sum(
+        layer.num_lookups * (layer.in_features + layer.out_features) for layer in layers
     )
-    return sum(formula_time(work, achieved) for work in products) / busy(setting)
+    dtype_bytes = get_dtype_bytes(context.plan.training.gradient_precision)
+    return dtype_bytes * (num_gradients + num_images * elements_per_image)
 
 
-def _fully_connected(setting: Setting) -> list[Linear]:
-    layers = setting.step.job.model.layers
+def server_gemm_time(context: RunContext, num_images: Count) -> Seconds:
+    """Return the time in which a server computes its shard of the weight gradients."""
+    cpu = get_server_cpu(context)
+    assert cpu is not None, "checked with the plan"
+    peak = cpu.peak["fp32"]
+    device_rates = DeviceRates(cpu, load_profile(cpu.profile), peak, peak)
+    shard = ShardSpec(samples=num_images, dtype_bytes=_FP32_BYTES, grad_dtype_bytes=_FP32_BYTES)
+    gemms = (
+        kernel
+        for layer in _fully_connected_layers(context)
+        for kernel in layer.backward_weight(shard)
+    )
+    return sum(
+        analytical_kernel_time(kernel, device_rates) for kernel in gemms
+    ) / effective_server_count(context)
+
+
+def _fully_connected_layers(context: RunContext) -> list[Linear]:
+    layers = context.median_step.job.model.layers
     operators = (operator for layer in layers for operator in layer.operators)
     return [operator for operator in operators if isinstance(operator, Linear)]

@@ -1,16 +1,15 @@
-"""Sandblaster: one batch in many portions, which replicas take as they become free.
+"""Sandblaster: replicas take portions of one large batch as they become free.
 
-    coordinator:  cuts the batch into portions; a free replica gets the next one; at the
-                  end it gets one that is still out, and the first answer counts
-    replica:      pulls parameters once a batch; pushes the sum of its gradients every
-                  few portions, beside the next ones
-    shards:       step by the plan's optimizer, each on its own part, once all gradients
-                  are there; the coordinator only sends commands and adds their answers
+A coordinator splits the batch into portions and gives the next one to each free replica. At the end
+it hands out backup copies of unfinished portions, and the first result counts. A replica pulls the
+parameters once per batch and pushes its summed gradients in the background every few portions. Once
+all gradients have arrived, each server shard runs the plan's optimizer. The coordinator only sends
+commands and sums their results.
 
 Source: Dean et al., Large scale distributed deep networks, 2012, section 4.2.
 
-Limits: a replica drops a portion at once when another has answered. A line search that
-needs more gradients is more batches.
+Limits: a replica drops a portion as soon as another has finished it. A line search that needs more
+gradients counts as more batches.
 """
 
 from __future__ import annotations
@@ -21,155 +20,166 @@ from typing import ClassVar
 import simpy
 from typing_extensions import override
 
-from rehearsal.simulator.cost_models.formulas.servers import summing_time
-from rehearsal.simulator.lowering.formats import optimizer_traffic
-from rehearsal.simulator.prediction.runs.run import Process, Run
-from rehearsal.simulator.prediction.runs.schemes.served import Served
-from rehearsal.simulator.prediction.runs.servers import Servers, busy, is_inside, memory_rate
-from rehearsal.simulator.prediction.runs.setting import Setting
-from rehearsal.simulator.prediction.runs.worker import Worker
-from rehearsal.simulator.pricing.link_fits import link_fit
+from rehearsal.simulator.cost_models.formulas.servers import host_reduce_time
+from rehearsal.simulator.lowering.dtype_sizes import optimizer_bytes_accessed
+from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.runs.parameter_servers import (
+    ParameterServers,
+    effective_server_count,
+    is_single_node,
+    server_memory_rate,
+)
+from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
+from rehearsal.simulator.prediction.runs.schemes.parameter_server import ParameterServerScheme
+from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
+from rehearsal.simulator.pricing.link_fits import get_link_fit
 from rehearsal.topologies.units import Bytes, Seconds
 
 
-class Sandblaster(Served):
-    """Replicas that a coordinator gives portions of a batch."""
+class SandblasterScheme(ParameterServerScheme):
+    """Replicas to which a coordinator assigns portions of a batch."""
 
     has_optimizer: ClassVar[bool] = False
-    device_bytes: Bytes = 0.0
+    buffer_bytes: Bytes = 0.0
 
-    def __init__(self, setting: Setting) -> None:
-        """Read how the batch is cut, and price a step of the shards."""
-        super().__init__(setting)
-        self._portions = setting.steps_per_batch
-        self._step = shards_time(setting)
-        self.steps_per_update = float(self._portions)
+    def __init__(self, context: RunContext) -> None:
+        """Read the number of portions and time the optimizer step."""
+        super().__init__(context)
+        self._num_portions = context.steps_per_batch
+        self._optimizer_time = sharded_optimizer_time(context)
+        self.steps_per_update = float(self._num_portions)
 
     @override
-    def simulate(self) -> Run:
-        """Let workers work until the rate of each is known."""
-        period = self._portions // self._setting.workers.count
-        run = Run(self._setting, period, in_step=True)
-        servers = Servers(run.clock, self._setting, has_optimizer=False)
-        coordinator = Coordinator(
-            run.clock, self._portions, self._setting.keys.backup_portions, self._step
+    def simulate(self) -> RunSimulation:
+        period = self._num_portions // self._context.workers.num_workers
+        run = RunSimulation(self._context, period, is_lockstep=True)
+        servers = ParameterServers(run.env, self._context, has_optimizer=False)
+        coordinator = SandblasterCoordinator(
+            run.env, self._num_portions, self._context.sync.backup_portions, self._optimizer_time
         )
-        run.go(partial(self._work, run, servers, coordinator), is_spread=False)
+        run.run_workers(partial(self._worker_loop, run, servers, coordinator), stagger=False)
         return run
 
     @override
-    def _pulls_and_pushes(self) -> tuple[int, int]:
-        return self._setting.workers.count, self._portions
+    def _count_pulls_and_pushes(self) -> tuple[int, int]:
+        return self._context.workers.num_workers, self._num_portions
 
-    def _work(
-        self, run: Run, servers: Servers, coordinator: Coordinator, worker: Worker
-    ) -> Process:
-        every = self._setting.keys.n_push
+    def _worker_loop(
+        self,
+        run: RunSimulation,
+        servers: ParameterServers,
+        coordinator: SandblasterCoordinator,
+        worker: SimulatedWorker,
+    ) -> SimProcess:
+        n_push = self._context.sync.n_push
         while True:
-            run.lap(worker)
-            batch, summed = coordinator.batch, 0
-            run.note("pull", worker.number)
+            run.end_period(worker)
+            batch, num_accumulated = coordinator.batch, 0
+            run.record_event("pull", worker.index)
             yield from servers.pull(worker)
-            while (answer := batch.take()) is not None:
-                yield worker.compute() | answer
-                if answer.triggered:
-                    run.note("drop", worker.number)
-                    worker.give_up()
+            while (portion_done := batch.next_portion()) is not None:
+                yield worker.compute() | portion_done
+                if portion_done.triggered:
+                    run.record_event("drop", worker.index)
+                    worker.abort_step()
                     continue
-                answer.succeed()
-                worker.applied(0)
-                run.note("push", worker.number)
-                summed += 1
-                if summed == every:
-                    run.clock.process(_push(run, servers, coordinator, worker, summed))
-                    summed = 0
-            if summed:
-                run.clock.process(_push(run, servers, coordinator, worker, summed))
-            since = run.clock.now
-            yield batch.over
-            worker.waited(since)
+                portion_done.succeed()
+                worker.record_staleness(0)
+                run.record_event("push", worker.index)
+                num_accumulated += 1
+                if num_accumulated == n_push:
+                    run.env.process(
+                        _push_in_background(run, servers, coordinator, worker, num_accumulated)
+                    )
+                    num_accumulated = 0
+            if num_accumulated:
+                run.env.process(
+                    _push_in_background(run, servers, coordinator, worker, num_accumulated)
+                )
+            wait_start = run.env.now
+            yield batch.done
+            worker.record_wait(wait_start)
 
 
-def _push(
-    run: Run, servers: Servers, coordinator: Coordinator, worker: Worker, portions: int
-) -> Process:
-    """Bring the summed gradients of some portions to the shards."""
+def _push_in_background(
+    run: RunSimulation,
+    servers: ParameterServers,
+    coordinator: SandblasterCoordinator,
+    worker: SimulatedWorker,
+    num_portions: int,
+) -> SimProcess:
+    """Send the summed gradients of `num_portions` portions to the server shards."""
     yield from servers.send(worker)
-    yield from coordinator.receive(portions)
-    for _ in range(portions):
-        run.note("add", worker.number)
+    yield from coordinator.receive(num_portions)
+    for _ in range(num_portions):
+        run.record_event("add", worker.index)
 
 
-class Coordinator:
-    """Gives out portions, and lets the shards step when a batch is done.
+class SandblasterCoordinator:
+    """Assigns portions and runs the optimizer step at the end of each batch.
 
     Fields:
-        batch: whose portions replicas take now.
+        batch: The batch in progress.
     """
 
     def __init__(
-        self, clock: simpy.Environment, portions: int, backups: int, step: Seconds
+        self, env: simpy.Environment, num_portions: int, num_backups: int, optimizer_time: Seconds
     ) -> None:
-        """Begin with a whole batch.
+        """Start the first batch. Each portion may run on `num_backups` extra replicas."""
+        self._env, self._optimizer_time = env, optimizer_time
+        self._num_portions, self._num_backups = num_portions, num_backups
+        self._num_outstanding = num_portions
+        self.batch = PortionQueue(env, num_portions, num_backups)
 
-        Args:
-            clock: of the run.
-            portions: of every batch [1].
-            backups: replicas that may compute a portion beside the first [1].
-            step: of the shards, at the end of a batch [s].
-        """
-        self._clock, self._step = clock, step
-        self._portions, self._backups = portions, backups
-        self._missing = portions
-        self.batch = Batch(clock, portions, backups)
-
-    def receive(self, portions: int) -> Process:
-        """Note that gradients of some portions are there; the last end the batch."""
-        self._missing -= portions
-        if self._missing:
+    def receive(self, num_portions: int) -> SimProcess:
+        """Count received portions, and finish the batch after the last one."""
+        self._num_outstanding -= num_portions
+        if self._num_outstanding:
             return
-        yield self._clock.timeout(self._step)
-        over, self._missing = self.batch.over, self._portions
-        self.batch = Batch(self._clock, self._portions, self._backups)
-        over.succeed()
+        yield self._env.timeout(self._optimizer_time)
+        done, self._num_outstanding = self.batch.done, self._num_portions
+        self.batch = PortionQueue(self._env, self._num_portions, self._num_backups)
+        done.succeed()
 
 
-class Batch:
-    """Portions of a batch, as they are given out.
+class PortionQueue:
+    """The portions of one batch, in the order in which they are assigned.
 
     Fields:
-        over: when the shards have stepped.
+        done: Fires after the batch's optimizer step.
     """
 
-    def __init__(self, clock: simpy.Environment, portions: int, backups: int) -> None:
-        """Begin with no portion given out."""
-        self.over = clock.event()
-        self._answers = [clock.event() for _ in range(portions)]
-        self._given = 0
-        self._most = portions * (1 + backups)
+    def __init__(self, env: simpy.Environment, num_portions: int, num_backups: int) -> None:
+        """Create a batch with no portion assigned."""
+        self.done = env.event()
+        self._portion_events = [env.event() for _ in range(num_portions)]
+        self._num_assigned = 0
+        self._max_assignments = num_portions * (1 + num_backups)
 
-    def take(self) -> simpy.Event | None:
-        """Event that the next portion is answered; None where nobody is needed."""
-        while self._given < self._most:
-            answer = self._answers[self._given % len(self._answers)]
-            self._given += 1
-            if not answer.triggered:
-                return answer
+    def next_portion(self) -> simpy.Event | None:
+        """Assign an unfinished portion and return its event, or None if none is left."""
+        while self._num_assigned < self._max_assignments:
+            portion_done = self._portion_events[self._num_assigned % len(self._portion_events)]
+            self._num_assigned += 1
+            if not portion_done.triggered:
+                return portion_done
         return None
 
 
-def shards_time(setting: Setting) -> Seconds:
-    """Time in which the shards step, by commands of the coordinator [s].
+def sharded_optimizer_time(context: RunContext) -> Seconds:
+    """Return the time of the coordinator-driven optimizer step on the servers.
 
     T = traffic · N / shards / rate + 2 · latency · commands
 
-    L-BFGS takes two dot products for each pair that it keeps, one after the other, and
-    three beside them; each is a command whose answer the next one needs.
+    L-BFGS needs two sequential dot products per history pair, plus three more. Each is a command
+    whose result the next one needs.
     """
-    training, cluster = setting.plan.training, setting.outer
-    traffic = optimizer_traffic(training.optimizer, "fp32", "fp32", training.history)
-    part = traffic * setting.parameters / busy(setting)
-    link = cluster.fabric if is_inside(setting) else cluster.network
-    commands = 2 * training.history + 3 if training.optimizer == "lbfgs" else 1
-    latency = link_fit(link, setting.profile).transfer
-    return summing_time(part, 0, memory_rate(setting)) + 2 * latency * commands
+    training, cluster = context.plan.training, context.inter_worker_cluster
+    traffic = optimizer_bytes_accessed(training.optimizer, "fp32", "fp32", training.history)
+    shard_bytes = traffic * context.num_parameters / effective_server_count(context)
+    link = cluster.fabric if is_single_node(context) else cluster.network
+    num_commands = 2 * training.history + 3 if training.optimizer == "lbfgs" else 1
+    latency = get_link_fit(link, context.profile).transfer
+    return (
+        host_reduce_time(shard_bytes, 0, server_memory_rate(context)) + 2 * latency * num_commands
+    )

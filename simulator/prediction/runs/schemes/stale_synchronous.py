@@ -1,10 +1,10 @@
-"""Bounded staleness: workers may be a few steps ahead of the slowest, not more.
+"""Stale synchronous parallel (SSP): a worker may lead the slowest by s steps.
 
-    worker:  step c may begin if it knows all updates of all workers up to step c - s;
-             what it has is used as long as it is new enough, else pulled; blocks
-             push its update; goes on at once; the next pull is behind it, and has it
+Step c may start once the worker's parameters contain all workers' updates up to step c - s. The
+worker reuses its cached parameters while they are fresh enough, and otherwise blocks on a pull.
+Pushes run in the background, but the next pull waits for the worker's own push.
 
-Staleness is counted in steps of all workers: at most s.
+Staleness is counted in global steps and is at most s.
 
 Source: Ho et al., More Effective Distributed ML via a Stale Synchronous Parallel
 Parameter Server, 2013; Petuum Bosen, `SSPConsistencyController::Get`.
@@ -18,105 +18,106 @@ from typing import ClassVar
 import simpy
 from typing_extensions import override
 
-from rehearsal.simulator.prediction.runs.run import Process, Run
-from rehearsal.simulator.prediction.runs.schemes.served import Served
-from rehearsal.simulator.prediction.runs.servers import Servers
-from rehearsal.simulator.prediction.runs.setting import Setting
-from rehearsal.simulator.prediction.runs.worker import Worker
+from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.runs.parameter_servers import ParameterServers
+from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
+from rehearsal.simulator.prediction.runs.schemes.parameter_server import ParameterServerScheme
+from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
 from rehearsal.topologies.units import Bytes
 
 
-class StaleSynchronous(Served):
-    """Workers with a bound on their lead."""
+class StaleSynchronousScheme(ParameterServerScheme):
+    """Workers whose lead over the slowest one is bounded."""
 
     has_optimizer: ClassVar[bool] = False
-    device_bytes: Bytes = 0.0
+    buffer_bytes: Bytes = 0.0
 
-    def __init__(self, setting: Setting) -> None:
-        """Read the bound."""
-        super().__init__(setting)
-        self._bound = setting.keys.bound
-        self.steps_per_update = float(setting.workers.count)
+    def __init__(self, context: RunContext) -> None:
+        """Read the staleness bound."""
+        super().__init__(context)
+        self._bound = context.sync.bound
+        self.steps_per_update = float(context.workers.num_workers)
 
     @override
-    def simulate(self) -> Run:
-        """Let workers work until the rate of each is known."""
-        run = Run(self._setting, self._bound + 1)
-        servers = Servers(run.clock, self._setting)
-        clocks = CommonClock(run.clock, self._setting.workers.count)
-        work = partial(self._work, run, servers, clocks)
-        run.go(work, is_spread=False, cycle=self._bound + 1)
+    def simulate(self) -> RunSimulation:
+        run = RunSimulation(self._context, self._bound + 1)
+        servers = ParameterServers(run.env, self._context)
+        ssp_clock = SspClock(run.env, self._context.workers.num_workers)
+        worker_loop = partial(self._worker_loop, run, servers, ssp_clock)
+        run.run_workers(worker_loop, stagger=False, cycle_steps=self._bound + 1)
         return run
 
-    def _work(self, run: Run, servers: Servers, clocks: CommonClock, worker: Worker) -> Process:
-        known = 0  # steps of all workers that its parameters contain
-        pushed = run.clock.event().succeed()
+    def _worker_loop(
+        self,
+        run: RunSimulation,
+        servers: ParameterServers,
+        ssp_clock: SspClock,
+        worker: SimulatedWorker,
+    ) -> SimProcess:
+        cached_step = 0  # global steps that the cached parameters contain
+        pushed = run.env.event().succeed()
         while True:
-            run.lap(worker)
+            run.end_period(worker)
             step = worker.steps
-            if step == 0 or known < step - self._bound:
-                since = run.clock.now
-                yield clocks.reaches(step - self._bound)
-                worker.waited(since)
+            if step == 0 or cached_step < step - self._bound:
+                wait_start = run.env.now
+                yield ssp_clock.wait_for(step - self._bound)
+                worker.record_wait(wait_start)
                 yield pushed
-                known = clocks.common
-                run.note("pull", worker.number)
+                cached_step = ssp_clock.min_step
+                run.record_event("pull", worker.index)
                 yield from servers.pull(worker)
-            worker.applied(step - known)
+            worker.record_staleness(step - cached_step)
             yield worker.compute()
-            run.note("push", worker.number)
-            pushed = run.clock.process(_push(run, servers, clocks, worker))
+            run.record_event("push", worker.index)
+            pushed = run.env.process(_push_in_background(run, servers, ssp_clock, worker))
 
 
-def _push(run: Run, servers: Servers, clocks: CommonClock, worker: Worker) -> Process:
-    """Bring an update to the servers while its worker goes on."""
+def _push_in_background(
+    run: RunSimulation, servers: ParameterServers, ssp_clock: SspClock, worker: SimulatedWorker
+) -> SimProcess:
     yield from servers.push(worker)
-    run.note("add", worker.number)
-    clocks.advance(worker.number)
+    run.record_event("add", worker.index)
+    ssp_clock.advance(worker.index)
 
 
-class CommonClock:
-    """Steps that all workers have finished and servers have applied.
+class SspClock:
+    """The vector clock of the steps that the servers have applied.
 
     Fields:
-        common: the number of these steps [1].
+        min_step: Number of steps that are applied for all workers.
     """
 
-    def __init__(self, clock: simpy.Environment, count: int) -> None:
-        """Begin with no step done.
+    def __init__(self, env: simpy.Environment, num_workers: int) -> None:
+        """Start all workers at step 0."""
+        self.min_step = 0
+        self._env = env
+        self._steps_by_worker = [0] * num_workers
+        self._num_slowest = num_workers  # workers still at `min_step`
+        self._waiters: list[tuple[int, simpy.Event]] = []
 
-        Args:
-            clock: of the run.
-            count: of workers [1].
-        """
-        self.common = 0
-        self._clock = clock
-        self._done = [0] * count
-        self._behind = count  # workers that have done no more than `common`
-        self._waiting: list[tuple[int, simpy.Event]] = []
-
-    def reaches(self, step: int) -> simpy.Event:
-        """Event that all workers' updates up to some step are applied."""
-        event = self._clock.event()
-        if step <= self.common:
+    def wait_for(self, step: int) -> simpy.Event:
+        """Return the event that all workers' updates up to `step` are applied."""
+        event = self._env.event()
+        if step <= self.min_step:
             event.succeed()
         else:
-            self._waiting.append((step, event))
+            self._waiters.append((step, event))
         return event
 
-    def advance(self, number: int) -> None:
-        """Note that one more step of a worker is applied."""
-        self._done[number] += 1
-        if self._done[number] != self.common + 1:
+    def advance(self, worker_index: int) -> None:
+        """Record that one more step of a worker has been applied."""
+        self._steps_by_worker[worker_index] += 1
+        if self._steps_by_worker[worker_index] != self.min_step + 1:
             return
-        self._behind -= 1
-        if self._behind:
+        self._num_slowest -= 1
+        if self._num_slowest:
             return
-        self.common = min(self._done)
-        self._behind = self._done.count(self.common)
-        waiting, self._waiting = self._waiting, []
-        for step, event in waiting:
-            if step <= self.common:
+        self.min_step = min(self._steps_by_worker)
+        self._num_slowest = self._steps_by_worker.count(self.min_step)
+        waiters, self._waiters = self._waiters, []
+        for step, event in waiters:
+            if step <= self.min_step:
                 event.succeed()
             else:
-                self._waiting.append((step, event))
+                self._waiters.append((step, event))

@@ -1,9 +1,9 @@
-"""Synchronous steps of unlike nodes: all wait for the slowest.
+"""Synchronous training on heterogeneous nodes: all wait for the slowest.
 
-Each node is a worker here, and what they wait for is the sum at the end of the step.
+Each node is one worker here, and the barrier stands for the gradient all-reduce.
 
-Limits: nodes of a pipeline wait for each other in every pass, and their times are taken
-as a whole; a slow stage then costs a little less than it would.
+Limits: pipeline stages really wait for each other in every pass, but only whole steps are compared,
+which slightly underestimates the cost of a slow stage.
 """
 
 from __future__ import annotations
@@ -14,40 +14,39 @@ from typing import ClassVar
 from typing_extensions import override
 
 from rehearsal.simulator.prediction.runs.barrier import Barrier
-from rehearsal.simulator.prediction.runs.run import Process, Run
-from rehearsal.simulator.prediction.runs.schemes.scheme import Scheme
-from rehearsal.simulator.prediction.runs.setting import Setting
-from rehearsal.simulator.prediction.runs.worker import Worker
+from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
+from rehearsal.simulator.prediction.runs.schemes.base import SchemeTiming
+from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
 from rehearsal.topologies.units import Bytes
 
 
-class Synchronous(Scheme):
+class SynchronousScheme(SchemeTiming):
     """Workers that wait for all others in every step."""
 
     has_optimizer: ClassVar[bool] = True
-    device_bytes: Bytes = 0.0
+    buffer_bytes: Bytes = 0.0
 
-    def __init__(self, setting: Setting) -> None:
-        """Count the workers of an update."""
-        super().__init__(setting)
-        self.steps_per_update = float(setting.workers.count)
+    def __init__(self, context: RunContext) -> None:
+        """Count one update per step of all workers."""
+        super().__init__(context)
+        self.steps_per_update = float(context.workers.num_workers)
 
     @override
-    def simulate(self) -> Run:
-        """Let workers work until the rate of each is known."""
-        run = Run(self._setting, 1)
-        barrier = Barrier(run.clock, self._setting.workers.count)
-        run.go(partial(_work, run, barrier), is_spread=False, cycle=1)
+    def simulate(self) -> RunSimulation:
+        run = RunSimulation(self._context, 1)
+        barrier = Barrier(run.env, self._context.workers.num_workers)
+        run.run_workers(partial(_worker_loop, run, barrier), stagger=False, cycle_steps=1)
         return run
 
 
-def _work(run: Run, barrier: Barrier, worker: Worker) -> Process:
+def _worker_loop(run: RunSimulation, barrier: Barrier, worker: SimulatedWorker) -> SimProcess:
     while True:
-        run.lap(worker)
-        run.note("pull", worker.number)
+        run.end_period(worker)
+        run.record_event("pull", worker.index)
         yield worker.compute()
-        run.note("add", worker.number)
-        since = run.clock.now
+        run.record_event("add", worker.index)
+        wait_start = run.env.now
         yield barrier.arrive()
-        worker.waited(since)
-        worker.applied(0)
+        worker.record_wait(wait_start)
+        worker.record_staleness(0)

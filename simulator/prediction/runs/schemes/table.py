@@ -1,35 +1,35 @@
-"""Timing model of each scheme."""
+"""The timing model of each scheme, by the name that plans use."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
-from rehearsal.simulator.prediction.runs.schemes.asynchronous import Asynchronous
-from rehearsal.simulator.prediction.runs.schemes.asynchronous_diloco import AsynchronousDiloco
-from rehearsal.simulator.prediction.runs.schemes.backup_workers import BackupWorkers
-from rehearsal.simulator.prediction.runs.schemes.elastic_averaging import ElasticAveraging
-from rehearsal.simulator.prediction.runs.schemes.gossip import Gossip
-from rehearsal.simulator.prediction.runs.schemes.hogwild import Hogwild
-from rehearsal.simulator.prediction.runs.schemes.periodic_means import PeriodicMeans
-from rehearsal.simulator.prediction.runs.schemes.project_adam import ProjectAdam
-from rehearsal.simulator.prediction.runs.schemes.sandblaster import Sandblaster
-from rehearsal.simulator.prediction.runs.schemes.scheme import Scheme
-from rehearsal.simulator.prediction.runs.schemes.stale_synchronous import StaleSynchronous
-from rehearsal.simulator.prediction.runs.schemes.synchronous import Synchronous
+from rehearsal.simulator.prediction.runs.schemes.asynchronous import AsynchronousScheme
+from rehearsal.simulator.prediction.runs.schemes.asynchronous_diloco import AsynchronousDilocoScheme
+from rehearsal.simulator.prediction.runs.schemes.backup_workers import BackupWorkersScheme
+from rehearsal.simulator.prediction.runs.schemes.base import SchemeTiming
+from rehearsal.simulator.prediction.runs.schemes.elastic_averaging import ElasticAveragingScheme
+from rehearsal.simulator.prediction.runs.schemes.gossip import GossipScheme
+from rehearsal.simulator.prediction.runs.schemes.hogwild import HogwildScheme
+from rehearsal.simulator.prediction.runs.schemes.local_sgd import LocalSgdScheme
+from rehearsal.simulator.prediction.runs.schemes.project_adam import ProjectAdamScheme
+from rehearsal.simulator.prediction.runs.schemes.sandblaster import SandblasterScheme
+from rehearsal.simulator.prediction.runs.schemes.stale_synchronous import StaleSynchronousScheme
+from rehearsal.simulator.prediction.runs.schemes.synchronous import SynchronousScheme
 
-SCHEMES: Mapping[str, type[Scheme]] = {
-    "all-reduce": Synchronous,
-    "parameter-server": Synchronous,
-    "asynchronous": Asynchronous,
-    "downpour": Asynchronous,
-    "sandblaster": Sandblaster,
-    "stale-synchronous": StaleSynchronous,
-    "backup-workers": BackupWorkers,
-    "elastic-averaging": ElasticAveraging,
-    "local-sgd": PeriodicMeans,
-    "diloco": PeriodicMeans,
-    "asynchronous-diloco": AsynchronousDiloco,
-    "project-adam": ProjectAdam,
-    "gossip": Gossip,
-    "hogwild": Hogwild,
+SCHEMES: Mapping[str, type[SchemeTiming]] = {
+    "all-reduce": SynchronousScheme,
+    "parameter-server": SynchronousScheme,
+    "asynchronous": AsynchronousScheme,
+    "downpour": AsynchronousScheme,
+    "sandblaster": SandblasterScheme,
+    "stale-synchronous": StaleSynchronousScheme,
+    "backup-workers": BackupWorkersScheme,
+    "elastic-averaging": ElasticAveragingScheme,
+    "local-sgd": LocalSgdScheme,
+    "diloco": LocalSgdScheme,
+    "asynchronous-diloco": AsynchronousDilocoScheme,
+    "project-adam": ProjectAdamScheme,
+    "gossip": GossipScheme,
+    "hogwild": HogwildScheme,
 }

@@ -1,0 +1,92 @@
+"""Shared helpers for interleaved benchmark runs and their statistics.
+
+Variants alternate (a b a b ...), so that a drift in machine speed affects all of them. Each round
+gives one ratio, and the median ratio is reported.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import median
+
+
+@dataclass(frozen=True, slots=True)
+class BenchmarkSample:
+    """CPU and wall seconds, units of work and peak RSS [B] of one repetition."""
+
+    cpu: float
+    wall: float
+    count: float = 1.0
+    peak_rss: int = 0
+
+
+def time_function(function: Callable[[], float]) -> BenchmarkSample:
+    """Time `function` once, after a garbage collection. It returns its work count."""
+    gc.collect()
+    wall, cpu = time.perf_counter(), time.process_time()
+    count = function()
+    cpu, wall = time.process_time() - cpu, time.perf_counter() - wall
+    return BenchmarkSample(cpu, wall, count)
+
+
+def time_process(command: Sequence[str], *, environment: Mapping[str, str]) -> BenchmarkSample:
+    """Time a child process. Its CPU time is user plus system time."""
+    wall = time.perf_counter()
+    child = subprocess.Popen(command, stdout=subprocess.DEVNULL, env={**os.environ, **environment})
+    _, status, usage = os.wait4(child.pid, 0)
+    wall = time.perf_counter() - wall
+    child.returncode = os.waitstatus_to_exitcode(status)
+    if child.returncode:
+        raise subprocess.CalledProcessError(child.returncode, command)
+    rss_unit = 1 if sys.platform == "darwin" else 1024
+    return BenchmarkSample(
+        usage.ru_utime + usage.ru_stime, wall, peak_rss=rss_unit * usage.ru_maxrss
+    )
+
+
+def run_interleaved(
+    runs: Mapping[str, Callable[[], BenchmarkSample]], repeats: int
+) -> dict[str, list[BenchmarkSample]]:
+    """Run all variants round-robin: one warm-up round, then `repeats` timed ones."""
+    samples: dict[str, list[BenchmarkSample]] = {name: [] for name in runs}
+    for repeat in range(repeats + 1):
+        for name, run in runs.items():
+            sample = run()
+            if repeat:
+                samples[name].append(sample)
+    return samples
+
+
+def format_median_range(values: Sequence[float], format_spec: str = ".3g") -> str:
+    """Format the median and the range of `values`."""
+    low, median_value, high = min(values), median(values), max(values)
+    return f"{median_value:{format_spec}}  ({low:{format_spec}} … {high:{format_spec}})"
+
+
+def throughputs(samples: Sequence[BenchmarkSample]) -> list[float]:
+    """Return each sample's work count per CPU second."""
+    return [sample.count / sample.cpu for sample in samples]
+
+
+def paired_ratios(numerators: Sequence[float], denominators: Sequence[float]) -> list[float]:
+    """Return the ratios of measurements from the same round."""
+    return [a / b for a, b in zip(numerators, denominators, strict=True)]
+
+
+def compile_simgrid_program(source: Path, target: Path) -> str:
+    """Compile a SimGrid program. Return the reason for a failure, or ""."""
+    command = ["g++", "-O2", "-std=c++17", str(source), "-lsimgrid", "-o", str(target)]
+    try:
+        completed = subprocess.run(command, check=False, capture_output=True, text=True)
+    except FileNotFoundError:
+        return "there is no g++"
+    if "simgrid/s4u.hpp: No such file" in completed.stderr:
+        return "there is no SimGrid (Debian: libsimgrid-dev)"
+    return completed.stderr if completed.returncode else ""

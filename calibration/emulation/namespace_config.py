@@ -1,0 +1,212 @@
+"""Translate a routed network into `ip` and `tc` commands for each namespace.
+
+Node k is namespace k. Cable k is interface `cablek` at both ends: link 2k leaves the first end and
+link 2k + 1 the second. Each node's address is on a separate interface, so that it survives link
+failures. Each node has one route per host, the same as in the simulator. ARP entries are static, so
+that links carry only the measured traffic.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import permutations
+from typing import NamedTuple
+
+from rehearsal.calibration.emulation.errors import EmulationError
+from rehearsal.calibration.emulation.traffic_shaping import ShapedLink, TrafficShaping
+from rehearsal.calibration.emulation.traffic_shaping import build_tc_commands as shaping
+from rehearsal.topologies.graphs.network import Network
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork
+
+HOST_INTERFACE = "eth0"  # the interface that has a node's address
+_NODES_PER_SUBNET = 250  # per /24, avoiding the addresses .0 and .255
+
+
+class VethPair(NamedTuple):
+    """A veth pair whose two ends have the same name.
+
+    Fields:
+        peer: The namespace of the other end.
+    """
+
+    name: str
+    peer: int
+
+
+class NamespaceConfig(NamedTuple):
+    """The setup of one node's namespace.
+
+    The supervisor receives this as a JSON array, so the field order matters.
+
+    Fields:
+        label: The node's name in error messages.
+        sysctls: Values by path below /proc/sys.
+        veths: The veth pairs that this namespace creates, in order.
+        ip_commands: Input of `ip -batch`, run once all veth pairs exist.
+        tc_commands: Input of `tc -batch`, run last.
+        link_up_commands: The `ip_commands` that bring each cable up, by cable name.
+    """
+
+    label: str
+    sysctls: dict[str, str]
+    veths: list[VethPair]
+    ip_commands: list[str]
+    tc_commands: list[str]
+    link_up_commands: dict[str, list[str]]
+
+
+def node_address(node: int) -> str:
+    """Return the IPv4 address of a node.
+
+    >>> node_address(0), node_address(250)
+    ('10.77.0.1', '10.77.1.1')
+    """
+    subnet, offset = divmod(node, _NODES_PER_SUBNET)
+    return f"10.77.{subnet}.{offset + 1}"
+
+
+def cable_name(link: int) -> str:
+    """Return the name of a link's interface, which is the same at both ends."""
+    return f"cable{link // 2}"
+
+
+class RoutingTables(NamedTuple):
+    """The links that traffic between hosts uses.
+
+    Fields:
+        next_links: For each node, the outgoing link by destination host.
+        pairs_by_link: For each link, the (sender, receiver) pairs that cross it.
+    """
+
+    next_links: list[dict[int, int]]
+    pairs_by_link: list[list[tuple[int, int]]]
+
+
+def build_routing_tables(wiring: RoutedNetwork) -> RoutingTables:
+    """Route the traffic of every pair of hosts.
+
+    Raises:
+        CutError: Failed links disconnect a pair.
+        EmulationError: A node would need two routes to the same host.
+    """
+    network = wiring.network
+    pairs = list(permutations(range(network.num_hosts), 2))
+    routes = wiring.routes(pairs)
+    next_links: list[dict[int, int]] = [{} for _ in range(network.num_nodes)]
+    pairs_by_link: list[list[tuple[int, int]]] = [[] for _ in range(network.num_links)]
+    for pair_index, pair in enumerate(pairs):
+        for link in routes.for_pair(pair_index)[0].tolist():
+            pairs_by_link[link].append(pair)
+            existing_link = next_links[int(network.source[link])].setdefault(pair[1], link)
+            if existing_link != link:
+                raise EmulationError(
+                    f"traffic to {network.labels[pair[1]]} is routed over both "
+                    f"{network.link_name(existing_link)} and {network.link_name(link)}, but a"
+                    " network namespace supports only one route per host"
+                )
+    return RoutingTables(next_links, pairs_by_link)
+
+
+def build_namespace_configs(
+    wiring: RoutedNetwork, shaping: TrafficShaping, *, with_delay: bool
+) -> list[NamespaceConfig]:
+    """Return the setup of every node's namespace.
+
+    Args:
+        wiring: A network with single-path routes.
+        shaping: Traffic shaping of all links.
+        with_delay: Whether to emulate link latency.
+    """
+    network, tables = wiring.network, build_routing_tables(wiring)
+    link_specs = [
+        ShapedLink(
+            interface=cable_name(link),
+            bandwidth=float(network.bandwidth[link]),
+            delay=float(network.latency[link]) if with_delay else 0.0,
+            address_pairs=[
+                (node_address(sender), node_address(receiver))
+                for sender, receiver in tables.pairs_by_link[link]
+            ],
+        )
+        for link in range(network.num_links)
+    ]
+    return [
+        _build_namespace_config(network, node, tables.next_links[node], shaping, link_specs)
+        for node in range(network.num_nodes)
+    ]
+
+
+def _build_namespace_config(
+    network: Network,
+    node: int,
+    next_links: dict[int, int],
+    traffic_shaping: TrafficShaping,
+    link_specs: list[ShapedLink],
+) -> NamespaceConfig:
+    outgoing_links = [link for link in range(network.num_links) if network.source[link] == node]
+    link_up_commands = {
+        cable_name(link): list(_link_up_commands(network, link, next_links, traffic_shaping))
+        for link in outgoing_links
+    }
+    return NamespaceConfig(
+        label=network.labels[node],
+        sysctls=_sysctls(traffic_shaping),
+        veths=[
+            VethPair(cable_name(link), int(network.target[link]))
+            for link in outgoing_links
+            if link % 2 == 0
+        ],
+        ip_commands=[
+            "link set lo up",
+            f"link add {HOST_INTERFACE} type veth peer name behind0",
+            f"address add {node_address(node)}/32 dev {HOST_INTERFACE}",
+            f"link set {HOST_INTERFACE} up",
+            "link set behind0 up",
+            *(line for lines in link_up_commands.values() for line in lines),
+        ],
+        tc_commands=[
+            line for link in outgoing_links for line in shaping(link_specs[link], traffic_shaping)
+        ],
+        link_up_commands=link_up_commands,
+    )
+
+
+def _link_up_commands(
+    network: Network, link: int, next_links: dict[int, int], shaping: TrafficShaping
+) -> Iterable[str]:
+    """Yield the commands that bring up a link's interface and its routes."""
+    name, local_address = cable_name(link), node_address(int(network.source[link]))
+    peer_address = node_address(int(network.target[link]))
+    # Disable segmentation offload, or the shaper would pass many packets as one.
+    frame_options = f"mtu {shaping.mtu} gso_max_segs 1 txqueuelen 1000"
+    yield f"link set {name} address {_mac_address(link)} {frame_options} up"
+    yield f"neighbour replace {peer_address} lladdr {_mac_address(link ^ 1)} dev {name}"
+    for host, next_link in next_links.items():
+        if next_link == link:
+            via = f"via {peer_address} dev {name} onlink src {local_address}"
+            yield f"route replace {node_address(host)}/32 {via}"
+
+
+def _mac_address(link: int) -> str:
+    """Return the MAC address of a link's source interface."""
+    return f"02:00:00:{link >> 16 & 255:02x}:{link >> 8 & 255:02x}:{link & 255:02x}"
+
+
+def _sysctls(shaping: TrafficShaping) -> dict[str, str]:
+    tcp_buffer_sizes = f"4096 {shaping.tcp_window} {shaping.tcp_window}"
+    return {
+        "net/ipv4/ip_forward": "1",
+        "net/ipv4/conf/all/rp_filter": "0",
+        "net/ipv4/conf/default/rp_filter": "0",
+        "net/ipv4/conf/all/send_redirects": "0",
+        "net/ipv4/conf/default/send_redirects": "0",
+        "net/ipv6/conf/all/disable_ipv6": "1",
+        "net/ipv6/conf/default/disable_ipv6": "1",
+        "net/ipv4/tcp_congestion_control": shaping.congestion_control,
+        "net/ipv4/tcp_rmem": tcp_buffer_sizes,
+        "net/ipv4/tcp_wmem": tcp_buffer_sizes,
+        "net/ipv4/tcp_no_metrics_save": "1",
+        "net/ipv4/tcp_slow_start_after_idle": "0",
+        "net/ipv4/tcp_retries2": str(shaping.num_retries),
+        "net/ipv4/tcp_syn_retries": str(shaping.num_retries),
+    }

@@ -1,0 +1,123 @@
+"""The measured rows of a profile fit, lowered once, with weights and folds."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import compress
+
+import numpy as np
+from numpy.typing import NDArray
+
+from rehearsal.calibration.fitting.retiming import (
+    FloatArray,
+    KernelTimeCache,
+    LoweredPlan,
+    lower_for_retiming,
+)
+from rehearsal.calibration.score_files.records import ScoreFile, ScoreRow
+from rehearsal.calibration.scoring.score import build_row_plan
+from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.step.job import resolve_plan_profile
+from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.profile_file import rebase_profile
+from rehearsal.topologies.units import Seconds
+
+IntArray = NDArray[np.int64]
+RowMask = NDArray[np.bool_]
+"""Which rows take part, one entry a row."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class FitDataset:
+    """Lowered plans and their measured step times [s], one entry per row."""
+
+    ids: tuple[str, ...]
+    lowered_plans: tuple[LoweredPlan, ...]
+    measured_times: FloatArray
+    file_indices: IntArray
+
+    def weights(self, mask: RowMask) -> FloatArray:
+        """Return row weights with an equal total per file, zero outside `mask`."""
+        weights = np.zeros(len(self.ids))
+        file_indices = np.unique(self.file_indices[mask])
+        for file_index in file_indices:
+            in_file = mask & (self.file_indices == file_index)
+            weights[in_file] = mask.sum() / len(file_indices) / in_file.sum()
+        return weights
+
+    def step_times(self, profile: Profile, num_profiles: int, mask: RowMask) -> FloatArray:
+        """Return the step times of the selected rows, one column per profile [s].
+
+        A row whose profile extends `profile` keeps its own overrides.
+        """
+        kernel_caches: dict[str, KernelTimeCache] = defaultdict(dict)
+        times = []
+        for lowered_plan in compress(self.lowered_plans, mask):
+            row_profile = rebase_profile(lowered_plan.job.profile.name, profile)
+            times.append(
+                lowered_plan.step_times(row_profile, num_profiles, kernel_caches[row_profile.name])
+            )
+        return np.array(times)
+
+
+def build_dataset(files: Sequence[ScoreFile], profile: Profile) -> FitDataset:
+    """Lower the rows of `files` that have `fit = true`.
+
+    Raises:
+        PlanError: A row is invalid, or has neither a step time nor a throughput.
+    """
+    ids, lowered_plans, measured_times, file_indices = [], [], [], []
+    issues = []
+    for file_index, file in enumerate(files):
+        for row in file.rows:
+            if not row.is_fit:
+                continue
+            plan = build_row_plan(file, row)
+            time = _measured_step_time(row, plan) if isinstance(plan, Plan) else None
+            if time is None or not isinstance(plan, Plan):
+                message = "is marked for fitting, but has no measured step time or throughput"
+                issues.append(PlanIssue(row.id, message, override=row.location))
+                continue
+            ids.append(f"{file.path}: {row.id}")
+            profile_name = resolve_plan_profile(plan, plan.build_cluster()).name
+            lowered_plans.append(lower_for_retiming(plan, rebase_profile(profile_name, profile)))
+            measured_times.append(time)
+            file_indices.append(file_index)
+    if not ids and not issues:
+        issues.append(PlanIssue("fit", "no row in these files is marked for fitting (fit = true)"))
+    if issues:
+        raise PlanError(issues, ", ".join(file.path for file in files))
+    return FitDataset(
+        ids=tuple(ids),
+        lowered_plans=tuple(lowered_plans),
+        measured_times=np.array(measured_times, dtype=float),
+        file_indices=np.array(file_indices, dtype=np.int64),
+    )
+
+
+def _measured_step_time(row: ScoreRow, plan: Plan) -> Seconds | None:
+    """Return the measured step time, or derive it from a throughput [s]."""
+    samples = plan.batch.global_
+    tokens = samples * plan.build_model().tokens_per_sample
+    work_per_step = {
+        "samples_per_s": samples,
+        "tokens_per_s": tokens,
+        "tokens_per_s_per_device": tokens / plan.world_size,
+    }
+    if "step_time_s" in row.measured:
+        return row.measured["step_time_s"]
+    rate_names = (name for name in work_per_step if name in row.measured)
+    return next((work_per_step[name] / row.measured[name] for name in rate_names), None)
+
+
+def make_folds(rows: FitDataset, num_folds: int) -> list[RowMask]:
+    """Return the held-out mask of each fold: every n-th row of each file."""
+    index_in_file = np.zeros(len(rows.ids), dtype=np.int64)
+    for file_index in np.unique(rows.file_indices):
+        in_file = rows.file_indices == file_index
+        index_in_file[in_file] = np.arange(in_file.sum())
+    masks = [index_in_file % num_folds == fold for fold in range(num_folds)]
+    return [fold for fold in masks if fold.any()]

@@ -1,0 +1,191 @@
+"""Fit and score every section of the kernel rate files, and format the files."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import tomlkit
+
+from rehearsal.calibration.fitting.microbenchmarks import collectives, kernels
+from rehearsal.calibration.fitting.microbenchmarks.problem import (
+    BenchmarkProblem,
+    FloatArray,
+    ParamValues,
+    fit_parameters,
+)
+from rehearsal.calibration.fitting.microbenchmarks.training_kernels import (
+    PUBLISHED_PREFIX,
+    training_kernel_problems,
+)
+from rehearsal.topologies.catalogue import get_device
+from rehearsal.topologies.kernel_rates import (
+    FORMAT_VERSION,
+    KernelRates,
+    RateSections,
+    hardware_fields,
+    replace_profile_fields,
+)
+from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.profile_file import load_profile
+
+REQUIRED_TABLES = (
+    "products.csv",
+    "attention-forward.csv",
+    "experts-forward.csv",
+    "block-forward.csv",
+    "elementwise-fp32.csv",
+    "nccl-one-node.csv",
+    "nccl-a100-nodes.csv",
+)
+"""Files that the folder of microbenchmarks must have."""
+
+_FittedRates = dict[str, dict[str, dict[str, Any]]]
+_NO_OVERLAP_CONSTANTS = {
+    "hidden_functions": 0.0,
+    "attention_backward": 1.0,
+    "attention_tail": 0.5,
+    "attention_sustained": 0.0,
+}
+
+
+class BenchmarkScore(NamedTuple):
+    """Median absolute errors on the held-out rows of one problem.
+
+    Fields:
+        label: The kind of kernel.
+        error: With the fitted coefficients.
+        bias: The median signed error.
+        in_step: Without the burst above the power limit, as in a training step.
+        inherited: With only the coefficients of other devices.
+        unfitted: On all rows, before fitting to this table.
+    """
+
+    label: str
+    device: str
+    num_rows: int
+    error: float
+    bias: float
+    in_step: float
+    inherited: float
+    unfitted: float
+
+
+def _build_profile(problem: BenchmarkProblem, rates: KernelRates) -> Profile:
+    """Build a problem's profile. Its section names the dtype or attention kernel."""
+    datasheet, section = get_device(problem.device), problem.section
+    if "attention_backward" in problem.ranges and section not in rates.get(datasheet.name, {}):
+        section = ""  # inherit the forward pass from the measured kernel
+    is_dtype_section = "narrow_efficiency" in problem.ranges
+    fields = hardware_fields(datasheet, section if is_dtype_section else "bf16", section, rates)
+    return replace_profile_fields(load_profile(datasheet.profile), fields)
+
+
+def _time_ratios(problem: BenchmarkProblem, profile: Profile, setup: ParamValues) -> FloatArray:
+    ratios: FloatArray = problem.predict_times(profile, setup) / problem.measured_times
+    return ratios
+
+
+def _solve(problem: BenchmarkProblem, rates: _FittedRates) -> ParamValues:
+    """Fit a problem, store the result in `rates` and return its nuisance values."""
+    if not problem.ranges and not problem.setup:
+        return {}
+    base_profile, fixed = _build_profile(problem, rates), {}
+    if "attention_backward" in problem.ranges:
+        fixed = {key: getattr(base_profile, key) for key in kernels.ATTENTION_RANGES}
+    elif "attention_efficiency" in problem.ranges and not problem.setup:
+        fixed = _NO_OVERLAP_CONSTANTS
+
+    def training_ratios(values: ParamValues) -> FloatArray:
+        fields: dict[str, Any] = fixed | {key: values[key] for key in problem.ranges}
+        return _time_ratios(problem, replace(base_profile, **fields), values)[~problem.is_held_out]
+
+    values = fit_parameters({**problem.ranges, **problem.setup}, training_ratios)
+    if not problem.section:
+        return values
+    section = rates.setdefault(problem.device, {}).setdefault(problem.section, {})
+    section["source"] = "; ".join(filter(None, (section.get("source"), problem.source)))
+    section |= fixed | {key: values[key] for key in problem.ranges or problem.setup}
+    return {key: values[key] for key in problem.setup}
+
+
+def fit_kernel_rates(
+    folder: Path, progress: Callable[[str], None]
+) -> tuple[KernelRates, list[BenchmarkScore]]:
+    """Fit the kernel rates to the tables in `folder`, and score them."""
+    rates: _FittedRates = {}
+    progress("NVLink")
+    for device_name, links in collectives.fit_nvlink(folder):
+        rates[device_name] = {"links": dict(links)}
+    solved = []
+    for problem in _iter_problems(folder):
+        progress(f"{problem.label} on {problem.device}")
+        if problem.source.startswith(PUBLISHED_PREFIX):
+            initial_ratios = _time_ratios(problem, _build_profile(problem, rates), {})
+        else:
+            initial_ratios = np.full(1, np.nan)
+        solved.append((problem, _solve(problem, rates), _median_error(initial_ratios)))
+    _copy_cudnn_backward(rates)
+    return rates, [_score_problem(*solution, rates) for solution in solved]
+
+
+def _copy_cudnn_backward(rates: _FittedRates) -> None:
+    """Use cuDNN's backward efficiency for FlashAttention-3, which no table has."""
+    for sections in rates.values():
+        if "flash-3" in sections and "cudnn" in sections:
+            flash, cudnn = sections["flash-3"], sections["cudnn"]
+            flash["attention_backward"] = cudnn["attention_backward"]
+            flash["source"] += "; backward assumed to be as cuDNN's"
+            cudnn["source"] += "; forward assumed to be as FlashAttention-3's"
+
+
+def _iter_problems(folder: Path) -> Iterator[BenchmarkProblem]:
+    """Yield all problems, each after those whose coefficients it needs."""
+    yield from kernels.elementwise_problems(folder)
+    yield from sorted(kernels.gemm_problems(folder), key=lambda problem: problem.section != "gemm")
+    yield from kernels.attention_problems(folder)
+    yield from kernels.expert_problems(folder)
+    yield from collectives.collective_problems(folder)
+    yield from training_kernel_problems()
+
+
+def _median_error(ratios: FloatArray) -> float:
+    return float(np.median(np.abs(ratios - 1)))
+
+
+def _score_problem(
+    problem: BenchmarkProblem, setup: ParamValues, unfitted: float, rates: KernelRates
+) -> BenchmarkScore:
+    other_devices = {name: sections for name, sections in rates.items() if name != problem.device}
+    profile, inherited_profile = (
+        _build_profile(problem, rates),
+        _build_profile(problem, other_devices),
+    )
+    fitted_ratios, in_step_ratios, inherited_ratios = (
+        _time_ratios(problem, variant, values)[problem.is_held_out]
+        for variant, values in (
+            (profile, setup),
+            (profile, {**setup, "burst": 0.0}),
+            (inherited_profile, setup),
+        )
+    )
+    return BenchmarkScore(
+        label=problem.label,
+        device=problem.device,
+        num_rows=len(fitted_ratios),
+        error=_median_error(fitted_ratios),
+        bias=float(np.median(fitted_ratios - 1)),
+        in_step=_median_error(in_step_ratios),
+        inherited=_median_error(inherited_ratios),
+        unfitted=unfitted,
+    )
+
+
+def format_rates_file(sections: RateSections) -> str:
+    """Format a device's kernel rates as TOML."""
+    tables: Mapping[str, Any] = {"format": FORMAT_VERSION, **sections}
+    command = "python -m rehearsal.calibration.fitting.microbenchmarks FOLDER --write"
+    return f"# Written by `{command}`.\n{tomlkit.dumps(tables)}"

@@ -1,0 +1,226 @@
+"""Evaluate one lowered plan under many profiles, as a fit does.
+
+Lowering and the dependency graph depend only on the plan, so they are built once. A constant may be
+an array with one entry per profile: kernel sequences are timed for all profiles in one pass, and
+the longest path is computed for each.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+from typing_extensions import override
+
+from rehearsal.models.kernel_work import KernelWork
+from rehearsal.simulator.engines.dependencies import get_workload_order
+from rehearsal.simulator.engines.graph import OpGraph, build_graph, build_overlap_model
+from rehearsal.simulator.engines.longest_path import longest_path
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.step.job import (
+    Job,
+    build_cost_model,
+    build_job_graph,
+    lower_and_time,
+    schedule_plan,
+)
+from rehearsal.simulator.prediction.step.steady_state import SimulatedStep, find_steady_state
+from rehearsal.simulator.pricing.cost_model import CostModel
+from rehearsal.simulator.pricing.price import OpTiming
+from rehearsal.simulator.primitives.workload import KernelSequence
+from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.profile_schema import CONSTANT_UNITS, LINK_UNITS
+from rehearsal.topologies.units import FlopPerSecond, Ratio, Seconds
+
+FloatArray = NDArray[np.float64]
+
+
+KernelTimeCache = dict[tuple[str, FlopPerSecond, KernelWork], Seconds]
+"""Device times under one profile, by device, peak and work."""
+
+
+@dataclass(frozen=True, slots=True)
+class _CachingCostModel(CostModel):
+    """A cost model that times equal kernels only once."""
+
+    kernel_times: KernelTimeCache = field(default_factory=dict)
+
+    @override
+    def unscaled_kernel_time(self, kernel: KernelWork) -> Seconds:
+        peak = self.low_precision_peak_flops if kernel.is_low_precision else self.peak_flops
+        key = (self.cluster.device.name, peak, kernel)
+        time = self.kernel_times.get(key)
+        if time is None:
+            time = self.kernel_times[key] = CostModel.unscaled_kernel_time(self, kernel)
+        return time
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class StepGraph:
+    """The ops and dependencies of a full or shortened step.
+
+    Fields:
+        job: Its timings are ignored.
+        graph: Its durations are replaced on each evaluation.
+        sequence_indices: Maps the job's kernel sequences to `LoweredPlan.sequences`.
+    """
+
+    job: Job
+    graph: OpGraph
+    sequence_indices: tuple[int, ...]
+
+    def makespan(self, timings: Sequence[OpTiming], slowdown: Ratio) -> Seconds:
+        """Return the length of the longest path, given each sequence's timing."""
+        workload = self.job.workload
+        sequence_timings = [timings[index] for index in self.sequence_indices]
+        op_timings = [
+            sequence_timings[index] for index in get_workload_order(workload).sequence_indices
+        ]
+        graph = replace(
+            self.graph,
+            device_time=[timing.device_time for timing in op_timings],
+            end_if_idle=[timing.end_if_idle for timing in op_timings],
+            host_time=[timing.host_time for timing in op_timings],
+            overlap=build_overlap_model(workload, sequence_timings, slowdown),
+        )
+        return max(longest_path(graph).end)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class LoweredPlan:
+    """A lowered plan that can be timed under any profile.
+
+    A step with many equal rounds of micro-batches is extrapolated from two short steps.
+
+    Fields:
+        step_graphs: The full step, or a short step and one with one more round.
+        extra_rounds: Rounds of the full step beyond those of the first graph.
+        sequences: The distinct kernel sequences.
+    """
+
+    step_graphs: tuple[StepGraph, ...]
+    extra_rounds: int
+    sequences: tuple[KernelSequence, ...]
+
+    @property
+    def job(self) -> Job:
+        """The job of the first graph."""
+        return self.step_graphs[0].job
+
+    def step_times(
+        self, profile: Profile, num_profiles: int = 1, kernel_times: KernelTimeCache | None = None
+    ) -> FloatArray:
+        """Return the step time under each of `num_profiles` profiles [s].
+
+        Args:
+            profile: Each constant is a scalar or an array of length `num_profiles`.
+            num_profiles: The number of profiles that `profile` represents.
+            kernel_times: A cache shared with other plans under the same profile.
+        """
+        base_model = build_cost_model(self.job.plan, self.job.cluster, profile)
+        cost_model = _CachingCostModel(
+            cluster=base_model.cluster,
+            profile=base_model.profile,
+            peak_flops=base_model.peak_flops,
+            dims=base_model.dims,
+            dp_algorithm=base_model.dp_algorithm,
+            low_precision_peak_flops=base_model.low_precision_peak_flops,
+            servers=base_model.servers,
+            measured_scale=base_model.measured_scale,
+            straggler_factor=base_model.straggler_factor,
+            kernel_table=base_model.kernel_table,
+            kernel_times={} if kernel_times is None else kernel_times,
+        )
+        timings = [cost_model.sequence_timing(sequence) for sequence in self.sequences]
+        field_values = [
+            np.array(
+                [
+                    np.broadcast_to(getattr(timing, timing_field.name), num_profiles)
+                    for timing in timings
+                ],
+                dtype=float,
+            ).T.tolist()
+            for timing_field in fields(OpTiming)
+        ]
+        slowdowns = np.broadcast_to(profile.overlap_slowdown, num_profiles).tolist()
+        return np.array(
+            [
+                self._step_time(
+                    [OpTiming(*values) for values in zip(*columns, strict=True)], slowdown
+                )
+                for *columns, slowdown in zip(*field_values, slowdowns, strict=True)
+            ]
+        )
+
+    def _step_time(self, timings: Sequence[OpTiming], slowdown: Ratio) -> Seconds:
+        short_time, *longer_times = (
+            step_graph.makespan(timings, slowdown) for step_graph in self.step_graphs
+        )
+        return short_time + sum(
+            self.extra_rounds * (longer_time - short_time) for longer_time in longer_times
+        )
+
+
+def lower_for_retiming(plan: Plan, profile: Profile | None = None) -> LoweredPlan:
+    """Build the parts of a plan's job that do not depend on the profile.
+
+    Equal kernel sequences, such as those of equal pipeline stages, are merged.
+    """
+    scheduled = schedule_plan(plan, profile)
+    steady = find_steady_state(scheduled, _simulate_job)
+    jobs = (
+        [lower_and_time(scheduled)]
+        if steady is None
+        else [lower_and_time(steady.shorter), steady.short_step.job]
+    )
+    index_by_content: dict[tuple[Any, ...], int] = {}
+    sequences: list[KernelSequence] = []
+    index_by_sequence: dict[KernelSequence, int] = {}
+    for sequence in dict.fromkeys(op.sequence for job in jobs for op in job.workload.ops):
+        key = (sequence.phase, sequence.items)
+        if key not in index_by_content:
+            index_by_content[key] = len(sequences)
+            sequences.append(sequence)
+        index_by_sequence[sequence] = index_by_content[key]
+    step_graphs = tuple(
+        StepGraph(
+            job,
+            build_graph(job.workload, job.timings),
+            tuple(
+                index_by_sequence[sequence]
+                for sequence in get_workload_order(job.workload).sequences
+            ),
+        )
+        for job in jobs
+    )
+    extra_rounds = steady.extra_rounds + 1 if steady else 0
+    return LoweredPlan(step_graphs, extra_rounds, tuple(sequences))
+
+
+def _simulate_job(job: Job) -> SimulatedStep:
+    graph = build_job_graph(job)
+    return SimulatedStep(job, graph, longest_path(graph))
+
+
+def constant_unit(name: str) -> str:
+    """Return the unit of a constant such as `host_forward` or `links.nvlink-3.hop`.
+
+    Raises:
+        KeyError: Profiles have no such constant.
+    """
+    prefix, _, suffix = name.partition(".")
+    return LINK_UNITS[suffix.rpartition(".")[2]] if prefix == "links" else CONSTANT_UNITS[name]
+
+
+def with_constants(profile: Profile, values: Mapping[str, Any]) -> Profile:
+    """Return `profile` with the named constants replaced."""
+    device_values = {name: value for name, value in values.items() if "." not in name}
+    links = dict(profile.links)
+    for name, value in values.items():
+        if "." in name:
+            link, _, constant = name.removeprefix("links.").rpartition(".")
+            links[link] = replace(links[link], **{constant: value})
+    return replace(profile, links=links, **device_values)

@@ -1,0 +1,140 @@
+"""Read a user's measurement from a step time, a log, a trace or a JSON file."""
+
+from __future__ import annotations
+
+import gzip
+import io
+import json
+import os
+import re
+import zlib
+from collections.abc import Mapping
+from dataclasses import replace
+from numbers import Real
+from pathlib import Path
+from typing import Any
+
+from rehearsal.calibration.from_run.log_parser import parse_log, parse_trainer_state
+from rehearsal.calibration.from_run.measurement import (
+    LoggedSetting,
+    RunMeasurement,
+    UnusableMeasurementError,
+    find_contradictions,
+)
+from rehearsal.simulator.analyses.traces.loader import read_trace
+from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.topologies.units import Seconds, UnitError, parse_quantity
+
+MeasurementSource = float | str | os.PathLike[str]
+
+_GZIP_MAGIC = b"\x1f\x8b"
+_JSON_START = re.compile(rb'(?:\xef\xbb\xbf)?\s*(?:\[\s*)?\{\s*"')
+_MAX_FILE_SIZE = "256 MiB"
+_MAX_FILE_BYTES = int(parse_quantity(_MAX_FILE_SIZE, "B"))
+_STEP_TIME_RANGE = tuple(parse_quantity(limit, "s") for limit in ("1 us", "1 d"))
+_FORMAT_HINT = (
+    "allowed: a step time such as '4.1 s', a step time and peak memory such as"
+    " '4.1 s, 62 GiB', or the path of a log, a trace or the JSON of `simulate run`"
+)
+
+
+def read_measurement(time_or_path: MeasurementSource, plan: Plan) -> RunMeasurement:
+    """Read a measurement and check it against its plan.
+
+    Raises:
+        PlanError: It has no step time, or its settings contradict the plan.
+    """
+    source = str(time_or_path)
+    try:
+        is_file = not isinstance(time_or_path, Real) and os.path.exists(source)  # noqa: PTH110 - Path raises on long names
+        measurement = _read_file(Path(source), plan) if is_file else _parse_text(source)
+        _check_range(measurement.step_time)
+    except UnusableMeasurementError as error:
+        raise PlanError([PlanIssue("measurement", *error.args)], source) from None
+    if issues := find_contradictions(plan, measurement):
+        raise PlanError(issues, source)
+    return measurement
+
+
+def _check_range(time: Seconds) -> None:
+    if not _STEP_TIME_RANGE[0] <= time <= _STEP_TIME_RANGE[1]:
+        message = f"has a step time of {time:g} s"
+        raise UnusableMeasurementError(message, "allowed: {:g} to {:g} s".format(*_STEP_TIME_RANGE))
+
+
+def _parse_text(text: str) -> RunMeasurement:
+    time, comma, memory = (part.strip() for part in text.partition(","))
+    try:
+        is_number = re.fullmatch(r"[-+\d.eE]+", time)
+        seconds = parse_quantity(f"{time} s" if is_number else time, "s")
+        used_bytes = parse_quantity(memory, "B") if comma else None
+    except UnitError:
+        message = f"{text!r} is neither a step time nor an existing file"
+        raise UnusableMeasurementError(message, _FORMAT_HINT) from None
+    if used_bytes is not None and used_bytes <= 0:
+        raise UnusableMeasurementError("the peak memory must be positive", _FORMAT_HINT)
+    return RunMeasurement(step_time=seconds, used_bytes=used_bytes)
+
+
+def _read_file(path: Path, plan: Plan) -> RunMeasurement:
+    try:
+        with path.open("rb") as file:
+            stream = gzip.GzipFile(fileobj=file) if file.peek()[:2] == _GZIP_MAGIC else file
+            content = stream.read(_MAX_FILE_BYTES + 1)
+    except (OSError, EOFError, zlib.error) as error:
+        reason = getattr(error, "strerror", None) or error
+        raise UnusableMeasurementError(f"cannot be read: {reason}", "") from None
+    is_json = _JSON_START.match(content)
+    if is_json and (b'"traceEvents"' in content or b"[" in is_json[0]):
+        return _read_from_trace(path)
+    if len(content) > _MAX_FILE_BYTES:
+        raise UnusableMeasurementError(f"is larger than {_MAX_FILE_SIZE}", "pass a part of the log")
+    if is_json and (measurement := _parse_json(content)):
+        return measurement
+    # Only \n ends a line, so that line numbers are an editor's.
+    lines = io.TextIOWrapper(io.BytesIO(content), "utf-8", "replace", newline="\n")
+    return parse_log(lines, plan)
+
+
+def _read_from_trace(path: Path) -> RunMeasurement:
+    trace = read_trace(path)
+    return RunMeasurement(
+        step_time=trace.step_time_s,
+        origin=f"trace of {trace.source}, mean of {trace.num_steps} steps",
+        notes=("profiling slows the host down; a log of the same job is more exact",),
+    )
+
+
+def _parse_json(content: bytes) -> RunMeasurement | None:
+    """Parse a JSON result. Return None for a log that merely starts with JSON."""
+    try:
+        document = json.loads(content)
+    except (ValueError, RecursionError):
+        return None
+    try:
+        if "log_history" in document:
+            return parse_trainer_state(document)
+        return _parse_run_json(document) if "step_time_s" in document else None
+    except (TypeError, KeyError, ValueError, AttributeError) as error:
+        message = f"has a missing or malformed entry: {error}"
+        raise UnusableMeasurementError(message, "") from None
+
+
+def _parse_run_json(run: Mapping[str, Any]) -> RunMeasurement:
+    if run.get("engine") != "torch":
+        raise UnusableMeasurementError("is a prediction", "pass the JSON of `simulate run`")
+    step_time, reserved = float(run["step_time_s"]), run.get("memory_reserved_bytes")
+    measurement = RunMeasurement(
+        step_time=step_time,
+        origin=f"`simulate run`, median of {len(run['step_times_s'])} steps",
+        reserved_bytes=float(reserved) if reserved else None,
+        settings={
+            "cluster": LoggedSetting(run["world_size"]),
+            "batch.global": LoggedSetting(round(run["samples_per_s"] * step_time)),
+        },
+    )
+    if changed_keys := [change["key"] for change in run.get("changed_keys", ())]:
+        note = f"the run did not execute these keys as planned: {', '.join(changed_keys)}"
+        return replace(measurement, notes=(note,))
+    return measurement

@@ -1,0 +1,210 @@
+"""Benchmark all kernels, most important first, until the deadline."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import statistics
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+
+from rehearsal.calibration.devices import get_device
+from rehearsal.calibration.machine.benchmark_grids import (
+    BenchmarkGrid,
+    iter_convolutions,
+    iter_gemms,
+)
+from rehearsal.calibration.machine.copies import copy_bandwidth
+from rehearsal.calibration.machine.operator_timing import (
+    OperatorCall,
+    TimedKernel,
+    iter_operator_calls,
+    time_operator_calls,
+)
+from rehearsal.calibration.machine.replay import OperatorReplay, record_operators
+from rehearsal.calibration.machine.step_benchmark import TORCH_DTYPES
+from rehearsal.calibration.machine.timer import BenchmarkTimer
+from rehearsal.calibration.machine.updates import iter_optimizer_calls
+from rehearsal.calibration.modules.registry import ModuleOptions, build_operator_module
+from rehearsal.calibration.modules.tensor_options import TensorOptions
+from rehearsal.models.catalogue import create_model as build_model
+from rehearsal.models.model import Model
+from rehearsal.models.operators import Convolution, Linear, Lstm
+from rehearsal.topologies.measured_kernels import KernelMeasurement, KernelTable
+from rehearsal.topologies.units import Ratio, Seconds
+
+_CALLS_PER_ROUND = 64  # timed round-robin
+_CALLS_PER_MODEL_ROUND = 10_000  # in effect, all calls of a model
+LogFn = Callable[[str], None]
+
+
+def log_to_stderr(line: str) -> None:
+    """Print a progress message to stderr."""
+    sys.stderr.write(f"{line}\n")
+    sys.stderr.flush()
+
+
+@dataclass(slots=True, kw_only=True)
+class KernelSweep:
+    """The kernel benchmarks of one dtype.
+
+    Fields:
+        deadline: The `time.monotonic` value after which no benchmark starts.
+        is_complete: Whether every benchmark ran before the deadline.
+    """
+
+    timer: BenchmarkTimer
+    dtype_name: str = "fp32"
+    deadline: Seconds = math.inf
+    measurements: list[TimedKernel] = field(default_factory=list)
+    log: LogFn = log_to_stderr
+    is_complete: bool = True
+
+    @property
+    def tensor_options(self) -> TensorOptions:
+        """The device and dtype of the benchmarked tensors."""
+        device = torch.device(self.timer.device)
+        return TensorOptions(device, TORCH_DTYPES[self.dtype_name])
+
+    def run(self, grid: BenchmarkGrid) -> None:
+        """Benchmark every GEMM, convolution and model of a grid."""
+        copy_bandwidth(self.timer.device)  # cache it now; it may not fit after an OOM
+        with get_device(self.timer.device).tf32(enabled=self.dtype_name == "tf32"):
+            self._benchmark_operators("products", self._iter_gemm_replays(grid))
+            self._benchmark_operators("convolutions", self._iter_convolution_replays(grid))
+            for model, batch_sizes in grid.models:
+                for batch_size in batch_sizes:
+                    self.benchmark_model(model, batch_size)
+
+    def benchmark_model(self, model_config: Mapping[str, Any], batch_size: int) -> None:
+        """Benchmark each operator of a `[model]` table, and its optimizer step."""
+        model, options = model_from_config(model_config), self.tensor_options
+        label = f"operators of {model.name}, {batch_size} samples"
+        lstm_gemms = self._lstm_gemm_replays(model, batch_size)
+        if lstm_gemms:
+            self._benchmark_operators(f"GEMMs in {label}", iter(lstm_gemms))
+        operator_replays = record_operators(
+            model, batch_size, dtype=options.dtype, device=self.timer.device
+        )
+        device = self.timer.device
+        optimizer_calls = iter_optimizer_calls(model, self.dtype_name, options.dtype, device)
+        self._benchmark_operators(label, operator_replays, optimizer_calls, _CALLS_PER_MODEL_ROUND)
+
+    def _benchmark_operators(
+        self,
+        label: str,
+        operator_replays: Iterator[OperatorReplay],
+        extra_calls: Iterable[OperatorCall] = (),
+        calls_per_round: int = _CALLS_PER_ROUND,
+    ) -> None:
+        """Benchmark operators and extra calls in rounds of `calls_per_round`."""
+        start, num_before = time.monotonic(), len(self.measurements)
+        dtype_bytes = float(self.tensor_options.dtype.itemsize)
+        calls = (
+            call for replay in operator_replays for call in iter_operator_calls(replay, dtype_bytes)
+        )
+        while round_calls := list(
+            itertools.islice(itertools.chain(calls, extra_calls), calls_per_round)
+        ):
+            if time.monotonic() > self.deadline:
+                self.is_complete = False
+                break
+            kernel_table = (
+                self.build_kernel_table() if any(map(_runs_multiple_kernels, round_calls)) else None
+            )
+            self.measurements += time_operator_calls(round_calls, self.timer, kernel_table)
+        elapsed = time.monotonic() - start
+        num_points = len(self.measurements) - num_before
+        self.log(f"{self.dtype_name} {label}: {num_points} points in {elapsed:.0f} s")
+
+    def _iter_gemm_replays(self, grid: BenchmarkGrid) -> Iterator[OperatorReplay]:
+        for operator, num_rows in iter_gemms(grid):
+            inputs = torch.randn(num_rows, operator.in_features, **self.tensor_options._asdict())
+            yield self._build_replay(operator, inputs.requires_grad_(), num_rows)
+
+    def _iter_convolution_replays(self, grid: BenchmarkGrid) -> Iterator[OperatorReplay]:
+        for operator, batch_size in iter_convolutions(grid):
+            image_size = math.isqrt(operator.input_elements // operator.channels_in)
+            shape = batch_size, operator.channels_in, image_size, image_size
+            inputs = torch.randn(shape, **self.tensor_options._asdict())
+            yield self._build_replay(operator, inputs.requires_grad_(), batch_size)
+
+    def _build_replay(
+        self, operator: Linear | Convolution, inputs: torch.Tensor, batch_size: int
+    ) -> OperatorReplay:
+        module = build_operator_module(operator, ModuleOptions(self.tensor_options, 0.0))
+        for parameter in module.parameters():
+            torch.nn.init.normal_(parameter, std=0.02)
+        return OperatorReplay(operator, module, (inputs,), batch_size)
+
+    def _lstm_gemm_replays(self, model: Model, batch_size: int) -> list[OperatorReplay]:
+        """Return the GEMMs inside LSTM layers, which run as a single operator."""
+        gemm_replays = []
+        layers = {id(layer): layer for layer in model.layers}.values()
+        for operator in (operator for layer in layers for operator in layer.operators):
+            if isinstance(operator, Lstm):
+                gate_width = 4 * operator.hidden_size
+                rows_by_input_size = {operator.input_size: batch_size * operator.num_steps}
+                for input_size, num_rows in (
+                    *rows_by_input_size.items(),
+                    (operator.hidden_size, batch_size),
+                ):
+                    inputs = torch.randn(num_rows, input_size, **self.tensor_options._asdict())
+                    linear = Linear("product", 1, input_size, gate_width)
+                    gemm_replays.append(
+                        self._build_replay(linear, inputs.requires_grad_(), num_rows)
+                    )
+        return gemm_replays
+
+    def build_kernel_table(self) -> KernelTable:
+        """Return the measured curves, with the peak GEMM and copy rates."""
+        points: dict[str, list[KernelMeasurement]] = {}
+        for measurement in self.measurements:
+            points.setdefault(measurement.function, []).append(measurement.point)
+        all_points = [measurement.point for measurement in self.measurements]
+        return KernelTable(
+            start=min(point.time for point in all_points),
+            rate=max(_positive_rates(point.flop / point.time for point in all_points)),
+            bandwidth=copy_bandwidth(self.timer.device),
+            points={name: merge_duplicate_points(curve) for name, curve in points.items()},
+        )
+
+    def median_spread(self) -> Ratio:
+        """Return the median relative spread of the repetitions."""
+        return statistics.median(measurement.spread for measurement in self.measurements)
+
+
+def model_from_config(model_config: Mapping[str, Any]) -> Model:
+    """Build the model of a plan's `[model]` table."""
+    overrides = {key: value for key, value in model_config.items() if key != "name"}
+    return build_model(str(model_config.get("name") or model_config.get("family")), overrides)
+
+
+def merge_duplicate_points(points: list[KernelMeasurement]) -> tuple[KernelMeasurement, ...]:
+    """Merge points with equal dimensions, taking the median time."""
+    points_by_dims: dict[tuple[float, ...], list[KernelMeasurement]] = {}
+    for point in points:
+        points_by_dims.setdefault(point.dims, []).append(point)
+    return tuple(
+        duplicates[0].__class__(
+            dims,
+            duplicates[0].flop,
+            duplicates[0].bytes_accessed,
+            statistics.median(point.time for point in duplicates),
+        )
+        for dims, duplicates in sorted(points_by_dims.items())
+    )
+
+
+def _positive_rates(rates: Iterator[float]) -> list[float]:
+    return [rate for rate in rates if rate > 0] or [1.0]
+
+
+def _runs_multiple_kernels(call: OperatorCall) -> bool:
+    """Return whether a call runs several different kernels, as an LSTM does."""
+    return len({kernel.function for kernel in call.kernels}) > 1

@@ -1,0 +1,178 @@
+"""Benchmark collectives and sends within and between nodes, on NCCL or Gloo.
+
+Without a launcher there is one rank per local GPU, or two CPU ranks. Under torchrun or srun, the
+launched ranks are used: first those of one node, then all.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import NamedTuple
+
+import torch
+import torch.distributed as dist
+
+from rehearsal.calibration.devices import Device, get_device
+from rehearsal.calibration.torch_engine.errors import UnrunnableError
+from rehearsal.calibration.torch_engine.processes.gpus import assign_gpus, select_gpu_backend
+from rehearsal.calibration.torch_engine.processes.rank import RankContext, new_group
+from rehearsal.calibration.torch_engine.processes.slots import local_slots
+from rehearsal.calibration.torch_engine.processes.torchrun import LaunchedWorld
+from rehearsal.calibration.torch_engine.processes.world import LocalWorld, WorldTimeouts
+from rehearsal.topologies.units import Bytes, Seconds, parse_quantity
+
+_MIN_MESSAGE_BYTES = int(parse_quantity("1 KiB", "B"))
+CPU_SIZES = tuple(_MIN_MESSAGE_BYTES * 2**power for power in (0, 6, 10, 14))
+GPU_SIZES = tuple(_MIN_MESSAGE_BYTES * 4**power for power in range(11))  # up to 1 GiB
+PATTERNS = ("send", "all-reduce", "all-gather", "reduce-scatter")
+TIMEOUT: Seconds = 120.0
+_WARMUP_REPETITIONS, _REPETITIONS = 2, 9
+_CALLS_PER_SAMPLE = 10  # on a GPU, as in nccl-tests, to hide launch time
+_DTYPE_BYTES = torch.float32.itemsize
+
+
+class CollectiveTiming(NamedTuple):
+    """One timed collective, or a send from the first rank to the last.
+
+    Fields:
+        size: Message size in NCCL's convention [B].
+        time: Median time of the slowest rank [s].
+        ranks, nodes: The numbers of participating ranks and nodes.
+    """
+
+    backend: str
+    pattern: str
+    size: int
+    time: Seconds
+    ranks: int = 2
+    nodes: int = 1
+
+
+class LinkBenchmarkResults(NamedTuple):
+    """The results of the link benchmark.
+
+    Fields:
+        timings: Ordered by group, pattern and size.
+        memory_overhead: GPU memory held by the CUDA context and NCCL afterwards [B].
+    """
+
+    timings: Sequence[CollectiveTiming] = ()
+    memory_overhead: Bytes = 0.0
+
+
+class RankGroup(NamedTuple):
+    """Ranks that are benchmarked together."""
+
+    ranks: Sequence[int]
+    num_nodes: int
+
+
+def build_rank_groups(device: str, world: LaunchedWorld | None) -> list[RankGroup]:
+    """Return the first node's ranks, then all ranks, skipping trivial groups.
+
+    Raises:
+        UnrunnableError: The nodes have different numbers of ranks.
+    """
+    local_nodes = [""] * (2 if device == "cpu" else get_device(device).device_count())
+    node_by_rank = world.nodes if world else local_nodes
+    ranks_per_node = {node_by_rank.count(node) for node in node_by_rank}
+    if len(ranks_per_node) > 1:
+        raise UnrunnableError(
+            f"the nodes have {min(ranks_per_node)} to {max(ranks_per_node)} ranks; start the same"
+            " number on each"
+        )
+    first_node_ranks = [rank for rank, node in enumerate(node_by_rank) if node == node_by_rank[0]]
+    intra_node = [RankGroup(first_node_ranks, 1)] if len(first_node_ranks) > 1 else []
+    all_ranks = RankGroup(range(len(node_by_rank)), len(set(node_by_rank)))
+    return [*intra_node, all_ranks] if all_ranks.num_nodes > 1 else intra_node
+
+
+def benchmark_links(
+    device: str, sizes: Sequence[int] = (), world: LaunchedWorld | None = None
+) -> LinkBenchmarkResults:
+    """Time every pattern and size. Empty with one rank, or on ranks other than 0.
+
+    Raises:
+        UnrunnableError: Launched ranks share a GPU.
+        RankError: A rank failed.
+    """
+    groups = build_rank_groups(device, world)
+    if not groups:
+        return LinkBenchmarkResults()
+    sizes = sizes or (CPU_SIZES if device == "cpu" else GPU_SIZES)
+    task, ranks = partial(benchmark_on_rank, device, groups, sizes), groups[-1].ranks
+    backend = "gloo" if device == "cpu" else select_gpu_backend(assign_gpus(ranks, world))
+    if world is not None:
+        rank_results = world.run(task, backend)
+    else:
+        with LocalWorld(
+            local_slots(len(ranks)), timeouts=WorldTimeouts(collective=TIMEOUT)
+        ) as local_world:
+            rank_results = local_world.run(task, backend=backend)
+    if not rank_results:
+        return LinkBenchmarkResults()
+    slowest: dict[CollectiveTiming, CollectiveTiming] = {}
+    for row in (row for rank_result in rank_results for row in rank_result.timings):
+        key = row._replace(time=0.0)
+        slowest[key] = max(slowest.get(key, row), row)
+    # The first GPU also holds the context of the process that started the ranks.
+    return LinkBenchmarkResults(list(slowest.values()), rank_results[-1].memory_overhead)
+
+
+def benchmark_on_rank(
+    device: str, groups: Sequence[RankGroup], sizes: Sequence[int], member: RankContext
+) -> LinkBenchmarkResults:
+    """Run this rank's side of the link benchmark."""
+    hardware, timings = get_device(device), []
+    hardware.set_device(member.device_index)
+    for ranks, num_nodes in groups:
+        group, group_size = new_group(list(ranks)), len(ranks)
+        for pattern in PATTERNS if member.rank in ranks else ():
+            for size in sizes:
+                member.report_progress(f"{pattern} of {size} B")
+                shard = torch.zeros(max(1, size // _DTYPE_BYTES // group_size), device=device)
+                time = _time_collective(_make_collective_fn(pattern, shard, group), hardware, group)
+                message_bytes = shard.nbytes * group_size
+                timings.append(
+                    CollectiveTiming(
+                        hardware.backend, pattern, message_bytes, time, group_size, num_nodes
+                    )
+                )
+        dist.barrier()
+    return LinkBenchmarkResults(timings, hardware.memory_overhead())
+
+
+def _time_collective(
+    call: Callable[[], object], hardware: Device, group: dist.ProcessGroup
+) -> Seconds:
+    """Return the median time of a call that all ranks start together [s]."""
+    num_calls = _CALLS_PER_SAMPLE if hardware.is_asynchronous else 1
+    times = []
+    for _ in range(_WARMUP_REPETITIONS + _REPETITIONS):
+        dist.barrier(group)
+        times.append(hardware.measure_time(lambda: [call() for _ in range(num_calls)]) / num_calls)
+    return statistics.median(times[_WARMUP_REPETITIONS:])
+
+
+def _make_collective_fn(
+    pattern: str, shard: torch.Tensor, group: dist.ProcessGroup
+) -> Callable[[], object]:
+    """Return a function that runs `pattern` on a message of one `shard` per rank."""
+    full, last_rank = shard.repeat(group.size()), group.size() - 1
+    # Torch is renaming these two.
+    gather = getattr(dist, "all_gather_single", dist.all_gather_into_tensor)
+    scatter = getattr(dist, "reduce_scatter_single", dist.reduce_scatter_tensor)
+    match pattern:
+        case "all-reduce":
+            return partial(dist.all_reduce, full, group=group)
+        case "all-gather":
+            return partial(gather, full, shard, group=group)
+        case "reduce-scatter":
+            return partial(scatter, shard, full, group=group)
+    if group.rank() == 0:
+        return partial(dist.send, full, group=group, group_dst=last_rank)
+    if group.rank() == last_rank:
+        return partial(dist.recv, full, group=group, group_src=0)
+    return lambda: None

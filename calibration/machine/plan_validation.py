@@ -1,0 +1,129 @@
+"""Run plans on this machine and compare them with its profile's predictions.
+
+The built-in plans cover every kind of parallelism on a small model. If a plan has more ranks than
+there are GPUs, the ranks share GPUs and use Gloo. That still checks training and communication
+volume, but the time is not scored.
+"""
+
+from __future__ import annotations
+
+import math
+import tomllib
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from rehearsal.calibration.devices import get_device
+from rehearsal.calibration.torch_engine.runner import RunOptions
+from rehearsal.calibration.torch_engine.task import DeviceName
+from rehearsal.calibration.torch_engine.validation import predict_and_run
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.topologies.units import format_quantity
+
+TomlTable = dict[str, Any]
+
+_DIGITS = 4
+_MODEL_KEYS = ("layers", "hidden", "heads", "sequence_length", "vocabulary")
+_TOY_MODEL_SIZES, _GPU_MODEL_SIZES = (4, 64, 4, 16, 128), (8, 1024, 16, 2048, 32_000)
+_ALL_GPUS = 0  # one rank per GPU; skipped with four GPUs or fewer
+_MAX_FIXED_RANKS = 4
+PARALLEL_LAYOUTS: Mapping[str, tuple[int, TomlTable]] = {
+    "one rank": (1, {}),
+    "data": (2, {}),
+    "tensor": (2, {"tensor": 2}),
+    "pipeline": (2, {"pipeline": 2}),
+    "FSDP": (2, {"zero": 3}),
+    "data, all GPUs": (_ALL_GPUS, {}),
+    "FSDP, all GPUs": (_ALL_GPUS, {"zero": 3}),
+    "sequence": (2, {"tensor": 2, "sequence": True}),
+    "zero 1": (2, {"zero": 1}),
+    "zero 2": (2, {"zero": 2}),
+    "context, ring": (2, {"context": 2, "context_method": "ring"}),
+    "context, all-gather": (2, {"context": 2, "context_method": "all-gather"}),
+    "data, four ranks": (4, {}),
+    "data x tensor": (4, {"tensor": 2}),
+    "data x pipeline": (4, {"pipeline": 2}),
+    "pipeline, zb-h1": (4, {"pipeline": 4, "schedule": "zb-h1"}),
+    "hybrid FSDP": (4, {"zero": 3, "shard": 2}),
+}
+"""Ranks and the plan's `[parallelism]` of every split, the most common first."""
+
+
+class ValidationOutcome(NamedTuple):
+    """A plan's row of the results file and, if its time counts, of the score file."""
+
+    result: TomlTable
+    score: TomlTable | None = None
+
+
+def built_in_plans(device: str, *, is_toy: bool) -> Iterator[tuple[str, Plan]]:
+    """Yield a plan for each parallel layout, on a placeholder cluster."""
+    hardware = get_device(device)
+    sizes = dict(
+        zip(
+            _MODEL_KEYS,
+            _TOY_MODEL_SIZES if is_toy or device == "cpu" else _GPU_MODEL_SIZES,
+            strict=True,
+        )
+    )
+    for name, (fixed_ranks, parallelism) in PARALLEL_LAYOUTS.items():
+        num_ranks = fixed_ranks or hardware.device_count()
+        if not fixed_ranks and num_ranks <= _MAX_FIXED_RANKS:
+            continue
+        tables = {
+            "model": {"family": "gpt", "attention": "flash", **sizes},
+            "batch": {"global": 4 * num_ranks, "micro": 1},
+            "parallelism": parallelism,
+            "training": {"precision": hardware.supported_dtypes()[0], "optimizer": "adam"},
+            "cluster": {"device": "h200", "devices_per_node": num_ranks},
+        }
+        yield name, Plan.from_mapping(tables)
+
+
+def shares_gpus(plan: Plan, device: str) -> bool:
+    """Return whether a plan has more ranks than this machine has GPUs."""
+    return device != "cpu" and plan.world_size > get_device(device).device_count()
+
+
+def validate_plan(
+    name: str, plan: Plan, device: DeviceName, profile: Path | None
+) -> ValidationOutcome:
+    """Run a plan with all its ranks on this machine, replacing its `[cluster]`.
+
+    Without this machine's `profile`, only the communication table is compared.
+    """
+    num_ranks = plan.world_size
+    if profile is not None:
+        cluster = {"device": str(profile.absolute()), "devices_per_node": num_ranks}
+        plan = Plan.from_mapping(_plan_tables(plan) | {"cluster": cluster})
+    is_shared = shares_gpus(plan, device)
+    options = RunOptions(device=device, backend="gloo" if is_shared else None)
+    comparison = predict_and_run(name, plan, options)
+    measured, step_comparison = comparison.measured, comparison.metrics[0]
+    result = {
+        "split": name,
+        "ranks": num_ranks,
+        "backend": measured.environment["backend"],
+        "step": format_quantity(measured.step_time_s, "s", _DIGITS),
+        "bytes": sum(row.bytes for row in measured.comm_table),
+        "is_ledger_predicted": comparison.is_comm_as_predicted,
+        "is_loss_finite": all(map(math.isfinite, measured.losses)),
+    }
+    if is_shared or profile is None:
+        return ValidationOutcome(result)
+    result["predicted"] = format_quantity(step_comparison.predicted, "s", _DIGITS)
+    result["error"] = round(step_comparison.error or 0.0, _DIGITS)
+    measurements = {"step_time_s": measured.step_time_s}
+    if measured.memory_reserved_bytes and measured.memory_peak_bytes:
+        measurements["memory_allocated_bytes"] = measured.memory_peak_bytes
+        measurements["memory_reserved_bytes"] = measured.memory_reserved_bytes
+    plan_tables = _plan_tables(comparison.predicted.plan) | {
+        "cluster": {"devices_per_node": num_ranks}
+    }
+    return ValidationOutcome(result, {"id": name, "set": plan_tables, "measured": measurements})
+
+
+def _plan_tables(plan: Plan) -> TomlTable:
+    """Return the plan's tables, without its title."""
+    tables = tomllib.loads(plan.dump())
+    return {name: table for name, table in tables.items() if isinstance(table, dict)}

@@ -1,0 +1,189 @@
+"""Format the measurements of a machine as a profile."""
+
+from __future__ import annotations
+
+import platform
+import statistics
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from rehearsal.calibration.machine.kernel_sweep import KernelSweep
+from rehearsal.calibration.machine.link_benchmark import CollectiveTiming
+from rehearsal.simulator.planning.text.toml_writer import TomlMatrix, to_toml
+from rehearsal.topologies.measured_kernels import KernelTable
+from rehearsal.topologies.profile_schema import CONSTANT_UNITS, PROFILE_FORMAT_VERSION
+from rehearsal.topologies.units import Bytes, format_quantity
+
+_DIGITS = 4
+
+
+class MachineMeasurements(NamedTuple):
+    """Everything that a machine profile records.
+
+    Fields:
+        name: The product name of the CPU or GPU.
+        device: `cpu` or `cuda`.
+        sweeps: Kernel benchmarks by dtype.
+        environment: Hardware, versions, date and load.
+        links: Fitted constants by link, in profile file format.
+        is_complete: Whether every requested benchmark finished.
+        device_links: The `[device]` keys that name its links.
+        memory_overhead: Device memory held by the context and libraries [B].
+        overhead_constants: Host times and contention, if measured.
+    """
+
+    name: str
+    device: str
+    memory_bytes: Bytes
+    sweeps: Mapping[str, KernelSweep]
+    environment: Mapping[str, str]
+    links: Mapping[str, Mapping[str, str]]
+    link_timings: Sequence[CollectiveTiming] = ()
+    is_complete: bool = True
+    device_links: Mapping[str, Any] = {"fabric": "loopback"}
+    memory_overhead: Bytes = 0.0
+    overhead_constants: Mapping[str, float] | None = None
+
+
+def format_machine_profile(machine: MachineMeasurements) -> str:
+    """Format the profile as TOML."""
+    tables = {name: sweep.build_kernel_table() for name, sweep in machine.sweeps.items()}
+    primary_table = next(iter(tables.values()))
+    content = {
+        "format": PROFILE_FORMAT_VERSION,
+        "title": f"{machine.name}, measured {machine.environment['date']}",
+        "basis": _describe_basis(machine),
+        "is_complete": machine.is_complete,
+        # A CPU thread cannot launch kernels while it computes.
+        **({"blocking": True} if machine.overhead_constants is not None else {}),
+        "constants": _constants_table(machine, primary_table),
+        **({"error": _CPU_ERROR} if machine.device == "cpu" else {}),
+        "device": {
+            **_device_table(machine, primary_table),
+            "peak": {name: _format_flop_rate(table.rate) for name, table in tables.items()},
+            "source": _source_table(machine),
+        },
+        "conditions": machine.environment,
+        **({"links": machine.links} if machine.links else {}),
+        **(
+            {"exchanges": [_link_timing_table(row) for row in machine.link_timings]}
+            if machine.link_timings
+            else {}
+        ),
+        "kernels": {
+            name: _kernels_table(table, machine.sweeps[name]) for name, table in tables.items()
+        },
+    }
+    heading = "Written by `simulate calibrate`. Set cluster.device to this file to use it."
+    return to_toml(content, [heading])
+
+
+_CPU_ERROR = {
+    "families": [],
+    "low": -0.20,
+    "high": 0.40,
+    "source": (
+        "covers 26 of 29 measured steps of 11 models on one machine, each predicted"
+        " from other models' kernel timings"
+        " (benchmarks/results/cpu-steps-2026-11-21.toml)"
+    ),
+}
+
+
+def _describe_basis(machine: MachineMeasurements) -> str:
+    num_kernels = sum(len(sweep.measurements) for sweep in machine.sweeps.values())
+    suffix = "not fitted to full training steps"
+    if machine.overhead_constants:
+        suffix = "host times are from the steps of four small probe plans"
+    return (
+        f"{num_kernels} kernels benchmarked individually on {machine.name}, "
+        f"{machine.environment['date']}; {suffix}"
+    )
+
+
+def _constants_table(machine: MachineMeasurements, table: KernelTable) -> dict[str, str]:
+    """Return the constants for kernels that have no measured curve."""
+    host_times = _host_times(machine)
+    return {
+        "matrix_efficiency": "1",
+        "attention_efficiency": "1",
+        "memory_efficiency": "1",
+        "scores_efficiency": "1",
+        "loss_efficiency": "1",
+        "kernel_time": format_quantity(table.start, "s", _DIGITS),
+        "host_forward": format_quantity(host_times[0], "s", _DIGITS),
+        "host_backward": format_quantity(host_times[1], "s", _DIGITS),
+        "host_message": format_quantity(host_times[0], "s", _DIGITS),
+        "host_pass": "0 s",
+        "host_step": "0 s",
+        "device_overhead": format_quantity(machine.memory_overhead, "B", _DIGITS),
+        **{
+            name: format_quantity(value, "s", _DIGITS)
+            if CONSTANT_UNITS[name] == "s"
+            else f"{value:.{_DIGITS}g}"
+            for name, value in (machine.overhead_constants or {}).items()
+        },
+    }
+
+
+def _host_times(machine: MachineMeasurements) -> tuple[float, float]:
+    """Return the launch time of a forward and of a backward kernel [s].
+
+    Both are zero on a CPU, where probe plans measure the host overhead instead.
+    """
+    if machine.device == "cpu":
+        return 0.0, 0.0
+    measured = [point for sweep in machine.sweeps.values() for point in sweep.measurements]
+    forward_times = [point.host_time for point in measured if point.function.endswith("forward")]
+    backward_times = [
+        point.host_time for point in measured if not point.function.endswith("forward")
+    ]
+    return statistics.median(forward_times), statistics.median(backward_times)
+
+
+def _device_table(machine: MachineMeasurements, table: KernelTable) -> dict[str, Any]:
+    return {
+        "name": machine.name,
+        "title": machine.name,
+        "memory": format_quantity(machine.memory_bytes, "B", _DIGITS),
+        "memory_bandwidth": format_quantity(table.bandwidth, "B/s", _DIGITS),
+        "num_units": 1,
+        **({"architecture": _architecture()} if machine.device == "cpu" else {}),
+        **machine.device_links,
+    }
+
+
+def _architecture() -> str:
+    return "arm" if platform.machine().startswith(("arm", "aarch")) else "x86"
+
+
+def _link_timing_table(row: CollectiveTiming) -> dict[str, Any]:
+    time = format_quantity(row.time, "s", _DIGITS)
+    return row._asdict() | {"size": f"{row.size} B", "time": time}
+
+
+def _source_table(machine: MachineMeasurements) -> dict[str, str]:
+    date = machine.environment["date"]
+    locator = f"fastest GEMM and memory copy measured by `simulate calibrate`, {date}"
+    return {"name": "measured", "locator": locator, "how": "measured"}
+
+
+def _format_flop_rate(rate: float) -> str:
+    return format_quantity(rate, "FLOP/s", _DIGITS)
+
+
+def _kernels_table(table: KernelTable, sweep: KernelSweep) -> dict[str, Any]:
+    return {
+        "start": format_quantity(table.start, "s", _DIGITS),
+        "rate": _format_flop_rate(table.rate),
+        "bandwidth": format_quantity(table.bandwidth, "B/s", _DIGITS),
+        "spread": round(sweep.median_spread(), _DIGITS),
+        "columns": "kernel dimensions, FLOPs, bytes moved, median time [s]",
+        "points": {
+            function: TomlMatrix(
+                [(*point.dims, point.flop, point.bytes_accessed, point.time) for point in points],
+                ".6g",
+            )
+            for function, points in sorted(table.points.items())
+        },
+    }

@@ -1,0 +1,108 @@
+"""Benchmark single-device training steps: eager, compiled or as a CUDA graph."""
+
+from __future__ import annotations
+
+import gc
+import math
+import statistics
+import time
+from collections.abc import Callable
+from typing import Any, Literal, NamedTuple
+
+import torch
+from torch import nn
+
+from rehearsal.calibration.devices import get_device
+from rehearsal.calibration.modules import build_module, get_loss_function, make_random_batch
+from rehearsal.calibration.torch_engine.task import DROPOUT
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.topologies.units import Bytes, Ratio, Seconds
+
+TORCH_DTYPES = {
+    "fp32": torch.float32,
+    "tf32": torch.float32,
+    "fp16": torch.float16,
+    "bf16": torch.bfloat16,
+}
+"""Torch's number formats by the names that plans have for them."""
+ExecutionMode = Literal["eager", "compiled", "graph"]
+_LEARNING_RATE = 0.002
+_WARMUP_STEPS = 3
+
+
+class StepMeasurement(NamedTuple):
+    """The measured step of one plan.
+
+    Fields:
+        time: Median step time; thread time on a CPU [s].
+        wall_time: Median wall-clock time [s].
+        spread: Half the interquartile range, relative to the median.
+        peak_memory: The allocator's peak on a GPU, NaN on a CPU [B].
+    """
+
+    time: Seconds
+    wall_time: Seconds
+    spread: Ratio
+    peak_memory: Bytes
+
+
+def build_optimizer(name: str, parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
+    """Build the torch optimizer that a plan names."""
+    if name == "adam":
+        return torch.optim.Adam(parameters, lr=_LEARNING_RATE)
+    return torch.optim.SGD(parameters, lr=_LEARNING_RATE, momentum=0.9 * (name == "momentum"))
+
+
+def build_step_fn(plan: Plan, device: str, mode: ExecutionMode = "eager") -> Callable[[], None]:
+    """Return a function that runs one training step of a single-device plan."""
+    dtype = TORCH_DTYPES[plan.training.precision]
+    model = plan.build_model()
+    module: Any = build_module(model, dtype=dtype, device=device, dropout=DROPOUT)
+    optimizer = build_optimizer(plan.training.optimizer, list(module.parameters()))
+    inputs, targets = make_random_batch(model, plan.batch.global_, device=device)
+    cast_batch = cast_inputs(inputs, dtype)
+    loss_fn = get_loss_function(model)
+    forward = torch.compile(module) if mode == "compiled" else module
+
+    def step() -> None:
+        optimizer.zero_grad(set_to_none=True)
+        loss_fn(forward(*cast_batch), targets).backward()
+        optimizer.step()
+
+    if mode != "graph":
+        return step
+    for group in optimizer.param_groups:
+        if "capturable" in group:
+            group["capturable"] = True
+    return get_device(device).capture_graph(step)
+
+
+def measure_step(
+    plan: Plan, device: str, *, mode: ExecutionMode = "eager", num_steps: int = 9
+) -> StepMeasurement:
+    """Warm up a single-device plan, then time `num_steps` steps."""
+    hardware = get_device(device)
+    thread_times, wall_times = [], []
+    with hardware.tf32(enabled=plan.training.precision == "tf32"):
+        step = build_step_fn(plan, device, mode)
+        for _ in range(_WARMUP_STEPS):
+            step()
+        gc.collect()  # unreachable tensors must not count towards the peak
+        hardware.reset_peak_memory()
+        for _ in range(num_steps):
+            start = time.thread_time()
+            wall_times.append(hardware.measure_time(step))
+            thread_times.append(time.thread_time() - start)
+    step_times = wall_times if hardware.is_asynchronous else thread_times
+    peak = hardware.peak_memory() or math.nan
+    ordered, quarter = sorted(step_times), len(step_times) // 4
+    middle_half = ordered[quarter : len(ordered) - quarter]
+    median = statistics.median(step_times)
+    spread = (middle_half[-1] - middle_half[0]) / 2 / median
+    return StepMeasurement(median, statistics.median(wall_times), spread, peak)
+
+
+def cast_inputs(inputs: Any, dtype: torch.dtype) -> tuple[Any, ...]:
+    """Cast a model's floating-point inputs to `dtype`."""
+    values = inputs if isinstance(inputs, tuple) else (inputs,)
+    return tuple(value.to(dtype) if value.is_floating_point() else value for value in values)

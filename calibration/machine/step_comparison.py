@@ -1,0 +1,120 @@
+"""Compare the steps of many models with predictions from measured kernels."""
+
+from __future__ import annotations
+
+import math
+import statistics
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from rehearsal.calibration.devices import get_device
+from rehearsal.calibration.machine.step_benchmark import ExecutionMode, measure_step
+from rehearsal.calibration.machine.study import build_single_device_plan, format_model_name
+from rehearsal.calibration.machine.study_models import STUDIES
+from rehearsal.simulator.api import simulate
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.step.job import build_job
+from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.units import Seconds, format_quantity
+
+MODES_BY_DEVICE: Mapping[str, tuple[ExecutionMode, ...]] = {
+    "cuda": ("eager", "graph", "compiled"),
+    "cpu": ("eager",),
+}
+_DIGITS = 4
+
+
+def iter_step_comparisons(
+    profile: Path, device: str, study: str, deadline: Seconds, skipped: list[str]
+) -> Iterator[dict[str, Any]]:
+    """Yield a result row for each model, batch size and execution mode.
+
+    Eager steps come first, then CUDA graphs. Compiled steps are last, because they take minutes and
+    have no prediction.
+
+    Args:
+        profile: The path of this machine's profile.
+        device: `cuda` or `cpu`.
+        study: A key of `STUDIES`.
+        deadline: The `time.monotonic` value after which no step starts.
+        skipped: Receives each skipped case and the reason.
+    """
+    precision = get_device(device).supported_dtypes()[0]
+    for mode in MODES_BY_DEVICE[device]:
+        for model, batch_size in _iter_cases_round_robin(study):
+            if time.monotonic() > deadline:
+                skipped.append(
+                    f"steps: {mode} {format_model_name(model)} x {batch_size}: skipped, time budget"
+                    " used up"
+                )
+                continue
+            plan = build_single_device_plan(model, batch_size, profile, precision=precision)
+            try:
+                yield _compare_step(plan, format_model_name(model), device, mode)
+            except (RuntimeError, torch.OutOfMemoryError) as error:
+                reason = str(error).partition("\n")[0]
+                skipped.append(f"steps: {mode} {format_model_name(model)} x {batch_size}: {reason}")
+            get_device(device).empty_cache()
+
+
+def _iter_cases_round_robin(study: str) -> Iterator[tuple[Mapping[str, Any], int]]:
+    """Yield the first batch size of every model, then the second, and so on."""
+    cases = STUDIES[study]
+    for index in range(max(len(batch_sizes) for _, batch_sizes in cases)):
+        for model, batch_sizes in cases:
+            if index < len(batch_sizes):
+                yield model, batch_sizes[index]
+
+
+def _compare_step(plan: Plan, name: str, device: str, mode: ExecutionMode) -> dict[str, Any]:
+    """Predict and measure one step."""
+    profile = build_job(plan).profile
+    mode_profile = _without_launch_overhead(profile) if mode == "graph" else profile
+    predicted = simulate(plan, profile=mode_profile)
+    step = measure_step(plan, device, mode=mode)
+    row = {
+        "model": name,
+        "samples": plan.batch.global_,
+        "format": plan.training.precision,
+        "mode": mode,
+        "measured": format_quantity(step.time, "s", _DIGITS),
+        "spread": round(step.spread, _DIGITS),
+    }
+    if mode != "compiled":
+        row["predicted"] = format_quantity(predicted.step_time_s, "s", _DIGITS)
+        row["error"] = round(predicted.step_time_s / step.time - 1, _DIGITS)
+    if not math.isnan(step.peak_memory):
+        row["peak"] = format_quantity(step.peak_memory, "B", _DIGITS)
+        row["predicted_peak"] = format_quantity(predicted.memory_peak_bytes, "B", _DIGITS)
+        row["peak_error"] = round(predicted.memory_peak_bytes / step.peak_memory - 1, _DIGITS)
+    return row
+
+
+def _without_launch_overhead(profile: Profile) -> Profile:
+    """Return the profile of a CUDA graph replay, which has no launch overhead."""
+    return replace(profile, host_forward=0.0, host_backward=0.0, host_pass=0.0, host_step=0.0)
+
+
+def summarize_comparisons(rows: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
+    """Return the median and worst errors of step time and eager peak memory."""
+    summary = []
+    for mode, key in (("eager", "error"), ("graph", "error"), ("eager", "peak_error")):
+        compared = [row for row in rows if row["mode"] == mode and key in row]
+        if not compared:
+            continue
+        worst = max(compared, key=lambda row: abs(row[key]))
+        summary.append(
+            {
+                "of": f"{mode} {'peak memory' if key == 'peak_error' else 'steps'}",
+                "rows": len(compared),
+                "median_error": round(statistics.median(abs(row[key]) for row in compared), 4),
+                "worst_error": worst[key],
+                "worst": f"{worst['model']} x {worst['samples']}",
+            }
+        )
+    return summary

@@ -1,0 +1,140 @@
+"""Time functions with the CPU thread clock or with CUDA events.
+
+On a CPU, thread time excludes other programs, although they still disturb the caches. Functions are
+timed round-robin, and their outputs stay alive until the round ends, as in a training step. A
+function that is simply repeated finds its weights, code and output buffer in the cache, and takes
+little more than half as long.
+
+On a GPU, events are recorded behind a sleep kernel, so that all launches are queued before the
+first runs. Launch time is measured separately. The L2 cache is flushed before each call, and the
+time of the flush is subtracted.
+"""
+
+from __future__ import annotations
+
+import statistics
+import time
+from collections.abc import Callable, Sequence
+from functools import cache, partial
+from typing import NamedTuple
+
+import torch
+
+from rehearsal.calibration.devices import get_device
+from rehearsal.topologies.units import Ratio, Seconds
+
+BenchmarkFn = Callable[[], object]
+_MAX_QUEUED_CALLS = 50  # the driver queues about a thousand launches
+_TARGET_BATCH_TIME: Seconds = 5e-3  # for back-to-back calls
+_MAX_LAUNCH_TIME: Seconds = 200e-6  # per call; the GPU sleeps until all are queued
+_MIN_TIME: Seconds = 1e-8  # for a call that launches no kernel
+_MIN_REPETITIONS = 3
+
+
+class CallTiming(NamedTuple):
+    """The measured times of one function.
+
+    Fields:
+        device_time: Median time on the device [s].
+        host_time: Median launch time; equals `device_time` on a CPU [s].
+        spread: Half the interquartile range, relative to the median.
+    """
+
+    device_time: Seconds
+    host_time: Seconds
+    spread: Ratio
+
+
+class BenchmarkTimer(NamedTuple):
+    """Times functions on a device.
+
+    Fields:
+        repetitions: The number of samples per function, if time allows.
+        time_limit: Per function. At least three repetitions run regardless [s].
+    """
+
+    device: str = "cpu"
+    repetitions: int = 11
+    time_limit: Seconds = 0.03
+
+    def measure(self, fns: Sequence[BenchmarkFn]) -> list[CallTiming]:
+        """Warm up the functions, then return the timing of each."""
+        for fn in fns:
+            fn()
+        is_gpu = get_device(self.device).is_asynchronous
+        time_once = partial(_time_on_gpu, self.device) if is_gpu else _time_on_cpu
+        rounds: list[list[tuple[Seconds, Seconds]]] = []
+        start, total_limit = time.monotonic(), self.time_limit * len(fns)
+        while len(rounds) < self.repetitions:
+            if len(rounds) >= _MIN_REPETITIONS and time.monotonic() - start > total_limit:
+                break
+            outputs: list[object] = []
+            rounds.append([time_once(fn, outputs) for fn in fns])
+        return [_summarize_samples(samples) for samples in zip(*rounds, strict=True)]
+
+
+def _summarize_samples(samples: Sequence[tuple[Seconds, Seconds]]) -> CallTiming:
+    device_times, host_times = zip(*samples, strict=True)
+    return CallTiming(
+        statistics.median(device_times),
+        statistics.median(host_times),
+        relative_spread(device_times),
+    )
+
+
+def relative_spread(times: Sequence[Seconds]) -> Ratio:
+    """Return half the interquartile range, relative to the median."""
+    ordered = sorted(times)
+    quarter = len(ordered) // 4
+    middle_half = ordered[quarter : len(ordered) - quarter]
+    return (middle_half[-1] - middle_half[0]) / 2 / statistics.median(ordered)
+
+
+def _time_on_cpu(fn: BenchmarkFn, outputs: list[object]) -> tuple[Seconds, Seconds]:
+    """Return a call's thread time as both its device time and its host time."""
+    start = time.thread_time()
+    outputs.append(fn())
+    elapsed = max(time.thread_time() - start - _clock_overhead(), _MIN_TIME)
+    return elapsed, elapsed
+
+
+@cache
+def _clock_overhead() -> Seconds:
+    """Return the time that reading the clock takes."""
+    readings = []
+    for _ in range(100):
+        start = time.thread_time()
+        readings.append(time.thread_time() - start)
+    return statistics.median(readings)
+
+
+def _time_on_gpu(device: str, fn: BenchmarkFn, _: list[object]) -> tuple[Seconds, Seconds]:
+    """Return a call's GPU time with a cold L2 cache, and its launch time."""
+    single_call_time = _time_queued_calls(device, fn, 1)[0]
+    num_calls = min(_MAX_QUEUED_CALLS, max(1, round(_TARGET_BATCH_TIME / single_call_time)))
+    time_with_flush, host_time = _time_queued_calls(device, fn, num_calls)
+    # `list` serves as a no-op.
+    flush_time = _time_queued_calls(device, list, num_calls)[0]
+    return max(time_with_flush - flush_time, _MIN_TIME), host_time
+
+
+def _time_queued_calls(device: str, fn: BenchmarkFn, num_calls: int) -> tuple[Seconds, Seconds]:
+    """Return the device and host time per call, with all calls queued in advance."""
+    host_times: list[Seconds] = []
+    flush_cache = _cache_flush_buffer(device).zero_
+
+    def launch() -> None:
+        for _ in range(num_calls):
+            flush_cache()
+            start = time.perf_counter()
+            fn()
+            host_times.append(time.perf_counter() - start)
+
+    elapsed = get_device(device).measure_time(launch, delay=_MAX_LAUNCH_TIME * num_calls)
+    return elapsed / num_calls, statistics.fmean(host_times)
+
+
+@cache
+def _cache_flush_buffer(device: str) -> torch.Tensor:
+    size = 2 * int(get_device(device).cache_size())
+    return torch.empty(size, dtype=torch.int8, device=device)

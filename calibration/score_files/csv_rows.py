@@ -1,0 +1,226 @@
+"""Convert a CSV table to score rows, using the score file's column mapping."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from math import isfinite
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from rehearsal.calibration.score_files.context import ParseContext
+from rehearsal.calibration.score_files.csv_reader import CsvTable
+from rehearsal.calibration.score_files.records import OUTCOMES, QUANTITIES, ScoreRow
+from rehearsal.calibration.score_files.values import (
+    is_integer,
+    is_nearly_integer,
+    is_number,
+    parse_scaled,
+)
+from rehearsal.models.integer_parsing import coerce_integer
+from rehearsal.simulator.planning.tables.value_types import format_value
+from rehearsal.simulator.planning.text.overrides import parse_value
+from rehearsal.simulator.planning.text.positions import KeyPath
+from rehearsal.simulator.planning.text.suggestions import format_choices
+from rehearsal.topologies.names import match_name
+
+_ROW_KEYS = ("id", "fit", "relative_to", "outcome")
+
+
+class _ColumnMap(NamedTuple):
+    """Maps a CSV column to a plan key, to `measured.…` or to one of `_ROW_KEYS`."""
+
+    column: str
+    key: str
+    scale: float
+
+
+def parse_csv_rows(context: ParseContext, table: CsvTable) -> list[ScoreRow]:
+    """Convert a CSV table to rows. Return none if the column mapping is invalid."""
+    column_maps = _parse_column_maps(context, table)
+    derived_maps = _parse_derived_keys(context, table)
+    fit_mask = _parse_fit_mask(context, len(table.cells))
+    # The outcome comes first, because it says whether measurements may be missing.
+    column_maps.sort(key=lambda column_map: column_map.key != "outcome")
+    if not any(column_map.key.startswith(("measured.", "outcome")) for column_map in column_maps):
+        hint = 'add e.g. time_ms = { to = "measured.step_time_s" }'
+        context.add_issue(("columns",), "no column is mapped to a measured quantity", hint)
+    if context.collector.issues:
+        return []
+    baseline_id = str(context.mapping.get("relative_to", ""))
+    rows = []
+    for cells, line_number, is_row_fit in zip(
+        table.cells, table.line_numbers, fit_mask, strict=True
+    ):
+        builder = _RowBuilder(context, f"{table.path}:{line_number}:1")
+        for column_map in column_maps:
+            builder.add_cell(column_map, cells[column_map.column])
+        for column_map in derived_maps:
+            builder.add_scaled_cell(column_map, cells[column_map.column])
+        rows.append(
+            ScoreRow(
+                id=builder.text_fields.get("id", f"line {line_number}"),
+                location=builder.location,
+                overrides=builder.overrides,
+                measured=builder.measured,
+                is_fit=builder.flags.get("fit", is_row_fit),
+                relative_to=builder.text_fields.get("relative_to", baseline_id),
+                is_oom=builder.is_oom,
+            )
+        )
+    return rows
+
+
+def _parse_column_maps(context: ParseContext, table: CsvTable) -> list[_ColumnMap]:
+    """Parse the `[columns]` table."""
+    column_maps: list[_ColumnMap] = []
+    for column, entry in context.get_table(("columns",)).items():
+        path = ("columns", column)
+        spec = {"to": entry} if isinstance(entry, str) else entry
+        if not isinstance(spec, dict) or not isinstance(spec.get("to"), str):
+            hint = 'write "model.hidden", or { to = "...", scale = 0.001 }'
+            message = f"must be a plan key, got {format_value(entry)}"
+            context.add_issue(path, message, hint)
+            continue
+        context.check_keys(spec, ("to", "scale"), path)
+        key, scale = spec["to"], spec.get("scale", 1)
+        if not is_number(scale) or scale <= 0:
+            context.add_issue((*path, "scale"), f"must be a number, got {format_value(scale)}")
+            scale = 1
+        matched_column = column if column in table.columns else match_name(column, table.columns)
+        _check_column(context, matched_column or column, path, table)
+        _check_mapped_key(context, key, path)
+        if key in (existing.key for existing in column_maps):
+            context.add_issue(path, f"another column is already mapped to {key}")
+        column_maps.append(_ColumnMap(matched_column or column, key, scale))
+    return column_maps
+
+
+def _check_column(context: ParseContext, column: object, path: KeyPath, table: CsvTable) -> None:
+    if column not in table.columns:
+        hint = format_choices(str(column), table.columns)
+        message = f"{Path(table.path).name} has no column {format_value(column)}"
+        context.add_issue(path, message, hint)
+
+
+def _check_mapped_key(context: ParseContext, key: str, path: KeyPath) -> None:
+    prefix, _, name = key.partition(".")
+    if key in _ROW_KEYS:
+        return
+    if prefix == "measured":
+        context.check_quantity(name, path)
+    else:
+        context.check_plan_key(key, path)
+
+
+def _parse_derived_keys(context: ParseContext, table: CsvTable) -> list[_ColumnMap]:
+    """Parse the `[derived]` table: plan keys that are a multiple of a column."""
+    column_maps = []
+    for key, spec in context.get_table(("derived",)).items():
+        path = ("derived", key)
+        context.check_plan_key(key, path)
+        valid_key_sets = {"from", "divide_by"}, {"from", "multiply_by"}
+        if not isinstance(spec, dict) or spec.keys() not in valid_key_sets:
+            hint = 'write { from = "gpus", divide_by = 8 }, or multiply_by'
+            context.add_issue(path, "needs a source column and exactly one factor", hint)
+            continue
+        is_quotient = "divide_by" in spec
+        operand: Any = spec["divide_by" if is_quotient else "multiply_by"]
+        if not is_number(operand) or operand <= 0:
+            context.add_issue(path, f"must be a positive number, got {format_value(operand)}")
+            continue
+        _check_column(context, spec["from"], path, table)
+        factor = 1 / operand if is_quotient else float(operand)
+        column_maps.append(_ColumnMap(str(spec["from"]), key, factor))
+    return column_maps
+
+
+def _parse_fit_mask(context: ParseContext, num_rows: int) -> list[bool]:
+    """Return for each row whether `fit_every` or `fit_rows` marks it as fitted."""
+    fit_every = context.mapping.get("fit_every")
+    fit_rows = context.mapping.get("fit_rows")
+    if fit_every is not None and fit_rows is not None:
+        context.add_issue(("fit_rows",), "cannot be combined with fit_every", "remove one of them")
+    if fit_every is not None:
+        if not is_integer(fit_every) or fit_every < 1:
+            message = f"must be a positive integer, got {format_value(fit_every)}"
+            context.add_issue(("fit_every",), message)
+            return [False] * num_rows
+        return [index % fit_every == 0 for index in range(num_rows)]
+    if fit_rows is None:
+        return [False] * num_rows
+    if not isinstance(fit_rows, list) or not all(map(is_integer, fit_rows)):
+        context.add_issue(("fit_rows",), "must be a list of zero-based row indices, such as [0, 3]")
+        return [False] * num_rows
+    for index in fit_rows:
+        if not 0 <= index < num_rows:
+            message = f"row {index} does not exist: the table has {num_rows} rows, numbered from 0"
+            context.add_issue(("fit_rows",), message)
+    return [index in fit_rows for index in range(num_rows)]
+
+
+@dataclass(slots=True)
+class _RowBuilder:
+    """Accumulates the cells of one CSV line into the fields of a row."""
+
+    context: ParseContext
+    location: str
+    overrides: dict[str, Any] = field(default_factory=dict)
+    measured: dict[str, float] = field(default_factory=dict)
+    text_fields: dict[str, str] = field(default_factory=dict)
+    flags: dict[str, bool] = field(default_factory=dict)
+    is_oom: bool = False
+
+    def add_cell(self, column_map: _ColumnMap, cell: str) -> None:
+        """Add one cell. An empty cell keeps the base plan's value.
+
+        A row that ran must have the file's main quantity; the others are optional.
+        """
+        prefix, _, name = column_map.key.partition(".")
+        if prefix == "measured":
+            if not cell and (self.is_oom or name != self._main_quantity(name)):
+                return
+            try:
+                unit = QUANTITIES.get(name, "s")
+                self.measured[name] = parse_scaled(cell, unit, column_map.scale)
+            except ValueError as error:
+                self._add_issue(column_map.column, str(error))
+        elif column_map.key == "fit":
+            if cell.lower() not in {"true", "false", "1", "0", ""}:
+                self._add_issue(
+                    column_map.column, f"must be true or false, got {format_value(cell)}"
+                )
+            self.flags["fit"] = cell.lower() in {"true", "1"}
+        elif not cell:
+            return
+        elif column_map.key == "outcome":
+            self._set_outcome(column_map.column, cell)
+        elif column_map.key in {"id", "relative_to"}:
+            self.text_fields[column_map.key] = cell
+        elif column_map.scale == 1:
+            self.overrides[column_map.key] = parse_value(cell)
+        else:
+            self.add_scaled_cell(column_map, cell)
+
+    def _set_outcome(self, column: str, cell: str) -> None:
+        if cell.lower() not in OUTCOMES:
+            self._add_issue(column, f"must be ran or oom, got {format_value(cell)}")
+        self.is_oom = cell.lower() == "oom"
+
+    def _main_quantity(self, default: str) -> str:
+        """Return the file's main quantity, or `default` if it states none."""
+        meta = self.context.mapping.get("meta")
+        quantity = meta.get("quantity") if isinstance(meta, dict) else None
+        return quantity if isinstance(quantity, str) else default
+
+    def add_scaled_cell(self, column_map: _ColumnMap, cell: str) -> None:
+        """Set a plan key to a multiple of a cell, as an int if it is integral."""
+        value: Any = coerce_integer(parse_value(cell))
+        if not is_number(value) or not isfinite(value * column_map.scale):
+            self._add_issue(column_map.column, f"must be a number, got {format_value(cell)}")
+            return
+        scaled_value = value * column_map.scale
+        is_integral = is_nearly_integer(scaled_value)
+        self.overrides[column_map.key] = round(scaled_value) if is_integral else scaled_value
+
+    def _add_issue(self, column: str, message: str) -> None:
+        self.context.add_issue_at(self.location, column, message)

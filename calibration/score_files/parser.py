@@ -1,0 +1,251 @@
+"""Parse score files, which pair published measurements with their plans.
+
+    table = "runs.csv"                        # or [[row]] entries, see below
+    fit_every = 3                             # rows 0, 3, 6 ... were used in fitting
+    [meta]                                    # title, source, url, quantity, ...
+    organisation = "NVIDIA"                   # who measured; held out as a whole
+    seen = "form"                             # or settings, nothing: see ScoreFile
+    chosen = "NVLink 3"                       # what was tuned on these rows
+    composed = "why"                          # only if times are sums of parts
+    [plan.model]                              # the base plan that all rows share
+    [columns]                                 # maps CSV columns to keys
+    hidden = "model.hidden"
+    time_ms = { to = "measured.step_time_s", scale = 0.001 }
+    [derived]                                 # plan keys as multiples of a column
+    "cluster.nodes" = { from = "gpus", divide_by = 8 }
+    [baselines]                               # other predictors' MAPE, as a fraction
+    [[row]]
+    id = "8 devices"
+    set = { "parallelism.tensor" = 8 }
+    measured = { step_time_s = 1.23 }
+    fit = true                                # used in fitting; default false
+    outcome = "oom"                           # instead of `measured`; also a column
+
+A malformed file raises `PlanError`, with `file:line:column` for each issue. A row with an invalid
+plan does not: the score report counts such rows.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from pathlib import Path
+
+from rehearsal.calibration.score_files.context import IssueCollector, ParseContext
+from rehearsal.calibration.score_files.csv_reader import CsvTable, read_csv_table
+from rehearsal.calibration.score_files.csv_rows import parse_csv_rows
+from rehearsal.calibration.score_files.records import (
+    CONSTANT_MFU,
+    QUANTITIES,
+    SPEEDUPS,
+    Baseline,
+    ScoreFile,
+    ScoreRow,
+)
+from rehearsal.calibration.score_files.row_entries import parse_row_entries
+from rehearsal.calibration.score_files.values import is_integer, parse_positive
+from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.planning.tables.value_types import format_value
+from rehearsal.simulator.planning.text.file_references import resolve_override_paths, resolve_paths
+from rehearsal.simulator.planning.text.parser import load_toml
+from rehearsal.simulator.planning.text.positions import KeyPath
+from rehearsal.simulator.planning.text.suggestions import format_choices
+
+_TOP_LEVEL_KEYS = (
+    *("meta", "plan", "row", "table", "columns", "derived", "fit_every", "fit_rows"),
+    *("relative_to", "baselines", "notes"),
+)
+_CSV_ONLY_KEYS = ("columns", "derived", "fit_every", "fit_rows")
+_META_TEXT_KEYS = ("organisation", "url", "seen", "chosen", "composed")
+_BASELINE_KEYS = ("mape", "rows", "source", "compute")
+_MAX_MAPE = 10.0  # as a fraction; larger values must be percentages
+
+
+def read_score_files(paths: Iterable[str | os.PathLike[str]]) -> list[ScoreFile]:
+    """Read score files, given as files, folders or glob patterns.
+
+    Raises:
+        PlanError: Lists every issue of every file.
+    """
+    files: list[ScoreFile] = []
+    issues: list[PlanIssue] = []
+    sources: list[str] = []
+    for path in _expand_paths(paths):
+        try:
+            files.append(read_score_file(path))
+        except PlanError as error:
+            issues += [_with_location(issue, error.source) for issue in error.faults]
+            sources.append(error.source)
+    if issues:
+        raise PlanError(issues, ", ".join(dict.fromkeys(sources)))
+    return files
+
+
+def _with_location(issue: PlanIssue, source: str) -> PlanIssue:
+    """Return an issue that includes its file, line and column."""
+    location = issue.override or f"{source}:{issue.line or 1}:{issue.column or 1}"
+    return replace(issue, override=location)
+
+
+def _expand_paths(paths: Iterable[str | os.PathLike[str]]) -> Iterator[Path]:
+    for path_or_pattern in paths:
+        path = Path(path_or_pattern)
+        if path.is_dir():
+            files = sorted(path.glob("*.toml"))
+            message = "is a directory with no score files (*.toml)"
+        elif not path.exists() and any(wildcard in path.name for wildcard in "*?["):
+            files = sorted(path.parent.glob(path.name))
+            message = "this pattern matches no file"
+        else:
+            files, message = [path], ""
+        if not files:
+            raise PlanError([PlanIssue("file", message)], str(path))
+        yield from files
+
+
+def read_score_file(path: str | os.PathLike[str]) -> ScoreFile:
+    """Read one score file.
+
+    Raises:
+        PlanError: Lists every issue in the file and its CSV table.
+    """
+    source = os.fspath(path)
+    try:
+        text, mapping = load_toml(path)
+    except PlanError as error:
+        raise PlanError(map(_reword_for_score_file, error.faults), source) from None
+    context = ParseContext(source, mapping, IssueCollector(text))
+    file = _parse_score_file(context) if _check_structure(context) else None
+    if file is None or context.collector.issues:
+        raise PlanError(context.collector.issues, source)
+    return file
+
+
+def _reword_for_score_file(issue: PlanIssue) -> PlanIssue:
+    """Reword a file error whose text refers to plans."""
+    if issue.problem == "is empty":
+        return replace(issue, hint="a score file needs [plan] and rows")
+    message = issue.problem.replace("not a plan", "not a score file")
+    hint = issue.hint.replace("plans", "files")
+    return replace(issue, problem=message, hint=hint)
+
+
+def _check_structure(context: ParseContext) -> bool:
+    """Report top-level issues, and return whether parsing can continue."""
+    mapping = context.mapping
+    if "plan" not in mapping and {"model", "cluster"} & mapping.keys():
+        hint = "run `simulate FILE` to predict it, or put it under [plan] in a score file"
+        context.add_issue((), "is a plan, not a score file", hint)
+        return False
+    context.check_keys(mapping, _TOP_LEVEL_KEYS, ())
+    if "plan" not in mapping:
+        context.add_issue(("plan",), "the table is missing", "add [plan.model]")
+    if ("table" in mapping) == ("row" in mapping):
+        has_both = "table" in mapping
+        message = "has both a CSV `table` and [[row]] entries" if has_both else "there are no rows"
+        hint = "keep one of the two" if has_both else "add [[row]], or table = FILE"
+        context.add_issue(("row",) if has_both else (), message, hint)
+        return False
+    if "row" in mapping:
+        for key in _CSV_ONLY_KEYS:
+            if key in mapping:
+                hint = "fit = true belongs in [[row]]" if "fit" in key else ""
+                context.add_issue(
+                    (key,), "only applies to a CSV `table`, and this file has none", hint
+                )
+    return True
+
+
+def _parse_score_file(context: ParseContext) -> ScoreFile | None:
+    """Parse a file. The result is complete only if no issue was recorded."""
+    if "row" in context.mapping:
+        rows = parse_row_entries(context)
+    elif table := _read_csv(context):
+        rows = parse_csv_rows(context, table)
+    else:
+        return None
+    _check_references(context, rows)
+    folder = Path(context.source).parent
+    meta = context.get_table(("meta",))
+    quantity = meta.get("quantity")
+    return ScoreFile(
+        path=context.source,
+        title=str(meta.get("title", Path(context.source).stem)),
+        plan=resolve_paths(context.get_table(("plan",)), folder),
+        rows=tuple(
+            replace(row, overrides=resolve_override_paths(row.overrides, folder)) for row in rows
+        ),
+        quantity=quantity if quantity in QUANTITIES else "",
+        baselines=tuple(_parse_baselines(context, rows)),
+        notes={k: str(v) for k, v in context.get_table(("notes",)).items()},
+        text=context.collector.text,
+        **{key: str(meta.get(key, "")) for key in _META_TEXT_KEYS},
+    )
+
+
+def _read_csv(context: ParseContext) -> CsvTable | None:
+    name = context.mapping["table"]
+    if not isinstance(name, str):
+        context.add_issue(("table",), f"must be a file name, got {format_value(name)}")
+        return None
+    try:
+        return read_csv_table(Path(context.source).parent / name)
+    except PlanError as error:
+        context.collector.issues += [_with_location(issue, error.source) for issue in error.faults]
+        return None
+
+
+def _check_references(context: ParseContext, rows: list[ScoreRow]) -> None:
+    row_ids: set[str] = set()
+    for row in rows:
+        if row.id in row_ids:
+            context.add_issue_at(row.location, "id", f"{format_value(row.id)} is used by two rows")
+        row_ids.add(row.id)
+    for row in rows:
+        speedup_name = next((name for name in SPEEDUPS if name in row.measured), None)
+        if speedup_name and row.relative_to not in row_ids:
+            message = (
+                f"of row {row.id} is relative to {format_value(row.relative_to)}, which is"
+                " not a row id"
+            )
+            hint = 'add relative_to = "ID" with the id of the baseline row'
+            if row.relative_to:
+                hint = format_choices(row.relative_to, sorted(row_ids))
+            context.add_issue_at(row.location, speedup_name, message, hint)
+
+
+def _parse_baselines(context: ParseContext, rows: list[ScoreRow]) -> Iterator[Baseline]:
+    for name, entry in context.get_table(("baselines",)).items():
+        path = ("baselines", name)
+        spec = entry if isinstance(entry, dict) else {"mape": entry}
+        context.check_keys(spec, _BASELINE_KEYS, path)
+        compute, mape = spec.get("compute", ""), None
+        if compute not in {"", CONSTANT_MFU}:
+            hint = f"allowed: {CONSTANT_MFU}"
+            context.add_issue((*path, "compute"), f"unknown {format_value(compute)}", hint)
+        elif compute and not any(row.is_fit for row in rows):
+            message = "needs rows to fit on, but none is marked"
+            context.add_issue(path, message, "mark rows with fit = true, or set fit_every")
+        elif not compute:
+            mape = _parse_mape(context, spec.get("mape"), path)
+        num_rows = spec.get("rows")
+        yield Baseline(
+            name=name,
+            mape=mape,
+            num_rows=num_rows if is_integer(num_rows) else None,
+            source=str(spec.get("source", "")),
+            compute=compute,
+        )
+
+
+def _parse_mape(context: ParseContext, value: object, path: KeyPath) -> float:
+    try:
+        mape = parse_positive(value, "1")
+    except ValueError as error:
+        context.add_issue(path, str(error))
+        return 0.0
+    if mape > _MAX_MAPE:
+        hint = f"write {mape / 100:g}, or '{mape:g} %'"
+        context.add_issue(path, f"must be a fraction, got {mape:g}", hint)
+    return mape

@@ -1,0 +1,50 @@
+"""Stored errors on published runs after calibration on smaller runs.
+
+`python -m rehearsal.calibration.fitting.after_calibration` writes the file.
+"""
+
+from __future__ import annotations
+
+import json
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+
+from rehearsal.topologies.units import Ratio
+
+CALIBRATED_ERRORS_FILE = Path(__file__).parents[1] / "fits" / "after-calibration.json"
+FORMAT_VERSION = 1
+
+
+class CalibratedError(NamedTuple):
+    """A test run of a calibration. Errors are predicted / measured - 1.
+
+    Fields:
+        before: The error without calibration, with the source held out.
+        rescaled: The error after scaling by the calibration runs' mean ratio.
+        error: The error after calibration.
+        low, high: The calibrated interval, from the other sources' errors.
+    """
+
+    table: str
+    source: str
+    device: str
+    regime: str
+    before: float
+    rescaled: float
+    error: float
+    low: Ratio
+    high: Ratio
+
+    @property
+    def is_inside(self) -> bool:
+        """Whether the calibrated interval contains the measured time."""
+        return self.low <= 1 / (1 + self.error) - 1 <= self.high
+
+
+@cache
+def load_calibrated_errors() -> tuple[CalibratedError, ...]:
+    """Load the stored errors."""
+    return tuple(
+        CalibratedError(*row) for row in json.loads(CALIBRATED_ERRORS_FILE.read_bytes())["rows"]
+    )

@@ -1,0 +1,165 @@
+"""The Markdown form of the score report, grouped by how each file was tuned on.
+
+`simulate score --markdown > docs/measurements.md` regenerates the documentation page, and
+`tests/calibration/test_published.py` checks that it is current.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from statistics import fmean
+from typing import TYPE_CHECKING
+
+from rehearsal.calibration.scoring.regimes import REGIME_HEADER, regime_cells
+from rehearsal.calibration.scoring.statistics import ErrorStats
+
+if TYPE_CHECKING:
+    from rehearsal.calibration.scoring.report import FileScore, ScoreReport
+
+_INTRODUCTION = """\
+# Published measurements
+
+`simulate score --markdown` writes this page. Transformer tables are cross-validated:
+each is predicted with parameters that were fitted without its organisation. The others
+show errors after tuning. [Accuracy](accuracy.md) has the method and the first-try
+figure.
+
+* An error is predicted / measured - 1 of the quantity that the source reports, with \
+the {engine} engine. An optimistic prediction has a negative error for a time and a \
+positive error for a throughput.
+* Median, mean and p90 are of absolute errors. The bias is the mean signed error.
+* Rows that a constant was fitted on are excluded.
+* "From one device" means that the measured single-device step is an input \
+(`[device_step]`), so only the scaling is predicted.
+* The files are in `calibration/published/`. `simulate score FILE` lists the worst \
+rows. Each file's notes give its assumptions, its excluded rows and the suspected \
+causes of its errors.
+"""
+_SECTIONS = {
+    "nothing": (
+        "Plans written before the first score",
+        """\
+Later corrections to these plans only follow their sources. Some rows were excluded \
+after the first score; their files give the reasons.""",
+    ),
+    "settings": (
+        "Settings chosen with the errors visible",
+        "These tables did not influence the structure of the model.",
+    ),
+    "form": (
+        "Model structure chosen on these tables",
+        "These tables influenced which effects the model has.",
+    ),
+    "": ("Use in tuning not stated", "Their files lack `seen` in `[meta]`."),
+    "composed": (
+        "Composed: times summed from separately measured parts",
+        "These tables are in no fit and in no summary figure.",
+    ),
+}
+"""Heading and first line of the files with each value of `seen`, and of composed."""
+
+_ERROR_COLUMNS = ("rows", "median", "mean", "p90", "worst", "bias")
+
+
+def report_markdown(report: ScoreReport) -> str:
+    """Format one table per kind of tuning, then other quantities and baselines."""
+    parts = [_INTRODUCTION.format(engine=report.engine)]
+    if len(report.files) > 1:
+        title = "Transformers by regime, cross-validated"
+        parts += _format_section(title, "", REGIME_HEADER, regime_cells(report.regimes))
+    for seen, (title, remark) in _SECTIONS.items():
+        rows = [_file_cells(score) for score in report.files if _section_key(score) == seen]
+        header = ("measurements", "file", *_ERROR_COLUMNS, "quantity", "tuned on this table")
+        parts += _format_section(title, remark, header, rows)
+    parts += _format_section(
+        "Memory and other quantities of these rows",
+        "",
+        ("file", "quantity", *_ERROR_COLUMNS),
+        [row for score in report.files for row in _secondary_cells(score)],
+    )
+    parts += _format_section(
+        "Other predictors on the same measurements",
+        "A figure quoted from another source may cover more rows than are scored here.",
+        ("file", "predictor", "rows", "mean", "figure from"),
+        [row for score in report.files for row in _baseline_cells(score)],
+    )
+    return "\n".join(parts)
+
+
+def _section_key(score: FileScore) -> str:
+    if score.file.composed:
+        return "composed"
+    return score.file.seen if score.file.seen in _SECTIONS else ""
+
+
+def _format_section(
+    title: str, remark: str, header: Sequence[str], rows: Sequence[Sequence[str]]
+) -> Iterator[str]:
+    """Yield a section's title, remark and table, or nothing if it has no rows."""
+    if not rows:
+        return
+    yield f"## {title}\n"
+    if remark:
+        yield f"{remark}\n"
+    lines = [header, ["---"] * len(header), *rows]
+    yield "".join(f"| {' | '.join(cells)} |\n" for cells in lines)
+
+
+def _file_cells(score: FileScore) -> list[str]:
+    file = score.file
+    title = f"[{file.title}]({file.url})" if file.url else file.title
+    comparisons = [row.main for row in score.rows if row.main and not row.row.is_fit]
+    errors = _error_cells(score.errors, [comparison.error for comparison in comparisons])
+    quantity = ", ".join(sorted({f"`{comparison.quantity}`" for comparison in comparisons})) or "–"
+    num_fitted = sum(row.row.is_fit for row in score.rows)
+    fitted_label = f"{num_fitted} row{'s' * (num_fitted != 1)}" if num_fitted else ""
+    tuning = ": ".join(filter(None, (fitted_label, file.chosen))) or "–"
+    return [title, _format_file_name(score), *errors, quantity, tuning]
+
+
+def _secondary_cells(score: FileScore) -> Iterator[list[str]]:
+    for quantity, errors in score.other_errors().items():
+        signed_errors = [
+            comparison.error
+            for row in score.rows
+            for comparison in row.others
+            if comparison.quantity == quantity and not row.row.is_fit
+        ]
+        yield [_format_file_name(score), f"`{quantity}`", *_error_cells(errors, signed_errors)]
+
+
+def _baseline_cells(score: FileScore) -> Iterator[list[str]]:
+    for baseline_score in score.baselines:
+        num_rows = (
+            baseline_score.errors.rows
+            if baseline_score.errors
+            else baseline_score.baseline.num_rows
+        )
+        source = baseline_score.baseline.source or "–"
+        name = baseline_score.baseline.name
+        yield [
+            _format_file_name(score),
+            name,
+            str(num_rows or "–"),
+            _format_percent(baseline_score.mape),
+            source,
+        ]
+
+
+def _format_file_name(score: FileScore) -> str:
+    return f"`{Path(score.file.path).stem}`"
+
+
+def _error_cells(errors: ErrorStats | None, signed_errors: Sequence[float]) -> list[str]:
+    """Format the `_ERROR_COLUMNS` from the statistics and the signed errors."""
+    if errors is None:
+        return ["0", *["–"] * (len(_ERROR_COLUMNS) - 1)]
+    abs_cells = map(_format_percent, (errors.median, errors.mape, errors.p90))
+    worst_and_bias = (max(signed_errors, key=abs), fmean(signed_errors))
+    signed_cells = [f"{100 * error:+.1f} %" for error in worst_and_bias]
+    return [str(errors.rows), *abs_cells, *signed_cells]
+
+
+def _format_percent(value: float) -> str:
+    return f"{100 * value:.1f} %"

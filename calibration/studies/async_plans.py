@@ -1,0 +1,154 @@
+"""Predict random plans of asynchronous and local-update schemes, then run them.
+
+Step time and gradient staleness are predicted and saved before the first run. Workers sleep for the
+stated step time and meanwhile compute real gradients of a small model. Steps are long, so that OS
+scheduling adds little to them.
+
+Staleness distributions are compared by the Kolmogorov-Smirnov statistic D. They agree at the 1 %
+level if D <= 1.63 / sqrt(n). Here n is the number of gradients per worker, because the gradients of
+workers that take turns are not independent.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from itertools import accumulate, islice, zip_longest
+from math import sqrt
+from os import getloadavg
+from random import Random
+
+from rehearsal.calibration.studies import results
+from rehearsal.calibration.studies.apart_drawing import SCHEME_NAMES, sample_plan
+from rehearsal.calibration.studies.rows import (
+    SampledPlan,
+    StudyMeasurement,
+    StudyRow,
+    format_error_tables,
+    iter_sampled_rows,
+    serialize_row,
+)
+from rehearsal.calibration.torch_engine.runner import RunOptions, apply_backend_overrides, run
+from rehearsal.simulator.api import simulate
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.results.metrics import CommTableRow
+from rehearsal.topologies.units import Count, Ratio, Seconds
+
+NAME = "emulated-apart-plans"
+FIGURES = ("sent", "measured_staleness", "distance", "limit", "load")
+_TARGET_RUN_TIME: Seconds = 8.0
+_MIN_STEP_TIME, _MAX_STEP_TIME = 0.2, 2.5  # [s]
+_KS_CRITICAL_VALUE = 1.63  # at the 1 % level
+
+
+def predicted_rows(seed: int, num_plans: Count) -> list[StudyRow]:
+    """Sample `num_plans` plans and predict them."""
+    rng = Random(seed)  # noqa: S311 - no secrets
+    rows = iter_sampled_rows(
+        lambda scheme: sample_plan(rng, scheme),
+        SCHEME_NAMES,
+        predicted,
+        (_MIN_STEP_TIME, _MAX_STEP_TIME),
+    )
+    return list(islice(rows, int(num_plans)))
+
+
+def predicted(sampled_plan: SampledPlan) -> StudyRow:
+    """Predict a sampled plan."""
+    result = simulate(apply_backend_overrides(Plan.from_mapping(sampled_plan.tables)))
+    assert result.run is not None, "workers are apart"
+    return StudyRow(
+        sampled_plan=sampled_plan,
+        predicted_time=result.step_time_s,
+        extra_predictions={
+            "exchanged": [
+                _format_comm_row(comm_row) for comm_row in result.run.exchanges_per_period
+            ],
+            "staleness": to_distribution(sum(result.run.staleness, Counter())),
+        },
+    )
+
+
+def _format_comm_row(row: CommTableRow) -> str:
+    return f"{row.op}: {row.count} of {row.bytes:.0f} B"
+
+
+def to_distribution(counts: Mapping[int, int]) -> list[Ratio]:
+    """Convert counts to the probabilities of 0, 1, 2 and so on.
+
+    >>> to_distribution({1: 3, 2: 1})
+    [0.0, 0.75, 0.25]
+    """
+    total = sum(counts.values())
+    if not total:
+        return []
+    return [round(counts.get(n, 0) / total, 4) for n in range(max(counts) + 1)]
+
+
+def ks_distance(p: Sequence[Ratio], q: Sequence[Ratio]) -> Ratio:
+    """Return the largest difference between two cumulative distributions.
+
+    >>> ks_distance([0.5, 0.5], [0.25, 0.5, 0.25])
+    0.25
+    """
+    pairs = zip_longest(p, q, fillvalue=0.0)
+    return max(map(abs, accumulate(a - b for a, b in pairs)), default=0.0)
+
+
+def measured(row: StudyRow, repeats: Count) -> StudyRow:
+    """Run a plan for at least `repeats` periods and return its measured row."""
+    load, plan = getloadavg()[0], Plan.from_mapping(row.sampled_plan.tables)
+    sync, num_workers = plan.synchronization, plan.world_size
+    num_steps = _TARGET_RUN_TIME / row.predicted_time
+    if sync.portions:
+        num_steps *= num_workers / sync.portions
+    num_steps = max(round(num_steps), int(repeats) * sync.cycle_steps)
+    options = RunOptions(network="emulated", compute="timed", steps=num_steps, warm_up=2)
+    result = run(plan, options)
+    variable_ops = sync.spec.variable_messages(sync)
+    sent = [
+        _format_comm_row(comm_row)
+        for comm_row in result.comm_table
+        if comm_row.op not in variable_ops
+    ]
+    step_time = num_workers / sum(result.worker_steps_per_s) / (1 - result.dropped_fraction)
+    metrics = {"sent": sent, "load": round(load, 2)}
+    if result.staleness:
+        distribution = to_distribution(result.staleness)
+        distance = ks_distance(row.extra_predictions["staleness"], distribution)
+        gradients_per_worker = sum(result.staleness.values()) / num_workers
+        threshold = _KS_CRITICAL_VALUE / sqrt(gradients_per_worker)
+        metrics |= {
+            "measured_staleness": distribution,
+            "distance": round(distance, 3),
+            "limit": round(threshold, 3),
+        }
+    return replace(row, measurement=StudyMeasurement((step_time,), metrics))
+
+
+def is_as_predicted(row: StudyRow) -> bool:
+    """Return whether a run sent the predicted messages."""
+    assert row.measurement is not None, "it has run"
+    return bool(row.measurement.metrics["sent"] == row.extra_predictions["exchanged"])
+
+
+def report(rows: Sequence[StudyRow], seed: int) -> list[str]:
+    """Format the results file. Rows that have not run have no measured time."""
+    all_metrics = [row.measurement.metrics for row in rows if row.measurement]
+    compared = [metrics for metrics in all_metrics if "distance" in metrics]
+    agreeing = [metrics for metrics in compared if metrics["distance"] <= metrics["limit"]]
+    summary = {
+        "seed": seed,
+        "plans": len(rows),
+        "profile": "gloo-emulated",
+        "staleness_compared": len(compared),
+        "staleness_agrees": len(agreeing),
+    }
+    lines = results.format_header(
+        "Random plans of asynchronous and local-SGD schemes on emulated networks:"
+        " predicted, then run.",
+        f"apart --seed {seed} --plans {len(rows)}",
+    )
+    lines += [*results.format_keys(summary), *format_error_tables(rows)]
+    return [*lines, *results.format_rows(map(serialize_row, rows))]

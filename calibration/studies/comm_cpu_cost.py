@@ -1,0 +1,218 @@
+"""Measure the CPU time that communication between two hosts takes from kernels.
+
+    python -m rehearsal.calibration.studies links
+
+GEMMs saturate all cores while both hosts sleep, communicate and sleep again. The GEMM throughput
+lost during communication is its CPU cost: copies, system calls, kernel packet processing and cache
+pollution. A robust least-squares fit splits it into a cost per byte and a cost per message. Only
+two hosts are used.
+
+Limits: the machine must be idle. Forwarded bytes are assumed to cost the same, although no process
+copies them.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+import tomllib
+from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from scipy.optimize import least_squares
+
+from rehearsal.calibration.emulation.network import EmulatedNetwork
+from rehearsal.calibration.studies import results
+from rehearsal.calibration.studies.cpu_load import LoadWorkers, saturate_cores
+from rehearsal.calibration.torch_engine.collectives import P2PCommunicator, run_collective_algorithm
+from rehearsal.calibration.torch_engine.processes.rank import RankContext
+from rehearsal.calibration.torch_engine.processes.slots import emulated_slots, local_slots
+from rehearsal.calibration.torch_engine.processes.world import LocalWorld
+from rehearsal.calibration.torch_engine.timed.clock import sleep_until
+from rehearsal.calibration.torch_engine.timed.runner import default_link_shape
+from rehearsal.calibration.torch_engine.timed.task import agree_on_start_time
+from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
+from rehearsal.topologies.graphs.direct_networks import ring
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork
+from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds, format_quantity, parse_quantity
+
+NAME = "gloo-two-hosts-cores"
+_RATES = ("100 Mbit/s", "200 Mbit/s", "500 Mbit/s")
+_SIZES = ("64 kB", "500 kB", "2 MB")
+_COLLECTIVES = (("broadcast", "binomial"), ("all-reduce", "ring"))
+_CASE_DURATION: Seconds = 2.0  # approximate
+_FP32_BYTES = 4
+_DIGITS = 4
+_LOSS_SCALE: Count = 0.05  # in cores; larger residuals count linearly
+
+
+class CommCpuCost(NamedTuple):
+    """The CPU cost of one case, summed over both hosts.
+
+    Fields:
+        rate: The link rate, with its unit.
+        size: The message size in NCCL's convention, with its unit.
+        cpu_time: The core time that the concurrent GEMMs lost [s].
+        drift: The relative change of the GEMM rate between the two sleeps.
+    """
+
+    rate: str
+    pattern: str
+    size: str
+    num_messages: Count
+    bytes_sent: Bytes
+    duration: Seconds
+    cpu_time: Seconds
+    drift: Ratio
+
+
+def measure_cpu_costs(
+    rates: Sequence[str] = _RATES, duration: Seconds = _CASE_DURATION
+) -> Iterator[CommCpuCost]:
+    """Yield the cost of every case at each link rate, each run for `duration` [s]."""
+    with LocalWorld(local_slots(1)):
+        pass  # preload torch for later worlds before the cores are busy
+    with saturate_cores() as load_workers:
+        for rate in rates:
+            bandwidth = parse_quantity(rate, "B/s")
+            two_hosts = RoutedNetwork(network=ring(hosts=2, bandwidth=bandwidth, latency=0.0))
+            with (
+                EmulatedNetwork(two_hosts, default_link_shape(bandwidth)) as network,
+                LocalWorld(emulated_slots(network, (0, 1))) as world,
+            ):
+                for collective in _COLLECTIVES:
+                    for size in _SIZES:
+                        case = _CommCase(rate, *collective, size, duration)
+                        rank0_trace, rank1_trace = world.run(partial(_run_case, case))
+                        yield _compute_cost(case, rank0_trace, rank1_trace, load_workers)
+
+
+class _CommCase(NamedTuple):
+    """A collective of one size, repeated on one link for about `duration` [s]."""
+
+    rate: str
+    pattern: str
+    algorithm: str
+    size: str
+    duration: Seconds
+
+    @property
+    def num_bytes(self) -> int:
+        return int(parse_quantity(self.size, "B"))
+
+    @property
+    def repeats(self) -> int:
+        rate = parse_quantity(self.rate, "B/s")
+        return max(1, round(self.duration * rate / self.num_bytes))
+
+
+class _HostTrace(NamedTuple):
+    """One host's traffic, and the boundaries of its sleep, send and sleep phases."""
+
+    num_messages: Count
+    bytes_sent: Bytes
+    timestamps: tuple[Seconds, Seconds, Seconds, Seconds]
+
+
+def _run_case(case: _CommCase, member: RankContext) -> _HostTrace:
+    """Sleep, communicate and sleep again, and return this host's trace."""
+    torch.set_num_threads(1)
+    algorithm = COLLECTIVE_ALGORITHMS[case.pattern, case.algorithm]  # type: ignore[index]  # known keys
+    tensor = torch.zeros(case.num_bytes // _FP32_BYTES)
+    peers = P2PCommunicator(group_ranks=(0, 1), rank=member.rank)
+    run_collective_algorithm(algorithm, tensor, peers, member.world_size)  # opens the connection
+    peers = P2PCommunicator(group_ranks=(0, 1), rank=member.rank)
+    # The new `peers` excludes the warm-up from the traffic counters.
+    sleep_until(sleep_start := agree_on_start_time(member))
+    sleep_until(send_start := sleep_start + case.duration / 2)
+    for _ in range(case.repeats):
+        run_collective_algorithm(algorithm, tensor, peers, member.world_size)
+    torch.distributed.barrier()
+    send_end = time.monotonic()
+    sleep_until(sleep_end := send_end + case.duration / 2)
+    return _HostTrace(
+        peers.num_sent, peers.wire_bytes, (sleep_start, send_start, send_end, sleep_end)
+    )
+
+
+def _compute_cost(
+    case: _CommCase, rank0_trace: _HostTrace, rank1_trace: _HostTrace, load_workers: LoadWorkers
+) -> CommCpuCost:
+    """Compute a case's cost from the GEMM rates before, during and after it."""
+    gemm_rates = [
+        num_completed / (end - start)
+        for num_completed, start, end in zip(
+            load_workers.count_completed(rank0_trace.timestamps),
+            rank0_trace.timestamps,
+            rank0_trace.timestamps[1:],
+            strict=False,
+        )
+    ]
+    elapsed = rank0_trace.timestamps[2] - rank0_trace.timestamps[1]
+    idle_rate = (gemm_rates[0] + gemm_rates[2]) / 2
+    return CommCpuCost(
+        case.rate,
+        case.pattern,
+        case.size,
+        rank0_trace.num_messages + rank1_trace.num_messages,
+        rank0_trace.bytes_sent + rank1_trace.bytes_sent,
+        elapsed,
+        load_workers.num_cores * elapsed * (1 - gemm_rates[1] / idle_rate),
+        gemm_rates[2] / gemm_rates[0] - 1,
+    )
+
+
+def fit_cpu_cost(rows: Sequence[CommCpuCost]) -> dict[str, str]:
+    """Fit the link constants `core_rate` and `core_message`, as profile text."""
+    elapsed = np.array([row.duration for row in rows])
+    busy_cores = np.array([row.cpu_time for row in rows]) / elapsed
+    rates = np.array([(row.bytes_sent, row.num_messages) for row in rows]) / elapsed[:, None]
+    column_scale = rates.max(axis=0)  # so that both columns are about 1
+    columns = rates / column_scale
+    solution = least_squares(
+        lambda coefficients: columns @ coefficients - busy_cores,
+        np.full(2, busy_cores.mean()),
+        bounds=(0, np.inf),
+        loss="soft_l1",
+        f_scale=_LOSS_SCALE,
+    )
+    time_per_byte, time_per_message = (float(cost) for cost in solution.x / column_scale)
+    return {
+        "core_rate": format_quantity(1 / time_per_byte, "B/s", _DIGITS),
+        "core_message": format_quantity(time_per_message, "s", _DIGITS),
+    }
+
+
+def load_cpu_cost() -> dict[str, str]:
+    """Load the most recently measured link constants."""
+    text = (results.RESULTS_DIR / f"{NAME}.toml").read_text("utf-8")
+    return dict(tomllib.loads(text)["link"])
+
+
+def format_report(rows: Iterable[CommCpuCost]) -> list[str]:
+    """Format the results file."""
+    rows = list(rows)
+    title = "CPU time that Gloo spends on communication between two hosts on one link."
+    load = results.format_keys({"load": round(os.getloadavg()[0], 2)})
+    lines = [*results.format_header(title, "links"), *load, "", "[link]"]
+    return [
+        *lines,
+        *results.format_keys(fit_cpu_cost(rows)),
+        *results.format_rows(map(_serialize_cost, rows)),
+    ]
+
+
+def _serialize_cost(row: CommCpuCost) -> dict[str, object]:
+    return {
+        "bandwidth": row.rate,
+        "pattern": row.pattern,
+        "size": row.size,
+        "messages": int(row.num_messages),
+        "bytes": int(row.bytes_sent),
+        "lasted_s": round(row.duration, 3),
+        "cores_s": round(row.cpu_time, 3),
+        "drift": round(row.drift, 3),
+    }

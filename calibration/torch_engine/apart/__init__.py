@@ -1,1 +1,0 @@
-"""Workers that train by themselves, and exchange parameters from time to time."""

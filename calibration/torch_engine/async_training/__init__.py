@@ -1,0 +1,1 @@
+"""Asynchronous and local-update schemes, whose workers exchange parameters."""

@@ -1,0 +1,151 @@
+"""AD-PSGD: pairwise parameter averaging in background threads.
+
+An odd-numbered worker repeatedly picks a neighbour, and both continue from the mean of their
+parameters. Even-numbered workers only respond, which rules out deadlock. Exchanges work on copies,
+so no training step waits for one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from itertools import product
+from random import Random
+from threading import Event, Lock
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from rehearsal.calibration.torch_engine.async_training.connections import (
+    PeerConnection,
+    create_connection,
+)
+from rehearsal.calibration.torch_engine.async_training.flat_parameters import (
+    flatten_parameters,
+    load_flat_parameters,
+)
+from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
+from rehearsal.calibration.torch_engine.processes.failures import is_peer_disconnect
+from rehearsal.calibration.torch_engine.recorder import Recorder
+from rehearsal.simulator.planning.tables.index import SynchronizationSection
+from rehearsal.simulator.prediction.runs.gossip_graphs import build_neighbor_graph
+
+
+class AdPsgdExchange:
+    """One worker's background exchanges; a `ParameterExchange`.
+
+    Fields:
+        recorder: Set only during the recorded step.
+    """
+
+    def __init__(
+        self,
+        sync: SynchronizationSection,
+        parameters: Sequence[nn.Parameter],
+        groups: ProcessGroups,
+        seed: int,
+    ) -> None:
+        """Start the threads; `seed` fixes a random graph and the peer order."""
+        self.recorder: Recorder | None = None
+        self._parameters = parameters
+        self._step_start_weights = flatten_parameters(parameters).cpu()
+        self._weights = self._step_start_weights  # rebound under the lock, never mutated
+        self._weights_lock = Lock()
+        self._exchange_lock = Lock()  # one exchange at a time
+        self._stop_event = Event()
+        num_workers = groups.group_size("data")
+        connections = list(_connect_neighbors(sync, groups, num_workers, seed))
+        self._pool = ThreadPoolExecutor(max(len(connections), 1))
+        if groups.rank % 2:
+            rng = Random(f"{seed} {groups.rank}")  # noqa: S311 - no secret
+            self._futures = [self._pool.submit(self._initiate_loop, connections, rng)]
+        else:
+            self._futures = [
+                self._pool.submit(self._respond_loop, connection) for connection in connections
+            ]
+
+    def __call__(self, steps: int) -> None:
+        """Publish the last step's update, and load the averaged weights."""
+        del steps
+        delta = flatten_parameters(self._parameters).cpu() - self._step_start_weights
+        self._add_to_weights(delta)
+        self._step_start_weights = self._weights
+        load_flat_parameters(self._parameters, self._step_start_weights)
+
+    def close(self) -> None:
+        """Stop initiating exchanges, and respond until all neighbours have stopped."""
+        self._stop_event.set()
+        for future in self._futures:
+            future.result()
+        self._pool.shutdown()
+        load_flat_parameters(self._parameters, self._weights)
+
+    def _add_to_weights(self, delta: torch.Tensor) -> None:
+        with self._weights_lock:
+            self._weights = self._weights + delta
+
+    def _initiate_loop(self, connections: Sequence[PeerConnection], rng: Random) -> None:
+        """Exchange with random neighbours until `close` is called."""
+        alive = list(connections)
+        while alive and not self._stop_event.is_set():
+            connection = rng.choice(alive)
+            with self._exchange_lock, _drop_if_disconnected(connection, alive):
+                connection.send_control(1)
+                self._average_with(connection)
+        for connection in connections:
+            with _drop_if_disconnected(connection, alive):
+                connection.send_control(0)
+
+    def _respond_loop(self, connection: PeerConnection) -> None:
+        """Exchange with one neighbour whenever it requests."""
+        alive = [connection]
+        while alive:
+            with _drop_if_disconnected(connection, alive):
+                if not connection.recv_request(1)[0]:
+                    return
+                with self._exchange_lock:
+                    self._average_with(connection, is_responder=True)
+
+    def _average_with(self, connection: PeerConnection, *, is_responder: bool = False) -> None:
+        """Average with a neighbour, preserving the local steps taken meanwhile."""
+        local_weights = self._weights
+        peer_weights = torch.empty_like(local_weights)
+        if not is_responder:
+            self._send_weights(connection, local_weights)
+        dist.recv(peer_weights, connection.peer, group=connection.data_group)
+        if is_responder:
+            self._send_weights(connection, local_weights)
+        self._add_to_weights((peer_weights - local_weights) / 2)
+
+    def _send_weights(self, connection: PeerConnection, weights: torch.Tensor) -> None:
+        dist.send(weights, connection.peer, group=connection.data_group)
+        if self.recorder is not None:
+            self.recorder.record_message("send", "data", 1, weights.nbytes)
+
+
+@contextmanager
+def _drop_if_disconnected(
+    connection: PeerConnection, alive: list[PeerConnection]
+) -> Iterator[None]:
+    """Remove `connection` from `alive` if its peer dies inside the block."""
+    try:
+        yield
+    except RuntimeError as error:
+        if not is_peer_disconnect(error):
+            raise
+        if connection in alive:
+            alive.remove(connection)
+
+
+def _connect_neighbors(
+    sync: SynchronizationSection, groups: ProcessGroups, num_workers: int, seed: int
+) -> Iterator[PeerConnection]:
+    """Yield this worker's connections; all workers create all of them together."""
+    graph = build_neighbor_graph(sync.neighbors, num_workers, seed)
+    for initiator, responder in product(range(1, num_workers, 2), range(0, num_workers, 2)):
+        if responder in graph[initiator]:
+            connection = create_connection((initiator, responder), groups)
+            if connection is not None:
+                yield connection

@@ -1,0 +1,122 @@
+"""Elastic averaging without servers, in which neighbours attract each other.
+
+Each worker pulls the parameters of all its neighbours. Background threads answer with a snapshot
+from after the last step. Nothing is pushed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from itertools import permutations
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from rehearsal.calibration.torch_engine.async_training.connections import (
+    PeerConnection,
+    create_connection,
+)
+from rehearsal.calibration.torch_engine.async_training.flat_parameters import (
+    flatten_parameters,
+    load_flat_parameters,
+)
+from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
+from rehearsal.calibration.torch_engine.processes.failures import is_peer_disconnect
+from rehearsal.simulator.planning.tables.index import SynchronizationSection
+from rehearsal.simulator.planning.tables.schemes import ELASTICITY
+from rehearsal.simulator.prediction.runs.gossip_graphs import build_neighbor_graph, to_undirected
+
+
+class DecentralizedElasticAveraging:
+    """One worker's pulls from its neighbours; a `ParameterExchange`."""
+
+    def __init__(
+        self,
+        sync: SynchronizationSection,
+        parameters: Sequence[nn.Parameter],
+        groups: ProcessGroups,
+        seed: int,
+    ) -> None:
+        """Connect to the neighbours and start the responder threads."""
+        self._period, self._prefetch = sync.period, sync.prefetch
+        self._parameters = parameters
+        self._snapshot = flatten_parameters(
+            parameters
+        ).cpu()  # rebound after each step, never mutated
+        num_workers = groups.group_size("data")
+        graph = to_undirected(build_neighbor_graph(sync.neighbors, num_workers, seed))
+        self._outgoing: list[PeerConnection] = []
+        incoming: list[PeerConnection] = []
+        for requester, responder in permutations(range(num_workers), 2):
+            connection = (
+                create_connection((requester, responder), groups)
+                if responder in graph[requester]
+                else None
+            )
+            if connection is not None:
+                (self._outgoing if groups.rank == requester else incoming).append(connection)
+        self._pool = ThreadPoolExecutor(max(len(incoming), 1))
+        self._responder_futures = [
+            self._pool.submit(self._respond_loop, connection) for connection in incoming
+        ]
+        self._pull_buffers: list[torch.Tensor] = []
+        self._pending_works: list[dist.Work] = []
+        if self._prefetch == self._period:
+            self._start_pulls()
+
+    def __call__(self, steps: int) -> None:
+        """Move towards the neighbours or prefetch their weights, if it is due."""
+        if steps % self._period == 0:
+            if not self._prefetch:
+                self._start_pulls()
+            self._move_towards_neighbors()
+        self._snapshot = flatten_parameters(self._parameters).cpu()
+        if self._prefetch and (steps + self._prefetch) % self._period == 0:
+            self._start_pulls()
+
+    def wait_pending(self) -> None:
+        """Wait for the pulls in flight."""
+        for work in self._pending_works:
+            work.wait()
+        self._pending_works = []
+
+    def close(self) -> None:
+        """Stop pulling, and respond until all neighbours have stopped."""
+        self.wait_pending()
+        for connection in self._outgoing:
+            connection.send_control(0)
+        for future in self._responder_futures:
+            future.result()
+        self._pool.shutdown()
+
+    def _start_pulls(self) -> None:
+        for connection in self._outgoing:
+            peer_weights = torch.empty_like(self._snapshot)
+            work = dist.irecv(peer_weights, connection.peer, group=connection.data_group)
+            assert work is not None, "this rank is in the group"
+            self._pull_buffers.append(peer_weights)
+            self._pending_works += connection.isend_control(1), work
+
+    def _move_towards_neighbors(self) -> None:
+        self.wait_pending()
+        local_weights = flatten_parameters(self._parameters)
+        differences = [
+            local_weights - peer_weights.to(local_weights) for peer_weights in self._pull_buffers
+        ]
+        self._pull_buffers = []
+        if differences:
+            moving_rate = ELASTICITY / (len(differences) + 1)
+            load_flat_parameters(
+                self._parameters, local_weights - moving_rate * torch.stack(differences).sum(0)
+            )
+
+    def _respond_loop(self, connection: PeerConnection) -> None:
+        """Send the snapshot whenever a neighbour requests it, until it disconnects."""
+        try:
+            while connection.recv_request(1)[0]:
+                dist.send(self._snapshot, connection.peer, group=connection.data_group)
+        except RuntimeError as error:
+            if not is_peer_disconnect(error):
+                raise

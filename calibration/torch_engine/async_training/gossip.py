@@ -1,0 +1,63 @@
+"""Synchronous gossip averaging with neighbours.
+
+After each step, a worker sends its parameters to some neighbours, receives theirs and continues
+from a weighted mean. The weights preserve the mean over all workers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from rehearsal.calibration.torch_engine.async_training.flat_parameters import (
+    flatten_parameters,
+    load_flat_parameters,
+)
+from rehearsal.simulator.planning.tables.index import SynchronizationSection
+from rehearsal.simulator.prediction.runs.gossip_graphs import (
+    build_neighbor_graph,
+    gossip_rounds,
+    metropolis_weight,
+    reverse_graph,
+)
+
+
+class GossipExchange:
+    """One worker's gossip rounds; a `ParameterExchange`."""
+
+    def __init__(
+        self,
+        sync: SynchronizationSection,
+        parameters: Sequence[nn.Parameter],
+        group: dist.ProcessGroup,
+        seed: int,
+    ) -> None:
+        """Compute the gossip rounds; `seed` fixes a random graph."""
+        self._parameters, self._group = parameters, group
+        graph = build_neighbor_graph(sync.neighbors, group.size(), seed)
+        self._rounds = gossip_rounds(sync.exchange, graph)
+
+    def __call__(self, steps: int) -> None:
+        """Average the parameters with this round's neighbours."""
+        senders = self._rounds[(steps - 1) % len(self._rounds)]
+        rank, group = self._group.rank(), self._group
+        local_weights = flatten_parameters(self._parameters)
+        weights_by_peer = {peer: torch.empty_like(local_weights) for peer in senders[rank]}
+        p2p_ops = [
+            dist.P2POp(dist.irecv, peer_weights, group=group, group_peer=peer)
+            for peer, peer_weights in weights_by_peer.items()
+        ]
+        p2p_ops += [
+            dist.P2POp(dist.isend, local_weights, group=group, group_peer=peer)
+            for peer in reverse_graph(senders)[rank]
+        ]
+        # One batch: under NCCL, ranks that all receive first would wait for each other.
+        for work in dist.batch_isend_irecv(p2p_ops) if p2p_ops else ():
+            work.wait()
+        mean = local_weights.clone()
+        for peer, peer_weights in weights_by_peer.items():
+            mean += metropolis_weight(senders, rank, peer) * (peer_weights - local_weights)
+        load_flat_parameters(self._parameters, mean)

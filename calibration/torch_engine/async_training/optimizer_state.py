@@ -1,0 +1,95 @@
+"""Convert optimizer state to and from flat arrays in parameter order.
+
+The arrays are the same whether one optimizer holds all parameters or several servers hold a shard
+each. L-BFGS has no per-parameter state and is skipped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from rehearsal.calibration.torch_engine.async_training.server_sharding import ServerSharding
+from rehearsal.calibration.torch_engine.mixed_precision import get_master_weight, unwrap_optimizer
+
+FlatOptimizerState = dict[str, np.ndarray[Any, Any]]
+"""States by their names in torch."""
+
+OptimizerEntries = Sequence[tuple[torch.optim.Optimizer, Sequence[nn.Parameter]]]
+"""Optimizers, with what each moves, in order."""
+
+_STEP_KEY = "step"  # a scalar, equal for all parameters
+
+
+def flatten_optimizer_state(optimizers: OptimizerEntries) -> FlatOptimizerState:
+    """Return the state as flat arrays, with zeros where it does not exist yet."""
+    parameter_states = [
+        (parameter, optimizer.state.get(parameter, {}))
+        for optimizer, parameters in optimizers
+        for parameter in parameters
+        if not isinstance(unwrap_optimizer(optimizer), torch.optim.LBFGS)
+    ]
+    names = {
+        name
+        for _, states in parameter_states
+        for name, state in states.items()
+        if isinstance(state, torch.Tensor)
+    }
+    flat_state = {}
+    for name in sorted(names):
+        segments = [
+            states.get(name, torch.zeros_like(parameter)).detach().float().flatten()
+            for parameter, states in parameter_states
+        ]
+        array = torch.cat(segments).cpu().numpy()
+        flat_state[name] = array.max() if name == _STEP_KEY else array
+    return flat_state
+
+
+@torch.no_grad()
+def load_optimizer_state(
+    optimizers: OptimizerEntries, flat_state: Mapping[str, np.ndarray[Any, Any]]
+) -> None:
+    """Load flat arrays into the state of `optimizers`."""
+    targets = [(optimizer, parameter) for optimizer, tensor in optimizers for parameter in tensor]
+    for name, array in flat_state.items():
+        flat = torch.tensor(array)
+        if name == _STEP_KEY:
+            for optimizer, parameter in targets:
+                optimizer.state[parameter][name] = flat.clone()
+            continue
+        segments = flat.split([parameter.numel() for _, parameter in targets])
+        for (optimizer, parameter), segment in zip(targets, segments, strict=True):
+            parameters = segment.to(get_master_weight(optimizer, parameter)).view_as(parameter)
+            optimizer.state[parameter][name] = parameters.clone()
+
+
+def merge_state_shards(
+    shards: Sequence[FlatOptimizerState], sharding: ServerSharding
+) -> FlatOptimizerState:
+    """Merge the servers' state shards, omitting entries that some server lacks."""
+    names = set.intersection(*(set(shard) for shard in shards))
+    return {
+        name: np.max([shard[name] for shard in shards])
+        if name == _STEP_KEY
+        else sharding.to_model_order(
+            torch.cat([torch.from_numpy(shard[name]) for shard in shards])
+        ).numpy()
+        for name in sorted(names)
+    }
+
+
+def get_state_shard(
+    flat_state: FlatOptimizerState, sharding: ServerSharding, shard_index: int
+) -> FlatOptimizerState:
+    """Return one server's shard of the full optimizer state."""
+    return {
+        name: array
+        if name == _STEP_KEY
+        else sharding.split_by_server(torch.from_numpy(array))[shard_index].numpy()
+        for name, array in flat_state.items()
+    }

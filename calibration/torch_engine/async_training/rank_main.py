@@ -1,0 +1,151 @@
+"""The entry point of each worker and server process of an asynchronous scheme."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import torch.distributed as dist
+
+from rehearsal.calibration.torch_engine.async_training.client import ParameterServerClient
+from rehearsal.calibration.torch_engine.async_training.connections import (
+    connect_workers_and_servers,
+)
+from rehearsal.calibration.torch_engine.async_training.model_parallel_client import (
+    ModelParallelClient,
+    connect_partitions,
+)
+from rehearsal.calibration.torch_engine.async_training.multi_device_client import (
+    MultiDeviceClient,
+    create_intra_worker_group,
+)
+from rehearsal.calibration.torch_engine.async_training.sandblaster import SandblasterReplica
+from rehearsal.calibration.torch_engine.async_training.server import AsyncParameterServer
+from rehearsal.calibration.torch_engine.async_training.server_replication import (
+    connect_server_replicas,
+)
+from rehearsal.calibration.torch_engine.async_training.shard_ownership import WorkerGroups
+from rehearsal.calibration.torch_engine.async_training.worker import AsyncWorker
+from rehearsal.calibration.torch_engine.async_training.worker_plans import (
+    devices_per_worker,
+    has_model_parallel_workers,
+)
+from rehearsal.calibration.torch_engine.parameter_servers.process_layout import num_processes
+from rehearsal.calibration.torch_engine.process_groups import ProcessGroups, required_axes
+from rehearsal.calibration.torch_engine.processes.rank import RankContext, new_group
+from rehearsal.calibration.torch_engine.task import RankReport, TrainingTask
+from rehearsal.calibration.torch_engine.trainer import measure_steps, select_device
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.mesh import ParallelDims
+
+
+def train_async(task: TrainingTask, global_plan: Plan, rank_context: RankContext) -> RankReport:
+    """Train as a worker for a few periods, or serve workers; return the report."""
+    participant = build_worker_or_server(task, global_plan, rank_context)
+    return (
+        participant.serve()
+        if isinstance(participant, AsyncParameterServer)
+        else measure_steps(participant, task, rank_context)
+    )
+
+
+def build_worker_or_server(
+    task: TrainingTask, global_plan: Plan, rank_context: RankContext
+) -> AsyncWorker | AsyncParameterServer:
+    """Build this process's worker or server, with its groups and connections."""
+    select_device(task, rank_context, global_plan.world_size)
+    groups = ProcessGroups(
+        ParallelDims(1, global_plan.world_size, 1), rank_context.rank, task.device
+    )
+    groups.create_groups(("data",))
+    local_groups = _create_local_groups(task, global_plan, groups)
+    worker_groups = (
+        _create_worker_groups(global_plan, groups)
+        if has_model_parallel_workers(global_plan)
+        else None
+    )
+    sync = global_plan.synchronization
+    worker_class = SandblasterReplica if "portions" in sync.spec.keys else AsyncWorker
+    build_worker = partial(
+        worker_class, progress=rank_context.report_progress, worker_groups=worker_groups
+    )
+    if not sync.has_central_servers:
+        return build_worker(task, global_plan, (groups, local_groups), None)
+    connections, replication = (
+        connect_workers_and_servers(global_plan, groups),
+        connect_server_replicas(global_plan, groups),
+    )
+    control_group = (
+        create_intra_worker_group(global_plan, groups)
+        if devices_per_worker(global_plan) > 1
+        else None
+    )
+    partition_links = (
+        connect_partitions(global_plan, groups) if has_model_parallel_workers(global_plan) else []
+    )
+    server_group = _create_server_group(global_plan)
+    # Branch only here: every process must take part in creating the groups above.
+    if rank_context.rank >= global_plan.world_size:
+        return AsyncParameterServer(
+            task,
+            global_plan,
+            connections,
+            replication,
+            partition_links=partition_links,
+            server_group=server_group,
+        )
+    client = ParameterServerClient(connections)
+    if worker_groups is not None:
+        client = ModelParallelClient(connections, worker_groups.control, partition_links)
+    elif control_group is not None:
+        data_group = local_groups.group("data") if local_groups.has_group("data") else control_group
+        client = MultiDeviceClient(connections, data_group, control_group)
+    client.enable_compression(sync)
+    return build_worker(task, global_plan, (groups, local_groups), client, control_group)
+
+
+def _create_worker_groups(global_plan: Plan, groups: ProcessGroups) -> WorkerGroups | None:
+    """Create the groups of a model-parallel worker's device; None on a server."""
+    control, intra_worker = (
+        create_intra_worker_group(global_plan, groups),
+        create_intra_worker_group(global_plan, groups, None),
+    )
+    num_devices = devices_per_worker(global_plan)
+    inter_worker = [
+        new_group(range(device, global_plan.world_size, num_devices))
+        for device in range(num_devices)
+    ]
+    if control is None or intra_worker is None:
+        return None
+    return WorkerGroups(control, intra_worker, inter_worker[groups.rank % num_devices])
+
+
+def _create_server_group(global_plan: Plan) -> dist.ProcessGroup | None:
+    """Create the servers' group if they shard L-BFGS; all processes call this."""
+    server_ranks = range(global_plan.world_size, num_processes(global_plan))
+    if global_plan.training.optimizer != "lbfgs" or len(server_ranks) == 1:
+        return None
+    group: dist.ProcessGroup = new_group(server_ranks, backend="gloo")
+    return group
+
+
+def _create_local_groups(
+    task: TrainingTask, global_plan: Plan, groups: ProcessGroups
+) -> ProcessGroups:
+    """Create the groups within each worker; all workers and servers call this.
+
+    Threads do not communicate, so each is a mesh of one.
+    """
+    num_devices = task.plan.world_size
+    local_rank = groups.rank % num_devices
+    local_groups = ProcessGroups(
+        task.plan.parallelism.parallel_dims,
+        local_rank,
+        task.device,
+        axis_by_group_name=groups.axis_by_group_name,
+        transport_group_names=groups.transport_group_names,
+        server_group_names=groups.server_group_names,
+        first_global_rank=groups.rank - local_rank,
+        num_meshes=global_plan.world_size // num_devices,
+    )
+    local_groups.create_groups(required_axes(task.plan.parallelism))
+    return local_groups

@@ -1,0 +1,172 @@
+"""The worker exchange and the server update policy of each asynchronous scheme."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
+
+from torch import nn
+
+from rehearsal.calibration.torch_engine.async_training import update_policies
+from rehearsal.calibration.torch_engine.async_training.ad_psgd import AdPsgdExchange
+from rehearsal.calibration.torch_engine.async_training.client import ParameterServerClient
+from rehearsal.calibration.torch_engine.async_training.decentralized_easgd import (
+    DecentralizedElasticAveraging,
+)
+from rehearsal.calibration.torch_engine.async_training.flat_parameters import ParameterExchange
+from rehearsal.calibration.torch_engine.async_training.gossip import GossipExchange
+from rehearsal.calibration.torch_engine.async_training.local_sgd import (
+    HierarchicalAverager,
+    PeriodicAverager,
+    PostLocalSgd,
+)
+from rehearsal.calibration.torch_engine.async_training.project_adam import ProjectAdamExchange
+from rehearsal.calibration.torch_engine.async_training.server_schemes import (
+    AsyncDilocoExchange,
+    DownpourExchange,
+    ElasticAveragingExchange,
+    StaleSynchronousExchange,
+)
+from rehearsal.calibration.torch_engine.async_training.shard_ownership import OwnedParameters
+from rehearsal.calibration.torch_engine.async_training.worker_plans import devices_per_worker
+from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.index import SynchronizationSection
+from rehearsal.simulator.planning.tables.schemes import Scheme
+
+_Parameters = Sequence[nn.Parameter]
+_PeerExchangeFactory = Callable[
+    [SynchronizationSection, _Parameters, ProcessGroups, int], ParameterExchange
+]
+_ServerExchangeFactory = Callable[
+    [Plan, nn.Module, _Parameters, ParameterServerClient], ParameterExchange
+]
+
+
+class ServerScheme(NamedTuple):
+    """The worker side and the server side of a scheme with parameter servers.
+
+    Fields:
+        build_exchange: Takes the global plan, the model, its parameters and the client.
+        build_policy: Takes the synchronization section and the number of workers.
+    """
+
+    build_exchange: _ServerExchangeFactory
+    build_policy: Callable[[SynchronizationSection, int], update_policies.UpdatePolicy]
+
+
+def _build_no_exchange(*_: object) -> ParameterExchange:
+    return lambda _: None
+
+
+def _build_gossip(
+    sync: SynchronizationSection, parameters: _Parameters, groups: ProcessGroups, seed: int
+) -> ParameterExchange:
+    if sync.exchanges_in_background:
+        return AdPsgdExchange(sync, parameters, groups, seed)
+    return GossipExchange(sync, parameters, groups.group("data"), seed)
+
+
+def _build_local_sgd(
+    sync: SynchronizationSection, parameters: _Parameters, groups: ProcessGroups, seed: int
+) -> ParameterExchange:
+    group = (
+        parameters.inter_worker_group
+        if isinstance(parameters, OwnedParameters)
+        else groups.group("data")
+    )
+    if sync.synchronous_share:
+        every_step_sync = sync.model_copy(update={"period": 1, "global_period": 1})
+        every_step_averager = PeriodicAverager(every_step_sync, parameters, group)
+        periodic_sync = sync.model_copy(update={"synchronous_share": 0.0})
+        return PostLocalSgd(
+            sync, every_step_averager, _build_local_sgd(periodic_sync, parameters, groups, seed)
+        )
+    if sync.global_period > 1 and sync.groups is not None:
+        subgroup = groups.create_subgroups("data", sync.groups)
+        return HierarchicalAverager(sync, parameters, group, subgroup)
+    return PeriodicAverager(sync, parameters, group)
+
+
+def _adapt_exchange(
+    exchange_class: Callable[
+        [SynchronizationSection, _Parameters, ParameterServerClient], ParameterExchange
+    ],
+) -> _ServerExchangeFactory:
+    """Adapt a constructor that takes the settings, the parameters and the client."""
+    return lambda global_plan, _, parameters, client: exchange_class(
+        global_plan.synchronization, parameters, client
+    )
+
+
+def _adapt_exchange_with_workers(
+    exchange_class: Callable[
+        [SynchronizationSection, _Parameters, ParameterServerClient, int], ParameterExchange
+    ],
+) -> _ServerExchangeFactory:
+    """Adapt a constructor that also takes the number of workers."""
+
+    def build_exchange(
+        global_plan: Plan, _: nn.Module, parameters: _Parameters, client: ParameterServerClient
+    ) -> ParameterExchange:
+        num_workers = global_plan.world_size // devices_per_worker(global_plan)
+        return exchange_class(global_plan.synchronization, parameters, client, num_workers)
+
+    return build_exchange
+
+
+def _build_project_adam(
+    global_plan: Plan, network: nn.Module, _: _Parameters, client: ParameterServerClient
+) -> ParameterExchange:
+    return ProjectAdamExchange(global_plan, network, client)
+
+
+PEER_SCHEMES: Mapping[Scheme, _PeerExchangeFactory] = {
+    "elastic-averaging": DecentralizedElasticAveraging,
+    "local-sgd": _build_local_sgd,
+    "diloco": _build_local_sgd,
+    "gossip": _build_gossip,
+    "hogwild": _build_no_exchange,
+}
+SERVER_SCHEMES: Mapping[Scheme, ServerScheme] = {
+    "asynchronous": ServerScheme(
+        _adapt_exchange(DownpourExchange), update_policies.build_async_policy
+    ),
+    "downpour": ServerScheme(_adapt_exchange(DownpourExchange), update_policies.build_async_policy),
+    "sandblaster": ServerScheme(
+        _adapt_exchange(DownpourExchange), update_policies.build_full_batch_policy
+    ),
+    "stale-synchronous": ServerScheme(
+        _adapt_exchange_with_workers(StaleSynchronousExchange),
+        update_policies.build_stale_synchronous_policy,
+    ),
+    "backup-workers": ServerScheme(
+        _adapt_exchange(DownpourExchange), update_policies.build_backup_worker_policy
+    ),
+    "elastic-averaging": ServerScheme(
+        _adapt_exchange_with_workers(ElasticAveragingExchange), update_policies.build_async_policy
+    ),
+    "asynchronous-diloco": ServerScheme(
+        _adapt_exchange(AsyncDilocoExchange), update_policies.build_quorum_policy
+    ),
+    "project-adam": ServerScheme(_build_project_adam, update_policies.build_async_policy),
+}
+
+
+def build_peer_exchange(
+    sync: SynchronizationSection, parameters: _Parameters, groups: ProcessGroups, seed: int
+) -> ParameterExchange:
+    """Build a worker's exchange for a scheme without servers."""
+    group = parameters.inter_worker_group if isinstance(parameters, OwnedParameters) else None
+    if 1 in {sync.workers, groups.group_size("data"), group and group.size()}:
+        return _build_no_exchange()
+    return PEER_SCHEMES[sync.scheme](sync, parameters, groups, seed)
+
+
+def build_server_exchange(
+    global_plan: Plan, network: nn.Module, parameters: _Parameters, client: ParameterServerClient
+) -> ParameterExchange:
+    """Build a worker's exchange for a scheme with servers."""
+    return SERVER_SCHEMES[global_plan.synchronization.scheme].build_exchange(
+        global_plan, network, parameters, client
+    )

@@ -1,0 +1,153 @@
+"""The worker side of asynchronous parameter-server schemes.
+
+Each class is a `ParameterExchange`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import nn
+
+from rehearsal.calibration.torch_engine.async_training.client import ParameterServerClient
+from rehearsal.calibration.torch_engine.async_training.flat_parameters import (
+    flatten_parameters,
+    load_flat_parameters,
+)
+from rehearsal.calibration.torch_engine.async_training.shard_ownership import unpadded_shard
+from rehearsal.simulator.planning.tables.index import SynchronizationSection
+from rehearsal.simulator.planning.tables.schemes import ELASTICITY
+
+
+class DownpourExchange:
+    """Pushes accumulated gradients to servers, which run the optimizer."""
+
+    def __init__(
+        self,
+        sync: SynchronizationSection,
+        parameters: Sequence[nn.Parameter],
+        client: ParameterServerClient,
+    ) -> None:
+        """Start with no accumulated gradient."""
+        self._sync, self._parameters, self._client = sync, parameters, client
+        self._grad_sum: torch.Tensor | None = None
+
+    def __call__(self, steps: int) -> None:
+        """Push every `n_push` steps, and pull every `n_fetch` steps."""
+        gradients = flatten_gradients(self._parameters)
+        self._grad_sum = gradients if self._grad_sum is None else self._grad_sum + gradients
+        if steps % self._sync.n_push == 0:
+            self._client.push(self._grad_sum)
+            self._client.wait_pending()
+            self._grad_sum = None
+        if steps % self._sync.n_fetch == 0:
+            load_flat_parameters(self._parameters, self._client.pull(gradients))
+
+
+class ElasticAveragingExchange:
+    """EASGD: a worker and the center variable move towards each other.
+
+    Both move by the same elastic difference. The worker applies it after the step that overlaps
+    with the push. The center may be prefetched some steps earlier.
+
+    Source: Zhang, Choromanska and LeCun, arXiv:1412.6651, algorithm 1; its elasticity
+        from memory.
+    """
+
+    def __init__(
+        self,
+        sync: SynchronizationSection,
+        parameters: Sequence[nn.Parameter],
+        client: ParameterServerClient,
+        num_workers: int,
+    ) -> None:
+        """Start at the center, and prefetch it if the first period needs that."""
+        self._period, self._parameters, self._client = sync.period, parameters, client
+        self._prefetch = sync.prefetch
+        if self._prefetch == self._period:
+            client.start_pull(flatten_parameters(parameters))
+        self._moving_rate = ELASTICITY / num_workers
+        self._elastic_difference: torch.Tensor | None = None
+
+    def __call__(self, steps: int) -> None:
+        """Apply the previous elastic difference, and compute the next one when due."""
+        local_weights = flatten_parameters(self._parameters)
+        if self._elastic_difference is not None:
+            local_weights -= self._elastic_difference
+            load_flat_parameters(self._parameters, local_weights)
+            self._elastic_difference = None
+        if steps % self._period == 0:
+            if not self._prefetch:
+                self._client.start_pull(local_weights)
+            self._elastic_difference = self._moving_rate * (
+                local_weights - self._client.finish_pull().to(local_weights)
+            )
+            self._client.push(self._elastic_difference)
+        if self._prefetch and (steps + self._prefetch) % self._period == 0:
+            self._client.start_pull(local_weights)
+
+
+class StaleSynchronousExchange:
+    """Pushes every gradient, and pulls when the local parameters are too stale.
+
+    Each push has weight 1 / p, so that one step of all p workers equals a synchronous step. Local
+    steps between pulls have the same weight.
+    """
+
+    def __init__(
+        self,
+        sync: SynchronizationSection,
+        parameters: Sequence[nn.Parameter],
+        client: ParameterServerClient,
+        num_workers: int,
+    ) -> None:
+        """Start from the initial parameters."""
+        self._staleness_bound, self._parameters, self._client = sync.bound, parameters, client
+        self._step_weight, self._weights = 1 / num_workers, flatten_parameters(parameters)
+        self._min_worker_step = 0  # steps of every worker that the weights include
+
+    def __call__(self, steps: int) -> None:
+        """Push, and pull if the next step would exceed the staleness bound."""
+        gradients = flatten_gradients(self._parameters)
+        self._client.push(gradients)
+        self._weights = torch.lerp(
+            self._weights, flatten_parameters(self._parameters), self._step_weight
+        )
+        if self._min_worker_step < steps - self._staleness_bound:
+            self._min_worker_step = self._client.wait_for_step(steps - self._staleness_bound)
+            self._weights = self._client.pull(gradients)
+        load_flat_parameters(self._parameters, self._weights)
+
+
+class AsyncDilocoExchange:
+    """Pushes parameter deltas to servers, which take the outer steps."""
+
+    def __init__(
+        self,
+        sync: SynchronizationSection,
+        parameters: Sequence[nn.Parameter],
+        client: ParameterServerClient,
+    ) -> None:
+        """Snapshot the initial parameters."""
+        self._period, self._parameters, self._client = sync.period, parameters, client
+        self._global_weights = flatten_parameters(parameters)
+
+    def __call__(self, steps: int) -> None:
+        """Push the delta of a period, and continue from the next outer step."""
+        if steps % self._period == 0:
+            self._client.push(self._global_weights - flatten_parameters(self._parameters))
+            self._global_weights = self._client.pull(self._global_weights)
+            load_flat_parameters(self._parameters, self._global_weights)
+
+
+def flatten_gradients(parameters: Sequence[nn.Parameter]) -> torch.Tensor:
+    """Return the local gradients as one flat tensor."""
+    return torch.cat([_flat_gradient(parameter) for parameter in parameters])
+
+
+def _flat_gradient(parameter: nn.Parameter) -> torch.Tensor:
+    """Return a parameter's flat gradient, or zeros if it has none."""
+    if parameter.grad is None:
+        return torch.zeros_like(unpadded_shard(parameter)).flatten()
+    return unpadded_shard(parameter, parameter.grad).flatten()

@@ -1,0 +1,87 @@
+"""Assign the flattened parameters to parameter servers.
+
+By default, servers get equal contiguous ranges. With `whole_variables`, each operator goes to the
+least loaded server, as in the simulator. Under Project Adam, each server gets consecutive whole
+operators.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import pairwise
+from typing import NamedTuple
+
+import torch
+
+from rehearsal.calibration.torch_engine.async_training.gradient_factors import (
+    assign_operators_to_servers,
+)
+from rehearsal.simulator.planning.plan import Plan
+
+IndexRange = tuple[int, int]
+"""Where numbers that follow each other begin and end in the row."""
+
+
+class ServerSharding(NamedTuple):
+    """The index ranges of the flattened parameters that each server stores."""
+
+    ranges_by_server: tuple[tuple[IndexRange, ...], ...]
+
+    @property
+    def shard_sizes(self) -> tuple[int, ...]:
+        """Number of parameters on each server."""
+        return tuple(
+            sum(end - start for start, end in server_ranges)
+            for server_ranges in self.ranges_by_server
+        )
+
+    def split_by_server(self, flat: torch.Tensor) -> list[torch.Tensor]:
+        """Split a flat tensor into one shard per server."""
+        return [_gather_ranges(flat, server_ranges) for server_ranges in self.ranges_by_server]
+
+    def to_model_order(self, concatenated: torch.Tensor) -> torch.Tensor:
+        """Reorder the concatenated shards of all servers into parameter order."""
+        ranges = [
+            index_range for server_ranges in self.ranges_by_server for index_range in server_ranges
+        ]
+        if ranges == sorted(ranges):
+            return concatenated
+        flat = torch.empty_like(concatenated)
+        sizes = [end - start for start, end in ranges]
+        for (start, end), segment in zip(ranges, concatenated.split(sizes), strict=True):
+            flat[start:end] = segment
+        return flat
+
+
+def build_server_sharding(global_plan: Plan, num_servers: int) -> ServerSharding:
+    """Assign the plan's parameters to `num_servers` servers."""
+    sync, model = global_plan.synchronization, global_plan.build_model()
+    if sync.whole_variables or sync.spec.servers_run_gemms:
+        slices_by_server = assign_operators_to_servers(
+            model, num_servers, is_greedy=sync.whole_variables
+        )
+        return ServerSharding(
+            tuple(
+                _merge_adjacent(operator_slice[:2] for operator_slice in slices)
+                for slices in slices_by_server
+            )
+        )
+    num_parameters = int(model.parameters)
+    offsets = [-(-num_parameters * server // num_servers) for server in range(num_servers + 1)]
+    return ServerSharding(tuple((index_range,) for index_range in pairwise(offsets)))
+
+
+def _merge_adjacent(ranges: Iterable[IndexRange]) -> tuple[IndexRange, ...]:
+    merged: list[IndexRange] = []
+    for start, end in ranges:
+        is_adjacent = bool(merged) and merged[-1][1] == start
+        merged.append((merged.pop()[0] if is_adjacent else start, end))
+    return tuple(merged)
+
+
+def _gather_ranges(flat: torch.Tensor, ranges: tuple[IndexRange, ...]) -> torch.Tensor:
+    """Concatenate ranges of a flat tensor; a single range is returned as a view."""
+    if len(ranges) == 1:
+        ((start, end),) = ranges
+        return flat[start:end]
+    return torch.cat([flat[:0], *(flat[start:end] for start, end in ranges)])

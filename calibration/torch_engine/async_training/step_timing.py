@@ -1,0 +1,60 @@
+"""Step durations and start times of asynchronous workers under `--compute timed`.
+
+A worker computes real gradients of a small model, then sleeps until its step should end.
+"""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+from itertools import islice
+
+from rehearsal.calibration.torch_engine.task import TrainingTask
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
+from rehearsal.simulator.prediction.runs.schemes.asynchronous_diloco import local_steps_per_worker
+from rehearsal.simulator.prediction.runs.step_times import non_communication_time
+from rehearsal.topologies.units import Count, Seconds
+
+_SEED_OFFSET = 1  # so that a run and its prediction draw different noise
+
+
+def sample_step_times(
+    plan: Plan, seed: int, max_steps: Count, *, includes_communication: bool = True
+) -> tuple[tuple[Seconds, ...], ...]:
+    """Sample every worker's step times from the simulator's model [s].
+
+    Args:
+        includes_communication: Whether the times include a step's own communication.
+    """
+    simulation = build_run_context(plan, engine="event", seed=seed, profile=None)
+    simulation = replace(simulation, seed=seed + _SEED_OFFSET)
+    num_samples = int(max_steps) if simulation.has_noise else 1
+    step = simulation.median_step
+    comm_time = 0.0 if includes_communication else step.step_time_s - non_communication_time(step)
+    return tuple(
+        tuple(
+            step_time - comm_time
+            for step_time in islice(simulation.iter_step_times(worker), num_samples)
+        )
+        for worker in range(simulation.workers.num_workers)
+    )
+
+
+def dynamic_worker_periods(plan: Plan, seed: int) -> tuple[int, ...]:
+    """Return each worker's steps between exchanges; empty if they are all equal."""
+    if not plan.synchronization.dynamic_steps:
+        return ()
+    return local_steps_per_worker(build_run_context(plan, engine="event", seed=seed, profile=None))
+
+
+def stagger_start(global_task: TrainingTask, worker: int) -> None:
+    """Stagger the start of fully asynchronous workers, as the prediction assumes.
+
+    Otherwise they would need many periods to drift out of lockstep.
+    """
+    sync = global_task.plan.synchronization
+    if sync.spec.never_waits(sync):
+        time.sleep(
+            worker * global_task.target_step_times[0][0] / len(global_task.target_step_times)
+        )

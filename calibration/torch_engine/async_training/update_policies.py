@@ -1,0 +1,203 @@
+"""Server policies: which pushes count, when to update, and who has to wait.
+
+A server never waits for a worker that has finished or is at the barrier.
+"""
+
+from __future__ import annotations
+
+import time
+
+from typing_extensions import override
+
+from rehearsal.simulator.planning.tables.index import SynchronizationSection
+from rehearsal.topologies.units import Seconds
+
+
+class UpdatePolicy:
+    """The fully asynchronous policy: every push counts, and no worker waits.
+
+    Fields:
+        active_workers: Workers that may still push.
+    """
+
+    def __init__(self, num_workers: int, pushes_per_update: int = 1) -> None:
+        """Start with all workers active."""
+        self.active_workers = set(range(num_workers))
+        self._pushes_per_update = pushes_per_update
+        self._num_updates = 0
+
+    def accept_push(self, worker: int) -> bool:
+        """Register a worker's push, and return whether it counts."""
+        del worker
+        return True
+
+    def is_update_due(self, num_pushes: int) -> bool:
+        """Return whether `num_pushes` accepted pushes trigger an update."""
+        return num_pushes >= self._pushes_per_update
+
+    def on_update(self) -> None:
+        """Record that the server has updated its parameters."""
+        self._num_updates += 1
+
+    def version_at_pull(self, worker: int) -> int:
+        """Return the version of the parameters that a worker pulls now."""
+        del worker
+        return self._num_updates
+
+    def version_at_push(self, worker: int) -> int:
+        """Return the version to which a worker's next push is applied."""
+        return self.version_at_pull(worker)
+
+    def allow_pull(self, worker: int, min_updates: int) -> bool:
+        """Return whether a worker may pull the current parameters."""
+        del worker, min_updates
+        return True
+
+    def time_until_update(self) -> Seconds | None:
+        """Return the time after which an update is due without a push, if any [s]."""
+        return None
+
+    def min_worker_step(self) -> int:
+        """Return the number of steps of every worker that the parameters include."""
+        return 0
+
+
+class StaleSynchronousPolicy(UpdatePolicy):
+    """Counts each worker's steps, so that workers can wait for the slowest."""
+
+    def __init__(self, num_workers: int) -> None:
+        """Start with no steps completed."""
+        super().__init__(num_workers)
+        self._steps_by_worker = [0] * num_workers
+
+    @override
+    def accept_push(self, worker: int) -> bool:
+        """Count one step of the worker."""
+        self._steps_by_worker[worker] += 1
+        return True
+
+    @override
+    def min_worker_step(self) -> int:
+        """Return the step count of the slowest active worker."""
+        return min(self._steps_by_worker[worker] for worker in self.active_workers)
+
+    @override
+    def version_at_pull(self, worker: int) -> int:
+        """Return the step count of the slowest active worker."""
+        return self.min_worker_step()
+
+    @override
+    def version_at_push(self, worker: int) -> int:
+        """Return the worker's own step count."""
+        return self._steps_by_worker[worker]
+
+
+class QuorumPolicy(UpdatePolicy):
+    """An update waits for a quorum of workers, which then wait for the update.
+
+    Inactive workers count towards the quorum. Otherwise two servers that saw different last workers
+    could deadlock at the end of a run.
+    """
+
+    def __init__(
+        self,
+        num_workers: int,
+        pushes_per_update: int,
+        *,
+        grace_period: Seconds = 0.0,
+        drops_stale: bool = False,
+    ) -> None:
+        """Start with no participants.
+
+        Args:
+            grace_period: Time after the quorum in which others can still join [s].
+            drops_stale: Drop pushes that were computed on outdated parameters.
+        """
+        super().__init__(num_workers, pushes_per_update)
+        self._grace_period, self._drops_stale, self._num_workers = (
+            grace_period,
+            drops_stale,
+            num_workers,
+        )
+        self._participants: set[int] = set()
+        self._pulled_versions = [0] * num_workers
+        self._quorum_time: Seconds | None = None
+
+    @override
+    def accept_push(self, worker: int) -> bool:
+        """Add the worker to the next update, unless its push is dropped as stale."""
+        if self._drops_stale and self._pulled_versions[worker] != self._num_updates:
+            return False
+        self._participants.add(worker)
+        return True
+
+    @override
+    def is_update_due(self, num_pushes: int) -> bool:
+        """Return whether all workers have pushed, or the grace period has expired."""
+        del num_pushes
+        return self.active_workers <= self._participants or self.time_until_update() == 0
+
+    @override
+    def on_update(self) -> None:
+        """Release the participants."""
+        super().on_update()
+        self._participants.clear()
+        self._quorum_time = None
+
+    @override
+    def allow_pull(self, worker: int, min_updates: int) -> bool:
+        """Return whether the worker has no push that awaits an update."""
+        del min_updates
+        if worker in self._participants:
+            return False
+        self._pulled_versions[worker] = self._num_updates
+        return True
+
+    @override
+    def time_until_update(self) -> Seconds | None:
+        """Return the rest of the grace period, or None without a quorum."""
+        if (
+            len(self._participants) + self._num_workers - len(self.active_workers)
+            < self._pushes_per_update
+        ):
+            return None
+        if self._quorum_time is None:
+            self._quorum_time = time.monotonic()
+        return max(self._quorum_time + self._grace_period - time.monotonic(), 0.0)
+
+
+class FullBatchPolicy(UpdatePolicy):
+    """An update waits for all work items of a batch, and every worker waits for it."""
+
+    @override
+    def allow_pull(self, worker: int, min_updates: int) -> bool:
+        """Return whether the requested batch is complete."""
+        del worker
+        return self._num_updates >= min_updates
+
+
+def build_async_policy(sync: SynchronizationSection, num_workers: int) -> UpdatePolicy:
+    """Build the policy that updates after a fixed number of pushes."""
+    return UpdatePolicy(num_workers, sync.spec.pushes_per_update(sync, num_workers))
+
+
+def build_stale_synchronous_policy(_: SynchronizationSection, num_workers: int) -> UpdatePolicy:
+    """Build the policy that updates after every push and counts workers' steps."""
+    return StaleSynchronousPolicy(num_workers)
+
+
+def build_backup_worker_policy(sync: SynchronizationSection, num_workers: int) -> UpdatePolicy:
+    """Build the policy that updates with the first pushes and drops later ones."""
+    return QuorumPolicy(
+        num_workers, sync.spec.pushes_per_update(sync, num_workers), drops_stale=True
+    )
+
+
+def build_quorum_policy(sync: SynchronizationSection, num_workers: int) -> UpdatePolicy:
+    """Build the policy that waits for a quorum and then for a grace period."""
+    return QuorumPolicy(num_workers, sync.quorum, grace_period=sync.grace)
+
+
+def build_full_batch_policy(sync: SynchronizationSection, num_workers: int) -> UpdatePolicy:
+    """Build the policy that updates with all work items of a batch."""
+    return FullBatchPolicy(num_workers, sync.spec.pushes_per_update(sync, num_workers))

@@ -1,0 +1,311 @@
+"""A worker of an asynchronous scheme: local training steps plus exchanges."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import nullcontext
+from dataclasses import replace
+from functools import partial
+from itertools import cycle
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from typing_extensions import override
+
+from rehearsal.calibration.devices import get_device
+from rehearsal.calibration.torch_engine.async_training.ad_psgd import AdPsgdExchange
+from rehearsal.calibration.torch_engine.async_training.checkpoint import (
+    TrainingCheckpoint,
+    save_checkpoint,
+)
+from rehearsal.calibration.torch_engine.async_training.client import ParameterServerClient
+from rehearsal.calibration.torch_engine.async_training.decentralized_easgd import (
+    DecentralizedElasticAveraging,
+)
+from rehearsal.calibration.torch_engine.async_training.flat_parameters import (
+    ParameterExchange,
+    restore_parameters,
+)
+from rehearsal.calibration.torch_engine.async_training.hogwild import SharedWeights
+from rehearsal.calibration.torch_engine.async_training.layerwise_averaging import LayerwiseAverager
+from rehearsal.calibration.torch_engine.async_training.local_sgd import PeriodicAverager
+from rehearsal.calibration.torch_engine.async_training.model_parallel_client import (
+    ModelParallelClient,
+)
+from rehearsal.calibration.torch_engine.async_training.optimizer_state import (
+    OptimizerEntries,
+    flatten_optimizer_state,
+    load_optimizer_state,
+)
+from rehearsal.calibration.torch_engine.async_training.scheme_table import (
+    build_peer_exchange,
+    build_server_exchange,
+)
+from rehearsal.calibration.torch_engine.async_training.server import server_optimizer_name
+from rehearsal.calibration.torch_engine.async_training.shard_ownership import (
+    OwnedParameters,
+    WorkerGroups,
+)
+from rehearsal.calibration.torch_engine.async_training.step_timing import stagger_start
+from rehearsal.calibration.torch_engine.async_training.worker_plans import devices_per_worker
+from rehearsal.calibration.torch_engine.batches import get_local_batch
+from rehearsal.calibration.torch_engine.local_model import get_layers
+from rehearsal.calibration.torch_engine.mixed_precision import MixedPrecisionOptimizer
+from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
+from rehearsal.calibration.torch_engine.recorder import Recorder, RecordingSender
+from rehearsal.calibration.torch_engine.step_profiler import profile_spans
+from rehearsal.calibration.torch_engine.task import ProfiledSpans, RankReport, TrainingTask
+from rehearsal.calibration.torch_engine.timed.clock import sleep_until
+from rehearsal.calibration.torch_engine.trained_parameters import gather_full_parameters
+from rehearsal.calibration.torch_engine.trainer import Trainer
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.topologies.units import Seconds
+
+_PERIOD_KEY, _DYNAMIC_STEPS_KEY = "synchronization.period", "synchronization.dynamic_steps"
+
+
+class AsyncWorker(Trainer):
+    """One worker's model, optimizer, data and parameter exchange.
+
+    A whole period, with its steps and exchanges, is run, recorded and timed as a unit.
+
+    Fields:
+        global_task: The task with the plan of all workers.
+        exchanged_parameters: The parameters that this device sends and receives.
+        start_step: Steps completed before this run, if it was resumed.
+        steps_done: Steps completed so far, including `start_step`.
+    """
+
+    def __init__(  # noqa: PLR0913 - a worker's connections
+        self,
+        task: TrainingTask,
+        global_plan: Plan,
+        group_pair: tuple[ProcessGroups, ProcessGroups],
+        client: ParameterServerClient | None,
+        thread_group: dist.ProcessGroup | None = None,
+        *,
+        progress: Callable[[str], None] = lambda _: None,
+        worker_groups: WorkerGroups | None = None,
+    ) -> None:
+        """Build a worker.
+
+        Args:
+            task: The task with this worker's local plan.
+            group_pair: The groups across all workers, and those within this worker.
+            client: None if the scheme has no servers.
+            thread_group: This worker's threads or devices. Defaults to all processes.
+            progress: Heartbeat callback, called while the model is built.
+            worker_groups: Set only for a model-parallel worker.
+        """
+        global_groups, local_groups = group_pair
+        self._num_devices = devices_per_worker(global_plan)
+        self._worker_index = global_groups.dp_rank // self._num_devices
+        if task.periods:
+            period = task.periods[self._worker_index]
+            global_plan = global_plan.replace({_PERIOD_KEY: period, _DYNAMIC_STEPS_KEY: False})
+        super().__init__(replace(task, all_reduce_specs=()), local_groups, None, progress)
+        if task.resume_checkpoint is not None:
+            restore_parameters(task.resume_checkpoint, self.parameters)
+        self.start_step = self.steps_done = (
+            task.resume_checkpoint.steps if task.resume_checkpoint is not None else 0
+        )
+        self._global_groups, self.global_task = global_groups, replace(task, plan=global_plan)
+        self._period = global_plan.synchronization.cycle_steps
+        self.client = client
+        self._step_deadline = 0.0
+        assert isinstance(self.optimizer, torch.optim.Optimizer), "nothing is divided"
+        if isinstance(self.optimizer, MixedPrecisionOptimizer):
+            self.optimizer.reload_changed_weights = True
+        self.optimizer.register_step_pre_hook(self._sleep_until_deadline)
+        self._shared_weights = self._share_weights(thread_group)
+        sync, parameters = (
+            global_plan.synchronization,
+            self._select_exchanged_parameters(worker_groups),
+        )
+        self.exchanged_parameters, stage = parameters, self.local_model.stages[0]
+        # The rank that this device would have if all workers formed one mesh.
+        batch_rank = (
+            self._worker_index * local_groups.ranks_per_stage
+            + local_groups.rank % local_groups.ranks_per_stage
+        )
+        if sync.threads:  # each thread is a mesh of one, but has its own samples
+            batch_rank = global_groups.rank
+        self._batch_position = ProcessGroups(
+            global_plan.parallelism.parallel_dims, batch_rank, task.device
+        )
+        self._exchange: ParameterExchange
+        if client is not None:
+            self._exchange = build_server_exchange(global_plan, stage.chunk, parameters, client)
+        elif sync.by_layer and global_groups.has_group("data"):
+            assert isinstance(self.optimizer, torch.optim.Optimizer), "not divided"
+            self._exchange = LayerwiseAverager(
+                sync,
+                get_layers(stage.chunk),
+                global_groups.group("data"),
+                self.optimizer,
+                global_plan.num_microbatches,
+            )
+        else:
+            self._exchange = build_peer_exchange(sync, parameters, global_groups, task.seed)
+        if task.resume_checkpoint is not None:
+            for name, entries in self._optimizers_by_name().items():
+                load_optimizer_state(entries, task.resume_checkpoint.optimizer_states.get(name, {}))
+        self._has_started = False
+        self._target_step_times = cycle(
+            task.target_step_times[self._worker_index] if task.target_step_times else (0.0,)
+        )
+
+    def _select_exchanged_parameters(
+        self, worker_groups: WorkerGroups | None
+    ) -> list[nn.Parameter]:
+        if worker_groups is None:
+            return list(self.parameters.values())
+        owned = OwnedParameters(self.parameters, self.local_model.model, worker_groups)
+        if isinstance(self.client, ModelParallelClient):
+            self.client.announce_indices(owned.global_indices())
+        return owned
+
+    @override
+    def barrier(self) -> None:
+        """Wait for the other workers, but only before the first timed period."""
+        if not self._has_started and self.client is not None:
+            self.client.barrier()
+        elif not self._has_started and self._global_groups.has_group("data"):
+            dist.barrier(self._global_groups.group("data"))
+        if not self._has_started and self.task.target_step_times:
+            stagger_start(self.global_task, self._worker_index)
+        self._has_started = True
+
+    @override
+    def step(self, inputs: Any, targets: Any) -> None:
+        """Run one step, padded to its target time under `--compute timed`."""
+        self._step_deadline = time.monotonic() + next(self._target_step_times)
+        super().step(inputs, targets)
+
+    @override
+    def _uses_loss_scaling(self) -> bool:
+        """Return False, because servers and peers would read scaled gradients."""
+        return False
+
+    def _sleep_until_deadline(self, *_: Any) -> None:
+        """Delay the optimizer step until the gradient would have been ready."""
+        sleep_until(self._step_deadline)
+
+    @override
+    def recording_senders(self) -> list[RecordingSender]:
+        """Return the senders that record their own messages, including AD-PSGD's."""
+        background_senders = [self._exchange] if isinstance(self._exchange, AdPsgdExchange) else []
+        return [*super().recording_senders(), *background_senders]
+
+    @override
+    def profile_step(self, step_index: int) -> ProfiledSpans:
+        """Run one period under the profiler and return its spans.
+
+        All sends must complete within the profile: torch's profiler crashes if it stops while a
+        send that it traced is in flight.
+        """
+        run_period, client, exchange = self.prepare_step(step_index), self.client, self._exchange
+
+        def run_and_wait() -> None:
+            run_period()
+            if client is not None:
+                client.wait_pending()
+            if isinstance(
+                exchange, PeriodicAverager | LayerwiseAverager | DecentralizedElasticAveraging
+            ):
+                exchange.wait_pending()
+
+        return profile_spans(run_and_wait, get_device(self.task.device))
+
+    @override
+    def close(self) -> None:
+        """Save a checkpoint, and disconnect from the servers or neighbours."""
+        super().close()
+        if isinstance(
+            self._exchange,
+            AdPsgdExchange | PeriodicAverager | LayerwiseAverager | DecentralizedElasticAveraging,
+        ):
+            self._exchange.close()
+        if self._shared_weights is not None:
+            self._shared_weights.close()
+        self._save_checkpoint()
+        if self.client is not None:
+            self.client.close()
+
+    @override
+    def prepare_step(self, step_index: int) -> Callable[[], None]:
+        """Load a period's batches, after saving a checkpoint if one is due."""
+        self.maybe_save_checkpoint(step_index)
+        steps = range(self.steps_done, self.steps_done + self._period)
+        batch_by_step = {
+            step: get_local_batch(self.global_task, self.local_model, self._batch_position, step)
+            for step in steps
+        }
+        return partial(self._run_period, batch_by_step)
+
+    def _run_period(self, batch_by_step: dict[int, tuple[Any, Any]]) -> None:
+        for step, (inputs, targets) in batch_by_step.items():
+            with self._shared_weights.step_context() if self._shared_weights else nullcontext():
+                self.step(inputs, targets)
+            self.steps_done = step + 1
+            self._exchange(self.steps_done - self.start_step)
+
+    def maybe_save_checkpoint(self, period_index: int) -> None:
+        """Save a checkpoint before a period; the workers take turns."""
+        num_workers = self._global_groups.group_size("data") // self._num_devices
+        if period_index and period_index % num_workers == self._worker_index:
+            self._save_checkpoint()
+
+    def _save_checkpoint(self) -> None:
+        """Save parameters and optimizer state, if there is a checkpoint path."""
+        if self.task.checkpoint_path is None or self._global_groups.rank % self._num_devices:
+            return  # only a worker's first device saves
+        if isinstance(self._exchange, LayerwiseAverager):
+            self._exchange.close()
+        weights = gather_full_parameters(self.local_model, self.groups)
+        states = {}
+        if self.client is not None:
+            states[server_optimizer_name(self.global_task.plan)] = (
+                self.client.fetch_optimizer_state()
+            )
+        for name, entries in self._optimizers_by_name().items():
+            states[name] = flatten_optimizer_state(entries) or states.get(name, {})
+        save_checkpoint(
+            self.task.checkpoint_path, TrainingCheckpoint(self.steps_done, weights, states)
+        )
+
+    def _optimizers_by_name(self) -> dict[str, OptimizerEntries]:
+        """Return this worker's optimizers and parameters, by name in checkpoints."""
+        assert isinstance(self.optimizer, torch.optim.Optimizer), "nothing is divided"
+        local_entries = [(self.optimizer, list(self.parameters.values()))]
+        entries_by_name: dict[str, OptimizerEntries] = {self.plan.training.optimizer: local_entries}
+        if isinstance(self._exchange, PeriodicAverager | LayerwiseAverager):
+            entries_by_name["outer"] = self._exchange.outer_optimizers
+        return entries_by_name
+
+    @override
+    def build_report(
+        self, recorder: Recorder, times: tuple[Seconds, ...], spans: ProfiledSpans
+    ) -> RankReport:
+        """Build the report: times and FLOPs per step, and communication per period."""
+        step_times = tuple(period_time / self._period for period_time in times)
+        report = super().build_report(recorder, step_times, spans)
+        return replace(report, flop=report.flop / self._period)
+
+    def _share_weights(self, thread_group: dist.ProcessGroup | None) -> SharedWeights | None:
+        """Move the weights to shared memory, if the scheme has threads.
+
+        The learning rate is divided among a worker's threads, so that together they move as far as
+        one step of the worker would.
+        """
+        sync = self.global_task.plan.synchronization
+        if not sync.has_threads:
+            return None
+        assert isinstance(self.optimizer, torch.optim.Optimizer), "nothing is divided"
+        for param_group in self.optimizer.param_groups:
+            param_group["lr"] /= self._num_devices
+        parameters = list(self.parameters.values())
+        return SharedWeights(sync.writes, parameters, self.optimizer, thread_group)

@@ -1,0 +1,47 @@
+"""Record one logical message that is implemented by several torch calls."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from fractions import Fraction
+
+import torch.distributed as dist
+from torch.utils._python_dispatch import _get_current_dispatch_mode_stack
+
+from rehearsal.calibration.torch_engine.recorder import Recorder
+from rehearsal.simulator.primitives.workload import Axis, Pattern
+
+
+def record_message(
+    pattern: Pattern, axis: Axis, group_size: int, num_bytes: int | Fraction
+) -> None:
+    """Add a message to the communication table if this step is being recorded."""
+    if (recorder := _active_recorder()) is not None:
+        recorder.record_message(pattern, axis, group_size, num_bytes)
+
+
+@contextmanager
+def as_transport_group(group: dist.ProcessGroup) -> Iterator[None]:
+    """Count the calls on `group` as transport bytes instead of as messages."""
+    recorder = _active_recorder()
+    if recorder is None:
+        yield
+        return
+    previous_groups = recorder.transport_group_names
+    recorder.transport_group_names = {*previous_groups, group.group_name}
+    try:
+        yield
+    finally:
+        recorder.transport_group_names = previous_groups
+
+
+def make_rollback() -> Callable[[], None]:
+    """Return `Recorder.make_rollback()`, or a no-op if this step is not recorded."""
+    recorder = _active_recorder()
+    return recorder.make_rollback() if recorder is not None else lambda: None
+
+
+def _active_recorder() -> Recorder | None:
+    modes = _get_current_dispatch_mode_stack()
+    return next((mode for mode in modes if isinstance(mode, Recorder)), None)

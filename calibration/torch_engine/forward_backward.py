@@ -1,0 +1,99 @@
+"""Run the forward and backward passes of a step, with or without a pipeline."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from math import prod
+from typing import Any
+
+import torch
+
+from rehearsal.calibration.torch_engine.batches import split_batch
+from rehearsal.calibration.torch_engine.local_model import LocalModel
+from rehearsal.calibration.torch_engine.parallelism.no_pipeline import LossFn, run_microbatches
+from rehearsal.calibration.torch_engine.parallelism.pipeline import build_pipeline_runtime
+from rehearsal.calibration.torch_engine.parallelism.sample_slices import SampleSliceRunner
+from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
+from rehearsal.calibration.torch_engine.task import TrainingTask
+from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
+
+ForwardBackwardFn = Callable[[Any, Any], list[torch.Tensor]]
+"""Runs the passes on a replica's inputs and targets; returns losses, where known."""
+
+
+def build_forward_backward_fn(
+    task: TrainingTask,
+    groups: ProcessGroups,
+    local_model: LocalModel,
+    loss_fn: LossFn | SampleSliceRunner,
+    grad_ready_callbacks: Mapping[int, Callable[[], None]],
+) -> ForwardBackwardFn:
+    """Build the function that runs all micro-batches of a step on this rank.
+
+    Args:
+        loss_fn: Loss of one micro-batch, or the runner of neuron-sharded layers.
+        grad_ready_callbacks: By stage, called when its gradients are complete.
+    """
+    parallelism = task.plan.parallelism
+    if parallelism.num_stages == 1:
+        return partial(_run_without_pipeline, task, local_model, loss_fn)
+    runtime = build_pipeline_runtime(
+        modules={stage.stage_index: stage.module for stage in local_model.stages},
+        schedule=task.schedule,
+        group=groups.group("pipeline"),
+        loss_fn=partial(_scaled_microbatch_loss, loss_fn, task.plan.num_microbatches),
+        device=torch.device(task.device),
+        grad_ready_callbacks=grad_ready_callbacks,
+        boundaries=task.boundaries,
+    )
+    return partial(_run_pipeline, task, local_model, runtime)
+
+
+def _run_without_pipeline(
+    task: TrainingTask, local_model: LocalModel, loss_fn: LossFn, inputs: Any, targets: Any
+) -> list[torch.Tensor]:
+    (stage,) = local_model.stages
+    (schedule,) = task.schedule
+    num_microbatches = task.plan.num_microbatches
+    sharding = get_sharding_config(task.plan)
+    return run_microbatches(
+        stage.module,
+        schedule,
+        split_batch(inputs, num_microbatches),
+        list(targets)
+        if isinstance(loss_fn, SampleSliceRunner)
+        else split_batch(targets, num_microbatches),
+        loss_fn,
+        reduces_every_microbatch=sharding is not None and sharding.reduces_every_microbatch,
+    )
+
+
+def _run_pipeline(
+    task: TrainingTask, local_model: LocalModel, runtime: Any, inputs: Any, targets: Any
+) -> list[torch.Tensor]:
+    stage_indices = {stage.stage_index for stage in local_model.stages}
+    is_first = 0 in stage_indices
+    is_last = task.plan.parallelism.num_stages - 1 in stage_indices
+    losses: list[torch.Tensor] = []
+    input_args = inputs if isinstance(inputs, tuple) else (inputs,)
+    if isinstance(targets, tuple):
+        targets = torch.cat(
+            [head_targets.reshape(len(head_targets), -1) for head_targets in targets], 1
+        )
+    loss_kwargs = {"target": targets, "losses": losses} if is_last else {}
+    # Otherwise the last stage keeps the logits of all micro-batches, and joins them.
+    runtime.step(*(input_args if is_first else ()), return_outputs=False, **loss_kwargs)
+    return [microbatch_loss * task.plan.num_microbatches for microbatch_loss in losses]
+
+
+def _scaled_microbatch_loss(
+    loss_fn: LossFn, num_microbatches: int, outputs: Any, targets: Any
+) -> torch.Tensor:
+    """Return one micro-batch's contribution to the mean loss.
+
+    Torch's runtime takes one target tensor, so those of several heads are concatenated.
+    """
+    if isinstance(outputs, tuple):
+        targets = targets.split([prod(head_output.shape[1:-1]) for head_output in outputs], 1)
+    return loss_fn(outputs, targets) / num_microbatches

@@ -1,0 +1,462 @@
+"""Build one rank's pipeline stages and apply the plan's parallelism to them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+from torch.distributed.fsdp import MixedPrecisionPolicy
+from torch.distributed.tensor import DTensor, Shard
+
+from rehearsal.calibration.modules import (
+    LayerModule,
+    ModelModule,
+    StageModule,
+    build_module,
+    get_loss_function,
+)
+from rehearsal.calibration.modules.initialization import (
+    allocate_parameters,
+    fill_parameters,
+    iter_init_specs,
+)
+from rehearsal.calibration.modules.matmul import LinearModule
+from rehearsal.calibration.torch_engine.fixed_point import FIXED_POINT_DTYPES
+from rehearsal.calibration.torch_engine.mixed_precision import set_grad_dtype
+from rehearsal.calibration.torch_engine.parallelism import tensor_parallel
+from rehearsal.calibration.torch_engine.parallelism.context_parallel import (
+    apply_context_parallel,
+    shard_sequence_positions,
+)
+from rehearsal.calibration.torch_engine.parallelism.ddp import ReplicaGroup, wrap_in_ddp
+from rehearsal.calibration.torch_engine.parallelism.expert_parallel import (
+    ExpertGroups,
+    apply_expert_parallel,
+    iter_expert_weights,
+    set_router_positions,
+)
+from rehearsal.calibration.torch_engine.parallelism.fsdp import (
+    ExpertFsdpConfig,
+    FsdpConfig,
+    apply_fsdp,
+    get_unsharded_layers,
+)
+from rehearsal.calibration.torch_engine.parallelism.gradient_transport import GradientTransport
+from rehearsal.calibration.torch_engine.parallelism.neuron_sharding import apply_neuron_sharding
+from rehearsal.calibration.torch_engine.parallelism.spatial import apply_spatial_partitioning
+from rehearsal.calibration.torch_engine.parallelism.unsharded_sequence import run_on_full_sequence
+from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
+from rehearsal.calibration.torch_engine.task import TORCH_DTYPE_NAMES, TrainingTask
+from rehearsal.models.model import Model
+from rehearsal.simulator.lowering.data_parallel.compressed_all_reduce import uses_compression
+from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
+from rehearsal.simulator.lowering.data_parallel.parameter_servers import uses_parameter_servers
+from rehearsal.simulator.lowering.data_parallel.zero_redundancy import uses_zero_redundancy
+from rehearsal.simulator.lowering.layers.early_stop import (
+    operators_until_early_stop,
+    uses_early_stop,
+)
+from rehearsal.simulator.planning.layer_settings import neuron_split_layers, resolve_layer_settings
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.index import ParallelismSection
+from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
+from rehearsal.simulator.primitives.workload import Axis
+
+TORCH_DTYPES: dict[str, torch.dtype] = {
+    name: getattr(torch, dtype_name) for name, dtype_name in TORCH_DTYPE_NAMES.items()
+}
+
+
+ShardDims = tuple[tuple[Axis, int], ...]
+"""Axes whose ranks divide a parameter, with its dimension."""
+
+
+class LocalStage(NamedTuple):
+    """One virtual pipeline stage on this rank.
+
+    Fields:
+        stage_index: Index among the virtual stages of all ranks.
+        chunk: The stage's layers.
+        module: The module to call: `chunk`, or its DDP wrapper.
+    """
+
+    stage_index: int
+    chunk: StageModule
+    module: nn.Module
+
+
+@dataclass(frozen=True, slots=True)
+class LocalModel:
+    """The part of the model that this rank holds.
+
+    Fields:
+        model: The simulator's description of the full model.
+        shard_dims: `(mesh axis, tensor dimension)` pairs of each sharded parameter.
+        tied_embedding_name: Name of the tied embedding, if another rank has a copy.
+        expert_parameters: Weights that expert parallelism shards.
+        neuron_sharded_layers: Final dense layers whose output features are sharded across
+            data-parallel ranks.
+        unsharded_parameters: Parameters that FSDP ignores, by layer, last layer first.
+    """
+
+    model: Model
+    stages: tuple[LocalStage, ...]
+    shard_dims: Mapping[str, ShardDims]
+    tied_embedding_name: str | None
+    expert_parameters: list[nn.Parameter]
+    neuron_sharded_layers: StageModule | None = None
+    unsharded_parameters: Sequence[Sequence[nn.Parameter]] = ()
+
+    def parameters(self) -> dict[str, nn.Parameter]:
+        """Return parameters by their names in the full model, tied ones only once."""
+        by_name: dict[str, nn.Parameter] = {}
+        for stage in self.stages:
+            by_name |= dict(stage.chunk.named_parameters())
+        if self.neuron_sharded_layers is not None:
+            by_name |= dict(self.neuron_sharded_layers.named_parameters())
+        seen: set[int] = set()
+        return {
+            name: parameter
+            for name, parameter in by_name.items()
+            if id(parameter) not in seen and not seen.add(id(parameter))  # type: ignore[func-returns-value]
+        }
+
+
+def build_local_model(
+    task: TrainingTask,
+    groups: ProcessGroups,
+    transport: GradientTransport | None = None,
+    progress: Callable[[str], None] = lambda _: None,
+) -> LocalModel:
+    """Build this rank's stages and wrap them for data parallelism.
+
+    The model is built and sharded on `meta`, so only this rank's shard is allocated.
+
+    Args:
+        transport: Custom all-reduce for gradients. Defaults to the backend's.
+        progress: Heartbeat callback, called for every initialized tensor.
+    """
+    plan = task.plan
+    parallelism = plan.parallelism
+    model = plan.build_model()
+    param_dtype = TORCH_DTYPES[param_storage_precision(plan)]
+    network = build_module(model, dtype=param_dtype, device="meta", dropout=task.dropout)
+    for frozen_parameter in (
+        parameter for parameter in network.parameters() if not parameter.requires_grad
+    ):
+        frozen_parameter.data = frozen_parameter.data.to(TORCH_DTYPES[plan.training.precision])
+    local_stage_indices = [
+        n for n, ranks in enumerate(parallelism.placement) if groups.pp_rank in ranks
+    ]
+    chunks = {
+        stage_index: StageModule(network, range(*task.stage_layer_ranges[stage_index]))
+        for stage_index in local_stage_indices
+    }
+    shard_dims: dict[str, ShardDims] = {}
+    for chunk in chunks.values():
+        shard_dims |= parallelize_chunk(chunk, plan, groups)
+    tied_name = _find_tied_embedding(network, chunks, plan)
+    neuron_layers = _shard_final_layers_by_neuron(network, plan, groups)
+    local_chunks = list(chunks.values())
+    if neuron_layers is not None:
+        shard_dims |= {name: (("data", 0),) for name, _ in neuron_layers.named_parameters()}
+        local_chunks.append(neuron_layers)
+    # Collect these before FSDP replaces the parameters with DTensors.
+    init_sources = [source for chunk in local_chunks for source in iter_init_specs(chunk)]
+    is_fsdp = parallelism.zero == 3 and parallelism.num_replicas > 1
+    for chunk in chunks.values():
+        if is_fsdp and any(True for _ in chunk.parameters()):
+            apply_fsdp(chunk, _build_fsdp_config(plan, groups))
+    allocate_parameters(init_sources, task.device)
+    if not task.is_dry_run:
+        fill_parameters(init_sources, task.seed, progress)
+    if not is_fsdp:
+        _apply_mixed_precision(local_chunks, plan)
+    experts = _expert_parameters(chunks.values(), parallelism)
+    stages = tuple(
+        LocalStage(stage_index, chunk, _maybe_wrap_in_ddp(chunk, task, groups, transport, experts))
+        for stage_index, chunk in chunks.items()
+    )
+    unsharded = _unsharded_parameters(chunks.values(), parallelism) if is_fsdp else []
+    return LocalModel(model, stages, shard_dims, tied_name, experts, neuron_layers, unsharded)
+
+
+def _expert_parameters(
+    chunks: Iterable[StageModule], parallelism: ParallelismSection
+) -> list[nn.Parameter]:
+    """Return the trainable expert weights that expert parallelism shards."""
+    layers = [layer for chunk in chunks for layer in get_layers(chunk)]
+    sharded_layers = [
+        layer for layer in layers if resolve_layer_settings(parallelism, layer.layer).ep_size > 1
+    ]
+    return [weight for weight, _ in iter_expert_weights(sharded_layers) if weight.requires_grad]
+
+
+def reduces_in_buckets(plan: Plan) -> bool:
+    """Return whether gradient buckets are all-reduced during the backward pass."""
+    parallelism = plan.parallelism
+    has_full_gradients = not parallelism.zero or uses_zero_redundancy(plan)
+    is_all_reduced = (
+        parallelism.num_replicas > 1 and has_full_gradients and not uses_parameter_servers(plan)
+    )
+    return is_all_reduced and plan.synchronization.overlap
+
+
+def encodes_gradients(plan: Plan) -> bool:
+    """Return whether unsharded gradients are reduced compressed or in fixed point."""
+    if plan.training.precision in FIXED_POINT_DTYPES:
+        return plan.parallelism.num_replicas > 1
+    return uses_compression(plan) and (not plan.parallelism.zero or uses_zero_redundancy(plan))
+
+
+def uses_ddp(task: TrainingTask) -> bool:
+    """Return whether DDP reduces the buckets, rather than `GradientBuckets`.
+
+    DDP misses the gradients of a split backward pass, keeps its buckets in the dtype
+    of the parameters, and reads tensors that have no values in a dry run. It also
+    rebuilds its buckets, which would invalidate the errors that compression keeps.
+    """
+    plan = task.plan
+    grad_precision, param_precision = (
+        plan.training.gradient_precision,
+        param_storage_precision(plan),
+    )
+    has_wider_gradients = (
+        TORCH_DTYPES[grad_precision].itemsize > TORCH_DTYPES[param_precision].itemsize
+    )
+    has_split_backward = SCHEDULES[plan.parallelism.schedule].splits_backward
+    needs_custom_buckets = (
+        has_split_backward or has_wider_gradients or task.is_dry_run or encodes_gradients(plan)
+    )
+    return reduces_in_buckets(plan) and not needs_custom_buckets
+
+
+def _maybe_wrap_in_ddp(
+    chunk: StageModule,
+    task: TrainingTask,
+    groups: ProcessGroups,
+    transport: GradientTransport | None,
+    experts: Sequence[nn.Parameter],
+) -> nn.Module:
+    """Wrap a stage in DDP if DDP reduces its gradients."""
+    plan = task.plan
+    if not (uses_ddp(task) and any(parameter.requires_grad for parameter in chunk.parameters())):
+        return chunk
+    replica_group = ReplicaGroup(groups.group("data"), transport)
+    grad_dtype = TORCH_DTYPES[plan.training.gradient_precision]
+    return wrap_in_ddp(chunk, replica_group, plan.synchronization.bucket, grad_dtype, experts)
+
+
+def _apply_mixed_precision(chunks: Iterable[StageModule], plan: Plan) -> None:
+    """Set the compute and gradient dtypes, as `MixedPrecisionPolicy` does for FSDP."""
+    compute_dtype = TORCH_DTYPES[plan.training.precision]
+    for chunk in chunks:
+        if not uses_parameter_servers(plan):  # parameter-server workers cast when they push
+            set_grad_dtype(TORCH_DTYPES[plan.training.gradient_precision], chunk.parameters())
+        if compute_dtype != TORCH_DTYPES[param_storage_precision(plan)]:
+            for layer in get_layers(chunk):
+                layer.autocast_dtype = compute_dtype
+
+
+def _unsharded_parameters(
+    chunks: Iterable[StageModule], parallelism: ParallelismSection
+) -> list[list[nn.Parameter]]:
+    """Return the trainable parameters that FSDP ignores, by layer, last layer first."""
+    layers = [layer for chunk in chunks for layer in get_unsharded_layers(chunk, parallelism)]
+    trainable_by_layer = (
+        [parameter for parameter in layer.parameters() if parameter.requires_grad]
+        for layer in reversed(layers)
+    )
+    return [parameters for parameters in trainable_by_layer if parameters]
+
+
+def _build_fsdp_config(plan: Plan, groups: ProcessGroups) -> FsdpConfig:
+    parallelism, training = plan.parallelism, plan.training
+    reduce_precision = plan.synchronization.compression or training.gradient_precision
+    dtypes = (TORCH_DTYPES[training.precision], TORCH_DTYPES[reduce_precision])
+    return FsdpConfig(
+        mesh=groups.fsdp_mesh(),
+        policy=MixedPrecisionPolicy(*dtypes),
+        parallelism=parallelism,
+        experts=ExpertFsdpConfig(groups.device_mesh("expert-data"), parallelism.num_replicas)
+        if parallelism.expert > 1
+        else None,
+    )
+
+
+def _shard_final_layers_by_neuron(
+    network: ModelModule, plan: Plan, groups: ProcessGroups
+) -> StageModule | None:
+    """Shard the final dense layers by output feature; None if the plan does not."""
+    num_layers = len(neuron_split_layers(plan.parallelism, network.model))
+    if not num_layers:
+        return None
+    end = len(network.layers)
+    chunk = StageModule(network, range(end - num_layers, end))
+    apply_neuron_sharding(get_layers(chunk), groups.group("data"))
+    return chunk
+
+
+def get_layers(chunk: StageModule) -> list[LayerModule]:
+    """Return the layers of a model chunk in forward order."""
+    return [layer for layer in chunk.layers.values() if isinstance(layer, LayerModule)]
+
+
+def parallelize_chunk(
+    chunk: StageModule, plan: Plan, groups: ProcessGroups
+) -> dict[str, ShardDims]:
+    """Apply TP, EP, CP and activation checkpointing; return the shard dimensions."""
+    parallelism = plan.parallelism
+    layers = get_layers(chunk)
+    shard_dims: dict[str, ShardDims] = {}
+    names = {id(weight): name for name, weight in chunk.named_parameters()}
+    for parameter, dim in _apply_tensor_parallel(layers, plan, groups):
+        shard_dims[names[id(parameter)]] = (("tensor", dim),)
+    for parameter, dims in _apply_expert_parallel(layers, plan, groups):
+        shard_dims[names[id(parameter)]] = dims
+    if parallelism.context > 1:
+        group, token_indices = groups.group("context"), get_cp_token_indices(plan, groups.device)
+        is_balanced = _is_cp_load_balanced(plan)
+        for layer in layers:
+            settings = resolve_layer_settings(parallelism, layer.layer)
+            if settings.cp_size == 1:
+                run_on_full_sequence(layer, group, token_indices)
+                continue
+            is_ring = settings.context_method == "ring"
+            apply_context_parallel(
+                [layer], group, token_indices, is_ring=is_ring, is_balanced=is_balanced
+            )
+    if parallelism.sequence:
+        local_tokens = get_cp_token_indices(plan, groups.device)[groups.cp_rank]
+        set_router_positions(layers, local_tokens.chunk(parallelism.tensor)[groups.tp_rank])
+    for layer in layers:
+        apply_activation_checkpointing(layer, plan)
+        if parallelism.tensor > 1 and layer.layer.frozen_operators and layer.layer.role == "block":
+            layer.register_forward_pre_hook(_require_input_grad)
+    return shard_dims
+
+
+def _require_input_grad(_: nn.Module, inputs: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Differentiate a block's input even after a frozen embedding, as Megatron does."""
+    hidden, *other_inputs = inputs
+    return hidden if hidden.requires_grad else hidden.detach().requires_grad_(), *other_inputs
+
+
+def _apply_tensor_parallel(
+    layers: list[LayerModule], plan: Plan, groups: ProcessGroups
+) -> Iterator[tuple[nn.Parameter, int]]:
+    """Apply tensor parallelism; yield the sharded parameters with their dimension."""
+    parallelism, model = plan.parallelism, plan.build_model()
+    if parallelism.tensor == 1:
+        return
+    if model.smallest_spatial_output is not None:
+        for parameter in apply_spatial_partitioning(layers, model, groups.group("tensor")):
+            yield parameter, 0
+        return
+    tensor_parallel.apply_tensor_parallel(
+        layers, groups.device_mesh("tensor"), is_sequence_parallel=parallelism.sequence
+    )
+    for parameter, placement in tensor_parallel.iter_sharded_parameters(
+        layers, is_sequence_parallel=parallelism.sequence
+    ):
+        yield parameter, placement.dim
+
+
+def _apply_expert_parallel(
+    layers: list[LayerModule], plan: Plan, groups: ProcessGroups
+) -> Iterator[tuple[nn.Parameter, ShardDims]]:
+    """Shard the experts; yield each weight with its shard dimensions."""
+    parallelism = plan.parallelism
+    for layer in layers:
+        ep_size = resolve_layer_settings(parallelism, layer.layer).ep_size
+        if ep_size * parallelism.tensor == 1:
+            continue
+        apply_expert_parallel([layer], _build_expert_groups(parallelism, groups, ep_size))
+        for parameter, dim in iter_expert_weights([layer]):
+            ep_dims: ShardDims = (("expert", 0),) if ep_size > 1 else ()
+            tp_dims: ShardDims = (("tensor", dim),) if parallelism.tensor > 1 else ()
+            yield parameter, (*ep_dims, *tp_dims)
+
+
+def apply_activation_checkpointing(layer: LayerModule, plan: Plan) -> None:
+    """Configure a layer to recompute activations as the plan specifies."""
+    recompute = resolve_layer_settings(plan.parallelism, layer.layer).recompute
+    is_full = recompute == "full"
+    operators = layer.layer.operators
+    recomputed_operators = [
+        operator for operator in operators if is_full or operator.is_core_attention
+    ]
+    layer.recomputes_attention = recompute == "selective"
+    layer.checkpoint_early_stop = uses_early_stop(plan) and len(
+        operators_until_early_stop(recomputed_operators)
+    ) < len(recomputed_operators)
+    if is_full and layer.layer.role == "block":
+        layer.forward = partial(layer.run_checkpointed, layer.forward)  # type: ignore[method-assign]
+
+
+def _build_expert_groups(
+    parallelism: ParallelismSection, groups: ProcessGroups, ep_size: int
+) -> ExpertGroups:
+    return ExpertGroups(
+        ep_group=groups.group("expert") if ep_size > 1 else None,
+        tp_mesh=groups.device_mesh("tensor") if parallelism.tensor > 1 else None,
+        is_sequence_parallel=parallelism.sequence,
+    )
+
+
+def get_cp_token_indices(plan: Plan, device: str) -> list[torch.Tensor]:
+    """Return the sequence positions that each context-parallel rank holds."""
+    seq_len, cp_size = plan.build_model().tokens_per_sample, plan.parallelism.context
+    return shard_sequence_positions(
+        seq_len, cp_size, device, is_balanced=_is_cp_load_balanced(plan)
+    )
+
+
+def _is_cp_load_balanced(plan: Plan) -> bool:
+    is_causal = plan.build_model().attention == "causal"
+    return plan.parallelism.context_balanced and is_causal
+
+
+def _find_tied_embedding(
+    network: ModelModule, chunks: Mapping[int, StageModule], plan: Plan
+) -> str | None:
+    """Return the name of the embedding that is tied across pipeline ranks, if any."""
+    placement = plan.parallelism.placement
+    if set(placement[0]) == set(placement[-1]):
+        return None
+    tied_ids = {
+        id(module.weight)
+        for layer in network.layers
+        for module in layer.children()
+        if isinstance(module, LinearModule)
+        and not module.operator.owns_weight
+        and module.weight.requires_grad
+    }
+    for stage_index in {0, len(placement) - 1} & set(chunks):
+        by_name: dict[str, nn.Parameter] = dict(chunks[stage_index].named_parameters())
+        return next(
+            (name for name, parameter in by_name.items() if id(parameter) in tied_ids), None
+        )
+    return None
+
+
+def build_loss_fn(model: Model, plan: Plan, groups: ProcessGroups) -> Any:
+    """Build the micro-batch loss function, on vocabulary-parallel logits under TP."""
+    loss_fn = get_loss_function(model)
+    is_vocab_parallel = plan.parallelism.tensor > 1 and model.layers[-1].role == "head"
+    if not is_vocab_parallel:
+        return loss_fn
+    tp_mesh = groups.device_mesh("tensor")
+
+    def vocab_parallel_loss(outputs: Any, targets: Any) -> Any:
+        if isinstance(outputs, tuple):  # only the first output is sharded
+            main_loss = vocab_parallel_loss(outputs[0], targets[0]).to_local()
+            return main_loss + loss_fn(outputs[1:], targets[1:])
+        logits = DTensor.from_local(outputs, tp_mesh, [Shard(-1)], run_check=False)
+        return loss_fn(logits, targets)
+
+    return vocab_parallel_loss

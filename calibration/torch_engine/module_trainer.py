@@ -1,0 +1,275 @@
+"""Train the user's own module under DDP or FSDP2, wrapped as its capture assumes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import nullcontext
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils._pytree import tree_map_only
+from torch.utils.checkpoint import checkpoint
+
+from rehearsal.calibration.capture.errors import CaptureError
+from rehearsal.calibration.capture.layers import group_into_layers
+from rehearsal.calibration.capture.recorder import record_trace
+from rehearsal.calibration.capture.user_module import call_build, compute_loss, load_build
+from rehearsal.calibration.devices import get_device
+from rehearsal.calibration.torch_engine.errors import UnrunnableError
+from rehearsal.calibration.torch_engine.mixed_precision import optimizer_tensors
+from rehearsal.calibration.torch_engine.optimizers import make_optimizer
+from rehearsal.calibration.torch_engine.parallelism.ddp import ReplicaGroup, wrap_in_ddp
+from rehearsal.calibration.torch_engine.parallelism.gradient_reduction import (
+    compute_gradient_norm,
+    to_local_tensor,
+)
+from rehearsal.calibration.torch_engine.process_groups import ProcessGroups, required_axes
+from rehearsal.calibration.torch_engine.processes.rank import RankContext, format_root_cause
+from rehearsal.calibration.torch_engine.recorder import Recorder
+from rehearsal.calibration.torch_engine.step_profiler import profile_spans
+from rehearsal.calibration.torch_engine.task import (
+    TORCH_DTYPE_NAMES,
+    ProfiledSpans,
+    RankReport,
+    TrainingTask,
+)
+from rehearsal.calibration.torch_engine.trainer import measure_steps, select_device
+from rehearsal.models.captured.file_format import parse_capture
+from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
+from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
+from rehearsal.simulator.planning.model_source import resolve_model_source
+from rehearsal.simulator.planning.plan import Plan
+
+_MAX_BUCKET_BYTES = 1e12
+"""Bytes of a DDP bucket that holds all gradients."""
+
+
+class _TracedModule(NamedTuple):
+    """The user's module before it is wrapped.
+
+    Fields:
+        blocks: The units of FSDP and activation checkpointing.
+        trainable_names: Parameters that receive a gradient.
+        root_parameter_names: Parameters of FSDP's root unit.
+    """
+
+    module: nn.Module
+    inputs: Any
+    blocks: list[nn.Module]
+    trainable_names: list[str]
+    root_parameter_names: list[str]
+
+
+def train_module(task: TrainingTask, target: str, rank_context: RankContext) -> RankReport:
+    """Train the module of `FILE.py:FUNCTION` for a few steps on this rank."""
+    select_device(task, rank_context, task.plan.world_size)
+    groups = ProcessGroups(task.plan.parallelism.parallel_dims, rank_context.rank, task.device)
+    groups.create_groups(required_axes(task.plan.parallelism))
+    trainer: Any = ModuleTrainer(task, target, groups)
+    return measure_steps(trainer, task, rank_context)
+
+
+class ModuleTrainer:
+    """One rank's module and optimizer. Every micro-batch is the example input."""
+
+    def __init__(self, task: TrainingTask, target: str, groups: ProcessGroups) -> None:
+        self._task, self._groups, plan = task, groups, task.plan
+        self._sharding = get_sharding_config(plan) if plan.world_size > 1 else None
+        param_dtype, compute_dtype = (
+            _torch_dtype(param_storage_precision(plan)),
+            _torch_dtype(plan.training.precision),
+        )
+        self._is_autocast = param_dtype != compute_dtype and self._sharding is None
+        torch.manual_seed(task.seed)  # so that all ranks start from the same weights
+        traced = _build_and_trace(plan, target)
+        module, inputs = traced.module, traced.inputs
+        self._unwrapped_module = module.to(task.device, param_dtype)
+        input_dtype = param_dtype if self._is_autocast else compute_dtype
+        self._inputs = tree_map_only(torch.Tensor, partial(self._to_device, input_dtype), inputs)
+        self._module = self._wrap_module(traced)
+        self._trainable_parameters = [*map(module.get_parameter, traced.trainable_names)]
+        self._optimizer = make_optimizer(plan, self._trainable_parameters, is_fused=True)
+        self._losses: list[float] = []
+        self._grad_norm = 0.0
+
+    def _to_device(self, dtype: torch.dtype, tensor: torch.Tensor) -> torch.Tensor:
+        return tensor.to(self._task.device, dtype if tensor.is_floating_point() else None)
+
+    def _wrap_module(self, traced: _TracedModule) -> nn.Module:
+        plan, module, blocks = self._task.plan, traced.module, traced.blocks
+        if plan.parallelism.recompute == "full":
+            for block in blocks:
+                block.forward = partial(checkpoint, block.forward, use_reentrant=False)
+        reduce_dtype = _torch_dtype(plan.training.gradient_precision)
+        if self._sharding is not None:
+            apply_fsdp = partial(
+                fully_shard,
+                mesh=self._groups.fsdp_mesh(),
+                mp_policy=MixedPrecisionPolicy(_torch_dtype(plan.training.precision), reduce_dtype),
+            )
+            for buffer in module.buffers():  # FSDP2 casts parameters only
+                buffer.data = self._to_device(_torch_dtype(plan.training.precision), buffer)
+            for scalar in (parameter for parameter in module.parameters() if not parameter.dim()):
+                scalar.data = scalar.data.view(1)  # FSDP2 shards dimension 0
+            root_parameters = _register_shared_on_root(traced)
+            reshards = plan.parallelism.reshard
+            for block in blocks:
+                apply_fsdp(block, reshard_after_forward=reshards, ignored_params=root_parameters)
+            return apply_fsdp(module, reshard_after_forward=False)
+        if plan.world_size == 1:
+            return module
+        sync = plan.synchronization
+        bucket_bytes = sync.bucket if sync.overlap else _MAX_BUCKET_BYTES
+        # DDP would wait for their gradients. Freezing them would change what is saved.
+        named_parameters, trainable_names = module.named_parameters(), set(traced.trainable_names)
+        unused = [parameter for name, parameter in named_parameters if name not in trainable_names]
+        replica_group = ReplicaGroup(self._groups.group("data"))
+        return wrap_in_ddp(module, replica_group, bucket_bytes, reduce_dtype, unused)
+
+    def prepare_step(self, _: int) -> Callable[[], None]:
+        """Return a function that runs the next step."""
+        return self._step
+
+    def barrier(self) -> None:
+        """Wait for all ranks before a timed step."""
+        dist.barrier()
+
+    def _step(self) -> None:
+        num_microbatches = self._task.plan.num_microbatches
+        self._optimizer.zero_grad()
+        losses = [
+            self._forward_backward(is_last=n == num_microbatches - 1)
+            for n in range(num_microbatches)
+        ]
+        is_sharded = self._sharding is not None and self._groups.group_size("shard") > 1
+        norm_groups = [self._groups.group("shard")] if is_sharded else []
+        # Each tensor's norm first, as in `clip_grad_norm_`: it copies no gradient.
+        norm = partial(torch.linalg.vector_norm, dtype=torch.float32)
+        norms = [norm(to_local_tensor(parameter.grad)) for parameter in self._trainable_parameters]
+        self._grad_norm = compute_gradient_norm(norms, norm_groups, self._task.device)
+        self._optimizer.step()
+        self._losses.append(float(torch.stack(losses).float().mean()))
+
+    def _forward_backward(self, *, is_last: bool) -> torch.Tensor:
+        """Run one micro-batch and return its loss."""
+        module, task = self._module, self._task
+        if isinstance(module, FSDPModule) and self._sharding is not None:
+            defers_reduction = self._sharding.accumulates_unsharded(self._sharding.zero_stage)
+            module.set_requires_gradient_sync(is_last or not defers_reduction)
+        skips_sync = isinstance(module, DistributedDataParallel) and not is_last
+        with module.no_sync() if skips_sync else nullcontext():
+            device_type = torch.device(task.device).type
+            with torch.autocast(device_type, torch.bfloat16, self._is_autocast):
+                loss = compute_loss(module, self._inputs)[0]
+            (loss / task.plan.num_microbatches).backward()
+        return loss.detach()
+
+    def record_step(self, _: int) -> Recorder:
+        """Run one step under a `Recorder` and return the recorder."""
+        recorder = Recorder(self._groups.axis_by_group_name)
+        module, gradients = (
+            self._unwrapped_module,
+            [parameter.grad for parameter in self._trainable_parameters],
+        )
+        recorder.track_tensors([*module.parameters(), *module.buffers(), self._inputs, gradients])
+        # This reference would keep the old gradients alive after `zero_grad`.
+        del gradients
+        recorder.track_tensors(optimizer_tensors(self._optimizer))
+        with recorder, recorder.track_resizes():
+            self._step()
+        return recorder
+
+    def profile_step(self, _: int) -> ProfiledSpans:
+        """Run one step under the profiler and return its spans."""
+        return profile_spans(self._step, get_device(self._task.device))
+
+    def close(self) -> None:
+        """Do nothing; this trainer holds no resources between steps."""
+
+    def build_report(
+        self, recorder: Recorder, times: tuple[float, ...], spans: ProfiledSpans
+    ) -> RankReport:
+        """Build this rank's final report."""
+        return RankReport(
+            comm_stats=recorder.comm_stats,
+            flop=recorder.flop,
+            parameters=sum(
+                to_local_tensor(parameter).numel() for parameter in self._trainable_parameters
+            ),
+            memory_peak=recorder.peak_bytes,
+            times=times,
+            spans=spans,
+            losses=tuple(self._losses),
+            gradient_norm=self._grad_norm,
+        )
+
+
+def _torch_dtype(precision: str) -> torch.dtype:
+    return getattr(torch, TORCH_DTYPE_NAMES[precision])
+
+
+def _register_shared_on_root(traced: _TracedModule) -> set[nn.Parameter]:
+    """Register on the root the blocks' parameters that are also used elsewhere.
+
+    They are gathered only while their unit runs, and DiT, for one, calls its first
+    block's timestep embedding again after the last block.
+    """
+    module = traced.module
+    block_parameters = {parameter for block in traced.blocks for parameter in block.parameters()}
+    shared = [
+        parameter
+        for parameter in map(module.get_parameter, traced.root_parameter_names)
+        if parameter in block_parameters
+    ]
+    for index, parameter in enumerate(shared):
+        module.register_parameter(f"_shared_{index}", parameter)
+    return set(shared)
+
+
+def _build_and_trace(plan: Plan, target: str) -> _TracedModule:
+    """Build the module, and trace it to recover the structure of its capture.
+
+    Raises:
+        UnrunnableError: The module cannot be built, or does not match the capture.
+    """
+    capture = parse_capture(resolve_model_source(plan.model).config or "")
+    seq_len = plan.model.sequence_length or capture["sequence_length"]
+    try:
+        module, inputs = call_build(load_build(target), plan.batch.micro, seq_len)
+        trace = record_trace(module, inputs, "fp32", blocks=capture["blocks"])
+    except CaptureError as error:
+        raise UnrunnableError(f"--module: {error}") from None
+    except Exception as error:  # noqa: BLE001 - the user's code may raise anything
+        raise UnrunnableError(f"--module {target}: {format_root_cause(error)}") from None
+    trainable_names = [
+        name for name, _ in module.named_parameters() if name in trace.gradient_ready_at
+    ]
+    num_trainable = sum(module.get_parameter(name).numel() for name in trainable_names)
+    block_paths = [segment.path for segment in trace.segments if segment.path]
+    model = plan.build_model()
+    num_captured_blocks = sum(
+        bool(layer.measurements and layer.measurements.is_block) for layer in model.layers
+    )
+    for quantity, actual, captured in (
+        ("trained parameters", num_trainable, model.parameters),
+        ("block calls", len(block_paths), num_captured_blocks),
+    ):
+        if actual != captured:
+            raise UnrunnableError(
+                f"--module {target} is not the module of model.file: it has {actual:,}"
+                f" {quantity}, the capture has {captured:,}; pass the module that was"
+                " captured, or capture this one"
+            )
+    root_layers = (layer for layer in group_into_layers(trace)[0] if not layer.path)
+    return _TracedModule(
+        module,
+        inputs,
+        [*map(module.get_submodule, dict.fromkeys(block_paths))],
+        trainable_names,
+        [name for layer in root_layers for name in layer.parameters],
+    )

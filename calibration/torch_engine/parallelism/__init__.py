@@ -1,0 +1,1 @@
+"""One module per kind of parallelism, built on torch's own where that exists."""

@@ -1,0 +1,105 @@
+"""All-reduce a stage's gradient buckets as DDP would, where DDP cannot be used.
+
+A bucket is sent as soon as it is full. Under a split backward pass, torch writes weight
+gradients without calling hooks, so buckets are sent when the stage's last pass has
+ended, and overlap only with the passes of other stages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import torch
+from torch import nn
+
+from rehearsal.calibration.modules import StageModule
+from rehearsal.calibration.torch_engine.compression.reductions import PendingReduction, Reduction
+from rehearsal.calibration.torch_engine.parallelism.bucket_hooks import BucketHooks
+from rehearsal.calibration.torch_engine.parallelism.ddp import ReplicaGroup, start_all_reduce
+from rehearsal.calibration.torch_engine.parallelism.gradient_reduction import PendingGradientSum
+from rehearsal.topologies.units import Bytes
+
+
+class GradientBuckets:
+    """The buckets of one stage, and their all-reduces in flight."""
+
+    def __init__(
+        self,
+        buckets: Sequence[Sequence[nn.Parameter]],
+        replica_group: ReplicaGroup,
+        dtype: torch.dtype,
+        reductions: Sequence[Reduction] = (),
+    ) -> None:
+        """Allocate the bucket buffers.
+
+        Args:
+            dtype: The dtype in which gradients are sent.
+            reductions: One per bucket, to replace the all-reduce.
+        """
+        self.buckets, self.replica_group, self.dtype = buckets, replica_group, dtype
+        self._reductions = reductions
+        self._pending: list[PendingGradientSum] = []
+        self.buffers = [
+            bucket[0].new_empty(sum(parameter.numel() for parameter in bucket), dtype=dtype)
+            for bucket in buckets
+        ]
+
+    def send_when_full(self, num_passes: int) -> None:
+        """Send each bucket as soon as its gradients have accumulated all passes."""
+        BucketHooks(self.buckets, num_passes, self._send)
+
+    def launch(self) -> None:
+        """Start averaging the gradients of all buckets that have not been sent."""
+        for index in range(len(self._pending), len(self.buckets)):
+            self._send(index)
+
+    @torch.no_grad()
+    def _send(self, index: int) -> None:
+        gradients = [parameter.grad for parameter in self.buckets[index]]
+        flat = self.buffers[index]
+        torch.cat([gradient.flatten() for gradient in gradients], out=flat)
+        flat.div_(self.replica_group.group.size())
+        work: Any = (
+            PendingReduction(self._reductions[index](flat))
+            if self._reductions
+            else start_all_reduce(flat, self.replica_group)
+        )
+        self._pending.append(PendingGradientSum(gradients, flat, work))
+
+    def finish(self) -> None:
+        """Wait for all buckets, and write the averages back."""
+        self.launch()
+        for pending in self._pending:
+            pending.finish()
+        self._pending.clear()
+
+
+def build_stage_buckets(
+    chunk: StageModule, bucket_bytes: Bytes, excluded_ids: set[int]
+) -> list[list[nn.Parameter]]:
+    """Group a stage's trainable parameters into buckets, as DDP would."""
+    buckets: list[list[nn.Parameter]] = []
+    open_bucket: list[nn.Parameter] = []
+    for parameter in _parameters_in_backward_order(chunk):
+        if id(parameter) in excluded_ids or not parameter.requires_grad:
+            continue
+        open_bucket.append(parameter)
+        if sum(bucket_parameter.nbytes for bucket_parameter in open_bucket) >= bucket_bytes:
+            buckets.append(open_bucket)
+            open_bucket = []
+    return [*buckets, open_bucket] if open_bucket else buckets
+
+
+def _parameters_in_backward_order(chunk: StageModule) -> Iterator[nn.Parameter]:
+    """Yield parameters in the order in which their gradients are complete.
+
+    A linear layer's bias precedes its weight, and a tied weight counts at its first use.
+    """
+    forward_order: dict[nn.Parameter, None] = {}
+    for layer in chunk.layers.values():
+        for module in layer.children():
+            parameters = list(module.parameters())
+            is_linear = isinstance(module, nn.Linear)
+            forward_order |= dict.fromkeys(parameters if is_linear else reversed(parameters))
+    yield from reversed(forward_order)

@@ -1,0 +1,93 @@
+"""All-reduce gradients after the backward passes, and compute their global norm."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.tensor import DTensor
+from torch.futures import Future
+
+from rehearsal.calibration.torch_engine.parallelism.ddp import ReplicaGroup, start_all_reduce
+
+
+def to_local_tensor(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a DTensor's local shard, or a plain tensor unchanged."""
+    return tensor.to_local() if isinstance(tensor, DTensor) else tensor
+
+
+class PendingGradientSum(NamedTuple):
+    """An all-reduce of flattened gradients that is in flight.
+
+    Fields:
+        work: None if the group has no other rank.
+    """
+
+    gradients: list[torch.Tensor]
+    flat_sum: torch.Tensor
+    work: Future[Any] | None
+
+    @torch.no_grad()
+    def finish(self) -> None:
+        """Wait for the all-reduce, and copy the result into the gradients."""
+        if self.work is not None:
+            self.work.wait()
+        sizes = [tensor.numel() for tensor in self.gradients]
+        for gradient, segment in zip(self.gradients, self.flat_sum.split(sizes), strict=True):
+            gradient.copy_(segment.view_as(gradient))
+
+
+@torch.no_grad()
+def start_gradient_all_reduce(
+    parameters: Iterable[nn.Parameter],
+    replica_group: ReplicaGroup | None,
+    dtype: torch.dtype,
+    divisor: int = 1,
+) -> PendingGradientSum:
+    """Start summing gradients across ranks as one message.
+
+    Args:
+        replica_group: None if there is no other rank; gradients are then only divided.
+        dtype: The dtype in which gradients are sent.
+    """
+    gradients = [to_local_tensor(tensor.grad) for tensor in parameters if tensor.grad is not None]
+    flat = torch.cat([tensor.flatten().to(dtype) for tensor in gradients]).div_(divisor)
+    work = None if replica_group is None else start_all_reduce(flat, replica_group)
+    return PendingGradientSum(gradients, flat, work)
+
+
+def all_reduce_gradients(
+    parameters: Iterable[nn.Parameter],
+    replica_group: ReplicaGroup | None,
+    dtype: torch.dtype,
+    divisor: int = 1,
+) -> None:
+    """Sum gradients across ranks as one message, and divide them by `divisor`."""
+    start_gradient_all_reduce(parameters, replica_group, dtype, divisor).finish()
+
+
+@torch.no_grad()
+def all_reduce_embedding_grad(embedding: nn.Parameter, group: dist.ProcessGroup) -> None:
+    """Sum the gradient of a tied embedding between the first and the last stage."""
+    dist.all_reduce(to_local_tensor(embedding.grad), group=group)
+
+
+@torch.no_grad()
+def compute_gradient_norm(
+    gradients: Iterable[torch.Tensor], groups: Sequence[dist.ProcessGroup], device: str
+) -> float:
+    """Compute the gradient norm of the full model.
+
+    Args:
+        gradients: The local gradients that no other rank of `groups` counts.
+        groups: The groups across which one model replica is sharded.
+        device: Selects the backend, also on a rank without gradients.
+    """
+    squared_norms = [to_local_tensor(gradient).float().square().sum() for gradient in gradients]
+    total = torch.stack(squared_norms).sum() if squared_norms else torch.zeros((), device=device)
+    for group in groups:
+        dist.all_reduce(total, group=group)
+    return float(total.sqrt())

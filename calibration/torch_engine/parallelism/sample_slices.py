@@ -1,0 +1,170 @@
+"""Pass slices of the batch through dense layers that are sharded by neuron.
+
+A slice's activations arrive from their replicas while the previous slice is computed, and their
+gradients are sent back. To the earlier layers, all of this looks like a loss function. Every
+replica has all labels, so they are not sent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.autograd.function import once_differentiable
+from typing_extensions import override
+
+from rehearsal.calibration.torch_engine.parallelism.row_collectives import (
+    start_all_gather,
+    start_reduce_scatter,
+)
+from rehearsal.simulator.planning.tables.value_types import DenseScheme
+from rehearsal.topologies.units import Count
+
+LossFn = Callable[[Any, Any], Tensor]
+
+
+class _PendingTensor(NamedTuple):
+    """A tensor in flight and its work handle."""
+
+    tensor: Tensor
+    work: dist.Work
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SampleSliceRunner:
+    """Runs the neuron-sharded layers, as the loss function of the layers before them.
+
+    Fields:
+        scheme: Determines the samples of each slice.
+        loss_fn: The mean loss of the layers' output.
+        optimizer: Steps the layers after each slice. None if they update once per step.
+    """
+
+    layers: nn.Module
+    group: dist.ProcessGroup
+    scheme: DenseScheme
+    loss_fn: LossFn
+    num_microbatches: Count
+    optimizer: torch.optim.Optimizer | None
+
+    @property
+    def num_slices(self) -> int:
+        """Number of slices in a micro-batch."""
+        return count_sample_slices(self.scheme, self.group.size())
+
+    def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        """Return the mean loss of one micro-batch of all replicas.
+
+        Its gradient is that of the mean over this replica's samples, as without sharding.
+
+        Args:
+            outputs: Activations of the earlier layers for this replica's samples.
+            targets: Shape (replicas, samples, ...).
+        """
+        activations = outputs.detach().flatten(1)
+        losses, outgoing = [], []
+        incoming = [self._start_gather(activations, 0)]
+        for index in range(self.num_slices):
+            if index + 1 < self.num_slices:
+                incoming.append(self._start_gather(activations, index + 1))
+            transfer = incoming.pop(0)
+            transfer.work.wait()
+            slice_targets = select_sample_slice(targets, self.scheme, index)
+            loss, gradient = self._forward_backward(transfer.tensor, slice_targets)
+            losses.append(loss)
+            outgoing.append(self._start_grad_reduction(gradient, index))
+        gradient = self._collect_gradient(outgoing).view_as(outputs)
+        mean_loss: Tensor = _LossWithGradient.apply(outputs, torch.stack(losses).mean(), gradient)
+        return mean_loss
+
+    def _forward_backward(self, inputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+        """Return a slice's loss and this rank's partial gradient of its inputs."""
+        inputs.requires_grad_()
+        loss = self.loss_fn(self.layers(inputs), targets)
+        if self.optimizer is None:
+            (loss / (self.num_slices * self.num_microbatches)).backward()
+        else:
+            loss.backward()
+            self.optimizer.step()
+            self.optimizer.zero_grad(set_to_none=True)
+        assert inputs.grad is not None, "it was asked for"
+        return loss.detach(), inputs.grad
+
+    def _start_gather(self, activations: Tensor, index: int) -> _PendingTensor:
+        """Start collecting the activations of a slice."""
+        if self.scheme != "in-turn":
+            local_slice = (
+                activations
+                if self.scheme == "all-at-once"
+                else _local_slice(activations, self, index)
+            )
+            return _PendingTensor(*start_all_gather(local_slice, self.group))
+        is_source = index == self.group.rank()
+        buffer = activations.clone() if is_source else torch.empty_like(activations)
+        source = dist.get_global_rank(self.group, index)
+        work = dist.broadcast(buffer, source, group=self.group, async_op=True)
+        assert work is not None, "it is asynchronous"
+        return _PendingTensor(buffer, work)
+
+    def _start_grad_reduction(self, gradient: Tensor, index: int) -> _PendingTensor:
+        """Start reducing a slice's gradients to the replicas that own its samples."""
+        if self.scheme != "in-turn":
+            return _PendingTensor(*start_reduce_scatter(gradient, self.group))
+        target = dist.get_global_rank(self.group, index)
+        work = dist.reduce(gradient, target, group=self.group, async_op=True)
+        assert work is not None, "it is asynchronous"
+        return _PendingTensor(gradient, work)
+
+    def _collect_gradient(self, outgoing: list[_PendingTensor]) -> Tensor:
+        """Return the gradient of the mean loss over this replica's samples."""
+        for transfer in outgoing:
+            transfer.work.wait()
+        if self.scheme == "in-turn":
+            local_grad = outgoing[self.group.rank()].tensor
+        else:
+            local_grad = torch.cat([transfer.tensor for transfer in outgoing])
+        # Rescale from the mean over a slice to the mean over this replica's samples.
+        scale = self.group.size() / self.num_slices
+        if self.optimizer is None:
+            scale *= self.num_slices * self.num_microbatches
+        return local_grad * scale
+
+
+def count_sample_slices(scheme: DenseScheme, num_replicas: int) -> int:
+    """Return the number of sample slices in a micro-batch."""
+    return 1 if scheme == "all-at-once" else num_replicas
+
+
+def select_sample_slice(values: Tensor, scheme: DenseScheme, index: int) -> Tensor:
+    """Select one slice's samples from `values` of shape (replicas, samples, ...)."""
+    if scheme == "in-turn":
+        return values[index]
+    if scheme == "all-at-once":
+        return values.flatten(0, 1)
+    return values.chunk(len(values), dim=1)[index].flatten(0, 1)
+
+
+def _local_slice(activations: Tensor, runner: SampleSliceRunner, index: int) -> Tensor:
+    return activations.chunk(runner.group.size())[index]
+
+
+class _LossWithGradient(torch.autograd.Function):
+    """A loss whose gradient has already been computed."""
+
+    @staticmethod
+    @override
+    def forward(ctx: Any, outputs: Tensor, loss: Tensor, gradient: Tensor) -> Tensor:
+        del outputs
+        ctx.save_for_backward(gradient)
+        return loss.clone()
+
+    @staticmethod
+    @override
+    @once_differentiable
+    def backward(ctx: Any, grad_output: Tensor) -> tuple[Tensor | None, ...]:
+        (gradient,) = ctx.saved_tensors
+        return gradient * grad_output, None, None

@@ -1,0 +1,243 @@
+"""Group tensors into push and pull messages, and route them from each process."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from rehearsal.calibration.modules import LayerModule, StageModule
+from rehearsal.calibration.torch_engine.collectives.peers import P2PCommunicator
+from rehearsal.calibration.torch_engine.local_model import TORCH_DTYPES
+from rehearsal.calibration.torch_engine.parallelism.bucket_hooks import split_into_buckets
+from rehearsal.calibration.torch_engine.parameter_servers.hierarchy import PushRoute, ReductionLevel
+from rehearsal.calibration.torch_engine.parameter_servers.process_layout import (
+    ProcessLayout,
+    build_process_layout,
+)
+from rehearsal.calibration.torch_engine.parameter_servers.tensor_slices import (
+    TensorSlice,
+    TensorSlices,
+    assign_tensor_owners,
+    split_by_owner,
+    split_evenly,
+)
+from rehearsal.calibration.torch_engine.task import TrainingTask
+from rehearsal.simulator.lowering.data_parallel.parameter_servers import pulls_before_forward
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.topologies.units import Bytes, Seconds
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PushPullLayout:
+    """How a model's tensors are grouped into pushes and pulls.
+
+    Fields:
+        parameters: All tensors in forward order, tied ones only once.
+        buckets: Tensors that are pushed together, in backward order.
+        segments: Layers whose tensors are pulled together before the forward pass. Empty if each
+            bucket is pulled right after its push.
+    """
+
+    parameters: tuple[nn.Parameter, ...]
+    buckets: tuple[tuple[nn.Parameter, ...], ...]
+    segments: tuple[tuple[LayerModule, ...], ...]
+    push_dtype: torch.dtype
+    pull_dtype: torch.dtype
+
+    def to_slices(self, tensors: Sequence[nn.Parameter]) -> TensorSlices:
+        """Return one full-length slice per tensor."""
+        index_by_id = self.index_by_id
+        return tuple(TensorSlice(index_by_id[id(tensor)], 0, tensor.numel()) for tensor in tensors)
+
+    @property
+    def index_by_id(self) -> dict[int, int]:
+        """The index of every parameter, by its `id`."""
+        return {id(parameter): index for index, parameter in enumerate(self.parameters)}
+
+    @property
+    def pushes(self) -> list[TensorSlices]:
+        """The slices of each push."""
+        return [self.to_slices(bucket) for bucket in self.buckets]
+
+    @property
+    def pulls(self) -> list[TensorSlices]:
+        """The slices of each pull before the forward pass."""
+        seen: set[int] = set()
+        pulls = []
+        for layers in self.segments:
+            parameters = [parameter for layer in layers for parameter in layer.parameters()]
+            unseen = {
+                id(parameter): parameter for parameter in parameters if id(parameter) not in seen
+            }
+            seen |= set(unseen)
+            pulls.append(self.to_slices(list(unseen.values())))
+        return pulls
+
+
+def build_push_pull_layout(plan: Plan, chunk: StageModule) -> PushPullLayout:
+    """Build the layout for a plan; `chunk` must hold the full model."""
+    sync, training = plan.synchronization, plan.training
+    parameters = tuple(chunk.parameters())
+    bucket_bytes = sync.bucket if sync.overlap else float("inf")
+    segment_bytes = sync.bucket if sync.pull == "before-use" else float("inf")
+    layers = [layer for layer in chunk.layers.values() if isinstance(layer, LayerModule)]
+    return PushPullLayout(
+        parameters=parameters,
+        buckets=tuple(map(tuple, split_into_buckets(parameters[::-1], bucket_bytes))),
+        segments=_split_into_segments(layers, segment_bytes) if pulls_before_forward(plan) else (),
+        push_dtype=TORCH_DTYPES[training.gradient_precision],
+        pull_dtype=TORCH_DTYPES[training.precision],
+    )
+
+
+def _split_into_segments(
+    layers: list[LayerModule], segment_bytes: Bytes
+) -> tuple[tuple[LayerModule, ...], ...]:
+    """Group layers in forward order, closing a segment with the layer that fills it."""
+    segments: list[list[LayerModule]] = [[]]
+    seen: set[int] = set()
+    filled_bytes = 0
+    for layer in layers:
+        if filled_bytes >= segment_bytes:
+            segments.append([])
+            filled_bytes = 0
+        segments[-1].append(layer)
+        parameters = [parameter for parameter in layer.parameters() if id(parameter) not in seen]
+        seen |= {id(parameter) for parameter in parameters}
+        filled_bytes += sum(
+            parameter.numel() * parameter.element_size() for parameter in parameters
+        )
+    return tuple(map(tuple, segments))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RouteBuilder:
+    """Builds the push and pull routes of one process.
+
+    Fields:
+        group: The group of all workers and servers.
+        timeout: Per message [s].
+        device_by_tensor: The device that sums each tensor within a node. None if the host sums.
+        server_by_tensor: The server that stores each whole tensor. None if tensors are sharded
+            evenly.
+    """
+
+    processes: ProcessLayout
+    rank: int
+    group: dist.ProcessGroup
+    timeout: Seconds
+    device_by_tensor: list[int] | None
+    server_by_tensor: list[int] | None
+
+    def worker_route(self) -> PushRoute:
+        """Return the route of a worker."""
+        processes = self.processes
+        node, device = divmod(self.rank, processes.devices_per_node)
+        device_ranks = [
+            processes.worker_rank(node, index) for index in range(processes.devices_per_node)
+        ]
+        if self.device_by_tensor is None:
+            return (
+                self._build_level(
+                    [*device_ranks, processes.host_rank(node)], processes.devices_per_node, 1
+                ),
+            )
+        intra_node = self._build_level(
+            device_ranks,
+            processes.devices_per_node,
+            processes.devices_per_node,
+            self.device_by_tensor,
+        )
+        return (
+            (intra_node, self._inter_node_level(device)) if processes.num_servers else (intra_node,)
+        )
+
+    def host_routes(self) -> list[tuple[PushRoute, int | None]]:
+        """Return the routes that end at this host, each with its source device.
+
+        There is one route for all tensors if hosts sum, or else one per device of a node.
+        """
+        processes = self.processes
+        if self.device_by_tensor is not None:
+            return [
+                ((self._inter_node_level(index),), index)
+                for index in range(processes.devices_per_node)
+            ]
+        node = self.rank - processes.num_workers
+        host_ranks = [processes.host_rank(index) for index in range(processes.num_hosts)]
+        inter_node = self._build_level(
+            host_ranks, processes.num_nodes, processes.num_servers, self.server_by_tensor
+        )
+        if node >= processes.num_nodes:  # a dedicated server
+            return [((inter_node,), None)]
+        device_ranks = [
+            processes.worker_rank(node, index) for index in range(processes.devices_per_node)
+        ]
+        intra_node = self._build_level([*device_ranks, self.rank], processes.devices_per_node, 1)
+        return [((intra_node, inter_node), None)]
+
+    def slices_for_device(self, slices: TensorSlices, device: int | None) -> TensorSlices:
+        """Select the slices that take the route of `device`."""
+        if device is None or self.device_by_tensor is None:
+            return slices
+        return split_by_owner(slices, self.device_by_tensor, self.processes.devices_per_node)[
+            device
+        ]
+
+    def _inter_node_level(self, device: int) -> ReductionLevel:
+        """Build the level that connects one device per node to all servers."""
+        processes = self.processes
+        group_ranks = [processes.worker_rank(node, device) for node in range(processes.num_nodes)]
+        group_ranks += [processes.server_rank(server) for server in range(processes.num_servers)]
+        return self._build_level(
+            group_ranks, processes.num_nodes, processes.num_servers, self.server_by_tensor
+        )
+
+    def _build_level(
+        self,
+        group_ranks: list[int],
+        num_workers: int,
+        num_servers: int,
+        owners: list[int] | None = None,
+    ) -> ReductionLevel:
+        index = group_ranks.index(self.rank)
+        communicator = P2PCommunicator(
+            group_ranks=group_ranks, rank=index, group=self.group, timeout=self.timeout
+        )
+        split_fn = partial(split_evenly, num_shards=num_servers)
+        if owners is not None:
+            split_fn = partial(split_by_owner, owners=owners, num_owners=num_servers)
+        return ReductionLevel(
+            communicator, num_workers, num_servers, len(group_ranks) == num_workers, split_fn
+        )
+
+
+def make_route_builder(
+    task: TrainingTask,
+    rank: int,
+    layout: PushPullLayout,
+    chunk: StageModule,
+    group: dist.ProcessGroup,
+) -> RouteBuilder:
+    """Create the `RouteBuilder` of a process."""
+    plan, processes = task.plan, build_process_layout(task.plan)
+    sync, index_by_id = plan.synchronization, layout.index_by_id
+    sums_on_devices = sync.sum_on == "device"
+    has_whole_variables = sync.whole_variables and processes.num_servers > 0
+    return RouteBuilder(
+        processes=processes,
+        rank=rank,
+        group=group,
+        timeout=task.timeout,
+        device_by_tensor=assign_tensor_owners(chunk, index_by_id, processes.devices_per_node)
+        if sums_on_devices
+        else None,
+        server_by_tensor=assign_tensor_owners(chunk, index_by_id, processes.num_servers)
+        if has_whole_variables
+        else None,
+    )

@@ -1,0 +1,180 @@
+"""Push gradients up and pull parameters down a hierarchy of reduction levels.
+
+Within a node, devices push to their host, or each variable to the device that owns it. Between
+nodes, the hosts or those devices push to the servers. Every level uses the simulator's `push` and
+`pull` algorithms.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from rehearsal.calibration.torch_engine.collectives.execution import start_round
+from rehearsal.calibration.torch_engine.collectives.peers import P2PCommunicator
+from rehearsal.calibration.torch_engine.collectives.rank_rounds import (
+    BlockTransfer,
+    P2PRound,
+    build_rank_rounds,
+)
+from rehearsal.calibration.torch_engine.parameter_servers.tensor_slices import (
+    TensorSlices,
+    select_slices,
+    total_length,
+    write_slices,
+)
+from rehearsal.simulator.cost_models.collectives import COLLECTIVE_ALGORITHMS, CollectiveOptions
+from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
+
+
+class ReductionLevel(NamedTuple):
+    """One process's view of a level of the hierarchy.
+
+    Fields:
+        communicator: Connects the workers, followed by any dedicated servers.
+        is_colocated: Whether the servers are the first workers.
+        split_by_server: Returns the slices that each server sums.
+    """
+
+    communicator: P2PCommunicator
+    num_workers: int
+    num_servers: int
+    is_colocated: bool
+    split_by_server: Callable[[TensorSlices], list[TensorSlices]]
+
+    @property
+    def is_worker(self) -> bool:
+        """Whether this process pushes and pulls at this level."""
+        return self.communicator.rank < self.num_workers
+
+    @property
+    def server_index(self) -> int | None:
+        """This process's index among the servers, or None if it is not a server."""
+        first_server = 0 if self.is_colocated else self.num_workers
+        index = self.communicator.rank - first_server
+        return index if 0 <= index < self.num_servers else None
+
+    def build_round(
+        self, pattern: CollectivePattern, slices_by_server: list[TensorSlices]
+    ) -> P2PRound:
+        """Build this process's sends and receives, omitting empty messages."""
+        options = CollectiveOptions(num_servers=self.num_servers, is_colocated=self.is_colocated)
+        num_elements = float(sum(map(total_length, slices_by_server)))
+        algorithm = COLLECTIVE_ALGORITHMS[pattern, "sharded"]
+        rounds = build_rank_rounds(
+            algorithm, self.num_workers, num_elements, options, self.communicator.rank
+        ).rounds
+        sends, receives = rounds[0] if rounds else P2PRound((), ())
+        return P2PRound(
+            _drop_empty(sends, slices_by_server), _drop_empty(receives, slices_by_server)
+        )
+
+
+PushRoute = Sequence[ReductionLevel]
+"""A participant's levels, from the devices on; it ends where it is no server."""
+
+
+class PendingTransfer:
+    """A push or a pull whose first level is in flight."""
+
+    def __init__(self, steps: Generator[None, None, Tensor | None]) -> None:
+        self._steps = steps
+        next(steps)
+
+    def finish(self) -> Tensor | None:
+        """Run the remaining levels and return the result."""
+        while True:
+            try:
+                next(self._steps)
+            except StopIteration as stop:
+                result: Tensor | None = stop.value
+                return result
+
+
+def push(
+    route: PushRoute, values: Tensor | None, slices: TensorSlices, dtype: torch.dtype
+) -> Generator[None, None, Tensor | None]:
+    """Push gradients up the route, and return the sums that this process owns, if any.
+
+    Args:
+        values: The local gradients. None on a process that only sums.
+    """
+    for level in route:
+        slices_by_server = level.split_by_server(slices)
+        blocks = [
+            torch.zeros(total_length(server_slices), dtype=dtype)
+            if values is None
+            else select_slices(values, slices, server_slices)
+            for server_slices in slices_by_server
+        ]
+        pending = start_round(
+            level.build_round("push", slices_by_server), blocks, level.communicator
+        )
+        yield
+        pending.finish()
+        if level.server_index is None:
+            return None
+        values, slices = blocks[level.server_index], slices_by_server[level.server_index]
+    return values
+
+
+def pull(
+    route: PushRoute, values: Tensor | None, slices: TensorSlices, dtype: torch.dtype
+) -> Generator[None, None, Tensor | None]:
+    """Pull parameters down the route, and return them if this process is a worker.
+
+    Args:
+        values: The parameters that this process owns, if any.
+    """
+    levels: list[tuple[ReductionLevel, TensorSlices, list[TensorSlices]]] = []
+    level_slices = slices
+    for level in route:
+        slices_by_server = level.split_by_server(level_slices)
+        levels.append((level, level_slices, slices_by_server))
+        if level.server_index is not None:
+            level_slices = slices_by_server[level.server_index]
+    for level, level_slices, slices_by_server in reversed(levels):
+        blocks = [
+            torch.empty(total_length(server_slices), dtype=dtype)
+            for server_slices in slices_by_server
+        ]
+        if level.server_index is not None and values is not None:
+            blocks[level.server_index] = values
+        pending = start_round(
+            level.build_round("pull", slices_by_server), blocks, level.communicator
+        )
+        yield
+        pending.finish()
+        if not level.is_worker:
+            return None
+        values = torch.empty(total_length(level_slices), dtype=dtype)
+        for block, server_slices in zip(blocks, slices_by_server, strict=True):
+            write_slices(values, level_slices, block, server_slices)
+    return values
+
+
+def get_owned_slices(route: PushRoute, slices: TensorSlices) -> TensorSlices:
+    """Return the slices whose gradient sums end up on this process."""
+    for level in route:
+        if level.server_index is None:
+            return ()
+        slices = level.split_by_server(slices)[level.server_index]
+    return slices
+
+
+def is_send_only(route: PushRoute) -> bool:
+    """Return whether a push needs no receive here, so that a pull can start at once."""
+    return len(route) == 1 and route[0].server_index is None
+
+
+def _drop_empty(
+    messages: tuple[BlockTransfer, ...], slices_by_server: list[TensorSlices]
+) -> tuple[BlockTransfer, ...]:
+    return tuple(
+        message
+        for message in messages
+        if any(total_length(slices_by_server[k]) for k in message.blocks)
+    )

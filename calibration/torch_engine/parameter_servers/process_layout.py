@@ -1,0 +1,71 @@
+"""The host and server processes that a plan needs in addition to its workers.
+
+Each node's host is a process, ranked after all workers. If devices sum the gradients, a host is
+needed only as a server, and a single node needs none: its devices store and update what they sum.
+Dedicated servers are further processes, ranked last.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from rehearsal.simulator.lowering.data_parallel.parameter_servers import uses_parameter_servers
+from rehearsal.simulator.planning.plan import Plan
+
+
+class ProcessLayout(NamedTuple):
+    """The number and the rank order of a plan's processes.
+
+    Fields:
+        num_hosts: Processes that are not workers: node hosts and servers.
+        num_servers: Hosts that store parameters; 0 if the devices store them.
+        first_server: Host index of the first server; 0 unless servers are dedicated.
+    """
+
+    num_nodes: int
+    devices_per_node: int
+    num_hosts: int
+    num_servers: int
+    first_server: int = 0
+
+    @property
+    def num_workers(self) -> int:
+        """Number of devices on all nodes."""
+        return self.num_nodes * self.devices_per_node
+
+    def worker_rank(self, node: int, device: int) -> int:
+        """Return the global rank of a worker."""
+        return node * self.devices_per_node + device
+
+    def host_rank(self, node: int) -> int:
+        """Return the global rank of a node's host."""
+        return self.num_workers + node
+
+    def server_rank(self, index: int) -> int:
+        """Return the global rank of a server."""
+        return self.host_rank(self.first_server + index)
+
+
+def build_process_layout(plan: Plan) -> ProcessLayout:
+    """Build a plan's process layout, which has only workers if there are no servers."""
+    sync, cluster = plan.synchronization, plan.build_cluster()
+    num_nodes, num_devices = cluster.num_nodes, cluster.devices_per_node
+    num_servers = sync.servers or num_nodes
+    if sync.has_central_servers:
+        return ProcessLayout(num_nodes, num_devices, num_servers, num_servers)
+    if not uses_parameter_servers(plan):
+        return ProcessLayout(num_nodes, num_devices, 0, 0)
+    if sync.sum_on == "host":
+        if sync.dedicated_servers:
+            return ProcessLayout(
+                num_nodes, num_devices, num_nodes + num_servers, num_servers, num_nodes
+            )
+        return ProcessLayout(num_nodes, num_devices, num_nodes, num_servers)
+    if num_nodes == 1 and not sync.dedicated_servers:
+        return ProcessLayout(num_nodes, num_devices, 0, 0)
+    return ProcessLayout(num_nodes, num_devices, num_servers, num_servers)
+
+
+def num_processes(plan: Plan) -> int:
+    """Return the number of worker, host and server processes of a plan."""
+    return plan.world_size + build_process_layout(plan).num_hosts

@@ -1,0 +1,313 @@
+"""Reject plans that the torch engine cannot run as written."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import pairwise
+
+from rehearsal.calibration.torch_engine.async_training.worker_plans import async_plan_issues
+from rehearsal.calibration.torch_engine.plan_keys import UNSUPPORTED_MESSAGE as _BEYOND
+from rehearsal.calibration.torch_engine.plan_keys import unsupported_key_issues
+from rehearsal.calibration.torch_engine.routes import is_routing_balanced
+from rehearsal.calibration.torch_engine.task import TORCH_DTYPE_NAMES
+from rehearsal.models.dataflow import FIRST_TOKEN, LAST_TOKEN
+from rehearsal.models.functions import HeadGains, Heads, LatentHeads
+from rehearsal.models.non_transformers import NON_TRANSFORMERS
+from rehearsal.models.operators import Elementwise, Linear
+from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
+from rehearsal.simulator.lowering.data_parallel.parameter_servers import uses_parameter_servers
+from rehearsal.simulator.lowering.data_parallel.zero_redundancy import uses_zero_redundancy
+from rehearsal.simulator.planning.layer_settings import neuron_split_layers, resolve_layer_settings
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
+
+_LORA_KERNELS = (" adapter sum", " adapter gradient")  # run by the LoRA module
+
+
+def check_runnable(plan: Plan, *, is_timed: bool = False) -> None:
+    """Raise `PlanError` with every feature of the plan that real runs lack.
+
+    Args:
+        plan: The result of `apply_backend_overrides`.
+        is_timed: Whether steps sleep for their predicted duration.
+    """
+    issues = list(_plan_issues(plan))
+    if plan.cluster.has_uneven_nodes and not is_timed:
+        problem = f"slowing down individual nodes {_BEYOND}"
+        hint = "remove stragglers, jitter and pauses"
+        issues.append(PlanIssue("cluster", problem, hint))
+    if plan.synchronization.by_layer and is_timed:
+        problem = f"layer-wise parameter averaging with --compute timed {_BEYOND}"
+        hint = "remove the key, or use --compute real"
+        issues.append(PlanIssue("synchronization.by_layer", problem, hint))
+    if issues:
+        raise PlanError(issues)
+
+
+def _plan_issues(plan: Plan) -> Iterator[PlanIssue]:
+    parallelism = plan.parallelism
+    if plan.synchronization.spec.has_independent_workers:
+        yield from async_plan_issues(plan)
+    yield from unsupported_key_issues(plan)
+    yield from _parameter_server_issues(plan)
+    yield from _compression_issues(plan)
+    yield from _fixed_point_issues(plan)
+    yield from _model_issues(plan)
+    yield from _sequence_issues(plan)
+    yield from _tensor_parallel_issues(plan)
+    yield from _zero_issues(plan)
+    yield from _simulation_only_issues(plan)
+    yield from _fsdp_pipeline_issues(plan)
+    if parallelism.num_replicas == 1 and neuron_split_layers(parallelism, plan.build_model()):
+        problem = "splitting a layer by neurons needs more than one data-parallel rank"
+        yield PlanIssue("parallelism.layers", problem, 'remove split = "neurons"')
+    layers = plan.build_model().layers
+    has_full_recompute = any(
+        resolve_layer_settings(parallelism, layer).recompute == "full" for layer in layers
+    )
+    if (
+        has_full_recompute
+        and parallelism.pipeline > 1
+        and SCHEDULES[parallelism.schedule].splits_backward
+    ):
+        problem = (
+            "with a split backward pass, PyTorch would recompute a layer for each weight gradient"
+        )
+        hint = 'set recompute = "none", or use a schedule that does not split the backward pass'
+        yield PlanIssue("parallelism.recompute", problem, hint)
+    is_model_unsharded = parallelism.tensor * parallelism.pipeline * parallelism.expert == 1
+    has_full_gradient = (
+        is_model_unsharded and not parallelism.zero and not uses_parameter_servers(plan)
+    )
+    has_neuron_sharding = bool(neuron_split_layers(parallelism, plan.build_model()))
+    has_full_gradient |= plan.synchronization.has_central_servers  # which run the optimizer
+    if plan.training.optimizer == "lbfgs" and (has_neuron_sharding or not has_full_gradient):
+        problem = "PyTorch's L-BFGS needs the full gradient, but each rank holds only a shard"
+        yield PlanIssue("training.optimizer", problem, "choose another optimizer")
+
+
+def _parameter_server_issues(plan: Plan) -> Iterator[PlanIssue]:
+    """Yield issues of synchronous parameter servers with multi-device workers."""
+    if not uses_parameter_servers(plan):
+        return
+    parallelism, key = plan.parallelism, "synchronization.scheme"
+    if parallelism.tensor * parallelism.context * parallelism.pipeline > 1:
+        problem = f"a parameter server with tensor, context or pipeline parallelism {_BEYOND}"
+        names = ("tensor", "context", "pipeline")
+        keys = tuple(f"parallelism.{name}" for name in names)
+        yield PlanIssue(key, problem, "set these degrees to 1", related_keys=keys)
+    if plan.synchronization.sum_on == "devices":
+        problem = f"sharding the reduction across a node's devices {_BEYOND}"
+        yield PlanIssue("synchronization.sum_on", problem, 'use "device" or "host"')
+
+
+def _compression_issues(plan: Plan) -> Iterator[PlanIssue]:
+    sync, parallelism = plan.synchronization, plan.parallelism
+    if sync.compression is None:
+        return
+    has_sharded_buckets = parallelism.zero in {1, 2} and not uses_zero_redundancy(plan)
+    is_power_sgd = sync.compression == "power-sgd"
+    conflicts = {
+        "synchronous parameter servers": uses_parameter_servers(plan),
+        "bucketed gradient sharding": has_sharded_buckets and parallelism.num_replicas > 1,
+        "per-layer sharding": any(
+            rule.zero is not None or rule.split == "neurons" for rule in parallelism.layers
+        ),
+        "compression_between_nodes": is_power_sgd and sync.compression_between_nodes,
+    }
+    for name in (name for name, is_used in conflicts.items() if is_used):
+        problem = f"{sync.compression} compression with {name} {_BEYOND}"
+        yield PlanIssue("synchronization.compression", problem, "remove the key")
+
+
+def _fixed_point_issues(plan: Plan) -> Iterator[PlanIssue]:
+    """Yield issues unless fixed point is combined with plain data parallelism."""
+    training, parallelism, sync = plan.training, plan.parallelism, plan.synchronization
+    if not training.precision.startswith("fixed"):
+        return
+    if training.optimizer not in {"sgd", "momentum"}:
+        problem = f"the state of {training.optimizer} underflows in fixed point"
+        yield PlanIssue("training.optimizer", problem, "allowed: sgd, momentum")
+    parallel_axes = ("tensor", "pipeline", "context", "expert")
+    conflicts = {
+        **{f"parallelism.{name}": getattr(parallelism, name) > 1 for name in parallel_axes},
+        "parallelism.zero": parallelism.zero > 0,
+        "parallelism.layers": bool(parallelism.layers),
+        "synchronization.scheme": not sync.spec.reduces_in_step,
+        "synchronization.compression": sync.compression is not None,
+        "training.parameter_precision": param_storage_precision(plan) != training.precision,
+    }
+    for key in (key for key, is_used in conflicts.items() if is_used):
+        yield PlanIssue(key, f"this setting with {training.precision} {_BEYOND}", "remove it")
+
+
+def _model_issues(plan: Plan) -> Iterator[PlanIssue]:
+    """Yield issues for operators and dtypes that have no torch implementation."""
+    model = plan.build_model()
+    for operator in (op for layer in model.layers for op in layer.operators):
+        if (
+            isinstance(operator, Elementwise)
+            and operator.function is None
+            and not operator.name.endswith(_LORA_KERNELS)
+        ):
+            problem = f"{operator.name!r} of {model.name} {_BEYOND}"
+            alternative_name = f"{model.name}-no-aux"
+            hint = (
+                f"try {alternative_name}"
+                if alternative_name in NON_TRANSFORMERS
+                else "try another model"
+            )
+            yield PlanIssue("model.name", problem, hint)
+            break
+    for key in ("precision", "gradient_precision", "parameter_precision"):
+        precision = getattr(plan.training, key)
+        if precision is not None and precision not in TORCH_DTYPE_NAMES:
+            hint = f"allowed: {', '.join(TORCH_DTYPE_NAMES)}"
+            yield PlanIssue(f"training.{key}", f"{precision} {_BEYOND}", hint)
+    yield from _precision_issues(plan)
+
+
+def _precision_issues(plan: Plan) -> Iterator[PlanIssue]:
+    """Yield issues for combinations of dtypes in which PyTorch cannot train."""
+    training, param_precision = plan.training, param_storage_precision(plan)
+    is_adaptive = training.optimizer in {"adam", "adagrad"}
+    if param_precision == "fp16" and is_adaptive and not training.master_weights:
+        problem = f"{training.optimizer} with fp16 state underflows and gives NaN"
+        yield PlanIssue("training.master_weights", problem, "set it to true, or use bf16")
+
+
+def _sequence_issues(plan: Plan) -> Iterator[PlanIssue]:
+    """Yield issues of sequence parallelism, context parallelism and MoE routing."""
+    parallelism = plan.parallelism
+    for layer in plan.build_model().layers:
+        input_names = {name for names in layer.operator_inputs.values() for name in names}
+        if input_names & {FIRST_TOKEN, LAST_TOKEN} and (
+            parallelism.sequence or parallelism.context > 1
+        ):
+            key = "parallelism.sequence" if parallelism.sequence else "parallelism.context"
+            problem = f"layer '{layer.name}' reads a single token; sharding its sequence "
+            hint = f"set it to {'false' if parallelism.sequence else 1}"
+            yield PlanIssue(key, problem + _BEYOND, hint)
+    if parallelism.sequence and parallelism.context > 1:
+        for index, rule in enumerate(parallelism.layers):
+            if rule.context:
+                problem = (
+                    f"a per-layer context setting combined with sequence parallelism {_BEYOND}"
+                )
+                key = f"parallelism.layers[{index}].context"
+                yield PlanIssue(key, problem, "set sequence = false, or remove the key")
+    if not is_routing_balanced(plan):
+        problem = (
+            "real runs need balanced routing, but a rank's tokens do not split evenly"
+            " across the experts"
+        )
+        hint = "use a longer sequence or fewer experts"
+        yield PlanIssue("model.sequence_length", problem, hint)
+    if parallelism.has_unsharded_experts:
+        problem = f"placing different experts on the tensor-parallel ranks {_BEYOND}"
+        yield PlanIssue("parallelism.expert_tensor", problem, "remove the key")
+
+
+def _tensor_parallel_issues(plan: Plan) -> Iterator[PlanIssue]:
+    """Yield issues of spatial partitioning and of attention heads under TP."""
+    parallelism, tp_size = plan.parallelism, plan.parallelism.tensor
+    if tp_size > 1 and parallelism.pipeline > 1 and plan.build_model().smallest_spatial_output:
+        problem = f"a pipeline of spatially partitioned layers {_BEYOND}"
+        yield PlanIssue("parallelism.pipeline", problem, "set it to 1")
+    for layer in plan.build_model().layers:
+        for previous, operator in pairwise(layer.operators):
+            function = getattr(operator, "function", None)
+            if isinstance(function, LatentHeads) and tp_size > 1:
+                problem = f"MLA with tensor parallelism ({tp_size} ranks) "
+                yield PlanIssue("parallelism.tensor", f"{problem}{_BEYOND}", "set it to 1")
+                return
+            if isinstance(function, HeadGains) and tp_size > 1 and not parallelism.sequence:
+                problem = (
+                    f"QK norm on {tp_size} tensor-parallel ranks without sequence parallelism "
+                )
+                hint = "set it to true, or set tensor = 1"
+                yield PlanIssue("parallelism.sequence", problem + _BEYOND, hint)
+                return
+            if not isinstance(function, Heads) or not isinstance(previous, Linear):
+                continue
+            num_kv_heads = previous.out_features // (
+                (function.heads_per_group + 2) * function.head_dim
+            )
+            if num_kv_heads % tp_size:
+                problem = (
+                    f"replicating {num_kv_heads} KV heads across {tp_size} tensor-parallel ranks "
+                )
+                yield PlanIssue(
+                    "parallelism.tensor", problem + _BEYOND, f"set it to {num_kv_heads}"
+                )
+                return
+
+
+def _per_layer_zero_issues(plan: Plan) -> Iterator[PlanIssue]:
+    parallelism, training = plan.parallelism, plan.training
+    for index, rule in enumerate(parallelism.layers):
+        if rule.zero is None or rule.zero == parallelism.zero or parallelism.num_replicas == 1:
+            continue
+        key = f"parallelism.layers[{index}].zero"
+        if parallelism.zero < 3 or rule.zero or parallelism.pipeline * parallelism.expert > 1:
+            problem = (
+                f"a layer at ZeRO stage {rule.zero} in a plan with zero = {parallelism.zero}"
+                f" {_BEYOND}"
+            )
+            hint = (
+                "real runs support only stage-0 layers under zero = 3, without"
+                " pipeline or expert parallelism"
+            )
+            yield PlanIssue(key, problem, hint)
+        elif training.precision not in {"tf32", param_storage_precision(plan)}:
+            problem = (
+                f"mixing unsharded {param_storage_precision(plan)} parameters with sharded ones"
+            )
+            problem += f" that are all-gathered in {training.precision} {_BEYOND}"
+            yield PlanIssue(key, problem, 'set precision = "fp32"')
+
+
+def _zero_issues(plan: Plan) -> Iterator[PlanIssue]:
+    parallelism = plan.parallelism
+    yield from _per_layer_zero_issues(plan)
+    has_sharded_buckets = parallelism.zero == 2 or (
+        parallelism.zero == 1 and parallelism.overlap_gather
+    )
+    has_sharded_buckets = has_sharded_buckets and parallelism.num_replicas > 1
+    if has_sharded_buckets and parallelism.pipeline * parallelism.expert > 1:
+        problem = f"bucketed gradient sharding with pipeline or expert parallelism {_BEYOND}"
+        hint = "set zero = 1"
+        yield PlanIssue("parallelism.zero", problem, hint)
+    if has_sharded_buckets and parallelism.shard == 1:
+        problem = "the shard group has one rank, so there is nothing to shard"
+        yield PlanIssue("parallelism.shard", problem, "set zero = 0")
+
+
+def _fsdp_pipeline_issues(plan: Plan) -> Iterator[PlanIssue]:
+    parallelism = plan.parallelism
+    if parallelism.zero < 3 or parallelism.pipeline == 1 or parallelism.num_replicas == 1:
+        return
+    if parallelism.reduce_each:
+        problem = "PyTorch pipelines reduce-scatter FSDP gradients only once per step"
+        yield PlanIssue("parallelism.reduce_each", problem, "remove the key")
+    reshards = parallelism.reshard or any(rule.reshard for rule in parallelism.layers)
+    if reshards and SCHEDULES[parallelism.schedule].splits_backward:
+        problem = (
+            "PyTorch cannot compute deferred weight gradients after the parameters are resharded"
+        )
+        yield PlanIssue("parallelism.reshard", problem, "set it to false")
+    is_tied = any(layer.tied_to is not None for layer in plan.build_model().layers)
+    if is_tied and set(parallelism.placement[0]) & set(parallelism.placement[-1]):
+        problem = "two stages on one rank share tied embeddings, which FSDP would shard twice"
+        yield PlanIssue("parallelism.zero", problem, "set zero = 0 or 1")
+
+
+def _simulation_only_issues(plan: Plan) -> Iterator[PlanIssue]:
+    parallelism, scheme = plan.parallelism, plan.synchronization.scheme
+    if plan.model.adapter_rank and scheme != "all-reduce":
+        problem = f"LoRA with the {scheme} scheme {_BEYOND}"
+        yield PlanIssue("model.adapter_rank", problem, "use all-reduce")
+    if parallelism.expert > 1 and parallelism.zero and parallelism.shard < parallelism.num_replicas:
+        problem = f"HSDP with expert parallelism {_BEYOND}"
+        yield PlanIssue("parallelism.shard", problem, "remove the key")

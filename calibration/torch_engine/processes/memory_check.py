@@ -1,0 +1,78 @@
+"""Check that a plan's ranks fit in host or GPU memory before any of them starts.
+
+Every rank is assumed to need the predicted peak memory of the largest rank.
+
+Limits: container memory limits are ignored, and each machine checks only its own ranks.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import NamedTuple
+
+from rehearsal.calibration.torch_engine.parameter_servers.process_layout import build_process_layout
+from rehearsal.calibration.torch_engine.task import DeviceName
+from rehearsal.simulator.errors import Infeasible
+from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
+from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
+from rehearsal.simulator.prediction.step.job import Job
+from rehearsal.topologies.units import Bytes, Count, format_quantity, parse_quantity
+
+_PROCESS_OVERHEAD_BYTES: Bytes = parse_quantity("127 MiB", "B")
+"""Of a rank that are no tensors: its own pages after three steps of a small GPT.
+
+Source: Private_Dirty of /proc/PID/smaps_rollup, four ranks, torch 2.13, 2026-11-21."""
+
+
+class MemoryBudget(NamedTuple):
+    """The free memory of this machine or of one GPU, and the ranks that share it."""
+
+    free_bytes: Bytes
+    num_ranks: Count
+
+
+def required_bytes_per_rank(job: Job, device: DeviceName) -> Bytes:
+    """Return the peak memory of the largest rank, including process overhead.
+
+    The predicted convolution workspace does not exist on CPUs.
+    """
+    breakdown, _ = peak_breakdown_and_rank(job)
+    if device == "cuda":
+        return breakdown.total
+    return breakdown.allocated - breakdown.workspace + _PROCESS_OVERHEAD_BYTES
+
+
+def free_memory() -> Bytes:
+    """Return the host memory that is available to new processes [B]."""
+    lines = Path("/proc/meminfo").read_text(encoding="utf-8").splitlines()
+    (available,) = (line for line in lines if line.startswith("MemAvailable"))
+    return parse_quantity(f"{available.split()[1]} KiB", "B")
+
+
+def check_ranks_fit(job: Job, device: DeviceName, budget: MemoryBudget) -> None:
+    """Raise `Infeasible` if the ranks do not fit in the memory budget."""
+    num_hosts = (
+        min(build_process_layout(job.plan).num_hosts, int(budget.num_ranks))
+        if device == "cpu"
+        else 0
+    )
+    rank_bytes, num_workers = (
+        required_bytes_per_rank(job, device),
+        int(budget.num_ranks) - num_hosts,
+    )
+    # A host holds the parameters, the gradient sum and a receive buffer.
+    parameter_bytes = get_dtype_bytes(param_storage_precision(job.plan)) * job.model.parameters
+    total_bytes = num_workers * rank_bytes + num_hosts * (
+        3 * parameter_bytes + _PROCESS_OVERHEAD_BYTES
+    )
+    if total_bytes <= budget.free_bytes:
+        return
+    rank_text, total_text, free_text = (
+        format_quantity(size, "B") for size in (rank_bytes, total_bytes, budget.free_bytes)
+    )
+    location = "this machine" if device == "cpu" else "a GPU"
+    raise Infeasible(
+        f"{num_workers} ranks at {rank_text} each need {total_text} in total, but {location} has {free_text}"
+        " free; reduce batch.micro, the model size or the number of ranks"
+    )

@@ -1,0 +1,56 @@
+"""Format the measurements of a real run as text."""
+
+from __future__ import annotations
+
+from rehearsal.calibration.torch_engine.measurement import RunMeasurement
+from rehearsal.calibration.torch_engine.plan_keys import format_key_changes
+from rehearsal.topologies.units import format_memory, format_quantity
+
+
+def format_environment(measured: RunMeasurement) -> list[str]:
+    """Format a line with device, backend and versions; none if no kernels ran."""
+    description = ", ".join(
+        value if key == "device" else f"{key} {value}"
+        for key, value in measured.environment.items()
+    )
+    return [f"{'measured on':<24}{description}"] if description else []
+
+
+def format_run_report(measured: RunMeasurement) -> str:
+    """Format the report of `simulate run`."""
+    low, high = (format_quantity(end, "s") for end in measured.interval_s)
+    step_time = format_quantity(measured.step_time_s, "s")
+    period = measured.period
+    timed_steps = f"{len(measured.step_times) * period} steps"
+    steps_note = f"{timed_steps} after {measured.warm_up} warm-up steps"
+    lines = [
+        f"{'step time':<24}{step_time}  ({low} … {high}, {steps_note})",
+        f"{'samples/s':<24}{measured.samples_per_s:.4g}",
+        f"{'ranks':<24}{measured.world_size}",
+        *format_environment(measured),
+    ]
+    lines += [
+        f"  rank {worker.rank} {worker.how}; the other ranks continued"
+        for worker in measured.failed_workers
+    ]
+    if measured.breakdown:
+        for name, value in measured.breakdown._asdict().items():
+            label = name.removesuffix("_s").replace("_", " ")
+            lines.append(f"  {label:<22}{format_quantity(value, 's')}")
+    if measured.memory_peak_bytes is not None:
+        peak = format_memory(measured.memory_peak_bytes)
+        if measured.memory_reserved_bytes is None:
+            lines.append(f"{'peak tensor memory':<24}{peak}")
+        else:
+            reserved = format_memory(measured.memory_reserved_bytes)
+            lines.append(f"{'peak allocated memory':<24}{peak} ({reserved} reserved)")
+    if measured.losses:
+        first_loss, last_loss = measured.losses[0], measured.losses[-1]
+        lines.append(f"{'loss':<24}{first_loss:.4g} → {last_loss:.4g}")
+    lines += format_key_changes(measured.changes, "the run")
+    lines.append(f"communication per {f'{period} steps' if period > 1 else 'step'}")
+    lines += [
+        f"  {row.op:<20}{row.axis:<14}{row.count:>6}{format_quantity(row.bytes, 'B'):>12}"
+        for row in measured.comm_table
+    ]
+    return "\n".join(lines)

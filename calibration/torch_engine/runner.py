@@ -1,0 +1,362 @@
+"""`simulate run`: execute a plan on a real or an emulated network."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from importlib import import_module
+from pathlib import Path
+from typing import Any, Literal
+
+from rehearsal.calibration.torch_engine.async_training.checkpoint import load_checkpoint
+from rehearsal.calibration.torch_engine.async_training.step_timing import (
+    dynamic_worker_periods,
+    sample_step_times,
+)
+from rehearsal.calibration.torch_engine.async_training.worker_plans import (
+    build_local_plan,
+    expendable_ranks,
+    has_model_parallel_workers,
+    threads_as_processes,
+)
+from rehearsal.calibration.torch_engine.data.sampler import load_dataset
+from rehearsal.calibration.torch_engine.device_limits import check_device_support
+from rehearsal.calibration.torch_engine.errors import UnrunnableError, require_torch
+from rehearsal.calibration.torch_engine.launcher_checks import (
+    compute_rank_order,
+    require_shared_files,
+)
+from rehearsal.calibration.torch_engine.measurement import RunMeasurement, aggregate_reports
+from rehearsal.calibration.torch_engine.module_checks import (
+    check_module_support,
+    resolve_module_target,
+)
+from rehearsal.calibration.torch_engine.parameter_servers.process_layout import (
+    build_process_layout,
+    num_processes,
+)
+from rehearsal.calibration.torch_engine.plan_checks import check_runnable
+from rehearsal.calibration.torch_engine.plan_keys import (
+    apply_backend_overrides,
+    list_backend_overrides,
+)
+from rehearsal.calibration.torch_engine.processes.gpus import (
+    Backend,
+    assign_gpus,
+    ranks_per_gpu,
+    select_gpu_backend,
+)
+from rehearsal.calibration.torch_engine.processes.launch import detect_launch
+from rehearsal.calibration.torch_engine.processes.memory_check import (
+    MemoryBudget,
+    check_ranks_fit,
+    free_memory,
+)
+from rehearsal.calibration.torch_engine.processes.slots import (
+    emulated_slots,
+    host_slots,
+    local_slots,
+)
+from rehearsal.calibration.torch_engine.processes.torchrun import LaunchedWorld
+from rehearsal.calibration.torch_engine.processes.world import LocalWorld, WorldTimeouts
+from rehearsal.calibration.torch_engine.task import (
+    DROPOUT,
+    DeviceName,
+    RankReport,
+    build_task,
+    total_num_steps,
+)
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.rules.network import num_network_nodes
+from rehearsal.simulator.prediction.defaults import apply_auto_defaults
+from rehearsal.simulator.prediction.step.job import Job, build_job
+from rehearsal.simulator.pricing.parameter_servers import place_servers
+from rehearsal.topologies.units import Seconds
+
+__all__ = ["RunOptions", "apply_backend_overrides", "check_process_count", "run", "start_world"]
+
+NetworkMode = Literal["host", "emulated"]
+ComputeMode = Literal["real", "timed"]
+_MAX_RANKS_PER_CORE = 8  # each holds torch and its part of the model
+_MAX_LOCAL_RANKS = 256  # each needs file descriptors, and select() allows 1,024
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunOptions:
+    """Options of a real run.
+
+    Fields:
+        steps: Number of timed steps.
+        warm_up: Untimed steps at the start. DDP needs two to rebuild its buckets.
+        network: This machine's network, or an emulation of the plan's topology.
+        compute: Whether kernels run, or ranks sleep for their predicted duration.
+        backend: Defaults to NCCL on GPUs and Gloo on CPUs.
+        patience: Timeout of a rank that waits for another rank [s].
+        is_profiled: Whether an extra step runs under the profiler.
+        data: File or directory of samples. Defaults to synthetic data.
+        checkpoint: File to which asynchronous and local-update schemes save.
+        resume: Checkpoint file to resume from.
+        module: `FILE.py:FUNCTION` that builds the module of a captured model.
+    """
+
+    steps: int = 5
+    warm_up: int = 3
+    network: NetworkMode = "host"
+    compute: ComputeMode = "real"
+    device: DeviceName = "cpu"
+    backend: Backend | None = None
+    patience: Seconds = 60.0
+    seed: int = 0
+    is_profiled: bool = True
+    data: Path | None = None
+    checkpoint: Path | None = None
+    resume: Path | None = None
+    module: str | None = None
+
+
+def run(plan: Plan, options: RunOptions = RunOptions()) -> RunMeasurement:
+    """Run a plan and return its measurements.
+
+    Under torchrun or srun, every rank calls this function and gets the result, but only rank 0 gets
+    the spans.
+
+    Raises:
+        MissingOptional: torch is not installed.
+        UnrunnableError: The requested device is not available.
+        Infeasible: The ranks do not fit in this machine's memory.
+        PlanError: The plan uses a feature that real runs lack.
+        RankError: A rank failed.
+    """
+    require_torch()
+    _check_checkpoint_options(plan, options)
+    if options.module and (options.data or options.compute == "timed"):
+        raise UnrunnableError(
+            "--module computes on its own example inputs; remove --data and --compute"
+        )
+    is_async = plan.synchronization.spec.has_independent_workers
+    is_timed = options.compute == "timed"
+    if options.network == "emulated" and detect_launch() is not None:
+        raise UnrunnableError(
+            "--network emulated starts its own ranks; run it without torchrun or srun"
+        )
+    if is_timed and not is_async:
+        return _run_timed(apply_auto_defaults(plan), options)
+    measured = _run_training(apply_auto_defaults(apply_backend_overrides(plan)), options)
+    return replace(measured, changes=list_backend_overrides(plan))
+
+
+def _run_training(plan: Plan, options: RunOptions) -> RunMeasurement:
+    """Run a plan whose backend overrides and defaults have been applied."""
+    is_async, is_timed = (
+        plan.synchronization.spec.has_independent_workers,
+        options.compute == "timed",
+    )
+    check_module_support(plan, options.module)
+    check_runnable(plan, is_timed=is_timed)
+    plan = threads_as_processes(plan)
+    launched_world, rank_order = _join_launched_job(plan, options)
+    period = plan.synchronization.cycle_steps  # a period is run and timed as a unit
+    steps, warm_up = (-(-count // period) for count in (options.steps, options.warm_up))
+    checkpoint = load_checkpoint(options.resume, plan) if options.resume else None
+    samples = None
+    if options.data is not None:
+        total_steps = period * total_num_steps(warm_up, steps) + (
+            checkpoint.steps if checkpoint else 0
+        )
+        batch_size, model = plan.batch.global_, plan.build_model()
+        samples = load_dataset(options.data, model, batch_size, total_steps, options.seed)
+    target_step_times: tuple[tuple[Seconds, ...], ...] = ()
+    if is_timed:
+        target_step_times = sample_step_times(
+            plan, options.seed, period * total_num_steps(warm_up, steps)
+        )
+    job = build_job(build_local_plan(plan) if is_async else plan)
+    task = build_task(
+        job,
+        device=options.device,
+        steps=steps,
+        warm_up=warm_up,
+        seed=options.seed,
+        samples=samples,
+        timeout=options.patience,
+        is_profiled=options.is_profiled and not is_timed,
+        periods=dynamic_worker_periods(plan, options.seed),
+        target_step_times=target_step_times,
+        dropout=DROPOUT,
+        resume_checkpoint=checkpoint,
+        checkpoint_path=options.checkpoint and options.checkpoint.absolute(),
+    )
+    check_device_support(task, plan, options.backend)
+    backend = _select_backend(job, plan, options, launched_world, rank_order)
+    # These import by name, so that only the ranks load torch.
+    train_fn = partial(_train_async, task, plan) if is_async else partial(_train, task)
+    if options.module:
+        train_fn = partial(_train_module, task, resolve_module_target(options.module))
+    if launched_world is None:
+        with start_world(plan, options) as world:
+            reports = world.run(train_fn, backend=backend, expendable=expendable_ranks(plan))
+        return aggregate_reports(plan, period * warm_up, reports)
+    all_reports = launched_world.run(train_fn, backend, rank_order)
+    local_result = aggregate_reports(plan, period * warm_up, all_reports) if all_reports else None
+    rank0_result = launched_world.all_gather(local_result and replace(local_result, spans=()))[0]
+    assert rank0_result is not None, "rank 0 has the reports"
+    return local_result or rank0_result
+
+
+def _join_launched_job(plan: Plan, options: RunOptions) -> tuple[LaunchedWorld | None, list[int]]:
+    """Return the launcher's world, if any, and the order of the ranks."""
+    launch = detect_launch()
+    if launch is None:
+        _check_local_capacity(plan, options)
+        return None, list(range(num_processes(plan)))
+    world = LaunchedWorld(launch, options.patience)
+    order = compute_rank_order(plan, world.nodes)
+    require_shared_files(world, options.checkpoint, options.resume)
+    return world, order
+
+
+def _select_backend(
+    job: Job, plan: Plan, options: RunOptions, world: LaunchedWorld | None, rank_order: list[int]
+) -> str:
+    """Select the backend, and check that the ranks fit in device memory."""
+    if options.device != "cuda":
+        num_local_ranks = world.nodes.count(world.launch.node) if world else len(rank_order)
+        check_ranks_fit(job, "cpu", MemoryBudget(free_memory(), num_local_ranks))
+        return "gloo"
+    gpus = assign_gpus(rank_order[: plan.world_size], world)
+    backend = select_gpu_backend(gpus, options.backend)
+    budget = MemoryBudget(min(gpu.free_bytes for gpu in gpus), ranks_per_gpu(gpus))
+    check_ranks_fit(job, "cuda", budget)
+    return backend
+
+
+def _check_checkpoint_options(plan: Plan, options: RunOptions) -> None:
+    """Raise `UnrunnableError` if `--checkpoint` or `--resume` cannot be used."""
+    paths_by_flag = {"--checkpoint": options.checkpoint, "--resume": options.resume}
+    for flag in (flag for flag, path in paths_by_flag.items() if path is not None):
+        if not plan.synchronization.spec.has_independent_workers or options.compute == "timed":
+            raise UnrunnableError(
+                f"{flag} requires a scheme that exchanges parameters, such as"
+                " local-sgd; change synchronization.scheme, or remove the option"
+            )
+        if has_model_parallel_workers(plan):
+            raise UnrunnableError(
+                f"{flag} does not support model-parallel workers; remove the option"
+            )
+    path = options.checkpoint
+    if path is not None and (path.is_dir() or not os.access(path.parent, os.W_OK)):
+        raise UnrunnableError(f"--checkpoint {path}: the path is not writable")
+
+
+def _resume_hint(path: Path | None, plan: Plan) -> str:
+    """Return a hint on resuming after a failed run; empty without a checkpoint."""
+    if path is None or not path.exists():
+        return ""
+    steps = load_checkpoint(path, plan).steps
+    return f"use --resume {path} to continue from the checkpoint at step {steps}"
+
+
+def check_process_count(num_ranks: int) -> None:
+    """Raise `UnrunnableError` if there are too many local processes to supervise."""
+    if num_ranks > _MAX_LOCAL_RANKS:
+        raise UnrunnableError(
+            f"the plan has {num_ranks} ranks, but at most {_MAX_LOCAL_RANKS} processes can be"
+            " started locally; use a smaller cluster, or launch with torchrun"
+        )
+
+
+def _check_local_capacity(plan: Plan, options: RunOptions) -> None:
+    """Raise `UnrunnableError` if the plan has too many ranks for this machine."""
+    check_process_count(num_processes(plan))
+    num_cores = os.cpu_count() or 1
+    if options.compute == "real" and plan.world_size > _MAX_RANKS_PER_CORE * num_cores:
+        raise UnrunnableError(
+            f"the plan has {plan.world_size} ranks for {num_cores} CPU cores, but the"
+            f" limit is {_MAX_RANKS_PER_CORE} ranks per core; use a smaller cluster,"
+            " launch with torchrun, or use --compute timed"
+        )
+
+
+def _train(task: Any, rank_context: Any) -> RankReport:
+    report: RankReport = import_module("rehearsal.calibration.torch_engine.trainer").train(
+        task, rank_context
+    )
+    return report
+
+
+def _train_module(task: Any, target: str, rank_context: Any) -> RankReport:
+    module_trainer = import_module("rehearsal.calibration.torch_engine.module_trainer")
+    report: RankReport = module_trainer.train_module(task, target, rank_context)
+    return report
+
+
+def _train_async(task: Any, global_plan: Plan, rank_context: Any) -> RankReport:
+    rank_main = import_module("rehearsal.calibration.torch_engine.async_training.rank_main")
+    report: RankReport = rank_main.train_apart(task, global_plan, rank_context)
+    return report
+
+
+@contextmanager
+def start_world(plan: Plan, options: RunOptions) -> Iterator[LocalWorld]:
+    """Start a plan's ranks, on this machine or in the hosts of an emulated network."""
+    timeouts = WorldTimeouts(collective=options.patience, heartbeat=5 * options.patience)
+    if options.network == "host":
+        host_label = "server on" if plan.synchronization.has_central_servers else "host of"
+        rank_slots = (
+            *local_slots(plan.world_size),
+            *host_slots(build_process_layout(plan).num_hosts, host_label),
+        )
+        resume_hint = partial(_resume_hint, options.checkpoint, plan)
+        with LocalWorld(rank_slots, timeouts=timeouts, failure_hint=resume_hint) as world:
+            yield world
+        return
+    timed_runner = import_module("rehearsal.calibration.torch_engine.timed.runner")
+    emulation = import_module("rehearsal.calibration.emulation.network")
+    cluster = plan.build_cluster()
+    num_hosts, num_nodes = build_process_layout(plan).num_hosts, plan.cluster.nodes
+    is_dedicated = plan.synchronization.dedicated_servers
+    num_dedicated = build_process_layout(plan).num_servers if is_dedicated else 0
+    section = plan.cluster
+    if num_network_nodes(section) < num_nodes + num_dedicated:  # else the graph has spare hosts
+        section = section.model_copy(update={"nodes": num_nodes + num_dedicated})
+    topology = timed_runner.cables(section)  # refuses a single node, which has no network
+    link_shape = timed_runner.shape_at(cluster.network.bandwidth)
+    with emulation.EmulatedNetwork(topology, link_shape) as network:
+        host_by_rank = [rank // cluster.devices_per_node for rank in range(plan.world_size)]
+        if num_dedicated:
+            host_by_rank += [
+                *range(num_hosts - num_dedicated),
+                *range(num_nodes, num_nodes + num_dedicated),
+            ]
+        elif plan.synchronization.has_central_servers:
+            host_by_rank += place_servers(num_hosts, num_nodes)
+        else:
+            host_by_rank += range(num_hosts)
+        hint = partial(timed_runner.unplugged, network)
+        with LocalWorld(
+            emulated_slots(network, host_by_rank), timeouts=timeouts, failure_hint=hint
+        ) as world:
+            yield world
+
+
+def _run_timed(plan: Plan, options: RunOptions) -> RunMeasurement:
+    """Send a plan's messages over an emulated network, and sleep for its kernels."""
+    if options.data is not None:
+        raise UnrunnableError("--compute timed reads no data; remove --data")
+    if options.network != "emulated":
+        raise UnrunnableError("--compute timed requires --network emulated")
+    job: Job = build_job(plan, is_folded=False)
+    timed_run = import_module("rehearsal.calibration.torch_engine.timed.runner").run_timed(
+        job, repeats=options.steps
+    )
+    return RunMeasurement(
+        step_times=timed_run.step_times,
+        warm_up=1,
+        world_size=plan.world_size,
+        samples=plan.batch.global_,
+        tokens=plan.batch.global_ * job.model.tokens_per_sample,
+        comm_table=timed_run.comm_table,
+    )

@@ -1,1 +1,0 @@
-"""How a module is split over ranks: one file a split, torch's own where it has one."""

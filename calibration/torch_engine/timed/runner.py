@@ -1,0 +1,185 @@
+"""Run a job with sleeping kernels on an emulated network, and measure its steps."""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from statistics import median
+from typing import NamedTuple
+
+from rehearsal.calibration.emulation.network import EmulatedNetwork
+from rehearsal.calibration.emulation.traffic_shaping import TrafficShaping
+from rehearsal.calibration.torch_engine.errors import RunError, UnrunnableError
+from rehearsal.calibration.torch_engine.processes.slots import emulated_slots
+from rehearsal.calibration.torch_engine.processes.world import LocalWorld, WorldTimeouts
+from rehearsal.calibration.torch_engine.timed.program import MessageKind, build_rank_programs
+from rehearsal.calibration.torch_engine.timed.task import TimedRankResult, run_rank_program
+from rehearsal.simulator.planning.cluster_builder import build_cluster
+from rehearsal.simulator.planning.cluster_graph import LinkBandwidths, build_routed_network
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.prediction.results.metrics import CommTableRow
+from rehearsal.simulator.prediction.results.timeline import Span, Timeline
+from rehearsal.simulator.prediction.step.job import Job
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork
+from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
+
+_DEFAULT_TIMEOUT: Seconds = 60.0
+_BURST_TIME: Seconds = 5e-4
+_MIN_BURST_BYTES = 1_500  # bytes
+
+
+class TimedRun(NamedTuple):
+    """The measurements of a timed run.
+
+    Fields:
+        step_times: Duration of every step after the warm-up step.
+        wire_bytes: Bytes that all ranks sent in one step.
+        cpu_share: Fraction of the machine's CPUs that the ranks kept busy.
+        load: The load average at the start of the run.
+        timeline: The timeline of the median step.
+    """
+
+    step_times: tuple[Seconds, ...]
+    wire_bytes: Bytes
+    comm_table: tuple[CommTableRow, ...]
+    cpu_share: Ratio
+    load: float
+    timeline: Timeline
+
+    @property
+    def step_time(self) -> Seconds:
+        """The median step time [s]."""
+        return median(self.step_times)
+
+
+def run_timed(
+    job: Job,
+    *,
+    repeats: Count = 3,
+    link_shape: TrafficShaping | None = None,
+    timeout: Seconds = _DEFAULT_TIMEOUT,
+    run_context: Callable[[EmulatedNetwork, LocalWorld], AbstractContextManager[object]]
+    | None = None,
+) -> TimedRun:
+    """Run a job with real messages and sleeping kernels.
+
+    Args:
+        job: An unfolded job on a topology graph.
+        repeats: Number of timed steps; an odd number has an exact median.
+        link_shape: Traffic shaping of the links. Defaults to `default_link_shape`.
+        timeout: Per message [s].
+        run_context: Builds a context around the run, for example to inject faults.
+
+    Raises:
+        UnrunnableError: The job has communication that cannot be executed.
+        EmulationUnavailable: This machine cannot emulate a network.
+        RankError: A rank failed.
+        RunError: A rank received wrong data.
+    """
+    rank_programs = build_rank_programs(job)
+    load = os.getloadavg()[0]
+    topology = build_emulated_topology(job.plan.cluster)
+    link_shape = link_shape or default_link_shape(job.cluster.network.bandwidth)
+    with EmulatedNetwork(topology, link_shape) as network:
+        rank_slots = emulated_slots(network, range(len(rank_programs)))
+        timeouts = WorldTimeouts(collective=timeout)
+        with LocalWorld(
+            rank_slots, timeouts=timeouts, failure_hint=partial(describe_down_links, network)
+        ) as world:
+            context = run_context(network, world) if run_context else nullcontext()
+            with context:
+                task = partial(
+                    run_rank_program, rank_programs=rank_programs, repeats=repeats, timeout=timeout
+                )
+                results: list[TimedRankResult] = world.run(task)
+    return _aggregate_results(job, results, load)
+
+
+def build_emulated_topology(section: ClusterSection) -> RoutedNetwork:
+    """Build the inter-node network of a cluster for emulation.
+
+    Links get the plan's line rate; the profile accounts for protocol overhead.
+
+    Raises:
+        UnrunnableError: There is a single node, or routing is multipath.
+    """
+    if section.network is None or section.nodes == 1:
+        raise UnrunnableError(
+            "cluster.nodes: a single node has no network to emulate; use more nodes,"
+            " or remove --network emulated"
+        )
+    if section.network.multipath != "one":
+        raise UnrunnableError(
+            "cluster.network.multipath: emulation supports one route per pair of"
+            ' hosts; set multipath = "one"'
+        )
+    bandwidth = build_cluster(section).network.bandwidth
+    return build_routed_network(section, LinkBandwidths(bandwidth, bandwidth))
+
+
+def default_link_shape(bandwidth: BytesPerSecond) -> TrafficShaping:
+    """Return traffic shaping for back-to-back messages on links of `bandwidth` [B/s].
+
+    A full token bucket hides the latency of the next message: 20 kB, enough for TCP flows, take 3
+    ms at 50 Mbit/s. The burst is therefore limited to what a link carries in half a millisecond.
+    """
+    return TrafficShaping(burst=max(_MIN_BURST_BYTES, round(bandwidth * _BURST_TIME)))
+
+
+def describe_down_links(network: EmulatedNetwork) -> str:
+    """Name the links that are down, for an error message; empty if all are up."""
+    names = [network.wiring.link_name(link) for link in network.links_down()]
+    return f"disconnected links: {', '.join(names)}" if names else ""
+
+
+def _aggregate_results(job: Job, results: Sequence[TimedRankResult], load: float) -> TimedRun:
+    errors = [
+        f"rank {rank}: {error}"
+        for rank, result in enumerate(results)
+        for error in result.data_errors
+    ]
+    if errors:
+        raise RunError("; ".join(errors))
+    timelines = [_build_timeline(job, results, k) for k in range(len(results[0].op_times_by_step))]
+    step_times = [timeline.step_time for timeline in timelines]
+    num_cores = len(os.sched_getaffinity(0))
+    cpu_fraction = sum(result.cpu_time for result in results) / (sum(step_times) * num_cores)
+    median_index = sorted(range(len(step_times)), key=step_times.__getitem__)[len(step_times) // 2]
+    wire_bytes = sum(result.wire_bytes for result in results)
+    return TimedRun(
+        tuple(step_times),
+        wire_bytes,
+        _build_comm_table(results),
+        cpu_fraction,
+        load,
+        timelines[median_index],
+    )
+
+
+def _build_comm_table(results: Sequence[TimedRankResult]) -> tuple[CommTableRow, ...]:
+    """Tabulate the messages of one step, in the simulator's row order."""
+    sizes_by_kind: dict[MessageKind, list[Bytes]] = defaultdict(list)
+    for result in results:
+        for kind, rank_sizes in result.message_sizes.items():
+            sizes_by_kind[kind] += rank_sizes
+    return tuple(
+        CommTableRow(*kind, sum(sizes_by_kind[kind]), len(sizes_by_kind[kind]))
+        for kind in sorted(sizes_by_kind)
+    )
+
+
+def _build_timeline(job: Job, results: Sequence[TimedRankResult], step_index: int) -> Timeline:
+    """Build a step's timeline, in which a collective ends separately on each rank."""
+    spans = []
+    for index, op in enumerate(job.workload.ops):
+        compute_time = float(job.timings[op.sequence].compute_time)
+        for rank in op.ranks:
+            ready, end = results[rank].op_times_by_step[step_index][index]
+            comm_time = 0.0 if compute_time else end - ready
+            spans.append(Span(op, rank, ready, end, compute_time, comm_time))
+    step_time = max(span.end for span in spans)
+    sim_ranks = job.workload.sim_ranks
+    return Timeline(sim_ranks, tuple(spans), step_time, (0.0,) * len(sim_ranks))

@@ -1,0 +1,46 @@
+"""The capture file: JSON with a format version and a size limit.
+
+docs/capture.md describes its keys.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from functools import lru_cache
+from typing import Any, Literal
+
+FORMAT = "rehearsal-capture"
+VERSION = 1
+MAX_FILE_SIZE = "32 MB"
+MAX_LAYERS = 10_000
+MAX_STEPS = 100_000
+"""Of a recurrence or a loop, each of which is a kernel."""
+
+Precision = Literal["bf16", "autocast", "fp32"]
+_FORMAT_PATTERN = re.compile(rf'"format"\s*:\s*"{FORMAT}"')
+
+
+def is_capture(text: str) -> bool:
+    """Return whether a model file is a capture rather than a Hugging Face config."""
+    return _FORMAT_PATTERN.search(text) is not None
+
+
+@lru_cache(maxsize=8)
+def parse_capture(text: str) -> dict[str, Any]:
+    """Parse a capture file.
+
+    Raises:
+        ValueError: The text is not JSON, or has another format version.
+    """
+    try:
+        content = json.loads(text)
+    except (ValueError, RecursionError) as error:
+        raise ValueError(f"is not valid JSON ({error}); capture it again") from None
+    version = content.get("version") if isinstance(content, dict) else None
+    if version != VERSION:
+        raise ValueError(
+            f"has format version {str(version)[:20]}, but this release reads version"
+            f" {VERSION}; upgrade Rehearsal, or capture the model again"
+        )
+    return dict(content)

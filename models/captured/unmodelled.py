@@ -1,0 +1,24 @@
+"""Kernels of a captured model that have no cost model."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+
+from rehearsal.models.captured.operators import UNMODELLED_PREFIX, CapturedCalls
+from rehearsal.models.kernel_work import KernelWork, ShardSpec
+from rehearsal.models.model import Model
+
+
+def find_unmodelled_kernels(
+    model: Model, shard: ShardSpec
+) -> dict[str, list[tuple[KernelWork, int]]]:
+    """Return one micro-batch's `(kernel, number of layers)` pairs by operator name."""
+    kernels_by_op = defaultdict(list)
+    for layer, count in Counter(model.layers).items():
+        for calls in (op for op in layer.operators if isinstance(op, CapturedCalls)):
+            for kernel in (*calls.forward(shard), *calls.backward_input(shard)):
+                if kernel.function.startswith(UNMODELLED_PREFIX):
+                    kernels_by_op[kernel.function.removeprefix(UNMODELLED_PREFIX)].append(
+                        (kernel, count)
+                    )
+    return dict(kernels_by_op)

@@ -1,0 +1,29 @@
+"""The data flow between the operators of a layer, and between layers.
+
+By default an operator reads the output of its predecessor, and the first one reads the layer's
+input. `Layer.operator_inputs` lists the exceptions, by the name of the producing operator or by one
+of the constants below.
+
+Layers pass on one tensor and a stack of skip connections, which each layer can pop from and push
+to.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+LAYER_INPUT = "input"
+"""The layer's input."""
+PREVIOUS_OUTPUT = "previous"
+"""What the operator before puts out."""
+FIRST_TOKEN = "input of the first token"  # noqa: S105 - a token of a text
+LAST_TOKEN = "input of the last token"  # noqa: S105 - the same
+
+OperatorInputs = Mapping[str, tuple[str, ...]]
+SEQUENTIAL: OperatorInputs = {}
+"""Every operator reads the one before it."""
+
+
+def skip_input(position: int) -> str:
+    """Return the name of a popped skip connection, numbered from 1 in push order."""
+    return f"carried {position}"

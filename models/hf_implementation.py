@@ -1,0 +1,61 @@
+"""How Hugging Face transformers implements a model type.
+
+Two types with the same architecture can save different tensors for the backward pass,
+because their `modeling_*.py` files use different PyTorch operators. These choices apply
+only to the `huggingface` kernels. Fused kernels, such as Megatron-LM's, ignore them.
+
+Source: transformers 5.27, run on fake tensors by `benchmarks/transformers_memory.py`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+NormKind = Literal["native", "rms", "rms-fp32-gain", "layer-fp32"]
+ActivationKernels = Literal[
+    "native", "relu", "relu2", "gelu_new", "gelu_fast", "quick_gelu", "bloom", "gpt-oss"
+]
+SoftmaxKind = Literal["native", "fp32", "fp32-scores"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HfImplementation:
+    """The operators of one `modeling_*.py`. The defaults are Llama's.
+
+    Fields:
+        norm: `nn.LayerNorm` (`native`), or a norm written out in fp32 that applies its
+            gain after (`rms`) or before the cast back to 16 bits.
+        activation: a single kernel (`native`), or the name of a composite function.
+        softmax: of eager attention: in the dtype of the scores (`native`), in fp32, or
+            in fp32 together with the GEMM of queries and keys.
+        has_sdpa: whether the type supports SDPA. If not, attention defaults to eager.
+        has_softcap: whether a tanh caps the logits, and the scores of eager attention.
+        always_masks: whether SDPA gets a mask tensor even for plain causal attention.
+        fuses_qkv: whether one Linear makes queries, keys and values.
+        fuses_gate_up: whether one Linear makes both branches of a gated MLP.
+        concatenates_rope: whether RoPE ends in a `cat`. SDPA's output then has the
+            heads first, and is copied for the output projection.
+        has_parallel_norms: whether both norms of a block read the same tensor.
+        has_fp32_router: whether the MoE router casts its input to fp32.
+        upcasts_logits: whether the loss is computed in fp32 even without autocast.
+    """
+
+    norm: NormKind = "rms"
+    activation: ActivationKernels = "native"
+    softmax: SoftmaxKind = "fp32"
+    has_sdpa: bool = True
+    has_softcap: bool = False
+    always_masks: bool = False
+    fuses_qkv: bool = False
+    fuses_gate_up: bool = False
+    concatenates_rope: bool = False
+    has_parallel_norms: bool = False
+    has_fp32_router: bool = False
+    upcasts_logits: bool = True
+
+
+LLAMA = HfImplementation()
+BERT = HfImplementation(norm="native", softmax="native", upcasts_logits=False)
+GPT2 = HfImplementation(norm="native", activation="gelu_new", softmax="native", fuses_qkv=True)
+DEEPSEEK = HfImplementation(has_fp32_router=True)

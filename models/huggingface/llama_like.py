@@ -1,0 +1,359 @@
+"""Parse the configs of Llama-like models.
+
+A table lists how each configuration class differs from Llama's. Experts, sliding windows, linear
+attention and MLA are parsed in the same way for all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from rehearsal.models.huggingface.common_keys import ParsedConfig, num_heads, parse_common_keys
+from rehearsal.models.huggingface.config import HfConfig
+from rehearsal.models.huggingface.layer_kinds import (
+    BlockOverrides,
+    apply_block_overrides,
+    dense_block_overrides,
+    parse_layer_types,
+    parse_moe_layers,
+)
+from rehearsal.models.state_space import ChunkedScanShape
+from rehearsal.models.transformer_shape import IndexerShape, MlaShape, MoeShape, TransformerShape
+from rehearsal.models.transformer_traits import TRAITS_BY_FAMILY, TransformerTraits
+
+LLAMA_TRAITS = TRAITS_BY_FAMILY["llama"]
+_GEMMA_DEFAULTS = {"head_dim": 256, "tie_word_embeddings": True}
+_BIAS_FREE_LAYER_NORM = {"norm": "layer", "has_norm_bias": False}
+
+
+class LlamaVariant(NamedTuple):
+    """How an architecture differs from Llama.
+
+    Fields:
+        traits: Overrides of `TransformerTraits` fields.
+        defaults: Defaults of its configuration class.
+        dense_ffn_key: Key of the dense blocks' FFN size, if they have their own.
+        full_attention_period: Interval between full-attention blocks; 0 if all are full.
+        moe_fields: `MoeShape` fields that no config key sets.
+        required_keys: Keys whose default is the dimension of one particular model.
+    """
+
+    traits: Mapping[str, Any] = {}
+    defaults: Mapping[str, Any] = {}
+    dense_ffn_key: str = ""
+    full_attention_period: int = 0
+    moe_fields: Mapping[str, Any] = {}
+    required_keys: tuple[str, ...] = ()
+
+
+_KV_HEADS_KEY = ("num_key_value_heads",)
+_QWEN_WINDOW_DEFAULTS = {"use_sliding_window": False, "max_window_layers": 28}
+_GATED_DELTA = LlamaVariant(
+    {"has_head_norms": True, "output_gate": "feature"},
+    {"head_dim": 256},
+    full_attention_period=4,
+    moe_fields={"has_shared_gate": True},
+)
+
+_OPTIONAL_QK_NORMS = {"cohere": "has_wide_norms", "glm4_moe": "has_head_norms"}
+"""Norms of queries and keys that a file has to ask for (`use_qk_norm`)."""
+
+LLAMA_VARIANTS: Mapping[str, LlamaVariant] = {
+    "arcee": LlamaVariant({"is_gated": False}),
+    "cohere": LlamaVariant({**_BIAS_FREE_LAYER_NORM, "norms": 1}, {"tie_word_embeddings": True}),
+    "cohere2": LlamaVariant(
+        {**_BIAS_FREE_LAYER_NORM, "norms": 1},
+        {"tie_word_embeddings": True},
+        full_attention_period=4,
+    ),
+    "deepseek_v2": LlamaVariant({"label": "llama"}, {"num_experts_per_tok": 6}),
+    "deepseek_v3": LlamaVariant({"label": "llama"}),
+    "deepseek_v32": LlamaVariant({"label": "llama"}),
+    "deepseek_v4": LlamaVariant(),
+    "ernie4_5": LlamaVariant(defaults={"tie_word_embeddings": True}),
+    "exaone4": LlamaVariant({"has_head_norms": True}),
+    "gemma": LlamaVariant({}, _GEMMA_DEFAULTS, required_keys=_KV_HEADS_KEY),
+    "gemma2": LlamaVariant(
+        {"norms": 4}, _GEMMA_DEFAULTS, full_attention_period=2, required_keys=_KV_HEADS_KEY
+    ),
+    "gemma3": LlamaVariant(
+        {"norms": 4, "has_head_norms": True}, _GEMMA_DEFAULTS, full_attention_period=6
+    ),
+    "gemma4": LlamaVariant(
+        {"norms": 4, "has_head_norms": True}, _GEMMA_DEFAULTS, full_attention_period=6
+    ),
+    "glm": LlamaVariant({"projection_bias": False}),
+    "glm4": LlamaVariant({"norms": 4, "projection_bias": False}),
+    "glm4_moe": LlamaVariant({"projection_bias": False}),
+    "glm_moe_dsa": LlamaVariant(),
+    "gpt_oss": LlamaVariant(
+        {"has_sinks": True}, full_attention_period=2, moe_fields={"has_bias": True}
+    ),
+    "granite": LlamaVariant(defaults={"tie_word_embeddings": True}),
+    "granitemoe": LlamaVariant(defaults={"tie_word_embeddings": True}),
+    "kimi_k2": LlamaVariant({"label": "llama"}),
+    "kimi_linear": LlamaVariant(defaults={"num_experts_per_token": 8}),
+    "llama": LlamaVariant(),
+    "llama4": LlamaVariant(
+        defaults={"n_shared_experts": 1},
+        dense_ffn_key="intermediate_size_mlp",
+        full_attention_period=4,
+    ),
+    "mimo": LlamaVariant({"qkv_bias": True, "projection_bias": False}),
+    "mimo_v2_flash": LlamaVariant({"projection_bias": False}),
+    "minimax_m2": LlamaVariant({"has_wide_norms": True}),
+    "minimax_m3": LlamaVariant({"has_head_norms": True}, dense_ffn_key="dense_intermediate_size"),
+    "ministral3": LlamaVariant(),
+    "mistral": LlamaVariant({"label": "llama"}, required_keys=_KV_HEADS_KEY),
+    "mixtral": LlamaVariant(
+        {"label": "llama"}, required_keys=(*_KV_HEADS_KEY, "num_local_experts")
+    ),
+    "olmo2": LlamaVariant({"has_wide_norms": True}),
+    "olmo3": LlamaVariant({"has_wide_norms": True}, full_attention_period=4),
+    "olmoe": LlamaVariant({"has_wide_norms": True}),
+    "phi3": LlamaVariant(),
+    "qwen2": LlamaVariant({"qkv_bias": True}, _QWEN_WINDOW_DEFAULTS, required_keys=_KV_HEADS_KEY),
+    "qwen2_moe": LlamaVariant(
+        {"qkv_bias": True}, _QWEN_WINDOW_DEFAULTS, moe_fields={"has_shared_gate": True}
+    ),
+    "qwen3": LlamaVariant(
+        {"has_head_norms": True},
+        {"head_dim": 128, **_QWEN_WINDOW_DEFAULTS},
+        required_keys=_KV_HEADS_KEY,
+    ),
+    "qwen3_moe": LlamaVariant(
+        {"label": "qwen3", "has_head_norms": True},
+        _QWEN_WINDOW_DEFAULTS,
+        required_keys=_KV_HEADS_KEY,
+    ),
+    "qwen3_5": _GATED_DELTA,
+    "qwen3_5_moe": _GATED_DELTA,
+    "qwen3_next": _GATED_DELTA,
+    "seed_oss": LlamaVariant(),
+    "smollm3": LlamaVariant(defaults={"tie_word_embeddings": True}),
+    "stablelm": LlamaVariant({"norm": "layer"}),
+    "step3p5": LlamaVariant({"has_head_norms": True, "output_gate": "head"}),
+}
+
+
+def parse_llama_variant(model_type: str, raw_config: HfConfig) -> ParsedConfig:
+    """Parse the config of an architecture in `LLAMA_VARIANTS`."""
+    variant = LLAMA_VARIANTS[model_type]
+    # `get_int` raises if a required key is missing.
+    for key in variant.required_keys:
+        raw_config.get_int(key)
+    config = raw_config.with_defaults(variant.defaults)
+    is_mla = config.content.get("kv_lora_rank") is not None
+    has_bias = config.get_bool("attention_bias", default=False)
+    has_qkv_bias = config.get_bool("use_qkv_bias", default=has_bias)
+    traits = replace(
+        LLAMA_TRAITS,
+        label=model_type,
+        qkv_bias=has_qkv_bias,
+        projection_bias=config.get_bool("attention_out_bias", default=has_bias),
+        feed_forward_bias=config.get_bool("mlp_bias", default=False),
+    )
+    traits = replace(traits, **variant.traits)
+    if model_type in _OPTIONAL_QK_NORMS and config.get_bool("use_qk_norm", default=False):
+        qk_norm_trait: Mapping[str, Any] = {_OPTIONAL_QK_NORMS[model_type]: True}
+        traits = replace(traits, **qk_norm_trait)
+    heads = num_heads(config)
+    key = config.resolve_key("num_key_value_heads", "num_attention_groups")
+    kv_heads = heads if is_mla else config.get_int(key, heads)
+    has_experts = config.content.get(num_experts_key(config)) is not None
+    parsed = parse_common_keys(
+        config,
+        family="llama",
+        traits=traits,
+        kv_heads=kv_heads,
+        head_dim=1 if is_mla else parse_head_dim(config, model_type),
+        ffn_hidden=parse_dense_ffn_hidden(config, variant),
+    )
+    shape = parsed.shape
+    if is_mla:
+        shape = replace(shape, latent=parse_mla(config), head_width=0)
+    shape, block_overrides = parse_attention_pattern(shape, config, variant)
+    if has_experts:
+        shape = replace(shape, experts=parse_moe(config, **variant.moe_fields))
+        block_overrides.append(dense_block_overrides(shape, parse_moe_layers(config, shape.layers)))
+    return parsed._replace(shape=apply_block_overrides(shape, *block_overrides))
+
+
+def parse_head_dim(config: HfConfig, model_type: str) -> int:
+    """Return the head dimension, or 0 for hidden / heads."""
+    rounded_down = config.get_int("hidden_size") // num_heads(config)
+    return config.get_int("head_dim", rounded_down if model_type == "glm4_moe" else 0, minimum=0)
+
+
+def parse_dense_ffn_hidden(config: HfConfig, variant: LlamaVariant) -> int:
+    """Return the FFN size of the dense blocks, or else that of an expert."""
+    for key in filter(None, (variant.dense_ffn_key, "intermediate_size")):
+        if config.content.get(key) is not None:
+            return config.get_int(key)
+    return parse_expert_ffn_hidden(config)
+
+
+def parse_mla(config: HfConfig) -> MlaShape:
+    """Parse the dimensions of multi-head latent attention."""
+    return MlaShape(
+        query_rank=config.get_int("q_lora_rank", 0, minimum=0),
+        kv_rank=config.get_int("kv_lora_rank"),
+        plain_width=config.get_int("qk_nope_head_dim"),
+        rotary_width=config.get_int("qk_rope_head_dim", minimum=0),
+        value_width=config.get_int("v_head_dim"),
+    )
+
+
+def parse_attention_pattern(
+    shape: TransformerShape, config: HfConfig, variant: LlamaVariant
+) -> tuple[TransformerShape, list[list[BlockOverrides]]]:
+    """Return the shape with its sliding window, and per-block attention overrides.
+
+    Blocks that differ only in their window stay one kind, whose attention has the mean cost.
+    """
+    layer_types = parse_layer_types(config, shape.layers, variant.full_attention_period)
+    if config.resolve_key("index_topk", "index_n_heads", "sparse_attention_config") in (
+        config.content
+    ):
+        return _parse_sparse_attention(shape, config)
+    is_linear_attention = [name == "linear_attention" for name in layer_types]
+    if any(is_linear_attention) or "linear_num_value_heads" in config.content:
+        recurrent_overrides: BlockOverrides = {"recurrence": parse_gated_delta_rule(config)}
+        recurrent_flags = [name != "full_attention" for name in layer_types]
+        return shape, [
+            [recurrent_overrides if is_recurrent else {} for is_recurrent in recurrent_flags]
+        ]
+    is_chunked = "attention_chunk_size" in config.content
+    key = "attention_chunk_size" if is_chunked else "sliding_window"
+    window = config.get_int(key, 0, minimum=0)
+    if not config.get_bool("use_sliding_window", default=True):
+        window = 0
+    local_flags = [name != "full_attention" for name in layer_types]
+    other_config = config.get_subconfig("attention_other_setting")
+    heads = other_config.get_int("num_attention_heads", shape.heads)
+    heads = config.get_int("num_sliding_attention_heads", heads)
+    if heads != shape.heads and any(local_flags):
+        local_overrides: BlockOverrides = {"window": window, "heads": heads}
+        return shape, [[local_overrides if is_local else {} for is_local in local_flags]]
+    windowed_fraction = (
+        sum(local_flags) / shape.layers
+        if variant.full_attention_period or any(local_flags)
+        else 1.0
+    )
+    windowed_shape = replace(
+        shape, window=window, windowed=windowed_fraction, is_chunked=is_chunked
+    )
+    return windowed_shape, [[{}] * shape.layers]
+
+
+def _parse_sparse_attention(
+    shape: TransformerShape, config: HfConfig
+) -> tuple[TransformerShape, list[list[BlockOverrides]]]:
+    """Return the shape and per-block overrides for sparse attention.
+
+    If single keys are selected, all layers are sparse, and some reuse the previous selection. If
+    blocks of keys are selected, some layers have full attention.
+    """
+    sparse_config = config.get_subconfig("sparse_attention_config")
+    indexer_values = {
+        standard_key: sparse_config.content.get(name)
+        for standard_key, name in _SPARSE_CONFIG_KEYS.items()
+    }
+    config = config.with_defaults({key: value for key, value in indexer_values.items() if value})
+    selects_blocks = config.content.get("index_topk") is None
+    if selects_blocks:
+        block_size = config.get_int("index_block_size", 128)
+        top_k = block_size * config.get_int("index_topk_blocks", 16)
+    else:
+        top_k = config.get_int("index_topk")
+    heads, head_dim = config.get_int("index_n_heads"), config.get_int("index_head_dim")
+    indexer = IndexerShape(heads, head_dim, has_head_weights=not selects_blocks)
+    sparse_overrides: BlockOverrides = {"indexer": indexer, "window": top_k}
+    if not selects_blocks:
+        layer_types = config.get_str_list("indexer_types") or _parse_indexer_types(
+            config, shape.layers
+        )
+        sparse_shape = replace(shape, **sparse_overrides)
+        return sparse_shape, [
+            [{"indexer": None} if layer_type == "shared" else {} for layer_type in layer_types]
+        ]
+    sparse_flags = sparse_config.get_int_list("sparse_attention_freq")
+    names = ["indexed_attention" if is_sparse else "" for is_sparse in sparse_flags]
+    layer_types = config.get_str_list("layer_types") or names or [""] * shape.layers
+    return shape, [
+        [
+            sparse_overrides if layer_type == "indexed_attention" else {}
+            for layer_type in layer_types
+        ]
+    ]
+
+
+def _parse_indexer_types(config: HfConfig, num_layers: int) -> list[str]:
+    """Return whether each layer runs the indexer or reuses the previous selection."""
+    if pattern := config.get_str("index_topk_pattern"):
+        return ["shared" if letter == "S" else "full" for letter in pattern]
+    step = config.get_int("index_topk_freq", 1)
+    offset = config.get_int("index_skip_topk_offset", 2, minimum=0)
+    return [
+        "shared" if max(index - offset + 1, 0) % step else "full" for index in range(num_layers)
+    ]
+
+
+_SPARSE_CONFIG_KEYS = {
+    "index_n_heads": "sparse_num_index_heads",
+    "index_head_dim": "sparse_index_dim",
+    "index_block_size": "sparse_block_size",
+    "index_topk_blocks": "sparse_topk_blocks",
+}
+"""Keys of an indexer, and their names in a table of their own."""
+
+
+def parse_gated_delta_rule(config: HfConfig) -> ChunkedScanShape:
+    """Parse the linear attention of a Qwen3-Next."""
+    return ChunkedScanShape(
+        rule="delta",
+        heads=config.get_int("linear_num_value_heads"),
+        head_dim=config.get_int("linear_value_head_dim"),
+        num_groups=config.get_int("linear_num_key_heads"),
+        state_dim=config.get_int("linear_key_head_dim"),
+        conv_kernel=config.get_int("linear_conv_kernel_dim", 4),
+    )
+
+
+_NUM_EXPERTS_KEYS = ("num_local_experts", "n_routed_experts", "num_experts")
+_TOP_K_KEYS = ("num_experts_per_tok", "num_experts_per_token", "top_k_experts", "moe_top_k")
+_SHARED_EXPERTS_KEYS = ("n_shared_experts", "num_shared_experts")
+_SHARED_FFN_KEYS = (
+    "shared_expert_intermediate_size",
+    "moe_shared_expert_intermediate_size",
+    "shared_intermediate_size",
+    "share_expert_dim",
+    "share_expert_dims",
+)
+
+
+def num_experts_key(config: HfConfig) -> str:
+    """Return the key under which the config has its number of experts."""
+    return config.resolve_key(*_NUM_EXPERTS_KEYS, "moe_num_experts")
+
+
+def parse_expert_ffn_hidden(config: HfConfig) -> int:
+    """Return the FFN hidden size of one expert."""
+    return config.get_int(config.resolve_key("moe_intermediate_size", "intermediate_size"))
+
+
+def parse_moe(config: HfConfig, **extra_fields: Any) -> MoeShape:
+    """Parse the MoE dimensions, and set `extra_fields` that no config key has."""
+    moe = MoeShape(
+        experts=config.get_int(num_experts_key(config)),
+        top_k=config.get_int(config.resolve_key(*_TOP_K_KEYS)),
+        expert_feed_forward=parse_expert_ffn_hidden(config),
+        shared_experts=config.get_int(config.resolve_key(*_SHARED_EXPERTS_KEYS), 0, minimum=0),
+        shared_width=config.get_int(config.resolve_key(*_SHARED_FFN_KEYS), 0, minimum=0),
+    )
+    return replace(moe, **extra_fields)
+
+
+__all__ = ["LLAMA_TRAITS", "LLAMA_VARIANTS", "TransformerTraits", "parse_llama_variant"]

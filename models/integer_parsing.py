@@ -1,0 +1,21 @@
+"""Parse integers as pandas, spreadsheets and people write them."""
+
+from __future__ import annotations
+
+import re
+
+_INTEGER_PATTERN = re.compile(r"\d{1,3}(?:,\d{3})+|\d{1,3}(?:[ \u00a0\u2009\u202f]\d{3})+|\d+")
+_MAX_EXACT_FLOAT = 2**53  # floats represent every integer up to this
+
+
+def coerce_integer(value: object) -> object:
+    """Return the integer that `value` spells, or else `value` unchanged.
+
+    >>> [coerce_integer(value) for value in (256.0, "1,024", "1 024", "8", 2.5, "1,5")]
+    [256, 1024, 1024, 8, 2.5, '1,5']
+    """
+    if isinstance(value, float) and value.is_integer() and abs(value) < _MAX_EXACT_FLOAT:
+        return int(value)
+    if isinstance(value, str) and _INTEGER_PATTERN.fullmatch(value.strip()):
+        return int(re.sub(r"\D", "", value))
+    return value

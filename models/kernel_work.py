@@ -1,0 +1,241 @@
+"""The FLOP, bytes and GEMM dimensions of one kernel, without its duration.
+
+A `KernelWork` is the smallest unit whose time is estimated. The operators of a layer produce it for
+the `ShardSpec` of one GPU.
+
+Limits: FLOP count only GEMMs and convolutions (two per multiply-add), as in
+`torch.utils.flop_counter`. Elementwise kernels cost only their memory traffic.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+KernelKind = Literal["matrix", "grouped", "local", "attention", "memory", "maps", "scores", "loss"]
+Direction = Literal["forward", "input", "weight"]
+
+
+@dataclass(frozen=True, slots=True)
+class QuantizationSpec:
+    """How the operands of linear layers are quantized to a low-precision format.
+
+    Fields:
+        operand_bytes: Bytes per quantized element.
+        num_reads: Times that a cast reads its operand: 2 to find the amax and then cast; 1 if the
+            producer finds the amax; 0 if the producer also casts, and weights are cast once per
+            step.
+        num_shards: TP ranks that each cast their shard of an operand before the all-gather; 1 if
+            the operand is cast after it.
+        scope: Which GEMMs of a block are quantized: `all`, `experts` or `dense`.
+        is_block_scaled: Whether each block of values has its own scale. A transposed operand is
+            then quantized again from the high-precision tensor.
+        is_cached: Whether block-scaled weights are quantized once per step, and activations once
+            for both layouts.
+        saves_quantized_inputs: Whether the block-scaled inputs are saved for backward instead of
+            the high-precision ones.
+    """
+
+    operand_bytes: float
+    num_reads: int = 2
+    num_shards: float = 1
+    scope: str = "all"
+    is_block_scaled: bool = False
+    is_cached: bool = False
+    saves_quantized_inputs: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ExpertShardSpec:
+    """How the experts of a layer are distributed, and how tokens are sent to them.
+
+    Fields:
+        ep_size: A GPU holds 1 / ep_size of the experts, and runs them on the tokens of ep_size
+            GPUs.
+        load_imbalance: Tokens on the busiest GPU divided by the mean.
+        has_unsharded_experts: Whether the TP ranks count as EP ranks, so that no expert is sharded
+            (expert TP size 1).
+        dispatch_dtype_bytes: Bytes per dispatched element; None for the compute dtype.
+        dispatch_group_size: EP ranks that share one copy of a dispatched token; 1 if each expert
+            gets its own copy.
+        max_groups_per_token: Limit on the groups that a token is routed to; 0 for none.
+    """
+
+    ep_size: float = 1
+    load_imbalance: float = 1
+    has_unsharded_experts: bool = False
+    dispatch_dtype_bytes: float | None = None
+    dispatch_group_size: float = 1
+    max_groups_per_token: float = 0
+
+
+@dataclass(frozen=True, slots=True)
+class ShardSpec:
+    """The batch size, parallel sizes and dtypes with which one GPU runs a layer.
+
+    Fields:
+        samples: Micro-batch size, divided by the CP size.
+        sp_size: The TP size with sequence parallelism, else 1. It shards the operators outside the
+            tensor-parallel regions.
+        dtype_bytes: Bytes per activation or weight in the compute dtype.
+        grad_dtype_bytes: Bytes per accumulated gradient element.
+        cp_size: Needed by attention, whose queries attend to the keys of all CP ranks.
+        cp_gather_size: CP ranks whose tokens a GPU gathers to get full sequences, before it passes
+            on only its own; 1 without gathering.
+        fuse_grad_accumulation: Whether the wgrad GEMM also accumulates the gradient.
+        quantization: None if the GEMMs run in the compute dtype.
+        attended_fraction: Fraction of a full-length sequence's keys that a token attends to, for
+            shorter or packed sequences.
+    """
+
+    samples: float
+    tp_size: float = 1
+    sp_size: float = 1
+    dtype_bytes: float = 2
+    grad_dtype_bytes: float = 2
+    cp_size: float = 1
+    cp_gather_size: float = 1
+    fuse_grad_accumulation: bool = False
+    quantization: QuantizationSpec | None = None
+    experts: ExpertShardSpec = ExpertShardSpec()
+    attended_fraction: float = 1
+
+    @property
+    def quantized_dtype_bytes(self) -> float | None:
+        """Bytes per quantized GEMM operand element, or None without quantization."""
+        return self.quantization.operand_bytes if self.quantization else None
+
+    @property
+    def has_fused_casts(self) -> bool:
+        """Whether kernels write GEMM operands directly in the quantized format."""
+        return self.quantization is not None and not self.quantization.num_reads
+
+    @property
+    def gemm_input_dtype_bytes(self) -> float:
+        """Bytes per element of a GEMM input that is saved or all-gathered."""
+        if self.quantization is None or (
+            self.quantization.num_reads and not self.quantization.saves_quantized_inputs
+        ):
+            return self.dtype_bytes
+        return self.quantization.operand_bytes
+
+
+@dataclass(frozen=True, slots=True)
+class ConvShape:
+    """The dimensions of a convolution, for choosing among its algorithms.
+
+    Fields:
+        direction: Whether it computes the output, input gradient or weight gradient.
+        channels_in, channels_out: Per group.
+        input_elements: Per sample.
+    """
+
+    direction: Direction
+    samples: float
+    groups: float
+    channels_in: float
+    channels_out: float
+    kernel_size: tuple[int, int]
+    stride: int
+    output_size: tuple[int, int]
+    input_elements: float
+    dtype_bytes: float
+
+
+@dataclass(frozen=True, slots=True)
+class AttentionWork:
+    """The work of a fused attention kernel.
+
+    Fields:
+        heads: Score matrices: attention heads times samples.
+        unmasked_fraction: Fraction of a score matrix inside the mask and window.
+        flop: Matmul FLOP per query-key pair.
+        special_ops: Exponentials and equally slow arithmetic per query-key pair.
+        exposed_bytes: Memory traffic that does not overlap with the matmuls.
+    """
+
+    heads: float
+    unmasked_fraction: float
+    flop: float
+    special_ops: float
+    exposed_bytes: float
+    is_backward: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class KernelWork:
+    """The FLOP, memory traffic and shape of one kernel on one GPU.
+
+    Fields:
+        name: Shown in traces, such as `fc1 forward`.
+        kind: `matrix` for GEMMs and convolutions, `grouped` for grouped GEMMs, `local` for custom
+            kernels over small matrices, `attention` for fused attention. The rest are memory-bound
+            and differ in efficiency: `memory` for streaming kernels, `maps` for kernels over
+            feature maps, `scores` for long rows of attention scores, `loss` for unfused passes over
+            fp32 logits.
+        rows, columns, inner, batch: The kernel computes `batch` matmuls of (rows x inner) @ (inner
+            x columns). Zero for memory-bound kernels.
+        launches: CUDA kernels that the framework launches for it.
+        conv_shape: Set for convolutions, which have other algorithms than a GEMM.
+        is_low_precision: Whether it runs at the peak rate of the quantized format.
+        function: Key into a profile's measured kernels, such as `gelu activation backward`.
+        attention: Set for fused attention, which has its own occupancy model.
+    """
+
+    name: str
+    kind: KernelKind
+    flop: float
+    bytes_accessed: float
+    rows: float = 0
+    columns: float = 0
+    inner: float = 0
+    batch: float = 0
+    launches: float = 1
+    conv_shape: ConvShape | None = None
+    is_low_precision: bool = False
+    function: str = ""
+    attention: AttentionWork | None = None
+
+
+def gemm_kernel(  # noqa: PLR0913 - the four dimensions of a batched product
+    name: str,
+    *,
+    rows: float,
+    columns: float,
+    inner: float,
+    batch: float,
+    dtype_bytes: float,
+    operand_bytes: float | None = None,
+    function: str = "",
+) -> KernelWork:
+    """Return a kernel of `batch` matmuls (rows x inner) @ (inner x columns).
+
+    FLOP = 2 · batch · rows · columns · inner;
+    bytes = dtype_bytes · batch · (rows·inner + inner·columns + rows·columns)
+
+    If the two operands are quantized, `operand_bytes` is their element size.
+    """
+    if operand_bytes is not None:
+        operand_elements = rows * inner + inner * columns
+        bytes_accessed = batch * (operand_bytes * operand_elements + dtype_bytes * rows * columns)
+        flop = 2.0 * batch * rows * columns * inner
+        dims = (rows, columns, inner, batch)
+        return KernelWork(
+            name, "matrix", flop, bytes_accessed, *dims, is_low_precision=True, function=function
+        )
+    bytes_accessed = dtype_bytes * batch * (rows * inner + inner * columns + rows * columns)
+    flop = 2.0 * batch * rows * columns * inner
+    dims = (rows, columns, inner, batch)
+    return KernelWork(name, "matrix", flop, bytes_accessed, *dims, function=function)
+
+
+def memory_kernel(
+    name: str,
+    bytes_accessed: float,
+    *,
+    launches: float = 1,
+    kind: KernelKind = "memory",
+    function: str = "",
+) -> KernelWork:
+    """Return a memory-bound kernel, which has no FLOP."""
+    return KernelWork(name, kind, 0.0, bytes_accessed, launches=launches, function=function)

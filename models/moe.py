@@ -1,0 +1,227 @@
+"""The operators of a mixture of experts: token permutation and grouped GEMMs.
+
+A router assigns each token to k of E experts. The dispatch copies the token to its experts, one
+grouped GEMM with equal groups runs them, and the combine sums the k results. Lowering adds the
+all-to-alls of expert parallelism.
+
+Assumes: balanced routing. Each expert gets tokens · k / E rows per sample, times the capacity
+factor. Lowering adds the load imbalance between GPUs.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Literal
+
+from rehearsal.models.kernel_bytes import ElementwiseCost
+from rehearsal.models.kernel_work import KernelWork, ShardSpec, gemm_kernel, memory_kernel
+from rehearsal.models.operators.operator import Split
+
+FIRST_PERMUTE_KERNELS = frozenset({"dispatch F", "combine I"})
+"""Names of the first token permutation of an MoE layer, forward and backward."""
+
+
+@dataclass(frozen=True, slots=True)
+class ExpertLinear:
+    """One linear layer per expert, run as a grouped GEMM.
+
+    FLOP count only the routed rows, but the dimensions include the padding up to the capacity. In
+    FP8, the weight casts, once per step, are free.
+
+    Fields:
+        rows: Per sample, over all experts: tokens times `top_k`.
+        has_bias: The bias is fused into the GEMM.
+    """
+
+    name: str
+    num_lookups: int
+    in_features: int
+    out_features: int
+    num_experts: int
+    top_k: int
+    split: Split
+    capacity_factor: float = 1.0
+    has_bias: bool = False
+    is_frozen: bool = False
+
+    is_core_attention = False
+
+    @property
+    def parameters(self) -> int:
+        """Number of trainable weights and biases of all experts."""
+        if self.is_frozen:
+            return 0
+        return self.num_experts * (self.in_features + self.has_bias) * self.out_features
+
+    @property
+    def active_parameters(self) -> int:
+        """Number of parameters used per token."""
+        return self.top_k * (self.in_features + self.has_bias) * self.out_features
+
+    def _local_dims(self, shard: ShardSpec) -> tuple[float, float, float]:
+        """Return `(rows, columns, inner)` of one expert's GEMM."""
+        columns = self.out_features / (shard.tp_size if self.split is Split.COLUMN else 1)
+        inner = self.in_features / (shard.tp_size if self.split is Split.ROW else 1)
+        rows = self.num_lookups * shard.samples * shard.experts.ep_size / self.num_experts
+        return self.capacity_factor * rows, columns, inner
+
+    def _gemm_kernel(
+        self, name: str, shard: ShardSpec, dims: tuple[float, float, float]
+    ) -> KernelWork:
+        rows, columns, inner = dims
+        gemm = gemm_kernel(
+            name,
+            rows=rows,
+            columns=columns,
+            inner=inner,
+            batch=self.num_experts / shard.experts.ep_size,
+            dtype_bytes=shard.dtype_bytes,
+            operand_bytes=shard.quantized_dtype_bytes,
+        )
+        padding_factor = max(1.0, self.capacity_factor)
+        return replace(gemm, kind="grouped", flop=gemm.flop / padding_factor)
+
+    def _cast_kernels(
+        self, pass_letter: str, shard: ShardSpec, features: float
+    ) -> tuple[KernelWork, ...]:
+        """Return the cast of the input or output gradient, if it is quantized.
+
+        The tensor is read for the amax and for the cast, and written in both layouts. A tensor that
+        was dispatched in low precision is only transposed: the input of the first GEMM and the
+        output gradient of the last.
+        """
+        quantization = shard.quantization
+        if quantization is None:
+            return ()
+        dispatched_pass = "F" if self.split is Split.COLUMN else "I"
+        read_bytes = shard.dtype_bytes * max(quantization.num_reads, 1)
+        if shard.experts.dispatch_dtype_bytes is not None and pass_letter == dispatched_pass:
+            read_bytes = 0.0
+        num_elements = (
+            self._local_dims(shard)[0] * features * self.num_experts / shard.experts.ep_size
+        )
+        bytes_accessed = (read_bytes + 2 * quantization.operand_bytes) * num_elements
+        return (memory_kernel(f"{self.name} cast {pass_letter}", bytes_accessed),)
+
+    def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return the kernels of Y = X A for each expert."""
+        rows, columns, inner = self._local_dims(shard)
+        gemm = self._gemm_kernel(f"{self.name} F", shard, (rows, columns, inner))
+        return (*self._cast_kernels("F", shard, inner), gemm)
+
+    def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return the kernels of dX = dY Aᵀ for each expert."""
+        rows, columns, inner = self._local_dims(shard)
+        gemm = self._gemm_kernel(f"{self.name} I", shard, (rows, inner, columns))
+        return (*self._cast_kernels("I", shard, columns), gemm)
+
+    def backward_weight(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return the kernel of dA = Xᵀ dY for each expert."""
+        if self.is_frozen:
+            return ()
+        rows, columns, inner = self._local_dims(shard)
+        return (self._gemm_kernel(f"{self.name} W", shard, (inner, columns, rows)),)
+
+    def saved_bytes(self, shard: ShardSpec) -> float:
+        """Return the bytes of the input, including padding.
+
+        With sequence parallelism, the rows are all-gathered before the first GEMM and saved
+        unsharded.
+        """
+        if self.is_frozen:
+            return 0.0
+        divisor = shard.tp_size if self.split is Split.ROW else 1
+        elements = self.capacity_factor * self.num_lookups * self.in_features
+        return shard.gemm_input_dtype_bytes * shard.samples * elements / divisor
+
+    def wgrad_operand_bytes(self, shard: ShardSpec) -> float:
+        """Return the bytes of the input and the output gradient, which wgrad reads."""
+        columns = self.out_features / (shard.tp_size if self.split is Split.COLUMN else 1)
+        elements = self.capacity_factor * self.num_lookups * columns
+        return self.saved_bytes(shard) + shard.dtype_bytes * shard.samples * elements
+
+
+@dataclass(frozen=True, slots=True)
+class TokenExchange:
+    """The dispatch of tokens to their experts, or the combine of their results.
+
+    Both access each routed row and each token once, since repeated reads of a token hit the cache.
+    Each is the backward of the other. A fused kernel saves nothing: the experts save their input,
+    and apply the routing weights before their last GEMM, as Megatron-Core does since 2025 (from
+    memory).
+
+    Fields:
+        tokens: Per sample.
+        unfused_cost: Per element of a routed row, if separate PyTorch operators run it.
+    """
+
+    name: str
+    direction: Literal["dispatch", "combine"]
+    tokens: int
+    features: int
+    top_k: int
+    num_experts: int
+    capacity_factor: float = 1.0
+    unfused_cost: ElementwiseCost | None = None
+
+    split = Split.NONE
+    parameters = 0
+    is_core_attention = False
+
+    def _bytes_accessed(self, shard: ShardSpec) -> float:
+        """Return the bytes of accessing all routed rows and all tokens once."""
+        elements = self.tokens * self.features * (self.top_k * self.capacity_factor + 1)
+        return shard.dtype_bytes * shard.samples * elements / shard.sp_size
+
+    def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return the kernel that gathers or sums the rows."""
+        if self.unfused_cost is None:
+            return (memory_kernel(f"{self.name} F", self._bytes_accessed(shard)),)
+        bytes_accessed = self.unfused_cost.forward_bytes * self.exchanged_bytes(shard) / 2
+        return (
+            memory_kernel(f"{self.name} F", bytes_accessed, launches=self.unfused_cost.launches[0]),
+        )
+
+    def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return the kernel of the inverse permutation."""
+        if self.unfused_cost is None:
+            return (memory_kernel(f"{self.name} I", self._bytes_accessed(shard)),)
+        bytes_accessed = self.unfused_cost.backward_bytes * self.exchanged_bytes(shard) / 2
+        return (
+            memory_kernel(f"{self.name} I", bytes_accessed, launches=self.unfused_cost.launches[1]),
+        )
+
+    def backward_weight(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return no kernels, because there is no weight."""
+        del shard
+        return ()
+
+    def saved_bytes(self, shard: ShardSpec) -> float:
+        """Return the bytes of the rows that unfused operators save."""
+        if self.unfused_cost is None:
+            return 0.0
+        return self.unfused_cost.saved_bytes * self.exchanged_bytes(shard) / 2
+
+    def exchanged_bytes(self, shard: ShardSpec) -> float:
+        """Return the per-GPU buffer of the expert-parallel all-to-all, in bytes.
+
+        Forward and backward have the same size. 1 / ep_size of it stays on the GPU.
+        """
+        elements = self.tokens * self.top_k * self.capacity_factor * self.features
+        return shard.dtype_bytes * shard.samples * elements / shard.sp_size
+
+    def routing_weight_bytes(self, shard: ShardSpec) -> float:
+        """Return the bytes of all routing weights.
+
+        If TP shards the experts, the gradients of these weights are all-reduced.
+        """
+        elements = self.tokens * self.top_k * self.capacity_factor
+        return shard.dtype_bytes * shard.samples * elements
+
+    def token_bytes(self, shard: ShardSpec) -> float:
+        """Return the bytes of the tokens of all TP ranks.
+
+        If TP shards the experts, this is the size of the all-reduce of the combine's output and of
+        the dispatch's gradient.
+        """
+        return shard.dtype_bytes * shard.samples * self.tokens * self.features

@@ -1,0 +1,85 @@
+"""Cast and transpose kernels of FP8 training with delayed scaling.
+
+Scales come from the amax of earlier steps, so any kernel can write FP8 directly. The FP8 wgrad GEMM
+needs transposed operands, which takes further kernels:
+
+* Norms and activation functions write their output in FP8. Activation functions also write their
+  gradient in FP8, in both layouts.
+* In forward, a linear layer casts and transposes its input only if attention produced it. Other
+  inputs are transposed in backward.
+* In backward, a linear layer casts and transposes its output gradient, unless an activation
+  function produced it.
+
+With sequence parallelism, a row-parallel layer casts its shard of the gradient, all-gathers it in
+FP8 and transposes the result. Inputs are also gathered in FP8.
+
+Limits: the weight casts, once per step, and the small kernels that update scales take no time. FP8
+copies of the weights take no memory.
+
+Source: TransformerEngine v0.8, pytorch/module.py: LayerNormLinear, Linear and
+LayerNormMLP, and their `grad_output_preprocess`.
+"""
+
+from __future__ import annotations
+
+from rehearsal.models.kernel_work import KernelWork, ShardSpec, memory_kernel
+from rehearsal.models.operators.matmul import Linear
+from rehearsal.models.operators.operator import Split
+
+
+def forward_cast_kernels(linear: Linear, shard: ShardSpec) -> tuple[KernelWork, ...]:
+    """Return the cast of a high-precision input: one read and two FP8 writes."""
+    if not shard.has_fused_casts or not linear.casts_input:
+        return ()
+    bytes_accessed = (shard.dtype_bytes + 2 * shard.gemm_input_dtype_bytes) * _local_input_elements(
+        linear, shard
+    )
+    return (memory_kernel(f"{linear.name} cast F", bytes_accessed),)
+
+
+def backward_cast_kernels(linear: Linear, shard: ShardSpec) -> tuple[KernelWork, ...]:
+    """Return the output gradient's cast, fused with a transpose unless gathered."""
+    if not shard.has_fused_casts or not linear.casts_gradient:
+        return ()
+    is_gathered = _is_gathered(linear, shard)
+    bytes_per_element = shard.dtype_bytes + (2 - is_gathered) * shard.gemm_input_dtype_bytes
+    num_shards = shard.sp_size if linear.split is Split.ROW else 1
+    bytes_accessed = bytes_per_element * _local_output_elements(linear, shard) / num_shards
+    return (memory_kernel(f"{linear.name} cast I", bytes_accessed),)
+
+
+def transpose_kernels(linear: Linear, shard: ShardSpec) -> tuple[KernelWork, ...]:
+    """Return the transposes that precede the wgrad GEMM.
+
+    Inputs that were not saved transposed, and gathered gradients, are each read and written once.
+    """
+    if not shard.has_fused_casts:
+        return ()
+    num_elements, launches = 0.0, 0.0
+    if not linear.casts_input:
+        num_elements, launches = num_elements + _local_input_elements(linear, shard), launches + 1
+    is_gathered = _is_gathered(linear, shard)
+    num_elements = num_elements + is_gathered * _local_output_elements(linear, shard)
+    bytes_accessed = 2 * shard.gemm_input_dtype_bytes * num_elements
+    name = f"{linear.name} transpose W"
+    return (memory_kernel(name, bytes_accessed, launches=launches + is_gathered),)
+
+
+def _is_gathered(linear: Linear, shard: ShardSpec) -> float:
+    """Return 1 if the output gradient is all-gathered, else 0."""
+    return 1.0 * (shard.sp_size > 1) if linear.split is Split.ROW else 0.0
+
+
+def _local_input_elements(linear: Linear, shard: ShardSpec) -> float:
+    divisor = shard.tp_size if linear.split is Split.ROW else 1
+    return _local_rows(linear, shard) * linear.in_features / divisor
+
+
+def _local_output_elements(linear: Linear, shard: ShardSpec) -> float:
+    divisor = shard.tp_size if linear.split is Split.COLUMN else 1
+    return _local_rows(linear, shard) * linear.out_features / divisor
+
+
+def _local_rows(linear: Linear, shard: ShardSpec) -> float:
+    divisor = shard.sp_size if linear.split is Split.NONE else 1
+    return linear.num_lookups * shard.samples / divisor

@@ -1,0 +1,314 @@
+"""Matmul operators: linear layers, and batched matmuls of two activations."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from rehearsal.models.kernel_work import KernelWork, ShardSpec, gemm_kernel, memory_kernel
+from rehearsal.models.operators.operator import Split, num_shards
+
+
+@dataclass(frozen=True, slots=True)
+class Linear:
+    """A linear layer, or several that read the same input.
+
+    Fields:
+        rows: Input rows per sample, such as tokens.
+        bias: Adding the bias is fused into the GEMM; its gradient is not.
+        owns_weight: False if the weight is tied to another layer's.
+        needs_input_gradient: False if the input is the training sample.
+        saves_input: False if another operator saves the same input.
+        casts_input: Whether the layer casts its input even with fused casts, because attention
+            produced it. The cast copy is saved in addition to attention's output.
+        casts_gradient: Whether it casts its output gradient even with fused casts. False if an
+            activation function does that.
+        is_frozen: A frozen layer has no weight gradient and does not save its input.
+        split_sizes: Output features of the projections that this one concatenates, such as Q, K and
+            V.
+        is_unfused: Whether each of those projections runs its own GEMM.
+    """
+
+    name: str
+    num_lookups: int
+    in_features: int
+    out_features: int
+    bias: bool = True
+    split: Split = Split.NONE
+    owns_weight: bool = True
+    needs_input_gradient: bool = True
+    saves_input: bool = True
+    split_sizes: tuple[int, ...] = ()
+    is_unfused: bool = False
+    casts_input: bool = False
+    casts_gradient: bool = True
+    is_frozen: bool = False
+
+    is_core_attention = False
+
+    @property
+    def parameters(self) -> int:
+        """Number of trainable weights and biases."""
+        if self.is_frozen:
+            return 0
+        weights = self.in_features * self.out_features if self.owns_weight else 0
+        return weights + (self.out_features if self.bias else 0)
+
+    def _local_dims(self, shard: ShardSpec) -> tuple[float, float, float]:
+        columns = self.out_features / (shard.tp_size if self.split is Split.COLUMN else 1)
+        inner = self.in_features / (shard.tp_size if self.split is Split.ROW else 1)
+        # A replicated weight sees only its own rows under sequence parallelism.
+        rows = self.num_lookups / (shard.sp_size if self.split is Split.NONE else 1)
+        return rows * shard.samples, columns, inner
+
+    def _gemm_shapes(self, shard: ShardSpec) -> list[tuple[float, float, float]]:
+        """Return `(rows, columns, inner)` for each GEMM of the forward pass."""
+        rows, columns, inner = self._local_dims(shard)
+        split_sizes = self.split_sizes if self.is_unfused else ()
+        widths = [columns * split_size / self.out_features for split_size in split_sizes] or [
+            columns
+        ]
+        return [(rows, width, inner) for width in widths]
+
+    def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return the kernels of Y = X A."""
+        gemm_shapes = self._gemm_shapes(shard)
+        is_gathered = self.split is Split.COLUMN
+        return _linear_kernels(
+            f"{self.name} F", "forward", shard, gemm_shapes, is_gathered=is_gathered
+        )
+
+    def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return the kernels of dX = dY Aᵀ, if the input needs a gradient.
+
+        One further kernel adds up the results of unfused projections.
+        """
+        if not self.needs_input_gradient:
+            return ()
+        gemm_shapes = [(rows, inner, columns) for rows, columns, inner in self._gemm_shapes(shard)]
+        is_gathered = self.split is Split.ROW
+        kernels = _linear_kernels(
+            f"{self.name} I", "input", shard, gemm_shapes, is_gathered=is_gathered
+        )
+        if len(gemm_shapes) == 1:
+            return kernels
+        rows, inner, _ = gemm_shapes[0]
+        bytes_accessed = shard.dtype_bytes * rows * inner * (len(gemm_shapes) + 1)
+        return (*kernels, memory_kernel(f"{self.name} sum I", bytes_accessed))
+
+    def backward_weight(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return the kernels of dA = Xᵀ dY and of the bias gradient.
+
+        With fused casts, the kernel that casts dY also reduces it for the bias. A row-parallel
+        layer instead reduces its shard before the all-gather.
+        """
+        if self.is_frozen:
+            return ()
+        gemm_shapes = [(inner, columns, rows) for rows, columns, inner in self._gemm_shapes(shard)]
+        gemms = _linear_kernels(f"{self.name} W", "weight", shard, gemm_shapes)
+        if not self.bias or (shard.has_fused_casts and self.split is not Split.ROW):
+            return gemms
+        rows, columns, _ = self._local_dims(shard)
+        reduced_bytes = shard.dtype_bytes * rows * columns
+        if shard.has_fused_casts:
+            reduced_bytes = reduced_bytes / shard.sp_size
+        name = f"{self.name} bias W"
+        return (*gemms, memory_kernel(name, reduced_bytes, function="bias weight"))
+
+    def saved_bytes(self, shard: ShardSpec) -> float:
+        """Return the bytes of the input, unless another operator saves it."""
+        if not self.saves_input or self.is_frozen:
+            return 0.0
+        divisor = shard.tp_size if self.split is Split.ROW else shard.sp_size
+        bytes_per_element = shard.gemm_input_dtype_bytes
+        if self.casts_input and bytes_per_element != shard.dtype_bytes:
+            bytes_per_element = bytes_per_element + shard.dtype_bytes
+        return bytes_per_element * shard.samples * self.num_lookups * self.in_features / divisor
+
+
+def _linear_kernels(
+    name: str,
+    direction: str,
+    shard: ShardSpec,
+    shapes: Sequence[tuple[float, float, float]],
+    *,
+    is_gathered: bool = False,
+) -> tuple[KernelWork, ...]:
+    """Return a linear layer's GEMMs, preceded by any casts of their operands.
+
+    Args:
+        shapes: `(rows, columns, inner)` of each GEMM. They share their left operand, except in the
+            input-gradient pass.
+        is_gathered: Whether the left operand was all-gathered over the TP group.
+    """
+    gemms = tuple(
+        gemm_kernel(
+            name,
+            rows=rows,
+            columns=columns,
+            inner=inner,
+            batch=1,
+            dtype_bytes=shard.dtype_bytes,
+            operand_bytes=shard.quantized_dtype_bytes,
+            function=f"product {direction}",
+        )
+        for rows, columns, inner in shapes
+    )
+    if shard.quantization is None or not shard.quantization.num_reads:
+        return gemms
+    if shard.quantization.is_block_scaled:
+        return *_block_scaled_cast_kernels(name, direction, shard, shapes), *gemms
+    return _dynamic_cast_kernel(name, direction, shard, shapes, is_gathered=is_gathered), *gemms
+
+
+def _block_scaled_cast_kernels(
+    name: str, direction: str, shard: ShardSpec, shapes: Sequence[tuple[float, float, float]]
+) -> tuple[KernelWork, ...]:
+    """Return the kernels that quantize GEMM operands with block scaling.
+
+    Transformer Engine reads an input or an output gradient once and writes both of its
+    layouts. torchao quantizes both operands before each of the three GEMMs.
+
+    Source: from memory, Transformer Engine's quantizers and torchao's `mx_linear.py`.
+    """
+    quantization = shard.quantization
+    assert quantization is not None, "asked for where there are some"
+    read_bytes = quantization.num_reads * shard.dtype_bytes
+    lhs_elements = [rows * inner for rows, _, inner in shapes]
+    num_elements: float = sum(lhs_elements) if direction == "input" else lhs_elements[0]
+    if not quantization.is_cached:
+        num_elements = num_elements + sum(inner * columns for _, columns, inner in shapes)
+        bytes_accessed, launches = (
+            (read_bytes + quantization.operand_bytes) * num_elements,
+            2 * quantization.num_reads,
+        )
+    elif direction == "weight":
+        return ()
+    else:
+        bytes_accessed, launches = (
+            (read_bytes + 2 * quantization.operand_bytes) * num_elements,
+            quantization.num_reads,
+        )
+    return (memory_kernel(f"{name} casts", bytes_accessed, launches=launches),)
+
+
+def _dynamic_cast_kernel(
+    name: str,
+    direction: str,
+    shard: ShardSpec,
+    shapes: Sequence[tuple[float, float, float]],
+    *,
+    is_gathered: bool,
+) -> KernelWork:
+    """Return the casts and transposes of FP8 operands with dynamic scaling.
+
+    A cast reads its operand once for the amax, unless that is already known, and again to quantize
+    it. Inputs and weights are cast in forward, and output gradients in backward. An operand is
+    transposed when a later GEMM contracts its other dimension.
+
+    Source: pytorch/ao, `float8_linear.py`; the operand layout that FP8 GEMMs need, NVIDIA's
+    cublasLtMatmul (from memory).
+    """
+    quantization = shard.quantization
+    assert quantization is not None, "asked for where there are some"
+    rhs_elements: float = sum(inner * columns for _, columns, inner in shapes)
+    lhs_elements = [rows * inner for rows, _, inner in shapes]
+    cast_bytes = quantization.num_reads * shard.dtype_bytes + quantization.operand_bytes
+    transpose_bytes = 2.0 * quantization.operand_bytes
+    num_shards = quantization.num_shards if is_gathered else 1
+    if direction == "weight":
+        return memory_kernel(
+            f"{name} casts", transpose_bytes * (lhs_elements[0] + rhs_elements), launches=2
+        )
+    if direction == "input":
+        bytes_accessed = (
+            cast_bytes * sum(lhs_elements) / num_shards + transpose_bytes * rhs_elements
+        )
+        launches = quantization.num_reads + 1
+    else:
+        bytes_accessed, launches = (
+            cast_bytes * (lhs_elements[0] / num_shards + rhs_elements),
+            2 * quantization.num_reads,
+        )
+    return memory_kernel(f"{name} casts", bytes_accessed, launches=launches)
+
+
+@dataclass(frozen=True, slots=True)
+class BatchedMatmul:
+    """A batched matmul of two activations, such as the attention scores.
+
+    Fields:
+        batch: Matmuls per sample, such as heads.
+        saved_elements: Saved for backward, per sample.
+        fused_kernel_elements: Elements per sample that a custom fused kernel accesses in forward
+            and in backward; None for generic GEMMs.
+    """
+
+    name: str
+    rows: int
+    columns: int
+    inner: int
+    batch: int
+    saved_elements: int
+    split: Split = Split.INNER
+    is_core_attention: bool = False
+    fused_kernel_elements: tuple[int, int] | None = None
+
+    parameters = 0
+
+    def _gemm_kernel(
+        self, pass_letter: str, shard: ShardSpec, dims: tuple[int, int, int]
+    ) -> KernelWork:
+        rows, columns, inner = dims
+        direction = "forward" if pass_letter == "F" else "backward"
+        batch = self.batch * shard.samples / num_shards(self.split, shard)
+        return gemm_kernel(
+            f"{self.name} {pass_letter}",
+            rows=rows,
+            columns=columns,
+            inner=inner,
+            batch=batch,
+            dtype_bytes=shard.dtype_bytes,
+            function=f"{self.name} {direction}",
+        )
+
+    def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return the kernel of C = A B."""
+        dims = (self.rows, self.columns, self.inner)
+        return self._maybe_fuse("F", shard, self._gemm_kernel("F", shard, dims))
+
+    def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return the kernels of dA = dC Bᵀ and dB = Aᵀ dC."""
+        return self._maybe_fuse(
+            "I",
+            shard,
+            self._gemm_kernel("I1", shard, (self.rows, self.inner, self.columns)),
+            self._gemm_kernel("I2", shard, (self.inner, self.columns, self.rows)),
+        )
+
+    def _maybe_fuse(
+        self, pass_letter: str, shard: ShardSpec, *gemms: KernelWork
+    ) -> tuple[KernelWork, ...]:
+        """Merge `gemms` into one kernel if the operator has a custom fused kernel."""
+        if self.fused_kernel_elements is None:
+            return gemms
+        elements = self.fused_kernel_elements[pass_letter == "I"] * shard.samples
+        return (
+            replace(
+                gemms[0],
+                name=f"{self.name} {pass_letter}",
+                kind="local",
+                flop=sum(gemm.flop for gemm in gemms),
+                bytes_accessed=shard.dtype_bytes * elements / num_shards(self.split, shard),
+            ),
+        )
+
+    def backward_weight(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return no kernels, because there is no weight."""
+        del shard
+        return ()
+
+    def saved_bytes(self, shard: ShardSpec) -> float:
+        """Return the bytes of the saved operands."""
+        elements = self.saved_elements * shard.samples / num_shards(self.split, shard)
+        return shard.dtype_bytes * elements

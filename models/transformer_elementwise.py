@@ -1,0 +1,195 @@
+"""The elementwise operators of a transformer: norms, activations and dropout.
+
+Byte counts are per sample, for a 16-bit dtype.
+"""
+
+from __future__ import annotations
+
+from rehearsal.models.functions import (
+    Activation,
+    Addition,
+    Dropout,
+    ElementwiseFunction,
+    Gate,
+    Normalisation,
+)
+from rehearsal.models.kernel_bytes import (
+    ACTIVATION,
+    AUTOCAST_ACTIVATION,
+    GATE,
+    GATING,
+    INPUT_CAST,
+    LAYER_NORM,
+    RESIDUAL,
+    RMS_NORM,
+    TRANSFORMERS_NORM,
+    ElementwiseCost,
+)
+from rehearsal.models.operators import Elementwise, Split
+from rehearsal.models.softmax import scores_kernel_kind
+from rehearsal.models.transformer_shape import TransformerShape
+
+
+def build_hidden_norm(
+    name: str,
+    shape: TransformerShape,
+    *,
+    is_cast: bool = True,
+    saves_input: bool = True,
+    num_readers: int = 1,
+) -> Elementwise:
+    """Build a LayerNorm or RMSNorm over the hidden dimension.
+
+    Args:
+        is_cast: Whether only GEMMs read the output, so that a cast can be fused.
+        saves_input: False if another norm saves the same input.
+        num_readers: Linear modules that read the output; 0 if the norm follows a GEMM.
+    """
+    elements = shape.sequence_length * shape.hidden
+    is_biased = shape.traits.norm == "layer" and shape.traits.has_norm_bias
+    num_parameter_vectors = 2 if is_biased else 1
+    norm_function = Normalisation(shape.traits.norm, shape.hidden)
+    function = norm_function if is_biased or shape.traits.norm == "rms" else None
+    cost_by_backend = RMS_NORM if shape.traits.norm == "rms" else LAYER_NORM
+    cost = cost_by_backend[shape.kernels]
+    hf_impl = shape.hf_implementation
+    is_autocast = hf_impl is not None and shape.kernels == "huggingface-autocast"
+    if hf_impl and not (is_autocast and num_readers and hf_impl.norm != "layer-fp32"):
+        cost = cost_by_backend["engine"] if shape.has_liger else inner_norm_cost(shape)
+    if not saves_input:
+        cost = cost._replace(saved_bytes=0.0)
+    for _ in range((num_readers - 1) * is_autocast):
+        cost = cost.followed_by(INPUT_CAST)
+    return build_norm(
+        name,
+        elements,
+        num_parameter_vectors * shape.hidden,
+        function,
+        cost=cost,
+        cast_elements=elements if is_cast else 0,
+    )
+
+
+def inner_norm_cost(shape: TransformerShape) -> ElementwiseCost:
+    """Return the cost of a norm on a GEMM output, which is 16-bit under autocast."""
+    hf_impl = shape.hf_implementation
+    return TRANSFORMERS_NORM[hf_impl.norm] if hf_impl else LAYER_NORM["library"]
+
+
+def build_norm(  # noqa: PLR0913 - dimensions, function and cost
+    name: str,
+    elements: int,
+    parameters: int,
+    function: ElementwiseFunction | None,
+    split: Split = Split.NONE,
+    *,
+    cost: ElementwiseCost = LAYER_NORM["library"],
+    cast_elements: int = 0,
+) -> Elementwise:
+    """Build a norm over `elements` per sample, at `cost` per element."""
+    return Elementwise(
+        name,
+        forward_bytes=cost.forward_bytes * elements,
+        backward_bytes=cost.backward_bytes * elements,
+        activation_bytes=cost.saved_bytes * elements,
+        parameters=parameters,
+        split=split,
+        launches=cost.launches,
+        cast_elements=cast_elements,
+        function=function,
+    )
+
+
+def build_parameter(name: str, num_parameters: int, split: Split = Split.NONE) -> Elementwise:
+    """Build an operator that only holds parameters, which another kernel reads."""
+    return Elementwise(name, 0.0, 0.0, parameters=num_parameters, split=split, launches=(0, 0))
+
+
+def _activation_cost(shape: TransformerShape) -> ElementwiseCost:
+    hf_impl = shape.hf_implementation
+    is_autocast = shape.kernels == "huggingface-autocast"
+    cost_by_activation = AUTOCAST_ACTIVATION if is_autocast else ACTIVATION
+    return cost_by_activation[hf_impl.activation if hf_impl else "native"]
+
+
+def build_activation(
+    name: str, elements: int, split: Split, shape: TransformerShape | None = None
+) -> Elementwise:
+    """Build a fused GELU, or the activation that Hugging Face runs for `shape`."""
+    cost = _activation_cost(shape) if shape else ACTIVATION["native"]
+    return Elementwise(
+        name,
+        forward_bytes=cost.forward_bytes * elements,
+        backward_bytes=cost.backward_bytes * elements,
+        activation_bytes=cost.saved_bytes * elements,
+        temporary_bytes=cost.temporary_bytes * elements,
+        split=split,
+        launches=cost.launches,
+        cast_elements=elements,
+        function=Activation("gelu"),
+    )
+
+
+def build_swiglu(name: str, rows: int, out_features: int, shape: TransformerShape) -> Elementwise:
+    """Build silu(gate) * up, sharded like the preceding column-parallel layer."""
+    elements, hf_impl = rows * out_features, shape.hf_implementation
+    cost = _activation_cost(shape).followed_by(GATING) if hf_impl else GATE[shape.kernels]
+    if shape.has_liger and not name.startswith("experts"):
+        cost = GATE["engine"]
+    return Elementwise(
+        name,
+        forward_bytes=cost.forward_bytes * elements,
+        backward_bytes=cost.backward_bytes * elements,
+        activation_bytes=cost.saved_bytes * elements,
+        split=Split.INNER,
+        launches=cost.launches,
+        cast_elements=elements,
+        function=Gate(out_features),
+    )
+
+
+def build_dropout(
+    name: str, elements: int, split: Split, *, score_row_length: int = 0
+) -> Elementwise:
+    """Build a dropout, which reads and writes once and saves a one-byte mask.
+
+    `score_row_length` is 0 outside attention. Inside it, Megatron forks the RNG state, which costs
+    the host as much as a kernel launch.
+    """
+    return Elementwise(
+        name,
+        forward_bytes=4.0 * elements,
+        backward_bytes=4.0 * elements,
+        mask_bytes=1.0 * elements,
+        split=split,
+        launches=(2, 1) if score_row_length else (1, 1),
+        is_core_attention=score_row_length > 0,
+        kind=scores_kernel_kind(score_row_length),
+        function=Dropout(),
+    )
+
+
+def build_residual(name: str, shape: TransformerShape) -> Elementwise:
+    """Build the fused bias-dropout-add, or only the add if there is no dropout.
+
+    Forward reads two tensors and writes one and the mask. Backward applies the mask (one read, one
+    write) and adds the gradients of both branches (two reads, one write).
+    """
+    elements = shape.sequence_length * shape.hidden
+    if not shape.traits.has_dropout:
+        cost = RESIDUAL[shape.kernels]
+        return Elementwise(
+            name,
+            forward_bytes=cost.forward_bytes * elements,
+            backward_bytes=cost.backward_bytes * elements,
+            function=Addition(),
+        )
+    is_fused = shape.hf_implementation is None
+    return Elementwise(
+        name,
+        forward_bytes=(6.0 if is_fused else 10.0) * elements,
+        backward_bytes=10.0 * elements,
+        mask_bytes=1.0 * elements,
+        launches=(1 if is_fused else 2, 2),
+        function=Addition(has_dropout=True),
+    )

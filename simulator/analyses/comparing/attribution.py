@@ -1,0 +1,168 @@
+"""`compare`: diff two plans and attribute the change to each differing key."""
+
+from __future__ import annotations
+
+from dataclasses import astuple, fields
+
+from rehearsal.simulator.analyses.comparing.comparison import (
+    Comparison,
+    Difference,
+    RunTotals,
+    StepMetrics,
+)
+from rehearsal.simulator.analyses.comparing.differences import (
+    KeyChange,
+    _apply_changes,
+    diff_plans,
+    pin_automatic_defaults,
+)
+from rehearsal.simulator.analyses.comparing.shapley import (
+    MetricVector,
+    count_orders,
+    shapley_values,
+)
+from rehearsal.simulator.api import simulate
+from rehearsal.simulator.errors import PlanError, RehearsalError
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.budget.cost import estimate_run_cost
+from rehearsal.simulator.prediction.results.prediction import Engine
+
+_KeyGroup = tuple[str, ...]
+_NUM_STEP_METRICS = len(fields(StepMetrics))
+
+
+def compare(first: Plan, second: Plan, engine: Engine = "event") -> Comparison:
+    """Attribute the change in step time and memory to the keys that differ.
+
+    Keys that only form a valid plan when changed together count as one difference. The
+    contributions sum to the total change.
+
+    Args:
+        first: the baseline plan.
+        second: the changed plan.
+        engine: `event` or `analytical`, as in `simulate`.
+
+    Raises:
+        Infeasible: one of the plans cannot run.
+    """
+    pinned_plans = pin_automatic_defaults(first, second)
+    changes = diff_plans(*pinned_plans)
+    evaluator = _SubsetEvaluator(*pinned_plans, changes, engine)
+    groups, contributions = _attribute_changes([(key,) for key in changes], evaluator)
+    return Comparison(
+        first=first,
+        second=second,
+        engine=engine,
+        before=StepMetrics(*evaluator.evaluate(frozenset())[:_NUM_STEP_METRICS]),
+        after=StepMetrics(*evaluator.evaluate(frozenset(changes))[:_NUM_STEP_METRICS]),
+        differences=tuple(
+            Difference(
+                {key: changes[key][:2] for key in group},
+                StepMetrics(*contribution[:_NUM_STEP_METRICS]),
+                RunTotals(*contribution[_NUM_STEP_METRICS:]) if first.run and second.run else None,
+            )
+            for group, contribution in zip(groups, contributions, strict=True)
+        ),
+        num_orders=count_orders(len(groups)),
+    )
+
+
+def _attribute_changes(
+    groups: list[_KeyGroup], evaluator: _SubsetEvaluator
+) -> tuple[list[_KeyGroup], list[MetricVector]]:
+    """Return the key groups and their contributions, merging inseparable groups."""
+
+    def evaluate_subset(group_indices: frozenset[int]) -> MetricVector:
+        return evaluator.evaluate(
+            frozenset(key for index in group_indices for key in groups[index])
+        )
+
+    try:
+        return groups, shapley_values(len(groups), evaluate_subset)
+    except _InseparableKeys as error:
+        merged_groups = _merge_groups(groups, error)
+    return _attribute_changes(merged_groups, evaluator)
+
+
+class _InseparableKeys(Exception):  # noqa: N818 - says what holds
+    """The changed keys form no valid plan unless further keys change as well."""
+
+    def __init__(self, changed_keys: frozenset[str], blamed_keys: frozenset[str]) -> None:
+        super().__init__(changed_keys, blamed_keys)
+        self.changed_keys, self.blamed_keys = changed_keys, blamed_keys
+
+
+class _SubsetEvaluator:
+    """Predicts the first plan with subsets of the changes applied, with caching."""
+
+    def __init__(
+        self, first: Plan, second: Plan, changes: dict[str, KeyChange], engine: Engine
+    ) -> None:
+        self._first, self._second, self._engine = first, second, engine
+        self._changes = changes
+        self._cache: dict[frozenset[str], MetricVector] = {}
+        self._step_cache: dict[frozenset[str], MetricVector] = {}  # keyed without `run.*`
+
+    def evaluate(self, keys: frozenset[str]) -> MetricVector:
+        """Return the metrics with `keys` set to their values in the second plan.
+
+        The tuple holds the fields of `StepMetrics`, then those of `RunTotals` if both plans have a
+        run length.
+
+        Raises:
+            _InseparableKeys: that plan is invalid or cannot run.
+        """
+        if keys not in self._cache:
+            self._cache[keys] = self._evaluate_uncached(keys)
+        return self._cache[keys]
+
+    def _evaluate_uncached(self, keys: frozenset[str]) -> MetricVector:
+        if keys == self._changes.keys():
+            return self._compute_metrics(self._second, keys)
+        if not keys:
+            return self._compute_metrics(self._first, keys)
+        values = {key: self._changes[key].explicit for key in keys}
+        try:
+            return self._compute_metrics(_apply_changes(self._first, values), keys)
+        except PlanError as error:
+            blamed_keys = {
+                key for issue in error.faults for key in (issue.key, *issue.related_keys)
+            }
+            raise _InseparableKeys(keys, frozenset(blamed_keys)) from None
+        except RehearsalError:
+            raise _InseparableKeys(keys, frozenset()) from None
+
+    def _compute_metrics(self, plan: Plan, keys: frozenset[str]) -> MetricVector:
+        step_keys = frozenset(key for key in keys if not key.startswith("run."))
+        if step_keys not in self._step_cache:
+            self._step_cache[step_keys] = _predict_step_metrics(plan, self._engine)
+        step_metrics = self._step_cache[step_keys]
+        if not self._first.run or not self._second.run:
+            return step_metrics
+        cost = estimate_run_cost(plan, step_metrics[0])
+        return (*step_metrics, cost.time_s, cost.money or 0.0, cost.energy_j or 0.0)
+
+
+def _predict_step_metrics(plan: Plan, engine: Engine) -> MetricVector:
+    result = simulate(plan, engine=engine)
+    memory = (result.memory_peak_bytes, *result.memory.parts().values())
+    # `StepMetrics` lists the two offload times last, after the memory fields.
+    *time_components, cpu_optimizer, host_copies = astuple(result.breakdown)
+    return (result.step_time_s, *time_components, *memory, cpu_optimizer, host_copies)
+
+
+def _merge_groups(groups: list[_KeyGroup], error: _InseparableKeys) -> list[_KeyGroup]:
+    """Merge one changed group with one unchanged group.
+
+    Groups that the validation errors name are preferred, since they conflict.
+    """
+
+    def is_unblamed(group: _KeyGroup) -> bool:
+        return error.blamed_keys.isdisjoint(group)
+
+    changed = sorted((group for group in groups if group[0] in error.changed_keys), key=is_unblamed)
+    unchanged = sorted(
+        (group for group in groups if group[0] not in error.changed_keys), key=is_unblamed
+    )
+    pair = changed[0], unchanged[0]
+    return [pair[0] + pair[1], *(group for group in groups if group not in pair)]

@@ -1,0 +1,72 @@
+"""Loss as a function of simulated time."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from rehearsal.topologies.units import PerSecond, Seconds
+
+_FINAL_LOSS_DIVISOR = 20  # the final loss averages the last 1/20 of the points
+
+
+class LossPoint(NamedTuple):
+    """The state of a training run at one time.
+
+    Fields:
+        updates: Updates of the shared parameters so far.
+        samples: Samples processed by all workers so far.
+        loss: Loss over the full dataset.
+    """
+
+    time: Seconds
+    updates: int
+    samples: int
+    loss: float
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class LossCurve:
+    """The loss curve and throughput of a training run.
+
+    Fields:
+        points: In time order. The first point precedes all steps.
+        updates_per_s: Updates of the shared parameters per second.
+        diverged_at: Time at which the loss diverged, or None.
+    """
+
+    points: Sequence[LossPoint]
+    updates_per_s: PerSecond
+    samples_per_s: PerSecond
+    diverged_at: Seconds | None = None
+
+    @property
+    def final_loss(self) -> float:
+        """Mean loss of the last 5 % of the points."""
+        count = max(len(self.points) // _FINAL_LOSS_DIVISOR, 1)
+        return sum(point.loss for point in self.points[-count:]) / count
+
+    def reaches(self, target: float) -> LossPoint | None:
+        """Return the first point whose loss is at most `target`, or None."""
+        return next((point for point in self.points if point.loss <= target), None)
+
+    def has_converged(self, target: float) -> bool:
+        """Whether the run ends with a loss of at most `target`."""
+        return self.diverged_at is None and self.final_loss <= target
+
+    def loss_at(self, time: Seconds) -> float:
+        """Return the loss of the last point at or before `time`."""
+        index = bisect_right(self.points, time, key=lambda point: point.time)
+        return self.points[max(index - 1, 0)].loss
+
+    def to_json(self) -> dict[str, Any]:
+        """Return one list per field of the points."""
+        times, updates, samples, losses = zip(*self.points, strict=True)
+        return {
+            "time_s": list(times),
+            "updates": list(updates),
+            "samples": list(samples),
+            "loss": list(losses),
+        }

@@ -1,0 +1,25 @@
+"""DiLoCo's outer optimizer: Nesterov momentum on the mean parameter change Δ.
+
+    v = μ v + Δ;  x = x - lr · (Δ + μ v)
+
+Source: Douillard et al., arXiv:2311.08105; equals torch's SGD with `nesterov=True`.
+"""
+
+from __future__ import annotations
+
+from rehearsal.simulator.analyses.learning.task import Hyperparameters
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
+
+
+class OuterOptimizer:
+    """SGD with Nesterov momentum for DiLoCo's outer steps."""
+
+    def __init__(self, hyperparameters: Hyperparameters) -> None:
+        """Start with zero velocity."""
+        self._lr, self._momentum = hyperparameters.outer_rate, hyperparameters.outer_momentum
+        self._velocity: FloatArray | float = 0.0
+
+    def __call__(self, pseudo_gradient: FloatArray) -> FloatArray:
+        """Return the update to subtract from the outer parameters."""
+        self._velocity = self._momentum * self._velocity + pseudo_gradient
+        return self._lr * (pseudo_gradient + self._momentum * self._velocity)

@@ -1,0 +1,80 @@
+"""Elastic averaging (EASGD): replicas move towards a centre or their neighbours.
+
+    pull:  c = centre, or the mean of the neighbours' parameters
+    mix:   d = alpha (x - c);  x = x - d
+    add:   centre = centre + d
+
+With p workers around a centre, alpha is 0.9 / p. With k neighbours, each one has the weight 0.9 /
+(k + 1).
+
+Source: Zhang, Choromanska and LeCun, arXiv:1412.6651; its alpha from memory.
+"""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from rehearsal.simulator.analyses.learning.task import (
+    ModelReplica,
+    TrainingTask,
+    average_parameters,
+)
+from rehearsal.simulator.prediction.runs.gossip_graphs import to_undirected
+from rehearsal.simulator.prediction.runs.history import ParameterEvent, ParameterEventKind
+from rehearsal.simulator.prediction.runs.schemes.gossip import build_gossip_graph
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
+
+
+class ElasticAveraging:
+    """Replicas with an optional centre variable; a `TrainingAlgorithm`."""
+
+    passive_events: ClassVar[frozenset[ParameterEventKind]] = frozenset({"pull", "add"})
+
+    def __init__(self, task: TrainingTask) -> None:
+        """Start the replicas and the centre from the same parameters."""
+        start, num_workers = task.problem.start, len(task.workers)
+        self.num_updates = 0
+        self.models = [ModelReplica(task, worker) for worker in task.workers]
+        self.centre: FloatArray = start.copy()
+        self._has_centre = task.run_config.sync.centre == "servers"
+        self._neighbors = to_undirected(build_gossip_graph(task.run_config))
+        self._elasticity = task.hyperparameters.elastic
+        self._pulled_parameters = [start] * num_workers
+        self._sent_deltas = [0 * start] * num_workers
+
+    @property
+    def shared_parameters(self) -> FloatArray:
+        """The centre variable, or the mean of all replicas."""
+        return self.centre if self._has_centre else average_parameters(self.models)
+
+    def prefetch(self, worker: int, end_step: int) -> None:
+        """Prefetch the worker's steps up to its next exchange."""
+        self.models[worker].prefetch(end_step)
+
+    def handle_event(self, event: ParameterEvent) -> None:
+        """Apply a pull, mix or add event, after any local steps that precede it."""
+        worker, model = event.worker, self.models[event.worker]
+        if event.kind == "pull" and self._has_centre:
+            self._pulled_parameters[worker] = self.centre
+        elif event.kind == "pull":
+            neighbor_models = [self.models[neighbor] for neighbor in self._neighbors[worker]]
+            self._pulled_parameters[worker] = (
+                average_parameters(neighbor_models) if neighbor_models else model.parameters
+            )
+        elif event.kind == "add":
+            self.centre = self.centre + self._sent_deltas[worker]
+            self.num_updates += 1
+        else:
+            model.advance(event.steps)
+        if event.kind == "mix":
+            self._mix(worker, model)
+
+    def _mix(self, worker: int, model: ModelReplica) -> None:
+        num_neighbors = len(self._neighbors[worker])
+        alpha = self._elasticity / len(self.models)
+        if not self._has_centre:
+            alpha = self._elasticity * num_neighbors / (num_neighbors + 1)
+            self.num_updates += 1
+        delta = alpha * (model.parameters - self._pulled_parameters[worker])
+        model.parameters = model.parameters - delta
+        self._sent_deltas[worker] = delta

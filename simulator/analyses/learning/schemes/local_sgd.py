@@ -1,0 +1,102 @@
+"""Local SGD and DiLoCo: workers step independently and average periodically.
+
+    join:  a worker contributes one fragment of its parameters to an average
+    take:  x = mean; in DiLoCo  x = outer = outer - Nesterov(mean of (outer - x_i))
+    overlap: x = (x + outer) / 2, because the worker has continued training
+
+Source: the scheme's timing model in `prediction/runs/schemes`; for keeping half of the progress
+made during the overlap, Douillard et al., arXiv:2501.18512 (from memory).
+"""
+
+from __future__ import annotations
+
+from itertools import accumulate, pairwise
+from typing import ClassVar
+
+import numpy as np
+
+from rehearsal.simulator.analyses.learning.outer_optimizer import OuterOptimizer
+from rehearsal.simulator.analyses.learning.task import (
+    ModelReplica,
+    TrainingTask,
+    average_parameters,
+)
+from rehearsal.simulator.prediction.runs.history import ParameterEvent, ParameterEventKind
+from rehearsal.simulator.prediction.runs.schemes.local_sgd import get_parameter_chunks
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
+
+_AverageKey = tuple[int, int, int]  # group size, group index, fragment index
+
+
+class PeriodicAveraging:
+    """Replicas that are averaged periodically; a `TrainingAlgorithm`."""
+
+    passive_events: ClassVar[frozenset[ParameterEventKind]] = frozenset()
+
+    def __init__(self, task: TrainingTask) -> None:
+        """Split the parameters into the same fragments as the simulated run."""
+        sync_config, start = task.run_config.sync, task.problem.start
+        self._sync_config = sync_config
+        self._models = [ModelReplica(task, worker) for worker in task.workers]
+        fractions = [fragment.fraction for fragment in get_parameter_chunks(task.run_config)]
+        boundaries = [round(end * len(start)) for end in accumulate(fractions, initial=0.0)]
+        self._fragments = [slice(*pair) for pair in pairwise(boundaries)]
+        self._outer_parameters = start.copy()
+        self._has_outer_step = sync_config.spec.has_outer_step
+        self._outer_optimizers = [OuterOptimizer(task.hyperparameters) for _ in fractions]
+        self._contributions: dict[_AverageKey, list[FloatArray]] = {}
+        self._averages: dict[_AverageKey, FloatArray] = {}
+        self._num_received: dict[_AverageKey, int] = {}
+        self._num_fragment_updates = 0
+
+    @property
+    def num_updates(self) -> int:
+        """Number of global averages of all fragments."""
+        return self._num_fragment_updates // len(self._fragments)
+
+    @property
+    def shared_parameters(self) -> FloatArray:
+        """The outer parameters, or the mean of all replicas."""
+        return self._outer_parameters if self._has_outer_step else average_parameters(self._models)
+
+    def prefetch(self, worker: int, end_step: int) -> None:
+        """Prefetch the worker's steps up to its next exchange."""
+        self._models[worker].prefetch(end_step)
+
+    def handle_event(self, event: ParameterEvent) -> None:
+        """Run the worker's local steps, then contribute to or receive an average."""
+        model, group_size = self._models[event.worker], self._group_size(event.steps)
+        model.advance(event.steps)
+        key = group_size, event.worker // group_size, event.target
+        if event.kind == "join":
+            contributions = self._contributions.setdefault(key, [])
+            contributions.append(model.parameters[self._fragments[event.target]])
+            if len(contributions) == group_size:
+                self._averages[key] = np.mean(contributions, axis=0)
+                self._num_received[key] = 0
+                del self._contributions[key]
+        elif event.kind == "take":
+            self._apply_average(model, key)
+
+    def _apply_average(self, model: ModelReplica, key: _AverageKey) -> None:
+        """Update one fragment of `model` from a completed average."""
+        fragment, self._num_received[key] = self._fragments[key[2]], self._num_received[key] + 1
+        parameters = model.parameters.copy()
+        if self._has_outer_step:
+            # Only the first receiver runs the outer step; the others reuse its result.
+            if self._num_received[key] == 1:
+                pseudo_gradient = self._outer_parameters[fragment] - self._averages[key]
+                self._outer_parameters[fragment] -= self._outer_optimizers[key[2]](pseudo_gradient)
+            local_weight = 0.5 if self._sync_config.overlap_steps else 0.0
+            outer = self._outer_parameters[fragment]
+            parameters[fragment] = outer + local_weight * (parameters[fragment] - outer)
+        else:
+            parameters[fragment] = self._averages[key]
+        model.parameters = parameters
+        self._num_fragment_updates += self._num_received[key] == len(self._models)
+
+    def _group_size(self, step: int) -> int:
+        """Return the number of workers that average together after `step`."""
+        sync_config, num_workers = self._sync_config, len(self._models)
+        is_global = step // sync_config.period % sync_config.global_period == 0
+        return num_workers if is_global else num_workers // (sync_config.groups or num_workers)

@@ -1,0 +1,146 @@
+"""Schemes that apply gradients to one shared copy of the parameters, w.
+
+    pull:  x = w, updated with the worker's own gradients that are still in flight
+    steps: g = gradient(x); between pulls, x = x - lr · g
+    take:  a non-blocking pull completes, and x becomes the pulled value
+    push:  the worker sends the gradients accumulated since its last push
+    add:   w = w - optimizer(mean of N pushes), once N have arrived
+
+N is the number of workers p in synchronous training, p minus the backups with backup workers, the
+number of work items of a Sandblaster batch, p / n under n-softsync, and otherwise 1. Under bounded
+staleness each push has the weight 1 / p, so that one step of all workers equals a synchronous step.
+With staleness-aware learning rates, a push that is n updates old has the weight 1 / n.
+
+Source: `prediction/runs/schemes`; Zhang et al., arXiv:1511.05950, for staleness-aware learning
+rates.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import ClassVar
+
+from rehearsal.simulator.analyses.learning.prefetching import LocalSteps
+from rehearsal.simulator.analyses.learning.task import TrainingTask
+from rehearsal.simulator.prediction.runs.history import ParameterEvent, ParameterEventKind
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
+
+# An accumulated gradient, and the version of the parameters it was computed from.
+_Push = tuple[FloatArray, int]
+
+
+class ParameterServerSGD:
+    """Shared parameters and each worker's view of them; a `TrainingAlgorithm`."""
+
+    passive_events: ClassVar[frozenset[ParameterEventKind]] = frozenset()
+
+    def __init__(
+        self, task: TrainingTask, *, has_local_updates: bool = False, is_pull_blocking: bool = True
+    ) -> None:
+        """Start the server and all workers from the same parameters.
+
+        Args:
+            task: The problem and run to train.
+            has_local_updates: Whether a worker applies its own gradients between pulls.
+            is_pull_blocking: Whether a worker waits for its pull to complete.
+        """
+        sync_config, num_workers = task.run_config.sync, len(task.workers)
+        start = task.problem.start
+        self.num_updates = 0
+        self.shared_parameters: FloatArray = start.copy()
+        self._task = task
+        self._prefetcher = task.prefetcher
+        self._prefetched: dict[int, LocalSteps] = {}
+        self._optimizer = task.build_optimizer()
+        self._pushes_per_update = sync_config.spec.pushes_per_update(sync_config, num_workers)
+        self._push_weight = 1 / num_workers if sync_config.spec.averages_updates else 1.0
+        self._has_local_updates = has_local_updates
+        self._is_pull_blocking = is_pull_blocking
+        self._pulled: list[tuple[FloatArray, int] | None] = [None] * num_workers
+        self._local_parameters = [start] * num_workers
+        self._step_counts, self._pulled_versions = [0] * num_workers, [0] * num_workers
+        self._zero = 0 * start
+        self._accumulated_gradients = [self._zero] * num_workers
+        self._in_flight: list[deque[_Push]] = [deque() for _ in task.workers]
+        self._received_pushes: list[tuple[FloatArray, float]] = []
+
+    def prefetch(self, worker: int, end_step: int) -> None:
+        """Prefetch the worker's steps up to its next exchange."""
+        self._prefetched[worker] = self._prefetcher.submit(self._make_local_steps(worker, end_step))
+
+    def handle_event(self, event: ParameterEvent) -> None:
+        """Run the worker's local steps, then apply the event."""
+        _, event_type, worker, steps, _ = event
+        if steps > self._step_counts[worker]:
+            local_steps = self._prefetched.pop(worker, None) or self._make_local_steps(
+                worker, steps
+            )
+            self._local_parameters[worker] = self._prefetcher.finish(local_steps)
+            self._step_counts[worker] = steps
+        if event_type == "pull":
+            self._pulled[worker] = self._visible_parameters(worker), self.num_updates
+            if self._is_pull_blocking:
+                self._complete_pull(worker)
+        elif event_type == "add":
+            in_flight = self._in_flight[worker]
+            self._apply_push(*(in_flight.popleft() if in_flight else self._pop_gradient(worker)))
+        elif event_type == "take":
+            self._complete_pull(worker)
+        elif event_type == "push":
+            self._in_flight[worker].append(self._pop_gradient(worker))
+        elif event_type == "drop":
+            self._pop_gradient(worker)
+
+    def _make_local_steps(self, worker: int, end_step: int) -> LocalSteps:
+        parameters = self._local_parameters[worker]
+        return LocalSteps(worker, self._step_counts[worker], end_step, parameters, self._accumulate)
+
+    def _accumulate(self, worker: int, parameters: FloatArray, gradient: FloatArray) -> FloatArray:
+        """Accumulate a gradient, and return the worker's next parameters."""
+        accumulated = self._accumulated_gradients[worker]
+        self._accumulated_gradients[worker] = (
+            gradient if accumulated is self._zero else accumulated + gradient
+        )
+        if not self._has_local_updates:
+            return parameters
+        return parameters - self._task.lr * self._push_weight * gradient
+
+    def _visible_parameters(self, worker: int) -> FloatArray:
+        """Return the shared parameters minus the worker's in-flight updates."""
+        if not self._in_flight[worker]:
+            return self.shared_parameters
+        pending_gradient = sum(gradient for gradient, _ in self._in_flight[worker])
+        return self.shared_parameters - self._task.lr * self._push_weight * pending_gradient
+
+    def _complete_pull(self, worker: int) -> None:
+        """Switch the worker to its pulled parameters, if a pull is pending."""
+        if (pulled := self._pulled[worker]) is not None:
+            self._local_parameters[worker], self._pulled_versions[worker] = pulled
+            self._pulled[worker] = None
+
+    def _pop_gradient(self, worker: int) -> _Push:
+        """Return the worker's accumulated gradient and reset it."""
+        gradient, self._accumulated_gradients[worker] = (
+            self._accumulated_gradients[worker],
+            self._zero,
+        )
+        return gradient, self._pulled_versions[worker]
+
+    def _apply_push(self, gradient: FloatArray, version: int) -> None:
+        weight = self._push_weight
+        if self._task.hyperparameters.is_divided:
+            weight /= max(self.num_updates - version, 1)
+        if self._pushes_per_update > 1:
+            self._received_pushes.append((gradient, weight))
+            if len(self._received_pushes) < self._pushes_per_update:
+                return
+            gradient, weight = (
+                sum(values) / self._pushes_per_update
+                for values in zip(*self._received_pushes, strict=True)
+            )
+            self._received_pushes = []
+        update = self._optimizer(gradient)
+        self.shared_parameters = self.shared_parameters - (
+            update if weight == 1 else weight * update
+        )
+        self.num_updates += 1

@@ -1,0 +1,245 @@
+"""The conclusion of a sweep: how far each curve scales, and its bottleneck."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from math import isclose
+
+from rehearsal.simulator.analyses.scaling.scaling_limit import (
+    MIN_SPEEDUP_PER_DOUBLING,
+    SizeIncrease,
+    compare_sizes,
+    fastest_per_size,
+    find_scaling_limit,
+)
+from rehearsal.simulator.output.reporting.columns import format_rate
+from rehearsal.simulator.output.reporting.labels import cluster_noun, pluralize
+from rehearsal.simulator.output.reporting.report import format_oom_hint
+from rehearsal.simulator.prediction.sweeping.points import (
+    CLUSTER_SIZE_KEYS,
+    PointMetrics,
+    SweepPoint,
+    are_comparable,
+    format_settings,
+    group_into_curves,
+)
+from rehearsal.topologies.units import Ratio, format_quantity
+
+_TIE_TOLERANCE: Ratio = 5e-4  # the precision that a conclusion is printed with
+_INTERRUPTED_PREFIX = "Interrupted; among the completed points:"
+_BOTTLENECK_LABELS = {
+    "compute_s": "Compute efficiency drops",
+    "exposed_communication_s": "Communication-bound",
+    "bubble_s": "Limited by the pipeline bubble",
+    "synchronization_s": "Limited by waiting for other ranks",
+    "host_s": "Host-bound",
+    "cpu_optimizer_s": "Limited by the CPU optimizer",
+    "host_copies_s": "Limited by the host link",
+    "other_s": "Limited by other overhead",
+}
+
+COMPONENT_NAMES = {
+    "compute_s": "compute",
+    "exposed_communication_s": "exposed communication",
+    "bubble_s": "the pipeline bubble",
+    "synchronization_s": "waiting for other ranks",
+    "host_s": "waiting for the host",
+    "cpu_optimizer_s": "the CPU optimizer step",
+    "host_copies_s": "copies to and from the host",
+    "other_s": "other",
+}
+
+
+def labelled_curves(points: Sequence[SweepPoint]) -> dict[str, list[SweepPoint]]:
+    """Group points into curves over the device count, labelled by their other keys.
+
+    Keys that change in step with the device count would leave one point per curve;
+    those points form a single curve.
+    """
+    points_by_settings = group_into_curves(points)
+    if len(points_by_settings) in {1, len(points)} or len({point.devices for point in points}) == 1:
+        return {"": list(points)}
+    return {
+        format_settings(dict(other_settings)): curve
+        for other_settings, curve in points_by_settings.items()
+    }
+
+
+def common_device_noun(points: Sequence[SweepPoint]) -> str:
+    """Return `GPU`, `CPU` or the like; `device` if the points mix kinds."""
+    nouns = {cluster_noun(point.plan.cluster) for point in points if point.plan}
+    return nouns.pop() if len(nouns) == 1 else "device"
+
+
+def format_conclusion(points: Sequence[SweepPoint], *, is_interrupted: bool = False) -> str:
+    """Return one line per curve, then the fastest point of all."""
+    curves_by_label = labelled_curves(points)
+    if len(curves_by_label) == 1:
+        return format_curve_conclusion(points, is_interrupted=is_interrupted)
+    lines = []
+    for label, curve in curves_by_label.items():
+        size_only_points = [
+            replace(
+                point, settings={k: v for k, v in point.settings.items() if k in CLUSTER_SIZE_KEYS}
+            )
+            for point in curve
+        ]
+        lines.append(f"{label}: {' '.join(format_curve_conclusion(size_only_points).splitlines())}")
+    if fastest_per_size(points):
+        lines.append(
+            _format_fastest(points) if are_comparable(points) else _format_highest_mfu(points)
+        )
+    text = "\n".join(lines)
+    return f"{_INTERRUPTED_PREFIX}\n{text}" if is_interrupted else text
+
+
+def format_curve_conclusion(points: Sequence[SweepPoint], *, is_interrupted: bool = False) -> str:
+    """Return how far one curve scales and why, or the fastest point at one size."""
+    fastest_by_size = fastest_per_size(points)
+    prefix = f"{_INTERRUPTED_PREFIX} " if is_interrupted else ""
+    if not fastest_by_size:
+        return f"{prefix}No point can run; the table says why.{_format_oom_hint(points)}"
+    if not are_comparable(points):
+        return prefix + _format_highest_mfu(points)
+    if len(fastest_by_size) == 1:
+        return prefix + _format_fastest(points)
+    limit = find_scaling_limit(points)
+    return prefix + (
+        _format_full_scaling(fastest_by_size)
+        if limit is None
+        else _format_scaling_limit(limit, fastest_by_size)
+    )
+
+
+def _format_oom_hint(points: Sequence[SweepPoint]) -> str:
+    """Suggest a fix for the largest point that runs out of memory."""
+    oom_points = [point for point in points if point.plan and point.status == "out_of_memory"]
+    if not oom_points:
+        return ""
+    largest = max(oom_points, key=lambda point: point.devices or 0)
+    assert largest.plan is not None
+    return f"\nAt {_describe_point(largest)} {format_oom_hint(largest.plan)}."
+
+
+def _format_scaling_limit(
+    limit: SizeIncrease, fastest_by_size: list[tuple[SweepPoint, PointMetrics]]
+) -> str:
+    """Describe the first size increase below the threshold, and what lies beyond."""
+    noun, size = common_device_noun([limit.before]), limit.before.devices
+    larger = pluralize(limit.after.devices or 0, noun)
+    if limit.gain < 1:
+        change = f"{larger} are {_format_slowdown(limit.gain)} than {size:,}"
+    else:
+        change = (
+            f"{larger} are {limit.gain:.2f}x as fast as {size:,}, below the threshold"
+            f" of {MIN_SPEEDUP_PER_DOUBLING}x per doubling"
+        )
+    lines = [
+        f"{_BOTTLENECK_LABELS[limit.bottleneck]} beyond {_describe_point(limit.before)}: {change}."
+    ]
+    limit_index = next(i for i, (point, _) in enumerate(fastest_by_size) if point is limit.before)
+    later_increases = [
+        compare_sizes(fastest_by_size[limit_index], larger_size)
+        for larger_size in fastest_by_size[limit_index + 2 :]
+    ]
+    faster = [increase for increase in later_increases if increase.gain > max(1, limit.gain)]
+    if faster and limit.gain < 1:
+        lines.append(f"It takes {_format_speedup(faster[0], 'to beat')}.")
+    elif faster:
+        peak = max(faster, key=lambda increase: increase.gain)
+        lines.append(
+            f"Throughput peaks at {_format_speedup(peak, f'with {peak.gain:.2f}x that of')}."
+        )
+    elif later_increases:
+        lines.append("No larger size in the sweep is faster.")
+    return "\n".join([" ".join(lines), _format_bottleneck(limit)])
+
+
+def _format_slowdown(speedup: Ratio) -> str:
+    return f"{1 / speedup:.1f}x slower" if speedup < 1 / 2 else f"{1 - speedup:.1%} slower"
+
+
+def _format_speedup(increase: SizeIncrease, relation: str) -> str:
+    larger = pluralize(increase.after.devices or 0, common_device_noun([increase.after]))
+    return (
+        f"{larger} {relation} {increase.before.devices:,}"
+        f" ({_scaling_efficiency(increase):.0%} scaling efficiency)"
+    )
+
+
+def _scaling_efficiency(increase: SizeIncrease) -> Ratio:
+    return increase.gain * (increase.before.devices or 0) / (increase.after.devices or 1)
+
+
+def _format_full_scaling(fastest_by_size: list[tuple[SweepPoint, PointMetrics]]) -> str:
+    last, overall = (
+        compare_sizes(fastest_by_size[-2], fastest_by_size[-1]),
+        compare_sizes(fastest_by_size[0], fastest_by_size[-1]),
+    )
+    summary = (
+        f"Scales to the largest size, {_describe_point(last.after)}:"
+        f" {_scaling_efficiency(overall):.0%} scaling efficiency relative to"
+        f" {fastest_by_size[0][1].devices:,}. The last increase gives"
+        f" {last.gain_per_doubling:.2f}x speedup per doubling"
+        f" (threshold: {MIN_SPEEDUP_PER_DOUBLING}x)."
+    )
+    return summary if overall.loss_fraction <= 0 else f"{summary}\n{_format_bottleneck(overall)}"
+
+
+def _format_bottleneck(increase: SizeIncrease) -> str:
+    before = format_quantity(increase.cost_before, "s")
+    after = format_quantity(increase.cost_after, "s")
+    return (
+        f"{min(increase.loss_fraction, 1):.0%} of the efficiency loss is {COMPONENT_NAMES[increase.bottleneck]},"
+        f" which grows from {before} to {after} of {common_device_noun([increase.after])} time per"
+        " sample."
+    )
+
+
+def _format_fastest(points: Sequence[SweepPoint]) -> str:
+    """Name the fastest point, any ties, and the runner-up."""
+    ranked = rank_points(points)
+    fastest_point, fastest = ranked[0]
+    tied_points = [
+        point
+        for point, metrics in ranked[1:]
+        if isclose(metrics.flop_per_s, fastest.flop_per_s, rel_tol=_TIE_TOLERANCE)
+    ]
+    time = format_quantity(fastest.step_time_s, "s")
+    text = (
+        f"Fastest: {format_settings(fastest_point.settings)}, {time} per step, "
+        f"{format_rate(fastest.samples_per_s)} samples/s on "
+        f"{pluralize(fastest.devices, common_device_noun([fastest_point]))}"
+    )
+    if tied_points:
+        names = " | ".join(format_settings(point.settings) for point in tied_points)
+        text += f"; tied with: {names}"
+    if len(ranked) > 1 + len(tied_points):
+        runner_up_point, runner_up = ranked[1 + len(tied_points)]
+        advantage = fastest.samples_per_s / runner_up.samples_per_s - 1
+        text += f"; {advantage:.1%} faster than {format_settings(runner_up_point.settings)}"
+    return f"{text}."
+
+
+def _format_highest_mfu(points: Sequence[SweepPoint]) -> str:
+    """Name the point with the highest MFU among different models."""
+    best_point, best_metrics = max(
+        ((point, metrics) for point, metrics in rank_points(points)), key=lambda pair: pair[1].mfu
+    )
+    return (
+        "These models differ in FLOPs per sample, so samples/s are not comparable."
+        f" MFU is highest at {format_settings(best_point.settings)}: {best_metrics.mfu:.1%}"
+        f" on {pluralize(best_metrics.devices, common_device_noun([best_point]))}."
+    )
+
+
+def rank_points(points: Sequence[SweepPoint]) -> list[tuple[SweepPoint, PointMetrics]]:
+    """Return the feasible points, sorted by model FLOP/s in descending order."""
+    feasible = [(point, point.measures) for point in points if point.measures and point.is_feasible]
+    return sorted(feasible, key=lambda pair: -pair[1].flop_per_s)
+
+
+def _describe_point(point: SweepPoint) -> str:
+    devices = pluralize(point.devices or 0, common_device_noun([point]))
+    return f"{devices} ({format_settings(point.settings)})"

@@ -1,0 +1,113 @@
+"""Find the scaling limit of a curve and the bottleneck that causes it.
+
+Feasible points are sorted by device count, keeping the fastest point of each size. For adjacent
+sizes N_a < N_b with throughputs R_a and R_b, the speedup per doubling is
+
+    g = (R_b / R_a) ^ (log 2 / log (N_b / N_a))
+
+Linear scaling gives 2 and no gain gives 1, whatever the ratio of the sizes; g - 1 is the marginal
+efficiency. The scaling limit is the last point before the first g < 1.5. Beyond it, added devices
+are less than 50 % efficient.
+
+A component of the step that takes t seconds costs N t / B device-seconds per sample, where B is the
+global batch size. These costs sum to N / R and are constant under linear scaling. The bottleneck is
+the component whose cost grows most.
+
+Source: derived above; the threshold is a convention of this project.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, fields
+from itertools import pairwise
+from math import log
+
+from rehearsal.simulator.prediction.results.metrics import Breakdown
+from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, are_comparable
+from rehearsal.topologies.units import Ratio, Seconds
+
+MIN_SPEEDUP_PER_DOUBLING: Ratio = 1.5
+TIME_COMPONENTS = tuple(field.name for field in fields(Breakdown))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SizeIncrease:
+    """The change between two device counts of a scaling curve.
+
+    Fields:
+        gain: Throughput of `after` relative to `before`.
+        gain_per_doubling: The speedup normalized to twice the devices; 2 is linear.
+        bottleneck: The time component whose cost per sample grew most, such as `bubble_s`.
+        cost_before, cost_after: Its cost per sample [device-seconds].
+        loss_fraction: Its fraction of the total growth in cost; 0 if nothing grew.
+    """
+
+    before: SweepPoint
+    after: SweepPoint
+    gain: Ratio
+    gain_per_doubling: Ratio
+    bottleneck: str
+    cost_before: Seconds
+    cost_after: Seconds
+    loss_fraction: Ratio
+
+    @property
+    def is_efficient(self) -> bool:
+        """Whether doubling the devices gives at least 1.5 times the throughput."""
+        return self.gain_per_doubling >= MIN_SPEEDUP_PER_DOUBLING
+
+
+def fastest_per_size(points: Iterable[SweepPoint]) -> list[tuple[SweepPoint, PointMetrics]]:
+    """Return the fastest feasible point of each device count, in ascending order."""
+    best: dict[int, tuple[SweepPoint, PointMetrics]] = {}
+    for point in points:
+        metrics = point.measures
+        if metrics is None or not point.is_feasible:
+            continue
+        incumbent = best.get(metrics.devices)
+        if incumbent is None or metrics.samples_per_s > incumbent[1].samples_per_s:
+            best[metrics.devices] = (point, metrics)
+    return [best[devices] for devices in sorted(best)]
+
+
+def size_increases(points: Iterable[SweepPoint]) -> list[SizeIncrease]:
+    """Return the change between each pair of adjacent sizes."""
+    return [
+        compare_sizes(smaller, larger) for smaller, larger in pairwise(fastest_per_size(points))
+    ]
+
+
+def find_scaling_limit(points: Iterable[SweepPoint]) -> SizeIncrease | None:
+    """Return the first inefficient increase; None if there is none or models differ."""
+    all_points = tuple(points)
+    if not are_comparable(all_points):
+        return None
+    return next(
+        (increase for increase in size_increases(all_points) if not increase.is_efficient), None
+    )
+
+
+def compare_sizes(
+    before: tuple[SweepPoint, PointMetrics], after: tuple[SweepPoint, PointMetrics]
+) -> SizeIncrease:
+    """Compare two points, of which `after` has more devices."""
+    (smaller_point, smaller), (larger_point, larger) = before, after
+    gain = larger.samples_per_s / smaller.samples_per_s
+    growth = {
+        component: larger.device_seconds_per_sample(component)
+        - smaller.device_seconds_per_sample(component)
+        for component in TIME_COMPONENTS
+    }
+    bottleneck = max(TIME_COMPONENTS, key=growth.__getitem__)
+    total_growth = larger.devices / larger.samples_per_s - smaller.devices / smaller.samples_per_s
+    return SizeIncrease(
+        before=smaller_point,
+        after=larger_point,
+        gain=gain,
+        gain_per_doubling=gain ** (log(2) / log(larger.devices / smaller.devices)),
+        bottleneck=bottleneck,
+        cost_before=smaller.device_seconds_per_sample(bottleneck),
+        cost_after=larger.device_seconds_per_sample(bottleneck),
+        loss_fraction=growth[bottleneck] / total_growth if total_growth > 0 else 0.0,
+    )

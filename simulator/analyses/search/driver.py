@@ -1,0 +1,262 @@
+"""`search`: find the best parallel layout of a job.
+
+`space` enumerates layouts, `candidates` orders them by estimated step time, and `optimizer`
+predicts the promising ones with the event engine. If no layout fits, single changes to the request
+are tried.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from math import inf
+
+from rehearsal.simulator.analyses.search.evaluation import (
+    LayoutEvaluator,
+    fits_memory,
+    fits_safely,
+    is_estimate,
+    is_launchable,
+    objective_key,
+)
+from rehearsal.simulator.analyses.search.first_change import find_first_change
+from rehearsal.simulator.analyses.search.formatting import format_parallel_sizes
+from rehearsal.simulator.analyses.search.layout import LAYOUT_KEYS, Layout, get_layout
+from rehearsal.simulator.analyses.search.optimizer import (
+    MAX_WORK,
+    LayoutOptimizer,
+    SearchLimit,
+    SearchState,
+)
+from rehearsal.simulator.analyses.search.relaxing import iter_relaxations
+from rehearsal.simulator.analyses.search.request import Objective, SearchRequest, make_request
+from rehearsal.simulator.analyses.search.results import Search
+from rehearsal.simulator.analyses.search.run_limits import describe_closest_run, is_within_limits
+from rehearsal.simulator.analyses.search.search_input import SearchInput
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.text.parser import load_toml
+from rehearsal.simulator.planning.text.python_values import to_builtin_types
+from rehearsal.simulator.prediction.defaults import apply_auto_defaults
+from rehearsal.simulator.prediction.simulation_cost import check_search_cost
+from rehearsal.simulator.prediction.sweeping.evaluation import PointEvaluator, PointRequest
+from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
+from rehearsal.simulator.prediction.sweeping.points import SweepPoint
+from rehearsal.simulator.process.garbage_collection import gc_disabled
+from rehearsal.simulator.process.progress import Progress
+from rehearsal.topologies.units import Ratio, Seconds
+
+DEFAULT_MARGIN: Ratio = 0.05
+_MAX_ROWS = 10
+_MAX_ROWS_PER_FAMILY = 2
+_MAX_RISKY = 3
+
+
+def search(  # noqa: PLR0913 - a job and its options
+    plan: Plan | SearchInput | str | os.PathLike[str],
+    objective: Objective = "time",
+    *,
+    nodes: Sequence[int] | None = None,
+    keep: Sequence[str] = (),
+    margin: Ratio = DEFAULT_MARGIN,
+    within: Mapping[str, float | str] | None = None,
+    budget: Seconds | None = None,
+    any_library: bool = False,
+    on: str | None = None,
+    fresh: bool = False,
+) -> Search:
+    """Find the best parallel layouts for a plan's model, batch and cluster.
+
+    The model, global batch size, precision, optimizer and synchronization scheme do not change.
+
+    Args:
+        plan: a plan, or the path of a plan file, which needs no valid layout.
+        objective: `time` (fastest step), `throughput` (most samples per second per GPU), `devices`
+            (fewest GPUs), or the run with the least `days`, `money` or `energy`.
+        nodes: node counts to try. Default: the plan's.
+        keep: dotted keys that keep the plan's value, such as `parallelism.zero`.
+        margin: fraction of GPU memory to leave free. The best layout is never close to OOM,
+            whatever the margin.
+        within: limits on the whole run, such as `{"days": 30, "money": 250000, "energy": "500
+            MWh"}`.
+        budget: wall-clock time after which the best layout so far is returned [s].
+        any_library: also consider layouts that `training.library` cannot launch.
+        on, fresh: as for `scale`.
+
+    Raises:
+        NoCluster: no scheduler answers at `on`.
+        PlanError: an invalid argument or plan.
+
+    >>> search(plan, keep=["parallelism.zero"]).best  # doctest: +SKIP
+    """
+    start_time = time.monotonic()
+    nodes, keep, margin, within, budget = to_builtin_types((nodes, keep, margin, within, budget))
+    search_input = to_search_input(plan, keep)
+    check_search_cost(search_input.plan)
+    request = make_request(
+        search_input.plan if search_input.layout_error else apply_auto_defaults(search_input.plan),
+        objective,
+        nodes=nodes,
+        keep=keep,
+        margin=margin,
+        within=within,
+        budget=budget,
+        any_library=any_library,
+    )
+    deadline = start_time + (budget or inf)
+    with SweepExecutor(on) as worker_pool:
+        predictions = PointEvaluator(request.plan, worker_pool, is_fresh=fresh)
+        user_point = _predict_user_layout(request, search_input.layout_error, predictions)
+        state, is_interrupted = SearchState(), True
+        with suppress(KeyboardInterrupt):
+            _optimize(request, predictions, state, deadline)
+            is_interrupted = False
+        if user_point.measures and request.plan.cluster.nodes in request.nodes:
+            layout = get_layout(request.plan)
+            other_points = {
+                other_layout: point
+                for other_layout, point in state.points.items()
+                if other_layout != layout
+            }
+            state.points = {layout: user_point, **other_points}  # first, so that it wins ties
+        if not is_interrupted:
+            try:
+                _simulate_best(request, predictions, state, deadline)
+            except KeyboardInterrupt:
+                is_interrupted = True
+        ranked, risky, over_limits = _rank_layouts(request, state, user_point)
+        is_complete = state.is_complete and not is_interrupted
+        suggestion = None
+        relaxation_hints: tuple[str, ...] = ()
+        if ranked and user_point.measures and is_complete and time.monotonic() < deadline:
+            suggestion = find_first_change(request, user_point, ranked[0], predictions)
+        if not ranked and not over_limits and is_complete:
+            relaxation_hints = tuple(iter_relaxations(request, predictions, deadline))
+    return Search(
+        request=request,
+        ranked=tuple(ranked),
+        risky=tuple(risky),
+        own=user_point,
+        num_priced=len(state.points),
+        left_out=dict(+state.pruned),
+        relaxations=relaxation_hints,
+        first_change=suggestion,
+        is_interrupted=is_interrupted,
+        is_complete=is_complete,
+        nearest=describe_closest_run(over_limits, request.limits)
+        if over_limits and not ranked
+        else "",
+    )
+
+
+def to_search_input(
+    plan: Plan | SearchInput | str | os.PathLike[str], keep: Sequence[str]
+) -> SearchInput:
+    """Convert any input that `search` accepts to a `SearchInput`."""
+    if isinstance(plan, SearchInput):
+        return plan
+    if isinstance(plan, Plan):
+        return SearchInput(plan)
+    return SearchInput.from_text(*load_toml(plan), plan, [], keep)
+
+
+def _predict_user_layout(
+    request: SearchRequest, layout_error: str, predictions: PointEvaluator
+) -> SweepPoint:
+    plan = request.plan
+    devices = plan.cluster.num_devices
+    if layout_error:
+        settings = dict.fromkeys(LAYOUT_KEYS.values()) | {LAYOUT_KEYS["nodes"]: plan.cluster.nodes}
+        return SweepPoint(
+            settings=settings, devices=devices, plan=None, status="invalid", reason=layout_error
+        )
+    prediction_request = PointRequest(plan, get_layout(plan).settings, {}, "event", devices)
+    ((_, user_point),) = predictions.evaluate([prediction_request])
+    return user_point
+
+
+def _optimize(
+    request: SearchRequest, predictions: PointEvaluator, state: SearchState, deadline: Seconds
+) -> None:
+    """Search each node count in turn, splitting the remaining time evenly."""
+    with Progress("searching, node counts", len(request.nodes)) as progress:
+        for num_done, nodes in enumerate(request.nodes):
+
+            def report_progress(layout: Layout, num_done: int = num_done) -> None:
+                predicted = f"{len(state.points)} layouts predicted"
+                progress.update(num_done, f"{predicted}, now {format_parallel_sizes(layout)}")
+
+            now, num_remaining = time.monotonic(), len(request.nodes) - num_done
+            allowed_points = _allowed_points(request, state.points.values())
+            if allowed_points and request.objective == "devices":
+                state.pruned["node counts larger than needed"] += num_remaining
+                return
+            if allowed_points and now > deadline:
+                state.pruned["node counts not searched"] += num_remaining
+                state.is_complete = False
+                return
+            limit = SearchLimit(
+                now + (deadline - now) / num_remaining, inf if request.budget else MAX_WORK
+            )
+            with gc_disabled():
+                evaluator = LayoutEvaluator(request, predictions)
+                LayoutOptimizer(request, nodes, evaluator, state).run(limit, report_progress)
+
+
+def _simulate_best(
+    request: SearchRequest, predictions: PointEvaluator, state: SearchState, deadline: Seconds
+) -> None:
+    """Simulate estimated layouts in full, best first, until the best one is exact."""
+    evaluator = LayoutEvaluator(request, predictions)
+    while time.monotonic() < deadline:
+        allowed = _allowed_points(request, state.points.values())
+        usable = (point for point in allowed if is_launchable(point, request))
+        best = min(usable, key=lambda point: objective_key(point, request), default=None)
+        if best is None or not is_estimate(best):
+            return
+        layout = next(key for key, point in state.points.items() if point is best)
+        state.points[layout] = point = evaluator.simulate(layout)
+        if not point.measures:
+            del state.points[layout]
+            state.pruned[f"cannot run: {point.reason}"] += 1
+
+
+def _allowed_points(request: SearchRequest, points: Iterable[SweepPoint]) -> list[SweepPoint]:
+    return [
+        point
+        for point in points
+        if fits_safely(point, request) and is_within_limits(point, request.limits)
+    ]
+
+
+def _rank_layouts(
+    request: SearchRequest, state: SearchState, user_point: SweepPoint
+) -> tuple[list[SweepPoint], list[SweepPoint], list[SweepPoint]]:
+    """Return the best layouts, faster ones close to OOM, and those over the limits."""
+    usable = {
+        layout: point
+        for layout, point in state.points.items()
+        if fits_memory(point, request) and is_launchable(point, request)
+    }
+
+    def sort_key(point: SweepPoint) -> tuple[float, ...]:
+        assert point.measures
+        return *objective_key(point, request), point.measures.memory_peak_bytes
+
+    ranked: list[SweepPoint] = []
+    risky: list[SweepPoint] = []
+    over_limits: list[SweepPoint] = []
+    rows_by_family: Counter[tuple[int, ...]] = Counter()
+    for layout, point in sorted(usable.items(), key=lambda pair: sort_key(pair[1])):
+        if not is_within_limits(point, request.limits):
+            state.pruned["over the limits of the run"] += 1
+            over_limits.append(point)
+        elif not fits_safely(point, request):
+            risky += [] if ranked else [point]
+        elif rows_by_family[layout.family] < _MAX_ROWS_PER_FAMILY or point is user_point:
+            rows_by_family[layout.family] += 1
+            ranked.append(point)
+    rows = [point for i, point in enumerate(ranked) if i < _MAX_ROWS or point is user_point]
+    return rows, risky[:_MAX_RISKY], over_limits

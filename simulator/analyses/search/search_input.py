@@ -1,0 +1,108 @@
+"""The input of a search: a plan whose own layout need not be valid."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from rehearsal.simulator.analyses.search.layout import LAYOUT_KEYS
+from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.aliases import canonical_key, canonical_tables
+from rehearsal.simulator.planning.tables.index import ParallelismSection
+from rehearsal.simulator.planning.text.file_references import resolve_paths
+from rehearsal.simulator.planning.text.overrides import (
+    Override,
+    apply_overrides,
+    overrides_from_mapping,
+)
+from rehearsal.simulator.planning.text.parser import parse_sections
+
+# Keys that are an error once the degree or schedule that they configure is removed.
+_DEPENDENT_KEYS = (*("async_tensor", "expert_imbalance", "expert_neighbours", "expert_nodes"),)
+
+
+class SearchInput(NamedTuple):
+    """A model, batch and cluster to find a layout for.
+
+    Fields:
+        plan: If `layout_error` is set, the plan's layout is only a placeholder.
+        layout_error: Why the user's layout is invalid. Empty if it is valid.
+    """
+
+    plan: Plan
+    layout_error: str = ""
+
+    @classmethod
+    def from_text(
+        cls,
+        text: str,
+        content: Mapping[str, Any],
+        path: str | os.PathLike[str],
+        overrides: list[Override],
+        keep: Sequence[str],
+    ) -> SearchInput:
+        """Load the input from a plan file; see `Plan.from_text`.
+
+        Raises:
+            PlanError: the plan has an error that no other layout fixes.
+        """
+        try:
+            return cls(Plan.from_text(text, content, path, overrides))
+        except PlanError as error:
+            tables = resolve_paths(canonical_tables(content), Path(path).parent)
+            return _with_placeholder_layout(tables, overrides, keep, error)
+
+    def replace(self, changes: Mapping[str, Any], keep: Sequence[str]) -> SearchInput:
+        """Return a copy with `changes` applied; see `Plan.replace`."""
+        try:
+            return SearchInput(self.plan.replace(changes), self.layout_error)
+        except PlanError as error:
+            tables = self.plan.model_dump(by_alias=True, exclude_unset=True, exclude_none=True)
+            return _with_placeholder_layout(tables, overrides_from_mapping(changes), keep, error)
+
+
+def _with_placeholder_layout(
+    tables: Mapping[str, Any], overrides: list[Override], keep: Sequence[str], error: PlanError
+) -> SearchInput:
+    """Replace an invalid layout with a placeholder; raise `error` if none is valid."""
+    content, issues = apply_overrides(tables, overrides)
+    for changes in () if issues else _iter_placeholder_changes({*map(canonical_key, keep)}):
+        with suppress(PlanError):
+            # The placeholder is validated with a batch that suits it.
+            sections = parse_sections(content, overrides_from_mapping(changes))
+            parallelism = sections.get("parallelism", ParallelismSection())
+            batch, gpus = sections["batch"], sections["cluster"].num_devices
+            dp_size = max(
+                gpus // (parallelism.tensor * parallelism.context * parallelism.pipeline), 1
+            )
+            placeholder_batch_size = 2 * parallelism.pipeline * dp_size * max(batch.micro, 1)
+            valid_plan = Plan.from_mapping(
+                content, {**changes, "batch.global": placeholder_batch_size}
+            )
+            actual_batch = valid_plan.batch.with_derived(global_=batch.global_)
+            issue = error.faults[0]
+            return SearchInput(
+                valid_plan.model_copy(update={"batch": actual_batch}),
+                f"{issue.key}: {issue.problem}",
+            )
+    raise error
+
+
+def _iter_placeholder_changes(pinned_keys: set[str]) -> Iterator[dict[str, Any]]:
+    """Yield changes that unset more and more of the layout, except pinned keys."""
+    memory_keys = [LAYOUT_KEYS[name] for name in ("zero", "recompute", "recompute_modules")]
+    if LAYOUT_KEYS["recompute"] in pinned_keys:
+        pinned_keys = pinned_keys | {LAYOUT_KEYS["recompute_modules"]}
+    parallelism_keys = [
+        key for key in LAYOUT_KEYS.values() if key not in {LAYOUT_KEYS["nodes"], *memory_keys}
+    ]
+    parallelism_keys += [f"parallelism.{name}" for name in _DEPENDENT_KEYS]
+    for keys in ([LAYOUT_KEYS["data"]], parallelism_keys, [*parallelism_keys, *memory_keys]):
+        removed: dict[str, Any] = {key: None for key in keys if key not in pinned_keys}
+        yield removed
+        if pinned_keys.isdisjoint((LAYOUT_KEYS["balance"], LAYOUT_KEYS["stages"])):
+            yield removed | {LAYOUT_KEYS["balance"]: "time", LAYOUT_KEYS["stages"]: None}

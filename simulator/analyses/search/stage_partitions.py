@@ -1,0 +1,108 @@
+"""Ways to assign a model's blocks to pipeline stages."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import lru_cache
+from heapq import heapify, heapreplace
+
+from rehearsal.simulator.analyses.search.layer_costs import LayerCosts
+from rehearsal.simulator.analyses.search.layout import Layout
+from rehearsal.simulator.lowering.stage_balance import balance_stages
+from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
+
+_TIME_RESOLUTION = 8  # times are rounded to 1/8 of a block, which raises the cache hit rate
+_UNEQUAL_BLOCK_RATIO = 1.25  # ratio of block times beyond which their order matters
+
+StageSizes = tuple[int, ...]
+
+
+def iter_partitions(layout: Layout, costs: LayerCosts) -> Iterator[Layout]:
+    """Yield `layout` with equal stages, and with stages that balance the load."""
+    num_blocks, num_stages = costs.num_blocks, layout.num_stages
+    layout = layout._replace(balance="layers", stages=None)
+    if num_blocks % num_stages == 0:
+        yield layout
+    if num_stages > 1:
+        for sizes in dict.fromkeys(_iter_balanced_sizes(layout, costs)):
+            if len(set(sizes)) > 1:
+                yield layout._replace(stages=sizes)
+
+
+def stage_sizes(layout: Layout, costs: LayerCosts) -> StageSizes | None:
+    """Return the blocks per stage, or None if the layout does not suit the model.
+
+    For `balance = "time"` this approximates what the engine will choose.
+    """
+    num_blocks, num_stages = costs.num_blocks, layout.num_stages
+    if layout.stages:
+        return layout.stages if len(layout.stages) == num_stages else None
+    if layout.balance == "time" and num_blocks >= num_stages:
+        embedding_time, block_times, head_time = _relative_times(costs)
+        return _cached_balanced_sizes(block_times, num_stages, embedding_time, head_time)
+    return None if num_blocks % num_stages else (num_blocks // num_stages,) * num_stages
+
+
+def _iter_balanced_sizes(layout: Layout, costs: LayerCosts) -> Iterator[StageSizes]:
+    embedding_time, block_times, head_time = _relative_times(costs)
+    num_stages = layout.num_stages
+    min_blocks = [1] * num_stages
+    if costs.block_start:
+        min_blocks[0] = 0
+    if costs.block_end < len(costs.output_bytes):
+        min_blocks[-1] = 0
+    if sum(min_blocks) > len(block_times):
+        return
+    pipeline = layout.schedule, layout.pipeline, layout.chunks
+    yield _balance_by_rank(pipeline, tuple(min_blocks), len(block_times), embedding_time, head_time)
+    if max(block_times) > _UNEQUAL_BLOCK_RATIO * min(block_times) and num_stages <= len(
+        block_times
+    ):
+        yield _cached_balanced_sizes(block_times, num_stages, embedding_time, head_time)
+
+
+@lru_cache(maxsize=64)
+def _relative_times(costs: LayerCosts) -> tuple[float, tuple[float, ...], float]:
+    """Return the embedding, block and head times relative to the mean block."""
+    embedding_time, block_times, head_time = costs.layer_times()
+    scale = _TIME_RESOLUTION / block_times.mean()
+    rounded = (block_times * scale).round() / _TIME_RESOLUTION
+    end_times = [round(time * scale) / _TIME_RESOLUTION for time in (embedding_time, head_time)]
+    return end_times[0], tuple(rounded.tolist()), end_times[1]
+
+
+_cached_balanced_sizes = lru_cache(maxsize=4096)(balance_stages)
+
+
+@lru_cache(maxsize=4096)
+def _balance_by_rank(
+    pipeline: tuple[str, int, int],
+    min_blocks: StageSizes,
+    num_blocks: int,
+    embedding_time: float,
+    head_time: float,
+) -> StageSizes:
+    """Assign each block to the shortest stage of the least loaded rank.
+
+    With virtual stages, the busiest rank limits throughput, not the longest stage. Ties go to later
+    ranks, which hold fewer activations.
+    """
+    schedule, pp_size, chunks = pipeline
+    stages_by_owner: dict[tuple[int, ...], list[int]] = {}
+    for stage, owners in enumerate(SCHEDULES[schedule].placement(pp_size, chunks)):
+        stages_by_owner.setdefault(owners, []).append(stage)
+    sizes, loads = list(min_blocks), [float(size) for size in min_blocks]
+    loads[0] += embedding_time
+    loads[-1] += head_time
+    queue = [
+        (sum(loads[stage] for stage in owned_stages), -owned_stages[0], owned_stages)
+        for owned_stages in stages_by_owner.values()
+    ]
+    heapify(queue)
+    for _ in range(num_blocks - sum(min_blocks)):
+        load, tie_breaker, stages = queue[0]
+        stage = min(reversed(stages), key=loads.__getitem__)
+        sizes[stage] += 1
+        loads[stage] += 1
+        heapreplace(queue, (load + 1, tie_breaker, stages))
+    return tuple(sizes)

@@ -1,0 +1,258 @@
+"""`simulate run` and `simulate validate`: execute plans on torch.distributed."""
+
+# ruff: noqa: PLC0415 - bodies import what they need when they run
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from importlib import import_module
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+
+from rehearsal.simulator.cli.options import (
+    OUTPUT_FILE,
+    check_outputs,
+    debug_option,
+    json_option,
+    set_option,
+)
+from rehearsal.simulator.cli.plan_io import load_plan, output_file, print_json, print_stderr
+
+if TYPE_CHECKING:
+    from rehearsal.simulator.planning.plan_file import PlanFile
+
+_ENGINE_PACKAGE = "rehearsal.calibration.torch_engine"
+_Function = TypeVar("_Function", bound=Callable[..., Any])
+
+
+def _add_run_options(function: _Function) -> _Function:
+    """Add the options of every command that runs a plan."""
+    for option in (
+        debug_option,
+        set_option,
+        json_option,
+        click.option(
+            "--timeout",
+            "patience",
+            type=click.FloatRange(min=1),
+            default=60.0,
+            show_default=True,
+            help="Timeout in seconds for a rank that waits on another rank.",
+        ),
+        click.option(
+            "--data",
+            type=click.Path(path_type=Path),
+            help="Training data: a token file (.npy or raw binary), or a directory"
+            " with one subdirectory of images or .npy arrays per class. Default:"
+            " synthetic data.",
+        ),
+        click.option(
+            "--module",
+            metavar="FILE.py:FUNCTION",
+            help="Train this module under DDP or FSDP. The plan's model.file must be its capture.",
+        ),
+        click.option("--seed", type=int, default=0, show_default=True, help="Random seed."),
+        click.option(
+            "--backend",
+            type=click.Choice(["nccl", "gloo"]),
+            show_default="nccl with --device cuda, else gloo",
+            help="torch.distributed backend. With gloo, ranks can share a GPU.",
+        ),
+        click.option(
+            "--device",
+            type=click.Choice(["cpu", "cuda"]),
+            default="cpu",
+            show_default=True,
+            help="Device that the ranks compute on.",
+        ),
+        click.option(
+            "--compute",
+            type=click.Choice(["real", "timed"]),
+            default="real",
+            show_default=True,
+            help="`real` runs the kernels; `timed` sleeps for their predicted duration.",
+        ),
+        click.option(
+            "--network",
+            type=click.Choice(["host", "emulated"]),
+            default="host",
+            show_default=True,
+            help="`host` uses this machine's network; `emulated` emulates the plan's topology.",
+        ),
+        click.option(
+            "--steps",
+            type=click.IntRange(min=1),
+            default=5,
+            show_default=True,
+            help="Number of optimizer steps to time.",
+        ),
+    ):
+        function = option(function)
+    return function
+
+
+@click.command()
+@click.argument("plan", metavar="PLAN.toml")
+@_add_run_options
+@click.option(
+    "--checkpoint",
+    type=OUTPUT_FILE,
+    help="Save a checkpoint to FILE (local SGD, DiLoCo and other schemes that exchange"
+    " parameters).",
+)
+@click.option(
+    "--resume", type=click.Path(path_type=Path), help="Resume from a file saved with --checkpoint."
+)
+def run(plan: str, changes: Sequence[str], as_json: bool, **options: Any) -> None:
+    """Run a plan on this machine and measure it.
+
+    Training and collective plans run on torch.distributed; similarity search plans run
+    on Faiss.
+    """
+    check_outputs([plan], options["checkpoint"])
+    loaded_plan = load_plan(plan, changes)
+    # Imported by name, because `calibration` is a layer above `simulator`.
+    runner = import_module(f"{_ENGINE_PACKAGE}.running")
+
+    run_options = runner.Options(**options)
+    if _is_training(loaded_plan):
+        measurement = runner.run(loaded_plan, run_options)
+        text = import_module(f"{_ENGINE_PACKAGE}.text").report(measurement)
+    else:
+        measurement = import_module(f"{_ENGINE_PACKAGE}.benchmarks").run_benchmark(
+            loaded_plan, run_options
+        )
+        text = measurement.text()
+    if not _is_first_process():
+        return
+    if as_json:
+        print_json(measurement.to_json())
+    else:
+        click.echo(text)
+
+
+@click.command()
+@click.argument("plans", metavar="PLAN.toml...", nargs=-1, required=True)
+@_add_run_options
+@click.option(
+    "--trace",
+    type=OUTPUT_FILE,
+    help=("Save the predicted and measured timelines as a Chrome trace (opens in Perfetto)."),
+)
+@click.option(
+    "--dry-run",
+    is_flag=True,
+    help="Execute one step at full size on fake tensors, without GPUs, and compare"
+    " collectives and memory instead of times.",
+)
+@click.option(
+    "--shrink",
+    is_flag=True,
+    help="First reduce each plan to this machine, keeping each kind of parallelism and"
+    " the scheme. Runs on GPUs if there is one per rank, unless --device is given.",
+)
+@click.option(
+    "--profile",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    show_default="machine.toml",
+    help="With --shrink: this machine's profile from `simulate calibrate`. Without one,"
+    " times are not compared.",
+)
+def validate(  # noqa: PLR0913, PLR0917 - the options of a command
+    plans: Sequence[str],
+    changes: Sequence[str],
+    as_json: bool,
+    trace: Path | None,
+    dry_run: bool,
+    shrink: bool,
+    profile: Path | None,
+    **options: Any,
+) -> None:
+    """Run plans on this machine and compare them with their predictions.
+
+    Exits with code 4 if the communication that ran differs from the prediction.
+    """
+    if trace and len(plans) > 1:
+        raise click.UsageError("--trace requires exactly one plan")
+    _check_shrink(shrink, profile, options["network"])
+    if dry_run:
+        _reject_with_dry_run(["trace", "shrink", *options])
+    check_outputs(plans, trace)
+    loaded_plans = [load_plan(path, changes) for path in plans]
+    is_training = all(map(_is_training, loaded_plans))
+    if not is_training and (dry_run or trace):
+        raise click.UsageError("--dry-run and --trace apply only to training plans")
+    validation = import_module("rehearsal.calibration.torch_engine.validation")
+    run_options = import_module("rehearsal.calibration.torch_engine.runner").Options(**options)
+
+    named_plans = list(zip(plans, loaded_plans, strict=True))
+    if dry_run:
+        dry_run_module = import_module("rehearsal.calibration.torch_engine.dry_run")
+        report = dry_run_module.dry_runs(named_plans)
+    elif shrink:
+        report = import_module(f"{_ENGINE_PACKAGE}.shrinking.report").validate_shrunk(
+            named_plans,
+            run_options,
+            device=options["device"] if _is_explicit_option("device") else None,
+            profile=profile,
+            warn=lambda text: print_stderr(f"warning: {text}"),
+        )
+    elif is_training:
+        report = validation.validate(named_plans, run_options)
+    else:
+        benchmarks = import_module(f"{_ENGINE_PACKAGE}.benchmarks")
+        report = benchmarks.validate_benchmarks(named_plans, run_options)
+    if not _is_first_process():
+        return
+    if as_json:
+        print_json(report.to_json())
+    else:
+        click.echo(report.text())
+    if trace:
+        overlay = import_module("rehearsal.calibration.torch_engine.trace_overlay")
+        with output_file(trace) as file:
+            overlay.write_overlay(report.comparisons[0], file)
+    _require_success(report.is_comm_as_predicted, is_finite=not shrink or report.is_finite)
+
+
+def _require_success(is_communication_equal: bool, *, is_finite: bool) -> None:
+    from rehearsal.simulator.errors import ExpectationFailed
+
+    if not is_communication_equal:
+        raise ExpectationFailed("the communication that ran differs from the prediction")
+    if not is_finite:
+        raise ExpectationFailed("a loss of the shrunk plan is not finite")
+
+
+def _check_shrink(shrink: bool, profile: Path | None, network: str) -> None:
+    if profile and not shrink:
+        raise click.UsageError("--profile requires --shrink; else set cluster.device")
+    if shrink and network == "emulated":
+        raise click.UsageError("--shrink drops the network that --network emulates")
+
+
+def _is_explicit_option(name: str) -> bool:
+    """Whether an option was given on the command line."""
+    source = click.get_current_context().get_parameter_source(name)
+    return source is click.core.ParameterSource.COMMANDLINE
+
+
+def _is_first_process() -> bool:
+    """Whether this process reports; under torchrun or srun, only rank 0 does."""
+    launch = import_module("rehearsal.calibration.torch_engine.processes.launch")
+    return bool(launch.is_first_process())
+
+
+def _reject_with_dry_run(names: Sequence[str]) -> None:
+    """Reject options of real runs, which a dry run would ignore."""
+    for option in click.get_current_context().command.params:
+        if option.name in names and _is_explicit_option(option.name):
+            raise click.UsageError(f"{option.opts[0]} has no effect with --dry-run")
+
+
+def _is_training(plan: PlanFile) -> bool:
+    from rehearsal.simulator.planning.plan import Plan
+
+    return isinstance(plan, Plan)

@@ -1,0 +1,124 @@
+"""Parse `--over KEY=V1,V2` arguments, with ranges and joined keys."""
+
+# ruff: noqa: PLC0415 - only what varies something imports all this
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from re import fullmatch
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from rehearsal.simulator.errors import PlanIssue
+
+_MAX_RANGE_LENGTH = 10_000
+RANGE_HELP = "4..64 means 4,8,16,32,64 and 4..64:4 means 4,8,12,...,64"
+
+
+def parse_over_options(
+    over: Sequence[str], *, allow_joined_keys: bool = False
+) -> dict[Any, list[Any]]:
+    """Return the values of each `--over` option, by key.
+
+    Args:
+        over: Option values such as `cluster.nodes=4..64`.
+        allow_joined_keys: Accept keys that vary together, as in `A+B=1+2,3+4`. They appear as a
+            tuple in the result.
+
+    Raises:
+        PlanError: lists every invalid option.
+    """
+    from rehearsal.simulator.errors import PlanError
+    from rehearsal.simulator.planning.tables.aliases import canonical_key
+
+    values_by_key: dict[Any, list[Any]] = {}
+    issues: list[PlanIssue] = []
+    for text in over:
+        name, _, values = text.partition("=")
+        keys = tuple(map(canonical_key, name.split("+") if allow_joined_keys else [name]))
+        option_text = f"--over {text}"
+        new_issues = [*_iter_key_issues(keys, values_by_key, option_text)]
+        if not new_issues:
+            new_issues = [*_iter_value_issues(keys, values, option_text)]
+        issues += new_issues
+        key = keys[0] if len(keys) == 1 else keys
+        values_by_key[key] = [] if new_issues else list(_iter_values(values, len(keys)))
+    if issues:
+        raise PlanError(issues, "the command line")
+    return values_by_key
+
+
+def _iter_key_issues(
+    keys: tuple[str, ...], values_by_key: dict[Any, list[Any]], option_text: str
+) -> Iterator[PlanIssue]:
+    from rehearsal.simulator.errors import PlanIssue
+    from rehearsal.simulator.planning.tables.index import plan_keys
+    from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
+
+    earlier_keys = [
+        key
+        for key_group in values_by_key
+        for key in ([key_group] if isinstance(key_group, str) else key_group)
+    ]
+    for index, key in enumerate(keys):
+        if key not in plan_keys():
+            yield replace(unknown_dotted_key_issue(key), override=option_text)
+        elif key in earlier_keys or key in keys[:index]:
+            yield PlanIssue(key, "is given twice", override=option_text)
+
+
+def _iter_value_issues(keys: tuple[str, ...], values: str, option_text: str) -> Iterator[PlanIssue]:
+    from rehearsal.simulator.errors import PlanIssue
+
+    key, items = "+".join(keys), values.split(",")
+    if not all(item.strip() for item in items):
+        example = ",".join("+".join(f"V{n}" for _ in keys) for n in (1, 2))
+        yield PlanIssue(key, "has no values", f"write --over {key}={example}", override=option_text)
+    for item in items:
+        num_values = item.count("+") + 1
+        if len(keys) > 1 and num_values != len(keys):
+            problem = f"needs {len(keys)} values per point, got '{item}'"
+            yield PlanIssue(key, problem, "separate them with +", override=option_text)
+        if len(keys) == 1 and _is_range(item) and parse_int_range(item) is None:
+            yield PlanIssue(
+                key, f"'{item}' is an empty or too long range", RANGE_HELP, override=option_text
+            )
+
+
+def _iter_values(text: str, num_keys: int) -> Iterator[Any]:
+    """Yield the comma-separated values, expanding ranges."""
+    from rehearsal.simulator.planning.text.overrides import parse_value
+
+    for item in map(str.strip, text.split(",")):
+        if num_keys > 1:
+            yield tuple(parse_value(value.strip()) for value in item.split("+"))
+        elif _is_range(item):
+            yield from parse_int_range(item) or ()
+        else:
+            yield parse_value(item)
+
+
+def _is_range(text: str) -> bool:
+    return fullmatch(r"\s*\d+\.\.\d+(:\d+)?\s*", text) is not None
+
+
+def parse_int_range(text: str) -> list[int] | None:
+    """Expand `4`, `4..64` or `4..64:4`; return None for an invalid or empty range.
+
+    >>> parse_int_range("4..20"), parse_int_range("4..20:4")
+    ([4, 8, 16], [4, 8, 12, 16, 20])
+    """
+    match = fullmatch(r"\s*(\d+)(?:\.\.(\d+)(?::(\d+))?)?\s*", text)
+    if match is None:
+        return None
+    first, last = int(match[1]), int(match[2] or match[1])
+    step = None if match[3] is None else int(match[3])
+    if not first <= last or step == 0 or (step is None and not first < last * 2):
+        return None
+    if step:
+        return list(range(first, last + 1, step)) if last / step < _MAX_RANGE_LENGTH else None
+    values = [first]
+    while 0 < 2 * values[-1] <= last:
+        values.append(2 * values[-1])
+    return values

@@ -1,0 +1,138 @@
+"""Time, traffic and workspace of implicit-GEMM, im2col and direct convolutions."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from rehearsal.models.kernel_work import ConvShape, KernelWork
+from rehearsal.simulator.cost_models.convolutions.cuda_cores import cuda_core_conv_time
+from rehearsal.simulator.cost_models.convolutions.early_tensor_cores import _volta_conv_time
+from rehearsal.simulator.cost_models.convolutions.rates import (
+    ConvEstimate,
+    ConvRates,
+    num_filter_taps,
+    num_output_pixels,
+)
+from rehearsal.simulator.cost_models.formulas.compute import (
+    best_gemm_time,
+    memory_time,
+    tiled_gemm_time,
+)
+from rehearsal.simulator.cost_models.formulas.convolution import direct_conv_time, im2col_bytes
+from rehearsal.simulator.cost_models.formulas.elementwise import maximum, minimum
+from rehearsal.topologies.units import Bytes, Seconds
+
+NARROW_TILE = (128, 32, 0.6)
+"""A tile of convolutions for few channels: rows, columns, relative efficiency.
+
+Its shape is in the names of cuDNN's kernels (from memory); its efficiency is taken to
+be that of the next larger tile.
+"""
+
+_VECTOR_LOAD_BYTES: Bytes = 16.0  # per thread and load instruction
+_GemmTimeFn = Callable[[KernelWork, ConvShape, ConvRates], Seconds]
+
+
+def estimate_implicit_gemm(
+    kernel: KernelWork, shape: ConvShape, rates: ConvRates
+) -> Iterator[ConvEstimate]:
+    """Yield the estimate for a GEMM that gathers its operand while reading it."""
+    if not (rates.has_few_channel_kernels or rates.is_volta_or_turing) and _has_unaligned_channels(
+        shape
+    ):
+        rates = rates._replace(gemm_rate=rates.fp32_rate, needs_layout_transpose=False)
+    gemm_time_fn: _GemmTimeFn = cuda_core_conv_time if rates.is_conv_calibrated else _best_tile_time
+    if rates.is_volta_or_turing and shape.groups == 1:
+        gemm_time_fn = _volta_conv_time
+    time, bytes_accessed = (
+        rates.kernel_time + gemm_time_fn(kernel, shape, rates),
+        kernel.bytes_accessed,
+    )
+    if rates.needs_layout_transpose:
+        bytes_accessed = (
+            3 * kernel.bytes_accessed
+        )  # the layout transposes read and write everything once more
+        time += 2 * rates.kernel_time + memory_time(2 * kernel.bytes_accessed, rates.bandwidth)
+    yield ConvEstimate("implicit-gemm", "", time, kernel.flop, bytes_accessed, 0.0)
+
+
+def _has_unaligned_channels(shape: ConvShape) -> bool:
+    """Return whether the input has too few channels for tensor cores, like RGB images.
+
+    Tensor-core kernels load 16 B of one pixel's channels at a time. The fallback to CUDA cores is
+    inferred from AlexNet steps on an A100: channels-first in tf32, and channels-last in fp16 under
+    XLA (lambda-tensorflow). PyTorch and NVIDIA's MXNet have kernels for channels-last images.
+    """
+    return shape.groups == 1 and shape.channels_in * shape.dtype_bytes < _VECTOR_LOAD_BYTES
+
+
+def _best_tile_time(kernel: KernelWork, _: ConvShape, rates: ConvRates) -> Seconds:
+    """Return the GEMM time with the best of the standard tiles and `NARROW_TILE`."""
+    tile_rows, tile_columns, efficiency = NARROW_TILE
+    gemm_time = best_gemm_time(
+        kernel.rows,
+        kernel.columns,
+        kernel.inner,
+        kernel.batch,
+        size=kernel.bytes_accessed,
+        num_units=rates.num_sms,
+        rate=rates.gemm_rate,
+        bandwidth=rates.bandwidth,
+    )
+    narrow_tile_time = tiled_gemm_time(
+        kernel.rows,
+        kernel.columns,
+        kernel.inner,
+        kernel.batch,
+        tile_rows=tile_rows,
+        tile_columns=tile_columns,
+        num_units=rates.num_sms,
+        rate=rates.gemm_rate * efficiency,
+    )
+    return minimum(
+        gemm_time, maximum(narrow_tile_time, memory_time(kernel.bytes_accessed, rates.bandwidth))
+    )
+
+
+def estimate_im2col_gemm(
+    kernel: KernelWork, shape: ConvShape, rates: ConvRates
+) -> Iterator[ConvEstimate]:
+    """Yield the estimate for im2col (or col2im) and one GEMM per sample."""
+    channels = shape.groups * shape.channels_in
+    column_bytes = im2col_bytes(
+        num_output_pixels(shape), channels, num_filter_taps(shape), shape.dtype_bytes
+    )
+    image_bytes = shape.dtype_bytes * shape.input_elements
+    rows, inner = kernel.rows, kernel.inner
+    if shape.direction == "weight":
+        inner = inner / shape.samples
+    else:
+        rows = rows / shape.samples
+    gemm_bytes = column_bytes + kernel.bytes_accessed / shape.samples - image_bytes
+    gemm_time = best_gemm_time(
+        rows,
+        kernel.columns,
+        inner,
+        kernel.batch,
+        size=gemm_bytes,
+        num_units=rates.num_sms,
+        rate=rates.gemm_rate,
+        bandwidth=rates.bandwidth,
+    )
+    im2col_traffic = image_bytes + column_bytes
+    time_per_sample = (
+        2 * rates.kernel_time + memory_time(im2col_traffic, rates.bandwidth) + gemm_time
+    )
+    bytes_accessed = shape.samples * (im2col_traffic + gemm_bytes)
+    yield ConvEstimate(
+        "gemm", "", shape.samples * time_per_sample, kernel.flop, bytes_accessed, column_bytes
+    )
+
+
+def estimate_direct(kernel: KernelWork, _: ConvShape, rates: ConvRates) -> Iterator[ConvEstimate]:
+    """Yield the estimate for a direct convolution, which sums over the filter taps."""
+    time = direct_conv_time(
+        kernel.flop, kernel.bytes_accessed, rate=rates.fp32_rate, bandwidth=rates.bandwidth
+    )
+    time += rates.kernel_time
+    yield ConvEstimate("direct", "", time, kernel.flop, kernel.bytes_accessed, 0.0)

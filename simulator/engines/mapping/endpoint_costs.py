@@ -1,0 +1,65 @@
+"""The latencies, rates and CPU cost of the endpoints of a message."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from rehearsal.simulator.engines.mapping.mesh import DeviceGroup
+from rehearsal.simulator.engines.network import CpuCost
+from rehearsal.simulator.pricing.link_fits import get_link_fit, nic_bandwidth
+from rehearsal.topologies.hardware import Cluster
+from rehearsal.topologies.profile import LinkFit, Profile
+from rehearsal.topologies.units import BytesPerSecond, Seconds
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EndpointCosts:
+    """The costs of a message at its endpoints, in addition to those of its links."""
+
+    devices_per_node: int
+    nics_per_node: int
+    fabric_fit: LinkFit
+    network_fit: LinkFit
+    intra_node_bandwidth: BytesPerSecond
+    nic_bandwidth: BytesPerSecond
+
+    @classmethod
+    def from_cluster(cls, cluster: Cluster, profile: Profile) -> EndpointCosts:
+        """Build the costs from a profile's fits of the cluster's links."""
+        return cls(
+            devices_per_node=cluster.devices_per_node,
+            nics_per_node=int(cluster.adapters_per_node),
+            fabric_fit=get_link_fit(cluster.fabric, profile),
+            network_fit=get_link_fit(cluster.network, profile),
+            intra_node_bandwidth=nic_bandwidth(cluster.fabric, profile),
+            nic_bandwidth=nic_bandwidth(cluster.network, profile),
+        )
+
+    def node_indices(self, group: DeviceGroup) -> list[int]:
+        """Return the node of each device."""
+        devices_per_node = self.devices_per_node
+        return [device // devices_per_node for device in group]
+
+    def is_multi_node(self, group: DeviceGroup) -> bool:
+        """Return whether a group spans several nodes."""
+        return min(group) // self.devices_per_node != max(group) // self.devices_per_node
+
+    def slowest_link_fit(self, groups: Sequence[DeviceGroup]) -> LinkFit:
+        """Return the network's fit if any group spans nodes, else the fabric's."""
+        return self.network_fit if any(map(self.is_multi_node, groups)) else self.fabric_fit
+
+    def cpu_cost(self, groups: Sequence[DeviceGroup]) -> CpuCost:
+        """Return the host CPU cost of these groups' messages."""
+        fit = self.slowest_link_fit(groups)
+        return CpuCost(1.0 / fit.core_rate, fit.core_message)
+
+    def mean_hop_latency(self, group: DeviceGroup) -> Seconds:
+        """Return the mean hop latency around a group's ring, as on an ideal switch."""
+        nodes = self.node_indices(group)
+        pairs = zip(nodes, [*nodes[1:], nodes[0]], strict=True)
+        inter_node_fraction = sum(node != successor for node, successor in pairs) / len(nodes)
+        return (
+            inter_node_fraction * self.network_fit.hop
+            + (1 - inter_node_fraction) * self.fabric_fit.hop
+        )

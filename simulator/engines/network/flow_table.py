@@ -1,0 +1,176 @@
+"""The active flows of the vector solver, as arrays in order of arrival.
+
+A flow's progress is stored as a point and a slope, so no rounding error accumulates between rate
+changes.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from rehearsal.simulator.engines.network.fair_rates import Flows, fair_rates
+from rehearsal.topologies.graphs.ragged_arrays import (
+    BoolArray,
+    FloatArray,
+    IntArray,
+    expand_groups,
+    segment_sum,
+)
+from rehearsal.topologies.units import BytesPerSecond, Count, Seconds, SecondsPerByte
+
+
+class FlowTable:
+    """The active flows, with one array entry per flow.
+
+    Fields:
+        size: Bytes on a link with a fraction of 1; infinite if the flow never ends.
+        limit: Maximum rate [B/s].
+        left, through: Bytes remaining and sent at time `since`.
+        since: When the rate was last set [s].
+        owner, place: The flow's batch, and its index in that batch.
+        work: CPU time per byte and link [s/B].
+    """
+
+    def __init__(self) -> None:
+        no_indices, zeros = np.zeros(0, np.int64), np.zeros(0)
+        self.flows = Flows(np.zeros(1, np.int64), no_indices, zeros, zeros)
+        self.size = self.limit = self.left = self.through = zeros
+        self.since = self.rate = self.work = zeros
+        self.owner = self.place = no_indices
+
+    def __len__(self) -> int:
+        """Return the number of active flows."""
+        return len(self.size)
+
+    def add(  # noqa: PLR0913 - the columns of the table
+        self,
+        flows: Flows,
+        size: FloatArray,
+        max_rate: BytesPerSecond | FloatArray,
+        now: Seconds,
+        batch_id: int,
+        *,
+        cpu_per_byte: SecondsPerByte | FloatArray = 0.0,
+    ) -> None:
+        """Add flows with a rate of zero."""
+        num_flows, existing = len(size), self.flows
+        self.flows = Flows(
+            np.concatenate([existing.offsets, flows.offsets[1:] + existing.offsets[-1]]),
+            np.concatenate([existing.link, flows.link]),
+            np.concatenate([existing.fraction, flows.fraction]),
+            np.concatenate([existing.weight, flows.weight]),
+        )
+        zeros = np.zeros(num_flows)
+        self.size = np.concatenate([self.size, size])
+        self.left = np.concatenate([self.left, size])
+        self.through = np.concatenate([self.through, zeros])
+        self.rate = np.concatenate([self.rate, zeros])
+        self.limit = np.concatenate([self.limit, np.full(num_flows, max_rate)])
+        self.since = np.concatenate([self.since, np.full(num_flows, now)])
+        self.owner = np.concatenate([self.owner, np.full(num_flows, batch_id, np.int64)])
+        self.place = np.concatenate([self.place, np.arange(num_flows)])
+        self.work = np.concatenate([self.work, np.full(num_flows, cpu_per_byte)])
+
+    def remove(self, is_removed: BoolArray) -> None:
+        """Remove the flows where `is_removed` is true."""
+        keep = ~is_removed
+        self.flows = select_flows(self.flows, np.flatnonzero(keep))
+        for name in ("size", "limit", "left", "through"):
+            setattr(self, name, getattr(self, name)[keep])
+        for name in ("since", "rate", "owner", "place", "work"):
+            setattr(self, name, getattr(self, name)[keep])
+
+    def end_times(self) -> FloatArray:
+        """Return the end time of each flow at its current rate."""
+        with np.errstate(divide="ignore", invalid="ignore"):
+            ends: FloatArray = self.since + self.left / self.rate
+        ends[self.rate <= 0] = np.inf
+        return ends
+
+    def bytes_sent(self, now: Seconds) -> FloatArray:
+        """Return the bytes that each flow has sent on a link with a fraction of 1."""
+        sent_since = np.zeros(len(self)) + self.rate * (now - self.since)
+        return np.minimum(self.through + sent_since, self.size)
+
+    def set_rates(self, indices: IntArray, rates: FloatArray, now: Seconds) -> None:
+        """Set the rates of some flows from `now` on; unchanged flows are not touched."""
+        is_new = rates != self.rate[indices]
+        indices, rates = indices[is_new], rates[is_new]
+        sent_since = self.rate[indices] * (now - self.since[indices])
+        self.left[indices] = np.maximum(self.left[indices] - sent_since, 0.0)
+        self.through[indices] += sent_since
+        self.since[indices] = now
+        self.rate[indices] = rates
+
+    def cpu_demand(self) -> Count:
+        """Return the number of CPU cores that the flows keep busy."""
+        hop_demand = np.repeat(self.rate * self.work, np.diff(self.flows.offsets))
+        return float(hop_demand @ self.flows.fraction)
+
+    def sum_by_link(self, amounts: FloatArray, num_links: int) -> FloatArray:
+        """Spread one amount per flow over its links, and return the sum on each link."""
+        hop_amounts = np.repeat(amounts, np.diff(self.flows.offsets))
+        return segment_sum(self.flows.link, hop_amounts * self.flows.fraction, num_links)
+
+
+def build_single_flow(
+    links: IntArray, sizes: FloatArray, weight: Count
+) -> tuple[Flows, FloatArray]:
+    """Build one flow from its bytes per link; also return those of its busiest link."""
+    if _has_duplicates(links):
+        raise ValueError("a link appears twice in one job; sum its bytes")
+    link, size = links[sizes > 0], sizes[sizes > 0]
+    peak_bytes = size.max(initial=0.0)
+    fraction = size / peak_bytes if len(link) else size
+    flow = Flows(np.array([0, len(link)]), link, fraction, np.array([weight], np.float64))
+    return flow, np.array([peak_bytes])
+
+
+def _has_duplicates(links: IntArray) -> bool:
+    """Return whether a link appears twice, without sorting a possibly long array."""
+    positions = np.arange(len(links))
+    last = np.empty(links.max(initial=-1) + 1, np.int64)
+    last[links] = positions
+    return bool((last[links] != positions).any())
+
+
+def select_flows(flows: Flows, indices: IntArray) -> Flows:
+    """Return the flows at `indices`, in that order."""
+    _, positions = expand_groups(flows.offsets, indices)
+    offsets = np.zeros(len(indices) + 1, np.int64)
+    np.cumsum(flows.offsets[indices + 1] - flows.offsets[indices], out=offsets[1:])
+    return Flows(offsets, flows.link[positions], flows.fraction[positions], flows.weight[indices])
+
+
+def connected_flows(flows: Flows, links: BoolArray) -> BoolArray:
+    """Return a mask of the flows connected to a mask of links through shared links."""
+    is_connected: BoolArray = np.zeros(len(flows.weight), bool)
+    is_reached = links.copy()
+    counts = np.diff(flows.offsets)
+    while True:
+        updated: BoolArray = np.logical_or.reduceat(is_reached[flows.link], flows.offsets[:-1])
+        if updated.all() or np.array_equal(updated, is_connected):
+            return updated
+        is_connected = updated
+        is_reached[flows.link[np.repeat(is_connected, counts)]] = True
+
+
+def capped_fair_rates(flows: Flows, max_rate: FloatArray, bandwidth: FloatArray) -> FloatArray:
+    """Return the max-min fair rates of flows, each at most its `max_rate`.
+
+    A finite cap is modelled as a private link of the flow.
+    """
+    link, capacity = flows.link, bandwidth
+    if len(capacity) > 2 * len(link):  # drop idle links, so that few flows stay cheap
+        is_used = np.zeros(len(capacity), bool)
+        is_used[link] = True
+        link, capacity = (np.cumsum(is_used) - 1)[link], capacity[is_used]
+    offsets, fraction = flows.offsets, flows.fraction
+    capped = np.flatnonzero(np.isfinite(max_rate))
+    if len(capped):
+        link = np.insert(link, offsets[capped + 1], len(capacity) + np.arange(len(capped)))
+        fraction = np.insert(fraction, offsets[capped + 1], 1.0)
+        capacity = np.concatenate([capacity, max_rate[capped]])
+        offsets = offsets.copy()
+        offsets[1:] += np.cumsum(np.isfinite(max_rate))
+    return fair_rates(Flows(offsets, link, fraction, flows.weight), capacity)

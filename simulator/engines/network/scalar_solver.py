@@ -1,0 +1,386 @@
+"""The scalar solver of the fluid network, for flows that meet few others.
+
+NumPy's call overhead exceeds the work for a single message, so this solver uses Python numbers. A
+flow that slows no other gets its rate at once, and a timer for its end. Any other change updates
+only the affected flows (`incremental_rates.py`), and one shared timer fires when the first of those
+ends.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from itertools import count, pairwise
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from rehearsal.simulator.engines.clock import Clock
+from rehearsal.simulator.engines.network.fair_rates import Flows
+from rehearsal.simulator.engines.network.incremental_rates import RateCache
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
+from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds, SecondsPerByte
+
+TIME_TOLERANCE = 2.0**-48  # relative; flows that end this close end together
+_RATE_TOLERANCE: Ratio = 2.0**-46  # smaller relative changes are ignored
+_INFINITY = float("inf")
+
+OnEnd = Callable[[Any], None]
+"""Told the places of those flows that end in one instant, a list or an array."""
+
+
+class FlowRoute(NamedTuple):
+    """The links of one flow.
+
+    Fields:
+        links: Distinct link indices; at least one.
+        hops: Each link with the positive fraction of the flow's rate on it.
+        max_rate: Rate of the flow without contention.
+    """
+
+    links: tuple[int, ...]
+    hops: tuple[tuple[int, Ratio], ...]
+    max_rate: BytesPerSecond
+
+
+def build_flow_routes(
+    flows: Flows, bandwidth: FloatArray, max_rate: BytesPerSecond | FloatArray
+) -> list[FlowRoute]:
+    """Convert flows from arrays to routes; `max_rate` is per flow or for all."""
+    bottleneck_rates = np.full(len(flows.weight), np.inf)
+    flow_index = np.repeat(np.arange(len(bottleneck_rates)), np.diff(flows.offsets))
+    np.minimum.at(bottleneck_rates, flow_index, bandwidth[flows.link] / flows.fraction)
+    link = flows.link.tolist()
+    hops = list(zip(link, flows.fraction.tolist(), strict=True))
+    rates = np.minimum(bottleneck_rates, max_rate).tolist()
+    return [
+        FlowRoute(tuple(link[first:last]), tuple(hops[first:last]), rate)
+        for (first, last), rate in zip(pairwise(flows.offsets.tolist()), rates, strict=True)
+    ]
+
+
+class Flow:
+    """One active flow, whose progress is linear between rate changes.
+
+    Fields:
+        size: Bytes to send; infinite for a flow that never ends.
+        on_end, index: The end callback, and the index by which it knows this flow.
+        cpu_per_byte: CPU time per byte and link.
+        sent_before: Bytes sent up to `last_update`.
+        last_update: When the rate was set, or when the flow will start.
+        initial_end: End time at the initial rate; negative once the rate has changed.
+        end: End time at the current rate, once the rate has changed.
+        scheduled_check: When the shared timer checks the flow, possibly too early.
+        bottleneck_link: The link that limits it, or -1.
+        new_rate: Rate from the solver; negative while it is still rising.
+    """
+
+    __slots__ = (
+        "bottleneck_link",
+        "cpu_per_byte",
+        "end",
+        "index",
+        "initial_end",
+        "last_update",
+        "new_rate",
+        "on_end",
+        "rate",
+        "route",
+        "scheduled_check",
+        "sent_before",
+        "size",
+        "weight",
+    )
+    last_update: Seconds
+    end: Seconds
+    new_rate: BytesPerSecond
+
+    def __init__(  # noqa: PLR0913 - three inputs and three options
+        self,
+        route: FlowRoute,
+        size: Bytes,
+        on_end: OnEnd,
+        *,
+        index: int = 0,
+        weight: Count = 1.0,
+        cpu_per_byte: SecondsPerByte = 0.0,
+    ) -> None:
+        """Create a flow with a rate of zero."""
+        self.route, self.size, self.on_end, self.index = route, size, on_end, index
+        self.weight, self.cpu_per_byte = weight, cpu_per_byte
+        self.sent_before = self.rate = 0.0
+        self.bottleneck_link = -1
+        self.initial_end = -1.0
+        self.scheduled_check = _INFINITY
+
+    def restart(self, size: Bytes) -> Flow:
+        """Reset a flow that has ended or been handed over, so that it can be reused."""
+        self.size, self.bottleneck_link = size, -1
+        self.sent_before = self.rate = 0.0
+        return self
+
+    def bytes_sent(self, now: Seconds) -> Bytes:
+        """Return the bytes sent so far on a link with a fraction of 1."""
+        sent_since = self.rate * max(now - self.last_update, 0.0)
+        return min(self.sent_before + sent_since, self.size)
+
+    def set_rate(self, rate: BytesPerSecond, now: Seconds) -> None:
+        """Change the rate from `now` on."""
+        self.sent_before = self.bytes_sent(now)
+        self.last_update, self.rate, self.initial_end = now, rate, -1.0
+        self.end = now + (self.size - self.sent_before) / rate if rate else _INFINITY
+
+
+class ScalarSolver:
+    """Simulates flows on the links that `VectorSolver` does not use.
+
+    Fields:
+        num_solved: Number of flow rates computed, summed over all changes.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        bandwidth: FloatArray,
+        report_cpu_demand: Callable[[], None],
+        start_later: Callable[[Flow, Seconds, Seconds], None],
+    ) -> None:
+        """Start with idle links.
+
+        Args:
+            report_cpu_demand: Called whenever rates have changed.
+            start_later: Starts a flow, with its uncontended time, after a delay.
+        """
+        self.clock, self._call = clock, clock.call
+        self.num_solved = 0
+        self._bandwidth: Sequence[BytesPerSecond] = bandwidth.data
+        self._flows_by_link: dict[int, dict[Flow, Ratio]] = {}  # with each fraction
+        self._rate_cache = RateCache(self._flows_by_link, self._bandwidth)
+        self._finished_bytes: defaultdict[int, Bytes] = defaultdict(float)  # of flows that left
+        self._report_cpu_demand, self._start_later = report_cpu_demand, start_later
+        self._changed_links: set[int] = set()
+        self._is_solve_pending = False
+        self._end_heap: list[tuple[Seconds, int, Flow]] = []
+        self._tie_breaker = count()
+        self._timer_time: Seconds = _INFINITY
+
+    def uses_any(self, links: IntArray) -> bool:
+        """Return whether any flow is on one of these links."""
+        flows_by_link = self._flows_by_link
+        return bool(flows_by_link) and not flows_by_link.keys().isdisjoint(links.tolist())
+
+    def start(self, flow: Flow, uncontended_time: Seconds = 0.0, latency: Seconds = 0.0) -> None:
+        """Start a flow; see `FluidNetwork.start_scalar_flow`.
+
+        A flow on idle links reserves them even during its latency, so its end is known at once.
+        Another flow that arrives in the meantime cancels the reservation.
+        """
+        flows_by_link, route = self._flows_by_link, flow.route
+        if not flows_by_link.keys().isdisjoint(route.links):
+            if latency:
+                self._start_later(flow, uncontended_time, latency)
+            else:
+                self._start_shared(flow)
+            return
+        for link, fraction in route.hops:
+            flows_by_link[link] = {flow: fraction}
+        self._start_uncontended(flow, uncontended_time, latency)
+
+    def release(self, links: IntArray) -> list[Flow]:
+        """Remove and return the flows connected to `links`, with their remaining sizes."""
+        connected: dict[Flow, None] = {}
+        stack = links.tolist()
+        seen: set[int] = set()
+        while stack:
+            link = stack.pop()
+            if link not in seen:
+                seen.add(link)
+                self._cancel_reservation(link)
+                for flow in self._flows_by_link.get(link, ()):
+                    if flow not in connected:
+                        connected[flow] = None
+                        stack += flow.route.links
+        now = self.clock.now
+        for flow in connected:
+            bytes_sent = flow.bytes_sent(now)
+            self._remove(flow, bytes_sent)
+            flow.size -= bytes_sent
+        return list(connected)
+
+    def active_flows(self) -> list[Flow]:
+        """Return the flows whose latency has passed."""
+        now, all_link_flows = self.clock.now, self._flows_by_link.values()
+        flows = dict.fromkeys(flow for link_flows in all_link_flows for flow in link_flows)
+        return [flow for flow in flows if flow.last_update <= now]
+
+    def add_bytes_carried(self, total: FloatArray) -> None:
+        """Add the bytes that each link has carried so far to `total`."""
+        now = self.clock.now
+        for link, bytes_sent in self._finished_bytes.items():
+            total[link] += bytes_sent
+        for link, link_flows in self._flows_by_link.items():
+            total[link] += sum(
+                fraction * flow.bytes_sent(now) for flow, fraction in link_flows.items()
+            )
+
+    def cpu_demand(self) -> Count:
+        """Return the number of CPU cores that the flows keep busy."""
+        return sum(
+            fraction * flow.rate * flow.cpu_per_byte
+            for link_flows in self._flows_by_link.values()
+            for flow, fraction in link_flows.items()
+        )
+
+    def _start_uncontended(
+        self, flow: Flow, uncontended_time: Seconds = 0.0, latency: Seconds = 0.0
+    ) -> None:
+        """Start a flow at its maximum rate and schedule its end."""
+        flow.last_update = self.clock.now + latency
+        flow.rate = flow.new_rate = (
+            flow.size / uncontended_time if uncontended_time else flow.route.max_rate
+        )
+        time = uncontended_time or flow.size / flow.rate
+        if time < _INFINITY:
+            time += latency
+            flow.initial_end = self.clock.now + time
+            self._call(time, self._finish_uncontended, flow)
+        if flow.cpu_per_byte:
+            self._report_cpu_demand()
+
+    def _start_shared(self, flow: Flow) -> None:
+        """Start a flow now on links that other flows use."""
+        flows_by_link, route = self._flows_by_link, flow.route
+        for link in route.links:
+            self._cancel_reservation(link)
+        has_room = not self._is_solve_pending and self._has_room(route)
+        for link, fraction in route.hops:
+            if link in flows_by_link:
+                flows_by_link[link][flow] = fraction
+            else:
+                flows_by_link[link] = {flow: fraction}
+        if has_room:
+            self._start_uncontended(flow)
+        else:
+            flow.last_update = self.clock.now
+            self._mark_changed(route.links)
+
+    def _has_room(self, route: FlowRoute) -> bool:
+        """Return whether a flow can run at its maximum rate without slowing others."""
+        for link, fraction in route.hops:
+            spare_bandwidth = self._bandwidth[link] - route.max_rate * fraction
+            for other_flow, other_fraction in self._flows_by_link.get(link, {}).items():
+                spare_bandwidth -= other_flow.rate * other_fraction
+            if spare_bandwidth < 0.0:
+                return False
+        return True
+
+    def _cancel_reservation(self, link: int) -> None:
+        """Remove a flow that has reserved the link but not started, and retry it later."""
+        for flow in self._flows_by_link.get(link, ()):
+            wait = flow.last_update - self.clock.now
+            if wait > 0:
+                self._remove(flow, 0.0)
+                uncontended_time = (
+                    0.0 if flow.rate == flow.route.max_rate else flow.size / flow.rate
+                )
+                flow.rate = 0.0
+                self._start_later(flow, uncontended_time, wait)
+            # A reserving flow is alone on its link, so checking the first is enough.
+            return
+
+    def _remove(self, flow: Flow, bytes_sent: Bytes) -> None:
+        """Remove a flow from its links, and mark those that limit other flows."""
+        flows_by_link, finished_bytes = self._flows_by_link, self._finished_bytes
+        for link, fraction in flow.route.hops:
+            link_flows = flows_by_link[link]
+            if len(link_flows) == 1:
+                del flows_by_link[link]
+            else:
+                del link_flows[flow]
+                if any(other_flow.bottleneck_link == link for other_flow in link_flows):
+                    self._changed_links.add(link)
+            finished_bytes[link] += fraction * bytes_sent
+        flow.initial_end, flow.scheduled_check = -1.0, _INFINITY
+
+    def _finish_uncontended(self, flow: Flow) -> None:
+        """End a flow, unless its rate has changed since its start."""
+        if flow.initial_end == self.clock.now:
+            self._remove(flow, flow.size)
+            flow.on_end([flow.index])
+            if self._changed_links:
+                self._mark_changed(())
+            elif flow.cpu_per_byte:
+                self._report_cpu_demand()
+
+    def _mark_changed(self, links: Iterable[int]) -> None:
+        """Mark links as changed; all changes of one instant are solved together."""
+        self._changed_links.update(links)
+        if not self._is_solve_pending:
+            self._is_solve_pending = True
+            self._call(0.0, self._solve, None)
+
+    def _solve(self, _: Any) -> None:
+        """Update the rates of the flows that the changes affect."""
+        self._is_solve_pending = False
+        now = self.clock.now
+        affected = self._rate_cache.update(self._changed_links)
+        self._changed_links.clear()
+        self.num_solved += len(affected)
+        for flow in affected:
+            if abs(flow.new_rate - flow.rate) <= flow.rate * _RATE_TOLERANCE:
+                flow.new_rate = flow.rate
+            elif flow.last_update <= now:
+                flow.set_rate(flow.new_rate, now)
+                if flow.end < flow.scheduled_check:
+                    self._schedule_check(flow)
+        self._set_timer()
+        self._report_cpu_demand()
+
+    def _schedule_check(self, flow: Flow) -> None:
+        flow.scheduled_check = flow.end
+        heapq.heappush(self._end_heap, (flow.end, next(self._tie_breaker), flow))
+
+    def _set_timer(self) -> None:
+        """Set the timer for the first flow to end, unless an earlier one is pending."""
+        end_heap = self._end_heap
+        while end_heap:
+            check_time, _, flow = end_heap[0]
+            if flow.scheduled_check == check_time == flow.end:
+                break
+            heapq.heappop(end_heap)
+            if flow.scheduled_check == check_time:
+                self._schedule_check(flow)
+        if end_heap and end_heap[0][0] < self._timer_time:
+            self._timer_time = end_heap[0][0]
+            delay = max(self._timer_time - self.clock.now, 0.0)
+            self._call(delay, self._on_timer, self._timer_time)
+
+    def _on_timer(self, timer_time: Seconds) -> None:
+        """End the flows in the heap whose last byte has arrived."""
+        if timer_time != self._timer_time:
+            return
+        latest = max(self.clock.now * (1.0 + TIME_TOLERANCE), self._timer_time)
+        self._timer_time = _INFINITY
+        ended_by_callback: dict[OnEnd, list[int]] = {}
+        end_heap = self._end_heap
+        while end_heap and end_heap[0][0] <= latest:
+            check_time, _, flow = heapq.heappop(end_heap)
+            if flow.scheduled_check != check_time:
+                continue
+            if flow.end > latest:
+                self._schedule_check(flow)
+            else:
+                self._remove(flow, flow.size)
+                ended_by_callback.setdefault(flow.on_end, []).append(flow.index)
+        # Defer solving until after the callbacks and their events, so that it includes the flows
+        # that they start.
+        was_pending, self._is_solve_pending = self._is_solve_pending, True
+        for on_end, indices in ended_by_callback.items():
+            on_end(indices)
+        self._is_solve_pending = was_pending
+        if self._changed_links:
+            self._mark_changed(())
+        else:
+            self._set_timer()
+            self._report_cpu_demand()

@@ -1,0 +1,120 @@
+"""A fully resolved plan, and the issues and notes collected while exporting it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from textwrap import wrap
+from typing import Any
+
+from rehearsal.models.model import Model
+from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.text.toml_writer import toml_value
+from rehearsal.simulator.prediction.budget.cost import count_run_steps
+
+_TRIAL_STEPS = 100
+_COMMENT_WIDTH = 86
+
+
+@dataclass(frozen=True, slots=True)
+class ExportJob:
+    """The plan being exported, with the issues and notes that the writer adds.
+
+    Fields:
+        plan: Has the target's library and no automatic values left.
+        target: The name of the format, for messages.
+        layers_per_stage: Transformer layers in each virtual pipeline stage.
+        has_slurm: Whether a script gets a Slurm header.
+        issues: Settings that the format cannot express.
+        notes: Comments for the user.
+    """
+
+    plan: Plan
+    target: str
+    layers_per_stage: tuple[int, ...]
+    has_slurm: bool = False
+    issues: list[PlanIssue] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+
+    @property
+    def model(self) -> Model:
+        """The plan's model."""
+        return self.plan.build_model()
+
+    @property
+    def gpus_per_node(self) -> int:
+        """Number of processes on each node."""
+        return self.plan.cluster.devices_per_node
+
+    @property
+    def num_nodes(self) -> int:
+        """Number of nodes that the job uses."""
+        return self.plan.cluster.nodes
+
+    @property
+    def train_steps(self) -> int:
+        """Optimizer steps of `[run]`, or of a short trial without that table."""
+        return count_run_steps(self.plan) if self.plan.run else _TRIAL_STEPS
+
+    @property
+    def bucket_elements(self) -> int:
+        """Number of gradient elements in a bucket."""
+        dtype_bytes = 4 if self.plan.training.gradient_precision == "fp32" else 2
+        return max(1, round(self.plan.synchronization.bucket / dtype_bytes))
+
+    def add_note(self, *lines: str) -> None:
+        """Add comments for the user."""
+        self.notes.extend(lines)
+
+    def get_value(self, key: str) -> Any:
+        """Return the value of a dotted key."""
+        return get_plan_value(self.plan, key)
+
+    def reject(self, key: str, hint: str = "remove the key") -> None:
+        """Record that the format cannot express the value of a key."""
+        problem = f"cannot export {toml_value(self.get_value(key))} to {self.target}"
+        self.issues.append(PlanIssue(key, problem, hint))
+
+    def reject_model(self, reason: str) -> None:
+        """Record that the format cannot express the model."""
+        key = next(name for name in ("file", "name", "family") if getattr(self.plan.model, name))
+        problem = f"cannot export {self.model.name} to {self.target}: {reason}"
+        hint = "export to deepspeed or accelerate, which take any model"
+        self.issues.append(PlanIssue(f"model.{key}", problem, hint))
+
+    def require(self, key: str, *allowed: object) -> None:
+        """Record an issue unless a key has one of the allowed values."""
+        if self.get_value(key) not in allowed:
+            self.reject(key, f"use {' or '.join(map(toml_value, allowed))}")
+
+    def library_value(self, key: str, names: Mapping[Any, tuple[str, ...]]) -> str:
+        """Return the library's name for a key's value, or record an issue."""
+        self.require(key, *names)
+        return names.get(self.get_value(key), ("",))[0]
+
+    def comments(self) -> list[str]:
+        """Return single-line comments that describe the job."""
+        plan, device = self.plan, self.plan.build_cluster().device.name
+        lines = [
+            *([f"Title: {plan.title}"] if plan.title else []),
+            (
+                f"Exported by Rehearsal: {self.model.name} on {self.num_nodes} x"
+                f" {self.gpus_per_node} {device}, with the settings of"
+                f' library = "{plan.training.library}".'
+            ),
+        ]
+        if len(self.layers_per_stage) > 1:
+            counts = ", ".join(map(str, self.layers_per_stage))
+            lines += wrap(f"Layers per stage: {counts}.", _COMMENT_WIDTH)
+        return [_one_line(line) for line in (*lines, *self.notes)]
+
+
+def get_plan_value(plan: Plan, key: str) -> Any:
+    """Return the value of a dotted key in a plan."""
+    section, name = key.split(".")
+    return getattr(getattr(plan, section), "global_" if name == "global" else name)
+
+
+def _one_line(text: str) -> str:
+    return "".join(char if char.isprintable() else " " for char in text)

@@ -1,0 +1,218 @@
+"""Export a plan as a launch script or configuration file."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+from rehearsal.models.quantization import Dequantize
+from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.interop.exporting import accelerate, deepspeed, megatron, torchtitan
+from rehearsal.simulator.interop.exporting.export_job import ExportJob, get_plan_value
+from rehearsal.simulator.planning.libraries import LIBRARIES, check_library_support
+from rehearsal.simulator.planning.libraries.support import FEATURES
+from rehearsal.simulator.planning.libraries.supported import MEGATRON
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.defaults import apply_auto_defaults
+from rehearsal.simulator.prediction.step.job import partition_plan
+from rehearsal.simulator.prediction.unused_keys import find_unused_keys
+
+
+class _ExportFormat(NamedTuple):
+    """An output format of `export_plan`.
+
+    Fields:
+        libraries: The values of `training.library` that it launches.
+        render: Returns the text, and records issues on the job.
+        supported_keys: The keys that it expresses, in addition to `_COMMON_KEYS`.
+        carried_keys: Defaults that are kept when a plan comes from another library, because they
+            change step time or memory and the format has options for them.
+        is_script: Whether it is a shell script, which can have a Slurm header.
+    """
+
+    libraries: tuple[str, ...]
+    render: Callable[[ExportJob], str]
+    supported_keys: tuple[str, ...]
+    carried_keys: tuple[str, ...] = ()
+    is_script: bool = False
+
+
+_GRADIENT_KEYS = ("synchronization.overlap", "training.gradient_precision")
+_FORMATS: Mapping[str, _ExportFormat] = {
+    "megatron-lm": _ExportFormat(
+        tuple(name for name in LIBRARIES if LIBRARIES[name].support is MEGATRON),
+        megatron.render,
+        megatron.SUPPORTED_KEYS,
+        carried_keys=(*_GRADIENT_KEYS, "parallelism.overlap_gather"),
+        is_script=True,
+    ),
+    "torchtitan": _ExportFormat(
+        ("torchtitan", "torchtitan-compiled"),
+        torchtitan.render,
+        torchtitan.SUPPORTED_KEYS,
+        is_script=True,
+    ),
+    "deepspeed": _ExportFormat(
+        ("deepspeed",), deepspeed.render, deepspeed.SUPPORTED_KEYS, _GRADIENT_KEYS
+    ),
+    "accelerate": _ExportFormat(
+        ("hf-ddp", "hf-ddp-5", "hf-fsdp", "ddp", "fsdp"),
+        accelerate.render,
+        accelerate.SUPPORTED_KEYS,
+    ),
+}
+_FORMAT_ALIASES = {"megatron": "megatron-lm"}
+_COMMON_KEYS = {
+    *(f"parallelism.{name}" for name in FEATURES),
+    *("parallelism.data", "parallelism.zero", "parallelism.schedule"),
+    *("parallelism.virtual_stages", "parallelism.context_method"),
+    *("parallelism.recompute", "parallelism.layers", "training.library"),
+    *("training.precision", "training.gradient_precision", "training.optimizer"),
+}
+"""Keys that the library's record or every writer checks."""
+_NON_LAUNCH_KEYS = {
+    *("parallelism.expert_imbalance", "training.framework", "training.loss_copies"),
+    *("training.loss_parallel", "training.foreach", "parallelism.root_embeddings"),
+    *("training.convolution", "training.channels_last", "training.set_to_none"),
+    *("training.gradient_copies", "training.gradient_buffers"),
+    *("synchronization.algorithm", "synchronization.ring_order"),
+}
+"""Keys that describe the data, the user's code or NCCL, and are not launch options."""
+_MODEL_OPTIONS = ("mtp_layers", "adapter_rank", "fused_loss", "loss_chunks")
+
+
+def export_plan(
+    plan: Plan | str | os.PathLike[str], to: str | None = None, *, slurm: bool = False
+) -> str:
+    """Return the launch script or configuration file that runs a plan.
+
+    Automatic values, such as the micro-batch size and the layers per stage, are
+    resolved as in a prediction. With another library than the plan's, the layout is
+    kept and the remaining unset keys take that library's defaults.
+
+    Args:
+        plan: a plan, or the path of one.
+        to: `megatron-lm`, `torchtitan`, `deepspeed`, `accelerate`, or a value of
+            `training.library` that one of them launches. Default: the plan's library.
+        slurm: add an `#SBATCH` header and `srun` to a Megatron-LM or torchtitan script.
+
+    Raises:
+        PlanError: names each key that the target cannot express.
+
+    >>> print(export_plan("plan.toml", "deepspeed"))  # doctest: +SKIP
+    """
+    if not isinstance(plan, Plan):
+        plan = Plan.load(plan)
+    to = _FORMAT_ALIASES.get(to or "", to)
+    target = _select_format(to, plan.training.library)
+    export_format = _FORMATS[target]
+    if slurm and not export_format.is_script:
+        problem = f"{target} is exported as a configuration file, not as a script"
+        raise PlanError([PlanIssue("slurm", problem, "remove the option", override="--slurm")])
+    resolved = _resolve_plan(plan, target, to)
+    job = ExportJob(resolved, target, _layers_per_stage(resolved), has_slurm=slurm)
+    job.issues.extend(check_library_support(resolved))
+    for note in _model_notes(resolved):
+        job.add_note(note)
+    text = export_format.render(job)
+    for key in _unsupported_keys(resolved, export_format):
+        job.reject(key)
+    if job.issues:
+        # Built in reverse, so that the first of several equal issues is the one kept.
+        unique_issues = {(issue.key, issue.hint): issue for issue in reversed(job.issues)}
+        raise PlanError(reversed(unique_issues.values()))
+    return text
+
+
+def _model_notes(plan: Plan) -> Iterator[str]:
+    """Yield notes on settings that belong in the user's code, not in the launcher."""
+    model = plan.model
+    if rank := model.adapter_rank:
+        yield f"Add LoRA adapters of rank {rank} to the model in your code."
+    if targets := model.adapter_matrices:
+        names = targets if isinstance(targets, str) else ", ".join(targets)
+        yield f"LoRA target modules: {re.sub(r'[^-0-9A-Z_a-z, ]', '?', names)}."
+    operators = (op for layer in set(plan.build_model().layers) for op in layer.operators)
+    if dequantize_op := next((op for op in operators if isinstance(op, Dequantize)), None):
+        double_quantization_text = " with double quantization" * dequantize_op.is_double_quantized
+        yield f"Load the base weights in {dequantize_op.format}{double_quantization_text} in your code."
+    if model.kernels == "liger":
+        yield "Apply Liger's kernels in your code: use_liger_kernel in Transformers."
+    if plan.batch.padding == "packed":
+        yield "Pack the samples into full sequences in your data pipeline."
+
+
+def _select_format(to: str | None, library: str | None) -> str:
+    requested = to or library
+    for name, export_format in _FORMATS.items():
+        if requested in {name, *export_format.libraries}:
+            return name
+    choices = ", ".join(_FORMATS)
+    if to:
+        problem = f"cannot export to {to!r}"
+        raise PlanError([PlanIssue("to", problem, f"use one of {choices}", override="--to")])
+    problem = f"there is no export for {library}" if library else "is not set"
+    raise PlanError([PlanIssue("training.library", problem, f"pass --to with one of {choices}")])
+
+
+def _resolve_plan(plan: Plan, target: str, to: str | None) -> Plan:
+    """Return the plan with the target's library and the layout of its prediction."""
+    sized_plan = apply_auto_defaults(plan)
+    parallelism, library = sized_plan.parallelism, plan.training.library
+    changes: dict[str, Any] = {
+        "batch.micro": sized_plan.batch.micro,
+        "parallelism.zero": parallelism.zero,
+        "parallelism.recompute": parallelism.recompute,
+        "parallelism.sequence": parallelism.sequence,
+    }
+    if parallelism.zero and parallelism.shard < parallelism.num_replicas:
+        changes["parallelism.shard"] = parallelism.shard
+    if parallelism.balance == "time":
+        changes["parallelism.stages"] = list(_layers_per_stage(sized_plan))
+        changes["parallelism.balance"] = None
+    if to not in {None, target}:
+        changes["training.library"] = to
+    elif library not in _FORMATS[target].libraries:
+        trainer = "hf-fsdp" if parallelism.zero or parallelism.tensor > 1 else "hf-ddp"
+        changes["training.library"] = trainer if target == "accelerate" else target
+        changes |= {key: get_plan_value(sized_plan, key) for key in _FORMATS[target].carried_keys}
+    return plan.replace(changes)
+
+
+def _layers_per_stage(plan: Plan) -> tuple[int, ...]:
+    return tuple(
+        sum(layer.role == "block" for layer in virtual_stage.stage.layers)
+        for virtual_stage in partition_plan(plan).stages
+    )
+
+
+def _unsupported_keys(plan: Plan, export_format: _ExportFormat) -> list[str]:
+    """Return the keys that change the prediction but that the format cannot set."""
+    handled_keys = {*_COMMON_KEYS, *_NON_LAUNCH_KEYS, *export_format.supported_keys}
+    keys = [
+        key
+        for key in _iter_explicit_keys(plan)
+        if key not in handled_keys and _differs_from_default(plan, key)
+    ]
+    if "synchronization.scheme" in keys:  # the other keys only configure the scheme
+        return ["synchronization.scheme"]
+    unused = find_unused_keys(plan) if keys else {}
+    return [key for key in keys if key not in unused]
+
+
+def _iter_explicit_keys(plan: Plan) -> Iterator[str]:
+    for table in ("parallelism", "training", "synchronization"):
+        section = getattr(plan, table)
+        names = type(section).model_fields
+        yield from (f"{table}.{name}" for name in names if name in section.model_fields_set)
+    yield from (f"model.{name}" for name in _MODEL_OPTIONS if name in plan.model.model_fields_set)
+
+
+def _differs_from_default(plan: Plan, key: str) -> bool:
+    """Return whether an explicit key differs from the library's default."""
+    try:
+        return bool(get_plan_value(plan, key) != get_plan_value(plan.replace({key: None}), key))
+    except PlanError:  # other keys depend on it
+        return True

@@ -1,0 +1,100 @@
+"""Build Bash scripts that start a program with torchrun, optionally under Slurm."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterable, Iterator, Mapping
+
+from rehearsal.simulator.interop.exporting.export_job import ExportJob
+from rehearsal.simulator.interop.option_names import NCCL_DISABLE_VARIABLES
+
+_DEFAULT_MASTER_PORT = 29500  # torchrun's default
+
+
+def format_option(name: str, *values: object) -> str:
+    """Format a command-line option, with its values quoted for the shell.
+
+    >>> format_option("layout", "Et*3|tL")
+    "--layout 'Et*3|tL'"
+    """
+    return shlex.join([f"--{name}", *map(str, values)])
+
+
+def build_launch_script(
+    job: ExportJob,
+    program: str,
+    argument_groups: Mapping[str, Iterable[str]],
+    environment: Mapping[str, str],
+) -> str:
+    """Build a script that runs `program` on every GPU of the job.
+
+    Args:
+        program: The torchrun arguments that name the program, as shell text.
+        argument_groups: The program's options as shell text, by Bash array name.
+        environment: Variables to export.
+    """
+    # Writers add notes while they yield options, so these come before the comments.
+    arrays = {name: list(options) for name, options in argument_groups.items()}
+    lines = ["#!/bin/bash", *_slurm_header(job)]
+    lines += [f"# {comment}" for comment in job.comments()]
+    lines += ["# Arguments of this script are appended to the training command."]
+    lines += ["set -euo pipefail", ""]
+    variables = dict(environment) | dict(_nccl_variables(job))
+    lines += [f"export {name}={shlex.quote(text)}" for name, text in variables.items()]
+    lines += _master_addr_lines(job)
+    for name, options in arrays.items():
+        lines += ["", f"{name}=(", *(f"    {argument}" for argument in options), ")"]
+    launcher = "srun torchrun" if job.has_slurm else "torchrun"
+    command = [
+        f"{launcher} --nnodes {job.num_nodes} --nproc-per-node {job.gpus_per_node}",
+        *_rendezvous_options(job),
+        program,
+        *(f'"${{{name}[@]}}"' for name in arrays),
+        '"$@"',
+    ]
+    text = "\n".join([*lines, "", " \\\n    ".join(command), ""])
+    return text.replace("\n\n\n", "\n\n")
+
+
+def _slurm_header(job: ExportJob) -> list[str]:
+    if not job.has_slurm:
+        return []
+    # sbatch parses these lines itself, with other quoting rules than the shell's.
+    name = re.sub(r"[^A-Za-z0-9._]+", "-", job.plan.title or job.model.name).strip("-")
+    return [
+        f"#SBATCH --job-name={name[:64] or 'training'}",
+        f"#SBATCH --nodes={job.num_nodes}",
+        "#SBATCH --ntasks-per-node=1",
+        f"#SBATCH --gpus-per-node={job.gpus_per_node}",
+        "#SBATCH --exclusive",
+    ]
+
+
+def _nccl_variables(job: ExportJob) -> Iterator[tuple[str, str]]:
+    for key, variable in NCCL_DISABLE_VARIABLES.items():
+        if job.plan.is_written(key) and job.get_value(key) is False:
+            yield variable
+
+
+def _master_addr_lines(job: ExportJob) -> list[str]:
+    if job.num_nodes == 1:
+        return []
+    if job.has_slurm:
+        return ['MASTER_ADDR=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | sed -n 1p)']
+    return [
+        "# Run this script on every node.",
+        ': "${MASTER_ADDR:?set it to the host name of the first node}"',
+        ': "${NODE_RANK:?set it to the index of this node, from 0}"',
+    ]
+
+
+def _rendezvous_options(job: ExportJob) -> list[str]:
+    port = f"${{MASTER_PORT:-{_DEFAULT_MASTER_PORT}}}"
+    if job.num_nodes == 1:
+        return ["--standalone"]
+    if job.has_slurm:
+        endpoint = f'--rdzv-endpoint "$MASTER_ADDR:{port}"'
+        return [f'--rdzv-backend c10d --rdzv-id "$SLURM_JOB_ID" {endpoint}']
+    master_options = f'--master-addr "$MASTER_ADDR" --master-port "{port}"'
+    return [f'--node-rank "$NODE_RANK" {master_options}']

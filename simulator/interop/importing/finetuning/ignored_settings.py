@@ -1,0 +1,99 @@
+"""Why a fine-tuning setting has no plan key, and whether it needs a warning."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from fnmatch import fnmatchcase
+
+from rehearsal.simulator.interop.importing.plan_builder import (
+    REASON_CONVERGENCE,
+    REASON_DATA_LOADING,
+    REASON_LAUNCHER,
+    REASON_NEGLIGIBLE,
+    REASON_OUTSIDE_STEP,
+    REASON_UNRECOGNIZED,
+    PlanBuilder,
+)
+
+_UNMODELLED_PATTERNS: Mapping[str, str] = {
+    "modules that are trained besides the LoRA adapters are not modelled": (
+        "*modules_to_save additional_target"
+    ),
+    "partly frozen models are not modelled; all weights are trained": (
+        "unfrozen_parameters freeze_* lisa_* *layers_to_transform"
+    ),
+    "DoRA is modelled as LoRA": "*use_dora",
+    "these kernels are not modelled, and need less time or memory": (
+        "use_unsloth unsloth_* lora_*_kernel cut_cross_entropy chunked_cross_entropy"
+        " tiled_mlp liger_cross_entropy"
+    ),
+    "not modelled, so gradients need more memory than in the job": "optimizer_in_bwd",
+    "this FSDP config was not found; pass it with --with FILE": "fsdp_config",
+}
+_HARMLESS_PATTERNS: Mapping[str, str] = {
+    REASON_CONVERGENCE: (
+        "learning_rate lr lr_* *_lr warmup_* weight_decay adam_* max_grad_norm *seed"
+        " clip_grad_norm gradient_clipping *epochs lora_alpha *dropout use_rslora"
+        " loraplus_* neftune_* train_on_* label_smoothing* optimizer.* cosine_* shuffle"
+        " loss_watchdog_* max_steps_per_epoch model.lora_alpha lora_fan_in_fan_out"
+        " lora_bias early_stopping_* rope_* mask_history min_lr* pref_* *_loss_only"
+        " completion_only_* average_tokens_* pissa_*"
+    ),
+    REASON_DATA_LOADING: (
+        "data data_[!p]* data_path dataloader* *_tag formatting messages"
+        " *_data *_data_* *dataset* *_file *_files *tokenizer* *template*"
+        " special_tokens"
+        " tokens *num_workers preprocessing_* overwrite_cache *cache_dir max_samples"
+        " max_train_samples lazy_* streaming remove_unused_columns val_* validation_*"
+        " group_by_length system default_system_message is_*_derived_model"
+        " sample_packing_* *split *splits "
+        "*_file_dir processor_type *_column *_token *_tokens task_name"
+    ),
+    REASON_OUTSIDE_STEP: (
+        "output* overwrite_output_dir log* save* *eval* wandb_* mlflow_* swanlab_*"
+        " report_to run_name plot_loss hub_* push_to_hub hf_* do_* resume_* debug"
+        " auto_resume_* load_best_* metric* greater_is_better checkpointer.* profiler*"
+        " disable_tqdm lora_model_dir include_* use_wandb use_tensorboard predict_*"
+        " with_tracking checkpointing_steps skip_memory_metrics model_author"
+        " zero3_save_16bit_model exp_name project*"
+    ),
+    REASON_LAUNCHER: (
+        "compute_environment machine_rank main_* rdzv_* same_network tpu_* use_cpu"
+        " num_machines num_processes gpu_ids downcast_bf16 enable_cpu_affinity"
+        " master_* node_rank local_rank ddp_* deepspeed_*_launcher"
+        " deepspeed_hostfile zero3_init_flag multi_gpu"
+        " trust_remote_code *revision model_type base_model_config strict device"
+        " config config_file standalone max_restarts tee role hostfile jobid wait"
+        " low_cpu_mem_usage use_auth_token token model._component_ kill_on_* ntasks*"
+        " container_* mpi cpus_per_task cpu_bind nodes gres gpus* use_env use_hf"
+    ),
+    REASON_NEGLIGIBLE: (
+        "fsdp_* gradient_checkpointing_kwargs use_reentrant bnb_4bit_* plugins"
+        " offload_*_device custom_sharded_layers* tensor_parallel_plan.*"
+        " sdp_attention xformers_attention"
+        " flash_attn_* use_cache pure_bf16 double_quant* heads_k_stride"
+        " use_bnb_nested_quant use_nested_quant upcast_layernorm"
+    ),
+}
+"""Patterns of names, by reason."""
+
+
+def report_unused_setting(name: str, line: str, builder: PlanBuilder) -> None:
+    """Record a setting that no reader used, with the reason."""
+
+    def find_reason(reasons: Mapping[str, str]) -> str | None:
+        for reason, patterns in reasons.items():
+            if any(fnmatchcase(name, pattern) for pattern in patterns.split()):
+                return reason
+        return None
+
+    is_off = line.lower().endswith("= false")
+    unmodelled_reason = find_reason(_UNMODELLED_PATTERNS)
+    if unmodelled_reason and not is_off:
+        builder.warn(line, unmodelled_reason)
+    elif harmless_reason := find_reason(_HARMLESS_PATTERNS):
+        builder.ignore(line, harmless_reason)
+    elif is_off:
+        builder.ignore(line, "switched off")
+    else:
+        builder.warn(line, REASON_UNRECOGNIZED)

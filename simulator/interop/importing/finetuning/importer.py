@@ -1,0 +1,312 @@
+"""Import a fine-tuning job from its configs and command line."""
+
+from __future__ import annotations
+
+import re
+from math import prod
+
+from rehearsal.simulator.interop.importing.cluster_inference import (
+    ClusterSize,
+    add_default_network,
+    guess_device,
+)
+from rehearsal.simulator.interop.importing.deepspeed import configured_batch, configured_precision
+from rehearsal.simulator.interop.importing.finetuning.config_merge import merge_settings
+from rehearsal.simulator.interop.importing.finetuning.ignored_settings import report_unused_setting
+from rehearsal.simulator.interop.importing.finetuning.model import (
+    REASON_MODELLED_AS_SFT,
+    read_model,
+)
+from rehearsal.simulator.interop.importing.finetuning.sharding import (
+    find_deepspeed_config,
+    read_backend,
+    read_parallel_sizes,
+)
+from rehearsal.simulator.interop.importing.finetuning.tool_defaults import (
+    AXOLOTL,
+    SWIFT,
+    TORCHTUNE,
+    TRAINER,
+    FinetuningTool,
+    detect_tool,
+)
+from rehearsal.simulator.interop.importing.job_files import JobFiles
+from rehearsal.simulator.interop.importing.launch_command import LaunchCommand, infer_launch_size
+from rehearsal.simulator.interop.importing.plan_builder import REASON_UNKNOWN_VALUE, PlanBuilder
+from rehearsal.simulator.interop.importing.settings import TrackedSettings
+from rehearsal.simulator.interop.importing.shell.expansion import display_text
+from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int
+
+_DTYPES = {
+    **dict.fromkeys(("bf16", "bfloat16"), "bf16"),
+    **dict.fromkeys(("fp16", "float16"), "fp16"),
+    **dict.fromkeys(("fp32", "float32", "no", "false"), "fp32"),
+    "fp8": "fp8",
+}
+_OPTIMIZERS = {
+    r"galore|apollo|lomo|4bit|lion|schedule_free|ademamix|came": None,
+    r"8bit|bnb": "adam-8bit",
+    r"adafactor": "adafactor",
+    r"adagrad": "adagrad",
+    r"muon": "muon",
+    r"sgd": "sgd",
+    r"adam": "adam",
+}
+"""The plan's optimizer by a pattern of its name; the first match counts."""
+_RLHF_PATTERN = re.compile(r"(?<![a-z])(dpo|grpo|ppo|kto|orpo|simpo|rloo|reward|rlhf)")
+_RLHF_OPTIONS = ("num_generations", "max_prompt_length", "beta")
+_GLOBAL_BATCH_OPTIONS = ("global_batch_size", "total_batch_size")
+_ACCUMULATION_OPTION = "gradient_accumulation_steps"
+_MICRO_BATCH_OPTIONS = (
+    *("per_device_train_batch_size", "micro_batch_size", "per_gpu_train_batch_size"),
+    "micro_train_batch_size",
+)
+
+
+_BATCH_DIVISION_PATTERN = re.compile(r"\(\([\s(]*\$?\{?(\w*(?:batch|bs)\w*)\}?\s*/", re.IGNORECASE)
+
+
+def read_finetuning(files: JobFiles, launch: LaunchCommand | None, builder: PlanBuilder) -> None:
+    """Fill in a plan from the files of a fine-tuning job."""
+    # Read the launcher's options first, because merging consumes all unread ones.
+    stated_size = _infer_launch_size(files, launch, builder)
+    settings = merge_settings(files, launch)
+    tool = detect_tool(settings.values, launch.launchers if launch else ())
+    builder.may_resize = False
+    read_model(settings, tool, files, builder)
+    _read_objective(settings, launch, builder)
+    _read_precision(settings, tool, files, builder)
+    _read_optimizer(settings, builder)
+    _read_checkpointing(settings, tool, builder)
+    read_parallel_sizes(settings, builder)
+    is_hybrid = read_backend(settings, tool, files, builder)
+    _infer_cluster(settings, stated_size, tool, builder)
+    if is_hybrid and builder.get_int("cluster.nodes") > 1:
+        builder.set("parallelism.shard", builder.get_int("cluster.devices_per_node"))
+    _read_batch(settings, tool, files, builder)
+    if launch:
+        _guess_global_batch(launch, builder)
+    builder.set("run.steps", settings.get_int("max_steps", "max_train_steps"))
+    settings.report_unused(builder, report_unused_setting)
+    for line in launch.options.unreadable + list(launch.options.unknown_words()) if launch else ():
+        builder.warn(line, REASON_UNKNOWN_VALUE)
+
+
+def _infer_launch_size(
+    files: JobFiles, launch: LaunchCommand | None, builder: PlanBuilder
+) -> ClusterSize:
+    config_size = None
+    if accelerate_config := files.get("accelerate"):
+        num_nodes = max(1, parse_int(accelerate_config.content.get("num_machines")) or 1)
+        world_size = max(0, parse_int(accelerate_config.content.get("num_processes")) or 0)
+        config_size = ClusterSize(num_nodes, world_size // num_nodes)
+        if world_size % num_nodes:
+            reason = f"not a multiple of num_machines = {num_nodes}"
+            builder.warn(f"num_processes = {world_size}", reason)
+    if launch is None:
+        return config_size or ClusterSize()
+    stated_size = infer_launch_size(launch, builder, config_size)
+    if launch.launchers or launch.slurm.tasks_per_node > 1 or config_size:
+        return stated_size
+    if not any(stated_size) and launch.words[:1] in (["python"], ["python3"]):
+        return ClusterSize(1, 1)
+    if stated_size.gpus_per_node > 1:
+        reason = "modelled as DDP, although Trainer then uses DataParallel"
+        builder.warn(f"{stated_size.gpus_per_node} GPUs without a launcher", reason)
+    return stated_size
+
+
+def _read_objective(
+    settings: TrackedSettings, launch: LaunchCommand | None, builder: PlanBuilder
+) -> None:
+    names = ("stage", "rl", "rlhf_type")
+    if settings.get_text(*names) not in {"", "sft", "pt", "false"}:
+        builder.warn(settings.describe(*names), REASON_MODELLED_AS_SFT)
+    elif settings.get_raw(*_RLHF_OPTIONS) is not None:
+        builder.warn(settings.describe(*_RLHF_OPTIONS), REASON_MODELLED_AS_SFT)
+    elif launch:
+        words = (word.rpartition("/")[2] for word in launch.words[:3])
+        for word in (*launch.options.programs, *words):
+            if _RLHF_PATTERN.search(word.lower()):
+                builder.warn(word, REASON_MODELLED_AS_SFT)
+
+
+def _read_precision(
+    settings: TrackedSettings, tool: FinetuningTool, files: JobFiles, builder: PlanBuilder
+) -> None:
+    is_auto = str(settings.values.get("bf16")).lower() in {"auto", "full"}
+    has_bf16 = bool(settings.get_raw("bf16")) if is_auto else settings.get_bool("bf16")
+    has_fp16, has_tf32 = settings.get_bool("fp16"), settings.get_bool("tf32")
+    launcher_dtype = _DTYPES.get(settings.get_text("mixed_precision"))
+    dtype = _DTYPES.get(settings.get_text("torch_dtype", "dtype"))
+    config = find_deepspeed_config(settings, files)
+    deepspeed_dtype = configured_precision(config.content) if config else None
+    precision = launcher_dtype if launcher_dtype != "fp32" else None
+    if settings.get_bool("fp8") or launcher_dtype == "fp8":
+        precision = "fp8"
+    elif has_bf16 or settings.get_bool("pure_bf16") or settings.get_bool("bfloat16"):
+        precision = "bf16"
+    elif has_fp16 or settings.get_bool("float16"):
+        precision = "fp16"
+    elif tool is AXOLOTL and has_bf16 is None:
+        precision = "bf16"
+    precision = precision or deepspeed_dtype or dtype
+    if precision is None and (tool is TORCHTUNE or has_bf16 is False):
+        precision = launcher_dtype or "fp32"
+    fp32_mode = "tf32" if has_tf32 else "fp32"
+    builder.set("training.precision", fp32_mode if precision == "fp32" else precision)
+    default_precision = "bf16" if tool is SWIFT else fp32_mode
+    builder.guess("training.precision", default_precision, "the job sets neither bf16 nor fp16")
+
+
+def _read_optimizer(settings: TrackedSettings, builder: PlanBuilder) -> None:
+    name = settings.get_text("optim", "optimizer")
+    if not name:
+        return
+    matches = (
+        plan_optimizer
+        for pattern, plan_optimizer in _OPTIMIZERS.items()
+        if re.search(pattern, name)
+    )
+    optimizer = next(matches, None)
+    if optimizer is None:
+        reason = "unsupported optimizer, modelled as Adam"
+        builder.warn(settings.describe("optim", "optimizer"), reason)
+    builder.set("training.optimizer", optimizer)
+    if "cpuoffload" in name:
+        builder.set("training.offload", True)
+    if "paged" in name:
+        reason = "paging is not modelled; the optimizer state stays on the GPU"
+        builder.ignore(settings.describe("optim", "optimizer"), reason)
+
+
+def _read_checkpointing(
+    settings: TrackedSettings, tool: FinetuningTool, builder: PlanBuilder
+) -> None:
+    mode = settings.get_text("gradient_checkpointing", "activation_checkpointing")
+    offload = settings.get_text("activation_offloading")
+    is_on = (parse_bool(mode) is not False) if mode else tool.has_checkpointing
+    if settings.get_bool("disable_gradient_checkpointing"):
+        is_on = False
+    if settings.get_bool("fsdp_activation_checkpointing"):
+        is_on = True
+    if is_on is not None:
+        builder.set("parallelism.recompute", "full" if is_on else "none")
+    builder.guess("parallelism.recompute", "none", "gradient_checkpointing is not set")
+    is_offloaded = "offload" in mode or mode == "unsloth"
+    if is_offloaded or settings.get_bool("use_unsloth_gc") or offload not in {"", "false"}:
+        builder.set("training.offload_activations", True)
+
+
+def _infer_cluster(
+    settings: TrackedSettings, stated_size: ClusterSize, tool: FinetuningTool, builder: PlanBuilder
+) -> None:
+    """Set the cluster; without a launcher, the smallest that the layout suggests."""
+    gpus_per_replica = _model_parallel_size(builder)
+    dp_shard_size = settings.get_int("dp_shard_size", "parallelism_config_dp_shard_size")
+    dp_replicate_size = settings.get_int(
+        "dp_replicate_size", "parallelism_config_dp_replicate_size"
+    )
+    if dp_shard_size and not stated_size.gpus_per_node:
+        stated_size = ClusterSize.from_gpu_count(
+            dp_shard_size * (dp_replicate_size or 1) * gpus_per_replica
+        )
+    global_batch_size = settings.get_int(*_GLOBAL_BATCH_OPTIONS)
+    samples_per_rank = (settings.get_int(*_MICRO_BATCH_OPTIONS) or 0) * (
+        settings.get_int(_ACCUMULATION_OPTION) or 0
+    )
+    if (
+        global_batch_size
+        and samples_per_rank
+        and global_batch_size % samples_per_rank == 0
+        and not stated_size.gpus_per_node
+    ):
+        stated_size = ClusterSize.from_gpu_count(
+            global_batch_size // samples_per_rank * gpus_per_replica
+        )
+    guess_device(builder)
+    builder.set("cluster.nodes", stated_size.num_nodes or None)
+    builder.set("cluster.devices_per_node", stated_size.gpus_per_node or None)
+    is_sharded = builder.get_int("parallelism.zero", 0) > 0
+    default_gpus_per_node = max(
+        gpus_per_replica, builder.get_int("parallelism.expert"), 8 if is_sharded else 1
+    )
+    remark = "the job sets no GPU count"
+    if tool is TORCHTUNE:
+        # Its configs begin with the command that launches them.
+        if match := re.search(r"--nproc.per.node[ =](\d{1,3})\b", builder.source_text):
+            default_gpus_per_node, remark = (
+                int(match[1]),
+                "from the command in the config's comments",
+            )
+        elif "single_device" in builder.source_text:
+            default_gpus_per_node, remark = 1, "the config is for a single device"
+    if "cluster.devices_per_node" in builder.user_keys and tool is not TRAINER:
+        builder.set_default("cluster.nodes", 1, "")
+    builder.guess("cluster.nodes", 1, "the job sets no node count")
+    builder.guess("cluster.devices_per_node", default_gpus_per_node, remark)
+    add_default_network(builder)
+    if dp_replicate_size and dp_replicate_size > 1 and is_sharded:
+        num_ranks = _dp_size(builder) * builder.get_int("parallelism.context")
+        builder.set("parallelism.shard", max(1, num_ranks // dp_replicate_size))
+
+
+def _model_parallel_size(builder: PlanBuilder) -> int:
+    return prod(builder.get_int(f"parallelism.{name}") for name in ("tensor", "context"))
+
+
+def _dp_size(builder: PlanBuilder) -> int:
+    num_gpus = builder.get_int("cluster.nodes") * builder.get_int("cluster.devices_per_node")
+    return max(1, num_gpus // _model_parallel_size(builder))
+
+
+def _read_batch(
+    settings: TrackedSettings, tool: FinetuningTool, files: JobFiles, builder: PlanBuilder
+) -> None:
+    config = find_deepspeed_config(settings, files)
+    _, deepspeed_micro_batch, deepspeed_accumulation = configured_batch(
+        config.content if config else {}
+    )
+    builder.set(
+        "batch.micro", settings.get_int(*_MICRO_BATCH_OPTIONS) or deepspeed_micro_batch or None
+    )
+    remark = f"the job sets no micro-batch size, and this is {tool.name}'s default"
+    builder.guess("batch.micro", tool.micro_batch_size, remark)
+    micro_batch_size = builder.get_int("batch.micro")
+    accumulation_steps = settings.get_int(_ACCUMULATION_OPTION) or deepspeed_accumulation
+    global_batch_size, dp_size = settings.get_int(*_GLOBAL_BATCH_OPTIONS), _dp_size(builder)
+    if global_batch_size and not accumulation_steps:
+        accumulation_steps = global_batch_size // max(1, micro_batch_size * dp_size)
+    if tool is AXOLOTL and not accumulation_steps:
+        accumulation_steps = (settings.get_int("batch_size") or 0) // max(1, micro_batch_size)
+    if tool is SWIFT and not accumulation_steps:
+        builder.warn("gradient_accumulation_steps is not set", "1 is assumed")
+    accumulation_steps = accumulation_steps or 1
+    if global_batch_size and global_batch_size != micro_batch_size * accumulation_steps * dp_size:
+        builder.warn(
+            settings.describe(*_GLOBAL_BATCH_OPTIONS), "the other batch settings give another size"
+        )
+    note = f"micro-batch {micro_batch_size} x {accumulation_steps} accumulation steps x {dp_size} replicas"
+    builder.set("batch.global", micro_batch_size * accumulation_steps * dp_size, note)
+
+
+def _guess_global_batch(launch: LaunchCommand, builder: PlanBuilder) -> None:
+    """Guess the global batch size when the script divides it by a runtime GPU count."""
+    accumulation_expression = display_text(
+        launch.options.get_raw(_ACCUMULATION_OPTION.replace("_", "-"))
+    )
+    match = _BATCH_DIVISION_PATTERN.search(accumulation_expression)
+    global_batch_size = parse_int(launch.environment.get(match[1])) if match else None
+    samples_per_round = max(1, builder.get_int("batch.micro") * _dp_size(builder))
+    if (
+        match
+        and global_batch_size
+        and global_batch_size >= samples_per_round
+        and "batch.global" not in builder.user_keys
+    ):
+        # `guess` does not replace an existing value.
+        del builder.values["batch.global"]
+        remark = f"the script derives the accumulation steps from {match[1]} = {global_batch_size}"
+        builder.guess(
+            "batch.global", global_batch_size // samples_per_round * samples_per_round, remark
+        )

@@ -1,0 +1,269 @@
+"""Find the training command of a shell script and the GPUs that it runs on."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import pairwise, takewhile
+from typing import NamedTuple
+
+from rehearsal.simulator.interop.importing.cluster_inference import ClusterSize
+from rehearsal.simulator.interop.importing.file_formats import InputFile, file_error
+from rehearsal.simulator.interop.importing.job_files import CONFIG_SUFFIXES
+from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
+from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
+from rehearsal.simulator.interop.importing.shell.expansion import (
+    ShellLimitError,
+    is_unknown,
+    positional_variables,
+)
+from rehearsal.simulator.interop.importing.shell.interpreter import ScriptTrace, interpret_script
+from rehearsal.simulator.interop.importing.slurm import SlurmAllocation, parse_sbatch_header
+from rehearsal.simulator.interop.importing.value_parsing import parse_int
+
+MEGATRON_MARKER_OPTIONS = (
+    *("num-layers", "encoder-num-layers", "hidden-size", "num-attention-heads"),
+    "tensor-model-parallel-size",
+)
+TRAINER_MARKER_OPTIONS = (
+    *("per-device-train-batch-size", "model-name-or-path", "finetuning-type"),
+    *("base-model", "train-type", "tuner-type"),
+)
+_LAUNCHERS = re.compile(
+    r"torchrun|torch\.distributed\.(run|launch)|accelerate(\.commands\.launch)?"
+    r"|deepspeed|llamafactory-cli|lmf|axolotl|tune|swift|trl|mpirun|mpiexec|horovodrun"
+)
+_NON_TRAINING_COMMANDS = {
+    *("echo", "printf", "cat", "cp", "mv", "rm", "mkdir", "sed", "tee", "ls", "grep"),
+    *("pip", "pip3", "conda", "git", "wget", "curl", "envsubst", "cd", "touch", "ln"),
+}
+_NON_TRAINING_SUBCOMMANDS = {
+    "export",
+    "chat",
+    "eval",
+    "infer",
+    "preprocess",
+    "download",
+    "merge-lora",
+}
+_NPROC_OPTIONS = ("nproc-per-node", "num-gpus", "nproc")
+_OVERRIDE = re.compile(r"([a-z_][\w.]*)=(.*)", re.DOTALL)
+_CONFIG_OPTIONS = {"config", "config-file", "job.config-file", "config-path", "cfg"}
+
+
+class LaunchCommand(NamedTuple):
+    """The training command of a script, with its environment and Slurm allocation."""
+
+    words: Sequence[str]
+    options: CommandOptions
+    environment: Mapping[str, str]
+    here_documents: Sequence[str]
+    slurm: SlurmAllocation
+
+    @property
+    def launchers(self) -> set[str]:
+        """Names of the launchers in the command, such as torchrun."""
+        return _find_launchers(self.words)
+
+    @property
+    def configs(self) -> list[str]:
+        """The config files that the command names, except DeepSpeed's and FSDP's."""
+        return list(_iter_config_files(self.words))
+
+    @property
+    def overrides(self) -> dict[str, str]:
+        """The `key=value` words that override a YAML config."""
+        matches = (_OVERRIDE.fullmatch(word) for word in self.words)
+        return {match[1]: match[2] for match in matches if match}
+
+
+def parse_launch_script(
+    script: InputFile,
+    script_args: Sequence[str],
+    read_script_text: Callable[[str], str | None],
+    builder: PlanBuilder,
+) -> LaunchCommand:
+    """Find the training command of a script, without running anything.
+
+    Args:
+        read_script_text: Returns the text of a sourced script, or None.
+        builder: Receives the warnings.
+
+    Raises:
+        PlanError: If the script or one of its values exceeds the size limits.
+    """
+    slurm = parse_sbatch_header(script.text)
+    try:
+        trace = interpret_script(
+            script.text, positional_variables(script_args) | slurm.variables, read_script_text
+        )
+    except ShellLimitError as error:
+        raise file_error(script.path, str(error)) from None
+    commands = [
+        list(_split_option_words(command)) for command in trace.commands if _may_train(command)
+    ]
+    best = max(commands, key=_training_score, default=[])
+    if not _training_score(best)[0]:
+        best = max(best, _options_in_variables(trace), key=_training_score)
+    options = CommandOptions(best)
+    for candidate in commands:
+        is_equally_likely = _training_score(candidate)[0] == _training_score(best)[0] > 0
+        if is_equally_likely and (
+            options.contradicts(CommandOptions(candidate))
+            or _name_different_configs(best, candidate)
+        ):
+            reason = "only the one with the most options is imported"
+            builder.warn("the script has several training commands", reason)
+    for line, reason in trace.warnings:
+        builder.warn(line, reason)
+    for command in trace.commands:
+        if command[:1] == ["srun"] and _training_score(list(_split_option_words(command)))[0]:
+            slurm = slurm.with_step(command)
+    return LaunchCommand(best, options, _collect_environment(trace), trace.here_documents, slurm)
+
+
+def infer_launch_size(
+    launch: LaunchCommand, builder: PlanBuilder, config_size: ClusterSize | None = None
+) -> ClusterSize:
+    """Return the nodes and GPUs per node of a launch; 0 where the script is silent.
+
+    Args:
+        builder: Receives the warnings.
+        config_size: The size in an accelerate config, which options override.
+    """
+    options, slurm, launchers = launch.options, launch.slurm, launch.launchers
+    variables = launch.environment if launchers & {"llamafactory-cli", "swift"} else {}
+    node_options = ("nnodes", "nnode", "num-nodes", "num-machines")
+    num_nodes = options.get_int(*node_options) or parse_int(variables.get("NNODES")) or 0
+    gpus_per_node = options.get_int(*_NPROC_OPTIONS) or 0
+    gpus_per_node = gpus_per_node or parse_int(variables.get("NPROC_PER_NODE")) or 0
+    world_size = options.get_int("num-processes") or _int_after(launch.words, "-np", "--np")
+    if hosts := options.get_text("include") or _text_after(launch.words, "-i"):
+        gpus_by_host = [_count_device_ids(host.partition(":")[2]) for host in hosts.split("@")]
+        num_nodes, gpus_per_node = num_nodes or len(gpus_by_host), gpus_per_node or gpus_by_host[0]
+    is_launcher_known = not any(map(is_unknown, takewhile(_is_not_python_file, launch.words)))
+    if "torchrun" in launchers and is_launcher_known and not options.mentions(*_NPROC_OPTIONS):
+        gpus_per_node = 1  # its default
+    gpus_per_node = gpus_per_node or _int_after(launch.words, "-npernode", "--npernode", "-ppn")
+    has_node_option = options.has(*node_options, "hostfile")
+    if config_size is not None:
+        num_nodes = num_nodes or (0 if has_node_option else config_size.num_nodes)
+        if not options.has("num-processes"):
+            world_size = world_size or config_size.num_nodes * config_size.gpus_per_node
+    if not num_nodes and not has_node_option and not slurm.num_nodes and gpus_per_node:
+        num_nodes = 1  # the default of every launcher
+    num_nodes = num_nodes or slurm.num_nodes
+    num_visible_gpus = _count_device_ids(
+        options.get_text("gpu-ids") or launch.environment.get("CUDA_VISIBLE_DEVICES", "")
+    )
+    slurm_starts_ranks = not launchers and slurm.tasks_per_node > 1
+    available_gpus = (
+        slurm.tasks_per_node if slurm_starts_ranks else num_visible_gpus or slurm.gpus_per_node
+    )
+    if world_size and not num_nodes:
+        num_nodes = max(1, world_size // (gpus_per_node or available_gpus or min(world_size, 8)))
+    gpus_per_node = gpus_per_node or (world_size // num_nodes if world_size else available_gpus)
+    if num_visible_gpus and not num_nodes and not has_node_option:
+        num_nodes = 1
+    num_requested_gpus = slurm.num_nodes * slurm.gpus_per_node
+    if num_requested_gpus and num_nodes * gpus_per_node not in {0, num_requested_gpus}:
+        reason = f"the launcher starts {num_nodes * gpus_per_node} processes, as in the plan"
+        builder.warn(f"the script requests {num_requested_gpus} GPUs", reason)
+    if slurm.segment and gpus_per_node:
+        builder.set("cluster.nvlink_domain", slurm.segment * gpus_per_node, "Slurm's --segment")
+    return ClusterSize(num_nodes, gpus_per_node)
+
+
+def _is_not_python_file(word: str) -> bool:
+    return not word.endswith(".py")
+
+
+def _count_device_ids(devices: str) -> int:
+    """Return the number of GPUs in a list such as `0,1,2`, or 0 if it is no list."""
+    is_list = re.fullmatch(r"\d+(,\s*\d+)*,?", devices.strip())
+    return len(re.findall(r"\d+", devices)) if is_list else 0
+
+
+def _text_after(words: Sequence[str], *names: str) -> str:
+    """Return the word that follows one of `names`, or an empty string."""
+    return next((value for name, value in pairwise(words) if name in names), "")
+
+
+def _int_after(words: Sequence[str], *names: str) -> int:
+    """Return the integer that follows one of `names`, or 0."""
+    return parse_int(_text_after(words, *names)) or 0
+
+
+def _find_launchers(words: Sequence[str]) -> set[str]:
+    pairs = pairwise(["", *words])
+    names = (word.rpartition("/")[2] for previous, word in pairs if previous != "--launcher")
+    return {name for name in names if _LAUNCHERS.fullmatch(name)}
+
+
+def _iter_config_files(words: Sequence[str]) -> Iterator[str]:
+    previous = ""
+    for word in words:
+        name, value = previous, word
+        if word.startswith("--") and "=" in word:
+            name, _, value = word.partition("=")
+        is_config_option = name[2:].replace("_", "-") in _CONFIG_OPTIONS
+        is_positional = not name.startswith("--") and "=" not in value
+        if value.endswith(".json"):  # data files are JSON too
+            is_positional = name.endswith((".py", "train"))
+        if is_config_option or (is_positional and value.endswith(CONFIG_SUFFIXES)):
+            yield value
+        previous = word
+
+
+def _may_train(command: Sequence[str]) -> bool:
+    is_other_subcommand = bool(
+        _find_launchers(command[:1]) and set(command[1:2]) & _NON_TRAINING_SUBCOMMANDS
+    )
+    return bool(command) and command[0] not in _NON_TRAINING_COMMANDS and not is_other_subcommand
+
+
+def _training_score(words: Sequence[str]) -> tuple[int, int]:
+    """Return how likely a command is to train, and its number of options."""
+    options = CommandOptions(words)
+    has_configs = any(_iter_config_files(words))
+    if options.has(*MEGATRON_MARKER_OPTIONS, "per-device-train-batch-size", "model.flavor"):
+        return 3, len(options)
+    if _find_launchers(words) and (has_configs or len(words) > 2):
+        return 2, len(options)
+    return int(has_configs or options.has(*TRAINER_MARKER_OPTIONS)), len(options)
+
+
+def _name_different_configs(first: Sequence[str], second: Sequence[str]) -> bool:
+    configs = [
+        {config.strip("'\"") for config in _iter_config_files(command)}
+        for command in (first, second)
+    ]
+    return all(configs) and configs[0] != configs[1]
+
+
+def _options_in_variables(trace: ScriptTrace) -> list[str]:
+    """Return the options in all variables, for a script that only defines them."""
+    values = (
+        " ".join(value) if isinstance(value, list) else value for value in trace.variables.values()
+    )
+    return [word for value in values if "--" in value for word in value.split()]
+
+
+def _collect_environment(trace: ScriptTrace) -> dict[str, str]:
+    """Return the variables that a script sets, or passes as `-x NAME=VALUE`."""
+    words = (word for command in trace.commands for word in command if "=" in word)
+    inline_variables = dict(word.split("=", 1) for word in words)
+    scalar_variables = {
+        name: value for name, value in trace.variables.items() if isinstance(value, str)
+    }
+    return {
+        name: value
+        for name, value in (inline_variables | scalar_variables).items()
+        if not is_unknown(value)
+    }
+
+
+def _split_option_words(command: list[str]) -> Iterator[str]:
+    """Yield the words of a command, splitting a word that holds several options."""
+    for word in command:
+        yield from word.split() if "--" in word and " " in word else [word]

@@ -1,0 +1,164 @@
+"""The options of a command, with a record of those that were read."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from rehearsal.simulator.interop.importing.shell.expansion import (
+    display_text,
+    is_unknown,
+    strip_unknown,
+)
+from rehearsal.simulator.interop.importing.value_parsing import parse_int
+
+_POSITIONAL_SUFFIXES = (".yaml", ".yml", ".json", ".toml", "-m")
+"""Endings of positional words, which are no further values of the option before."""
+
+
+class CommandOptions:
+    """The options of a command, by name without dashes and with `-` for `_`.
+
+    The last occurrence of an option wins. Getters mark an option as read.
+
+    Args:
+        has_defaults: Whether `words` lists every argument, as a log does.
+    """
+
+    def __init__(self, words: Sequence[str], *, has_defaults: bool = False) -> None:
+        self.has_defaults = has_defaults
+        self._read_as_value: set[str] = set()
+        self._positional_words: list[str] = []  # words that follow no option
+        self.programs: list[str] = []
+        self._values_by_name: dict[str, list[str]] = {}
+        self._used: set[str] = set()
+        self.unreadable: list[str] = []
+        name = ""
+        for word in words:
+            if word.startswith("--") and len(word) > 2:
+                name, equals, value = word[2:].partition("=")
+                name = name.replace("_", "-")
+                self._values_by_name[name] = [value] if equals else []
+            elif word.endswith(".py"):
+                self.programs.append(word.rpartition("/")[2])
+                name = ""
+            elif name:
+                self._values_by_name[name].append(word)
+            elif self.programs:
+                self._positional_words.append(word)
+
+    def __len__(self) -> int:
+        """Return the number of options."""
+        return len(self._values_by_name)
+
+    def has(self, *names: str) -> bool:
+        """Return whether any of these options is present, and mark them as read."""
+        present = [name for name in names if name in self._values_by_name]
+        self._used.update(present)
+        return bool(present)
+
+    def mentions(self, *names: str) -> bool:
+        """Return whether any of these options is present, without marking it."""
+        return any(name in self._values_by_name for name in names)
+
+    def get_text(self, *names: str) -> str | None:
+        """Return the value of the first of these options that has a known one."""
+        for name in names:
+            if not self.has(name) or not self._values_by_name[name]:
+                continue
+            self._read_as_value.add(name)
+            value = self._values_by_name[name][0].strip("'\"")
+            if not is_unknown(value):
+                return value
+            self.unreadable.append(self.describe(name))
+        return None
+
+    def get_int(self, *names: str) -> int | None:
+        """Return an option's value as a non-negative integer, or None."""
+        value = self.get_text(*names)
+        if value is None:
+            return None
+        number = parse_int(value)
+        if number is not None and number >= 0:  # -1 defers to the checkpoint
+            return number
+        self.unreadable.append(self.describe(next(filter(self.has, names))))
+        return None
+
+    def get_float(self, name: str) -> float | None:
+        """Return an option's value as a float, or None."""
+        value = self.get_text(name)
+        try:
+            return None if value is None else float(value)
+        except ValueError:
+            self.unreadable.append(self.describe(name))
+            return None
+
+    def get_raw(self, *names: str) -> str:
+        """Return the first value of these options, even if it is partly unknown."""
+        self._read_as_value.update(names)
+        first_values = (
+            self._values_by_name[name][0]
+            for name in names
+            if self.has(name) and self._values_by_name[name]
+        )
+        return next(first_values, "")
+
+    def get_list(self, name: str) -> list[str]:
+        """Return all known values of an option."""
+        if self.get_text(name) is None:
+            return []
+        return [word.strip("'\"") for word in self._values_by_name[name] if not is_unknown(word)]
+
+    def consume_unread(self) -> dict[str, Any]:
+        """Return the unread options, named with `_`, and mark them as read.
+
+        An option without a value maps to True.
+        """
+        unread_values: dict[str, Any] = {}
+        for name in list(self.unread_names()):
+            first, *extra_values = self._values_by_name[name] or [""]
+            extra_values = [
+                word for word in extra_values if not is_unknown(word) and "=" not in word
+            ]
+            is_list = extra_values and not extra_values[0].endswith(_POSITIONAL_SUFFIXES)
+            value = [first, *extra_values] if is_list else first
+            unread_values[name.replace("-", "_")] = value if self._values_by_name[name] else True
+            self._used.add(name)
+            self._read_as_value.add(name)
+        return unread_values
+
+    def unknown_words(self) -> Iterator[str]:
+        """Yield unknown words that could expand to more options, such as `$EXTRA`."""
+        words = list(self._positional_words)
+        for name, values in self._values_by_name.items():
+            is_flag = name in self._used - self._read_as_value
+            words += values[0 if is_flag else 1 :]
+        return (
+            display_text(word) for word in words if is_unknown(word) and not strip_unknown(word)
+        )
+
+    def contradicts(self, other: CommandOptions) -> bool:
+        """Return whether another command gives an option a different number."""
+        return any(
+            None not in (pair := (parse_int(values[0]), parse_int(other_values[0])))
+            and pair[0] != pair[1]
+            and not name.endswith(("rank", "port"))
+            for name, values in self._values_by_name.items()
+            if values and (other_values := other._values_by_name.get(name))
+        )
+
+    def get_max_int(self, name: str) -> int | None:
+        """Return the largest of an option's non-negative integer values."""
+        numbers = map(parse_int, self.get_list(name))
+        return max(
+            (number for number in numbers if number is not None and number >= 0), default=None
+        )
+
+    def describe(self, name: str) -> str:
+        """Format an option as it appears in the command."""
+        self._read_as_value.add(name)
+        return display_text(" ".join([f"--{name}", *self._values_by_name.get(name, [])]))
+
+    def unread_names(self) -> Iterator[str]:
+        """Yield the names of the options that were not read."""
+        return (name for name in self._values_by_name if name not in self._used)

@@ -1,0 +1,227 @@
+"""Import Megatron-LM's parallelism and activation recomputation arguments."""
+
+from __future__ import annotations
+
+import re
+from math import gcd
+
+from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
+from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
+from rehearsal.simulator.interop.importing.stage_partition import MAX_BLOCKS, partition_blocks
+from rehearsal.simulator.interop.option_names import (
+    MEGATRON_CP_METHODS,
+    MEGATRON_OPTIONS,
+    MEGATRON_SHARDING,
+    plan_value,
+)
+
+
+def read_parallel_sizes(options: CommandOptions, builder: PlanBuilder) -> None:
+    """Fill in the TP, PP, CP and EP sizes."""
+    for name in ("tensor", "pipeline", "context", "expert"):
+        size = options.get_int(*MEGATRON_OPTIONS[f"parallelism.{name}"])
+        if size and size > 1:
+            builder.set(f"parallelism.{name}", size)
+    if options.has("no-pipeline-parallel"):
+        builder.values.pop("parallelism.pipeline", None)
+    ulysses_size = options.get_int("ds-sequence-parallel-size")
+    if ulysses_size and ulysses_size > 1:
+        builder.set("parallelism.context", ulysses_size)
+        builder.set("parallelism.context_method", "ulysses")
+    etp_size = options.get_int(*MEGATRON_OPTIONS["parallelism.expert_tensor"])
+    has_ep_and_tp = {"parallelism.expert", "parallelism.tensor"} <= builder.values.keys()
+    if etp_size == 1 and has_ep_and_tp:
+        builder.set("parallelism.expert_tensor", 1)
+
+
+def read_parallelism(options: CommandOptions, builder: PlanBuilder) -> None:
+    """Fill in the pipeline schedule, ZeRO, sequence parallelism and recomputation."""
+    _read_pipeline(options, builder)
+    _read_zero_stage(options, builder)
+    _read_recomputation(options, builder)
+    has_tp = builder.get_int("parallelism.tensor") > 1
+    if has_tp and options.has(*MEGATRON_OPTIONS["parallelism.sequence"]):
+        builder.set("parallelism.sequence", True)
+        if options.has(*MEGATRON_OPTIONS["parallelism.async_tensor"]):
+            builder.set("parallelism.async_tensor", True)
+    if builder.get_int("parallelism.context") > 1:
+        comm_type = options.get_text(*MEGATRON_OPTIONS["parallelism.context_method"])
+        method = plan_value(MEGATRON_CP_METHODS, comm_type or "p2p")
+        if method is None or len(set(options.get_list("cp-comm-type"))) > 1:
+            builder.warn(options.describe("cp-comm-type"), "modelled as ring attention")
+        elif method != "ring":
+            builder.set("parallelism.context_method", method)
+    can_overlap_passes = builder.get_int("parallelism.pipeline") == 1 or (
+        builder.get_int("parallelism.virtual_stages") > 1
+    )
+    if can_overlap_passes and options.has(*MEGATRON_OPTIONS["parallelism.overlap_passes"]):
+        builder.set("parallelism.overlap_passes", True)
+    if options.has(*MEGATRON_OPTIONS["parallelism.order"]):
+        builder.set("parallelism.order", "tensor-pipeline-data")
+
+
+def _read_pipeline(options: CommandOptions, builder: PlanBuilder) -> None:
+    pp_size, num_layers = builder.get_int("parallelism.pipeline"), builder.get_int("model.layers")
+    layers_per_virtual_stage = options.get_int("num-layers-per-virtual-pipeline-stage")
+    num_virtual_stages = options.get_int(*MEGATRON_OPTIONS["parallelism.virtual_stages"])
+    counts_ends = tuple(
+        options.has(f"account-for-{component}-in-pipeline-split")
+        for component in ("embedding", "loss")
+    )
+    if pp_size <= 1:
+        return
+    if (
+        layers_per_virtual_stage
+        and (num_layers + sum(counts_ends)) % (pp_size * layers_per_virtual_stage) == 0
+    ):
+        num_virtual_stages = (num_layers + sum(counts_ends)) // (pp_size * layers_per_virtual_stage)
+    elif layers_per_virtual_stage and not num_virtual_stages:
+        builder.warn(
+            options.describe("num-layers-per-virtual-pipeline-stage"),
+            "does not divide the layers, so the schedule is not interleaved",
+        )
+    layout = options.get_text(*MEGATRON_OPTIONS["parallelism.stages"])
+    layers_per_stage = _parse_pipeline_layout(layout or "")
+    if (
+        layers_per_stage
+        and sum(layers_per_stage) == num_layers
+        and len(layers_per_stage) % pp_size == 0
+    ):
+        num_virtual_stages = len(layers_per_stage) // pp_size
+        builder.set("parallelism.stages", layers_per_stage)
+    elif layout:
+        builder.warn(
+            options.describe(*MEGATRON_OPTIONS["parallelism.stages"]),
+            "the layout does not match the model; layers are split evenly",
+        )
+    if num_virtual_stages and num_virtual_stages > 1:
+        builder.set("parallelism.schedule", "interleaved")
+        builder.set("parallelism.virtual_stages", num_virtual_stages)
+        if options.has(*MEGATRON_OPTIONS["parallelism.overlap_sends"]):
+            builder.set("parallelism.overlap_sends", False)
+    first_rank_layers = options.get_int("decoder-first-pipeline-num-layers")
+    last_rank_layers = options.get_int("decoder-last-pipeline-num-layers")
+    if first_rank_layers or last_rank_layers:
+        _read_end_stages(builder, first_rank_layers or 0, last_rank_layers or 0)
+    if "embedding" in (options.get_text("pp-partition-method") or ""):
+        counts_ends = (True, True)
+    partition_blocks(builder, num_layers, counts_ends)
+
+
+def _read_end_stages(builder: PlanBuilder, first_rank_layers: int, last_rank_layers: int) -> None:
+    """Set the stages when the first or last pipeline rank has its own layer count."""
+    pp_size = builder.get_int("parallelism.pipeline")
+    num_virtual_stages = builder.get_int("parallelism.virtual_stages")
+    num_middle_ranks = pp_size - bool(first_rank_layers) - bool(last_rank_layers)
+    remaining_layers = builder.get_int("model.layers") - first_rank_layers - last_rank_layers
+    if pp_size * num_virtual_stages <= MAX_BLOCKS:
+        middle_counts = [remaining_layers // max(1, num_middle_ranks)] * num_middle_ranks
+        layers_per_rank = [
+            *[first_rank_layers] * bool(first_rank_layers),
+            *middle_counts,
+            *[last_rank_layers] * bool(last_rank_layers),
+        ]
+        layers_per_stage = [
+            count // num_virtual_stages for count in layers_per_rank
+        ] * num_virtual_stages
+        if sum(layers_per_stage) == builder.get_int("model.layers") and remaining_layers >= 0:
+            builder.set("parallelism.stages", layers_per_stage)
+            return
+    reason = "the other layers do not divide; all are split evenly"
+    builder.warn("--decoder-first/last-pipeline-num-layers", reason)
+
+
+def _parse_pipeline_layout(layout: str) -> list[int]:
+    """Return the transformer layers per stage of a layout; empty if it is invalid.
+
+    >>> _parse_pipeline_layout("Et*3|(tt|)*2,mL")
+    [3, 2, 2, 0]
+    """
+    text = layout.replace(",", "").replace("\\", "")
+    for pattern in (r"\(([^()]+)\)\*(\d{1,6})", r"(.)\*(\d{1,6})"):
+        expanded_length = sum(
+            len(part) * int(repeats) for part, repeats in re.findall(pattern, text)
+        )
+        if expanded_length > 2 * MAX_BLOCKS:
+            return []
+        text = re.sub(pattern, lambda match: match[1] * int(match[2]), text)
+    is_valid = re.fullmatch(r"[EtmL|]+", text)
+    return [stage.count("t") for stage in text.split("|")] if is_valid else []
+
+
+def read_group_sizes(options: CommandOptions, builder: PlanBuilder) -> None:
+    """Fill in the group sizes that depend on the cluster, once it is known."""
+    gpus_per_node = builder.get_int("cluster.devices_per_node")
+    num_replicas = builder.get_int("cluster.nodes") * gpus_per_node
+    num_replicas //= builder.get_int("parallelism.tensor") * builder.get_int("parallelism.pipeline")
+    if builder.get_int("parallelism.zero", 0):
+        num_optimizer_instances = options.get_int(*MEGATRON_OPTIONS["parallelism.shard"]) or 1
+        if num_optimizer_instances > 1 and num_replicas % num_optimizer_instances == 0:
+            builder.set("parallelism.shard", num_replicas // num_optimizer_instances)
+        elif num_optimizer_instances > 1:
+            line = options.describe(*MEGATRON_OPTIONS["parallelism.shard"])
+            builder.warn(line, "does not divide the data-parallel size, so it is ignored")
+    ep_ranks_per_node = gcd(builder.get_int("parallelism.expert"), gpus_per_node)
+    has_deepep = options.has(*MEGATRON_OPTIONS["parallelism.expert_neighbours"])
+    if has_deepep and builder.get_int("parallelism.expert") > 1:
+        builder.set("training.moe_dispatcher", "deepep")
+    if has_deepep and ep_ranks_per_node > 1:
+        note = "DeepEP sends a token once to each node"
+        builder.set("parallelism.expert_neighbours", ep_ranks_per_node, note)
+
+
+def _read_zero_stage(options: CommandOptions, builder: PlanBuilder) -> None:
+    """Read the ZeRO stage of the distributed optimizer, FSDP or DeepSpeed."""
+    stage = options.get_int("zero-stage") if options.has("deepspeed") else None
+    if options.has("use-distributed-optimizer"):
+        stage = 1
+    if options.has("use-torch-fsdp2"):
+        stage = 3
+    elif options.has("use-megatron-fsdp", "use-custom-fsdp"):
+        strategy = options.get_text(*MEGATRON_OPTIONS["parallelism.zero"])
+        strategy_stage = plan_value(MEGATRON_SHARDING, strategy or "")
+        stage = 3 if strategy_stage is None else strategy_stage
+    if not stage and options.has("deepspeed") and options.has("bf16"):
+        stage = 1
+        note = "DeepSpeed's BF16 optimizer shards its state even at ZeRO stage 0"
+        builder.set("parallelism.zero", 1, note)
+        return
+    if stage:
+        builder.set("parallelism.zero", min(stage, 3))
+    if stage in {1, 2} and options.has(*MEGATRON_OPTIONS["parallelism.overlap_gather"]):
+        builder.set("parallelism.overlap_gather", True)
+
+
+def _read_recomputation(options: CommandOptions, builder: PlanBuilder) -> None:
+    granularity = options.get_text(*MEGATRON_OPTIONS["parallelism.recompute"])
+    method = options.get_text("recompute-method", "activations-checkpoint-method")
+    num_blocks = options.get_int("recompute-num-layers", "activations-checkpoint-num-layers")
+    num_blocks = num_blocks or options.get_int("checkpoint-num-layers")
+    if options.has("recompute-activations"):
+        granularity = "selective"
+    if options.has("checkpoint-activations") or (method and not granularity):
+        granularity = "full"
+    recomputes_moe = options.has("moe-layer-recompute") and granularity != "full"
+    recomputes_moe = recomputes_moe and "model.experts" in builder.values
+    if recomputes_moe:  # the deprecated spelling of one more recomputed module
+        granularity = "selective"
+    if granularity not in {"full", "selective"}:
+        return
+    if granularity == "full" and method == "block" and num_blocks:
+        layer_rule = {"match": "block", "stage_blocks": f":{num_blocks}", "recompute": "full"}
+        builder.set("parallelism.layers", [layer_rule])
+        return
+    builder.set("parallelism.recompute", granularity)
+    if granularity == "selective":
+        modules = options.get_list("recompute-modules")
+        if recomputes_moe and "moe" not in modules:
+            modules = [*(modules or ["core_attn"]), "moe"]
+        builder.set("parallelism.recompute_modules", modules or None)
+    if granularity == "full" and (num_blocks or 1) > 1:
+        builder.warn(
+            f"{num_blocks} layers per activation checkpoint",
+            "modelled with one activation checkpoint per layer",
+        )
+    distribute_options = MEGATRON_OPTIONS["parallelism.recompute_divided"]
+    if builder.get_int("parallelism.tensor") > 1 and options.has(*distribute_options):
+        builder.set("parallelism.recompute_divided", True)

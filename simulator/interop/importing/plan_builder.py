@@ -1,0 +1,174 @@
+"""Collect the values, guesses and ignored settings of a plan during import."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.interop.importing.value_parsing import parse_int
+from rehearsal.simulator.planning.text.toml_writer import to_toml, toml_comment, toml_value
+
+_TABLE_ORDER = ("model", "batch", "parallelism", "training", "synchronization", "cluster", "run")
+_GUESS_PREFIX = "assumed"
+
+REASON_CONVERGENCE = "affects convergence, not step time"
+REASON_DATA_LOADING = (
+    "data loading is assumed not to stall training (to limit it, set cluster.read_rate)"
+)
+REASON_OUTSIDE_STEP = "outside the training step (logging, checkpoints, evaluation, profiling)"
+REASON_LAUNCHER = "launcher, rendezvous and initialization options"
+REASON_NEGLIGIBLE = "negligible effect on step time"
+REASON_DENSE_LAYERS_FIRST = "the dense layers are modelled before the MoE layers, not between"
+REASON_UNRECOGNIZED = "not recognized; may change the model, batch, layout or precision"
+REASON_UNKNOWN_VALUE = "the value is only known when the script runs, so it is ignored"
+
+
+@dataclass()
+class PlanBuilder:
+    """A partially imported plan.
+
+    Fields:
+        source: The name of the imported file.
+        values: TOML values by dotted key.
+        notes: What was assumed, or where a value comes from, by dotted key.
+        user_keys: Keys that the user set, which no reader changes.
+        ignored: Settings without a plan key, each with the reason.
+        ignored_with_warning: The ignored settings that may change the job.
+        issues: Reasons why the files describe no complete job.
+        source_text: The text of all files, which may mention a GPU.
+        is_batch_local: Whether the global batch size grows with the DP size.
+        may_resize: Whether guesses may change so that the job fits in memory.
+    """
+
+    source: str
+    values: dict[str, Any] = field(default_factory=dict)
+    notes: dict[str, str] = field(default_factory=dict)
+    user_keys: frozenset[str] = frozenset()
+    ignored: list[tuple[str, str]] = field(default_factory=list)
+    ignored_with_warning: list[tuple[str, str]] = field(default_factory=list)
+    issues: list[PlanIssue] = field(default_factory=list)
+    title: str = ""
+    source_text: str = ""
+    is_batch_local: bool = False
+    may_resize: bool = True
+
+    def set(self, key: str, value: Any, note: str = "") -> None:
+        """Set a key and its note, unless the user set it or `value` is None."""
+        if value is None or key in self.user_keys:
+            return
+        self.values[key] = value
+        self.notes.pop(key, None)
+        if note:
+            self.notes[key] = note
+
+    def set_default(self, key: str, value: Any, note: str) -> None:
+        """Set a key unless it already has a value."""
+        if key not in self.values:
+            self.set(key, value, note)
+
+    def guess(self, key: str, value: Any, remark: str) -> None:
+        """Set a default with a warning, for a value that the files do not state."""
+        self.set_default(key, value, f"{_GUESS_PREFIX}: {remark}; change with --set {key}=…")
+
+    def is_guess(self, key: str) -> bool:
+        """Return whether the value of a key was guessed."""
+        return self.notes.get(key, "").startswith(_GUESS_PREFIX)
+
+    def copy_without(self, *keys: str) -> PlanBuilder:
+        """Return a copy without some keys; the ignored settings stay shared."""
+        return replace(
+            self,
+            values={key: value for key, value in self.values.items() if key not in keys},
+            notes={key: value for key, value in self.notes.items() if key not in keys},
+        )
+
+    def ignore(self, line: str, reason: str) -> None:
+        """Record a setting that has no plan key and does not change the job."""
+        self.ignored.append((line, reason))
+
+    def warn(self, line: str, reason: str) -> None:
+        """Record an ignored setting that may change the job, with a warning."""
+        self.ignore(line, reason)
+        self.ignored_with_warning.append((line, reason))
+
+    def drop(self, key: str, reason: str) -> None:
+        """Remove a key, with a warning."""
+        name = key.partition(".")[2]
+        self.warn(f"{name} = {toml_value(self.values.pop(key))}", reason)
+        self.notes.pop(key, None)
+
+    @property
+    def has_user_model(self) -> bool:
+        """Whether the user named a model, which replaces that of the files."""
+        return bool({"model.name", "model.file"} & self.user_keys)
+
+    def report_unknown_model(self, problem: str) -> None:
+        """Record that the architecture is unknown, unless the user has given it."""
+        if not self.has_user_model and "model.family" not in self.user_keys:
+            hint = (
+                "add --set model.name=… with a repository id or a name from `simulate"
+                " list models`, or --set model.file=config.json"
+            )
+            self.issues.append(PlanIssue("model", problem, hint))
+
+    def warnings(self) -> tuple[str, ...]:
+        """Return one line for each guess and for each reason to ignore settings."""
+        guesses = (
+            f"{key} = {toml_value(value)} is {self.notes[key]}"
+            for key, value in self.values.items()
+            if self.is_guess(key)
+        )
+        ignored_lines = (
+            f"{', '.join(lines)}: {reason}"
+            for reason, lines in _group_by_reason(self.ignored_with_warning).items()
+        )
+        # Comments have no control characters, which a terminal would interpret.
+        return tuple(toml_comment(line)[2:] for line in (*guesses, *ignored_lines))
+
+    def get_int(self, key: str, default: int = 1) -> int:
+        """Return the integer value of a key, or `default`."""
+        value = parse_int(self.values.get(key))
+        return default if value is None else value
+
+    def to_mapping(self) -> dict[str, Any]:
+        """Return the values as nested tables."""
+        tables: dict[str, Any] = {"title": self.title} if self.title else {}
+        for key, value in self.values.items():
+            *path, name = key.split(".")
+            table = tables
+            for table_name in path:
+                table = table.setdefault(table_name, {})
+            table[name] = value
+        return tables
+
+    def to_text(self) -> str:
+        """Return the plan as TOML, with comments on assumed and ignored settings."""
+        header = (
+            f"Generated by `simulate import {self.source}`.",
+            "An inline comment marks a value that was assumed or derived.",
+        )
+        tables = self.to_mapping()
+        ordered = {name: tables[name] for name in _TABLE_ORDER if name in tables} | tables
+        footer = "".join(f"{line}\n" for line in _ignored_comments(self.ignored, self.source))
+        return to_toml(ordered, header, self.notes) + footer
+
+
+def _group_by_reason(ignored: Iterable[tuple[str, str]]) -> dict[str, list[str]]:
+    groups: dict[str, dict[str, None]] = {}
+    for line, reason in ignored:
+        groups.setdefault(reason, {})[" ".join(line.split())] = None
+    return {reason: list(lines) for reason, lines in groups.items()}
+
+
+def _ignored_comments(ignored: Iterable[tuple[str, str]], source: str) -> Iterator[str]:
+    """Yield one comment line for each ignored setting, grouped by reason."""
+    groups = _group_by_reason(ignored)
+    if groups:
+        yield ""
+        yield toml_comment(f"These settings of {source} have no equivalent plan key.")
+    for reason, lines in groups.items():
+        yield "#"
+        yield toml_comment(f"{reason[:1].upper()}{reason[1:]}:")
+        yield from (toml_comment(f"  {line}") for line in lines)

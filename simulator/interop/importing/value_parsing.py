@@ -1,0 +1,31 @@
+"""Parse integers and booleans as templates and generated configs write them."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from rehearsal.models.integer_parsing import coerce_integer
+
+
+def parse_int(value: object) -> int | None:
+    """Return the integer that a value represents, or None.
+
+    >>> [parse_int(value) for value in (2.0, "2", "-1", "5e8", 2.5, "auto", True)]
+    [2, 2, -1, 500000000, None, None, None]
+    """
+    number = coerce_integer(value)
+    if isinstance(number, str):
+        with suppress(ValueError):
+            number = coerce_integer(float(number))
+    return number if isinstance(number, int) and not isinstance(number, bool) else None
+
+
+def parse_bool(value: object) -> bool | None:
+    """Return the boolean that a value represents, or None.
+
+    >>> [parse_bool(value) for value in (True, "False", 1, "0", "auto", 2)]
+    [True, False, True, False, None, None]
+    """
+    if str(value).lower() in {"true", "false"}:
+        return str(value).lower() == "true"
+    return bool(parse_int(value)) if parse_int(value) in {0, 1} else None

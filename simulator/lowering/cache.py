@@ -1,0 +1,114 @@
+"""Cache lowering results across plans that differ only in hardware.
+
+Lowering reads no device or link data, so a different network, profile or price gives the same
+workload. Recent results are keyed by the plan sections that define them, and sweeps, searches and
+HTML reports reuse them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from functools import lru_cache
+
+from rehearsal.models.model import Model
+from rehearsal.simulator.lowering.lower import lower
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage, lower_stages
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS
+from rehearsal.simulator.primitives.schedules.actions import Schedule
+from rehearsal.simulator.primitives.workload import Workload
+from rehearsal.simulator.process.limits import SimulationCost, check_limits
+
+_MAX_CACHED_PASSES = 20_000  # a longer step is not cached
+# Lower bounds on the simulator's own CPU time [s] and memory [B].
+_COST_PER_PASS = 4e-6, 500.0
+_COST_PER_PIPELINED_PASS = 10e-6, 1.1e3
+_COST_PER_ALL_GATHER = 20e-6, 1.5e3
+
+
+@dataclass(frozen=True, slots=True)
+class _StagesKey:
+    """Cache key of `lower_stages`.
+
+    Fields:
+        model: Compared by identity, because a file may define it.
+        blocks_per_stage: Overrides the plan's partition.
+        sections: The plan sections that affect the workload.
+        cluster_shape: Nodes and devices per node, which place servers and replicas.
+    """
+
+    model: Model
+    blocks_per_stage: tuple[int, ...] | None
+    sections: tuple[object, ...]
+    cluster_shape: tuple[int, int]
+    plan: Plan = field(compare=False)
+
+
+@dataclass(frozen=True, slots=True)
+class _WorkloadKey:
+    """Cache key of `lower`; the identity of `stages` stands in for the plan."""
+
+    stages: tuple[LoweredStage, ...]
+    schedule: Schedule = field(hash=False)  # slow to hash, rarely differs
+    plan: Plan = field(compare=False)
+
+
+def get_lowered_stages(
+    plan: Plan, model: Model, blocks_per_stage: tuple[int, ...] | None
+) -> tuple[LoweredStage, ...]:
+    """Return the cached result of `lower_stages`.
+
+    The rank order does not affect lowering, so the key ignores it.
+    """
+    parallelism = plan.parallelism
+    sections = (
+        plan.model,
+        plan.batch,
+        parallelism
+        if parallelism.order == RANK_ORDERS[0]
+        else parallelism.model_copy(update={"order": RANK_ORDERS[0]}),
+        plan.training,
+        plan.synchronization,
+        plan.stage_times,
+    )
+    cluster_shape = (plan.cluster.nodes, plan.cluster.devices_per_node)
+    return _cached_stages(_StagesKey(model, blocks_per_stage, sections, cluster_shape, plan))
+
+
+def get_workload(plan: Plan, stages: tuple[LoweredStage, ...], schedule: Schedule) -> Workload:
+    """Return the cached result of `lower`."""
+    key = _WorkloadKey(stages, schedule, plan)
+    is_too_large = sum(map(len, schedule)) > _MAX_CACHED_PASSES
+    check_limits([_estimate_simulation_cost(plan, stages, schedule)])
+    return (_cached_workload.__wrapped__ if is_too_large else _cached_workload)(key)
+
+
+def _estimate_simulation_cost(
+    plan: Plan, stages: tuple[LoweredStage, ...], schedule: Schedule
+) -> SimulationCost:
+    """Return a lower bound on the cost of simulating a step pass by pass."""
+    parallelism, count = plan.parallelism, sum(map(len, schedule))
+    time, memory = _COST_PER_PIPELINED_PASS if len(schedule) > 1 else _COST_PER_PASS
+    cause = f"all {count:,} passes of the step must be simulated"
+    if (
+        parallelism.zero == 3
+        and parallelism.shard > 1
+        and parallelism.reshard
+        and not parallelism.layers
+    ):
+        num_layers = sum(len(lowered.stage.layers) for lowered in stages)
+        count = 2 * num_layers * (1 + max(action.microbatch for action in schedule[0]))
+        time, memory = _COST_PER_ALL_GATHER
+        cause = f"all {count:,} ZeRO-3 all-gathers of the step must be simulated"
+    hint = "use fewer micro-batches, and scale the step time by their number"
+    return SimulationCost(count * time, "batch.global", cause, hint, count * memory)
+
+
+@lru_cache(maxsize=64)
+def _cached_stages(key: _StagesKey) -> tuple[LoweredStage, ...]:
+    return lower_stages(key.plan, key.model, key.blocks_per_stage)
+
+
+@lru_cache(maxsize=16)
+def _cached_workload(key: _WorkloadKey) -> Workload:
+    return lower(key.plan, key.stages, key.schedule)

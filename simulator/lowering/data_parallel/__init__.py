@@ -1,0 +1,1 @@
+"""Data-parallel synchronization: all-reduce, parameter servers, ZeRO and FSDP."""

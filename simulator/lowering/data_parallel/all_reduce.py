@@ -1,0 +1,85 @@
+"""Data parallelism with replicated model states and a gradient all-reduce."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from dataclasses import dataclass
+from typing import ClassVar
+
+from typing_extensions import override
+
+from rehearsal.simulator.lowering.data_parallel.bucketed_passes import BucketedPassEmitter
+from rehearsal.simulator.lowering.data_parallel.buckets import GradBucket, all_grads_as_bucket
+from rehearsal.simulator.lowering.data_parallel.model_states import (
+    ModelStateBytes,
+    ddp_bucket_bytes_per_param,
+)
+from rehearsal.simulator.lowering.data_parallel.pass_segments import SegmentTable, unsplit_segments
+from rehearsal.simulator.lowering.data_parallel.replicated_scheme import ReplicatedScheme
+from rehearsal.simulator.lowering.emitter import OpEmitter
+from rehearsal.simulator.lowering.layers.expert_parallel import build_grad_all_reduces
+from rehearsal.simulator.lowering.pipeline import StepContext
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.schedules.actions import RankSchedule
+from rehearsal.simulator.primitives.workload import SequenceItem
+from rehearsal.topologies.units import Bytes
+
+
+def add_ddp_bucket_bytes(
+    plan: Plan, states: ModelStateBytes, *, for_experts: bool
+) -> ModelStateBytes:
+    """Add DDP's bucket copy of each gradient to the per-parameter `states`.
+
+    DDP ignores expert-parallel parameters.
+    """
+    is_reduced = plan.parallelism.num_replicas > 1 and not for_experts
+    bucket_copy_bytes = ddp_bucket_bytes_per_param(plan) if is_reduced else 0.0
+    return states._replace(gradients=states.gradients + bucket_copy_bytes)
+
+
+@dataclass(frozen=True)
+class AllReduceScheme(ReplicatedScheme):
+    """The `DataParallelScheme` of a plan that shards no model states."""
+
+    name: ClassVar[str] = "all-reduce"
+    reduction_note: ClassVar[str] = ""
+
+    def build_pass_emitter(self, step: StepContext, rank: int) -> BucketedPassEmitter:
+        """Build the emitter of a rank's passes and bucket all-reduces."""
+        has_replicas = self.plan.parallelism.num_replicas > 1
+        is_bucketed = self.plan.synchronization.overlap and has_replicas
+        return BucketedPassEmitter.build(step, rank, self if is_bucketed else None)
+
+    def bucket_messages(self, bucket: GradBucket) -> tuple[SequenceItem, ...]:
+        """Return a bucket's all-reduces, with a separate group for expert gradients."""
+        parallelism = self.plan.parallelism
+        return build_grad_all_reduces(
+            *bucket, has_expert_replicas=parallelism.num_replicas > parallelism.ep_replicas
+        )
+
+    def emit_reply(self, emitter: OpEmitter, bucket_key: Hashable, size: Bytes) -> None:
+        """Emit nothing, because every rank already has the reduced gradients."""
+
+    @override
+    def state_bytes_per_param(
+        self, zero_stage: int, *, for_experts: bool = False
+    ) -> ModelStateBytes:
+        """Return the bytes per parameter, counting DDP buckets as gradients."""
+        states = super().state_bytes_per_param(zero_stage, for_experts=for_experts)
+        return add_ddp_bucket_bytes(self.plan, states, for_experts=for_experts)
+
+    @override
+    def pass_segments(
+        self, rank_schedule: RankSchedule, stages: tuple[LoweredStage, ...]
+    ) -> SegmentTable:
+        """Return unsplit passes, because the bucket buffers are always allocated."""
+        del stages
+        return unsplit_segments(rank_schedule)
+
+    def post_backward_messages(self, stages: tuple[LoweredStage, ...]) -> tuple[SequenceItem, ...]:
+        """Return the all-reduce of all gradients, unless it overlapped the backward."""
+        plan = self.plan
+        if plan.parallelism.num_replicas == 1 or plan.synchronization.overlap:
+            return ()
+        return self.bucket_messages(all_grads_as_bucket(plan, stages))

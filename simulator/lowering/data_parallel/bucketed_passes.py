@@ -1,0 +1,169 @@
+"""Emit the passes of a rank with replicated states, and its gradient buckets.
+
+The scheme decides whether there are buckets and how they are exchanged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from typing import NamedTuple, Protocol
+
+from rehearsal.models.kernel_work import KernelWork
+from rehearsal.simulator.lowering.data_parallel.buckets import GradBucket, assign_buckets
+from rehearsal.simulator.lowering.early_recomputation import (
+    build_backward,
+    has_special_recompute,
+    uses_special_recompute,
+)
+from rehearsal.simulator.lowering.emitter import OpEmitter, PendingOp
+from rehearsal.simulator.lowering.pipeline import StepContext
+from rehearsal.simulator.lowering.stage_lowering import has_tied_embedding_copy
+from rehearsal.simulator.primitives.schedules.actions import Action
+from rehearsal.simulator.primitives.workload import KernelSequence, SequenceItem
+from rehearsal.topologies.units import Bytes
+
+
+class BucketExchange(Protocol):
+    """How replicas exchange a gradient bucket during the backward pass."""
+
+    @property
+    def defers_buckets(self) -> bool:
+        """Whether buckets wait for the end of the backward pass."""
+
+    def bucket_kernels(self, bucket: GradBucket) -> tuple[KernelWork, ...]:
+        """Return the kernels that prepare a bucket for sending."""
+
+    def bucket_messages(self, bucket: GradBucket) -> tuple[SequenceItem, ...]:
+        """Return the messages that are sent once a bucket is full."""
+
+    def emit_reply(self, emitter: OpEmitter, bucket_key: Hashable, size: Bytes) -> None:
+        """Emit any reply to the bucket of `size` bytes sent under `bucket_key`."""
+
+
+class BucketedPassEmitter(NamedTuple):
+    """The `PassEmitter` of a rank with replicated model states.
+
+    Fields:
+        exchange: None if no pass sends gradients.
+        bucketed_passes: The last backward pass of each stage.
+        has_standard_recompute: True if no pass recomputes early or skips it.
+    """
+
+    step: StepContext
+    rank: int
+    exchange: BucketExchange | None
+    bucketed_passes: frozenset[Action]
+    has_standard_recompute: bool
+
+    @classmethod
+    def build(
+        cls, step: StepContext, rank: int, exchange: BucketExchange | None = None
+    ) -> BucketedPassEmitter:
+        """Build the emitter of a rank's passes."""
+        last_backwards = step.pass_graph.last_grad_passes(rank) if exchange else ()
+        has_standard_recompute = not uses_special_recompute(step.plan)
+        return cls(step, rank, exchange, frozenset(last_backwards), has_standard_recompute)
+
+    def skip_compute_only(self, start: int) -> int:
+        """Return the index of the first pass from `start` that is not compute-only."""
+        if not self.has_standard_recompute:
+            return start
+        rank_schedule = self.step.schedule[self.rank]
+        remaining = range(start, len(rank_schedule)) if self.bucketed_passes else ()
+        return next(
+            (index for index in remaining if rank_schedule[index] in self.bucketed_passes),
+            len(rank_schedule),
+        )
+
+    @property
+    def final_reduction_keys(self) -> tuple[Hashable, ...]:
+        """No keys, because later ops queue behind the buckets on the same stream."""
+        return ()
+
+    def emit(
+        self, emitter: OpEmitter, action: Action, deps: tuple[Hashable, ...], *, host_waits: bool
+    ) -> None:
+        """Emit a pass, with any early recomputation or gradient buckets."""
+        if self.exchange is not None and action in self.bucketed_passes:
+            _emit_bucketed_backward(emitter, self.step, action, deps, self.exchange)
+            return
+        lowered = self.step.stages[action.stage]
+        sequence = lowered.sequences[action.kind]
+        if not self.has_standard_recompute:
+            sequence, recompute = build_backward(emitter, self.step.plan, lowered, action)
+            if recompute is not None:
+                recompute_op = PendingOp(f"{action} recomputed", (self.rank,), "compute", recompute)
+                emitter.emit(("again", action), recompute_op)
+        op = PendingOp(str(action), (self.rank,), "compute", sequence, deps, host_waits)
+        emitter.emit(action, op)
+
+    def try_skip_pair(self, forward: Action, backward: Action) -> tuple[Hashable, ...] | None:
+        """Return the extra deps if the next two passes can overlap, else None."""
+        is_bucketed = not self.bucketed_passes.isdisjoint({forward, backward})
+        has_recompute_op = has_special_recompute(self.step.plan, backward)
+        return None if is_bucketed or has_recompute_op else ()
+
+
+def _emit_bucketed_backward(
+    emitter: OpEmitter,
+    step: StepContext,
+    action: Action,
+    deps: tuple[Hashable, ...],
+    exchange: BucketExchange,
+) -> None:
+    """Emit the last backward pass in segments, each followed by its buckets.
+
+    A profiled pass is a single segment, and so is a pass with deferred buckets.
+    """
+    plan, lowered = step.plan, step.stages[action.stage]
+    parallelism = plan.parallelism
+    layers = [
+        (passes.backward if action.kind == "B" else passes.backward_weight, layer)
+        for (passes, count), (layer, _) in reversed(
+            list(zip(lowered.layer_passes, lowered.stage.layer_runs(), strict=True))
+        )
+        for _ in range(count)
+    ]
+    has_tied_copy = has_tied_embedding_copy(plan)
+    buckets_by_layer = assign_buckets(
+        plan, [layer for _, layer in layers], has_tied_copy=has_tied_copy
+    )
+    is_profiled = plan.stage_times is not None
+    items: list[SequenceItem] = []
+    if action.kind == "B":
+        items += lowered.backward_prologue
+    ready_buckets: list[GradBucket] = []
+    bucket_index, is_first = 0, True
+    ranks = (step.pass_graph.rank_by_pass[action],)
+    for position, (backward, _) in enumerate(layers):
+        items += backward
+        ready_buckets += buckets_by_layer[position]
+        is_last = position == len(layers) - 1
+        if (not ready_buckets or is_profiled or exchange.defers_buckets) and not is_last:
+            continue
+        key: Hashable = action if is_last else (action, bucket_index)
+        sequence = KernelSequence(f"backward of bucket {bucket_index}", "backward", tuple(items))
+        if is_profiled:
+            sequence = lowered.sequences[action.kind]
+        host_waits = parallelism.pipeline > 1 and is_first and not parallelism.overlaps_sends
+        emitter.emit(key, PendingOp(str(action), ranks, "compute", sequence, deps, host_waits))
+        if is_profiled:
+            ready_buckets = [GradBucket(*map(sum, zip(*ready_buckets, strict=True)))]
+        for bucket in ready_buckets:
+            ready_key = key
+            if kernels := exchange.bucket_kernels(bucket):
+                ready_key = ("compression", action, bucket_index)
+                sequence = KernelSequence(
+                    f"compression of bucket {bucket_index}", "backward", kernels
+                )
+                emitter.emit(
+                    ready_key, PendingOp("compression", ranks, "compute", sequence, (key,))
+                )
+            messages = exchange.bucket_messages(bucket)
+            sequence = KernelSequence(f"gradients of bucket {bucket_index}", "message", messages)
+            name = f"bucket {bucket_index} of stage {action.stage}"
+            bucket_key = ("bucket", action, bucket_index)
+            emitter.emit(bucket_key, PendingOp(name, ranks, "data", sequence, (ready_key,)))
+            exchange.emit_reply(emitter, bucket_key, bucket.size)
+            bucket_index += 1
+        items, ready_buckets, deps, is_first = [], [], (), False

@@ -1,0 +1,232 @@
+"""Data parallelism with gradient compression.
+
+Model states are replicated, or sharded as by `ZeroRedundancyOptimizer`.
+
+With overlap, every bucket runs its whole exchange during the backward pass, as DDP's communication
+hooks and Bagua do. Each bucket therefore pays the latency of every collective. Decompression
+follows the pass. PowerSGD sends little, and runs all of its GEMMs after the pass.
+
+If only inter-node traffic is compressed, the intra-node reduction and the first inter-node message
+form one op, in which a GPU compresses its small shard of the bucket. PowerSGD then approximates
+each GPU's rows of every matrix.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Mapping
+from dataclasses import dataclass
+from math import ceil
+from typing import ClassVar, NamedTuple
+
+from typing_extensions import override
+
+from rehearsal.models.kernel_work import KernelWork
+from rehearsal.simulator.lowering.data_parallel.all_reduce import AllReduceScheme
+from rehearsal.simulator.lowering.data_parallel.bucketed_passes import BucketedPassEmitter
+from rehearsal.simulator.lowering.data_parallel.buckets import GradBucket, all_grads_as_bucket
+from rehearsal.simulator.lowering.data_parallel.compression import (
+    CompressionRound,
+    GradBuffer,
+    build_compression_rounds,
+    error_buffer_ratio,
+    iter_weight_matrices,
+    make_hierarchical,
+    max_received_bytes,
+)
+from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes
+from rehearsal.simulator.lowering.data_parallel.param_counts import ParamCounts
+from rehearsal.simulator.lowering.data_parallel.pass_segments import SegmentTable
+from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.lowering.emitter import OpEmitter, PendingOp
+from rehearsal.simulator.lowering.pipeline import StepContext
+from rehearsal.simulator.lowering.stage_lowering import (
+    LoweredStage,
+    get_rank_stages,
+    has_tied_embedding_copy,
+)
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.schedules.actions import Action, RankSchedule
+from rehearsal.simulator.primitives.workload import KernelSequence, SequenceItem
+from rehearsal.topologies.units import Count
+
+
+def uses_compression(plan: Plan) -> bool:
+    """Return whether the plan compresses gradients and has peers to send them to."""
+    is_enabled = plan.synchronization.compression is not None
+    return is_enabled and plan.parallelism.num_replicas > uncompressed_group_size(plan)
+
+
+def uncompressed_group_size(plan: Plan) -> int:
+    """Return how many replicas reduce their gradients before compression."""
+    is_inter_node_only = plan.synchronization.compression_between_nodes
+    return plan.parallelism.shard if is_inter_node_only else 1
+
+
+@dataclass(frozen=True)
+class CompressedScheme(AllReduceScheme):
+    """The `DataParallelScheme` of a plan with gradient compression.
+
+    Fields:
+        base_scheme: The scheme that the plan would use without compression.
+    """
+
+    base_scheme: AllReduceScheme
+
+    name: ClassVar[str] = "compressed-sums"
+
+    @property
+    def is_bucketed(self) -> bool:
+        """Whether the collectives run during the backward pass."""
+        sync = self.plan.synchronization
+        return sync.overlap and sync.compression != "power-sgd"
+
+    @override
+    def build_pass_emitter(self, step: StepContext, rank: int) -> CompressedPassEmitter:  # type: ignore[override]  # also emits passes
+        """Build the emitter of a rank's passes and of the compressed exchange."""
+        base_emitter = BucketedPassEmitter.build(step, rank, self if self.is_bucketed else None)
+        exchange_rounds = self._build_rounds(
+            self._rank_gradients(get_rank_stages(step.stages, rank))
+        )
+        if self.is_bucketed:
+            exchange_rounds = (CompressionRound(()), exchange_rounds[-1])
+        return CompressedPassEmitter(base_emitter, exchange_rounds)
+
+    @override
+    def bucket_kernels(self, bucket: GradBucket) -> tuple[KernelWork, ...]:
+        """Return the kernels that compress a bucket before anything is sent."""
+        return self._bucket_rounds(bucket)[0].kernels
+
+    @override
+    def bucket_messages(self, bucket: GradBucket) -> tuple[SequenceItem, ...]:
+        """Return a bucket's collectives and the kernels between them."""
+        first_round, *middle_rounds, _ = self._bucket_rounds(bucket)
+        items: list[SequenceItem] = [*first_round.messages]
+        for kernels, messages in middle_rounds:
+            items += [*kernels, *messages]
+        return tuple(items)
+
+    @override
+    def post_backward_messages(self, stages: tuple[LoweredStage, ...]) -> tuple[SequenceItem, ...]:
+        """Return nothing, because the pass emitter emits the exchange."""
+        return ()
+
+    @override
+    def state_bytes_per_param(
+        self, zero_stage: int, *, for_experts: bool = False
+    ) -> ModelStateBytes:
+        """Return the bytes per parameter, counting error feedback as gradients."""
+        states = self.base_scheme.state_bytes_per_param(zero_stage, for_experts=for_experts)
+        intra_node_size = uncompressed_group_size(self.plan)
+        num_ranks = self.plan.parallelism.num_replicas // intra_node_size
+        error_ratio = error_buffer_ratio(self.plan.synchronization, num_ranks) / intra_node_size
+        return states._replace(gradients=(1 + error_ratio) * states.gradients)
+
+    @override
+    def num_updated_params(self, params_by_zero_stage: Mapping[int, ParamCounts]) -> Count:
+        """Return the number of parameters that one GPU's optimizer updates."""
+        return self.base_scheme.num_updated_params(params_by_zero_stage)
+
+    @override
+    def emit_param_sync(
+        self, emitter: OpEmitter, stages: tuple[LoweredStage, ...], rank: int
+    ) -> None:
+        """Emit the collectives that distribute the updated parameters."""
+        self.base_scheme.emit_param_sync(emitter, stages, rank)
+
+    @override
+    def pass_segments(
+        self, rank_schedule: RankSchedule, stages: tuple[LoweredStage, ...]
+    ) -> SegmentTable:
+        """Return the passes with bucket buffers, and a receive buffer in the last."""
+        bucket_buffer_bytes = 2 * self.plan.synchronization.bucket * self.is_bucketed
+        receive_buffer_bytes = max_received_bytes(self._build_rounds(self._rank_gradients(stages)))
+        sizes = (
+            bucket_buffer_bytes + receive_buffer_bytes * (action == rank_schedule[-1])
+            for action in rank_schedule
+        )
+        return SegmentTable.build(rank_schedule, ((None, size, True, None) for size in sizes))
+
+    def _build_rounds(self, gradients: GradBuffer) -> tuple[CompressionRound, ...]:
+        plan, intra_node_size = self.plan, uncompressed_group_size(self.plan)
+        matrices = tuple(matrix.row_shard(intra_node_size) for matrix in gradients.matrices)
+        shard_elements = ceil(gradients.num_elements / intra_node_size)
+        grad_shard = gradients._replace(num_elements=shard_elements, matrices=matrices)
+        num_ranks = plan.parallelism.num_replicas // intra_node_size
+        exchange_rounds = build_compression_rounds(plan.synchronization, grad_shard, num_ranks)
+        if intra_node_size == 1:
+            return exchange_rounds
+        return make_hierarchical(
+            exchange_rounds, intra_node_size * shard_elements * gradients.dtype_bytes
+        )
+
+    def _bucket_rounds(self, bucket: GradBucket) -> tuple[CompressionRound, ...]:
+        dtype_bytes = get_dtype_bytes(self.plan.training.gradient_precision)
+        return self._build_rounds(GradBuffer(bucket.size / dtype_bytes, dtype_bytes))
+
+    def _rank_gradients(self, stages: tuple[LoweredStage, ...]) -> GradBuffer:
+        """Return all gradients of a rank's stages."""
+        plan = self.plan
+        dtype_bytes = get_dtype_bytes(plan.training.gradient_precision)
+        matrices = (
+            matrix
+            for lowered in stages
+            for layer in lowered.stage.layers
+            for matrix in iter_weight_matrices(
+                layer, plan.parallelism.tensor, is_tied_copy=has_tied_embedding_copy(plan)
+            )
+        )
+        num_elements = all_grads_as_bucket(plan, stages).size / dtype_bytes
+        return GradBuffer(num_elements, dtype_bytes, tuple(matrices))
+
+
+class CompressedPassEmitter(NamedTuple):
+    """A `PassEmitter` that appends the compressed exchange to the last pass.
+
+    Fields:
+        rounds: The first one is empty if the buckets already ran it.
+    """
+
+    base_emitter: BucketedPassEmitter
+    rounds: tuple[CompressionRound, ...]
+
+    def skip_compute_only(self, start: int) -> int:
+        """Return the index of the first pass from `start` that is not compute-only."""
+        rank_schedule = self.base_emitter.step.schedule[self.base_emitter.rank]
+        return min(self.base_emitter.skip_compute_only(start), len(rank_schedule) - 1)
+
+    @property
+    def final_reduction_keys(self) -> tuple[Hashable, ...]:
+        """The key of the final decompression or intra-node all-gather."""
+        name = "compressed gradients" if self.rounds[-1].messages else "compression"
+        return ((name, self.base_emitter.rank, len(self.rounds) - 1),)
+
+    def emit(
+        self, emitter: OpEmitter, action: Action, deps: tuple[Hashable, ...], *, host_waits: bool
+    ) -> None:
+        """Emit a pass, followed by the exchange if it is the rank's last pass."""
+        self.base_emitter.emit(emitter, action, deps, host_waits=host_waits)
+        if action == self.base_emitter.step.schedule[self.base_emitter.rank][-1]:
+            self._emit_rounds(emitter, action)
+
+    def try_skip_pair(self, forward: Action, backward: Action) -> tuple[Hashable, ...] | None:
+        """Return the extra deps if the next two passes can overlap, else None."""
+        return self.base_emitter.try_skip_pair(forward, backward)
+
+    def _emit_rounds(self, emitter: OpEmitter, previous_key: Hashable) -> None:
+        ranks = (self.base_emitter.rank,)
+        for round_index, (kernels, messages) in enumerate(self.rounds):
+            if kernels:
+                key = ("compression", *ranks, round_index)
+                sequence = KernelSequence(
+                    f"compression {round_index} of rank {ranks[0]}", "step", kernels
+                )
+                op = PendingOp("compression", ranks, "compute", sequence, (previous_key,))
+                emitter.emit(key, op)
+                previous_key = key
+            if messages or round_index < len(self.rounds) - 1:
+                key = ("compressed gradients", *ranks, round_index)
+                name = f"compressed gradients {round_index} of rank {ranks[0]}"
+                sequence = KernelSequence(name, "message", messages)
+                op = PendingOp("compressed gradients", ranks, "data", sequence, (previous_key,))
+                emitter.emit(key, op)
+                previous_key = key

@@ -1,0 +1,110 @@
+"""Embedding tables with sparse gradients, as in recommendation models.
+
+Tables are sharded table-wise across replicas. The owner of a table looks up the samples of all
+replicas. One all-to-all distributes the vectors and another returns their gradients, so tables are
+neither replicated nor all-reduced. Tables are assigned round-robin in descending size, so the first
+GPU holds the most.
+
+Each lookup produces one gradient row. The update reads those rows, and reads and writes the
+accessed table rows and their optimizer state.
+
+Limits: no single table is split. Lookups hit distinct rows until they outnumber the table's rows.
+
+Source: Naumov et al., arXiv:1906.00091, section 4 (from memory);
+    NVIDIA/DeepLearningExamples @729963d, PyTorch/Recommendation/DLRM,
+    `get_device_mapping` and `BottomToTop`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from functools import lru_cache
+
+from rehearsal.models.kernel_work import KernelWork, memory_kernel
+from rehearsal.models.model import Layer, Model
+from rehearsal.models.operators import EmbeddingAllToAll, EmbeddingBag
+from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes
+from rehearsal.simulator.lowering.dtype_sizes import optimizer_state_bytes
+from rehearsal.simulator.lowering.stage_partition import PipelineStage
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.topologies.units import Bytes
+
+_FP32_BYTES, _INDEX_BYTES = 4, 8
+
+
+def shard_embedding_tables(model: Model, num_replicas: int) -> Model:
+    """Return the model with only the tables of its most loaded replica."""
+    has_tables = any(_layer_tables(layer) for layer in set(model.layers))
+    if num_replicas == 1 or not has_tables:
+        return model
+    layers = tuple(_shard_layer_tables(layer, num_replicas) for layer in model.layers)
+    return replace(model, layers=layers)
+
+
+def _shard_layer_tables(layer: Layer, num_replicas: int) -> Layer:
+    sorted_tables = sorted(_layer_tables(layer), key=lambda table: -table.parameters)
+    if not sorted_tables:
+        return layer
+    local_tables = [
+        replace(table, num_replicas=num_replicas) for table in sorted_tables[::num_replicas]
+    ]
+    other_operators = [
+        operator for operator in layer.operators if not isinstance(operator, EmbeddingBag)
+    ]
+    elements = num_replicas * sum(table.embedding_dim for table in local_tables)
+    exchange = EmbeddingAllToAll("vectors", elements)
+    return replace(layer, operators=(*local_tables, exchange, *other_operators))
+
+
+@lru_cache(maxsize=1024)
+def _layer_tables(layer: Layer) -> tuple[EmbeddingBag, ...]:
+    return tuple(operator for operator in layer.operators if isinstance(operator, EmbeddingBag))
+
+
+def table_state_bytes(plan: Plan, stages: Iterable[PipelineStage]) -> ModelStateBytes:
+    """Return the bytes of a GPU's fp32 tables, gradient rows and optimizer state."""
+    tables = list(_iter_local_tables(stages))
+    if not tables:
+        return ModelStateBytes(0, 0, 0)
+    num_params = sum(table.parameters for table in tables)
+    grad_bytes = sum(
+        _num_lookups(plan, table) * (_FP32_BYTES * table.embedding_dim + _INDEX_BYTES)
+        for table in tables
+    )
+    optimizer_state = sum(table.num_embeddings * _row_state_bytes(plan, table) for table in tables)
+    return ModelStateBytes(_FP32_BYTES * num_params, grad_bytes, optimizer_state)
+
+
+def iter_table_updates(plan: Plan, stages: Iterable[PipelineStage]) -> Iterator[KernelWork]:
+    """Yield one sparse update kernel per table.
+
+    Bytes = lookups · row + 2 min(lookups, entries) · (row + its optimizer state)
+    """
+    for table in _iter_local_tables(stages):
+        num_lookups, row_bytes = _num_lookups(plan, table), _FP32_BYTES * table.embedding_dim
+        updated_bytes = min(num_lookups, table.num_embeddings) * (
+            row_bytes + _row_state_bytes(plan, table)
+        )
+        yield memory_kernel(f"{table.name} update", num_lookups * row_bytes + 2.0 * updated_bytes)
+
+
+def _iter_local_tables(stages: Iterable[PipelineStage]) -> Iterator[EmbeddingBag]:
+    """Yield the tables of stages that are already sharded."""
+    for stage in stages:
+        if any(map(_layer_tables, set(stage.layers))):
+            for layer, count in stage.layer_runs():
+                yield from _layer_tables(layer) * count
+
+
+def _num_lookups(plan: Plan, table: EmbeddingBag) -> int:
+    """Return a table's lookups per step, for the whole global batch."""
+    return plan.batch.global_ * table.num_lookups
+
+
+def _row_state_bytes(plan: Plan, table: EmbeddingBag) -> Bytes:
+    """Return the optimizer state of one row; row-wise Adagrad stores one value."""
+    training = plan.training
+    if training.optimizer == "adagrad":
+        return _FP32_BYTES
+    return table.embedding_dim * optimizer_state_bytes(training.optimizer, "fp32", training.history)

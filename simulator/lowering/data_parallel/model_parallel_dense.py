@@ -1,0 +1,245 @@
+"""Krizhevsky's hybrid: data-parallel convolutions, model-parallel dense layers.
+
+Each of d replicas runs the early layers on its own b samples. It holds 1 / d of the neurons of the
+dense layers and computes them for all samples. Activations arrive, and their gradients return, in
+chunks:
+
+============  ==================  ==============  ===========  ==============
+scheme        chunks              samples         activations  gradients
+============  ==================  ==============  ===========  ==============
+all-at-once   1                   d b             all-gather   reduce-scatter
+in-turn       d, one per replica  b from one      broadcast    reduce
+in-slices     d                   b / d from all  all-gather   reduce-scatter
+============  ==================  ==============  ===========  ==============
+
+A chunk runs forward and backward through the dense layers while the next one arrives. Between dense
+layers, replicas all-gather activations and reduce-scatter their gradients. They also all-gather the
+logits. Non-GEMM operators other than the loss run on the local shard.
+
+The host synchronizes once per chunk to read its loss. Weights are updated once per step or after
+every chunk.
+
+Limits: on every replica, the backward pass of the early layers waits for the last chunk. On a
+routed network, all chunks originate at the first replica.
+
+Source: Krizhevsky, arXiv:1404.5997, section 4 (from memory); cuda-convnet2's wiki, MultiGPU.md, for
+the d small passes and `updatePeriod` (as quoted in notes on it).
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from rehearsal.models.kernel_work import ShardSpec, memory_kernel
+from rehearsal.models.model import Layer, Model
+from rehearsal.models.operators import Linear, Operator
+from rehearsal.simulator.lowering.data_parallel.model_states import optimizer_traffic_per_param
+from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.lowering.emitter import OpEmitter, PendingOp
+from rehearsal.simulator.lowering.layers.layer_passes import grad_accumulation_kernel
+from rehearsal.simulator.planning.layer_settings import (
+    first_neuron_split_rule,
+    get_dense_linear,
+    neuron_split_layers,
+)
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.schedules.actions import Action
+from rehearsal.simulator.primitives.workload import (
+    HostTask,
+    KernelSequence,
+    Message,
+    Pattern,
+    Repeat,
+    SequenceItem,
+)
+from rehearsal.topologies.units import Bytes, Count
+
+_INPUT_COLLECTIVE: dict[str, Pattern] = {
+    "all-at-once": "all-gather",
+    "in-turn": "broadcast",
+    "in-slices": "all-gather",
+}
+_GRAD_COLLECTIVE: dict[str, Pattern] = {
+    "all-at-once": "reduce-scatter",
+    "in-turn": "reduce",
+    "in-slices": "reduce-scatter",
+}
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class DenseChunks:
+    """One replica's work and memory in the model-parallel dense layers.
+
+    Fields:
+        input_comm, grad_comm: The messages of one chunk.
+        sequence: The passes of one chunk, including any weight update.
+        activation_bytes: One chunk's activations plus the next chunk's input.
+    """
+
+    layers: tuple[Layer, ...]
+    num_chunks: int
+    input_comm: KernelSequence
+    grad_comm: KernelSequence
+    sequence: KernelSequence
+    num_params: Count
+    updates_per_chunk: bool
+    activation_bytes: Bytes
+
+
+class _OperatorShard(NamedTuple):
+    """One replica's shard of an operator's neurons and samples.
+
+    Fields:
+        gathered_bytes: Size of the all-gather before the operator, or 0.
+        scatters_input_grad: Whether a reduce-scatter of that size follows its dgrad.
+    """
+
+    operator: Operator
+    shard: ShardSpec
+    gathered_bytes: Bytes = 0.0
+    scatters_input_grad: bool = False
+
+
+def build_dense_chunks(plan: Plan, model: Model) -> DenseChunks | None:
+    """Lower the model-parallel dense layers, or return None if there are none."""
+    layers = neuron_split_layers(plan.parallelism, model)
+    if not layers:
+        return None
+    rule = first_neuron_split_rule(plan.parallelism, model)
+    assert rule is not None, "some layers are split by neurons"
+    scheme, dp_size = rule.scheme or "in-turn", plan.parallelism.data
+    is_single_chunk = scheme == "all-at-once"
+    dtype_bytes = get_dtype_bytes(plan.training.precision)
+    shard = ShardSpec(
+        samples=plan.batch.micro * (dp_size if is_single_chunk else 1),
+        dtype_bytes=dtype_bytes,
+        grad_dtype_bytes=get_dtype_bytes(plan.training.gradient_precision),
+    )
+    operator_shards = _shard_operators(layers, shard, dp_size)
+    num_params = sum(operator_shard.operator.parameters for operator_shard in operator_shards)
+    input_bytes = dtype_bytes * shard.samples * _get_linear(layers[0]).in_features
+    updates_per_chunk = rule.updates == "each-portion"
+    items = _build_chunk_passes(operator_shards)
+    if updates_per_chunk:
+        items = (*items, memory_kernel("update", optimizer_traffic_per_param(plan) * num_params))
+    num_chunks = 1 if is_single_chunk else dp_size
+    return DenseChunks(
+        layers,
+        num_chunks,
+        _chunk_message("activations", _INPUT_COLLECTIVE[scheme], input_bytes),
+        _chunk_message("activation gradients", _GRAD_COLLECTIVE[scheme], input_bytes),
+        KernelSequence("dense-layer chunk", "forward", items),
+        num_params,
+        updates_per_chunk,
+        activation_bytes=_saved_bytes(operator_shards) + (input_bytes if num_chunks > 1 else 0.0),
+    )
+
+
+def without_dense_layers(model: Model, dense_chunks: DenseChunks | None) -> Model:
+    """Return the model without its model-parallel dense layers."""
+    if dense_chunks is None:
+        return model
+    return replace(model, layers=model.layers[: -len(dense_chunks.layers)])
+
+
+def emit_dense_chunks(
+    emitter: OpEmitter, dense_chunks: DenseChunks, forward: Action, rank: int
+) -> None:
+    """Emit the chunks that follow a forward pass, prefetching each next input."""
+    _emit_chunk_input(emitter, dense_chunks, forward, rank, 0)
+    for chunk_index in range(dense_chunks.num_chunks):
+        if chunk_index + 1 < dense_chunks.num_chunks:
+            _emit_chunk_input(emitter, dense_chunks, forward, rank, chunk_index + 1)
+        name = f"dense-layer chunk {chunk_index} of {forward}"
+        key, input_key = ("portion", forward, chunk_index), ("arrival", forward, chunk_index)
+        sequence = dense_chunks.sequence
+        op = PendingOp(name, (rank,), "compute", sequence, (input_key,), host_waits=True)
+        emitter.emit(key, op)
+        grad_op = PendingOp(f"gradients of {name}", (rank,), "data", dense_chunks.grad_comm, (key,))
+        emitter.emit(("leaving", forward, chunk_index), grad_op)
+
+
+def dense_chunk_deps(dense_chunks: DenseChunks, backward: Action) -> tuple[object, ...]:
+    """Return the gradient messages that the early layers' backward pass waits for."""
+    forward = backward._replace(kind="F")
+    return tuple(
+        ("leaving", forward, chunk_index) for chunk_index in range(dense_chunks.num_chunks)
+    )
+
+
+def _emit_chunk_input(
+    emitter: OpEmitter, dense_chunks: DenseChunks, forward: Action, rank: int, chunk_index: int
+) -> None:
+    name = f"arrival of dense-layer chunk {chunk_index} of {forward}"
+    op = PendingOp(name, (rank,), "data", dense_chunks.input_comm, (forward,))
+    emitter.emit(("arrival", forward, chunk_index), op)
+
+
+def _chunk_message(name: str, pattern: Pattern, size: Bytes) -> KernelSequence:
+    message = Message(f"{name} {pattern}", pattern, "data", size)
+    return KernelSequence(f"{name} chunk", "message", (message,))
+
+
+def _get_linear(layer: Layer) -> Linear:
+    linear = get_dense_linear(layer)
+    assert linear is not None
+    return linear
+
+
+def _shard_operators(
+    layers: tuple[Layer, ...], shard: ShardSpec, dp_size: int
+) -> list[_OperatorShard]:
+    """Return one replica's shard of each operator, in forward order.
+
+    The first GEMM receives its full input. Later GEMMs and the loss all-gather theirs.
+    """
+    local_shard = replace(shard, samples=shard.samples / dp_size)
+    first_linear, last_linear = _get_linear(layers[0]), _get_linear(layers[-1])
+    logits_bytes = shard.dtype_bytes * shard.samples * last_linear.out_features
+    operator_shards: list[_OperatorShard] = []
+    for operator in (op for layer in layers for op in layer.operators):
+        if isinstance(operator, Linear):
+            sharded_linear = replace(operator, out_features=operator.out_features // dp_size)
+            is_first = operator is first_linear
+            gathered_bytes = (
+                0.0 if is_first else shard.dtype_bytes * shard.samples * operator.in_features
+            )
+            operator_shards.append(
+                _OperatorShard(sharded_linear, shard, gathered_bytes, not is_first)
+            )
+        elif operator_shards and operator_shards[-1].operator.name == last_linear.name:
+            operator_shards.append(_OperatorShard(operator, shard, logits_bytes))
+        else:
+            operator_shards.append(_OperatorShard(operator, local_shard))
+    return operator_shards
+
+
+def _build_chunk_passes(operator_shards: list[_OperatorShard]) -> tuple[SequenceItem, ...]:
+    """Build the forward and backward pass of one chunk."""
+    forward: list[SequenceItem] = []
+    backward: list[SequenceItem] = []
+    for operator, shard, gathered_bytes, _ in operator_shards:
+        if gathered_bytes:
+            forward.append(_operator_message(operator, "all-gather", gathered_bytes))
+        forward += operator.forward(shard)
+    for operator, shard, gathered_bytes, scatters_input_grad in reversed(operator_shards):
+        backward += operator.backward_input(shard)
+        if scatters_input_grad:
+            backward.append(_operator_message(operator, "reduce-scatter", gathered_bytes))
+        backward += operator.backward_weight(shard)
+        if operator.parameters:
+            backward.append(grad_accumulation_kernel(operator, shard))
+    loss = HostTask("chunk loss", "pass")
+    return (loss, *forward, Repeat(tuple(backward), 1, "backward"))
+
+
+def _operator_message(operator: Operator, pattern: Pattern, size: Bytes) -> Message:
+    return Message(f"{operator.name} {pattern}", pattern, "data", size)
+
+
+def _saved_bytes(operator_shards: list[_OperatorShard]) -> Bytes:
+    return sum(
+        operator_shard.operator.saved_bytes(operator_shard.shard)
+        for operator_shard in operator_shards
+    )

@@ -1,0 +1,227 @@
+"""Emit the end of a step: gradient reduction, gradient norm and optimizer."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Hashable, Mapping
+from functools import partial
+from itertools import chain
+
+from rehearsal.models.kernel_work import memory_kernel
+from rehearsal.simulator.lowering.data_parallel.embedding_tables import iter_table_updates
+from rehearsal.simulator.lowering.data_parallel.model_states import (
+    build_cpu_optimizer_step,
+    count_params_by_zero_stage,
+    optimizer_traffic_per_param,
+)
+from rehearsal.simulator.lowering.data_parallel.muon import iter_muon_items
+from rehearsal.simulator.lowering.data_parallel.param_counts import ParamCounts, sum_by_zero_stage
+from rehearsal.simulator.lowering.data_parallel.scheme import DataParallelScheme
+from rehearsal.simulator.lowering.dtype_sizes import NORM_BYTES, get_dtype_bytes
+from rehearsal.simulator.lowering.emitter import OpEmitter, PendingOp
+from rehearsal.simulator.lowering.pipeline import StepContext
+from rehearsal.simulator.lowering.stage_lowering import (
+    LoweredStage,
+    get_rank_stages,
+    get_stage_layers,
+    has_tied_embedding_copy,
+)
+from rehearsal.simulator.lowering.stage_partition import (
+    count_tied_params,
+    count_tp_replicated_params,
+)
+from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.workload import (
+    HostTask,
+    KernelSequence,
+    MeasuredKernels,
+    Message,
+    SequenceItem,
+)
+from rehearsal.topologies.units import Bytes
+
+
+def emit_gradient_sync(
+    emitter: OpEmitter,
+    scheme: DataParallelScheme,
+    step: StepContext,
+    rank: int,
+    overlapped_keys: tuple[Hashable, ...],
+) -> None:
+    """Emit the gradient reductions that follow a rank's last backward pass.
+
+    They also wait for `overlapped_keys`, the reductions that overlapped the passes.
+    """
+    rank_stages = get_rank_stages(step.stages, rank)
+    # Pushes and pulls contain their rank. Other messages depend only on the layers.
+    key = ("gradients", get_stage_layers(rank_stages) if scheme.updates_on_devices else rank)
+    items = emitter.get_or_build_items(
+        key, lambda: _post_backward_reductions(scheme, step.plan, rank_stages)
+    )
+    sequence = KernelSequence(f"gradients of rank {rank}", "message", items)
+    deps = (*step.pass_graph.last_grad_passes(rank), *overlapped_keys)
+    emitter.emit(("gradients", rank), PendingOp("gradients", (rank,), "data", sequence, deps))
+
+
+def _post_backward_reductions(
+    scheme: DataParallelScheme, plan: Plan, rank_stages: tuple[LoweredStage, ...]
+) -> tuple[SequenceItem, ...]:
+    parallelism = plan.parallelism
+    items: list[SequenceItem] = []
+    reduces_on_gpus = scheme.updates_on_devices  # not with parameter servers
+    if parallelism.sequence and plan.training.framework == "megatron" and reduces_on_gpus:
+        replicated_params = sum_by_zero_stage(
+            (
+                resolve_layer_settings(parallelism, layer).zero_stage,
+                ParamCounts(count * count_tp_replicated_params(layer)),
+            )
+            for layer, count in Counter(chain(*get_stage_layers(rank_stages))).items()
+        )
+        size = _reduced_grad_bytes(scheme, plan, replicated_params)
+        items.append(Message("norm-layer gradients", "all-reduce", "tensor", size))
+    return (*items, *scheme.post_backward_messages(rank_stages))
+
+
+def emit_mirrored_stage_all_reduces(
+    emitter: OpEmitter, scheme: DataParallelScheme, step: StepContext
+) -> None:
+    """Emit the gradient all-reduce of each pair of ranks with the same stages."""
+    pairs = {lowered.ranks for lowered in step.stages if len(lowered.ranks) > 1}
+    for pair in sorted(pairs):
+        first, second = pair
+        params_by_zero_stage = count_params_by_zero_stage(get_rank_stages(step.stages, first))
+        size = _reduced_grad_bytes(scheme, step.plan, params_by_zero_stage)
+        message = Message("copies", "all-reduce", "pipeline", size, (first, second))
+        sequence = KernelSequence(
+            f"tied weights of ranks {first} and {second}", "message", (message,)
+        )
+        deps = tuple(("gradients", rank) for rank in pair)
+        emitter.emit(("copies", pair), PendingOp("copies", pair, "data", sequence, deps))
+        emitter.cross_stage_keys.append(("copies", pair))
+
+
+def emit_tied_embedding_all_reduce(
+    emitter: OpEmitter, scheme: DataParallelScheme, plan: Plan, stages: tuple[LoweredStage, ...]
+) -> None:
+    """Emit the all-reduce of tied embedding gradients across the end stages."""
+    parallelism = plan.parallelism
+    tied_params = sum_by_zero_stage(
+        (
+            resolve_layer_settings(parallelism, layer).zero_stage,
+            ParamCounts(count_tied_params(layer, parallelism.tensor)),
+        )
+        for layer in stages[-1].stage.layers
+        if layer.tied_to is not None
+    )
+    if not has_tied_embedding_copy(plan) or not tied_params:
+        return
+    size = _reduced_grad_bytes(scheme, plan, tied_params)
+    sequence = KernelSequence(
+        "tied embedding", "message", (Message("tied embedding", "all-reduce", "embedding", size),)
+    )
+    end_ranks = (0, plan.parallelism.pipeline - 1)
+    deps = tuple(("gradients", rank) for rank in end_ranks)
+    emitter.emit("embedding", PendingOp("tied embedding", end_ranks, "data", sequence, deps))
+    emitter.cross_stage_keys.append("embedding")
+
+
+def _reduced_grad_bytes(
+    scheme: DataParallelScheme, plan: Plan, params_by_zero_stage: Mapping[int, ParamCounts]
+) -> Bytes:
+    """Return the bytes of one GPU's shard of the reduced gradients."""
+    dtype_bytes = get_dtype_bytes(plan.training.gradient_precision)
+    return sum(
+        dtype_bytes * counts.num_params / scheme.num_grad_shards(zero_stage)
+        for zero_stage, counts in params_by_zero_stage.items()
+    )
+
+
+def emit_gradient_norm(emitter: OpEmitter, scheme: DataParallelScheme, plan: Plan) -> None:
+    """Emit the all-reduce of the gradient norm, which synchronizes all ranks.
+
+    Ranks with sharded gradients first reduce the squared norms of their shards. With parameter
+    servers the op is only a barrier.
+    """
+    parallelism = plan.parallelism
+    ranks = tuple(range(parallelism.pipeline))
+    deps: tuple[Hashable, ...] = tuple(("gradients", rank) for rank in ranks)
+    if scheme.has_sharded_grad_norm:
+        deps = tuple(_emit_sharded_grad_norm(emitter, rank) for rank in ranks)
+    deps = (*deps, *emitter.cross_stage_keys)
+    items: tuple[SequenceItem, ...] = ()
+    if parallelism.pipeline * parallelism.tensor > 1 and scheme.updates_on_devices:
+        items = (Message("gradient norm", "all-reduce", "model", NORM_BYTES),)
+    sequence = KernelSequence("gradient norm", "message", items)
+    emitter.emit("norm", PendingOp("gradient norm", ranks, "compute", sequence, deps))
+
+
+def _emit_sharded_grad_norm(emitter: OpEmitter, rank: int) -> Hashable:
+    """Emit the all-reduce of a rank's gradient norm across its shard group."""
+    message = Message("gradient norm", "all-reduce", "shard", NORM_BYTES)
+    sequence = emitter.get_sequence(
+        "sharded gradient norm", "sharded gradient norm", "message", message
+    )
+    key, deps = ("sharded gradient norm", rank), _optimizer_deps(emitter, rank)
+    emitter.emit(key, PendingOp("sharded gradient norm", (rank,), "compute", sequence, deps))
+    return key
+
+
+def _optimizer_deps(emitter: OpEmitter, rank: int) -> tuple[Hashable, ...]:
+    if "norm" in emitter.pending_ops:
+        return ("norm",)
+    cross_stage_deps = (
+        key for key in emitter.cross_stage_keys if rank in emitter.pending_ops[key].ranks
+    )
+    return (("gradients", rank), *cross_stage_deps)
+
+
+def emit_optimizer_steps(
+    emitter: OpEmitter, scheme: DataParallelScheme, plan: Plan, stages: tuple[LoweredStage, ...]
+) -> None:
+    """Emit each rank's optimizer step and the distribution of its parameters.
+
+    The step waits for the gradient norm. With post-validation it waits only for the rank's own
+    gradients.
+    """
+    for rank in range(plan.parallelism.pipeline):
+        rank_stages = get_rank_stages(stages, rank)
+        key, build = (
+            ("optimizer", get_stage_layers(rank_stages)),
+            partial(_build_optimizer_items, scheme, plan, rank_stages),
+        )
+        sequence = KernelSequence(
+            f"optimizer of rank {rank}", "step", emitter.get_or_build_items(key, build)
+        )
+        deps = _optimizer_deps(emitter, rank)
+        op = PendingOp("optimizer", (rank,), "compute", sequence, deps, host_waits=True)
+        emitter.emit(("optimizer", rank), op)
+        scheme.emit_param_sync(emitter, stages, rank)
+
+
+def _build_optimizer_items(
+    scheme: DataParallelScheme, plan: Plan, rank_stages: tuple[LoweredStage, ...]
+) -> tuple[SequenceItem, ...]:
+    """Build a rank's optimizer step, a few memory passes over its model states."""
+    stage_chunks = (lowered.dense_chunks for lowered in rank_stages if lowered.dense_chunks)
+    num_params = scheme.num_updated_params(count_params_by_zero_stage(rank_stages)) - sum(
+        dense_chunks.num_params for dense_chunks in stage_chunks if dense_chunks.updates_per_chunk
+    )
+    bytes_per_param = optimizer_traffic_per_param(plan)
+    items: tuple[SequenceItem, ...] = (
+        HostTask("step", "step"),
+        memory_kernel(
+            "optimizer",
+            bytes_per_param * num_params,
+            function=f"{plan.training.optimizer} optimizer",
+        ),
+        *(iter_muon_items(plan, rank_stages) if plan.training.optimizer == "muon" else ()),
+    )
+    if plan.training.has_cpu_optimizer:
+        items = (HostTask("step", "step"), build_cpu_optimizer_step(plan, num_params))
+    if not scheme.updates_on_devices:
+        items = (HostTask("step", "step"),)
+    items = (*items, *iter_table_updates(plan, [lowered.stage for lowered in rank_stages]))
+    if plan.stage_times is not None and plan.stage_times.optimizer is not None:
+        items = (MeasuredKernels("optimizer", plan.stage_times.optimizer),)
+    return items

@@ -1,0 +1,282 @@
+"""Synchronous parameter servers: replicas push gradients and pull parameters.
+
+Each bucket is pushed after its backward pass. Parameters are pulled as soon as they are updated, or
+before the next forward pass needs them. Pulls have their own stream, but alternate with pushes if
+the servers run on several worker nodes. Servers keep the fp32 parameters and the optimizer state in
+host memory. GPUs keep parameters and gradients.
+
+Inter-node traffic can be compressed where a node's gradients are summed: on the host, or shard by
+shard on its GPUs. A GPU compresses all of its own gradients if it is the node's only replica, or if
+the servers are on the same node.
+
+Source: apache/mxnet `src/kvstore/comm.h`, `Reduce`, and `kvstore_dist.h`, `PushCompressed`. A
+node's sum is compressed once, and multi-node jobs do not compress within a node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import ClassVar, NamedTuple
+
+from typing_extensions import override
+
+from rehearsal.models.kernel_work import KernelWork
+from rehearsal.simulator.lowering.data_parallel.bucketed_passes import BucketedPassEmitter
+from rehearsal.simulator.lowering.data_parallel.buckets import GradBucket, all_grads_as_bucket
+from rehearsal.simulator.lowering.data_parallel.compression import (
+    GradBuffer,
+    compressed_bytes,
+    compression_kernels,
+    error_buffer_ratio,
+)
+from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes
+from rehearsal.simulator.lowering.data_parallel.param_counts import ParamCounts
+from rehearsal.simulator.lowering.data_parallel.replicated_scheme import ReplicatedScheme
+from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.lowering.emitter import OpEmitter, PendingOp
+from rehearsal.simulator.lowering.pipeline import StepContext
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage, has_tied_embedding_copy
+from rehearsal.simulator.lowering.stage_partition import count_layer_params
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.rules.compression import replicas_per_node
+from rehearsal.simulator.primitives.schedules.actions import Action
+from rehearsal.simulator.primitives.workload import KernelSequence, Message, SequenceItem, Stream
+from rehearsal.topologies.units import Bytes, Count, Ratio
+
+
+def uses_parameter_servers(plan: Plan) -> bool:
+    """Return whether the weights live on parameter servers.
+
+    A single replica keeps its weights on its GPUs unless the plan sums on the host.
+    """
+    sync = plan.synchronization
+    needs_servers = plan.parallelism.num_replicas > 1 or sync.sum_on == "host"
+    return needs_servers and sync.scheme == "parameter-server"
+
+
+def pulls_before_forward(plan: Plan) -> bool:
+    """Return whether a step starts by pulling the parameters of its forward pass."""
+    return plan.synchronization.overlap and plan.synchronization.pull != "after-push"
+
+
+def has_remote_servers(plan: Plan) -> bool:
+    """Return whether pushed gradients leave the node."""
+    return plan.cluster.nodes > 1 or plan.synchronization.dedicated_servers
+
+
+def gpu_compressed_fraction(plan: Plan) -> Ratio:
+    """Return the fraction of its gradients that a GPU compresses before a push.
+
+    It is 0 if the host sums and compresses the node's gradients.
+    """
+    cluster, parallelism = plan.cluster, plan.parallelism
+    num_local_replicas = replicas_per_node(parallelism, cluster, parallelism.num_replicas)
+    if not has_remote_servers(plan) or num_local_replicas == 1:
+        return 1.0
+    return 0.0 if plan.synchronization.sum_on == "host" else 1 / num_local_replicas
+
+
+@dataclass(frozen=True)
+class ParameterServerScheme(ReplicatedScheme):
+    """The `DataParallelScheme` of a plan with parameter servers.
+
+    Fields:
+        rank: The pipeline rank that pushes the buckets.
+    """
+
+    rank: int = 0
+
+    name: ClassVar[str] = "parameter-server"
+    reduction_note: ClassVar[str] = "parameter servers sum the gradients"
+    updates_on_devices: ClassVar[bool] = False
+
+    def build_pass_emitter(
+        self, step: StepContext, rank: int
+    ) -> BucketedPassEmitter | PullingPassEmitter:
+        """Build the emitter of a rank's passes, pushes and pulls."""
+        is_bucketed = self.plan.synchronization.overlap
+        rank_scheme = replace(self, rank=rank)
+        base_emitter = BucketedPassEmitter.build(step, rank, rank_scheme if is_bucketed else None)
+        return (
+            PullingPassEmitter.wrap(base_emitter)
+            if pulls_before_forward(self.plan)
+            else base_emitter
+        )
+
+    @property
+    @override
+    def defers_buckets(self) -> bool:
+        """Whether pushes wait for the end of the backward pass.
+
+        They do if hosts sum their GPUs' gradients for remote servers. Neither TensorFlow nor MXNet
+        overlaps that (Horovod's 16-GPU table, 2017; MXNet's example/distributed-training). This
+        project's PyTorch servers do.
+        """
+        plan = self.plan
+        num_local_replicas = replicas_per_node(
+            plan.parallelism, plan.cluster, plan.parallelism.num_replicas
+        )
+        sums_on_hosts = plan.synchronization.sum_on == "host" and num_local_replicas > 1
+        is_torch = plan.training.framework == "torch"
+        return sums_on_hosts and has_remote_servers(plan) and not is_torch
+
+    @override
+    def bucket_kernels(self, bucket: GradBucket) -> tuple[KernelWork, ...]:
+        """Return the kernels that compress a GPU's shard of a bucket."""
+        fraction = gpu_compressed_fraction(self.plan)
+        if not fraction:
+            return ()
+        return compression_kernels(self.plan.synchronization, self._grad_buffer(bucket, fraction))
+
+    def bucket_messages(self, bucket: GradBucket) -> tuple[SequenceItem, ...]:
+        """Return the push of a bucket."""
+        size = compressed_bytes(self.plan.synchronization, self._grad_buffer(bucket))
+        ranks = self.rank, self.rank
+        return (Message("gradients", "push", "data", size, ranks),)
+
+    def emit_reply(self, emitter: OpEmitter, bucket_key: Hashable, size: Bytes) -> None:
+        """Emit the pull that directly follows the push of `size` gradient bytes."""
+        if pulls_before_forward(self.plan):
+            return
+        is_dedicated = self.plan.synchronization.dedicated_servers
+        (rank,) = emitter.pending_ops[bucket_key].ranks
+        sequence = KernelSequence(
+            "parameters", "message", (_pull_for_gradients(self.plan, size, rank),)
+        )
+        # Colocated servers reply through the same NICs that carry their node's pushes.
+        shares_nics = self.plan.cluster.nodes > 1 and not is_dedicated
+        stream: Stream = "data" if shares_nics else "pull"
+        emitter.emit(
+            ("pull", bucket_key), PendingOp("pull", (rank,), stream, sequence, (bucket_key,))
+        )
+
+    def post_backward_messages(self, stages: tuple[LoweredStage, ...]) -> tuple[SequenceItem, ...]:
+        """Return one push and one pull of everything, unless they were overlapped."""
+        if self.plan.synchronization.overlap:
+            return ()
+        bucket, rank = all_grads_as_bucket(self.plan, stages), stages[0].ranks[0]
+        rank_scheme = replace(self, rank=rank)
+        push_items = *rank_scheme.bucket_kernels(bucket), *rank_scheme.bucket_messages(bucket)
+        return *push_items, _pull_for_gradients(self.plan, bucket.size, rank)
+
+    @override
+    def num_updated_params(self, params_by_zero_stage: Mapping[int, ParamCounts]) -> Count:
+        """Return 0, because the servers run the optimizer."""
+        del params_by_zero_stage
+        return 0.0
+
+    @override
+    def state_bytes_per_param(
+        self, zero_stage: int, *, for_experts: bool = False
+    ) -> ModelStateBytes:
+        """Return the bytes per parameter, counting error feedback as gradients."""
+        del zero_stage, for_experts
+        states = super().state_bytes_per_param(0)
+        error_ratio = error_buffer_ratio(self.plan.synchronization, 1)
+        grad_copies = 1 + error_ratio * gpu_compressed_fraction(self.plan)
+        return states._replace(gradients=grad_copies * states.gradients, optimizer=0.0)
+
+    def _grad_buffer(self, bucket: GradBucket, fraction: Ratio = 1.0) -> GradBuffer:
+        """Return a fraction of a bucket as the input of compression."""
+        dtype_bytes = get_dtype_bytes(self.plan.training.gradient_precision)
+        return GradBuffer(fraction * bucket.size / dtype_bytes, dtype_bytes)
+
+
+class PullingPassEmitter(NamedTuple):
+    """A `PassEmitter` in which each stage's first forward pass waits for a pull.
+
+    All pulls are issued at the start of the step, in the order of their use.
+    """
+
+    base_emitter: BucketedPassEmitter
+    first_forwards: tuple[Action, ...]
+
+    @classmethod
+    def wrap(cls, base_emitter: BucketedPassEmitter) -> PullingPassEmitter:
+        """Add pulls to the passes of `base_emitter`."""
+        first_by_stage: dict[int, Action] = {}
+        for action in base_emitter.step.schedule[base_emitter.rank]:
+            first_by_stage.setdefault(action.stage, action)
+        return cls(base_emitter, tuple(first_by_stage.values()))
+
+    def skip_compute_only(self, start: int) -> int:
+        """Skip nothing, because each stage's first pass waits for its parameters."""
+        return start
+
+    @property
+    def final_reduction_keys(self) -> tuple[Hashable, ...]:
+        """The keys of the base emitter."""
+        return self.base_emitter.final_reduction_keys
+
+    def emit(
+        self, emitter: OpEmitter, action: Action, deps: tuple[Hashable, ...], *, host_waits: bool
+    ) -> None:
+        """Emit a pass, preceded by all pulls if it is the rank's first pass."""
+        if action not in self.first_forwards:
+            self.base_emitter.emit(emitter, action, deps, host_waits=host_waits)
+            return
+        if action == self.first_forwards[0]:
+            for forward in self.first_forwards:
+                self._emit_pulls(emitter, forward)
+        for segment_index, (items, _) in enumerate(self._split_forward(action)):
+            sequence = KernelSequence(
+                f"forward of segment {segment_index}", "forward", tuple(items)
+            )
+            is_last = segment_index == len(self._split_forward(action)) - 1
+            key: Hashable = action if is_last else (action, segment_index)
+            pull_key = ("pull", action, segment_index)
+            ranks = (self.base_emitter.rank,)
+            op = PendingOp(str(action), ranks, "compute", sequence, (*deps, pull_key), host_waits)
+            emitter.emit(key, op)
+            deps, host_waits = (), False
+
+    def try_skip_pair(self, forward: Action, backward: Action) -> Sequence[Hashable] | None:
+        """Return the extra deps if the next two passes can overlap, else None."""
+        if forward in self.first_forwards:
+            return None
+        return self.base_emitter.try_skip_pair(forward, backward)
+
+    def _emit_pulls(self, emitter: OpEmitter, action: Action) -> None:
+        for segment_index, (_, size) in enumerate(self._split_forward(action)):
+            rank = self.base_emitter.rank
+            sequence = KernelSequence("parameters", "message", (_pull_message(size, rank),))
+            op = PendingOp(f"pull {segment_index}", (rank,), "pull", sequence)
+            emitter.emit(("pull", action, segment_index), op)
+
+    def _split_forward(self, action: Action) -> list[tuple[list[SequenceItem], Bytes]]:
+        """Split a forward pass into segments, each with the bytes that it pulls.
+
+        Segments fill like gradient buckets, but in forward order. There is only one if everything
+        is pulled up front.
+        """
+        step = self.base_emitter.step
+        plan, lowered = step.plan, step.stages[action.stage]
+        pulls_per_bucket = plan.synchronization.pull == "before-use"
+        dtype_bytes = get_dtype_bytes(plan.training.precision)
+        tp_size, has_tied_copy = plan.parallelism.tensor, has_tied_embedding_copy(plan)
+        segments: list[tuple[list[SequenceItem], Bytes]] = [([*lowered.forward_prologue], 0.0)]
+        for (passes, count), (layer, _) in zip(
+            lowered.layer_passes, lowered.stage.layer_runs(), strict=True
+        ):
+            num_params = count_layer_params(layer, tp_size, is_tied_copy=has_tied_copy)
+            for _ in range(count):
+                items, size = segments.pop()
+                size += dtype_bytes * num_params
+                segments.append(([*items, *passes.forward], size))
+                if pulls_per_bucket and size >= plan.synchronization.bucket:
+                    segments.append(([], 0.0))
+        if not segments[-1][0]:
+            segments.pop()
+        return segments
+
+
+def _pull_for_gradients(plan: Plan, grad_bytes: Bytes, rank: int) -> Message:
+    """Return the pull, in the compute dtype, that answers a push of `grad_bytes`."""
+    training = plan.training
+    grad_dtype_bytes = get_dtype_bytes(training.gradient_precision)
+    return _pull_message(get_dtype_bytes(training.precision) * grad_bytes / grad_dtype_bytes, rank)
+
+
+def _pull_message(size: Bytes, rank: int) -> Message:
+    return Message("parameters", "pull", "data", size, (rank, rank))

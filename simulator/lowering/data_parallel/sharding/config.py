@@ -1,0 +1,116 @@
+"""The ZeRO and FSDP settings of a plan.
+
+=====  ===========================  ============================  ====================
+stage  gradients                    parameters                    sharded s ways
+=====  ===========================  ============================  ====================
+1      reduce-scattered in the      all-gathered after the        optimizer state
+       last micro-batch             optimizer, or in the next
+                                    forward
+2      in every micro-batch         as in stage 1                 and gradients
+3      as in stage 2, per unit      all-gathered per unit, for    and parameters
+                                    forward and backward
+=====  ===========================  ============================  ====================
+
+A layer can have a lower ZeRO stage than the rest. In stage 0, its gradients are all-reduced in the
+last micro-batch. Gradients can be reduced in 16 bits.
+
+With hybrid sharding (HSDP), each gradient shard is then all-reduced across the ranks that hold it.
+Within a shard group, expert states are sharded across the s / e ranks that hold the same experts.
+
+Source: Rajbhandari et al., arXiv:1910.02054, sections 5 and 7 (stages and their
+messages); Zhao et al., arXiv:2304.11277, section 3.2.2 (hybrid), 3.3 (prefetch).
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from rehearsal.simulator.lowering.data_parallel.compression import GradBuffer, compressed_bytes
+from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.workload import Axis
+from rehearsal.topologies.units import Bytes
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ShardingConfig:
+    """How model states are sharded, and when they are gathered and reduced.
+
+    Fields:
+        zero_stage: 1, 2 or 3, for layers without an override.
+        num_shard_replicas: Ranks that hold the same shard (HSDP).
+        prefetch: Units that are all-gathered ahead of the current one.
+        keeps_params_until_step_end: Whether parameters that are not resharded stay for the whole
+            step, as in a pipeline. Otherwise they stay while a micro-batch is in flight.
+        keeps_params_after_backward: True for torch's pipelines, which reshard after every forward
+            pass and never after a backward pass.
+        reduces_after_each_run: Whether gradients are reduced after each run of consecutive backward
+            passes of one stage.
+        all_reduces_grads: Whether ZeRO-1 and ZeRO-2 all-reduce and keep their shard.
+        gathers_per_weight: Whether each weight is gathered separately and then freed.
+        gathers_in_forward: Whether ZeRO-1 and ZeRO-2 gather in the next forward pass.
+        has_copy_out: Whether the all-gather output is copied. XLA reads it in place.
+    """
+
+    zero_stage: int
+    num_shards: int
+    num_shard_replicas: int
+    num_expert_shards: int
+    param_dtype_bytes: Bytes
+    grad_dtype_bytes: Bytes
+    reduce_dtype_bytes: Bytes
+    prefetch: int
+    keeps_params_until_step_end: bool
+    keeps_params_after_backward: bool
+    reduces_every_microbatch: bool
+    reduces_after_each_run: bool
+    all_reduces_grads: bool
+    gathers_per_weight: bool
+    overlaps_reduction: bool
+    gathers_in_forward: bool
+    has_copy_out: bool
+
+    def accumulates_unsharded(self, zero_stage: int) -> bool:
+        """Return whether layers of `zero_stage` accumulate unsharded gradients."""
+        return zero_stage < 2 or not self.reduces_every_microbatch
+
+    @property
+    def expert_axis(self) -> Axis:
+        """The process group that shards the states of the same experts."""
+        return "expert-data" if self.num_shard_replicas == 1 else "expert-shard"
+
+    def has_reduce_buffers(self, zero_stage: int) -> bool:
+        """Return whether gradients are copied to a buffer for their reduction."""
+        return zero_stage == 3 or not self.accumulates_unsharded(zero_stage)
+
+
+def get_sharding_config(plan: Plan) -> ShardingConfig | None:
+    """Return the plan's sharding settings, or None if nothing is sharded."""
+    parallelism, training = plan.parallelism, plan.training
+    grad_dtype_bytes = get_dtype_bytes(training.gradient_precision)
+    if not parallelism.zero or parallelism.num_replicas == 1:
+        return None
+    has_pipeline = parallelism.pipeline > 1
+    reduce_each = not has_pipeline if parallelism.reduce_each is None else parallelism.reduce_each
+    return ShardingConfig(
+        zero_stage=parallelism.zero,
+        num_shards=parallelism.shard,
+        num_shard_replicas=parallelism.num_replicas // parallelism.shard,
+        num_expert_shards=parallelism.shard // parallelism.ep_replicas,
+        param_dtype_bytes=get_dtype_bytes(training.precision),
+        grad_dtype_bytes=grad_dtype_bytes,
+        reduce_dtype_bytes=compressed_bytes(plan.synchronization, GradBuffer(1, grad_dtype_bytes)),
+        prefetch=parallelism.prefetch,
+        keeps_params_until_step_end=has_pipeline,
+        keeps_params_after_backward=has_pipeline and training.framework == "torch",
+        reduces_every_microbatch=parallelism.zero > 1
+        and (reduce_each or plan.num_microbatches == 1),
+        reduces_after_each_run=parallelism.zero == 2
+        and has_pipeline
+        and parallelism.reduce_each is None,
+        all_reduces_grads=parallelism.sum_whole,
+        gathers_per_weight=parallelism.gather == "weight",
+        overlaps_reduction=plan.synchronization.overlap,
+        gathers_in_forward=parallelism.overlap_gather,
+        has_copy_out=plan.model.kernels != "xla",
+    )

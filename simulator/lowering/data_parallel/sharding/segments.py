@@ -1,0 +1,386 @@
+"""Decide when a rank all-gathers, reshards and reduces each unit.
+
+A pass runs through the spans of its stage in order, one segment per span. A unit is all-gathered
+before a segment that needs it, unless it is still gathered. It is resharded after its backward
+pass, and after its forward pass unless the backward pass follows immediately. torch's pipelines
+reshard after every forward pass and never after a backward pass. A pass without collectives is a
+single segment.
+
+Source: for torch's pipelines, `PipelineStage.backward_maybe_with_nosync` of torch 2.13
+(`set_reshard_after_backward(False)`).
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from functools import lru_cache
+from itertools import accumulate, groupby, pairwise, zip_longest
+from operator import attrgetter
+from typing import NamedTuple
+
+from rehearsal.simulator.lowering.data_parallel.sharding.config import ShardingConfig
+from rehearsal.simulator.lowering.data_parallel.sharding.units import ShardingUnit, UnitSpan
+from rehearsal.simulator.lowering.pass_graph import last_grad_pass_by_stage
+from rehearsal.simulator.primitives.schedules.actions import Action, PassKind, RankSchedule
+from rehearsal.topologies.units import Bytes, Count
+
+_PASSES_THAT_GATHER: dict[int, tuple[PassKind, ...]] = {
+    0: (),
+    1: ("F",),
+    2: ("F",),
+    3: ("F", "B", "I"),
+}
+
+
+class ShardedSegment(NamedTuple):
+    """The part of a pass that runs through one span, or a whole pass.
+
+    Fields:
+        span: None for the whole stage.
+        is_gathered: Whether the span's unit is all-gathered before the segment.
+        is_reduced: Whether the unit's gradients are reduced after the segment.
+        gathered_params: Elements of all units that are gathered meanwhile.
+        unsharded_grads: ZeRO-2 or ZeRO-3 gradient elements that await their reduction.
+    """
+
+    action: Action
+    span: UnitSpan | None
+    is_gathered: bool
+    is_reduced: bool
+    gathered_params: Count = 0.0
+    unsharded_grads: Count = 0.0
+
+
+def build_sharded_segments(
+    sharding: ShardingConfig,
+    rank_schedule: RankSchedule,
+    spans_by_stage: Mapping[int, tuple[UnitSpan, ...]],
+) -> tuple[ShardedSegment, ...]:
+    """Return a rank's segments in execution order."""
+    reducing_actions = (
+        _last_backward_of_each_run(rank_schedule)
+        if sharding.reduces_after_each_run
+        else last_grad_pass_by_stage(rank_schedule).values()
+    )
+    reducing_passes, only_reduces_at_end = (
+        frozenset(reducing_actions),
+        _only_reduces_at_end(sharding, spans_by_stage),
+    )
+    has_zero3_units = any(
+        span.unit.zero_stage == 3 for stage_spans in spans_by_stage.values() for span in stage_spans
+    )
+    in_flight: dict[int, set[int]] = {stage: set() for stage in spans_by_stage}
+    state = _ShardingState(frozenset(), frozenset())
+    cache = _get_pass_cache(sharding, *spans_by_stage.items())
+    segments = []
+    for action, next_action in zip_longest(rank_schedule, rank_schedule[1:]):
+        stage, kind, microbatch = action
+        is_final_backward = action in reducing_passes
+        if only_reduces_at_end and not is_final_backward:
+            segments.append(ShardedSegment(action, None, False, False))
+            continue
+        if kind == "F":
+            in_flight[stage].add(microbatch)
+        else:
+            in_flight[stage].discard(microbatch)
+        backward_follows = next_action and next_action.stage == stage and next_action.kind != "F"
+        is_idle = has_zero3_units and kind != "F" and not in_flight[stage]
+        situation = (
+            is_final_backward,
+            is_idle,
+            has_zero3_units and kind == "F" and bool(backward_follows),
+        )
+        key = (stage, kind, situation, state)
+        if key not in cache:
+            planner = _PassPlanner(sharding, action, *situation, state)
+            cache[key] = planner.plan_pass(spans_by_stage[stage]), planner.state
+        pass_segments, state = cache[key]
+        segments += [
+            ShardedSegment(action, span, is_gathered, is_reduced, gathered_params, unsharded_grads)
+            for _, span, is_gathered, is_reduced, gathered_params, unsharded_grads in pass_segments
+        ]
+    return tuple(segments)
+
+
+@lru_cache(maxsize=64)
+def _get_pass_cache(*_: Hashable) -> dict[Hashable, tuple[list[ShardedSegment], _ShardingState]]:
+    """Return the cache of planned passes for one sharding config and set of spans.
+
+    A pass depends on its situation but not on its micro-batch. Lowering, the memory model and steps
+    of any length therefore share the cache.
+    """
+    return {}
+
+
+def _merge_if_no_collectives(segments: list[ShardedSegment]) -> list[ShardedSegment]:
+    """Merge a pass's segments into one if it gathers and reduces nothing."""
+    if any(segment.is_gathered or segment.is_reduced for segment in segments):
+        return segments
+    gathered_params = max(segment.gathered_params for segment in segments)
+    unsharded_grads = max(segment.unsharded_grads for segment in segments)
+    return [
+        segments[0]._replace(
+            span=None, gathered_params=gathered_params, unsharded_grads=unsharded_grads
+        )
+    ]
+
+
+def _only_reduces_at_end(
+    sharding: ShardingConfig, spans_by_stage: Mapping[int, tuple[UnitSpan, ...]]
+) -> bool:
+    """Return whether a rank gathers nothing and reduces only in its last passes."""
+    units = (span.unit for stage_spans in spans_by_stage.values() for span in stage_spans)
+    return not sharding.gathers_in_forward and all(unit.zero_stage < 2 for unit in units)
+
+
+def _last_backward_of_each_run(rank_schedule: RankSchedule) -> Iterator[Action]:
+    """Yield the last pass of each run that computes gradients of one stage."""
+    grad_passes = [action for action in rank_schedule if action.kind in {"B", "W"}]
+    for _, run in groupby(grad_passes, key=attrgetter("stage")):
+        yield list(run)[-1]
+
+
+class _UnitSet:
+    """A set of units that caches its total size, which is read more than changed."""
+
+    def __init__(
+        self, units: frozenset[ShardingUnit], get_size: Callable[[ShardingUnit], Count]
+    ) -> None:
+        self._units = set(units)
+        self._num_params: Count | None = None if units else 0.0
+        self._get_size = get_size
+
+    def __contains__(self, unit: ShardingUnit) -> bool:
+        return unit in self._units
+
+    def snapshot(self) -> frozenset[ShardingUnit]:
+        """Return the current units as a frozenset."""
+        return frozenset(self._units)
+
+    def add(self, unit: ShardingUnit) -> None:
+        """Add a unit."""
+        if unit not in self._units:
+            self._units.add(unit)
+            self._num_params = None
+
+    def discard(self, unit: ShardingUnit) -> None:
+        """Remove a unit if it is present."""
+        if unit in self._units:
+            self._units.remove(unit)
+            self._num_params = None
+
+    @property
+    def num_params(self) -> Count:
+        """The total size of the units."""
+        if self._num_params is None:
+            self._num_params = sum(map(self._get_size, self._units))
+        return self._num_params
+
+
+class _ShardingState(NamedTuple):
+    """The state of a rank's units between two passes.
+
+    Fields:
+        accumulating: Units with unsharded gradients that are not yet reduced.
+    """
+
+    gathered: frozenset[ShardingUnit]
+    accumulating: frozenset[ShardingUnit]
+
+
+class _PassPlanner:
+    """Plans the all-gathers, reshards and reductions of one pass.
+
+    Fields:
+        is_final_backward: Whether accumulated gradients are reduced in this pass.
+        is_idle: Whether the pass leaves no micro-batch in flight in its stage.
+        backward_follows: Whether it is a forward pass that a backward pass of the same stage
+            follows immediately.
+    """
+
+    def __init__(  # noqa: PLR0913, PLR0917 - its fields
+        self,
+        sharding: ShardingConfig,
+        action: Action,
+        is_final_backward: bool,
+        is_idle: bool,
+        backward_follows: bool,
+        state: _ShardingState,
+    ) -> None:
+        self.sharding, self.action = sharding, action
+        self.is_final_backward, self.is_idle, self.backward_follows = (
+            is_final_backward,
+            is_idle,
+            backward_follows,
+        )
+        self.gathered = _UnitSet(state.gathered, attrgetter("num_gathered_params"))
+        self.accumulating = _UnitSet(state.accumulating, attrgetter("num_params"))
+
+    @property
+    def state(self) -> _ShardingState:
+        """The state after the segments planned so far."""
+        return _ShardingState(self.gathered.snapshot(), self.accumulating.snapshot())
+
+    def plan_pass(self, spans: tuple[UnitSpan, ...]) -> list[ShardedSegment]:
+        """Return the segments of the pass, given its stage's spans in forward order."""
+        ordered = spans if self.action.kind == "F" else spans[::-1]
+        turnaround_span = spans[-1] if self.backward_follows else None
+        return _merge_if_no_collectives(
+            [self._plan_segment(span, backward_follows=span is turnaround_span) for span in ordered]
+        )
+
+    def _plan_segment(self, span: UnitSpan, *, backward_follows: bool) -> ShardedSegment:
+        """Plan the next segment and update the state."""
+        action, unit = self.action, span.unit
+        needs_params = (
+            self._is_gathered_in_passes(unit)
+            and action.kind in _PASSES_THAT_GATHER[unit.zero_stage]
+        )
+        needs_params = needs_params and (action.kind == "F" or unit.is_gathered_in_backward)
+        is_gathered = bool(needs_params and unit.num_gathered_params and unit not in self.gathered)
+        if is_gathered:
+            self.gathered.add(unit)
+        gathered_params = self.gathered.num_params
+        if self._reshards(action, span, backward_follows=backward_follows):
+            self.gathered.discard(unit)
+        is_reduced = bool(
+            self._reduces_grads(action, unit) and span.completes_grads and unit.num_params
+        )
+        unsharded_grads = self._track_unsharded_grads(action, unit)
+        if is_reduced:
+            self.accumulating.discard(unit)
+        return ShardedSegment(
+            action, span, is_gathered, is_reduced, gathered_params, unsharded_grads
+        )
+
+    def _is_gathered_in_passes(self, unit: ShardingUnit) -> bool:
+        return unit.zero_stage == 3 or self.sharding.gathers_in_forward
+
+    def _reduces_grads(self, action: Action, unit: ShardingUnit) -> bool:
+        """Return whether the pass reduces a unit's gradients."""
+        computes_grads = action.kind in {"B", "W"}
+        is_due = self.is_final_backward or not self.sharding.accumulates_unsharded(unit.zero_stage)
+        return computes_grads and is_due
+
+    def _track_unsharded_grads(self, action: Action, unit: ShardingUnit) -> Count:
+        """Record a unit's unsharded gradients and return the total of all units."""
+        is_unsharded = self.sharding.accumulates_unsharded(unit.zero_stage)
+        if unit.zero_stage > 1 and is_unsharded and action.kind in {"B", "W"}:
+            self.accumulating.add(unit)
+        return self.accumulating.num_params
+
+    def _reshards(self, action: Action, span: UnitSpan, *, backward_follows: bool) -> bool:
+        """Return whether a unit is resharded after a segment."""
+        if span.unit.zero_stage < 3 or not span.completes_grads or action.kind == "W":
+            return False
+        if action.kind == "F":
+            stays_gathered = span.unit.is_root or (
+                backward_follows and not self.sharding.keeps_params_after_backward
+            )
+            return span.unit.reshard_after_forward and not stays_gathered
+        if self.sharding.keeps_params_after_backward:
+            return False
+        if span.unit.is_root:
+            return self.is_idle
+        return span.unit.reshard_after_forward or (
+            self.is_idle and not self.sharding.keeps_params_until_step_end
+        )
+
+
+class PrefetchOrder:
+    """The segments that count toward the prefetch depth, in order.
+
+    torch prefetches the next sharded module, so units with a lower ZeRO stage are skipped.
+
+    Fields:
+        num_before: For each segment, how many counted segments precede it.
+    """
+
+    def __init__(self, sharding: ShardingConfig, segments: tuple[ShardedSegment, ...]) -> None:
+        counted = [
+            segment.span is None or segment.span.unit.zero_stage == sharding.zero_stage
+            for segment in segments
+        ]
+        self.indices = [index for index, is_counted in enumerate(counted) if is_counted]
+        self.num_before = [0, *accumulate(counted)][:-1]
+
+    def next_indices(self, index: int, count: int) -> list[int]:
+        """Return the indices of the next `count` counted segments after `index`."""
+        start = bisect_right(self.indices, index)
+        return self.indices[start : start + count]
+
+    def earlier_index(self, index: int, count: int) -> int | None:
+        """Return the counted segment `count` places before `index`, if there is one."""
+        position = self.num_before[index] - count
+        return self.indices[position] if position >= 0 else None
+
+
+def segment_buffer_bytes(
+    sharding: ShardingConfig,
+    segments: tuple[ShardedSegment, ...],
+    sharding_savings: Bytes,
+    num_params: Count,
+) -> tuple[Bytes, ...]:
+    """Return the bytes of gathered parameters and in-flight gradients per segment.
+
+    ZeRO-3 holds the gathered and the prefetched units. A segment that reduces gradients also holds
+    them as computed, plus one reduce-scatter input: its own or the previous one. ZeRO-2 holds two
+    buckets. Gradients that accumulate unsharded are reduced in place and need no buffer. They
+    replace their shards from the first to the last micro-batch, so ZeRO-2 never holds more
+    gradients than ZeRO-1.
+
+    `sharding_savings` is the result of `grad_sharding_savings` for `num_params`.
+    """
+    unsharded_bytes = [
+        sharding_savings * (segment.unsharded_grads and segment.unsharded_grads / num_params)
+        for segment in segments
+    ]
+    if sharding.zero_stage < 3:
+        buckets = [0.0, *filter(None, _reduce_buffer_sizes(sharding, segments))]
+        max_bucket_pair = max(
+            (bucket + next_bucket for bucket, next_bucket in pairwise(buckets)), default=0.0
+        )
+        size_by_extra = {
+            extra_bytes: min(
+                sharding.grad_dtype_bytes * max_bucket_pair + extra_bytes, sharding_savings
+            )
+            for extra_bytes in set(unsharded_bytes)
+        }
+        return tuple(map(size_by_extra.__getitem__, unsharded_bytes))
+    prefetch_order = PrefetchOrder(sharding, segments)
+    gather_sizes = [_all_gather_size(segment) for segment in segments]
+    buffer_sizes: list[Bytes] = []
+    previous_reduced = 0.0
+    for index, reduced in enumerate(_reduce_buffer_sizes(sharding, segments)):
+        segment = segments[index]
+        prefetched = sum(
+            map(gather_sizes.__getitem__, prefetch_order.next_indices(index, sharding.prefetch))
+        )
+        buffer_bytes = sharding.param_dtype_bytes * (segment.gathered_params + prefetched)
+        buffer_bytes += (
+            sharding.grad_dtype_bytes * max(reduced, previous_reduced) + unsharded_bytes[index]
+        )
+        if segment.span and segment.span.unit.zero_stage == sharding.zero_stage:
+            buffer_bytes += sharding.param_dtype_bytes * reduced
+        buffer_sizes.append(buffer_bytes)
+        previous_reduced = reduced
+    return tuple(buffer_sizes)
+
+
+def _all_gather_size(segment: ShardedSegment) -> Count:
+    return segment.span.unit.num_gathered_params if segment.span and segment.is_gathered else 0.0
+
+
+def _reduce_buffer_sizes(
+    sharding: ShardingConfig, segments: tuple[ShardedSegment, ...]
+) -> list[Count]:
+    """Return, per segment, the gradient elements copied to a reduction buffer."""
+    return [
+        segment.span.unit.num_params
+        if segment.span
+        and segment.is_reduced
+        and sharding.has_reduce_buffers(segment.span.unit.zero_stage)
+        else 0.0
+        for segment in segments
+    ]

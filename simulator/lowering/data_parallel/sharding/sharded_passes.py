@@ -1,0 +1,379 @@
+"""Emit a rank's passes with the all-gathers and reductions of ZeRO and FSDP.
+
+All-gathers and reductions have separate streams, but run in issue order because torch uses one
+communicator for both. A unit is all-gathered at most `prefetch` segments ahead. In the forward
+pass, the host issues an all-gather after the previous unit's kernels, and overlap comes from the
+host running ahead. In the backward pass, it issues the prefetch before the current unit's kernels.
+After a segment starts a reduction, compute waits for the previous reduction, whose buffer is then
+freed.
+
+Message sizes cover the whole padded unit on one TP rank, as NCCL counts them. Expert-parallel
+parameters follow the dense ones, in their own process group. Gradients reduced in 16 bits are cast
+after their segment, and cast back after the rank's last pass.
+
+Source: FSDP2 of torch 2.13, `torch/distributed/fsdp/_fully_shard/_fsdp_param_group.py`
+(`wait_for_unshard`, `_backward_prefetch`, `post_backward`); Zhao et al., arXiv:2304.11277, section
+3.3.2, for the single communicator.
+
+Limits: the copy-in of the local shard is free. So is the host's work per unit, apart from launching
+its collective.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from dataclasses import dataclass, field
+
+from rehearsal.models.kernel_work import KernelWork
+from rehearsal.simulator.lowering.data_parallel.model_states import count_params_by_zero_stage
+from rehearsal.simulator.lowering.data_parallel.param_counts import sum_by_zero_stage
+from rehearsal.simulator.lowering.data_parallel.sharding.config import ShardingConfig
+from rehearsal.simulator.lowering.data_parallel.sharding.messages import (
+    all_gather_messages,
+    build_grad_reductions,
+    copy_out_kernel,
+    grad_downcast_kernels,
+    grad_upcast_kernels,
+    regather_messages,
+)
+from rehearsal.simulator.lowering.data_parallel.sharding.segments import (
+    PrefetchOrder,
+    ShardedSegment,
+    build_sharded_segments,
+)
+from rehearsal.simulator.lowering.data_parallel.sharding.units import (
+    ShardingUnit,
+    UnitSpan,
+    get_unit_spans,
+)
+from rehearsal.simulator.lowering.emitter import OpEmitter, PendingOp
+from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses
+from rehearsal.simulator.lowering.pipeline import StepContext
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage, get_rank_stages
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.schedules.actions import Action, PassKind
+from rehearsal.simulator.primitives.workload import KernelSequence, Repeat, SequenceItem, Stream
+
+
+@dataclass(slots=True)
+class ShardedPassEmitter:
+    """The `PassEmitter` of a rank with sharded model states.
+
+    Fields:
+        position: Index of the next segment.
+        num_gathered: Number of segments whose all-gather has been emitted.
+        last_collective: The last all-gather or reduction in the shard group.
+        pending_reductions: Reductions that compute has not yet waited for.
+        upcast_kernels: Kernels that cast each unit's last reduced gradients back.
+        gather_cache: All-gathers by unit and by whether they are for a backward pass.
+    """
+
+    step: StepContext
+    rank: int
+    sharding: ShardingConfig
+    segments: tuple[ShardedSegment, ...]
+    prefetch_order: PrefetchOrder
+    position: int = 0
+    num_gathered: int = 0
+    last_collective: tuple[Hashable, ...] = ()
+    pending_reductions: list[Hashable] = field(default_factory=list)
+    last_key_by_stream: dict[Stream, Hashable] = field(default_factory=dict)
+    upcast_kernels: dict[ShardingUnit, tuple[KernelWork, ...]] = field(default_factory=dict)
+    gather_cache: dict[tuple[ShardingUnit, bool], KernelSequence] = field(default_factory=dict)
+    reduction_cache: dict[ShardingUnit, list[tuple[Stream, KernelSequence]]] = field(
+        default_factory=dict
+    )
+
+    @classmethod
+    def build(cls, step: StepContext, rank: int, sharding: ShardingConfig) -> ShardedPassEmitter:
+        """Build the emitter of a rank's passes."""
+        rank_stages = get_rank_stages(step.stages, rank)
+        spans = get_unit_spans(step.plan, sharding, rank_stages)
+        segments = build_sharded_segments(sharding, step.schedule[rank], spans)
+        return cls(step, rank, sharding, segments, PrefetchOrder(sharding, segments))
+
+    def skip_compute_only(self, start: int) -> int:
+        """Skip unsplit passes that wait for no reduction and return the next index.
+
+        The rank's last pass is never skipped, because casts may follow it.
+        """
+        # The bool counts as 0 or 1: overlap leaves one reduction in flight.
+        if len(self.pending_reductions) > self.sharding.overlaps_reduction:
+            return start
+        segments, index, last_index = self.segments, self.position, len(self.segments) - 1
+        while index < last_index and segments[index].span is None:
+            index += 1
+        stop = start + index - self.position
+        self.position, self.num_gathered = index, max(self.num_gathered, index)
+        return stop
+
+    @property
+    def final_reduction_keys(self) -> tuple[Hashable, ...]:
+        """The key of the last reduction on each stream."""
+        return tuple(self.last_key_by_stream.values())
+
+    def emit(
+        self, emitter: OpEmitter, action: Action, deps: tuple[Hashable, ...], *, host_waits: bool
+    ) -> None:
+        """Emit the next pass, segment by segment."""
+        if self.segments[self.position].span is None:
+            self._emit_unsplit_pass(emitter, action, deps, host_waits=host_waits)
+        is_first = True
+        while self.position < len(self.segments):
+            segment = self.segments[self.position]
+            if segment.action != action:
+                break
+            self._emit_all_gathers(emitter)
+            segment_deps = deps if is_first else ()
+            self._emit_compute(emitter, segment, segment_deps, host_waits=host_waits and is_first)
+            self._emit_reductions(emitter, segment)
+            self.position += 1
+            is_first = False
+        if self.upcast_kernels and self.position == len(self.segments):
+            self._emit_upcasts(emitter)
+
+    def _emit_unsplit_pass(
+        self, emitter: OpEmitter, action: Action, deps: tuple[Hashable, ...], *, host_waits: bool
+    ) -> None:
+        """Emit a pass with no collectives between its layers."""
+        sequence = self.step.stages[action.stage].sequences[action.kind]
+        deps = (*deps, *self._pop_awaited_reductions())
+        op = PendingOp(str(action), (self.rank,), "compute", sequence, deps, host_waits)
+        emitter.emit(action, op)
+        self.position += 1
+        self.num_gathered = max(self.num_gathered, self.position)
+
+    def try_skip_pair(self, forward: Action, backward: Action) -> list[Hashable] | None:
+        """Skip the next two passes if they can overlap, and return their extra deps."""
+        segments = self.segments[self.position : self.position + 2]
+        unsplit_actions = [segment.action for segment in segments if segment.span is None]
+        if unsplit_actions != [forward, backward]:
+            return None
+        self.position += 2
+        self.num_gathered = max(self.num_gathered, self.position)
+        return self._pop_awaited_reductions()
+
+    def _segment_key(self, index: int) -> Hashable:
+        """Return a segment's op key. The last segment takes the key of its pass."""
+        action = self.segments[index].action
+        is_last = index + 1 == len(self.segments) or (self.segments[index + 1].action != action)
+        return action if is_last else (action, index)
+
+    def _emit_all_gathers(self, emitter: OpEmitter) -> None:
+        """Emit the current segment's all-gather and any backward prefetches."""
+        action = self.segments[self.position].action
+        prefetch_depth = 0 if action.kind == "F" else self.sharding.prefetch
+        span = self.segments[self.position].span
+        if span is not None and span.unit.zero_stage < self.sharding.zero_stage:
+            prefetch_depth = 0
+        end = (
+            max([self.position, *self.prefetch_order.next_indices(self.position, prefetch_depth)])
+            + 1
+        )
+        for index in range(self.num_gathered, end):
+            segment = self.segments[index]
+            if segment.action != action:
+                end = index
+                break
+            if segment.span is None or not segment.is_gathered:
+                continue
+            unit = segment.span.unit
+            is_backward = action.kind == "B"
+            sequence = self.gather_cache.get((unit, is_backward))
+            if sequence is None:
+                sequence = _get_all_gather_sequence(
+                    emitter, self.sharding, unit, is_backward=is_backward
+                )
+                self.gather_cache[unit, is_backward] = sequence
+            if not sequence.items:
+                continue
+            blocking_index = self.prefetch_order.earlier_index(index, self.sharding.prefetch + 1)
+            deps = (
+                *self.last_collective,
+                *([] if blocking_index is None else [self._segment_key(blocking_index)]),
+            )
+            key = ("gather", self.rank, index)
+            name = f"gather {segment.action} {unit.name}"
+            emitter.emit(key, PendingOp(name, (self.rank,), "gather", sequence, deps))
+            self.last_collective = (key,)
+        self.num_gathered = max(self.num_gathered, end)
+
+    def _emit_compute(
+        self,
+        emitter: OpEmitter,
+        segment: ShardedSegment,
+        deps: tuple[Hashable, ...],
+        *,
+        host_waits: bool,
+    ) -> None:
+        gather_key = ("gather", self.rank, self.position)
+        if gather_key in emitter.pending_ops:
+            deps = (*deps, gather_key)
+        deps = (*deps, *self._pop_awaited_reductions())
+        lowered = self.step.stages[segment.action.stage]
+        sequence = self._get_segment_sequence(emitter, segment, lowered)
+        op = PendingOp(str(segment.action), (self.rank,), "compute", sequence, deps, host_waits)
+        emitter.emit(self._segment_key(self.position), op)
+
+    def _pop_awaited_reductions(self) -> list[Hashable]:
+        """Remove and return the reductions that the next segment must wait for."""
+        if not self.pending_reductions:
+            return []
+        end = len(self.pending_reductions) - (1 if self.sharding.overlaps_reduction else 0)
+        awaited = self.pending_reductions[: max(end, 0)]
+        del self.pending_reductions[: len(awaited)]
+        return awaited
+
+    def _get_segment_sequence(
+        self, emitter: OpEmitter, segment: ShardedSegment, lowered: LoweredStage
+    ) -> KernelSequence:
+        """Return a segment's kernel sequence, which all micro-batches share."""
+        kind, span = segment.action.kind, segment.span
+        if span is None:
+            return lowered.sequences[kind]
+        key = ("part", kind, span, segment.is_gathered)
+        return emitter.get_or_build_sequence(
+            key, lambda: self._build_segment_sequence(emitter, segment, span, lowered)
+        )
+
+    def _build_segment_sequence(
+        self, emitter: OpEmitter, segment: ShardedSegment, span: UnitSpan, lowered: LoweredStage
+    ) -> KernelSequence:
+        """Build a segment's kernel sequence, which identical layers share."""
+        kind, unit = segment.action.kind, span.unit
+        layer_items = _span_items(lowered, span, kind)
+        prologue = _span_prologue(lowered, span, kind)
+        if self.step.plan.stage_times is not None:
+            layer_items, prologue = (lowered.sequences[kind].items,), ()
+        copy_out: tuple[SequenceItem, ...] = ()
+        needs_copy_out = self.sharding.has_copy_out and segment.is_gathered and unit.zero_stage == 3
+        if needs_copy_out and all_gather_messages(self.sharding, unit):
+            copy_out = (copy_out_kernel(self.sharding, unit),)
+        key = ("visit", kind, prologue, copy_out, *map(id, layer_items))
+        if key not in emitter.sequences:
+            items = (
+                *prologue,
+                *copy_out,
+                *(Repeat(items_of_layer, 1) for items_of_layer in layer_items),
+            )
+            phase = lowered.sequences[kind].phase
+            emitter.sequences[key] = KernelSequence(f"{phase} of {unit.name}", phase, items)
+        return emitter.sequences[key]
+
+    def _emit_reductions(self, emitter: OpEmitter, segment: ShardedSegment) -> None:
+        """Emit a segment's gradient reduction, and HSDP's all-reduce after it."""
+        if segment.span is None or not segment.is_reduced:
+            return
+        unit, deps = segment.span.unit, (self._segment_key(self.position),)
+        first_key: Hashable = None
+        if kernels := grad_downcast_kernels(self.sharding, unit):
+            key = ("compression", self.rank, self.position)
+            # Upcast the unit's previous result here, and its last at the end of the step.
+            kernels = (*self.upcast_kernels.get(unit, ()), *kernels)
+            sequence_key = ("cast", unit, unit in self.upcast_kernels)
+            sequence = emitter.get_sequence(sequence_key, f"cast {unit.name}", "backward", *kernels)
+            emitter.emit(key, PendingOp("compression", (self.rank,), "compute", sequence, deps))
+            deps = (key,)
+            self.upcast_kernels[unit] = grad_upcast_kernels(self.sharding, unit)
+        if unit not in self.reduction_cache:
+            self.reduction_cache[unit] = [
+                (stream, KernelSequence(f"{messages[0].pattern} {unit.name}", "message", messages))
+                for stream, messages in build_grad_reductions(self.sharding, unit)
+            ]
+        for stream, sequence in self.reduction_cache[unit]:
+            op_deps = (*deps, *self.last_collective) if stream == "reduce" else deps
+            key = (stream, self.rank, self.position)
+            emitter.emit(key, PendingOp(sequence.name, (self.rank,), stream, sequence, op_deps))
+            deps = (key,)
+            if stream == "reduce":
+                self.last_collective = deps
+            self.last_key_by_stream[stream] = key
+            first_key = first_key or key
+        is_awaited = (
+            self.sharding.has_reduce_buffers(unit.zero_stage)
+            or not self.sharding.overlaps_reduction
+        )
+        if first_key and is_awaited:
+            self.pending_reductions.append(first_key)
+
+    def _emit_upcasts(self, emitter: OpEmitter) -> None:
+        """Emit the kernels that cast all reduced gradients back to their dtype."""
+        key = ("compression", self.rank, self.position)
+        kernels = tuple(
+            kernel for unit_kernels in self.upcast_kernels.values() for kernel in unit_kernels
+        )
+        sequence = KernelSequence(f"gradient cast of rank {self.rank}", "step", kernels)
+        deps = tuple(self.last_key_by_stream.values())
+        op = PendingOp("compression", (self.rank,), "compute", sequence, deps)
+        emitter.emit(key, op)
+        self.last_key_by_stream["compute"] = key
+
+
+def emit_param_all_gather(
+    emitter: OpEmitter,
+    plan: Plan,
+    sharding: ShardingConfig,
+    stages: tuple[LoweredStage, ...],
+    rank: int,
+) -> None:
+    """Emit the all-gather of the updated parameters under ZeRO-1 and ZeRO-2."""
+    rank_stages = get_rank_stages(stages, rank)
+    params_by_zero_stage = count_params_by_zero_stage(rank_stages)
+    unsharded_params = sum_by_zero_stage(
+        (1, params_by_zero_stage[zero_stage])
+        for zero_stage in (1, 2)
+        if zero_stage in params_by_zero_stage
+    )
+    if sharding.gathers_in_forward or not unsharded_params:
+        return
+    spans = [
+        span
+        for stage_spans in get_unit_spans(plan, sharding, rank_stages).values()
+        for span in stage_spans
+    ]
+    padding = sum(span.unit.padding for span in spans if span.unit.zero_stage in {1, 2})
+    unit = ShardingUnit(f"rank {rank}", *unsharded_params[1], padding=padding, zero_stage=1)
+    sequence = _get_all_gather_sequence(emitter, sharding, unit)
+    if not sequence.items:
+        return
+    op = PendingOp(sequence.name, (rank,), "gather", sequence, (("optimizer", rank),))
+    emitter.emit(("parameters", rank), op)
+
+
+def _get_all_gather_sequence(
+    emitter: OpEmitter, sharding: ShardingConfig, unit: ShardingUnit, *, is_backward: bool = False
+) -> KernelSequence:
+    regathers = regather_messages(sharding, unit) if is_backward else ()
+    messages = all_gather_messages(sharding, unit) + regathers
+    key = ("gather", unit, len(messages))
+    return emitter.get_or_build_sequence(
+        key, lambda: KernelSequence(f"gather {unit.name}", "message", messages)
+    )
+
+
+def _span_items(
+    lowered: LoweredStage, span: UnitSpan, kind: PassKind
+) -> tuple[tuple[SequenceItem, ...], ...]:
+    """Return the items of a span's layers in execution order."""
+    layers: list[LayerPasses] = []
+    for run_passes, count in lowered.layer_passes:
+        layers += [run_passes] * count
+    span_layers = layers[span.first_layer : span.last_layer + 1]
+    if kind == "F":
+        return tuple(passes.forward for passes in span_layers)
+    span_layers.reverse()
+    if kind == "B":
+        return tuple(passes.backward for passes in span_layers)
+    if kind == "I":
+        return tuple(passes.backward_input for passes in span_layers)
+    return tuple(passes.backward_weight for passes in span_layers)
+
+
+def _span_prologue(
+    lowered: LoweredStage, span: UnitSpan, kind: PassKind
+) -> tuple[SequenceItem, ...]:
+    """Return the stage's prologue if the span starts the pass."""
+    if kind == "F":
+        return lowered.forward_prologue if span.first_layer == 0 else ()
+    is_first = span.last_layer == len(lowered.stage.layers) - 1
+    return lowered.backward_prologue if is_first and kind != "W" else ()

@@ -1,0 +1,187 @@
+"""The memory of sharded model states and of their communication buffers.
+
+FSDP also keeps some tensors alive while the backward pass runs through the blocks:
+
+* The root unit is reduce-scattered last, so the gradient of a head in it waits.
+* FSDP1 reshards a frozen unit from a hook on the unit's inputs, and removes the hooks
+  only after the backward pass. Under reentrant checkpointing the inputs are leaves, so
+  every block's input and its gradient stay alive.
+
+Source: Rajbhandari et al., arXiv:1910.02054, section 3.1 and figure 1 (bytes by stage); DeepSpeed,
+`runtime/zero/stage_1_and_2.py`, `reduce_ipg_grads` (ZeRO-2 buckets); torch 2.13,
+`distributed/fsdp/_runtime_utils.py`, `_register_post_backward_reshard_only_hook`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from operator import add
+
+from rehearsal.simulator.cost_models.formulas.elementwise import maximum
+from rehearsal.simulator.lowering.data_parallel.model_states import (
+    ModelStateBytes,
+    count_params_by_zero_stage,
+    param_storage_precision,
+    unsharded_state_bytes,
+)
+from rehearsal.simulator.lowering.data_parallel.param_counts import ParamCounts
+from rehearsal.simulator.lowering.data_parallel.pass_segments import (
+    LiveBuffers,
+    SegmentFields,
+    SegmentTable,
+)
+from rehearsal.simulator.lowering.data_parallel.sharding.config import ShardingConfig
+from rehearsal.simulator.lowering.data_parallel.sharding.lingering import iter_retained_bytes
+from rehearsal.simulator.lowering.data_parallel.sharding.segments import (
+    ShardedSegment,
+    build_sharded_segments,
+    segment_buffer_bytes,
+)
+from rehearsal.simulator.lowering.data_parallel.sharding.units import (
+    ShardingUnit,
+    get_unit_spans,
+    has_root_embeddings,
+)
+from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.schedules.actions import RankSchedule
+from rehearsal.topologies.units import Bytes, Count
+
+
+def sharded_state_bytes(
+    plan: Plan, sharding: ShardingConfig, zero_stage: int, *, for_experts: bool
+) -> ModelStateBytes:
+    """Return the bytes that one GPU stores per parameter after sharding.
+
+    Of the 2 + 2 + 12 bytes of mixed-precision Adam, ZeRO-1 shards the last term, ZeRO-2 the last
+    two and ZeRO-3 all three. A gradient shard is at least as wide as its parameter.
+    `segment_buffer_bytes` covers gradients that accumulate unsharded.
+    """
+    weights, gradients, optimizer = unsharded = unsharded_state_bytes(plan, replicas=2)
+    if zero_stage == 0:
+        return unsharded
+    num_shards = sharding.num_expert_shards if for_experts else sharding.num_shards
+    optimizer /= num_shards
+    weight_bytes = weights if zero_stage < 3 else weights / num_shards
+    if zero_stage == 1:
+        return ModelStateBytes(weight_bytes, gradients, optimizer)
+    # Offloaded gradients take 0 bytes, which must stay 0.
+    grad_dtype_bytes = gradients and max(get_dtype_bytes(param_storage_precision(plan)), gradients)
+    return ModelStateBytes(weight_bytes, grad_dtype_bytes / num_shards, optimizer)
+
+
+def grad_sharding_savings(
+    plan: Plan, sharding: ShardingConfig, num_params: Count, num_expert_params: Count
+) -> Bytes:
+    """Return the bytes of the unsharded gradients minus those of a rank's shards."""
+    dense_bytes, expert_bytes = (
+        sharded_state_bytes(plan, sharding, 2, for_experts=for_experts).gradients
+        for for_experts in (False, True)
+    )
+    shard_bytes = dense_bytes * (num_params - num_expert_params) + expert_bytes * num_expert_params
+    return maximum(sharding.grad_dtype_bytes * num_params - shard_bytes, 0.0)
+
+
+def count_optimizer_shard_params(
+    sharding: ShardingConfig, params_by_zero_stage: Mapping[int, ParamCounts]
+) -> Count:
+    """Return the number of parameters that one GPU's optimizer updates."""
+    total = 0.0
+    for zero_stage, (num_params, num_expert_params) in params_by_zero_stage.items():
+        if zero_stage == 0:
+            total += num_params
+        else:
+            num_dense_params = num_params - num_expert_params
+            total += (
+                num_dense_params / sharding.num_shards
+                + num_expert_params / sharding.num_expert_shards
+            )
+    return total
+
+
+def build_sharded_segment_table(
+    plan: Plan,
+    sharding: ShardingConfig,
+    rank_schedule: RankSchedule,
+    stages: tuple[LoweredStage, ...],
+) -> SegmentTable:
+    """Split a rank's passes at their collectives and size each segment's buffers."""
+    # ZeRO-2 reduces and frees gradients bucket by bucket even without overlap. Only the timing may
+    # treat those messages as one.
+    is_bucketed = sharding.zero_stage == 2 and sharding.reduces_every_microbatch
+    bucket_sharding = replace(sharding, overlaps_reduction=True) if is_bucketed else sharding
+    segments = build_sharded_segments(
+        sharding, rank_schedule, get_unit_spans(plan, bucket_sharding, stages)
+    )
+    sharded_counts = [
+        counts
+        for zero_stage, counts in count_params_by_zero_stage(stages).items()
+        if zero_stage > 1
+    ]
+    num_params = sum(counts.num_params for counts in sharded_counts)
+    num_expert_params = sum(counts.num_expert_params for counts in sharded_counts)
+    savings = grad_sharding_savings(plan, sharding, num_params, num_expert_params)
+    buffer_sizes = segment_buffer_bytes(sharding, segments, savings, num_params)
+    if has_root_embeddings(plan) or plan.parallelism.fsdp_version == 1:
+        buffer_sizes = tuple(map(add, buffer_sizes, iter_retained_bytes(plan, segments, stages)))
+    return SegmentTable.build(
+        [segment.action for segment in segments],
+        _iter_segment_fields(sharding, segments, buffer_sizes),
+    )
+
+
+def _iter_segment_fields(
+    sharding: ShardingConfig, segments: tuple[ShardedSegment, ...], buffer_sizes: tuple[Bytes, ...]
+) -> Iterator[SegmentFields]:
+    """Yield each segment's layer range, buffer size and buffers in use."""
+    previous_params = 0.0
+    for index, (segment, buffer_bytes) in enumerate(zip(segments, buffer_sizes, strict=True)):
+        span = segment.span
+        layer_range = None if span is None else (span.first_layer, span.last_layer)
+        if span is None or not segment.is_reduced or span.unit.zero_stage < 3:
+            previous_params = 0.0
+            yield layer_range, buffer_bytes, True, None
+            continue
+        next_segments = segments[index + 1 : index + 1 + sharding.prefetch]
+        prefetched_params = sum(
+            later.span.unit.num_gathered_params
+            for later in next_segments
+            if later.span and later.is_gathered
+        )
+        live_buffers = _live_buffers(
+            sharding, span.unit, buffer_bytes, previous_params, prefetched_params
+        )
+        previous_params = span.unit.num_params
+        yield layer_range, buffer_bytes, False, live_buffers
+
+
+def _live_buffers(
+    sharding: ShardingConfig,
+    unit: ShardingUnit,
+    buffer_bytes: Bytes,
+    previous_params: Count,
+    prefetched_params: Count,
+) -> LiveBuffers:
+    """Return the buffers in use during a unit's backward pass.
+
+    FSDP keeps the previous reduce-scatter's input until this unit's starts, and reshards the unit
+    first. `buffer_bytes` comes from `segment_buffer_bytes`.
+    """
+    unit_params = unit.num_params
+    base_bytes = buffer_bytes - sharding.grad_dtype_bytes * max(unit_params, previous_params)
+    resharded_bytes = (
+        sharding.param_dtype_bytes * unit.num_gathered_params * unit.reshard_after_forward
+    )
+    during_compute = (
+        base_bytes
+        + sharding.grad_dtype_bytes * previous_params
+        - sharding.param_dtype_bytes * unit_params
+    )
+    during_reduce = base_bytes + sharding.grad_dtype_bytes * unit_params - resharded_bytes
+    return LiveBuffers(
+        during_compute - sharding.param_dtype_bytes * prefetched_params,
+        during_compute,
+        during_reduce,
+    )

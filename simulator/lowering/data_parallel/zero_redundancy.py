@@ -1,0 +1,126 @@
+"""ZeRO-1 as in torch's `ZeroRedundancyOptimizer`, with parameter broadcasts.
+
+Replicas all-reduce unsharded gradients. Each parameter tensor has an owner rank in the shard group,
+which updates and broadcasts it. Expert-parallel tensors are distributed among the ranks that hold
+the same experts.
+
+Source: torch 2.13, distributed/optim/zero_redundancy_optimizer.py, `_sync_params`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import ClassVar
+
+from typing_extensions import override
+
+from rehearsal.models.model import Layer
+from rehearsal.models.moe import ExpertLinear
+from rehearsal.simulator.lowering.data_parallel.all_reduce import (
+    AllReduceScheme,
+    add_ddp_bucket_bytes,
+)
+from rehearsal.simulator.lowering.data_parallel.model_states import (
+    ModelStateBytes,
+    param_storage_precision,
+)
+from rehearsal.simulator.lowering.data_parallel.param_counts import ParamCounts
+from rehearsal.simulator.lowering.data_parallel.pass_segments import SegmentTable
+from rehearsal.simulator.lowering.data_parallel.sharding.config import ShardingConfig
+from rehearsal.simulator.lowering.data_parallel.sharding.state_memory import (
+    build_sharded_segment_table,
+    count_optimizer_shard_params,
+    sharded_state_bytes,
+)
+from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.lowering.emitter import OpEmitter, PendingOp
+from rehearsal.simulator.lowering.layers.parameter_tensors import layer_param_sizes
+from rehearsal.simulator.lowering.stage_lowering import (
+    LoweredStage,
+    get_rank_stages,
+    has_tied_embedding_copy,
+)
+from rehearsal.simulator.lowering.stage_partition import count_operator_params
+from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.schedules.actions import RankSchedule
+from rehearsal.simulator.primitives.workload import Axis, KernelSequence, Message
+from rehearsal.topologies.units import Count
+
+
+def uses_zero_redundancy(plan: Plan) -> bool:
+    """Return whether each parameter tensor is updated by one owner rank.
+
+    With `overlap_gather` or `sum_whole`, buckets are sharded evenly as in ZeRO-2.
+    """
+    parallelism = plan.parallelism
+    is_torch = plan.training.framework == "torch"
+    return (
+        parallelism.zero == 1
+        and is_torch
+        and not (parallelism.overlap_gather or parallelism.sum_whole)
+    )
+
+
+@dataclass(frozen=True)
+class ZeroRedundancyScheme(AllReduceScheme):
+    """The `DataParallelScheme` of `ZeroRedundancyOptimizer`."""
+
+    sharding: ShardingConfig
+
+    name: ClassVar[str] = "state-owners"
+
+    @override
+    def emit_param_sync(
+        self, emitter: OpEmitter, stages: tuple[LoweredStage, ...], rank: int
+    ) -> None:
+        """Emit the parameter broadcasts that follow a rank's optimizer step."""
+        plan, parallelism = self.plan, self.plan.parallelism
+        if parallelism.shard == 1:
+            return
+        dtype_bytes = get_dtype_bytes(param_storage_precision(plan))
+        messages = tuple(
+            Message("parameters broadcast", "broadcast", axis, dtype_bytes * size)
+            for lowered in get_rank_stages(stages, rank)
+            for layer in lowered.stage.layers
+            if resolve_layer_settings(parallelism, layer).zero_stage
+            for axis, size in _iter_broadcast_tensors(plan, layer)
+        )
+        sequence = KernelSequence(f"parameters of rank {rank}", "message", messages)
+        deps = (("optimizer", rank),)
+        op = PendingOp("parameters", (rank,), "gather", sequence, deps)
+        emitter.emit(("parameters", rank), op)
+
+    @override
+    def num_updated_params(self, params_by_zero_stage: Mapping[int, ParamCounts]) -> Count:
+        """Return the number of parameters that one GPU owns."""
+        return count_optimizer_shard_params(self.sharding, params_by_zero_stage)
+
+    @override
+    def state_bytes_per_param(
+        self, zero_stage: int, *, for_experts: bool = False
+    ) -> ModelStateBytes:
+        """Return the bytes that one GPU stores per parameter."""
+        states = sharded_state_bytes(self.plan, self.sharding, zero_stage, for_experts=for_experts)
+        return add_ddp_bucket_bytes(self.plan, states, for_experts=for_experts)
+
+    @override
+    def pass_segments(
+        self, rank_schedule: RankSchedule, stages: tuple[LoweredStage, ...]
+    ) -> SegmentTable:
+        """Split a rank's passes at their bucket reductions."""
+        return build_sharded_segment_table(self.plan, self.sharding, rank_schedule, stages)
+
+
+def _iter_broadcast_tensors(plan: Plan, layer: Layer) -> Iterator[tuple[Axis, Count]]:
+    """Yield the process group and element count of each of a layer's tensors."""
+    parallelism, has_tied_copy = plan.parallelism, has_tied_embedding_copy(plan)
+    tp_size, ep_size = parallelism.tensor, resolve_layer_settings(parallelism, layer).ep_size
+    for size in layer_param_sizes(layer, tp_size, ep_size, is_tied_copy=has_tied_copy):
+        yield "shard", size
+    axis: Axis = "expert-data" if parallelism.shard == parallelism.num_replicas else "expert-shard"
+    if 1 < ep_size < parallelism.shard:
+        for operator in layer.operators:
+            if isinstance(operator, ExpertLinear):
+                yield axis, count_operator_params(operator, tp_size, ep_size)

@@ -1,0 +1,100 @@
+"""ZeRO and FSDP: sharded optimizer state, gradients or parameters."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import ClassVar
+
+from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes
+from rehearsal.simulator.lowering.data_parallel.param_counts import ParamCounts
+from rehearsal.simulator.lowering.data_parallel.pass_segments import SegmentTable
+from rehearsal.simulator.lowering.data_parallel.sharding.config import ShardingConfig
+from rehearsal.simulator.lowering.data_parallel.sharding.sharded_passes import (
+    ShardedPassEmitter,
+    emit_param_all_gather,
+)
+from rehearsal.simulator.lowering.data_parallel.sharding.state_memory import (
+    build_sharded_segment_table,
+    count_optimizer_shard_params,
+    sharded_state_bytes,
+)
+from rehearsal.simulator.lowering.emitter import OpEmitter
+from rehearsal.simulator.lowering.pipeline import StepContext
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.schedules.actions import RankSchedule
+from rehearsal.simulator.primitives.workload import SequenceItem
+from rehearsal.topologies.units import Count
+
+
+@dataclass(frozen=True)
+class ZeroScheme:
+    """The `DataParallelScheme` of a plan that shards model states."""
+
+    plan: Plan
+    sharding: ShardingConfig
+
+    name: ClassVar[str] = "divided-states"
+    updates_on_devices: ClassVar[bool] = True
+
+    @property
+    def reduction_note(self) -> str:
+        """A description of the reduce-scatter; empty if gradients are all-reduced."""
+        zero_stage = self.sharding.zero_stage
+        if self.sharding.all_reduces_grads:
+            return ""
+        return f"zero = {zero_stage} reduces gradients with a ring reduce-scatter"
+
+    @property
+    def has_sharded_grad_norm(self) -> bool:
+        """Whether the gradients are sharded across more than one rank."""
+        return self.sharding.num_shards > 1
+
+    def build_pass_emitter(self, step: StepContext, rank: int) -> ShardedPassEmitter:
+        """Build the emitter of a rank's passes, all-gathers and reductions."""
+        return ShardedPassEmitter.build(step, rank, self.sharding)
+
+    def post_backward_messages(self, stages: tuple[LoweredStage, ...]) -> tuple[SequenceItem, ...]:
+        """Return nothing, because each unit is reduced after its own backward pass."""
+        del stages
+        return ()
+
+    def emit_param_sync(
+        self, emitter: OpEmitter, stages: tuple[LoweredStage, ...], rank: int
+    ) -> None:
+        """Emit the all-gather of the updated parameters, if one follows the step."""
+        emit_param_all_gather(emitter, self.plan, self.sharding, stages, rank)
+
+    def num_grad_shards(self, zero_stage: int) -> int:
+        """Return the number of gradient shards after the last backward pass.
+
+        ZeRO-3 has sharded its gradients by then, even if it accumulated them unsharded.
+        """
+        is_unsharded = zero_stage < 3 and self.sharding.accumulates_unsharded(zero_stage)
+        return 1 if is_unsharded else self.sharding.num_shards
+
+    def num_updated_params(self, params_by_zero_stage: Mapping[int, ParamCounts]) -> Count:
+        """Return the number of parameters in one GPU's optimizer shard."""
+        return count_optimizer_shard_params(self.sharding, params_by_zero_stage)
+
+    def state_bytes_per_param(
+        self, zero_stage: int, *, for_experts: bool = False
+    ) -> ModelStateBytes:
+        """Return the bytes that one GPU stores per parameter."""
+        return sharded_state_bytes(self.plan, self.sharding, zero_stage, for_experts=for_experts)
+
+    def pass_segments(
+        self, rank_schedule: RankSchedule, stages: tuple[LoweredStage, ...]
+    ) -> SegmentTable:
+        """Split a rank's passes at their all-gathers and reductions."""
+        return build_sharded_segment_table(self.plan, self.sharding, rank_schedule, stages)
+
+    def notes(self) -> list[str]:
+        """Return a note if ZeRO-2 holds unsharded gradients during the step."""
+        if self.sharding.zero_stage != 2 or self.sharding.reduces_every_microbatch:
+            return []
+        prefix = "zero = 2 keeps unsharded gradients"
+        if self.sharding.reduces_after_each_run:
+            return [f"{prefix} until a stage's last consecutive backward pass"]
+        return [f"{prefix} until the last micro-batch (reduce_each = false)"]

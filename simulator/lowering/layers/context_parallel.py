@@ -1,0 +1,177 @@
+"""Attention under context parallelism over c GPUs.
+
+==========  =====================================================================
+ring        c steps, each with the KV block of one GPU
+  forward   every step but the last overlaps with sending KV to the next GPU
+  backward  in reverse: the first step sends KV, the last sends KV gradients, and
+            the others send both, because gradients accumulate along the ring
+all-gather  one attention kernel over all keys and values
+  forward   all-gather of KV
+  backward  all-gather again, since only the local KV was saved, then a
+            reduce-scatter of the KV gradients
+ulysses     each GPU attends over full sequences with 1 / c of the heads
+  forward   all-to-alls of Q, K and V, then of the output; KV heads are
+            replicated first if there are fewer than c
+  backward  the same all-to-alls of the gradients, in reverse
+==========  =====================================================================
+
+Limits: remote keys and values are transient, and do not count as saved activations.
+
+Source: ring, Liu et al., arXiv:2310.01889, section 3 (from memory), with the messages
+of TransformerEngine's context_parallel.py, AttnFuncWithCPAndKVP2P; all-gather, Llama 3,
+arXiv:2407.21783, section 3.3.2, and AttnFuncWithCPAndKVAllGather of the same file;
+Ulysses, Jacobs et al., arXiv:2309.14509, section 3 (from memory).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from rehearsal.models.context_parallel import ScoreBlock, full_score_block, ring_score_blocks
+from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.kernel_work import KernelWork, ShardSpec
+from rehearsal.simulator.cost_models.formulas.elementwise import maximum
+from rehearsal.simulator.planning.tables.value_types import ContextMethod
+from rehearsal.simulator.primitives.workload import (
+    Message,
+    OverlappedMessage,
+    Pattern,
+    Repeat,
+    SequenceItem,
+)
+from rehearsal.topologies.units import Bytes
+
+
+class ContextParallelOptions(NamedTuple):
+    """Settings of context-parallel attention.
+
+    Fields:
+        is_balanced: Whether each GPU has a chunk from both ends of the sequence.
+        is_eager: Whether eager PyTorch merges the ring steps, in fp32.
+    """
+
+    method: ContextMethod = "ring"
+    is_balanced: bool = True
+    is_eager: bool = False
+
+
+def cp_attention_forward(
+    attention: FlashAttention, shard: ShardSpec, options: ContextParallelOptions
+) -> list[SequenceItem]:
+    """Return the forward kernels and messages of context-parallel attention."""
+    if options.method == "ulysses":
+        *inputs, output = _ulysses_all_to_alls(attention, shard)
+        return [*inputs, *attention.forward(replace(shard, cp_size=1)), output]
+    kv_bytes = attention.key_value_bytes(shard)
+    if options.method == "all-gather":
+        tile = _all_gather_tile(attention, shard, options)
+        all_gather = _kv_collective("all-gather", shard.cp_size * kv_bytes)
+        return [all_gather, attention.forward_block(tile, shard)]
+    local_tile, remote_tile = _ring_tiles(attention, shard, options)
+    remote_kernels = (
+        attention.forward_block(remote_tile, shard),
+        attention.merge_outputs_kernel(shard, is_eager=options.is_eager),
+    )
+    kernels = ((attention.forward_block(local_tile, shard),), remote_kernels, remote_kernels)
+    return _build_ring_steps((kv_bytes, kv_bytes, None), kernels, shard)
+
+
+def cp_attention_backward(
+    attention: FlashAttention, shard: ShardSpec, options: ContextParallelOptions
+) -> list[SequenceItem]:
+    """Return the backward kernels and messages of context-parallel attention."""
+    if options.method == "ulysses":
+        *inputs, output = _ulysses_all_to_alls(attention, shard)
+        return [output, *attention.backward_input(replace(shard, cp_size=1)), *inputs]
+    kv_bytes = attention.key_value_bytes(shard)
+    if options.method == "all-gather":
+        tile = _all_gather_tile(attention, shard, options)
+        return [
+            _kv_collective("all-gather", shard.cp_size * kv_bytes),
+            attention.backward_block(tile, shard),
+            _kv_collective("reduce-scatter", shard.cp_size * kv_bytes),
+        ]
+    local_tile, remote_tile = _ring_tiles(attention, shard, options)
+    kernel, accumulate_kernel = (
+        attention.backward_block(remote_tile, shard),
+        attention.merge_gradients_kernel(shard, is_eager=options.is_eager),
+    )
+    kernels = (
+        (kernel,),
+        (kernel, accumulate_kernel),
+        (attention.backward_block(local_tile, shard), accumulate_kernel),
+    )
+    return _build_ring_steps((kv_bytes, 2 * kv_bytes, kv_bytes), kernels, shard)
+
+
+def ulysses_bytes(attention: FlashAttention, shard: ShardSpec) -> dict[str, Bytes]:
+    """Return the per-GPU bytes of each Ulysses all-to-all, in forward order."""
+    heads = attention.heads / shard.tp_size
+    kv_heads = (attention.kv_heads or attention.heads) / shard.tp_size
+    kv_heads = maximum(kv_heads, shard.cp_size)
+    bytes_per_feature = shard.dtype_bytes * shard.samples * attention.seq_len
+    value_width = attention.v_head_dim or attention.head_dim
+    return {
+        "queries": bytes_per_feature * heads * attention.head_dim,
+        "keys": bytes_per_feature * kv_heads * attention.head_dim,
+        "values": bytes_per_feature * kv_heads * value_width,
+        "attention output": bytes_per_feature * heads * value_width,
+    }
+
+
+def _ulysses_all_to_alls(attention: FlashAttention, shard: ShardSpec) -> list[Message]:
+    return [
+        Message(f"{name} all-to-all", "all-to-all", "context", size)
+        for name, size in ulysses_bytes(attention, shard).items()
+    ]
+
+
+def _all_gather_tile(
+    attention: FlashAttention, shard: ShardSpec, options: ContextParallelOptions
+) -> ScoreBlock:
+    return full_score_block(
+        attention.seq_len,
+        shard.cp_size,
+        is_causal=attention.is_causal,
+        is_balanced=options.is_balanced,
+    )
+
+
+def _ring_tiles(
+    attention: FlashAttention, shard: ShardSpec, options: ContextParallelOptions
+) -> tuple[ScoreBlock, ScoreBlock]:
+    return ring_score_blocks(
+        attention.seq_len,
+        shard.cp_size,
+        is_causal=attention.is_causal,
+        is_balanced=options.is_balanced,
+    )
+
+
+def _build_ring_steps(
+    message_sizes: Sequence[Bytes | None],
+    step_kernels: Sequence[tuple[KernelWork, ...]],
+    shard: ShardSpec,
+) -> list[SequenceItem]:
+    """Build the first, middle and last ring steps.
+
+    Both sequences have one entry for each of the three. A size of None sends nothing.
+    """
+    first, middle, last = (
+        [*kernels] if size is None else [OverlappedMessage(_kv_ring_message(size), kernels)]
+        for size, kernels in zip(message_sizes, step_kernels, strict=True)
+    )
+    num_middle_steps = shard.cp_size - 2
+    repeated = [Repeat(tuple(middle), num_middle_steps)] if num_middle_steps > 0 else []
+    return [*first, *repeated, *last]
+
+
+def _kv_ring_message(kv_bytes: Bytes) -> Message:
+    name = "keys and values neighbour-exchange"
+    return Message(name, "neighbour-exchange", "context", kv_bytes)
+
+
+def _kv_collective(pattern: Pattern, kv_bytes: Bytes) -> Message:
+    return Message(f"keys and values {pattern}", pattern, "context", kv_bytes)

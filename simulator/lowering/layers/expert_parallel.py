@@ -1,0 +1,212 @@
+"""Token dispatch and combine for mixture-of-experts layers.
+
+A row is one token's copy for one expert. Dispatch permutes tokens into rows, and combine sums rows
+into tokens. In the backward pass the two swap roles.
+
+========  ==========================  =============================================
+step      expert parallelism          tensor parallelism within experts
+========  ==========================  =============================================
+permute   all-to-all after it         with SP: all-gather of the rows after it;
+                                      without, backward only: all-reduce of the
+                                      gradients of the routing weights
+sum       all-to-all before it        with SP: reduce-scatter of the rows before it;
+                                      without: all-reduce of the tokens after it
+========  ==========================  =============================================
+
+With sequence parallelism (SP), each TP rank dispatches its own tokens, as in Megatron-Core's
+all-to-all dispatcher. Without it, every TP rank dispatches all tokens and holds a partial sum. With
+`expert_tensor = 1`, TP ranks join the expert-parallel group and the right column does not apply.
+
+With g > 1 of the e expert ranks per node, a token crosses the network once per destination node.
+One all-to-all over e / g ranks carries a copy per node that routing allows (at most k and e / g). A
+second one over the node's g ranks carries the k rows. Outputs are summed within the node and return
+the same way. FP8 shrinks only the messages to the experts.
+
+A GPU with several experts sorts the received rows by expert and unsorts them afterwards. That is
+one extra read and write at dispatch and at combine, in both passes. All ranks wait for the most
+loaded GPU, so the load imbalance scales the expert GEMMs and the messages with rows.
+
+Limits: the two node-limited all-to-alls run sequentially, whereas DeepEP pipelines them. A token
+routed to two experts on one GPU is sent twice. The plan's imbalance also applies to nodes. The
+exchange of token counts and the experts' gradient-norm all-reduce are not modelled.
+
+Source: Megatron-Core, MoEAlltoAllTokenDispatcher (token_dispatcher.py @d98e8a6,
+`sort_chunks_by_idxs`, expert_tensor_parallel_size); DeepSeek-V3, arXiv:2412.19437, sections 2.1.2
+and 3.2.2 for node-limited routing, 3.3.3 for fp8 dispatch (from memory).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from rehearsal.models.kernel_work import KernelWork, ShardSpec, memory_kernel
+from rehearsal.models.model import Layer
+from rehearsal.models.moe import TokenExchange
+from rehearsal.models.operators import Operator
+from rehearsal.simulator.primitives.workload import Axis, Message, Pattern, SequenceItem
+from rehearsal.topologies.units import Bytes
+
+
+def iter_operator_shards(layer: Layer, shard: ShardSpec) -> Iterator[tuple[Operator, ShardSpec]]:
+    """Yield each operator with its shard spec on the most loaded GPU.
+
+    Operators come in forward order. Only the GEMMs of blocks are quantized.
+    """
+    if layer.role != "block" and shard.quantization is not None:
+        shard = replace(shard, quantization=None)
+    expert_shard = shard
+    if shard.quantization is not None and shard.quantization.scope == "experts":
+        shard = replace(shard, quantization=None)
+    elif shard.quantization is not None and shard.quantization.scope == "dense":
+        expert_shard = replace(shard, quantization=None)
+    current_shard = shard
+    for operator in layer.operators:
+        if isinstance(operator, TokenExchange):
+            current_shard = (
+                _expert_shard_spec(expert_shard) if operator.direction == "dispatch" else shard
+            )
+            yield operator, shard
+        else:
+            yield operator, current_shard
+
+
+def _expert_shard_spec(shard: ShardSpec) -> ShardSpec:
+    """Return the shard spec between dispatch and combine on the most loaded GPU.
+
+    If experts are not tensor-parallel, each TP rank contributes its own tokens.
+    """
+    samples = shard.experts.load_imbalance * shard.samples
+    if not shard.experts.has_unsharded_experts:
+        return replace(shard, samples=samples)
+    samples_per_tp_rank = samples / shard.tp_size
+    return replace(shard, samples=samples_per_tp_rank, tp_size=1, sp_size=1)
+
+
+def token_exchange_forward(exchange: TokenExchange, shard: ShardSpec) -> list[SequenceItem]:
+    """Return the forward kernels and messages of a dispatch or a combine."""
+    kernels = exchange.forward(shard)
+    if exchange.direction == "dispatch":
+        return [
+            *kernels,
+            *_messages_to_experts(exchange, shard),
+            *_sort_kernels(exchange, shard, "F"),
+        ]
+    return_items: list[SequenceItem] = [
+        *_sort_kernels(exchange, shard, "F"),
+        *_messages_from_experts(exchange, shard),
+    ]
+    return [*return_items, *kernels, *_token_all_reduce(exchange, shard)]
+
+
+def token_exchange_backward(exchange: TokenExchange, shard: ShardSpec) -> list[SequenceItem]:
+    """Return the backward kernels and messages of a dispatch or a combine."""
+    kernels = exchange.backward_input(shard)
+    if exchange.direction == "combine":
+        send_items: list[SequenceItem] = [
+            *_messages_to_experts(exchange, shard),
+            *_sort_kernels(exchange, shard, "I"),
+        ]
+        return [*kernels, *_routing_grad_all_reduce(exchange, shard), *send_items]
+    return_items: list[SequenceItem] = [
+        *_sort_kernels(exchange, shard, "I"),
+        *_messages_from_experts(exchange, shard),
+    ]
+    return [*return_items, *kernels, *_token_all_reduce(exchange, shard)]
+
+
+def build_grad_all_reduces(
+    grad_bytes: Bytes, expert_grad_bytes: Bytes, *, has_expert_replicas: bool
+) -> tuple[Message, ...]:
+    """Build the all-reduces of dense and expert gradients, each in its own group.
+
+    `grad_bytes` includes `expert_grad_bytes`. Expert gradients are reduced only if several GPUs
+    hold the same experts.
+    """
+    dense = Message("gradients", "all-reduce", "data", grad_bytes - expert_grad_bytes)
+    if not expert_grad_bytes or not has_expert_replicas:
+        return (dense,) if dense.bytes_accessed else ()
+    expert = Message("expert gradients", "all-reduce", "expert-data", expert_grad_bytes)
+    return (dense, expert) if dense.bytes_accessed else (expert,)
+
+
+def _messages_to_experts(exchange: TokenExchange, shard: ShardSpec) -> Iterator[Message]:
+    """Yield the all-to-alls to the experts, then any TP all-gather."""
+    routed_bytes = shard.experts.load_imbalance * exchange.exchanged_bytes(shard)
+    if shard.experts.dispatch_dtype_bytes is not None:
+        routed_bytes = routed_bytes * shard.experts.dispatch_dtype_bytes / shard.dtype_bytes
+    yield from _all_to_alls(exchange, shard, routed_bytes)
+    if _gathers_across_tp(shard):
+        yield _exchange_message(exchange, "all-gather", "tensor", shard.sp_size * routed_bytes)
+
+
+def _messages_from_experts(exchange: TokenExchange, shard: ShardSpec) -> Iterator[Message]:
+    """Yield any TP reduce-scatter, then the all-to-alls back from the experts."""
+    routed_bytes = shard.experts.load_imbalance * exchange.exchanged_bytes(shard)
+    if _gathers_across_tp(shard):
+        yield _exchange_message(exchange, "reduce-scatter", "tensor", shard.sp_size * routed_bytes)
+    yield from reversed([*_all_to_alls(exchange, shard, routed_bytes)])
+
+
+def _gathers_across_tp(shard: ShardSpec) -> bool:
+    """Return whether experts are tensor-parallel under sequence parallelism."""
+    return shard.sp_size > 1 and not shard.experts.has_unsharded_experts
+
+
+def _sort_kernels(
+    exchange: TokenExchange, shard: ShardSpec, pass_kind: str
+) -> Iterator[KernelWork]:
+    """Yield the kernel that sorts or unsorts rows by local expert.
+
+    Rows that arrive in fp8 are sorted in fp8.
+    """
+    if exchange.num_experts <= shard.experts.ep_size:
+        return
+    routed_bytes = shard.experts.load_imbalance * exchange.exchanged_bytes(shard)
+    if _gathers_across_tp(shard):
+        routed_bytes = shard.sp_size * routed_bytes
+    is_toward_experts = (pass_kind == "F") == (exchange.direction == "dispatch")
+    if is_toward_experts and shard.experts.dispatch_dtype_bytes is not None:
+        routed_bytes = routed_bytes * shard.experts.dispatch_dtype_bytes / shard.dtype_bytes
+    yield memory_kernel(f"{exchange.name} permute {pass_kind}", 2.0 * routed_bytes)
+
+
+def _all_to_alls(
+    exchange: TokenExchange, shard: ShardSpec, routed_bytes: Bytes
+) -> Iterator[Message]:
+    """Yield one flat all-to-all, or an inter-node and an intra-node one."""
+    if shard.experts.ep_size <= 1:
+        return
+    if shard.experts.dispatch_group_size <= 1:
+        yield _exchange_message(exchange, "all-to-all", "expert", routed_bytes)
+        return
+    num_nodes_reached = min(
+        shard.experts.ep_size / shard.experts.dispatch_group_size, exchange.top_k
+    )
+    num_nodes_reached = min(
+        shard.experts.max_groups_per_token or num_nodes_reached, num_nodes_reached
+    )
+    if shard.experts.ep_size > shard.experts.dispatch_group_size:
+        inter_node_bytes = routed_bytes * num_nodes_reached / exchange.top_k
+        yield _exchange_message(exchange, "all-to-all", "expert-across", inter_node_bytes)
+    yield _exchange_message(exchange, "all-to-all", "expert-inside", routed_bytes)
+
+
+def _token_all_reduce(exchange: TokenExchange, shard: ShardSpec) -> Iterator[Message]:
+    """Yield the TP all-reduce of partial outputs without sequence parallelism."""
+    if shard.tp_size > 1 and shard.sp_size <= 1:
+        size = exchange.token_bytes(shard)
+        yield _exchange_message(exchange, "all-reduce", "tensor", size)
+
+
+def _routing_grad_all_reduce(exchange: TokenExchange, shard: ShardSpec) -> Iterator[Message]:
+    """Yield the TP all-reduce of the partial gradients of the routing weights."""
+    if shard.tp_size > 1 and shard.sp_size <= 1:
+        size = exchange.routing_weight_bytes(shard)
+        yield _exchange_message(exchange, "all-reduce", "tensor", size)
+
+
+def _exchange_message(
+    exchange: TokenExchange, pattern: Pattern, axis: Axis, size: Bytes
+) -> Message:
+    return Message(f"{exchange.name} {pattern}", pattern, axis, size)

@@ -1,0 +1,313 @@
+"""Build the kernels and messages of a layer's forward and backward passes.
+
+Sibling modules supply the collectives of tensor, expert, context and spatial parallelism.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from itertools import chain
+
+from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.kernel_work import KernelWork, ShardSpec, memory_kernel
+from rehearsal.models.model import Layer
+from rehearsal.models.moe import ExpertLinear, TokenExchange
+from rehearsal.models.operators import (
+    Convolution,
+    Elementwise,
+    Embedding,
+    EmbeddingAllToAll,
+    EmbeddingBag,
+    Linear,
+    Operator,
+    Split,
+)
+from rehearsal.models.operators.fp8_casts import (
+    backward_cast_kernels,
+    forward_cast_kernels,
+    transpose_kernels,
+)
+from rehearsal.simulator.lowering.layers.checkpoint_policy import (
+    iter_recomputed_operators,
+    select_recomputed_operators,
+)
+from rehearsal.simulator.lowering.layers.context_parallel import (
+    cp_attention_backward,
+    cp_attention_forward,
+)
+from rehearsal.simulator.lowering.layers.dtensor import all_gather_with_reorder, dtensor_backward
+from rehearsal.simulator.lowering.layers.early_stop import operators_until_early_stop
+from rehearsal.simulator.lowering.layers.expert_parallel import (
+    iter_operator_shards,
+    token_exchange_backward,
+    token_exchange_forward,
+)
+from rehearsal.simulator.lowering.layers.halo_exchange import (
+    backward_halo_exchange,
+    forward_halo_exchange,
+)
+from rehearsal.simulator.lowering.layers.layer_shard_spec import (
+    block_input_bytes,
+    cp_input_all_gather,
+    cp_input_grad_reduce_scatter,
+)
+from rehearsal.simulator.lowering.layers.pass_options import DEFAULT_PASS_OPTIONS, PassOptions
+from rehearsal.simulator.lowering.layers.tensor_parallel import (
+    activation_all_gather,
+    input_all_gather,
+    is_tensor_parallel,
+    tp_backward_input,
+    tp_forward,
+)
+from rehearsal.simulator.lowering.stage_partition import count_operator_params
+from rehearsal.simulator.planning.tables.value_types import PER_OP_RECOMPUTE_MODES, Recompute
+from rehearsal.simulator.primitives.workload import Message, OverlappedMessage, Repeat, SequenceItem
+
+_GEMM_KINDS = ("matrix", "grouped")
+OperatorBackward = tuple[tuple[SequenceItem, ...], tuple[KernelWork, ...]]
+"""What an operator's gradients take: those of its inputs, and those of its weights."""
+
+
+@dataclass(frozen=True, slots=True)
+class LayerPasses:
+    """The items of one layer's passes.
+
+    Fields:
+        backward: The full backward pass (B), preceded by any recomputation.
+        backward_input: The same without the weight gradients (I).
+        backward_weight: The weight gradients (W). They need no communication.
+        operator_backwards: The full backward pass, grouped by operator.
+    """
+
+    forward: tuple[SequenceItem, ...]
+    backward: tuple[SequenceItem, ...]
+    backward_input: tuple[SequenceItem, ...]
+    backward_weight: tuple[SequenceItem, ...]
+    operator_backwards: tuple[OperatorBackward, ...]
+
+
+def build_layer_passes(
+    layer: Layer,
+    shard: ShardSpec,
+    recompute: Recompute,
+    options: PassOptions = DEFAULT_PASS_OPTIONS,
+) -> LayerPasses:
+    """Return the forward and backward items of `layer` on one GPU, cached."""
+    # 2 and 2.0 are the same cache key but can round differently, so add the type.
+    samples_type = type(shard.samples).__name__
+    return _cached_layer_passes(layer, shard, recompute, options, samples_type)
+
+
+@lru_cache(maxsize=1024)
+def _cached_layer_passes(
+    layer: Layer, shard: ShardSpec, recompute: Recompute, options: PassOptions, _: str
+) -> LayerPasses:
+    operators = tuple(iter_operator_shards(layer, shard))
+    forward_by_operator = [
+        _operator_forward(operator, layer, operator_shard, options)
+        for operator, operator_shard in operators
+    ]
+    input_gather = cp_input_all_gather(layer, shard)
+    forward = (*input_gather, *chain.from_iterable(forward_by_operator))
+    recomputed_forward = forward
+    if recompute == "full" and options.early_stop:
+        forward_by_operator = forward_by_operator[
+            : len(operators_until_early_stop(layer.operators))
+        ]
+        recomputed_forward = (*input_gather, *chain.from_iterable(forward_by_operator))
+    recompute_items = _build_recompute(layer, shard, recompute, recomputed_forward, options)
+    backward: list[SequenceItem] = [*recompute_items]
+    dgrad_items: list[SequenceItem] = [*recompute_items]
+    wgrad_kernels: list[SequenceItem] = []
+    operator_backwards: list[OperatorBackward] = [(recompute_items, ())]
+    for operator, operator_shard in reversed(operators):
+        parts = _backward_parts(operator, operator_shard, options)
+        if options.uses_dtensor and operator_shard.sp_size > 1:
+            parts = dtensor_backward(operator, operator_shard, parts, options)
+        backward += _join_backward_parts(operator, parts, options)
+        dgrad_items += parts[0]
+        wgrad_kernels += parts[1]
+        operator_backwards.append((tuple(parts[0]), parts[1]))
+    input_grad_scatter = tuple(cp_input_grad_reduce_scatter(layer, shard))
+    backward += input_grad_scatter
+    dgrad_items += input_grad_scatter
+    operator_backwards.append((input_grad_scatter, ()))
+    return LayerPasses(
+        forward,
+        tuple(backward),
+        tuple(dgrad_items),
+        tuple(wgrad_kernels),
+        tuple(operator_backwards),
+    )
+
+
+def _build_recompute(
+    layer: Layer,
+    shard: ShardSpec,
+    recompute: Recompute,
+    recomputed_forward: tuple[SequenceItem, ...],
+    options: PassOptions,
+) -> tuple[SequenceItem, ...]:
+    """Build the recomputation that precedes a layer's backward pass."""
+    if layer.role != "block" or recompute == "none":
+        return ()
+    if recompute == "full":
+        if options.gathers_saved_input and shard.tp_size > 1:
+            recomputed_forward = (
+                activation_all_gather(block_input_bytes(layer, shard)),
+                *recomputed_forward,
+            )
+        return (Repeat(recomputed_forward, 1, "forward"),)
+    if recompute in PER_OP_RECOMPUTE_MODES:
+        items = [*_regather_inputs(layer, shard, options)]
+        for operator, operator_shard in iter_recomputed_operators(layer, shard, recompute):
+            items += _recompute_operator(operator, operator_shard)
+        return (Repeat(tuple(items), 1, "forward"),)
+    forward = (
+        _operator_forward(operator, layer, operator_shard, options)
+        for operator, operator_shard in select_recomputed_operators(
+            layer, shard, early_stop=options.early_stop
+        )
+    )
+    return (Repeat(tuple(chain.from_iterable(forward)), 1, "forward"),)
+
+
+def _regather_inputs(
+    layer: Layer, shard: ShardSpec, options: PassOptions
+) -> Iterator[SequenceItem]:
+    """Yield the input all-gathers that DTensor repeats only during recomputation."""
+    if not options.uses_dtensor or shard.sp_size <= 1:
+        return
+    for operator, operator_shard in iter_operator_shards(layer, shard):
+        if isinstance(operator, Linear) and operator.split is Split.COLUMN:
+            yield from all_gather_with_reorder(
+                input_all_gather(operator, operator_shard, options), operator_shard, options
+            )
+
+
+def _recompute_operator(operator: Operator, shard: ShardSpec) -> list[SequenceItem]:
+    """Recompute one operator.
+
+    A reduce-scatter output is saved, but an all-reduce is repeated.
+    """
+    items: list[SequenceItem] = [*_input_casts(operator, shard), *operator.forward(shard)]
+    needs_all_reduce = operator.split is Split.ROW and shard.sp_size <= 1
+    if isinstance(operator, Linear) and needs_all_reduce and shard.tp_size > 1:
+        output_elements = operator.num_lookups * operator.out_features
+        size = shard.dtype_bytes * shard.samples * output_elements
+        name = f"{operator.name} all-reduce"
+        items.append(Message(name, "all-reduce", "tensor", size))
+    return items
+
+
+def _operator_forward(
+    operator: Operator, layer: Layer, shard: ShardSpec, options: PassOptions
+) -> list[SequenceItem]:
+    if isinstance(operator, TokenExchange):
+        return token_exchange_forward(operator, shard)
+    if isinstance(operator, EmbeddingAllToAll):
+        return [_embedding_all_to_all(operator, shard)]
+    if isinstance(operator, FlashAttention) and shard.cp_size > 1:
+        return cp_attention_forward(operator, shard, options.context)
+    if isinstance(operator, Linear | Embedding) and is_tensor_parallel(operator, shard):
+        is_head = layer.role == "head"
+        tp_items = tp_forward(operator, shard, options, is_head=is_head)
+        return [*_input_casts(operator, shard), *tp_items]
+    items: list[SequenceItem] = [*_input_casts(operator, shard), *operator.forward(shard)]
+    halo = forward_halo_exchange(operator, shard)
+    return [halo, *items] if halo else items
+
+
+def _embedding_all_to_all(exchange: EmbeddingAllToAll, shard: ShardSpec) -> Message:
+    """Return the all-to-all of embedding vectors or of their gradients."""
+    size = exchange.exchanged_bytes(shard)
+    return Message(f"{exchange.name} all-to-all", "all-to-all", "data", size)
+
+
+def _input_casts(operator: Operator, shard: ShardSpec) -> tuple[KernelWork, ...]:
+    """Return the kernels that quantize a GEMM's operands, if they are separate."""
+    return forward_cast_kernels(operator, shard) if isinstance(operator, Linear) else ()
+
+
+def _join_backward_parts(
+    operator: Operator,
+    parts: tuple[list[SequenceItem], tuple[KernelWork, ...]],
+    options: PassOptions,
+) -> list[SequenceItem]:
+    """Join dgrad and wgrad, overlapping a final TP reduction with the wgrad."""
+    dgrad_items, wgrad_kernels = parts
+    last_item = dgrad_items[-1] if dgrad_items else None
+    if (
+        options.overlaps_grad_gemms
+        and operator.split is Split.COLUMN
+        and isinstance(last_item, Message)
+    ):
+        return [*dgrad_items[:-1], OverlappedMessage(last_item, wgrad_kernels)]
+    return [*dgrad_items, *wgrad_kernels]
+
+
+def _backward_parts(
+    operator: Operator, shard: ShardSpec, options: PassOptions
+) -> tuple[list[SequenceItem], tuple[KernelWork, ...]]:
+    """Return the input-gradient items and weight-gradient kernels, with casts."""
+    dgrad_items, wgrad_kernels = _backward_parts_without_casts(operator, shard, options)
+    if not isinstance(operator, Linear):
+        return dgrad_items, wgrad_kernels
+    casts = backward_cast_kernels(operator, shard)
+    return [*casts, *dgrad_items], (*transpose_kernels(operator, shard), *wgrad_kernels)
+
+
+def _backward_parts_without_casts(
+    operator: Operator, shard: ShardSpec, options: PassOptions
+) -> tuple[list[SequenceItem], tuple[KernelWork, ...]]:
+    if isinstance(operator, TokenExchange):
+        return token_exchange_backward(operator, shard), ()
+    if isinstance(operator, EmbeddingAllToAll):
+        return [_embedding_all_to_all(operator, shard)], ()
+    if isinstance(operator, FlashAttention) and shard.cp_size > 1:
+        return cp_attention_backward(operator, shard, options.context), ()
+    wgrad_kernels = operator.backward_weight(shard)
+    if operator.parameters and not isinstance(operator, EmbeddingBag):
+        wgrad_kernels = _add_grad_accumulation(wgrad_kernels, operator, shard)
+    if isinstance(operator, Linear | Embedding) and is_tensor_parallel(operator, shard):
+        return tp_backward_input(operator, shard, options), wgrad_kernels
+    dgrad_kernels = operator.backward_input(shard)
+    halo = backward_halo_exchange(operator, shard)
+    return [*dgrad_kernels, halo] if halo else [*dgrad_kernels], wgrad_kernels
+
+
+def _add_grad_accumulation(
+    wgrad_kernels: tuple[KernelWork, ...], operator: Operator, shard: ShardSpec
+) -> tuple[KernelWork, ...]:
+    """Add gradient accumulation to the weight-gradient kernels.
+
+    A fused GEMM reads and writes the accumulator instead of writing a new gradient.
+    """
+    if not shard.fuse_grad_accumulation or not isinstance(operator, Linear | ExpertLinear):
+        return (*wgrad_kernels, grad_accumulation_kernel(operator, shard))
+    num_params = count_operator_params(operator, shard.tp_size, shard.experts.ep_size)
+    extra_bytes = (2.0 * shard.grad_dtype_bytes - shard.dtype_bytes) * num_params
+    return tuple(
+        replace(kernel, bytes_accessed=kernel.bytes_accessed + extra_bytes)
+        if kernel.kind in _GEMM_KINDS
+        else kernel
+        for kernel in wgrad_kernels
+    )
+
+
+def grad_accumulation_kernel(operator: Operator, shard: ShardSpec) -> KernelWork:
+    """Return the kernel that adds a new gradient to the accumulated one.
+
+    It reads both and writes the sum. Weight and bias take one launch each.
+    """
+    num_params = count_operator_params(operator, shard.tp_size, shard.experts.ep_size)
+    num_tensors = 2 if _has_weight_and_bias(operator) else 1
+    bytes_accessed = (shard.dtype_bytes + 2.0 * shard.grad_dtype_bytes) * num_params
+    return memory_kernel(f"{operator.name} accumulate", bytes_accessed, launches=num_tensors)
+
+
+def _has_weight_and_bias(operator: Operator) -> bool:
+    has_bias = isinstance(operator, Linear | Convolution) and operator.bias
+    return has_bias or isinstance(operator, Elementwise)

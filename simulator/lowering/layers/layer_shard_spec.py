@@ -1,0 +1,65 @@
+"""Per-layer shard specs, for plans that shard some layers less than others.
+
+A layer without context parallelism in a context-parallel model computes all tokens on every rank.
+Its forward pass all-gathers the input and passes on the local slice. Its backward pass
+reduce-scatters the input gradient, because each rank's loss covers only its own tokens. Slicing is
+free, and weight gradients are partial sums as usual.
+
+Limits: consecutive such layers each all-gather. HFU excludes the replicated FLOP, as it does for
+layers replicated across TP ranks.
+
+Source: the conjugates of Megatron's operator g, Korthikanti et al., arXiv:2205.05198, section
+4.2.2, applied along the sequence.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from rehearsal.models.kernel_work import ShardSpec
+from rehearsal.models.model import Layer
+from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
+from rehearsal.simulator.planning.tables.index import ParallelismSection
+from rehearsal.simulator.primitives.workload import Message, Pattern, SequenceItem
+from rehearsal.topologies.units import Bytes
+
+
+def layer_shard_spec(parallelism: ParallelismSection, layer: Layer, shard: ShardSpec) -> ShardSpec:
+    """Apply the plan's per-layer overrides to the default shard spec `shard`."""
+    if not parallelism.layers:
+        return shard
+    settings = resolve_layer_settings(parallelism, layer)
+    if settings.ep_size < parallelism.ep_replicas:
+        shard = replace(shard, experts=replace(shard.experts, ep_size=1, load_imbalance=1.0))
+    if settings.cp_size < parallelism.context:
+        cp_size = shard.cp_size
+        gathered_samples = cp_size * shard.samples
+        shard = replace(shard, samples=gathered_samples, cp_size=1, cp_gather_size=cp_size)
+    return shard
+
+
+def cp_input_all_gather(layer: Layer, shard: ShardSpec) -> tuple[SequenceItem, ...]:
+    """Return the all-gather that gives a layer full sequences, if it needs one."""
+    return _cp_input_collective("all-gather", layer, shard)
+
+
+def cp_input_grad_reduce_scatter(layer: Layer, shard: ShardSpec) -> tuple[SequenceItem, ...]:
+    """Return the reduce-scatter of the gradient of an all-gathered input."""
+    return _cp_input_collective("reduce-scatter", layer, shard)
+
+
+def block_input_bytes(layer: Layer, shard: ShardSpec) -> Bytes:
+    """Return the bytes of a block's input on one GPU, after any CP all-gather.
+
+    A block's input has the size of its output.
+    """
+    return shard.dtype_bytes * shard.samples * layer.output_elements / shard.sp_size
+
+
+def _cp_input_collective(
+    pattern: Pattern, layer: Layer, shard: ShardSpec
+) -> tuple[SequenceItem, ...]:
+    if shard.cp_gather_size == 1:
+        return ()
+    size = block_input_bytes(layer, shard)
+    return (Message(f"tokens {pattern}", pattern, "context", size),)

@@ -1,0 +1,35 @@
+"""Plan settings that change how a layer's passes are lowered."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from rehearsal.simulator.lowering.layers.context_parallel import ContextParallelOptions
+
+
+class PassOptions(NamedTuple):
+    """Communication and recomputation settings of a layer.
+
+    Fields:
+        overlap_tp_grads: Overlap the collectives of column-parallel layers with their gradient
+            GEMMs, as Megatron-LM does since 2022.
+        async_tp: Pipeline sequence-parallel collectives with their GEMMs in chunks.
+        uses_dtensor: Issue DTensor's collectives instead of Megatron-LM's.
+        early_stop: Stop recomputing once all saved tensors are restored.
+        gathers_saved_input: All-gather a block's sharded input before recomputing.
+    """
+
+    overlap_tp_grads: bool = False
+    context: ContextParallelOptions = ContextParallelOptions()
+    async_tp: bool = False
+    uses_dtensor: bool = False
+    early_stop: bool = False
+    gathers_saved_input: bool = False
+
+    @property
+    def overlaps_grad_gemms(self) -> bool:
+        """Whether TP collectives overlap with gradient GEMMs that do not need them."""
+        return (self.overlap_tp_grads or self.async_tp) and not self.uses_dtensor
+
+
+DEFAULT_PASS_OPTIONS = PassOptions()

@@ -1,0 +1,155 @@
+"""The collectives around tensor-parallel GEMMs.
+
+They follow Megatron-LM (arXiv:1909.08053, section 3; arXiv:2205.05198, section 4.2.2):
+
+=================  ==========================  ===============================
+operator           plain tensor parallelism    with sequence parallelism
+=================  ==========================  ===============================
+column, forward    -                           all-gather of the input before
+column, backward   all-reduce of its gradient  all-gather of the input before,
+                                               reduce-scatter of its gradient
+row, forward       all-reduce of the output    reduce-scatter of the output
+row, backward      -                           all-gather of the gradient before
+vocabulary, fwd.   all-reduce of the output    reduce-scatter of the output
+vocabulary, bwd.   -                           all-gather of the gradient before
+=================  ==========================  ===============================
+
+If the producing kernel quantizes a GEMM operand, its all-gather is quantized too. The
+vocabulary-parallel loss adds three all-reduces of one fp32 value per token: the maximum, the target
+logit and the sum of exponentials.
+
+Async TP splits the tokens into t chunks. The GEMM of the local chunk (time g) runs before or after
+the collective (m), and one GEMM of all other chunks (G) overlaps it:
+
+    T = g + max(G, m)
+
+G counts as one GEMM because chunks on different streams fill each other's last wave.
+
+Limits: async TP ignores torch's copy of the local chunk and its barriers. Chunks travel as fast as
+the NCCL collective and slow kernels as much, although copy engines may differ in both. No SMs are
+reserved, whereas Transformer Engine's chunked reduce-scatter takes 16 to 24 of 132.
+
+Source: for async TP, Wang et al., ASPLOS 2023 (doi 10.1145/3567955.3567959), the idea only, from
+memory; TransformerEngine v0.8, pytorch/csrc/comm_gemm_overlap.h (`split_overlap_ag`,
+`split_overlap_rs`).
+"""
+
+from __future__ import annotations
+
+from rehearsal.models.kernel_work import ShardSpec
+from rehearsal.models.operators import Embedding, Linear, Operator, Split
+from rehearsal.simulator.lowering.layers.decomposed import (
+    async_all_gather_gemm,
+    async_gemm_reduce_scatter,
+)
+from rehearsal.simulator.lowering.layers.dtensor import (
+    all_gather_with_reorder,
+    quantized_size_ratio,
+    reduce_with_reorder,
+)
+from rehearsal.simulator.lowering.layers.pass_options import PassOptions
+from rehearsal.simulator.primitives.workload import (
+    Message,
+    OverlappedMessage,
+    Pattern,
+    SequenceItem,
+)
+from rehearsal.topologies.units import Bytes
+
+_NUM_LOSS_ALL_REDUCES = 3
+_FP32_BYTES = 4
+
+
+def is_tensor_parallel(operator: Operator, shard: ShardSpec) -> bool:
+    """Return whether the operator is sharded across tensor-parallel ranks."""
+    return operator.split is not Split.NONE and shard.tp_size > 1
+
+
+def tp_forward(
+    operator: Linear | Embedding, shard: ShardSpec, options: PassOptions, *, is_head: bool
+) -> list[SequenceItem]:
+    """Return the forward kernels and collectives of a tensor-parallel operator."""
+    if operator.split is Split.COLUMN and isinstance(operator, Linear):
+        items = _column_forward(operator, shard, options)
+        if is_head:
+            size = _FP32_BYTES * shard.samples * operator.num_lookups
+            items += [_tp_message("loss", "all-reduce", size)] * _NUM_LOSS_ALL_REDUCES
+        return items
+    is_sequence_parallel = _is_sequence_parallel(shard)
+    pattern: Pattern = "reduce-scatter" if is_sequence_parallel else "all-reduce"
+    message = _tp_message(operator.name, pattern, _output_bytes(operator, shard))
+    if options.async_tp and is_sequence_parallel and isinstance(operator, Linear):
+        return async_gemm_reduce_scatter(message, operator.forward, shard)
+    return [*operator.forward(shard), *reduce_with_reorder(message, shard, options)]
+
+
+def _column_forward(operator: Linear, shard: ShardSpec, options: PassOptions) -> list[SequenceItem]:
+    if not _is_sequence_parallel(shard):
+        return [*operator.forward(shard)]
+    message = input_all_gather(operator, shard, options)
+    if options.async_tp:
+        return async_all_gather_gemm(message, operator.forward, shard)
+    return [*all_gather_with_reorder(message, shard, options), *operator.forward(shard)]
+
+
+def input_all_gather(operator: Linear, shard: ShardSpec, options: PassOptions) -> Message:
+    """Return the all-gather of a column-parallel layer's input."""
+    size = _input_bytes(operator, shard) * quantized_size_ratio(shard, options)
+    return _tp_message(operator.name, "all-gather", size)
+
+
+def tp_backward_input(
+    operator: Linear | Embedding, shard: ShardSpec, options: PassOptions
+) -> list[SequenceItem]:
+    """Return the items that compute a tensor-parallel operator's input gradient."""
+    dgrad_kernels = operator.backward_input(shard)
+    if operator.split is Split.COLUMN and isinstance(operator, Linear):
+        return _column_backward_input(operator, shard, options)
+    is_frozen_table = isinstance(operator, Embedding) and operator.is_frozen
+    if not _is_sequence_parallel(shard) or is_frozen_table:  # no gradient reaches a frozen table
+        return [*dgrad_kernels]
+    size = _output_bytes(operator, shard) * quantized_size_ratio(shard, options)
+    message = _tp_message(f"{operator.name} gradient", "all-gather", size)
+    if options.async_tp and isinstance(operator, Linear) and dgrad_kernels:
+        return async_all_gather_gemm(message, operator.backward_input, shard)
+    return [*all_gather_with_reorder(message, shard, options), *dgrad_kernels]
+
+
+def _column_backward_input(
+    operator: Linear, shard: ShardSpec, options: PassOptions
+) -> list[SequenceItem]:
+    if not operator.needs_input_gradient:
+        return []
+    dgrad_kernels, size = operator.backward_input(shard), _input_bytes(operator, shard)
+    is_sequence_parallel = _is_sequence_parallel(shard)
+    pattern: Pattern = "reduce-scatter" if is_sequence_parallel else "all-reduce"
+    grad_reduction = _tp_message(f"{operator.name} gradient", pattern, size)
+    if not is_sequence_parallel or options.uses_dtensor:
+        return [*dgrad_kernels, *reduce_with_reorder(grad_reduction, shard, options)]
+    size *= quantized_size_ratio(shard, options)
+    input_gather = _tp_message(f"{operator.name} input", "all-gather", size)
+    if options.overlaps_grad_gemms:
+        return [OverlappedMessage(input_gather, dgrad_kernels), grad_reduction]
+    return [input_gather, *dgrad_kernels, grad_reduction]
+
+
+def activation_all_gather(size: Bytes) -> Message:
+    """Return the TP all-gather of a scattered activation of `size` bytes in total."""
+    return _tp_message("received", "all-gather", size)
+
+
+def _tp_message(name: str, pattern: Pattern, size: float) -> Message:
+    return Message(f"{name} {pattern}", pattern, "tensor", size)
+
+
+def _input_bytes(operator: Linear, shard: ShardSpec) -> float:
+    return shard.dtype_bytes * shard.samples * operator.num_lookups * operator.in_features
+
+
+def _output_bytes(operator: Linear | Embedding, shard: ShardSpec) -> float:
+    width = operator.out_features if isinstance(operator, Linear) else operator.embedding_dim
+    return shard.dtype_bytes * shard.samples * operator.num_lookups * width
+
+
+def _is_sequence_parallel(shard: ShardSpec) -> bool:
+    return shard.sp_size > 1

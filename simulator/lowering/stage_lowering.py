@@ -1,0 +1,345 @@
+"""Lower each virtual stage to its per-micro-batch kernels and parameter counts."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+
+from rehearsal.models.kernel_work import ExpertShardSpec, QuantizationSpec, ShardSpec
+from rehearsal.models.model import Layer, Model
+from rehearsal.simulator.lowering.data_parallel.embedding_tables import shard_embedding_tables
+from rehearsal.simulator.lowering.data_parallel.model_parallel_dense import (
+    DenseChunks,
+    build_dense_chunks,
+    without_dense_layers,
+)
+from rehearsal.simulator.lowering.data_parallel.param_counts import ParamCounts, sum_by_zero_stage
+from rehearsal.simulator.lowering.dtype_sizes import (
+    dispatch_dtype_bytes,
+    get_dtype_bytes,
+    num_cast_reads,
+)
+from rehearsal.simulator.lowering.layers.context_parallel import ContextParallelOptions
+from rehearsal.simulator.lowering.layers.early_stop import uses_early_stop
+from rehearsal.simulator.lowering.layers.fp8_scales import build_amax_all_reduces
+from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses, build_layer_passes
+from rehearsal.simulator.lowering.layers.layer_shard_spec import layer_shard_spec
+from rehearsal.simulator.lowering.layers.offload import add_offload_copies
+from rehearsal.simulator.lowering.layers.pass_options import PassOptions
+from rehearsal.simulator.lowering.layers.tensor_parallel import activation_all_gather
+from rehearsal.simulator.lowering.profiled_passes import build_profiled_pass
+from rehearsal.simulator.lowering.quantized_weights import caches_quantized_weights
+from rehearsal.simulator.lowering.stage_partition import (
+    PipelineStage,
+    count_expert_params,
+    count_layer_params,
+    partition_model,
+)
+from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
+from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.sample_lengths import computed_fill
+from rehearsal.simulator.planning.tables.value_types import Recompute
+from rehearsal.simulator.primitives.mesh import ParallelDims
+from rehearsal.simulator.primitives.schedules.actions import PassKind
+from rehearsal.simulator.primitives.workload import HostTask, KernelSequence, Repeat, SequenceItem
+from rehearsal.topologies.units import Bytes, Count
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class LoweredStage:
+    """The work and the parameters of one virtual stage on one GPU.
+
+    Fields:
+        ranks: Pipeline ranks that hold the stage, each for its own micro-batches.
+        sequences: The kernels of one micro-batch, by pass kind.
+        forward_prologue: Items before the first layer's forward pass.
+        backward_prologue: Items before the last layer's backward pass.
+        layer_passes: `(passes, count)` for each run of identical layers.
+        num_params, grad_bytes: Per tensor-parallel rank.
+        num_expert_params: The expert-parallel subset of `num_params`.
+        dense_chunks: The model-parallel dense layers after the stage, if any.
+    """
+
+    stage: PipelineStage
+    ranks: tuple[int, ...]
+    sequences: dict[PassKind, KernelSequence]
+    forward_prologue: tuple[SequenceItem, ...]
+    backward_prologue: tuple[SequenceItem, ...]
+    layer_passes: tuple[tuple[LayerPasses, int], ...]
+    num_params: Count
+    grad_bytes: Bytes
+    num_expert_params: Count
+    params_by_zero_stage: Mapping[int, ParamCounts]
+    dense_chunks: DenseChunks | None = None
+
+
+def lower_stages(
+    plan: Plan, model: Model, blocks_per_stage: tuple[int, ...] | None = None
+) -> tuple[LoweredStage, ...]:
+    """Lower every virtual stage of the model.
+
+    `blocks_per_stage` overrides the plan's partition.
+    """
+    parallelism = plan.parallelism
+    model = shard_embedding_tables(model, parallelism.num_replicas)
+    shard = build_timing_shard_spec(plan)
+    placement = parallelism.placement
+    grad_dtype_bytes = get_dtype_bytes(plan.training.gradient_precision)
+    passes_by_layer = {layer: lower_layer(plan, layer, shard) for layer in set(model.layers)}
+    has_tied_copy = has_tied_embedding_copy(plan)
+    params_by_layer = {
+        layer: _count_layer_params(plan, layer, has_tied_copy=has_tied_copy)
+        for layer in passes_by_layer
+    }
+    dense_chunks = build_dense_chunks(plan, model)
+    replicated_model = without_dense_layers(model, dense_chunks)
+    receive_items = _build_receive_items(plan, model) if parallelism.num_stages > 1 else ()
+    lowered_stages = []
+    stage_cache: dict[tuple[tuple[Layer, ...], bool, bool], LoweredStage] = {}
+    stages = partition_model(
+        replicated_model, parallelism.num_stages, blocks_per_stage or parallelism.stages
+    )
+    for stage, ranks in zip(stages, placement, strict=True):
+        is_first, is_last = stage is stages[0], stage is stages[-1]
+        key = (stage.layers, is_first, is_last)
+        if key in stage_cache and plan.stage_times is None:
+            lowered_stages.append(_clone_stage(stage_cache[key], stage, ranks))
+            continue
+        runs = stage.layer_runs()
+        passes = tuple((passes_by_layer[layer], count) for layer, count in runs)
+        params_by_zero_stage = sum_by_zero_stage(
+            (params_by_layer[layer][0], params_by_layer[layer][1].times(count))
+            for layer, count in runs
+        )
+        # A common key sums the counts over all ZeRO stages.
+        replicated_params = sum_by_zero_stage(
+            (0, counts) for counts in params_by_zero_stage.values()
+        )[0]
+        dense_params = ParamCounts(dense_chunks.num_params if dense_chunks else 0.0)
+        forward_prologue: tuple[SequenceItem, ...] = (HostTask("batch and loss", "pass"),)
+        if not is_first:
+            forward_prologue = (*forward_prologue, *receive_items)
+        backward_prologue = () if is_last else receive_items
+        stage_cache[key] = LoweredStage(
+            stage,
+            ranks,
+            _build_pass_sequences(plan, stage, passes, forward_prologue, backward_prologue),
+            forward_prologue,
+            backward_prologue,
+            passes,
+            replicated_params.num_params + dense_params.num_params,
+            grad_dtype_bytes * replicated_params.num_params,
+            replicated_params.num_expert_params,
+            sum_by_zero_stage([*params_by_zero_stage.items(), (parallelism.zero, dense_params)]),
+            dense_chunks,
+        )
+        lowered_stages.append(stage_cache[key])
+    return tuple(lowered_stages)
+
+
+def _clone_stage(
+    lowered: LoweredStage, stage: PipelineStage, ranks: tuple[int, ...]
+) -> LoweredStage:
+    """Copy a stage with the same layers, sharing its items and their timings."""
+    return LoweredStage(
+        stage,
+        ranks,
+        _name_sequences(stage, *[sequence.items for sequence in lowered.sequences.values()]),
+        lowered.forward_prologue,
+        lowered.backward_prologue,
+        lowered.layer_passes,
+        lowered.num_params,
+        lowered.grad_bytes,
+        lowered.num_expert_params,
+        lowered.params_by_zero_stage,
+        lowered.dense_chunks,
+    )
+
+
+def _count_layer_params(
+    plan: Plan, layer: Layer, *, has_tied_copy: bool
+) -> tuple[int, ParamCounts]:
+    """Return a layer's ZeRO stage and its parameter counts per TP rank."""
+    settings = resolve_layer_settings(plan.parallelism, layer)
+    parallel_sizes = plan.parallelism.tensor, settings.ep_size
+    return settings.zero_stage, ParamCounts(
+        count_layer_params(layer, *parallel_sizes, is_tied_copy=has_tied_copy),
+        count_expert_params(layer, *parallel_sizes),
+    )
+
+
+def has_tied_embedding_copy(plan: Plan) -> bool:
+    """Return whether the first and last stage are on different ranks."""
+    placement = plan.parallelism.placement
+    return set(placement[0]) != set(placement[-1])
+
+
+def sends_activation_shards(plan: Plan) -> bool:
+    """Return whether each TP rank sends only its shard to the next stage."""
+    parallelism = plan.parallelism
+    is_scattered = parallelism.scatter_sends
+    if is_scattered is None:
+        is_scattered = plan.training.framework == "megatron"
+    return is_scattered or parallelism.sequence
+
+
+def _build_pass_sequences(
+    plan: Plan,
+    stage: PipelineStage,
+    passes: tuple[tuple[LayerPasses, int], ...],
+    forward_prologue: tuple[SequenceItem, ...],
+    backward_prologue: tuple[SequenceItem, ...],
+) -> dict[PassKind, KernelSequence]:
+    """Build a stage's kernel sequence for each pass kind."""
+    if plan.stage_times is not None:
+        return {kind: build_profiled_pass(plan, stage, kind) for kind in ("F", "B", "I", "W")}
+    forward_amax, backward_amax = build_amax_all_reduces(plan, stage)
+    layer_items = (Repeat(run_passes.forward, count) for run_passes, count in passes)
+    forward: tuple[SequenceItem, ...] = (*forward_prologue, *layer_items, *forward_amax)
+    reversed_passes, prologue = tuple(reversed(passes)), backward_prologue
+    layer_items = (Repeat(run_passes.backward, count) for run_passes, count in reversed_passes)
+    backward: tuple[SequenceItem, ...] = (*prologue, *layer_items, *backward_amax)
+    layer_items = (
+        Repeat(run_passes.backward_input, count) for run_passes, count in reversed_passes
+    )
+    dgrad: tuple[SequenceItem, ...] = (*prologue, *layer_items, *backward_amax)
+    wgrad = tuple(
+        Repeat(run_passes.backward_weight, count) for run_passes, count in reversed_passes
+    )
+    return _name_sequences(stage, forward, backward, dgrad, wgrad)
+
+
+def _name_sequences(
+    stage: PipelineStage, *items: tuple[SequenceItem, ...]
+) -> dict[PassKind, KernelSequence]:
+    """Wrap the items of F, B, I and W in named kernel sequences."""
+    forward, backward, dgrad, wgrad = items
+    suffix = f"of stage {stage.index}"
+    return {
+        "F": KernelSequence(f"forward {suffix}", "forward", forward),
+        "B": KernelSequence(f"backward {suffix}", "backward", backward),
+        "I": KernelSequence(f"input gradients {suffix}", "backward", dgrad),
+        "W": KernelSequence(f"weight gradients {suffix}", "backward", wgrad),
+    }
+
+
+def lower_layer(
+    plan: Plan, layer: Layer, shard: ShardSpec, recompute: Recompute | None = None
+) -> LayerPasses:
+    """Build a layer's passes under the plan; `recompute` overrides its mode."""
+    parallelism, settings = plan.parallelism, resolve_layer_settings(plan.parallelism, layer)
+    is_torch = plan.training.framework == "torch"
+    context_options = ContextParallelOptions(
+        settings.context_method, parallelism.context_balanced, is_torch
+    )
+    options = PassOptions(
+        parallelism.overlap_tensor,
+        context_options,
+        parallelism.async_tensor,
+        is_torch,
+        uses_early_stop(plan),
+        parallelism.recompute_divided,
+    )
+    recompute_mode = recompute or settings.recompute
+    shard = layer_shard_spec(parallelism, layer, shard)
+    passes = build_layer_passes(layer, shard, recompute_mode, options)
+    return add_offload_copies(plan, layer, shard, passes)
+
+
+def _build_receive_items(plan: Plan, model: Model) -> tuple[SequenceItem, ...]:
+    """Build the all-gather that reassembles a received activation.
+
+    Under Megatron's scatter/gather optimization (arXiv:2104.04473, section 4.1), each TP rank
+    receives only its shard. Sequence and spatial parallelism compute on shards, so they need no
+    all-gather.
+    """
+    needs_gather = plan.parallelism.tensor > 1 and not plan.parallelism.sequence
+    if not needs_gather or not sends_activation_shards(plan):
+        return ()
+    if model.smallest_spatial_output is not None:
+        return ()
+    block = next(layer for layer in model.layers if layer.role == "block")
+    elements = block.output_elements * build_timing_shard_spec(plan).samples
+    return (activation_all_gather(get_dtype_bytes(plan.training.precision) * elements),)
+
+
+def build_shard_spec(plan: Plan) -> ShardSpec:
+    """Build the shard spec of one GPU for one full-length micro-batch."""
+    return build_shard_spec_for_dims(plan, plan.parallelism.parallel_dims, plan.batch.micro)
+
+
+def build_timing_shard_spec(plan: Plan) -> ShardSpec:
+    """Build the shard spec at the mean sample length, for time but not memory."""
+    shard = build_shard_spec(plan)
+    if plan.batch.mean_length is None:
+        return shard
+    token_fraction, attended_fraction = computed_fill(plan)
+    return replace(
+        shard, samples=token_fraction * shard.samples, attended_fraction=attended_fraction
+    )
+
+
+def build_shard_spec_for_dims(plan: Plan, dims: ParallelDims, microbatch_size: Count) -> ShardSpec:
+    """Build a shard spec for `dims` instead of the plan's own parallel sizes."""
+    parallelism, tp_size = plan.parallelism, dims.tensor
+    has_unsharded_experts = dims.has_unsharded_experts
+    ep_size = dims.expert * (tp_size if has_unsharded_experts else 1)
+    return ShardSpec(
+        samples=microbatch_size / dims.context,
+        tp_size=tp_size,
+        sp_size=tp_size if parallelism.sequence else 1,
+        dtype_bytes=get_dtype_bytes(plan.training.precision),
+        grad_dtype_bytes=get_dtype_bytes(plan.training.gradient_precision),
+        cp_size=dims.context,
+        fuse_grad_accumulation=plan.training.fused_accumulation,
+        quantization=build_quantization_spec(plan, tp_size),
+        experts=ExpertShardSpec(
+            ep_size=ep_size,
+            load_imbalance=parallelism.expert_imbalance if ep_size > 1 else 1.0,
+            has_unsharded_experts=has_unsharded_experts,
+            dispatch_dtype_bytes=dispatch_dtype_bytes(plan.training.dispatch_precision),
+            dispatch_group_size=dims.dispatch_group_size,
+            max_groups_per_token=parallelism.expert_nodes or 0,
+        ),
+    )
+
+
+def build_quantization_spec(plan: Plan, tp_size: Count) -> QuantizationSpec | None:
+    """Build the quantization spec of weight GEMMs, or None if there is none."""
+    quant_format = LOW_PRECISION_FORMATS.get(plan.training.precision)
+    if quant_format is None:
+        return None
+    scope = plan.training.quantized
+    if quant_format.block_size:
+        is_cached = caches_quantized_weights(plan)
+        return QuantizationSpec(
+            quant_format.bytes_per_element,
+            num_reads=1 + quant_format.has_tensor_scale,
+            scope=scope,
+            is_block_scaled=True,
+            is_cached=is_cached,
+            # torchao's `nvfp4_mm_triton` saves only FP4 codes and scales.
+            saves_quantized_inputs=is_cached or quant_format.peak_dtype == "fp4",
+        )
+    # In PyTorch, each TP rank casts its shard before the all-gather.
+    casts_before_gather = plan.training.framework == "torch" and plan.parallelism.sequence
+    num_cast_shards = tp_size if casts_before_gather else 1
+    return QuantizationSpec(
+        quant_format.bytes_per_element, num_cast_reads(plan.model.kernels), num_cast_shards, scope
+    )
+
+
+def get_rank_stages(stages: tuple[LoweredStage, ...], rank: int) -> tuple[LoweredStage, ...]:
+    """Return the virtual stages of one pipeline rank."""
+    return tuple([lowered for lowered in stages if rank in lowered.ranks])
+
+
+def get_stage_layers(stages: tuple[LoweredStage, ...]) -> tuple[tuple[Layer, ...], ...]:
+    """Return each stage's layers, a cache key for a rank's states and updates."""
+    return tuple([lowered.stage.layers for lowered in stages])
+
+
+def distinct_layers(stages: tuple[LoweredStage, ...]) -> set[Layer]:
+    """Return the set of layers in `stages`."""
+    return set().union(*get_stage_layers(stages))

@@ -1,0 +1,158 @@
+"""Partition a model into pipeline stages and count the parameters per GPU.
+
+Blocks are split evenly unless the plan gives a partition. The embedding joins the first stage. The
+head and any MTP layers outside the partition join the last.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import lru_cache
+from itertools import groupby
+
+from rehearsal.models.model import Layer, Model
+from rehearsal.models.moe import ExpertLinear
+from rehearsal.models.multi_token_prediction import num_mtp_layers
+from rehearsal.models.operators import (
+    Embedding,
+    EmbeddingBag,
+    Linear,
+    LocallyConnected,
+    Operator,
+    Split,
+)
+from rehearsal.models.quantization import Dequantize
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class PipelineStage:
+    """The consecutive layers of one virtual pipeline stage, in forward order."""
+
+    index: int
+    layers: tuple[Layer, ...]
+
+    def layer_runs(self) -> list[tuple[Layer, int]]:
+        """Return `(layer, count)` for each run of identical layers, in order."""
+        return [(layer, len(list(group))) for layer, group in groupby(self.layers)]
+
+
+@lru_cache(maxsize=64)
+def partition_model(
+    model: Model, num_stages: int, blocks_per_stage: tuple[int, ...] | None = None
+) -> tuple[PipelineStage, ...]:
+    """Split the model between its blocks into `num_stages` virtual stages.
+
+    Without `blocks_per_stage`, `num_stages` must divide the number of blocks.
+    """
+    embeddings = tuple(layer for layer in model.layers if layer.role == "embedding")
+    blocks = tuple(layer for layer in model.layers if layer.role == "block")
+    heads = tuple(layer for layer in model.layers if layer.role == "head")
+    if blocks_per_stage is None and model.is_captured:  # may split unevenly
+        blocks_per_stage = model.even_partition(num_stages)
+    if blocks_per_stage is None:
+        blocks_per_stage = ((len(blocks) - num_mtp_layers(model)) // num_stages,) * num_stages
+    stages = []
+    start = 0
+    for index, num_blocks in enumerate(blocks_per_stage):
+        layers = blocks[start : start + num_blocks]
+        start += num_blocks
+        if index == 0:
+            layers = (*embeddings, *layers)
+        if index == num_stages - 1:
+            layers = (*layers, *blocks[start:], *heads)
+        stages.append(PipelineStage(index, layers))
+    return tuple(stages)
+
+
+def count_operator_params(operator: Operator, tp_size: float, ep_size: float = 1) -> float:
+    """Return an operator's parameters on one tensor-parallel rank.
+
+    Embedding tables with sparse gradients are counted separately. As in Megatron-LM, a row-parallel
+    linear layer replicates its bias. Under spatial parallelism, the rank with the largest patch is
+    counted.
+    """
+    if isinstance(operator, ExpertLinear):
+        return operator.parameters / (tp_size * ep_size)
+    if isinstance(operator, EmbeddingBag):
+        return 0.0
+    if operator.split is Split.NONE or not operator.parameters:  # or it is frozen
+        return operator.parameters
+    if isinstance(operator, LocallyConnected):
+        return operator.local_parameters(tp_size)
+    if isinstance(operator, Linear) and operator.split is Split.ROW and operator.bias:
+        return (operator.parameters - operator.out_features) / tp_size + operator.out_features
+    return operator.parameters / tp_size
+
+
+@lru_cache(maxsize=1024, typed=True)
+def count_layer_params(
+    layer: Layer, tp_size: float, ep_size: float = 1, *, is_tied_copy: bool
+) -> float:
+    """Return a layer's parameters on one tensor-parallel rank.
+
+    With `is_tied_copy`, a layer tied to another stage counts its own copy of the shared embedding
+    table.
+    """
+    operators = layer.operators
+    total = sum(count_operator_params(operator, tp_size, ep_size) for operator in operators)
+    if is_tied_copy and layer.tied_to is not None:
+        total += count_tied_params(layer, tp_size)
+    return total
+
+
+def count_expert_params(layer: Layer, tp_size: float, ep_size: float) -> float:
+    """Return a layer's expert-parallel parameters on one rank.
+
+    Their gradients are reduced in a separate group. The count is 0 without expert parallelism.
+    """
+    if ep_size <= 1:
+        return 0.0
+    return layer.expert_parameters / (tp_size * ep_size)
+
+
+def frozen_weight_bytes(
+    layer: Layer, tp_size: float, ep_size: float, dtype_bytes: float, *, include_tied: bool
+) -> tuple[float, float]:
+    """Return the total and the expert-parallel bytes of a layer's frozen weights.
+
+    Both are per TP rank, before ZeRO sharding. `dtype_bytes` is the size of an unquantized weight.
+    """
+    if not layer.frozen_operators:
+        return 0.0, 0.0
+    sizes = [
+        (op, dtype_bytes * count_operator_params(op, tp_size, ep_size))
+        for op in layer.frozen_operators
+    ]
+    sizes += [
+        (op.linear, (op.stored_bytes - dtype_bytes) * op.local_weights(tp_size, ep_size))
+        for op in layer.operators
+        if isinstance(op, Dequantize)
+    ]
+    tied_bytes = include_tied * dtype_bytes * count_tied_params(layer, tp_size)
+    expert_bytes = sum(size for op, size in sizes if isinstance(op, ExpertLinear))
+    return tied_bytes + sum(size for _, size in sizes), expert_bytes * (ep_size > 1)
+
+
+def count_tied_params(layer: Layer, tp_size: float) -> float:
+    """Return the parameters of the tied embedding table on one TP rank."""
+    return sum(
+        operator.in_features * operator.out_features / tp_size
+        for operator in layer.operators
+        if isinstance(operator, Linear) and not operator.owns_weight
+    )
+
+
+def count_tp_replicated_params(layer: Layer) -> float:
+    """Return the parameters that are replicated across tensor-parallel ranks.
+
+    Under sequence parallelism their gradients are partial sums on each rank.
+    """
+    total = 0.0
+    for operator in layer.operators:
+        if isinstance(operator, Embedding | EmbeddingBag):
+            continue  # every rank looks up all tokens and has the full gradient
+        if operator.split is Split.NONE:
+            total += operator.parameters
+        elif isinstance(operator, Linear) and operator.split is Split.ROW:
+            total += operator.out_features if operator.bias else 0
+    return total

@@ -1,0 +1,80 @@
+"""HTML building blocks: escaped text, and tables with a bar in each row."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from html import escape
+
+from rehearsal.topologies.units import Ratio
+
+
+@dataclass(frozen=True, slots=True)
+class BarRow:
+    """A table row with a horizontal bar.
+
+    Fields:
+        start, end: Extent of the bar, as fractions of its column.
+        is_hollow: Whether only the outline of the bar is drawn.
+        detail: Small text below the name.
+    """
+
+    name: str
+    cells: tuple[str, ...]
+    start: Ratio
+    end: Ratio
+    is_hollow: bool = False
+    detail: str = ""
+
+
+def render_section(title: str, *content: str) -> str:
+    """Render a section with a heading, or nothing if it has no content."""
+    if not any(content):
+        return ""
+    return f"<section><h2>{escape(title)}</h2>{''.join(content)}</section>"
+
+
+def render_paragraph(text: str, css_class: str = "") -> str:
+    """Render a paragraph of plain text, or nothing if the text is empty."""
+    class_attribute = f' class="{css_class}"' if css_class else ""
+    return f"<p{class_attribute}>{escape(text)}</p>" if text else ""
+
+
+def render_bar_table(headings: Sequence[str], rows: Iterable[BarRow], css_class: str = "") -> str:
+    """Render a table whose last column is a purely decorative bar."""
+    head = "".join(f'<th scope="col">{escape(text)}</th>' for text in headings)
+    body = "".join(_render_bar_row(row) for row in rows)
+    heading = f'<thead><tr>{head}<td aria-hidden="true"></td></tr></thead>'
+    return f'<table class="bars {css_class}">{heading}<tbody>{body}</tbody></table>'
+
+
+def _render_bar_row(row: BarRow) -> str:
+    cells = "".join(f"<td>{escape(cell)}</td>" for cell in row.cells)
+    class_attribute = ' class="hollow"' if row.is_hollow else ""
+    start, width = f"{row.start:.2%}", f"{max(row.end - row.start, 0):.2%}"
+    bar_html = f'<i{class_attribute} style="margin-left:{start};width:{width}"></i>'
+    return (
+        f'<tr><th scope="row">{escape(row.name)}{_render_small(row.detail)}</th>{cells}'
+        f'<td class="bar" aria-hidden="true">{bar_html}</td></tr>'
+    )
+
+
+def render_definition_list(rows: Iterable[tuple[str, ...]], css_class: str) -> str:
+    """Render `(name, value)` or `(name, value, detail)` rows as a definition list."""
+    items = (
+        f"<div><dt>{escape(name)}</dt><dd>{escape(text)}{_render_small(*detail)}</dd></div>"
+        for name, text, *detail in rows
+    )
+    return f'<dl class="{css_class}">{"".join(items)}</dl>'
+
+
+def _render_small(text: str = "") -> str:
+    return f"<small>{escape(text)}</small>" if text else ""
+
+
+def render_collapsible(summary: str, text: str) -> str:
+    """Render preformatted text in a collapsed `<details>` element."""
+    return (
+        f"<details><summary>{escape(summary)}</summary>"
+        f'<pre tabindex="0">{escape(text)}</pre></details>'
+    )

@@ -1,0 +1,99 @@
+"""Export the timeline as a Chrome trace, for Perfetto or chrome://tracing.
+
+Each simulated rank is a process, and each stream is a thread. Layers within a pass are not drawn.
+On a topology graph, a message also records its uncontended time (`alone_us`). A message that takes
+longer shared its links or was issued late.
+
+Source: Trace Event Format, complete events (`X`), times in microseconds.
+"""
+
+from __future__ import annotations
+
+import gzip
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.primitives.workload import KernelSequence
+from rehearsal.simulator.process.atomic_write import atomic_write
+from rehearsal.simulator.process.limits import SimulationCost, check_limits
+from rehearsal.topologies.units import convert_to_unit
+
+_COST_PER_EVENT = 10e-6, 1.2e3  # minimum CPU time [s] and memory [B]
+
+
+def build_trace_events(result: Prediction) -> list[dict[str, Any]]:
+    """Return the trace events in the order of the timeline's spans.
+
+    Raises:
+        TooExpensive: the step has too many ops.
+    """
+    num_ops = len(result.job.workload.ops)
+    cause = f"the trace would have {num_ops:,} events"
+    hint = "trace a step with fewer micro-batches"
+    time, memory = (num_ops * cost for cost in _COST_PER_EVENT)
+    check_limits([SimulationCost(time, "batch.global", cause, hint, memory)])
+    events: list[dict[str, Any]] = []
+    streams = sorted({span.stream for span in result.timeline.spans})
+    for rank, sim_rank in enumerate(result.timeline.roles):
+        name = f"stage {sim_rank.pipeline} (x{sim_rank.multiplicity})"
+        if sim_rank.multiplicity == 1:
+            name = f"pipeline {sim_rank.pipeline} data {sim_rank.data} tensor {sim_rank.tensor}"
+        events.append(metadata_event("process_name", rank, 0, name))
+        events += [
+            metadata_event("thread_name", rank, thread, stream)
+            for thread, stream in enumerate(streams)
+        ]
+    for span in result.timeline.spans:
+        events.append(
+            {
+                "name": span.op.name,
+                "cat": span.op.sequence.phase,
+                "ph": "X",
+                "pid": span.rank,
+                "tid": streams.index(span.stream),
+                "ts": convert_to_unit(span.start, "us"),
+                "dur": convert_to_unit(span.end - span.start, "us"),
+                "args": {
+                    "body": span.op.sequence.name,
+                    "compute_us": convert_to_unit(span.compute, "us"),
+                    "communication_us": convert_to_unit(span.communication, "us"),
+                    **_uncontended_time_args(result, span.op.sequence),
+                },
+            }
+        )
+    return events
+
+
+def _uncontended_time_args(result: Prediction, sequence: KernelSequence) -> dict[str, float]:
+    """Return the `alone_us` argument of a routed message, or nothing."""
+    routed = result.job.routed
+    if routed is None or sequence not in routed.traffic:
+        return {}
+    return {"alone_us": convert_to_unit(float(result.job.timings[sequence].device_time), "us")}
+
+
+def write_trace(result: Prediction, path: str | Path) -> None:
+    """Write the trace to `path`; a name that ends in `.gz` is compressed."""
+    document = {
+        "traceEvents": build_trace_events(result),
+        "displayTimeUnit": "ms",
+        "otherData": result.provenance,
+    }
+    write_trace_json(document, Path(path))
+
+
+def write_trace_json(document: Mapping[str, Any], path: Path) -> None:
+    """Write a trace as JSON, gzipped reproducibly if the name ends in `.gz`."""
+    content = json.dumps(document).encode()
+    if path.suffix == ".gz":
+        content = gzip.compress(content, mtime=0)
+    with atomic_write(path) as file:
+        file.write_bytes(content)
+
+
+def metadata_event(kind: str, rank: int, thread: int, name: str) -> dict[str, Any]:
+    """Return the event that names a process or thread."""
+    return {"name": kind, "ph": "M", "pid": rank, "tid": thread, "args": {"name": name}}

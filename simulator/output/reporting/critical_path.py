@@ -1,0 +1,262 @@
+"""Explain the step time by the contributions to its critical path.
+
+The critical path is the chain of dependent ops that ends with the step. Its contributions sum to
+the step time. Each one is traced to the formula that estimated it and to that formula's source.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import cache
+from typing import NamedTuple
+
+from rehearsal.models.kernel_work import KernelWork
+from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.cost_models.formulas.attention import attention_time
+from rehearsal.simulator.cost_models.formulas.collectives import collective_time
+from rehearsal.simulator.cost_models.formulas.compute import (
+    best_gemm_time,
+    grouped_gemm_time,
+    memory_time,
+    roofline_time,
+)
+from rehearsal.simulator.cost_models.formulas.messages import exchange_time, transfer_time
+from rehearsal.simulator.engines.graph import build_graph
+from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.results.timeline import Timeline
+from rehearsal.simulator.prediction.step.job import Job
+from rehearsal.simulator.pricing.closed_form import get_cost_formula
+from rehearsal.simulator.pricing.nccl.channel_search import corrected_tuner_time
+from rehearsal.simulator.primitives.workload import (
+    HostTask,
+    KernelSequence,
+    LeafItem,
+    MeasuredKernels,
+    Op,
+    OverlappedMessage,
+    Phase,
+    SequenceItem,
+    iter_leaf_items,
+)
+from rehearsal.topologies.units import Ratio, Seconds, format_quantity
+
+
+class _CitedFormula(NamedTuple):
+    """The formula behind a time, and its source."""
+
+    formula: str
+    source: str
+
+
+PASS_LEGEND = "F forward, I input gradient, W weight gradient"
+_SYMBOLS = "T time, S bytes, F FLOPs, α latency, m n k GEMM dimensions"
+
+_LAUNCH_FORMULA = _CitedFormula(
+    "the device idles until the CPU launches the next kernel",
+    "rehearsal.simulator.pricing.price",
+)
+_OVERLAP_FORMULA = _CitedFormula(
+    "overlapped communication takes SMs and memory bandwidth from compute kernels",
+    "rehearsal.simulator.engines",
+)
+_CORE_CONTENTION_FORMULA = _CitedFormula(
+    "more kernels run at once than there are shared CPU cores", "rehearsal.simulator.engines"
+)
+_MEASURED_FORMULA = _CitedFormula("measured time", "the plan")
+_CPU_OPTIMIZER_FORMULA = _CitedFormula(
+    "T = copies to and from the host + bytes moved / a GPU's share of host memory bandwidth",
+    "rehearsal.simulator.pricing.host_rates",
+)
+_HOST_COPY_FORMULA = _CitedFormula(
+    "T = S / host link bandwidth - time of the pass that overlaps the copy",
+    "rehearsal.simulator.lowering.layers.offload",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Contribution:
+    """The total time of one kind of kernel or message on the critical path.
+
+    Fields:
+        name: For example `fc1 W`.
+        formula: Taken from the docstring of the cost function.
+        source: Citation for the formula.
+    """
+
+    name: str
+    time: Seconds
+    step_fraction: Ratio
+    formula: str
+    source: str
+
+
+def find_critical_path(job: Job, timeline: Timeline) -> list[Op]:
+    """Return the ops of the critical path in time order."""
+    workload = job.workload
+    graph = build_graph(workload, job.timings)
+    end_times = {id(span.op): span.end for span in timeline.spans}
+    predecessors: list[list[int]] = [[] for _ in workload.ops]
+    for index, successors in enumerate(graph.successors):
+        for successor in successors:
+            predecessors[successor].append(index)
+    ops = workload.ops
+    current = max(range(len(ops)), key=lambda index: end_times[id(ops[index])])
+    path = [current]
+    while predecessors[current]:
+        current = max(predecessors[current], key=lambda index: end_times[id(ops[index])])
+        path.append(current)
+    return [ops[index] for index in reversed(path)]
+
+
+def compute_contributions(result: Prediction) -> list[Contribution]:
+    """Return the contributions to the critical path, largest first."""
+    times = result.known_from.extrapolate_totals(_critical_path_times)
+    return [
+        Contribution(name, time, time / result.step_time_s, *cited_formula)
+        for (name, cited_formula), time in sorted(times.items(), key=lambda entry: -entry[1])
+        if time > 0
+    ]
+
+
+def _critical_path_times(job: Job, timeline: Timeline) -> dict[tuple[str, _CitedFormula], Seconds]:
+    """Return the time of each kind of kernel or message on the critical path [s]."""
+    times: dict[tuple[str, _CitedFormula], Seconds] = defaultdict(float)
+    counts: dict[KernelSequence, int] = defaultdict(int)
+    spans = {id(span.op): span for span in timeline.spans}
+    launch_wait = overlap_slowdown = core_contention = 0.0
+    for op in find_critical_path(job, timeline):
+        span = spans[id(op)]
+        if job.routed and op.sequence in job.routed.traffic:
+            message = job.routed.messages[op.sequence].message
+            times[message.name, _routed_message_formula()] += span.end - span.start
+        else:
+            timing = job.timings[op.sequence]
+            counts[op.sequence] += 1
+            launch_wait += span.end - span.start - span.compute - span.communication
+            overlap_slowdown += span.communication - float(timing.comm_time)
+            core_contention += span.compute - float(timing.compute_time)
+    for item, phase, count in _iter_item_counts(counts):
+        for leaf, time in _iter_leaf_times(job, item, phase):
+            if time > 0:
+                times[leaf.name, _get_formula(job, leaf)] += count * time
+    times["kernel launch overhead", _LAUNCH_FORMULA] += launch_wait
+    times["overlap slowdown", _OVERLAP_FORMULA] += overlap_slowdown
+    times["CPU core contention", _CORE_CONTENTION_FORMULA] += core_contention
+    return times
+
+
+def format_critical_path(result: Prediction, *, num_shown: int = 12) -> str:
+    """Format the largest contributions with their formulas and sources."""
+    lines = [f"critical path, longest first ({PASS_LEGEND})"]
+    contributions = compute_contributions(result)
+    marks, notes = build_footnotes(contributions[:num_shown])
+    for contribution, mark in zip(contributions, marks, strict=False):
+        time = format_quantity(contribution.time, "s")
+        lines.append(f"  {time:>10}  {contribution.step_fraction:6.1%}  {contribution.name} {mark}")
+    remaining_time = sum(contribution.time for contribution in contributions[num_shown:])
+    if remaining_time:
+        step_fraction = remaining_time / result.step_time_s
+        time = format_quantity(remaining_time, "s")
+        lines.append(f"  {time:>10}  {step_fraction:6.1%}  {len(contributions) - num_shown} others")
+    lines += [f"  {note}" for note in notes]
+    return "\n".join(lines) + "\n"
+
+
+def build_footnotes(contributions: list[Contribution]) -> tuple[list[str], list[str]]:
+    """Return a mark such as `[1]` for each contribution, and the distinct footnotes."""
+    formulas = [
+        f"{contribution.formula}  [{contribution.source}]" for contribution in contributions
+    ]
+    distinct = list(dict.fromkeys(formulas))
+    marks = [f"[{distinct.index(formula) + 1}]" for formula in formulas]
+    notes = [f"[{number}] {text}" for number, text in enumerate(distinct, 1)]
+    return marks, [*notes, f"symbols: {_SYMBOLS}"]
+
+
+def _iter_item_counts(
+    sequence_counts: dict[KernelSequence, int],
+) -> Iterator[tuple[LeafItem | OverlappedMessage, Phase, float]]:
+    """Yield each distinct item of the sequences with its phase and total count."""
+    totals: dict[tuple[int, Phase], float] = defaultdict(float)
+    items: dict[int, LeafItem | OverlappedMessage] = {}
+    for sequence, count in sequence_counts.items():
+        for item, phase, repeats in iter_leaf_items(sequence.items, sequence.phase, float(count)):
+            items[id(item)] = item
+            totals[id(item), phase] += repeats
+    for (key, phase), total in totals.items():
+        yield items[key], phase, total
+
+
+def _iter_leaf_times(
+    job: Job, item: LeafItem | OverlappedMessage, phase: Phase
+) -> Iterator[tuple[LeafItem, Seconds]]:
+    """Yield each leaf with its device time, or exposed time if overlapped."""
+    if isinstance(item, OverlappedMessage):
+        kernel_times = [(kernel, _item_time(job, kernel, phase)) for kernel in item.kernels]
+        yield from kernel_times
+        yield item.message, _item_time(job, item, phase) - sum(time for _, time in kernel_times)
+    else:
+        yield item, _item_time(job, item, phase)
+
+
+def _item_time(job: Job, item: SequenceItem, phase: Phase) -> Seconds:
+    return float(job.cost_model.item_timing(item, phase).device_time)
+
+
+def _routed_message_formula() -> _CitedFormula:
+    from rehearsal.simulator.engines.network import Traffic  # noqa: PLC0415 - NumPy
+
+    return _parse_formula(Traffic.isolated_time)
+
+
+def _get_formula(job: Job, item: LeafItem) -> _CitedFormula:
+    if isinstance(item, HostTask):
+        return _HOST_COPY_FORMULA if item.kind == "copy" else _CPU_OPTIMIZER_FORMULA
+    if isinstance(item, MeasuredKernels):
+        return _MEASURED_FORMULA
+    if isinstance(item, KernelWork):
+        formulas = {
+            "matrix": best_gemm_time,
+            "grouped": grouped_gemm_time,
+            "attention": attention_time if item.attention else best_gemm_time,
+            "local": roofline_time,
+        }
+        return _parse_formula(formulas.get(item.kind, memory_time))
+    if item.time is not None:
+        return _MEASURED_FORMULA
+    if item.sends:
+        return _parse_formula(exchange_time)
+    match item.pattern:
+        case "send" | "neighbour-exchange":
+            return _parse_formula(transfer_time)
+        case pattern:
+            choice = job.cost_model.collective_estimate(item)
+            algorithm, group = (
+                COLLECTIVE_ALGORITHMS[pattern, choice.algorithm],
+                job.cost_model.comm_group(item),
+            )
+            cost_function = get_cost_formula(
+                algorithm, group, job.cost_model.allowed_algorithms(item).options
+            )
+            cited = _parse_formula(
+                corrected_tuner_time if choice.is_tuner_estimate else cost_function
+            )
+    formula_text = cited.formula
+    if not choice.is_tuner_estimate:
+        formula_text = f"{_parse_formula(collective_time).formula}, {formula_text}"
+    return _CitedFormula(
+        f"{choice.algorithm}, protocol {choice.protocol}: {formula_text}", cited.source
+    )
+
+
+@cache
+def _parse_formula(function: Callable[..., object]) -> _CitedFormula:
+    """Extract the formula and its source from a cost function's docstring."""
+    paragraphs = [paragraph.strip() for paragraph in (function.__doc__ or "").split("\n\n")]
+    source = next(paragraph for paragraph in paragraphs if paragraph.startswith("Source:"))
+    return _CitedFormula(
+        " ".join(paragraphs[1].split()),
+        " ".join(source.removeprefix("Source:").split()).rstrip("."),
+    )

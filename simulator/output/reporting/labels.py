@@ -1,0 +1,66 @@
+"""Labels that the text report, the HTML page and the plots share."""
+
+from __future__ import annotations
+
+from rehearsal.simulator.planning.node_devices import count_nodes_by_device
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.topologies.hardware import Device
+
+COMPONENT_LABELS = {
+    "compute_s": "compute",
+    "exposed_communication_s": "exposed communication",
+    "bubble_s": "pipeline bubble",
+    "synchronization_s": "waiting for other ranks",
+    "host_s": "kernel launch overhead",
+    "cpu_optimizer_s": "CPU optimizer step",
+    "host_copies_s": "exposed host copies",
+    "other_s": "other",
+}
+MEMORY_LABELS = {
+    "weights": "weights",
+    "gradients": "gradients",
+    "optimizer": "optimizer state",
+    "activations": "activations",
+    "working": "temporary tensors",
+    "workspace": "convolution workspace",
+    "buffers": "communication buffers",
+    "allocator": "reserved, unallocated",
+    "overhead": "runtime and libraries",
+}
+GROUP_LABELS = {
+    "tensor": "TP",
+    "pipeline": "PP",
+    "data": "DP",
+    "context": "CP",
+    "expert": "EP",
+    "expert-inside": "EP intra-node",
+    "expert-across": "EP inter-node",
+    "expert-data": "expert DP",
+    "expert-shard": "expert DP shard",
+    "shard": "DP shard",
+    "replicate": "DP replicate",
+    "model": "TP x PP",
+}
+"""Process groups by mesh axis. Other axes go by their own names."""
+
+_NON_GPU_NOUNS = {"x86": "CPU", "tpu": "TPU", "gaudi": "HPU", "trainium": "chip", "": "device"}
+
+
+def device_noun(device: Device) -> str:
+    """Return `GPU`, `CPU`, `TPU` or `HPU`; `device` for an unknown architecture."""
+    return _NON_GPU_NOUNS.get(device.architecture, "GPU")
+
+
+def cluster_noun(cluster: ClusterSection) -> str:
+    """Return the noun for a cluster's devices; `device` if their types differ."""
+    noun, *other_nouns = {device_noun(device) for device, _ in count_nodes_by_device(cluster)}
+    return "device" if other_nouns else noun
+
+
+def pluralize(count: int, noun: str, plural: str = "") -> str:
+    """Format a count with its noun in the singular or plural.
+
+    >>> pluralize(1, "GPU"), pluralize(2048, "GPU"), pluralize(2, "copy", "copies")
+    ('1 GPU', '2,048 GPUs', '2 copies')
+    """
+    return f"{count:,} {noun if count == 1 else plural or noun + 's'}"

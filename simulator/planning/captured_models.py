@@ -1,0 +1,44 @@
+"""Build a plan's model from a file written by `simulate capture`."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+from rehearsal.models.captured.file_format import Precision
+from rehearsal.models.captured.loader import load_captured_model
+from rehearsal.models.model import Model
+from rehearsal.simulator.planning.model_source import ModelSource
+from rehearsal.simulator.planning.tables.index import ModelSection, TrainingSection
+
+KERNEL_KEYS = ("attention", "kernels", "fused_loss", "loss_chunks", "loss_metrics")
+"""Keys that libraries set, and that have no effect: a capture fixes its kernels."""
+_SUPPORTED_KEYS = ("name", "family", "file", "sequence_length")
+
+_load_captured_model_cached = lru_cache(maxsize=32)(load_captured_model)
+
+
+def build_captured_model(
+    section: ModelSection, source: ModelSource, precision: Precision = "bf16"
+) -> Model:
+    """Build the model of a capture file; equal requests share one object.
+
+    Raises:
+        ValueError: If the section changes the architecture or the file is corrupt. The message
+            starts with the plan key.
+    """
+    for name, value in section:
+        if value is not None and name not in {*_SUPPORTED_KEYS, *KERNEL_KEYS}:
+            raise ValueError(
+                f"{name}: cannot be set, because {source.name} is a capture; change the"
+                " module and capture it again"
+            )
+    return _load_captured_model_cached(
+        source.config, source.name, precision, section.sequence_length
+    )
+
+
+def traced_precision(training: TrainingSection) -> Precision:
+    """Return the precision of the captured trace that matches the plan."""
+    if training.precision in {"fp32", "tf32"}:
+        return "fp32"
+    return "autocast" if training.autocast else "bf16"

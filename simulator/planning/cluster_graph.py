@@ -1,0 +1,336 @@
+"""Build the cluster's graph: inter-node network, node topology and routes.
+
+This module imports NumPy, so it is loaded only for plans that name a graph.
+
+Limits: graph links add only `hop_latency`. The per-message latency, software included, belongs to
+the link type and is added by the cost model.
+"""
+
+from __future__ import annotations
+
+import difflib
+from functools import lru_cache
+from math import isfinite
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from rehearsal.simulator.planning.cluster_builder import build_cluster
+from rehearsal.simulator.planning.host_memory import HOST_MEMORY, build_host_memory_link
+from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection, NodeSection
+from rehearsal.simulator.planning.tables.network_value_types import Cable, Endpoint
+from rehearsal.simulator.planning.tables.value_types import format_value
+from rehearsal.simulator.planning.topology_defaults import (
+    resolve_topology_parameters,
+    topology_family,
+)
+from rehearsal.simulator.planning.topology_file import TopologyFile
+from rehearsal.topologies import catalogue
+from rehearsal.topologies.cluster_graph import ClusterGraph, single_node_network
+from rehearsal.topologies.graphs.families import build_node, build_topology
+from rehearsal.topologies.graphs.network import GraphError, Network
+from rehearsal.topologies.graphs.node_from_file import NodeBandwidths, build_node_from_topology
+from rehearsal.topologies.graphs.node_graph import NodeGraph
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork, default_path_policy
+from rehearsal.topologies.units import BytesPerSecond
+
+_RAIL_OPTIMIZED = "rail-optimized"
+_NO_FABRIC_BANDWIDTH_FACTOR = (
+    1000.0  # Multiple of the NIC bandwidth that stands in for a missing intra-node fabric.
+)
+
+
+class LinkBandwidths(NamedTuple):
+    """Effective link bandwidths for large messages.
+
+    Fields:
+        network: Per NIC and direction [B/s].
+        fabric: From one GPU to all other GPUs of its node [B/s].
+    """
+
+    network: BytesPerSecond
+    fabric: BytesPerSecond
+
+
+def datasheet_bandwidths(cluster: ClusterSection) -> LinkBandwidths:
+    """Return each link's data sheet bandwidth times its efficiency [B/s]."""
+    hardware = build_cluster(cluster)
+    network, fabric = hardware.network, hardware.fabric
+    return LinkBandwidths(
+        network.efficiency * network.bandwidth, fabric.efficiency * fabric.bandwidth
+    )
+
+
+def has_graph(cluster: ClusterSection) -> bool:
+    """Return whether the plan names an inter-node or intra-node topology graph."""
+    return cluster.node is not None or _has_inter_node_graph(cluster)
+
+
+def build_machine(
+    cluster: ClusterSection,
+    bandwidths: LinkBandwidths | None = None,
+    *,
+    seed: int = 0,
+    include_unused_hosts: bool = False,
+) -> ClusterGraph | RoutedNetwork | None:
+    """Build the graph of all GPUs, or return None if the plan names no graph.
+
+    The endpoints are GPUs, numbered node by node. If each node has one GPU, or the topology is
+    rail-optimized, the inter-node network is the whole graph. Any unused hosts follow the plan's
+    own.
+
+    Args:
+        bandwidths: Defaults to the data sheet values.
+        seed: Seed of the path hash for ECMP routing.
+        include_unused_hosts: Whether hosts without a worker also send traffic.
+
+    Raises:
+        GraphError: If the plan describes no valid graph.
+    """
+    if not has_graph(cluster):
+        return None
+    bandwidths = bandwidths or datasheet_bandwidths(cluster)
+    routed_network = build_routed_network(cluster, bandwidths, seed=seed)
+    network = cluster.network
+    is_single_gpu_node = cluster.node is None and cluster.devices_per_node == 1
+    if is_single_gpu_node or (network and network.topology == _RAIL_OPTIMIZED):
+        return routed_network
+    node = _build_node(cluster, bandwidths, _max_ports_per_host(routed_network.network))
+    num_nodes = 0 if include_unused_hosts or cluster.background else cluster.nodes
+    return _build_machine_cached(inter_node=routed_network, node=node, num_nodes=num_nodes)
+
+
+# Routes and ring orders are cached by the identity of the graph, so equal hardware must
+# give the same object. Each cache is keyed only by what its graph depends on: a plan
+# with another GPU or layout keeps the network, one with another network the node.
+_build_machine_cached = lru_cache(maxsize=4)(ClusterGraph)
+
+
+def build_routed_network(
+    cluster: ClusterSection, bandwidths: LinkBandwidths | None = None, *, seed: int = 0
+) -> RoutedNetwork:
+    """Build the inter-node network and its routes.
+
+    A plan without an inter-node graph gets a star, or a single host. The arguments are those of
+    `build_machine`.
+
+    Raises:
+        GraphError: If the network is invalid, or lacks a named link or a path.
+    """
+    section = cluster.network
+    if section is None or cluster.nodes < 2:
+        return single_node_network()
+    network = build_network(cluster, section, bandwidths or datasheet_bandwidths(cluster))
+    return _route_network_cached(network, section, seed)
+
+
+@lru_cache(maxsize=8)
+def _route_network_cached(network: Network, section: NetworkSection, seed: int) -> RoutedNetwork:
+    bandwidth_factors = {
+        link: cable.factor
+        for cable in section.degraded
+        for link in find_cable_links(network, cable.link)
+    }
+    failed_links = [
+        link for endpoints in section.failed for link in find_cable_links(network, endpoints)
+    ]
+    return RoutedNetwork(
+        network=network.with_degraded_links(bandwidth_factors) if bandwidth_factors else network,
+        paths=section.routing or default_path_policy(network),
+        spread=section.multipath,
+        seed=seed,
+        failed=tuple(sorted(set(failed_links))),
+    )
+
+
+def build_network(
+    cluster: ClusterSection, section: NetworkSection, bandwidths: LinkBandwidths
+) -> Network:
+    """Build the inter-node graph, before any links fail or degrade.
+
+    Raises:
+        GraphError: If the topology parameters are invalid.
+    """
+    family = topology_family(section)
+    host_bandwidth = bandwidths.network * section.adapters_per_node
+    if family == "switch":
+        family = "star"
+    parameters: dict[str, Any] = resolve_topology_parameters(cluster, section)
+    if family == "file":
+        parameters = {"path": section.file}
+    elif family == _RAIL_OPTIMIZED:
+        parameters |= {"servers": cluster.nodes, "rails": cluster.devices_per_node}
+        parameters |= {"fabric_bandwidth": _fabric_bandwidth(bandwidths), "fabric_latency": 0.0}
+        host_bandwidth /= cluster.devices_per_node
+    elif family in _FAMILIES_SIZED_BY_HOSTS:
+        parameters["hosts"] = cluster.nodes
+    # A file may change between two calls.
+    builder = build_topology if family == "file" else _build_network_cached
+    return builder(family, bandwidth=host_bandwidth, latency=section.hop_latency, **parameters)
+
+
+_build_network_cached = lru_cache(maxsize=8)(build_topology)
+_FAMILIES_SIZED_BY_HOSTS = frozenset({"ring", "wheel", "random", "random-regular", "star", "full"})
+
+
+def find_cable_links(network: Network, endpoints: Cable) -> tuple[int, ...]:
+    """Return the directed links, in both directions, between two graph nodes.
+
+    Raises:
+        GraphError: If a node or the cable does not exist.
+    """
+    source, target = (_find_node_index(network, endpoint) for endpoint in endpoints)
+    links = (*network.links_between(source, target), *network.links_between(target, source))
+    if not links:
+        neighbours = np.unique(network.target[network.source == source]).tolist()
+        names = ", ".join(network.labels[node] for node in neighbours[:6])
+        ellipsis = ", ..." if len(neighbours) > 6 else ""
+        raise GraphError(
+            f"no link connects {network.labels[source]} and {network.labels[target]};"
+            f" {network.labels[source]} is connected to {names}{ellipsis}"
+        )
+    return links
+
+
+def _find_node_index(network: Network, endpoint: Endpoint) -> int:
+    """Return the index of a graph node that is given by index or label."""
+    if isinstance(endpoint, int):
+        if endpoint < network.num_nodes:
+            return endpoint
+        last_index = network.num_nodes - 1
+        raise GraphError(
+            f"there is no node {format_value(endpoint)}; node indices are 0 to {last_index}"
+        )
+    for label in (endpoint, endpoint.replace("node", "host")):
+        if label in network.labels:
+            return network.labels.index(label)
+    close_matches = difflib.get_close_matches(endpoint, network.labels, n=1)
+    suggestion = f"did you mean {close_matches[0]!r}? " if close_matches else ""
+    label_range = f"{network.labels[0]!r} … {network.labels[-1]!r}"
+    raise GraphError(
+        f"there is no node {format_value(endpoint)}; {suggestion}the nodes are {label_range}"
+    )
+
+
+def _has_inter_node_graph(cluster: ClusterSection) -> bool:
+    section = cluster.network
+    return section is not None and section.topology != "switch" and cluster.nodes > 1
+
+
+def _max_ports_per_host(network: Network) -> int:
+    degree = np.bincount(network.source, minlength=1)[: network.num_hosts]
+    return max(1, int(degree.max(initial=1)))
+
+
+def _build_node(cluster: ClusterSection, bandwidths: LinkBandwidths, num_ports: int) -> NodeGraph:
+    """Build the intra-node graph; each network cable adds a port's bandwidth."""
+    section = cluster.node or NodeSection()
+    num_nics = cluster.network.adapters_per_node if cluster.network else 0
+    topology_file = cluster.read_topology_file() if cluster.node else None
+    if topology_file:
+        return _build_node_from_file(
+            cluster, topology_file, bandwidths, bandwidths.network * num_ports
+        )
+    nic_bandwidth = bandwidths.network * num_ports if num_nics else _fabric_bandwidth(bandwidths)
+    parameters = node_parameters(section)
+    if "pcie_bandwidth" in parameters:
+        parameters["pcie_bandwidth"] = _effective_pcie_bandwidth(
+            cluster, parameters["pcie_bandwidth"]
+        )
+    return _build_node_cached(
+        section.topology,
+        devices=cluster.devices_per_node,
+        adapters=num_nics,
+        adapter_bandwidth=nic_bandwidth,
+        bandwidth=_fabric_bandwidth(bandwidths),
+        **parameters,
+    )
+
+
+@lru_cache(maxsize=8)
+def _build_node_cached(topology: str, **parameters: Any) -> NodeGraph:
+    """Build a generated intra-node graph once, so that its routes are reused."""
+    return build_node(topology, latency=0.0, **parameters)
+
+
+def _build_node_from_file(
+    cluster: ClusterSection,
+    topology_file: TopologyFile,
+    bandwidths: LinkBandwidths,
+    nic_bandwidth: BytesPerSecond,
+) -> NodeGraph:
+    """Build the intra-node graph of a topology file, with the plan's PCIe overrides."""
+    parameters = node_parameters(cluster.node or NodeSection())
+    host_link_name = catalogue.get_device(cluster.device).pcie_link_name or topology_file.fabric
+    host_link = catalogue.get_link(host_link_name)
+    via_host_memory = build_cluster(cluster).fabric.name == HOST_MEMORY
+    use_datasheet = topology_file.max_nvlinks or via_host_memory
+    slot_bandwidth = (
+        host_link.efficiency * host_link.bandwidth
+        if use_datasheet
+        else _fabric_bandwidth(bandwidths)
+    )
+    pcie_bandwidth = parameters.get("pcie_bandwidth", slot_bandwidth)
+    bridge_bandwidth = parameters.get("bridge_bandwidth", pcie_bandwidth)
+    pcie_bandwidth = _effective_pcie_bandwidth(cluster, pcie_bandwidth)
+    node_bandwidths = NodeBandwidths(
+        nvlink=topology_file.nvlink_fraction * _fabric_bandwidth(bandwidths),
+        pcie=pcie_bandwidth,
+        switch_uplink=bridge_bandwidth,
+        socket=parameters.get("socket_bandwidth", bridge_bandwidth),
+        nic=nic_bandwidth,
+    )
+    num_nics = cluster.network.adapters_per_node if cluster.network else 0
+    node_topology = topology_file.node_topology
+    if via_host_memory:  # NCCL_P2P_DISABLE=1 turns NVLink off as well
+        node_topology = node_topology._replace(
+            nvlinks=((0,) * node_topology.num_devices,) * node_topology.num_devices
+        )
+    return build_node_from_topology(
+        node_topology, num_nics, node_bandwidths, topology_file.max_nvlinks
+    )
+
+
+def _effective_pcie_bandwidth(
+    cluster: ClusterSection, pcie_bandwidth: BytesPerSecond
+) -> BytesPerSecond:
+    """Return a GPU's PCIe bandwidth, which is lower without peer-to-peer access."""
+    device = catalogue.get_device(cluster.device)
+    peer_to_peer = cluster.peer_to_peer
+    if device.peer_to_peer if peer_to_peer is None else peer_to_peer:
+        return pcie_bandwidth
+    return min(pcie_bandwidth, build_host_memory_link(device).bandwidth)
+
+
+def build_datasheet_node(cluster: ClusterSection) -> NodeGraph:
+    """Build the intra-node graph with the data sheet bandwidths.
+
+    Raises:
+        GraphError: If the plan describes no valid node.
+    """
+    return _build_node(cluster, datasheet_bandwidths(cluster), 1)
+
+
+def _fabric_bandwidth(bandwidths: LinkBandwidths) -> BytesPerSecond:
+    """Return the intra-node bandwidth; without a fabric it is never the bottleneck."""
+    if isfinite(bandwidths.fabric):
+        return bandwidths.fabric
+    return (
+        _NO_FABRIC_BANDWIDTH_FACTOR * bandwidths.network
+        if isfinite(bandwidths.network)
+        else _NO_FABRIC_BANDWIDTH_FACTOR
+    )
+
+
+def node_parameters(section: NodeSection) -> dict[str, Any]:
+    """Return the node generator's parameters that the plan sets."""
+    parameters: dict[str, Any] = {}
+    for name in ("switches", "links", "adapters_on"):
+        if getattr(section, name) is not None:
+            parameters[name] = getattr(section, name)
+    for name in ("pcie", "bridge", "socket"):
+        link_name = getattr(section, name)
+        if link_name is not None:
+            link_spec = catalogue.get_link(link_name)
+            parameters[f"{name}_bandwidth"] = link_spec.efficiency * link_spec.bandwidth
+    return parameters

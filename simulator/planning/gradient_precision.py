@@ -1,0 +1,25 @@
+"""Choose the gradient dtype for plans that do not set one."""
+
+from __future__ import annotations
+
+from rehearsal.simulator.planning.tables.index import (
+    BatchSection,
+    ParallelismSection,
+    TrainingSection,
+)
+
+
+def resolve_gradient_precision(
+    training: TrainingSection, batch: BatchSection, parallelism: ParallelismSection
+) -> TrainingSection:
+    """Use fp32 gradients in bf16 training only if they are accumulated or reduced.
+
+    Accumulation needs more precision than a single backward pass. Plans that name a library keep
+    that library's default.
+    """
+    is_unset = "gradient_precision" not in training.model_fields_set
+    is_megatron = training.framework == "megatron" and training.library is None
+    if not (is_unset and is_megatron and training.precision == "bf16"):
+        return training
+    accumulates_gradients = parallelism.context > 1 or batch.global_ > batch.micro
+    return training.with_derived(gradient_precision="fp32" if accumulates_gradients else "bf16")

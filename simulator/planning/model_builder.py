@@ -1,0 +1,277 @@
+"""Build the model that a plan names, with the plan's overrides applied."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import lru_cache
+from math import gcd
+
+from rehearsal.models import catalogue as networks
+from rehearsal.models.convolutional.norm_fusion import (
+    fuse_batch_norms,
+    fuse_norms_into_convolutions,
+)
+from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.huggingface import build_from_config
+from rehearsal.models.huggingface.config import ConfigError, HfConfig
+from rehearsal.models.lora import apply_lora
+from rehearsal.models.lstm import apply_lstm_kernels
+from rehearsal.models.model import Layer, Model
+from rehearsal.models.moe import ExpertLinear
+from rehearsal.models.multi_token_prediction import add_mtp_layers
+from rehearsal.models.operators import BatchedMatmul, Embedding, Linear, Operator, Split
+from rehearsal.models.quantization import BLOCKWISE_4_BIT, quantize_frozen_weights
+from rehearsal.models.state_space import ChunkedScan
+from rehearsal.simulator.planning.captured_models import build_captured_model, traced_precision
+from rehearsal.simulator.planning.model_source import ModelSource, resolve_model_source
+from rehearsal.simulator.planning.tables.index import ModelSection, TrainingSection
+from rehearsal.topologies import catalogue
+
+_LORA_KEYS = ("adapter_matrices", "quantization", "double_quantization")
+_DIMENSION_KEYS = tuple(
+    name
+    for name in ModelSection.model_fields
+    if name not in {"name", "family", "file", "mtp_layers", "adapter_rank", *_LORA_KEYS}
+)
+
+
+def build_model(section: ModelSection) -> Model:
+    """Build the model of a `[model]` section; equal sections share one object.
+
+    Raises:
+        ValueError: If the name is unknown, the file describes no model, or the dimensions are
+            invalid for the model.
+    """
+    # The source is part of the cache key, because a file may change between calls.
+    return _build_model_cached(section, resolve_model_source(section))
+
+
+@lru_cache(maxsize=256)
+def _build_model_cached(section: ModelSection, source: ModelSource) -> Model:
+    """Build the model with its MTP layers, LoRA adapters and quantized weights."""
+    if source.is_capture:
+        return build_captured_model(section, source)
+    model = _build_base_model(section, source)
+    if section.mtp_layers:
+        model = add_mtp_layers(model, section.mtp_layers)
+    if section.adapter_rank is not None:
+        model = apply_lora(
+            model,
+            section.adapter_rank,
+            section.adapter_matrices or "all",
+            is_compiled=section.kernels == "compiled",
+            is_fused=section.kernels == "engine",
+        )
+    elif section.adapter_matrices is not None:
+        raise ValueError("adapter_matrices: LoRA targets require adapter_rank (lora_rank)")
+    try:
+        return _apply_quantization(model, section, source)
+    except ConfigError as error:
+        key = "file" if section.file else "name"
+        raise ValueError(f"{key}: {source.name}: {error}") from None
+
+
+def _build_base_model(section: ModelSection, source: ModelSource) -> Model:
+    """Build the base model with the section's dimension overrides."""
+    dimensions = {name: getattr(section, name) for name in _DIMENSION_KEYS}
+    overrides = {name: value for name, value in dimensions.items() if value is not None}
+    if source.config is None:
+        return networks.create_model(source.name, overrides)
+    try:
+        model = build_from_config(source.config, overrides, source.name)
+    except ValueError as error:
+        if source.repository and str(error).startswith("file: "):
+            raise ValueError("name" + str(error).removeprefix("file")) from None
+        raise
+    return replace(
+        model,
+        name=source.repository.rpartition("/")[2] or model.name,
+        model_type=HfConfig.parse(source.config).get_str("model_type"),
+    )
+
+
+def _apply_quantization(model: Model, section: ModelSection, source: ModelSource) -> Model:
+    """Apply the plan's weight quantization, or else that of the checkpoint."""
+    weight_format, double_quantization = section.quantization, section.double_quantization
+    has_adapters, note = section.adapter_rank is not None, ""
+    if weight_format is None and (checkpoint_quantization := source.checkpoint_quantization):
+        note = f"quantization_config ({checkpoint_quantization.method}) is "
+        if not has_adapters:
+            note += "not applied: without lora_rank, unquantized weights are trained"
+        elif checkpoint_quantization.weight_format is None:
+            raise ValueError(
+                f"quantization: the {checkpoint_quantization.method} format in the quantization_config of"
+                f" {source.name} is not modelled; set the closest format, or none"
+            )
+        elif checkpoint_quantization.is_for_inference:
+            note += (
+                "not applied: the weights are dequantized for training, unless you set"
+                f' model.quantization = "{checkpoint_quantization.weight_format}"'
+            )
+        else:
+            weight_format = checkpoint_quantization.weight_format
+            double_quantization = (
+                checkpoint_quantization.is_double_quantized
+                if double_quantization is None
+                else double_quantization
+            )
+            note += f"applied: the frozen weights are stored in {weight_format}"
+        model = replace(model, notes=(*model.notes, note))
+    if double_quantization and weight_format not in BLOCKWISE_4_BIT:
+        raise ValueError('double_quantization: requires quantization = "nf4" or "fp4"')
+    if weight_format is None or weight_format == "none":
+        return model
+    if not has_adapters:
+        raise ValueError(
+            "quantization: quantized weights cannot be trained; set adapter_rank"
+            " (lora_rank) to train LoRA adapters on them"
+        )
+    return quantize_frozen_weights(
+        model, weight_format, is_double_quantized=bool(double_quantization)
+    )
+
+
+def with_default_kernels(
+    model: Model, section: ModelSection, training: TrainingSection, device: str, num_stages: int
+) -> Model:
+    """Return the model with the device's default kernels, unless the plan sets them.
+
+    cuDNN has fused normalization kernels for 16-bit dtypes, which TensorFlow and NVIDIA's MXNet
+    use. PyTorch fuses them only when it compiles. The TPU and Gaudi compilers always fuse them. On
+    a GPU, cuDNN runs stacked recurrent layers.
+    """
+    if model.is_captured:
+        precision = traced_precision(training)
+        return build_captured_model(section, resolve_model_source(section), precision)
+    if model.family == "lstm" and section.kernels is None:
+        device_spec = catalogue.get_device(device)
+        is_gpu = not (device_spec.is_cpu or device_spec.has_compiler)
+        return apply_lstm_kernels(model, None, num_stages) if is_gpu else model
+    if model.family != "convolutional":
+        return model
+    if section.kernels in {None, "compiled"} and catalogue.get_device(device).has_compiler:
+        if section.kernels is None:
+            model = fuse_batch_norms(model, "compiled")
+        return fuse_norms_into_convolutions(model)
+    if (
+        section.kernels is not None
+        or training.framework == "torch"
+        or training.precision not in {"fp16", "bf16"}
+    ):
+        return model
+    return fuse_batch_norms(model, "fused-norm")
+
+
+def has_attention(model: Model) -> bool:
+    """Return whether any layer has core attention for selective recomputation."""
+    return any(map(layer_has_attention, set(model.layers)))
+
+
+def layer_has_attention(layer: Layer) -> bool:
+    """Return whether a layer has core attention for selective recomputation."""
+    return any(operator.is_core_attention for operator in layer.operators)
+
+
+def materializes_attention_scores(model: Model) -> bool:
+    """Return whether attention saves its score matrix for the backward pass.
+
+    Selective recomputation saves almost no memory otherwise: FlashAttention stores only the softmax
+    row sums.
+    """
+    return any(
+        operator.is_core_attention and not isinstance(operator, FlashAttention)
+        for layer in set(model.layers)
+        for operator in layer.operators
+    )
+
+
+def tp_sharded_dimensions(model: Model) -> dict[str, int]:
+    """Return the sizes that the TP size must divide, by plan key or operator name.
+
+    All transformer blocks have the same number of heads.
+    """
+    # Copy, so that callers cannot modify the cached dictionary.
+    return dict(_tp_sharded_dimensions_cached(model))
+
+
+@lru_cache(maxsize=256)
+def _tp_sharded_dimensions_cached(model: Model) -> dict[str, int]:
+    operators = _distinct_layer_operators(model)
+    is_transformer = any(map(_head_dim, operators))
+    sizes: dict[str, int] = {}
+    if model.is_captured:
+        for recorded_layer in filter(None, (layer.measurements for layer in model.layers)):
+            for name, size in recorded_layer.tp_divisible_sizes.items():
+                sizes[name] = gcd(sizes.get(name, size), size)
+        return sizes
+    for operator in operators:
+        for name, size in _operator_tp_dimensions(operator, is_transformer=is_transformer).items():
+            sizes[name] = gcd(sizes.get(name, size), size)  # blocks may differ
+    if "qkv" in sizes and is_transformer:
+        sizes["kv_heads"] = gcd(*map(_num_kv_heads, operators)) or _num_kv_heads_in_fused_qkv(
+            operators, sizes
+        )
+    implied = _IMPLIED_TP_DIMENSIONS if is_transformer else ()
+    return {name: size for name, size in sizes.items() if name not in implied}
+
+
+def _num_kv_heads(operator: Operator) -> int:
+    """Return the number of KV heads of a FlashAttention operator, otherwise 0."""
+    if not isinstance(operator, FlashAttention):
+        return 0
+    return operator.kv_heads or operator.heads
+
+
+def _num_kv_heads_in_fused_qkv(operators: list[Operator], sizes: dict[str, int]) -> int:
+    """Derive the number of KV heads from the width of the fused `qkv` projection."""
+    head_dim = next(filter(None, map(_head_dim, operators)))
+    return (sizes["qkv"] - sizes["heads"] * head_dim) // (2 * head_dim)
+
+
+# Column-parallel matrices whose sizes follow from the heads, vocabulary and widths.
+_IMPLIED_TP_DIMENSIONS = (
+    *("qkv", "q", "q up", "kv up", "fc1", "gate up", "shared gate up", "logits"),
+    *("state projection", "shared fc1"),
+)
+_WIDTH_KEY_BY_OPERATOR = {
+    "fc2": "feed_forward",
+    "down": "feed_forward",
+    "shared down": "shared width",
+}
+_WIDTH_KEY_BY_OPERATOR["shared fc2"] = "shared width"
+
+
+def _head_dim(operator: Operator) -> int:
+    """Return the head dimension of a core attention operator, otherwise 0."""
+    match operator:
+        case BatchedMatmul(is_core_attention=True, name="scores"):
+            return operator.inner
+        case FlashAttention():
+            return operator.head_dim
+    return 0
+
+
+def _operator_tp_dimensions(operator: Operator, *, is_transformer: bool) -> dict[str, int]:
+    """Return the size that tensor parallelism shards in one operator, by name."""
+    match operator:
+        case BatchedMatmul(is_core_attention=True, name="scores"):
+            return {"heads": operator.batch}
+        case FlashAttention():
+            return {"heads": operator.heads}
+        case ChunkedScan():
+            return {"state heads": operator.recurrence.heads}
+        case Embedding(split=Split.VOCABULARY):
+            return {"vocabulary": operator.num_embeddings}
+        case ExpertLinear(split=Split.ROW):
+            return {"expert_feed_forward": operator.in_features}
+        case Linear(split=Split.ROW) if is_transformer and operator.name in _WIDTH_KEY_BY_OPERATOR:
+            return {_WIDTH_KEY_BY_OPERATOR[operator.name]: operator.in_features}
+        case Linear(split=Split.COLUMN):
+            return {operator.name: operator.out_features}
+    return {}
+
+
+def _distinct_layer_operators(model: Model) -> list[Operator]:
+    # Repeated blocks are one object, so deduplicate by identity.
+    layers = {id(layer): layer for layer in model.layers}.values()
+    return [operator for layer in layers for operator in layer.operators]

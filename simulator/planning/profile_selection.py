@@ -1,0 +1,69 @@
+"""Select the calibration profile of a plan.
+
+A profile file that holds only link fits changes only the plan's links. Kernel times still come from
+the profile of the plan's device, whichever device profile the file names as its base. The same
+applies to a profile that was calibrated on runs of another device.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import cache
+
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.topologies import catalogue
+from rehearsal.topologies.hardware import Device
+from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.profile_file import is_file_name, load_profile, profile_names
+
+_NON_KERNEL_FIELDS = ("name", "basis", "bases", "links", "stated")
+_CALIBRATED_FIELDS = ("parameters", "calibration", "allocator_share")
+
+
+def select_profile(plan: Plan, device: Device) -> Profile:
+    """Return the profile that the plan names, or else that of its device."""
+    name = plan.cluster.profile or device.profile
+    # Chained comparison: the plan asks for generic, which is not the device's default.
+    if name == "generic" != device.profile:
+        return _generic_profile_without_measurements()
+    profile = load_profile(name)
+    if not is_file_name(name) or name == device.profile or not profile.bases:
+        return profile
+    if not _is_builtin_device_profile(profile.bases[-1], device):
+        return profile
+    if profile.calibration and profile.calibration.device == device.name:
+        return profile
+    base = load_profile(profile.bases[-1])
+    calibrated_fields = _CALIBRATED_FIELDS if profile.calibration else ()
+    base_values = {key: getattr(base, key) for key in (*_NON_KERNEL_FIELDS, *calibrated_fields)}
+    link_overrides = {k: fit for k, fit in profile.links.items() if base.links.get(k) != fit}
+    # A file that also changes kernel constants of its base is used as it is.
+    if not (link_overrides or calibrated_fields) or replace(profile, **base_values) != base:
+        return profile
+    device_profile = load_profile(device.profile)
+    return replace(
+        device_profile,
+        name=profile.name,
+        links={**device_profile.links, **link_overrides},
+        basis=device_profile.basis + profile.basis.removeprefix(base.basis),
+        stated=profile.stated,
+        bases=(*device_profile.bases, device_profile.name),
+        **{key: getattr(profile, key) for key in calibrated_fields},
+    )
+
+
+@cache
+def _generic_profile_without_measurements() -> Profile:
+    """Return the `generic` profile for a device that has its own profile."""
+    return replace(load_profile("generic"), takes_layers=False)
+
+
+def _is_builtin_device_profile(name: str, device: Device) -> bool:
+    """Return whether `name` is the default profile of a catalogue device."""
+    return name in profile_names() and (
+        name == device.profile
+        or any(
+            catalogue.get_device(device_name).profile == name
+            for device_name in catalogue.device_names()
+        )
+    )

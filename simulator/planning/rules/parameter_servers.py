@@ -1,0 +1,134 @@
+"""Validate parameter-server settings and reject unsupported combinations."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.planning.rules.cluster import check_catalogue_name
+from rehearsal.simulator.planning.rules.network import num_network_nodes
+from rehearsal.simulator.planning.tables.index import (
+    ClusterSection,
+    ParallelismSection,
+    StageTimesSection,
+    SynchronizationSection,
+)
+from rehearsal.topologies.catalogue import get_device
+
+_SCHEME_KEY = "synchronization.scheme"
+_SERVER_DEVICE_KEY = "synchronization.server_device"
+_USE_CPU_HINT = 'set it to a CPU, such as "xeon-e5-2670"'
+_UNSUPPORTED_TEMPLATE = "parameter servers are not supported with {}"
+
+
+def check_parameter_servers(
+    synchronization: SynchronizationSection,
+    parallelism: ParallelismSection | None,
+    cluster: ClusterSection | None,
+    stage_times: StageTimesSection | None,
+) -> Iterator[PlanIssue]:
+    """Yield the issues of a scheme that uses parameter servers."""
+    if not synchronization.spec.has_servers:
+        return
+    if synchronization.server_device is not None:
+        yield from _check_server_device(synchronization, synchronization.server_device)
+    elif synchronization.spec.servers_run_gemms:
+        problem = "is required, because project-adam runs GEMMs on its parameter servers"
+        yield PlanIssue(_SERVER_DEVICE_KEY, problem, _USE_CPU_HINT, related_keys=(_SCHEME_KEY,))
+    if cluster:
+        yield from _check_server_count(synchronization, cluster)
+    if not synchronization.spec.pushes_in_step:
+        return
+    problem = _UNSUPPORTED_TEMPLATE
+    layout = parallelism
+    if layout and layout.expert > 1:
+        message, involves = problem.format("expert parallelism"), ("parallelism.expert",)
+        yield PlanIssue(_SCHEME_KEY, message, "set expert = 1", related_keys=involves)
+    if layout and layout.layers:
+        message, involves = problem.format("per-layer overrides"), ("parallelism.layers",)
+        yield PlanIssue(
+            _SCHEME_KEY, message, "remove [[parallelism.layers]]", related_keys=involves
+        )
+    if layout and layout.zero:
+        message, involves = problem.format("ZeRO/FSDP sharding"), ("parallelism.zero",)
+        yield PlanIssue(_SCHEME_KEY, message, "set zero = 0", related_keys=involves)
+    if stage_times:
+        message = problem.format("[stage_times]")
+        yield PlanIssue(
+            _SCHEME_KEY, message, "use [device_step] instead", related_keys=("stage_times",)
+        )
+
+
+def _check_server_device(
+    synchronization: SynchronizationSection, device_name: str
+) -> Iterator[PlanIssue]:
+    """Check the device type of dedicated servers."""
+    if not synchronization.dedicated_servers:
+        problem = "applies only to dedicated parameter servers, but these run on the training nodes"
+        hint = "set dedicated_servers = true, or remove server_device"
+        involves = ("synchronization.dedicated_servers",)
+        yield PlanIssue(_SERVER_DEVICE_KEY, problem, hint, related_keys=involves)
+    name_issues = list(check_catalogue_name(_SERVER_DEVICE_KEY, "device", device_name))
+    yield from name_issues
+    runs_gemms = synchronization.spec.servers_run_gemms
+    if runs_gemms and not name_issues and "fp32" not in get_device(device_name).peak:
+        problem = f"the parameter servers run fp32 GEMMs, but {device_name} has no fp32 peak FLOP/s"
+        yield PlanIssue(_SERVER_DEVICE_KEY, problem, _USE_CPU_HINT, related_keys=(_SCHEME_KEY,))
+
+
+def check_server_hosts(
+    synchronization: SynchronizationSection, cluster: ClusterSection
+) -> Iterator[PlanIssue]:
+    """Check that a valid network graph has spare hosts for dedicated servers."""
+    section, network = synchronization, cluster.network
+    if not section.spec.has_servers or not section.dedicated_servers:
+        return
+    has_network_graph = network and network.topology != "switch" and cluster.nodes > 1
+    if (
+        not has_network_graph
+        and cluster.has_graph
+        and cluster.nodes > 1
+        and section.spec.pushes_in_step
+    ):
+        problem = "with a graph inside the nodes, servers need hosts on a network graph"
+        hint = 'name one with hosts to spare, such as topology = "leaf-spine"'
+        involves = ("cluster.node", "cluster.network.topology")
+        yield PlanIssue("synchronization.dedicated_servers", problem, hint, related_keys=involves)
+    if not has_network_graph or section.bandwidth is not None:
+        return
+    if section.spec.pushes_in_step and cluster.background:
+        problem = "dedicated parameter servers are not supported"
+        problem, hint = f"{problem} with background traffic", "remove it"
+        yield PlanIssue("cluster.background", problem, hint, related_keys=(_SCHEME_KEY,))
+        return
+    num_servers, num_spare_hosts = section.servers or cluster.nodes, num_network_nodes(cluster)
+    num_spare_hosts -= cluster.nodes
+    if num_servers > num_spare_hosts:
+        problem = (
+            f"{num_servers} dedicated servers need their own hosts, but the topology has only"
+            f" {num_spare_hosts} spare"
+        )
+        hint = "use a larger topology, or set dedicated_servers = false"
+        involves = ("synchronization.servers", "cluster.network.topology")
+        yield PlanIssue("synchronization.dedicated_servers", problem, hint, related_keys=involves)
+
+
+def _check_server_count(
+    synchronization: SynchronizationSection, cluster: ClusterSection
+) -> Iterator[PlanIssue]:
+    """Check the number of servers against the copies and the nodes."""
+    num_servers = synchronization.servers
+    copies, max_copies = synchronization.copies, num_servers or cluster.nodes
+    if "copies" in synchronization.spec.keys and copies > max_copies:
+        problem = f"{copies} copies need as many parameter servers, but there are {max_copies}"
+        hint, server_keys = f"use at most {max_copies}", ("synchronization.servers",)
+        yield PlanIssue("synchronization.copies", problem, hint, related_keys=server_keys)
+    if synchronization.dedicated_servers or num_servers is None:
+        return
+    if num_servers > cluster.nodes:
+        problem = (
+            f"{num_servers} parameter servers need one node each, but the cluster has"
+            f" {cluster.nodes}"
+        )
+        hint, node_keys = f"use at most {cluster.nodes}", ("cluster.nodes",)
+        yield PlanIssue("synchronization.servers", problem, hint, related_keys=node_keys)

@@ -1,0 +1,86 @@
+"""Validate precision settings against each other and against the GPU."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS, supports_precision
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.tables.model import ModelSection
+from rehearsal.simulator.planning.tables.training import TrainingSection
+from rehearsal.topologies import catalogue
+from rehearsal.topologies.device_file import UnknownHardwareError
+
+_FIXED_POINT_BITS = {"fixed16": 16, "fixed8": 8}  # bits
+_ALL_PRECISIONS = ("fp32", "tf32", "fp16", "bf16", *LOW_PRECISION_FORMATS, *_FIXED_POINT_BITS)
+
+
+def check_fixed_point(training: TrainingSection) -> Iterator[PlanIssue]:
+    """Yield the issues of fixed-point precision and `training.fraction`."""
+    compute_dtype, gradient_dtype = training.precision, training.gradient_precision
+    bits, fraction_bits = _FIXED_POINT_BITS.get(compute_dtype), training.fraction
+    involves = ("training.precision",)
+    if fraction_bits is not None and bits is None:
+        problem = f"applies only to fixed-point formats, but precision is {compute_dtype}"
+        hint = 'set precision = "fixed16", or remove fraction'
+        yield PlanIssue("training.fraction", problem, hint, related_keys=involves)
+    elif fraction_bits is not None and bits is not None and fraction_bits >= bits:
+        problem = f"{compute_dtype} has only {bits} bits, including the sign bit"
+        yield PlanIssue(
+            "training.fraction", problem, f"use at most {bits - 1}", related_keys=involves
+        )
+    if (
+        compute_dtype != gradient_dtype
+        and {compute_dtype, gradient_dtype} & _FIXED_POINT_BITS.keys()
+    ):
+        problem = f"{training.gradient_precision} gradients cannot be combined with precision"
+        problem += f" {training.precision}, because fixed-point training uses a single format"
+        hint = "remove gradient_precision"
+        yield PlanIssue("training.gradient_precision", problem, hint, related_keys=involves)
+
+
+def check_amax_reduction(model: ModelSection, training: TrainingSection) -> Iterator[PlanIssue]:
+    """Check that `scale_group` is set only for FP8 with Transformer Engine."""
+    has_scales = training.precision == "fp8" and model.kernels == "engine"
+    if training.scale_group == "none" or has_scales:
+        return
+    yield PlanIssue(
+        "training.scale_group",
+        "amax reduction applies only to FP8 training with Transformer Engine",
+        'remove it, or set precision = "fp8" and model.kernels = "engine"',
+        related_keys=("training.precision", "model.kernels"),
+    )
+
+
+def check_precision_support(
+    training: TrainingSection, cluster: ClusterSection
+) -> Iterator[PlanIssue]:
+    """Yield an issue for each device type that does not support the precision."""
+    yield from _check_device_precision(training, cluster.device, "cluster.device")
+    for index, straggler in enumerate(cluster.stragglers):
+        if straggler.device not in {None, cluster.device}:
+            key = f"cluster.stragglers[{index}].device"
+            yield from _check_device_precision(training, str(straggler.device), key)
+
+
+def _check_device_precision(
+    training: TrainingSection, device_name: str, key: str
+) -> Iterator[PlanIssue]:
+    try:
+        device = catalogue.get_device(device_name)
+    except UnknownHardwareError:
+        return
+    if supports_precision(device, training.precision):
+        return
+    is_default = "precision" not in training.model_fields_set
+    precision = f"{training.precision}{' (the default)' if is_default else ''}"
+    supported_precisions = [
+        candidate for candidate in _ALL_PRECISIONS if supports_precision(device, candidate)
+    ]
+    yield PlanIssue(
+        "training.precision",
+        f"{device_name} does not support {precision}",
+        f"supported: {', '.join(supported_precisions)}",
+        related_keys=(key,),
+    )

@@ -1,0 +1,247 @@
+"""Run all validation rules that involve several keys of a plan."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from rehearsal.models.model import Model
+from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.planning.micro_batches import resolve_micro_batch_size
+from rehearsal.simulator.planning.model_builder import build_model
+from rehearsal.simulator.planning.rules.cluster import check_cluster, check_cluster_topology
+from rehearsal.simulator.planning.rules.compression import (
+    check_compression,
+    check_inter_node_compression,
+    replicas_per_node,
+)
+from rehearsal.simulator.planning.rules.context_and_expert import (
+    check_context_parallelism,
+    check_expert_parallelism,
+)
+from rehearsal.simulator.planning.rules.layer_overrides import check_layer_overrides
+from rehearsal.simulator.planning.rules.model import check_model
+from rehearsal.simulator.planning.rules.node import check_ring_order
+from rehearsal.simulator.planning.rules.node_file import check_topology_file
+from rehearsal.simulator.planning.rules.parallel_sizes import (
+    check_group_sizes,
+    check_recompute,
+    check_tensor_parallelism,
+    check_world_size,
+    derive_dp_size,
+)
+from rehearsal.simulator.planning.rules.parameter_servers import (
+    check_parameter_servers,
+    check_server_hosts,
+)
+from rehearsal.simulator.planning.rules.pipeline import (
+    check_batch,
+    check_rank_order,
+    check_scatter_sends,
+    check_schedule,
+    check_stages,
+)
+from rehearsal.simulator.planning.rules.precision import (
+    check_amax_reduction,
+    check_fixed_point,
+    check_precision_support,
+)
+from rehearsal.simulator.planning.rules.run import check_run
+from rehearsal.simulator.planning.rules.sample_lengths import check_sample_lengths
+from rehearsal.simulator.planning.rules.sharding import (
+    check_offload,
+    check_parameter_precision,
+    check_sharding,
+    check_sharding_with_stage_times,
+)
+from rehearsal.simulator.planning.rules.synchronization import (
+    check_batch_portions,
+    check_easgd_centre,
+    check_fragments,
+    check_scheme_keys,
+    check_worker_groups,
+    check_workers,
+)
+from rehearsal.simulator.planning.tables.index import (
+    DERIVED,
+    BatchSection,
+    ClusterSection,
+    DeviceStepSection,
+    ModelSection,
+    ParallelismSection,
+    RunSection,
+    Section,
+    StageTimesSection,
+    SynchronizationSection,
+    TrainingSection,
+)
+from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES
+
+
+class ValidSections(NamedTuple):
+    """The sections of a plan that passed their own validation; None for the others."""
+
+    model: ModelSection | None = None
+    batch: BatchSection | None = None
+    parallelism: ParallelismSection | None = None
+    training: TrainingSection | None = None
+    synchronization: SynchronizationSection | None = None
+    stage_times: StageTimesSection | None = None
+    device_step: DeviceStepSection | None = None
+    cluster: ClusterSection | None = None
+    run: RunSection | None = None
+
+
+def validate_sections(sections: Mapping[str, Section | str]) -> list[PlanIssue]:
+    """Return the issues of all cross-key rules that apply to the given sections."""
+    present = {name: sections[name] for name in ValidSections._fields if name in sections}
+    valid_sections = ValidSections(**present)  # type: ignore[arg-type]  # by name
+    issues: list[PlanIssue] = []
+    if valid_sections.run:
+        issues += check_run(valid_sections.run)
+    cluster = valid_sections.cluster
+    if (
+        cluster
+        and cluster.topology_file is not None
+        and (file_issues := list(check_topology_file(cluster)))
+    ):
+        issues += [*check_cluster(cluster), *file_issues]
+        valid_sections = valid_sections._replace(cluster=None)  # its size is unknown
+    return [*issues, *_check_sections(valid_sections)]
+
+
+def _check_sections(sections: ValidSections) -> Iterator[PlanIssue]:
+    model = None
+    if sections.model:
+        model_issues = list(check_model(sections.model))
+        yield from model_issues
+        if not model_issues:
+            model = build_model(sections.model)
+    if model and sections.synchronization:
+        yield from check_fragments(sections.synchronization, model)
+    if sections.cluster:
+        cluster_issues = list(check_cluster(sections.cluster))
+        # The topology checks look up devices and links, so those must be valid first.
+        cluster_issues = cluster_issues or list(check_cluster_topology(sections.cluster))
+        yield from cluster_issues
+        if sections.synchronization and not cluster_issues:
+            yield from check_server_hosts(sections.synchronization, sections.cluster)
+    if sections.cluster and sections.synchronization:
+        order = sections.synchronization.ring_order
+        yield from check_ring_order(order, sections.cluster.nodes)
+    if sections.training:
+        yield from _check_training(sections.training, sections)
+    yield from _check_schemes_and_measured_times(sections)
+    if sections.parallelism:
+        yield from _check_parallelism(sections.parallelism, sections)
+        if model:
+            num_devices = sections.cluster.num_devices if sections.cluster else None
+            yield from check_stages(sections.parallelism, model, num_devices)
+            yield from check_tensor_parallelism(sections.parallelism, model, num_devices)
+            yield from check_recompute(sections.parallelism, model)
+            yield from check_context_parallelism(sections.parallelism, model, num_devices)
+            yield from check_expert_parallelism(sections.parallelism, model, num_devices)
+            yield from _check_lengths_and_layers(sections.parallelism, model, sections)
+
+
+def _check_training(training: TrainingSection, sections: ValidSections) -> Iterator[PlanIssue]:
+    """Check the precision, offloading, kernel launch and pipeline send settings."""
+    if training.launch_blocking and training.cuda_graph:
+        problem = "cannot be combined with a CUDA graph, which is launched as a whole"
+        hint, involves = "set cuda_graph = false", ("training.cuda_graph",)
+        yield PlanIssue("training.launch_blocking", problem, hint, related_keys=involves)
+    yield from check_parameter_precision(training)
+    yield from check_offload(training, sections.parallelism)
+    if sections.cluster:
+        yield from check_precision_support(training, sections.cluster)
+    yield from check_fixed_point(training)
+    if sections.model:
+        yield from check_amax_reduction(sections.model, training)
+    if sections.parallelism:
+        yield from check_scatter_sends(sections.parallelism, training)
+
+
+def _check_lengths_and_layers(
+    parallelism: ParallelismSection, model: Model, sections: ValidSections
+) -> Iterator[PlanIssue]:
+    if sections.batch:
+        yield from check_sample_lengths(sections.batch, model)
+    cluster = sections.cluster
+    dp_size = derive_dp_size(parallelism, cluster) if cluster else None
+    batch = sections.batch and resolve_micro_batch_size(sections.batch, parallelism, dp_size)
+    yield from check_layer_overrides(parallelism, model, batch, dp_size)
+
+
+def _check_schemes_and_measured_times(sections: ValidSections) -> Iterator[PlanIssue]:
+    if sections.synchronization:
+        yield from check_scheme_keys(sections.synchronization)
+        yield from check_easgd_centre(sections.synchronization)
+        yield from check_compression(
+            sections.synchronization, sections.parallelism, sections.training
+        )
+        yield from check_parameter_servers(
+            sections.synchronization, sections.parallelism, sections.cluster, sections.stage_times
+        )
+    if sections.stage_times and sections.parallelism:
+        yield from check_sharding_with_stage_times(sections.parallelism)
+    if sections.stage_times and sections.device_step:
+        problem = "cannot be combined with [stage_times], which also sets compute times"
+        hint, involves = "remove one of them", ("stage_times",)
+        yield PlanIssue("device_step", problem, hint, related_keys=involves)
+
+
+def _check_parallelism(
+    parallelism: ParallelismSection, sections: ValidSections
+) -> Iterator[PlanIssue]:
+    yield from check_schedule(parallelism)
+    yield from check_rank_order(parallelism, sections.synchronization)
+    yield from check_sharding(parallelism)
+    if not sections.cluster or sections.cluster.num_devices > MAX_DEVICES:
+        return
+    size_issues = list(check_world_size(parallelism, sections.cluster))
+    yield from size_issues
+    dp_size = derive_dp_size(parallelism, sections.cluster)
+    if sections.batch and dp_size and not size_issues:
+        batch = resolve_micro_batch_size(sections.batch, parallelism, dp_size)
+        yield from check_batch(batch, parallelism, dp_size)
+        if sections.synchronization and not any(check_cluster(sections.cluster)):
+            yield from check_batch_portions(
+                sections.synchronization, sections.cluster, batch, dp_size
+            )
+    if dp_size and not size_issues:
+        yield from check_group_sizes(parallelism, dp_size)
+        if sections.synchronization:
+            num_replicas = dp_size * parallelism.context
+            yield from check_inter_node_compression(
+                sections.synchronization, parallelism, sections.cluster, num_replicas
+            )
+            yield from _check_all_reduce_algorithm(sections.synchronization, num_replicas)
+            yield from check_workers(
+                sections.synchronization, sections.cluster, sections.stage_times, dp_size
+            )
+            yield from check_worker_groups(sections.synchronization, parallelism, dp_size)
+
+
+def _check_all_reduce_algorithm(
+    synchronization: SynchronizationSection, num_replicas: int
+) -> Iterator[PlanIssue]:
+    algorithm = COLLECTIVE_ALGORITHMS.get(("all-reduce", synchronization.algorithm))
+    # `allows` returns the reason for a rejection, so a false value means allowed.
+    if algorithm is not None and (problem := algorithm.unsupported_reason(num_replicas)):
+        hint = "use another algorithm, such as ring or auto"
+        yield PlanIssue("synchronization.algorithm", problem, hint)
+
+
+def resolve_parallelism(
+    parallelism: ParallelismSection,
+    cluster: ClusterSection,
+    synchronization: SynchronizationSection,
+) -> ParallelismSection:
+    """Derive `data` and `shard`, without marking them as set by the user."""
+    dp_size = derive_dp_size(parallelism, cluster)
+    num_replicas = (dp_size or DERIVED) * parallelism.context
+    if synchronization.compression_between_nodes:
+        num_replicas = replicas_per_node(parallelism, cluster, num_replicas)
+    values = {"data": dp_size or DERIVED, "shard": parallelism.shard or num_replicas}
+    return parallelism.with_derived(**values)

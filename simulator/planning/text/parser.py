@@ -1,0 +1,201 @@
+"""Parse a plan and its overrides into validated sections, or located errors."""
+
+from __future__ import annotations
+
+import os
+import tomllib
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from pydantic import ValidationError
+
+from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.planning.libraries import with_library_defaults
+from rehearsal.simulator.planning.rules.validation import validate_sections
+from rehearsal.simulator.planning.tables.aliases import canonical_key, key_and_aliases
+from rehearsal.simulator.planning.tables.index import SECTIONS, TEXT_KEYS, table_keys
+from rehearsal.simulator.planning.tables.value_types import format_value
+from rehearsal.simulator.planning.text.file_reader import read_text
+from rehearsal.simulator.planning.text.file_types import detect_other_file_type, detect_other_toml
+from rehearsal.simulator.planning.text.limits import check_plan_size
+from rehearsal.simulator.planning.text.normalization import (
+    normalize_model_name,
+    normalize_values,
+    strip_control_characters,
+)
+from rehearsal.simulator.planning.text.overrides import (
+    Override,
+    apply_overrides,
+    attribute_to_overrides,
+)
+from rehearsal.simulator.planning.text.positions import (
+    KeyPath,
+    Position,
+    build_key_locator,
+    split_key,
+)
+from rehearsal.simulator.planning.text.suggestions import guess_intended_key, unknown_key_issue
+from rehearsal.simulator.planning.text.syntax_errors import explain_syntax_error
+from rehearsal.simulator.planning.text.validation_messages import (
+    issues_from_validation_error,
+    missing_key_issue,
+    not_a_table_issue,
+)
+
+_TOP_LEVEL_KEYS = frozenset(table_keys(""))
+
+
+class PlanKind(NamedTuple):
+    """The tables that a kind of plan requires and forbids.
+
+    Fields:
+        mixed_tables_hint: Shown if a forbidden table appears with the required ones.
+        wrong_kind_hint: Shown if the file is entirely another kind of plan.
+    """
+
+    required_tables: tuple[str, ...]
+    forbidden_tables: tuple[str, ...]
+    mixed_tables_hint: str
+    wrong_kind_hint: str
+
+
+TRAINING_PLAN = PlanKind(
+    ("model", "batch", "cluster"),
+    ("collective", "similarity_search"),
+    "remove it from this training plan, or remove [model] and [batch]",
+    "a training plan is required here",
+)
+_TRAINING_TABLES = (
+    *("model", "batch", "parallelism", "training", "synchronization"),
+    *("stage_times", "device_step", "run", "expect"),
+)
+COLLECTIVE_PLAN = PlanKind(
+    ("collective", "cluster"),
+    ("similarity_search", *_TRAINING_TABLES),
+    "remove it from this collective benchmark, or remove [collective]",
+    "a collective benchmark plan is required here",
+)
+SIMILARITY_SEARCH_PLAN = PlanKind(
+    ("similarity_search", "cluster"),
+    ("collective", *_TRAINING_TABLES),
+    "remove it from this similarity search, or remove [similarity_search]",
+    "a similarity search plan is required here",
+)
+
+
+def load_toml(path: str | os.PathLike[str]) -> tuple[str, dict[str, Any]]:
+    """Return the text of a plan file and its parsed content."""
+    text = read_text(path)
+    if size_issue := check_plan_size(text):
+        raise PlanError([size_issue], os.fspath(path))
+    try:
+        mapping = tomllib.loads(text)
+    except RecursionError:
+        issue = PlanIssue("syntax", "arrays or tables are nested too deeply")
+        raise PlanError([issue], os.fspath(path)) from None
+    except ValueError as error:
+        syntax_issue = detect_other_file_type(text) or explain_syntax_error(text, str(error))
+        raise PlanError([syntax_issue], os.fspath(path)) from None
+    # A script or log that consists of `#` lines parses as empty TOML.
+    if file_type_issue := detect_other_toml(mapping) if mapping else detect_other_file_type(text):
+        raise PlanError([file_type_issue], os.fspath(path))
+    return text, mapping
+
+
+def parse_sections(
+    mapping: Mapping[str, Any], overrides: Sequence[Override] = (), kind: PlanKind = TRAINING_PLAN
+) -> dict[str, Any]:
+    """Validate each section on its own and return the arguments of a `Plan`.
+
+    Raises:
+        PlanError: With the issues within sections, and those between the valid ones.
+    """
+    content, issues = apply_overrides(mapping, overrides)
+    sections: dict[str, Any] = {}
+    for name, value in content.items():
+        if name in TEXT_KEYS:
+            sections[name] = strip_control_characters(value) if isinstance(value, str) else value
+            if not isinstance(value, str):
+                problem = f"expected a string, got {format_value(value)}"
+                issues.append(PlanIssue(name, problem, "put it in quotes"))
+        elif name in kind.forbidden_tables:
+            own_tables = set(kind.required_tables) - {"cluster"}
+            hint = kind.mixed_tables_hint if own_tables & content.keys() else kind.wrong_kind_hint
+            issues.append(PlanIssue(name, "this table belongs to a different kind of plan", hint))
+        elif name in _TOP_LEVEL_KEYS:
+            issues += _parse_section(name, value, sections)
+        else:
+            issues.append(unknown_key_issue("", str(name)))
+    intended_tables = {_intended_table(str(name)) for name in content}
+    if not intended_tables & set(kind.forbidden_tables):
+        issues += [
+            missing_key_issue(name) for name in kind.required_tables if name not in intended_tables
+        ]
+    if issues:
+        # Report cross-key issues too, so that one run shows every error.
+        issues += validate_sections(with_library_defaults(sections))
+        raise PlanError(attribute_to_overrides(overrides, issues))
+    return sections
+
+
+def _intended_table(name: str) -> str:
+    """Return the table that a top-level name stands for, allowing for typos."""
+    return name if name in _TOP_LEVEL_KEYS else (guess_intended_key("", name) or name)
+
+
+def _parse_section(name: str, value: Any, sections: dict[str, Any]) -> list[PlanIssue]:
+    if isinstance(value, SECTIONS[name]):
+        sections[name] = value
+        return []
+    if not isinstance(value, Mapping):
+        return [not_a_table_issue(name, value)]
+    values = dict(value)
+    if name == "model" and isinstance(values.get("name"), str):
+        values["name"] = normalize_model_name(values["name"])
+    section_class = SECTIONS[name]
+    try:
+        sections[name] = section_class.model_validate(values)
+    except ValidationError as error:
+        try:
+            sections[name] = section_class.model_validate(normalize_values(name, values, error))
+        except ValidationError as remaining_error:
+            return list(issues_from_validation_error(name, remaining_error))
+    return []
+
+
+def locate_issues(issues: Sequence[PlanIssue], text: str) -> list[PlanIssue]:
+    """Add the line and column to each issue, and sort the issues in file order."""
+    locate = build_key_locator(text)
+    located_issues = []
+    for issue in issues:
+        keys = [name for key in (issue.key, *issue.related_keys) for name in key_and_aliases(key)]
+        positions = [locate(split_key(key)) for key in keys]
+        fallback = positions[0][0]
+        line, column = next(
+            (position for position, is_present in positions if is_present), fallback
+        )
+        problem = issue.problem + _describe_duplicate_alias(issue.key, locate)
+        located_issues.append(replace(issue, problem=problem, line=line, column=column))
+    return sorted(
+        located_issues,
+        key=lambda located_issue: (
+            bool(located_issue.override),
+            located_issue.line or 0,
+            located_issue.column or 0,
+        ),
+    )
+
+
+def _describe_duplicate_alias(
+    alias: str, locate: Callable[[KeyPath], tuple[Position, bool]]
+) -> str:
+    """Say where the file also sets the key of `alias`; empty if it is no alias."""
+    key = canonical_key(alias)
+    if key == alias:
+        return ""
+    for spelling in key_and_aliases(key):
+        (line, _), is_present = locate(split_key(spelling))
+        if is_present and spelling != alias:
+            return f" ({format_value(spelling.rpartition('.')[2])} on line {line})"
+    return ""

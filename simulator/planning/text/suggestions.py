@@ -1,0 +1,193 @@
+"""Suggestions for unknown keys and names: likely typos and other tools' names."""
+
+from __future__ import annotations
+
+import difflib
+import re
+from collections.abc import Callable, Iterable, Sequence
+from functools import cache
+
+from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.planning.tables.aliases import ALIASES, canonical_key, key_and_aliases
+from rehearsal.simulator.planning.tables.index import (
+    ARRAY_TABLES,
+    SECTIONS,
+    plan_keys,
+    strip_array_indices,
+    table_keys,
+)
+from rehearsal.simulator.planning.tables.value_types import format_value
+from rehearsal.simulator.planning.text.positions import split_key
+from rehearsal.simulator.planning.text.synonyms import advice_for_option, key_for_synonym
+from rehearsal.topologies.names import suggest_names
+
+MAX_LISTED_CHOICES = 12
+_MIN_TYPO_SIMILARITY = 0.72  # between a misspelled key and the intended one
+_MIN_NAME_LENGTH = 4  # shorter names resemble too many keys
+
+
+def closest_name(word: str, candidates: Iterable[str], cutoff: float = 0.6) -> str | None:
+    """Return the candidate that `word` was most likely meant to be."""
+    name_by_normalized = {normalize_name(name): name for name in candidates}
+    normalized = normalize_name(word)
+    if normalized in name_by_normalized:
+        return name_by_normalized[normalized]
+    if len(normalized) >= 3 and (
+        prefix_matches := [name for name in name_by_normalized if name.startswith(normalized)]
+    ):
+        return name_by_normalized[min(prefix_matches, key=len)]
+    close_matches = difflib.get_close_matches(normalized, name_by_normalized, n=1, cutoff=cutoff)
+    return name_by_normalized[close_matches[0]] if close_matches else None
+
+
+def closest_catalogue_name(word: str, candidates: Iterable[str]) -> str | None:
+    """Return the closest model or device name, treating its numbers as significant.
+
+    >>> [closest_catalogue_name(name, ["coates-3b", "llama3-8b"]) for name in
+    ...  ("opt-30b", "Llama 3.1 8B")]
+    [None, 'llama3-8b']
+    """
+    return next(iter(suggest_names(word, candidates)), None)
+
+
+def normalize_name(name: str) -> str:
+    """Return a name in lower case, with hyphens for spaces and underscores."""
+    return "-".join(name.lower().replace("_", " ").split())
+
+
+def format_choices(
+    word: str,
+    candidates: Sequence[str],
+    list_command: str = "",
+    suggestion: str | None = None,
+    matcher: Callable[[str, Iterable[str]], str | None] = closest_name,
+) -> str:
+    """Build the hint for an unknown name: the closest match and the allowed values.
+
+    Args:
+        list_command: Shown instead of a list that is too long.
+        suggestion: The intended name, if the caller knows it.
+        matcher: Finds the intended name otherwise.
+    """
+    suggestion = suggestion or matcher(word, candidates)
+    question = f"did you mean '{suggestion}'? " if suggestion else ""
+    allowed = ", ".join(candidates[:MAX_LISTED_CHOICES])
+    if len(candidates) > MAX_LISTED_CHOICES:
+        allowed = list_command or f"{allowed}, ..."
+    return f"{question}allowed: {allowed}"
+
+
+def join_key(*parts: str | int) -> str:
+    """Join path parts into a dotted key, with indices in brackets."""
+    key = ""
+    for part in parts:
+        if isinstance(part, int):
+            key += f"[{part}]"
+        elif part:
+            bare = part.replace("-", "").replace("_", "")
+            name = part if bare.isascii() and bare.isalnum() else format_value(part)
+            key += f".{name}" if key else name
+    return key
+
+
+def unknown_key_issue(table: str, name: str) -> PlanIssue:
+    """Build the issue for a key that `table` does not have."""
+    allowed_keys = table_keys(table)
+    problem = f"unknown key {format_value(name)}"
+    key = join_key(*split_key(table), name)
+    if (canonical := canonical_key(key)) != key:
+        problem = f"is an alias of {canonical}, which is already set"
+        return PlanIssue(key, problem, "remove one of them")
+    if hint := advice_for_option(table, name):
+        return PlanIssue(key, problem, hint)
+    intended_key = guess_intended_key(table, name)
+    intended_table, _, intended_name = (intended_key or "").rpartition(".")
+    if intended_key is None or intended_table == strip_array_indices(table):
+        return PlanIssue(
+            key,
+            problem,
+            format_choices(name, allowed_keys, suggestion=intended_name, matcher=lambda *_: None),
+        )
+    if intended_key in SECTIONS:
+        return PlanIssue(key, problem, f"did you mean [{intended_key}]?")
+    if name in (intended_name, *ALIASES.get(intended_key, ())):
+        table_header = (
+            f"[[{intended_table}]]" if intended_table in ARRAY_TABLES else f"[{intended_table}]"
+        )
+        return PlanIssue(key, problem, f"it belongs in {table_header}")
+    return PlanIssue(key, problem, f"did you mean {intended_key}?")
+
+
+def unknown_dotted_key_issue(key: str) -> PlanIssue:
+    """Build the issue for a dotted key that no plan has."""
+    if key in SECTIONS:
+        examples = ", ".join(f"{key}.{name}" for name in table_keys(key)[:2])
+        return PlanIssue(key, "is a table, not a key", f"use one of its keys: {examples}, ...")
+    table, _, name = key.rpartition(".")
+    valid_table = table if table in SECTIONS else ""
+    hint = "`simulate schema --markdown` lists all keys"
+    if advice := advice_for_option(table, name):
+        hint = advice
+    elif intended_key := guess_intended_key(valid_table, name):
+        hint = f"did you mean {intended_key}?"
+    return PlanIssue(key, f"unknown key {format_value(key)}", hint)
+
+
+def guess_intended_key(table: str, name: str) -> str | None:
+    """Return the dotted key that an unknown name in `table` probably means.
+
+    Another library's name for a key comes first, then the same key in another table, then the
+    closest spelling, preferably in this table.
+    """
+    if key := key_for_synonym(name):
+        return key
+    if len(name) > 1:
+        for other_table in SECTIONS:
+            if name in table_keys(other_table):
+                return f"{other_table}.{name}"
+    table = strip_array_indices(table)
+    table_paths = [f"{table}.{key}" if table else key for key in table_keys(table)]
+    key_by_name = {
+        spelling.rpartition(".")[2]: spelling
+        for key in table_paths
+        for spelling in key_and_aliases(key)
+    }
+    if closest := _correct_typo(name, key_by_name):
+        return key_by_name[closest]
+    if len(name) < _MIN_NAME_LENGTH or not name.isidentifier():
+        return None
+    closest = _correct_typo(name, _keys_by_last_part())
+    return _keys_by_last_part()[closest] if closest else None
+
+
+def _correct_typo(name: str, candidates: Iterable[str]) -> str | None:
+    """Return the key of which `name` is a misspelling, if any.
+
+    Keys that only share a word with it, as `lora_alpha` and `lora_rank` do, mean
+    something else and are not suggested.
+    """
+    closest = closest_name(name, candidates, _MIN_TYPO_SIMILARITY)
+    if closest is None:
+        return None
+    words, other_words = (set(re.split("[-.]", normalize_name(text))) for text in (name, closest))
+    extra, other_extra = (
+        "".join(sorted(difference)) for difference in (words - other_words, other_words - words)
+    )
+    return (
+        closest if not extra or closest_name(extra, [other_extra], _MIN_TYPO_SIMILARITY) else None
+    )
+
+
+@cache
+def _keys_by_last_part() -> dict[str, str]:
+    """Map the last part of each dotted key to the first key that ends in it."""
+    # Reversed, so that the first key overwrites later ones with the same name.
+    return {key.rpartition(".")[2]: key for key in reversed(plan_keys())}
+
+
+def intended_key_at(table: str, loc: tuple[int | str, ...]) -> str | None:
+    """Return the intended key for an unknown one, keeping its array indices."""
+    parent_path = join_key(*table.split("."), *loc[:-1])
+    intended_key = canonical_key(guess_intended_key(parent_path, str(loc[-1])) or "")
+    table, _, name = intended_key.rpartition(".")
+    return f"{parent_path}.{name}" if table == strip_array_indices(parent_path) else intended_key

@@ -1,0 +1,208 @@
+"""Derive unset topology parameters from the number of nodes.
+
+A torus of 16 nodes is 4 x 4 by default, so that one plan can be swept over node counts and topology
+families. Parameters that cannot be derived are required.
+
+Limits: a few million cables. Larger networks take minutes to build.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from math import isqrt, log, prod
+from typing import Any
+
+from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
+
+TopologyParameters = dict[str, Any]
+_DefaultRule = Callable[[int, Mapping[str, Any]], Any]
+
+# Keys that apply to every family or are not parameters of a graph generator.
+COMMON_NETWORK_KEYS = frozenset(
+    {
+        *("topology", "link", "adapters_per_node", "bandwidth", "latency"),
+        *("hop_latency", "routing", "multipath", "failed", "degraded"),
+    }
+)
+TOPOLOGY_KEYS = tuple(
+    name for name in NetworkSection.model_fields if name not in COMMON_NETWORK_KEYS
+)
+# Generator parameters whose values come from other plan keys.
+CLUSTER_KEY_BY_PARAMETER = {
+    "hosts": "cluster.nodes",
+    "servers": "cluster.nodes",
+    "rails": "cluster.devices_per_node",
+    "fabric_bandwidth": "cluster.fabric",
+    "fabric_latency": "cluster.fabric",
+}
+# Generator parameters that have a different name in plans.
+PLAN_KEY_BY_PARAMETER = {"path": "file"}
+# Every host of these topologies forwards traffic, so there can be no unused hosts.
+EXACT_SIZE_TOPOLOGIES = frozenset({"torus", "mesh", "hypercube"})
+
+MAX_HOSTS = 131_072  # 2 ** 17
+MAX_CABLES = 2_097_152  # 2 ** 21
+
+
+def explicit_topology_parameters(network: NetworkSection) -> TopologyParameters:
+    """Return the topology parameters that the plan sets."""
+    values = ((name, getattr(network, name)) for name in TOPOLOGY_KEYS)
+    return {name: value for name, value in values if value is not None}
+
+
+def topology_family(network: NetworkSection) -> str:
+    """Return the topology family; `random` with a degree is `random-regular`."""
+    if network.topology == "random" and network.degree is not None:
+        return "random-regular"
+    return network.topology
+
+
+def resolve_topology_parameters(
+    cluster: ClusterSection, network: NetworkSection
+) -> TopologyParameters:
+    """Return the explicit and the derived topology parameters, by plan key."""
+    parameters = explicit_topology_parameters(network)
+    for name, rule in _DEFAULT_RULES.get(topology_family(network), {}).items():
+        if name not in parameters:
+            value = rule(cluster.nodes, parameters)
+            if value is not None:
+                parameters[name] = value
+    return parameters
+
+
+def most_square_grid(num_nodes: int) -> tuple[int, int]:
+    """Return the sides of the most nearly square grid of `num_nodes` nodes.
+
+    >>> most_square_grid(16), most_square_grid(24), most_square_grid(7)
+    ((4, 4), (4, 6), (1, 7))
+    """
+    side = next(side for side in range(isqrt(num_nodes), 0, -1) if num_nodes % side == 0)
+    return side, num_nodes // side
+
+
+def smallest_fat_tree(num_nodes: int) -> int:
+    """Return the smallest even k for which k³ / 4 is at least `num_nodes`.
+
+    >>> [smallest_fat_tree(n) for n in (2, 16, 17, 128)]
+    [2, 4, 6, 8]
+    """
+    k = 2
+    while k**3 // 4 < num_nodes:
+        k += 2
+    return k
+
+
+def balanced_dragonfly(num_nodes: int) -> dict[str, int]:
+    """Return the smallest full dragonfly with a = 2 p = 2 h that fits the nodes.
+
+    Source: Kim et al., Technology-driven, highly-scalable dragonfly topology, ISCA
+        2008, from memory.
+
+    >>> balanced_dragonfly(16)
+    {'a': 4, 'h': 2, 'p': 2, 'g': 9}
+    """
+    h = 1
+    while 2 * h * h * (2 * h * h + 1) < num_nodes:
+        h += 1
+    return {"a": 2 * h, "h": h, "p": h, "g": 2 * h * h + 1}
+
+
+def default_edge_probability(num_nodes: int) -> float:
+    """Return 2 ln(n) / n to three digits: such random graphs are almost all connected.
+
+    Source: ln(n) / n is the connectivity threshold; Erdős and Rényi 1960, from memory.
+    """
+    return min(1.0, float(f"{2 * log(num_nodes) / num_nodes:.3g}"))
+
+
+def _hosts_per_leaf_rule(leaf_count_keys: str) -> _DefaultRule:
+    """Build the default for `hosts_per_leaf`, given the keys that count leaves."""
+    names = leaf_count_keys.split()
+
+    def rule(num_nodes: int, parameters: Mapping[str, Any]) -> int | None:
+        if any(name not in parameters for name in names):
+            return None
+        return -(-num_nodes // int(prod(parameters[name] for name in names)))
+
+    return rule
+
+
+_DEFAULT_RULES: dict[str, dict[str, _DefaultRule]] = {
+    "torus": {"shape": lambda num_nodes, _: most_square_grid(num_nodes)},
+    "mesh": {"shape": lambda num_nodes, _: most_square_grid(num_nodes)},
+    "hypercube": {"dimension": lambda num_nodes, _: max(1, (num_nodes - 1).bit_length())},
+    "fat-tree": {"k": lambda num_nodes, _: smallest_fat_tree(num_nodes)},
+    "random": {"probability": lambda num_nodes, _: default_edge_probability(num_nodes)},
+    "leaf-spine": {"hosts_per_leaf": _hosts_per_leaf_rule("leaves")},
+    "clos": {"hosts_per_leaf": _hosts_per_leaf_rule("pods leaves_per_pod")},
+}
+
+
+def suggest_parameter(family: str, name: str, num_nodes: int) -> str:
+    """Return a TOML assignment of a parameter value that suits `num_nodes` nodes."""
+    grid = most_square_grid(num_nodes)
+    suggestions: dict[str, Any] = {
+        "leaves": grid[0] if grid[0] > 1 else 2,
+        "spines": 2,
+        "pods": 2,
+        "leaves_per_pod": 2,
+        "spines_per_pod": 2,
+        "cores_per_spine": 2,
+        "degree": min(4, num_nodes - 1),
+        "file": '"graph.json"',
+    }
+    if family == "dragonfly":
+        suggestions |= balanced_dragonfly(num_nodes)
+    return f"{name} = {suggestions.get(name, 1)}"
+
+
+def count_hosts(family: str, parameters: Mapping[str, Any]) -> tuple[int, str] | None:
+    """Return the host count and its formula, if the parameters determine it."""
+    match family:
+        case "torus" | "mesh":
+            return _product_with_formula(parameters["shape"])
+        case "hypercube":
+            exponent = min(parameters["dimension"], 64)
+            return 2**exponent, f"2^{parameters['dimension']} = {2**exponent}"
+        case "fat-tree":
+            num_hosts = parameters["k"] ** 3 // 4
+            return num_hosts, f"{parameters['k']}^3 / 4 = {num_hosts}"
+        case "leaf-spine":
+            return _product_with_formula((parameters["leaves"], parameters["hosts_per_leaf"]))
+        case "clos":
+            names = ("pods", "leaves_per_pod", "hosts_per_leaf")
+            return _product_with_formula([parameters[name] for name in names])
+        case "dragonfly":
+            return _product_with_formula([parameters[name] for name in "apg"])
+        case _:
+            return None
+
+
+def _product_with_formula(factors: tuple[int, ...] | list[int]) -> tuple[int, str]:
+    num_hosts = prod(factors)
+    formula = " x ".join(map(str, factors))
+    return num_hosts, f"{formula} = {num_hosts}" if len(factors) > 1 else formula
+
+
+def estimate_num_cables(family: str, num_hosts: int, parameters: Mapping[str, Any]) -> int:
+    """Estimate the number of cables, or of node pairs that the generator examines."""
+    match family:
+        case "full" | "random":
+            return num_hosts * (num_hosts - 1) // 2
+        case "random-regular":
+            return int(num_hosts * parameters["degree"] // 2)
+        case "torus" | "mesh":
+            return num_hosts * len(parameters["shape"])
+        case "hypercube":
+            return int(num_hosts * parameters["dimension"] // 2)
+        case "leaf-spine":
+            return int(num_hosts + parameters["leaves"] * parameters["spines"])
+        case "clos":
+            num_spines = parameters["pods"] * parameters["spines_per_pod"]
+            cables_per_spine = parameters["leaves_per_pod"] + parameters["cores_per_spine"]
+            return int(num_hosts + num_spines * cables_per_spine)
+        case "dragonfly":
+            a, h, g = parameters["a"], parameters["h"], parameters["g"]
+            return int(num_hosts + g * a * (a - 1) // 2 + max(g * a * h, g * g) // 2)
+        case _:
+            return 3 * num_hosts

@@ -1,0 +1,113 @@
+"""Convert `cluster.topology_file` into plan settings."""
+
+from __future__ import annotations
+
+from itertools import combinations
+from math import isclose
+from typing import NamedTuple
+
+from rehearsal.topologies import catalogue
+from rehearsal.topologies.hardware import Device
+from rehearsal.topologies.node_files.loader import load_node_topology
+from rehearsal.topologies.node_files.node_topology import (
+    NodeFileError,
+    NodeTopology,
+    find_nvlink_groups,
+)
+from rehearsal.topologies.units import BytesPerSecond, Ratio
+
+# The NVLink generation of each architecture and the number of links per GPU.
+_NVLINK_BY_ARCHITECTURE = {
+    "pascal": ("nvlink-1", 4),
+    "volta": ("nvlink-2", 6),
+    "ampere": ("nvlink-3", 12),
+    "hopper": ("nvlink-4", 18),
+    "blackwell": ("nvlink-5", 18),
+}
+_BANDWIDTH_TOLERANCE = 0.01
+_RTX_NVLINK_FRACTION = 0.5625
+"""Of NVLink 3's rate that a link of an RTX 3090 has: 14.0625 of 25 GB/s.
+
+Source: NVIDIA Ampere GA102 GPU Architecture, whitepaper V1, "Third-Generation NVLink".
+"""
+
+
+class TopologyFile(NamedTuple):
+    """The intra-node topology that a file describes.
+
+    Fields:
+        fabric: The name of the link between the GPUs.
+        max_nvlinks: NVLinks per GPU; 0 without NVLink.
+        nvlink_fraction: Bandwidth of one NVLink relative to that of the fabric.
+        is_switch: Whether every GPU reaches all others at the full fabric bandwidth, as on one
+            switch.
+    """
+
+    node_topology: NodeTopology
+    fabric: str
+    max_nvlinks: int
+    nvlink_fraction: Ratio
+    is_switch: bool
+
+    @property
+    def num_nics(self) -> int:
+        """Number of NICs that are nearest to a GPU; 0 if the file lists none."""
+        return self.node_topology.count_nearest_nics()
+
+    def nic_bandwidth_override(self, link_name: str) -> BytesPerSecond | None:
+        """Return the file's NIC bandwidth if it differs from the named link's [B/s]."""
+        bandwidth = self.node_topology.nic_bandwidth
+        return (
+            bandwidth
+            if bandwidth and bandwidth != catalogue.get_link(link_name).bandwidth
+            else None
+        )
+
+
+def load_topology_file(path: str, device_name: str, fabric: str | None) -> TopologyFile:
+    """Read the intra-node topology from a file.
+
+    Args:
+        fabric: The link between the GPUs, if the plan names one.
+
+    Raises:
+        UnknownName: If the device or link is not in the catalogue.
+        NodeFileError: If the file describes no node, or one with other devices.
+    """
+    node_topology, device = load_node_topology(path), catalogue.get_device(device_name)
+    if not node_topology.has_nvlink:
+        default_fabric = catalogue.get_link(device.fabric) if device.fabric else None
+        is_nvlink = default_fabric is None or default_fabric.kind == "nvlink"
+        fabric_name = fabric or (device.pcie_link_name if is_nvlink else device.fabric)
+        return TopologyFile(
+            node_topology, fabric_name, 0, 0.0, is_switch=node_topology.num_devices == 1
+        )
+    if device.architecture not in _NVLINK_BY_ARCHITECTURE:
+        raise NodeFileError(f"has NVLink, but {device.name} does not")
+    generation, max_nvlinks = _NVLINK_BY_ARCHITECTURE[device.architecture]
+    fabric_name = fabric or _default_nvlink(device, generation)
+    generation_link, link = catalogue.get_link(generation), catalogue.get_link(fabric_name)
+    nvlink_fraction = generation_link.bandwidth / max_nvlinks / link.bandwidth
+    if device.name.startswith("rtx-"):
+        nvlink_fraction *= _RTX_NVLINK_FRACTION
+    groups = find_nvlink_groups(node_topology, max_nvlinks)
+    is_uniform = _has_uniform_nvlinks(node_topology)
+    num_used_links = groups[0].switch_links or sum(node_topology.nvlinks[0])
+    is_switch = is_uniform and isclose(
+        num_used_links * nvlink_fraction, 1, rel_tol=_BANDWIDTH_TOLERANCE
+    )
+    return TopologyFile(
+        node_topology, fabric_name, max_nvlinks, nvlink_fraction, is_switch=is_switch
+    )
+
+
+def _has_uniform_nvlinks(node_topology: NodeTopology) -> bool:
+    """Return whether all GPU pairs have equally many NVLinks, so rings use them all."""
+    pairs = combinations(range(node_topology.num_devices), 2)
+    return len({node_topology.nvlinks[a][b] for a, b in pairs}) == 1
+
+
+def _default_nvlink(device: Device, generation: str) -> str:
+    """Return the device's default fabric if it is NVLink, otherwise `generation`."""
+    default_fabric = catalogue.get_link(device.fabric) if device.fabric else None
+    return device.fabric if default_fabric and default_fabric.kind == "nvlink" else generation

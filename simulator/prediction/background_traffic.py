@@ -1,0 +1,216 @@
+"""Simulate a job, or a series of collectives, among background network traffic.
+
+This module is imported only for routed networks under the event engine.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from rehearsal.simulator.engines.graph import OpGraph, OpTimes
+from rehearsal.simulator.engines.longest_path import longest_path
+from rehearsal.simulator.engines.mapping.routing import NetworkPlacement, RoutedWorkload
+from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
+from rehearsal.simulator.engines.network import FluidNetwork
+from rehearsal.simulator.engines.network.background import build_periodic_messages, build_stream
+from rehearsal.simulator.engines.network.fair_rates import Flows
+from rehearsal.simulator.engines.network.router import Router
+from rehearsal.simulator.engines.network.traffic import Traffic
+from rehearsal.simulator.engines.shared_network import (
+    BackgroundSource,
+    NetworkTenant,
+    NetworkTraffic,
+    simulate_on_shared_network,
+)
+from rehearsal.simulator.errors import Infeasible
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.cluster import BackgroundSection
+from rehearsal.simulator.prediction.defaults import apply_auto_defaults
+from rehearsal.simulator.prediction.step.job import Job, build_job, build_job_graph
+from rehearsal.simulator.process.limits import SimulationCost, check_limits
+from rehearsal.topologies.cluster_graph import ClusterGraph
+from rehearsal.topologies.graphs import PartitionError
+from rehearsal.topologies.nvlink_domains import NvlinkDomainGraph
+from rehearsal.topologies.units import Seconds
+
+# Lower bounds on the simulator's own CPU time.
+_CPU_TIME_PER_MESSAGE: Seconds = 0.2e-6
+_CPU_TIME_PER_PULSE: Seconds = 15e-6
+_CPU_TIME_PER_CALL: Seconds = 130e-6
+_CROSS_TRAFFIC_FRACTION = 0.25  # of a link, assumed for the cost estimate
+
+
+def simulate_contended(
+    job: Job, routed: RoutedWorkload, graph: OpGraph, *, is_expanded: bool = False
+) -> OpTimes:
+    """Return the op times of a job on a network with shared links.
+
+    `graph` must be free of deadlocks. With `is_expanded`, every point-to-point message of each
+    collective is simulated separately.
+
+    Raises:
+        Infeasible: Failed links disconnect a background flow or job.
+    """
+    background = job.plan.cluster.background
+    tenant = _build_tenant(job, routed, graph)
+    if any(section.period for section in background):
+        duration = max(longest_path(replace(graph, overlap=None)).end)
+        check_limits(_cross_traffic_costs(background, duration, routed.builder))
+    if is_expanded:
+        check_limits([_expansion_cost(job, routed)])
+        traffic_by_op = {
+            index: _ExpandedTraffic(traffic) for index, traffic in tenant.traffic_by_op.items()
+        }
+        tenant = NetworkTenant(graph, traffic_by_op)
+    return _simulate_with_background(tenant, background, routed.builder)
+
+
+def simulate_collective_series(
+    collectives: Sequence[Traffic], background: Iterable[BackgroundSection], builder: TrafficBuilder
+) -> list[Seconds]:
+    """Return the end time of each of several consecutive collectives [s].
+
+    Raises:
+        Infeasible: Failed links disconnect a background flow or job.
+    """
+    count, background = len(collectives), list(background)
+    duration = sum(traffic.isolated_time() for traffic in collectives)
+    cause = f"each of {count:,} calls is simulated among the cross traffic"
+    call_cost = SimulationCost(
+        count * _CPU_TIME_PER_CALL, "collective.calls", cause, "use fewer calls"
+    )
+    check_limits([call_cost, *_cross_traffic_costs(background, duration, builder)])
+    zeros = [0.0] * count
+    graph = OpGraph(
+        device_time=zeros,
+        end_if_idle=zeros,
+        host_time=zeros,
+        successors=[[index + 1] for index in range(count - 1)] + [[]],
+        num_predecessors=[0] + [1] * (count - 1),
+        ops_by_rank=[list(range(count))],
+        ranks=[(0,)] * count,
+        blocks_host=[False] * count,
+    )
+    tenant = NetworkTenant(graph, dict(enumerate(collectives)))
+    return _simulate_with_background(tenant, background, builder).end
+
+
+def _expansion_cost(job: Job, routed: RoutedWorkload) -> SimulationCost:
+    """Return a lower bound on the cost of simulating every message separately."""
+    op_traffic = (routed.traffic.get(op.sequence) for op in job.workload.ops)
+    count = sum(traffic.rounds.num_messages for traffic in op_traffic if traffic is not None)
+    cause = f"each of {count:,} messages would be simulated separately"
+    return SimulationCost(count * _CPU_TIME_PER_MESSAGE, "--expand", cause, "expand a smaller job")
+
+
+def _cross_traffic_costs(
+    background: Iterable[BackgroundSection], duration: Seconds, builder: TrafficBuilder
+) -> Iterator[SimulationCost]:
+    """Yield lower bounds on the cost of simulating periodic flows for `duration`."""
+    rate = _CROSS_TRAFFIC_FRACTION * float(builder.router.bandwidth.min())
+    for index, section in enumerate(background):
+        if section.period and section.size is not None and rate:
+            count = round(duration / max(section.period, section.size / rate))
+            yield SimulationCost(
+                count * _CPU_TIME_PER_PULSE,
+                f"cluster.background[{index}].period",
+                f"each of {count:,} messages of this flow is simulated separately",
+                "describe the flow by its rate instead",
+            )
+
+
+class _ExpandedTraffic(NamedTuple):
+    """Traffic in which every point-to-point message is simulated separately."""
+
+    traffic: NetworkTraffic
+
+    def run(self, network: FluidNetwork, *, expanded: bool = True) -> Any:
+        """Start the traffic and return its completion event."""
+        return self.traffic.run(network, expanded=expanded)
+
+    def flows(self, *, expanded: bool = True) -> Iterable[Flows]:
+        """Return the flows that the traffic puts on the network."""
+        return self.traffic.flows(expanded=expanded)
+
+    def is_sequential(self, *, expanded: bool = True) -> bool:
+        """Return whether the flows run one after the other."""
+        return self.traffic.is_sequential(expanded=expanded)
+
+
+def _simulate_with_background(
+    tenant: NetworkTenant, background: Iterable[BackgroundSection], builder: TrafficBuilder
+) -> OpTimes:
+    router, devices_per_node = builder.router, builder.endpoint_costs.devices_per_node
+    placement = NetworkPlacement(router, host_limits=builder.host_limits)
+    sections = list(background)
+    return simulate_on_shared_network(
+        tenant,
+        builder.host_limits.apply_to(router).bandwidth,
+        other_tenants=[
+            _build_background_job(section, placement, devices_per_node)
+            for section in sections
+            if section.plan
+        ],
+        sources=[
+            _build_background_source(section, router, devices_per_node)
+            for section in sections
+            if not section.plan
+        ],
+    )
+
+
+def _build_tenant(job: Job, routed: RoutedWorkload, graph: OpGraph) -> NetworkTenant:
+    ops = enumerate(job.workload.ops)
+    traffic = routed.traffic
+    traffic_by_op = {index: traffic[op.sequence] for index, op in ops if op.sequence in traffic}
+    return NetworkTenant(
+        graph,
+        traffic_by_op,
+        is_exact=not any(op_traffic.single_flow for op_traffic in traffic.values()),
+    )
+
+
+def _build_background_job(
+    section: BackgroundSection, placement: NetworkPlacement, devices_per_node: int
+) -> NetworkTenant:
+    """Build the step of a background job from its plan file."""
+    assert section.plan is not None
+    assert section.first_node is not None
+    first_device = section.first_node * devices_per_node
+    plan = apply_auto_defaults(Plan.load(section.plan))
+    background_job = build_job(plan, placement=placement._replace(first_device=first_device))
+    assert background_job.routed is not None
+    graph = build_job_graph(background_job)
+    return _build_tenant(background_job, background_job.routed, graph)
+
+
+def _build_background_source(
+    section: BackgroundSection, router: Router, devices_per_node: int
+) -> BackgroundSource:
+    assert section.from_ is not None
+    assert section.to is not None
+    endpoints = (section.from_, section.to)
+    if isinstance(router, NvlinkDomainGraph):  # background flows use the inter-node network
+        devices_per_node, router = router.gpus_per_node, router.graph
+    if isinstance(router, ClusterGraph):
+        router = router.inter_node  # inter-node; its links are numbered first
+    elif devices_per_node > 1:
+        # On a rail network each GPU is a host, and a node sends from its first GPU.
+        source_host, destination_host = (node * devices_per_node for node in endpoints)
+        endpoints = (source_host, destination_host)
+    try:
+        return _build_flow(section, router, endpoints)
+    except PartitionError as error:
+        raise Infeasible(str(error)) from None
+
+
+def _build_flow(
+    section: BackgroundSection, router: Router, endpoints: tuple[int, int]
+) -> BackgroundSource:
+    if section.rate is not None:
+        return build_stream(router, endpoints, section.rate)
+    assert section.size is not None
+    assert section.period is not None
+    return build_periodic_messages(router, endpoints, section.size, section.period)

@@ -1,0 +1,84 @@
+"""Hourly price and power of a plan's devices and of its dedicated parameter servers."""
+
+from __future__ import annotations
+
+from rehearsal.simulator.planning.node_devices import count_nodes_by_device
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.topologies import catalogue, price_and_carbon
+from rehearsal.topologies.units import Ratio, Watts
+
+_CPU_HOST_PRICE_RATIO: Ratio = 1 / 8
+"""Price of a host without GPUs over that of a GPU node with the same NICs.
+
+Source: AWS on demand, c5n.18xlarge ($3.89) and p3dn.24xlarge ($31.21), both with
+100 Gbit/s (from memory).
+"""
+
+
+def mean_device_price(plan: Plan) -> price_and_carbon.CitedRate | None:
+    """Return the mean dollars per device-hour, or None if a device has no price.
+
+    `run.price` applies to every device, and has no date or source.
+    """
+    assert plan.run
+    if plan.run.price is not None:
+        return price_and_carbon.CitedRate(plan.run.price, "", "")
+    mean_price, used_rates = 0.0, []
+    for device, num_nodes in count_nodes_by_device(plan.cluster):
+        rate = price_and_carbon.hourly_price(device.name)
+        if rate is None:
+            return None
+        mean_price += rate.value * (num_nodes / plan.cluster.nodes)
+        used_rates.append(rate)
+    sources = "; ".join(dict.fromkeys(rate.source for rate in used_rates))
+    return price_and_carbon.CitedRate(mean_price, min(rate.date for rate in used_rates), sources)
+
+
+def mean_device_power(plan: Plan) -> Watts | None:
+    """Return the mean power per device, or None if it is unknown for any device."""
+    assert plan.run
+    if plan.run.power:
+        return plan.run.power
+    counts = count_nodes_by_device(plan.cluster)
+    if not all(device.power for device, _ in counts):
+        return None
+    return sum(device.power * (num_nodes / plan.cluster.nodes) for device, num_nodes in counts)
+
+
+def count_dedicated_servers(plan: Plan) -> int:
+    """Return the number of parameter servers that run on their own hosts."""
+    sync = plan.synchronization
+    if not sync.dedicated_servers or sync.centre != "servers":
+        return 0
+    return sync.servers or plan.cluster.nodes
+
+
+def server_price(plan: Plan, device_price: float) -> float:
+    """Return the dollars per hour of one dedicated parameter server."""
+    assert plan.run
+    if plan.run.server_price is not None:
+        return plan.run.server_price
+    name = plan.synchronization.server_device
+    if name and (listed_price := price_and_carbon.hourly_price(catalogue.get_device(name).name)):
+        return listed_price.value
+    if plan.build_cluster().device.is_cpu:
+        return device_price  # one more CPU like the workers'
+    return _CPU_HOST_PRICE_RATIO * device_price * plan.cluster.devices_per_node
+
+
+def server_power(plan: Plan, device_power: Watts) -> Watts:
+    """Return the power of one dedicated parameter server.
+
+    A server is a CPU and its host if the CPU's power is known. Otherwise it is a GPU node without
+    the GPUs.
+    """
+    assert plan.run
+    if plan.run.server_power is not None:
+        return plan.run.server_power
+    name = plan.synchronization.server_device
+    cpu_power = catalogue.get_device(name).power if name else 0.0
+    if not cpu_power and plan.build_cluster().device.is_cpu:
+        cpu_power = device_power
+    if cpu_power:
+        return cpu_power * (1 + plan.run.host_power)
+    return plan.run.host_power * device_power * plan.cluster.devices_per_node

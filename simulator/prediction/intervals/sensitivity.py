@@ -1,0 +1,91 @@
+"""The sensitivity of the step time to the software and site parameters."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from math import exp, log
+
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.rules.context_and_expert import num_experts
+from rehearsal.simulator.prediction.results.data_loading import data_loader_wait
+from rehearsal.simulator.prediction.step.job import partition_plan, resolve_plan_profile
+from rehearsal.simulator.prediction.step.steady_state import analytical_step_time
+from rehearsal.simulator.pricing.link_fits import RDMA_KINDS
+from rehearsal.simulator.pricing.profile_layers import FIELDS_BY_PARAMETER, scale_profile
+from rehearsal.topologies.hardware import Cluster
+from rehearsal.topologies.layers import ParameterValues, default_parameter_values, layer_parameters
+from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.units import Ratio, Seconds
+
+StepTimer = Callable[[Plan, Profile], Seconds]
+
+_PARAMETER_BY_LINK_KIND = {"nvlink": "site.nvlink", "tcp": "site.tcp"} | dict.fromkeys(
+    RDMA_KINDS, "site.network"
+)
+_DEFAULT_LINK_PARAMETER = "site.fabric"
+LINK_PARAMETERS = frozenset({*_PARAMETER_BY_LINK_KIND.values(), _DEFAULT_LINK_PARAMETER})
+"""Parameters that scale the time per byte of one kind of link."""
+
+
+def profile_with_parameters(plan: Plan, values: ParameterValues) -> Profile:
+    """Return a plan's profile as if its file set the parameters to `values`."""
+    profile = resolve_plan_profile(plan, plan.build_cluster(), values)
+    return profile if profile.is_layered else scale_profile(profile, values)
+
+
+def step_time_with_profile(plan: Plan, profile: Profile) -> Seconds:
+    """Return the analytical step time, including any wait for the data loader."""
+    step_time = analytical_step_time(partition_plan(plan, profile))
+    return step_time + data_loader_wait(plan, step_time)
+
+
+def compute_sensitivities(
+    plan: Plan, values: ParameterValues, timer: StepTimer = step_time_with_profile
+) -> tuple[Seconds, dict[str, Ratio]]:
+    """Return the step time and the change in its log per sigma of each parameter.
+
+    Unlike a derivative, a full standard deviation also exposes host or network time that is only
+    just hidden at `values`.
+    """
+    profile = profile_with_parameters(plan, values)
+    step_time, sensitivities = timer(plan, profile), {}
+    base_values = {**default_parameter_values(), **profile.parameters}
+    for name in _relevant_parameters(plan, profile):
+        perturbed_values = base_values | {
+            name: base_values[name] * exp(layer_parameters()[name].between)
+        }
+        perturbed_profile = profile_with_parameters(plan, perturbed_values)
+        if _without_parameters(perturbed_profile) != _without_parameters(profile):
+            sensitivities[name] = log(timer(plan, perturbed_profile) / step_time)
+    return step_time, {
+        name: sensitivity for name, sensitivity in sensitivities.items() if sensitivity
+    }
+
+
+def link_parameters(cluster: Cluster) -> set[str]:
+    """Return the names of the parameters of the links that a cluster uses."""
+    links = [cluster.fabric] * (cluster.devices_per_node > 1)
+    links += [cluster.network] * (cluster.num_nodes > 1)
+    return {_PARAMETER_BY_LINK_KIND.get(link.kind, _DEFAULT_LINK_PARAMETER) for link in links}
+
+
+def _relevant_parameters(plan: Plan, profile: Profile) -> list[str]:
+    """Return the parameters that vary between sites and may affect a plan."""
+    is_applicable = {
+        "": True,
+        "gpus": plan.world_size > 1,
+        "nodes": plan.cluster.nodes > 1,
+        "experts": num_experts(plan.build_model()) > 0,
+    }
+    unused = LINK_PARAMETERS - link_parameters(plan.build_cluster())
+    return [
+        name
+        for name, parameter in layer_parameters().items()
+        if parameter.between and is_applicable[parameter.needs] and name not in unused
+        if profile.is_layered or name in FIELDS_BY_PARAMETER
+    ]
+
+
+def _without_parameters(profile: Profile) -> Profile:
+    return replace(profile, parameters={})

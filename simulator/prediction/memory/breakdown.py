@@ -1,0 +1,83 @@
+"""The breakdown of GPU memory, and the totals that tools report.
+
+* `allocated`: all tensors, as in `torch.cuda.max_memory_allocated`.
+* `reserved`: plus the allocator's cache, as in `torch.cuda.max_memory_reserved`.
+* `total`: plus CUDA context and libraries, as in `nvidia-smi`. This must fit.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, fields
+from typing import NamedTuple
+
+from rehearsal.topologies.units import Bytes
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MemoryBreakdown:
+    """The memory of one GPU at its peak, in bytes.
+
+    Fields:
+        weights, gradients, optimizer: Model states that are allocated at the peak.
+        activations: Saved or recomputed for backward passes.
+        working: Transient tensors: activation gradients, new weight gradients, copies of logits,
+            and remote KV blocks or tokens.
+        workspace: Convolution workspace.
+        buffers: Gradient buckets and all-gathered parameters.
+        allocator: Reserved but not allocated.
+        overhead: CUDA context and libraries.
+        updating: Extra model states during the optimizer step: gradient copies and lazily allocated
+            gradients. It is not in the total, because activations are freed by then.
+    """
+
+    weights: Bytes
+    gradients: Bytes
+    optimizer: Bytes
+    activations: Bytes
+    working: Bytes
+    workspace: Bytes
+    buffers: Bytes
+    allocator: Bytes
+    overhead: Bytes
+    updating: Bytes = 0.0
+
+    def parts(self) -> dict[str, Bytes]:
+        """Return the components of the total by name [B]."""
+        names = (part.name for part in fields(self))
+        return {name: getattr(self, name) for name in names if name != "updating"}
+
+    @property
+    def states(self) -> Bytes:
+        """The model states at their own peak, during the optimizer step [B]."""
+        return self.weights + self.gradients + self.optimizer + self.updating
+
+    @property
+    def allocated(self) -> Bytes:
+        """All tensors [B]."""
+        transient = self.activations + self.working + self.workspace + self.buffers
+        return self.weights + self.gradients + self.optimizer + transient
+
+    @property
+    def reserved(self) -> Bytes:
+        """The memory that the caching allocator has reserved [B]."""
+        return self.allocated + self.allocator
+
+    @property
+    def total(self) -> Bytes:
+        """The sum of all parts [B]."""
+        transient = self.activations, self.working, self.workspace, self.buffers
+        states = self.weights, self.gradients, self.optimizer
+        return float(sum((*states, *transient, self.allocator, self.overhead)))
+
+
+class PeakMemory(NamedTuple):
+    """The memory of the rank with the highest peak.
+
+    Fields:
+        rank: The pipeline rank.
+        location: The pass and layer of the peak, in words.
+    """
+
+    breakdown: MemoryBreakdown
+    rank: int
+    location: str

@@ -1,0 +1,73 @@
+"""Find the GPU that is closest to OOM in a cluster with several GPU types.
+
+Each GPU type is checked against the pipeline ranks on its nodes, with its own capacity, kernels and
+CUDA context size.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from math import inf
+from typing import NamedTuple
+
+from rehearsal.simulator.planning.node_devices import (
+    has_mixed_devices,
+    node_device_names,
+    with_uniform_device,
+)
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.memory.breakdown import PeakMemory
+from rehearsal.simulator.prediction.memory.peak import find_step_peak
+from rehearsal.simulator.prediction.step.job import ScheduledPlan, partition_plan
+from rehearsal.topologies.hardware import Device
+from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.units import Ratio
+
+
+class DevicePeak(NamedTuple):
+    """The peak memory on one GPU type."""
+
+    peak: PeakMemory
+    device: Device
+
+    @property
+    def utilization(self) -> Ratio:
+        """The peak as a fraction of capacity; above 1 means OOM."""
+        return self.peak.breakdown.total / self.device.memory
+
+
+def find_worst_device(
+    plan: Plan, profile: Profile | None = None, *, stops_at_oom: bool = False
+) -> DevicePeak:
+    """Return the GPU type whose peak takes the largest fraction of its memory.
+
+    `profile` overrides each GPU's own profile. With `stops_at_oom`, the search ends at the first
+    rank that does not fit.
+    """
+    peaks = []
+    for job, ranks in iter_plans_by_device(plan, profile):
+        device = job.cluster.device
+        limit = device.memory if stops_at_oom else inf
+        peaks.append(DevicePeak(find_step_peak(job, limit, ranks), device))
+    return max(peaks, key=lambda device_peak: device_peak.utilization)
+
+
+def iter_plans_by_device(
+    plan: Plan, profile: Profile | None = None
+) -> Iterator[tuple[ScheduledPlan, tuple[int, ...] | None]]:
+    """Yield the plan on each GPU type with its pipeline ranks (None for all)."""
+    cluster = plan.cluster
+    if not has_mixed_devices(cluster):
+        yield partition_plan(plan, profile), None
+        return
+    device_names, dims = node_device_names(cluster), plan.parallelism.parallel_dims
+    ranks_by_device: dict[str, set[int]] = {}
+    for rank in range(plan.parallelism.pipeline):
+        for local_rank in range(int(dims.ranks_per_stage)):
+            node = dims.device_index(rank, local_rank) // cluster.devices_per_node
+            ranks_by_device.setdefault(device_names[node], set()).add(rank)
+    for name, pipeline_ranks in ranks_by_device.items():
+        yield (
+            partition_plan(with_uniform_device(plan, name), profile),
+            tuple(sorted(pipeline_ranks)),
+        )

@@ -1,0 +1,96 @@
+"""The host RAM that offloading needs.
+
+The CPU optimizer holds the optimizer state, the master weights and gradients of the same dtype.
+Each rank holds its own shard, or a full copy without ZeRO.
+
+Limits: the data loader, checkpoint loading and pinned staging buffers are not counted. Every GPU of
+a node is assumed to need as much as the worst pipeline rank.
+
+Source: DeepSpeed, `estimate_zero2_model_states_mem_needs` and its ZeRO-3 counterpart,
+from memory: 16 bytes per parameter with Adam, and 18 with the parameters offloaded.
+"""
+
+from __future__ import annotations
+
+from dataclasses import astuple, dataclass
+
+from rehearsal.simulator.lowering.data_parallel.model_states import (
+    count_params_by_zero_stage,
+    cpu_optimizer_precision,
+)
+from rehearsal.simulator.lowering.data_parallel.scheme import select_scheme
+from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes, optimizer_state_bytes
+from rehearsal.simulator.lowering.layers.layer_shard_spec import layer_shard_spec
+from rehearsal.simulator.lowering.layers.offload import (
+    offloaded_activation_bytes,
+    weight_shard_bytes,
+)
+from rehearsal.simulator.lowering.stage_lowering import build_shard_spec, get_rank_stages
+from rehearsal.simulator.prediction.step.job import ScheduledPlan
+from rehearsal.topologies.units import Bytes
+
+
+@dataclass(frozen=True, slots=True)
+class HostMemory:
+    """The bytes of offloaded tensors in the RAM of one node."""
+
+    weights: Bytes = 0.0
+    gradients: Bytes = 0.0
+    optimizer: Bytes = 0.0
+    activations: Bytes = 0.0
+
+    @property
+    def total(self) -> Bytes:
+        """The sum of all parts [B]."""
+        return float(sum(astuple(self)))
+
+
+def estimate_host_memory(job: ScheduledPlan) -> HostMemory:
+    """Return the host RAM of the node that needs the most."""
+    plan = job.plan
+    if not plan.training.offloads:
+        return HostMemory()
+    rank_memories = (_rank_host_memory(job, rank) for rank in range(plan.parallelism.pipeline))
+    worst = max(rank_memories, key=lambda memory: memory.total)
+    gpus_per_node = min(plan.cluster.devices_per_node, plan.world_size)
+    return HostMemory(*(gpus_per_node * size for size in astuple(worst)))
+
+
+def _rank_host_memory(job: ScheduledPlan, rank: int) -> HostMemory:
+    plan, rank_stages = job.plan, get_rank_stages(job.stages, rank)
+    training, precision = plan.training, cpu_optimizer_precision(plan)
+    num_updated = select_scheme(plan).num_updated_params(count_params_by_zero_stage(rank_stages))
+    num_updated *= training.has_cpu_optimizer
+    state_bytes = optimizer_state_bytes(
+        training.optimizer, precision, training.history, has_master=False
+    )
+    runs = [run for lowered in rank_stages for run in lowered.stage.layer_runs()]
+    weight_bytes = sum(count * weight_shard_bytes(plan, layer) for layer, count in runs)
+    # Without master weights, offloaded parameters are the optimizer's own copy.
+    is_shared = training.offload_parameters and precision != "fp32"
+    return HostMemory(
+        weights=weight_bytes * training.offload_parameters,
+        gradients=num_updated * get_dtype_bytes(precision),
+        optimizer=num_updated * (state_bytes + get_dtype_bytes(precision) * (not is_shared)),
+        activations=_peak_offloaded_activations(job, rank),
+    )
+
+
+def _peak_offloaded_activations(job: ScheduledPlan, rank: int) -> Bytes:
+    """Return the peak bytes that a rank's in-flight micro-batches offload."""
+    plan, shard = job.plan, build_shard_spec(job.plan)
+    bytes_by_stage = {
+        lowered.stage.index: sum(
+            count
+            * offloaded_activation_bytes(
+                plan, layer, layer_shard_spec(plan.parallelism, layer, shard)
+            )
+            for layer, count in lowered.stage.layer_runs()
+        )
+        for lowered in get_rank_stages(job.stages, rank)
+    }
+    resident_bytes = peak_bytes = 0.0
+    for stage, kind, _ in job.schedule[rank]:
+        resident_bytes += bytes_by_stage[stage] * {"F": 1, "W": 0}.get(kind, -1)
+        peak_bytes = max(peak_bytes, resident_bytes)
+    return peak_bytes

@@ -1,0 +1,212 @@
+"""The saved activations of a layer and the transient memory of its backward pass.
+
+An operator's backward pass holds its output gradient and its input gradient. With weights, it also
+holds a new weight gradient until that is accumulated. A layer needs the maximum over its operators.
+Context-parallel attention adds remote keys and values, token dispatch adds its send and receive
+buffers, and the loss adds temporaries.
+
+Limits: a layer's saved tensors, including logits, stay until its backward pass ends. The dense
+gradient of an embedding table is not counted, because everything else is freed by then. Forward
+passes need less than backward passes and are not counted either. An element-wise operator's
+gradient is as large as its saved tensors.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import NamedTuple
+
+from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.kernel_work import ShardSpec
+from rehearsal.models.model import Layer
+from rehearsal.models.moe import ExpertLinear, TokenExchange
+from rehearsal.models.operators import Elementwise, Embedding, EmbeddingBag, Linear, Operator, Split
+from rehearsal.models.quantization import Dequantize
+from rehearsal.models.softmax import MaskedSoftmax
+from rehearsal.simulator.cost_models.formulas.elementwise import maximum
+from rehearsal.simulator.lowering.layers.context_parallel import ulysses_bytes
+from rehearsal.simulator.lowering.layers.expert_parallel import iter_operator_shards
+from rehearsal.simulator.lowering.layers.saved_activations import (
+    saved_activation_bytes,
+    wgrad_saved_bytes,
+)
+from rehearsal.simulator.lowering.stage_partition import count_operator_params
+from rehearsal.simulator.prediction.memory.logits import LossSetup, logits_memory
+from rehearsal.topologies.units import Bytes, Count
+
+
+class LayerMemory(NamedTuple):
+    """The bytes that a layer needs for one micro-batch.
+
+    Fields:
+        saved: Saved from the forward to the backward pass.
+        recomputed: Additional activations after recomputation.
+        saved_for_wgrad: Saved from the I pass to the W pass.
+        activation_grads: Peak of the activation gradients.
+        weight_grad: The largest weight gradient before it is accumulated.
+        backward_peak: Peak of the previous two within one operator.
+        forward_peak: Includes `saved`; 0 if unknown.
+        allocating_peak: Replaces `backward_peak` if the gradients become `.grad`.
+    """
+
+    saved: Bytes
+    recomputed: Bytes
+    saved_for_wgrad: Bytes
+    activation_grads: Bytes
+    weight_grad: Bytes
+    backward_peak: Bytes
+    forward_peak: Bytes = 0.0
+    allocating_peak: Bytes | None = None
+
+
+def estimate_layer_memory(  # noqa: PLR0913 - what a plan says of a layer
+    layer: Layer,
+    shard: ShardSpec,
+    recompute: str,
+    *,
+    loss_copies: Count,
+    cp_method: str,
+    shards_saved_input: bool = False,
+    loss: LossSetup = LossSetup(),  # noqa: B008 - immutable
+) -> LayerMemory:
+    """Return the memory that a layer needs on one GPU.
+
+    `loss_copies` is the number of fp32 copies of the logits that are live at once. With
+    `shards_saved_input`, TP ranks shard a checkpointed block's input.
+    """
+    return _cached_layer_memory(
+        layer, shard, recompute, loss_copies, cp_method, shards_saved_input, loss
+    )
+
+
+@lru_cache(maxsize=1024)
+def _cached_layer_memory(  # noqa: PLR0913, PLR0917 - as `layer_needs`
+    layer: Layer,
+    shard: ShardSpec,
+    recompute: str,
+    loss_copies: Count,
+    cp_method: str,
+    shards_saved_input: bool,
+    setup: LossSetup,
+) -> LayerMemory:
+    saved = saved_activation_bytes(layer, shard, recompute)
+    if shards_saved_input and layer.role == "block" and recompute == "full":
+        saved = saved / shard.tp_size
+    ulysses_saved = _saved_by_ulysses(layer, shard) if cp_method == "ulysses" else 0.0
+    if recompute in {"none", "selective"}:
+        saved = saved + ulysses_saved
+    if layer.measurements:
+        return _captured_layer_memory(layer, shard, saved)
+    activation_grads: Bytes = 0.0
+    weight_grad: Bytes = 0.0
+    backward_peak: Bytes = 0.0
+    for operator, operator_shard in iter_operator_shards(layer, shard):
+        transient_bytes = activation_grad_bytes(operator, operator_shard, cp_method)
+        wgrad_bytes = weight_grad_bytes(operator, operator_shard)
+        activation_grads = maximum(activation_grads, transient_bytes)
+        weight_grad = maximum(weight_grad, wgrad_bytes)
+        backward_peak = maximum(backward_peak, transient_bytes + wgrad_bytes)
+    logits = logits_memory(layer, shard, loss_copies, setup)
+    loss_bytes = logits.temporaries + logits.gather_buffers - logits.chunking_savings
+    return LayerMemory(
+        saved + logits.extra_saved,
+        maximum(saved_activation_bytes(layer, shard, "none") + ulysses_saved - saved, 0.0),
+        wgrad_saved_bytes(layer, shard),
+        activation_grads + loss_bytes,
+        weight_grad,
+        backward_peak + loss_bytes,
+    )
+
+
+def _captured_layer_memory(layer: Layer, shard: ShardSpec, saved: Bytes) -> LayerMemory:
+    """Return the memory that was measured when the layer was captured."""
+    assert layer.measurements
+    peak = layer.measurements.peak_bytes
+    weight_grad: Bytes = 0.0
+    for operator, operator_shard in iter_operator_shards(layer, shard):
+        weight_grad = maximum(weight_grad, weight_grad_bytes(operator, operator_shard))
+    return LayerMemory(
+        saved=saved,
+        recomputed=maximum(saved_activation_bytes(layer, shard, "none") - saved, 0.0),
+        saved_for_wgrad=wgrad_saved_bytes(layer, shard),
+        activation_grads=peak("backward", shard),
+        weight_grad=weight_grad,
+        backward_peak=peak("accumulating", shard),
+        forward_peak=peak("forward", shard),
+        allocating_peak=peak("allocating", shard),
+    )
+
+
+def _saved_by_ulysses(layer: Layer, shard: ShardSpec) -> Bytes:
+    """Return the bytes of the pre-all-to-all output and of replicated KV heads."""
+    total = 0.0
+    for operator in layer.operators:
+        if isinstance(operator, FlashAttention) and shard.cp_size > 1:
+            _, keys, values, output = ulysses_bytes(operator, shard).values()
+            total += output + keys + values - operator.key_value_bytes(shard)
+    return total
+
+
+def activation_grad_bytes(operator: Operator, shard: ShardSpec, cp_method: str) -> Bytes:
+    """Return the bytes of an operator's output and input gradients."""
+    if isinstance(operator, Linear):
+        return _linear_grad_bytes(operator, shard)
+    if isinstance(operator, Dequantize):
+        return operator.buffer_bytes(shard) + activation_grad_bytes(
+            operator.linear, shard, cp_method
+        )
+    if isinstance(operator, ExpertLinear):
+        return operator.wgrad_operand_bytes(shard)
+    if isinstance(operator, FlashAttention):
+        return _attention_grad_bytes(operator, shard, cp_method)
+    if isinstance(operator, MaskedSoftmax):
+        return operator.saved_bytes(shard) + operator.transient_bytes(shard)
+    if isinstance(operator, TokenExchange):
+        return 2.0 * shard.experts.load_imbalance * operator.exchanged_bytes(shard)
+    if isinstance(operator, Elementwise):
+        transient_bytes = operator.saved_bytes(shard) + operator.transient_bytes(shard)
+        return 0.0 if operator.kind == "loss" else transient_bytes
+    gemms = (kernel for kernel in operator.forward(shard) if kernel.kind == "matrix")
+    output_sizes = (kernel.rows * kernel.columns * kernel.batch for kernel in gemms)
+    return operator.saved_bytes(shard) + shard.dtype_bytes * sum(output_sizes)
+
+
+def _linear_grad_bytes(operator: Linear, shard: ShardSpec) -> Bytes:
+    """Return a GEMM's gradient bytes, plus its input if SP all-gathers it again."""
+    inner = operator.in_features / (shard.tp_size if operator.split is Split.ROW else 1)
+    columns = operator.out_features / (shard.tp_size if operator.split is Split.COLUMN else 1)
+    rows = operator.num_lookups / (shard.sp_size if operator.split is Split.NONE else 1)
+    elements = rows * (inner + columns)
+    if operator.split is Split.COLUMN and shard.sp_size > 1:
+        gathered_elements = rows * inner * (shard.sp_size > 1)
+        elements = elements + gathered_elements
+    return shard.dtype_bytes * shard.samples * elements
+
+
+def _attention_grad_bytes(operator: FlashAttention, shard: ShardSpec, cp_method: str) -> Bytes:
+    """Return the gradient bytes of Q, K, V and the output, plus remote KV blocks.
+
+    A ring holds the current and the incoming KV block, and an all-gather holds all of them. Each
+    block also has a gradient.
+    """
+    value_width = operator.v_head_dim or operator.head_dim
+    heads = operator.heads / shard.tp_size
+    width = 2 * (operator.head_dim + value_width)
+    local_bytes = shard.dtype_bytes * shard.samples * heads * operator.seq_len * width
+    if shard.cp_size <= 1:
+        return local_bytes
+    if cp_method == "ulysses":  # an all-to-all has an input and an output buffer
+        return local_bytes + ulysses_bytes(operator, shard)["queries"]
+    num_kv_blocks = shard.cp_size if cp_method == "all-gather" else 2
+    return local_bytes + 2 * num_kv_blocks * operator.key_value_bytes(shard)
+
+
+def weight_grad_bytes(operator: Operator, shard: ShardSpec) -> Bytes:
+    """Return the bytes of an operator's weight gradient in the compute dtype."""
+    if isinstance(operator, Embedding | EmbeddingBag):
+        return 0.0
+    if isinstance(operator, Linear) and operator.is_frozen:
+        return 0.0
+    if isinstance(operator, Linear) and not operator.owns_weight:
+        return shard.dtype_bytes * operator.in_features * operator.out_features / shard.tp_size
+    return shard.dtype_bytes * count_operator_params(operator, shard.tp_size, shard.experts.ep_size)

@@ -1,0 +1,56 @@
+"""Gradients that are allocated only during the backward pass.
+
+PyTorch's `zero_grad` frees every `.grad`. Autograd reallocates each one when the backward pass
+reaches its layer, while activations are being freed. With gradient accumulation, all of them exist
+from the second micro-batch on. Megatron-LM, CUDA graphs and DDP's buckets keep their buffers across
+steps.
+
+Limits: with a pipeline or sharded gradients, all gradients count as allocated from the start. So
+does the gradient of a tied embedding table.
+
+Source: torch 2.13, `Optimizer.zero_grad(set_to_none=True)`.
+"""
+
+from __future__ import annotations
+
+from rehearsal.models.model import Layer
+from rehearsal.simulator.lowering.data_parallel.model_states import offloads_gradients
+from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
+from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.lowering.stage_lowering import LoweredStage
+from rehearsal.simulator.lowering.stage_partition import count_layer_params
+from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.topologies.units import Bytes
+
+
+def frees_gradients(plan: Plan) -> bool:
+    """Return whether the framework frees unsharded gradients between steps."""
+    training = plan.training
+    has_buffers = training.cuda_graph or training.fused_accumulation
+    has_buffers = has_buffers or offloads_gradients(plan)
+    return training.framework == "torch" and training.set_to_none and not has_buffers
+
+
+def lazy_grad_bytes_by_layer(plan: Plan, stages: tuple[LoweredStage, ...]) -> dict[Layer, Bytes]:
+    """Return the gradient bytes that each layer's backward pass allocates, if any."""
+    parallelism = plan.parallelism
+    is_one_pass = parallelism.pipeline == 1 and plan.num_microbatches == 1
+    if not (frees_gradients(plan) and is_one_pass) or get_sharding_config(plan):
+        return {}
+    if any(lowered.dense_chunks for lowered in stages):  # these accumulate over chunks
+        return {}
+    dtype_bytes = get_dtype_bytes(plan.training.gradient_precision)
+    layers = {layer for lowered in stages for layer in lowered.stage.layers}
+    tied_names = {layer.tied_to for layer in layers if not layer.measurements}
+    return {
+        layer: dtype_bytes
+        * count_layer_params(
+            layer,
+            parallelism.tensor,
+            resolve_layer_settings(parallelism, layer).ep_size,
+            is_tied_copy=False,
+        )
+        for layer in layers
+        if layer.name not in tied_names
+    }

@@ -1,0 +1,272 @@
+"""The peak of live tensors, which `torch.cuda.max_memory_allocated` reports.
+
+`MemoryTracker` sums the blocks that the caching allocator reserves. Not all of them are live at
+once, because a freed block serves neither a larger tensor nor another CUDA stream:
+
+* FSDP allocates sharded gradients and reduce-scatter buffers on its own streams, and
+  none of them exists yet when the backward pass of a single micro-batch begins.
+* The 16-bit logits are freed before the loss needs its fp32 temporaries.
+* A layer's backward frees its activations while it allocates its weight gradients.
+
+This module follows the backward passes operator by operator. The difference between the two peaks
+is reported as allocator memory.
+
+XLA has no caching allocator. It assigns all buffers at compile time, and all-gathers one weight
+matrix at a time instead of a layer.
+
+Limits: covers transformers and captured models in native PyTorch or XLA without a pipeline.
+Otherwise all tracked blocks count as live.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from rehearsal.models.kernel_work import ShardSpec
+from rehearsal.models.model import Layer
+from rehearsal.models.operators import Embedding, Operator
+from rehearsal.simulator.lowering.data_parallel.pass_segments import LiveBuffers, PassSegment
+from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.lowering.layers.expert_parallel import iter_operator_shards
+from rehearsal.simulator.lowering.layers.layer_shard_spec import layer_shard_spec
+from rehearsal.simulator.lowering.stage_lowering import build_shard_spec
+from rehearsal.simulator.lowering.stage_partition import count_layer_params, count_operator_params
+from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.memory.captured_fsdp import (
+    is_captured_fsdp,
+    iter_fsdp_snapshots,
+)
+from rehearsal.simulator.prediction.memory.layer_memory import (
+    activation_grad_bytes,
+    weight_grad_bytes,
+)
+from rehearsal.simulator.prediction.memory.lazy_gradients import frees_gradients
+from rehearsal.simulator.prediction.memory.logits import LogitsMemory, get_loss_setup, logits_memory
+from rehearsal.simulator.prediction.memory.pass_memory import MemorySnapshot
+from rehearsal.simulator.prediction.memory.tracker import MemoryTracker
+from rehearsal.simulator.primitives.schedules.actions import RankSchedule
+from rehearsal.topologies.units import Bytes
+
+_XLA_GATHERED_MATRICES = 3
+"""Gathered at once: the weight in use, the next one, and a gradient."""
+
+
+def supports_live_peak(plan: Plan) -> bool:
+    """Return whether `find_live_peak` supports the plan."""
+    parallelism = plan.parallelism
+    is_native = plan.training.framework == "torch" or plan.model.kernels == "xla"
+    has_standard_passes = not (
+        parallelism.recompute_early or parallelism.overlaps_passes or plan.stage_times
+    )
+    if not is_native or not has_standard_passes or parallelism.num_stages > 1:
+        return False
+    model = plan.build_model()
+    # Without FSDP, the tracker already follows a captured model's live tensors.
+    return model.shape is not None or bool(model.layers[0].measurements and parallelism.zero == 3)
+
+
+class _OperatorStep(NamedTuple):
+    """The memory during the backward pass of one operator.
+
+    Fields:
+        freed_bytes: Activations of the later operators, which are freed by then.
+        transient_bytes: Activation gradients and temporaries.
+    """
+
+    freed_bytes: Bytes
+    transient_bytes: Bytes
+    wgrad_bytes: Bytes
+
+
+class _BackwardPeaks(NamedTuple):
+    """The peaks of a layer's backward pass, on top of its saved activations.
+
+    Fields:
+        loss: The backward pass of the loss, if the layer ends in one.
+        accumulating: The peak if weight gradients are added to existing ones.
+        allocating: The peak if the new weight gradients stay allocated.
+    """
+
+    loss: _OperatorStep | None
+    accumulating: _OperatorStep
+    allocating: _OperatorStep
+    wgrad_bytes: Bytes
+
+
+def find_live_peak(
+    tracker: MemoryTracker, rank_schedule: RankSchedule
+) -> tuple[MemorySnapshot, Bytes]:
+    """Return the peak snapshot and the gradient bytes that the passes allocate."""
+    new_grad_bytes = _new_grad_bytes_by_layer(tracker)
+    iter_snapshots = iter_fsdp_snapshots if is_captured_fsdp(tracker.plan) else _iter_snapshots
+    snapshots = iter_snapshots(tracker, rank_schedule, new_grad_bytes)
+    layers = tracker.stages[0].stage.layers
+    lazy_grad_bytes = sum(new_grad_bytes.get(layer, 0.0) for layer in layers)
+    return max(snapshots, key=lambda snapshot: snapshot.total), lazy_grad_bytes
+
+
+def _iter_snapshots(
+    tracker: MemoryTracker, rank_schedule: RankSchedule, new_grad_bytes: Mapping[Layer, Bytes]
+) -> Iterator[MemorySnapshot]:
+    plan, memory_by_layer = tracker.plan, tracker.layer_memory
+    layers = tracker.stages[0].stage.layers
+    peaks_by_layer = {
+        layer: _backward_peaks(plan, layer, new_grad_bytes.get(layer, 0.0))
+        for layer in memory_by_layer
+    }
+    max_buffer_bytes = _max_buffer_bytes(plan, layers)
+    is_sharded = plan.parallelism.zero == 3 and plan.parallelism.num_replicas > 1
+    saved_bytes = allocated_grads = pending_tied_grads = 0.0
+    for segment in tracker.scheme.pass_segments(rank_schedule, tracker.stages).iter_segments():
+        first, last = segment.layer_range or (0, len(layers) - 1)
+        if segment.action.kind == "F":
+            for layer in layers[first : last + 1]:
+                if working := memory_by_layer[layer].forward_peak:
+                    snapshot = MemorySnapshot(
+                        saved_bytes,
+                        working,
+                        buffers=segment.buffer_bytes,
+                        gradients=allocated_grads,
+                    )
+                    yield snapshot._replace(action=segment.action, layer=layer.name)
+                saved_bytes += memory_by_layer[layer].saved
+            continue
+        buffers = _capped_buffers(segment, max_buffer_bytes)
+        for layer in reversed(layers[first : last + 1]):
+            peaks = peaks_by_layer[layer]
+            keeps_grads = layer in new_grad_bytes or not segment.has_separate_wgrads
+            peak_step = peaks.allocating if keeps_grads else peaks.accumulating
+            # Autograd adds the two gradients of a tied table into a third tensor.
+            tied_sum_bytes = pending_tied_grads * (
+                layer.role == "embedding" and not layer.measurements
+            )
+            for step, buffer_bytes in (
+                (peaks.loss, buffers.before_prefetch),
+                (peak_step, buffers.during_compute),
+            ):
+                if step:
+                    yield MemorySnapshot(
+                        saved_bytes + memory_by_layer[layer].recomputed - step.freed_bytes,
+                        step.transient_bytes + step.wgrad_bytes + tied_sum_bytes,
+                        buffers=buffer_bytes + pending_tied_grads,
+                        action=segment.action,
+                        layer=layer.name,
+                        gradients=allocated_grads,
+                    )
+            saved_bytes -= memory_by_layer[layer].saved
+            allocated_grads += new_grad_bytes.get(layer, 0.0)
+            if is_sharded and layer.tied_to:  # reduced with the embedding's
+                pending_tied_grads += peaks.wgrad_bytes
+        if first == 0:
+            pending_tied_grads = 0.0
+        yield MemorySnapshot(
+            saved_bytes,
+            buffers=buffers.during_reduce,
+            action=segment.action,
+            layer=layers[first].name,
+            gradients=allocated_grads,
+        )
+
+
+def _capped_buffers(segment: PassSegment, max_buffer_bytes: Bytes) -> LiveBuffers:
+    live = segment.live_buffers or LiveBuffers(
+        segment.buffer_bytes, segment.buffer_bytes, segment.buffer_bytes
+    )
+    return LiveBuffers(*(min(size, max_buffer_bytes) for size in live))
+
+
+def _max_buffer_bytes(plan: Plan, layers: tuple[Layer, ...]) -> Bytes:
+    """Return the upper bound on the ZeRO-3 buffers, which is finite only for XLA."""
+    parallelism = plan.parallelism
+    if plan.model.kernels != "xla" or parallelism.zero != 3 or not parallelism.reshard:
+        return float("inf")
+    sizes = (
+        count_operator_params(operator, parallelism.tensor, parallelism.ep_replicas)
+        / _num_fused_matrices(operator)
+        for layer in set(layers)
+        if layer.role == "block"
+        for operator in layer.operators
+    )
+    dtype_bytes = get_dtype_bytes(plan.training.precision)
+    return _XLA_GATHERED_MATRICES * dtype_bytes * max(sizes, default=0.0)
+
+
+def _num_fused_matrices(operator: Operator) -> int:
+    """Return 2 for the fused gate and up projection, otherwise 1."""
+    return 2 if operator.name.endswith("gate up") else 1
+
+
+def _new_grad_bytes_by_layer(tracker: MemoryTracker) -> Mapping[Layer, Bytes]:
+    """Return the gradient bytes, sharded or not, that each layer allocates."""
+    plan, parallelism = tracker.plan, tracker.plan.parallelism
+    is_one_pass = frees_gradients(plan) and plan.num_microbatches == 1
+    if tracker.new_grad_bytes or not is_one_pass or parallelism.zero != 3 or parallelism.layers:
+        return tracker.new_grad_bytes
+    if plan.training.gradient_copies:  # DeepSpeed keeps its partitions
+        return {}
+    params_by_layer = {
+        layer: count_layer_params(layer, parallelism.tensor, 1, is_tied_copy=False)
+        for layer in tracker.layer_memory
+    }
+    # Expert parallelism only changes which ranks hold the shards of the experts.
+    shard_bytes_per_param = tracker.scheme.state_bytes_per_param(3).gradients
+    return {layer: shard_bytes_per_param * count for layer, count in params_by_layer.items()}
+
+
+def _backward_peaks(plan: Plan, layer: Layer, new_grad_bytes: Bytes) -> _BackwardPeaks:
+    """Return the peaks of a layer's backward pass on one GPU."""
+    parallelism = plan.parallelism
+    shard = layer_shard_spec(parallelism, layer, build_shard_spec(plan))
+    if layer.measurements:
+        accumulating, allocating = (
+            _OperatorStep(0.0, layer.measurements.peak_bytes(kind, shard), 0.0)
+            for kind in ("accumulating", "allocating")
+        )
+        num_params = count_layer_params(layer, parallelism.tensor, 1, is_tied_copy=False)
+        return _BackwardPeaks(None, accumulating, allocating, shard.dtype_bytes * num_params)
+    logits = logits_memory(layer, shard, plan.training.loss_copies, get_loss_setup(plan))
+    method = resolve_layer_settings(parallelism, layer).context_method
+    steps = list(_iter_operator_steps(layer, shard, method, logits))
+    loss = steps.pop(0) if logits.temporaries else None
+    total_wgrad_bytes = sum(step.wgrad_bytes for step in steps)
+    # Under autocast, each 16-bit gradient is replaced by its cast to fp32.
+    upcast_factor = max(new_grad_bytes / total_wgrad_bytes, 1.0) if total_wgrad_bytes else 1.0
+    retained_bytes, allocating_steps = 0.0, []
+    for step in steps:
+        allocating_steps.append(step._replace(wgrad_bytes=retained_bytes + step.wgrad_bytes))
+        retained_bytes += upcast_factor * step.wgrad_bytes
+    return _BackwardPeaks(
+        loss, max(steps, key=_net_bytes), max(allocating_steps, key=_net_bytes), total_wgrad_bytes
+    )
+
+
+def _iter_operator_steps(
+    layer: Layer, shard: ShardSpec, method: str, logits: LogitsMemory
+) -> Iterator[_OperatorStep]:
+    """Yield the memory of each operator of a layer, in backward order."""
+    is_block = layer.role == "block"
+    residual = is_block * shard.dtype_bytes * shard.samples * layer.output_elements
+    freed_bytes = 0.0
+    for index, (operator, operator_shard) in enumerate(
+        reversed(list(iter_operator_shards(layer, shard)))
+    ):
+        transient_bytes = (
+            activation_grad_bytes(operator, operator_shard, method) + residual / shard.sp_size
+        )
+        wgrad_bytes = weight_grad_bytes(operator, operator_shard)
+        if isinstance(operator, Embedding):
+            wgrad_bytes = operator_shard.dtype_bytes * count_operator_params(
+                operator, operator_shard.tp_size
+            )
+        if index == 0:
+            transient_bytes += logits.temporaries
+        else:
+            transient_bytes = max(transient_bytes - logits.chunking_savings, 0.0)
+        yield _OperatorStep(freed_bytes, transient_bytes, wgrad_bytes)
+        freed_bytes += operator.saved_bytes(operator_shard) + logits.extra_saved * (index == 0)
+
+
+def _net_bytes(step: _OperatorStep) -> Bytes:
+    return step.transient_bytes + step.wgrad_bytes - step.freed_bytes

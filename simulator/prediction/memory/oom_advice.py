@@ -1,0 +1,112 @@
+"""Suggest the cheapest change that makes a plan fit in GPU memory.
+
+=====================================  =============================================
+change, in order                       cost
+=====================================  =============================================
+resharding, full sharding, ZeRO-1, -2  at most one more all-gather
+smaller micro-batches                  kernel efficiency
+selective, then full recomputation     FLOP
+ZeRO-3                                 parameter all-gathers in every pass
+ZeRO with recomputation                both of the above
+larger parallel sizes                  communication or a pipeline bubble
+=====================================  =============================================
+
+Each change is tried as a plan. To keep that cheap, only memory is computed, and no schedule is
+built if the model states alone do not fit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any
+
+from rehearsal.models.moe import ExpertLinear
+from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.planning.model_builder import materializes_attention_scores
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.rules.sharding import overrides_for_zero_stage
+from rehearsal.simulator.prediction.memory.device_peaks import DevicePeak, iter_plans_by_device
+from rehearsal.simulator.prediction.memory.peak import find_peak, min_required_bytes
+from rehearsal.simulator.prediction.step.scheduling import choose_schedule
+from rehearsal.topologies.units import Bytes
+
+_MIN_ACTIVATIONS: dict[str, Any] = {"parallelism.recompute": "full", "batch.micro": 1}
+
+
+def suggest_memory_fix(plan: Plan) -> tuple[dict[str, Any], Bytes] | None:
+    """Return the first change that makes `plan` fit and its peak bytes, or None."""
+    for change in _iter_changes(plan):
+        zero = change.get("parallelism.zero", plan.parallelism.zero)
+        reset_keys = {"parallelism.data": None, **overrides_for_zero_stage(plan.parallelism, zero)}
+        try:
+            candidate = plan.replace({**reset_keys, **change})
+        except PlanError:
+            continue
+        peak_bytes = _peak_if_fits(candidate)
+        if peak_bytes is not None:
+            return change, peak_bytes
+    return None
+
+
+def _peak_if_fits(plan: Plan) -> Bytes | None:
+    """Return the peak bytes of the worst GPU, or None if any GPU runs out."""
+    peaks = []
+    for job, ranks in iter_plans_by_device(plan):
+        device = job.cluster.device
+        if min_required_bytes(job, ranks) > device.memory:
+            return None
+        schedule = choose_schedule(job.plan, job.stages, job.cost_model)
+        peak_memory = find_peak(replace(job, schedule=schedule), device.memory, ranks)
+        peaks.append(DevicePeak(peak_memory, device))
+    worst = max(peaks, key=lambda device_peak: device_peak.utilization)
+    return worst.peak.breakdown.total if worst.utilization <= 1 else None
+
+
+def _iter_changes(plan: Plan) -> Iterator[dict[str, Any]]:
+    """Yield plan changes, cheapest first: single keys, then combinations."""
+    parallelism = plan.parallelism
+    higher_zero_stages = (
+        range(parallelism.zero + 1, 4) if parallelism.num_replicas > 1 else range(0)
+    )
+    if not parallelism.reshard:
+        yield {"parallelism.reshard": True}
+    if parallelism.zero and parallelism.shard != parallelism.num_replicas:
+        yield {"parallelism.shard": parallelism.num_replicas}
+    yield from ({"parallelism.zero": stage} for stage in higher_zero_stages if stage < 3)
+    micro = plan.batch.micro
+    while micro > 1:
+        micro //= 2
+        yield {"batch.micro": micro}
+    recompute_modes = (
+        ("selective", "full") if materializes_attention_scores(plan.build_model()) else ("full",)
+    )
+    for recompute in recompute_modes:
+        yield {"parallelism.recompute": recompute}
+        yield {"parallelism.recompute": recompute, "batch.micro": 1}
+    if 3 in higher_zero_stages:
+        yield {"parallelism.zero": 3}
+    for stage in higher_zero_stages:
+        yield {"parallelism.zero": stage, **_MIN_ACTIVATIONS}
+    max_sharding = {"parallelism.zero": 3} if 3 in higher_zero_stages else {}
+    for layout in _iter_larger_layouts(plan):
+        yield layout
+        yield {**layout, **_MIN_ACTIVATIONS}
+        if max_sharding:
+            yield {**layout, **_MIN_ACTIVATIONS, **max_sharding}
+
+
+def _iter_larger_layouts(plan: Plan) -> Iterator[dict[str, Any]]:
+    """Yield changes that increase one parallel size, smallest first."""
+    parallelism = plan.parallelism
+    axes = {
+        "tensor": parallelism.tensor,
+        "pipeline": parallelism.pipeline,
+        "context": parallelism.context,
+    }
+    layers = plan.build_model().layer_counts
+    if any(isinstance(op, ExpertLinear) for layer in layers for op in layer.operators):
+        axes["expert"] = parallelism.expert
+    for factor in (2, 4, 8):
+        for axis, size in axes.items():
+            yield {f"parallelism.{axis}": size * factor}

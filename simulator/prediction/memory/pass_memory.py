@@ -1,0 +1,150 @@
+"""Follow the memory of one pass layer by layer, excluding model states.
+
+A forward pass saves activations, and a backward pass frees them from the last layer on. A layer's
+backward pass also holds its recomputed activations and its gradients. In a split backward pass, the
+I pass saves the inputs and output gradients that the W pass needs. Lazily allocated gradients
+appear as the backward pass leaves their layer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from itertools import groupby
+from math import inf
+from operator import attrgetter
+from typing import NamedTuple
+
+from rehearsal.models.model import Layer
+from rehearsal.simulator.prediction.memory.layer_memory import LayerMemory
+from rehearsal.simulator.primitives.schedules.actions import Action, PassKind
+from rehearsal.topologies.units import Bytes
+
+
+class MemorySnapshot(NamedTuple):
+    """The bytes beyond the resident model states at one point of a step.
+
+    Fields:
+        working: Transient tensors of the pass.
+        action: The pass; None during the optimizer step.
+        layer: The name of the running layer, or empty.
+        gradients: Weight gradients that the step has allocated so far.
+    """
+
+    activations: Bytes = 0.0
+    working: Bytes = 0.0
+    workspace: Bytes = 0.0
+    buffers: Bytes = 0.0
+    action: Action | None = None
+    layer: str = ""
+    gradients: Bytes = 0.0
+
+    @property
+    def total(self) -> Bytes:
+        """The sum of all sizes [B]."""
+        transient = self.activations + self.working + self.workspace + self.buffers
+        return transient + self.gradients
+
+
+class LayerEntry(NamedTuple):
+    """A layer, its memory, and the gradients that its backward pass allocates."""
+
+    layer: Layer
+    memory: LayerMemory
+    new_grad_bytes: Bytes = 0.0
+
+
+class MemoryEffect(NamedTuple):
+    """The effect of a pass segment on memory.
+
+    Fields:
+        saved_delta: The net change in saved activation bytes.
+        peak: Relative to the memory before the segment.
+    """
+
+    saved_delta: Bytes
+    peak: MemorySnapshot
+    peak_bytes: Bytes
+    new_grad_bytes: Bytes
+
+
+def compute_memory_effect(
+    entries: tuple[LayerEntry, ...],
+    kind: PassKind,
+    workspaces: Mapping[tuple[Layer, PassKind], Bytes],
+    *,
+    has_separate_wgrads: bool,
+) -> MemoryEffect:
+    """Return the memory effect of a pass through `entries`, given in forward order.
+
+    `has_separate_wgrads` is False if the communication buffers include new weight gradients.
+    """
+    saved_bytes = allocated_grads = 0.0
+    peak, peak_bytes = MemorySnapshot(), -inf
+    for (layer, memory, new_grad_bytes), count in _iter_layer_runs(entries, kind):
+        saved_delta = _saved_delta(memory, kind)
+        grads_per_layer = new_grad_bytes if kind in {"B", "W"} else 0.0
+        # A run of identical layers peaks at its first or its last layer.
+        layers_before_peak = count - 1 if saved_delta + grads_per_layer > 0 else 0
+        workspace = workspaces.get((layer, kind), 0.0)
+        during_layer = MemorySnapshot(
+            saved_bytes
+            + layers_before_peak * saved_delta
+            + (0.0 if kind in {"F", "W"} else memory.recomputed),
+            _transient_bytes(
+                memory,
+                kind,
+                has_separate_wgrads=has_separate_wgrads,
+                allocates_grads=bool(grads_per_layer),
+            ),
+            workspace,
+            layer=layer.name,
+            gradients=allocated_grads + layers_before_peak * grads_per_layer,
+        )
+        saved_bytes += count * saved_delta
+        allocated_grads += count * grads_per_layer
+        after_layers = MemorySnapshot(
+            saved_bytes,
+            workspace=workspace if kind == "F" else 0,
+            layer=layer.name,
+            gradients=allocated_grads,
+        )
+        for snapshot in (during_layer, after_layers):
+            if (total := snapshot.total) > peak_bytes:
+                peak, peak_bytes = snapshot, total
+    return MemoryEffect(saved_bytes, peak, peak.total, allocated_grads)
+
+
+def _iter_layer_runs(
+    entries: tuple[LayerEntry, ...], kind: PassKind
+) -> Iterator[tuple[LayerEntry, int]]:
+    """Yield each run of identical layers with its length, in execution order."""
+    ordered = entries if kind == "F" else tuple(reversed(entries))
+    for _, run in groupby(ordered, key=attrgetter("layer")):
+        equal_layers = list(run)
+        yield equal_layers[0], len(equal_layers)
+
+
+def _saved_delta(memory: LayerMemory, kind: PassKind) -> Bytes:
+    """Return the change in saved bytes that a layer's pass causes."""
+    match kind:
+        case "F":
+            return memory.saved
+        case "B":
+            return -memory.saved
+        case "I":
+            return memory.saved_for_wgrad - memory.saved
+        case "W":
+            return -memory.saved_for_wgrad
+
+
+def _transient_bytes(
+    memory: LayerMemory, kind: PassKind, *, has_separate_wgrads: bool, allocates_grads: bool
+) -> Bytes:
+    """Return the bytes that a layer needs only while its pass runs."""
+    if kind == "F":
+        return memory.forward_peak
+    if kind == "B" and allocates_grads and memory.allocating_peak is not None:
+        return memory.allocating_peak
+    if kind == "W":
+        return memory.weight_grad if has_separate_wgrads else 0.0
+    return memory.backward_peak if kind == "B" and has_separate_wgrads else memory.activation_grads

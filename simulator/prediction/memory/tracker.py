@@ -1,0 +1,292 @@
+"""Track a rank's memory along its schedule, segment by segment.
+
+A pass has the same effect for every micro-batch, so that is computed once. In an overlapped pair
+the forward pass is counted first, which bounds any interleaving.
+
+With early recomputation a stage saves only its input, and holds all activations once its backward
+pass starts. A micro-batch that skips recomputation saves everything.
+
+DeepSpeed's pipeline keeps a stage's output until the micro-batch's backward pass ends. Other
+frameworks free it once it is sent.
+
+Source: DeepSpeed, `runtime/pipe/engine.py`, `_exec_backward_pass`, as copied by others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from itertools import accumulate
+from operator import add
+
+from rehearsal.models.model import Layer
+from rehearsal.simulator.lowering.data_parallel.pass_segments import PassSegment
+from rehearsal.simulator.lowering.data_parallel.scheme import DataParallelScheme
+from rehearsal.simulator.lowering.early_recomputation import first_microbatch_skips_recompute
+from rehearsal.simulator.lowering.layers.layer_shard_spec import layer_shard_spec
+from rehearsal.simulator.lowering.stage_lowering import (
+    LoweredStage,
+    build_shard_spec,
+    distinct_layers,
+)
+from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.memory.layer_memory import LayerMemory, estimate_layer_memory
+from rehearsal.simulator.prediction.memory.lazy_gradients import lazy_grad_bytes_by_layer
+from rehearsal.simulator.prediction.memory.logits import get_loss_setup
+from rehearsal.simulator.prediction.memory.offloading import apply_offloading
+from rehearsal.simulator.prediction.memory.pass_memory import (
+    LayerEntry,
+    MemoryEffect,
+    MemorySnapshot,
+    compute_memory_effect,
+)
+from rehearsal.simulator.primitives.schedules.actions import PassKind, RankSchedule
+from rehearsal.topologies.units import Bytes
+
+
+def estimate_memory_by_layer(
+    plan: Plan, stages: tuple[LoweredStage, ...], recompute: str | None = None
+) -> dict[Layer, LayerMemory]:
+    """Return each layer's memory per micro-batch; `recompute` overrides the plan."""
+    shard, parallelism = build_shard_spec(plan), plan.parallelism
+    layers = distinct_layers(stages)
+    loss = get_loss_setup(plan)
+    settings = {layer: resolve_layer_settings(parallelism, layer) for layer in layers}
+    memory_by_layer = {
+        layer: estimate_layer_memory(
+            layer,
+            layer_shard_spec(parallelism, layer, shard),
+            recompute or settings[layer].recompute,
+            loss_copies=plan.training.loss_copies,
+            cp_method=settings[layer].context_method,
+            shards_saved_input=parallelism.recompute_divided,
+            loss=loss,
+        )
+        for layer in layers
+    }
+    return {
+        layer: apply_offloading(plan, layer, memory) for layer, memory in memory_by_layer.items()
+    }
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryTracker:
+    """Follows the memory of a rank's passes, caching the effect of each.
+
+    Fields:
+        memory_without_recompute: None if no micro-batch needs it.
+        early_input_bytes: By stage; empty without early recomputation.
+        retained_output_bytes: By stage; empty if outputs are freed once sent.
+        workspaces: Convolution workspace bytes by layer and pass kind.
+        new_grad_bytes: The gradients that each layer's backward pass allocates.
+    """
+
+    plan: Plan
+    scheme: DataParallelScheme
+    stages: tuple[LoweredStage, ...]
+    layer_memory: Mapping[Layer, LayerMemory]
+    memory_without_recompute: Mapping[Layer, LayerMemory] | None
+    early_input_bytes: Mapping[int, Bytes]
+    retained_output_bytes: Mapping[int, Bytes]
+    workspaces: Mapping[tuple[Layer, PassKind], Bytes]
+    new_grad_bytes: Mapping[Layer, Bytes]
+    effect_cache: dict[tuple[object, ...], MemoryEffect] = field(default_factory=dict)
+
+    @classmethod
+    def build(
+        cls,
+        plan: Plan,
+        scheme: DataParallelScheme,
+        stages: tuple[LoweredStage, ...],
+        workspaces: Mapping[tuple[Layer, PassKind], Bytes],
+    ) -> MemoryTracker:
+        """Build the tracker of a plan."""
+        default_memory = estimate_memory_by_layer(plan, stages)
+        is_early = plan.parallelism.recompute_early
+        skips_first = first_microbatch_skips_recompute(plan)
+        full_memory = (
+            estimate_memory_by_layer(plan, stages, "none") if skips_first or is_early else None
+        )
+        retains_outputs = plan.training.gradient_copies  # identifies DeepSpeed
+        input_bytes = _stage_input_bytes(plan, stages) if is_early or retains_outputs else {}
+        early_inputs = input_bytes if is_early else {}
+        layer_memory = full_memory if is_early and full_memory else default_memory
+        output_bytes = {stage - 1: size for stage, size in input_bytes.items() if stage}
+        retained_outputs = output_bytes if retains_outputs else {}
+        new_grad_bytes = lazy_grad_bytes_by_layer(plan, stages)
+        return cls(
+            plan,
+            scheme,
+            stages,
+            layer_memory,
+            full_memory,
+            early_inputs,
+            retained_outputs,
+            workspaces,
+            new_grad_bytes,
+        )
+
+    def lazy_grad_bytes(self, rank_stages: tuple[LoweredStage, ...]) -> Bytes:
+        """Return the bytes of a rank's gradients that the step allocates lazily."""
+        if not self.new_grad_bytes:
+            return 0.0
+        return sum(
+            self.new_grad_bytes.get(layer, 0.0)
+            for lowered in rank_stages
+            for layer in lowered.stage.layers
+        )
+
+    def find_peak_snapshot(
+        self, rank_stages: tuple[LoweredStage, ...], rank_schedule: RankSchedule
+    ) -> MemorySnapshot:
+        """Return the first snapshot at which a rank's passes need the most memory."""
+        actions, distinct, indices = self.scheme.pass_segments(rank_schedule, rank_stages)
+        effects = [self._get_effect(segment, skips_recompute=False) for segment in distinct]
+        buffers = [segment.buffer_bytes for segment in distinct]
+        if self.memory_without_recompute is not None and first_microbatch_skips_recompute(
+            self.plan
+        ):
+            # Micro-batch 0 skips recomputation, so it indexes a second copy of the tables.
+            effects += [self._get_effect(segment, skips_recompute=True) for segment in distinct]
+            buffers *= 2
+            indices = [
+                index + len(distinct) * (action.microbatch == 0)
+                for action, index in zip(actions, indices, strict=True)
+            ]
+        changes, snapshots, peak_sizes, new_grads = zip(*effects, strict=True)
+        saved_bytes = list(accumulate([changes[i] for i in indices], initial=0.0))
+        resident_bytes = saved_bytes
+        allocated_grads = [0.0] * len(saved_bytes)
+        if self.new_grad_bytes:
+            allocated_grads = list(accumulate([new_grads[i] for i in indices], initial=0.0))
+            resident_bytes = list(map(add, saved_bytes, allocated_grads))
+        totals = [
+            current_bytes + peak_sizes[i] + buffers[i]
+            for current_bytes, i in zip(resident_bytes, indices, strict=False)
+        ]
+        peak_bytes, peak_index = _max_with_index(totals)
+        dense_chunk_bytes = _dense_chunk_bytes(rank_stages)
+        if dense_chunk_bytes:
+            dense_totals = [
+                current_bytes + dense_chunk_bytes + buffers[i] if action.kind == "F" else 0.0
+                for current_bytes, action, i in zip(saved_bytes[1:], actions, indices, strict=True)
+            ]
+            dense_peak, dense_index = _max_with_index(dense_totals)
+            if (dense_peak, -dense_index) > (peak_bytes, -peak_index):
+                current_bytes, buffer_bytes = (
+                    saved_bytes[dense_index + 1] + dense_chunk_bytes,
+                    buffers[indices[dense_index]],
+                )
+                return MemorySnapshot(
+                    current_bytes, buffers=buffer_bytes, action=actions[dense_index]
+                )
+        if peak_bytes <= 0:
+            return MemorySnapshot()
+        segment_peak = snapshots[indices[peak_index]]
+        return MemorySnapshot(
+            activations=saved_bytes[peak_index] + segment_peak.activations,
+            working=segment_peak.working,
+            workspace=segment_peak.workspace,
+            buffers=buffers[indices[peak_index]],
+            action=actions[peak_index],
+            layer=segment_peak.layer,
+            gradients=allocated_grads[peak_index] + segment_peak.gradients,
+        )
+
+    def _get_effect(self, segment: PassSegment, *, skips_recompute: bool) -> MemoryEffect:
+        """Return the cached memory effect of a segment."""
+        (stage, kind, _), layer_range, _, has_separate_wgrads, _ = segment
+        layers = self.stages[stage].stage.layers
+        last_index = len(layers) - 1
+        first, end = layer_range or (0, last_index)
+        segment_layers = layers[first : end + 1]
+        early_input = None
+        if self.early_input_bytes and not skips_recompute:
+            early_input = self.early_input_bytes[stage] if end == last_index else 0.0
+        retained_output = self.retained_output_bytes.get(stage) if first == 0 else None
+        key = (
+            segment_layers,
+            kind,
+            has_separate_wgrads,
+            skips_recompute,
+            early_input,
+            retained_output,
+        )
+        effect = self.effect_cache.get(key)
+        if effect is None:
+            memory_by_layer = (
+                self.memory_without_recompute
+                if skips_recompute and self.memory_without_recompute
+                else self.layer_memory
+            )
+            entry_by_layer = {
+                layer: LayerEntry(
+                    layer, memory_by_layer[layer], self.new_grad_bytes.get(layer, 0.0)
+                )
+                for layer in set(segment_layers)
+            }
+            entries = tuple(map(entry_by_layer.__getitem__, segment_layers))
+            if early_input is not None:
+                entries = _merge_for_early_recompute(entries, early_input)
+            if retained_output is not None:
+                entries = (_retained_output_entry(entries[0].layer, retained_output), *entries)
+            effect = compute_memory_effect(
+                entries, kind, self.workspaces, has_separate_wgrads=has_separate_wgrads
+            )
+            self.effect_cache[key] = effect
+        return effect
+
+
+def _merge_for_early_recompute(
+    entries: tuple[LayerEntry, ...], input_bytes: Bytes
+) -> tuple[LayerEntry, ...]:
+    """Merge layers into one that saves its input and is recomputed as a whole."""
+    memories = [entry.memory for entry in entries]
+    stage_memory = LayerMemory(
+        saved=input_bytes,
+        recomputed=sum(memory.saved for memory in memories),
+        saved_for_wgrad=sum(memory.saved_for_wgrad for memory in memories),
+        activation_grads=max(memory.activation_grads for memory in memories),
+        weight_grad=max(memory.weight_grad for memory in memories),
+        backward_peak=max(memory.backward_peak for memory in memories),
+    )
+    new_grad_bytes = sum(entry.new_grad_bytes for entry in entries)
+    return (LayerEntry(entries[-1].layer, stage_memory, new_grad_bytes),)
+
+
+def _retained_output_entry(layer: Layer, size: Bytes) -> LayerEntry:
+    """Model a retained output as a leading layer, whose backward pass runs last."""
+    memory = LayerMemory(
+        saved=size,
+        recomputed=0.0,
+        saved_for_wgrad=0.0,
+        activation_grads=0.0,
+        weight_grad=0.0,
+        backward_peak=0.0,
+    )
+    return LayerEntry(replace(layer, name="output"), memory)
+
+
+def _dense_chunk_bytes(rank_stages: tuple[LoweredStage, ...]) -> Bytes:
+    """Return the activation bytes of a rank's model-parallel dense layers."""
+    return max(
+        (lowered.dense_chunks.activation_bytes for lowered in rank_stages if lowered.dense_chunks),
+        default=0.0,
+    )
+
+
+def _max_with_index(totals: list[Bytes]) -> tuple[Bytes, int]:
+    """Return the maximum of `totals` and its first index."""
+    maximum = max(totals, default=0.0)
+    return maximum, totals.index(maximum) if totals else 0
+
+
+def _stage_input_bytes(plan: Plan, stages: tuple[LoweredStage, ...]) -> dict[int, Bytes]:
+    """Return each stage's input bytes per micro-batch; 0 for the first stage."""
+    shard = build_shard_spec(plan)
+    input_sizes = [0, *(lowered.stage.layers[-1].output_elements for lowered in stages[:-1])]
+    return {
+        stage: shard.dtype_bytes * shard.samples * num_elements / shard.sp_size
+        for stage, num_elements in enumerate(input_sizes)
+    }

@@ -1,0 +1,30 @@
+"""The time that a step waits for the data loader.
+
+Assumes: each node prefetches its samples, so the slower of loading and training sets the
+steady-state step time.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.results.metrics import Breakdown
+from rehearsal.topologies.units import Seconds
+
+
+def data_loader_wait(plan: Plan, step_time: Seconds) -> Seconds:
+    """Return the time per step that nodes wait for samples [s].
+
+    The wait is max(0, global batch / (nodes · read rate) - step time), where `step_time` excludes
+    it.
+    """
+    rate = plan.cluster.read_rate
+    if rate is None:
+        return 0.0
+    return max(plan.batch.global_ / (plan.cluster.nodes * rate) - step_time, 0.0)
+
+
+def add_data_loader_wait(breakdown: Breakdown, wait: Seconds) -> Breakdown:
+    """Add the wait for the data loader to the host time of a breakdown."""
+    return replace(breakdown, host_s=breakdown.host_s + wait) if wait else breakdown

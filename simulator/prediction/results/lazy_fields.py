@@ -1,0 +1,57 @@
+"""Lazily computed fields for slotted dataclasses."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, Self, TypeVar
+
+from rehearsal.simulator.process.garbage_collection import gc_disabled
+
+T = TypeVar("T", bound="LazyFields")
+V = TypeVar("V")
+
+
+def compute_once(compute: Callable[[], V]) -> Callable[[], V]:
+    """Like `functools.cache` for a function without arguments, but cheaper to create."""
+    values: list[V] = []
+
+    def get_value() -> V:
+        if not values:
+            values.append(compute())
+        return values[0]
+
+    return get_value
+
+
+class LazyFields:
+    """A mixin that computes some fields of a slotted dataclass on first access.
+
+    The concrete subclass must declare the slot `_unread`.
+    """
+
+    __slots__ = ()
+    _unread: Mapping[str, Callable[[Any], Any]]
+
+    @classmethod
+    def made(
+        cls, eager_fields: Mapping[str, Any], lazy_fields: Mapping[str, Callable[[Self], Any]]
+    ) -> Self:
+        """Create an instance without calling `__init__`.
+
+        Args:
+            eager_fields: Values by field name.
+            lazy_fields: For every other field, a function that computes it from the instance.
+        """
+        instance = cls.__new__(cls)
+        for name, value in {**eager_fields, "_unread": lazy_fields}.items():
+            object.__setattr__(instance, name, value)
+        return instance
+
+    def __getattr__(self, name: str) -> Any:
+        """Compute and store a lazy field. Python calls this only for empty slots."""
+        if name == "_unread" or name not in self._unread:
+            raise AttributeError(name)
+        with gc_disabled():
+            value = self._unread[name](self)
+        object.__setattr__(self, name, value)
+        return value

@@ -1,0 +1,201 @@
+"""Assemble the `Prediction` of one synchronous training step."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import fields, replace
+
+from rehearsal.simulator.engines.event import simulate_events
+from rehearsal.simulator.engines.longest_path import longest_path
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.sample_lengths import useful_fill
+from rehearsal.simulator.prediction.intervals.published import step_interval
+from rehearsal.simulator.prediction.memory.peak import find_peak, find_step_peak
+from rehearsal.simulator.prediction.results.data_loading import add_data_loader_wait
+from rehearsal.simulator.prediction.results.extrapolation import StepExtrapolation
+from rehearsal.simulator.prediction.results.lazy_fields import LazyFields, compute_once
+from rehearsal.simulator.prediction.results.metrics import (
+    Breakdown,
+    CommTableRow,
+    comm_table_from_calls,
+    compute_breakdowns,
+    count_calls,
+)
+from rehearsal.simulator.prediction.results.offload_time import split_out_offload_time
+from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
+from rehearsal.simulator.prediction.results.timed_step import (
+    TimedStep,
+    run_ops,
+    time_full_step,
+    time_step,
+)
+from rehearsal.simulator.prediction.results.timeline import Timeline, build_timeline
+from rehearsal.simulator.prediction.results.utilization import (
+    hardware_flop_utilization,
+    model_flop_utilization,
+)
+from rehearsal.simulator.prediction.step.job import Job, partition_plan
+from rehearsal.simulator.prediction.step.steady_state import SimulatedStep
+from rehearsal.simulator.primitives.mesh import ParallelDims
+from rehearsal.simulator.version import VERSION
+from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.units import Seconds
+
+
+def predict_step(  # noqa: PLR0913 - a plan and five options
+    plan: Plan,
+    *,
+    engine: Engine,
+    seed: int,
+    is_folded: bool = True,
+    is_expanded: bool = False,
+    profile: Profile | None = None,
+) -> Prediction:
+    """Predict one step of a plan with a fixed micro-batch size. See `simulate`."""
+    # On a graph, the analytical engine needs all spans to find overloaded links.
+    needs_all_spans = plan.cluster.has_graph and (is_expanded or engine == "analytical")
+    timed_step = time_step(
+        partition_plan(plan, profile),
+        lambda job: _run_engine(job, engine, is_expanded=is_expanded),
+        seed=seed,
+        is_folded=is_folded,
+        may_extrapolate=not needs_all_spans,
+    )
+    return build_prediction(timed_step, engine, seed, is_expanded=is_expanded)
+
+
+def simulate_job(job: Job, engine: Engine, seed: int, *, is_expanded: bool = False) -> Prediction:
+    """Predict one step of an already built job. See `simulate` for the options."""
+    step_timeline = simulate_timeline(job, engine, is_expanded=is_expanded)
+    return build_prediction(
+        time_full_step(job, step_timeline), engine, seed, is_expanded=is_expanded
+    )
+
+
+def build_prediction(
+    timed_step: TimedStep, engine: Engine, seed: int, *, is_expanded: bool = False
+) -> Prediction:
+    """Build the prediction of a timed step.
+
+    Step time and throughput are set at once. All other fields are computed on first access.
+    """
+    (job, step_timeline), extrapolation, nic_wait, input_wait = timed_step
+    plan = job.plan
+    step_time = timed_step.step_time
+    global_batch = plan.batch.global_
+    tokens_per_sample = job.model.tokens_per_sample * useful_fill(plan).token_fraction
+    get_peak = compute_once(
+        lambda: find_step_peak(job) if extrapolation.num_extra_rounds else find_peak(job)
+    )
+    get_breakdown = compute_once(
+        lambda: add_data_loader_wait(
+            _add_nic_wait(
+                split_out_offload_time(_extrapolate_breakdown(extrapolation), extrapolation),
+                nic_wait,
+            ),
+            input_wait,
+        )
+    )
+    get_interval = compute_once(lambda: step_interval(plan, job, get_breakdown))
+    eager_fields = {
+        "engine": engine,
+        "step_time_s": step_time,
+        "samples_per_s": global_batch / step_time,
+        "tokens_per_s": global_batch * tokens_per_sample / step_time,
+        "world_size": plan.world_size,
+        "job": job,
+        "timeline": step_timeline,
+        "rounds": extrapolation,
+        "run": None,
+        "is_expanded": is_expanded and engine == "event",
+    }
+    get_provenance = compute_once(lambda: build_provenance(plan, job, seed))
+    if plan.has_files:
+        get_provenance()  # hash the files now, before they can change
+    return _LazyPrediction.made(
+        eager_fields,
+        {
+            "status": lambda result: (
+                "completed" if result.memory.total <= job.cluster.device.memory else "out_of_memory"
+            ),
+            "mfu": lambda _: model_flop_utilization(job, step_time),
+            "hfu": lambda _: hardware_flop_utilization(job, step_time),
+            "memory": lambda _: get_peak().breakdown,
+            "memory_peak_bytes": lambda result: result.memory.total,
+            "memory_rank": lambda _: get_peak().rank,
+            "memory_when": lambda _: get_peak().location,
+            "breakdown": lambda _: get_breakdown(),
+            "ledger": lambda _: _extrapolate_comm_table(
+                extrapolation, plan.parallelism.parallel_dims
+            ),
+            "provenance": lambda _: get_provenance(),
+            "interval_s": lambda _: get_interval().around(step_time),
+            "interval_kind": lambda _: get_interval().kind,
+            "is_interval_measured": lambda _: get_interval().is_measured,
+        },
+    )
+
+
+class _LazyPrediction(LazyFields, Prediction):
+    """A prediction whose fields are computed on first access."""
+
+    __slots__ = ("_unread",)
+
+
+def _extrapolate_breakdown(extrapolation: StepExtrapolation) -> Breakdown:
+    """Return the breakdown of the short step plus that of each further round."""
+    _, step_timeline = extrapolation.longer
+    breakdown, *window_breakdowns = compute_breakdowns(step_timeline, extrapolation.windows)
+    if not window_breakdowns:
+        return breakdown
+    per_round, num_rounds = (
+        _add_nic_wait(window_breakdowns[0], extrapolation.tail_per_round),
+        extrapolation.num_extra_rounds - 1,
+    )
+    names = [field.name for field in fields(Breakdown)]
+    return Breakdown(
+        *(getattr(breakdown, name) + num_rounds * getattr(per_round, name) for name in names)
+    )
+
+
+def _add_nic_wait(breakdown: Breakdown, nic_wait: Seconds) -> Breakdown:
+    """Add the time that messages queue for shared NICs to exposed communication."""
+    exposed = breakdown.exposed_communication_s + nic_wait
+    return replace(breakdown, exposed_communication_s=exposed) if nic_wait else breakdown
+
+
+def _extrapolate_comm_table(
+    extrapolation: StepExtrapolation, dims: ParallelDims
+) -> tuple[CommTableRow, ...]:
+    return comm_table_from_calls(
+        extrapolation.extrapolate_totals(lambda job, _: count_calls(job.workload, dims))
+    )
+
+
+def simulate_timeline(job: Job, engine: Engine, *, is_expanded: bool = False) -> Timeline:
+    """Simulate a job with `engine` and return its timeline."""
+    return build_timeline(job, _run_engine(job, engine, is_expanded=is_expanded).times)
+
+
+def _run_engine(job: Job, engine: Engine, *, is_expanded: bool = False) -> SimulatedStep:
+    if engine == "analytical":
+        return run_ops(job)
+    if not job.routed:
+        return run_ops(job, simulate_events)
+    from rehearsal.simulator.prediction.background_traffic import simulate_contended  # noqa: PLC0415 - NumPy
+
+    # Rule out a deadlock before messages share the network.
+    graph = run_ops(job, lambda graph: longest_path(replace(graph, overlap=None))).graph
+    times = simulate_contended(job, job.routed, graph, is_expanded=is_expanded)
+    return SimulatedStep(job, graph, times)
+
+
+def build_provenance(plan: Plan, job: Job, seed: int) -> dict[str, str | int]:
+    """Return the versions, profile and seed needed to reproduce a prediction."""
+    return {
+        "rehearsal": VERSION,
+        "python": sys.version.split()[0],
+        "plan_sha256": plan.content_hash,
+        "profile": job.profile.name,
+        "seed": seed,
+    }

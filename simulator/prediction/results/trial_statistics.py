@@ -1,0 +1,58 @@
+"""Statistics over Monte Carlo trials of one plan with different seeds."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from statistics import quantiles
+from typing import Any
+
+from rehearsal.topologies.units import format_dollars, format_duration, format_quantity
+
+_TRIAL_METRICS = ("step_time_s", "samples_per_s")
+_NUM_QUANTILES = 20
+
+
+def get_trial_metrics(result: Any) -> tuple[float, ...]:
+    """Return the metrics of a prediction that depend on the seed."""
+    return tuple(getattr(result, metric) for metric in _TRIAL_METRICS)
+
+
+def summarize_trials(results: Sequence[tuple[float, ...]]) -> dict[str, object]:
+    """Return the median, 5th and 95th percentile of each trial metric."""
+    summary: dict[str, object] = {"count": len(results)}
+    for metric, values in zip(_TRIAL_METRICS, zip(*results, strict=True), strict=True):
+        summary[metric] = percentiles(values)
+    return summary
+
+
+def percentiles(values: Sequence[float]) -> dict[str, float]:
+    """Return the 5th percentile, the median and the 95th percentile."""
+    low, *_, high = _five_percent_quantiles(values)
+    median = quantiles(values, n=2)[0] if len(values) > 1 else values[0]
+    return {"p5": low, "median": median, "p95": high}
+
+
+def _five_percent_quantiles(values: Sequence[float]) -> Sequence[float]:
+    """Return the 5th, 10th, … 95th percentiles."""
+    if len(values) == 1:
+        return [values[0]] * 2
+    return quantiles(values, n=_NUM_QUANTILES, method="inclusive")
+
+
+def format_trial_summary(summary: dict[str, object]) -> str:
+    """Format the result of `summarize_trials` as one line."""
+    text = f"step time {_format_percentiles(summary['step_time_s'])}"
+    if "run_time_s" in summary:
+        run_time_text = _format_percentiles(summary["run_time_s"], format_duration)
+        text += f"; full run with random failures {run_time_text}"
+    if "run_money" in summary:
+        text += f", cost {_format_percentiles(summary['run_money'], format_dollars)}"
+    return f"  {summary['count']} Monte Carlo trials, median {text}"
+
+
+def _format_percentiles(
+    values: object, formatter: Callable[[float], str] = lambda time: format_quantity(time, "s")
+) -> str:
+    assert isinstance(values, dict)
+    low, median, high = map(formatter, values.values())
+    return f"{median} (5th to 95th percentile: {low} … {high})"

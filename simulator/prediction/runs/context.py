@@ -1,0 +1,208 @@
+"""The inputs of a run: its workers, their local steps and the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from functools import cached_property
+from random import Random
+from typing import TYPE_CHECKING
+
+from rehearsal.models.kernel_work import memory_kernel
+from rehearsal.simulator.lowering.data_parallel.compression import (
+    GradBuffer,
+    compressed_bytes,
+    compression_kernels,
+    error_buffer_ratio,
+)
+from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.index import SynchronizationSection
+from rehearsal.simulator.planning.workers import WorkerLayout
+from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.runs.history import RunHistory
+from rehearsal.simulator.prediction.runs.step_times import sample_step_times
+from rehearsal.topologies.hardware import Cluster
+from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds
+
+if TYPE_CHECKING:
+    from rehearsal.simulator.prediction.runs.node_links import NodeLinks
+
+_FP32_BYTES = 4  # workers keep exchanged parameters in fp32
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class RunContext:
+    """Everything that a synchronization scheme needs to know about its run.
+
+    Fields:
+        workers: Layout of the workers on the nodes.
+        worker_steps: Prediction of each worker's local step. Identical workers share one.
+        node_slowdowns: Compute time of each node relative to a default node.
+        history: Log of parameter events, if one is wanted.
+    """
+
+    plan: Plan
+    cluster: Cluster
+    workers: WorkerLayout
+    worker_steps: tuple[Prediction, ...]
+    seed: int
+    node_slowdowns: tuple[Ratio, ...]
+    history: RunHistory | None = None
+
+    @cached_property
+    def median_step(self) -> Prediction:
+        """The local step of the worker with the median step time."""
+        by_time = sorted(self.worker_steps, key=lambda step: step.step_time_s)
+        return by_time[(len(by_time) - 1) // 2]
+
+    @property
+    def sync(self) -> SynchronizationSection:
+        """The plan's `[synchronization]` section."""
+        return self.plan.synchronization
+
+    @property
+    def profile(self) -> Profile:
+        """The calibration profile."""
+        return self.median_step.job.profile
+
+    @property
+    def steps_per_batch(self) -> int:
+        """The number of worker steps that process one global batch."""
+        return self.sync.portions or self.workers.num_workers
+
+    @property
+    def has_noise(self) -> bool:
+        """Whether step times are random."""
+        cluster = self.plan.cluster
+        return bool(cluster.jitter or cluster.pauses)
+
+    def iter_step_times(self, worker_index: int) -> Iterator[Seconds]:
+        """Return an endless iterator over a worker's step times."""
+        cluster = self.plan.cluster
+        return sample_step_times(
+            self.worker_steps[worker_index],
+            self._worker_slowdowns(worker_index),
+            cluster.jitter,
+            cluster.pauses,
+            Random(f"{self.seed} {worker_index}"),  # noqa: S311 - no secret
+        )
+
+    def noiseless_step_time(self, worker_index: int) -> Seconds:
+        """Return a worker's step time without jitter or pauses."""
+        rng = Random(0)  # noqa: S311 - never drawn from
+        return next(
+            sample_step_times(
+                self.worker_steps[worker_index], self._worker_slowdowns(worker_index), 0, None, rng
+            )
+        )
+
+    def _worker_slowdowns(self, worker_index: int) -> tuple[Ratio, ...]:
+        first_node = worker_index * self.workers.nodes_per_worker // self.workers.workers_per_node
+        return self.node_slowdowns[first_node : first_node + self.workers.nodes_per_worker]
+
+    @cached_property
+    def inter_worker_cluster(self) -> Cluster:
+        """The cluster over which workers communicate with each other.
+
+        If the plan sets the bandwidth between workers or groups, each of them becomes one node with
+        one NIC of that bandwidth.
+        """
+        sync, network = self.sync, self.cluster.network
+        if sync.latency is not None:
+            latency_offset = network.latency_offset + sync.latency - network.latency
+            network = replace(network, latency=sync.latency, latency_offset=latency_offset)
+        if sync.bandwidth is None:
+            return replace(self.cluster, network=network)
+        return replace(
+            self.cluster,
+            num_nodes=sync.groups or self.workers.num_workers,
+            devices_per_node=1,
+            network=replace(network, bandwidth=sync.bandwidth),
+            adapters_per_node=1,
+        )
+
+    @cached_property
+    def node_links(self) -> NodeLinks | None:
+        """The inter-node topology graph, or None if nodes are on a plain switch."""
+        section = self.plan.cluster
+        is_graph = section.network and section.network.topology != "switch"
+        if section.nodes == 1 or not is_graph or self.sync.bandwidth is not None:
+            return None
+        from rehearsal.simulator.prediction.runs.node_links import NodeLinks  # noqa: PLC0415 - NumPy
+
+        return NodeLinks.from_cluster(section, self.cluster, self.profile, self.seed)
+
+    @property
+    def nodes_per_worker(self) -> int:
+        """The number of nodes of `inter_worker_cluster` that one worker occupies."""
+        return self.workers.nodes_per_worker if self.sync.bandwidth is None else 1
+
+    @property
+    def workers_per_port(self) -> int:
+        """The number of workers that share a node's network port."""
+        has_own_port = self.inter_worker_cluster.num_nodes == 1 or self.sync.bandwidth is not None
+        return 1 if has_own_port else self.workers.workers_per_node
+
+    def memory_pass_time(self, num_passes: Count, fraction: Ratio = 1.0) -> Seconds:
+        """Return the time of `num_passes` reads or writes of a device's parameters."""
+        size = num_passes * fraction * _FP32_BYTES * self.num_parameters * self.shard_fraction
+        return self.median_step.job.cost_model.kernel_time(memory_kernel("parameters", size))
+
+    @property
+    def step_time(self) -> Seconds:
+        """The time of the median worker's local step."""
+        return self.median_step.step_time_s
+
+    @cached_property
+    def num_parameters(self) -> Count:
+        """The number of model parameters."""
+        return float(self.median_step.job.model.parameters)
+
+    @cached_property
+    def gradients(self) -> GradBuffer:
+        """The full gradients of one worker."""
+        dtype_bytes = get_dtype_bytes(self.plan.training.gradient_precision)
+        return GradBuffer(self.num_parameters, dtype_bytes)
+
+    @cached_property
+    def gradient_bytes(self) -> Bytes:
+        """The size of all gradients as sent, after any compression."""
+        return compressed_bytes(self.sync, self.gradients)
+
+    @cached_property
+    def compression_time(self) -> Seconds:
+        """The time to compress the gradients of the device with the largest shard."""
+        local_gradients = self.gradients._replace(
+            num_elements=self.num_parameters * self.shard_fraction
+        )
+        return self.median_step.job.cost_model.items_timing(
+            compression_kernels(self.sync, local_gradients), "step"
+        ).end_if_idle
+
+    @cached_property
+    def error_feedback_bytes(self) -> Bytes:
+        """The memory per device for the error feedback of gradient compression."""
+        if self.sync.spec.reduces_in_step:
+            return 0.0  # already counted in the step's memory
+        size = self.gradients.num_elements * self.gradients.dtype_bytes
+        return error_buffer_ratio(self.sync, 1) * size * self.shard_fraction
+
+    @cached_property
+    def parameter_bytes(self) -> Bytes:
+        """The size of all parameters as sent."""
+        return self.num_parameters * get_dtype_bytes(self.plan.training.precision)
+
+    @cached_property
+    def replicas_per_worker(self) -> int:
+        """The number of data-parallel replicas within one worker."""
+        return int(self.median_step.job.plan.parallelism.num_replicas)
+
+    @cached_property
+    def shard_fraction(self) -> Count:
+        """The fraction of the parameters on a worker's peak-memory device."""
+        local_parameters = self.median_step.memory.weights / get_dtype_bytes(
+            self.plan.training.precision
+        )
+        return min(local_parameters / self.num_parameters, 1.0)

@@ -1,0 +1,133 @@
+"""Gossip graphs between workers, and how fast they mix parameters."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from random import Random
+
+from rehearsal.simulator.planning.tables.value_types import GossipAlgorithm, NeighborGraph
+from rehearsal.topologies.units import Ratio
+
+NeighborLists = Sequence[Sequence[int]]
+"""Neighbours of each worker, in the order in which it turns to them."""
+
+
+def build_neighbor_graph(kind: NeighborGraph, num_workers: int, seed: int = 0) -> NeighborLists:
+    """Build the neighbour lists of `num_workers` workers.
+
+    `ring`: the next and the previous worker. `wheel`: a ring with worker 0 as its hub.
+    `exponential`: the workers 1, 2, 4, … ahead, one way. `random`: a ring in random order, plus one
+    more neighbour for most workers.
+
+    >>> build_neighbor_graph("exponential", 5)
+    [[1, 2, 4], [2, 3, 0], [3, 4, 1], [4, 0, 2], [0, 1, 3]]
+    """
+    if num_workers == 1:
+        return [[]]
+    if kind == "complete":
+        return [[(i + k) % num_workers for k in range(1, num_workers)] for i in range(num_workers)]
+    if kind == "exponential":
+        hops = [1 << k for k in range((num_workers - 1).bit_length())]
+        return [[(i + hop) % num_workers for hop in hops] for i in range(num_workers)]
+    if kind == "wheel" and num_workers > _WHEEL_THRESHOLD:
+        rim_size = num_workers - 1
+        rim_neighbors = [
+            [1 + i % rim_size, 1 + (i - 2) % rim_size, 0] for i in range(1, num_workers)
+        ]
+        return [list(range(1, num_workers)), *rim_neighbors]
+    if kind == "random" and num_workers > _RANDOM_GRAPH_THRESHOLD:
+        return _random_graph(num_workers, Random(seed))  # noqa: S311 - not cryptographic
+    return [_unique((i + 1) % num_workers, (i - 1) % num_workers) for i in range(num_workers)]
+
+
+_WHEEL_THRESHOLD = 3
+_RANDOM_GRAPH_THRESHOLD = 4
+
+
+def _unique(*workers: int) -> list[int]:
+    return list(dict.fromkeys(workers))
+
+
+def _random_graph(num_workers: int, rng: Random) -> NeighborLists:
+    """Build a ring in random order, plus a random matching."""
+    order = rng.sample(range(num_workers), num_workers)
+    graph: list[list[int]] = [[] for _ in range(num_workers)]
+    for worker, peer in zip(order, [*order[1:], order[0]], strict=True):
+        graph[worker].append(peer)
+        graph[peer].append(worker)
+    unmatched = rng.sample(range(num_workers), num_workers)
+    while len(unmatched) > 1:
+        worker = unmatched.pop()
+        for peer in unmatched:
+            if peer not in graph[worker]:
+                unmatched.remove(peer)
+                graph[worker].append(peer)
+                graph[peer].append(worker)
+                break
+    return graph
+
+
+def reverse_graph(receivers: NeighborLists) -> NeighborLists:
+    """Return each worker's senders, given each worker's receivers."""
+    senders: list[list[int]] = [[] for _ in receivers]
+    for worker, peers in enumerate(receivers):
+        for peer in peers:
+            senders[peer].append(worker)
+    return senders
+
+
+def gossip_rounds(exchange: GossipAlgorithm, graph: NeighborLists) -> Sequence[NeighborLists]:
+    """Return each worker's senders in each of the repeating gossip rounds.
+
+    Args:
+        exchange: D-PSGD sends to all neighbours at once, the others to one in turn.
+        graph: The receivers of each worker.
+
+    >>> gossip_rounds("sgp", build_neighbor_graph("exponential", 4))
+    [[[3], [0], [1], [2]], [[2], [3], [0], [1]]]
+    """
+    if exchange == "d-psgd":
+        return [reverse_graph(graph)]
+    max_degree = max(*map(len, graph), 1)  # a single worker has one empty round
+    return [
+        reverse_graph(
+            [[receivers[round_index % len(receivers)]] if receivers else [] for receivers in graph]
+        )
+        for round_index in range(max_degree)
+    ]
+
+
+def metropolis_weight(graph: NeighborLists, worker: int, peer: int) -> Ratio:
+    """Return the weight of `peer` in a worker's average: 1 / (1 + the larger degree).
+
+    These weights preserve the global mean.
+
+    Source: Xiao and Boyd, Fast linear iterations for distributed averaging, 2004.
+    """
+    return 1 / (1 + max(len(graph[worker]), len(graph[peer])))
+
+
+def to_undirected(graph: NeighborLists) -> NeighborLists:
+    """Return each worker's neighbours in either direction.
+
+    >>> to_undirected([[1], [2], [0]])
+    [[1, 2], [2, 0], [0, 1]]
+    """
+    receivers_and_senders = zip(graph, reverse_graph(graph), strict=True)
+    return [_unique(*receivers, *senders) for receivers, senders in receivers_and_senders]
+
+
+def spectral_gap(graph: NeighborLists) -> Ratio:
+    """Return 1 - |second eigenvalue| of the graph's Metropolis mixing matrix.
+
+    Source: Lian et al., arXiv:1705.09056.
+
+    >>> round(spectral_gap(build_neighbor_graph("complete", 8)), 9)
+    1.0
+    """
+    from rehearsal.simulator.prediction.runs.mixing_matrix import second_eigenvalue  # noqa: PLC0415 - NumPy
+
+    if len(graph) == 1:
+        return 1.0
+    return 1 - second_eigenvalue(graph, partial(metropolis_weight, graph))

@@ -1,0 +1,102 @@
+"""The traffic that workers put on the links of the plan's topology graph.
+
+This module needs NumPy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from rehearsal.simulator.prediction.results.links import get_routed_workload
+from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.runs.gossip_graphs import reverse_graph, to_undirected
+from rehearsal.simulator.prediction.runs.node_links import NodeLinks
+from rehearsal.simulator.prediction.runs.node_messages import neighbor_messages, server_messages
+from rehearsal.simulator.prediction.runs.schemes.base import SchemeTiming
+from rehearsal.simulator.prediction.runs.schemes.gossip import GossipScheme, build_gossip_graph
+from rehearsal.simulator.prediction.runs.schemes.local_sgd import LocalSgdScheme
+from rehearsal.simulator.prediction.runs.worker import WorkerRates
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
+from rehearsal.topologies.units import BytesPerSecond, Ratio
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class RunLinkUsage:
+    """The mean traffic on every link of the network.
+
+    Fields:
+        rates: Bytes per second on each link.
+    """
+
+    links: NodeLinks
+    rates: FloatArray
+
+    @property
+    def utilization(self) -> FloatArray:
+        """The fraction of each link's bandwidth that is used."""
+        return self.rates / self.links.routed_network.bandwidth
+
+    def busiest(self, count: int) -> list[tuple[str, BytesPerSecond, Ratio]]:
+        """Return the name, rate and utilization of the `count` busiest links."""
+        routed_network, utilization = self.links.routed_network, self.utilization
+        order = np.argsort(-utilization, kind="stable")[:count].tolist()
+        return [
+            (routed_network.link_name(link), float(self.rates[link]), float(utilization[link]))
+            for link in order
+        ]
+
+    def to_json(self) -> dict[str, list[Any]]:
+        """Return one list per column, with one value per link, in SI units."""
+        routed_network = self.links.routed_network
+        return {
+            "link": [routed_network.link_name(link) for link in range(len(self.rates))],
+            "bytes_per_s": self.rates.tolist(),
+            "utilization": self.utilization.tolist(),
+        }
+
+
+def compute_link_usage(
+    context: RunContext, scheme: SchemeTiming, links: NodeLinks, worker_rates: Sequence[WorkerRates]
+) -> RunLinkUsage:
+    """Compute the link traffic of the workers' exchanges and of their own steps."""
+    rates = np.zeros(len(links.routed_network.bandwidth))
+    for worker_index, worker_rate in enumerate(worker_rates):
+        step = context.worker_steps[worker_index]
+        if context.workers.nodes_per_worker > 1:
+            first_device = worker_index * context.workers.devices_per_worker
+            rates += worker_rate.steps_per_s * _step_link_bytes(step, first_device)[: len(rates)]
+    if isinstance(scheme, LocalSgdScheme):
+        return RunLinkUsage(links, rates + scheme.link_rates(worker_rates))
+    received = np.array([worker_rate.received_bytes_per_s for worker_rate in worker_rates])
+    if isinstance(scheme, GossipScheme) or context.sync.centre == "neighbors":
+        graph = build_gossip_graph(context)
+        senders = reverse_graph(graph) if isinstance(scheme, GossipScheme) else to_undirected(graph)
+        rates += links.link_loads(neighbor_messages(context, senders), received)
+    else:
+        pushes = server_messages(context)
+        sent = np.array([worker_rate.sent_bytes_per_s for worker_rate in worker_rates])
+        rates += links.link_loads(pushes, sent) + links.link_loads(pushes.replies, received)
+    return RunLinkUsage(links, rates)
+
+
+def _step_link_bytes(step: Prediction, first_device: int) -> FloatArray:
+    """Return the bytes that a worker's step puts on every link.
+
+    `step` may belong to an identical worker. Its traffic is shifted to `first_device`.
+    """
+    routed = get_routed_workload(step)
+    mesh, router = routed.builder.mesh, routed.builder.router
+    bytes_per_link = np.zeros(len(router.bandwidth))
+    for op in step.job.workload.ops:
+        if op.sequence in routed.traffic:
+            bytes_per_link += (
+                routed.traffic[op.sequence]
+                .shifted(first_device - mesh.first_device)
+                .bytes_on_links()
+            )
+    return bytes_per_link

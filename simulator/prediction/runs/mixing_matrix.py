@@ -1,0 +1,68 @@
+"""The second eigenvalue of a gossip graph's mixing matrix, also for large graphs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import numpy as np
+
+_AdjacencyList = Sequence[Sequence[int]]
+_WeightFunction = Callable[[int, int], float]
+_MAX_DENSE_WORKERS = 256  # for a full eigendecomposition
+
+
+def second_eigenvalue(graph: _AdjacencyList, weight: _WeightFunction) -> float:
+    """Return the second largest |eigenvalue| of a row-stochastic mixing matrix.
+
+    Args:
+        graph: Neighbours of each worker. It must be circulant or symmetric.
+        weight: Returns the weight of a neighbour in a worker's average.
+    """
+    num_workers = len(graph)
+    if num_workers > _MAX_DENSE_WORKERS:
+        if _is_circulant(graph):
+            return _circulant_second_eigenvalue(graph, weight, 0)
+        rim = [[neighbor - 1 for neighbor in neighbors if neighbor] for neighbors in graph[1:]]
+        if len(graph[0]) == len(rim) and _is_circulant(rim):
+            # Modes that sum to 0 over a wheel's rim leave its hub alone. The other two
+            # have the eigenvalues 1 and 0.
+            return _circulant_second_eigenvalue(graph, weight, 1)
+    edges = [(worker, neighbor) for worker, neighbors in enumerate(graph) for neighbor in neighbors]
+    rows, columns = np.array(edges).T
+    weights, diagonal = np.array([weight(*edge) for edge in edges]), np.arange(num_workers)
+    values = np.append(weights, 1 - np.bincount(rows, weights, num_workers))
+    indices = np.append(rows, diagonal), np.append(columns, diagonal)
+    if num_workers <= _MAX_DENSE_WORKERS:
+        dense = np.zeros((num_workers, num_workers))
+        dense[indices] = values
+        return float(np.sort(abs(np.linalg.eigvals(dense)))[-2])
+    from scipy.sparse import csr_array  # noqa: PLC0415 - SciPy is heavy
+    from scipy.sparse.linalg import eigsh  # noqa: PLC0415 - same
+
+    matrix, start = csr_array((values, indices)), np.random.default_rng(0).random(num_workers)
+    largest = eigsh(matrix, 2, v0=start, tol=1e-5, return_eigenvectors=False)
+    return float(abs(largest).min())
+
+
+def _is_circulant(graph: _AdjacencyList) -> bool:
+    """Return whether every worker has its neighbours at the same offsets."""
+    num_workers, offsets = len(graph), set(graph[0])
+    return all(
+        {(neighbor - worker) % num_workers for neighbor in neighbors} == offsets
+        for worker, neighbors in enumerate(graph)
+    )
+
+
+def _circulant_second_eigenvalue(
+    graph: _AdjacencyList, weight: _WeightFunction, first_worker: int
+) -> float:
+    """Return the largest |eigenvalue| of the non-constant modes from `first_worker` on.
+
+    The eigenvalues of a circulant matrix are the DFT of its first row.
+    """
+    row = np.zeros(len(graph))
+    row[list(graph[first_worker])] = [
+        weight(first_worker, neighbor) for neighbor in graph[first_worker]
+    ]
+    row[first_worker] = 1 - row.sum()
+    return float(abs(np.fft.fft(row[first_worker:])[1:]).max())

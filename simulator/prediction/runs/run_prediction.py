@@ -1,0 +1,220 @@
+"""Predict a plan with asynchronous, local-update or heterogeneous workers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import astuple, fields, replace
+from typing import TYPE_CHECKING
+
+from rehearsal.simulator.planning.cluster_builder import build_cluster
+from rehearsal.simulator.planning.low_precision import peak_flops
+from rehearsal.simulator.planning.node_devices import (
+    has_mixed_devices,
+    mean_peak_flops,
+    with_smallest_devices,
+)
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.sample_lengths import useful_fill
+from rehearsal.simulator.planning.workers import even_worker_layout, thread_worker_layout
+from rehearsal.simulator.prediction.defaults import apply_auto_defaults
+from rehearsal.simulator.prediction.intervals.published import step_interval
+from rehearsal.simulator.prediction.memory.breakdown import PeakMemory
+from rehearsal.simulator.prediction.memory.device_peaks import DevicePeak, find_worst_device
+from rehearsal.simulator.prediction.results.metrics import Breakdown
+from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
+from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.runs.link_usage import compute_link_usage
+from rehearsal.simulator.prediction.runs.record import RunRecord
+from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation
+from rehearsal.simulator.prediction.runs.schemes.base import SchemeTiming
+from rehearsal.simulator.prediction.runs.schemes.table import SCHEMES
+from rehearsal.simulator.prediction.runs.transfers import build_worker_message_stats
+from rehearsal.simulator.prediction.runs.worker import WorkerRates
+from rehearsal.simulator.prediction.runs.worker_steps import (
+    WorkerStepPredictor,
+    apply_memory_settings,
+    compute_node_slowdowns,
+    independent_step_specs,
+    synchronous_step_specs,
+)
+from rehearsal.simulator.prediction.step.job import resolve_plan_profile
+from rehearsal.topologies.hardware import Device
+from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.units import Seconds
+
+if TYPE_CHECKING:
+    from rehearsal.simulator.prediction.runs.link_usage import RunLinkUsage
+
+
+def simulate_run(plan: Plan, *, engine: Engine, seed: int, profile: Profile | None) -> Prediction:
+    """Predict a plan whose workers are not in lockstep, or whose nodes differ.
+
+    The step time is the time in which all workers together process one global batch. `engine`
+    predicts each worker's local step. `profile` defaults to the device's.
+    """
+    context = build_run_context(plan, engine=engine, seed=seed, profile=profile)
+    scheme = SCHEMES[plan.synchronization.scheme](context)
+    return _build_run_prediction(context, scheme, scheme.simulate(), profile)
+
+
+def build_run_context(
+    plan: Plan, *, engine: Engine, seed: int, profile: Profile | None
+) -> RunContext:
+    """Lay out the workers and predict their local steps. See `simulate_run`."""
+    scheme_type = SCHEMES[plan.synchronization.scheme]
+    has_independent_workers = plan.synchronization.spec.has_independent_workers
+    cluster = build_cluster(plan.cluster, has_grpc=plan.has_grpc, by_host=True)
+    num_workers = plan.synchronization.workers or plan.parallelism.data
+    workers = even_worker_layout(
+        plan.cluster, num_workers if has_independent_workers else plan.cluster.nodes
+    )
+    if plan.synchronization.spec.shares_memory:
+        workers = thread_worker_layout(cluster)
+        profile = _per_core_profile(profile or resolve_plan_profile(plan, cluster), cluster.device)
+    predict = WorkerStepPredictor(engine, seed, profile, simulate_run)
+    step_specs = synchronous_step_specs(plan)
+    if has_independent_workers:
+        has_optimizer = scheme_type.has_optimizer
+        step_specs = independent_step_specs(plan, workers, predict, has_optimizer=has_optimizer)
+    if has_mixed_devices(plan.cluster):
+        step_specs = apply_memory_settings(
+            step_specs, _mixed_device_worker_plan(plan, step_specs[0].plan)
+        )
+    step_by_spec = {step_spec: predict(step_spec) for step_spec in dict.fromkeys(step_specs)}
+    return RunContext(
+        plan=plan,
+        cluster=cluster,
+        workers=workers,
+        worker_steps=tuple(step_by_spec[step_spec] for step_spec in step_specs),
+        seed=seed,
+        node_slowdowns=compute_node_slowdowns(
+            plan.cluster, step_specs[0], step_by_spec[step_specs[0]], predict
+        ),
+    )
+
+
+def _mixed_device_worker_plan(plan: Plan, worker_plan: Plan) -> Plan:
+    """Return a worker's plan on its smallest devices, with defaults resolved."""
+    if not plan.synchronization.spec.has_independent_workers:
+        return apply_auto_defaults(plan)
+    return apply_auto_defaults(with_smallest_devices(worker_plan, plan.cluster))
+
+
+def _find_peak_memory(context: RunContext, profile: Profile | None) -> tuple[Plan, DevicePeak]:
+    """Return the plan and the memory peak of the worker that is closest to OOM."""
+    step = context.median_step
+    step_peak = PeakMemory(step.memory, step.memory_rank, step.memory_when)
+    if not has_mixed_devices(context.plan.cluster):
+        return step.job.plan, DevicePeak(step_peak, context.cluster.device)
+    worker_plan = _mixed_device_worker_plan(context.plan, step.job.plan)
+    device_peak = find_worst_device(worker_plan, profile)
+    # Only a worker's own prediction counts the buffers of its HOGWILD! threads.
+    return worker_plan, device_peak if step.run is None else device_peak._replace(peak=step_peak)
+
+
+def _per_core_profile(profile: Profile, device: Device) -> Profile:
+    """Return the profile of one core while all cores share the memory bandwidth."""
+    num_cores = device.num_units
+    return replace(
+        profile,
+        memory_efficiency=profile.memory_efficiency / num_cores,
+        maps_efficiency=(profile.maps_efficiency or profile.memory_efficiency) / num_cores,
+        scores_efficiency=profile.scores_efficiency / num_cores,
+        loss_efficiency=profile.loss_efficiency / num_cores,
+    )
+
+
+def _build_run_prediction(
+    context: RunContext, scheme: SchemeTiming, run: RunSimulation, profile: Profile | None
+) -> Prediction:
+    """Turn the prediction of one worker's step into that of the whole run."""
+    step, plan = context.median_step, context.plan
+    worker_rates = run.worker_rates
+    steps_per_s = sum(rates.steps_per_s for rates in worker_rates)
+    lost_fraction = sum(rates.lost_steps_per_s for rates in worker_rates) / steps_per_s
+    worker_plan, (peak, device) = _find_peak_memory(context, profile)
+    record = RunRecord(
+        plan=plan,
+        cluster=context.cluster,
+        workers=context.workers,
+        memory_plan=worker_plan,
+        memory_device=device,
+        step_time_s=step.step_time_s,
+        worker_rates=worker_rates,
+        staleness=tuple(worker.staleness for worker in run.workers),
+        updates_per_s=(1 - lost_fraction) * steps_per_s / scheme.steps_per_update,
+        lost_fraction=lost_fraction,
+        exchanges_per_period=scheme.exchanges_per_period(),
+        steps_per_period=sum(scheme.steps_per_period()),
+        neighbors=scheme.neighbors,
+        collisions=scheme.collisions,
+        link_usage=_link_usage(context, scheme, worker_rates),
+    )
+    useful_steps_per_s = (1 - record.lost_fraction) * steps_per_s
+    step_time = context.steps_per_batch / useful_steps_per_s
+    exposed_time = max(1 - record.compute_fraction - record.wait_fraction, 0.0) * step_time
+    message_rows = build_worker_message_stats(
+        scheme.transfers(worker_rates), plan.world_size, step_time, exposed_time
+    )
+    relative_speed = step.step_time_s / step_time
+    work_per_worker = context.steps_per_batch / context.workers.num_workers * context.sync.support
+    interval = step_interval(plan, step.job, lambda: step.breakdown)
+    extra_buffer_bytes = scheme.buffer_bytes + context.error_feedback_bytes
+    memory = replace(peak.breakdown, buffers=peak.breakdown.buffers + extra_buffer_bytes)
+    fits = memory.total <= device.memory
+    peak_ratio = peak_flops(context.cluster.device, plan.training.precision) / mean_peak_flops(plan)
+    return replace(
+        step,
+        status="completed" if fits else "out_of_memory",
+        step_time_s=step_time,
+        samples_per_s=plan.batch.global_ / step_time,
+        tokens_per_s=plan.batch.global_
+        * step.job.model.tokens_per_sample
+        * useful_fill(plan).token_fraction
+        / step_time,
+        mfu=step.mfu * relative_speed * work_per_worker * peak_ratio,
+        hfu=step.hfu * relative_speed * work_per_worker * peak_ratio,
+        world_size=plan.world_size,
+        memory_peak_bytes=memory.total,
+        memory=memory,
+        memory_rank=peak.rank,
+        memory_when=peak.location,
+        breakdown=_run_breakdown(context.worker_steps, record, step_time),
+        interval_s=interval.around(step_time),
+        interval_kind=interval.kind,
+        is_interval_measured=interval.is_measured,
+        provenance={**step.provenance, "plan_sha256": plan.content_hash},
+        run=replace(record, messages=message_rows),
+    )
+
+
+def _link_usage(
+    context: RunContext, scheme: SchemeTiming, worker_rates: Sequence[WorkerRates]
+) -> RunLinkUsage | None:
+    """Return the workers' traffic on the plan's topology graph, if it has one."""
+    if context.node_links is None or not context.sync.spec.has_independent_workers:
+        return None  # a synchronous all-reduce is part of the step
+    return compute_link_usage(context, scheme, context.node_links, worker_rates)
+
+
+def _run_breakdown(steps: Sequence[Prediction], record: RunRecord, step_time: Seconds) -> Breakdown:
+    """Return the mean breakdown of the local steps, plus exchange and wait time."""
+    totals = [0.0] * len(fields(Breakdown))
+    for step in dict.fromkeys(steps):
+        steps_and_rates = zip(steps, record.worker_rates, strict=True)
+        compute_fraction = sum(
+            rates.compute_fraction for worker_step, rates in steps_and_rates if worker_step is step
+        )
+        scale = compute_fraction / len(steps) * step_time / step.step_time_s
+        step_components = astuple(step.breakdown)
+        totals = [
+            total + scale * component
+            for total, component in zip(totals, step_components, strict=True)
+        ]
+    breakdown = Breakdown(*totals)
+    exchange_fraction = 1 - record.compute_fraction - record.wait_fraction
+    return replace(
+        breakdown,
+        exposed_communication_s=breakdown.exposed_communication_s + exchange_fraction * step_time,
+        synchronization_s=breakdown.synchronization_s + record.wait_fraction * step_time,
+    )

@@ -1,0 +1,202 @@
+"""Run workers as SimPy processes until the throughput of each is measured."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterator
+from functools import partial
+from time import process_time
+from typing import Any
+
+import simpy
+
+from rehearsal.simulator.engines.clock import Clock
+from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.runs.history import ParameterEvent, ParameterEventKind
+from rehearsal.simulator.prediction.runs.worker import SimulatedWorker, WorkerRates, combine_phases
+from rehearsal.simulator.process.limits import SimulationCost, check_limits, cpu_time_limit
+from rehearsal.topologies.units import Ratio, Seconds, format_duration
+
+SimProcess = Generator[simpy.Event, Any, None]
+_WARMUP_PERIODS = 2
+_MIN_STEPS_WITH_NOISE = 20_000  # over all workers, if step times are random
+_MIN_PERIODS_PER_WORKER = 3  # after warm-up, on average
+_MIN_STEPS = 2000  # over all workers, after warm-up
+_EVENTS_PER_CPU_CHECK = 64
+_PROJECTION_INTERVAL = 1 / 60  # as a fraction of the CPU time limit
+_CPU_LIMIT_MARGIN = 2  # simulation speed is not quite constant
+_STARTUP_EVENTS_PER_WORKER = 100  # until the simultaneous start has faded
+_PERIOD_KEYS = ("n_push", "n_fetch", "bound", "period", "portions")
+
+
+class RunSimulation:
+    """The workers of one scheme in one SimPy environment."""
+
+    def __init__(self, context: RunContext, period: int, *, is_lockstep: bool = False) -> None:
+        """Create idle workers.
+
+        Args:
+            period: Steps after which a worker's actions repeat.
+            is_lockstep: Whether all workers synchronize in every period, so that equal step times
+                give identical periods.
+        """
+        self.context = context
+        self.env = Clock()
+        self.workers = [
+            SimulatedWorker(
+                self.env, index, context.iter_step_times(index), _WARMUP_PERIODS * period
+            )
+            for index in range(context.workers.num_workers)
+        ]
+        self._period = period
+        self._num_unmeasured = len(self.workers)
+        min_steps = _MIN_STEPS_WITH_NOISE if context.has_noise else _MIN_STEPS
+        if is_lockstep and not context.has_noise:
+            min_steps = 0
+        self._periods_left = max(_MIN_PERIODS_PER_WORKER * len(self.workers), min_steps // period)
+        self._finished = self.env.event()
+        self._cycle_steps: int | None = None
+        self._initial_phase: tuple[RunSimulation, Ratio] | None = None
+
+    @property
+    def worker_rates(self) -> tuple[WorkerRates, ...]:
+        """The measured rates of each worker."""
+        rates = tuple(worker.measure_rates() for worker in self.workers)
+        if self._initial_phase is None:
+            return rates
+        initial_run, fraction = self._initial_phase
+        return tuple(
+            map(partial(combine_phases, fraction=fraction), initial_run.worker_rates, rates)
+        )
+
+    def set_initial_phase(self, initial_run: RunSimulation, fraction: Ratio) -> None:
+        """Let workers spend the first `fraction` of their steps as in `initial_run`."""
+        self._initial_phase = initial_run, fraction
+
+    def run_workers(
+        self,
+        worker_loop: Callable[[SimulatedWorker], SimProcess],
+        *,
+        stagger: bool,
+        cycle_steps: int | None = None,
+    ) -> None:
+        """Run all workers until the throughput of each is measured.
+
+        Args:
+            worker_loop: The endless process of one worker.
+            stagger: Spread the workers' starts over one step, as for workers that never wait for
+                each other.
+            cycle_steps: Steps after which `worker_loop` repeats, if it has no randomness or timers.
+                This allows a history to be extrapolated.
+        """
+        self._cycle_steps = None if self.context.has_noise else cycle_steps
+        start_offset = self.context.step_time / len(self.workers) if stagger else 0.0
+        for worker in self.workers:
+            self.env.process(
+                _start_after(self.env, worker.index * start_offset, worker_loop(worker))
+            )
+        self._run_within_limit()
+
+    def _run_within_limit(self) -> None:
+        """Run to the end, unless the projected CPU time is far above the limit.
+
+        The number of events depends on how workers delay each other, so it cannot be checked in
+        advance.
+
+        Raises:
+            TooExpensive: The projected CPU time is well beyond the limit.
+        """
+        limit, start_time, num_events = cpu_time_limit(), process_time(), 0
+        next_check, step, finished = limit * _PROJECTION_INTERVAL, self.env.step, self._finished
+        # SimPy sets `callbacks` to None once an event has been processed.
+        while finished.callbacks is not None:
+            step()
+            num_events += 1
+            if (
+                num_events % _EVENTS_PER_CPU_CHECK
+                or (cpu_time := process_time() - start_time) < next_check
+            ):
+                continue
+            next_check = cpu_time + limit * _PROJECTION_INTERVAL
+            projections = self._project_cpu_time(cpu_time, num_events)
+            check_limits(
+                projection
+                for projection in projections
+                if projection.cpu_time > _CPU_LIMIT_MARGIN * limit
+            )
+
+    def _project_cpu_time(self, cpu_time: Seconds, num_events: int) -> Iterator[SimulationCost]:
+        """Yield lower bounds on the CPU time of the whole run."""
+        sync, history = self.context.sync, self.context.history
+        num_workers, steps_done = len(self.workers), sum(worker.steps for worker in self.workers)
+        steps_needed = _WARMUP_PERIODS * self._period * num_workers
+        if history is not None and not self._cycle_steps:  # else it may be extrapolated
+            steps_needed = history.target_steps
+        if _MIN_PERIODS_PER_WORKER * num_workers < steps_done < steps_needed:
+            names = [name for name in _PERIOD_KEYS if name in sync.spec.keys]
+            name = max(names, key=lambda name: getattr(sync, name) or 0, default=None)
+            yield SimulationCost(
+                cpu_time * steps_needed / steps_done,
+                f"synchronization.{name or 'scheme'}",
+                f"{steps_needed:,} steps of {num_workers:,} workers must be simulated",
+                "use fewer workers, or fewer steps until their exchanges repeat",
+            )
+        elif (
+            sync.spec.never_waits(sync)
+            and num_events > _STARTUP_EVENTS_PER_WORKER * num_workers
+            and steps_done
+            and self.env.now
+        ):
+            current_steps = (worker.current_compute for worker in self.workers if worker.steps)
+            end_times, step_times = zip(*current_steps, strict=True)
+            steps = steps_needed if history else max(steps_needed, self._periods_left)
+            # Workers that have not begun may be the fastest.
+            min_step_time = (
+                min(step_times) if len(step_times) == num_workers else self.context.step_time
+            )
+            end_time = max(min_step_time * steps / num_workers, 0.0 if history else max(end_times))
+            yield SimulationCost(
+                cpu_time * end_time / self.env.now,
+                "synchronization.scheme",
+                "workers exchange parameters very often during the slowest one's step"
+                f" of {format_duration(max(step_times))}",
+                "shorten that step with a smaller batch or milder stragglers",
+            )
+
+    def record_event(
+        self, kind: ParameterEventKind, worker: int, *, steps: int | None = None, target: int = 0
+    ) -> None:
+        """Record a `ParameterEvent` if the run keeps a history.
+
+        `steps` defaults to all the steps that the worker has started.
+        """
+        history = self.context.history
+        if history is None:
+            return
+        steps_done = self.workers[worker].steps if steps is None else steps
+        history.add(ParameterEvent(self.env.now, kind, worker, steps_done, target))
+
+    def end_period(self, worker: SimulatedWorker) -> None:
+        """Mark the end of a worker's period, and finish the run once enough are measured.
+
+        A run with a history finishes when the history is complete.
+        """
+        history = self.context.history
+        if history is not None:
+            if self._cycle_steps:
+                history.extrapolate(self._cycle_steps)
+            if history.is_complete and not self._finished.triggered:
+                self._finished.succeed()
+            return
+        was_measured = worker.is_measured
+        worker.end_period()
+        if not worker.is_measured:
+            return
+        self._num_unmeasured -= not was_measured
+        self._periods_left -= 1
+        if self._periods_left <= 0 and not self._num_unmeasured and not self._finished.triggered:
+            self._finished.succeed()
+
+
+def _start_after(env: Clock, delay: Seconds, process: SimProcess) -> SimProcess:
+    yield env.timeout(delay)
+    yield from process

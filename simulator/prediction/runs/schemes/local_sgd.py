@@ -1,0 +1,251 @@
+"""Local SGD and DiLoCo: workers step independently and average periodically.
+
+Every H steps, the workers all-reduce the difference between the last common parameters and their
+own. The variants are:
+
+* DiLoCo: the common parameters take a Nesterov outer step along the mean difference.
+* Streaming: F fragments are each sent every H steps, at evenly spaced offsets.
+* Overlap: a worker waits for a fragment's mean only tau steps after sending it.
+* By layer: each layer is sent after its last backward pass, and the next forward pass waits for it.
+* Hierarchical: groups average every H steps, and all workers every few periods.
+* Post-local: the run starts with a phase that averages in every step.
+
+Optimizer state stays local. An all-reduce starts when the last worker arrives, and all-reduces run
+one at a time.
+
+Source: Stich, arXiv:1805.09767; Lin et al., arXiv:1808.07217; Douillard et al.,
+arXiv:2311.08105 and arXiv:2501.18512, algorithm 2.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import reduce
+from math import ceil, floor
+from operator import add
+from typing import TYPE_CHECKING, ClassVar, NamedTuple
+
+import simpy
+from typing_extensions import override
+
+from rehearsal.simulator.planning.tables.schemes import synchronous_period_fraction
+from rehearsal.simulator.prediction.results.metrics import CommTableRow
+from rehearsal.simulator.prediction.runs.all_reduce import WorkerAllReduce
+from rehearsal.simulator.prediction.runs.averaging import (
+    AveragingCost,
+    ChunkAverager,
+    ParameterAveraging,
+    averaging_payload_bytes,
+)
+from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.runs.parameter_chunks import (
+    ParameterChunk,
+    equal_chunks,
+    layer_chunks,
+)
+from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
+from rehearsal.simulator.prediction.runs.schemes.base import SchemeTiming
+from rehearsal.simulator.prediction.runs.transfers import WorkerTransfer
+from rehearsal.simulator.prediction.runs.worker import SimulatedWorker, WorkerRates
+from rehearsal.topologies.units import Bytes, Count, PerSecond
+
+if TYPE_CHECKING:
+    from rehearsal.topologies.graphs.ragged_arrays import FloatArray
+
+
+class AveragingAction(NamedTuple):
+    """A point in its period at which a worker sends a chunk or waits for its mean.
+
+    Fields:
+        progress: Steps completed by then, possibly fractional.
+    """
+
+    progress: Count
+    is_wait: bool
+    chunk: int
+
+
+class LocalSgdScheme(SchemeTiming):
+    """Workers that periodically average their parameters."""
+
+    has_optimizer: ClassVar[bool] = True
+
+    def __init__(self, context: RunContext) -> None:
+        """Estimate the cost of averaging each chunk."""
+        sync, num_fragments, chunks = (
+            context.sync,
+            context.sync.fragments,
+            get_parameter_chunks(context),
+        )
+        super().__init__(context)
+        self._chunks = chunks
+        self._global_averaging = ParameterAveraging(context, WorkerAllReduce(context), chunks)
+        self._group_averaging = self._global_averaging
+        if sync.global_period > 1:
+            self._group_averaging = ParameterAveraging(
+                context, WorkerAllReduce(context, within_groups=True), chunks
+            )
+        global_period_steps, synchronous_fraction = (
+            sync.period * sync.global_period,
+            sync.synchronous_share,
+        )
+        num_global_averages = (
+            global_period_steps * synchronous_fraction + 1 - synchronous_fraction
+        )  # per global period
+        self.steps_per_update = (
+            global_period_steps * context.workers.num_workers / num_global_averages
+        )
+        copies = 2 if sync.spec.has_outer_step else 1  # outer parameters and momentum
+        self.buffer_bytes: Bytes = (
+            copies * context.parameter_bytes * context.shard_fraction / num_fragments
+        )
+
+    @override
+    def simulate(self) -> RunSimulation:
+        sync = self._context.sync
+        if sync.synchronous_share == 1:
+            return self._simulate_phase(1, 1)
+        run = self._simulate_phase(sync.period, sync.global_period)
+        if sync.synchronous_share:
+            run.set_initial_phase(self._simulate_phase(1, 1), sync.synchronous_share)
+        return run
+
+    @override
+    def transfers(self, worker_rates: Sequence[WorkerRates]) -> Sequence[WorkerTransfer]:
+        """Return the all-reduces of every chunk, both global and within groups."""
+        rates = self._averaging_rates(worker_rates)
+        return [transfer for averaging, rate in rates for transfer in averaging.transfers(rate)]
+
+    def link_rates(self, worker_rates: Sequence[WorkerRates]) -> FloatArray:
+        """Return the bytes per second on every inter-node link."""
+        rates = self._averaging_rates(worker_rates)
+        return reduce(add, (rate * averaging.link_bytes() for averaging, rate in rates))
+
+    @override
+    def _comm_table(self) -> Iterator[CommTableRow]:
+        """Yield the all-reduces: one per fragment or layer, and per group."""
+        context, sync = self._context, self._context.sync
+        if context.workers.num_workers == 1:
+            return
+        synchronous_count, num_periods = synchronous_period_fraction(sync).as_integer_ratio()
+        num_averages = (sync.global_period - 1) * (sync.groups or 1) + 1
+        num_averages = (
+            synchronous_count * sync.period * sync.global_period
+            + (num_periods - synchronous_count) * num_averages
+        )
+        size = num_averages * averaging_payload_bytes(context)
+        yield CommTableRow("all-reduce", "data", size, num_averages * len(self._chunks))
+
+    def _averaging_rates(
+        self, worker_rates: Sequence[WorkerRates]
+    ) -> Iterator[tuple[ParameterAveraging, PerSecond]]:
+        """Yield the global and the group averaging, each with its rate per worker."""
+        sync, total_steps_per_s = (
+            self._context.sync,
+            sum(worker_rate.steps_per_s for worker_rate in worker_rates),
+        )
+        yield self._global_averaging, total_steps_per_s / self.steps_per_update
+        if sync.global_period > 1:
+            local_steps_per_s = (1 - sync.synchronous_share) * total_steps_per_s / len(worker_rates)
+            yield (
+                self._group_averaging,
+                local_steps_per_s / sync.period * (1 - 1 / sync.global_period),
+            )
+
+    def _simulate_phase(self, period: int, periods_per_global: int) -> RunSimulation:
+        """Simulate workers that average every `period` steps.
+
+        The average is global once in `periods_per_global` periods, and within groups otherwise.
+        """
+        sync = self._context.sync
+        run = RunSimulation(self._context, period * periods_per_global, is_lockstep=True)
+        schedule = build_averaging_schedule(
+            period, sync.fragments, sync.overlap_steps, self._chunks
+        )
+        global_averagers, group_size = (
+            self._global_averaging.create_averagers(run.env),
+            self._group_averaging.group_size,
+        )
+        group_averagers = [
+            self._group_averaging.create_averagers(run.env)
+            for _ in range(self._context.workers.num_workers // group_size)
+        ]
+
+        def worker_loop(worker: SimulatedWorker) -> SimProcess:
+            averagers_by_period = [group_averagers[worker.index // group_size]] * (
+                periods_per_global - 1
+            ) + [global_averagers]
+            return _worker_loop(run, period, schedule, averagers_by_period, worker)
+
+        run.run_workers(worker_loop, stagger=False)
+        return run
+
+
+def _worker_loop(
+    run: RunSimulation,
+    period: int,
+    schedule: Sequence[AveragingAction],
+    averagers_by_period: Sequence[Sequence[ChunkAverager]],
+    worker: SimulatedWorker,
+) -> SimProcess:
+    """Run one worker, period after period.
+
+    Args:
+        schedule: When in a period the worker sends and waits for each chunk.
+        averagers_by_period: The averager of each chunk, for each period of a cycle.
+    """
+    pending: dict[int, tuple[simpy.Event, simpy.Event, AveragingCost]] = {}
+    while True:
+        run.end_period(worker)
+        for averagers in averagers_by_period:
+            period_start, completed = worker.steps, 0.0
+            for progress, is_wait, chunk in schedule:
+                if progress > completed:
+                    yield worker.compute_until(period_start + progress)
+                    completed = progress
+                if not is_wait:
+                    steps_done = ceil(period_start + progress)
+                    run.record_event("join", worker.index, steps=steps_done, target=chunk)
+                    pending[chunk] = *averagers[chunk].join(), averagers[chunk].cost
+                elif chunk in pending:
+                    arrived, averaged, cost = pending.pop(chunk)
+                    wait_start = run.env.now
+                    yield arrived
+                    worker.record_wait(wait_start)
+                    yield averaged
+                    yield run.env.timeout(cost.outer_step_time)
+                    steps_done = floor(period_start + progress)
+                    run.record_event("take", worker.index, steps=steps_done, target=chunk)
+                    worker.record_exchange(cost.bytes_sent)
+                    worker.record_staleness(0)
+            if completed < period:
+                yield worker.compute_until(period_start + period)
+
+
+def get_parameter_chunks(context: RunContext) -> tuple[ParameterChunk, ...]:
+    """Return the chunks in which workers send their parameters."""
+    if context.sync.by_layer:
+        return layer_chunks(context.median_step, context.sync.fragments)
+    return equal_chunks(context.sync.fragments)
+
+
+def build_averaging_schedule(
+    period: int, num_fragments: int, delay: int, chunks: Sequence[ParameterChunk]
+) -> tuple[AveragingAction, ...]:
+    """Return the sorted sends and waits of all chunks within one period.
+
+    Args:
+        period: H, the steps between two averages of a fragment.
+        num_fragments: F. The fragments are due at steps H / F, 2 H / F, … H.
+        delay: tau, the steps between sending and waiting. It must be below H.
+
+    >>> [tuple(a) for a in build_averaging_schedule(4, 2, 1, equal_chunks(2))]
+    [(1.0, True, 1), (2.0, False, 0), (3.0, True, 0), (4.0, False, 1)]
+    """
+    actions = []
+    for index, chunk in enumerate(chunks):
+        due_step = max(period * (chunk.fragment + 1) // num_fragments, 1)
+        wait_at = due_step + delay + chunk.needed_at
+        actions.append(AveragingAction(due_step - 1 + chunk.ready_at, False, index))
+        actions.append(AveragingAction(wait_at - period * (wait_at > period), True, index))
+    return tuple(sorted(actions))

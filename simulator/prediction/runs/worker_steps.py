@@ -1,0 +1,159 @@
+"""Predict the local step of each worker as an ordinary, smaller plan.
+
+On a topology graph, a multi-node worker is placed on its own hosts. Workers whose hosts are
+connected differently have different step times.
+
+Limits: a worker's internal messages do not contend with other workers' traffic.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from rehearsal.simulator.planning.node_devices import (
+    HOMOGENEOUS_OVERRIDES,
+    iter_straggler_nodes,
+    node_device_names,
+    with_uniform_device,
+)
+from rehearsal.simulator.planning.nvlink_domains import requested_nodes_per_domain
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.workers import WorkerLayout
+from rehearsal.simulator.prediction.defaults import apply_auto_defaults
+from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
+from rehearsal.simulator.prediction.results.step_prediction import predict_step, simulate_job
+from rehearsal.simulator.prediction.runs.step_times import non_communication_time
+from rehearsal.simulator.prediction.runs.worker_places import WorkerStepSpec, place_workers
+from rehearsal.simulator.prediction.step.job import build_job, resolve_plan_profile
+from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.units import Ratio
+
+_INTRA_WORKER_SYNC_KEYS = {"algorithm", "overlap", "bucket"}
+_NIC_KEYS = frozenset({"link", "adapters_per_node", "bandwidth", "latency"})
+
+
+class WorkerStepPredictor(NamedTuple):
+    """The options with which a worker's step is predicted. See `simulate`.
+
+    `predict_run` handles a worker that is itself a group of Hogwild threads.
+    """
+
+    engine: Engine
+    seed: int
+    profile: Profile | None
+    predict_run: Callable[..., Prediction]
+
+    def __call__(self, step_spec: WorkerStepSpec) -> Prediction:
+        """Predict a worker's step."""
+        engine, seed, profile, predict_run = self
+        plan = apply_auto_defaults(step_spec.plan)
+        if step_spec.placement is None:
+            predict = predict_run if plan.is_run else predict_step
+            return predict(plan, engine=engine, seed=seed, profile=profile)
+        job = build_job(plan, profile=profile, seed=seed, placement=step_spec.placement)
+        return simulate_job(job, engine, seed)
+
+
+def synchronous_step_specs(plan: Plan) -> list[WorkerStepSpec]:
+    """Return one step spec per node for a job in which all nodes step together."""
+    return [WorkerStepSpec(plan.replace(HOMOGENEOUS_OVERRIDES))] * plan.cluster.nodes
+
+
+def independent_step_specs(
+    plan: Plan, workers: WorkerLayout, predictor: WorkerStepPredictor, *, has_optimizer: bool
+) -> list[WorkerStepSpec]:
+    """Return each worker's step spec. Identical workers share one object.
+
+    Args:
+        has_optimizer: Whether workers run the plan's optimizer. Otherwise they only add their
+            gradients to their parameters.
+    """
+    single_worker_plan = build_worker_plan(
+        plan.replace(HOMOGENEOUS_OVERRIDES), workers, has_optimizer=has_optimizer
+    )
+    network = plan.cluster.network
+    if workers.nodes_per_worker == 1 or network is None or network.topology == "switch":
+        return [WorkerStepSpec(single_worker_plan)] * workers.num_workers
+    cluster = plan.build_cluster()
+    profile = predictor.profile or resolve_plan_profile(plan, cluster)
+    return place_workers(plan, single_worker_plan, cluster, profile, predictor.seed)
+
+
+def compute_node_slowdowns(
+    cluster: ClusterSection,
+    step_spec: WorkerStepSpec,
+    step: Prediction,
+    predict: WorkerStepPredictor,
+) -> tuple[Ratio, ...]:
+    """Return each node's compute time relative to a node with the default device.
+
+    `step` is the prediction of `step_spec`.
+    """
+    device_names = node_device_names(cluster)
+    slowdown_by_device = {cluster.device: 1.0}
+    for name in set(device_names).difference(slowdown_by_device):
+        other_step = predict(replace(step_spec, plan=with_uniform_device(step_spec.plan, name)))
+        slowdown_by_device[name] = non_communication_time(other_step) / non_communication_time(step)
+    node_slowdowns = [slowdown_by_device[name] for name in device_names]
+    for straggler, nodes in iter_straggler_nodes(cluster):
+        for node in nodes:
+            node_slowdowns[node] = straggler.slowdown * slowdown_by_device[device_names[node]]
+    return tuple(node_slowdowns)
+
+
+def apply_memory_settings(
+    step_specs: list[WorkerStepSpec], mixed_plan: Plan
+) -> list[WorkerStepSpec]:
+    """Apply the memory settings chosen for heterogeneous nodes to all step specs."""
+    name = mixed_plan.cluster.device
+    updated = {
+        step_spec: replace(
+            step_spec, plan=with_uniform_device(step_spec.plan, name, reference_plan=mixed_plan)
+        )
+        for step_spec in set(step_specs)
+    }
+    return [updated[step_spec] for step_spec in step_specs]
+
+
+def build_worker_plan(plan: Plan, workers: WorkerLayout, *, has_optimizer: bool) -> Plan:
+    """Derive the plan of one worker's local step from the plan of the whole job.
+
+    See `independent_step_specs` for `has_optimizer`.
+    """
+    num_workers, sync = workers.num_workers, plan.synchronization
+    changes: dict[str, Any] = {
+        "title": None,
+        "cluster.nodes": workers.nodes_per_worker,
+        "cluster.devices_per_node": plan.cluster.devices_per_node // workers.workers_per_node,
+        "parallelism.data": None,
+        "batch.global": plan.batch.global_ // (sync.portions or num_workers),
+        "synchronization": sync.model_dump(include=_INTRA_WORKER_SYNC_KEYS, exclude_unset=True),
+        "expect": None,
+    }
+    if workers.workers_per_node > 1:
+        changes["cluster.nvlink_domain"] = None
+    elif plan.cluster.has_graph and requested_nodes_per_domain(plan.cluster) > 1:
+        # The graph that workers are placed on has no domains.
+        changes["cluster.nvlink_domain"] = plan.cluster.devices_per_node
+    if plan.training.library:  # its default scheme could add servers to the worker
+        changes["synchronization"]["scheme"] = "all-reduce"
+    if plan.cluster.read_rate is not None:
+        changes["cluster.read_rate"] = plan.cluster.read_rate / workers.workers_per_node
+    if sync.spec.shares_memory:
+        changes |= {"cluster.devices_per_node": 1, "cluster.cores": 1}
+    if sync.threads:
+        changes["synchronization"] = {"scheme": "hogwild"}
+    network = plan.cluster.network
+    if workers.nodes_per_worker == 1:
+        changes["cluster.network"] = None  # a single node needs no network
+    elif network and network.topology != "switch":
+        changes["synchronization"] |= {"algorithm": sync.algorithm}
+        changes |= {
+            f"cluster.network.{name}": None for name in network.model_fields_set - _NIC_KEYS
+        }
+    if not has_optimizer:
+        changes["training.optimizer"] = "sgd"
+    return plan.replace(changes)

@@ -1,0 +1,510 @@
+"""Extrapolate the time of a step with many micro-batches from a short step.
+
+Once a pipeline is full, each round of micro-batches usually repeats the previous one with period T.
+A short step is simulated to find two points in time:
+
+* D, when the first op that differs from a longer step becomes ready;
+* S, after which every op of every stream starts and ends T later in the next round.
+
+Suppose S precedes D - T and the start of all ops that are running then. The state at D then equals
+the state at D - T, so each further round adds exactly T.
+
+A stream whose backlog grows or shrinks has its own period and fails this test. A longer step is
+then tried, and finally the full one. The result equals the full simulation up to rounding. For a
+very long step on one rank, `backlog.py` also covers a growing backlog.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import replace
+from math import ceil, inf
+from operator import itemgetter
+from typing import NamedTuple
+from weakref import WeakKeyDictionary
+
+from rehearsal.simulator.engines.dependencies import get_workload_order
+from rehearsal.simulator.engines.graph import OpGraph, OpTimes, raise_deadlock
+from rehearsal.simulator.engines.longest_path import longest_path
+from rehearsal.simulator.lowering.plan_schedule import build_plan_schedule
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.prediction.step.backlog import find_back_to_back_ops, only_step_end_waits
+from rehearsal.simulator.prediction.step.job import (
+    Job,
+    ScheduledPlan,
+    add_schedule,
+    build_job_graph,
+    lower_and_time,
+)
+from rehearsal.simulator.prediction.step.nic_limit import nic_wait_time
+from rehearsal.simulator.prediction.step.step_time import step_time
+from rehearsal.simulator.primitives.schedules.actions import Action
+from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
+from rehearsal.simulator.primitives.workload import OpLabel, OpTable
+from rehearsal.topologies.units import Ratio, Seconds
+
+_RELATIVE_TOLERANCE: Ratio = 1e-12  # of op times, relative to the step
+_SETTLING_MICROBATCHES = (1, 12)  # first two attempts; then 4 times as many
+_MAX_ROUND_FRACTION: Ratio = 0.7  # a longer short step saves nothing
+# Shared links often have no period, and a report simulates a short step twice.
+_MAX_ROUND_FRACTION_ROUTED: Ratio = 0.45
+# A step with a backlog is simulated in full up to this many ops. Its streams drift, so only a full
+# run attributes the exposed time exactly to each kind of message.
+_MAX_BACKLOG_OPS = 100_000
+
+
+class SimulatedStep(NamedTuple):
+    """A job, its dependency graph and the op times from an engine."""
+
+    job: Job
+    graph: OpGraph
+    times: OpTimes
+
+    @property
+    def time(self) -> Seconds:
+        """The step time [s]."""
+        return step_time(self.job, self.times)
+
+
+TimeWindow = tuple[Seconds, Seconds]
+"""When something begins and ends [s]."""
+
+
+class SteadyState(NamedTuple):
+    """A long step, described by a short one and its period.
+
+    Fields:
+        shorter: The short step's plan with one round less.
+        extra_rounds: The rounds of the long step beyond those of `short_step`.
+        windows: The start and end of one steady-state round on each rank [s].
+        lag: The part of `round_time` outside the windows, by which a backlog grows [s].
+    """
+
+    short_step: SimulatedStep
+    shorter: ScheduledPlan
+    round_time: Seconds
+    extra_rounds: int
+    windows: tuple[TimeWindow, ...]
+    lag: Seconds = 0.0
+
+    @property
+    def time(self) -> Seconds:
+        """The time of the long step [s]."""
+        return self.short_step.time + self.extra_rounds * self.round_time
+
+
+def num_simulated_microbatches(
+    cluster: ClusterSection, schedule: str, pp_size: int, num_microbatches: int
+) -> int:
+    """Return the micro-batches simulated if the first short step finds the period.
+
+    Time needs one short step. Memory needs that and the one with a round less.
+    """
+    for num_rounds, round_size in _iter_round_counts(cluster, schedule, pp_size, num_microbatches):
+        return min((2 * num_rounds + 1) * round_size, num_microbatches)
+    return num_microbatches
+
+
+def find_steady_state(
+    scheduled_plan: ScheduledPlan, run_job: Callable[[Job], SimulatedStep], *, seed: int = 0
+) -> SteadyState | None:
+    """Find a short step that determines the long one, or return None.
+
+    `run_job` simulates a short step, and `seed` seeds hashed routing.
+    """
+    for shorter, short, extra_rounds in iter_short_steps(scheduled_plan):
+        short_step = run_job(lower_and_time(short, seed=seed))
+        period = _find_period(short_step, shorter)
+        if period is None and _may_extrapolate_backlog(short_step, scheduled_plan.plan):
+            period = _find_backlog_period(short_step, shorter)
+        if period is not None:
+            return SteadyState(
+                short_step, shorter, period.time, extra_rounds, period.windows, period.lag
+            )
+    return None
+
+
+def iter_short_steps(
+    scheduled_plan: ScheduledPlan,
+) -> Iterator[tuple[ScheduledPlan, ScheduledPlan, int]]:
+    """Yield `(shorter, short, extra_rounds)` for increasingly long short steps.
+
+    `short` has one round more than `shorter`, and `extra_rounds` fewer than the plan.
+    """
+    plan = scheduled_plan.plan
+    for num_rounds, round_size in _plan_round_counts(plan):
+        shorter = scheduled_plan.with_schedule(
+            build_plan_schedule(plan, num_microbatches=round_size * num_rounds)
+        )
+        short = scheduled_plan.with_schedule(
+            build_plan_schedule(plan, num_microbatches=round_size * (num_rounds + 1))
+        )
+        yield shorter, short, plan.num_microbatches // round_size - num_rounds - 1
+
+
+def _plan_round_counts(plan: Plan) -> Iterator[tuple[int, int]]:
+    """Yield increasing round counts to try, with the micro-batches per round."""
+    parallelism = plan.parallelism
+    return _iter_round_counts(
+        plan.cluster, parallelism.schedule, parallelism.pipeline, plan.num_microbatches
+    )
+
+
+def _iter_round_counts(
+    cluster: ClusterSection, schedule: str, pp_size: int, num_microbatches: int
+) -> Iterator[tuple[int, int]]:
+    get_round_shape = SCHEDULES[schedule].steady_state
+    if get_round_shape is None or cluster.background or cluster.shared_cores:
+        return
+    round_size, num_in_flight = get_round_shape(pp_size)
+    max_fraction = _MAX_ROUND_FRACTION_ROUTED if cluster.has_graph else _MAX_ROUND_FRACTION
+    max_rounds = max_fraction * (num_microbatches // round_size)
+    settling_rounds, min_retry_rounds = (
+        ceil(count / round_size) for count in _SETTLING_MICROBATCHES
+    )
+    if not cluster.has_graph:  # shared links take longer to settle
+        settling_rounds = _SETTLING_MICROBATCHES[0] // round_size
+    while (num_rounds := ceil(num_in_flight / round_size) + settling_rounds) + 1 < max_rounds:
+        yield num_rounds, round_size
+        settling_rounds = max(4 * settling_rounds, min_retry_rounds)
+
+
+def analytical_step_time(scheduled_plan: ScheduledPlan) -> Seconds:
+    """Return the step time from the longest path; this also picks the schedule.
+
+    Raises:
+        DeadlockError: The schedule cannot run.
+    """
+    steady_state = find_steady_state(scheduled_plan, _run_longest_path)
+    if steady_state is None:
+        full_step = _run_longest_path(lower_and_time(add_schedule(scheduled_plan)))
+        return full_step.time + nic_wait_time(full_step.job, full_step.time)
+    return steady_state.time + nic_wait_time(
+        steady_state.short_step.job,
+        steady_state.time,
+        steady_state.shorter,
+        steady_state.extra_rounds,
+    )
+
+
+def _run_longest_path(job: Job) -> SimulatedStep:
+    """Compute the times of all ops with the longest-path engine."""
+    graph = build_job_graph(job)
+    times = longest_path(graph)
+    if min(times.end) < 0:
+        raise_deadlock(job.workload, times.end)
+    return SimulatedStep(job, graph, times)
+
+
+class _Period(NamedTuple):
+    """The common period of all streams, and one such round on each rank [s]."""
+
+    time: Seconds
+    windows: tuple[TimeWindow, ...]
+    lag: Seconds = 0.0  # see `SteadyState`
+
+
+class _ProgramCycle(NamedTuple):
+    """The part of a rank's program in which op k recurs at k + `length`.
+
+    Fields:
+        program: Op indices in host issue order.
+        start, stop: The half-open range of such positions k.
+        warm_up, first_round: The last op of each stream before `start`, and before `start +
+            length`. Streams run in order, so no earlier op ends later.
+        last_round, drain: The first op of each stream from `stop`, and from `stop + length`.
+        compute_pairs: The recurring compute-stream ops, each with its recurrence.
+    """
+
+    program: list[int]
+    length: int
+    start: int
+    stop: int
+    warm_up: Collection[int]
+    first_round: Collection[int]
+    last_round: Collection[int]
+    drain: Collection[int]
+    compute_pairs: list[tuple[int, int]]
+
+
+def _find_period(step: SimulatedStep, shorter: ScheduledPlan) -> _Period | None:
+    """Return the period of all further rounds, or None if `step` proves none."""
+    cycles = _find_all_cycles(step, shorter)
+    if not cycles:
+        return None
+    tolerance = _RELATIVE_TOLERANCE * max(step.times.end[cycle.program[-1]] for cycle in cycles)
+    drain_time = min(_first_ready_time(step, cycle.drain) for cycle in cycles)
+    window = _last_round_window(step, cycles[0], drain_time + tolerance)
+    if window is None:
+        return None
+    period = window[1] - window[0]
+    # A longer step runs the ops of its next round where this one begins to drain.
+    drain_time = min(
+        drain_time, period + min(_first_ready_time(step, cycle.last_round) for cycle in cycles)
+    )
+    windows, periodic_since = [], drain_time
+    for cycle in cycles:
+        window = _last_round_window(step, cycle, drain_time + tolerance)
+        if window is None:
+            return None
+        windows.append(window)
+        periodic_since = min(
+            periodic_since,
+            window[1],
+            _earliest_running_ready_time(step, cycle, drain_time - tolerance),
+        )
+    periodic_since = max(periodic_since - 2 * tolerance, drain_time - period + tolerance)
+    for cycle in cycles:
+        if not _is_periodic(step, cycle, period, (periodic_since, drain_time), tolerance):
+            return None
+        position = _first_unfinished_position(step, cycle, drain_time - period + tolerance)
+        if not _is_host_steady(step, cycle, position, period, tolerance):
+            return None
+    return _Period(period, tuple(windows))
+
+
+# Cycles depend only on the op table, which many layouts share.
+_CYCLE_CACHE: WeakKeyDictionary[OpTable, dict[tuple[int, ...], list[_ProgramCycle]]] = (
+    WeakKeyDictionary()
+)
+
+
+def _find_all_cycles(step: SimulatedStep, shorter_plan: ScheduledPlan) -> list[_ProgramCycle]:
+    """Return each rank's cycle, or an empty list if any rank has none."""
+    schedule_pairs = zip(step.job.schedule, shorter_plan.schedule, strict=True)
+    passes_per_round = tuple(
+        len(rank_schedule) - len(shorter_schedule)
+        for rank_schedule, shorter_schedule in schedule_pairs
+    )
+    cache = _CYCLE_CACHE.setdefault(step.job.workload.op_table, {})
+    if passes_per_round not in cache:
+        candidates = [_find_cycle(step, rank, count) for rank, count in enumerate(passes_per_round)]
+        cycles = [cycle for cycle in candidates if cycle is not None]
+        cache[passes_per_round] = cycles if len(cycles) == len(candidates) else []
+    return cache[passes_per_round]
+
+
+def _may_extrapolate_backlog(short: SimulatedStep, plan: Plan) -> bool:
+    """Return whether a step has one rank, no shared links and too many ops to run."""
+    job = short.job
+    if len(job.workload.sim_ranks) > 1 or job.routed is not None:
+        return False
+    num_microbatches = sum(action.kind == "F" for action in job.schedule[0])
+    return (
+        len(short.graph.device_time) * plan.num_microbatches > _MAX_BACKLOG_OPS * num_microbatches
+    )
+
+
+def _find_backlog_period(step: SimulatedStep, shorter: ScheduledPlan) -> _Period | None:
+    """Return the period of the one stream that falls behind, if `step` proves it."""
+    graph, times = step.graph, step.times
+    cycle = _find_cycle(step, 0, len(step.job.schedule[0]) - len(shorter.schedule[0]))
+    if cycle is None:
+        return None
+    tolerance = _RELATIVE_TOLERANCE * max(times.end)
+    drain_time = _first_ready_time(step, cycle.drain)
+    window = _last_round_window(step, cycle, drain_time + tolerance)
+    if window is None:
+        return None
+    compute_period = window[1] - window[0]
+    drain_time = min(drain_time, compute_period + _first_ready_time(step, cycle.last_round))
+    ops, last_round = step.job.workload.ops, range(cycle.stop, cycle.stop + cycle.length)
+    stream_name = ops[max(last_round, key=times.end.__getitem__)].stream
+    stream = [index for index, op in enumerate(ops) if op.stream == stream_name]
+    queue = find_back_to_back_ops(graph, times, stream, drain_time - 2 * compute_period, tolerance)
+    round_messages = [index for index in last_round if ops[index].stream == stream_name]
+    period = sum(graph.device_time[index] for index in round_messages)
+    window = _last_round_window(step, cycle, drain_time + tolerance)
+    is_message = get_workload_order(step.job.workload).is_message
+    if window is None or period <= compute_period or round_messages[-1] not in queue:
+        return None
+    # The other streams are tested as if the lagging one had ended at the start.
+    other_times = replace(times, ready=list(times.ready), end=list(times.end))
+    for index in stream:
+        other_times.ready[index] = other_times.end[index] = -inf
+    compared_window = (drain_time - compute_period + tolerance, drain_time)
+    is_proven = (
+        all(is_message[index] for index in queue)
+        and _is_periodic(
+            step._replace(times=other_times), cycle, compute_period, compared_window, tolerance
+        )
+        and _is_host_steady(step, cycle, cycle.stop - 1, compute_period, tolerance)
+        and only_step_end_waits(graph, times, queue, cycle.stop, period - compute_period)
+    )
+    return _Period(period, (window,), period - compute_period) if is_proven else None
+
+
+def _find_cycle(step: SimulatedStep, rank: int, passes_per_round: int) -> _ProgramCycle | None:
+    """Find where a rank's program repeats every `passes_per_round` passes."""
+    anchors = _find_cycle_anchors(step, rank, passes_per_round)
+    if anchors is None:
+        return None
+    program, op_table = step.graph.ops_by_rank[rank], step.job.workload.op_table
+    select_program = itemgetter(*program)
+    sequence_indices = select_program(op_table.sequence_indices)
+    start = stop = anchors[0]
+    length = anchors[1] - start
+    while (
+        stop + length < len(sequence_indices)
+        and sequence_indices[stop] == sequence_indices[stop + length]
+    ):
+        stop += 1
+    while start and sequence_indices[start - 1] == sequence_indices[start - 1 + length]:
+        start -= 1
+    if 2 * (stop - start) < length:
+        return None
+    streams = select_program(op_table.streams)
+
+    def last_op_per_stream(positions: slice) -> Collection[int]:
+        # Later entries overwrite earlier ones, so a reversed slice finds first ops.
+        return tuple(dict(zip(streams[positions], program[positions], strict=True)).values())
+
+    pairs = zip(program[start:stop], program[start + length :], strict=False)
+    return _ProgramCycle(
+        program,
+        length,
+        start,
+        stop,
+        warm_up=last_op_per_stream(slice(start)),
+        first_round=last_op_per_stream(slice(start + length)),
+        last_round=last_op_per_stream(slice(None, stop - 1, -1)),
+        drain=last_op_per_stream(slice(None, stop + length - 1, -1)),
+        compute_pairs=[pair for pair in pairs if op_table.streams[pair[0]] == "compute"],
+    )
+
+
+def _first_ready_time(step: SimulatedStep, ops: Collection[int]) -> Seconds:
+    """Return the time at which the first of `ops` is ready."""
+    return min(map(step.times.ready.__getitem__, ops), default=inf)
+
+
+def _last_round_window(
+    step: SimulatedStep, cycle: _ProgramCycle, until: Seconds
+) -> TimeWindow | None:
+    """Return when the last kernel before `until` ends, a round earlier and then."""
+    end = step.times.end
+    for earlier_op, later_op in reversed(cycle.compute_pairs):
+        if end[later_op] <= until:
+            return end[earlier_op], end[later_op]
+    return None
+
+
+def _earliest_running_ready_time(
+    step: SimulatedStep, cycle: _ProgramCycle, time_point: Seconds
+) -> Seconds:
+    """Return when the first recurrence still unfinished at `time_point` was ready."""
+    ready, end = step.times.ready, step.times.end
+    ops = cycle.program[cycle.start + cycle.length : cycle.stop + cycle.length]
+    return min([ready[index] for index in ops if end[index] > time_point], default=inf)
+
+
+def _first_unfinished_position(
+    step: SimulatedStep, cycle: _ProgramCycle, time_point: Seconds
+) -> int:
+    """Return the first recurring op that ends after `time_point`, else the last."""
+    end, program = step.times.end, cycle.program
+    positions = range(cycle.start, cycle.stop)
+    return next(
+        (position for position in positions if end[program[position]] > time_point), positions[-1]
+    )
+
+
+def _is_periodic(
+    step: SimulatedStep,
+    cycle: _ProgramCycle,
+    period: Seconds,
+    window: TimeWindow,
+    tolerance: Seconds,
+) -> bool:
+    """Return whether a rank's streams repeat in `window` what they did a period ago.
+
+    The window must be at most one period long and end before the step drains.
+    """
+    ready, end = step.times.ready, step.times.end
+    window_start, window_end = window[0] - period, window[1] - period - tolerance
+    program, first_start, second_start = cycle.program, cycle.start, cycle.start + cycle.length
+    for ops, limit in ((cycle.warm_up, window_start), (cycle.first_round, window_start + period)):
+        for index in ops:
+            if end[index] > limit:
+                return False
+    for earlier_op, later_op in zip(
+        program[first_start : cycle.stop], program[second_start:], strict=False
+    ):
+        if end[earlier_op] <= window_start and end[later_op] <= window[0]:
+            continue
+        for op_times in (ready, end):
+            earlier_time, shifted_time = op_times[earlier_op], op_times[later_op] - period
+            # With a backlog the two can lie on either side of the period.
+            if (
+                (earlier_time < window_end or shifted_time < window_end)
+                and (earlier_time > window_start or shifted_time > window_start)
+                and abs(shifted_time - earlier_time) > tolerance
+            ):
+                return False
+    return True
+
+
+def _is_host_steady(
+    step: SimulatedStep, cycle: _ProgramCycle, position: int, period: Seconds, tolerance: Seconds
+) -> bool:
+    """Return whether the host has the GPU's period or is too far ahead to matter.
+
+    A host that gains on the GPU in every round may still delay ops of the short step from
+    `position` on, but not their recurrences in a long step.
+    """
+    graph, times = step.graph, step.times
+    issue_time = _host_free_time(step, cycle.program, position)
+    gain = period - (_host_free_time(step, cycle.program, position + cycle.length) - issue_time)
+    if gain <= tolerance:
+        return gain >= -tolerance
+    for index in cycle.program[position:]:
+        launch_lead = max(
+            graph.host_time[index], graph.end_if_idle[index] - graph.device_time[index]
+        )
+        if issue_time + launch_lead > times.ready[index]:
+            return False
+        if graph.blocks_host[index]:
+            break
+        issue_time += graph.host_time[index]
+    return True
+
+
+def _host_free_time(step: SimulatedStep, program: list[int], position: int) -> Seconds:
+    """Return the time at which the host has issued all ops before `position`."""
+    graph, start, free_time = step.graph, 0, 0.0
+    for earlier_position in reversed(range(position)):
+        if graph.blocks_host[program[earlier_position]]:
+            start, free_time = earlier_position, step.times.host_start[program[earlier_position]]
+            break
+    for index in program[start:position]:
+        free_time += graph.host_time[index]
+    return free_time
+
+
+def _find_cycle_anchors(
+    step: SimulatedStep, rank: int, passes_per_round: int
+) -> tuple[int, int] | None:
+    """Return the program positions of the same pass in two consecutive rounds.
+
+    Return None if the middle of the schedule does not repeat.
+    """
+    job = step.job
+    rank_schedule = job.schedule[rank]
+    position = (len(rank_schedule) + passes_per_round) // 2
+    earlier_action, later_action = (
+        rank_schedule[position - passes_per_round],
+        rank_schedule[position],
+    )
+    if earlier_action[:2] != later_action[:2]:
+        return None
+    labels = itemgetter(*step.graph.ops_by_rank[rank])(job.workload.op_table.labels)
+    return _find_action(earlier_action, labels), _find_action(later_action, labels)
+
+
+def _find_action(action: Action, labels: Sequence[OpLabel]) -> int:
+    """Return a pass's position; one that is not compute-only has a string label."""
+    try:
+        return labels.index(action)
+    except ValueError:
+        return labels.index(str(action))

@@ -1,0 +1,121 @@
+"""An on-disk cache of sweep results, so that an interrupted sweep can resume.
+
+There is one file per plan and code version. Each result is appended as one JSON line, and truncated
+lines are skipped. Files from other code versions are deleted.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import sys
+import time
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from rehearsal.simulator.version import VERSION
+from rehearsal.topologies.units import Seconds
+
+FORMAT_VERSION = 1
+_MIN_SWEEP_TIME: Seconds = 1.0  # faster sweeps write no file
+_SOURCE_ROOT = Path(__file__).parents[3]
+_HASHED_PACKAGES = ("simulator", "models", "topologies")
+
+
+class SweepCache:
+    """Sweep results by key, including those of earlier sweeps.
+
+    Args:
+        plan_key: Identifies the plan that the results belong to.
+        is_fresh: Whether to ignore the results of earlier sweeps.
+    """
+
+    def __init__(self, plan_key: str, *, is_fresh: bool = False) -> None:
+        self._directory = user_cache_dir() / f"points-{FORMAT_VERSION}"
+        self._plan_hash = hashlib.sha256(plan_key.encode()).hexdigest()[:32]
+        self._start_time = time.monotonic()
+        self._pending_lines: list[str] = []
+        self._results = {} if is_fresh else dict(self._read_entries())
+        self._is_writable = True
+
+    def get(self, key: str) -> Any:
+        """Return the cached result for `key`, or None."""
+        return self._results.get(key)
+
+    def put(self, key: str, result: Any) -> None:
+        """Store a JSON-serializable result, writing once the sweep has run long enough."""
+        self._pending_lines.append(json.dumps([key, result]))
+        if self._is_writable and time.monotonic() - self._start_time > _MIN_SWEEP_TIME:
+            self._flush()
+
+    def _files_of_all_versions(self) -> Iterator[Path]:
+        return self._directory.glob(f"{self._plan_hash}-*.jsonl")
+
+    def _path(self) -> Path:
+        return self._directory / f"{self._plan_hash}-{code_version()}.jsonl"
+
+    def _read_entries(self) -> Iterator[tuple[str, Any]]:
+        if not any(self._files_of_all_versions()):
+            return
+        try:
+            lines = self._path().read_text(encoding="utf-8").splitlines()
+        except OSError:  # only other code versions have files
+            return
+        for line in lines:
+            try:
+                key, result = json.loads(line)
+            except ValueError:
+                continue  # truncated when a sweep was killed
+            yield key, result
+
+    def _flush(self) -> None:
+        """Append all pending lines in one write, so that sweeps can share a file."""
+        # The newline comes first, so that a truncated line cannot corrupt the next.
+        text = "".join(f"\n{line}" for line in self._pending_lines)
+        path = self._path()
+        try:
+            if not path.exists():
+                self._directory.mkdir(parents=True, exist_ok=True)
+                for stale_file in self._files_of_all_versions():
+                    stale_file.unlink(missing_ok=True)
+            with path.open("a", encoding="utf-8") as file:
+                file.write(text)
+        except OSError:  # full, or read-only: the sweep itself needs no file
+            self._is_writable = False
+        self._pending_lines.clear()
+
+
+def user_cache_dir() -> Path:
+    """Return this program's directory in the platform's user cache."""
+    home = Path.home()
+    platform_defaults = {
+        "darwin": home / "Library" / "Caches",
+        "win32": Path(os.environ.get("LOCALAPPDATA", home / "AppData" / "Local")),
+    }
+    xdg_cache_home = os.environ.get("XDG_CACHE_HOME")
+    base_dir = (
+        Path(xdg_cache_home)
+        if xdg_cache_home
+        else platform_defaults.get(sys.platform, home / ".cache")
+    )
+    return base_dir / "rehearsal"
+
+
+@cache
+def code_version() -> str:
+    """Return a hash of the code, data sheets, profiles and Python version."""
+    digest = hashlib.sha256(f"{VERSION} {sys.version_info[:2]}".encode())
+    root = f"{_SOURCE_ROOT}{os.sep}"
+    for package in _HASHED_PACKAGES:
+        for directory, subdirectories, file_names in os.walk(f"{root}{package}"):
+            subdirectories.sort()
+            for file_name in sorted(file_names):
+                if not file_name.endswith(".pyc"):
+                    path = f"{directory}{os.sep}{file_name}"  # a Path costs as much as the read
+                    digest.update(f"{path.removeprefix(root)}\n".encode())
+                    with open(path, "rb", buffering=0) as file:  # noqa: PTH123 - same
+                        digest.update(file.read())
+    return digest.hexdigest()[:16]

@@ -1,0 +1,65 @@
+"""Predict the metrics of one sweep point, with an engine or a fast estimate."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import NamedTuple
+
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
+from rehearsal.simulator.prediction.results.utilization import model_flop
+from rehearsal.simulator.prediction.sweeping.points import PointMetrics
+from rehearsal.topologies.units import Ratio
+
+_MAX_GPUS_FOR_FULL_SIMULATION = 128  # up to here it is about as fast as an estimate
+
+
+class FastEstimate(NamedTuple):
+    """Use `estimate_step` on large graphs, and the event engine otherwise.
+
+    Fields:
+        correction: Factor on the estimated times.
+        max_overlap: See `estimate_step`.
+    """
+
+    correction: Ratio = 1.0
+    max_overlap: Ratio = 0.05
+
+    def try_estimate(self, plan: Plan) -> PointMetrics | None:
+        """Estimate a plan with a fixed micro-batch size, or return None."""
+        if not plan.cluster.has_graph or plan.world_size <= _MAX_GPUS_FOR_FULL_SIMULATION:
+            return None
+        from rehearsal.simulator.prediction.results.estimated_step import estimate_step  # noqa: PLC0415 - NumPy
+
+        result = estimate_step(plan, self.max_overlap)
+        if result is None:
+            return None
+        return replace(extract_metrics(result).scale_times(self.correction), is_estimate=True)
+
+
+PredictionMethod = Engine | FastEstimate
+
+
+def predict_metrics(plan: Plan, method: PredictionMethod) -> PointMetrics:
+    """Predict the metrics of a plan with a fixed micro-batch size."""
+    if isinstance(method, FastEstimate):
+        return method.try_estimate(plan) or extract_metrics(predict(plan))
+    return extract_metrics(predict(plan, engine=method))
+
+
+def extract_metrics(result: Prediction) -> PointMetrics:
+    """Extract the metrics that a sweep keeps from a prediction."""
+    has_tokens = result.job.model.tokens_per_sample > 1
+    return PointMetrics(
+        devices=result.world_size,
+        step_time_s=result.step_time_s,
+        interval_s=result.interval_s,
+        samples_per_s=result.samples_per_s,
+        tokens_per_s=result.tokens_per_s if has_tokens else None,
+        sample_flop=model_flop(result.job) / result.job.plan.batch.global_,
+        mfu=result.mfu,
+        breakdown=result.breakdown,
+        memory_peak_bytes=result.memory_peak_bytes,
+        memory_capacity_bytes=result.memory_device.memory,
+    )

@@ -1,0 +1,287 @@
+"""Select the algorithm and protocol of a collective and estimate its time.
+
+A library predicts the time of each algorithm and protocol and runs the fastest. With `auto`, NVIDIA
+GPUs follow NCCL's tuning model and AMD GPUs follow RCCL's. The selection is timed with the
+profile's link fits if they cover it, and otherwise with NCCL's estimate. MPI uses a lookup table.
+Other devices run the fastest algorithm by the link fits.
+
+Sizes are in bytes, in NCCL's convention for the pattern. Times may be NumPy arrays with one entry
+per profile of a calibration fit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import lru_cache, reduce
+
+from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
+from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.cost_models.formulas.elementwise import is_scalar, maximum, minimum
+from rehearsal.simulator.pricing.closed_form import (
+    ANY_ALGORITHM,
+    AUTO,
+    INFINITY,
+    AllowedAlgorithms,
+    CollectiveEstimate,
+    iter_closed_form_estimates,
+)
+from rehearsal.simulator.pricing.mpi import select_mpi_algorithm
+from rehearsal.simulator.pricing.nccl.channel_search import (
+    NcclTopology,
+    build_communicator,
+    corrected_tuner_time,
+)
+from rehearsal.simulator.pricing.nccl.constants import PROTOCOLS
+from rehearsal.simulator.pricing.nccl.rccl import rccl_tuner_time
+from rehearsal.simulator.pricing.nccl.tuner import (
+    NUM_PASSES,
+    Communicator,
+    TunerEstimate,
+    canonical_size,
+    iter_tuner_estimates,
+)
+from rehearsal.simulator.pricing.placement import CommGroup
+from rehearsal.topologies.units import Bytes, Seconds
+
+_NVLS_ALGORITHMS = frozenset({"in-network", "nvls-tree"})
+_DOUBLE_TREE_ALGORITHMS = frozenset({"double-binary-tree", "nvls-tree"})
+_SWITCHLESS_ALGORITHMS = ("ring", "tree")
+
+
+def select_algorithm(
+    pattern: CollectivePattern,
+    size: Bytes,
+    group: CommGroup,
+    allowed: AllowedAlgorithms = ANY_ALGORITHM,
+) -> CollectiveEstimate:
+    """Return the algorithm, protocol and time of a collective.
+
+    Raises:
+        ValueError: No allowed algorithm supports the group.
+    """
+    candidates = _candidate_estimates(pattern, size, group, allowed)
+    best = min(candidates, key=lambda estimate: estimate.time, default=None)
+    if best is None or best.time == INFINITY:
+        ranks_text = f"{int(group.num_ranks)} ranks"
+        protocol_text = f" with protocol {allowed.protocol}" if allowed.protocol else ""
+        raise ValueError(
+            f"{allowed.algorithm} {pattern} does not support {ranks_text}{protocol_text}"
+        )
+    if allowed.algorithm == AUTO and not allowed.protocol:
+        return _with_nccl_protocol(best, size, _tuner_estimates(pattern, size, group))
+    return best
+
+
+def _with_nccl_protocol(
+    estimate: CollectiveEstimate,
+    size: Bytes,
+    tuner_estimates: Mapping[str, Sequence[TunerEstimate]],
+) -> CollectiveEstimate:
+    """Label an estimate with NCCL's protocol, since one fit may cover several."""
+    if estimate.protocol not in PROTOCOLS or estimate.algorithm not in tuner_estimates:
+        return estimate
+    fastest = min(
+        tuner_estimates[estimate.algorithm], key=lambda tuner_estimate: tuner_estimate.time(size)
+    )
+    return estimate._replace(protocol=fastest.protocol)
+
+
+def select_algorithm_on_graph(
+    pattern: CollectivePattern,
+    size: Bytes,
+    group: CommGroup,
+    allowed: AllowedAlgorithms,
+    *,
+    has_switches: bool,
+) -> str:
+    """Return the algorithm that a collective uses on a network graph.
+
+    A library sees nodes and NICs but not the links between them, so behind switches it selects what
+    it would on an ideal switch. No library targets hosts that forward traffic. There `auto` selects
+    a ring, which sends only to neighbours, or a binomial tree if that is faster.
+
+    Raises:
+        ValueError: No allowed algorithm supports the group.
+    """
+    if allowed.algorithm == AUTO and not has_switches:
+        offered = tuple(
+            name for name in _SWITCHLESS_ALGORITHMS if (pattern, name) in COLLECTIVE_ALGORITHMS
+        )
+        group = replace(group, nccl_topology=None, protocol_params=())
+        allowed = allowed._replace(offered=offered)
+    return select_algorithm(pattern, size, group, allowed).algorithm
+
+
+def selected_algorithm_time(
+    pattern: CollectivePattern,
+    size: Bytes,
+    group: CommGroup,
+    allowed: AllowedAlgorithms = ANY_ALGORITHM,
+) -> Seconds:
+    """Return the time of `select_algorithm`, or one time per profile of a fit."""
+    candidates = _candidate_estimates(pattern, size, group, allowed)
+    return reduce(minimum, (estimate.time for estimate in candidates), INFINITY)
+
+
+def _candidate_estimates(
+    pattern: CollectivePattern, size: Bytes, group: CommGroup, allowed: AllowedAlgorithms
+) -> list[CollectiveEstimate]:
+    """Estimate the allowed algorithms; with `auto`, only the one that NCCL selects.
+
+    A platform that offers none of NCCL's algorithms runs another library.
+    """
+    if allowed.algorithm == AUTO and group.backend:
+        num_ranks, num_nodes = group.num_ranks, group.num_nodes
+        name = select_mpi_algorithm(group.backend, pattern, size, num_ranks, num_nodes) or AUTO
+        return list(
+            iter_closed_form_estimates(pattern, size, group, allowed._replace(algorithm=name))
+        )
+    tuner_estimates = _tuner_estimates(pattern, size, group)
+    if allowed.algorithm != AUTO:
+        algorithm_estimates = tuner_estimates.get(allowed.algorithm, ())
+        return _estimate_algorithm(pattern, size, group, allowed, algorithm_estimates)
+    offered = allowed.offered or tuple(tuner_estimates)
+    tuner_times = {
+        name: _tuner_time(pattern, name, size, group)
+        for name in tuner_estimates
+        if (pattern, name) in COLLECTIVE_ALGORITHMS and name in offered
+    }
+    candidates: list[CollectiveEstimate] = []
+    for min_time in sorted(set(tuner_times.values())):
+        for name, time in tuner_times.items():
+            if time == min_time:
+                restricted = allowed._replace(algorithm=name)
+                candidates += _estimate_algorithm(
+                    pattern, size, group, restricted, tuner_estimates[name]
+                )
+        if any(not is_scalar(estimate.time) or estimate.time < INFINITY for estimate in candidates):
+            break  # the library never runs an algorithm that it expects to be slower
+    return candidates or list(iter_closed_form_estimates(pattern, size, group, allowed))
+
+
+def _tuner_time(pattern: CollectivePattern, name: str, size: Bytes, group: CommGroup) -> Seconds:
+    """Return the time by which NCCL or RCCL ranks an algorithm."""
+    topology = group.nccl_topology
+    if topology is None or (name in _NVLS_ALGORITHMS and not topology.has_nvls):
+        return INFINITY
+    if topology.rccl_architecture is not None:
+        return rccl_tuner_time(
+            pattern, name, size, _nominal_communicator(topology), topology.rccl_architecture
+        )
+    return _cached_tuner_times(pattern, size, _nominal_communicator(topology))[name]
+
+
+@lru_cache(maxsize=1024)
+def _cached_tuner_times(
+    pattern: CollectivePattern, size: Bytes, communicator: Communicator
+) -> dict[str, Seconds]:
+    """Return NCCL's estimate for each algorithm with its best protocol."""
+    by_algorithm = _cached_tuner_estimates(
+        pattern, canonical_size(size, communicator), communicator
+    )
+    return {
+        name: min(tuner_estimate.time(size) for tuner_estimate in algorithm_estimates)
+        for name, algorithm_estimates in by_algorithm.items()
+    }
+
+
+def _nominal_communicator(topology: NcclTopology) -> Communicator:
+    """Build the communicator from nominal link rates, which are all that NCCL sees."""
+    return _cached_communicator(topology._replace(nic_slowdown=1.0, extra_latency=0.0))
+
+
+_cached_communicator = lru_cache(maxsize=1024)(build_communicator)
+
+
+def _tuner_estimates(
+    pattern: CollectivePattern, size: Bytes, group: CommGroup
+) -> dict[str, tuple[TunerEstimate, ...]]:
+    """Return NCCL's estimates by algorithm; empty if NCCL does not select."""
+    if pattern not in NUM_PASSES or group.nccl_topology is None:
+        return {}
+    communicator = _nominal_communicator(group.nccl_topology)
+    return _cached_tuner_estimates(pattern, canonical_size(size, communicator), communicator)
+
+
+@lru_cache(maxsize=1024)
+def _cached_tuner_estimates(
+    pattern: CollectivePattern, size: Bytes, communicator: Communicator
+) -> dict[str, tuple[TunerEstimate, ...]]:
+    by_algorithm: dict[str, tuple[TunerEstimate, ...]] = {}
+    for tuner_estimate in iter_tuner_estimates(pattern, size, communicator):
+        by_algorithm[tuner_estimate.algorithm] = (
+            *by_algorithm.get(tuner_estimate.algorithm, ()),
+            tuner_estimate,
+        )
+    return by_algorithm
+
+
+def _estimate_algorithm(
+    pattern: CollectivePattern,
+    size: Bytes,
+    group: CommGroup,
+    allowed: AllowedAlgorithms,
+    tuner_estimates: Sequence[TunerEstimate],
+) -> list[CollectiveEstimate]:
+    """Estimate one algorithm from the link fits that cover it, else from NCCL's model.
+
+    NCCL's estimates were validated on measured all-reduces. An all-gather or a reduce-scatter is
+    half an all-reduce and uses the same protocols.
+    """
+    closed_forms = list(iter_closed_form_estimates(pattern, size, group, allowed))
+    if not closed_forms or not tuner_estimates or group.nccl_topology is None:
+        return closed_forms
+    is_nccl_supported = any(tuner_estimate.is_enabled for tuner_estimate in tuner_estimates)
+    estimates = [
+        estimate
+        if not is_nccl_supported or _is_fitted(allowed.algorithm, estimate.protocol, group)
+        else estimate._replace(time=INFINITY)
+        for estimate in closed_forms
+    ]
+    for tuner_estimate in tuner_estimates:
+        if tuner_estimate.protocol in (allowed.protocol or tuner_estimate.protocol):
+            if _is_fitted(tuner_estimate.algorithm, tuner_estimate.protocol, group):
+                continue
+            time = corrected_tuner_time(tuner_estimate, size, group.nccl_topology)
+            latency = corrected_tuner_time(tuner_estimate, 0.0, group.nccl_topology)
+            if tuner_estimate.algorithm in _DOUBLE_TREE_ALGORITHMS:
+                time = maximum(time, latency + _tree_nic_time(size, group))
+            name, steps = closed_forms[0].algorithm, closed_forms[0].steps
+            estimates.append(
+                CollectiveEstimate(
+                    name,
+                    tuner_estimate.protocol,
+                    time,
+                    steps,
+                    is_tuner_estimate=True,
+                    latency=latency,
+                )
+            )
+    return estimates
+
+
+def _tree_nic_time(size: Bytes, group: CommGroup) -> Seconds:
+    """Return the time that the busiest node of a double binary tree spends sending.
+
+    Each edge carries half of the buffer in each direction. A node has at most three edges in one
+    tree and is a leaf of the other. With two or three nodes, one node has that many edges. NCCL's
+    estimate counts a ring's 2 (n - 1) / n buffers, which can be less.
+    """
+    if group.nics is None or group.num_nodes <= 1:
+        return 0.0
+    return min(group.num_nodes, 4) * size / 2 / group.nics.per_node
+
+
+def _is_fitted(algorithm: str, protocol: str, group: CommGroup) -> bool:
+    """Return whether the link was fitted for this algorithm and protocol.
+
+    A protocol that lists algorithms was fitted on those, and any other on rings. A link with one
+    protocol was measured with large messages only, and a link with several at all sizes.
+    """
+    if not group.protocol_params:
+        return algorithm == "ring" and protocol == "simple"
+    if any(algorithm in params.algorithms for params in group.protocol_params):
+        return True
+    ring_protocols = [params.protocol for params in group.protocol_params if not params.algorithms]
+    return algorithm == "ring" and (len(ring_protocols) > 1 or protocol in ring_protocols)

@@ -1,0 +1,439 @@
+"""The cost model, which estimates the time of kernels and messages on a cluster.
+
+A `CostModel` holds a plan's device, links and profile. It times every kernel and message with the
+closed-form formulas and composes the results in order. Both engines use these timings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
+
+from rehearsal.models.kernel_work import KernelWork
+from rehearsal.models.moe import FIRST_PERMUTE_KERNELS
+from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
+from rehearsal.simulator.cost_models.collectives.usage import fixed_algorithm
+from rehearsal.simulator.cost_models.formulas.elementwise import minimum
+from rehearsal.simulator.cost_models.formulas.messages import exchange_time, transfer_time
+from rehearsal.simulator.pricing.algorithm_selection import (
+    select_algorithm,
+    select_algorithm_on_graph,
+    selected_algorithm_time,
+)
+from rehearsal.simulator.pricing.all_to_all import build_all_to_all_group
+from rehearsal.simulator.pricing.cache import (
+    GroupCache,
+    TimingCache,
+    get_device_rates,
+    get_group_cache,
+    get_kernel_cache,
+)
+from rehearsal.simulator.pricing.closed_form import (
+    AUTO,
+    AllowedAlgorithms,
+    CollectiveEstimate,
+    default_algorithm,
+    uses_gloo,
+)
+from rehearsal.simulator.pricing.host_rates import estimate_host_rates
+from rehearsal.simulator.pricing.kernels import DeviceRates, analytical_kernel_time
+from rehearsal.simulator.pricing.link_fits import nic_bandwidth, node_bandwidth
+from rehearsal.simulator.pricing.measured_kernels import interpolate_kernel_time
+from rehearsal.simulator.pricing.nccl.topology import nccl_generation
+from rehearsal.simulator.pricing.neighbour_exchange import compute_peak_traffic
+from rehearsal.simulator.pricing.parameter_servers import ParameterServers
+from rehearsal.simulator.pricing.placement import (
+    CommGroup,
+    GroupPlacement,
+    build_comm_group,
+    compute_node_spread,
+    compute_placement,
+    group_ranks_per_node,
+)
+from rehearsal.simulator.pricing.price import (
+    OpTiming,
+    concat_timings,
+    kernel_timing,
+    make_blocking,
+    message_timing,
+)
+from rehearsal.simulator.primitives.mesh import ParallelDims
+from rehearsal.simulator.primitives.workload import (
+    SMALL_MESSAGE_AXES,
+    Axis,
+    HostTask,
+    KernelSequence,
+    Message,
+    OverlappedMessage,
+    Pattern,
+    Phase,
+    Repeat,
+    SequenceItem,
+)
+from rehearsal.topologies.hardware import Cluster
+from rehearsal.topologies.measured_kernels import KernelTable
+from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.units import BytesPerSecond, FlopPerSecond, Ratio, Seconds
+
+_LIST_PATTERNS = frozenset({"all-gather", "reduce-scatter"})
+_LAYER_AXES = frozenset({"tensor", "context", "expert", "expert-inside"})
+"""Axes whose collectives a layer's Python code issues."""
+_FSDP_PATTERNS = frozenset({"all-gather", "reduce-scatter"})
+
+_cached_collective_time = lru_cache(maxsize=4096)(selected_algorithm_time)
+"""The same for one plan, whose collectives come back in the next."""
+
+_cached_selection = lru_cache(maxsize=4096)(select_algorithm)
+"""The same for one plan, whose report asks for it at every message."""
+
+
+@dataclass(frozen=True, slots=True)
+class CostModel:
+    """Converts FLOP and bytes into seconds for one plan.
+
+    Fields:
+        peak_flops: Dense peak of the plan's dtype.
+        dp_algorithm: Algorithm of the data-parallel all-reduce, or `auto`.
+        low_precision_peak_flops: Dense peak of GEMMs with quantized inputs, such as FP8.
+        kernel_table: Kernels measured in the plan's dtype, if the profile has any.
+        measured_scale: Factor that scales kernel times to a measured step time.
+        straggler_factor: Kernel time on the slowest device relative to the mean.
+    """
+
+    cluster: Cluster
+    profile: Profile
+    peak_flops: FlopPerSecond
+    dims: ParallelDims
+    dp_algorithm: str
+    low_precision_peak_flops: FlopPerSecond = 0.0
+    servers: ParameterServers | None = None
+    kernel_table: KernelTable | None = None
+    measured_scale: Ratio = 1.0
+    straggler_factor: Ratio = 1.0
+    _sequence_cache: dict[tuple[int, Phase], tuple[tuple[SequenceItem, ...], OpTiming]] = field(
+        default_factory=dict, init=False, repr=False, compare=False
+    )
+    _item_cache: TimingCache = field(
+        default_factory=TimingCache, init=False, repr=False, compare=False
+    )
+    _kernel_cache: TimingCache = field(init=False, repr=False, compare=False)
+    _time_scale: Ratio = field(init=False, repr=False, compare=False)
+    _collective_times: dict[tuple[object, ...], Seconds] = field(
+        default_factory=dict, init=False, repr=False, compare=False
+    )
+    _group_cache: GroupCache = field(init=False, repr=False, compare=False)
+    device_rates: DeviceRates = field(init=False, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        """Look up the rates and caches that every kernel and message needs."""
+        cluster, profile = self.cluster, self.profile
+        device_rates = get_device_rates(
+            cluster.device, profile, self.peak_flops, self.low_precision_peak_flops
+        )
+        # The dataclass is frozen, so derived fields need `object.__setattr__`.
+        object.__setattr__(self, "device_rates", device_rates)
+        group_cache = get_group_cache(cluster, profile, self.dims)
+        object.__setattr__(self, "_group_cache", group_cache)
+        time_scale = self.measured_scale * profile.in_step * self.straggler_factor
+        if cluster.num_devices > 1:
+            time_scale = time_scale * profile.crowding
+        object.__setattr__(self, "_time_scale", time_scale)
+        kernel_cache = get_kernel_cache(device_rates, self.kernel_table, time_scale)
+        object.__setattr__(self, "_kernel_cache", kernel_cache)
+
+    def sequence_timing(self, sequence: KernelSequence) -> OpTiming:
+        """Return the timing of a kernel sequence on one rank."""
+        return self._cached_timing(sequence.items, sequence.phase)
+
+    def items_timing(self, items: Iterable[SequenceItem], phase: Phase) -> OpTiming:
+        """Return the timing of consecutive items, caching each by identity."""
+        timings = []
+        for item in items:
+            cache = self._kernel_cache if isinstance(item, KernelWork) else self._item_cache
+            key = (id(item), phase)
+            entry = cache.get(key)
+            if entry is None or entry[0] is not item:
+                entry = cache[key] = (item, self.item_timing(item, phase))
+            timings.append(entry[1])
+        return timings[0] if len(timings) == 1 else concat_timings(timings)
+
+    def item_timing(self, item: SequenceItem, phase: Phase) -> OpTiming:
+        """Return the timing of one kernel, message, host task or repetition."""
+        if isinstance(item, KernelWork):
+            timing = kernel_timing(self.kernel_time(item), self.kernel_host_time(item, phase))
+            return make_blocking(timing) if self.profile.is_blocking else timing
+        if isinstance(item, Message):
+            timing = message_timing(self.message_time(item), self.message_host_time(item))
+            is_blocking = self.profile.is_blocking and phase != "message"
+            return make_blocking(timing) if is_blocking else timing
+        if isinstance(item, Repeat):
+            return self._cached_timing(item.items, item.phase or phase).repeat(item.count)
+        if isinstance(item, OverlappedMessage):
+            compute = self.items_timing(item.kernels, phase)
+            communication = self.item_timing(item.message, phase)
+            return communication.overlapped_with(compute, self.profile.overlap_slowdown)
+        if isinstance(item, HostTask) and item.kind in {"update", "copy"}:
+            return kernel_timing(self._offload_time(item, phase), 0.0)
+        if isinstance(item, HostTask):
+            is_pass = item.kind == "pass"
+            time = self.profile.host_pass if is_pass else self.profile.host_step
+            return OpTiming(0.0, time, time, 0.0, 0.0)
+        return kernel_timing(item.time, 0.0)
+
+    def _offload_time(self, task: HostTask, phase: Phase) -> Seconds:
+        """Return how long a GPU waits for the CPU optimizer or offload copies."""
+        rates = estimate_host_rates(self.cluster, self.profile)
+        if task.kind == "update":
+            return (
+                task.d2h_bytes + task.h2d_bytes
+            ) / rates.copy_bandwidth + task.host_bytes_accessed / rates.optimizer_bandwidth
+        copy_time = max(task.d2h_bytes, task.h2d_bytes) / rates.copy_bandwidth
+        return max(copy_time - self._cached_timing(task.overlapped, phase).end_if_idle, 0.0)
+
+    def _cached_timing(self, items: tuple[SequenceItem, ...], phase: Phase) -> OpTiming:
+        """Return the timing of recurring items, such as a block in every stage.
+
+        The cache is keyed by id. Each entry also holds its items for comparison, because the ids in
+        a copied or unpickled cost model belong to other objects.
+        """
+        key = (id(items), phase)
+        entry = self._sequence_cache.get(key)
+        if entry is None or entry[0] is not items:
+            entry = self._sequence_cache[key] = (items, self.items_timing(items, phase))
+        return entry[1]
+
+    def kernel_time(self, kernel: KernelWork) -> Seconds:
+        """Return the device time of a kernel, including all its launches."""
+        time = _kernel_slowdown(kernel, self.profile) * self.unscaled_kernel_time(kernel)
+        if kernel.kind == "grouped":
+            time = time + kernel.batch * self.profile.expert_time
+        return self._time_scale * time
+
+    @property
+    def copy_bandwidth(self) -> BytesPerSecond:
+        """The bandwidth that large element-wise kernels achieve in a training step."""
+        slowdown = self.profile.in_step * self.profile.elementwise_slowdown
+        return self.device_rates.bandwidth / slowdown
+
+    def unscaled_kernel_time(self, kernel: KernelWork) -> Seconds:
+        """Return the measured or else analytical time of a kernel, before slowdowns."""
+        if self.kernel_table is not None:
+            time = interpolate_kernel_time(kernel, self.kernel_table)
+            if time is not None:
+                return time
+        return analytical_kernel_time(kernel, self.device_rates)
+
+    def kernel_host_time(self, kernel: KernelWork, phase: Phase) -> Seconds:
+        """Return the host time to dispatch a kernel in eager mode."""
+        is_backward = phase == "backward"
+        profile = self.profile
+        per_launch = profile.host_backward if is_backward else profile.host_forward
+        if kernel.conv_shape or kernel.kind == "maps":
+            per_launch *= profile.maps_host
+        routing_time = profile.host_moe if kernel.name in FIRST_PERMUTE_KERNELS else 0.0
+        return kernel.launches * per_launch + routing_time
+
+    def message_host_time(self, message: Message) -> Seconds:
+        """Return the host time to launch a message; 0 for a group of one rank."""
+        if message.time is not None:
+            return 0.0
+        if self.comm_group(message).num_ranks <= 1:
+            return 0.0
+        time = self.profile.host_message
+        if message.axis in _LAYER_AXES:
+            time = time + self.profile.host_collective
+        elif message.axis == "shard" and message.pattern in _FSDP_PATTERNS:
+            time = time + self.profile.host_sharded
+        return time
+
+    def message_time(self, message: Message) -> Seconds:
+        """Return the time of a message on idle links; 0 for a group of one rank."""
+        if message.time is not None:
+            return message.time
+        if message.pattern in {"push", "pull"}:
+            return self._parameter_server_time(message)
+        group = self.comm_group(message)
+        if group.num_ranks <= 1:
+            return 0.0
+        if message.sends:
+            return self._neighbour_exchange_time(message, group)
+        if message.pattern in {"send", "neighbour-exchange"}:
+            return transfer_time(message.bytes_accessed, group.p2p_latency, _p2p_bandwidth(group))
+        return self._collective_time(message, group)
+
+    def _collective_time(self, message: Message, group: CommGroup) -> Seconds:
+        """Return the time of a collective, cached because every block repeats it."""
+        key = (message.pattern, message.axis, message.bytes_accessed, message.pair)
+        if key not in self._collective_times:
+            self._collective_times[key] = self._estimate_collective_time(message, group)
+        return self._collective_times[key]
+
+    def _estimate_collective_time(self, message: Message, group: CommGroup) -> Seconds:
+        message = self._as_executed(message)
+        collective = (
+            message.pattern,
+            message.bytes_accessed,
+            group,
+            self.allowed_algorithms(message),
+        )
+        try:
+            time = float(_cached_collective_time(*collective))
+        except TypeError:  # a fit passes arrays, which are unhashable
+            time = selected_algorithm_time(*collective)  # type: ignore[arg-type]  # no send
+        if message.pattern in _LIST_PATTERNS and self.profile.part_copy:
+            time = time + group.num_ranks * self.profile.part_copy
+        return time
+
+    def _as_executed(self, message: Message) -> Message:
+        """Return the collective that actually runs: gloo's reduce-scatter all-reduces.
+
+        Source: pytorch/pytorch, torch/csrc/distributed/c10d/ProcessGroupGloo.cpp,
+            `reduce_scatter_tensor_coalesced`.
+        """
+        if message.pattern != "reduce-scatter" or not uses_gloo(self.cluster):
+            return message
+        return replace(message, pattern="all-reduce")
+
+    def _parameter_server_time(self, message: Message) -> Seconds:
+        assert self.servers is not None
+        return self.servers.time(message.pattern, message.bytes_accessed, message.pair[0])
+
+    def _neighbour_exchange_time(self, message: Message, group: CommGroup) -> Seconds:
+        cluster, profile = self.cluster, self.profile
+        traffic = compute_peak_traffic(message.sends, cluster.devices_per_node)
+        return exchange_time(
+            traffic.device_bytes,
+            traffic.node_bytes,
+            group.p2p_latency,
+            intra_node_bandwidth=nic_bandwidth(cluster.fabric, profile),
+            inter_node_bandwidth=node_bandwidth(cluster, profile, is_collective=False),
+        )
+
+    def allowed_algorithms(self, message: Message) -> AllowedAlgorithms:
+        """Return the algorithms and protocols that a collective may use."""
+        name, offered = fixed_algorithm(message, self.dp_algorithm), self.profile.algorithms
+        is_native_all_reduce = message.pattern == "all-reduce" and not self.cluster.backend
+        if name is None and is_native_all_reduce and not offered:
+            # TP all-reduces on V100 are slower than NCCL expects (dlperf-gpt-v100).
+            return AllowedAlgorithms("ring")
+        if name is None:
+            default = default_algorithm(message.pattern, self.cluster, self.profile)  # type: ignore[arg-type]  # no send
+            return AllowedAlgorithms(default, offered=offered)
+        if message.axis in SMALL_MESSAGE_AXES and self._has_selection_model:
+            return AllowedAlgorithms(offered=offered)
+        if message.axis != "data" or message.pattern != "all-reduce":
+            return AllowedAlgorithms(name)
+        ranks_per_node = group_ranks_per_node(
+            self.dims.device_layout("data"), self.cluster.devices_per_node
+        )
+        options = CollectiveOptions(per_node=ranks_per_node)  # type: ignore[arg-type]  # a whole number
+        if name == AUTO:
+            name = default_algorithm(message.pattern, self.cluster, self.profile)
+        return AllowedAlgorithms(name, offered=offered, options=options)
+
+    @property
+    def _has_selection_model(self) -> bool:
+        """Whether the library's selection is modelled: NCCL, a fork of it, or MPI."""
+        return bool(self.cluster.backend) or nccl_generation(self.cluster) is not None
+
+    def collective_estimate(self, message: Message) -> CollectiveEstimate:
+        """Return the algorithm, protocol and time of a collective on idle links."""
+        if message.pattern in {"push", "pull"}:
+            return CollectiveEstimate("sharded", "simple", self._parameter_server_time(message), 1)
+        message = self._as_executed(message)
+        return _cached_selection(
+            message.pattern,
+            message.bytes_accessed,
+            self.comm_group(message),
+            self.allowed_algorithms(message),
+        )
+
+    def estimate_with_algorithm(self, message: Message, algorithm: str) -> CollectiveEstimate:
+        """Estimate a collective that uses `algorithm` on an ideal switch."""
+        estimate = self.collective_estimate(message)
+        if estimate.algorithm == algorithm:
+            return estimate._replace(time=self.message_time(message))
+        allowed = self.allowed_algorithms(message)._replace(algorithm=algorithm)
+        return _cached_selection(
+            message.pattern, message.bytes_accessed, self.comm_group(message), allowed
+        )
+
+    def algorithm_on_graph(self, message: Message, *, has_switches: bool) -> str:
+        """Return the algorithm that a collective uses on a network graph."""
+        group, allowed = self.comm_group(message), self.allowed_algorithms(message)
+        return select_algorithm_on_graph(
+            message.pattern,  # type: ignore[arg-type]  # no send
+            message.bytes_accessed,
+            group,
+            allowed,
+            has_switches=has_switches,
+        )
+
+    def is_intra_node(self, message: Message) -> bool:
+        """Return whether a message has a fixed time or is an intra-node collective."""
+        is_ring_collective = (
+            message.pattern in {"all-reduce", *_LIST_PATTERNS} and not message.sends
+        )
+        return message.time is not None or (
+            is_ring_collective and self.comm_group(message).num_nodes == 1
+        )
+
+    def comm_group(self, message: Message) -> CommGroup:
+        """Return the group that a message runs on, with its link rates."""
+        key = (message.axis, message.pair, message.pattern)
+        cache = self._group_cache.by_message
+        group = cache.get(key)
+        if group is None:
+            group = cache[key] = self._build_group(*key)
+        return group
+
+    def _build_group(self, axis: Axis, pair: tuple[int, int], pattern: Pattern) -> CommGroup:
+        if pattern == "all-to-all":
+            return build_all_to_all_group(axis, self.dims, self.cluster, self.profile)
+        placement = _group_placement(axis, pair, pattern, self.dims, self.cluster.devices_per_node)
+        cache = self._group_cache.by_placement
+        group = cache.get(placement)
+        if group is None:
+            group = cache[placement] = self._build_ring_group(placement)
+        return group
+
+    def _build_ring_group(self, placement: GroupPlacement) -> CommGroup:
+        group = build_comm_group(placement, self.cluster, self.profile)
+        # Without a model of the library's selection, tiny messages use the default protocol.
+        uses_default_protocol = (
+            placement.axis in SMALL_MESSAGE_AXES and not self._has_selection_model
+        )
+        return replace(group, protocol_params=()) if uses_default_protocol else group
+
+
+@lru_cache(maxsize=4096)
+def _group_placement(
+    axis: Axis, pair: tuple[int, int], pattern: Pattern, dims: ParallelDims, devices_per_node: int
+) -> GroupPlacement:
+    """Return the placement of a message's group, which is independent of the links."""
+    spread = compute_node_spread(axis, dims, devices_per_node, pair)
+    if axis == "pipeline" and pattern != "send":
+        axis = "embedding"  # also a collective of two stages, with the same limits
+    return compute_placement(axis, dims, devices_per_node, spread)
+
+
+def _kernel_slowdown(kernel: KernelWork, profile: Profile) -> Ratio:
+    """Return the slowdown that software and site add to this kind of kernel."""
+    match kernel.kind:
+        case "matrix":
+            return profile.gemm_slowdown
+        case "grouped":
+            return profile.gemm_slowdown * profile.grouped_slowdown
+        case "attention":
+            return profile.attention_slowdown
+        case "memory":
+            return profile.elementwise_slowdown
+    return 1.0
+
+
+def _p2p_bandwidth(group: CommGroup) -> BytesPerSecond:
+    """Return the bandwidth between two ranks, through the sender's own NICs only."""
+    if group.nics is None or group.num_nodes <= 1:
+        return group.bandwidth
+    return minimum(group.bandwidth, group.nics.p2p)

@@ -1,0 +1,143 @@
+"""A closed form for the channels that NCCL's graph search finds.
+
+NCCL searches the node's topology for the paths with the most bandwidth. The closed form matches it
+on the nodes listed below and approximates it on others.
+
+Source: NVIDIA/nccl v2.30.7 (73cf1122), src/graph/search.cc and src/graph/topo.h, run on topologies
+of A100, H100 and B200 HGX nodes and of GB200 racks.
+
+Limits: identical nodes, in which all NICs are equally close to all GPUs.
+"""
+
+from __future__ import annotations
+
+from math import floor
+from typing import NamedTuple
+
+from rehearsal.simulator.pricing.nccl.constants import (
+    INFINITY,
+    MAX_GPUS_PER_BOARD,
+    NVL72_DOMAIN,
+    NVLINK_DOMAINS,
+    Generation,
+)
+from rehearsal.simulator.pricing.nccl.rccl import Architecture
+from rehearsal.simulator.pricing.nccl.tuner import Channels, Communicator, TunerEstimate
+from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
+
+_FABRIC_EFFICIENCY: Ratio = 0.8  # fraction of the data-sheet rate that NCCL assumes
+_PCIE_TREE_EFFICIENCY: Ratio = 0.37  # a tree's upward and downward traffic share PCIe slots
+NETWORK_EFFICIENCY: Ratio = 0.96
+_MAX_CHANNELS: Count = 32
+DEFAULT_LATENCY_FACTOR: Ratio = 1.4  # measured latency relative to NCCL's estimate
+
+
+class NcclTopology(NamedTuple):
+    """The hardware of a group as NCCL sees it; a node is an NVLink domain.
+
+    Fields:
+        fabric_bandwidth: Data-sheet bandwidth of one GPU within its node.
+        network_bandwidth, num_nics: The group's fraction of a node's NICs.
+        nic_slowdown: Nominal bandwidth of those NICs divided by the achieved one.
+        extra_latency: Latency of an inter-node step beyond what NCCL assumes.
+        rccl_architecture: Set for devices that run RCCL.
+        plugin_latency: Latency that the network plugin reports; 0 without one.
+        large_message_latency: Measured between nodes; 0 if unknown.
+        latency_factor: Actual latency relative to NCCL's estimate.
+    """
+
+    generation: Generation
+    num_ranks: Count
+    num_nodes: Count
+    fabric_bandwidth: BytesPerSecond
+    network_bandwidth: BytesPerSecond
+    num_nics: Count
+    nic_slowdown: Ratio = 1.0
+    extra_latency: Seconds = 0.0
+    has_nvlink: bool = True
+    has_gpu_direct: bool = True
+    has_amd_cpu: bool = False
+    rccl_architecture: Architecture | None = None
+    has_nvls: bool = True
+    plugin_latency: Seconds = 0.0
+    large_message_latency: Seconds = 0.0
+    has_ordered_delivery: bool = True
+    latency_factor: Ratio = DEFAULT_LATENCY_FACTOR
+
+
+def corrected_tuner_time(estimate: TunerEstimate, size: Bytes, topology: NcclTopology) -> Seconds:
+    """Return the time of a collective on links without a fit, from NCCL's estimate.
+
+    T = 1.4 λ + S / (f B) · nominal / achieved NIC bandwidth + plug-in overhead
+
+    Source: an 8 B ring collective on 2 x 8 A100 takes 93 us, where NCCL's tuner
+        expects 68 us (NVIDIA/nccl, issue 812).
+    """
+    transfer_time = estimate.transfer_time(size) * (
+        topology.nic_slowdown if topology.num_nodes > 1 else 1
+    )
+    extra_latency = estimate.inter_node_steps * topology.extra_latency
+    if topology.large_message_latency and estimate.protocol != "ll":  # LL messages are small
+        extra_latency = max(
+            extra_latency, estimate.inter_node_steps * topology.large_message_latency
+        )
+    if topology.plugin_latency and estimate.protocol == "simple":
+        extra_latency = max(extra_latency, estimate.plugin_latency)
+    latency = topology.latency_factor * (estimate.latency - estimate.plugin_latency) + extra_latency
+    return max(latency, 0) + transfer_time if estimate.is_enabled else INFINITY
+
+
+def build_communicator(topology: NcclTopology) -> Communicator:
+    """Build the communicator of a group, with its ring, tree and NVLS channels."""
+    domain = NVLINK_DOMAINS[topology.generation]
+    ranks_per_node = topology.num_ranks / topology.num_nodes
+    is_multi_node = topology.num_nodes > 1
+    fabric_bw, network_bw = (
+        _FABRIC_EFFICIENCY * topology.fabric_bandwidth,
+        NETWORK_EFFICIENCY * topology.network_bandwidth,
+    )
+    # On boards with NVLS, each GPU has a NIC on its own PCIe switch. A ring leaves a node through
+    # another GPU than it entered, one hop before it would close.
+    pass_through_bw = fabric_bw * ranks_per_node / max(ranks_per_node - 1, 1)
+    is_network_bound = is_multi_node and network_bw < pass_through_bw
+    num_nics = max(1, floor(topology.num_nics))
+    num_channels = num_nics if is_network_bound else domain.num_channels
+    inter_node_bw = min(pass_through_bw, network_bw) / num_channels
+    ring_bw = inter_node_bw if is_multi_node else fabric_bw / num_channels
+    # A tree's intra-node chains carry both the reduce and the broadcast.
+    max_tree_bw = max(fabric_bw / num_channels, inter_node_bw)
+    if not topology.has_nvlink:
+        max_tree_bw = _PCIE_TREE_EFFICIENCY * topology.fabric_bandwidth / num_channels
+    tree_bw = min(2 * inter_node_bw, max_tree_bw) if is_multi_node else ring_bw
+    is_rack = topology.num_ranks / topology.num_nodes > MAX_GPUS_PER_BOARD
+    return Communicator(
+        generation=topology.generation,
+        num_ranks=topology.num_ranks,
+        num_nodes=topology.num_nodes,
+        has_nvlink=topology.has_nvlink,
+        has_gpu_direct=topology.has_gpu_direct and topology.has_ordered_delivery,
+        has_nic_per_gpu=(topology.num_nics >= ranks_per_node) * (domain.adding > 0),
+        has_amd_cpu=topology.has_amd_cpu,
+        ring=Channels(num_channels, ring_bw, ring_bw),
+        tree=Channels(num_channels, tree_bw, min(tree_bw, ring_bw)),
+        nvls=_nvls_channels(topology, network_bw, is_rack) if topology.has_nvlink else None,
+        num_active_channels=min(2 * num_channels, _MAX_CHANNELS),
+        plugin_latency=topology.plugin_latency,
+    )
+
+
+def _nvls_channels(
+    topology: NcclTopology, network_bw: BytesPerSecond, is_rack: Count
+) -> Channels | None:
+    """Return the NVLS channels, or None if the switches cannot reduce."""
+    board = NVLINK_DOMAINS[topology.generation]
+    if not board.adding:
+        return None
+    num_channels, intra_node_bw, inter_node_bw = (
+        (getattr(NVL72_DOMAIN, name) if is_rack else getattr(board, name))
+        for name in ("adding", "inside", "between")
+    )
+    achieved_bw = (
+        min(inter_node_bw, network_bw / num_channels) if topology.num_nodes > 1 else inter_node_bw
+    )
+    return Channels(num_channels, min(intra_node_bw, achieved_bw), achieved_bw)

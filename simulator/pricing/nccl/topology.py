@@ -1,0 +1,132 @@
+"""Describe a group of a plan's cluster as NCCL would see it.
+
+Limits: A100 hosts are assumed to have AMD CPUs, and all others Intel CPUs. RCCL makes its own
+selection (`rccl.py`), but its times are those of NCCL on A100.
+"""
+
+from __future__ import annotations
+
+from rehearsal.simulator.cost_models.formulas.elementwise import maximum, minimum
+from rehearsal.simulator.pricing.link_fits import RDMA_KINDS, usable_link_fraction
+from rehearsal.simulator.pricing.nccl.channel_search import (
+    DEFAULT_LATENCY_FACTOR,
+    NETWORK_EFFICIENCY,
+    NcclTopology,
+)
+from rehearsal.simulator.pricing.nccl.constants import (
+    NET_MESSAGES_PER_STEP,
+    NET_OVERHEAD,
+    Generation,
+)
+from rehearsal.simulator.pricing.nccl.rccl import AMD_ARCHITECTURES
+from rehearsal.topologies.hardware import Cluster, Link
+from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds, parse_quantity
+
+_GENERATIONS: dict[str, Generation] = {
+    "volta": "volta",
+    **dict.fromkeys(("ampere", "ada", *AMD_ARCHITECTURES), "ampere"),
+    "hopper": "hopper",
+    "blackwell": "blackwell",
+}
+
+# Measured latency through host memory relative to NCCL's estimate, fitted on 8 KiB across eight RTX
+# 4090 (nccl-tests-host-memory).
+_SHM_LATENCY_FACTOR: Ratio = 2.1
+_RDMA_LATENCY: Seconds = parse_quantity("5 us", "s")
+
+
+def nccl_generation(cluster: Cluster) -> Generation | None:
+    """Return the GPU generation in NCCL's tables, or None if another library runs.
+
+    That is the case for devices without an entry, and for devices that use TCP within a node, where
+    NCCL would use shared memory.
+    """
+    if cluster.fabric.kind == "tcp" or cluster.backend:
+        return None
+    return _GENERATIONS.get(cluster.device.architecture)
+
+
+def has_amd_hosts(cluster: Cluster) -> bool:
+    """Return whether the cluster's hosts are assumed to have AMD CPUs."""
+    generation = nccl_generation(cluster)
+    return generation == "ampere" and cluster.fabric.kind == "nvlink"
+
+
+def net_overhead_time(cluster: Cluster) -> Seconds:
+    """Return the minimum time of an intra-node step in a multi-node ring.
+
+    The host posts network messages in every step, which takes twice as long on AMD CPUs as on Intel
+    CPUs.
+
+    Source: NVIDIA/nccl v2.30.7 (73cf1122), src/graph/tuning.cc, `getNetOverhead`.
+    """
+    if nccl_generation(cluster) is None or cluster.network.kind not in RDMA_KINDS:
+        return 0.0
+    return NET_MESSAGES_PER_STEP["simple"] * NET_OVERHEAD * (1 + has_amd_hosts(cluster))
+
+
+def build_nccl_topology(
+    cluster: Cluster,
+    num_ranks: Count,
+    num_nodes: Count,
+    num_nics: Count,
+    achieved_bandwidth: BytesPerSecond,
+) -> NcclTopology | None:
+    """Describe a group for NCCL's model; None if another library runs.
+
+    The description of a single-node group contains no network parameters.
+
+    Args:
+        num_nics: The group's fraction of a node's NICs.
+        achieved_bandwidth: What those NICs carry for large messages.
+    """
+    generation = nccl_generation(cluster)
+    if generation is None:
+        return None
+    topology = NcclTopology(
+        generation=generation,
+        num_ranks=maximum(num_ranks, 2),  # the model divides by n - 1
+        num_nodes=num_nodes,
+        fabric_bandwidth=usable_link_fraction(cluster.fabric, num_ranks) * cluster.fabric.bandwidth,
+        network_bandwidth=float("inf"),
+        num_nics=1.0,
+        has_nvlink=cluster.fabric.kind == "nvlink",
+        has_gpu_direct=cluster.network.kind != "tcp",
+        has_nvls=cluster.fabric.allows_switch_reduction,
+        latency_factor=_SHM_LATENCY_FACTOR
+        if cluster.fabric.kind == "host-memory"
+        else DEFAULT_LATENCY_FACTOR,
+        rccl_architecture=AMD_ARCHITECTURES.get(cluster.device.architecture),
+        has_amd_cpu=has_amd_hosts(cluster),
+    )
+    if num_nodes == 1:
+        return topology
+    nominal_bandwidth, nic_slowdown, extra_latency = _inter_node_params(
+        cluster.network, num_nics, achieved_bandwidth
+    )
+    return topology._replace(
+        network_bandwidth=nominal_bandwidth,
+        num_nics=num_nics,
+        nic_slowdown=nic_slowdown,
+        extra_latency=extra_latency,
+        plugin_latency=cluster.network.plugin_latency,
+        large_message_latency=cluster.network.long_latency,
+        has_ordered_delivery=cluster.network.delivers_in_order,
+    )
+
+
+def _inter_node_params(
+    network: Link, num_nics: Count, achieved_bandwidth: BytesPerSecond
+) -> tuple[BytesPerSecond, Ratio, Seconds]:
+    """Return the nominal bandwidth, slowdown and extra latency of a group's NICs.
+
+    NCCL's latencies assume RDMA NICs with a latency of a few microseconds.
+    """
+    included_latency = 0.0 if network.kind == "tcp" else _RDMA_LATENCY
+    excess_latency = maximum(network.latency - network.latency_offset - included_latency, 0.0)
+    line_rate = network.rated_bandwidth or network.bandwidth
+    nominal_bandwidth = minimum(num_nics * line_rate, network.copy_rate)
+    nic_slowdown = 1.0
+    if network.bandwidth < float("inf"):
+        nic_slowdown = maximum(NETWORK_EFFICIENCY * nominal_bandwidth / achieved_bandwidth, 1)
+    return nominal_bandwidth, nic_slowdown, network.latency_offset + excess_latency

@@ -1,0 +1,338 @@
+"""NCCL's tuning model, which estimates each algorithm and protocol to pick the fastest.
+
+    t = λ + S / B
+
+S is the buffer of an all-reduce, or all blocks of an all-gather or reduce-scatter. A node is an
+NVLink domain, so a GB200 NVL72 rack is one node.
+
+Source: NVIDIA/nccl v2.30.7 (73cf1122), src/graph/tuning.cc. `constants.py` has its numbers, and
+tests/simulator/test_nccl.py its selections for 200 collectives.
+
+Limits: collectives run alone, without environment variables or a tuner plugin.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from math import floor, log2
+from typing import NamedTuple
+
+from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
+from rehearsal.simulator.pricing.nccl import constants
+from rehearsal.simulator.pricing.nccl.constants import (
+    MAX_BANDWIDTHS,
+    PROTOCOLS,
+    RING_LATENCIES,
+    TREE_CORRECTION_FACTORS,
+    TREE_LATENCIES,
+    Generation,
+    Protocol,
+    TunerLatencies,
+)
+from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
+
+NUM_PASSES: dict[CollectivePattern, Count] = {"all-reduce": 2, "all-gather": 1, "reduce-scatter": 1}
+_PLATEAU_MIN_BYTES: Bytes = 64.0  # per rank and channel; the ring plateau starts here
+_CORRECTION_BASE_BYTES: Bytes = 64.0
+_NIC_PER_GPU_TREE_FACTOR: Ratio = 0.85  # scales a tree's bandwidth if each GPU has a NIC
+
+
+class Channels(NamedTuple):
+    """The channels that NCCL's graph search found, with the bandwidth of each."""
+
+    num_channels: Count
+    intra_node_bw: BytesPerSecond
+    inter_node_bw: BytesPerSecond
+
+
+class Communicator(NamedTuple):
+    """An NCCL communicator as the tuning model sees it.
+
+    Fields:
+        num_ranks, num_nodes: n and m in the formulas.
+        has_gpu_direct: Whether NICs access GPU memory directly.
+        nvls: NVLS channels; None if the switches cannot reduce.
+        num_active_channels: Channels that large messages use.
+        plugin_latency: Latency that the network plugin reports; 0 without one.
+    """
+
+    generation: Generation
+    num_ranks: Count
+    num_nodes: Count
+    has_nvlink: bool
+    has_gpu_direct: bool
+    has_nic_per_gpu: Count
+    has_amd_cpu: bool
+    ring: Channels
+    tree: Channels
+    nvls: Channels | None
+    num_active_channels: Count
+    plugin_latency: Seconds = 0.0
+
+    @property
+    def ranks_per_node(self) -> Count:
+        """The number of ranks per node, g."""
+        return self.num_ranks / self.num_nodes
+
+    @property
+    def tree_depth(self) -> Count:
+        """The depth of a tree over the nodes, k = ⌊log₂ m⌋."""
+        return floor(log2(self.num_nodes))
+
+    @property
+    def node_count_index(self) -> int:
+        """The index into tables for one, two and more nodes."""
+        return min(int(self.num_nodes), 3) - 1
+
+
+class TunerEstimate(NamedTuple):
+    """NCCL's estimate for one algorithm and protocol.
+
+    Fields:
+        latency: λ.
+        bandwidth: B, for messages large enough to need no correction.
+        correction_factors: f, the fraction of B at 64 B, 128 B and so on; 1 beyond.
+        is_enabled: Whether NCCL may select it.
+        plugin_latency: The network plugin's part of λ.
+    """
+
+    algorithm: str
+    protocol: Protocol
+    latency: Seconds
+    bandwidth: BytesPerSecond
+    inter_node_steps: Count = 0
+    correction_factors: tuple[Ratio, ...] = ()
+    uses_correction: Count = 1
+    is_enabled: Count = 1
+    plugin_latency: Seconds = 0.0
+
+    def time(self, size: Bytes) -> Seconds:
+        """Return λ + S / (f B), or infinity if disabled."""
+        transfer_time = size / (self.bandwidth * self._correction(size))
+        return self.latency + transfer_time if self.is_enabled else constants.INFINITY
+
+    def transfer_time(self, size: Bytes) -> Seconds:
+        """Return S / (f B) with f interpolated, so that the time is monotonic in S."""
+        if not self.correction_factors:
+            return size / self.bandwidth
+        log_size = log2(max(size, _CORRECTION_BASE_BYTES) / _CORRECTION_BASE_BYTES)
+        lower, upper = self._correction(size), self._correction(2 * size)
+        correction = lower + (log_size - floor(log_size)) * (upper - lower)
+        return size / (self.bandwidth * correction)
+
+    def _correction(self, size: Bytes) -> Ratio:
+        if not self.correction_factors:
+            return 1.0
+        index = floor(log2(max(size, 1) / _CORRECTION_BASE_BYTES))
+        is_listed = self.uses_correction and 0 <= index < len(self.correction_factors)
+        return self.correction_factors[index] if is_listed else 1.0
+
+
+def iter_tuner_estimates(
+    pattern: CollectivePattern, size: Bytes, comm: Communicator
+) -> Iterator[TunerEstimate]:
+    """Yield NCCL's estimate for every algorithm and protocol that it compares.
+
+    `pattern` is all-reduce, all-gather or reduce-scatter, on at least two ranks.
+    """
+    for protocol in PROTOCOLS:
+        yield _estimate_ring(pattern, size, comm, protocol)
+        if pattern == "all-reduce":
+            yield _estimate_tree(comm, protocol)
+    if pattern == "all-reduce":
+        if comm.nvls:
+            yield _estimate_nvls(pattern, comm, comm.nvls)
+            yield _estimate_nvls_tree(comm, comm.nvls)
+        return
+    if comm.nvls:
+        yield _estimate_nvls(pattern, comm, comm.nvls)
+    yield _estimate_pat(comm)
+
+
+def canonical_size(size: Bytes, comm: Communicator) -> Bytes:
+    """Return 0 or infinity, whichever gives the same estimates as `size`.
+
+    Estimates depend on the size only through the ring plateau, so this is a cache key.
+    """
+    is_large = size >= _PLATEAU_MIN_BYTES * comm.num_active_channels * comm.num_ranks
+    return constants.INFINITY if is_large else 0.0
+
+
+def _estimate_ring(
+    pattern: CollectivePattern, size: Bytes, comm: Communicator, protocol: Protocol
+) -> TunerEstimate:
+    """λ = α₀ + r [(n - m) max(αᵢ, o) + (m - 1) αₑ], B = β n / (r (n - 1))."""
+    num_passes, num_ranks, num_nodes = NUM_PASSES[pattern], comm.num_ranks, comm.num_nodes
+    latencies, is_multi_node = RING_LATENCIES[protocol], num_nodes > 1
+    rate = total_bandwidth = _total_bandwidth(comm.ring, comm)
+    message_overhead = constants.NET_OVERHEAD * (1 + comm.has_amd_cpu) * is_multi_node
+    net_overhead = constants.NET_MESSAGES_PER_STEP[protocol] * message_overhead
+    if protocol == "ll":
+        rate = min(_max_ll_bandwidth(comm), total_bandwidth / 2)
+    elif protocol == "ll128":
+        max_rate = comm.ring.num_channels * MAX_BANDWIDTHS[comm.generation].ring_ll128
+        rate = min(0.92 * total_bandwidth, max_rate)
+    intra_node_latency = (num_ranks - num_nodes) * max(
+        _intra_node_latency(latencies, comm), net_overhead
+    )
+    # With one rank per node, nothing hides the network latency.
+    network_latency = (
+        TREE_LATENCIES[protocol].network if comm.ranks_per_node == 1 else latencies.network
+    )
+    inter_node_steps = num_passes * (num_nodes - 1)
+    step_latency = num_passes * intra_node_latency + inter_node_steps * network_latency
+    plugin_latency = _plugin_latency(inter_node_steps, protocol, comm)
+    if protocol == "simple" and pattern == "all-reduce":
+        is_large = size >= _PLATEAU_MIN_BYTES * comm.num_active_channels * num_ranks
+        plateau_factor = (
+            constants.RING_PLATEAU_FACTORS[comm.generation] if is_large and is_multi_node else 1
+        )
+        step_latency, plugin_latency = (
+            plateau_factor * step_latency,
+            plateau_factor * plugin_latency,
+        )
+    bandwidth = rate * num_ranks / (num_passes * (num_ranks - 1))
+    return TunerEstimate(
+        "ring",
+        protocol,
+        latencies.base + step_latency + plugin_latency,
+        bandwidth,
+        inter_node_steps,
+        is_enabled=_supports_protocol(protocol, comm),
+        plugin_latency=plugin_latency,
+    )
+
+
+def _estimate_tree(comm: Communicator, protocol: Protocol) -> TunerEstimate:
+    """λ = α₀ + 2 [(g - 1) αᵢ + k αₑ], B = β f(S) / 2: a chain in each node."""
+    latencies, limits = TREE_LATENCIES[protocol], MAX_BANDWIDTHS[comm.generation]
+    num_channels, is_multi_node = comm.tree.num_channels, comm.num_nodes > 1
+    rate = min(
+        0.92 * _total_bandwidth(comm.tree, comm), num_channels * limits.tree[comm.node_count_index]
+    )
+    match protocol:
+        case "ll":
+            rate = min(rate / 3.8, _max_ll_bandwidth(comm))
+        case "ll128":
+            efficiency = 15 / 16 if is_multi_node else 7 / 9
+            rate = min(efficiency * rate, num_channels * limits.tree_ll128[comm.node_count_index])
+    rate = rate * (_NIC_PER_GPU_TREE_FACTOR if is_multi_node and comm.has_nic_per_gpu else 1)
+    intra_node_latency = (comm.ranks_per_node - 1) * _intra_node_latency(latencies, comm)
+    step_latency = 2 * (intra_node_latency + comm.tree_depth * latencies.network)
+    plugin_latency = _plugin_latency(2 * comm.tree_depth, protocol, comm)
+    return TunerEstimate(
+        "double-binary-tree",
+        protocol,
+        latencies.base + step_latency + plugin_latency,
+        rate / 2,
+        2 * comm.tree_depth,
+        TREE_CORRECTION_FACTORS[protocol][:-1],
+        is_enabled=_supports_protocol(protocol, comm),
+        plugin_latency=plugin_latency,
+    )
+
+
+def _estimate_nvls(pattern: CollectivePattern, comm: Communicator, nvls: Channels) -> TunerEstimate:
+    """Estimate NVLS, in which the switches of one node reduce or multicast."""
+    num_channels, num_ranks = nvls.num_channels, comm.num_ranks
+    num_passes = NUM_PASSES[pattern]
+    rate = (
+        num_passes
+        * MAX_BANDWIDTHS[comm.generation].nvls_efficiency
+        * nvls.intra_node_bw
+        * (num_channels - 1)
+        / num_channels
+    )
+    is_enabled = (comm.num_nodes == 1) * (num_ranks >= _min_nvls_ranks(comm))
+    if pattern != "all-reduce":
+        rate = rate * (comm.ranks_per_node - 1) / comm.ranks_per_node
+        is_enabled = is_enabled * (num_ranks <= constants.MAX_NVLS_GATHER_RANKS)
+    bandwidth = (
+        num_channels * min(rate, nvls.inter_node_bw) * num_ranks / (num_passes * (num_ranks - 1))
+    )
+    return TunerEstimate(
+        "in-network", "simple", constants.NVLS_LATENCY, max(bandwidth, 1), is_enabled=is_enabled
+    )
+
+
+def _estimate_nvls_tree(comm: Communicator, nvls: Channels) -> TunerEstimate:
+    """Estimate the NVLS tree: switches reduce within nodes, a tree across them."""
+    limits, num_channels, num_ranks = (
+        MAX_BANDWIDTHS[comm.generation],
+        nvls.num_channels,
+        comm.num_ranks,
+    )
+    intra_node_rate = (
+        2 * limits.nvls_efficiency * nvls.intra_node_bw * (num_channels - 1) / num_channels
+    )
+    inter_node_rate = (2 if comm.num_nodes == 2 else 1) * nvls.inter_node_bw
+    rate = min(intra_node_rate, inter_node_rate, limits.nvls_tree[comm.node_count_index])
+    step_latency = 2 * comm.tree_depth * constants.NVLS_NETWORK_LATENCY
+    plugin_latency = _plugin_latency(2 * comm.tree_depth, "simple", comm)
+    bandwidth = num_channels * rate * num_ranks / (2 * (num_ranks - 1))
+    return TunerEstimate(
+        "nvls-tree",
+        "simple",
+        constants.NVLS_LATENCY + step_latency + plugin_latency,
+        max(bandwidth, 1),
+        2 * comm.tree_depth,
+        TREE_CORRECTION_FACTORS["simple"] if comm.generation == "blackwell" else (),
+        num_channels <= constants.MAX_GPUS_PER_BOARD,
+        (comm.num_nodes > 1) * (comm.ranks_per_node > 1),
+        plugin_latency,
+    )
+
+
+def _estimate_pat(comm: Communicator) -> TunerEstimate:
+    """PAT: λ = 8 + 4 k + 2.8 n µs, B = 3/4 c b, for groups with one GPU per node."""
+    step_latency = (
+        constants.PAT_STEP_LATENCY * comm.tree_depth + constants.PAT_RANK_LATENCY * comm.num_ranks
+    )
+    plugin_latency = (
+        _plugin_latency(comm.tree_depth, "simple", comm) / constants.PAT_LATENCY_DIVISOR
+    )
+    is_enabled = (comm.num_nodes > 1) * (comm.ranks_per_node == 1)
+    rate = 0.75 * _total_bandwidth(comm.ring, comm)
+    return TunerEstimate(
+        "pat",
+        "simple",
+        constants.PAT_BASE_LATENCY + step_latency + plugin_latency,
+        rate,
+        comm.tree_depth,
+        is_enabled=is_enabled,
+        plugin_latency=plugin_latency,
+    )
+
+
+def _plugin_latency(num_steps: Count, protocol: Protocol, comm: Communicator) -> Seconds:
+    """Return the latency that a network plugin adds, which doubles under Simple."""
+    return num_steps * comm.plugin_latency * (2 if protocol == "simple" else 1)
+
+
+def _total_bandwidth(channels: Channels, comm: Communicator) -> BytesPerSecond:
+    """Return c b over all channels; beyond two nodes b is the inter-node bandwidth."""
+    rate = channels.intra_node_bw if comm.num_nodes <= 2 else channels.inter_node_bw
+    return channels.num_channels * rate
+
+
+def _intra_node_latency(latencies: TunerLatencies, comm: Communicator) -> Seconds:
+    return latencies.nvlink if comm.has_nvlink else latencies.pcie
+
+
+def _max_ll_bandwidth(comm: Communicator) -> BytesPerSecond:
+    """Return LL's limit, set by the GPUs in one node and by the hosts across nodes."""
+    inter_node_limits = (
+        constants.LL_INTER_NODE_MAX_BW_AMD if comm.has_amd_cpu else constants.LL_INTER_NODE_MAX_BW
+    )
+    return (MAX_BANDWIDTHS[comm.generation].ll, *inter_node_limits)[comm.node_count_index]
+
+
+def _min_nvls_ranks(comm: Communicator) -> Count:
+    return constants.NVLINK_DOMAINS[comm.generation].min_nvls_ranks
+
+
+def _supports_protocol(protocol: Protocol, comm: Communicator) -> Count:
+    """Return whether a protocol is available; LL128 needs NVLink and GPUDirect."""
+    if protocol != "ll128":
+        return 1
+    return comm.has_nvlink * (comm.has_gpu_direct if comm.num_nodes > 1 else 1)

@@ -1,0 +1,154 @@
+"""Atomic file writes, backups and autosave of partial results."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import stat
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from itertools import count
+from pathlib import Path
+
+from rehearsal.topologies.units import Seconds
+
+_FILE_DESCRIPTOR_PATH = re.compile(r"/dev/(?:(stdin|stdout|stderr)|fd/(\d+))")
+_STANDARD_DESCRIPTORS = {"stdin": 0, "stdout": 1, "stderr": 2}
+
+
+@contextmanager
+def atomic_write(path: Path) -> Iterator[Path]:
+    """Yield a temporary path that atomically replaces `path` on success.
+
+    The temporary file is in the same directory and has the same suffix. If writing fails or the
+    block raises, `path` is unchanged. Pipes, devices and files in read-only directories are written
+    in place, once the content is complete.
+
+    Raises:
+        OSError: the content cannot be written.
+
+    >>> with atomic_write(Path("table.csv")) as file:  # doctest: +SKIP
+    ...     file.write_text("1,2")
+    """
+    target = Path(os.path.realpath(path))
+    temp_path = target.with_name(f".{os.getpid()}.{path.name}")
+    if _needs_in_place_write(path, target):
+        with tempfile.TemporaryDirectory() as temp_dir:
+            staged_path = Path(temp_dir, path.name)
+            yield staged_path
+            _copy_in_place(staged_path, path)
+        return
+    try:
+        yield temp_path
+        with temp_path.open("r+b") as file:  # Windows syncs only files open for writing
+            os.fsync(file.fileno())  # some file systems report a full disk only here
+        if target.exists():
+            shutil.copymode(target, temp_path)
+        temp_path.replace(target)
+    finally:
+        with suppress(OSError):
+            temp_path.unlink(missing_ok=True)
+
+
+def write_text(path: str | os.PathLike[str], text: str) -> None:
+    """Write UTF-8 text to a file atomically."""
+    with atomic_write(Path(path)) as file:
+        file.write_text(text, encoding="utf-8")
+
+
+def back_up(path: Path, log: Callable[[str], None]) -> None:
+    """Copy a file to the first free `NAME.1.bak`, `NAME.2.bak`, ..., and log it.
+
+    Does nothing unless `path` is a non-empty regular file.
+    """
+    is_stream = _FILE_DESCRIPTOR_PATH.fullmatch(os.fspath(path))
+    if is_stream or not path.is_file() or not path.stat().st_size:
+        return
+    candidates = (path.with_name(f"{path.name}.{number}.bak") for number in count(1))
+    backup = next(candidate for candidate in candidates if not candidate.exists())
+    with atomic_write(backup) as file:
+        shutil.copyfile(path, file)
+    log(f"backed up the previous {path} as {backup}")
+
+
+def _needs_in_place_write(path: Path, target: Path) -> bool:
+    """Whether `path` is a special or mounted file, or its directory is read-only."""
+    if _FILE_DESCRIPTOR_PATH.fullmatch(os.fspath(path)):
+        return True
+    if not target.exists():
+        return False
+    is_regular = stat.S_ISREG(target.stat().st_mode)
+    is_mounted = is_regular and target.is_mount()
+    return not is_regular or is_mounted or not os.access(target.parent, os.W_OK)
+
+
+def _copy_in_place(source_path: Path, path: Path) -> None:
+    """Copy the bytes of `source_path` into `path` without replacing its inode."""
+    match = _FILE_DESCRIPTOR_PATH.fullmatch(os.fspath(path))
+    descriptor = _STANDARD_DESCRIPTORS.get(match[1]) if match and match[1] else match and match[2]
+    # Reopening a redirected stdout would overwrite it from the first byte.
+    destination = (
+        path.open("wb") if descriptor is None else os.fdopen(os.dup(int(descriptor)), "wb")
+    )
+    with source_path.open("rb") as source, destination as file:
+        shutil.copyfileobj(source, file)
+
+
+class AutosavedFile:
+    """An output file whose partial content is saved in case the program is killed.
+
+        output = AutosavedFile(Path("table.csv"))
+        output.autosave(lambda: "1,2")  # periodically writes table.partial.csv
+        output.remove_partial()  # once table.csv is written
+
+    Args:
+        path: The final path. If None, nothing is saved.
+    """
+
+    def __init__(self, path: Path | None) -> None:
+        self._final_path, self._partial_path = path, None
+        if path and not _needs_in_place_write(path, Path(os.path.realpath(path))):
+            self._partial_path = path.with_name(f"{path.stem}.partial{path.suffix}")
+        self._next_save_time: Seconds = time.monotonic() + _MIN_SAVE_INTERVAL
+
+    def autosave(self, render: Callable[[], str]) -> None:
+        """Save the partial content, rate-limited so that saving stays cheap."""
+        start = time.monotonic()
+        if self._partial_path is None or start < self._next_save_time:
+            return
+        self.save_partial(render())
+        end = time.monotonic()
+        self._next_save_time = end + max(_MIN_SAVE_INTERVAL, _SAVE_INTERVAL_FACTOR * (end - start))
+
+    def save_partial(self, text: str) -> None:
+        """Save the partial content now, ignoring I/O errors."""
+        if self._partial_path is not None:
+            with suppress(OSError):
+                write_text(self._partial_path, text)
+
+    def destination(self, *, is_complete: bool) -> Path:
+        """Return the final path, unless incomplete content would overwrite a file."""
+        assert self._final_path is not None, (
+            "only text that is written to a file has a destination path"
+        )
+        would_overwrite = not is_complete and self._final_path.exists()
+        return self._partial_path if would_overwrite and self._partial_path else self._final_path
+
+    def finish(self, text: str, *, is_complete: bool) -> None:
+        """Write `text` to its destination, and remove an obsolete partial file."""
+        destination = self.destination(is_complete=is_complete)
+        write_text(destination, text)
+        if destination == self._final_path:
+            self.remove_partial()
+
+    def remove_partial(self) -> None:
+        """Delete the partial file."""
+        if self._partial_path is not None:
+            self._partial_path.unlink(missing_ok=True)
+
+
+_MIN_SAVE_INTERVAL: Seconds = 0.5
+_SAVE_INTERVAL_FACTOR = 20  # the interval between saves, in units of the last save's duration

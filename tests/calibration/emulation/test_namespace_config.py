@@ -1,0 +1,126 @@
+"""The generated `ip` and `tc` commands match the routes. No network is built."""
+
+import re
+from itertools import permutations
+
+import pytest
+
+from rehearsal.calibration.emulation.errors import EmulationError
+from rehearsal.calibration.emulation.namespace_config import (
+    build_namespace_configs,
+    build_routing_tables,
+    cable_name,
+    node_address,
+)
+from rehearsal.calibration.emulation.traffic_shaping import (
+    ShapedLink,
+    TrafficShaping,
+    build_tc_commands,
+)
+from rehearsal.topologies.graphs import build_topology
+from rehearsal.topologies.graphs.network import Cable, build_network
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork, default_path_policy
+
+LINK = {"bandwidth": 12.5e6, "latency": 0.002}
+TOPOLOGIES = [
+    ("ring", {"hosts": 6}),
+    ("wheel", {"hosts": 7}),
+    ("random", {"hosts": 9, "probability": 0.3, "seed": 2}),
+    ("star", {"hosts": 5}),
+    ("torus", {"shape": [3, 3]}),
+    ("fat-tree", {"k": 4}),
+]
+
+
+def build_routed_network(family, parameters):
+    network = build_topology(family, **parameters, **LINK)
+    return RoutedNetwork(network=network, paths=default_path_policy(network), spread="one")
+
+
+@pytest.mark.parametrize(("family", "parameters"), TOPOLOGIES)
+def test_routing_tables_follow_the_predicted_routes(family, parameters):
+    wiring = build_routed_network(family, parameters)
+    network, tables = wiring.network, build_routing_tables(wiring)
+    pairs = list(permutations(range(network.num_hosts), 2))
+    routes = wiring.routes(pairs)
+    for pair_index, (sender, receiver) in enumerate(pairs):
+        node, path = sender, []
+        while node != receiver:
+            path.append(tables.next_links[node][receiver])
+            node = int(network.target[path[-1]])
+        assert sorted(path) == routes.for_pair(pair_index)[0].tolist()
+        assert all((sender, receiver) in tables.pairs_by_link[link] for link in path)
+
+
+def test_multipath_routes_are_rejected():
+    # With split routing, traffic from host 0 to host 2 leaves on two links.
+    square = RoutedNetwork(network=build_topology("ring", hosts=4, **LINK), spread="split")
+    with pytest.raises(EmulationError, match="one route per host"):
+        build_routing_tables(square)
+
+
+@pytest.mark.parametrize(("family", "parameters"), TOPOLOGIES)
+def test_static_arp_entries_match_the_peer_mac_address(family, parameters):
+    network = build_routed_network(family, parameters).network
+    commands_by_node = [
+        "\n".join(config.ip_commands)
+        for config in build_namespace_configs(
+            build_routed_network(family, parameters), TrafficShaping(), with_delay=False
+        )
+    ]
+    for link in range(network.num_links):
+        source, target = int(network.source[link]), int(network.target[link])
+        name = cable_name(link)
+        (mac_address,) = re.findall(rf"link set {name} address (\S+)", commands_by_node[source])
+        (arp_entry,) = re.findall(rf"lladdr (\S+) dev {name}\b", commands_by_node[target])
+        assert mac_address == arp_entry
+
+
+def test_addresses_are_unique_and_avoid_0_and_255():
+    addresses = [node_address(node) for node in range(1000)]
+    assert len(addresses) == len(set(addresses))
+    assert {address.split(".")[-1] for address in addresses}.isdisjoint({"0", "255"})
+
+
+def test_a_link_is_shaped_to_its_bandwidth_in_bits():
+    link = ShapedLink("cable3", 12.5e6, 0.0, [("10.77.0.1", "10.77.0.2")])
+    for queueing in ("fair", "first-come"):
+        text = "\n".join(build_tc_commands(link, TrafficShaping(queueing=queueing)))
+        assert "rate 100000000bit" in text
+        assert "netem" not in text
+
+
+def test_each_host_pair_on_a_fair_link_has_its_own_class():
+    pairs = [("10.77.0.1", f"10.77.0.{k}") for k in range(2, 40)]
+    text = "\n".join(build_tc_commands(ShapedLink("cable3", 1e7, 0.0, pairs), TrafficShaping()))
+    class_ids = re.findall(r"match ip src .* flowid (\S+)", text)
+    assert len(pairs) == len(set(class_ids))
+    assert set(class_ids) <= set(re.findall(r"classid (\S+)", text))
+
+
+@pytest.mark.parametrize("queueing", ["fair", "first-come"])
+def test_link_latency_becomes_a_netem_delay(queueing):
+    link = ShapedLink("cable3", 12.5e6, 0.002, [("10.77.0.1", "10.77.0.2")])
+    text = "\n".join(build_tc_commands(link, TrafficShaping(queueing=queueing)))
+    assert "netem delay 2000.000us" in text
+
+
+def test_latency_is_emulated_only_on_request():
+    wiring = build_routed_network("ring", {"hosts": 4})
+    for with_delay in (True, False):
+        configs = build_namespace_configs(wiring, TrafficShaping(), with_delay=with_delay)
+        has_netem = ["netem" in "\n".join(config.tc_commands) for config in configs]
+        assert [with_delay] * 4 == has_netem
+
+
+def test_parallel_cables_get_separate_interfaces():
+    cable = Cable(0, 1, 1e7, 0.0)
+    wiring = RoutedNetwork(network=build_network("pair", 2, [cable, cable]), spread="one")
+    configs = build_namespace_configs(wiring, TrafficShaping(), with_delay=False)
+    assert [veth.name for veth in configs[0].veths] == ["cable0", "cable1"]
+    assert configs[1].veths == []
+
+
+def test_payload_fraction_excludes_headers():
+    # 1500 - 20 - 20 - 12 of every 1500 + 14 bytes.
+    assert TrafficShaping(mtu=1500).payload_fraction == 1448 / 1514

@@ -1,0 +1,122 @@
+"""The shell interpreter expands scripts as Bash does, and executes nothing."""
+
+import shutil
+import subprocess
+from contextlib import suppress
+
+import pytest
+
+from rehearsal.simulator.interop.importing.shell.expansion import (
+    ShellLimitError,
+    display_text,
+    positional_variables,
+)
+from rehearsal.simulator.interop.importing.shell.interpreter import interpret_script
+
+SCRIPT = r"""
+#!/bin/bash
+# A comment with a "quote
+TP=${TP:-4}; PP=$((2 * TP))   # eight
+NAME="a b"
+ARGS=(
+    --tensor $TP   # of a node
+    # --left-out 1
+    --name "$NAME"
+)
+ARGS+=(--half $((TP / 3)) "--one 1")
+LONG=" \
+    --layers ${LAYERS:-24} \
+    --pipeline $PP "
+if [ "$TP" -eq 2 ]; then LONG="$LONG --two"
+elif [[ $NAME == a* && -z "$UNSET" ]]; then LONG="$LONG --matched"
+else LONG="$LONG --else"; fi
+case $PP in
+    4) KIND=four ;;
+    8|16) KIND=eight ;;
+    *) KIND=other ;;
+esac
+for SIZE in small large; do FIRST=$SIZE; break; done
+[ -n "$UNSET" ] && KIND=wrong
+start() { echo --kind $KIND $1; }
+while [ $# -gt 0 ]; do shift; done
+cat <<EOT > config.json
+{"size": "$FIRST"}
+EOT
+echo run "${ARGS[@]}" $LONG 'single $TP' > log.txt 2>&1
+start now
+"""
+
+
+def test_expanded_commands_match_bash(tmp_path):
+    trace = interpret_script(SCRIPT)
+    command_lines = [" ".join(command[1:]) for command in trace.commands]
+    expected_output = [line for line in command_lines if line.startswith(("run", "--kind"))]
+    assert expected_output == [
+        (
+            "run --tensor 4 --name a b --half 1 --one 1 --layers 24 --pipeline 8"
+            " --matched single $TP"
+        ),
+        "--kind eight now",
+    ]
+    assert trace.here_documents == ['{"size": "small"}']
+    if bash := shutil.which("bash"):
+        text = SCRIPT.replace("> log.txt 2>&1", "")
+        process = subprocess.run(
+            [bash, "-c", text], capture_output=True, text=True, cwd=tmp_path, check=True
+        )
+        assert process.stdout.splitlines() == expected_output
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "touch {file}",
+        "A=$(touch {file}); echo `touch {file}`",
+        "eval 'touch {file}'; bash -c 'touch {file}'",
+        "A=$(( $(touch {file}; echo 1) + 1 ))",
+    ],
+)
+def test_commands_are_never_executed(tmp_path, text):
+    file = tmp_path / "made"
+    interpret_script(text.format(file=file))
+    assert not file.exists()
+
+
+def test_unknown_values_display_as_written():
+    (command,) = interpret_script("echo --nodes $(hostname | wc -l) --size $N").commands
+    words = [display_text(word) for word in command]
+    assert words == ["echo", "--nodes", "$(hostname | wc -l)", "--size", "$N"]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "A=xxxxxxxxxx\n" + "A=$A$A\n" * 40,
+        "f() { f; f; }; f",
+        "A=" + "${A:-" * 500 + "}" * 500,
+        "(" * 5000,
+        "if " * 300,
+        "A=$((9**9**9)); echo ${A",
+        "echo 'no end",
+        "cat <<EOT",
+    ],
+)
+def test_pathological_scripts_terminate(text):
+    with suppress(ShellLimitError):
+        assert interpret_script(text)
+
+
+def test_shift_loop_consumes_positional_arguments():
+    text = """
+    SIZE=$1; REST=""; shift
+    while [[ $# -gt 0 ]]; do
+        case $1 in
+            --nodes) NODES="$2"; shift 2 ;;
+            *) REST="$REST $1"; shift ;;
+        esac
+    done
+    echo $SIZE $NODES $REST $#
+    """
+    variables = positional_variables(["7B", "a", "--nodes", "4", "b"])
+    (command,) = interpret_script(text, variables).commands
+    assert command == ["echo", "7B", "4", "a", "b", "0"]

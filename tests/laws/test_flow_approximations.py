@@ -1,0 +1,188 @@
+"""Approximations on routed networks agree with the per-message simulation."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from rehearsal import Plan, simulate
+from rehearsal.simulator.cost_models.collectives.options import DEFAULT_OPTIONS
+from rehearsal.simulator.cost_models.collectives.rounds import Round
+from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.engines.clock import Clock
+from rehearsal.simulator.engines.mapping import detail, rings, routing
+from rehearsal.simulator.engines.network import FluidNetwork, Traffic
+from rehearsal.simulator.engines.network.isolated import IsolatedRounds, simulate_isolated
+from rehearsal.simulator.engines.network.phases import staggered_time
+from rehearsal.simulator.prediction.results.links import compute_link_bytes
+from rehearsal.topologies.graphs import build_topology
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork
+from tests.oracles.contended_plans import measure_approximation_errors
+
+LINK = {"bandwidth": 1e10, "latency": 1e-6}
+
+
+@pytest.mark.parametrize("seed", [0, 3, 7, 9, 12, 16, 19, 23, 30, 38, 45, 52, 60, 63])
+def test_flow_error_is_below_one_percent_unless_reported(seed):
+    relative_errors = measure_approximation_errors(seed)
+    assert abs(relative_errors.default) < (0.03 if relative_errors.is_reported else 0.01)
+    assert abs(relative_errors.one_flow) < 0.03
+    assert abs(relative_errors.merged) < 0.03
+
+
+def all_to_all(routed_network, group, **options):
+    rounds = COLLECTIVE_ALGORITHMS["all-to-all", "pairwise"].build_rounds(
+        len(group), 1e7, DEFAULT_OPTIONS
+    )
+    return Traffic.from_rounds(routed_network, [group], rounds, latency=2e-6, **options)
+
+
+def simulate_on_all_links(traffic, *, expanded):
+    clock = Clock()
+    network = FluidNetwork(clock, traffic.bandwidth)
+    traffic.run(network, expanded=expanded)
+    clock.run()
+    return clock.now, network.bytes_carried()
+
+
+@pytest.mark.parametrize("multipath", ["split", "hashed"])
+@pytest.mark.parametrize("degraded_links", [{}, {36: 0.2}, {41: 0.1}])
+def test_one_bundled_flow_takes_as_long_as_its_messages(multipath, degraded_links):
+    network = build_topology("fat-tree", k=4, **LINK).with_degraded_links(degraded_links)
+    routed_network, group = RoutedNetwork(network=network, spread=multipath), range(1, 12)
+    time, bytes_per_link = simulate_on_all_links(all_to_all(routed_network, group), expanded=True)
+    single_flow = all_to_all(routed_network, group, bundled=True).as_one_flow
+    assert (single_flow.form, single_flow.num_events) == ("whole", 1)
+    assert simulate_on_all_links(single_flow, expanded=False)[0] == pytest.approx(time)
+    np.testing.assert_allclose(single_flow.bytes_on_links(), bytes_per_link, rtol=1e-9)
+
+
+def test_identical_collectives_on_identical_pods_are_simulated_once():
+    network = build_topology("fat-tree", k=6, **LINK)
+    slow_link = network.links_between(18, network.num_hosts + 6)[0]
+    routed_network = RoutedNetwork(network=network.with_degraded_links({slow_link: 0.5}))
+    simulate_isolated.cache_clear()
+    pods = [range(first, first + 9) for first in (0, 9, 18)]
+    first, second, slowed = (all_to_all(routed_network, pod).isolated_time() for pod in pods)
+    assert first == second < slowed
+    assert simulate_isolated.cache_info().misses == 2
+    delayed = replace(all_to_all(routed_network, pods[0]), base_latency=1.0)
+    assert delayed.isolated_time() == pytest.approx(first + 1.0)
+
+
+def make_moe_plan(**changes):
+    network = {"topology": "leaf-spine", "leaves": 4, "spines": 2} | changes
+    return Plan.model_validate(
+        {
+            "model": {"name": "qwen3-30b-a3b"},
+            "batch": {"global": 256, "micro": 1},
+            "parallelism": {"pipeline": 2, "expert": 32, "zero": 1},
+            "cluster": {
+                "device": "h100",
+                "nodes": 8,
+                "devices_per_node": 8,
+                "network": {"link": "infiniband-hdr", "adapters_per_node": 8} | network,
+            },
+        }
+    )
+
+
+def test_single_flow_approximation_is_reported_and_keeps_bottlenecks():
+    healthy = simulate(make_moe_plan())
+    (note,) = healthy.to_json()["network"]["approximate"]
+    assert "shares links as one flow" in note
+    for network in (
+        {"oversubscription": 4},
+        {"multipath": "hashed", "spines": 4},
+        {"degraded": [{"link": ["switch 0", "switch 5"], "factor": 0.25}]},
+    ):
+        assert simulate(make_moe_plan(**network)).step_time_s > 1.1 * healthy.step_time_s
+    # Each expert group spans two leaves; losing one of two uplinks equals 2:1.
+    failed = simulate(make_moe_plan(failed=[["switch 0", "switch 5"], ["switch 2", "switch 5"]]))
+    halved = simulate(make_moe_plan(oversubscription=2))
+    assert failed.step_time_s == pytest.approx(halved.step_time_s, rel=1e-3)
+    assert failed.step_time_s > healthy.step_time_s
+
+
+def test_step_with_few_messages_is_simulated_round_by_round(monkeypatch):
+    plan = make_moe_plan().replace({"parallelism.expert": 16, "batch.global": 32})
+    monkeypatch.setattr(detail, "MAX_EVENTS", 10**9)
+    forms = {traffic.form for traffic in simulate(plan).routed.traffic.values()}
+    assert "whole" not in forms
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"parallelism.tensor": 2, "parallelism.expert": 16},  # waits for its CPU
+        {"parallelism.context": 16, "parallelism.expert": 1},  # sends beside kernels
+        {"parallelism.recompute": "full", "parallelism.overlap_sends": True},
+    ],
+)
+def test_merging_layers_keeps_the_step_time_and_communication_totals(monkeypatch, changes):
+    plan = make_moe_plan(oversubscription=2).replace({"model.layers": 12} | changes)
+    monkeypatch.setattr(detail, "MAX_EVENTS", 0)
+    monkeypatch.setattr(detail, "MAX_CALLS", 10**9)
+    unmerged = simulate(plan)
+    expected, num_ops = unmerged.to_json(), len(unmerged.routed.workload.ops)
+    monkeypatch.setattr(detail, "MAX_CALLS", 0)
+    merged = simulate(plan)
+    actual = merged.to_json()
+    assert len(merged.routed.workload.ops) < num_ops / 2
+    assert "equal layers" in actual["network"]["approximate"][0]
+    assert merged.step_time_s == pytest.approx(unmerged.step_time_s, rel=5e-3)
+    assert compute_link_bytes(merged) == pytest.approx(compute_link_bytes(unmerged))
+    assert merged.ledger == unmerged.ledger
+    for name in ("count", "alone_s"):
+        totals = [sum(row[name] for row in report["messages"]) for report in (actual, expected)]
+        assert totals[0] == pytest.approx(totals[1])
+
+
+def test_is_expanded_disables_layer_merging(monkeypatch):
+    monkeypatch.setattr(detail, "MAX_CALLS", 0)
+    plan = make_moe_plan().replace({"model.layers": 4, "batch.global": 32})
+    assert simulate(plan).routed.merged_passes
+    assert not simulate(plan, is_expanded=True).routed.merged_passes
+
+
+def test_intra_node_all_to_alls_are_not_routed():
+    routed = simulate(make_moe_plan().replace({"parallelism.expert": 8})).routed
+    assert "expert" not in {sent.message.axis for sent in routed.messages.values()}
+
+
+@pytest.mark.parametrize("multipath", ["split", "hashed"])
+def test_closed_form_for_staggered_messages_matches_simulation(multipath):
+    routed_network = RoutedNetwork(
+        network=build_topology("fat-tree", k=4, **LINK), spread=multipath
+    )
+    bandwidth, num_closed_form = routed_network.bandwidth, 0
+    for seed in range(60):
+        sender, receiver = np.random.default_rng(seed).integers(0, 16, (2, 12))
+        sends = Round(sender, receiver, np.full(12, 1e4 * (1 + seed % 5)), 1)
+        traffic = Traffic.from_rounds(routed_network, [range(16)], [sends], latency=1e-6)
+        expected = simulate_isolated(
+            IsolatedRounds.from_rounds(traffic.rounds[:], bandwidth, traffic.start_delays, np.inf)
+        )
+        assert traffic.isolated_time() == pytest.approx(expected, rel=1e-9)
+        num_closed_form += staggered_time(traffic.rounds[0], bandwidth, np.inf) is not None
+    assert 10 < num_closed_form < 60
+
+
+@pytest.mark.parametrize(
+    "network", [{}, {"topology": "rail-optimized", "groups": 4}, {"multipath": "hashed"}], ids=str
+)
+def test_identical_rings_can_share_one_ring_order_search(monkeypatch, network):
+    tables = make_moe_plan().model_dump(by_alias=True, exclude_unset=True)
+    tables["cluster"]["nodes"] = 16
+    tables["cluster"]["network"] |= network
+    if "groups" in network:
+        del tables["cluster"]["network"]["leaves"]
+    tables["model"] = {"name": "llama3-8b", "layers": 2}
+    tables["parallelism"] = {"zero": 3, "shard": 16}
+    plan = Plan.model_validate(tables)
+    shared = simulate(plan)
+    orders = shared.to_json()["network"]["ring_orders"]
+    assert sum(len(order) == 16 for order in orders) == 8
+    monkeypatch.setattr(rings, "_MAX_SEARCHES_SWITCHED", 100)
+    routing._machine_cache.cache_clear()
+    assert shared.step_time_s < 1.01 * simulate(plan).step_time_s

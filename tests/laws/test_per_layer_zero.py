@@ -1,0 +1,205 @@
+"""Per-layer overrides of the ZeRO stage and of `reshard_after_forward`.
+
+The small GPT has blocks of 12 h² + 13 h parameters. Its tied embedding and head form the root unit.
+"""
+
+import tomllib
+
+import pytest
+
+from rehearsal.simulator.api import simulate
+from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
+from rehearsal.simulator.lowering.data_parallel.sharding.segments import (
+    PrefetchOrder,
+    build_sharded_segments,
+)
+from rehearsal.simulator.lowering.data_parallel.sharding.units import get_unit_spans
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
+from rehearsal.simulator.prediction.step.job import build_job
+from tests.laws.small_plans import make_small_plan
+
+SEQ_LEN, HIDDEN, VOCAB = 32, 64, 128
+PARAM_BYTES, GRAD_BYTES, ADAM_STATE_BYTES = 2, 4, 8  # fp16, fp32, two fp32 moments
+BLOCK_PARAMS = 12 * HIDDEN**2 + 13 * HIDDEN
+ROOT_PARAMS = VOCAB * HIDDEN + SEQ_LEN * HIDDEN + 2 * HIDDEN
+GRAD_NORM_BYTES = 4
+DP_SIZE, MICROBATCHES, LAYERS = 4, 3, 6
+BOTH_ENGINES = pytest.mark.parametrize("engine", ["analytical", "event"])
+UNSHARDED_ENDS = [{"match": "embedding", "zero": 0}, {"match": "head", "zero": 0}]
+
+
+def make_zero_plan(zero, *rules, **options):
+    """Build the small GPT under ZeRO with per-layer `rules`."""
+    defaults = {"data": DP_SIZE, "layers": LAYERS, "microbatches": MICROBATCHES, "overlap": True}
+    changes = {
+        "parallelism.zero": zero,
+        "training.gradient_precision": "fp32",
+        "parallelism.layers": [{"match": "block", **rule} for rule in rules],
+    }
+    return make_small_plan(**(defaults | options)).replace(changes)
+
+
+def comm_totals(plan, engine):
+    """Return the communication table as `{(pattern, axis): (bytes, count)}`."""
+    rows = simulate(plan, engine=engine).ledger
+    return {(row.op, row.axis): (row.bytes, row.count) for row in rows}
+
+
+@BOTH_ENGINES
+def test_unsharded_layers_are_not_all_gathered(engine):
+    """FSDP with k = 2 of 6 blocks as ignored modules.
+
+    Per micro-batch, the other blocks are all-gathered twice and the root once, and all are
+    reduce-scattered. Each ignored block has one all-reduce per step.
+    """
+    k = 2
+    totals = comm_totals(make_zero_plan(3, {"blocks": "1::3", "zero": 0}), engine)
+    num_sharded_blocks = LAYERS - k
+    assert totals == {
+        ("all-gather", "shard"): (
+            MICROBATCHES * PARAM_BYTES * (2 * num_sharded_blocks * BLOCK_PARAMS + ROOT_PARAMS),
+            MICROBATCHES * (2 * num_sharded_blocks + 1),
+        ),
+        ("reduce-scatter", "shard"): (
+            MICROBATCHES * GRAD_BYTES * (num_sharded_blocks * BLOCK_PARAMS + ROOT_PARAMS),
+            MICROBATCHES * (num_sharded_blocks + 1),
+        ),
+        ("all-reduce", "data"): (GRAD_BYTES * k * BLOCK_PARAMS, k),
+        ("all-reduce", "shard"): (GRAD_NORM_BYTES, 1),
+    }
+
+
+@BOTH_ENGINES
+def test_layers_without_reshard_are_gathered_once_per_microbatch(engine):
+    """FSDP2 with `reshard_after_forward=False` on k = 4 blocks."""
+    k = 4
+    totals = comm_totals(make_zero_plan(3, {"blocks": ":4", "reshard": False}), engine)
+    num_gathers = 2 * (LAYERS - k) + k
+    assert totals["all-gather", "shard"] == (
+        MICROBATCHES * PARAM_BYTES * (num_gathers * BLOCK_PARAMS + ROOT_PARAMS),
+        MICROBATCHES * (num_gathers + 1),
+    )
+    complement_plan = make_zero_plan(3, {"blocks": "4:", "reshard": True})
+    mirrored = complement_plan.replace({"parallelism.reshard": False})
+    assert comm_totals(mirrored, engine) == totals
+
+
+@BOTH_ENGINES
+@pytest.mark.parametrize("zero", [1, 2])
+def test_zero1_and_zero2_layers_in_fsdp_gather_after_the_optimizer(zero, engine):
+    """Two of 6 blocks keep unsharded parameters, while the rest use ZeRO-3.
+
+    Their gradients are reduce-scattered in the last micro-batch (ZeRO-1) or in each (ZeRO-2). One
+    all-gather of their parameters follows the optimizer.
+    """
+    k = 2
+    totals = comm_totals(make_zero_plan(3, {"blocks": ":2", "zero": zero}), engine)
+    num_sharded_blocks = LAYERS - k
+    gathered = (
+        MICROBATCHES * PARAM_BYTES * (2 * num_sharded_blocks * BLOCK_PARAMS + ROOT_PARAMS)
+        + PARAM_BYTES * k * BLOCK_PARAMS
+    )
+    assert totals["all-gather", "shard"] == (
+        gathered,
+        MICROBATCHES * (2 * num_sharded_blocks + 1) + 1,
+    )
+    num_reductions = MICROBATCHES if zero == 2 else 1
+    scattered = (
+        MICROBATCHES * GRAD_BYTES * (num_sharded_blocks * BLOCK_PARAMS + ROOT_PARAMS)
+        + num_reductions * GRAD_BYTES * k * BLOCK_PARAMS
+    )
+    assert totals["reduce-scatter", "shard"] == (
+        scattered,
+        MICROBATCHES * (num_sharded_blocks + 1) + num_reductions * k,
+    )
+
+
+@BOTH_ENGINES
+def test_embedding_and_head_can_be_excluded_from_zero1(engine):
+    """The blocks use a distributed optimizer, and the rest is all-reduced."""
+    plan = make_zero_plan(1, *UNSHARDED_ENDS)
+    assert comm_totals(plan, engine) == {
+        ("reduce-scatter", "shard"): (GRAD_BYTES * LAYERS * BLOCK_PARAMS, LAYERS),
+        ("all-gather", "shard"): (PARAM_BYTES * LAYERS * BLOCK_PARAMS, 1),
+        ("all-reduce", "data"): (GRAD_BYTES * ROOT_PARAMS, 2),
+        ("all-reduce", "shard"): (GRAD_NORM_BYTES, 1),
+    }
+
+
+@pytest.mark.parametrize("zero", [0, 1, 2, 3])
+def test_model_states_follow_each_layers_zero_stage(zero):
+    """Two blocks shard their 4 + 4 + 8 bytes by their own stage, the rest by ZeRO-3."""
+    k = 2
+    memory_breakdown, _ = peak_breakdown_and_rank(
+        build_job(make_zero_plan(3, {"blocks": ":2", "zero": zero}))
+    )
+    zero3_params = ROOT_PARAMS + (LAYERS - k) * BLOCK_PARAMS
+    fractions = [1 / DP_SIZE if zero >= stage else 1 for stage in (3, 2, 1)]
+    actual = (memory_breakdown.weights, memory_breakdown.gradients, memory_breakdown.optimizer)
+    assert actual == tuple(
+        size * (zero3_params / DP_SIZE + k * BLOCK_PARAMS * fraction)
+        for size, fraction in zip((4, GRAD_BYTES, ADAM_STATE_BYTES), fractions, strict=True)
+    )
+
+
+def test_layers_without_reshard_stay_gathered_until_their_backward():
+    """The first k blocks add to the root, the current and the prefetched block."""
+    k = 4
+    baseline, _ = peak_breakdown_and_rank(build_job(make_zero_plan(3)))
+    no_reshard, _ = peak_breakdown_and_rank(
+        build_job(make_zero_plan(3, {"blocks": ":4", "reshard": False}))
+    )
+    assert no_reshard.buffers == baseline.buffers + PARAM_BYTES * k * BLOCK_PARAMS
+
+
+def test_prefetch_skips_unsharded_layers():
+    plan = make_zero_plan(3, {"blocks": "1::2", "zero": 0}, microbatches=1)
+    job = build_job(plan)
+    sharding = get_sharding_config(plan)
+    segments = build_sharded_segments(
+        sharding, job.schedule[0], get_unit_spans(plan, sharding, job.stages)
+    )
+    order = PrefetchOrder(sharding, segments)
+    backward_indices = [
+        index
+        for index, segment in enumerate(segments)
+        if segment.action.kind == "B" and segment.span.unit.zero_stage == 3
+    ]
+    first, second, third, *_ = backward_indices
+    assert (second, third) == (first + 2, first + 4)  # unsharded block between
+    assert order.next_indices(second, 1) == [third]
+    assert order.earlier_index(third, 2) == first
+
+
+@pytest.mark.parametrize("zero", [1, 2, 3])
+def test_zero_stage_0_on_all_layers_equals_ddp(zero):
+    """Both all-reduce the same bytes and hold the same model states."""
+    all_unsharded = make_zero_plan(zero, {"match": "*", "zero": 0})
+    ddp_table = simulate(make_zero_plan(0)).ledger
+    (row,) = [comm_row for comm_row in simulate(all_unsharded).ledger if comm_row.axis == "data"]
+    assert row.bytes == ddp_table[0].bytes
+    fp16_params = all_unsharded.replace({"training.parameter_precision": "fp16"})
+    overridden, ddp = (
+        peak_breakdown_and_rank(build_job(variant))[0]
+        for variant in (fp16_params, make_zero_plan(0))
+    )
+    assert overridden.states == ddp.states
+
+
+@BOTH_ENGINES
+def test_zero_redundancy_broadcasts_only_sharded_layers(engine):
+    """Only the blocks are broadcast, but DDP all-reduces all gradients."""
+    plan = make_zero_plan(1, *UNSHARDED_ENDS).replace({"training.framework": "torch"})
+    totals = comm_totals(plan, engine)
+    assert totals["broadcast", "shard"][0] == PARAM_BYTES * LAYERS * BLOCK_PARAMS
+    assert totals["all-reduce", "data"][0] == GRAD_BYTES * (ROOT_PARAMS + LAYERS * BLOCK_PARAMS)
+
+
+def test_plan_with_layer_rules_survives_a_toml_round_trip():
+    rules = (
+        {"blocks": ":2", "zero": 0, "context": 1},
+        {"stage_blocks": "-1", "reshard": False, "recompute": "full"},
+    )
+    plan = make_zero_plan(3, *rules, pipeline=2)
+    assert Plan.from_mapping(tomllib.loads(plan.dump())) == plan

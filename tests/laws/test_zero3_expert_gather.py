@@ -1,0 +1,22 @@
+"""ZeRO-3 with per-weight all-gathers and expert parallelism."""
+
+import pytest
+
+from rehearsal import Plan, simulate
+
+
+@pytest.mark.parametrize("expert", [2, 4])
+def test_gathering_by_weight_reduces_the_same_gradients_as_by_layer(expert):
+    def comm_bytes(gather):
+        tables = {
+            "model": {"name": "mixtral-8x7b", "layers": 2},
+            "batch": {"global": 4, "micro": 1},
+            "parallelism": {"expert": expert, "zero": 3, "gather": gather},
+            "cluster": {"device": "h100-sxm5-80gb", "devices_per_node": 4},
+        }
+        result = simulate(Plan.from_mapping(tables))
+        assert all(row["bytes"] > 0 for row in result.to_json()["messages"])
+        return {(row.op, row.axis): row.bytes for row in result.ledger}
+
+    # Norms are too small to be sharded by weight.
+    assert comm_bytes("weight") == pytest.approx(comm_bytes("layer"), rel=1e-3)

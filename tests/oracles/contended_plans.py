@@ -1,0 +1,103 @@
+"""Seeded plans with link contention, small enough to simulate every message."""
+
+import random
+from typing import NamedTuple
+from unittest.mock import patch
+
+from rehearsal import Plan, simulate
+from rehearsal.simulator.engines.mapping import detail
+
+
+def contended_plan(seed: int) -> Plan:
+    """Build a plan of 8 to 32 GPUs that spends much of its step on a slow network."""
+    pick = random.Random(seed).choice
+    nodes, per_node = pick([(4, 2), (4, 4), (8, 1), (8, 2), (8, 4), (16, 1), (16, 2)])
+    pipeline, tensor = pick([1, 2, 2, 4]), pick([1, 1, 2])
+    data = nodes * per_node // (pipeline * tensor)
+    expert = min(pick([1, 1, 4, 8]), data)
+    model = {
+        "family": "llama",
+        "layers": 4,
+        "hidden": pick([1024, 2048]),
+        "heads": 16,
+        "feed_forward": 4096,
+        "vocabulary": 8192,
+        "sequence_length": pick([1024, 4096]),
+    }
+    if expert > 1:
+        model |= {"experts": 8, "top_k": 2}
+    oversubscription = pick([1, 2, 4])
+    network = pick(
+        [
+            {"topology": "fat-tree"},
+            {"topology": "leaf-spine", "leaves": pick([2, 4]), "spines": 2},
+            {"topology": "rail-optimized", "groups": pick([1, 2]), "spines": 2},
+            {"topology": "torus"},
+            {"topology": "ring"},
+        ]
+    )
+    if "spines" in network:
+        network["oversubscription"] = oversubscription
+    if network["topology"] == "leaf-spine" and pick([False, False, True]):
+        network["degraded"] = [{"link": ["switch 0", nodes + network["leaves"]], "factor": 0.5}]
+    network |= {
+        "link": "infiniband-ndr",
+        "bandwidth": pick(["25 Gbit/s", "100 Gbit/s", "400 Gbit/s"]),
+        "adapters_per_node": per_node,
+        "multipath": pick(["split", "split", "hashed"]),
+        "hop_latency": pick(["0 s", "0 s", "500 ns"]),
+    }
+    cross_traffic = [{"from": 0, "to": nodes - 1, "rate": "20 Gbit/s"}]
+    return Plan.model_validate(
+        {
+            "model": model,
+            "batch": {"global": data * pipeline * pick([1, 2]), "micro": 1},
+            "parallelism": {
+                "tensor": tensor,
+                "sequence": tensor > 1,
+                "pipeline": pipeline,
+                "expert": expert,
+                "zero": pick([0, 1, 1, 3]) if pipeline == 1 else pick([0, 1]),
+                "overlap_sends": pipeline > 1 and pick([False, True]),
+            },
+            "cluster": {
+                "device": "h100-sxm5-80gb",
+                "nodes": nodes,
+                "devices_per_node": per_node,
+                "network": network,
+                "background": pick([[], [], [], cross_traffic]),
+            },
+        }
+    )
+
+
+class ApproximationErrors(NamedTuple):
+    """Relative step-time errors against the per-message simulation.
+
+    Fields:
+        is_reported: Whether the default simulation reports an approximation.
+        one_flow: With each collective as one flow, as for many messages.
+        merged: With identical layers merged too, as for many collectives.
+        uncontended: The analytical engine's, which shows how much contention matters.
+    """
+
+    default: float
+    is_reported: bool
+    one_flow: float
+    merged: float
+    uncontended: float
+
+
+def measure_approximation_errors(seed: int) -> ApproximationErrors:
+    """Simulate one plan with every approximation."""
+    plan = contended_plan(seed)
+    default = simulate(plan)
+    is_reported = bool(default.to_json()["network"]["approximate"])
+    with patch.object(detail, "MAX_EVENTS", 0):
+        one_flow = simulate(plan)
+        with patch.object(detail, "MAX_CALLS", 0):
+            merged = simulate(plan)
+    exact = simulate(plan, is_expanded=True).step_time_s
+    results = (default, one_flow, merged, simulate(plan, engine="analytical"))
+    default_error, *other_errors = (result.step_time_s / exact - 1 for result in results)
+    return ApproximationErrors(default_error, is_reported, *other_errors)

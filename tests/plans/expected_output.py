@@ -1,0 +1,36 @@
+"""Run the command line on the example plans and locate their expected output."""
+
+import contextlib
+import io
+import os
+from pathlib import Path
+
+from rehearsal.simulator import cli
+
+ROOT = Path(__file__).parents[2]
+EXPECTED_DIR = Path(__file__).parent / "expected"
+
+
+def example_plans():
+    return sorted((ROOT / "plans").glob("*.toml"))
+
+
+def expected_output_path(plan):
+    return EXPECTED_DIR / f"{plan.stem}.txt"
+
+
+def run_cli(plan):
+    """Return the command, its exit code and its report as one text."""
+    command = plan.relative_to(ROOT).as_posix()
+    report = io.StringIO()
+    previous_dir = Path.cwd()
+    os.chdir(ROOT)
+    code = 0
+    try:
+        with contextlib.redirect_stdout(report):
+            cli.main([command])
+    except SystemExit as exit_info:
+        code = exit_info.code
+    finally:
+        os.chdir(previous_dir)
+    return f"$ simulate {command}\nexit code {code}\n\n{report.getvalue()}"

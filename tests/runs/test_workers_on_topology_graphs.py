@@ -1,0 +1,153 @@
+"""Messages between workers, routed over the plan's topology graph."""
+
+import pytest
+
+from rehearsal import PlanError
+from rehearsal.simulator.engines.network import shared_routes
+from rehearsal.simulator.errors import Infeasible
+from rehearsal.simulator.output.reporting.notes import topology_notes
+from rehearsal.simulator.prediction.runs.node_links import NodeLinks
+from rehearsal.simulator.pricing.link_fits import nic_bandwidth
+
+SYNC, NETWORK = "synchronization__", "cluster__network__"
+SLOW_NETWORK = {NETWORK + "bandwidth": "10 Gbit/s"}
+
+
+def link_rate(result, name):
+    """Return the bytes per second on the link called `name`."""
+    links = result.run.to_json()["by_link"]
+    return links["bytes_per_s"][links["link"].index(name)]
+
+
+@pytest.mark.parametrize("scheme", ["asynchronous", "elastic-averaging", "gossip"])
+@pytest.mark.parametrize("topology", ["star", "fat-tree"])
+def test_non_blocking_graph_equals_switch(simulate_scheme, scheme, topology):
+    switch = simulate_scheme(scheme, **SLOW_NETWORK)
+    graph = simulate_scheme(scheme, **SLOW_NETWORK, **{NETWORK + "topology": topology})
+    assert graph.step_time_s == pytest.approx(switch.step_time_s, rel=1e-3)
+
+
+@pytest.mark.parametrize("servers", [1, 4])
+def test_per_link_sharing_equals_per_port_sharing(simulate_scheme, monkeypatch, servers):
+    """The same network, once as a switch and once link by link."""
+    overrides = {SYNC + "dedicated_servers": True, SYNC + "servers": servers}
+    overrides |= {**SLOW_NETWORK, NETWORK + "topology": "fat-tree"}
+    by_port = simulate_scheme("asynchronous", **overrides)
+    monkeypatch.setattr(NodeLinks, "is_non_blocking", False)
+    by_link = simulate_scheme("asynchronous", **overrides)
+    assert by_link.step_time_s == pytest.approx(by_port.step_time_s, rel=5e-3)
+
+
+@pytest.mark.parametrize("topology", ["switch", "star"])
+def test_worker_colocated_with_only_server_bypasses_its_nic(simulate_scheme, topology):
+    """Seven remote workers saturate the NIC, and the eighth is not slowed."""
+    overrides = {
+        SYNC + "servers": 1,
+        NETWORK + "bandwidth": "1 Gbit/s",
+        NETWORK + "topology": topology,
+    }
+    result = simulate_scheme("downpour", **overrides, **{SYNC + "n_push": 4})
+    colocated, *remote = result.run.worker_rates
+    nic_rate = nic_bandwidth(result.run.cluster.network, result.job.profile)
+    assert sum(worker_rate.received_bytes_per_s for worker_rate in remote) == pytest.approx(
+        nic_rate, rel=0.01
+    )
+    assert colocated.compute_fraction > 0.9
+
+
+def test_few_servers_on_switch_match_star(simulate_scheme):
+    """The tolerance allows for the workers' phase pattern, which rounding can change."""
+    overrides = {SYNC + "servers": 3, NETWORK + "bandwidth": "1 Gbit/s"}
+    switch = simulate_scheme("asynchronous", **overrides)
+    star = simulate_scheme("asynchronous", **overrides, **{NETWORK + "topology": "star"})
+    assert star.step_time_s == pytest.approx(switch.step_time_s, rel=0.05)
+
+
+def test_two_node_workers_use_the_links_between_their_nodes(simulate_scheme):
+    """Their steps use every other cable of a ring, of which one is slow."""
+    overrides = {"model__name": "alexnet", NETWORK + "topology": "ring", **SLOW_NETWORK}
+    overrides |= {SYNC + "period": 10_000}  # makes averaging negligible
+    slow_link = {"link": ["host 2", "host 3"], "factor": 0.25}
+    result = simulate_scheme(
+        "local-sgd", **overrides, **{SYNC + "workers": 4, NETWORK + "degraded": [slow_link]}
+    )
+    two_node_job = {"model__name": "alexnet", "cluster__nodes": 2, "batch__global": 64}
+    first, second, *remaining = [
+        worker_rate.compute_fraction / worker_rate.steps_per_s
+        for worker_rate in result.run.worker_rates
+    ]
+    for time, rate in ((first, "10"), (second, "2.5")):
+        standalone = simulate_scheme(
+            "all-reduce", **two_node_job, **{NETWORK + "bandwidth": f"{rate} Gbit/s"}
+        )
+        assert time == pytest.approx(standalone.step_time_s)
+    assert remaining == pytest.approx([first, first])
+    bytes_per_step = sum(row.bytes for row in result.ledger)  # each of the two devices sends this
+    send_rate = bytes_per_step * result.run.worker_rates[1].steps_per_s
+    assert link_rate(result, "host 2 → host 3") == pytest.approx(send_rate, rel=1e-3)
+    assert link_rate(result, "host 3 → host 4") < 1e-3 * send_rate
+
+
+def test_server_on_ring_receives_everything_over_its_two_links(simulate_scheme):
+    overrides = {
+        SYNC + "servers": 1,
+        NETWORK + "topology": "ring",
+        NETWORK + "bandwidth": "1 Gbit/s",
+    }
+    result = simulate_scheme("asynchronous", **overrides)
+    send_rate = sum(
+        worker_rate.sent_bytes_per_s for worker_rate in result.run.worker_rates[1:]
+    )  # worker 0 is colocated
+    ingress_rate = link_rate(result, "host 1 → host 0") + link_rate(result, "host 7 → host 0")
+    assert ingress_rate == pytest.approx(send_rate, rel=1e-9)
+    assert result.run.link_usage.utilization.max() <= 1
+
+
+def test_dedicated_servers_need_spare_hosts(simulate_scheme):
+    with pytest.raises(PlanError, match=r"8 dedicated servers .* only 0 spare"):
+        simulate_scheme(
+            "asynchronous", **{SYNC + "dedicated_servers": True, NETWORK + "topology": "ring"}
+        )
+
+
+@pytest.mark.parametrize("scheme", ["asynchronous", "gossip"])
+def test_partitioned_network_is_infeasible(simulate_scheme, scheme):
+    failed_cables = [["host 0", "host 1"], ["host 4", "host 5"]]
+    with pytest.raises(Infeasible, match="is partitioned by 2 failed links"):
+        simulate_scheme(scheme, **{NETWORK + "topology": "ring", NETWORK + "failed": failed_cables})
+
+
+@pytest.mark.parametrize("exchange", ["d-psgd", "sgp", "ad-psgd"])
+def test_ring_gossip_on_ring_network_has_no_contention(simulate_scheme, exchange):
+    overrides = {SYNC + "exchange": exchange, NETWORK + "bandwidth": "1 Gbit/s"}
+    result = simulate_scheme("gossip", **overrides, **{NETWORK + "topology": "ring"})
+    rates = result.run.to_json()["by_link"]["bytes_per_s"]
+    received = sum(worker_rate.received_bytes_per_s for worker_rate in result.run.worker_rates)
+    assert sum(rates) == pytest.approx(received)
+    switch = simulate_scheme("gossip", **overrides)
+    # Simultaneous random exchanges may be served in a different order.
+    tolerance = 0.01 if exchange == "ad-psgd" else 0.001
+    assert result.run.compute_fraction >= (1 - tolerance) * switch.run.compute_fraction
+
+
+@pytest.mark.parametrize(
+    ("scheme", "overrides"),
+    [
+        ("gossip", {SYNC + "exchange": "sgp", SYNC + "neighbors": "exponential"}),
+        ("elastic-averaging", {SYNC + "centre": "neighbors", SYNC + "neighbors": "random"}),
+        ("asynchronous", {SYNC + "servers": 2}),
+    ],
+)
+def test_both_flow_solvers_give_the_same_step(simulate_scheme, monkeypatch, scheme, overrides):
+    # Few steps: free-running workers amplify rounding differences over a long run.
+    monkeypatch.setattr("rehearsal.simulator.prediction.runs.run_simulation._MIN_STEPS", 50)
+    overrides = overrides | SLOW_NETWORK | {"model__name": "alexnet", NETWORK + "topology": "ring"}
+    by_table = simulate_scheme(scheme, **overrides)
+    monkeypatch.setattr(shared_routes, "_MAX_TABLE_ELEMENTS", 0)
+    by_flow = simulate_scheme(scheme, **overrides)
+    assert by_flow.step_time_s == pytest.approx(by_table.step_time_s, rel=1e-9)
+
+
+def test_asynchronous_plan_has_no_unused_topology_note(simulate_scheme):
+    plan = simulate_scheme("asynchronous", **{NETWORK + "topology": "torus"}).plan
+    assert topology_notes(plan) == []

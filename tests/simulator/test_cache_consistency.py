@@ -1,0 +1,174 @@
+"""Cached results from earlier predictions never change a later one."""
+
+import tomllib
+from copy import deepcopy
+from dataclasses import replace
+from itertools import pairwise
+from random import Random
+
+import pytest
+
+from rehearsal.simulator.api import simulate
+from rehearsal.simulator.engines.event import simulate_events
+from rehearsal.simulator.engines.longest_path import has_overlap
+from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.step.job import build_job, build_job_graph
+from tests.conftest import clear_caches
+from tests.laws.small_plans import small_plan_tables
+from tests.simulator.mutated_plans import random_value, schemas_by_key
+
+SECTIONS = {"model", "batch", "parallelism", "training", "synchronization", "cluster"}
+BASE_PLANS = {
+    "pipeline": {"pipeline": 2, "data": 2, "microbatches": 12, "overlap": True},
+    "tensor": {"tensor": 2, "data": 2, "per_node": 2, "recompute": "full"},
+}
+
+
+def mutate_tables(tables, path, rng):
+    """Return a copy of the tables with a random value at one key."""
+    tables = deepcopy(tables)
+    section = tables
+    for key, next_key in pairwise(path):
+        empty = [{}] if next_key == 0 else {}
+        section = section[0] if key == 0 else section.setdefault(key, empty)
+    section[path[-1]] = random_value(rng, schemas_by_key()[path], section.get(path[-1]))
+    return tables
+
+
+def exact_json(tables):
+    """Return the bit-exact prediction of a plan, or its error message."""
+    try:
+        return repr(simulate(Plan.from_mapping(tables), engine="analytical").to_json())
+    except RehearsalError as error:
+        return str(error)
+
+
+@pytest.mark.parametrize("base", BASE_PLANS)
+def test_single_key_variants_match_with_warm_and_cold_caches(base):
+    rng, base_tables = Random(base), small_plan_tables(**BASE_PLANS[base])
+    paths = [path for path in schemas_by_key() if path[0] in SECTIONS]
+    paths = paths[list(BASE_PLANS).index(base) :: len(BASE_PLANS)]
+    warm_results = {}
+    for path in paths:
+        tables = mutate_tables(base_tables, path, rng)
+        warm_results[path] = tables, exact_json(tables)
+    num_valid = 0
+    for path, (tables, warm_result) in warm_results.items():
+        if warm_result.startswith("{"):
+            num_valid += 1
+            clear_caches()
+            assert exact_json(tables) == warm_result, path
+    assert num_valid > len(paths) / 4
+
+
+GRAPH = {"link": "ethernet-100", "topology": "random"}
+GRAPH_VARIANTS = [
+    {},
+    {"synchronization.algorithm": "ring"},
+    {"synchronization.algorithm": "ring", "batch.global": 16},  # with the same rings
+    {"synchronization.ring_order": "rank"},
+    {"cluster.network.link": "ethernet-25"},
+    {"synchronization.algorithm": "recursive-doubling"},
+    {"batch.global": 16},
+    {"cluster.network.topology": "wheel"},
+]
+
+
+def test_graph_variants_match_with_warm_and_cold_caches():
+    base_tables = small_plan_tables(data=4, per_node=1, overlap=True)
+    base_tables["cluster"]["network"] = GRAPH
+    plans = [Plan.from_mapping(base_tables).replace(change) for change in GRAPH_VARIANTS]
+    warm_results = [simulate(variant).to_json() for variant in plans]
+    for plan, warm_result in zip(plans, warm_results, strict=True):
+        clear_caches()
+        assert simulate(plan).to_json() == warm_result
+    assert any(result["network"]["ring_orders"] for result in warm_results)
+
+
+def mutate_plan(plan, path, rng):
+    """Return the plan with a random value at one key, if it stays valid and small."""
+    old_value = vars(getattr(plan, path[0])).get(path[-1]) if len(path) == 2 else None
+    try:
+        mutated = plan.replace(
+            {".".join(path): random_value(rng, schemas_by_key()[path], old_value)}
+        )
+    except RehearsalError:
+        return plan
+    is_small = mutated.world_size <= 64 and mutated.model.layers == plan.model.layers
+    return mutated if is_small and not (mutated.is_run or mutated.cluster.has_graph) else plan
+
+
+@pytest.mark.parametrize("base", BASE_PLANS)
+def test_chain_of_replace_calls_matches_a_freshly_loaded_plan(base):
+    """Neither caches nor state that `replace` carries over affect the result."""
+    options = {**BASE_PLANS[base], "per_node": 2}
+    rng, plan = Random(base), Plan.from_mapping(small_plan_tables(**options))
+    paths = [path for path in schemas_by_key() if path[0] in SECTIONS and 0 not in path]
+    warm_results = {}
+    for _ in range(60):
+        plan = mutate_plan(plan, rng.choice(paths), rng)
+        rate = f"{rng.randint(1, 50)} GB/s"
+        plan = plan.replace({"cluster.network.bandwidth": rate})
+        warm_results[plan.dump()] = exact_summary(plan)
+    assert len(set(warm_results.values())) > 20
+    for text in rng.sample(sorted(warm_results), 10):
+        clear_caches()
+        assert exact_summary(Plan.from_mapping(tomllib.loads(text))) == warm_results[text], text
+
+
+def exact_summary(plan):
+    """Return the bit-exact main results of a plan, or its error message."""
+    try:
+        result = simulate(plan, engine="analytical")
+    except RehearsalError as error:
+        return str(error)
+    peak_memory = result.memory, result.memory_when
+    return repr((result.step_time_s, peak_memory, result.breakdown, result.ledger))
+
+
+@pytest.mark.parametrize("rate", ["1 MB/s", "100 MB/s", "10 GB/s", "1 TB/s"])
+def test_cached_overlap_check_matches_the_check_by_times(rate):
+    plan = Plan.from_mapping(small_plan_tables(pipeline=4, data=2, per_node=1, microbatches=6))
+    job = build_job(plan.replace({"cluster.network.bandwidth": rate}))
+    graph = build_job_graph(job)
+    overlap = graph.overlap
+    assert overlap.is_serialized
+    assert overlap.message_bursts
+    without_overlap = simulate_events(replace(graph, overlap=None))
+    arguments = graph, without_overlap.ready, without_overlap.ready, without_overlap.end
+    expected = has_overlap(*arguments, overlap._replace(is_serialized=False))
+    assert has_overlap(*arguments, overlap) == expected
+
+
+def leaf_spine_plan(**changes):
+    network = {"topology": "leaf-spine", "leaves": 4, "spines": 2}
+    network |= {"link": "infiniband-ndr", "adapters_per_node": 8}
+    tables = {
+        "model": {"name": "gpt2"},
+        "batch": {"global": 256, "micro": 1},
+        "synchronization": {"algorithm": "ring"},
+        "cluster": {"device": "h100", "nodes": 16, "devices_per_node": 8, "network": network},
+    }
+    return Plan.from_mapping(tables).replace(changes)
+
+
+@pytest.mark.parametrize(
+    "changes", [{"batch.micro": 2}, {"parallelism.zero": 1}, {"cluster.device": "h200"}], ids=str
+)
+def test_variants_of_a_plan_share_its_graph_and_ring_orders(changes):
+    first, second = (
+        build_job(plan).routed.builder for plan in (leaf_spine_plan(), leaf_spine_plan(**changes))
+    )
+    assert second.router.inter_node is first.router.inter_node
+    assert second.ring_planner.orders
+    for nodes, order in second.ring_planner.orders.items():
+        assert order is first.ring_planner.orders[nodes]
+
+
+def test_different_link_gets_a_different_graph():
+    slow, fast = (
+        build_job(leaf_spine_plan(**{"cluster.network.link": link})).routed.builder
+        for link in ("infiniband-hdr", "infiniband-ndr")
+    )
+    assert all(slow.router.inter_node.bandwidth < fast.router.inter_node.bandwidth)

@@ -1,0 +1,141 @@
+"""Bytes per link against routing every send, and how reports show them."""
+
+import json
+
+import numpy as np
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from rehearsal.simulator.api import simulate
+from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
+from rehearsal.simulator.output.reporting.report import text_report
+from rehearsal.simulator.prediction.results.links import (
+    busiest_links,
+    compute_link_bytes,
+    utilization,
+)
+from rehearsal.simulator.primitives.workload import Message
+from tests.laws.small_plans import make_networked_plan, random_layouts
+
+TOLERANCE = 1e-12
+property_settings = settings(derandomize=True, deadline=None, max_examples=15, database=None)
+
+
+def simulate_analytically(*arguments, **options):
+    return simulate(make_networked_plan(*arguments, **options), engine="analytical")
+
+
+def reference_link_bytes(result):
+    """Return the bytes per link by routing every send of every group separately."""
+    routed = result.job.routed
+    builder, workload = routed.builder, routed.workload
+    bytes_per_link = np.zeros(len(builder.router.bandwidth))
+    for op in workload.ops:
+        if op.sequence not in routed.traffic:
+            continue
+        (message,) = op.sequence.items
+        assert isinstance(message, Message)
+        sim_ranks = [workload.sim_ranks[rank] for rank in op.ranks]
+        for group in builder.mesh.groups(message, sim_ranks):
+            for sender, receiver, size in iter_sends(message, group, builder):
+                route = builder.router.routes([(sender, receiver)])
+                bytes_per_link[route.link] += route.fraction * size
+    return bytes_per_link
+
+
+def iter_sends(message, group, builder):
+    """Yield `(sender, receiver, bytes)` for every send of a message."""
+    if message.pattern == "send":
+        yield *group, message.bytes_accessed
+        return
+    (name,) = {
+        kind.algorithm
+        for kind in builder.traffic_by_collective
+        if kind[:3] == (message.pattern, message.axis, message.bytes_accessed)
+    }
+    algorithm = COLLECTIVE_ALGORITHMS[message.pattern, name]
+    ring = builder.ring_planner.order_groups([group])[0] if name == "ring" else group
+    for round_ in algorithm.build_rounds(
+        len(ring), message.bytes_accessed, builder.group_options(group)
+    ):
+        pairs = zip(round_.sender, round_.receiver, round_.size, strict=True)
+        for sender, receiver, size in pairs:
+            yield ring[sender], ring[receiver], size * round_.count
+
+
+@given(random_layouts(), st.sampled_from(["star", "ring", "wheel", "full"]), st.booleans())
+@property_settings
+def test_link_bytes_equal_sum_over_individual_sends(options, topology, is_folded):
+    nodes = options["tensor"] * options["pipeline"] * options["data"]
+    if topology == "wheel" and nodes < 4:
+        topology = "full"
+    plan = make_networked_plan(topology, **options)
+    result = simulate(plan, engine="analytical", is_folded=is_folded)
+    bytes_per_link = compute_link_bytes(result)
+    assert bytes_per_link == pytest.approx(reference_link_bytes(result), rel=TOLERANCE, abs=1e-6)
+    assert np.array_equal(bytes_per_link, result.link_bytes)
+
+
+@given(st.integers(2, 9), st.sampled_from(["40 kB", "1 GB"]), st.booleans())
+@property_settings
+def test_on_a_star_every_byte_crosses_two_links(data, bucket, overlap):
+    """Σ links = 2 · wire bytes, which are in proportion to the sum of the buckets."""
+    options = {"data": data, "bucket": bucket, "overlap": overlap, "layers": 3}
+    result = simulate_analytically("star", **options)
+    (row,) = result.ledger
+    wire_bytes = COLLECTIVE_ALGORITHMS["all-reduce", "ring"].wire_bytes(row.bytes, data)
+    assert wire_bytes == pytest.approx(2 * (data - 1) * row.bytes, rel=TOLERANCE)
+    assert compute_link_bytes(result).sum() == pytest.approx(2 * wire_bytes, rel=TOLERANCE)
+
+
+@given(random_layouts())
+@property_settings
+def test_comm_table_is_independent_of_topology(options):
+    switch = simulate_analytically("switch", **options)
+    for topology in ("star", "ring", "full"):
+        assert simulate_analytically(topology, **options).ledger == switch.ledger
+    assert switch.link_bytes is None
+    assert "network" not in switch.to_json()
+
+
+def test_both_engines_put_the_same_bytes_on_links():
+    options = {"data": 3, "pipeline": 2, "overlap": True}
+    event = simulate(make_networked_plan("ring", **options))
+    assert np.array_equal(
+        compute_link_bytes(event), compute_link_bytes(simulate_analytically("ring", **options))
+    )
+
+
+@given(random_layouts())
+@property_settings
+def test_link_utilization_never_exceeds_one(options):
+    result = simulate(make_networked_plan("ring", **options))
+    assert np.all(utilization(result) <= 1 + 1e-9)
+
+
+def test_utilization_is_bytes_over_link_capacity():
+    """Each forward link of an n-ring carries 2 (n - 1) / n · S, and reverse links 0."""
+    result = simulate_analytically("ring", data=4, hidden=512, order="rank")
+    (row,) = result.ledger
+    expected_bytes = 2 * (4 - 1) / 4 * row.bytes
+    links = busiest_links(result, 100)
+    assert len(links) == 4
+    for link in links:
+        assert link.bytes == pytest.approx(expected_bytes, rel=TOLERANCE)
+        rate = float(result.job.routed.builder.router.bandwidth[0])
+        expected = expected_bytes / (rate * result.step_time_s)
+        assert link.utilization == pytest.approx(expected, rel=TOLERANCE)
+    assert {"host 0 → host 1", "host 3 → host 0"} <= {link.name for link in links}
+
+
+def test_the_report_and_json_name_the_busiest_links():
+    result = simulate(make_networked_plan("ring", data=4, hidden=512))
+    text, data = text_report(result), result.to_json()
+    assert "network: ring of 4" in text
+    assert "all-reduce  DP 4" in text
+    assert "host 0 → host 1" in text
+    network = json.loads(json.dumps(data, allow_nan=False))["network"]
+    assert set(network) == {"ring_orders", "busiest_links", "approximate"}
+    assert len(network["busiest_links"]) == 4
+    assert network["busiest_links"][0]["name"].startswith("host ")

@@ -1,0 +1,138 @@
+"""LoRA on a frozen model: trainable parameters, memory, FLOP and communication."""
+
+import pytest
+
+from rehearsal.models.operators import Elementwise
+from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
+from rehearsal.simulator.prediction.step.job import build_job
+from tests.laws.cp_ep_plans import comm_totals
+
+HIDDEN, FFN_HIDDEN, VOCAB, LAYERS, LORA_RANK = 64, 96, 1000, 3, 4
+# Inputs and outputs of q, k, v and o, and of gate, up and down.
+IN_PLUS_OUT_FEATURES = 4 * (HIDDEN + HIDDEN) + 3 * (HIDDEN + FFN_HIDDEN)
+FROZEN_PARAMETERS = (
+    LAYERS * (4 * HIDDEN * HIDDEN + 3 * HIDDEN * FFN_HIDDEN + 2 * HIDDEN)
+    + 2 * VOCAB * HIDDEN
+    + HIDDEN
+)
+
+
+def lora_plan(**changes):
+    overrides = {f"parallelism.{key}": value for key, value in changes.items()}
+    return Plan.from_mapping(
+        {
+            "model": {
+                "family": "llama",
+                "layers": LAYERS,
+                "hidden": HIDDEN,
+                "heads": 4,
+                "feed_forward": FFN_HIDDEN,
+                "sequence_length": 128,
+                "vocabulary": VOCAB,
+                "adapter_rank": LORA_RANK,
+            },
+            "batch": {"global": 8, "micro": 1},
+            "parallelism": {"zero": 0},
+            "cluster": {"device": "h100-sxm5-80gb", "devices_per_node": 4, "fabric": "nvlink-4"},
+        },
+        overrides,
+    )
+
+
+def test_only_lora_parameters_are_trainable():
+    model = lora_plan().build_model()
+    assert model.parameters == LAYERS * LORA_RANK * IN_PLUS_OUT_FEATURES
+    assert model.frozen_parameters == FROZEN_PARAMETERS
+
+
+def test_lora_can_target_only_qkv():
+    model = lora_plan().replace({"model.adapter_matrices": "qkv"}).build_model()
+    assert model.parameters == LAYERS * LORA_RANK * (HIDDEN + 3 * HIDDEN)
+    assert model.frozen_parameters == FROZEN_PARAMETERS
+
+
+def test_lora_targets_require_a_rank():
+    changes = {"model.adapter_rank": None, "model.adapter_matrices": "qkv"}
+    with pytest.raises(PlanError, match="LoRA targets require adapter_rank"):
+        lora_plan().replace(changes)
+
+
+def test_only_lora_has_gradients_and_optimizer_state():
+    rank_memory = peak_breakdown_and_rank(build_job(lora_plan()))[0]
+    num_trainable = LAYERS * LORA_RANK * IN_PLUS_OUT_FEATURES
+    assert rank_memory.weights == 2 * (FROZEN_PARAMETERS + num_trainable)
+    assert rank_memory.gradients == 4 * num_trainable
+    assert rank_memory.optimizer == 12 * num_trainable
+
+
+def test_only_lora_gradients_are_all_reduced():
+    rows = comm_totals(lora_plan())
+    assert rows["all-reduce", "data"][0] == 4 * LAYERS * LORA_RANK * IN_PLUS_OUT_FEATURES
+
+
+def test_frozen_weights_need_dgrad_but_no_wgrad():
+    full_model = lora_plan().replace({"model.adapter_rank": None}).build_model()
+    lora_model = lora_plan().build_model()
+    base_gemm_flop = 2 * 128 * (4 * HIDDEN * HIDDEN + 3 * HIDDEN * FFN_HIDDEN)
+    lora_flop = 2 * 128 * LORA_RANK * IN_PLUS_OUT_FEATURES
+    full_block, lora_block = full_model.layers[1], lora_model.layers[1]
+    assert lora_block.forward_flop() == full_block.forward_flop() + lora_flop
+    assert lora_block.backward_flop() == full_block.backward_flop() - base_gemm_flop + 2 * lora_flop
+
+
+@pytest.mark.parametrize(
+    ("kernels", "bytes_per_element"), [("eager", (10, 4, 6)), ("compiled", (6, 0, 0))]
+)
+def test_lora_residual_add_memory_traffic(kernels, bytes_per_element):
+    """Bytes per element: of the output in forward and backward, and of the input."""
+    model = (
+        lora_plan()
+        .replace({"model.kernels": kernels, "model.adapter_matrices": "qkv"})
+        .build_model()
+    )
+    lora_ops = [op for op in model.layers[1].operators if "qkv adapter" in op.name]
+    elementwise_ops = [op for op in lora_ops if isinstance(op, Elementwise)]
+    forward, backward_output, backward_input = bytes_per_element
+
+    assert sum(op.forward_bytes for op in elementwise_ops) == forward * 128 * 3 * HIDDEN
+    backward = 128 * (backward_output * 3 * HIDDEN + backward_input * HIDDEN)
+    assert sum(op.backward_bytes for op in elementwise_ops) == backward
+
+
+def test_megatron_has_one_adapter_for_each_fused_module():
+    model = lora_plan().replace({"model.kernels": "engine"}).build_model()
+    in_plus_out_features = (
+        (HIDDEN + 3 * HIDDEN)
+        + (HIDDEN + HIDDEN)
+        + (HIDDEN + 2 * FFN_HIDDEN)
+        + (FFN_HIDDEN + HIDDEN)
+    )
+    assert model.parameters == LAYERS * LORA_RANK * in_plus_out_features
+
+
+@pytest.mark.parametrize("gather", ["layer", "weight"])
+def test_zero_3_shards_and_gathers_frozen_weights_but_reduces_only_adapters(gather):
+    sharded = lora_plan(zero=3, gather=gather).replace({"batch.global": 4})
+    num_trainable = LAYERS * LORA_RANK * IN_PLUS_OUT_FEATURES
+    assert (
+        peak_breakdown_and_rank(build_job(sharded))[0].weights
+        == (2 * FROZEN_PARAMETERS + 4 * num_trainable) / 4
+    )
+    rows = comm_totals(sharded)
+    assert rows["reduce-scatter", "shard"][0] == 4 * num_trainable
+    # Forward and backward, but the head stays gathered between them. DeepSpeed keeps
+    # tensors as small as these adapters on every GPU.
+    gathered = FROZEN_PARAMETERS + num_trainable * (gather == "layer")
+    assert rows["all-gather", "shard"][0] == pytest.approx(
+        2 * (2 * gathered - (VOCAB * HIDDEN + HIDDEN))
+    )
+
+
+def test_unmatched_lora_target_is_a_note_and_no_match_is_an_error():
+    model = lora_plan().replace({"model.target_modules": ["q_proj", "vproj"]}).build_model()
+    assert model.parameters == LAYERS * LORA_RANK * 2 * HIDDEN
+    assert "'vproj'; it has embed_tokens, q_proj" in model.notes[0]
+    with pytest.raises(PlanError, match="no such linear layer"):
+        lora_plan().replace({"model.target_modules": ["c_attn"]})

@@ -1,0 +1,106 @@
+"""Splitting messages into separate ops loses and duplicates nothing."""
+
+import pytest
+from hypothesis import given, settings
+
+from rehearsal.simulator.lowering.lower import lower
+from rehearsal.simulator.lowering.message_ops import split_message_ops
+from rehearsal.simulator.lowering.stage_lowering import lower_stages
+from rehearsal.simulator.lowering.unfold import unfold_workload
+from rehearsal.simulator.prediction.results.metrics import build_comm_table
+from rehearsal.simulator.prediction.step.job import build_job
+from rehearsal.simulator.primitives.mesh import ParallelDims
+from rehearsal.simulator.primitives.workload import Message, OverlappedMessage, flatten_items
+from tests.laws.small_plans import make_networked_plan, make_small_plan, random_layouts
+
+property_settings = settings(derandomize=True, deadline=None, max_examples=20, database=None)
+
+
+def lower_plan(plan):
+    return lower(plan, lower_stages(plan, plan.build_model()))
+
+
+def messages_in(sequence):
+    items = [item for item, _ in flatten_items(sequence.items, sequence.phase)]
+    items = [item.message if isinstance(item, OverlappedMessage) else item for item in items]
+    return [item for item in items if isinstance(item, Message)]
+
+
+@given(random_layouts())
+@property_settings
+def test_every_message_becomes_a_separate_op(options):
+    original = lower_plan(make_networked_plan("star", **options))
+    split, messages, _ = split_message_ops(original, inline_axes=())
+    for op in split.ops:
+        op_messages = messages_in(op.sequence)
+        assert len(op.sequence.items) == 1 or not op_messages
+        assert ([messages[op.sequence].message] if op_messages else []) == op_messages
+        if op_messages:
+            sim_ranks = tuple(split.sim_ranks[rank] for rank in op.ranks)
+            assert sim_ranks == messages[op.sequence].sim_ranks
+    dims = ParallelDims(options["tensor"], options["data"], options["pipeline"])
+    assert build_comm_table(split, dims) == build_comm_table(original, dims)
+
+
+@given(random_layouts())
+@property_settings
+def test_messages_of_inline_axes_stay_between_kernels(options):
+    split, messages, _ = split_message_ops(
+        lower_plan(make_networked_plan("star", **options)), ("tensor",)
+    )
+    assert "tensor" not in {entry.message.axis for entry in messages.values()}
+    dims = ParallelDims(options["tensor"], options["data"], options["pipeline"])
+    original = lower_plan(make_networked_plan("star", **options))
+    assert build_comm_table(split, dims) == build_comm_table(original, dims)
+
+
+def test_identical_layers_share_a_sequence_but_different_ranks_do_not():
+    """The number of message sequences does not grow with the micro-batches.
+
+    Sends between different stages stay separate, because they use different links.
+    """
+    options = {"pipeline": 4, "layers": 32, "microbatches": 2}
+    _, with_2_microbatches, _ = split_message_ops(
+        lower_plan(make_networked_plan("star", **options)), ()
+    )
+    _, with_8_microbatches, _ = split_message_ops(
+        lower_plan(make_networked_plan("star", **options | {"microbatches": 8})), ()
+    )
+    assert len(with_2_microbatches) == len(with_8_microbatches)
+    pairs = [
+        entry.message.pair
+        for entry in with_2_microbatches.values()
+        if entry.message.axis != "model"
+    ]
+    assert {(0, 1), (1, 2), (2, 3), (1, 0), (2, 1), (3, 2)} <= set(pairs)
+
+
+def test_unfolded_ranks_keep_their_mesh_coordinates():
+    """Otherwise all replicas would send over the links of the first."""
+    plan = make_small_plan(tensor=2, pipeline=2, data=3)
+    unfolded = unfold_workload(lower_plan(plan), ParallelDims(2, 3, 1))
+    split, messages, _ = split_message_ops(unfolded, ())
+    assert split.sim_ranks == unfolded.sim_ranks
+    coordinates = {
+        (sim_rank.data, sim_rank.pipeline, sim_rank.tensor)
+        for entry in messages.values()
+        for sim_rank in entry.sim_ranks
+    }
+    assert len(coordinates) == plan.world_size
+
+
+@pytest.mark.parametrize("is_folded", [True, False])
+def test_a_job_has_traffic_for_every_message_between_nodes(is_folded):
+    job = build_job(make_networked_plan("ring", tensor=2, pipeline=2, data=2), is_folded=is_folded)
+    assert job.routed is not None
+    sends = [op for op in job.workload.ops if messages_in(op.sequence)]
+    assert sends
+    assert all(op.sequence in job.routed.traffic for op in sends)
+
+
+def test_intra_node_messages_are_not_routed_without_a_node_topology():
+    options = {"tensor": 2, "data": 2, "per_node": 2}
+    job = build_job(make_networked_plan("star", **options))
+    assert job.routed is not None
+    axes = {message.axis for sequence in job.routed.traffic for message in messages_in(sequence)}
+    assert axes == {"data"}

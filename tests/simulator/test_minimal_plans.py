@@ -1,0 +1,118 @@
+"""Plans that set little more than model, cluster, parallel sizes and library."""
+
+import tomllib
+
+import pytest
+
+from rehearsal import Plan, simulate
+from rehearsal.simulator.output.reporting.notes import plan_notes
+from rehearsal.simulator.prediction.defaults import apply_auto_defaults
+
+GPT = {"family": "gpt", "sequence_length": 2048, "vocabulary": 51200}
+HDR_NETWORK = {"network": {"link": "infiniband-hdr"}}
+
+
+def make_plan(shape, batch, parallel_sizes, nodes, library="megatron-lm", **cluster):
+    layers, hidden, heads = shape
+    return Plan.from_mapping(
+        {
+            "model": {**GPT, "layers": layers, "hidden": hidden, "heads": heads},
+            "batch": dict(zip(("global", "micro"), batch, strict=True)),
+            "parallelism": dict(zip(("tensor", "pipeline"), parallel_sizes, strict=True)),
+            "training": {"precision": "fp16", "library": library},
+            "cluster": {"device": "a100", "nodes": nodes, "devices_per_node": 8, **cluster},
+        }
+    )
+
+
+@pytest.mark.parametrize(
+    ("plan_args", "measured"),
+    [
+        # Megatron-LM, arXiv:2104.04473, table 1: 3.6B and 7.5B.
+        (((30, 3072, 32), (512, 16), (2, 1), 8), 3.711),
+        (((36, 4096, 32), (512, 16), (4, 1), 16), 3.691),
+        # vTrain, data/ground_truth_multi.csv: Megatron-DeepSpeed, 3.6B.
+        (((30, 3072, 32), (512, 4), (4, 1), 8, "deepspeed"), 4.764),
+    ],
+)
+def test_minimal_plans_match_published_step_times(plan_args, measured):
+    # The software of 2021 had no fused attention, and these runs recomputed all layers.
+    overrides = {"model.attention": "materialized", "parallelism.recompute": "full"}
+    result = simulate(make_plan(*plan_args, **HDR_NETWORK).replace(overrides))
+
+    assert result.step_time_s == pytest.approx(measured, rel=0.13)
+
+
+def test_recomputation_is_enabled_only_to_avoid_oom():
+    large = make_plan((36, 4096, 32), (512, 16), (4, 1), 16)
+    small = make_plan((36, 4096, 32), (512, 1), (4, 1), 16)
+
+    resolved = apply_auto_defaults(large)
+
+    assert resolved.parallelism.recompute == "full"
+    assert apply_auto_defaults(small).parallelism.recompute == "none"
+    assert any("to avoid OOM" in note for note in plan_notes(resolved, ""))
+    assert "recompute = " not in resolved.dump()
+
+
+def test_recomputation_stays_off_if_explicit_or_without_a_library():
+    plan = make_plan((36, 4096, 32), (512, 16), (4, 1), 16)
+    explicit = plan.replace({"parallelism.recompute": "none"})
+    without_library = plan.replace({"training.library": None})
+
+    assert apply_auto_defaults(explicit).parallelism.recompute == "none"
+    assert apply_auto_defaults(without_library).parallelism.recompute == "none"
+
+
+@pytest.mark.parametrize(
+    ("device", "network", "num_nics"),
+    [
+        ("a100", {"link": "infiniband-hdr"}, 8),
+        ("a100", {"link": "roce-100", "adapters_per_node": 4}, 4),
+        ("a100", {"link": "ethernet-100"}, 1),
+        ("a100", {"link": "infiniband-hdr", "bandwidth": "10 GB/s"}, 1),
+        ("v100", {"link": "infiniband-edr"}, 1),
+    ],
+)
+def test_default_nic_count_follows_the_reference_node(device, network, num_nics):
+    shape = ((36, 4096, 32), (512, 1), (4, 1), 16)
+    plan = make_plan(*shape, device=device, network=network)
+    without_library = plan.replace({"training.library": None})
+
+    assert plan.cluster.network.adapters_per_node == num_nics
+    assert without_library.cluster.network.adapters_per_node == network.get("adapters_per_node", 1)
+    assert Plan.from_mapping(tomllib.loads(plan.dump())) == plan
+
+
+def test_default_nic_count_is_reported_and_follows_device_changes():
+    plan = make_plan((36, 4096, 32), (512, 1), (4, 1), 16, **HDR_NETWORK)
+    v100_plan = plan.replace({"cluster.device": "v100"})
+
+    assert any("8 infiniband-hdr NICs per node" in note for note in plan_notes(plan, ""))
+    assert v100_plan.cluster.network.adapters_per_node == 1
+    assert "adapters_per_node" not in plan.dump()
+
+
+def test_one_bit_adam_disables_zero_under_deepspeed():
+    plan = make_plan((24, 1024, 16), (512, 1), (1, 1), 16, "deepspeed")
+    compressed = plan.replace({"synchronization.compression": "one-bit"})
+
+    assert plan.parallelism.zero == 1
+    assert compressed.parallelism.zero == 0
+
+
+def test_notes_list_optional_settings_that_depend_on_the_software_release():
+    plan = make_plan((36, 4096, 32), (512, 1), (4, 2), 16)
+    explicit = plan.replace({"model.attention": "flash", "parallelism.schedule": "1f1b"})
+
+    def optional_notes(plan):
+        return "".join(note for note in plan_notes(plan, "") if "optional" in note)
+
+    assert "flash-1" in optional_notes(plan)
+    assert "flash-1" not in optional_notes(plan.replace({"training.attention_kernel": "flash-2"}))
+    assert "virtual_stages" in optional_notes(plan)
+    assert "model.attention" not in optional_notes(plan.replace({"cluster.device": "v100"}))
+    assert "model.fused_loss" in optional_notes(plan)
+    assert "flash-3" in optional_notes(plan.replace({"cluster.device": "h100"}))
+    assert "virtual_stages" not in optional_notes(explicit)
+    assert not optional_notes(plan.replace({"training.library": None}))

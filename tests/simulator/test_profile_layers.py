@@ -1,0 +1,140 @@
+"""The hardware, software and site layers of a profile compose for any setup."""
+
+import pytest
+
+from rehearsal import Plan, simulate
+from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.output.reporting.report import text_report
+from rehearsal.topologies.layers import default_parameter_values
+
+DENSE = {
+    "model": {"name": "llama3-8b", "layers": 2, "sequence_length": 8192},
+    "batch": {"global": 16, "micro": 1},
+    "training": {"library": "fsdp"},
+    "cluster": {"device": "h100", "devices_per_node": 8},
+}
+MOE = {
+    "model.name": "qwen3-30b-a3b",
+    "model.sequence_length": 4096,
+    "training.library": "megatron-bridge",
+    "cluster.nodes": 2,
+    "parallelism.expert": 16,
+}
+
+
+def predict(changes):
+    return simulate(Plan.from_mapping(DENSE, changes), engine="analytical")
+
+
+def step_time(changes):
+    return predict(changes).step_time_s
+
+
+def write_profile(tmp_path, text, base="h100"):
+    path = tmp_path / "mine.toml"
+    path.write_text(f'format = 1\nbasis = "a test"\nbase = "{base}"\n{text}', "utf-8")
+    return {"cluster.profile": str(path)}
+
+
+@pytest.mark.parametrize("library", ["fsdp", "nemo", "hf-fsdp", "llm-foundry"])
+def test_newer_attention_kernels_are_faster_under_any_library(library):
+    times = [
+        step_time({"training.library": library, "training.attention_kernel": kernel})
+        for kernel in ("flash-3", "flash-2", "flash-1")
+    ]
+    assert times == sorted(set(times))
+
+
+def test_a_gpu_that_lacks_a_kernel_uses_its_fastest():
+    a100 = {"cluster.device": "a100-sxm4-80gb"}
+    result = predict({**a100, "training.attention_kernel": "flash-3"})
+    assert result.step_time_s == step_time({**a100, "training.attention_kernel": "flash-2"})
+    assert "flash-2 attention" in text_report(result)
+
+
+def test_legacy_profile_names_select_software_versions():
+    kernel = "training.attention_kernel"
+    assert step_time({"cluster.profile": "h100-nemo-2025"}) == step_time({kernel: "cudnn"})
+    assert step_time({"cluster.profile": "h100-nemo"}) > step_time({kernel: "cudnn"})
+    assert step_time({"cluster.profile": "h100-nemo-2025", kernel: "sdpa"}) == step_time({})
+
+
+def test_deepep_sends_a_token_once_to_each_node():
+    deepep = predict({**MOE, "training.moe_dispatcher": "deepep"})
+    assert deepep.plan.parallelism.expert_neighbours == 8
+    assert deepep.step_time_s == step_time({**MOE, "parallelism.expert_neighbours": 8})
+    assert deepep.step_time_s < step_time({**MOE, "training.moe_dispatcher": "nccl"})
+    assert "a balanced MoE router" in text_report(deepep)
+
+
+def test_a_small_moe_step_is_launch_bound_unless_it_is_a_cuda_graph():
+    small = {**MOE, "cluster.nodes": 1, "parallelism.expert": 8, "batch.global": 512}
+    small |= {"model.layers": 8, "model.sequence_length": 128}
+    assert predict(small).interval_kind == "launch-bound"
+    doubled = step_time({**small, "model.sequence_length": 256})
+    assert doubled == pytest.approx(step_time(small), rel=0.02)
+    assert step_time({**small, "training.cuda_graph": True}) < 0.7 * step_time(small)
+
+
+def test_a_profile_overrides_parameters(tmp_path):
+    slow_network = write_profile(tmp_path, '[parameters]\n"site.network" = 4\n')
+    assert step_time(slow_network) == step_time({})
+    assert step_time({**slow_network, "cluster.nodes": 2}) > step_time({"cluster.nodes": 2})
+    assert predict(slow_network).job.profile.parameters == {
+        **default_parameter_values(),
+        "site.network": 4,
+    }
+
+
+@pytest.mark.parametrize("line", ['"site.netwrk" = 2', '"site.network" = 0'])
+def test_invalid_profile_parameter_is_rejected(tmp_path, line):
+    with pytest.raises(PlanError, match=r"site\.netw"):
+        predict(write_profile(tmp_path, f"[parameters]\n{line}\n"))
+
+
+def test_layers_do_not_override_explicit_profile_constants(tmp_path):
+    result = predict(write_profile(tmp_path, '[constants]\nhost_forward = "90 us"\n'))
+    assert result.job.profile.host_forward == pytest.approx(90e-6)
+    assert result.job.profile.is_layered
+    result = predict(write_profile(tmp_path, "[constants]\nmatrix_efficiency = 0.5\n"))
+    assert result.job.profile.matrix_efficiency == 0.5
+    assert not result.job.profile.is_layered
+
+
+def test_a_device_file_has_the_architecture_of_its_profile(tmp_path):
+    path = tmp_path / "gpu.toml"
+    path.write_text(
+        'name = "mine"\nmemory = "80 GB"\nmemory_bandwidth = "3350 GB/s"\n'
+        'num_units = 132\nfabric = "nvlink-4"\nprofile = "h100"\n'
+        '[peak]\nfp32 = "67 TFLOP/s"\nbf16 = "989 TFLOP/s"\n',
+        "utf-8",
+    )
+    assert step_time({"cluster.device": str(path)}) == pytest.approx(step_time({}), rel=0.01)
+
+
+def test_xla_does_not_pad_eight_experts_to_every_shard():
+    mixtral = {"model.name": "mixtral-8x7b", "training.library": "maxtext"}
+    mixtral |= {"cluster.device": "tpu-v6e"}
+    small_cluster_time, large_cluster_time = (
+        step_time(
+            {**mixtral, "cluster.devices_per_node": num_devices, "batch.global": 4 * num_devices}
+        )
+        for num_devices in (8, 256)
+    )
+    assert large_cluster_time < 1.1 * small_cluster_time
+
+
+@pytest.mark.parametrize(
+    ("regime", "changes"),
+    [
+        ("dense", {}),
+        ("moe", {**MOE, "batch.micro": 4, "batch.global": 64}),
+        ("long-context", {"model.sequence_length": 65536}),
+        ("fine-tuning", {"model.adapter_rank": 16}),
+        ("launch-bound", {"model.name": "gpt2", "model.sequence_length": 64, "model.layers": 12}),
+        ("very-large", {"cluster.nodes": 128, "batch.global": 1024}),
+        ("unmeasured-device", {"cluster.device": "mi300x"}),
+    ],
+)
+def test_each_regime_has_its_interval(regime, changes):
+    assert predict(changes).interval_kind == regime

@@ -1,0 +1,121 @@
+"""The `simulate run` and `simulate validate` commands on emulated networks."""
+
+import json
+
+import pytest
+
+pytest.importorskip("torch.distributed")
+
+from test_verbs import called
+from timed_plans import WIDTH, mapping, needs_emulation
+
+from rehearsal.simulator.planning.plan import Plan
+
+GRADIENT_BYTES = 4 * 6 * (WIDTH * WIDTH + WIDTH)  # six layers of fp32, with biases
+EMULATED_FLAGS = ["--network", "emulated", "--steps", "1", "--json"]
+
+
+@pytest.fixture
+def plan_file(tmp_path):
+    path = tmp_path / "ring.toml"
+    path.write_text(Plan.from_mapping(mapping()).dump())
+    return str(path)
+
+
+@needs_emulation
+@pytest.mark.parametrize("compute", ["timed", "real"])
+def test_run_sends_over_the_emulated_network(capsys, plan_file, compute):
+    args = ["run", plan_file, *EMULATED_FLAGS, "--compute", compute]
+    code, out, _ = called(capsys, *args)
+    document = json.loads(out)
+    assert code == 0
+    assert document["world_size"] == 3
+    assert len(document["step_times_s"]) == 1
+    assert document["ledger"] == [
+        {"op": "all-reduce", "axis": "data", "bytes": GRADIENT_BYTES, "count": 1}
+    ]
+    # Each rank of a ring of three sends 4/3 of the gradients, at 12.5 MB/s.
+    assert document["step_time_s"] > 4 / 3 * GRADIENT_BYTES / 12.5e6 / 2
+
+
+@needs_emulation
+@pytest.mark.parametrize("compute", ["timed", "real"])
+def test_validate_matches_communication_on_an_emulated_network(capsys, plan_file, compute):
+    args = ["validate", plan_file, *EMULATED_FLAGS, "--compute", compute]
+    code, out, _ = called(capsys, *args)
+    document = json.loads(out)
+    assert code == 0
+    assert document["ledger_equal"] is True
+    (plan,) = document["plans"]
+    assert plan["predicted"]["ledger"] == plan["measured"]["ledger"]
+
+
+@needs_emulation
+def test_parameter_servers_run_on_an_emulated_switch(capsys, tmp_path):
+    path = tmp_path / "served.toml"
+    plan = mapping(topology="switch")
+    plan["synchronization"] = {"scheme": "parameter-server"}
+    path.write_text(Plan.from_mapping(plan).dump())
+    code, out, _ = called(capsys, "validate", str(path), *EMULATED_FLAGS)
+    assert code == 0
+    assert json.loads(out)["ledger_equal"] is True
+
+
+@needs_emulation
+def test_timed_async_workers_sleep_for_their_step_times(capsys, tmp_path):
+    """One server and two workers, of which the second is half as fast."""
+    path = tmp_path / "apart.toml"
+    plan = mapping(hosts=2, topology="switch")
+    plan["batch"] = {"global": 2, "micro": 1}
+    plan["synchronization"] = {"scheme": "asynchronous", "servers": 1}
+    plan["device_step"] = {"time": "60 ms"}
+    plan["cluster"]["stragglers"] = [{"nodes": [1], "slowdown": 2.0}]
+    path.write_text(Plan.from_mapping(plan).dump())
+    args = ["validate", str(path), *EMULATED_FLAGS, "--compute", "timed", "--steps", "20"]
+    code, out, _ = called(capsys, *args)
+    assert code == 0
+    (document,) = json.loads(out)["plans"]
+    fast_rate, slow_rate = document["measured"]["steps_per_s"]
+    assert 1.3 < fast_rate / slow_rate < 3  # ideally 2; a busy machine adds noise
+    assert fast_rate < 1 / 0.06
+    assert set(document["measured"]["staleness"]) <= {"0", "1", "2", "3"}
+
+
+@pytest.mark.parametrize("compute", ["timed", "real"])
+def test_multipath_routing_cannot_be_emulated(capsys, tmp_path, compute):
+    plan = mapping()
+    plan["cluster"]["network"] |= {"multipath": "split"}
+    message = "cluster.network.multipath: emulation supports one route per pair"
+    assert message in rejection_message(capsys, tmp_path, plan, compute)
+
+
+def test_timed_compute_requires_a_topology_graph(capsys, tmp_path):
+    plan = mapping(topology="switch")
+    assert "explicit network topology" in rejection_message(capsys, tmp_path, plan, "timed")
+
+
+def test_one_node_has_no_network_to_emulate(capsys, tmp_path):
+    plan = mapping(hosts=1)
+    del plan["cluster"]["network"]
+    plan["cluster"] |= {"devices_per_node": 2, "fabric": "pcie-2-x16"}
+    plan["batch"]["global"] *= 2
+    message = "a single node has no network to emulate"
+    assert message in rejection_message(capsys, tmp_path, plan, "real")
+
+
+def rejection_message(capsys, tmp_path, plan, compute):
+    """Return the one-line error of a run that exits with code 2."""
+    path = tmp_path / "plan.toml"
+    path.write_text(Plan.from_mapping(plan).dump())
+    args = ["run", str(path), *EMULATED_FLAGS, "--compute", compute]
+    code, out, err = called(capsys, *args)
+    assert code == 2
+    assert not out
+    (line,) = err.strip().splitlines()
+    return line
+
+
+def test_timed_compute_requires_an_emulated_network(capsys, plan_file):
+    code, _, err = called(capsys, "run", plan_file, "--compute", "timed")
+    assert code == 2
+    assert "--compute timed requires --network emulated" in err

@@ -1,0 +1,139 @@
+"""Memory and GPU requirements are checked before any rank starts."""
+
+from types import SimpleNamespace
+
+import pytest
+
+torch = pytest.importorskip("torch")
+
+from small_plans import MLP, plan_of  # noqa: E402
+from test_verbs import called, plan_file  # noqa: E402, F401 - a fixture
+
+from rehearsal.calibration.torch_engine import runner  # noqa: E402
+from rehearsal.calibration.torch_engine.errors import UnrunnableError  # noqa: E402
+from rehearsal.calibration.torch_engine.processes import gpus, memory_check  # noqa: E402
+from rehearsal.calibration.torch_engine.processes.fork_client import get_fork_client  # noqa: E402
+from rehearsal.simulator.errors import Infeasible  # noqa: E402
+from rehearsal.simulator.planning.plan import Plan  # noqa: E402
+from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank  # noqa: E402
+from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
+
+MIB = 2**20
+
+
+def test_cpu_rank_needs_tensor_memory_plus_process_overhead():
+    job = build_job(plan_of(MLP))
+    breakdown, _ = peak_breakdown_and_rank(job)
+    assert (
+        memory_check.required_bytes_per_rank(job, "cpu")
+        == breakdown.allocated - breakdown.workspace + 127 * MIB
+    )
+
+
+def test_fsdp_rank_needs_memory_only_for_its_shard():
+    """Llama 3 70B is 282 GB in fp32; with FSDP on 64 GPUs a rank fits in 80 GB."""
+    plan = Plan.load("plans/llama3-8b-128gpu-fsdp.toml")
+    plan = plan.replace({"model.name": "llama3-70b"}, nodes=8, micro=1)
+    assert memory_check.required_bytes_per_rank(build_job(plan), "cuda") < 80e9
+
+
+def test_ranks_that_exceed_host_memory_are_rejected(capsys, plan_file, monkeypatch):  # noqa: F811
+    def fail_on_start(*_):
+        raise AssertionError("a rank was started")
+
+    monkeypatch.setattr(runner, "free_memory", lambda: 200.0 * MIB)
+    monkeypatch.setattr(type(get_fork_client()), "start", fail_on_start)
+    code, _, err = called(capsys, "run", plan_file)
+    assert code == 3
+    assert "2 ranks at 1" in err
+    assert "in total, but this machine has 210 MB free" in err
+
+
+def test_server_hosts_count_towards_required_memory(monkeypatch):
+    """Two ranks and their host need more than 3 x 127 MiB."""
+    server_plan = plan_of(MLP, synchronization__scheme="parameter-server")
+    monkeypatch.setattr(runner, "free_memory", lambda: 3 * 127.0 * MIB)
+    with pytest.raises(Infeasible, match="2 ranks"):
+        runner.run(server_plan)
+
+
+@pytest.mark.skipif(torch.version.cuda is not None, reason="torch has CUDA")
+def test_cpu_only_torch_build_rejects_device_cuda(capsys, plan_file):  # noqa: F811
+    code, _, err = called(capsys, "run", plan_file, "--device", "cuda")
+    assert code == 2
+    assert "the installed torch is a CPU-only build" in err
+
+
+class StartedError(Exception):
+    """Raised with the backend's name instead of starting ranks."""
+
+
+def selected_backend(monkeypatch, free_bytes_by_gpu, plan, **options):
+    """Return the backend that a run selects on GPUs with this much free memory."""
+
+    def raise_backend(_world, _task, backend, **_):
+        raise StartedError(backend)
+
+    gpu_infos = [
+        gpus.GpuInfo(f"GPU-{index}", free_bytes)
+        for index, free_bytes in enumerate(free_bytes_by_gpu)
+    ]
+    monkeypatch.setattr(gpus, "local_gpus", lambda: gpu_infos)
+    monkeypatch.setattr(runner.LocalWorld, "__enter__", lambda world: world)
+    monkeypatch.setattr(runner.LocalWorld, "run", raise_backend)
+    with pytest.raises(StartedError) as caught:
+        runner.run(plan, runner.RunOptions(device="cuda", **options))
+    return str(caught.value)
+
+
+def test_gloo_is_used_on_gpus_only_on_request(monkeypatch):
+    plan = plan_of(MLP)
+    assert selected_backend(monkeypatch, (1e12, 1e12), plan) == "cuda:nccl,cpu:gloo"
+    assert selected_backend(monkeypatch, (1e12,), plan, backend="gloo") == "gloo"
+    with pytest.raises(UnrunnableError, match=r"2 ranks would share 1.*--backend gloo"):
+        selected_backend(monkeypatch, (1e12,), plan)
+    with pytest.raises(Infeasible, match="a GPU has"):
+        selected_backend(monkeypatch, (1e12, 1e6), plan)
+
+
+def test_server_process_needs_no_gpu(monkeypatch):
+    server_plan = plan_of(MLP, synchronization__scheme="parameter-server")
+    assert selected_backend(monkeypatch, (1e12, 1e12), server_plan) == "cuda:nccl,cpu:gloo"
+
+
+def test_nccl_backend_is_rejected_on_cpu(capsys, plan_file):  # noqa: F811
+    code, _, err = called(capsys, "run", plan_file, "--backend", "nccl")
+    assert (code, "--backend nccl requires --device cuda" in err) == (2, True)
+
+
+def test_hogwild_is_rejected_on_gpus():
+    plan = Plan.load("plans/hogwild-rcv1-10threads.toml")
+    with pytest.raises(UnrunnableError, match="share their weights in host memory"):
+        runner.run(plan, runner.RunOptions(device="cuda"))
+
+
+def test_rocm_build_counts_as_a_gpu_build(monkeypatch):
+    monkeypatch.setattr(gpus, "run_path", lambda _: {"cuda": None, "hip": "6.4"})
+    completed_process = SimpleNamespace(returncode=0, stdout='[["GPU-0", 1e9]]\n')
+    monkeypatch.setattr(gpus.subprocess, "run", lambda *_, **__: completed_process)
+    assert gpus.local_gpus() == [("GPU-0", 1e9)]
+
+
+def test_launched_rank_queries_only_its_own_gpu(monkeypatch):
+    """Under --gpus-per-task every rank sees a GPU 0; UUIDs tell them apart."""
+    queried_ranks, peer_gpu = [], gpus.GpuInfo("GPU-a", 1e9)
+    monkeypatch.setattr(gpus, "_require_gpu_build", list)
+    monkeypatch.setattr(
+        gpus,
+        "query_gpu",
+        lambda local_rank: queried_ranks.append(local_rank) or gpus.GpuInfo("GPU-b", 1),
+    )
+    world = SimpleNamespace(
+        launch=SimpleNamespace(rank=2),
+        local_rank=5,
+        all_gather=lambda local_gpu: [peer_gpu, None, local_gpu],
+    )
+    assert gpus.select_gpu_backend(gpus.assign_gpus([0, 2], world)) == gpus.NCCL_BACKEND
+    assert queried_ranks == [5]
+    with pytest.raises(UnrunnableError, match="no GPU on rank 1"):
+        gpus.assign_gpus([0, 1], world)

@@ -1,0 +1,189 @@
+"""The link graph of a whole cluster: identical nodes connected by a network.
+
+The endpoints are devices, numbered node by node. The inter-node links are numbered first, then the
+links of node 0, of node 1 and so on. An inter-node message travels from the device to its NIC, from
+host to host, and from a NIC to the receiving device. A host's network link stands for all NICs of
+that node. The rate of a single NIC limits its link inside the node.
+
+In a rail-optimized network the hosts are devices, so a `RoutedNetwork` alone describes the cluster.
+
+Limits: the NIC that a message leaves by does not depend on its destination.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from functools import cache
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+from rehearsal.topologies.graphs.network import GraphError, build_network
+from rehearsal.topologies.graphs.node_graph import (
+    NodeGraph,
+    compute_nic_fractions,
+    compute_node_routes,
+)
+from rehearsal.topologies.graphs.ragged_arrays import (
+    FloatArray,
+    IntArray,
+    expand_groups,
+    segment_sum,
+)
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork
+from rehearsal.topologies.graphs.routing import Routes, concat_routes
+from rehearsal.topologies.graphs.topology_metrics import TopologyMetrics, compute_metrics
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class ClusterGraph:
+    """Identical multi-device nodes connected by an inter-node network.
+
+    Fields:
+        inter_node: The network between nodes. Its host k is node k.
+        node: The links inside each node.
+        num_nodes: Number of hosts in use, starting at host 0. 0 means all.
+        bandwidth: Bandwidth of every link [B/s].
+        representative: For each link, the link that represents its bundle.
+
+    Raises:
+        GraphError: The network has too few hosts, or there are several nodes but no NICs.
+    """
+
+    inter_node: RoutedNetwork
+    node: NodeGraph
+    num_nodes: int = 0
+    bandwidth: FloatArray = field(init=False)
+    representative: IntArray = field(init=False, repr=False)
+    # Rows: all pairs of endpoints, then device to NICs, then NICs to device.
+    _inside: Routes = field(init=False)
+
+    def __post_init__(self) -> None:
+        """Compute the intra-node routes once for all nodes."""
+        num_hosts = self.inter_node.num_endpoints
+        num_nodes = self.num_nodes or num_hosts
+        if not 1 <= num_nodes <= num_hosts:
+            raise GraphError(f"{num_nodes} nodes cannot be placed on {num_hosts} hosts")
+        if num_nodes > 1 and not self.node.num_nics:
+            raise GraphError(f"{num_nodes} nodes have no NICs; each needs at least one")
+        intra_routes = compute_node_routes(self.node)
+        nic_fractions = compute_nic_fractions(self.node, intra_routes)
+        nic_routes = [
+            _routes_via_nics(self.node, intra_routes, nic_fractions, outbound=outbound)
+            for outbound in (True, False)
+        ]
+        bandwidth = self._link_bandwidths(num_nodes)
+        intra_links = np.arange(self.inter_node.network.num_links, len(bandwidth))
+        derived = {
+            "num_nodes": num_nodes,
+            "bandwidth": bandwidth,
+            "representative": np.append(self.inter_node.representative, intra_links),
+            "_inside": concat_routes([intra_routes, *nic_routes]),
+        }
+        for name, value in derived.items():
+            object.__setattr__(self, name, value)
+
+    def _link_bandwidths(self, num_nodes: int) -> FloatArray:
+        intra_bandwidth = np.tile(self.node.network.bandwidth, num_nodes)
+        bandwidth = np.concatenate([self.inter_node.bandwidth, intra_bandwidth])
+        bandwidth.flags.writeable = False
+        return bandwidth
+
+    @property
+    def num_endpoints(self) -> int:
+        """The total number of devices."""
+        return self.num_nodes * self.node.num_devices
+
+    @property
+    def metrics(self) -> TopologyMetrics:
+        """The metrics of the inter-node network, excluding failed links."""
+        return compute_metrics(self.inter_node.network, self.inter_node.failed)
+
+    def link_name(self, link: int) -> str:
+        """Return `from → to`, prefixed with the node index for an intra-node link."""
+        num_inter_links = self.inter_node.network.num_links
+        if link < num_inter_links:
+            return self.inter_node.link_name(link)
+        node, local_link = divmod(link - num_inter_links, self.node.network.num_links)
+        return f"node {node}: {self.node.network.link_name(local_link)}"
+
+    def describe(self) -> str:
+        """Return one line about the nodes and one about the network between them."""
+        node = self.node
+        plural = "s" * (node.num_nics != 1)
+        node_text = f"{node.network.name} devices, {node.num_nics} NIC{plural}"
+        nodes_text = f"{self.num_nodes} node{'s' * (self.num_nodes != 1)} of a {node_text}"
+        return f"{nodes_text}\n{self.inter_node.describe()}"
+
+    def routes(self, pairs: ArrayLike, *, bundled: bool = False) -> Routes:
+        """Return the routes of device pairs, each with its links in ascending order.
+
+        Args:
+            pairs: Rows of (sender, receiver).
+            bundled: List only the links that represent bundles.
+
+        Raises:
+            PartitionError: Failed links separate the nodes of a pair.
+            GraphError: A device index is out of range.
+        """
+        endpoints = np.asarray(pairs, np.int64).reshape(-1, 2)
+        if endpoints.size and not 0 <= endpoints.min() <= endpoints.max() < self.num_endpoints:
+            raise GraphError(f"device indices are 0 to {self.num_endpoints - 1}")
+        node, device = np.divmod(endpoints, self.node.num_devices)
+        num_devices, num_node_endpoints = self.node.num_devices, self.node.network.num_hosts
+        host_pairs, host_pair_index = _unique_pairs(node, self.inter_node.num_endpoints)
+        inter_routes = self.inter_node.routes(host_pairs, bundled=bundled)
+        # Each route has three segments: the network, the lower node, the higher node. This order
+        # keeps its links ascending.
+        rows, link_offset = np.zeros((2, len(endpoints), 3), np.int64)
+        rows[:, 0] = len(self._inside.latency) + host_pair_index
+        rows[:, 1:] = num_node_endpoints * num_node_endpoints + device + (0, num_devices)
+        link_offset[:, 1:] = self.inter_node.network.num_links + node * self.node.network.num_links
+        is_descending, is_same_node = node[:, 0] > node[:, 1], node[:, 0] == node[:, 1]
+        for column in (rows, link_offset):
+            column[is_descending, 1:] = column[is_descending, :0:-1]
+        rows[is_same_node, 1] = (
+            device[is_same_node, 0] * num_node_endpoints + device[is_same_node, 1]
+        )
+        rows[is_same_node, 2] = 0  # from device 0 to itself: no link
+        segments = concat_routes([self._inside, inter_routes]).select(rows.ravel())
+        link = segments.link + np.repeat(link_offset.ravel(), np.diff(segments.offsets))
+        segment_latency = segments.latency.reshape(-1, 3)
+        # Add the two nodes first, so that rounding does not depend on the direction.
+        latency = segment_latency[:, 0] + (segment_latency[:, 1] + segment_latency[:, 2])
+        return Routes(segments.offsets[::3], link, segments.fraction, latency)
+
+
+def _unique_pairs(pairs: IntArray, num_hosts: int) -> tuple[IntArray, IntArray]:
+    """Return the distinct pairs and the index of each row among them."""
+    key, inverse = np.unique(pairs[:, 0] * num_hosts + pairs[:, 1], return_inverse=True)
+    return np.stack(np.divmod(key, num_hosts), 1), inverse
+
+
+def _routes_via_nics(
+    node: NodeGraph, intra_routes: Routes, nic_fractions: FloatArray, *, outbound: bool
+) -> Routes:
+    """Return each device's route to its NICs, or from them if not `outbound`."""
+    num_endpoints, num_devices = node.network.num_hosts, node.num_devices
+    device, nic = np.nonzero(nic_fractions)
+    nic_fraction = nic_fractions[device, nic]
+    nic_endpoint = num_devices + nic
+    row = (
+        device * num_endpoints + nic_endpoint if outbound else nic_endpoint * num_endpoints + device
+    )
+    route_index, position = expand_groups(intra_routes.offsets, row)
+    num_links = max(node.network.num_links, 1)
+    key = device[route_index] * num_links + intra_routes.link[position]
+    unique_keys, inverse = np.unique(key, return_inverse=True)
+    fraction = segment_sum(
+        inverse, nic_fraction[route_index] * intra_routes.fraction[position], len(unique_keys)
+    )
+    offsets = np.searchsorted(unique_keys, np.arange(num_devices + 1) * num_links)
+    latency = segment_sum(device, nic_fraction * intra_routes.latency[row], num_devices)
+    return Routes(offsets, unique_keys % num_links, fraction, latency)
+
+
+@cache
+def single_node_network() -> RoutedNetwork:
+    """Return the network of a one-node cluster: one host and no links."""
+    return RoutedNetwork(network=build_network("one node", 1, []))

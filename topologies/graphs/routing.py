@@ -1,0 +1,453 @@
+"""Routing: the fraction of each host pair's bytes that crosses each link.
+
+`paths` selects the eligible paths: `shortest` by hop count, `up-down` in a tiered network, or
+`dimension-order` on a grid. `spread` selects how they are used: `one` takes the path with the
+lowest latency and then the lowest link index, `split` divides traffic evenly like ideal multipath,
+and `hashed` picks each next hop by a hash of the pair, like ECMP.
+
+Regular topologies compute their routes in closed form (`layouts.py`). A pair that loses some paths
+to failed links keeps the others. Other graphs, and pairs that lose all their paths, use a
+breadth-first search.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from typing import Literal, NamedTuple, get_args
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+from rehearsal.topologies.graphs.dimension_order import route_in_dimension_order
+from rehearsal.topologies.graphs.layouts import MultipathPolicy, RouteBlock, RouteRequest
+from rehearsal.topologies.graphs.network import GraphError, Network, PartitionError
+from rehearsal.topologies.graphs.ragged_arrays import (
+    BoolArray,
+    FloatArray,
+    IntArray,
+    expand_groups,
+    segment_sum,
+)
+from rehearsal.topologies.graphs.route_walk import PathSelection, RouteStep, walk_routes
+from rehearsal.topologies.graphs.short_routes import route_short_pairs
+from rehearsal.topologies.graphs.shortest_paths import (
+    UNREACHED,
+    StateGraph,
+    build_reduced_graph,
+    build_state_graph,
+    compute_distances,
+    search_batch_size,
+    state_graph_from_edges,
+)
+
+PathPolicy = Literal["shortest", "up-down", "dimension-order"]
+_MAX_PAIRS_PER_BATCH = 1 << 12  # when rerouting, to bound memory
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Routes:
+    """The routes of many pairs, in CSR form.
+
+    Fields:
+        offsets: Start of each pair's links, followed by the end of the last.
+        link: The links, ascending within each pair.
+        fraction: Fraction of the pair's bytes that crosses each link.
+        latency: Path latency of each pair, averaged over its paths [s].
+    """
+
+    offsets: IntArray
+    link: IntArray
+    fraction: FloatArray
+    latency: FloatArray
+
+    def for_pair(self, pair: int) -> tuple[IntArray, FloatArray]:
+        """Return the links of one pair and the fraction of its bytes on each."""
+        span = slice(int(self.offsets[pair]), int(self.offsets[pair + 1]))
+        return self.link[span], self.fraction[span]
+
+    def link_loads(self, amounts: ArrayLike, num_links: int) -> FloatArray:
+        """Return the load on each link.
+
+        Args:
+            amounts: Bytes, or a rate, for each pair or one value for all pairs.
+        """
+        num_pairs = len(self.offsets) - 1
+        hop_amounts = np.repeat(np.broadcast_to(amounts, num_pairs), np.diff(self.offsets))
+        return segment_sum(self.link, hop_amounts * self.fraction, num_links)
+
+    def select(self, pairs: IntArray) -> Routes:
+        """Return the routes of the given pairs, in that order."""
+        offsets = np.append(0, np.cumsum(self.offsets[pairs + 1] - self.offsets[pairs]))
+        _, position = expand_groups(self.offsets, pairs)
+        return Routes(offsets, self.link[position], self.fraction[position], self.latency[pairs])
+
+
+def concat_routes(tables: Sequence[Routes]) -> Routes:
+    """Concatenate several route tables."""
+    counts = np.concatenate([np.diff(table.offsets) for table in tables])
+    return Routes(
+        np.append(0, np.cumsum(counts)),
+        np.concatenate([table.link for table in tables]),
+        np.concatenate([table.fraction for table in tables]),
+        np.concatenate([table.latency for table in tables]),
+    )
+
+
+def compute_routes(  # noqa: PLR0913 - two arguments and five options
+    network: Network,
+    pairs: ArrayLike,
+    *,
+    paths: PathPolicy = "shortest",
+    spread: MultipathPolicy = "split",
+    seed: int = 0,
+    failed: Iterable[int] = (),
+    bundled: bool = False,
+) -> Routes:
+    """Route pairs of hosts. A host's route to itself has no links.
+
+    Args:
+        pairs: Rows of (sender, receiver).
+        paths: The eligible paths. A pair whose dimension-order path has a failed link takes a
+            shortest path instead.
+        spread: How traffic uses the eligible paths.
+        seed: Seed of the ECMP hash.
+        failed: Links that are down.
+        bundled: List only the links that represent bundles. See `bundle_representatives`.
+
+    Raises:
+        PartitionError: The failed links separate a pair.
+        GraphError: The network does not support these options.
+    """
+    endpoints = np.asarray(pairs, np.int64).reshape(-1, 2)
+    failed_links = tuple(sorted(set(failed)))
+    _check_routing_arguments(network, endpoints, paths, spread, failed_links)
+    if paths == "dimension-order":
+        return _routes_in_dimension_order(network, endpoints, failed_links)
+    if network.layout is None:
+        return _routes_from_search(
+            network, endpoints, failed_links, paths=paths, spread=spread, seed=seed
+        )
+    bundles = _find_bundles(network, failed_links)
+    is_bundled = bundled and spread == "split"
+    request = RouteRequest(
+        endpoints[:, 0], endpoints[:, 1], spread, seed, bundles.faulty if is_bundled else None
+    )
+    layout_routes = _routes_from_layout(network, request, bundles)
+    if not failed_links:
+        return layout_routes
+    return _reroute_around_failures(network, request, layout_routes, failed_links, paths)
+
+
+def _reroute_around_failures(
+    network: Network,
+    request: RouteRequest,
+    layout_routes: Routes,
+    failed_links: tuple[int, ...],
+    paths: PathPolicy,
+) -> Routes:
+    """Replace the closed-form routes of the pairs whose paths cross failed links."""
+    bundles, is_bundled = _find_bundles(network, failed_links), request.faulty is not None
+    endpoints, (spread, seed) = np.stack(request[:2], 1), request[2:4]
+    split_routes = layout_routes
+    if not is_bundled:
+        split_request = request._replace(spread="split", faulty=bundles.faulty)
+        split_routes = _routes_from_layout(network, split_request, bundles)
+    pair_index = np.repeat(np.arange(len(endpoints)), np.diff(split_routes.offsets))
+    needs_reroute = np.zeros(len(endpoints), bool)
+    needs_reroute[pair_index[np.isin(split_routes.link, failed_links)]] = True
+    tables, rerouted = [layout_routes], []
+    affected = np.flatnonzero(needs_reroute & (network.num_switches > 0))
+    for batch_start in range(0, len(affected), _MAX_PAIRS_PER_BATCH):
+        batch = affected[batch_start : batch_start + _MAX_PAIRS_PER_BATCH]
+        batch_request = request._replace(sender=endpoints[batch, 0], receiver=endpoints[batch, 1])
+        has_path, new_routes = _route_on_surviving_paths(
+            network, batch_request, bundles, failed_links
+        )
+        tables.append(new_routes)
+        rerouted.append(batch[has_path])
+        needs_reroute[batch[has_path]] = False
+    new_routes = _routes_from_search(
+        network, endpoints[needs_reroute], failed_links, paths=paths, spread=spread, seed=seed
+    )
+    if is_bundled:
+        keep = bundles.representative[new_routes.link] == new_routes.link
+        offsets = np.append(0, np.cumsum(keep))[new_routes.offsets]
+        new_routes = Routes(
+            offsets, new_routes.link[keep], new_routes.fraction[keep], new_routes.latency
+        )
+    changed = np.concatenate([*rerouted, np.flatnonzero(needs_reroute)])
+    row = np.arange(len(endpoints))
+    row[changed] = len(endpoints) + np.arange(len(changed))
+    return concat_routes([*tables, new_routes]).select(row)
+
+
+def bundle_representatives(
+    network: Network, spread: MultipathPolicy, failed: Iterable[int]
+) -> IntArray:
+    """Return, for each link, the representative of its bundle, or the link itself.
+
+    The links of a bundle have equal bandwidths, and equal loads under any traffic.
+    """
+    if network.layout is None or spread != "split":
+        return np.arange(network.num_links)
+    return _find_bundles(network, tuple(sorted(set(failed)))).representative
+
+
+class _LinkBundles(NamedTuple):
+    """The link bundles of a regular topology.
+
+    Fields:
+        faulty: Failed and degraded links.
+        representative: Representative of each link.
+        size: Number of links that each link represents.
+        latency: Latency of each representative, summed over its bundle [s].
+    """
+
+    faulty: IntArray
+    representative: IntArray
+    size: IntArray
+    latency: FloatArray
+
+
+@lru_cache(maxsize=4)
+def _find_bundles(network: Network, failed: tuple[int, ...]) -> _LinkBundles:
+    assert network.layout is not None
+    faulty = np.array([*failed, *network.degraded_links], np.int64)
+    representative = network.layout.representatives(faulty)
+    unequal = np.flatnonzero(network.bandwidth != network.bandwidth[representative])
+    if len(unequal):  # a caller has replaced the bandwidths
+        faulty = np.union1d(faulty, unequal)
+        representative = network.layout.representatives(faulty)
+    latency = segment_sum(representative, network.latency, network.num_links)
+    size = np.bincount(representative, minlength=network.num_links)
+    return _LinkBundles(faulty, representative, size, latency)
+
+
+def _routes_from_layout(network: Network, request: RouteRequest, bundles: _LinkBundles) -> Routes:
+    """Compute the closed-form routes of a regular topology, ignoring failures."""
+    assert network.layout is not None
+    blocks: list[RouteBlock] = list(network.layout.iter_route_blocks(request))
+    link_latency = network.latency if request.faulty is None else bundles.latency
+    offsets = np.zeros(len(request.sender) + 1, np.int64)
+    for block in blocks:
+        offsets[block.pair + 1] = len(block.fraction)
+    np.cumsum(offsets, out=offsets)
+    link, fraction = np.empty(offsets[-1], np.int64), np.empty(offsets[-1])
+    latency = np.zeros(len(request.sender))
+    for block in blocks:
+        position = offsets[block.pair, None] + np.arange(len(block.fraction))
+        link[position], fraction[position] = block.link, block.fraction
+        hop_latency = link_latency[block.link]
+        if (hop_latency == hop_latency[0]).all():
+            hop_latency = hop_latency[:1]
+        # Sorted, so that rounding does not depend on the direction of the route.
+        latency[block.pair] = np.sort(hop_latency * block.fraction).sum(axis=1)
+    return Routes(offsets, link, fraction, latency)
+
+
+def _route_on_surviving_paths(
+    network: Network, request: RouteRequest, bundles: _LinkBundles, failed_links: tuple[int, ...]
+) -> tuple[BoolArray, Routes]:
+    """Return which pairs still have one of their original paths, and their routes.
+
+    Each pair's original paths get separate states that all end in state 0, so one search serves all
+    pairs. A bundle's representative is weighted by the bundle's fraction of the traffic that leaves
+    its node in the healthy network.
+    """
+    sender, receiver = request.sender, request.receiver
+    healthy_routes = _routes_from_layout(network, request._replace(spread="split"), bundles)
+    pair, link = (
+        np.repeat(np.arange(len(sender)), np.diff(healthy_routes.offsets)),
+        healthy_routes.link,
+    )
+    key_offset = (pair + 1) * network.num_nodes
+    is_last = network.target[link] == receiver[pair]
+    keys, source = np.unique(np.append(0, key_offset + network.source[link]), return_inverse=True)
+    source = source[1:]
+    target = np.searchsorted(keys, np.where(is_last, 0, key_offset + network.target[link]))
+    is_healthy = ~np.isin(link, failed_links)
+    edges = source[is_healthy], target[is_healthy], link[is_healthy]
+    graph = state_graph_from_edges(network, keys % network.num_nodes, *edges)
+    if request.faulty is not None:
+        edge_weight = healthy_routes.fraction * bundles.size[link]
+        edge_weight /= segment_sum(source, edge_weight, len(keys))[source]
+        graph = replace(graph, weight=edge_weight[is_healthy])
+    distances = compute_distances(graph, np.zeros(1, np.int64))
+    start = np.searchsorted(keys, (np.arange(len(sender)) + 1) * network.num_nodes + sender)
+    has_path = distances.hops[0, start] != UNREACHED
+    start = start[has_path]
+    selection = PathSelection(request.spread, request.seed, sender[has_path], receiver[has_path])
+    steps = walk_routes(graph, distances, np.zeros_like(start), start, selection)
+    new_routes = _steps_to_routes(network, len(start), steps)
+    if request.faulty is not None:
+        new_routes = replace(
+            new_routes, fraction=new_routes.fraction / bundles.size[new_routes.link]
+        )
+    return has_path, new_routes
+
+
+def _routes_from_search(  # noqa: PLR0913 - as `routes`
+    network: Network,
+    endpoints: IntArray,
+    failed_links: tuple[int, ...],
+    *,
+    paths: PathPolicy,
+    spread: MultipathPolicy,
+    seed: int,
+) -> Routes:
+    """Route on any graph by a breadth-first search from each receiver."""
+    if not len(endpoints):
+        return _steps_to_routes(network, 0, [])
+    up_down = paths == "up-down"
+    graph, state, uplink, downlink = build_reduced_graph(
+        network, up_down=up_down, failed=failed_links
+    )
+    remote = np.flatnonzero(endpoints[:, 0] != endpoints[:, 1])
+    sender, receiver = endpoints[remote].T
+    start, end = state[sender], state[receiver + up_down * network.num_nodes]
+    if spread == "hashed":
+        unique_index = inverse = np.arange(len(remote))
+    else:  # pairs between the same two switches take the same paths
+        key = start * graph.num_states + end
+        _, unique_index, inverse = np.unique(key, return_index=True, return_inverse=True)
+    selection = PathSelection(spread, seed, sender[unique_index], receiver[unique_index])
+    try:
+        steps = _find_route_steps(graph, start[unique_index], end[unique_index], selection)
+    except _UnreachableError as error:
+        raise _build_partition_error(
+            network, failed_links, error.args[0], up_down=up_down
+        ) from None
+    switch_routes = _steps_to_routes(network, len(unique_index), steps).select(inverse)
+    steps = [
+        (
+            np.repeat(remote, np.diff(switch_routes.offsets)),
+            switch_routes.link,
+            switch_routes.fraction,
+        )
+    ]
+    for link in (uplink[sender], downlink[receiver]):
+        with_link = np.flatnonzero(link >= 0)
+        steps.append((remote[with_link], link[with_link], np.ones(len(with_link))))
+    return _steps_to_routes(network, len(endpoints), steps)
+
+
+class _UnreachableError(Exception):
+    """Raised when a pair has no path. The argument is its receiver."""
+
+
+def _find_route_steps(
+    graph: StateGraph, start: IntArray, end: IntArray, selection: PathSelection
+) -> list[RouteStep]:
+    """Return the route steps from each `start` state to its (maybe equal) `end`."""
+    remote = np.flatnonzero(start != end)
+    is_short, short_steps = route_short_pairs(
+        graph, start[remote], end[remote], selection.for_pairs(remote)
+    )
+    steps = [(remote[pair_index], links, fractions) for pair_index, links, fractions in short_steps]
+    long_pairs = remote[~is_short]
+    destinations, destination_index = np.unique(end[long_pairs], return_inverse=True)
+    batch_size = search_batch_size(graph)
+    for batch_start in range(0, len(destinations), batch_size):
+        in_batch = (destination_index >= batch_start) & (
+            destination_index < batch_start + batch_size
+        )
+        batch_pairs, row = long_pairs[in_batch], destination_index[in_batch] - batch_start
+        batch_destinations = destinations[batch_start : batch_start + batch_size]
+        distances = compute_distances(graph, batch_destinations, (row, start[batch_pairs]))
+        unreachable = batch_pairs[distances.hops[row, start[batch_pairs]] == UNREACHED]
+        if len(unreachable):
+            raise _UnreachableError(int(selection.receiver[unreachable[0]]))
+        batch_steps = walk_routes(
+            graph, distances, row, start[batch_pairs], selection.for_pairs(batch_pairs)
+        )
+        steps += [
+            (batch_pairs[pair_index], links, fractions)
+            for pair_index, links, fractions in batch_steps
+        ]
+    return steps
+
+
+def _steps_to_routes(network: Network, num_pairs: int, steps: list[RouteStep]) -> Routes:
+    """Merge route steps, in any order, into a route table."""
+    empty = np.zeros(0, np.int64)
+    pair = np.concatenate([empty, *(step[0] for step in steps)])
+    link = np.concatenate([empty, *(step[1] for step in steps)])
+    step_fraction = np.concatenate([np.zeros(0), *(step[2] for step in steps)])
+    key, inverse = np.unique(pair * network.num_links + link, return_inverse=True)
+    fraction = segment_sum(inverse, step_fraction, len(key))
+    pair, link = np.divmod(key, max(network.num_links, 1))
+    offsets = np.zeros(num_pairs + 1, np.int64)
+    np.cumsum(np.bincount(pair, minlength=num_pairs), out=offsets[1:])
+    weighted_latency = fraction * network.latency[link]
+    return Routes(offsets, link, fraction, segment_sum(pair, weighted_latency, num_pairs))
+
+
+def _routes_in_dimension_order(
+    network: Network, endpoints: IntArray, failed: tuple[int, ...]
+) -> Routes:
+    """Route in dimension order, falling back to a shortest path around failures."""
+    pair, link = route_in_dimension_order(network, endpoints)
+    affected = np.unique(pair[np.isin(link, failed)])
+    keep = ~np.isin(pair, affected)
+    steps = [(pair[keep], link[keep], np.ones(int(keep.sum())))]
+    if len(affected):
+        detours = compute_routes(network, endpoints[affected], spread="one", failed=failed)
+        pair_index = np.repeat(affected, np.diff(detours.offsets))
+        steps.append((pair_index, detours.link, detours.fraction))
+    return _steps_to_routes(network, len(endpoints), steps)
+
+
+def _check_routing_arguments(
+    network: Network,
+    endpoints: IntArray,
+    paths: PathPolicy,
+    spread: MultipathPolicy,
+    failed: tuple[int, ...],
+) -> None:
+    if paths not in get_args(PathPolicy) or spread not in get_args(MultipathPolicy):
+        raise GraphError(
+            f"unknown routing paths = {paths!r}, spread = {spread!r}; allowed"
+            f" paths: {', '.join(get_args(PathPolicy))}; allowed spread:"
+            f" {', '.join(get_args(MultipathPolicy))}"
+        )
+    if endpoints.size and not 0 <= endpoints.min() <= endpoints.max() < network.num_hosts:
+        raise GraphError(f"host indices are 0 to {network.num_hosts - 1} in {network.name}")
+    if failed and not 0 <= failed[0] <= failed[-1] < network.num_links:
+        raise GraphError(f"link indices are 0 to {network.num_links - 1} in {network.name}")
+    if paths == "up-down" and not network.levels:
+        raise GraphError(f"up-down routing requires switch tiers, and {network.name} has none")
+
+
+def _build_partition_error(
+    network: Network, failed: tuple[int, ...], target: int, *, up_down: bool
+) -> PartitionError:
+    """Build an error that names the smaller side of the partition around `target`."""
+    graph = build_state_graph(network, up_down=up_down, failed=failed)
+    hosts = np.arange(network.num_hosts)
+    end = np.array([target + (network.num_nodes if up_down else 0)])
+    is_unreachable = compute_distances(graph, end).hops[0, hosts] == UNREACHED
+    is_unreachable[target] = False
+    is_smaller = 2 * int(is_unreachable.sum()) <= len(hosts)
+    isolated_hosts = np.flatnonzero(is_unreachable if is_smaller else ~is_unreachable).tolist()
+    names = ", ".join(network.labels[host] for host in isolated_hosts)
+    other_side = network.labels[target] if is_smaller else "the other hosts"
+    routing_note = " over up-down paths" if up_down else ""
+    return PartitionError(
+        (
+            f"{network.name} is partitioned by {format_failed_links(failed)}: {names} cannot"
+            f" reach {other_side}{routing_note}"
+        ),
+        isolated_hosts,
+    )
+
+
+def format_failed_links(failed: Iterable[int]) -> str:
+    """Format the number of failed cables, counting both directions as one.
+
+    >>> format_failed_links([2, 3])
+    '1 failed link'
+    """
+    num_cables = len({link // 2 for link in failed})
+    return f"{num_cables} failed link{'s' * (num_cables != 1)}"

@@ -1,0 +1,255 @@
+"""Batched shortest-path search: hops, latency and path counts to many destinations.
+
+The search runs on a `StateGraph`. For plain shortest paths, a state is a node. For up/down routing,
+it is a node plus whether the path has started to descend. The search is breadth-first, backwards
+from the destinations, one whole frontier at a time.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import NamedTuple
+
+import numpy as np
+
+from rehearsal.topologies.graphs.network import Network
+from rehearsal.topologies.graphs.ragged_arrays import (
+    BoolArray,
+    FloatArray,
+    IntArray,
+    expand_groups,
+    group_by_key,
+)
+
+UNREACHED = -1
+_MAX_BATCH_ELEMENTS = 1 << 22  # (states or edges) × destinations, to bound memory
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class StateGraph:
+    """A directed graph of routing states, in which each edge crosses one link.
+
+    Fields:
+        source, target: The end states of each edge.
+        link, latency: The link that each edge crosses, and its latency [s].
+        weight: Multiplicity of each edge in `PathDistances.num_paths`, usually 1.
+        is_nic: Whether the edge leads from a host to a switch.
+        out_edges, out_offsets: Outgoing edges of each state, in CSR form.
+        in_edges, in_offsets: Incoming edges of each state, in CSR form.
+        node: Network node of each state, which is an input of the ECMP hash.
+    """
+
+    num_states: int
+    source: IntArray
+    target: IntArray
+    link: IntArray
+    latency: FloatArray
+    weight: FloatArray
+    is_nic: BoolArray
+    out_edges: IntArray
+    out_offsets: IntArray
+    in_edges: IntArray
+    in_offsets: IntArray
+    node: IntArray
+
+
+class ReducedGraph(NamedTuple):
+    """A state graph without the hosts whose only cable leads to a switch.
+
+    Every path of such a host starts or ends with that cable, so all hosts of a switch share one
+    search on a much smaller graph.
+
+    Fields:
+        state: State of each node, or of its switch if the node was removed.
+        uplink, downlink: Links from and to each removed node. -1 for other nodes.
+    """
+
+    graph: StateGraph
+    state: IntArray
+    uplink: IntArray
+    downlink: IntArray
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class PathDistances:
+    """Shortest-path data, with one row per destination and one column per state.
+
+    Fields:
+        hops: Hop count, or `UNREACHED` if there is no path.
+        latency: Minimum latency among the shortest paths [s].
+        num_paths: Number of shortest paths.
+    """
+
+    hops: IntArray
+    latency: FloatArray
+    num_paths: FloatArray
+
+
+@lru_cache(maxsize=4)
+def build_state_graph(
+    network: Network, *, up_down: bool = False, failed: tuple[int, ...] = ()
+) -> StateGraph:
+    """Build the state graph of a network without its `failed` links.
+
+    With `up_down`, a path never ascends after its first descent. State n is node n while ascending,
+    and state n + num_nodes is the same node while descending.
+    """
+    is_healthy = np.ones(network.num_links, bool)
+    is_healthy[list(failed)] = False
+    link = np.flatnonzero(is_healthy)
+    source, target = network.source[link], network.target[link]
+    num_states = network.num_nodes
+    if up_down:
+        levels = np.array(network.levels)
+        is_uplink = levels[target] > levels[source]
+        is_downlink = ~is_uplink
+        source = np.concatenate(
+            [source[is_uplink], source[is_downlink], source[is_downlink] + num_states]
+        )
+        target = np.concatenate(
+            [target[is_uplink], target[is_downlink] + num_states, target[is_downlink] + num_states]
+        )
+        link = np.concatenate([link[is_uplink], link[is_downlink], link[is_downlink]])
+        num_states *= 2
+    return state_graph_from_edges(network, np.arange(num_states), source, target, link)
+
+
+@lru_cache(maxsize=4)
+def build_reduced_graph(
+    network: Network, *, up_down: bool, failed: tuple[int, ...]
+) -> ReducedGraph:
+    """Build the `ReducedGraph` of a network. See `build_state_graph` for arguments.
+
+    Up/down routing keeps all hosts, because paths reach a switch in either of two states.
+    """
+    graph = build_state_graph(network, up_down=up_down, failed=failed)
+    state = np.arange(graph.num_states)
+    uplink, downlink = np.full((2, graph.num_states), -1)
+    if up_down:
+        return ReducedGraph(graph, state, uplink, downlink)
+    host = np.flatnonzero(_find_dead_ends(graph) & (np.diff(graph.in_offsets) == 1))
+    out_edge = graph.out_edges[graph.out_offsets[host]]
+    is_removed = (host < network.num_hosts) & (graph.target[out_edge] >= network.num_hosts)
+    host, out_edge = host[is_removed], out_edge[is_removed]
+    uplink[host] = graph.link[out_edge]
+    downlink[host] = graph.link[graph.in_edges[graph.in_offsets[host]]]
+    remaining = np.flatnonzero(uplink < 0)
+    state[remaining] = np.arange(len(remaining))
+    state[host] = state[graph.target[out_edge]]
+    is_remaining_edge = (uplink[graph.source] < 0) & (uplink[graph.target] < 0)
+    source, target = state[graph.source[is_remaining_edge]], state[graph.target[is_remaining_edge]]
+    return ReducedGraph(
+        state_graph_from_edges(network, remaining, source, target, graph.link[is_remaining_edge]),
+        state,
+        uplink,
+        downlink,
+    )
+
+
+def host_hop_matrix(network: Network, hosts: IntArray, failed: tuple[int, ...]) -> IntArray:
+    """Return the hop counts between distinct `hosts`, with one row per sender."""
+    graph, state, uplink, _ = build_reduced_graph(network, up_down=False, failed=failed)
+    unique_states, state_index = np.unique(state[hosts], return_inverse=True)
+    batch_size = search_batch_size(graph)
+    rows = [
+        compute_distances(graph, unique_states[start : start + batch_size]).hops[:, unique_states]
+        for start in range(0, len(unique_states), batch_size)
+    ]
+    hops = np.concatenate(rows).T[np.ix_(state_index, state_index)]
+    access_hops = (uplink[hosts] >= 0).astype(np.int64)
+    hops = np.where(hops == UNREACHED, UNREACHED, hops + access_hops + access_hops[:, None])
+    np.fill_diagonal(hops, 0)
+    return hops
+
+
+def state_graph_from_edges(
+    network: Network, node: IntArray, source: IntArray, target: IntArray, link: IntArray
+) -> StateGraph:
+    """Build a `StateGraph` from edge arrays. `node` maps each state to its node."""
+    num_states, num_hosts = len(node), network.num_hosts
+    out_edges, out_offsets = group_by_key(source, num_states)
+    in_edges, in_offsets = group_by_key(target, num_states)
+    return StateGraph(
+        num_states=num_states,
+        source=source,
+        target=target,
+        link=link,
+        latency=network.latency[link],
+        weight=np.ones(len(link)),
+        is_nic=(network.source[link] < num_hosts) & (network.target[link] >= num_hosts),
+        out_edges=out_edges,
+        out_offsets=out_offsets,
+        in_edges=in_edges,
+        in_offsets=in_offsets,
+        node=node,
+    )
+
+
+def search_batch_size(graph: StateGraph) -> int:
+    """Return how many destinations to search at once.
+
+    Each destination needs memory for all states, and for a frontier of up to all edges.
+    """
+    return max(1, _MAX_BATCH_ELEMENTS // max(graph.num_states, len(graph.source)))
+
+
+def compute_distances(
+    graph: StateGraph, destinations: IntArray, origins: tuple[IntArray, IntArray] | None = None
+) -> PathDistances:
+    """Search the shortest paths from every state to each destination.
+
+    Args:
+        destinations: Target states, one per row of the result.
+        origins: The (rows, states) that are needed. Defaults to all. States that are on no path
+            from them may stay unreached.
+    """
+    shape = (len(destinations), graph.num_states)
+    hops = np.full(shape, UNREACHED, np.int64)
+    latency, num_paths = np.full(shape, np.inf), np.zeros(shape)
+    row, state = np.arange(len(destinations)), destinations
+    hops[row, state], latency[row, state], num_paths[row, state] = 0, 0.0, 1.0
+    is_needed = np.ones(shape, bool)
+    if origins is not None:
+        is_needed[:] = ~_find_dead_ends(graph)
+        is_needed[origins] = True
+    depth, num_unreached = 0, np.full(len(destinations), graph.num_states - 1)
+    while len(row):
+        depth += 1
+        frontier_index, position = expand_groups(graph.in_offsets, state)
+        edge = graph.in_edges[position]
+        origin = graph.source[edge]
+        is_new = (hops[row[frontier_index], origin] == UNREACHED) & is_needed[
+            row[frontier_index], origin
+        ]
+        frontier_index, edge, origin = frontier_index[is_new], edge[is_new], origin[is_new]
+        key = row[frontier_index] * graph.num_states + origin
+        successor = row[frontier_index], state[frontier_index]
+        path_latency = graph.latency[edge] + latency[successor]
+        np.minimum.at(latency.reshape(-1), key, path_latency)
+        np.add.at(num_paths.reshape(-1), key, num_paths[successor] * graph.weight[edge])
+        # Deduplicate without sorting: write positions and keep the one that survives.
+        position = np.arange(len(key))
+        hops.reshape(-1)[key] = position
+        reached = key[hops.reshape(-1)[key] == position]
+        hops.reshape(-1)[reached] = depth
+        row, state = np.divmod(reached, graph.num_states)
+        if origins is not None:
+            is_active = np.zeros(len(destinations), bool)
+            is_active[origins[0][hops[origins] == UNREACHED]] = True
+        else:  # in a dense graph the last frontier is the costliest
+            num_unreached -= np.bincount(row, minlength=len(num_unreached))
+            is_active = num_unreached > 0
+        row, state = row[is_active[row]], state[is_active[row]]
+    return PathDistances(hops, latency, num_paths)
+
+
+def _find_dead_ends(graph: StateGraph) -> BoolArray:
+    """Return a mask of the states that no path passes through, such as most hosts."""
+    in_degree, out_degree = np.diff(graph.in_offsets), np.diff(graph.out_offsets)
+    is_dead_end: BoolArray = in_degree == 0
+    single_link_states = np.flatnonzero((in_degree == 1) & (out_degree == 1))
+    predecessor = graph.source[graph.in_edges[graph.in_offsets[single_link_states]]]
+    successor = graph.target[graph.out_edges[graph.out_offsets[single_link_states]]]
+    is_dead_end[single_link_states] = predecessor == successor
+    return is_dead_end

@@ -1,0 +1,46 @@
+"""Tables of measured kernel times, with one curve per kernel function.
+
+A profile may contain `[kernels.FORMAT]` tables, keyed by `KernelWork.function`. Each point holds a
+kernel's dimensions, FLOP, bytes and time. The cost model interpolates the ratio of measured time to
+roofline time between points.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from rehearsal.topologies.units import Bytes, BytesPerSecond, Flop, FlopPerSecond, Seconds
+
+
+@dataclass(frozen=True, slots=True)
+class KernelMeasurement:
+    """One measured kernel.
+
+    Fields:
+        dims: Problem size, such as M, N and K of a GEMM, or the bytes of a memory-bound kernel.
+        bytes_accessed: Bytes read and written, each counted once.
+        time: Median duration.
+    """
+
+    dims: tuple[float, ...]
+    flop: Flop
+    bytes_accessed: Bytes
+    time: Seconds
+
+
+@dataclass(frozen=True, slots=True)
+class KernelTable:
+    """The measured kernels of one number format, and their roofline.
+
+    Fields:
+        start: Time of an empty kernel.
+        rate: FLOP/s of the fastest GEMM.
+        bandwidth: Bandwidth of the fastest copy.
+        points: Measurements by kernel function.
+    """
+
+    start: Seconds
+    rate: FlopPerSecond
+    bandwidth: BytesPerSecond
+    points: Mapping[str, tuple[KernelMeasurement, ...]]

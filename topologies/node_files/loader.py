@@ -1,0 +1,38 @@
+"""Load a node topology file in either of NVIDIA's formats."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from pathlib import Path
+
+from rehearsal.topologies.node_files.nccl_xml import parse_nccl_xml
+from rehearsal.topologies.node_files.node_topology import NodeFileError, NodeTopology
+from rehearsal.topologies.node_files.nvidia_smi import parse_nvidia_smi_topo
+from rehearsal.topologies.text_files import decode_text, read_bytes
+
+_MAX_FILE_SIZE = "1 MB"
+
+
+def load_node_topology(path: str) -> NodeTopology:
+    """Load the output of `nvidia-smi topo -m` or NCCL's topology XML.
+
+    Raises:
+        NodeFileError: The file cannot be read or does not describe a node.
+    """
+    try:
+        return _parse_topology(decode_text(read_bytes(Path(path), _MAX_FILE_SIZE)))
+    except UnicodeDecodeError:
+        raise NodeFileError("is not UTF-8 text") from None
+    except OSError as error:
+        raise NodeFileError(f"cannot be read: {error.strerror}") from None
+    except NodeFileError:
+        raise
+    except ValueError as error:
+        raise NodeFileError(f"cannot be read: {error}") from None
+
+
+@lru_cache(maxsize=16)
+def _parse_topology(text: str) -> NodeTopology:
+    if not text.lstrip().startswith("<"):
+        return parse_nvidia_smi_topo(text)
+    return parse_nccl_xml(text)

@@ -1,0 +1,130 @@
+"""The topology of a node as a file describes it: PCIe distances and NVLink counts."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from rehearsal.topologies.units import BytesPerSecond
+
+IntMatrix = tuple[tuple[int, ...], ...]
+
+PCIE_DISTANCES = ("X", "PIX", "PXB", "PHB", "NODE", "SYS")
+"""Names of distances over PCIe, the nearest first: the same end, one PCIe switch,
+several, a host bridge, the host bridges of a socket, and the link between sockets."""
+PIX, PXB, PHB, NODE, SYS = range(1, len(PCIE_DISTANCES))
+
+MAX_ENDPOINTS = 1_000
+
+
+class NodeFileError(ValueError):
+    """Raised for an invalid topology file. The message is `problem; hint`."""
+
+
+class NodeTopology(NamedTuple):
+    """The connections between the devices and NICs of a node.
+
+    Fields:
+        distance: Index into `PCIE_DISTANCES` for each pair of endpoints, devices before NICs.
+        nvlinks: NVLinks between each pair of devices, directly or through a switch.
+        nic_bandwidth: 0 if the file does not give it or the NICs differ.
+    """
+
+    num_devices: int
+    distance: IntMatrix
+    nvlinks: IntMatrix
+    nic_bandwidth: BytesPerSecond = 0.0
+
+    @property
+    def num_nics(self) -> int:
+        """The number of NICs."""
+        return len(self.distance) - self.num_devices
+
+    @property
+    def has_nvlink(self) -> bool:
+        """Whether any two devices are connected by NVLink."""
+        return any(map(any, self.nvlinks))
+
+    def count_nearest_nics(self) -> int:
+        """Count the NICs that are the nearest NIC of at least one device."""
+        rows = [row[self.num_devices :] for row in self.distance[: self.num_devices]]
+        nearest_nics = {
+            nic for row in rows for nic, distance in enumerate(row) if distance == min(row)
+        }
+        return len(nearest_nics)
+
+    def keep_nearest_nics(self, num_nics: int) -> NodeTopology:
+        """Keep the `num_nics` nearest NICs, spread over different devices."""
+        rows = self.distance[self.num_devices :]
+        order = sorted(
+            range(len(rows)),
+            key=lambda nic: (
+                min(rows[nic][: self.num_devices]),
+                _same_position_mask(rows, nic, self.num_devices)[:nic].count(True),
+            ),
+        )
+        selected = sorted(self.num_devices + nic for nic in order[:num_nics])
+        endpoints = [*range(self.num_devices), *selected]
+        distance = tuple(tuple(self.distance[a][b] for b in endpoints) for a in endpoints)
+        return self._replace(distance=distance)
+
+
+def _same_position_mask(rows: Sequence[tuple[int, ...]], nic: int, num_devices: int) -> list[bool]:
+    """Return which NICs have the same distances to all devices as `nic`."""
+    return [row[:num_devices] == rows[nic][:num_devices] for row in rows]
+
+
+class NvlinkGroup(NamedTuple):
+    """A set of devices connected by NVLink, directly or through each other.
+
+    Fields:
+        switch_links: NVLinks from each device to the group's switch. 0 if there is no switch.
+    """
+
+    devices: tuple[int, ...]
+    switch_links: int
+
+
+def find_nvlink_groups(topology: NodeTopology, max_nvlinks: int) -> list[NvlinkGroup]:
+    """Find the NVLink groups of a node and whether each has a switch.
+
+    A switch is inferred if direct connections would need more than the `max_nvlinks` that a device
+    has.
+
+    Raises:
+        NodeFileError: Devices have more links, and no switch explains them.
+    """
+    groups = []
+    for members in connected_components(topology.num_devices, topology.nvlinks):
+        counts = {topology.nvlinks[a][b] for a in members for b in members if a != b}
+        direct_links_needed = max(sum(topology.nvlinks[device]) for device in members)
+        if len(members) == 1:
+            continue
+        if direct_links_needed > max_nvlinks and (len(counts) > 1 or max(counts) > max_nvlinks):
+            num_nvlinks = max(counts) if len(counts) == 1 else direct_links_needed
+            raise NodeFileError(
+                f"has {num_nvlinks} NVLinks per GPU, but the plan's GPU has {max_nvlinks}; set"
+                " cluster.device to that node's GPU"
+            )
+        groups.append(NvlinkGroup(members, max(counts) if direct_links_needed > max_nvlinks else 0))
+    return groups
+
+
+def connected_components(size: int, adjacency: Sequence[Sequence[int]]) -> list[tuple[int, ...]]:
+    """Return the connected components of the first `size` nodes.
+
+    >>> connected_components(3, [[0, 0, 1], [0, 0, 0], [1, 0, 0]])
+    [(0, 2), (1,)]
+    """
+    components, unvisited = [], set(range(size))
+    while unvisited:
+        members, stack = set[int](), [min(unvisited)]
+        while stack:
+            node = stack.pop()
+            members.add(node)
+            unvisited.discard(node)
+            neighbors = [other for other in unvisited if adjacency[node][other]]
+            unvisited.difference_update(neighbors)
+            stack += neighbors
+        components.append(tuple(sorted(members)))
+    return components

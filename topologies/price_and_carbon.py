@@ -1,0 +1,77 @@
+"""Rental prices of devices and the carbon intensity of electricity by region.
+
+Both tables are in the catalogue, with a date and a source for each number. They are defaults that a
+plan can override.
+"""
+
+from __future__ import annotations
+
+import tomllib
+from functools import cache
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from rehearsal.topologies.units import format_quantity, parse_quantity
+
+_CATALOGUE_DIR = Path(__file__).with_name("catalogue")
+
+
+class CitedRate(NamedTuple):
+    """A price or a carbon intensity, with its date and source.
+
+    Fields:
+        value: US dollars per device-hour, or kg of CO2 equivalent per kWh.
+        date: The month of a price, or the year of a mean carbon intensity.
+    """
+
+    value: float
+    date: str
+    source: str
+
+
+def hourly_price(device: str) -> CitedRate | None:
+    """Return the hourly rental price of a catalogue device, or None if unknown."""
+    entry = _load_table("prices").get(device)
+    if entry is None:
+        return None
+    return CitedRate(entry["price"], entry["date"], _format_source(entry["source"]))
+
+
+def carbon_intensity(region: str) -> CitedRate:
+    """Return the carbon intensity of a region's electricity.
+
+    Raises:
+        KeyError: The region is unknown.
+    """
+    table = _load_table("regions")
+    entry = table["region"][region]
+    kg_per_kwh = parse_quantity(entry["carbon"], "kg")
+    return CitedRate(kg_per_kwh, str(entry["year"]), _format_source(table["source"]))
+
+
+def region_names() -> tuple[str, ...]:
+    """Return the sorted names of all regions."""
+    return tuple(sorted(_load_table("regions")["region"]))
+
+
+def describe_regions() -> list[dict[str, Any]]:
+    """Return one table row per region for `simulate list regions`."""
+    rates = {name: carbon_intensity(name) for name in region_names()}
+    return [
+        {
+            "name": name,
+            "CO2 per kWh": format_quantity(rate.value, "kg"),
+            "of": rate.date,
+            "source": rate.source,
+        }
+        for name, rate in rates.items()
+    ]
+
+
+def _format_source(source: dict[str, str]) -> str:
+    return f"{source['name']}, {source['locator']}"
+
+
+@cache
+def _load_table(name: str) -> dict[str, Any]:
+    return tomllib.loads((_CATALOGUE_DIR / f"{name}.toml").read_text(encoding="utf-8"))

@@ -1,0 +1,178 @@
+"""The pydantic schema of a profile file, derived from the fields of `Profile`.
+
+A file with `format = 1` may have no other keys. Older files have no `format`. Their unknown keys
+are ignored and listed in reports.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import MISSING, fields
+from typing import Annotated, Any, get_type_hints
+
+from pydantic import Field, TypeAdapter, ValidationError, create_model, field_validator
+
+from rehearsal.topologies.calibrated_runs import CalibratedRuns
+from rehearsal.topologies.device_table import DeviceTable
+from rehearsal.topologies.layers import AttentionKernel, layer_parameters
+from rehearsal.topologies.measured_kernels import KernelMeasurement, KernelTable
+from rehearsal.topologies.profile import HostFit, LinkFit, Profile
+from rehearsal.topologies.section import InvalidValueError, Quantity, Section, StringTuple
+from rehearsal.topologies.validation import explain_error, format_choices
+
+PROFILE_FORMAT_VERSION = 1
+"""Format of the profiles that are written, and the latest that is read."""
+
+
+def _field_units(dataclass_type: type, *, required: bool) -> dict[str, str]:
+    """Return the units of a dataclass's required, or optional, quantity fields."""
+    hints = get_type_hints(dataclass_type, include_extras=True)
+    return {
+        field.name: hints[field.name].__metadata__[0]
+        for field in fields(dataclass_type)
+        if hasattr(hints[field.name], "__metadata__") and (field.default is MISSING) == required
+    }
+
+
+OPTIONAL_CONSTANT_UNITS = _field_units(Profile, required=False)
+"""Unit of every constant that a profile may leave out."""
+
+CONSTANT_UNITS = _field_units(Profile, required=True) | OPTIONAL_CONSTANT_UNITS
+"""Unit of every constant in a profile file."""
+
+LINK_UNITS = _field_units(LinkFit, required=True)
+"""Unit of every constant that all links have."""
+
+OPTIONAL_LINK_UNITS = _field_units(LinkFit, required=False)
+"""Unit of every constant that only some links have."""
+
+
+def _constant_quantity(unit: str) -> Quantity:
+    return Quantity(unit, is_positive=False, accepts_bare_numbers=True)
+
+
+def _field_definitions(units: Mapping[str, str], default: Any = ...) -> dict[str, Any]:
+    """Return `create_model` fields for constants, required unless `default` is set."""
+    return {
+        name: (Annotated[float, _constant_quantity(unit)], default) for name, unit in units.items()
+    }
+
+
+# Every constant is optional here, because a profile may inherit it from its base.
+_ConstantsTable: Any = create_model(
+    "Constants", __base__=Section, **_field_definitions(CONSTANT_UNITS, None)
+)
+_HostTable: Any = create_model(
+    "Host",
+    __base__=Section,
+    **_field_definitions(_field_units(HostFit, required=True)),
+    source=(Any, ""),
+)
+_LinkTable: Any = create_model(
+    "Link",
+    __base__=Section,
+    **_field_definitions(LINK_UNITS),
+    **_field_definitions(OPTIONAL_LINK_UNITS, None),
+    algorithms=(StringTuple, ()),
+    protocol=(str, ""),
+)
+_LenientFloat = Annotated[float, Field(strict=False)]  # quoted or not, like the constants
+
+
+class ErrorTable(Section):
+    """The `[error]` table. See `StepErrors`."""
+
+    families: StringTuple
+    low: _LenientFloat
+    high: _LenientFloat
+    source: Any = ""
+
+
+class SoftwareTable(Section):
+    """The `[software]` table. See `SoftwareVersion`."""
+
+    attention_kernel: AttentionKernel | None = None
+    is_older: bool = False
+
+
+class KernelsTable(Section):
+    """A `[kernels.FORMAT]` table. Each point is dimensions, FLOP, bytes and seconds."""
+
+    start: Annotated[float, _constant_quantity("s")]
+    rate: Annotated[float, _constant_quantity("FLOP/s")]
+    bandwidth: Annotated[float, _constant_quantity("B/s")]
+    spread: Any = None
+    columns: Any = None
+    points: dict[str, list[Annotated[list[_LenientFloat], Field(min_length=3)]]]
+
+    def to_kernel_table(self) -> KernelTable:
+        """Convert the table to a `KernelTable`."""
+        points = {
+            function: tuple(KernelMeasurement(tuple(row[:-3]), *row[-3:]) for row in rows)
+            for function, rows in self.points.items()
+        }
+        return KernelTable(self.start, self.rate, self.bandwidth, points)
+
+
+def _parse_parameter(name: str, value: Any) -> float:
+    """Parse a value of `[parameters]` into SI units."""
+    specs = layer_parameters()
+    if name not in specs:
+        raise InvalidValueError(f"unknown parameter '{name}'", format_choices(name, specs))
+    quantity = Quantity(
+        specs[name].unit, is_positive=specs[name].off > 0, accepts_bare_numbers=True
+    )
+    try:
+        return TypeAdapter[float](Annotated[float, quantity]).validate_python(value)
+    except ValidationError as error:
+        problem, hint = explain_error(error.errors()[0])
+        raise InvalidValueError(f"'{name}' {problem}", hint) from None
+
+
+class ProfileKeys(Section):
+    """A whole profile file. Keys of type `Any` only record its provenance."""
+
+    format: int = PROFILE_FORMAT_VERSION
+    title: Any = ""
+    basis: str = Field(examples=['"how the constants were obtained"'])
+    base: str = ""
+    blocking: bool | None = None
+    layers: bool | None = None
+    is_complete: Any = True
+    algorithms: StringTuple = ()
+    convolutions: StringTuple = ()
+    constants: _ConstantsTable | None = None
+    software: SoftwareTable | None = None
+    parameters: dict[str, Any] = Field(default_factory=dict)
+    calibration: CalibratedRuns | None = None
+    host: _HostTable | None = None
+    error: ErrorTable | None = None
+    device: DeviceTable | None = None
+    links: dict[str, _LinkTable] = Field(default_factory=dict)
+    kernels: dict[str, KernelsTable] = Field(default_factory=dict)
+    reasons: Any = None
+    fit: Any = None
+    standard_errors_of_logs: Any = None
+    covariance_of_logs: Any = None
+    conditions: Any = None
+    exchanges: Any = None
+
+    @field_validator("parameters")
+    @classmethod
+    def _parse_parameters(cls, values: dict[str, Any]) -> dict[str, float]:
+        """Convert the values to SI units. An empty table loads no layer files."""
+        return {name: _parse_parameter(name, value) for name, value in values.items()}
+
+    @field_validator("links", mode="before")
+    @classmethod
+    def _flatten_protocols(cls, links: Any) -> Any:
+        """Turn each `[links.LINK.PROTOCOL]` into a link named `LINK.PROTOCOL`."""
+        if not isinstance(links, dict):
+            return links
+        flat_links = {}
+        for link, table in links.items():
+            flat_links[link] = dict(table) if isinstance(table, dict) else table
+            for key, protocol_table in table.items() if isinstance(table, dict) else ():
+                if isinstance(protocol_table, dict):
+                    flat_links[f"{link}.{key}"] = {**flat_links[link].pop(key), "protocol": key}
+        return flat_links
