@@ -16,8 +16,8 @@ LAYER_INPUT = "input"
 """The layer's input."""
 PREVIOUS_OUTPUT = "previous"
 """What the operator before puts out."""
-FIRST_TOKEN = "input of the first token"  # noqa: S105 - a token of a text
-LAST_TOKEN = "input of the last token"  # noqa: S105 - the same
+FIRST_TOKEN = "input of the first token"
+LAST_TOKEN = "input of the last token"
 
 OperatorInputs = Mapping[str, tuple[str, ...]]
 SEQUENTIAL: OperatorInputs = {}

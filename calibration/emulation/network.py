@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
@@ -21,6 +22,7 @@ from threading import Lock
 from typing import Any, Self
 
 import numpy as np
+from typing_extensions import override
 
 import rehearsal
 from rehearsal.calibration.emulation.capabilities import (
@@ -29,7 +31,6 @@ from rehearsal.calibration.emulation.capabilities import (
     require_support,
 )
 from rehearsal.calibration.emulation.errors import EmulationError
-from rehearsal.calibration.emulation.host_process import HostProcess
 from rehearsal.calibration.emulation.namespace_config import (
     HOST_INTERFACE,
     build_namespace_configs,
@@ -45,6 +46,33 @@ from rehearsal.topologies.units import Seconds
 _ROOT = Path(rehearsal.__file__).parents[1]
 _CLOSED_MESSAGE = "the emulated network is closed; use it inside its `with` block"
 _EXIT_TIMEOUT: Seconds = 10.0  # before a process is killed
+
+
+class HostProcess(subprocess.Popen[Any]):
+    """A `Popen` of `nsenter` that signals the process inside the host.
+
+    Signals bypass `nsenter` so that it survives to reap its child. A PID namespace cannot be
+    destroyed before that.
+    """
+
+    @override
+    def send_signal(self, sig: int) -> None:
+        """Signal the process inside the host, unless it has exited."""
+        if self.poll() is not None:
+            return
+        child_pids = self._child_pids()
+        # `nsenter` stops when its child does, so it needs SIGCONT too.
+        wrapper_pids = [self.pid] if sig == signal.SIGCONT or not child_pids else []
+        for pid in (*wrapper_pids, *child_pids):
+            with suppress(ProcessLookupError):
+                os.kill(pid, sig)
+
+    def _child_pids(self) -> list[int]:
+        """Return the PID of the process inside the host, or [] before it starts."""
+        path = Path(f"/proc/{self.pid}/task/{self.pid}/children")
+        with suppress(OSError):
+            return [int(pid) for pid in path.read_text(encoding="ascii").split()]
+        return []
 
 
 class EmulatedNetwork:

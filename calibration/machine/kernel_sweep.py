@@ -9,9 +9,11 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import torch
+from torch import nn
 
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.machine.benchmark_grids import (
@@ -27,20 +29,51 @@ from rehearsal.calibration.machine.operator_timing import (
     time_operator_calls,
 )
 from rehearsal.calibration.machine.replay import OperatorReplay, record_operators
-from rehearsal.calibration.machine.step_benchmark import TORCH_DTYPES
+from rehearsal.calibration.machine.step_benchmark import TORCH_DTYPES, build_optimizer
 from rehearsal.calibration.machine.timer import BenchmarkTimer
-from rehearsal.calibration.machine.updates import iter_optimizer_calls
+from rehearsal.calibration.modules import build_module
 from rehearsal.calibration.modules.registry import ModuleOptions, build_operator_module
 from rehearsal.calibration.modules.tensor_options import TensorOptions
+from rehearsal.calibration.torch_engine.parallelism.gradient_reduction import compute_gradient_norm
 from rehearsal.models.catalogue import create_model as build_model
+from rehearsal.models.kernel_work import memory_kernel
 from rehearsal.models.model import Model
 from rehearsal.models.operators import Convolution, Linear, Lstm
+from rehearsal.simulator.lowering.dtype_sizes import optimizer_bytes_accessed
 from rehearsal.topologies.measured_kernels import KernelMeasurement, KernelTable
 from rehearsal.topologies.units import Ratio, Seconds
 
 _CALLS_PER_ROUND = 64  # timed round-robin
 _CALLS_PER_MODEL_ROUND = 10_000  # in effect, all calls of a model
 LogFn = Callable[[str], None]
+
+OPTIMIZERS = ("sgd", "momentum", "adam")
+
+
+def iter_optimizer_calls(
+    model: Model, dtype_name: str, dtype: torch.dtype, device: str
+) -> Iterator[OperatorCall]:
+    """Yield one optimizer step of the model for each optimizer."""
+    module = build_module(model, dtype=dtype, device=device)
+    parameters = list(module.parameters())
+    num_params = sum(parameter.numel() for parameter in parameters)
+    for parameter in parameters:
+        parameter.grad = torch.full_like(parameter, 1e-3)
+    for name in OPTIMIZERS:
+        bytes_accessed = num_params * optimizer_bytes_accessed(name, dtype_name, dtype_name)
+        kernel = memory_kernel("optimizer", bytes_accessed, function=f"{name} optimizer")
+        call = partial(_optimizer_step, build_optimizer(name, parameters), parameters, device)
+        yield OperatorCall((kernel,), call, is_backward=False)
+
+
+def _optimizer_step(
+    optimizer: torch.optim.Optimizer, parameters: list[nn.Parameter], device: str
+) -> None:
+    """Step the optimizer. A GPU skips the gradient norm, which would sync the host."""
+    if not get_device(device).is_asynchronous:
+        gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
+        compute_gradient_norm(gradients, (), device)
+    optimizer.step()
 
 
 def log_to_stderr(line: str) -> None:

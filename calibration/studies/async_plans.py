@@ -12,7 +12,7 @@ workers that take turns are not independent.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from itertools import accumulate, islice, zip_longest
 from math import sqrt
@@ -20,8 +20,9 @@ from os import getloadavg
 from random import Random
 
 from rehearsal.calibration.studies import results
-from rehearsal.calibration.studies.apart_drawing import SCHEME_NAMES, sample_plan
+from rehearsal.calibration.studies.networks import TOPOLOGIES, sample_network
 from rehearsal.calibration.studies.rows import (
+    PlanTable,
     SampledPlan,
     StudyMeasurement,
     StudyRow,
@@ -33,13 +34,109 @@ from rehearsal.calibration.torch_engine.runner import RunOptions, apply_backend_
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.metrics import CommTableRow
-from rehearsal.topologies.units import Count, Ratio, Seconds
+from rehearsal.topologies.units import Count, Ratio, Seconds, format_quantity
 
 NAME = "emulated-apart-plans"
 FIGURES = ("sent", "measured_staleness", "distance", "limit", "load")
 _TARGET_RUN_TIME: Seconds = 8.0
 _MIN_STEP_TIME, _MAX_STEP_TIME = 0.2, 2.5  # [s]
 _KS_CRITICAL_VALUE = 1.63  # at the 1 % level
+
+_FP32_BYTES = 4
+_NUM_LAYERS = 3
+_MAX_TOTAL_MBPS = 300  # summed over all hosts
+
+
+def sample_plan(rng: Random, scheme: str) -> SampledPlan:
+    """Sample a plan for a scheme. It may be invalid, and must then be resampled."""
+    topology = rng.choice((*TOPOLOGIES, "switch"))
+    num_hosts = rng.randrange(3, 6)
+    network = sample_network(rng, topology, num_hosts, _MAX_TOTAL_MBPS)
+    step_time = rng.uniform(0.25, 0.5)
+    scheme_keys = _SCHEME_SAMPLERS[scheme](rng, num_hosts)
+    # Schemes that communicate less often get larger messages.
+    model_bytes = network.bytes_in_time(
+        rng.uniform(0.15, 0.6) * step_time * sqrt(scheme_keys.get("period", 1))
+    )
+    width = max(32, 8 * round(sqrt(model_bytes / _FP32_BYTES / _NUM_LAYERS) / 8))
+    cluster: PlanTable = {
+        "device": "gtx-580",
+        "profile": "gloo-emulated",
+        "nodes": num_hosts,
+        "network": network.config,
+    }
+    if rng.random() < 0.5:
+        cluster["jitter"] = rng.choice((0.05, 0.1, 0.2))
+    if rng.random() < 0.25:
+        straggler = {"nodes": [num_hosts - 1], "slowdown": round(rng.uniform(1.2, 2), 2)}
+        cluster["stragglers"] = [straggler]
+    plan = {
+        "model": {"family": "mlp", "widths": [width] * (_NUM_LAYERS + 1)},
+        "batch": {"global": scheme_keys.get("portions", num_hosts), "micro": 1},
+        "training": {"precision": "fp32", "optimizer": "sgd"},
+        "synchronization": {"scheme": scheme, **scheme_keys},
+        "device_step": {"time": format_quantity(step_time, "s")},
+        "cluster": cluster,
+    }
+    return SampledPlan(f"{scheme} on {topology} of {num_hosts}", scheme, plan)
+
+
+def _sample_servers(rng: Random, num_hosts: int) -> PlanTable:
+    return {"servers": rng.choice((1, 2, num_hosts))}
+
+
+def _sample_downpour(rng: Random, num_hosts: int) -> PlanTable:
+    periods = {"n_push": rng.randrange(1, 4), "n_fetch": rng.randrange(1, 4)}
+    return _sample_servers(rng, num_hosts) | periods
+
+
+def _sample_sandblaster(rng: Random, num_hosts: int) -> PlanTable:
+    num_portions = num_hosts * rng.randrange(2, 5)
+    return _sample_servers(rng, num_hosts) | {
+        "portions": num_portions,
+        "backup_portions": rng.randrange(2),
+        "n_push": rng.randrange(1, 3),
+    }
+
+
+def _sample_async_diloco(rng: Random, num_hosts: int) -> PlanTable:
+    quorum_keys = {"period": rng.randrange(2, 6), "quorum": rng.randrange(1, num_hosts)}
+    return _sample_servers(rng, num_hosts) | quorum_keys
+
+
+def _sample_period(rng: Random, _: int) -> PlanTable:
+    return {"period": rng.randrange(2, 8)}
+
+
+def _sample_diloco(rng: Random, _: int) -> PlanTable:
+    num_fragments = rng.randrange(1, 4)
+    return {"period": 2 * num_fragments, "fragments": num_fragments}
+
+
+def _sample_neighbors(rng: Random, _: int) -> PlanTable:
+    return {"neighbors": rng.choice(("ring", "complete"))}
+
+
+_SCHEME_SAMPLERS: dict[str, Callable[[Random, int], PlanTable]] = {
+    "asynchronous": _sample_servers,
+    "local-sgd": _sample_period,
+    "gossip": _sample_neighbors,
+    "elastic-averaging": lambda rng, num_hosts: (
+        _sample_servers(rng, num_hosts) | _sample_period(rng, num_hosts)
+    ),
+    "stale-synchronous": lambda rng, num_hosts: (
+        _sample_servers(rng, num_hosts) | {"bound": rng.randrange(4)}
+    ),
+    "downpour": _sample_downpour,
+    "diloco": _sample_diloco,
+    "sandblaster": _sample_sandblaster,
+    "backup-workers": lambda rng, num_hosts: _sample_servers(rng, num_hosts) | {"backups": 1},
+    "asynchronous-diloco": _sample_async_diloco,
+    "ad-psgd": lambda rng, num_hosts: (
+        _sample_neighbors(rng, num_hosts) | {"scheme": "gossip", "exchange": "ad-psgd"}
+    ),
+}
+SCHEME_NAMES = tuple(_SCHEME_SAMPLERS)
 
 
 def predicted_rows(seed: int, num_plans: Count) -> list[StudyRow]:

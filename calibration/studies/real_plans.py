@@ -12,15 +12,23 @@ from __future__ import annotations
 
 import os
 import tomllib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import islice
+from math import ceil, sqrt
 from pathlib import Path
 from random import Random
+from typing import Any, NamedTuple
 
 from rehearsal.calibration.machine.calibrate import calibrate
 from rehearsal.calibration.studies import comm_cpu_cost, results
-from rehearsal.calibration.studies.real_drawing import PROFILE_FILE, sample_plan
+from rehearsal.calibration.studies.networks import (
+    TOPOLOGIES,
+    SampledNetwork,
+    sample_network,
+    traffic_factor,
+)
 from rehearsal.calibration.studies.rows import (
     PlanTable,
     SampledPlan,
@@ -38,7 +46,7 @@ from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.topologies.profile_file import PROFILES_DIR
-from rehearsal.topologies.units import Count, Seconds
+from rehearsal.topologies.units import Count, Flop, Ratio, Seconds, parse_quantity
 
 NAME = "emulated-real-plans"
 FIGURES = ("ledger_equal", "load")
@@ -50,6 +58,207 @@ _MIN_STEP_TIME: Seconds = 0.3
 _MAX_STEP_TIME: Seconds = 2.5
 _WARMUP_STEPS = 2
 _LINK = "ethernet-1"
+
+PROFILE_FILE = "emulated-cpu.toml"
+"""What plans call the profile of the machine, a file beside those of results."""
+
+_FP32_BYTES = 4
+_SEQ_LEN = 64
+_VOCAB_SIZE = 500
+_RESNET_FLOP = parse_quantity("10.9 GFLOP", "FLOP")  # per 224-pixel image, forward and backward
+_MIN_RESNET_PARAMS = parse_quantity("24 MB", "B") / _FP32_BYTES  # resnet18 has twice as many
+_MAX_WIDTH = 960  # within the benchmarked sizes
+_MAX_DEPTH = 6  # layers per stage
+_MAX_MICRO_BATCH_SIZE = {"mlp": 8192, "gpt": 192, "resnet18": 48}  # as benchmarked
+_MAX_TOTAL_MBPS = 2_000  # summed over all hosts, while kernels run too
+_COMPUTE_COMM_WEIGHTS: tuple[tuple[Ratio, Ratio], ...] = (
+    (1, 1),
+    (1, 1),
+    (1, 1),
+    (0.3, 1),
+    (1, 0.3),
+)
+_ROUGH_FLOP_RATES = {
+    name: parse_quantity(rate, "FLOP/s")
+    for name, rate in {
+        "mlp": "250 GFLOP/s",
+        "gpt": "120 GFLOP/s",
+        "resnet18": "100 GFLOP/s",
+    }.items()
+}
+
+
+class StepBudget(NamedTuple):
+    """The target communication and compute times of a sampled step.
+
+    Fields:
+        num_cores: The cores that all hosts share.
+        comm_time: The time of all messages, sent back to back [s].
+        compute_time: One rank's kernel time while the other ranks also run [s].
+    """
+
+    network: SampledNetwork
+    num_cores: Count
+    comm_time: Seconds
+    compute_time: Seconds
+
+    def flop(self, family: str) -> Flop:
+        """Return roughly how many FLOP a rank can compute in `compute_time`."""
+        return (
+            self.compute_time
+            * min(1.0, self.num_cores / self.network.num_hosts)
+            * _ROUGH_FLOP_RATES[family]
+        )
+
+
+def sample_plan(rng: Random, layout: str, num_cores: Count) -> SampledPlan:
+    """Sample a plan for a layout. It may be invalid, and must then be resampled."""
+    topology = rng.choice(TOPOLOGIES)
+    num_hosts = rng.choice((4, 5, 6, 8, 9, 12))
+    if layout in {"pipeline", "pipeline-data", "tensor-data"}:
+        num_hosts = rng.choice((4, 6, 8) if layout == "pipeline" else (4, 6, 8, 12))
+    network = sample_network(rng, topology, num_hosts, _MAX_TOTAL_MBPS)
+    step_time = rng.uniform(0.3, 0.9)
+    compute_time, comm_time = (step_time * weight for weight in rng.choice(_COMPUTE_COMM_WEIGHTS))
+    plan = _LAYOUT_SAMPLERS[layout](rng, StepBudget(network, num_cores, comm_time, compute_time))
+    plan["training"] = {"precision": "fp32", "optimizer": "momentum"}
+    plan["cluster"] = {
+        "device": PROFILE_FILE,
+        "profile": PROFILE_FILE,
+        "shared_cores": num_cores,
+        "nodes": network.num_hosts,
+        "network": network.config,
+    }
+    family = plan["model"].get("family") or plan["model"]["name"]
+    return SampledPlan(f"{layout} of {family} on {topology} of {num_hosts}", layout, plan)
+
+
+def _sample_data_parallel(rng: Random, budget: StepBudget, algorithm: str) -> PlanTable:
+    """Sample data parallelism with bucketed gradients, with or without overlap."""
+    num_hosts = int(budget.network.num_hosts)
+    num_bytes = budget.network.bytes_in_time(budget.comm_time) / traffic_factor(
+        algorithm, num_hosts
+    )
+    model, flop_per_sample = _sample_model(rng, num_bytes / _FP32_BYTES, num_stages=1)
+    micro_batch_size = round(budget.flop(_model_family(model)) / flop_per_sample)
+    micro_batch_size = min(max(1, micro_batch_size), _MAX_MICRO_BATCH_SIZE[_model_family(model)])
+    return {
+        "model": model,
+        "batch": {"global": micro_batch_size * num_hosts, "micro": micro_batch_size},
+        "synchronization": {
+            "algorithm": algorithm,
+            "overlap": rng.random() < 0.5,
+            "bucket": f"{round(num_bytes) // rng.randrange(1, 4)} B",
+            "ring_order": rng.choice(("auto", "rank")),
+        },
+    }
+
+
+def _sample_pipeline(rng: Random, budget: StepBudget, *, has_replicas: bool) -> PlanTable:
+    """Sample one pipeline over all hosts, or several data-parallel pipelines."""
+    num_hosts = int(budget.network.num_hosts)
+    stage_counts = [p for p in (2, 3, 4) if num_hosts % p == 0 and num_hosts // p > 1]
+    num_stages = rng.choice(stage_counts) if has_replicas else num_hosts
+    dp_size, num_microbatches = num_hosts // num_stages, rng.randrange(2, 7)
+    pipeline_fraction = 0.5 if has_replicas else 1.0  # of the communication time
+    num_serial_sends = 2 * (num_microbatches + num_stages - 2)
+    message_bytes = budget.network.bytes_in_time(
+        pipeline_fraction * budget.comm_time / num_serial_sends
+    )
+    if has_replicas:
+        num_bytes = budget.network.bytes_in_time(budget.comm_time / 2) * num_stages / 2
+        model, _ = _sample_model(rng, num_bytes / _FP32_BYTES, num_stages)
+    else:
+        # At width w, S bytes carry S / 4w samples, each of 6 w² FLOP per layer.
+        width = _FP32_BYTES * budget.flop("mlp") / (6 * message_bytes * num_microbatches)
+        model, _ = _sample_model(rng, num_stages * width * _MAX_WIDTH, num_stages)
+    micro_batch_size = max(1, round(message_bytes / (_FP32_BYTES * _activation_elements(model))))
+    schedule = rng.choice(("1f1b", "gpipe", "zb-h1"))
+    return {
+        "model": model,
+        "batch": {
+            "global": micro_batch_size * num_microbatches * dp_size,
+            "micro": micro_batch_size,
+        },
+        "parallelism": {"pipeline": num_stages, "schedule": schedule},
+        "synchronization": {
+            "algorithm": rng.choice(("ring", "halving-doubling", "tree")),
+            "overlap": schedule != "zb-h1" and rng.random() < 0.5,
+            "bucket": "1 GB",
+            "ring_order": "rank",
+        },
+    }
+
+
+def _sample_tensor_data(rng: Random, budget: StepBudget) -> PlanTable:
+    """Sample TP size 2 combined with data parallelism."""
+    dp_size = int(budget.network.num_hosts) // 2
+    num_bytes = budget.network.bytes_in_time(budget.comm_time / 2)
+    model, flop_per_sample = _sample_model(rng, 2 * num_bytes / _FP32_BYTES, 2)
+    num_all_reduces = 4 * model["layers"] if "layers" in model else len(model["widths"]) - 1
+    comm_limit = num_bytes / (_FP32_BYTES * _activation_elements(model) * num_all_reduces)
+    compute_limit = 2 * budget.flop(_model_family(model)) / flop_per_sample
+    micro_batch_size = max(1, round(min(comm_limit, compute_limit)))
+    return {
+        "model": model,
+        "batch": {"global": micro_batch_size * dp_size, "micro": micro_batch_size},
+        "parallelism": {"tensor": 2},
+        "synchronization": {
+            "algorithm": rng.choice(("ring", "halving-doubling", "parameter-server")),
+            "overlap": rng.random() < 0.5,
+            "bucket": f"{max(1, round(num_bytes) // 3)} B",
+            "ring_order": "rank",
+        },
+    }
+
+
+def _activation_elements(model: PlanTable) -> Count:
+    """Return the activation elements per sample between two layers."""
+    is_mlp = "widths" in model
+    return float(model["widths"][0] if is_mlp else _SEQ_LEN * model["hidden"])
+
+
+def _sample_model(rng: Random, num_params: Count, num_stages: int) -> tuple[PlanTable, Flop]:
+    """Sample a model of about `num_params` parameters, with its FLOP per sample."""
+    allows_resnet = num_stages == 1 and num_params > _MIN_RESNET_PARAMS
+    family = rng.choice(("mlp", "gpt", *(("resnet18",) if allows_resnet else ())))
+    if family == "resnet18":
+        image = rng.choice((32, 48, 64))
+        return {"name": family, "image": image}, _RESNET_FLOP * (image / 224) ** 2
+    if family == "mlp":
+        min_depth = max(1, round(rng.uniform(3, 6) / num_stages))
+        depth_at_max_width = ceil(num_params / num_stages / _MAX_WIDTH**2)
+        num_layers = num_stages * min(max(min_depth, depth_at_max_width), _MAX_DEPTH)
+        width = 16 * round(sqrt(num_params / num_layers) / 16)
+        width = min(max(128, width), _MAX_WIDTH)
+        return {"family": family, "widths": [width] * (num_layers + 1)}, 6 * num_layers * width**2
+    hidden_size = 64 * rng.randrange(2, 6)
+    num_layers = max(1, round(num_params / (12 * hidden_size**2) / num_stages))
+    num_layers = num_stages * min(num_layers, _MAX_DEPTH)
+    model = {
+        "family": family,
+        "layers": num_layers,
+        "hidden": hidden_size,
+        "heads": hidden_size // 32,
+        "sequence_length": _SEQ_LEN,
+        "vocabulary": _VOCAB_SIZE,
+    }
+    return model, 6 * _SEQ_LEN * (12 * num_layers * hidden_size**2 + _VOCAB_SIZE * hidden_size)
+
+
+def _model_family(model: PlanTable) -> str:
+    return str(model.get("family") or model["name"])
+
+
+_LAYOUT_SAMPLERS: dict[str, Callable[[Random, StepBudget], Any]] = {
+    "ring": partial(_sample_data_parallel, algorithm="ring"),
+    "tree": partial(_sample_data_parallel, algorithm="tree"),
+    "halving-doubling": partial(_sample_data_parallel, algorithm="halving-doubling"),
+    "parameter-server": partial(_sample_data_parallel, algorithm="parameter-server"),
+    "pipeline": partial(_sample_pipeline, has_replicas=False),
+    "pipeline-data": partial(_sample_pipeline, has_replicas=True),
+    "tensor-data": _sample_tensor_data,
+}
 
 
 def write_profile(folder: Path = results.RESULTS_DIR, grid: str = "studied") -> None:

@@ -23,7 +23,6 @@ from rehearsal.calibration.torch_engine.async_training.worker_plans import (
     threads_as_processes,
 )
 from rehearsal.calibration.torch_engine.data.sampler import load_dataset
-from rehearsal.calibration.torch_engine.device_limits import check_device_support
 from rehearsal.calibration.torch_engine.errors import UnrunnableError, require_torch
 from rehearsal.calibration.torch_engine.launcher_checks import (
     compute_rank_order,
@@ -66,9 +65,11 @@ from rehearsal.calibration.torch_engine.task import (
     DROPOUT,
     DeviceName,
     RankReport,
+    TrainingTask,
     build_task,
     total_num_steps,
 )
+from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.rules.network import num_network_nodes
 from rehearsal.simulator.prediction.defaults import apply_auto_defaults
@@ -82,6 +83,42 @@ NetworkMode = Literal["host", "emulated"]
 ComputeMode = Literal["real", "timed"]
 _MAX_RANKS_PER_CORE = 8  # each holds torch and its part of the model
 _MAX_LOCAL_RANKS = 256  # each needs file descriptors, and select() allows 1,024
+
+
+def check_device_support(task: TrainingTask, global_plan: Plan, backend: Backend | None) -> None:
+    """Raise `UnrunnableError` if the device or the backend cannot run the plan."""
+    if task.device == "cpu":
+        if backend == "nccl":
+            raise UnrunnableError("--backend nccl requires --device cuda")
+        return
+    if global_plan.synchronization.has_threads:
+        raise UnrunnableError(
+            f"the threads of {global_plan.synchronization.scheme} share their weights in"
+            " host memory, so they cannot run on GPUs; use --device cpu"
+        )
+    if backend == "gloo" and (p2p_feature := find_p2p_feature(task, global_plan)):
+        raise UnrunnableError(
+            f"Gloo cannot send or receive GPU tensors, which {p2p_feature} does; use NCCL"
+            " with one GPU per rank, or --device cpu"
+        )
+
+
+def find_p2p_feature(task: TrainingTask, global_plan: Plan) -> str:
+    """Name a feature that sends GPU tensors point to point; empty if there is none."""
+    parallelism, sync = task.plan.parallelism, global_plan.synchronization
+    per_layer_settings = (
+        resolve_layer_settings(parallelism, layer) for layer in task.plan.build_model().layers
+    )
+    features = {
+        "pipeline parallelism": parallelism.pipeline > 1,
+        "ring attention": any(
+            settings.cp_size > 1 and settings.context_method == "ring"
+            for settings in per_layer_settings
+        ),
+        "gossip": sync.scheme == "gossip" and not sync.exchanges_in_background,
+        "an all-reduce on a topology graph": bool(task.all_reduce_specs),
+    }
+    return next((name for name, is_used in features.items() if is_used), "")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

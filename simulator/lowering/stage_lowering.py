@@ -27,7 +27,6 @@ from rehearsal.simulator.lowering.layers.layer_shard_spec import layer_shard_spe
 from rehearsal.simulator.lowering.layers.offload import add_offload_copies
 from rehearsal.simulator.lowering.layers.pass_options import PassOptions
 from rehearsal.simulator.lowering.layers.tensor_parallel import activation_all_gather
-from rehearsal.simulator.lowering.profiled_passes import build_profiled_pass
 from rehearsal.simulator.lowering.quantized_weights import caches_quantized_weights
 from rehearsal.simulator.lowering.stage_partition import (
     PipelineStage,
@@ -42,8 +41,45 @@ from rehearsal.simulator.planning.sample_lengths import computed_fill
 from rehearsal.simulator.planning.tables.value_types import Recompute
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.schedules.actions import PassKind
-from rehearsal.simulator.primitives.workload import HostTask, KernelSequence, Repeat, SequenceItem
-from rehearsal.topologies.units import Bytes, Count
+from rehearsal.simulator.primitives.workload import (
+    HostTask,
+    KernelSequence,
+    MeasuredKernels,
+    Phase,
+    Repeat,
+    SequenceItem,
+)
+from rehearsal.topologies.units import Bytes, Count, Seconds
+
+_PASS_NAMES: dict[PassKind, str] = {
+    "F": "forward",
+    "B": "backward",
+    "I": "input gradients",
+    "W": "weight gradients",
+}
+
+
+def build_profiled_pass(plan: Plan, stage: PipelineStage, kind: PassKind) -> KernelSequence:
+    """Build a pass from the profiled times in the plan's `stage_times`.
+
+    A rank's time is split evenly across its virtual stages. The plan does not say which rank is the
+    slowest, so the middle one is assumed.
+    """
+    stage_times = plan.stage_times
+    assert stage_times is not None
+    time_by_kind: dict[PassKind, Seconds] = {
+        "F": stage_times.forward,
+        "B": stage_times.backward_input + stage_times.backward_weight,
+        "I": stage_times.backward_input,
+        "W": stage_times.backward_weight,
+    }
+    parallelism = plan.parallelism
+    time = time_by_kind[kind] * parallelism.pipeline / parallelism.num_stages
+    if parallelism.pipeline // 2 in parallelism.placement[stage.index]:
+        time *= stage_times.slowest
+    name = f"{_PASS_NAMES[kind]} of stage {stage.index}"
+    phase: Phase = "forward" if kind == "F" else "backward"
+    return KernelSequence(name, phase, (MeasuredKernels(name, time),))
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -15,8 +15,7 @@ from rehearsal.calibration.fitting.fit_config import (
     FixedConstant,
     read_fit_config,
 )
-from rehearsal.calibration.fitting.profile import fit
-from rehearsal.calibration.fitting.profile_file import format_profile
+from rehearsal.calibration.fitting.profile import fit, format_profile
 from rehearsal.calibration.fitting.retiming import constant_unit, lower_for_retiming, with_constants
 from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.simulator.errors import PlanError

@@ -10,7 +10,7 @@ from rehearsal.simulator.cost_models.collectives.options import DEFAULT_OPTIONS
 from rehearsal.simulator.cost_models.collectives.rounds import Round
 from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.engines.clock import Clock
-from rehearsal.simulator.engines.mapping import detail, rings, routing
+from rehearsal.simulator.engines.mapping import rings, routing
 from rehearsal.simulator.engines.network import FluidNetwork, Traffic
 from rehearsal.simulator.engines.network.isolated import IsolatedRounds, simulate_isolated
 from rehearsal.simulator.engines.network.phases import staggered_time
@@ -106,7 +106,7 @@ def test_single_flow_approximation_is_reported_and_keeps_bottlenecks():
 
 def test_step_with_few_messages_is_simulated_round_by_round(monkeypatch):
     plan = make_moe_plan().replace({"parallelism.expert": 16, "batch.global": 32})
-    monkeypatch.setattr(detail, "MAX_EVENTS", 10**9)
+    monkeypatch.setattr(routing, "MAX_EVENTS", 10**9)
     forms = {traffic.form for traffic in simulate(plan).routed.traffic.values()}
     assert "whole" not in forms
 
@@ -121,11 +121,11 @@ def test_step_with_few_messages_is_simulated_round_by_round(monkeypatch):
 )
 def test_merging_layers_keeps_the_step_time_and_communication_totals(monkeypatch, changes):
     plan = make_moe_plan(oversubscription=2).replace({"model.layers": 12} | changes)
-    monkeypatch.setattr(detail, "MAX_EVENTS", 0)
-    monkeypatch.setattr(detail, "MAX_CALLS", 10**9)
+    monkeypatch.setattr(routing, "MAX_EVENTS", 0)
+    monkeypatch.setattr(routing, "MAX_CALLS", 10**9)
     unmerged = simulate(plan)
     expected, num_ops = unmerged.to_json(), len(unmerged.routed.workload.ops)
-    monkeypatch.setattr(detail, "MAX_CALLS", 0)
+    monkeypatch.setattr(routing, "MAX_CALLS", 0)
     merged = simulate(plan)
     actual = merged.to_json()
     assert len(merged.routed.workload.ops) < num_ops / 2
@@ -139,7 +139,7 @@ def test_merging_layers_keeps_the_step_time_and_communication_totals(monkeypatch
 
 
 def test_is_expanded_disables_layer_merging(monkeypatch):
-    monkeypatch.setattr(detail, "MAX_CALLS", 0)
+    monkeypatch.setattr(routing, "MAX_CALLS", 0)
     plan = make_moe_plan().replace({"model.layers": 4, "batch.global": 32})
     assert simulate(plan).routed.merged_passes
     assert not simulate(plan, is_expanded=True).routed.merged_passes

@@ -11,8 +11,11 @@ from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.graph import build_graph
 from rehearsal.simulator.engines.longest_path import longest_path
 from rehearsal.simulator.lowering.emitter import OpEmitter
-from rehearsal.simulator.lowering.overlapped_passes import OverlappedPass, emit_overlapped_pair
-from rehearsal.simulator.lowering.pass_segments import PassChunker
+from rehearsal.simulator.lowering.overlapped_passes import (
+    OverlappedPass,
+    PassChunker,
+    emit_overlapped_pair,
+)
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.metrics import build_comm_table, compute_breakdown
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline

@@ -5,7 +5,7 @@ from typing import NamedTuple
 from unittest.mock import patch
 
 from rehearsal import Plan, simulate
-from rehearsal.simulator.engines.mapping import detail
+from rehearsal.simulator.engines.mapping import routing
 
 
 def contended_plan(seed: int) -> Plan:
@@ -93,9 +93,9 @@ def measure_approximation_errors(seed: int) -> ApproximationErrors:
     plan = contended_plan(seed)
     default = simulate(plan)
     is_reported = bool(default.to_json()["network"]["approximate"])
-    with patch.object(detail, "MAX_EVENTS", 0):
+    with patch.object(routing, "MAX_EVENTS", 0):
         one_flow = simulate(plan)
-        with patch.object(detail, "MAX_CALLS", 0):
+        with patch.object(routing, "MAX_CALLS", 0):
             merged = simulate(plan)
     exact = simulate(plan, is_expanded=True).step_time_s
     results = (default, one_flow, merged, simulate(plan, engine="analytical"))

@@ -9,12 +9,12 @@ from hypothesis import strategies as st
 from rehearsal.models.kernel_work import KernelWork, ShardSpec
 from rehearsal.models.operators import Linear, Split
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.lowering.layers.decomposed import (
+from rehearsal.simulator.lowering.layers.layer_passes import build_layer_passes
+from rehearsal.simulator.lowering.layers.pass_options import PassOptions
+from rehearsal.simulator.lowering.layers.tensor_parallel import (
     async_all_gather_gemm,
     async_gemm_reduce_scatter,
 )
-from rehearsal.simulator.lowering.layers.layer_passes import build_layer_passes
-from rehearsal.simulator.lowering.layers.pass_options import PassOptions
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import build_job

@@ -14,13 +14,13 @@ from rehearsal.simulator.analyses.search.layout import LAYOUT_KEYS
 from rehearsal.simulator.errors import Infeasible, PlanError
 from rehearsal.simulator.prediction.budget import estimate_run_cost
 from rehearsal.simulator.prediction.budget.cost import sample_run_duration
-from rehearsal.simulator.prediction.budget.failures import (
+from rehearsal.simulator.prediction.budget.sampled import (
     FailureModel,
     optimal_checkpoint_interval,
     repair_wait_fraction,
+    simulate_failures,
     wall_time_factor,
 )
-from rehearsal.simulator.prediction.budget.sampled import simulate_failures
 from rehearsal.topologies import price_and_carbon
 from rehearsal.topologies.catalogue import get_device
 from rehearsal.topologies.units import format_duration

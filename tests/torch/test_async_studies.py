@@ -10,8 +10,12 @@ import pytest
 pytest.importorskip("torch.distributed")
 
 from rehearsal.calibration.studies import learning_curves, results
-from rehearsal.calibration.studies.apart_drawing import SCHEME_NAMES
-from rehearsal.calibration.studies.async_plans import ks_distance, predicted, to_distribution
+from rehearsal.calibration.studies.async_plans import (
+    SCHEME_NAMES,
+    ks_distance,
+    predicted,
+    to_distribution,
+)
 from rehearsal.calibration.studies.real_curves import measure_real_curve
 from rehearsal.calibration.studies.rows import SampledPlan
 from rehearsal.calibration.torch_engine.processes.slots import local_slots

@@ -22,9 +22,9 @@ from rehearsal.calibration.machine.timer import BenchmarkTimer  # noqa: E402
 from rehearsal.calibration.torch_engine import local_model, optimizers, runner, trainer  # noqa: E402
 from rehearsal.calibration.torch_engine.async_training import gossip  # noqa: E402
 from rehearsal.calibration.torch_engine.async_training.worker_plans import build_local_plan  # noqa: E402
-from rehearsal.calibration.torch_engine.device_limits import find_p2p_feature  # noqa: E402
 from rehearsal.calibration.torch_engine.errors import RankError, UnrunnableError  # noqa: E402
 from rehearsal.calibration.torch_engine.parallelism import ring_attention  # noqa: E402
+from rehearsal.calibration.torch_engine.runner import find_p2p_feature  # noqa: E402
 from rehearsal.calibration.torch_engine.task import build_task  # noqa: E402
 from rehearsal.simulator.prediction.runs.schemes.table import SCHEMES  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402

@@ -14,7 +14,7 @@ from timed_plans import needs_emulation
 
 from rehearsal.calibration.studies import comm_cpu_cost, real_plans, results, timed_plans
 from rehearsal.calibration.studies.cpu_load import saturate_cores
-from rehearsal.calibration.studies.real_drawing import sample_plan
+from rehearsal.calibration.studies.real_plans import sample_plan
 from rehearsal.calibration.studies.rows import (
     SampledPlan,
     StudyMeasurement,

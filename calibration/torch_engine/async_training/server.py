@@ -12,16 +12,13 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from math import sqrt
 from threading import Condition
+from typing import Protocol
 
 import torch
 import torch.distributed as dist
-from torch import nn
+from torch import Tensor, nn
 
 from rehearsal.calibration.modules import build_module
-from rehearsal.calibration.torch_engine.async_training.channels import (
-    SingleDeviceChannel,
-    WorkerChannel,
-)
 from rehearsal.calibration.torch_engine.async_training.connections import (
     BARRIER,
     CLAIM_RESULT,
@@ -61,7 +58,7 @@ from rehearsal.calibration.torch_engine.async_training.server_replication import
     ShardReplicator,
 )
 from rehearsal.calibration.torch_engine.async_training.sharded_lbfgs import ShardedLbfgs
-from rehearsal.calibration.torch_engine.compression.codecs import build_gradient_codec
+from rehearsal.calibration.torch_engine.compression.codecs import Codec, build_gradient_codec
 from rehearsal.calibration.torch_engine.local_model import TORCH_DTYPES
 from rehearsal.calibration.torch_engine.optimizers import get_optimizer_spec, make_optimizer
 from rehearsal.calibration.torch_engine.processes.failures import is_peer_disconnect
@@ -69,6 +66,36 @@ from rehearsal.calibration.torch_engine.task import RankReport, TrainingTask
 from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.index import SynchronizationSection
+
+
+class WorkerChannel(Protocol):
+    """A server's blocking transfers of its shard to and from one worker."""
+
+    def irecv(self) -> Tensor:
+        """Receive one push."""
+
+    def isend(self, values: Tensor) -> None:
+        """Send the response to one pull."""
+
+
+class SingleDeviceChannel:
+    """The channel of a worker whose first device pushes and pulls everything."""
+
+    def __init__(self, connection: PeerConnection, template: Tensor, codec: Codec | None) -> None:
+        """Expect pushes shaped like `template`, encoded if there is a codec."""
+        self._connection, self._template, self._codec = connection, template, codec
+
+    def irecv(self) -> Tensor:
+        """Receive one push."""
+        codec = self._codec
+        # Encoding gives the message's size, and keeps random-k in step with the worker.
+        message = codec.encode(self._template) if codec else torch.empty_like(self._template)
+        dist.recv(message, self._connection.peer, group=self._connection.data_group)
+        return codec.decode(message, len(self._template)) if codec else message
+
+    def isend(self, values: Tensor) -> None:
+        """Send the response to one pull."""
+        dist.send(values, self._connection.peer, group=self._connection.data_group)
 
 
 class AsyncParameterServer:

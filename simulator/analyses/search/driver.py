@@ -10,8 +10,9 @@ from __future__ import annotations
 import os
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from math import inf
 
 from rehearsal.simulator.analyses.search.evaluation import (
@@ -21,9 +22,10 @@ from rehearsal.simulator.analyses.search.evaluation import (
     is_estimate,
     is_launchable,
     objective_key,
+    step_time,
 )
 from rehearsal.simulator.analyses.search.first_change import find_first_change
-from rehearsal.simulator.analyses.search.formatting import format_parallel_sizes
+from rehearsal.simulator.analyses.search.formatting import format_gpu_count, format_parallel_sizes
 from rehearsal.simulator.analyses.search.layout import LAYOUT_KEYS, Layout, get_layout
 from rehearsal.simulator.analyses.search.optimizer import (
     MAX_WORK,
@@ -31,12 +33,12 @@ from rehearsal.simulator.analyses.search.optimizer import (
     SearchLimit,
     SearchState,
 )
-from rehearsal.simulator.analyses.search.relaxing import iter_relaxations
 from rehearsal.simulator.analyses.search.request import Objective, SearchRequest, make_request
 from rehearsal.simulator.analyses.search.results import Search
 from rehearsal.simulator.analyses.search.run_limits import describe_closest_run, is_within_limits
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES
 from rehearsal.simulator.planning.text.parser import load_toml
 from rehearsal.simulator.planning.text.python_values import to_builtin_types
 from rehearsal.simulator.prediction.defaults import apply_auto_defaults
@@ -46,12 +48,50 @@ from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 from rehearsal.simulator.process.progress import Progress
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.topologies.units import Ratio, Seconds, format_quantity
 
 DEFAULT_MARGIN: Ratio = 0.05
 _MAX_ROWS = 10
 _MAX_ROWS_PER_FAMILY = 2
 _MAX_RISKY = 3
+
+_MAX_NODE_DOUBLINGS = 5
+_RELAXATION_WORK = MAX_WORK / 50  # for each change
+
+
+def iter_relaxations(
+    request: SearchRequest, predictions: PointEvaluator, deadline: Seconds
+) -> Iterator[str]:
+    """Yield a sentence for each change to the request that makes a layout fit."""
+
+    def try_relaxation(relaxed: SearchRequest, change: str) -> list[str]:
+        for nodes in relaxed.nodes if time.monotonic() < deadline else ():
+            evaluator = LayoutEvaluator(relaxed, predictions)
+            optimizer = LayoutOptimizer(relaxed, nodes, evaluator, SearchState())
+            if point := optimizer.find_any(SearchLimit(deadline, _RELAXATION_WORK)):
+                time_text = format_quantity(step_time(point), "s")
+                return [f"with {change}, a layout fits ({time_text} per step)"]
+        return []
+
+    without_margin = replace(request, margin=0.0)
+    if without_margin.safe_memory_limit > request.safe_memory_limit:
+        yield from try_relaxation(without_margin, "--margin 0")
+    if request.library:
+        yield from try_relaxation(replace(request, library=None), "--any-library")
+    for name in sorted(request.pinned):
+        yield from try_relaxation(
+            replace(request, pinned=request.pinned - {name}), f"any {LAYOUT_KEYS[name]}"
+        )
+    for doubling in range(1, _MAX_NODE_DOUBLINGS + 1):
+        nodes = max(request.nodes) * 2**doubling
+        num_gpus = nodes * request.plan.cluster.devices_per_node
+        if num_gpus > MAX_DEVICES:
+            return
+        if lines := try_relaxation(
+            replace(request, nodes=(nodes,)), f"{nodes} nodes ({format_gpu_count(num_gpus)})"
+        ):
+            yield from lines
+            return
 
 
 def search(  # noqa: PLR0913 - a job and its options

@@ -38,12 +38,11 @@ from rehearsal.simulator.engines.mapping.mesh import DeviceGroup, PlacedMesh
 from rehearsal.simulator.engines.mapping.node_links import has_switches
 from rehearsal.simulator.engines.mapping.rings import RingPlanner
 from rehearsal.simulator.engines.mapping.routing_limits import check_message_count
-from rehearsal.simulator.engines.mapping.server_messages import build_server_round
 from rehearsal.simulator.engines.network import Router, Traffic
 from rehearsal.simulator.engines.network.host_limits import NO_LIMITS, HostLimits
 from rehearsal.simulator.lowering.message_ops import SentMessage
 from rehearsal.simulator.pricing.closed_form import AUTO, CollectiveEstimate
-from rehearsal.simulator.pricing.parameter_servers import ParameterServers
+from rehearsal.simulator.pricing.parameter_servers import ParameterServers, place_servers
 from rehearsal.simulator.primitives.workload import Message, Transfer
 from rehearsal.topologies.graphs.ragged_arrays import IntArray, factorize, group_by_key
 from rehearsal.topologies.units import Bytes, Seconds
@@ -54,6 +53,45 @@ _RING_ALGORITHMS = frozenset({"ring", "bidirectional-ring"})
 _RING_ORDERED_ALGORITHMS = frozenset({"multi-ring", "hierarchical"})
 _TWO_LEVEL_COSTS = {"double-binary-tree": nccl_tree_cost, "nvls-tree": nvls_tree_cost}
 _PIPELINED_ALGORITHMS = frozenset({*_TWO_LEVEL_COSTS, "chain"})
+
+
+def build_server_round(
+    message: Message,
+    groups: Sequence[DeviceGroup],
+    endpoint_costs: EndpointCosts,
+    servers: ParameterServers,
+    first_node: int,
+) -> tuple[DeviceGroup, Round]:
+    """Return the devices that push or pull for their nodes, and their messages.
+
+    A node first reduces across its replicas. It then sends and receives through one device per NIC,
+    each with an equal fraction of the bytes.
+    """
+    device_nodes = [node for group in groups for node in endpoint_costs.node_indices(group)]
+    nodes, devices_on_node = np.unique(device_nodes, return_counts=True)
+    num_servers = len(servers.shard_fractions)
+    server_offsets = place_servers(
+        num_servers, servers.cluster.num_nodes, is_dedicated=servers.is_dedicated
+    )
+    server_nodes = first_node + np.array(server_offsets)
+    worker, server = np.repeat(nodes, num_servers), np.tile(server_nodes, len(nodes))
+    size = np.outer(
+        message.bytes_accessed * devices_on_node / servers.replicas_per_node,
+        servers.shard_fractions,
+    ).ravel()
+    is_remote = (worker != server) & (size > 0)
+    num_nics = min(endpoint_costs.nics_per_node, endpoint_costs.devices_per_node)
+    endpoints = np.stack([worker[is_remote], server[is_remote]]) * endpoint_costs.devices_per_node
+    endpoints = (
+        endpoints[:, :, np.newaxis]
+        + np.arange(num_nics) * endpoint_costs.devices_per_node // num_nics
+    ).reshape(2, -1)
+    used_devices, indices = np.unique(endpoints, return_inverse=True)
+    sender, receiver = indices.reshape(2, -1)
+    if message.pattern == "pull":
+        sender, receiver = receiver, sender
+    sizes = np.repeat(size[is_remote] / num_nics, num_nics)
+    return tuple(used_devices.tolist()), Round(sender, receiver, sizes, 1)
 
 
 class MessageLayout(NamedTuple):

@@ -36,12 +36,11 @@ memory; TransformerEngine v0.8, pytorch/csrc/comm_gemm_overlap.h (`split_overlap
 
 from __future__ import annotations
 
-from rehearsal.models.kernel_work import ShardSpec
+from collections.abc import Callable
+from dataclasses import replace
+
+from rehearsal.models.kernel_work import KernelWork, ShardSpec, memory_kernel
 from rehearsal.models.operators import Embedding, Linear, Operator, Split
-from rehearsal.simulator.lowering.layers.decomposed import (
-    async_all_gather_gemm,
-    async_gemm_reduce_scatter,
-)
 from rehearsal.simulator.lowering.layers.dtensor import (
     all_gather_with_reorder,
     quantized_size_ratio,
@@ -58,6 +57,47 @@ from rehearsal.topologies.units import Bytes
 
 _NUM_LOSS_ALL_REDUCES = 3
 _FP32_BYTES = 4
+
+GemmBuilder = Callable[[ShardSpec], tuple[KernelWork, ...]]
+
+
+def async_all_gather_gemm(
+    message: Message, gemm: GemmBuilder, shard: ShardSpec
+) -> list[SequenceItem]:
+    """Overlap an all-gather with the GEMM that reads its result."""
+    return [
+        OverlappedMessage(message, _remote_chunks_gemm(gemm, shard)),
+        *_local_chunk_gemm(gemm, shard),
+    ]
+
+
+def async_gemm_reduce_scatter(
+    message: Message, gemm: GemmBuilder, shard: ShardSpec
+) -> list[SequenceItem]:
+    """Overlap a GEMM with the reduce-scatter of its output.
+
+    A final kernel reads the t partial outputs of the local chunk and writes their sum.
+    """
+    bytes_accessed = message.bytes_accessed * (shard.tp_size + 1) / shard.tp_size
+    sum_kernel = memory_kernel(f"{message.name} sum", bytes_accessed)
+    return [
+        *_local_chunk_gemm(gemm, shard),
+        OverlappedMessage(message, _remote_chunks_gemm(gemm, shard)),
+        sum_kernel,
+    ]
+
+
+def _local_chunk_gemm(gemm: GemmBuilder, shard: ShardSpec) -> tuple[KernelWork, ...]:
+    return gemm(replace(shard, samples=shard.samples / shard.tp_size))
+
+
+def _remote_chunks_gemm(gemm: GemmBuilder, shard: ShardSpec) -> tuple[KernelWork, ...]:
+    """Return the GEMM of all remote chunks, with one launch per chunk."""
+    num_remote_chunks = shard.tp_size - 1
+    kernels = gemm(replace(shard, samples=shard.samples * num_remote_chunks / shard.tp_size))
+    return tuple(
+        replace(kernel, launches=kernel.launches * num_remote_chunks) for kernel in kernels
+    )
 
 
 def is_tensor_parallel(operator: Operator, shard: ShardSpec) -> bool:

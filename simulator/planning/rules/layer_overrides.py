@@ -7,28 +7,182 @@ error.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
 from math import gcd
 
+from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.model import Layer, Model
+from rehearsal.models.moe import ExpertLinear
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.block_selection import with_block_selection
+from rehearsal.simulator.planning.block_selection import (
+    get_blocks_per_stage,
+    parse_block_indices,
+    split_selectors,
+    with_block_selection,
+)
 from rehearsal.simulator.planning.layer_settings import (
     get_dense_linear,
     matching_layers,
     neuron_split_layers,
     resolve_layer_settings,
+    rule_matches,
 )
 from rehearsal.simulator.planning.model_builder import layer_has_attention
 from rehearsal.simulator.planning.replicated_layers import check_replicated_layers
-from rehearsal.simulator.planning.rules.blocks import _check_block_indices, _check_unmatched_rules
-from rehearsal.simulator.planning.rules.layer_divisions import _check_parallelism_overrides
 from rehearsal.simulator.planning.rules.parallel_sizes import NON_SELECTIVE_MODES
 from rehearsal.simulator.planning.tables.index import BatchSection, LayerSection, ParallelismSection
 from rehearsal.simulator.planning.text.suggestions import format_choices
 
 _KEY = "parallelism.layers"
+
+_MODEL_DEPTH_KEYS = ("model.layers", "model.name")
+_SLICE_SYNTAX_HINT = (
+    'use indices from 0 or Python slices: "3", ":8" for the first 8, "-8:" for the'
+    ' last 8, "::4" for every fourth'
+)
+
+_ZERO_KEYS = ("parallelism.zero",)
+
+
+def _check_parallelism_overrides(
+    parallelism: ParallelismSection, model: Model
+) -> Iterator[PlanIssue]:
+    """Check the per-layer overrides of ZeRO, context and expert parallelism."""
+    for index, rule in enumerate(parallelism.layers):
+        key = f"parallelism.layers[{index}]"
+        matched_layers = matching_layers(rule, index, model)
+        yield from _check_cp_and_ep_overrides(rule, key, matched_layers)
+        yield from _check_zero_override(parallelism, rule, key, matched_layers)
+        if rule.zero is not None:
+            yield from _check_tied_weights(parallelism, model, key, matched_layers)
+
+
+def _check_cp_and_ep_overrides(
+    rule: LayerSection, key: str, matched_layers: list[Layer]
+) -> Iterator[PlanIssue]:
+    operators = [operator for layer in matched_layers for operator in layer.operators]
+    non_block_layer = next((layer for layer in matched_layers if layer.role != "block"), None)
+    if rule.context and non_block_layer:
+        problem = (
+            "context parallelism can be disabled only for transformer blocks, not for"
+            f" {non_block_layer.name}"
+        )
+        yield PlanIssue(f"{key}.context", problem, "match blocks only")
+    if rule.context and rule.context_method:
+        problem = "has no effect with context = 1, where each rank already has all keys and values"
+        yield PlanIssue(f"{key}.context_method", problem, "remove one of them")
+    elif matched_layers and rule.context_method and not _has_operator(FlashAttention, operators):
+        problem = "the matched layers have no attention that context parallelism applies to"
+        yield PlanIssue(f"{key}.context_method", problem, "remove it")
+    if matched_layers and rule.expert and not _has_operator(ExpertLinear, operators):
+        problem = "the matched layers have no experts"
+        yield PlanIssue(f"{key}.expert", problem, "remove it")
+
+
+def _has_operator(operator_class: type, operators: Sequence[object]) -> bool:
+    return any(isinstance(operator, operator_class) for operator in operators)
+
+
+def _check_zero_override(
+    parallelism: ParallelismSection, rule: LayerSection, key: str, matched_layers: list[Layer]
+) -> Iterator[PlanIssue]:
+    if rule.zero is not None and rule.zero > parallelism.zero:
+        problem = f"per-layer ZeRO stage {rule.zero} exceeds parallelism.zero = {parallelism.zero}"
+        hint = f"set parallelism.zero = {rule.zero} and a lower stage for the other layers"
+        yield PlanIssue(f"{key}.zero", problem, hint, related_keys=_ZERO_KEYS)
+    elif rule.reshard is not None:
+        yield from _check_reshard_override(parallelism, rule, key, matched_layers)
+
+
+def _check_reshard_override(
+    parallelism: ParallelismSection, rule: LayerSection, key: str, matched_layers: list[Layer]
+) -> Iterator[PlanIssue]:
+    """Report `reshard` on layers whose parameters are never sharded."""
+    zero_stages = {
+        resolve_layer_settings(parallelism, layer).zero_stage for layer in matched_layers
+    }
+    if 3 in zero_stages or not matched_layers:
+        return
+    value_text = "true" if rule.reshard else "false"
+    problem = (
+        f"{value_text} has no effect, because the parameters of the matched layers are not sharded"
+    )
+    hint = "set zero = 3, or remove it"
+    yield PlanIssue(f"{key}.reshard", problem, hint, related_keys=_ZERO_KEYS)
+
+
+def _check_tied_weights(
+    parallelism: ParallelismSection, model: Model, key: str, matched_layers: list[Layer]
+) -> Iterator[PlanIssue]:
+    """Report layers with tied weights but different ZeRO stages."""
+    layer_by_name = {layer.name: layer for layer in model.layers}
+    for layer in model.layers:
+        tied_layer = layer_by_name.get(layer.tied_to or "")
+        if tied_layer is None or not {layer, tied_layer} & set(matched_layers):
+            continue
+        pair = (layer, tied_layer)
+        if len({resolve_layer_settings(parallelism, member).zero_stage for member in pair}) > 1:
+            problem = (
+                f"{layer.name} and {tied_layer.name} have tied weights but different ZeRO stages"
+            )
+            yield PlanIssue(f"{key}.zero", problem, "match both layers or neither")
+
+
+def _check_block_indices(parallelism: ParallelismSection, model: Model) -> Iterator[PlanIssue]:
+    """Check the block indices of all rules, before the blocks are tagged."""
+    for index, rule in enumerate(parallelism.layers):
+        key = f"parallelism.layers[{index}]"
+        yield from _check_rule_block_indices(parallelism, rule, key, model)
+
+
+def _check_unmatched_rules(parallelism: ParallelismSection, model: Model) -> Iterator[PlanIssue]:
+    """Report rules whose pattern matches none of their selected blocks."""
+    for index, rule in enumerate(parallelism.layers):
+        name_matches = any(fnmatchcase(layer.name, rule.match) for layer in model.layers)
+        if name_matches and not any(rule_matches(rule, index, layer) for layer in model.layers):
+            key = f"parallelism.layers[{index}].match"
+            problem = f"'{rule.match}' matches none of the selected blocks"
+            yield PlanIssue(key, problem, "change the pattern or the block indices")
+
+
+def _check_rule_block_indices(
+    parallelism: ParallelismSection, rule: LayerSection, key: str, model: Model
+) -> Iterator[PlanIssue]:
+    if rule.blocks is not None:
+        indices_key = f"{key}.blocks"
+        yield from _check_block_selectors(
+            rule.blocks, model.num_blocks, model.name, indices_key, _MODEL_DEPTH_KEYS
+        )
+    if rule.stage_blocks is None:
+        return
+    indices_key = f"{key}.stage_blocks"
+    if parallelism.balance == "time":
+        problem = 'cannot be combined with balance = "time", which chooses the stages later'
+        hint = "set parallelism.stages, or select layers with blocks"
+        yield PlanIssue(indices_key, problem, hint, related_keys=("parallelism.balance",))
+        return
+    max_blocks = max(get_blocks_per_stage(parallelism, model))
+    scope = f"the largest stage of {model.name}"
+    involves = (*_MODEL_DEPTH_KEYS, "parallelism.pipeline", "parallelism.stages")
+    yield from _check_block_selectors(rule.stage_blocks, max_blocks, scope, indices_key, involves)
+
+
+def _check_block_selectors(
+    text: str, num_blocks: int, scope: str, key: str, involves: tuple[str, ...]
+) -> Iterator[PlanIssue]:
+    """Report the first index or slice that is invalid or selects no block."""
+    for selector in split_selectors(text):
+        try:
+            selected = parse_block_indices(selector, num_blocks)
+        except ValueError as error:
+            yield PlanIssue(key, str(error), _SLICE_SYNTAX_HINT)
+            return
+        if not selected:
+            problem = f"'{selector}' selects none of the {num_blocks} blocks of {scope}"
+            hint = f"the last index is {num_blocks - 1}" if num_blocks else "remove it"
+            yield PlanIssue(key, problem, hint, related_keys=involves)
+            return
 
 
 def check_layer_overrides(

@@ -3,13 +3,94 @@
 from __future__ import annotations
 
 from heapq import heappop, heappush
-from math import ceil, inf, isinf
+from math import ceil, expm1, inf, isinf, sqrt
 from random import Random
+from typing import NamedTuple
 
-from rehearsal.simulator.prediction.budget.failures import FailureModel
-from rehearsal.topologies.units import Seconds
+from rehearsal.topologies.units import Count, Ratio, Seconds
 
 _MAX_SAMPLED_FAILURES = 5_000  # the rest of a run is extrapolated
+
+_MAX_MTBFS_PER_INTERVAL = 50.0  # beyond this, the run counts as stalled
+_NEGLIGIBLE_PROBABILITY: Ratio = 1e-12
+
+
+class FailureModel(NamedTuple):
+    """How often a run is interrupted, and for how long.
+
+    Fields:
+        node_mtbf: Mean time between failures of any node in the job.
+        job_mtbf: Mean time between failures that damage no node.
+        restart_time: Time from a failure until training resumes.
+        repair_time: Time until a failed node is back.
+    """
+
+    node_mtbf: Seconds = inf
+    job_mtbf: Seconds = inf
+    checkpoint_pause: Seconds = 0.0
+    restart_time: Seconds = 0.0
+    repair_time: Seconds = 0.0
+    num_spares: int = 0
+
+    @property
+    def mtbf(self) -> Seconds:
+        """The mean time between failures of any kind."""
+        rate = 1 / self.node_mtbf + 1 / self.job_mtbf
+        return 1 / rate if rate else inf
+
+
+def optimal_checkpoint_interval(checkpoint_pause: Seconds, mtbf: Seconds) -> Seconds:
+    """Return the training time between checkpoints that minimizes the run time.
+
+    >>> round(optimal_checkpoint_interval(60.0, 11124.0))  # 19.3 min to first order
+    1113
+    """
+    if isinf(mtbf):
+        return inf
+    if checkpoint_pause >= 2 * mtbf:
+        return mtbf
+    ratio = checkpoint_pause / (2 * mtbf)
+    first_order = sqrt(2 * checkpoint_pause * mtbf)
+    return first_order * (1 + sqrt(ratio) / 3 + ratio / 9) - checkpoint_pause
+
+
+def wall_time_factor(interval: Seconds, failure_model: FailureModel) -> Ratio:
+    """Return the wall time per second of useful training, or inf if the run stalls.
+
+    `interval` is the training time between two checkpoints.
+    """
+    mtbf, period = failure_model.mtbf, interval + failure_model.checkpoint_pause
+    if isinf(mtbf):
+        return period / interval
+    availability = 1 - repair_wait_fraction(failure_model)
+    if period > _MAX_MTBFS_PER_INTERVAL * mtbf or not availability:
+        return inf
+    return (mtbf + failure_model.restart_time) * expm1(period / mtbf) / interval / availability
+
+
+def repair_wait_fraction(failure_model: FailureModel) -> Ratio:
+    """Return the fraction of a run spent waiting for a node to be repaired.
+
+    With s spares, the job waits while s + 1 nodes are in repair. Repairs run in parallel and no
+    nodes fail during the wait, so Erlang's loss formula applies for any distribution of repair
+    times.
+
+    Source: Erlang, 1917 (from memory).
+    """
+    if isinf(failure_model.node_mtbf) or not failure_model.repair_time:
+        return 0.0
+    running_fraction: Ratio = failure_model.mtbf / (failure_model.mtbf + failure_model.restart_time)
+    offered_load: Count = running_fraction * failure_model.repair_time / failure_model.node_mtbf
+    blocking_probability: Ratio = 1.0
+    for num_in_repair in range(1, failure_model.num_spares + 2):
+        blocking_probability = (
+            offered_load
+            * blocking_probability
+            / (num_in_repair + offered_load * blocking_probability)
+        )
+        if blocking_probability < _NEGLIGIBLE_PROBABILITY:
+            return 0.0
+    return blocking_probability
 
 
 def simulate_failures(

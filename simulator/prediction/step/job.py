@@ -9,16 +9,21 @@ from dataclasses import dataclass, replace
 from math import inf
 from typing import TYPE_CHECKING
 
-from rehearsal.models.model import Model
+from rehearsal.models.model import Layer, Model
 from rehearsal.simulator.cost_models.convolutions.selection import LEGACY_CONV_LIBRARIES
 from rehearsal.simulator.cost_models.formulas.stragglers import straggler_slowdown
 from rehearsal.simulator.engines.graph import OpGraph, build_graph
 from rehearsal.simulator.lowering.cache import get_lowered_stages, get_workload
-from rehearsal.simulator.lowering.stage_lowering import LoweredStage
+from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses
+from rehearsal.simulator.lowering.stage_balance import balance_stages
+from rehearsal.simulator.lowering.stage_lowering import (
+    LoweredStage,
+    build_timing_shard_spec,
+    lower_layer,
+)
 from rehearsal.simulator.lowering.unfold import unfold_workload
 from rehearsal.simulator.planning.low_precision import high_precision_dtype, peak_flops
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.step.balancing import balance_stages_by_time
 from rehearsal.simulator.prediction.step.op_timings import estimate_timings
 from rehearsal.simulator.prediction.step.routed_prices import estimate_routed_timings
 from rehearsal.simulator.prediction.step.scheduling import choose_schedule
@@ -36,10 +41,45 @@ from rehearsal.simulator.primitives.workload import KernelSequence, Workload
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.layers import ParameterValues
 from rehearsal.topologies.profile import Profile, with_blocking_launch, with_graph_launch
-from rehearsal.topologies.units import Count, Ratio
+from rehearsal.topologies.units import Count, Ratio, Seconds
 
 if TYPE_CHECKING:
     from rehearsal.simulator.engines.mapping.routing import NetworkPlacement, RoutedWorkload
+
+
+def balance_stages_by_time(
+    plan: Plan, model: Model, cost_model: CostModel
+) -> tuple[int, ...] | None:
+    """Return the blocks per stage that balance the estimated times, if requested.
+
+    Sends are ignored, because all stages but the first and last send the same.
+    """
+    parallelism = plan.parallelism
+    if parallelism.balance != "time":
+        return None
+    shard = build_timing_shard_spec(plan)
+    time_by_layer = {
+        layer: _layer_time(lower_layer(plan, layer, shard), cost_model)
+        for layer in set(model.layers)
+    }
+
+    return balance_stages(
+        tuple(time_by_layer[layer] for layer in model.layers if layer.role == "block"),
+        parallelism.num_stages,
+        embedding_time=_role_time(model, time_by_layer, "embedding"),
+        head_time=_role_time(model, time_by_layer, "head"),
+    )
+
+
+def _layer_time(passes: LayerPasses, cost_model: CostModel) -> Seconds:
+    """Return the GPU time of a layer's forward and backward pass."""
+    forward_time = cost_model.items_timing(passes.forward, "forward").device_time
+    return float(forward_time + cost_model.items_timing(passes.backward, "backward").device_time)
+
+
+def _role_time(model: Model, time_by_layer: dict[Layer, Seconds], role: str) -> Seconds:
+    """Return the total time of the layers with `role`."""
+    return sum(time_by_layer[layer] for layer in model.layers if layer.role == role)
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -9,11 +9,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal.simulator.engines.network.ring_order import (
+    RingSearch,
     best_ring_order,
     ring_load,
     snake_positions,
 )
-from rehearsal.simulator.engines.network.ring_search import RingSearch
 from rehearsal.topologies.cluster_graph import ClusterGraph, single_node_network
 from rehearsal.topologies.graphs import build_topology
 from rehearsal.topologies.graphs.families import build_node
