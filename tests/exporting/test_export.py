@@ -19,9 +19,9 @@ from tests.exporting.helpers import (
 needs_bash = pytest.mark.skipif(not shutil.which("bash"), reason="needs bash")
 INTERLEAVED = {"pipeline": 4, "schedule": "interleaved", "virtual_stages": 2}
 LAYOUT_ATTRIBUTES = (
-    *("tensor", "pipeline", "context", "data", "expert", "has_whole_experts", "zero"),
+    *("tensor", "pipeline", "context", "data", "expert", "has_unsharded_experts", "zero"),
     *("shard", "sequence", "async_tensor", "order", "schedule", "virtual_stages"),
-    *("passes_overlap", "recompute", "recompute_divided", "overlap_gather", "layers"),
+    *("overlaps_passes", "recompute", "recompute_divided", "overlap_gather", "layers"),
     "expert_neighbours",
 )
 
