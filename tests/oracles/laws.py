@@ -394,7 +394,9 @@ def zero_stage_holds_less(case):
         # Exception: DeepSpeed's ZeRO optimizer flattens gradients into a transient
         # copy, which its plain optimizer does not make. The law holds without it.
         case.exceptions["gradient_copies"] = higher_stage_bytes / lower_stage_bytes
-        without_copies = (variant.changed({"training.gradient_copies": False}) for variant in pair)
+        without_copies = (
+            variant.with_overrides({"training.gradient_copies": False}) for variant in pair
+        )
         lower_stage_bytes, higher_stage_bytes = (
             variant.result.memory.states for variant in without_copies
         )
