@@ -23,14 +23,13 @@ from tests.laws.small_plans import make_small_plan
 
 SWEEP_GRID = {"batch.micro": [1, 2], "parallelism.tensor": [1, 2, 3, 4]}
 LAYERS = "model.layers"
-LONG_SWEEP_SCRIPT = """""
+LONG_SWEEP_SCRIPT = """
 import sys
 from rehearsal import scale
-from rehearsal.simulator.prediction.sweeping import predicting
-from rehearsal.simulator.prediction.sweeping import kept
-from tests.simulator.test_sweeping import LAYERS, small
-kept._PATIENCE = 0
-scale(small(), {LAYERS: list(range(4, 4000, 4))})
+from rehearsal.simulator.prediction.sweeping import cache
+from tests.simulator.test_sweeping import LAYERS, small_plan
+cache._MIN_SWEEP_TIME = 0
+scale(small_plan(), {LAYERS: list(range(4, 4000, 4))})
 """
 
 
@@ -221,9 +220,9 @@ def test_ray_backend_runs_in_rounds_because_it_cannot_stream(monkeypatch):
 RAY_TASK_SCRIPT = """
 import pickle
 import ray
-from rehearsal.simulator.prediction.sweeping.backends import version_task
+from rehearsal.simulator.prediction.sweeping.backends import make_version_task
 
-task = version_task(ray)  # only wrapped: `task.remote()` would start a cluster
+task = make_version_task(ray)  # only wrapped: `task.remote()` would start a cluster
 assert isinstance(task, ray.remote_function.RemoteFunction)
 print(pickle.loads(ray.cloudpickle.dumps(task._function))())
 assert not ray.is_initialized()

@@ -23,7 +23,7 @@ def no_short_routes(graph, start, end, selection):
 def route_with_and_without_fast_path(network, pairs, **options):
     actual = compute_routes(network, pairs, **options)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ROUTING_MODULE, "near_steps", no_short_routes)
+        patch.setattr(ROUTING_MODULE, "route_short_pairs", no_short_routes)
         return actual, compute_routes(network, pairs, **options)
 
 
