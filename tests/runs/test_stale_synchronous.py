@@ -25,7 +25,7 @@ def test_large_bound_is_at_least_as_fast_as_asynchronous(simulate_scheme):
     assert bounded.all_staleness.max == 8
     received, sent = (
         sum(getattr(rates, field_name) for rates in bounded.worker_rates)
-        for field_name in ("received", "sent")
+        for field_name in ("received_bytes_per_s", "sent_bytes_per_s")
     )
     assert received / sent == pytest.approx(1 / 9, rel=0.05)
 
