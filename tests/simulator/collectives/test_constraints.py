@@ -40,8 +40,8 @@ def test_zero_ranks_are_rejected():
 def test_registry_does_not_import_numpy():
     program = (
         "import sys;"
-        "from rehearsal.simulator.cost_models.collectives.table import TABLE;"
-        "TABLE['all-reduce', 'ring'].time(1.0, 8, 1.0, 1.0);"
+        "from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS;"
+        "COLLECTIVE_ALGORITHMS['all-reduce', 'ring'].time(1.0, 8, 1.0, 1.0);"
         "print('numpy' in sys.modules)"
     )
     process = subprocess.run(

@@ -17,8 +17,8 @@ def test_stored_worst_cases_still_match_simgrid(monkeypatch):
     flow_sets = [flow_set for flow_set in stored["set"] if flow_set["precision"] == "fine"]
     assert flow_sets
     for flow_set in flow_sets:
-        cases = list(benchmark.cases(flow_set["name"], flow_set["cases"], stored["seed"]))
+        cases = list(benchmark.iter_cases(flow_set["name"], flow_set["cases"], stored["seed"]))
         for worst_case in flow_set["worst"]:
             case, flow = cases[worst_case["case"]], worst_case["flow"]
-            duration = benchmark.fluid_ends(case)[flow] - case.flows[flow].start_time
+            duration = benchmark.fluid_end_times(case)[flow] - case.flows[flow].start_time
             assert duration == pytest.approx(worst_case["simgrid_s"], rel=1e-6)
