@@ -114,12 +114,12 @@ def run(plan: str, changes: Sequence[str], as_json: bool, **options: Any) -> Non
     check_outputs([plan], options["checkpoint"])
     loaded_plan = load_plan(plan, changes)
     # Imported by name, because `calibration` is a layer above `simulator`.
-    runner = import_module(f"{_ENGINE_PACKAGE}.running")
+    runner = import_module(f"{_ENGINE_PACKAGE}.runner")
 
-    run_options = runner.Options(**options)
+    run_options = runner.RunOptions(**options)
     if _is_training(loaded_plan):
         measurement = runner.run(loaded_plan, run_options)
-        text = import_module(f"{_ENGINE_PACKAGE}.text").report(measurement)
+        text = import_module(f"{_ENGINE_PACKAGE}.run_report").format_run_report(measurement)
     else:
         measurement = import_module(f"{_ENGINE_PACKAGE}.benchmarks").run_benchmark(
             loaded_plan, run_options
@@ -184,13 +184,13 @@ def validate(  # noqa: PLR0913, PLR0917 - the options of a command
     is_training = all(map(_is_training, loaded_plans))
     if not is_training and (dry_run or trace):
         raise click.UsageError("--dry-run and --trace apply only to training plans")
-    validation = import_module("rehearsal.calibration.torch_engine.validation")
-    run_options = import_module("rehearsal.calibration.torch_engine.runner").Options(**options)
+    validation = import_module(f"{_ENGINE_PACKAGE}.validation")
+    run_options = import_module(f"{_ENGINE_PACKAGE}.runner").RunOptions(**options)
 
     named_plans = list(zip(plans, loaded_plans, strict=True))
     if dry_run:
-        dry_run_module = import_module("rehearsal.calibration.torch_engine.dry_run")
-        report = dry_run_module.dry_runs(named_plans)
+        dry_run_module = import_module(f"{_ENGINE_PACKAGE}.dry_run")
+        report = dry_run_module.dry_run_plans(named_plans)
     elif shrink:
         report = import_module(f"{_ENGINE_PACKAGE}.shrinking.report").validate_shrunk(
             named_plans,
@@ -211,7 +211,7 @@ def validate(  # noqa: PLR0913, PLR0917 - the options of a command
     else:
         click.echo(report.text())
     if trace:
-        overlay = import_module("rehearsal.calibration.torch_engine.trace_overlay")
+        overlay = import_module(f"{_ENGINE_PACKAGE}.trace_overlay")
         with output_file(trace) as file:
             overlay.write_overlay(report.comparisons[0], file)
     _require_success(report.is_comm_as_predicted, is_finite=not shrink or report.is_finite)
@@ -241,7 +241,7 @@ def _is_explicit_option(name: str) -> bool:
 
 def _is_first_process() -> bool:
     """Whether this process reports; under torchrun or srun, only rank 0 does."""
-    launch = import_module("rehearsal.calibration.torch_engine.processes.launch")
+    launch = import_module(f"{_ENGINE_PACKAGE}.processes.launch")
     return bool(launch.is_first_process())
 
 

@@ -24,7 +24,7 @@ def test_easgd_speedup_is_the_square_root_of_32_nodes():
         keys = {"cluster.nodes": num_nodes, "synchronization.workers": num_nodes}
         keys |= {"batch.global": 512 * num_nodes, "synchronization.servers": 2 * num_nodes}
         keys |= {"training.optimizer": "sgd"}
-        settings["samples"] = 2 * num_nodes
+        settings["batch_size"] = 2 * num_nodes
         return time_to_target("easgd-facebook-128gpu", keys, **settings)
 
     single_node_time, multi_node_time = (
@@ -76,7 +76,7 @@ def test_hogwild_speedup_depends_on_gradient_sparsity(changes, min_speedup, max_
     def time_with_threads(num_threads):
         single_core = {"cluster.cores": 1, "cluster.devices_per_node": 1, "batch.global": 1}
         keys = changes | (single_core | {"cluster.fabric": None} if num_threads == 1 else {})
-        settings = {"rate": 0.08, "samples": num_threads, "batches": 6000 // num_threads}
+        settings = {"lr": 0.08, "batch_size": num_threads, "max_batches": 6000 // num_threads}
         return time_to_target("hogwild-rcv1-10threads", keys, **settings)
 
     assert min_speedup < time_with_threads(1) / time_with_threads(10) < max_speedup

@@ -22,14 +22,15 @@ import importlib, signal, sys, time
 signal.signal(signal.SIGINT, signal.default_int_handler)  # ignored in background jobs
 signal.signal(signal.SIGHUP, signal.SIG_DFL)  # ignored under nohup
 sweep = importlib.import_module("rehearsal.simulator.prediction.sweeping.evaluation")
-predicted = sweep.predicted
+predict_point = sweep.predict_point
 def slow(*arguments, **options):
     time.sleep(0.1)
     sys.stderr.write("point\\n")
-    return predicted(*arguments, **options)
-sweep.predicted = slow
-# Other processes would know nothing of this.
-importlib.import_module("rehearsal.simulator.prediction.sweeping.executor")._WORTH = 1e9
+    return predict_point(*arguments, **options)
+sweep.predict_point = slow
+# Stay in one process, since worker processes would not see the patch.
+executor = importlib.import_module("rehearsal.simulator.prediction.sweeping.executor")
+executor._MIN_PARALLEL_WORK = 1e9
 from rehearsal.simulator.cli import main
 main()
 """
@@ -142,9 +143,9 @@ def test_failed_write_leaves_the_old_file_and_no_temporary_file(tmp_path):
 PRINT_AND_WRITE_SCRIPT = """
 import sys
 from pathlib import Path
-from rehearsal.simulator.process.atomic_write import whole_file
+from rehearsal.simulator.process.atomic_write import atomic_write
 print("a report", flush=True)
-with whole_file(Path(sys.argv[1])) as file:
+with atomic_write(Path(sys.argv[1])) as file:
     file.write_text("a table\\n")
 """
 
