@@ -170,10 +170,10 @@ def dry_run(name: str, plan: Plan) -> DryRun:
     job = build_job(short_plan)
     fake_ranks = import_module("rehearsal.calibration.torch_engine.fake_ranks")
     task = replace(build_task(job, is_dry_run=True, dropout=DROPOUT), all_reduce_specs=())
-    task = fake_ranks.with_boundaries(task)
+    task = fake_ranks.with_stage_boundaries(task)
     ranks_per_stage = int(short_plan.parallelism.parallel_dims.ranks_per_stage)
     stages = range(short_plan.parallelism.pipeline)
-    steps = [fake_ranks.fake_step(task, stage * ranks_per_stage) for stage in stages]
+    steps = [fake_ranks.run_fake_step(task, stage * ranks_per_stage) for stage in stages]
     memory_and_steps = [
         (find_peak(job, ranks=(stage,)).breakdown, steps[stage]) for stage in stages
     ]

@@ -142,7 +142,7 @@ def set_grad_dtype(dtype: torch.dtype, parameters: Iterable[Tensor]) -> None:
 def get_master_weight(optimizer: torch.optim.Optimizer, parameter: Tensor) -> Tensor:
     """Return the tensor that `optimizer` updates for `parameter`."""
     is_mixed = isinstance(optimizer, MixedPrecisionOptimizer)
-    return optimizer.masters[parameter] if is_mixed else parameter
+    return optimizer.master_weights[parameter] if is_mixed else parameter
 
 
 def unwrap_optimizer(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:

@@ -332,7 +332,7 @@ def _train_module(task: Any, target: str, rank_context: Any) -> RankReport:
 
 def _train_async(task: Any, global_plan: Plan, rank_context: Any) -> RankReport:
     rank_main = import_module("rehearsal.calibration.torch_engine.async_training.rank_main")
-    report: RankReport = rank_main.train_apart(task, global_plan, rank_context)
+    report: RankReport = rank_main.train_async(task, global_plan, rank_context)
     return report
 
 
@@ -359,8 +359,10 @@ def start_world(plan: Plan, options: RunOptions) -> Iterator[LocalWorld]:
     section = plan.cluster
     if num_network_nodes(section) < num_nodes + num_dedicated:  # else the graph has spare hosts
         section = section.model_copy(update={"nodes": num_nodes + num_dedicated})
-    topology = timed_runner.cables(section)  # refuses a single node, which has no network
-    link_shape = timed_runner.shape_at(cluster.network.bandwidth)
+    topology = timed_runner.build_emulated_topology(
+        section
+    )  # refuses a single node, which has no network
+    link_shape = timed_runner.default_link_shape(cluster.network.bandwidth)
     with emulation.EmulatedNetwork(topology, link_shape) as network:
         host_by_rank = [rank // cluster.devices_per_node for rank in range(plan.world_size)]
         if num_dedicated:
@@ -372,7 +374,7 @@ def start_world(plan: Plan, options: RunOptions) -> Iterator[LocalWorld]:
             host_by_rank += place_servers(num_hosts, num_nodes)
         else:
             host_by_rank += range(num_hosts)
-        hint = partial(timed_runner.unplugged, network)
+        hint = partial(timed_runner.describe_down_links, network)
         with LocalWorld(
             emulated_slots(network, host_by_rank), timeouts=timeouts, failure_hint=hint
         ) as world:

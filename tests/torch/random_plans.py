@@ -2,7 +2,7 @@
 
 from random import Random
 
-from small_plans import GPT, LLAMA, MIXTURE, MLP, plan_of
+from small_plans import GPT, LLAMA, MLP, MOE, make_plan
 
 WORLD_SIZES = [2, 4, 4, 4, 6, 8, 8, 8]
 SCHEDULES = ["gpipe", "1f1b", "interleaved", "zb-h1", "zb-h2", "zb-auto", "zb-v", "dualpipe"]
@@ -42,15 +42,17 @@ def random_catalogue_plan(seed):
         **rng.choice(PARALLEL_VARIANTS),
     }
     changes = {key.replace(".", "__"): value for key, value in overrides.items()}
-    return plan_of(MLP, **changes)
+    return make_plan(MLP, **changes)
 
 
 def random_plan(seed):
     """Draw a plan from a seed; raise `PlanError` if it is invalid."""
     rng = Random(seed)
-    plan_toml = rng.choice([GPT, LLAMA, LLAMA, MIXTURE, MIXTURE, MLP])
+    plan_toml = rng.choice([GPT, LLAMA, LLAMA, MOE, MOE, MLP])
     overrides = _random_overrides(rng, plan_toml)
-    return plan_of(plan_toml, **{key.replace(".", "__"): value for key, value in overrides.items()})
+    return make_plan(
+        plan_toml, **{key.replace(".", "__"): value for key, value in overrides.items()}
+    )
 
 
 def _random_overrides(rng, plan_toml):
@@ -75,12 +77,12 @@ def _random_overrides(rng, plan_toml):
     if not is_mlp:
         overrides |= _random_sequence_keys(rng, plan_toml, tp, cp)
     num_replicas = dp * cp
-    if plan_toml is MIXTURE and rng.random() < 0.7:
+    if plan_toml is MOE and rng.random() < 0.7:
         overrides["parallelism.expert"] = rng.choice(
             [n for n in (1, 2, 4) if num_replicas % n == 0]
         )
     if num_replicas > 1:
-        overrides |= _random_zero_keys(rng, num_replicas, pp, has_experts=plan_toml is MIXTURE)
+        overrides |= _random_zero_keys(rng, num_replicas, pp, has_experts=plan_toml is MOE)
     return overrides
 
 

@@ -11,7 +11,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 import torch.distributed as dist  # noqa: E402
-from small_plans import MLP, Worlds, plan_of  # noqa: E402
+from small_plans import MLP, WorldPool, make_plan  # noqa: E402
 
 from rehearsal.calibration.torch_engine.async_training.checkpoint import (  # noqa: E402
     FORMAT_VERSION,
@@ -41,11 +41,11 @@ from tests.oracles.single_process import max_relative_error  # noqa: E402
 
 TOLERANCE = 5e-6
 BACKUP_WORKER_KEYS = {"synchronization__scheme": "backup-workers", "training__optimizer": "sgd"}
-BACKUP_WORKER_PLAN = plan_of(
+BACKUP_WORKER_PLAN = make_plan(
     MLP, **BACKUP_WORKER_KEYS, cluster__devices_per_node=3, batch__global=18
 )
 STALE_SYNCHRONOUS_KEYS = {"synchronization__scheme": "stale-synchronous"}
-STALE_SYNCHRONOUS_PLAN = plan_of(MLP, **BACKUP_WORKER_KEYS | STALE_SYNCHRONOUS_KEYS)
+STALE_SYNCHRONOUS_PLAN = make_plan(MLP, **BACKUP_WORKER_KEYS | STALE_SYNCHRONOUS_KEYS)
 
 
 def train_and_kill(rank_context, task, plan, victim):
@@ -111,7 +111,7 @@ def test_checkpoint_survives_a_killed_server(tmp_path):
 
 @pytest.fixture(scope="module")
 def worlds():
-    pool = Worlds()
+    pool = WorldPool()
     yield pool
     pool.close()
 
@@ -129,7 +129,7 @@ def worlds():
 def test_resumed_run_matches_an_uninterrupted_run(tmp_path, worlds, scheme, optimizer, num_workers):
     path, device_override = tmp_path / "learnt.npz", {"cluster.devices_per_node": num_workers}
     overrides = {"synchronization.scheme": scheme, "training.optimizer": optimizer}
-    plan = plan_of(MLP).replace(overrides | device_override)
+    plan = make_plan(MLP).replace(overrides | device_override)
 
     def train_steps(steps, **task_fields):
         job = build_job(build_local_plan(plan))
@@ -188,6 +188,6 @@ class UnwritableArray:
 
 
 def test_checkpoint_option_is_rejected_for_all_reduce(tmp_path):
-    plan = plan_of(MLP)
+    plan = make_plan(MLP)
     with pytest.raises(UnrunnableError, match=r"--checkpoint requires a scheme"):
         run(plan, RunOptions(checkpoint=tmp_path / "learnt.npz"))

@@ -13,7 +13,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import MLP, Worlds, plan_of  # noqa: E402
+from small_plans import MLP, WorldPool, make_plan  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.modules import build_module, get_loss_function, make_random_batch  # noqa: E402
@@ -234,7 +234,7 @@ def build_network(plan):
 
 
 INITIAL_WEIGHTS = torch.cat(
-    [p.detach().flatten() for p in build_network(plan_of(MLP)).parameters()]
+    [p.detach().flatten() for p in build_network(make_plan(MLP)).parameters()]
 )
 ONE_DEVICE, FOUR_DEVICES = ({"cluster__devices_per_node": num_devices} for num_devices in (1, 4))
 THREE_NODES = {
@@ -348,7 +348,7 @@ CASES = {
 
 def make_scheme_plan(scheme, sync_keys, overrides):
     sync_overrides = {f"synchronization__{key}": value for key, value in sync_keys.items()}
-    return plan_of(MLP, synchronization__scheme=scheme, **sync_overrides, **overrides)
+    return make_plan(MLP, synchronization__scheme=scheme, **sync_overrides, **overrides)
 
 
 def train_reference(plan, exchange):
@@ -393,7 +393,7 @@ def train_reference(plan, exchange):
 
 @pytest.fixture(scope="module")
 def worlds():
-    pool = Worlds()
+    pool = WorldPool()
     yield pool
     pool.close()
 

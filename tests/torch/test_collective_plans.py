@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 torch = pytest.importorskip("torch")
 
-from small_plans import Worlds  # noqa: E402
+from small_plans import WorldPool  # noqa: E402
 
 from rehearsal.calibration.nccl_tests.log_parser import parse_nccl_log  # noqa: E402
 from rehearsal.calibration.torch_engine.collective_benchmark import rank  # noqa: E402
@@ -64,7 +64,7 @@ def test_collective_benchmark_obeys_nccl_rules():
         CollectiveOperation("broadcast", "chain"),
     )
     task = CollectiveTask(operations, DEFAULT_OPTIONS, 12, 1, 0, 1, GPU)
-    worlds = Worlds()
+    worlds = WorldPool()
     try:
         rank_fn = partial(run_observed, partial(rank.benchmark_rank, task), ExitStack)
         _, violations, logs = zip(*worlds.run(rank_fn, 3), strict=True)

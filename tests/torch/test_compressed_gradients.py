@@ -6,7 +6,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import GPT, MLP, Worlds, plan_of  # noqa: E402
+from small_plans import GPT, MLP, WorldPool, make_plan  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.torch_engine.async_training.rank_main import train_async  # noqa: E402
@@ -30,7 +30,7 @@ slow = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def worlds():
-    pool = Worlds()
+    pool = WorldPool()
     yield pool
     pool.close()
 
@@ -41,7 +41,7 @@ def make_compressed_plan(method, model=MLP, sync_keys=None, **overrides):
         sync_keys["compression_share"] = 0.1
     if method == "power-sgd":
         sync_keys["compression_rank"] = 2
-    return plan_of(model, synchronization=sync_keys, **overrides)
+    return make_plan(model, synchronization=sync_keys, **overrides)
 
 
 def train_and_check_communication(worlds, plan):
@@ -67,14 +67,14 @@ def assert_matches_reference(reports, expected, method):
 def test_compressed_all_reduce_matches_the_reference(worlds, method):
     plan = make_compressed_plan(method)
     order = list if method == "power-sgd" else backward_order
-    expected = compressed_training.trained(plan, STEPS, order)
+    expected = compressed_training.train_reference(plan, STEPS, order)
     assert_matches_reference(train_and_check_communication(worlds, plan), expected, method)
 
 
 @slow
 def test_one_bit_pads_chunks_not_divisible_by_three_ranks(worlds):
     plan = make_compressed_plan("one-bit", cluster__devices_per_node=3, batch__global=12)
-    expected = compressed_training.trained(plan, STEPS, backward_order)
+    expected = compressed_training.train_reference(plan, STEPS, backward_order)
     assert_matches_reference(train_and_check_communication(worlds, plan), expected, "one-bit")
 
 
@@ -86,7 +86,7 @@ def test_inter_node_compression_matches_the_reference(worlds, method):
     plan = make_compressed_plan(
         method, sync_keys=sync_keys, cluster__nodes=2, cluster__network=network
     )
-    expected = compressed_training.trained(plan, STEPS, backward_order, per_node=2)
+    expected = compressed_training.train_reference(plan, STEPS, backward_order, ranks_per_node=2)
     assert_matches_reference(train_and_check_communication(worlds, plan), expected, method)
 
 
@@ -116,7 +116,7 @@ def test_compressed_pushes_match_the_reference(worlds, method):
         build_job(build_local_plan(plan)), warm_up=STEPS - 2, steps=1, return_parameters=True
     )
     reports = worlds.run(partial(train_async, task, plan), 2)
-    assert_matches_reference(reports[:1], compressed_training.trained(plan, STEPS), method)
+    assert_matches_reference(reports[:1], compressed_training.train_reference(plan, STEPS), method)
     assert not RunComparison(
         "", simulate(plan), aggregate_reports(plan, 2, reports)
     ).comm_mismatches

@@ -81,10 +81,10 @@ def test_only_the_devices_module_uses_torch_cuda():
 
 
 def test_every_cuda_method_matches_torch_signatures(calls):
-    arguments = {"select": (0,), "timed": (list,), "captured": (list,)}
+    arguments = {"set_device": (0,), "measure_time": (list,), "capture_graph": (list,)}
     methods = [name for name, member in vars(Device).items() if inspect.isfunction(member)]
     assert set(methods) <= set(vars(Cuda))
-    tested_below = {"tf32", "attention", "attention_backward", "in_background"}
+    tested_below = {"tf32", "attention", "attention_backward", "run_on_side_stream"}
     for name in {*methods, "uuid", "free_memory"} - tested_below:
         num_calls = len(calls)
         getattr(Cuda(), name)(*arguments.get(name, ()))

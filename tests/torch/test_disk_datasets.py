@@ -7,8 +7,8 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import GPT, LLAMA, MLP, TRAINING, Worlds, plan_of  # noqa: E402
-from test_verbs import called  # noqa: E402
+from small_plans import COMMON_SECTIONS, GPT, LLAMA, MLP, WorldPool, make_plan  # noqa: E402
+from test_run_and_validate_commands import run_cli  # noqa: E402
 
 from rehearsal.calibration.torch_engine.batches import get_global_batch  # noqa: E402
 from rehearsal.calibration.torch_engine.data.sampler import load_dataset  # noqa: E402
@@ -26,13 +26,13 @@ name = "lenet-5"
 [batch]
 global = 4
 micro = 2
-{TRAINING}
+{COMMON_SECTIONS}
 """
 
 
 @pytest.fixture(scope="module")
 def worlds():
-    pool = Worlds()
+    pool = WorldPool()
     yield pool
     pool.close()
 
@@ -61,7 +61,7 @@ def open_dataset(plan, path, seed=0):
 
 
 def train_with_reference(worlds, plan, path):
-    task_fields = {"warm_up": WARM_UP, "steps": STEPS, "keeps_parameters": True}
+    task_fields = {"warm_up": WARM_UP, "steps": STEPS, "return_parameters": True}
     task = build_task(build_job(plan), samples=open_dataset(plan, path), **task_fields)
     reports = worlds.run(partial(train, task), plan.world_size)
     (expected,) = worlds.run(partial(train_single_process, task), 1)
@@ -77,7 +77,7 @@ def train_with_reference(worlds, plan, path):
     ],
 )
 def test_parallel_layouts_match_one_process_on_a_token_file(worlds, token_file, overrides):
-    reports, expected = train_with_reference(worlds, plan_of(LLAMA, **overrides), token_file)
+    reports, expected = train_with_reference(worlds, make_plan(LLAMA, **overrides), token_file)
     assert (
         max(max_relative_error(report.trained_parameters, expected) for report in reports)
         < TOLERANCE
@@ -86,7 +86,7 @@ def test_parallel_layouts_match_one_process_on_a_token_file(worlds, token_file, 
 
 def test_data_parallel_matches_one_process_on_a_class_directory(worlds, tmp_path):
     path = write_vector_dataset(tmp_path / "classes")
-    reports, expected = train_with_reference(worlds, plan_of(MLP), path)
+    reports, expected = train_with_reference(worlds, make_plan(MLP), path)
     assert (
         max(max_relative_error(report.trained_parameters, expected) for report in reports)
         < TOLERANCE
@@ -94,7 +94,7 @@ def test_data_parallel_matches_one_process_on_a_class_directory(worlds, tmp_path
 
 
 def test_targets_are_the_next_tokens(token_file):
-    plan = plan_of(GPT)
+    plan = make_plan(GPT)
     task = build_task(build_job(plan), samples=open_dataset(plan, token_file))
     inputs, targets = get_global_batch(task, plan.build_model(), 1)
     assert inputs.shape == targets.shape == (8, 8)
@@ -107,13 +107,13 @@ def test_targets_are_the_next_tokens(token_file):
 def test_raw_and_npy_token_files_give_the_same_samples(token_file, tmp_path):
     path = tmp_path / "tokens.npy"
     np.save(path, np.fromfile(token_file, np.uint16))
-    datasets = [open_dataset(plan_of(GPT), file) for file in (token_file, path)]
+    datasets = [open_dataset(make_plan(GPT), file) for file in (token_file, path)]
     assert np.array_equal(datasets[0].inputs(range(8)), datasets[1].inputs(range(8)))
 
 
 def test_epoch_visits_every_sample_once(token_file):
     """40 samples make 5 batches of 8; the next epoch has a different order."""
-    model = plan_of(GPT).build_model()
+    model = make_plan(GPT).build_model()
     order = load_dataset(token_file, model, 8, 7, 0).sample_order
     assert sorted(order[:40]) == list(range(40))
     assert len(set(order[40:])) == 16
@@ -122,7 +122,7 @@ def test_epoch_visits_every_sample_once(token_file):
 
 def test_images_are_read_with_pillow(tmp_path):
     pil_image = pytest.importorskip("PIL.Image")
-    plan = plan_of(LENET_PLAN)
+    plan = make_plan(LENET_PLAN)
     rng = np.random.default_rng(0)
     pixels = rng.integers(256, size=(8, 32, 32), dtype=np.uint8)
     for index, image_pixels in enumerate(pixels):
@@ -176,22 +176,22 @@ def test_invalid_datasets_raise_specific_errors(token_file, tmp_path):
         ),
     ]:
         with pytest.raises(PlanError, match=message):
-            open_dataset(plan_of(plan_toml), path)
+            open_dataset(make_plan(plan_toml), path)
 
 
 def test_masked_language_model_rejects_disk_data(token_file):
-    bert = plan_of(GPT, model__family="bert")
+    bert = make_plan(GPT, model__family="bert")
     with pytest.raises(PlanError, match="does not support data from disk"):
         open_dataset(bert, token_file)
 
 
 def test_run_command_reads_the_data_option(capsys, tmp_path, token_file):
     path = tmp_path / "plan.toml"
-    path.write_text(plan_of(GPT).dump())
+    path.write_text(make_plan(GPT).dump())
     args = ["run", str(path), "--steps", "1", "--data"]
-    code, out, _ = called(capsys, *args, str(token_file))
+    code, out, _ = run_cli(capsys, *args, str(token_file))
     assert code == 0
     assert "loss" in out
-    code, _, err = called(capsys, *args, str(tmp_path / "none"))
+    code, _, err = run_cli(capsys, *args, str(tmp_path / "none"))
     assert code == 2
     assert "does not exist" in err

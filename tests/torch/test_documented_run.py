@@ -6,9 +6,9 @@ import pytest
 
 pytest.importorskip("torch.distributed")
 
-from small_plans import Worlds
-from test_splits import ROUNDING
-from test_verbs import called
+from small_plans import WorldPool
+from test_parallel_layouts import TOLERANCE
+from test_run_and_validate_commands import run_cli
 
 from rehearsal import simulate
 from rehearsal.calibration.torch_engine.task import build_comm_table
@@ -22,7 +22,7 @@ PLAN = ROOT / "plans" / "gpt-small-2cpu.toml"
 def test_documented_communication_table_matches_a_run(capsys, monkeypatch):
     monkeypatch.chdir(ROOT)
     name = PLAN.relative_to(ROOT).as_posix()
-    code, out, _ = called(capsys, "validate", name, "--steps", "1")
+    code, out, _ = run_cli(capsys, "validate", name, "--steps", "1")
     assert code == 0
     comm_section = out[out.index("communication: equal") :].strip()
     page = (ROOT / "docs" / "real-runs.md").read_text("utf-8")
@@ -37,13 +37,13 @@ def test_documented_plan_matches_one_process():
     """
     documented_plan = Plan.load(PLAN)
     plan = documented_plan.replace({"training.optimizer": "momentum"})
-    worlds = Worlds()
+    worlds = WorldPool()
     try:
-        reports, expected = worlds.trained(plan)
+        reports, expected = worlds.train_with_reference(plan)
     finally:
         worlds.close()
     assert (
         max(max_relative_error(report.trained_parameters, expected) for report in reports)
-        < ROUNDING
+        < TOLERANCE
     )
     assert simulate(plan).ledger == build_comm_table(reports)

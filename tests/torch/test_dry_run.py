@@ -6,8 +6,8 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import GPT, LLAMA, MIXTURE, MLP, plan_of  # noqa: E402
-from test_verbs import called  # noqa: E402
+from small_plans import GPT, LLAMA, MLP, MOE, make_plan  # noqa: E402
+from test_run_and_validate_commands import run_cli  # noqa: E402
 
 from rehearsal.calibration.torch_engine.dry_run import dry_run  # noqa: E402
 from rehearsal.calibration.torch_engine.runner import RunOptions, run  # noqa: E402
@@ -28,7 +28,7 @@ LARGE_MODEL = {
 }
 CASES = {
     "TP x PP x DP": (GPT, {"parallelism__tensor": 2, "parallelism__pipeline": 2}),
-    "EP x PP": (MIXTURE, {"parallelism__expert": 2, "parallelism__pipeline": 2}),
+    "EP x PP": (MOE, {"parallelism__expert": 2, "parallelism__pipeline": 2}),
     "torchtitan": (LLAMA, {"training__library": "torchtitan"}),
 }
 
@@ -37,7 +37,7 @@ CASES = {
 @pytest.mark.parametrize("case", CASES)
 def test_dry_run_matches_predicted_communication_and_model_states(case):
     plan_toml, overrides = CASES[case]
-    result = dry_run(case, plan_of(plan_toml, **LARGE_MODEL, **overrides))
+    result = dry_run(case, make_plan(plan_toml, **LARGE_MODEL, **overrides))
     assert result.is_comm_as_predicted
     assert all(abs(states.error) < 0.01 for states in result.model_state_memory)
     assert "batch.global" in {change.key for change in result.changes}
@@ -45,7 +45,7 @@ def test_dry_run_matches_predicted_communication_and_model_states(case):
 
 @pytest.mark.slow
 def test_dry_run_matches_real_communication_and_peak_memory():
-    plan = plan_of(LLAMA, parallelism__zero=3, model__hidden=128, batch__global=8)
+    plan = make_plan(LLAMA, parallelism__zero=3, model__hidden=128, batch__global=8)
     dry = dry_run("FSDP", plan)
     real = run(plan, RunOptions(steps=1, warm_up=1, is_profiled=False))
     assert dry.measured == real.comm_table
@@ -54,18 +54,18 @@ def test_dry_run_matches_real_communication_and_peak_memory():
 
 def test_dry_run_command_lists_changes_and_rejects_real_run_options(capsys, tmp_path):
     path = tmp_path / "plan.toml"
-    path.write_text(plan_of(MLP, training__offload=True).dump())
-    code, out, _ = called(capsys, "validate", str(path), "--dry-run")
+    path.write_text(make_plan(MLP, training__offload=True).dump())
+    code, out, _ = run_cli(capsys, "validate", str(path), "--dry-run")
     assert code == 0
     assert "training.offload: true → false" in out
     assert "communication: equal" in out
-    _, out, _ = called(capsys, "validate", str(path), "--dry-run", "--json")
+    _, out, _ = run_cli(capsys, "validate", str(path), "--dry-run", "--json")
     assert json.loads(out)["ledger_equal"]
-    code, _, err = called(capsys, "validate", str(path), "--dry-run", "--steps", "3")
+    code, _, err = run_cli(capsys, "validate", str(path), "--dry-run", "--steps", "3")
     assert code == 2
     assert "--steps has no effect with --dry-run" in err
 
 
 def test_dry_run_requires_the_all_reduce_scheme():
     with pytest.raises(PlanError, match="--dry-run needs all-reduce"):
-        dry_run("x", plan_of(MLP, synchronization__scheme="local-sgd"))
+        dry_run("x", make_plan(MLP, synchronization__scheme="local-sgd"))

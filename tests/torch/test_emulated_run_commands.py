@@ -6,8 +6,8 @@ import pytest
 
 pytest.importorskip("torch.distributed")
 
-from test_verbs import called
-from timed_plans import WIDTH, mapping, needs_emulation
+from test_run_and_validate_commands import run_cli
+from timed_plans import WIDTH, make_plan_mapping, needs_emulation
 
 from rehearsal.simulator.planning.plan import Plan
 
@@ -18,7 +18,7 @@ EMULATED_FLAGS = ["--network", "emulated", "--steps", "1", "--json"]
 @pytest.fixture
 def plan_file(tmp_path):
     path = tmp_path / "ring.toml"
-    path.write_text(Plan.from_mapping(mapping()).dump())
+    path.write_text(Plan.from_mapping(make_plan_mapping()).dump())
     return str(path)
 
 
@@ -26,7 +26,7 @@ def plan_file(tmp_path):
 @pytest.mark.parametrize("compute", ["timed", "real"])
 def test_run_sends_over_the_emulated_network(capsys, plan_file, compute):
     args = ["run", plan_file, *EMULATED_FLAGS, "--compute", compute]
-    code, out, _ = called(capsys, *args)
+    code, out, _ = run_cli(capsys, *args)
     document = json.loads(out)
     assert code == 0
     assert document["world_size"] == 3
@@ -42,7 +42,7 @@ def test_run_sends_over_the_emulated_network(capsys, plan_file, compute):
 @pytest.mark.parametrize("compute", ["timed", "real"])
 def test_validate_matches_communication_on_an_emulated_network(capsys, plan_file, compute):
     args = ["validate", plan_file, *EMULATED_FLAGS, "--compute", compute]
-    code, out, _ = called(capsys, *args)
+    code, out, _ = run_cli(capsys, *args)
     document = json.loads(out)
     assert code == 0
     assert document["ledger_equal"] is True
@@ -53,10 +53,10 @@ def test_validate_matches_communication_on_an_emulated_network(capsys, plan_file
 @needs_emulation
 def test_parameter_servers_run_on_an_emulated_switch(capsys, tmp_path):
     path = tmp_path / "served.toml"
-    plan = mapping(topology="switch")
+    plan = make_plan_mapping(topology="switch")
     plan["synchronization"] = {"scheme": "parameter-server"}
     path.write_text(Plan.from_mapping(plan).dump())
-    code, out, _ = called(capsys, "validate", str(path), *EMULATED_FLAGS)
+    code, out, _ = run_cli(capsys, "validate", str(path), *EMULATED_FLAGS)
     assert code == 0
     assert json.loads(out)["ledger_equal"] is True
 
@@ -65,14 +65,14 @@ def test_parameter_servers_run_on_an_emulated_switch(capsys, tmp_path):
 def test_timed_async_workers_sleep_for_their_step_times(capsys, tmp_path):
     """One server and two workers, of which the second is half as fast."""
     path = tmp_path / "apart.toml"
-    plan = mapping(hosts=2, topology="switch")
+    plan = make_plan_mapping(hosts=2, topology="switch")
     plan["batch"] = {"global": 2, "micro": 1}
     plan["synchronization"] = {"scheme": "asynchronous", "servers": 1}
     plan["device_step"] = {"time": "60 ms"}
     plan["cluster"]["stragglers"] = [{"nodes": [1], "slowdown": 2.0}]
     path.write_text(Plan.from_mapping(plan).dump())
     args = ["validate", str(path), *EMULATED_FLAGS, "--compute", "timed", "--steps", "20"]
-    code, out, _ = called(capsys, *args)
+    code, out, _ = run_cli(capsys, *args)
     assert code == 0
     (document,) = json.loads(out)["plans"]
     fast_rate, slow_rate = document["measured"]["steps_per_s"]
@@ -83,19 +83,19 @@ def test_timed_async_workers_sleep_for_their_step_times(capsys, tmp_path):
 
 @pytest.mark.parametrize("compute", ["timed", "real"])
 def test_multipath_routing_cannot_be_emulated(capsys, tmp_path, compute):
-    plan = mapping()
+    plan = make_plan_mapping()
     plan["cluster"]["network"] |= {"multipath": "split"}
     message = "cluster.network.multipath: emulation supports one route per pair"
     assert message in rejection_message(capsys, tmp_path, plan, compute)
 
 
 def test_timed_compute_requires_a_topology_graph(capsys, tmp_path):
-    plan = mapping(topology="switch")
+    plan = make_plan_mapping(topology="switch")
     assert "explicit network topology" in rejection_message(capsys, tmp_path, plan, "timed")
 
 
 def test_one_node_has_no_network_to_emulate(capsys, tmp_path):
-    plan = mapping(hosts=1)
+    plan = make_plan_mapping(hosts=1)
     del plan["cluster"]["network"]
     plan["cluster"] |= {"devices_per_node": 2, "fabric": "pcie-2-x16"}
     plan["batch"]["global"] *= 2
@@ -108,7 +108,7 @@ def rejection_message(capsys, tmp_path, plan, compute):
     path = tmp_path / "plan.toml"
     path.write_text(Plan.from_mapping(plan).dump())
     args = ["run", str(path), *EMULATED_FLAGS, "--compute", compute]
-    code, out, err = called(capsys, *args)
+    code, out, err = run_cli(capsys, *args)
     assert code == 2
     assert not out
     (line,) = err.strip().splitlines()
@@ -116,6 +116,6 @@ def rejection_message(capsys, tmp_path, plan, compute):
 
 
 def test_timed_compute_requires_an_emulated_network(capsys, plan_file):
-    code, _, err = called(capsys, "run", plan_file, "--compute", "timed")
+    code, _, err = run_cli(capsys, "run", plan_file, "--compute", "timed")
     assert code == 2
     assert "--compute timed requires --network emulated" in err

@@ -7,7 +7,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import FIXED_POINT, MLP, Worlds, plan_of  # noqa: E402
+from small_plans import FIXED_POINT, MLP, WorldPool, make_plan  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.modules import build_module, get_loss_function  # noqa: E402
@@ -41,7 +41,7 @@ def train_on_digits(rounding, steps=400):
     """Return the loss on all digits after SGD with batch size 100 and lr 0.1."""
     pixels, labels = map(torch.tensor, read_digits())
     pixels = pixels.float()
-    model = plan_of(MLP, model__widths=[65, 64, 10]).build_model()
+    model = make_plan(MLP, model__widths=[65, 64, 10]).build_model()
     network = build_module(model)
     optimizer = torch.optim.SGD(network.parameters(), lr=0.1)
     if rounding is not None:
@@ -66,14 +66,14 @@ def test_stochastic_rounding_learns_where_round_to_nearest_stalls():
 
 def test_fixed_point_replicas_send_16_bits_and_keep_representable_weights():
     fraction_bits = 12
-    plan = plan_of(MLP, **FIXED_POINT, training__fraction=fraction_bits)
+    plan = make_plan(MLP, **FIXED_POINT, training__fraction=fraction_bits)
     plan = plan.replace({"synchronization.bucket": "2 kB"})
     check_runnable(plan)
-    task_fields = {"warm_up": 2, "steps": 0, "keeps_parameters": True}
-    worlds = Worlds()
+    task_fields = {"warm_up": 2, "steps": 0, "return_parameters": True}
+    worlds = WorldPool()
     try:
         reports = worlds.run(partial(train, build_task(build_job(plan), **task_fields)), 2)
-        expected = worlds.learnt(build_task(build_job(plan_of(MLP)), **task_fields))
+        expected = worlds.reference_parameters(build_task(build_job(make_plan(MLP)), **task_fields))
     finally:
         worlds.close()
     (row,) = build_comm_table(reports)
@@ -90,5 +90,5 @@ def test_fixed_point_replicas_send_16_bits_and_keep_representable_weights():
 )
 def test_unsupported_fixed_point_setting_is_rejected_by_key(key, value):
     with pytest.raises(PlanError) as caught:
-        check_runnable(plan_of(MLP, **FIXED_POINT).replace({key: value}))
+        check_runnable(make_plan(MLP, **FIXED_POINT).replace({key: value}))
     assert [issue.key for issue in caught.value.faults] == [key]

@@ -7,7 +7,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import LLAMA, MLP, plan_of  # noqa: E402
+from small_plans import LLAMA, MLP, make_plan  # noqa: E402
 from torch.autograd import DeviceType  # noqa: E402
 from torch.autograd.profiler_util import FunctionEvent  # noqa: E402
 from worlds import launch  # noqa: E402
@@ -47,7 +47,7 @@ def test_gpu_profile_keeps_kernels_and_drops_their_launches():
 def train_with_mock_device(task, rank_context):
     spy = mock.Mock(wraps=Device())
     spy.peak_memory.return_value, spy.peak_reserved_memory.return_value = 3e9, 4e9
-    spy.timed.side_effect = lambda step: step() or 0.25
+    spy.measure_time.side_effect = lambda step: step() or 0.25
     with mock.patch.object(trainer, "get_device", return_value=spy):
         return trainer.train(task, rank_context), [
             (name, kwargs) for name, _, kwargs in spy.method_calls
@@ -55,12 +55,12 @@ def train_with_mock_device(task, rank_context):
 
 
 def test_step_times_and_memory_peaks_come_from_the_device():
-    plan = plan_of(
+    plan = make_plan(
         MLP, cluster__device="h100", cluster__devices_per_node=1, training__precision="tf32"
     )
     task = build_task(build_job(plan), warm_up=1, steps=2)
     ((rank_report, calls),) = launch(partial(train_with_mock_device, task), 1)
-    order = "select tf32 reset_peak_memory synchronize timed synchronize timed peak_memory"
+    order = "set_device tf32 reset_peak_memory " + "synchronize measure_time " * 2 + "peak_memory"
     assert [call[0] for call in calls[:8]] == order.split()
     assert calls[1][1] == {"enabled": True}
     measured = aggregate_reports(plan, 1, [rank_report])
@@ -81,7 +81,7 @@ def measure_peaks(tasks, rank_context):
 
 def test_last_stage_does_not_keep_logits_of_all_microbatches():
     overrides = {"parallelism__pipeline": 2, "batch__micro": 1, "model__vocabulary": 2048}
-    plans = [plan_of(LLAMA, batch__global=batch_size, **overrides) for batch_size in (4, 12)]
+    plans = [make_plan(LLAMA, batch__global=batch_size, **overrides) for batch_size in (4, 12)]
     tasks = [build_task(build_job(plan), warm_up=1, steps=0) for plan in plans]
     small_batch_peak, large_batch_peak = launch(partial(measure_peaks, tasks), 2)[1]
     logits_bytes = 8 * 2048 * 4

@@ -126,8 +126,8 @@ def test_suite_keeps_finished_results_when_other_parts_fail(suite, tmp_path, mon
 
 def test_pipeline_on_one_gpu_is_skipped_not_failed(tmp_path, monkeypatch):
     for module in (gpu_suite, plan_validation):
-        monkeypatch.setattr(module, "device_of", lambda _: Device())
-    for name in ("calibrate", "copies", "narrow_products", "steps_table"):
+        monkeypatch.setattr(module, "get_device", lambda _: Device())
+    for name in ("calibrate", "benchmark_copies", "benchmark_fp8_gemms", "iter_step_comparisons"):
         monkeypatch.setattr(gpu_suite, name, lambda *_, **__: [])
     monkeypatch.setattr(gpu_suite, "describe_environment", lambda _: {})
     plan = dict(built_in_plans("cuda", is_toy=False))["pipeline"]

@@ -8,7 +8,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import MLP, Worlds, plan_of  # noqa: E402
+from small_plans import MLP, WorldPool, make_plan  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.torch_engine.task import build_comm_table, iter_all_reduce_specs  # noqa: E402
@@ -24,12 +24,12 @@ def make_ring_plan(**overrides):
     network_keys = {"topology": "ring", "link": "ethernet-1", "multipath": "one"}
     network_overrides = {f"cluster__network__{key}": value for key, value in network_keys.items()}
     cluster_overrides = {"cluster__nodes": 4, "cluster__devices_per_node": 1, **network_overrides}
-    return plan_of(MLP, **cluster_overrides, **overrides)
+    return make_plan(MLP, **cluster_overrides, **overrides)
 
 
 @pytest.fixture(scope="module")
 def worlds():
-    pool = Worlds()
+    pool = WorldPool()
     yield pool
     pool.close()
 
@@ -46,7 +46,7 @@ def worlds():
 )
 def test_all_reduce_algorithm_matches_one_process(worlds, overrides):
     plan = make_ring_plan(**{f"synchronization__{key}": value for key, value in overrides.items()})
-    reports, expected = worlds.trained(plan)
+    reports, expected = worlds.train_with_reference(plan)
     for report in reports:
         assert max_relative_error(report.trained_parameters, expected) < TOLERANCE
     (row,) = build_comm_table(reports)
@@ -57,7 +57,7 @@ def test_all_reduce_algorithm_matches_one_process(worlds, overrides):
 def test_custom_all_reduce_works_with_pipeline_parallelism(worlds):
     overrides = {"synchronization__algorithm": "tree", "parallelism__pipeline": 2}
     plan = make_ring_plan(**overrides)
-    reports, expected = worlds.trained(plan)
+    reports, expected = worlds.train_with_reference(plan)
     assert all(
         max_relative_error(report.trained_parameters, expected) < TOLERANCE for report in reports
     )
@@ -77,4 +77,4 @@ def test_all_reduce_follows_the_plan_ring_order():
 
 
 def test_single_switch_uses_the_backend_all_reduce():
-    assert not list(iter_all_reduce_specs(build_job(plan_of(MLP))))
+    assert not list(iter_all_reduce_specs(build_job(make_plan(MLP))))

@@ -18,7 +18,7 @@ import pytest
 
 pytest.importorskip("torch")
 
-from small_plans import MLP, plan_of
+from small_plans import MLP, make_plan
 from worlds import launch
 
 from rehearsal.calibration.torch_engine.async_training.connections import create_connection
@@ -73,7 +73,7 @@ def test_incomplete_launcher_environment_is_rejected(env_override, message):
 
 
 def test_rank_order_keeps_servers_on_their_nodes():
-    server_plan = plan_of(MLP, synchronization__scheme="parameter-server", **TWO_NODES)
+    server_plan = make_plan(MLP, synchronization__scheme="parameter-server", **TWO_NODES)
     assert compute_rank_order(server_plan, "aaabbb") == [0, 1, 3, 4, 2, 5]
     assert compute_rank_order(server_plan, "ababab") == [0, 2, 1, 3, 4, 5]
     assert compute_rank_order(server_plan, "aaaaaa") == list(range(6))
@@ -82,7 +82,7 @@ def test_rank_order_keeps_servers_on_their_nodes():
 
 
 def test_hogwild_requires_a_single_node():
-    plan = plan_of(
+    plan = make_plan(
         MLP,
         synchronization__scheme="hogwild",
         cluster__device="xeon-e5-2670",
@@ -111,7 +111,7 @@ def test_checkpoints_need_a_shared_file_system(tmp_path):
 
 def run_slow_peer(rank_context):
     """Rank 0 twice sleeps past the timeout, which only hits rank 1's second receive."""
-    groups = ProcessGroups(plan_of(MLP).parallelism.parallel_dims, rank_context.rank, "cpu")
+    groups = ProcessGroups(make_plan(MLP).parallelism.parallel_dims, rank_context.rank, "cpu")
     connection = create_connection((0, 1), groups)
     if rank_context.rank == 0:
         time.sleep(1.5 * TIMEOUT)
@@ -128,7 +128,7 @@ def run_slow_peer(rank_context):
 
 @pytest.mark.slow
 def test_timeout_applies_to_replies_but_not_to_an_idle_server():
-    assert launch(run_slow_peer, 2, limits=WorldTimeouts(collective=TIMEOUT)) == [[8], [7]]
+    assert launch(run_slow_peer, 2, timeouts=WorldTimeouts(collective=TIMEOUT)) == [[8], [7]]
 
 
 def free_port():
@@ -169,7 +169,7 @@ def torchrun_commands(processes_per_node, *args):
 def test_srun_validates_several_plans_and_only_rank_0_prints(tmp_path):
     paths = [tmp_path / "ddp.toml", tmp_path / "pipeline.toml"]
     for path, pp_size in zip(paths, (1, 2), strict=True):
-        path.write_text(plan_of(MLP, parallelism__pipeline=pp_size).dump())
+        path.write_text(make_plan(MLP, parallelism__pipeline=pp_size).dump())
     args = ["-m", "rehearsal", "validate", *map(str, paths), "--steps", "1", "--json"]
     job_env = SRUN_ENV | {"SLURM_STEP_NUM_TASKS": "2", "MASTER_PORT": free_port()}
     job_env |= {"SLURM_STEP_NODELIST": "127.0.0.1"}

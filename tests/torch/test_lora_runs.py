@@ -5,7 +5,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import GPT, LLAMA, MIXTURE, Worlds, plan_of  # noqa: E402
+from small_plans import GPT, LLAMA, MOE, WorldPool, make_plan  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.modules import build_module  # noqa: E402
@@ -29,7 +29,7 @@ CASES = {
     "PP, tied": (GPT, LORA | {"parallelism__pipeline": 2}),
     "TP": (LLAMA, LORA | {"parallelism__tensor": 2}),
     "SP": (LLAMA, LORA | {"parallelism__tensor": 2, "parallelism__sequence": True}),
-    "EP, frozen experts": (MIXTURE, LORA | {"parallelism__expert": 2}),
+    "EP, frozen experts": (MOE, LORA | {"parallelism__expert": 2}),
     "chunked loss, frozen head": (LLAMA, LORA_QV | CHUNKED_LOSS),
     "chunked loss, tied head": (GPT, CHUNKED_LOSS),
     "chunked loss, FSDP": (LLAMA, CHUNKED_LOSS | {"parallelism__zero": 3}),
@@ -38,7 +38,7 @@ CASES = {
 
 @pytest.fixture(scope="module")
 def worlds():
-    pool = Worlds()
+    pool = WorldPool()
     yield pool
     pool.close()
 
@@ -47,10 +47,10 @@ def worlds():
 @pytest.mark.parametrize("case", CASES)
 def test_lora_and_chunked_loss_match_one_process_and_prediction(case, worlds):
     plan_toml, overrides = CASES[case]
-    plan = apply_backend_overrides(plan_of(plan_toml, **overrides))
+    plan = apply_backend_overrides(make_plan(plan_toml, **overrides))
     assert plan.model.loss_chunks == overrides.get("model__loss_chunks")
     check_runnable(plan)
-    reports, expected = worlds.trained(plan)
+    reports, expected = worlds.train_with_reference(plan)
     assert max(max_relative_error(report.trained_parameters, expected) for report in reports) < 2e-5
     assert simulate(plan).ledger == build_comm_table(reports)
     initial = params_to_numpy(build_module(plan.build_model()))
@@ -61,13 +61,13 @@ def test_lora_and_chunked_loss_match_one_process_and_prediction(case, worlds):
 
 @pytest.mark.parametrize("targets", ["all", "qkv", ["k_proj", "up_proj", "lm_head"]])
 def test_lora_trainable_parameter_count_matches_the_prediction(targets):
-    model = plan_of(LLAMA, **LORA, model__adapter_matrices=targets).build_model()
+    model = make_plan(LLAMA, **LORA, model__adapter_matrices=targets).build_model()
     parameters = build_module(model, device="meta").parameters()
     assert sum(p.numel() for p in parameters if p.requires_grad) == model.parameters
 
 
 def test_lora_on_v_proj_changes_only_the_values():
-    plan = plan_of(LLAMA, **LORA, model__adapter_matrices=["v_proj"])
+    plan = make_plan(LLAMA, **LORA, model__adapter_matrices=["v_proj"])
     block, qkv_outputs = build_module(plan.build_model()).layers[1], []
     block.qkv_layout.register_forward_hook(lambda _, __, output: qkv_outputs.append(output))
     inputs = torch.randn(2, 8, 32, generator=torch.Generator().manual_seed(0))

@@ -6,8 +6,8 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import MLP, plan_of  # noqa: E402
-from test_verbs import called, plan_file  # noqa: E402, F401 - a fixture
+from small_plans import MLP, make_plan  # noqa: E402
+from test_run_and_validate_commands import plan_file, run_cli  # noqa: E402, F401 - a fixture
 
 from rehearsal.calibration.torch_engine import runner  # noqa: E402
 from rehearsal.calibration.torch_engine.errors import UnrunnableError  # noqa: E402
@@ -22,7 +22,7 @@ MIB = 2**20
 
 
 def test_cpu_rank_needs_tensor_memory_plus_process_overhead():
-    job = build_job(plan_of(MLP))
+    job = build_job(make_plan(MLP))
     breakdown, _ = peak_breakdown_and_rank(job)
     assert (
         memory_check.required_bytes_per_rank(job, "cpu")
@@ -43,7 +43,7 @@ def test_ranks_that_exceed_host_memory_are_rejected(capsys, plan_file, monkeypat
 
     monkeypatch.setattr(runner, "free_memory", lambda: 200.0 * MIB)
     monkeypatch.setattr(type(get_fork_client()), "start", fail_on_start)
-    code, _, err = called(capsys, "run", plan_file)
+    code, _, err = run_cli(capsys, "run", plan_file)
     assert code == 3
     assert "2 ranks at 1" in err
     assert "in total, but this machine has 210 MB free" in err
@@ -51,7 +51,7 @@ def test_ranks_that_exceed_host_memory_are_rejected(capsys, plan_file, monkeypat
 
 def test_server_hosts_count_towards_required_memory(monkeypatch):
     """Two ranks and their host need more than 3 x 127 MiB."""
-    server_plan = plan_of(MLP, synchronization__scheme="parameter-server")
+    server_plan = make_plan(MLP, synchronization__scheme="parameter-server")
     monkeypatch.setattr(runner, "free_memory", lambda: 3 * 127.0 * MIB)
     with pytest.raises(Infeasible, match="2 ranks"):
         runner.run(server_plan)
@@ -59,7 +59,7 @@ def test_server_hosts_count_towards_required_memory(monkeypatch):
 
 @pytest.mark.skipif(torch.version.cuda is not None, reason="torch has CUDA")
 def test_cpu_only_torch_build_rejects_device_cuda(capsys, plan_file):  # noqa: F811
-    code, _, err = called(capsys, "run", plan_file, "--device", "cuda")
+    code, _, err = run_cli(capsys, "run", plan_file, "--device", "cuda")
     assert code == 2
     assert "the installed torch is a CPU-only build" in err
 
@@ -87,7 +87,7 @@ def selected_backend(monkeypatch, free_bytes_by_gpu, plan, **options):
 
 
 def test_gloo_is_used_on_gpus_only_on_request(monkeypatch):
-    plan = plan_of(MLP)
+    plan = make_plan(MLP)
     assert selected_backend(monkeypatch, (1e12, 1e12), plan) == "cuda:nccl,cpu:gloo"
     assert selected_backend(monkeypatch, (1e12,), plan, backend="gloo") == "gloo"
     with pytest.raises(UnrunnableError, match=r"2 ranks would share 1.*--backend gloo"):
@@ -97,12 +97,12 @@ def test_gloo_is_used_on_gpus_only_on_request(monkeypatch):
 
 
 def test_server_process_needs_no_gpu(monkeypatch):
-    server_plan = plan_of(MLP, synchronization__scheme="parameter-server")
+    server_plan = make_plan(MLP, synchronization__scheme="parameter-server")
     assert selected_backend(monkeypatch, (1e12, 1e12), server_plan) == "cuda:nccl,cpu:gloo"
 
 
 def test_nccl_backend_is_rejected_on_cpu(capsys, plan_file):  # noqa: F811
-    code, _, err = called(capsys, "run", plan_file, "--backend", "nccl")
+    code, _, err = run_cli(capsys, "run", plan_file, "--backend", "nccl")
     assert (code, "--backend nccl requires --device cuda" in err) == (2, True)
 
 

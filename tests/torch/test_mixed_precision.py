@@ -9,7 +9,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import GPT, LLAMA, MIXTURE, MLP, Worlds, plan_of  # noqa: E402
+from small_plans import GPT, LLAMA, MLP, MOE, WorldPool, make_plan  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.modules import build_module  # noqa: E402
@@ -42,7 +42,7 @@ CASES = {
         GPT,
         FP16 | {"parallelism__zero": 3, "training__parameter_precision": "fp16"},
     ),
-    "EP": (MIXTURE, FP16 | FP32_GRADIENTS | {"parallelism__expert": 2}),
+    "EP": (MOE, FP16 | FP32_GRADIENTS | {"parallelism__expert": 2}),
     "autocast, MLP": (MLP, FP16 | AUTOCAST),
     "autocast, ZeRO-1": (GPT, FP16 | AUTOCAST | {"parallelism__zero": 1}),
     "autocast, TP": (GPT, FP16 | AUTOCAST | TP),
@@ -52,7 +52,7 @@ CASES = {
 
 @pytest.fixture(scope="module")
 def worlds():
-    pool = Worlds()
+    pool = WorldPool()
     yield pool
     pool.close()
 
@@ -62,10 +62,10 @@ def worlds():
 def test_mixed_precision_matches_fp32_updates_and_predicted_communication(case, worlds):
     """The error is relative to the update, so a wrong loss scale cannot hide."""
     plan_toml, overrides = CASES[case]
-    plan = plan_of(plan_toml, **overrides)
+    plan = make_plan(plan_toml, **overrides)
     task = build_task(build_job(plan), warm_up=2, steps=0, return_parameters=True)
     reports = worlds.run(partial(train, task), 2)
-    expected = worlds.learnt(replace(task, plan=plan_of(plan_toml)))
+    expected = worlds.reference_parameters(replace(task, plan=make_plan(plan_toml)))
     initial = params_to_numpy(build_module(plan.build_model()))
     for report in reports:
         error_norm, update_norm = (
@@ -86,7 +86,7 @@ def test_mixed_precision_matches_fp32_updates_and_predicted_communication(case, 
 def test_fp16_adam_matches_fp32_losses(worlds):
     losses = []
     for overrides in (FP16, {}):
-        plan = plan_of(GPT, training__optimizer="adam", **overrides)
+        plan = make_plan(GPT, training__optimizer="adam", **overrides)
         task = build_task(build_job(plan), warm_up=2, steps=1)
         losses.append(worlds.run(partial(train, task), 2)[0].losses)
     assert losses[0] == pytest.approx(losses[1], rel=5e-3)
@@ -122,12 +122,12 @@ def overflow_on_rank_1(task, rank_context):
         (LLAMA, PP),
         (LLAMA, TP),
         (LLAMA, {"parallelism__zero": 3}),
-        (MIXTURE, {"parallelism__expert": 2}),
+        (MOE, {"parallelism__expert": 2}),
     ],
     ids=["PP", "TP", "FSDP", "EP"],
 )
 def test_all_ranks_skip_a_step_that_overflows_on_one_rank(plan_toml, overrides, worlds):
-    task = build_task(build_job(plan_of(plan_toml, **FP16, **overrides)))
+    task = build_task(build_job(make_plan(plan_toml, **FP16, **overrides)))
     results = worlds.run(partial(overflow_on_rank_1, task), 2)
     assert list(results) == [([False, True], LossScaler().scale / 2)] * 2
 
@@ -135,7 +135,7 @@ def test_all_ranks_skip_a_step_that_overflows_on_one_rank(plan_toml, overrides, 
 @pytest.mark.parametrize(("has_masters", "final_value"), [(True, 0.95), (False, 1.0)])
 def test_master_weights_keep_updates_that_bf16_rounds_away(has_masters, final_value):
     """100 updates of 0.05 x 0.01, each an eighth of bf16's spacing below 1."""
-    plan = plan_of(MLP, **BF16, training__optimizer="sgd", training__master_weights=has_masters)
+    plan = make_plan(MLP, **BF16, training__optimizer="sgd", training__master_weights=has_masters)
     weight = torch.nn.Parameter(torch.ones(4, dtype=torch.bfloat16))
     optimizer = make_optimizer(plan, [weight])
     for _ in range(100):
@@ -146,7 +146,7 @@ def test_master_weights_keep_updates_that_bf16_rounds_away(has_masters, final_va
 
 def test_master_weights_reload_overwritten_parameters():
     weight = torch.nn.Parameter(torch.ones(2, dtype=torch.bfloat16))
-    optimizer = make_optimizer(plan_of(MLP, **BF16), [weight])
+    optimizer = make_optimizer(make_plan(MLP, **BF16), [weight])
     optimizer.reload_changed_weights = True
     weight.data[0] = 3.0
     weight.grad = torch.zeros_like(weight)

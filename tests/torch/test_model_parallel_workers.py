@@ -9,7 +9,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import GPT, LLAMA, LOCALLY_CONNECTED, MLP, Worlds, plan_of  # noqa: E402
+from small_plans import GPT, LLAMA, LOCALLY_CONNECTED, MLP, WorldPool, make_plan  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.modules import build_module  # noqa: E402
@@ -29,7 +29,7 @@ slow = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def worlds():
-    pool = Worlds()
+    pool = WorldPool()
     yield pool
     pool.close()
 
@@ -45,7 +45,7 @@ def make_worker_plan(
     **sync_keys,
 ):
     """Build a plan with one worker per node."""
-    return plan_of(
+    return make_plan(
         plan_toml,
         cluster__nodes=num_workers,
         cluster__devices_per_node=devices_per_worker,
@@ -85,7 +85,9 @@ SERVER_CASES = {
 def test_model_parallel_worker_with_servers_matches_one_process(worlds, case):
     plan_toml, scheme, parallelism, sync_keys = SERVER_CASES[case]
     plan = make_worker_plan(plan_toml, 1, 2, scheme, parallelism, **SERVERS, **sync_keys)
-    expected = worlds.learnt(build_task(build_job(plan_of(plan_toml)), warm_up=2, steps=1))
+    expected = worlds.reference_parameters(
+        build_task(build_job(make_plan(plan_toml)), warm_up=2, steps=1)
+    )
     for report in train_and_check_communication(worlds, plan):
         assert max_relative_error(report.trained_parameters, expected) < TOLERANCE
 
@@ -93,8 +95,10 @@ def test_model_parallel_worker_with_servers_matches_one_process(worlds, case):
 @slow
 def test_sharded_lbfgs_matches_torch_lbfgs(worlds):
     plan = make_worker_plan(MLP, 2, 1, "sandblaster", optimizer="lbfgs", portions=4, servers=2)
-    single_process_plan = plan_of(MLP, training__optimizer="lbfgs")
-    expected = worlds.learnt(build_task(build_job(single_process_plan), warm_up=2, steps=1))
+    single_process_plan = make_plan(MLP, training__optimizer="lbfgs")
+    expected = worlds.reference_parameters(
+        build_task(build_job(single_process_plan), warm_up=2, steps=1)
+    )
     assert max_relative_error(params_to_numpy(build_module(plan.build_model())), expected) > 1e-2
     for report in train_and_check_communication(worlds, plan):
         assert max_relative_error(report.trained_parameters, expected) < 1e-4

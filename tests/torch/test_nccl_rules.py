@@ -13,7 +13,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 import torch.distributed as dist  # noqa: E402
-from small_plans import FIXED_POINT, GPT, LLAMA, LOCALLY_CONNECTED, MIXTURE, MLP, Worlds, plan_of  # noqa: E402
+from small_plans import FIXED_POINT, GPT, LLAMA, LOCALLY_CONNECTED, MLP, MOE, WorldPool, make_plan  # noqa: E402
 
 from rehearsal.calibration.machine import link_benchmark  # noqa: E402
 from rehearsal.calibration.machine.benchmark_grids import TOY_GRID  # noqa: E402
@@ -70,7 +70,7 @@ RING_TOPOLOGY = {"cluster__network__topology": "ring"}
 TENSOR_PARALLEL = {"parallelism__tensor": 2}
 FP16 = {"training__precision": "fp16", "training__gradient_precision": "fp32"}
 PLANS = {
-    "fp16 with experts": layout_case(MIXTURE, extra_overrides=FP16, expert=2),
+    "fp16 with experts": layout_case(MOE, extra_overrides=FP16, expert=2),
     "autocast": layout_case(
         LLAMA, extra_overrides=FP16 | {"training__parameter_precision": "fp32"}
     ),
@@ -91,8 +91,8 @@ PLANS = {
     "ring attention": layout_case(GPT, context=2, context_method="ring"),
     "ring attention of 4": layout_case(LLAMA, 4, context=4, context_method="ring"),
     "all-gather attention": layout_case(LLAMA, context=2, context_method="all-gather"),
-    "experts": layout_case(MIXTURE, expert=2),
-    "experts with sequence": layout_case(MIXTURE, tensor=2, sequence=True),
+    "experts": layout_case(MOE, expert=2),
+    "experts with sequence": layout_case(MOE, tensor=2, sequence=True),
     "fp16": layout_case(MLP, 2, {"training__precision": "fp16"}, zero=1),
     "neurons": layout_case(MLP, layers=[{"match": "fc[34]", "split": "neurons"}]),
     "recomputation": layout_case(LLAMA, recompute="full"),
@@ -140,12 +140,12 @@ FAST_PLANS = ("ddp", "ring attention", "d-psgd")
 
 def build_named_plan(name):
     plan_toml, overrides = PLANS[name]
-    return plan_of(plan_toml, **overrides)
+    return make_plan(plan_toml, **overrides)
 
 
 @pytest.fixture(scope="module")
 def worlds():
-    pool = Worlds()
+    pool = WorldPool()
     yield pool
     pool.close()
 

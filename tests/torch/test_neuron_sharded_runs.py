@@ -4,8 +4,8 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import MLP, Worlds, plan_of  # noqa: E402
-from test_splits import ROUNDING  # noqa: E402
+from small_plans import MLP, WorldPool, make_plan  # noqa: E402
+from test_parallel_layouts import TOLERANCE  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.torch_engine.task import build_comm_table  # noqa: E402
@@ -20,7 +20,7 @@ ALEXNET = {
 
 @pytest.fixture(scope="module")
 def worlds():
-    pool = Worlds()
+    pool = WorldPool()
     yield pool
     pool.close()
 
@@ -29,14 +29,14 @@ def make_hybrid_plan(scheme, match="fc[34]", **overrides):
     """Build a four-layer MLP whose matching layers are sharded by neuron."""
     updates = overrides.pop("updates", "once")
     rule = {"match": match, "split": "neurons", "scheme": scheme, "updates": updates}
-    return plan_of(MLP, parallelism__layers=[rule], **overrides)
+    return make_plan(MLP, parallelism__layers=[rule], **overrides)
 
 
 def assert_matches_reference(worlds, plan):
-    reports, expected = worlds.trained(plan)
+    reports, expected = worlds.train_with_reference(plan)
     for report in reports:
         assert set(expected) == set(report.trained_parameters)
-        assert max_relative_error(report.trained_parameters, expected) < ROUNDING
+        assert max_relative_error(report.trained_parameters, expected) < TOLERANCE
     assert simulate(plan).ledger == build_comm_table(reports)
     return reports
 
@@ -79,4 +79,4 @@ def test_alexnet_with_sharded_dense_layers_matches_one_process(worlds):
         "batch": {"global": 8, "micro": 4},
         "parallelism": {"layers": [{**rule, "updates": "each-portion"}]},
     }
-    assert_matches_reference(worlds, plan_of(MLP, **overrides))
+    assert_matches_reference(worlds, make_plan(MLP, **overrides))

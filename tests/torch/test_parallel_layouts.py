@@ -7,7 +7,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import GPT, LLAMA, MIXTURE, MLP, Worlds, plan_of  # noqa: E402
+from small_plans import GPT, LLAMA, MLP, MOE, WorldPool, make_plan  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
@@ -84,16 +84,16 @@ CASES = {
             "parallelism__layers": [{"match": "block", "stage_blocks": "0", "recompute": "full"}],
         },
     ),
-    "experts": (MIXTURE, {"parallelism__expert": 2}),
+    "experts": (MOE, {"parallelism__expert": 2}),
     "experts, those of one block on every rank": (
-        MIXTURE,
+        MOE,
         {
             "parallelism__expert": 2,
             "parallelism__layers": [{"match": "block", "blocks": "0", "expert": 1}],
         },
     ),
     "experts, each on two of four ranks": (
-        MIXTURE,
+        MOE,
         {
             "cluster__devices_per_node": 4,
             "parallelism__expert": 2,
@@ -101,7 +101,7 @@ CASES = {
         },
     ),
     "experts x pipeline": (
-        MIXTURE,
+        MOE,
         {
             "cluster__devices_per_node": 4,
             "parallelism__expert": 2,
@@ -110,7 +110,7 @@ CASES = {
         },
     ),
     "experts of two stages in buckets, zb-v": (
-        MIXTURE,
+        MOE,
         {
             "model__layers": 4,
             "cluster__devices_per_node": 4,
@@ -121,11 +121,11 @@ CASES = {
         },
     ),
     "experts x tensor": (
-        MIXTURE,
+        MOE,
         {"cluster__devices_per_node": 4, "parallelism__expert": 2, "parallelism__tensor": 2},
     ),
     "experts x sequence, recomputed": (
-        MIXTURE,
+        MOE,
         {
             "cluster__devices_per_node": 4,
             "parallelism__expert": 2,
@@ -135,15 +135,15 @@ CASES = {
         },
     ),
     "experts whose features tensor ranks divide": (
-        MIXTURE,
+        MOE,
         {"parallelism__tensor": 2, "parallelism__sequence": True},
     ),
     "experts x optimizer": (
-        MIXTURE,
+        MOE,
         {"cluster__devices_per_node": 4, "parallelism__expert": 2, "parallelism__zero": 1},
     ),
     "experts x states, each expert on one rank": (
-        MIXTURE,
+        MOE,
         {"parallelism__expert": 2, "parallelism__zero": 3},
     ),
     "context": (LLAMA, {"parallelism__context": 2, "parallelism__context_method": "all-gather"}),
@@ -182,7 +182,7 @@ CASES = {
         },
     ),
     "context of experts in a pipeline": (
-        MIXTURE,
+        MOE,
         {
             "cluster__devices_per_node": 4,
             "parallelism__context": 2,
@@ -385,7 +385,7 @@ CASES = {
 
 @pytest.fixture(scope="module")
 def worlds():
-    pool = Worlds()
+    pool = WorldPool()
     yield pool
     pool.close()
 
@@ -400,8 +400,8 @@ def _with_two_microbatches(plan):
 @pytest.mark.parametrize("case", CASES)
 def test_layout_matches_one_process_and_predicted_communication(worlds, case):
     plan_toml, overrides = CASES[case]
-    plan = _with_two_microbatches(plan_of(plan_toml, **overrides))
-    reports, expected = worlds.trained(plan)
+    plan = _with_two_microbatches(make_plan(plan_toml, **overrides))
+    reports, expected = worlds.train_with_reference(plan)
     for report in reports:
         assert max_relative_error(report.trained_parameters, expected) < TOLERANCE
     trained_names = {name for report in reports for name in report.trained_parameters}
@@ -414,8 +414,8 @@ def test_fp16_gradients_halve_the_all_reduce_size(worlds):
 
     The weights differ by fp16's rounding, 2^-11 of each gradient.
     """
-    plan = plan_of(MLP, training__gradient_precision="fp16")
-    reports, expected = worlds.trained(plan)
+    plan = make_plan(MLP, training__gradient_precision="fp16")
+    reports, expected = worlds.train_with_reference(plan)
     assert max(max_relative_error(report.trained_parameters, expected) for report in reports) < 1e-3
     (row,) = build_comm_table(reports)
     assert (row.op, row.axis, row.bytes, row.count) == ("all-reduce", "data", 5972, 1)
@@ -445,7 +445,7 @@ def test_fp16_gradients_halve_the_all_reduce_size(worlds):
     ],
 )
 def test_unsupported_per_layer_setting_is_rejected(overrides, rule, problem):
-    plan = plan_of(
+    plan = make_plan(
         LLAMA, **overrides, parallelism__layers=[{"match": "block", "blocks": "0", **rule}]
     )
     with pytest.raises(PlanError) as caught:

@@ -6,8 +6,8 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import GPT, MLP, Worlds, plan_of  # noqa: E402
-from worlds import train_without  # noqa: E402
+from small_plans import GPT, MLP, WorldPool, make_plan  # noqa: E402
+from worlds import train_with_killed_rank  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.modules import StageModule, build_module  # noqa: E402
@@ -110,13 +110,13 @@ CASES = {
 
 @pytest.fixture(scope="module")
 def worlds():
-    pool = Worlds()
+    pool = WorldPool()
     yield pool
     pool.close()
 
 
 def make_server_plan(plan_toml, **overrides):
-    return plan_of(plan_toml, **SERVER_SCHEME, **overrides)
+    return make_plan(plan_toml, **SERVER_SCHEME, **overrides)
 
 
 @pytest.mark.parametrize("case", CASES)
@@ -124,7 +124,7 @@ def test_parameter_servers_match_one_process_and_predicted_communication(worlds,
     plan_toml, overrides, expected_processes = CASES[case]
     plan = make_server_plan(plan_toml, **overrides)
     assert num_processes(plan) == expected_processes
-    reports, expected = worlds.trained(plan)
+    reports, expected = worlds.train_with_reference(plan)
     for report in reports[: plan.world_size]:
         assert set(expected) - set(report.trained_parameters) <= {"layers.5.logits.weight"}
         assert max_relative_error(report.trained_parameters, expected) < TOLERANCE
@@ -162,7 +162,7 @@ def test_transport_bytes_match_a_manual_count(worlds):
         ),
     ]
     for overrides, num_transfers in cases:
-        reports, _ = worlds.trained(make_server_plan(MLP, **overrides))
+        reports, _ = worlds.train_with_reference(make_server_plan(MLP, **overrides))
         assert num_transfers * model_bytes == total_transport_bytes(reports)
 
 
@@ -177,7 +177,7 @@ def test_parameters_are_pulled_in_the_compute_dtype():
 
 @pytest.mark.parametrize("plan_toml", [MLP, GPT])
 def test_whole_variable_placement_matches_the_simulator(plan_toml):
-    model = plan_of(plan_toml).build_model()
+    model = make_plan(plan_toml).build_model()
     network = build_module(model)
     chunk = StageModule(network, range(len(network.layers)))
     tensors = list(chunk.parameters())
@@ -198,4 +198,4 @@ def test_error_names_a_killed_host():
         LocalWorld(rank_slots) as world,
         pytest.raises(RankError, match=r"rank 3 \(host of node 1\): was killed by"),
     ):
-        world.run(partial(train_without, task=task, victim=3))
+        world.run(partial(train_with_killed_rank, task=task, victim=3))

@@ -10,7 +10,7 @@ import pytest
 
 torch = pytest.importorskip("torch.distributed")
 
-from collective_cases import WORLD, cases, size_of, work  # noqa: E402
+from collective_cases import WORLD_SIZE, all_cases, message_bytes, run_cases  # noqa: E402
 from torch import Tensor  # noqa: E402
 from worlds import launch  # noqa: E402
 
@@ -21,17 +21,17 @@ from rehearsal.simulator.cost_models.collectives import COLLECTIVE_ALGORITHMS  #
 @pytest.fixture(scope="module")
 def outcomes():
     """Each case with the outcomes of all ranks."""
-    test_cases = cases()
-    outcomes_by_rank = launch(partial(work, cases=test_cases), WORLD)
+    test_cases = all_cases()
+    outcomes_by_rank = launch(partial(run_cases, cases=test_cases), WORLD_SIZE)
     return list(zip(test_cases, zip(*outcomes_by_rank, strict=True), strict=True))
 
 
 def test_cases_cover_every_point_to_point_algorithm():
-    covered_keys = {key for key, _, _ in cases()}
+    covered_keys = {key for key, _, _ in all_cases()}
     assert {
         key for key, algorithm in COLLECTIVE_ALGORITHMS.items() if not algorithm.is_in_switch
     } == covered_keys
-    assert len(cases()) > 150
+    assert len(all_cases()) > 150
 
 
 @pytest.mark.parametrize("key", [k for k, r in COLLECTIVE_ALGORITHMS.items() if not r.is_in_switch])
@@ -47,7 +47,7 @@ def test_bytes_sent_equal_the_predicted_wire_bytes(outcomes, key):
     algorithm = COLLECTIVE_ALGORITHMS[key]
     for (case_key, num_ranks, options), rank_outcomes in outcomes:
         if case_key == key:
-            size = size_of(algorithm, num_ranks)
+            size = message_bytes(algorithm, num_ranks)
             expected = algorithm.wire_bytes(size, num_ranks, options)
             assert expected == pytest.approx(
                 sum(sent_bytes for _, sent_bytes in rank_outcomes), rel=1e-12

@@ -4,8 +4,8 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from random_plans import TOKENS, draw, draw_network  # noqa: E402
-from small_plans import MLP, Worlds, plan_of  # noqa: E402
+from random_plans import SMALL_TRANSFORMER, random_catalogue_plan, random_plan  # noqa: E402
+from small_plans import MLP, WorldPool, make_plan  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
@@ -16,14 +16,14 @@ from tests.oracles.single_process import max_relative_error  # noqa: E402
 # Twice the usual tolerance, because some plans have more reductions.
 TOLERANCE = 4e-5
 REGRESSION_SEEDS = {
-    (draw, 118): "tensor ranks, whose mesh was taken for that of the next plan",
-    (draw, 132): "experts, tokens and states divided among the same four ranks",
-    (draw, 309): "the copy of a tied table, whose rows three ranks do not divide",
-    (draw, 326): "all axes at once: tensor, context, interleaved stages that stay gathered",
-    (draw_network, 225): "two heads, and so two tensors of targets, in a pipeline",
-    (draw_network, 29): "broadcasts of each weight and bias, for networks of any kind",
-    (draw_network, 35): "a recurrent layer, whose outputs lie in another order",
-    (draw_network, 42): "two heads, of which tensor ranks divide one",
+    (random_plan, 118): "tensor ranks, whose mesh was taken for that of the next plan",
+    (random_plan, 132): "experts, tokens and states divided among the same four ranks",
+    (random_plan, 309): "the copy of a tied table, whose rows three ranks do not divide",
+    (random_plan, 326): "all axes at once: tensor, context, interleaved stages that stay gathered",
+    (random_catalogue_plan, 225): "two heads, and so two tensors of targets, in a pipeline",
+    (random_catalogue_plan, 29): "broadcasts of each weight and bias, for networks of any kind",
+    (random_catalogue_plan, 35): "a recurrent layer, whose outputs lie in another order",
+    (random_catalogue_plan, 42): "two heads, of which tensor ranks divide one",
 }
 UNSUPPORTED_PLANS = {
     "model.name": {"model": {"name": "googlenet"}},
@@ -33,7 +33,10 @@ UNSUPPORTED_PLANS = {
         "parallelism__tensor": 2,
         "parallelism__pipeline": 2,
     },
-    "parallelism.context": {"model": {"name": "bert-base", **TOKENS}, "parallelism__context": 2},
+    "parallelism.context": {
+        "model": {"name": "bert-base", **SMALL_TRANSFORMER},
+        "parallelism__context": 2,
+    },
     "parallelism.sequence": {"model": {"name": "qwen3-30b-a3b"}, "parallelism__tensor": 2},
     "training.precision": {"cluster__device": "h100-sxm", "training__precision": "fp8"},
 }
@@ -41,7 +44,7 @@ UNSUPPORTED_PLANS = {
 
 @pytest.fixture(scope="module")
 def worlds():
-    pool = Worlds()
+    pool = WorldPool()
     yield pool
     pool.close()
 
@@ -50,7 +53,7 @@ def worlds():
 def test_random_plan_matches_one_process_and_predicted_communication(worlds, generator, seed):
     plan = generator(seed)
     check_runnable(plan)
-    reports, expected = worlds.trained(plan)
+    reports, expected = worlds.train_with_reference(plan)
     assert (
         max(max_relative_error(report.trained_parameters, expected) for report in reports)
         < TOLERANCE
@@ -61,5 +64,5 @@ def test_random_plan_matches_one_process_and_predicted_communication(worlds, gen
 @pytest.mark.parametrize("key", UNSUPPORTED_PLANS)
 def test_unsupported_plan_is_rejected_by_key(key):
     with pytest.raises(PlanError) as caught:
-        check_runnable(plan_of(MLP, **UNSUPPORTED_PLANS[key]))
+        check_runnable(make_plan(MLP, **UNSUPPORTED_PLANS[key]))
     assert [issue.key for issue in caught.value.faults] == [key]

@@ -4,8 +4,8 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import GPT, LLAMA, MIXTURE, plan_of  # noqa: E402
-from test_modules import step  # noqa: E402
+from small_plans import GPT, LLAMA, MOE, make_plan  # noqa: E402
+from test_modules import count_step_flops  # noqa: E402
 
 from rehearsal.calibration.modules import build_module  # noqa: E402
 from rehearsal.calibration.torch_engine.local_model import apply_activation_checkpointing  # noqa: E402
@@ -21,8 +21,8 @@ CASES = {
     "gpt, one kernel of attention": (GPT, "selective", FLASH),
     "llama": (LLAMA, "full", {}),
     "one kernel of attention": (LLAMA, "full", FLASH),
-    "experts": (MIXTURE, "full", {}),
-    "experts, one of them shared": (MIXTURE, "full", SHARED_EXPERT),
+    "experts": (MOE, "full", {}),
+    "experts, one of them shared": (MOE, "full", SHARED_EXPERT),
 }
 
 
@@ -31,7 +31,7 @@ CASES = {
 def test_recomputed_flops_match_the_flop_counter(case, early_stop):
     """Both torch and the simulator stop recomputation early by default."""
     plan_toml, recompute, overrides = CASES[case]
-    plan = plan_of(plan_toml, parallelism__recompute=recompute, **overrides)
+    plan = make_plan(plan_toml, parallelism__recompute=recompute, **overrides)
     plan = plan.replace({"cluster.devices_per_node": 1})
     if early_stop is not None:
         plan = plan.replace({"parallelism.recompute_stops": early_stop})
@@ -39,5 +39,5 @@ def test_recomputed_flops_match_the_flop_counter(case, early_stop):
     network = build_module(job.model)
     for layer in network.layers:
         apply_activation_checkpointing(layer, plan)
-    forward_flop, backward_flop, _ = step(job.model, network, plan.batch.global_)
+    forward_flop, backward_flop, _ = count_step_flops(job.model, network, plan.batch.global_)
     assert hardware_flop(job) == forward_flop + backward_flop

@@ -10,7 +10,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import GPT, MLP, plan_of  # noqa: E402
+from small_plans import GPT, MLP, make_plan  # noqa: E402
 
 from rehearsal.calibration.torch_engine import validation  # noqa: E402
 from rehearsal.calibration.torch_engine.validation import RunComparison  # noqa: E402
@@ -104,9 +104,9 @@ def test_parameter_servers_run_as_extra_processes(capsys, plan_file):
 
 def test_validate_prints_one_line_per_plan(capsys, tmp_path):
     path, local_sgd_path = tmp_path / "plan.toml", tmp_path / "apart.toml"
-    path.write_text(plan_of(GPT).dump())
+    path.write_text(make_plan(GPT).dump())
     overrides = {"synchronization__scheme": "local-sgd", "synchronization__period": 4}
-    local_sgd_path.write_text(plan_of(MLP, **overrides).dump())
+    local_sgd_path.write_text(make_plan(MLP, **overrides).dump())
     code, out, _ = run_cli(capsys, "validate", str(path), str(local_sgd_path), "--steps", "1")
     assert code == 0
     assert out.count(" equal") == 2

@@ -6,7 +6,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import GPT, MIXTURE, Worlds, plan_of  # noqa: E402
+from small_plans import GPT, MOE, WorldPool, make_plan  # noqa: E402
 
 from rehearsal.calibration.modules import build_module  # noqa: E402
 from rehearsal.calibration.torch_engine.local_model import build_local_model  # noqa: E402
@@ -22,13 +22,13 @@ TP_ON_FOUR_DEVICES = {"cluster__devices_per_node": 4, "parallelism__tensor": 2}
 CASES = {
     "TP x FSDP": (GPT, {"parallelism__zero": 3}),
     "TP x PP, tied": (GPT, {"parallelism__pipeline": 2}),
-    "TP x EP": (MIXTURE, {"parallelism__expert": 2, "model__expert_feed_forward": 330}),
+    "TP x EP": (MOE, {"parallelism__expert": 2, "model__expert_feed_forward": 330}),
 }
 
 
 @pytest.fixture(scope="module")
 def worlds():
-    pool = Worlds()
+    pool = WorldPool()
     yield pool
     pool.close()
 
@@ -52,7 +52,7 @@ def build_and_compare(task, rank_context):
 @pytest.mark.parametrize("case", CASES)
 def test_shards_equal_slices_of_the_full_initialization(case, worlds):
     plan_toml, overrides = CASES[case]
-    plan = plan_of(
+    plan = make_plan(
         plan_toml, **WIDE_MODEL, **TP_ON_FOUR_DEVICES, **overrides, synchronization__overlap=False
     )
     task = build_task(build_job(plan), seed=3)
@@ -63,6 +63,8 @@ def test_shards_equal_slices_of_the_full_initialization(case, worlds):
 
 
 def test_initialization_tiles_are_independent():
-    weight = build_module(plan_of(GPT, **WIDE_MODEL).build_model()).layers[0].word_embedding.weight
+    weight = (
+        build_module(make_plan(GPT, **WIDE_MODEL).build_model()).layers[0].word_embedding.weight
+    )
     assert float(weight.detach().std()) == pytest.approx(0.02, rel=0.01)
     assert len(weight.detach().unique(dim=0)) == len(weight)

@@ -4,7 +4,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import LOCALLY_CONNECTED, Worlds, plan_of  # noqa: E402
+from small_plans import LOCALLY_CONNECTED, WorldPool, make_plan  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.modules import build_module  # noqa: E402
@@ -18,7 +18,7 @@ slow = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def worlds():
-    pool = Worlds()
+    pool = WorldPool()
     yield pool
     pool.close()
 
@@ -31,11 +31,11 @@ def test_spatial_partitioning_matches_one_process(worlds, tp_size, dp_size):
 
     The feature maps are 28, 26, 17, 15, 6 and 4 wide.
     """
-    plan = plan_of(
+    plan = make_plan(
         LOCALLY_CONNECTED, parallelism__tensor=tp_size, cluster__devices_per_node=tp_size * dp_size
     )
     check_runnable(plan)
-    reports, expected = worlds.trained(plan)
+    reports, expected = worlds.train_with_reference(plan)
     initial = params_to_numpy(build_module(plan.build_model()))
     for report in reports:
         assert set(report.trained_parameters) == set(expected)
@@ -47,5 +47,5 @@ def test_spatial_partitioning_matches_one_process(worlds, tp_size, dp_size):
 
 @slow
 def test_dry_run_counts_the_halos_of_inner_patches():
-    plan = plan_of(LOCALLY_CONNECTED, parallelism__tensor=9, cluster__devices_per_node=9)
+    plan = make_plan(LOCALLY_CONNECTED, parallelism__tensor=9, cluster__devices_per_node=9)
     assert dry_run("3 x 3", plan).is_comm_as_predicted

@@ -17,8 +17,14 @@ import pytest
 
 pytest.importorskip("torch.distributed")
 
-from timed_plans import job_of, mapping, marked, needs_emulation, spaces
-from worlds import children
+from timed_plans import (
+    make_plan_mapping,
+    make_unfolded_job,
+    needs_emulation,
+    network_namespaces,
+    pids_with_env_marker,
+)
+from worlds import descendant_pids
 
 from rehearsal.calibration.emulation.traffic_shaping import TrafficShaping
 from rehearsal.calibration.torch_engine.errors import RankError
@@ -40,9 +46,9 @@ def no_leaked_processes():
     """Check that no new process remains, except for the fork server."""
     with LocalWorld(local_slots(1)):
         pass
-    initial_pids = children()  # some may still be exiting from an earlier test
+    initial_pids = descendant_pids()  # some may still be exiting from an earlier test
     yield
-    assert _wait_until(lambda: children() <= initial_pids)
+    assert _wait_until(lambda: descendant_pids() <= initial_pids)
 
 
 def _wait_until(condition):
@@ -71,7 +77,7 @@ def error_after_fault(inject_fault):
     """Inject a fault into a run, and return its error message."""
     with pytest.raises(RankError) as caught:
         run_timed(
-            job_of(**LONG_RUN),
+            make_unfolded_job(**LONG_RUN),
             link_shape=TrafficShaping(num_retries=2),
             timeout=TIMEOUT,
             run_context=delayed_fault(inject_fault),
@@ -82,8 +88,8 @@ def error_after_fault(inject_fault):
 
 def rank_pid_in_namespace(pid):
     """Return the pid of the rank inside its host; `pid` is its waiting parent."""
-    assert _wait_until(lambda: children(pid))
-    (rank_pid,) = children(pid)
+    assert _wait_until(lambda: descendant_pids(pid))
+    (rank_pid,) = descendant_pids(pid)
     return rank_pid
 
 
@@ -113,25 +119,25 @@ PARENT_SCRIPT = """
 import signal, sys
 from pathlib import Path
 from rehearsal.calibration.torch_engine.timed.runner import run_timed
-from rehearsal.simulator.prediction.step.job import prepare
+from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.planning.plan import Plan
 
-def begun(network, world):
+def print_namespaces(network, world):
     from contextlib import nullcontext
-    places = map(network.entrance, network.hosts)
-    print(*{Path(each.network).readlink() for each in places}, flush=True)
+    paths = map(network.namespace_paths, network.hosts)
+    print(*{Path(host.net).readlink() for host in paths}, flush=True)
     return nullcontext()
 
 signal.signal(signal.SIGINT, signal.default_int_handler)  # ignored in background jobs
-job = prepare(Plan.load(sys.argv[1]), is_folded=False)
-run_timed(job, watched=begun)
+job = build_job(Plan.load(sys.argv[1]), is_folded=False)
+run_timed(job, run_context=print_namespaces)
 """
 
 
 def write_long_plan(folder):
     path = folder / "long.toml"
     lines = []
-    for section, content in mapping(**LONG_RUN).items():
+    for section, content in make_plan_mapping(**LONG_RUN).items():
         scalars = {k: v for k, v in content.items() if not isinstance(v, dict)}
         subtables = {k: v for k, v in content.items() if isinstance(v, dict)}
         lines += [f"[{section}]", *(f"{k} = {toml_value(v)}" for k, v in scalars.items())]
@@ -157,14 +163,16 @@ def test_killed_parent_leaks_no_process_or_namespace(tmp_path, monkeypatch, sign
             run_namespaces = set(parent.stdout.readline().split())
         assert len(run_namespaces) == 3
         # The namespaces are printed before the forked ranks have entered them.
-        assert _wait_until(lambda: run_namespaces <= spaces())
+        assert _wait_until(lambda: run_namespaces <= network_namespaces())
         time.sleep(STARTUP_TIME)
         parent.send_signal(signal_number)
         parent.wait(MAX_WAIT)
     finally:
         parent.kill()  # does nothing if it ended
         parent.wait()
-    assert _wait_until(lambda: not marked(env_marker) and not run_namespaces & spaces())
+    assert _wait_until(
+        lambda: not pids_with_env_marker(env_marker) and not run_namespaces & network_namespaces()
+    )
 
 
 def test_cli_exits_with_code_1_if_a_rank_is_killed(tmp_path):
@@ -188,7 +196,7 @@ def namespaced_rank_pids(pid):
     """Return the descendants of `pid` that are ranks in their own pid namespace."""
     own_namespace = Path("/proc/self/ns/pid").readlink()
     pids = set()
-    for child in children(pid):
+    for child in descendant_pids(pid):
         try:
             cmdline = Path(f"/proc/{child}/cmdline").read_bytes()
             is_namespaced = Path(f"/proc/{child}/ns/pid").readlink() != own_namespace

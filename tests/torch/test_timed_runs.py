@@ -4,7 +4,7 @@ import pytest
 
 pytest.importorskip("torch.distributed")
 
-from timed_plans import WIDTH, job_of, needs_emulation
+from timed_plans import WIDTH, make_unfolded_job, needs_emulation
 
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
 from rehearsal.calibration.torch_engine.timed.program import (
@@ -25,7 +25,7 @@ def approx_bytes(size):
 
 
 def test_every_op_is_in_the_programs_of_its_ranks():
-    job = job_of(**PIPELINE_AND_DATA)
+    job = make_unfolded_job(**PIPELINE_AND_DATA)
     actual = {
         (rank_op.op_index, program.rank)
         for program in build_rank_programs(job)
@@ -38,7 +38,7 @@ def test_every_op_is_in_the_programs_of_its_ranks():
 
 
 def test_every_send_has_one_receiver():
-    job = job_of(**PIPELINE)
+    job = make_unfolded_job(**PIPELINE)
     sends = [
         (op_index, job.routed.messages[op.sequence].message.pair[1])
         for op_index, op in enumerate(job.workload.ops)
@@ -60,13 +60,13 @@ def test_every_send_has_one_receiver():
     [("ring", 4), ("tree", 4), ("parameter-server", 4), ("halving-doubling", 4)],
 )
 def test_expected_wire_bytes_match_the_algorithm(algorithm, num_buffers):
-    job = job_of(synchronization={"algorithm": algorithm})
+    job = make_unfolded_job(synchronization={"algorithm": algorithm})
     assert num_buffers * GRADIENT_BYTES == expected_wire_bytes(job)
 
 
 def test_pipeline_sends_activations_and_their_gradients():
     """Two boundaries, four micro-batches of 64 samples, both directions, and a norm."""
-    job = job_of(**PIPELINE)
+    job = make_unfolded_job(**PIPELINE)
     activation_bytes, dims = 4 * 64 * WIDTH, job.plan.parallelism.parallel_dims
     rows = {row.axis: row for row in build_comm_table(job.workload, dims)}
     assert 2 * 2 * 4 * activation_bytes == rows["pipeline"].bytes
@@ -76,7 +76,7 @@ def test_pipeline_sends_activations_and_their_gradients():
 
 def test_timed_run_rejects_a_single_switch():
     with pytest.raises(UnrunnableError, match="explicit network topology"):
-        build_rank_programs(job_of(topology="switch"))
+        build_rank_programs(make_unfolded_job(topology="switch"))
 
 
 @needs_emulation
@@ -94,7 +94,7 @@ def test_timed_run_rejects_a_single_switch():
 )
 def test_timed_run_sends_the_predicted_bytes(overrides):
     """The run itself raises an error if a sum or a received message is wrong."""
-    job = job_of(**overrides)
+    job = make_unfolded_job(**overrides)
     run = run_timed(job, repeats=1)
     assert approx_bytes(expected_wire_bytes(job)) == run.wire_bytes
     assert build_comm_table(job.workload, job.plan.parallelism.parallel_dims) == run.comm_table
@@ -105,7 +105,7 @@ def test_timed_run_sends_the_predicted_bytes(overrides):
 
 @needs_emulation
 def test_ops_run_in_dependency_and_stream_order():
-    job = job_of(**PIPELINE_AND_DATA)
+    job = make_unfolded_job(**PIPELINE_AND_DATA)
     run = run_timed(job, repeats=1)
     end_times = {(id(span.op), span.rank): span.end for span in run.timeline.spans}
     last_end_by_stream = {}

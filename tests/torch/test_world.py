@@ -13,13 +13,13 @@ import pytest
 torch = pytest.importorskip("torch.distributed")
 
 from worlds import (  # noqa: E402
-    children,
-    hang_one,
-    kill_one,
+    descendant_pids,
+    hang_one_rank,
+    kill_one_rank,
     launch,
-    raise_on_one,
+    raise_on_one_rank,
     sleep_all,
-    stop_one,
+    stop_one_rank,
     sum_of_ranks,
 )
 
@@ -34,12 +34,12 @@ SHORT_TIMEOUTS = WorldTimeouts(collective=2.0, heartbeat=4.0)
 def no_leaked_processes():
     """Check that no rank remains; the fork server stays for the next test."""
     launch(sum_of_ranks, 1)
-    initial_pids = children()  # some may still be exiting from an earlier test
+    initial_pids = descendant_pids()  # some may still be exiting from an earlier test
     yield
     deadline = time.monotonic() + 60.0  # milliseconds on an idle machine
-    while children() - initial_pids and time.monotonic() < deadline:
+    while descendant_pids() - initial_pids and time.monotonic() < deadline:
         time.sleep(0.01)
-    assert children() <= initial_pids
+    assert descendant_pids() <= initial_pids
 
 
 def test_world_returns_a_result_from_every_rank():
@@ -56,7 +56,7 @@ def test_world_reuses_its_processes_across_tasks():
 
 def test_error_names_the_raising_rank_and_its_message():
     with pytest.raises(RankError) as caught:
-        launch(partial(raise_on_one, victim=2), 4)
+        launch(partial(raise_on_one_rank, victim=2), 4)
     expected_message = "rank 2 (localhost): ValueError: the third layer has no weight"
     assert expected_message == str(caught.value)
     assert "raise_on_one" in caught.value.trace
@@ -64,38 +64,40 @@ def test_error_names_the_raising_rank_and_its_message():
 
 def test_error_names_a_killed_rank():
     with pytest.raises(RankError) as caught:
-        launch(partial(kill_one, victim=1), 3)
+        launch(partial(kill_one_rank, victim=1), 3)
     assert str(caught.value) == "rank 1 (localhost): was killed by SIGKILL"
 
 
 @pytest.mark.parametrize(
-    ("task", "location"), [(hang_one, " at step 2"), (stop_one, "")], ids=["hung", "stopped"]
+    ("task", "location"),
+    [(hang_one_rank, " at step 2"), (stop_one_rank, "")],
+    ids=["hung", "stopped"],
 )
 def test_error_names_a_hung_rank_after_its_peers_time_out(task, location):
     with pytest.raises(RankError) as caught:
-        launch(partial(task, victim=2), 3, limits=SHORT_TIMEOUTS)
+        launch(partial(task, victim=2), 3, timeouts=SHORT_TIMEOUTS)
     expected_message = f"rank 2 (localhost): hung{location}; the other ranks timed out after 2 s"
     assert expected_message == str(caught.value)
 
 
 def test_error_names_all_ranks_if_all_hang():
     with pytest.raises(RankError, match=r"rank 0 .*, rank 1 .*: hung; no rank"):
-        launch(sleep_all, 2, limits=SHORT_TIMEOUTS)
+        launch(sleep_all, 2, timeouts=SHORT_TIMEOUTS)
 
 
 def test_failure_hint_is_appended_to_the_error():
     with pytest.raises(RankError, match="unplugged: link 3"):
-        launch(partial(raise_on_one, victim=0), 2, hint=lambda: "unplugged: link 3")
+        launch(partial(raise_on_one_rank, victim=0), 2, failure_hint=lambda: "unplugged: link 3")
 
 
 PARENT_SCRIPT = """
 import signal, sys
 from worlds import sleep_all
-from rehearsal.calibration.torch_engine.processes.slots import slots
-from rehearsal.calibration.torch_engine.processes.world import World
+from rehearsal.calibration.torch_engine.processes.slots import local_slots
+from rehearsal.calibration.torch_engine.processes.world import LocalWorld
 signal.signal(signal.SIGINT, signal.default_int_handler)  # ignored in background jobs
-with World(slots(2)) as world:
-    print(*world.processes, flush=True)
+with LocalWorld(local_slots(2)) as world:
+    print(*world.pids, flush=True)
     world.run(sleep_all)
 """
 
@@ -112,7 +114,7 @@ def test_no_rank_outlives_a_killed_parent(signal_number):
         text=True,
     )
     rank_pids = [int(pid_text) for pid_text in process.stdout.readline().split()]
-    descendants = children(process.pid)
+    descendants = descendant_pids(process.pid)
     assert set(rank_pids) < descendants
     process.send_signal(signal_number)
     process.communicate()

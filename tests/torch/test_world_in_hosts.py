@@ -4,7 +4,7 @@ import pytest
 
 pytest.importorskip("torch.distributed")
 
-from worlds import kill_one, network_namespace, sum_of_ranks
+from worlds import kill_one_rank, network_namespace, sum_of_ranks
 
 from rehearsal.calibration.emulation.capabilities import probe_support
 from rehearsal.calibration.emulation.network import EmulatedNetwork
@@ -39,4 +39,4 @@ def test_error_names_the_emulated_host():
             pytest.raises(RankError, match=r"rank 0 \(host 2\): was killed by SIGKILL"),
             LocalWorld(rank_slots) as world,
         ):
-            world.run(kill_one)
+            world.run(kill_one_rank)

@@ -163,5 +163,5 @@ def _select_backend(
 def _benchmark_rank(task: CollectiveTask, rank_context: Any) -> CollectiveRankReport:
     # Imported by name, so that only the ranks load torch.
     rank_module = import_module("rehearsal.calibration.torch_engine.collective_benchmark.rank")
-    report: CollectiveRankReport = rank_module.benchmark(task, rank_context)
+    report: CollectiveRankReport = rank_module.benchmark_rank(task, rank_context)
     return report

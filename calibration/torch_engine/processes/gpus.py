@@ -102,16 +102,16 @@ def local_gpus() -> list[GpuInfo]:
 
 def query_gpu(local_rank: int) -> GpuInfo | None:
     """Select and describe the GPU of a local rank; None if there is no GPU."""
-    device = import_module(_DEVICES_MODULE).device_of("cuda")
-    if not device.count():
+    device = import_module(_DEVICES_MODULE).get_device("cuda")
+    if not device.device_count():
         return None
-    device.select(local_rank)
+    device.set_device(local_rank)
     return GpuInfo(device.uuid(), device.free_memory())
 
 
 def query_all() -> list[GpuInfo | None]:
     """Describe every visible GPU."""
-    num_gpus = import_module(_DEVICES_MODULE).device_of("cuda").count()
+    num_gpus = import_module(_DEVICES_MODULE).get_device("cuda").device_count()
     return [query_gpu(local_rank) for local_rank in range(num_gpus)]
 
 

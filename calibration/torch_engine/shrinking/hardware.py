@@ -69,7 +69,7 @@ def find_local_profile(paths: Iterable[Path], device: DeviceName) -> Path | None
             continue
         # Imported by name, because it loads torch.
         module = import_module("rehearsal.calibration.environment")
-        current = module.conditions("cpu")
+        current = module.describe_environment("cpu")
         if all(recorded.get(key) == current[key] for key in ("processor", "cores")):
             return path
     return None

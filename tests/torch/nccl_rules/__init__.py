@@ -52,7 +52,7 @@ def check_nccl_rules(plan, *, worlds=None, inject_bug=ExitStack, backend="nccl",
     @contextmanager
     def start_observed_world(plan, options):
         if worlds is not None:
-            yield ObservedWorld(partial(worlds.run, size=runner.num_processes(plan)))
+            yield ObservedWorld(partial(worlds.run, world_size=runner.num_processes(plan)))
             return
         with original_start_world(plan, options) as world:
             yield ObservedWorld(world.run)
