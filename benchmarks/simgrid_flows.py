@@ -114,8 +114,8 @@ def format_simgrid_input(case: FlowCase) -> str:
     for bandwidth, latency in zip(case.bandwidth, case.latency, strict=True):
         lines.append(f"{float(bandwidth)!r} {float(latency)!r}")
     for flow in case.flows:
-        route = np.repeat(flow.link, flow.times).tolist()
-        lines.append(" ".join(map(str, [flow.start, flow.part, len(route), *route])))
+        route = np.repeat(flow.links, flow.subflows_per_link).tolist()
+        lines.append(" ".join(map(str, [flow.start_time, flow.subflow_bytes, len(route), *route])))
     return "\n".join(lines)
 
 
@@ -125,7 +125,7 @@ def find_worst_differences(
     """Return the largest difference of every case, worst case first."""
     case_differences = []
     for case, fluid_ends, simgrid_ends in zip(flow_cases, fluid_times, simgrid_times, strict=True):
-        start_times = np.array([flow.start for flow in case.flows])
+        start_times = np.array([flow.start_time for flow in case.flows])
         fluid_durations, simgrid_durations = (
             np.array(fluid_ends) - start_times,
             np.array(simgrid_ends) - start_times,
@@ -187,7 +187,7 @@ def format_case_set(case_set: str, precision: str, case_differences: list[FlowDi
         "worst = [",
     ]
     for difference in case_differences[:NUM_WORST_CASES]:
-        row = f'case = {difference.case.number}, network = "{difference.case.network}"'
+        row = f'case = {difference.case.case_index}, network = "{difference.case.network_name}"'
         row += f", flows = {len(difference.case.flows)}, flow = {difference.flow_index}"
         row += f", ours_s = {difference.fluid_time!r}, simgrid_s = {difference.simgrid_time!r}"
         lines.append(f"  {{ {row}, difference = {difference.relative_error:.2e} }},")

@@ -132,7 +132,7 @@ def test_files_do_not_import_each_other_in_a_cycle():
     """The exception: validating a plan loads the plans of its background jobs."""
     graph = import_graph().copy()
     graph.remove_edge("simulator.planning.rules.background", "simulator.planning.plan")
-    graph.remove_edge("simulator.planning.rules.background", "simulator.planning.text.reading")
+    graph.remove_edge("simulator.planning.rules.background", "simulator.planning.text.parser")
     components = nx.strongly_connected_components(graph)
     assert [sorted(files) for files in components if len(files) > 1] == []
 

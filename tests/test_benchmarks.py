@@ -8,11 +8,11 @@ import pytest
 
 BENCHMARKS = Path(__file__).parents[1] / "benchmarks"
 SMALL_RUNS = {
-    "choosing": ("--repeats 1 --hosts 16", "auto / ring"),
+    "algorithm_selection": ("--repeats 1 --hosts 16", "auto / ring"),
     "collectives": ("--repeats 1 --ranks 8", "ring of 8"),
-    "fluid": ("--repeats 1 --flows 50 --ports 4", "round ÷ product"),
+    "max_min_fairness": ("--repeats 1 --flows 50 --ports 4", "round ÷ product"),
     "new_layouts": ("--repeats 1", "interleaved"),
-    "unlike_links": ("--repeats 1 --ranks 16", "random of 16"),
+    "heterogeneous_links": ("--repeats 1 --ranks 16", "random of 16"),
     "variant_estimates": ("--plans 1", "error: median"),
 }
 

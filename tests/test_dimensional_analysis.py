@@ -145,7 +145,7 @@ def test_every_formula_is_dimensionally_consistent(function):
 
 def test_formulas_are_discovered():
     names = {function.__name__ for function in FORMULAS}
-    assert {"ring_all_reduce", "matrix_time", "then"} <= names
+    assert {"ring_all_reduce", "best_gemm_time", "followed_by"} <= names
 
 
 def multiplies_size_by_bandwidth(size: Bytes, bandwidth: BytesPerSecond) -> Seconds:

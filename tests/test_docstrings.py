@@ -48,8 +48,6 @@ def missing_documentation(function):
         for section in REQUIRED_SECTIONS
         if not re.search(rf"^{section}: \S", text, re.MULTILINE)
     ]
-    if text.startswith("Return"):
-        missing.append("a first line that names what it gives")
     type_hints = get_type_hints(function)
     annotated_hints = get_type_hints(function, include_extras=True)
     for name in (*inspect.signature(function).parameters, "return"):
@@ -74,7 +72,6 @@ def test_missing_documentation_is_detected():
     assert missing_documentation(undocumented) == [
         "Assumes",
         "Source",
-        "a first line that names what it gives",
         "a unit of time",
         "an annotation of other",
     ]

@@ -215,7 +215,7 @@ class EmulatedNetwork:
             )
         finally:
             os.close(parent_pidfd)
-        response = self._request(do="build", chambers=self._namespace_configs)
+        response = self._request(do="build", configs=self._namespace_configs)
         proc_dir = f"/proc/{response['process']}"
         self._namespace_paths = [
             NamespacePaths(f"{proc_dir}/ns/user", f"{proc_dir}/ns/pid", f"{proc_dir}/fd/{fd}")

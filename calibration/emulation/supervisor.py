@@ -43,19 +43,19 @@ class Supervisor:
         self._namespace_fds: list[int] = []
         self._labels: list[str] = []
 
-    def build(self, chambers: list[list[Any]]) -> dict[str, Any]:
+    def build(self, configs: list[list[Any]]) -> dict[str, Any]:
         """Create a namespace for each `NamespaceConfig` and return their locations."""
-        for label, sysctls, *_ in chambers:
+        for label, sysctls, *_ in configs:
             self._labels.append(label)
             self._namespace_fds.append(_create_network_namespace())
             for name, value in sysctls.items():
                 _set_sysctl(name, value)
-        for node, config in enumerate(chambers):
+        for node, config in enumerate(configs):
             commands = [self._veth_command(name, peer) for name, peer in config[2]]
             self._run_batch(self._ip_path, node, commands)
-        for node, config in enumerate(chambers):
+        for node, config in enumerate(configs):
             self._run_batch(self._ip_path, node, config[3])
-        for node, config in enumerate(chambers):
+        for node, config in enumerate(configs):
             self._run_batch(self._tc_path, node, config[4])
         return {"process": self.outer_pid, "files": self._namespace_fds}
 

@@ -29,7 +29,9 @@ def background_load(num_processes: Count, grid: str) -> Iterator[None]:
     with block_termination_signals():
         started = context.Semaphore(0)  # starts the resource tracker, another child
     processes = [
-        context.Process(target=run_as_child, args=(__name__, "_work", grid, started), daemon=True)
+        context.Process(
+            target=run_as_child, args=(__name__, "_run_benchmarks", grid, started), daemon=True
+        )
         for _ in range(int(num_processes))
     ]
     try:
@@ -46,7 +48,7 @@ def background_load(num_processes: Count, grid: str) -> Iterator[None]:
                 process.join()
 
 
-def _work(grid: str, started: Semaphore) -> None:
+def _run_benchmarks(grid: str, started: Semaphore) -> None:
     """Run benchmarks until killed."""
     reduce_timing_noise()
     started.release()

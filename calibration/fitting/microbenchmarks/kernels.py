@@ -266,7 +266,7 @@ def _attention_work(rows: Sequence[CsvRow]) -> KernelWork:
         )
         kernels += attention.forward(ShardSpec(float(row["batch"])))
     attention_works = [kernel.attention for kernel in kernels]
-    fields = ("heads", "filled", "flop", "functions", "moved")
+    fields = ("heads", "unmasked_fraction", "flop", "special_ops", "exposed_bytes")
     stacked: Any = {
         key: np.array([getattr(attention_work, key) for attention_work in attention_works])
         for key in fields

@@ -155,9 +155,9 @@ def test_disconnecting_a_link_does_not_affect_other_links():
 
 ENTER_HOST_SCRIPT = """
 import subprocess, sys
-from rehearsal.calibration.emulation.setns import Entrance, enter
+from rehearsal.calibration.emulation.setns import NamespacePaths, enter_namespaces
 
-enter(Entrance(*sys.argv[1:4]))
+enter_namespaces(NamespacePaths(*sys.argv[1:4]))
 show = ["ip", "-brief", "address", "show", "dev", sys.argv[4]]
 print(subprocess.run(show, capture_output=True, text=True).stdout, flush=True)
 if sys.argv[5] == "wait":
@@ -280,12 +280,12 @@ def wait_for_cleanup_except(env_marker, namespaces, ignored_pids):
 PARENT_SCRIPT = """
 import os, signal, subprocess, sys, time
 from rehearsal.calibration.emulation.network import EmulatedNetwork
-from rehearsal.topologies.graphs import build
-from rehearsal.topologies.graphs.routed_network import Wiring
+from rehearsal.topologies.graphs import build_topology
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 
 signal.signal(signal.SIGINT, signal.default_int_handler)  # ignored in background jobs
-graph = build("ring", hosts=4, bandwidth=12.5e6, latency=0.0)
-with EmulatedNetwork(Wiring(network=graph)) as network:
+graph = build_topology("ring", hosts=4, bandwidth=12.5e6, latency=0.0)
+with EmulatedNetwork(RoutedNetwork(network=graph)) as network:
     for host in network.hosts:
         inside = network.run(
             host,
@@ -298,8 +298,8 @@ with EmulatedNetwork(Wiring(network=graph)) as network:
     if not holder:
         time.sleep(100)
         os._exit(0)
-    spaces = " ".join(os.readlink(each.network) for each in network._entrances)
-    print(holder, spaces, flush=True)
+    namespaces = " ".join(os.readlink(paths.net) for paths in network._namespace_paths)
+    print(holder, namespaces, flush=True)
     time.sleep(1000)
 """
 
