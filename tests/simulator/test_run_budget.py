@@ -14,7 +14,7 @@ from rehearsal.simulator.analyses.search.layout import LAYOUT_KEYS
 from rehearsal.simulator.errors import Infeasible, PlanError
 from rehearsal.simulator.prediction.budget import estimate_run_cost
 from rehearsal.simulator.prediction.budget.cost import sample_run_duration
-from rehearsal.simulator.prediction.budget.sampled import (
+from rehearsal.simulator.prediction.budget.failures import (
     FailureModel,
     optimal_checkpoint_interval,
     repair_wait_fraction,

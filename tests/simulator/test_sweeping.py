@@ -17,8 +17,7 @@ import pytest
 from rehearsal import scale
 from rehearsal.simulator.errors import MissingOptional, PlanError
 from rehearsal.simulator.prediction.sweeping import cache, evaluation, executor
-from rehearsal.simulator.prediction.sweeping.backends import ClusterUnavailableError
-from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
+from rehearsal.simulator.prediction.sweeping.executor import ClusterUnavailableError, SweepExecutor
 from tests.laws.small_plans import make_small_plan
 
 SWEEP_GRID = {"batch.micro": [1, 2], "parallelism.tensor": [1, 2, 3, 4]}
@@ -220,7 +219,7 @@ def test_ray_backend_runs_in_rounds_because_it_cannot_stream(monkeypatch):
 RAY_TASK_SCRIPT = """
 import pickle
 import ray
-from rehearsal.simulator.prediction.sweeping.backends import make_version_task
+from rehearsal.simulator.prediction.sweeping.executor import make_version_task
 
 task = make_version_task(ray)  # only wrapped: `task.remote()` would start a cluster
 assert isinstance(task, ray.remote_function.RemoteFunction)

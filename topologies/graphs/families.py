@@ -17,7 +17,6 @@ from rehearsal.topologies.graphs import (
     graph_files,
     node_families,
     pcie,
-    rail_and_dragonfly,
     random_graphs,
     switched_networks,
 )
@@ -41,8 +40,8 @@ NETWORK_FAMILIES: dict[str, NetworkGenerator] = {
     "fat-tree": switched_networks.fat_tree,
     "leaf-spine": switched_networks.leaf_spine,
     "clos": switched_networks.clos,
-    "rail-optimized": rail_and_dragonfly.rail_optimized,
-    "dragonfly": rail_and_dragonfly.dragonfly,
+    "rail-optimized": switched_networks.rail_optimized,
+    "dragonfly": switched_networks.dragonfly,
     "file": graph_files.from_file,
 }
 """Generator of every family, by the name that a plan uses."""

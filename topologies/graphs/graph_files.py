@@ -25,7 +25,6 @@ from xml.etree.ElementTree import ParseError
 
 from rehearsal.topologies.graphs.network import Cable, GraphError, Network, build_network
 from rehearsal.topologies.graphs.random_graphs import is_connected
-from rehearsal.topologies.graphs.speeds import parse_bandwidth_attribute
 from rehearsal.topologies.text_files import decode_text, read_bytes
 from rehearsal.topologies.units import BytesPerSecond, Seconds, UnitError, parse_quantity
 
@@ -36,6 +35,12 @@ _MAX_JSON_SIZE = "32 MB"
 _MAX_GRAPHML_SIZE = "8 MB"  # GraphML parses ten times slower
 _MAX_NODES = 131_072  # 2 ** 17
 _TYPO_CUTOFF = 0.75  # matches "bandwith", but not "width" or "weight"
+
+_BANDWIDTH_ALIASES = ("bandwidth", "speed", "capacity", "linkspeed")
+_ZOO_RAW_SPEED = "linkspeedraw"
+"""Bits a second, in the Internet Topology Zoo."""
+_ZOO_SPEED_PREFIX = "linkspeedunits"
+"""Prefix of a number of bits a second, beside `LinkSpeed`, there too."""
 
 
 class _ParsedGraph(NamedTuple):
@@ -206,3 +211,35 @@ def _edge_quantity(
         return parse_quantity(str(attributes[key]), unit)
     except UnitError as error:
         raise GraphError(f"edge {endpoints[0]!r} – {endpoints[1]!r}: {key}: {error}") from None
+
+
+def parse_bandwidth_attribute(
+    attributes: Mapping[str, Any], default: BytesPerSecond
+) -> BytesPerSecond:
+    """Return an edge's bandwidth under any of its aliases, or `default` [B/s].
+
+    Raises:
+        UnitError: The value is not a bandwidth. The message names the attribute.
+
+    >>> parse_bandwidth_attribute({"LinkSpeedRaw": 1e10}, 1.0)
+    1250000000.0
+    >>> parse_bandwidth_attribute({"capacity": "10 Gbit/s"}, 1.0)
+    1250000000.0
+    """
+    by_lowercase_name = {name.lower(): (name, value) for name, value in attributes.items() if value}
+    if _ZOO_RAW_SPEED in by_lowercase_name:
+        name, value = by_lowercase_name[_ZOO_RAW_SPEED]
+        return _parse_bandwidth(name, f"{value} bit/s")
+    for alias in _BANDWIDTH_ALIASES:
+        if alias in by_lowercase_name:
+            name, value = by_lowercase_name[alias]
+            _, prefix = by_lowercase_name.get(_ZOO_SPEED_PREFIX, ("", ""))
+            return _parse_bandwidth(name, f"{value} {prefix}bit/s" if prefix else str(value))
+    return default
+
+
+def _parse_bandwidth(name: str, text: str) -> BytesPerSecond:
+    try:
+        return parse_quantity(text, "B/s")
+    except UnitError as error:
+        raise UnitError(f"{name}: {error}") from None

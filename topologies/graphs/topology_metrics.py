@@ -1,14 +1,22 @@
-"""Metrics of a network topology: diameter, bisection and oversubscription."""
+"""Metrics of a network topology: diameter, bisection and oversubscription.
+
+The bisection bandwidth is the minimum capacity between two equal halves of the hosts. It is known
+for some topologies and is found by enumeration for up to 16 hosts. Otherwise a heuristic gives an
+upper bound. For a given split of the hosts, a maximum flow assigns the switches to the sides that
+minimize the cut.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import combinations
+from typing import NamedTuple
 
 import numpy as np
 
-from rehearsal.topologies.graphs.bisection import find_bisection
 from rehearsal.topologies.graphs.network import Network, PartitionError
+from rehearsal.topologies.graphs.ragged_arrays import BoolArray, FloatArray, IntArray
 from rehearsal.topologies.graphs.shortest_paths import (
     UNREACHED,
     build_state_graph,
@@ -16,6 +24,9 @@ from rehearsal.topologies.graphs.shortest_paths import (
     search_batch_size,
 )
 from rehearsal.topologies.units import BytesPerSecond, Ratio
+
+MAX_ENUMERATED_HOSTS = 16
+_MAX_FLOW = 2**31 - 1  # scipy's maximum flow uses int32
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -124,3 +135,166 @@ def _path_lengths(network: Network) -> tuple[int, float]:
         diameter, total_hops = max(diameter, int(hops.max())), total_hops + int(hops.sum())
     num_pairs = len(hosts) * (len(hosts) - 1)
     return diameter, total_hops / num_pairs if num_pairs else 0.0
+
+
+class Bisection(NamedTuple):
+    """The smallest balanced cut that was found.
+
+    Fields:
+        bandwidth: Capacity of the cut in one direction.
+        half: Hosts on one side.
+        is_exact: Whether the cut is known to be minimal.
+        method: Description of how the cut was found.
+    """
+
+    bandwidth: BytesPerSecond
+    half: tuple[int, ...]
+    is_exact: bool
+    method: str
+
+
+def find_bisection(network: Network) -> Bisection:
+    """Find the minimum balanced cut of a network's hosts.
+
+    If the number of hosts is odd, one side has one more.
+
+    Source: derived above. Tests compare the known bisections with enumeration.
+    """
+    if network.num_hosts < 2:
+        return Bisection(0.0, (), is_exact=True, method="a single host")
+    if network.bisection_half:
+        bandwidth = cut_bandwidth(network, network.bisection_half)
+        method = "minimum cut of the known optimal partition for this topology"
+        return Bisection(bandwidth, network.bisection_half, is_exact=True, method=method)
+    if network.num_hosts <= MAX_ENUMERATED_HOSTS:
+        bandwidth, half = _smallest_cut(network, _iter_all_halves(network.num_hosts))
+        method = "minimum over all balanced cuts"
+        return Bisection(bandwidth, half, is_exact=True, method=method)
+    bandwidth, half = _smallest_cut(network, _iter_heuristic_halves(network))
+    method = "upper bound: the best of the rank-order cut and a refined spectral (Fiedler) cut"
+    return Bisection(bandwidth, half, is_exact=False, method=method)
+
+
+def cut_bandwidth(network: Network, half: Sequence[int]) -> BytesPerSecond:
+    """Return the minimum one-way capacity between `half` and the other hosts.
+
+    Assumes: switches may be on either side, and the slower direction counts.
+
+    Source: max-flow min-cut theorem. The flow uses integer capacities, but the capacity of the
+    resulting cut is summed exactly.
+    """
+    in_half = np.zeros(network.num_nodes, bool)
+    in_half[list(half)] = True
+    if network.num_switches == 0:
+        return _direct_cut_bandwidth(network, in_half)
+    outbound = _min_cut_bandwidth(network, in_half)
+    if _is_symmetric(network):
+        return outbound
+    return min(outbound, _min_cut_bandwidth(network, ~in_half))
+
+
+def _is_symmetric(network: Network) -> bool:
+    """Return whether every link has a reverse link of the same bandwidth."""
+    bandwidth, source, target = network.bandwidth, network.source, network.target
+    is_same_rate = np.array_equal(bandwidth[::2], bandwidth[1::2])
+    return is_same_rate and np.array_equal(source[::2], target[1::2])
+
+
+def _direct_cut_bandwidth(network: Network, in_half: BoolArray) -> BytesPerSecond:
+    is_outbound = in_half[network.source] & ~in_half[network.target]
+    is_inbound = ~in_half[network.source] & in_half[network.target]
+    return float(min(network.bandwidth[is_outbound].sum(), network.bandwidth[is_inbound].sum()))
+
+
+def _min_cut_bandwidth(network: Network, in_half: BoolArray) -> BytesPerSecond:
+    """Return the minimum cut from the hosts in `in_half` to the other hosts."""
+    from scipy.sparse import csr_array  # noqa: PLC0415 - a prediction does not pay
+    from scipy.sparse.csgraph import breadth_first_order, maximum_flow  # noqa: PLC0415
+
+    hosts = np.arange(network.num_hosts)
+    senders, receivers = hosts[in_half[hosts]], hosts[~in_half[hosts]]
+    super_source, super_sink = network.num_nodes, network.num_nodes + 1
+    link_capacity = _integer_capacities(network.bandwidth)
+    total_capacity = int(link_capacity.sum())
+    source = np.concatenate([network.source, np.full(len(senders), super_source), receivers])
+    target = np.concatenate([network.target, senders, np.full(len(receivers), super_sink)])
+    unlimited_capacity = np.full(network.num_hosts, total_capacity)
+    capacity = np.concatenate([link_capacity, unlimited_capacity])
+    # `csr_array` sums the capacities of parallel links.
+    shape = (network.num_nodes + 2,) * 2
+    matrix = csr_array((capacity.astype(np.int32), (source, target)), shape=shape)
+    residual = matrix - maximum_flow(matrix, super_source, super_sink).flow
+    residual.eliminate_zeros()
+    on_source_side = np.zeros(network.num_nodes + 2, bool)
+    on_source_side[breadth_first_order(residual, super_source, return_predecessors=False)] = True
+    crossing = on_source_side[network.source] & ~on_source_side[network.target]
+    return float(network.bandwidth[crossing].sum())
+
+
+def _integer_capacities(bandwidth: FloatArray) -> IntArray:
+    """Scale bandwidths to integers that fit the int32 flow, exactly if possible."""
+    max_scale = _MAX_FLOW / bandwidth.sum() / 4
+    multiples = bandwidth / bandwidth.min()
+    for denominator in range(1, 65):
+        if multiples.sum() * denominator < _MAX_FLOW / 4:
+            rounded = np.round(multiples * denominator)
+            if np.allclose(rounded, multiples * denominator, rtol=1e-12, atol=0):
+                return np.asarray(rounded, np.int64)
+    return np.asarray(np.maximum(bandwidth * max_scale, 1), np.int64)
+
+
+def _iter_all_halves(num_hosts: int) -> Iterator[tuple[int, ...]]:
+    """Yield one side of every balanced cut, skipping mirror images."""
+    for half in combinations(range(num_hosts), num_hosts // 2):
+        if num_hosts % 2 == 0 and half[0] != 0:
+            return
+        yield half
+
+
+def _iter_heuristic_halves(network: Network) -> Iterator[tuple[int, ...]]:
+    half_size = network.num_hosts // 2
+    yield tuple(range(half_size))
+    order = np.argsort(_fiedler_vector(network)[: network.num_hosts], kind="stable")
+    spectral_half = order[:half_size]
+    yield tuple(spectral_half.tolist())
+    if network.num_switches == 0:
+        yield _refine_by_swaps(network, spectral_half)
+
+
+def _fiedler_vector(network: Network) -> FloatArray:
+    """Return the eigenvector of the Laplacian's second smallest eigenvalue."""
+    weights = np.zeros((network.num_nodes,) * 2)
+    np.add.at(weights, (network.source, network.target), network.bandwidth)
+    weights = (weights + weights.T) / (2 * network.bandwidth.max())
+    laplacian = np.diag(weights.sum(0)) - weights
+    vector: FloatArray = np.linalg.eigh(laplacian)[1][:, 1]
+    # The sign is arbitrary, so fix it. Rounding lets the host index break ties.
+    vector = np.round(vector / np.abs(vector).max(), 9)
+    return vector if vector[np.flatnonzero(vector)[0]] > 0 else -vector
+
+
+def _refine_by_swaps(network: Network, half: IntArray) -> tuple[int, ...]:
+    """Swap pairs of hosts greedily until no swap reduces the cut."""
+    weights = np.zeros((network.num_hosts,) * 2)
+    np.add.at(weights, (network.source, network.target), network.bandwidth)
+    weights += weights.T
+    side = np.full(network.num_hosts, -1.0)
+    side[half] = 1.0
+    min_gain = weights.max() / 2  # a useful swap gains at least one link
+    for _ in range(network.num_hosts):
+        move_cost = side * (weights @ side)  # internal minus external bandwidth
+        left_hosts, right_hosts = np.flatnonzero(side > 0), np.flatnonzero(side < 0)
+        pair_weights = weights[np.ix_(left_hosts, right_hosts)]
+        gain = -move_cost[left_hosts][:, None] - move_cost[right_hosts][None, :] - 2 * pair_weights
+        best = int(np.argmax(gain))
+        if gain.flat[best] < min_gain:
+            break
+        a, b = left_hosts[best // len(right_hosts)], right_hosts[best % len(right_hosts)]
+        side[a], side[b] = -1.0, 1.0
+    return tuple(np.flatnonzero(side > 0).tolist())
+
+
+def _smallest_cut(
+    network: Network, halves: Iterator[tuple[int, ...]]
+) -> tuple[BytesPerSecond, tuple[int, ...]]:
+    return min((cut_bandwidth(network, half), half) for half in halves)

@@ -17,19 +17,19 @@ from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes, optimizer_
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.sample_lengths import useful_fill
 from rehearsal.simulator.planning.tables.index import RunSection
+from rehearsal.simulator.prediction.budget.failures import (
+    FailureModel,
+    optimal_checkpoint_interval,
+    repair_wait_fraction,
+    simulate_failures,
+    wall_time_factor,
+)
 from rehearsal.simulator.prediction.budget.price_and_power import (
     count_dedicated_servers,
     mean_device_power,
     mean_device_price,
     server_power,
     server_price,
-)
-from rehearsal.simulator.prediction.budget.sampled import (
-    FailureModel,
-    optimal_checkpoint_interval,
-    repair_wait_fraction,
-    simulate_failures,
-    wall_time_factor,
 )
 from rehearsal.topologies import price_and_carbon
 from rehearsal.topologies.units import (

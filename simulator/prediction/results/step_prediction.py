@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from dataclasses import fields, replace
 
 from rehearsal.simulator.engines.event import simulate_events
@@ -21,7 +22,6 @@ from rehearsal.simulator.prediction.results.metrics import (
     compute_breakdowns,
     count_calls,
 )
-from rehearsal.simulator.prediction.results.offload_time import split_out_offload_time
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.prediction.results.timed_step import (
     TimedStep,
@@ -37,6 +37,7 @@ from rehearsal.simulator.prediction.results.utilization import (
 from rehearsal.simulator.prediction.step.job import Job, partition_plan
 from rehearsal.simulator.prediction.step.steady_state import SimulatedStep
 from rehearsal.simulator.primitives.mesh import ParallelDims
+from rehearsal.simulator.primitives.workload import HostTask, iter_leaf_items
 from rehearsal.simulator.version import VERSION
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Seconds
@@ -199,3 +200,29 @@ def build_provenance(plan: Plan, job: Job, seed: int) -> dict[str, str | int]:
         "profile": job.profile.name,
         "seed": seed,
     }
+
+
+def split_out_offload_time(breakdown: Breakdown, extrapolation: StepExtrapolation) -> Breakdown:
+    """Move CPU optimizer and host copy time, which block like kernels, out of compute."""
+    if not extrapolation.shorter[0].plan.training.offloads:
+        return breakdown
+    waits = extrapolation.extrapolate_totals(lambda job, _: _offload_wait_times(job))
+    return replace(
+        breakdown,
+        compute_s=breakdown.compute_s - waits["update"] - waits["copy"],
+        cpu_optimizer_s=waits["update"],
+        host_copies_s=waits["copy"],
+    )
+
+
+def _offload_wait_times(job: Job) -> dict[str, Seconds]:
+    """Return the mean time per GPU by kind of host task."""
+    sim_ranks, waits = job.workload.sim_ranks, {"update": 0.0, "copy": 0.0}
+    num_gpus = sum(role.multiplicity for role in sim_ranks)
+    op_counts = Counter((op.sequence, rank) for op in job.workload.ops for rank in op.ranks)
+    for (sequence, rank), num_ops in op_counts.items():
+        for item, phase, count in iter_leaf_items(sequence.items, sequence.phase):
+            if isinstance(item, HostTask) and item.kind in waits:
+                time = num_ops * count * job.cost_model.item_timing(item, phase).device_time
+                waits[item.kind] += time * sim_ranks[rank].multiplicity / num_gpus
+    return waits

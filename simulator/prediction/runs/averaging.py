@@ -2,27 +2,48 @@
 
 An all-reduce starts when the last worker arrives. The all-reduces of one group of workers run one
 after the other.
+
+All devices of a worker take part. Devices that hold the same parameters each reduce one shard, as
+in an FSDP group, so every NIC of a node is used. If groups of workers, such as sites, have their
+own connection, each group first reduces internally. One message per group then crosses it.
+
+A chunk is either a fragment, sent at the end of a step, or a layer, sent after its last backward
+pass. The next forward pass waits for each layer when it reaches it.
+
+Assumes: the optimizer updates layer by layer without waiting for the global gradient norm, and
+finishes before the first layer is sent.
+
+Source: Douillard et al., arXiv:2501.18512, for fragments of strided layers.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
-from functools import reduce
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property, reduce
+from itertools import accumulate
 from operator import add
 from typing import TYPE_CHECKING, NamedTuple
 
 import simpy
 
-from rehearsal.simulator.prediction.runs.all_reduce import WorkerAllReduce
+from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses
+from rehearsal.simulator.lowering.message_ops import SentMessage
+from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.runs.barrier import Barrier
 from rehearsal.simulator.prediction.runs.context import RunContext
-from rehearsal.simulator.prediction.runs.parameter_chunks import ParameterChunk
 from rehearsal.simulator.prediction.runs.run_simulation import SimProcess
 from rehearsal.simulator.prediction.runs.transfers import WorkerTransfer
-from rehearsal.topologies.units import Bytes, PerSecond, Seconds
+from rehearsal.simulator.pricing.cost_model import CostModel
+from rehearsal.simulator.primitives.mesh import ParallelDims
+from rehearsal.simulator.primitives.workload import Message, SimulatedRank
+from rehearsal.topologies.hardware import Cluster
+from rehearsal.topologies.units import Bytes, Count, PerSecond, Ratio, Seconds
 
 if TYPE_CHECKING:
+    from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
+    from rehearsal.simulator.engines.network import Traffic
     from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 PAYLOAD_BYTES = {"fp32": 4.0, "fp16": 2.0, "bf16": 2.0, "int8": 1.0, "int4": 0.5}
@@ -127,3 +148,197 @@ class ChunkAverager:
     def _run_all_reduce(self, done: simpy.Event) -> SimProcess:
         yield self._channel.enqueue(self.cost.all_reduce_time)
         done.succeed()
+
+
+@dataclass(frozen=True, eq=False)
+class WorkerAllReduce:
+    """The cost of an all-reduce between workers on an otherwise idle network.
+
+    Fields:
+        within_groups: Whether each of the plan's groups reduces separately.
+    """
+
+    context: RunContext
+    within_groups: bool = False
+
+    @property
+    def group_size(self) -> int:
+        """The number of workers per all-reduce. A group defaults to one worker."""
+        num_workers = self.context.workers.num_workers
+        return (
+            num_workers // (self.context.sync.groups or num_workers)
+            if self.within_groups
+            else num_workers
+        )
+
+    def time(self, size: Bytes) -> Seconds:
+        """Return the time of the slowest group's all-reduce.
+
+        `size` is that of all parameters, in the format in which they are sent.
+        """
+        context = self.context
+        if self.group_size == 1:
+            return 0.0
+        if self.within_groups or context.sync.bandwidth is None:
+            return self._time_across_devices(size)
+        message = Message("parameters", "all-reduce", "data", size)
+        dims = ParallelDims(tensor=1, data=context.inter_worker_cluster.num_nodes, pipeline=1)
+        return self._intra_group.time(size) + _time_on_switch(
+            context, context.inter_worker_cluster, message, dims
+        )
+
+    def bytes_sent(self, size: Bytes) -> Bytes:
+        """Return the bytes that each worker sends, and receives, in one all-reduce."""
+        if self.within_groups or self.context.sync.bandwidth is None:
+            return all_reduce_bytes(size, self.group_size)
+        intra_group, num_groups = self._intra_group, self.context.inter_worker_cluster.num_nodes
+        return (
+            intra_group.bytes_sent(size)
+            + all_reduce_bytes(size, num_groups) / intra_group.group_size
+        )
+
+    def link_bytes(self, size: Bytes) -> FloatArray:
+        """Return the bytes on each inter-node link for one all-reduce of all groups."""
+        links = self.context.node_links
+        assert links is not None, "only a graph has links"
+        bytes_per_link = reduce(
+            add, (traffic.bytes_on_links() for traffic in self._group_traffic(size))
+        )
+        return bytes_per_link[: links.routed_network.network.num_links]
+
+    @property
+    def _intra_group(self) -> WorkerAllReduce:
+        """The all-reduce among workers that share a connection to the other groups."""
+        return WorkerAllReduce(self.context, within_groups=True)
+
+    def _time_across_devices(self, size: Bytes) -> Seconds:
+        """Return the time of an all-reduce in which all devices take part."""
+        context = self.context
+        if context.plan.cluster.has_graph:
+            return max(traffic.isolated_time() for traffic in self._group_traffic(size))
+        cluster = context.cluster if self.within_groups else context.inter_worker_cluster
+        return _time_on_switch(context, cluster, self._shard_message(size), self._dims)
+
+    @property
+    def _dims(self) -> ParallelDims:
+        """The mesh of the all-reduce, with the groups along the pipeline axis."""
+        workers, group_size = self.context.workers, self.group_size
+        num_groups = workers.num_workers // group_size
+        return ParallelDims(tensor=workers.devices_per_worker, data=group_size, pipeline=num_groups)
+
+    def _shard_message(self, size: Bytes) -> Message:
+        shard_bytes = size * self.context.shard_fraction / self.context.replicas_per_worker
+        return Message("parameters", "all-reduce", "data", shard_bytes)
+
+    def _group_traffic(self, size: Bytes) -> list[Traffic]:
+        """Return the link traffic of each group's all-reduce."""
+        message, workers = self._shard_message(size), self.context.workers
+        devices_per_group, num_groups = (
+            workers.devices_per_worker * self.group_size,
+            workers.num_workers // self.group_size,
+        )
+        sim_ranks = (SimulatedRank(0, group, 0, devices_per_group) for group in range(num_groups))
+        return [
+            self._traffic_builder.build_traffic(SentMessage(message, (sim_rank,)))
+            for sim_rank in sim_ranks
+        ]
+
+    @cached_property
+    def _traffic_builder(self) -> TrafficBuilder:
+        from rehearsal.simulator.engines.mapping.routing import (  # noqa: PLC0415 - NumPy
+            build_network_placement,
+            make_traffic_builder,
+        )
+
+        context = self.context
+        plan, cluster = context.plan, context.cluster
+        placement = build_network_placement(plan.cluster, cluster, context.profile, context.seed)
+        cost_model = _inter_worker_cost_model(context, cluster, self._dims)
+        return make_traffic_builder(plan, cost_model, placement)
+
+
+def all_reduce_bytes(size: Bytes, num_workers: Count) -> Bytes:
+    """Return the bytes that each worker sends, and receives, in an all-reduce.
+
+    For p workers and S bytes, this is 2 (p - 1) / p · S.
+
+    Source: Thakur, Rabenseifner and Gropp, Optimization of Collective Communication Operations in
+    MPICH, 2005 (from memory). It is a lower bound.
+
+    >>> all_reduce_bytes(8.0, 4)
+    12.0
+    """
+    return 2 * (num_workers - 1) / num_workers * size
+
+
+def _time_on_switch(
+    context: RunContext, cluster: Cluster, message: Message, dims: ParallelDims
+) -> Seconds:
+    """Return the time of a collective of all workers on a non-blocking switch."""
+    return _inter_worker_cost_model(context, cluster, dims).message_time(message)
+
+
+def _inter_worker_cost_model(
+    context: RunContext, cluster: Cluster, dims: ParallelDims
+) -> CostModel:
+    worker_cost_model = context.median_step.job.cost_model
+    return replace(worker_cost_model, cluster=cluster, dims=dims, servers=None)
+
+
+class ParameterChunk(NamedTuple):
+    """Parameters that are sent as one message.
+
+    Fields:
+        fragment: Index of the fragment whose schedule the chunk follows.
+        fraction: Fraction of all parameters.
+        needed_at: Fraction of a step at which the forward pass needs the chunk.
+        ready_at: Fraction of a step after which the chunk no longer changes.
+    """
+
+    fragment: int
+    fraction: Ratio
+    needed_at: Ratio = 0.0
+    ready_at: Ratio = 1.0
+
+
+def equal_chunks(num_fragments: int) -> tuple[ParameterChunk, ...]:
+    """Split the parameters into equal fragments, regardless of layers."""
+    return tuple(ParameterChunk(fragment, 1 / num_fragments) for fragment in range(num_fragments))
+
+
+def layer_chunks(step: Prediction, num_fragments: int) -> tuple[ParameterChunk, ...]:
+    """Return one chunk per layer with parameters, assigned to fragments round-robin."""
+    forward_times, backward_times = zip(*_iter_layer_times(step), strict=True)
+    step_time = max(step.step_time_s, sum(forward_times) + sum(backward_times))
+    forward_starts = accumulate(forward_times, initial=0.0)
+    backward_remaining = accumulate(backward_times, initial=0.0)
+    layers = [layer for lowered_stage in step.job.stages for layer in lowered_stage.stage.layers]
+    num_parameters = step.job.model.parameters
+    chunks: list[ParameterChunk] = []
+    for layer, needed_time, remaining_time in zip(
+        layers, forward_starts, backward_remaining, strict=False
+    ):
+        if layer.parameters:
+            fraction, fragment = layer.parameters / num_parameters, len(chunks) % num_fragments
+            chunks.append(
+                ParameterChunk(
+                    fragment, fraction, needed_time / step_time, 1 - remaining_time / step_time
+                )
+            )
+    return tuple(chunks)
+
+
+def _iter_layer_times(step: Prediction) -> Iterator[tuple[Seconds, Seconds]]:
+    """Yield each layer's forward and backward time for one micro-batch."""
+    for lowered_stage in step.job.stages:
+        for passes, count in lowered_stage.layer_passes:
+            yield from [_forward_backward_times(step, passes)] * count
+
+
+def _forward_backward_times(step: Prediction, passes: LayerPasses) -> tuple[Seconds, Seconds]:
+    cost_model = step.job.cost_model
+    forward = cost_model.items_timing(passes.forward, "forward")
+    backward = cost_model.items_timing(passes.backward, "backward")
+    return max(forward.device_time, forward.end_if_idle), max(
+        backward.device_time, backward.end_if_idle
+    )

@@ -1,18 +1,19 @@
-"""The links between the nodes of workers and servers on a topology graph.
-
-This module needs NumPy.
-"""
+"""The network between the nodes of workers and servers: a topology graph, or a switch's ports."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
+import simpy
 
+from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.mapping.node_links import compute_host_limits
 from rehearsal.simulator.engines.network import Router
 from rehearsal.simulator.engines.network.fair_rates import Flows
+from rehearsal.simulator.engines.network.shared_routes import build_shared_routes
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.planning.cluster_graph import LinkBandwidths, build_routed_network
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
@@ -24,7 +25,7 @@ from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from rehearsal.topologies.graphs.topology_metrics import compute_oversubscription
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import BytesPerSecond, Seconds
+from rehearsal.topologies.units import Bytes, BytesPerSecond, Seconds
 
 _MAX_PAIRS_PER_BATCH = 1 << 14  # bounds memory
 _EQUAL_RATE_TOLERANCE = 1 + 1e-9  # allows for rounding
@@ -167,3 +168,62 @@ class NodeLinks:
         endpoints = np.repeat(nodes, self.rails, axis=0) * self.rails + rail[:, np.newaxis]
         group = np.repeat(messages.group, self.rails)
         return endpoints, group, np.repeat(messages.fraction / self.rails, self.rails)
+
+
+class NodePorts(NamedTuple):
+    """Nodes with one full-duplex port each on a non-blocking switch.
+
+    Fields:
+        rate: Bandwidth of each port.
+        connection_rate: Maximum rate from one node to one other node.
+    """
+
+    num_nodes: int
+    rate: BytesPerSecond
+    connection_rate: BytesPerSecond = float("inf")
+
+    @property
+    def bandwidth(self) -> FloatArray:
+        """The bandwidth of all egress ports, followed by all ingress ports."""
+        return np.full(2 * self.num_nodes, self.rate)
+
+    def routes(self, messages: NodeMessages, num_groups: int) -> tuple[Flows, list[Seconds]]:
+        """Return the fraction of each group's bytes on each port, and zero latencies."""
+        num_ports = 2 * self.num_nodes
+        is_remote = messages.sender != messages.receiver
+        group, sender, receiver, message_fraction = (column[is_remote] for column in messages)
+        port = np.append(sender, self.num_nodes + receiver)
+        key, inverse = np.unique(np.tile(group, 2) * num_ports + port, return_inverse=True)
+        fraction = segment_sum(inverse, np.tile(message_fraction, 2), len(key))
+        offsets = np.searchsorted(key, np.arange(num_groups + 1) * num_ports)
+        return Flows(offsets, key % num_ports, fraction, np.ones(num_groups)), [0.0] * num_groups
+
+
+class NeighborLinks:
+    """Groups of inter-node messages that contend for one network.
+
+    Fields:
+        latencies: Latency of the slowest route of each group.
+    """
+
+    def __init__(
+        self, env: Clock, links: NodeLinks | NodePorts, messages: NodeMessages, num_groups: int
+    ) -> None:
+        """Route all message groups over idle links."""
+        routes, latencies = links.routes(messages, num_groups)
+        self.latencies: Sequence[Seconds] = latencies
+        self._routes = build_shared_routes(env, routes, links.bandwidth)
+        self._env = env
+        is_remote = messages.sender != messages.receiver
+        max_fraction = np.zeros(num_groups)
+        np.maximum.at(max_fraction, messages.group[is_remote], messages.fraction[is_remote])
+        self._min_time_per_byte = (max_fraction / links.connection_rate).tolist()
+
+    def start(self, group: int, size: Bytes) -> simpy.Event:
+        """Start a group's messages, which progress together, and return the end event.
+
+        The group takes at least as long as its largest message needs on one connection.
+        """
+        arrived = self._routes.start(group, size)
+        min_time = size * self._min_time_per_byte[group]
+        return arrived & self._env.timeout(min_time) if min_time else arrived

@@ -25,8 +25,8 @@ from rehearsal.simulator.engines.network.flow_classes import ClassFlowSolver, Sh
 from rehearsal.simulator.engines.network.shared_routes import build_shared_routes
 from rehearsal.simulator.lowering.dtype_sizes import optimizer_state_bytes
 from rehearsal.simulator.prediction.runs.context import RunContext
+from rehearsal.simulator.prediction.runs.node_links import NodePorts
 from rehearsal.simulator.prediction.runs.node_messages import server_messages
-from rehearsal.simulator.prediction.runs.node_ports import NodePorts
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
 from rehearsal.simulator.pricing import link_fits
 from rehearsal.simulator.pricing.link_fits import get_link_fit

@@ -6,18 +6,21 @@ A plan file has a `[similarity_search]` table and the usual `[cluster]`. Load it
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
+from math import isqrt
 from typing import ClassVar
 
 from typing_extensions import override
 
-from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.cluster_builder import build_cluster
 from rehearsal.simulator.planning.plan_file import PlanFile
+from rehearsal.simulator.planning.rules.validation import validate_sections
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.tables.section import Section
 from rehearsal.simulator.planning.tables.similarity_search import SimilaritySearchSection
 from rehearsal.simulator.planning.text.parser import SIMILARITY_SEARCH_PLAN
 from rehearsal.simulator.planning.text.toml_writer import to_toml
-from rehearsal.simulator.prediction.similarity_search.checks import find_search_issues
 from rehearsal.topologies.hardware import Cluster
 
 __all__ = ["SimilaritySearchPlan"]
@@ -62,3 +65,53 @@ class SimilaritySearchPlan(PlanFile):
         """Return the plan as TOML text, including defaults."""
         tables = self.model_dump(by_alias=True, exclude_none=True)
         return to_toml(self.written(tables))
+
+
+def find_search_issues(sections: Mapping[str, Section | str]) -> list[PlanIssue]:
+    """Return all conflicts between the keys of a similarity search plan."""
+    cluster, search = sections["cluster"], sections["similarity_search"]
+    assert isinstance(cluster, ClusterSection)
+    assert isinstance(search, SimilaritySearchSection)
+    return [
+        *validate_sections({"cluster": cluster}),
+        *_iter_cluster_issues(cluster),
+        *_iter_index_issues(search),
+        *_iter_shard_issues(search, cluster),
+    ]
+
+
+def _iter_cluster_issues(cluster: ClusterSection) -> Iterator[PlanIssue]:
+    for name in ("stragglers", "jitter", "pauses", "background"):
+        if getattr(cluster, name):
+            problem = "has no effect on a similarity search"
+            yield PlanIssue(f"cluster.{name}", problem, "remove it")
+    if cluster.has_graph:
+        problem = "a similarity search does not support topology graphs"
+        yield PlanIssue("cluster.network.topology", problem, "remove it")
+
+
+def _iter_index_issues(search: SimilaritySearchSection) -> Iterator[PlanIssue]:
+    key = "similarity_search"
+    if search.probes > search.cells:
+        problem = f"{search.probes:,} probes exceed the {search.cells:,} cells"
+        yield PlanIssue(f"{key}.probes", problem, "use at most one probe per cell")
+    if search.dimension % search.code_bytes:
+        problem = f"{search.code_bytes} does not divide the dimension {search.dimension}"
+        hint = "use a divisor of similarity_search.dimension"
+        yield PlanIssue(f"{key}.code_bytes", problem, hint)
+    if search.multi_index and isqrt(search.cells) ** 2 != search.cells:
+        problem = f"a multi-index needs a square number of cells, not {search.cells:,}"
+        yield PlanIssue(f"{key}.cells", problem, f"for example, use {isqrt(search.cells) ** 2}")
+    if search.k > search.vectors:
+        problem = f"{search.k:,} neighbours exceed the {search.vectors:,.0f} vectors"
+        yield PlanIssue(f"{key}.k", problem, "use at most similarity_search.vectors")
+
+
+def _iter_shard_issues(
+    search: SimilaritySearchSection, cluster: ClusterSection
+) -> Iterator[PlanIssue]:
+    num_devices = cluster.num_devices
+    if search.shards and num_devices % search.shards:
+        problem = f"{search.shards} shards do not divide {num_devices} devices"
+        hint = "use a divisor of the number of devices"
+        yield PlanIssue("similarity_search.shards", problem, hint)

@@ -14,8 +14,12 @@ from rehearsal.topologies.graphs import (
     compute_metrics,
     describe_topologies,
 )
-from rehearsal.topologies.graphs.bisection import _iter_all_halves, cut_bandwidth, find_bisection
 from rehearsal.topologies.graphs.families import get_network_parameters
+from rehearsal.topologies.graphs.topology_metrics import (
+    _iter_all_halves,
+    cut_bandwidth,
+    find_bisection,
+)
 
 LINK = {"bandwidth": 12.5e9, "latency": 5e-7}
 CLOS = {"pods": 4, "leaves_per_pod": 2, "hosts_per_leaf": 2}

@@ -22,9 +22,8 @@ from typing_extensions import override
 from rehearsal.simulator.prediction.results.metrics import CommTableRow
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.gossip_graphs import to_undirected
-from rehearsal.simulator.prediction.runs.neighbor_links import NeighborLinks
+from rehearsal.simulator.prediction.runs.node_links import NeighborLinks, NodePorts
 from rehearsal.simulator.prediction.runs.node_messages import neighbor_messages
-from rehearsal.simulator.prediction.runs.node_ports import NodePorts
 from rehearsal.simulator.prediction.runs.parameter_servers import ParameterServers
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
 from rehearsal.simulator.prediction.runs.schemes.gossip import (

@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 import simpy
 from typing_extensions import override
@@ -31,7 +31,7 @@ from rehearsal.simulator.prediction.runs.gossip_graphs import (
     build_neighbor_graph,
     gossip_rounds,
 )
-from rehearsal.simulator.prediction.runs.neighbor_links import NeighborLinks
+from rehearsal.simulator.prediction.runs.node_links import NeighborLinks
 from rehearsal.simulator.prediction.runs.node_messages import neighbor_messages, pair_messages
 from rehearsal.simulator.prediction.runs.parameter_servers import node_bandwidth
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
@@ -45,9 +45,6 @@ from rehearsal.simulator.prediction.runs.worker import SimulatedWorker, WorkerRa
 from rehearsal.simulator.pricing.link_fits import connection_bandwidth, get_link_fit, nic_bandwidth
 from rehearsal.simulator.primitives.workload import Pattern
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
-
-if TYPE_CHECKING:
-    from rehearsal.simulator.prediction.runs.neighbor_links import NeighborLinks
 
 _AVERAGING_MEMORY_PASSES = 3  # reads two models, writes one
 

@@ -30,19 +30,17 @@ from typing_extensions import override
 
 from rehearsal.simulator.planning.tables.schemes import synchronous_period_fraction
 from rehearsal.simulator.prediction.results.metrics import CommTableRow
-from rehearsal.simulator.prediction.runs.all_reduce import WorkerAllReduce
 from rehearsal.simulator.prediction.runs.averaging import (
     AveragingCost,
     ChunkAverager,
     ParameterAveraging,
-    averaging_payload_bytes,
-)
-from rehearsal.simulator.prediction.runs.context import RunContext
-from rehearsal.simulator.prediction.runs.parameter_chunks import (
     ParameterChunk,
+    WorkerAllReduce,
+    averaging_payload_bytes,
     equal_chunks,
     layer_chunks,
 )
+from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
 from rehearsal.simulator.prediction.runs.schemes.base import SchemeTiming
 from rehearsal.simulator.prediction.runs.transfers import WorkerTransfer

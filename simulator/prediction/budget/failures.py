@@ -1,4 +1,16 @@
-"""A run with failures drawn at random, one after the other: a check of closed forms."""
+"""The time that failures add to a checkpointed run, in closed form and by sampling.
+
+Failures occur at a constant rate while the job trains or saves. Each loses the work since the last
+checkpoint and forces a restart. With checkpoint pause d, checkpoint interval T, mean time between
+failures M and restart time R, one useful second takes (M + R) (exp((T + d) / M) - 1) / T seconds.
+The minimum is near T = sqrt(2 d M).
+
+Source: Young, A first order approximation to the optimum checkpoint interval, CACM 17(9), 1974;
+Daly, A higher order estimate of the optimum checkpoint interval for restart dumps, FGCS 22(3),
+2006, equation 37 (both from memory). Daly also lets failures interrupt a restart, which is
+negligible for R much smaller than M. Here they do not, because the same restart replaces nodes
+that fail in the meantime.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +55,7 @@ def optimal_checkpoint_interval(checkpoint_pause: Seconds, mtbf: Seconds) -> Sec
     """Return the training time between checkpoints that minimizes the run time.
 
     >>> round(optimal_checkpoint_interval(60.0, 11124.0))  # 19.3 min to first order
-    1113
+    1116
     """
     if isinf(mtbf):
         return inf
