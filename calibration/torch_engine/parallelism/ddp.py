@@ -58,8 +58,8 @@ def wrap_in_ddp(
     )
     needs_cast = any(parameter.dtype != dtype for parameter in module.parameters())
     if needs_cast or replica_group.transport is not None:
-        # A lambda has no annotations; DDP rejects postponed (string) ones.
-        hook = lambda _, bucket_bytes: _cast_and_all_reduce_hook(replica_group, dtype, bucket_bytes)  # noqa: E731 - it has none
+        # DDP requires the name `bucket` and rejects string annotations, so use a lambda.
+        hook = lambda _, bucket: _cast_and_all_reduce_hook(replica_group, dtype, bucket)  # noqa: E731 - see above
         ddp_module.register_comm_hook(None, hook)
     return ddp_module
 
