@@ -61,12 +61,12 @@ def get_lowered_stages(
     The rank order does not affect lowering, so the key ignores it.
     """
     parallelism = plan.parallelism
+    if parallelism.order != RANK_ORDERS[0]:
+        parallelism = parallelism.model_copy(update={"order": RANK_ORDERS[0]})
     sections = (
         plan.model,
         plan.batch,
-        parallelism
-        if parallelism.order == RANK_ORDERS[0]
-        else parallelism.model_copy(update={"order": RANK_ORDERS[0]}),
+        parallelism,
         plan.training,
         plan.synchronization,
         plan.stage_times,
@@ -90,12 +90,8 @@ def _estimate_simulation_cost(
     parallelism, count = plan.parallelism, sum(map(len, schedule))
     time, memory = _COST_PER_PIPELINED_PASS if len(schedule) > 1 else _COST_PER_PASS
     cause = f"all {count:,} passes of the step must be simulated"
-    if (
-        parallelism.zero == 3
-        and parallelism.shard > 1
-        and parallelism.reshard
-        and not parallelism.layers
-    ):
+    is_zero3 = parallelism.zero == 3 and parallelism.shard > 1
+    if is_zero3 and parallelism.reshard and not parallelism.layers:
         num_layers = sum(len(lowered.stage.layers) for lowered in stages)
         count = 2 * num_layers * (1 + max(action.microbatch for action in schedule[0]))
         time, memory = _COST_PER_ALL_GATHER

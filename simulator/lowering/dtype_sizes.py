@@ -112,7 +112,7 @@ def optimizer_state_bytes(
     has_master_copy = has_master and is_mixed_precision(precision)
     if optimizer in _COMPACT_STATE_BYTES:
         return _COMPACT_STATE_BYTES[optimizer] + 4.0 * has_master_copy
-    num_states = _num_states(optimizer, history)
+    num_states = 2 * history + 2 if optimizer == "lbfgs" else _NUM_OPTIMIZER_STATES[optimizer]
     if not has_master_copy:
         return float(_DTYPE_BYTES[precision] * num_states)
     return 4.0 * (num_states + 1)
@@ -147,11 +147,5 @@ def optimizer_bytes_accessed(
         return float(_DTYPE_BYTES[precision] * (memory_passes + 1)) + compact_state_bytes
     zero_grad_bytes = _DTYPE_BYTES[grad_precision]
     upcast_bytes = 0 if zero_grad_bytes == 4 else zero_grad_bytes + 4
-    return (
-        float(upcast_bytes + 4 + 8 + 4 * memory_passes + (4 + 2) + zero_grad_bytes)
-        + compact_state_bytes
-    )
-
-
-def _num_states(optimizer: str, history: int) -> int:
-    return 2 * history + 2 if optimizer == "lbfgs" else _NUM_OPTIMIZER_STATES[optimizer]
+    mixed_precision_bytes = upcast_bytes + 4 + 8 + 4 * memory_passes + (4 + 2) + zero_grad_bytes
+    return float(mixed_precision_bytes) + compact_state_bytes

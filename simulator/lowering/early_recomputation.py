@@ -48,7 +48,7 @@ def build_backward(
         return BackwardWork(lowered.sequences[action.kind])
     stage = lowered.stage.index
     backward = emitter.get_or_build_sequence(
-        ("plain", action.kind, stage),
+        ("backward without recompute", action.kind, stage),
         lambda: KernelSequence(
             f"backward of stage {stage}",
             "backward",
@@ -57,7 +57,9 @@ def build_backward(
     )
     if _skips_recompute(plan, action):
         return BackwardWork(backward)
-    recompute = emitter.get_or_build_sequence(("again", stage), lambda: _build_recompute(lowered))
+    recompute = emitter.get_or_build_sequence(
+        ("recompute", stage), lambda: _build_recompute(lowered)
+    )
     return BackwardWork(backward, recompute)
 
 

@@ -71,10 +71,8 @@ class OpEmitter:
         self, passes: ComputeOnlyPasses, sequences: Iterable[KernelSequence]
     ) -> None:
         """Append compute-only passes and sends, given their distinct sequences."""
-        index_by_sequence = self._sequence_indices
-        indices = [
-            index_by_sequence.setdefault(sequence, len(index_by_sequence)) for sequence in sequences
-        ]
+        known = self._sequence_indices
+        indices = [known.setdefault(sequence, len(known)) for sequence in sequences]
         self._entries.append(_ComputeOnlyEntry(passes, tuple(indices)))
         self._num_compute_only += passes.stop - passes.start
 
@@ -103,9 +101,8 @@ class OpEmitter:
     def resolve(self, sim_ranks: tuple[SimulatedRank, ...]) -> Workload:
         """Build the workload, replacing each dependency key with an op index."""
         is_too_large = len(self.pending_ops) + 2 * self._num_compute_only > _MAX_CACHED_OPS
-        op_table = (_build_op_table.__wrapped__ if is_too_large else _build_op_table)(
-            tuple(self._entries)
-        )
+        build_table = _build_op_table.__wrapped__ if is_too_large else _build_op_table
+        op_table = build_table(tuple(self._entries))
         return Workload.from_op_table(sim_ranks, op_table, tuple(self._sequence_indices))
 
 

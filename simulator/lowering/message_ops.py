@@ -132,9 +132,8 @@ def _split_workload(workload: Workload, splitter: _MessageSplitter) -> SplitWork
         host_waits = op.blocks_host
         key = (op.sequence, op.ranks)
         if key not in placed_steps:
-            placed_steps[key] = splitter.bind_to_ranks(
-                op.sequence, steps_by_sequence[op.sequence], op.ranks
-            )
+            steps = steps_by_sequence[op.sequence]
+            placed_steps[key] = splitter.bind_to_ranks(op.sequence, steps, op.ranks)
         for step in placed_steps[key]:
             first_index = len(ops)
             for sequence, stream in step:
@@ -205,9 +204,8 @@ class _MessageSplitter:
     def _copy_sequence(self, sequence: KernelSequence, ranks: tuple[int, ...]) -> KernelSequence:
         """Copy a sequence so that it can have its own timing and route."""
         copy = KernelSequence(sequence.name, sequence.phase, sequence.items)
-        if any(
-            self._is_routed(item) for item, _, _ in iter_leaf_items(sequence.items, sequence.phase)
-        ):
+        leaves = iter_leaf_items(sequence.items, sequence.phase)
+        if any(self._is_routed(item) for item, _, _ in leaves):
             self.ranks_by_sequence[copy] = ranks
         return copy
 
@@ -220,13 +218,10 @@ class _MessageSplitter:
                 yield _FlatItem(self._is_routed(item), phase, num_calls, item)
                 continue
             count = int(item.count)
-            num_unrolled, calls_per_copy = (
-                (min(count, 1), count) if self.merge_repeats else (count, 1)
-            )
+            num_unrolled = min(count, 1) if self.merge_repeats else count
+            inner_calls = num_calls * count if self.merge_repeats else num_calls
             for _ in range(num_unrolled):
-                yield from self._flatten(
-                    item.items, item.phase or phase, num_calls * calls_per_copy
-                )
+                yield from self._flatten(item.items, item.phase or phase, inner_calls)
 
     def _contains_routed_message(self, item: Repeat) -> bool:
         return any(

@@ -231,7 +231,7 @@ def _emit_chunk(
     action, chunk, ranks = overlapped.action, overlapped.chunks[chunk_index], (rank,)
     is_last = chunk_index == len(overlapped.chunks) - 1
     key: Hashable = action if is_last else (action, chunk_index)
-    deps = overlapped.deps if chunk_index == 0 else (("sent", action, chunk_index - 1),)
+    deps = overlapped.deps if chunk_index == 0 else (("chunk messages", action, chunk_index - 1),)
     sequence = _get_kernel_sequence(emitter, chunk.kernels, overlapped.phase)
     name = str(action)
     emitter.emit(key, PendingOp(name, ranks, "compute", sequence, deps, host_waits))
@@ -240,10 +240,12 @@ def _emit_chunk(
         sequence_key = ("messages", *chunk.messages)
         sequence = emitter.get_sequence(sequence_key, message_name, "message", *chunk.messages)
         message_op = PendingOp(f"{message_name} of {action}", ranks, "exchange", sequence, (key,))
-        emitter.emit(("sent", action, chunk_index), message_op)
+        emitter.emit(("chunk messages", action, chunk_index), message_op)
     if chunk.overlapped_kernels:
         sequence = _get_kernel_sequence(emitter, chunk.overlapped_kernels, overlapped.phase)
-        emitter.emit(("beside", action, chunk_index), PendingOp(name, ranks, "compute", sequence))
+        emitter.emit(
+            ("overlapped", action, chunk_index), PendingOp(name, ranks, "compute", sequence)
+        )
 
 
 def _get_kernel_sequence(
@@ -253,10 +255,8 @@ def _get_kernel_sequence(
 
     Keying by `id` is safe because the cached sequence keeps the items alive.
     """
-    key = ("run", phase, *((id(item), item_phase) for item, item_phase in kernels))
+    key = ("kernels", phase, *((id(item), item_phase) for item, item_phase in kernels))
     if key not in emitter.sequences:
-        name = f"part of a {phase} pass"
-        emitter.sequences[key] = KernelSequence(
-            name, phase, tuple(iter_phased_items(kernels, phase))
-        )
+        items = tuple(iter_phased_items(kernels, phase))
+        emitter.sequences[key] = KernelSequence(f"part of a {phase} pass", phase, items)
     return emitter.sequences[key]

@@ -48,11 +48,10 @@ class PassGraph:
         stage, kind, microbatch = action
         if kind == "W":
             return None
-        consumer = (
-            (stage + 1, kind, microbatch)
-            if kind == "F"
-            else self._input_grad_pass(stage - 1, microbatch)
-        )
+        if kind == "F":
+            consumer: _PassKey = (stage + 1, kind, microbatch)
+        else:
+            consumer = self._input_grad_pass(stage - 1, microbatch)
         rank = self.rank_by_pass.get(consumer)
         return None if rank == self.rank_by_pass[action] else rank
 
@@ -61,11 +60,10 @@ class PassGraph:
         stage, kind, microbatch = action
         if kind == "W":
             return ((stage, "I", microbatch),)
-        sender = (
-            (stage - 1, kind, microbatch)
-            if kind == "F"
-            else self._input_grad_pass(stage + 1, microbatch)
-        )
+        if kind == "F":
+            sender: _PassKey = (stage - 1, kind, microbatch)
+        else:
+            sender = self._input_grad_pass(stage + 1, microbatch)
         sender_rank = self.rank_by_pass.get(sender)
         if sender_rank is None:
             return ()
@@ -79,9 +77,8 @@ class PassGraph:
     def last_grad_passes(self, rank: int) -> RankSchedule:
         """Return the passes that complete the gradients of the rank's stages."""
         if rank not in self._last_grad_cache:
-            self._last_grad_cache[rank] = tuple(
-                last_grad_pass_by_stage(self.schedule[rank]).values()
-            )
+            last_by_stage = last_grad_pass_by_stage(self.schedule[rank])
+            self._last_grad_cache[rank] = tuple(last_by_stage.values())
         return self._last_grad_cache[rank]
 
     def distinct_passes(self, rank: int, start: int, stop: int) -> Mapping[Action, int | None]:
@@ -89,12 +86,8 @@ class PassGraph:
         key = (rank, start, stop)
         if key not in self._distinct_cache:
             actions = self.schedule[rank][start:stop]
-            representatives = dict(
-                zip(map(_STAGE_AND_KIND, actions), actions, strict=True)
-            ).values()
-            self._distinct_cache[key] = {
-                action: self.receiver_rank(action) for action in representatives
-            }
+            distinct = dict(zip(map(_STAGE_AND_KIND, actions), actions, strict=True)).values()
+            self._distinct_cache[key] = {action: self.receiver_rank(action) for action in distinct}
         return self._distinct_cache[key]
 
 
@@ -136,10 +129,9 @@ class ComputeOnlyPasses(NamedTuple):
     def next_deps(self) -> tuple[Hashable, ...]:
         """The dependencies of the rank's next pass."""
         last_action = self.pass_graph.schedule[self.rank][self.stop - 1]
-        is_awaited = (
-            self.has_blocking_sends and self.pass_graph.receiver_rank(last_action) is not None
-        )
-        return (("send", last_action),) if is_awaited else ()
+        if self.has_blocking_sends and self.pass_graph.receiver_rank(last_action) is not None:
+            return (("send", last_action),)
+        return ()
 
     def assign_indices(self, op_indices: OpIndices, first_index: int) -> int:
         """Number the ops from `first_index` and return the next free index."""
@@ -177,9 +169,8 @@ class ComputeOnlyPasses(NamedTuple):
         prior_deps = tuple(map(get_index, prior_keys))
         for action in pass_graph.schedule[rank][start:stop]:
             stage, kind, microbatch = action
-            sequence_index, host_waits, send_sequence_index, stream, sender_stage = templates[
-                stage, kind
-            ]
+            template = templates[stage, kind]
+            sequence_index, host_waits, send_sequence_index, stream, sender_stage = template
             # Most inputs come from the last op of a compute-only pass of the same kind.
             if kind != "W" and (end := end_by_pass.get((sender_stage, kind, microbatch))):
                 deps = (end - 1,) + prior_deps  # noqa: RUF005 - faster

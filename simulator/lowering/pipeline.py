@@ -59,18 +59,11 @@ def build_step_context(
 ) -> StepContext:
     """Build the context for emitting a step under `schedule`."""
     overlapped_pairs = find_overlapped_pairs(plan, schedule)
-    allows_compute_only = not overlapped_pairs and not any(
-        lowered.dense_chunks for lowered in stages
-    )
+    has_dense_chunks = any(lowered.dense_chunks for lowered in stages)
+    allows_compute_only = not overlapped_pairs and not has_dense_chunks
+    pass_graph = get_pass_graph(schedule)
     return StepContext(
-        plan,
-        stages,
-        schedule,
-        get_pass_graph(schedule),
-        overlapped_pairs,
-        allows_compute_only,
-        {},
-        {},
+        plan, stages, schedule, pass_graph, overlapped_pairs, allows_compute_only, {}, {}
     )
 
 
@@ -117,10 +110,8 @@ def emit_passes(
     rank_schedule, position = step.schedule[rank], 0
     prior_deps: tuple[Hashable, ...] = ()  # dependencies of the next pass
     while position < len(rank_schedule):
-        if (
-            step.allows_compute_only
-            and (stop := pass_emitter.skip_compute_only(position)) > position
-        ):
+        stop = pass_emitter.skip_compute_only(position) if step.allows_compute_only else position
+        if stop > position:
             prior_deps, position = rank_emitter.emit_compute_only(position, stop, prior_deps), stop
             continue
         action = rank_schedule[position]
@@ -175,13 +166,10 @@ class _RankEmitter(NamedTuple):
         deps = (*step.pass_graph.input_deps(action, self.rank), *prior_deps)
         host_waits = self.has_blocking_sends or (self.is_only_rank and is_forward)
         dense_chunks = step.stages[action.stage].dense_chunks
-        if dense_chunks is None:
-            self.pass_emitter.emit(self.emitter, action, deps, host_waits=host_waits)
-            return
-        if action.kind in {"B", "I"}:
+        if dense_chunks is not None and action.kind in {"B", "I"}:
             deps = (*deps, *dense_chunk_deps(dense_chunks, action))
         self.pass_emitter.emit(self.emitter, action, deps, host_waits=host_waits)
-        if is_forward:
+        if dense_chunks is not None and is_forward:
             emit_dense_chunks(self.emitter, dense_chunks, action, self.rank)
 
     def try_emit_pair(
@@ -216,9 +204,8 @@ class _RankEmitter(NamedTuple):
             return bucket_deps
         key, sequence = ("send", action), self._get_send_sequence(action, receiver)
         name, deps = f"send {action}", (action, *bucket_deps)
-        self.emitter.emit(
-            key, PendingOp(name, (self.rank,), get_send_stream(action), sequence, deps)
-        )
+        op = PendingOp(name, (self.rank,), get_send_stream(action), sequence, deps)
+        self.emitter.emit(key, op)
         return (*bucket_deps, key) if self.has_blocking_sends else bucket_deps
 
     def _get_send_sequence(self, action: Action, receiver: int) -> KernelSequence:
@@ -238,16 +225,8 @@ class _RankEmitter(NamedTuple):
                 step.boundary_bytes_by_layer[layer] = boundary_bytes(step.plan, lowered)
             stage_times = step.plan.stage_times
             transfer_time = None if stage_times is None else stage_times.transfer
-            items = (
-                Message(
-                    name,
-                    "send",
-                    "pipeline",
-                    step.boundary_bytes_by_layer[layer],
-                    rank_pair,
-                    transfer_time,
-                ),
-            )
+            size = step.boundary_bytes_by_layer[layer]
+            items = (Message(name, "send", "pipeline", size, rank_pair, transfer_time),)
             step.send_cache[rank_pair, name, layer] = items
         name = f"{name} between stages {boundary} and {boundary + 1}"
         sequence = self.emitter.sequences[key] = KernelSequence(name, "message", items)

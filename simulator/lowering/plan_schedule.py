@@ -49,21 +49,14 @@ def find_overlapped_pairs(plan: Plan, pipeline_schedule: Schedule) -> OverlapPai
     """Return the forward and backward passes that overlap in a schedule."""
     parallelism = plan.parallelism
     find_pairs = SCHEDULES[parallelism.schedule].find_pairs
-    return (
-        find_pairs(pipeline_schedule)
-        if find_pairs is not None and parallelism.overlaps_passes
-        else {}
-    )
+    return find_pairs(pipeline_schedule) if find_pairs and parallelism.overlaps_passes else {}
 
 
 def wgrad_activation_fraction(plan: Plan, model: Model) -> Ratio:
     """Return the fraction of a block's activations that stays from I to W."""
     block = next(layer for layer in model.layers if layer.role == "block")
     parallelism = plan.parallelism
-    shard, recompute = (
-        build_timing_shard_spec(plan),
-        resolve_layer_settings(parallelism, block).recompute,
-    )
-    shard = layer_shard_spec(parallelism, block, shard)
+    recompute = resolve_layer_settings(parallelism, block).recompute
+    shard = layer_shard_spec(parallelism, block, build_timing_shard_spec(plan))
     saved_bytes = saved_activation_bytes(block, shard, recompute)
     return min(wgrad_saved_bytes(block, shard) / saved_bytes, 1.0) if saved_bytes else 1.0

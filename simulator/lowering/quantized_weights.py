@@ -35,9 +35,5 @@ def quantized_copy_bytes(plan: Plan) -> Bytes:
         "experts": expert_params,
         "dense": block_params - expert_params,
     }
-    return (
-        2
-        * quant_format.bytes_per_element
-        * params_by_scope[plan.training.quantized]
-        / model.parameters
-    )
+    quantized_params = params_by_scope[plan.training.quantized]
+    return 2 * quant_format.bytes_per_element * quantized_params / model.parameters

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from functools import reduce
 
 from rehearsal.models.kernel_work import ExpertShardSpec, QuantizationSpec, ShardSpec
 from rehearsal.models.model import Layer, Model
@@ -148,10 +149,7 @@ def lower_stages(
             (params_by_layer[layer][0], params_by_layer[layer][1].times(count))
             for layer, count in runs
         )
-        # A common key sums the counts over all ZeRO stages.
-        replicated_params = sum_by_zero_stage(
-            (0, counts) for counts in params_by_zero_stage.values()
-        )[0]
+        replicated_params = reduce(ParamCounts.plus, params_by_zero_stage.values(), ParamCounts())
         dense_params = ParamCounts(dense_chunks.num_params if dense_chunks else 0.0)
         forward_prologue: tuple[SequenceItem, ...] = (HostTask("batch and loss", "pass"),)
         if not is_first:
@@ -178,19 +176,8 @@ def _clone_stage(
     lowered: LoweredStage, stage: PipelineStage, ranks: tuple[int, ...]
 ) -> LoweredStage:
     """Copy a stage with the same layers, sharing its items and their timings."""
-    return LoweredStage(
-        stage,
-        ranks,
-        _name_sequences(stage, *[sequence.items for sequence in lowered.sequences.values()]),
-        lowered.forward_prologue,
-        lowered.backward_prologue,
-        lowered.layer_passes,
-        lowered.num_params,
-        lowered.grad_bytes,
-        lowered.num_expert_params,
-        lowered.params_by_zero_stage,
-        lowered.dense_chunks,
-    )
+    items = [sequence.items for sequence in lowered.sequences.values()]
+    return replace(lowered, stage=stage, ranks=ranks, sequences=_name_sequences(stage, *items))
 
 
 def _count_layer_params(
@@ -231,19 +218,17 @@ def _build_pass_sequences(
     if plan.stage_times is not None:
         return {kind: build_profiled_pass(plan, stage, kind) for kind in ("F", "B", "I", "W")}
     forward_amax, backward_amax = build_amax_all_reduces(plan, stage)
-    layer_items = (Repeat(run_passes.forward, count) for run_passes, count in passes)
-    forward: tuple[SequenceItem, ...] = (*forward_prologue, *layer_items, *forward_amax)
-    reversed_passes, prologue = tuple(reversed(passes)), backward_prologue
-    layer_items = (Repeat(run_passes.backward, count) for run_passes, count in reversed_passes)
-    backward: tuple[SequenceItem, ...] = (*prologue, *layer_items, *backward_amax)
-    layer_items = (
-        Repeat(run_passes.backward_input, count) for run_passes, count in reversed_passes
+    forward = [Repeat(layer.forward, count) for layer, count in passes]
+    backward = [Repeat(layer.backward, count) for layer, count in reversed(passes)]
+    dgrad = [Repeat(layer.backward_input, count) for layer, count in reversed(passes)]
+    wgrad = [Repeat(layer.backward_weight, count) for layer, count in reversed(passes)]
+    return _name_sequences(
+        stage,
+        (*forward_prologue, *forward, *forward_amax),
+        (*backward_prologue, *backward, *backward_amax),
+        (*backward_prologue, *dgrad, *backward_amax),
+        tuple(wgrad),
     )
-    dgrad: tuple[SequenceItem, ...] = (*prologue, *layer_items, *backward_amax)
-    wgrad = tuple(
-        Repeat(run_passes.backward_weight, count) for run_passes, count in reversed_passes
-    )
-    return _name_sequences(stage, forward, backward, dgrad, wgrad)
 
 
 def _name_sequences(

@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from itertools import chain, groupby
 from operator import itemgetter
 
-from rehearsal.models.kernel_work import KernelWork
 from rehearsal.simulator.primitives.mesh import GroupLayout, ParallelDims, list_groups
 from rehearsal.simulator.primitives.workload import (
     Axis,
@@ -81,19 +80,15 @@ def unfold_workload(workload: Workload, dims: ParallelDims) -> Workload:
                     deps = {index for rank in ranks for index in previous_ops[rank]}
                     for rank in ranks:
                         current_ops[rank].add(len(unfolded_ops))
-                    unfolded_ops.append(
-                        _UnfoldedOp(folded_index, ranks, branch, deps, step_index == 0)
-                    )
+                    is_first = step_index == 0
+                    unfolded_ops.append(_UnfoldedOp(folded_index, ranks, branch, deps, is_first))
             previous_ops = current_ops
         final_ops.append(previous_ops)
-        stream_tails.update(
-            {(rank, op.stream): last_ops for rank, last_ops in previous_ops.items()}
-        )
+        stream_tails.update({(rank, op.stream): tail for rank, tail in previous_ops.items()})
     for unfolded in unfolded_ops:
         if unfolded.is_first:
-            dep_final_ops = (
-                final_ops[dep] for dep in workload.ops[unfolded.folded_index].dependencies
-            )
+            folded_deps = workload.ops[unfolded.folded_index].dependencies
+            dep_final_ops = (final_ops[dep] for dep in folded_deps)
             unfolded.deps |= rank_map.same_replica_deps(unfolded.ranks, dep_final_ops)
     ops = (_to_op(workload.ops[unfolded.folded_index], unfolded) for unfolded in unfolded_ops)
     return Workload(sim_ranks, tuple(ops))
@@ -152,17 +147,15 @@ def _split_sequence(sequence: KernelSequence) -> list[tuple[_Branch, ...]]:
     """Split a sequence into kernel runs, messages and overlapped messages."""
     steps: list[tuple[_Branch, ...]] = []
     for phase, run in groupby(flatten_items(sequence.items, sequence.phase), key=itemgetter(1)):
-        for kind, group in groupby(run, key=lambda entry: _item_type(entry[0])):
+        for is_message, group in groupby(
+            run, key=lambda entry: isinstance(entry[0], Message | OverlappedMessage)
+        ):
             items = [item for item, _ in group]
-            if kind is KernelWork:
+            if not is_message:
                 steps.append((_Branch(KernelSequence(sequence.name, phase, tuple(items)), None),))
             else:
                 steps += [_message_branches(item, sequence.name, phase) for item in items]
     return steps or [(_Branch(sequence, None),)]
-
-
-def _item_type(item: LeafItem | OverlappedMessage) -> type:
-    return type(item) if isinstance(item, Message | OverlappedMessage) else KernelWork
 
 
 def _message_branches(

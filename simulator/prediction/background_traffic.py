@@ -165,11 +165,8 @@ def _build_tenant(job: Job, routed: RoutedWorkload, graph: OpGraph) -> NetworkTe
     ops = enumerate(job.workload.ops)
     traffic = routed.traffic
     traffic_by_op = {index: traffic[op.sequence] for index, op in ops if op.sequence in traffic}
-    return NetworkTenant(
-        graph,
-        traffic_by_op,
-        is_exact=not any(op_traffic.single_flow for op_traffic in traffic.values()),
-    )
+    is_exact = not any(op_traffic.single_flow for op_traffic in traffic.values())
+    return NetworkTenant(graph, traffic_by_op, is_exact=is_exact)
 
 
 def _build_background_job(
@@ -201,16 +198,10 @@ def _build_background_source(
         source_host, destination_host = (node * devices_per_node for node in endpoints)
         endpoints = (source_host, destination_host)
     try:
-        return _build_flow(section, router, endpoints)
+        if section.rate is not None:
+            return build_stream(router, endpoints, section.rate)
+        assert section.size is not None
+        assert section.period is not None
+        return build_periodic_messages(router, endpoints, section.size, section.period)
     except PartitionError as error:
         raise Infeasible(str(error)) from None
-
-
-def _build_flow(
-    section: BackgroundSection, router: Router, endpoints: tuple[int, int]
-) -> BackgroundSource:
-    if section.rate is not None:
-        return build_stream(router, endpoints, section.rate)
-    assert section.size is not None
-    assert section.period is not None
-    return build_periodic_messages(router, endpoints, section.size, section.period)

@@ -171,10 +171,8 @@ def find_unused_keys(plan: Plan, engine: Engine = "event", seed: int = 0) -> dic
     """Return the explicit keys that do not affect the prediction, with reasons."""
     unused, uncertain = {}, []
     for key in _iter_explicit_keys(plan):
-        requirements = (requirement for requirement in _REQUIREMENTS if key.is_in(requirement.keys))
-        if missing := next(
-            (requirement for requirement in requirements if not requirement.is_met(plan)), None
-        ):
+        unmet = (need for need in _REQUIREMENTS if key.is_in(need.keys) and not need.is_met(plan))
+        if missing := next(unmet, None):
             unused[key.name] = missing.reason
         elif not key.is_in(_ALWAYS_USED):
             uncertain.append(key)
@@ -212,10 +210,8 @@ def _iter_explicit_keys(table: Any, path: tuple[str | int, ...] = ()) -> Iterato
     for attribute, field in type(table).model_fields.items():
         if attribute not in table.model_fields_set:
             continue
-        value, key = (
-            getattr(table, attribute),
-            _PlanEntry((*path, field.alias or attribute), field),
-        )
+        value = getattr(table, attribute)
+        key = _PlanEntry((*path, field.alias or attribute), field)
         if key.name in ARRAY_TABLES:
             for index, entry in enumerate(value):
                 yield _PlanEntry((*key.path, index), None)
@@ -232,12 +228,9 @@ def _is_quick(plan: Plan) -> bool:
     Sizes decide instead of a clock, so a plan always gets the same notes.
     """
     parallelism, num_blocks = plan.parallelism, plan.build_model().num_blocks
-    # Overlapped passes are simulated layer by layer.
-    passes_per_microbatch = (
-        _PASSES_PER_OVERLAPPED_LAYER * num_blocks
-        if parallelism.overlaps_passes
-        else parallelism.num_stages
-    )
+    passes_per_microbatch = parallelism.num_stages
+    if parallelism.overlaps_passes:  # they are simulated layer by layer
+        passes_per_microbatch = _PASSES_PER_OVERLAPPED_LAYER * num_blocks
     in_flight = min(plan.num_microbatches, 4 * parallelism.pipeline)
     if num_blocks > _MAX_LAYERS or passes_per_microbatch * in_flight > _MAX_PASSES:
         return False
@@ -338,10 +331,7 @@ def _choices(annotation: Any) -> list[Any]:
 def _are_same(first: _Outcome, second: _Outcome) -> bool:
     """Return whether all metrics agree to nine significant digits."""
     pairs = zip(first[1], second[1], strict=True)
-    return all(
-        _rounded(first_metric()) == _rounded(second_metric())
-        for first_metric, second_metric in pairs
-    )
+    return all(_rounded(metric()) == _rounded(other_metric()) for metric, other_metric in pairs)
 
 
 def _rounded(data: object) -> object:

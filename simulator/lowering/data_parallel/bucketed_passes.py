@@ -93,7 +93,7 @@ class BucketedPassEmitter(NamedTuple):
             sequence, recompute = build_backward(emitter, self.step.plan, lowered, action)
             if recompute is not None:
                 recompute_op = PendingOp(f"{action} recomputed", (self.rank,), "compute", recompute)
-                emitter.emit(("again", action), recompute_op)
+                emitter.emit(("recompute", action), recompute_op)
         op = PendingOp(str(action), (self.rank,), "compute", sequence, deps, host_waits)
         emitter.emit(action, op)
 
@@ -153,12 +153,10 @@ def _emit_bucketed_backward(
             ready_key = key
             if kernels := exchange.bucket_kernels(bucket):
                 ready_key = ("compression", action, bucket_index)
-                sequence = KernelSequence(
-                    f"compression of bucket {bucket_index}", "backward", kernels
-                )
-                emitter.emit(
-                    ready_key, PendingOp("compression", ranks, "compute", sequence, (key,))
-                )
+                name = f"compression of bucket {bucket_index}"
+                sequence = KernelSequence(name, "backward", kernels)
+                op = PendingOp("compression", ranks, "compute", sequence, (key,))
+                emitter.emit(ready_key, op)
             messages = exchange.bucket_messages(bucket)
             sequence = KernelSequence(f"gradients of bucket {bucket_index}", "message", messages)
             name = f"bucket {bucket_index} of stage {action.stage}"

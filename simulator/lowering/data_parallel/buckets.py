@@ -66,10 +66,8 @@ def assign_buckets(
             num_params += group_params
             num_expert_params += group_expert_params
             if counted_dtype_bytes * num_params >= plan.synchronization.bucket:
-                layer_buckets += _partition_bucket(
-                    plan,
-                    GradBucket(grad_dtype_bytes * num_params, grad_dtype_bytes * num_expert_params),
-                )
+                sizes = grad_dtype_bytes * num_params, grad_dtype_bytes * num_expert_params
+                layer_buckets += _partition_bucket(plan, GradBucket(*sizes))
                 num_params, num_expert_params = 0.0, 0.0
         buckets_by_layer.append(tuple(layer_buckets))
     if is_torch:
@@ -82,10 +80,8 @@ def assign_buckets(
         )
         num_params += num_expert_params
     if num_params:
-        last_buckets = _partition_bucket(
-            plan, GradBucket(grad_dtype_bytes * num_params, grad_dtype_bytes * num_expert_params)
-        )
-        buckets_by_layer[-1] = (*buckets_by_layer[-1], *last_buckets)
+        remainder = GradBucket(grad_dtype_bytes * num_params, grad_dtype_bytes * num_expert_params)
+        buckets_by_layer[-1] += tuple(_partition_bucket(plan, remainder))
     return buckets_by_layer
 
 
@@ -95,9 +91,8 @@ def _partition_bucket(plan: Plan, bucket: GradBucket) -> list[GradBucket]:
     if synchronization.sum_on != "devices":
         return [bucket]
     num_partitions = math.ceil(bucket.size / synchronization.bucket)
-    return [
-        GradBucket(bucket.size / num_partitions, bucket.expert_bytes / num_partitions)
-    ] * num_partitions
+    partition = GradBucket(bucket.size / num_partitions, bucket.expert_bytes / num_partitions)
+    return [partition] * num_partitions
 
 
 def all_grads_as_bucket(plan: Plan, stages: tuple[LoweredStage, ...]) -> GradBucket:

@@ -84,9 +84,8 @@ class CompressedScheme(AllReduceScheme):
     def build_pass_emitter(self, step: StepContext, rank: int) -> CompressedPassEmitter:  # type: ignore[override]  # also emits passes
         """Build the emitter of a rank's passes and of the compressed exchange."""
         base_emitter = BucketedPassEmitter.build(step, rank, self if self.is_bucketed else None)
-        exchange_rounds = self._build_rounds(
-            self._rank_gradients(get_rank_stages(step.stages, rank))
-        )
+        rank_stages = get_rank_stages(step.stages, rank)
+        exchange_rounds = self._build_rounds(self._rank_gradients(rank_stages))
         if self.is_bucketed:
             exchange_rounds = (CompressionRound(()), exchange_rounds[-1])
         return CompressedPassEmitter(base_emitter, exchange_rounds)
@@ -155,9 +154,8 @@ class CompressedScheme(AllReduceScheme):
         exchange_rounds = build_compression_rounds(plan.synchronization, grad_shard, num_ranks)
         if intra_node_size == 1:
             return exchange_rounds
-        return make_hierarchical(
-            exchange_rounds, intra_node_size * shard_elements * gradients.dtype_bytes
-        )
+        padded_bytes = intra_node_size * shard_elements * gradients.dtype_bytes
+        return make_hierarchical(exchange_rounds, padded_bytes)
 
     def _bucket_rounds(self, bucket: GradBucket) -> tuple[CompressionRound, ...]:
         dtype_bytes = get_dtype_bytes(self.plan.training.gradient_precision)
@@ -217,9 +215,8 @@ class CompressedPassEmitter(NamedTuple):
         for round_index, (kernels, messages) in enumerate(self.rounds):
             if kernels:
                 key = ("compression", *ranks, round_index)
-                sequence = KernelSequence(
-                    f"compression {round_index} of rank {ranks[0]}", "step", kernels
-                )
+                name = f"compression {round_index} of rank {ranks[0]}"
+                sequence = KernelSequence(name, "step", kernels)
                 op = PendingOp("compression", ranks, "compute", sequence, (previous_key,))
                 emitter.emit(key, op)
                 previous_key = key

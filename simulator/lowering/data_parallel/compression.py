@@ -53,6 +53,8 @@ _HALF_BYTES: Bytes = 2
 _INDEX_BYTES: Bytes = 4  # also the size of a scale
 _SIGNS_PER_BYTE = 8
 _RADIX_PASSES = 4  # top-k selection makes one pass per byte
+_NORMALIZE_KERNELS = 5  # square, sum, root, add epsilon, divide
+_PROJECTION_KERNELS = 4  # multiply, sum, multiply, subtract
 
 
 class GradMatrix(NamedTuple):
@@ -112,29 +114,26 @@ def build_compression_rounds(
             )
             grad_shard = gradients._replace(num_elements=ceil(gradients.num_elements / num_ranks))
             exchanged_bytes = num_ranks * compressed_bytes(sync, grad_shard)
+            all_to_all = _compressed_message("signs", "all-to-all", exchanged_bytes)
+            all_gather = _compressed_message("averaged signs", "all-gather", exchanged_bytes)
             return (
-                CompressionRound(
-                    compress_kernels, (_compressed_message("signs", "all-to-all", exchanged_bytes),)
-                ),
-                CompressionRound(
-                    (recompress,),
-                    (_compressed_message("averaged signs", "all-gather", exchanged_bytes),),
-                ),
+                CompressionRound(compress_kernels, (all_to_all,)),
+                CompressionRound((recompress,), (all_gather,)),
                 CompressionRound((memory_kernel("1-bit decompression", exchanged_bytes + size),)),
             )
         case "top-k" | "sign":
-            dense_add_bytes = 2 * size if sync.compression == "sign" else 0.0
-            sparse_add_bytes = sync.compression_share * 2 * size if not dense_add_bytes else 0.0
-            accumulate_bytes = num_ranks * (compressed_size + dense_add_bytes + sparse_add_bytes)
+            add_bytes = (
+                2 * size if sync.compression == "sign" else sync.compression_share * 2 * size
+            )
+            accumulate_bytes = num_ranks * (compressed_size + add_bytes)
             decompress = memory_kernel(
                 "decompress and sum", size + accumulate_bytes, launches=1 + num_ranks
             )
             all_gather = _compressed_message(
                 "compressed gradients", "all-gather", num_ranks * compressed_size
             )
-            return CompressionRound(compress_kernels, (all_gather,)), CompressionRound(
-                (decompress,)
-            )
+            first_round = CompressionRound(compress_kernels, (all_gather,))
+            return first_round, CompressionRound((decompress,))
     decompress = memory_kernel("gradient decompression", compressed_size + size)
     all_reduce = _compressed_message("compressed gradients", "all-reduce", compressed_size)
     return CompressionRound(compress_kernels, (all_reduce,)), CompressionRound((decompress,))
@@ -197,10 +196,8 @@ def compression_kernels(
         case "random-k":
             return add_error, memory_kernel("random selection", 3 * compressed_size, launches=2)
         case "top-k":
-            scanned_bytes = (_RADIX_PASSES + 1) * size
-            return add_error, memory_kernel(
-                "largest", scanned_bytes + 2 * compressed_size, launches=6
-            )
+            select_bytes = (_RADIX_PASSES + 1) * size + 2 * compressed_size
+            return add_error, memory_kernel("largest", select_bytes, launches=6)
     sign_kernel = memory_kernel("sign compression", 2 * size + compressed_size, launches=2)
     return add_error, sign_kernel, memory_kernel("error update", 2 * size)
 
@@ -218,8 +215,7 @@ def iter_weight_matrices(
             if len(param.shape) == 1:
                 continue
             rows, columns = param.shape[0], param.elements / param.shape[0]
-            shards_rows = split in {Split.COLUMN, Split.VOCABULARY}
-            if shards_rows:
+            if split in {Split.COLUMN, Split.VOCABULARY}:
                 yield GradMatrix(rows / tp_size, columns)
             else:
                 yield GradMatrix(rows, columns / (1 if split is Split.NONE else tp_size))
@@ -271,10 +267,6 @@ def _power_sgd_rounds(
     )
 
 
-_NORMALIZE_KERNELS = 5  # square, sum, root, add epsilon, divide
-_PROJECTION_KERNELS = 4  # multiply, sum, multiply, subtract
-
-
 def _compressed_message(name: str, pattern: Pattern, size: Bytes) -> Message:
     return Message(name, pattern, "data", size, is_compressed=True)
 
@@ -284,7 +276,5 @@ def max_received_bytes(exchange_rounds: Iterable[CompressionRound]) -> Bytes:
 
     Intra-node collectives need no buffer, because they write the gradients in place.
     """
-    messages = (
-        message for exchange_round in exchange_rounds for message in exchange_round.messages
-    )
+    messages = (message for _, round_messages in exchange_rounds for message in round_messages)
     return max(message.bytes_accessed for message in messages if message.axis != "shard")

@@ -49,9 +49,7 @@ def _shard_layer_tables(layer: Layer, num_replicas: int) -> Layer:
     local_tables = [
         replace(table, num_replicas=num_replicas) for table in sorted_tables[::num_replicas]
     ]
-    other_operators = [
-        operator for operator in layer.operators if not isinstance(operator, EmbeddingBag)
-    ]
+    other_operators = [op for op in layer.operators if not isinstance(op, EmbeddingBag)]
     elements = num_replicas * sum(table.embedding_dim for table in local_tables)
     exchange = EmbeddingAllToAll("vectors", elements)
     return replace(layer, operators=(*local_tables, exchange, *other_operators))
@@ -83,9 +81,8 @@ def iter_table_updates(plan: Plan, stages: Iterable[PipelineStage]) -> Iterator[
     """
     for table in _iter_local_tables(stages):
         num_lookups, row_bytes = _num_lookups(plan, table), _FP32_BYTES * table.embedding_dim
-        updated_bytes = min(num_lookups, table.num_embeddings) * (
-            row_bytes + _row_state_bytes(plan, table)
-        )
+        num_updated_rows = min(num_lookups, table.num_embeddings)
+        updated_bytes = num_updated_rows * (row_bytes + _row_state_bytes(plan, table))
         yield memory_kernel(f"{table.name} update", num_lookups * row_bytes + 2.0 * updated_bytes)
 
 

@@ -124,6 +124,7 @@ def build_dense_chunks(plan: Plan, model: Model) -> DenseChunks | None:
     if updates_per_chunk:
         items = (*items, memory_kernel("update", optimizer_traffic_per_param(plan) * num_params))
     num_chunks = 1 if is_single_chunk else dp_size
+    saved_bytes = sum(entry.operator.saved_bytes(entry.shard) for entry in operator_shards)
     return DenseChunks(
         layers,
         num_chunks,
@@ -132,7 +133,7 @@ def build_dense_chunks(plan: Plan, model: Model) -> DenseChunks | None:
         KernelSequence("dense-layer chunk", "forward", items),
         num_params,
         updates_per_chunk,
-        activation_bytes=_saved_bytes(operator_shards) + (input_bytes if num_chunks > 1 else 0.0),
+        activation_bytes=saved_bytes + (input_bytes if num_chunks > 1 else 0.0),
     )
 
 
@@ -152,20 +153,18 @@ def emit_dense_chunks(
         if chunk_index + 1 < dense_chunks.num_chunks:
             _emit_chunk_input(emitter, dense_chunks, forward, rank, chunk_index + 1)
         name = f"dense-layer chunk {chunk_index} of {forward}"
-        key, input_key = ("portion", forward, chunk_index), ("arrival", forward, chunk_index)
+        key, input_key = ("chunk", forward, chunk_index), ("chunk input", forward, chunk_index)
         sequence = dense_chunks.sequence
         op = PendingOp(name, (rank,), "compute", sequence, (input_key,), host_waits=True)
         emitter.emit(key, op)
         grad_op = PendingOp(f"gradients of {name}", (rank,), "data", dense_chunks.grad_comm, (key,))
-        emitter.emit(("leaving", forward, chunk_index), grad_op)
+        emitter.emit(("chunk grads", forward, chunk_index), grad_op)
 
 
 def dense_chunk_deps(dense_chunks: DenseChunks, backward: Action) -> tuple[object, ...]:
     """Return the gradient messages that the early layers' backward pass waits for."""
     forward = backward._replace(kind="F")
-    return tuple(
-        ("leaving", forward, chunk_index) for chunk_index in range(dense_chunks.num_chunks)
-    )
+    return tuple(("chunk grads", forward, index) for index in range(dense_chunks.num_chunks))
 
 
 def _emit_chunk_input(
@@ -173,7 +172,7 @@ def _emit_chunk_input(
 ) -> None:
     name = f"arrival of dense-layer chunk {chunk_index} of {forward}"
     op = PendingOp(name, (rank,), "data", dense_chunks.input_comm, (forward,))
-    emitter.emit(("arrival", forward, chunk_index), op)
+    emitter.emit(("chunk input", forward, chunk_index), op)
 
 
 def _chunk_message(name: str, pattern: Pattern, size: Bytes) -> KernelSequence:
@@ -201,13 +200,9 @@ def _shard_operators(
     for operator in (op for layer in layers for op in layer.operators):
         if isinstance(operator, Linear):
             sharded_linear = replace(operator, out_features=operator.out_features // dp_size)
-            is_first = operator is first_linear
-            gathered_bytes = (
-                0.0 if is_first else shard.dtype_bytes * shard.samples * operator.in_features
-            )
-            operator_shards.append(
-                _OperatorShard(sharded_linear, shard, gathered_bytes, not is_first)
-            )
+            gathers = operator is not first_linear
+            size = shard.dtype_bytes * shard.samples * operator.in_features if gathers else 0.0
+            operator_shards.append(_OperatorShard(sharded_linear, shard, size, gathers))
         elif operator_shards and operator_shards[-1].operator.name == last_linear.name:
             operator_shards.append(_OperatorShard(operator, shard, logits_bytes))
         else:
@@ -236,10 +231,3 @@ def _build_chunk_passes(operator_shards: list[_OperatorShard]) -> tuple[Sequence
 
 def _operator_message(operator: Operator, pattern: Pattern, size: Bytes) -> Message:
     return Message(f"{operator.name} {pattern}", pattern, "data", size)
-
-
-def _saved_bytes(operator_shards: list[_OperatorShard]) -> Bytes:
-    return sum(
-        operator_shard.operator.saved_bytes(operator_shard.shard)
-        for operator_shard in operator_shards
-    )

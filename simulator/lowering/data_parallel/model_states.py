@@ -71,16 +71,13 @@ def unsharded_state_bytes(plan: Plan, *, replicas: int | None = None) -> ModelSt
     weights = get_dtype_bytes(stored_precision) + cast_bytes + quantized_copy_bytes(plan)
     gradients = get_dtype_bytes(training.gradient_precision)
     gradients += get_dtype_bytes(buffer_precision) if buffer_precision else 0
+    optimizer = optimizer_state_bytes(
+        training.optimizer, stored_precision, training.history, has_master=training.master_weights
+    )
     return ModelStateBytes(
         0 if training.offload_parameters else weights,
         0 if offloads_gradients(plan) else gradients,
-        on_device
-        * optimizer_state_bytes(
-            training.optimizer,
-            stored_precision,
-            training.history,
-            has_master=training.master_weights,
-        ),
+        on_device * optimizer,
     )
 
 
@@ -154,15 +151,13 @@ def frozen_shard_bytes(plan: Plan, layer: Layer) -> Bytes:
     )
     if sharding is None or settings.zero_stage < 3:
         return total_bytes
-    return (
-        total_bytes - expert_bytes
-    ) / sharding.num_shards + expert_bytes / sharding.num_expert_shards
+    dense_bytes = total_bytes - expert_bytes
+    return dense_bytes / sharding.num_shards + expert_bytes / sharding.num_expert_shards
 
 
 def cpu_optimizer_precision(plan: Plan) -> str:
     """Return the dtype of the CPU optimizer's parameters, gradients and state."""
-    training = plan.training
-    return "fp32" if training.master_weights else param_storage_precision(plan)
+    return "fp32" if plan.training.master_weights else param_storage_precision(plan)
 
 
 def build_cpu_optimizer_step(plan: Plan, num_params: Count) -> HostTask:

@@ -1,7 +1,7 @@
 """The orthogonalization GEMMs and all-to-alls of the Muon optimizer.
 
-Five Newton-Schulz iterations of three GEMMs each orthogonalize the momentum of an m x n matrix, m ≤
-n:
+Five Newton-Schulz iterations of three GEMMs each orthogonalize the momentum of an m x n matrix with
+m ≤ n:
 
     5 · 2 (2 m² n + m³) FLOP
 
@@ -40,9 +40,8 @@ def iter_muon_items(plan: Plan, stages: Iterable[LoweredStage]) -> Iterator[Sequ
     block_counts = Counter(layer for layer in layers if layer.role == "block")
     count_by_shape = Counter[tuple[float, float]]()
     for layer, count in block_counts.items():
-        for shape, num_matrices in _iter_matrix_shapes(
-            layer, parallelism.tensor, parallelism.ep_replicas
-        ):
+        shapes = _iter_matrix_shapes(layer, parallelism.tensor, parallelism.ep_replicas)
+        for shape, num_matrices in shapes:
             count_by_shape[shape] += int(count * num_matrices)
     num_elements = sum(m * n * count for (m, n), count in count_by_shape.items())
     shard_bytes = _BF16_BYTES * num_elements / num_shards

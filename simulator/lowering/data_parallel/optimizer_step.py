@@ -93,9 +93,8 @@ def emit_mirrored_stage_all_reduces(
         params_by_zero_stage = count_params_by_zero_stage(get_rank_stages(step.stages, first))
         size = _reduced_grad_bytes(scheme, step.plan, params_by_zero_stage)
         message = Message("copies", "all-reduce", "pipeline", size, (first, second))
-        sequence = KernelSequence(
-            f"tied weights of ranks {first} and {second}", "message", (message,)
-        )
+        name = f"tied weights of ranks {first} and {second}"
+        sequence = KernelSequence(name, "message", (message,))
         deps = tuple(("gradients", rank) for rank in pair)
         emitter.emit(("copies", pair), PendingOp("copies", pair, "data", sequence, deps))
         emitter.cross_stage_keys.append(("copies", pair))
@@ -117,9 +116,8 @@ def emit_tied_embedding_all_reduce(
     if not has_tied_embedding_copy(plan) or not tied_params:
         return
     size = _reduced_grad_bytes(scheme, plan, tied_params)
-    sequence = KernelSequence(
-        "tied embedding", "message", (Message("tied embedding", "all-reduce", "embedding", size),)
-    )
+    message = Message("tied embedding", "all-reduce", "embedding", size)
+    sequence = KernelSequence("tied embedding", "message", (message,))
     end_ranks = (0, plan.parallelism.pipeline - 1)
     deps = tuple(("gradients", rank) for rank in end_ranks)
     emitter.emit("embedding", PendingOp("tied embedding", end_ranks, "data", sequence, deps))
@@ -159,11 +157,10 @@ def emit_gradient_norm(emitter: OpEmitter, scheme: DataParallelScheme, plan: Pla
 def _emit_sharded_grad_norm(emitter: OpEmitter, rank: int) -> Hashable:
     """Emit the all-reduce of a rank's gradient norm across its shard group."""
     message = Message("gradient norm", "all-reduce", "shard", NORM_BYTES)
-    sequence = emitter.get_sequence(
-        "sharded gradient norm", "sharded gradient norm", "message", message
-    )
-    key, deps = ("sharded gradient norm", rank), _optimizer_deps(emitter, rank)
-    emitter.emit(key, PendingOp("sharded gradient norm", (rank,), "compute", sequence, deps))
+    name = "sharded gradient norm"
+    sequence = emitter.get_sequence(name, name, "message", message)
+    key, deps = (name, rank), _optimizer_deps(emitter, rank)
+    emitter.emit(key, PendingOp(name, (rank,), "compute", sequence, deps))
     return key
 
 
@@ -186,13 +183,9 @@ def emit_optimizer_steps(
     """
     for rank in range(plan.parallelism.pipeline):
         rank_stages = get_rank_stages(stages, rank)
-        key, build = (
-            ("optimizer", get_stage_layers(rank_stages)),
-            partial(_build_optimizer_items, scheme, plan, rank_stages),
-        )
-        sequence = KernelSequence(
-            f"optimizer of rank {rank}", "step", emitter.get_or_build_items(key, build)
-        )
+        build = partial(_build_optimizer_items, scheme, plan, rank_stages)
+        items = emitter.get_or_build_items(("optimizer", get_stage_layers(rank_stages)), build)
+        sequence = KernelSequence(f"optimizer of rank {rank}", "step", items)
         deps = _optimizer_deps(emitter, rank)
         op = PendingOp("optimizer", (rank,), "compute", sequence, deps, host_waits=True)
         emitter.emit(("optimizer", rank), op)
@@ -207,14 +200,10 @@ def _build_optimizer_items(
     num_params = scheme.num_updated_params(count_params_by_zero_stage(rank_stages)) - sum(
         dense_chunks.num_params for dense_chunks in stage_chunks if dense_chunks.updates_per_chunk
     )
-    bytes_per_param = optimizer_traffic_per_param(plan)
+    bytes_accessed = optimizer_traffic_per_param(plan) * num_params
     items: tuple[SequenceItem, ...] = (
         HostTask("step", "step"),
-        memory_kernel(
-            "optimizer",
-            bytes_per_param * num_params,
-            function=f"{plan.training.optimizer} optimizer",
-        ),
+        memory_kernel("optimizer", bytes_accessed, function=f"{plan.training.optimizer} optimizer"),
         *(iter_muon_items(plan, rank_stages) if plan.training.optimizer == "muon" else ()),
     )
     if plan.training.has_cpu_optimizer:

@@ -98,11 +98,9 @@ class ParameterServerScheme(ReplicatedScheme):
         is_bucketed = self.plan.synchronization.overlap
         rank_scheme = replace(self, rank=rank)
         base_emitter = BucketedPassEmitter.build(step, rank, rank_scheme if is_bucketed else None)
-        return (
-            PullingPassEmitter.wrap(base_emitter)
-            if pulls_before_forward(self.plan)
-            else base_emitter
-        )
+        if pulls_before_forward(self.plan):
+            return PullingPassEmitter.wrap(base_emitter)
+        return base_emitter
 
     @property
     @override
@@ -132,8 +130,7 @@ class ParameterServerScheme(ReplicatedScheme):
     def bucket_messages(self, bucket: GradBucket) -> tuple[SequenceItem, ...]:
         """Return the push of a bucket."""
         size = compressed_bytes(self.plan.synchronization, self._grad_buffer(bucket))
-        ranks = self.rank, self.rank
-        return (Message("gradients", "push", "data", size, ranks),)
+        return (Message("gradients", "push", "data", size, (self.rank, self.rank)),)
 
     def emit_reply(self, emitter: OpEmitter, bucket_key: Hashable, size: Bytes) -> None:
         """Emit the pull that directly follows the push of `size` gradient bytes."""
@@ -141,15 +138,13 @@ class ParameterServerScheme(ReplicatedScheme):
             return
         is_dedicated = self.plan.synchronization.dedicated_servers
         (rank,) = emitter.pending_ops[bucket_key].ranks
-        sequence = KernelSequence(
-            "parameters", "message", (_pull_for_gradients(self.plan, size, rank),)
-        )
+        message = _pull_for_gradients(self.plan, size, rank)
+        sequence = KernelSequence("parameters", "message", (message,))
         # Colocated servers reply through the same NICs that carry their node's pushes.
         shares_nics = self.plan.cluster.nodes > 1 and not is_dedicated
         stream: Stream = "data" if shares_nics else "pull"
-        emitter.emit(
-            ("pull", bucket_key), PendingOp("pull", (rank,), stream, sequence, (bucket_key,))
-        )
+        op = PendingOp("pull", (rank,), stream, sequence, (bucket_key,))
+        emitter.emit(("pull", bucket_key), op)
 
     def post_backward_messages(self, stages: tuple[LoweredStage, ...]) -> tuple[SequenceItem, ...]:
         """Return one push and one pull of everything, unless they were overlapped."""
@@ -219,11 +214,11 @@ class PullingPassEmitter(NamedTuple):
         if action == self.first_forwards[0]:
             for forward in self.first_forwards:
                 self._emit_pulls(emitter, forward)
-        for segment_index, (items, _) in enumerate(self._split_forward(action)):
-            sequence = KernelSequence(
-                f"forward of segment {segment_index}", "forward", tuple(items)
-            )
-            is_last = segment_index == len(self._split_forward(action)) - 1
+        segments = self._split_forward(action)
+        for segment_index, (items, _) in enumerate(segments):
+            name = f"forward of segment {segment_index}"
+            sequence = KernelSequence(name, "forward", tuple(items))
+            is_last = segment_index == len(segments) - 1
             key: Hashable = action if is_last else (action, segment_index)
             pull_key = ("pull", action, segment_index)
             ranks = (self.base_emitter.rank,)

@@ -80,6 +80,5 @@ class SegmentTable(NamedTuple):
 @lru_cache(maxsize=256)
 def unsplit_segments(rank_schedule: RankSchedule, buffer_bytes: Bytes = 0.0) -> SegmentTable:
     """Return one segment per pass, all with the same buffer size."""
-    return SegmentTable.build(
-        rank_schedule, [(None, buffer_bytes, True, None)] * len(rank_schedule)
-    )
+    fields = (None, buffer_bytes, True, None)
+    return SegmentTable.build(rank_schedule, [fields] * len(rank_schedule))

@@ -15,7 +15,7 @@ divided-states      reduce-scatter of gradients, all-gather of parameters (ZeRO,
 from __future__ import annotations
 
 from collections.abc import Hashable, Mapping
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from rehearsal.simulator.lowering.data_parallel.all_reduce import AllReduceScheme
 from rehearsal.simulator.lowering.data_parallel.compressed_all_reduce import (
@@ -42,9 +42,6 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.primitives.schedules.actions import RankSchedule
 from rehearsal.simulator.primitives.workload import SequenceItem
 from rehearsal.topologies.units import Count
-
-if TYPE_CHECKING:
-    from rehearsal.simulator.lowering.data_parallel.zero_redundancy import ZeroRedundancyScheme
 
 
 class DataParallelPassEmitter(PassEmitter, Protocol):
@@ -107,14 +104,14 @@ class DataParallelScheme(Protocol):
 
 def select_scheme(plan: Plan) -> DataParallelScheme:
     """Return the data-parallel scheme of a plan."""
-    if plan.synchronization.scheme == "parameter-server" and uses_parameter_servers(plan):
+    if uses_parameter_servers(plan):
         return ParameterServerScheme(plan)
-    base_scheme: AllReduceScheme | ZeroRedundancyScheme = AllReduceScheme(plan)
+    base_scheme = AllReduceScheme(plan)
     if sharding := get_sharding_config(plan):
         if not uses_zero_redundancy(plan):
             return ZeroScheme(plan, sharding)
         base_scheme = ZeroRedundancyScheme(plan, sharding)
-    if plan.synchronization.compression is not None and uses_compression(plan):
+    if uses_compression(plan):
         return CompressedScheme(plan, base_scheme)
     return base_scheme
 

@@ -55,12 +55,8 @@ def uses_zero_redundancy(plan: Plan) -> bool:
     With `overlap_gather` or `sum_whole`, buckets are sharded evenly as in ZeRO-2.
     """
     parallelism = plan.parallelism
-    is_torch = plan.training.framework == "torch"
-    return (
-        parallelism.zero == 1
-        and is_torch
-        and not (parallelism.overlap_gather or parallelism.sum_whole)
-    )
+    shards_evenly = parallelism.overlap_gather or parallelism.sum_whole
+    return parallelism.zero == 1 and plan.training.framework == "torch" and not shards_evenly
 
 
 @dataclass(frozen=True)

@@ -59,17 +59,12 @@ def policy_saved_bytes(layer: Layer, shard: ShardSpec, recompute: str) -> Bytes:
         decisions = decisions[: _last_weighted_index(decisions)]
     for operator, operator_shard, is_saved in decisions:
         if isinstance(operator, Linear):
-            saved_bytes = saved_bytes + _saved_gemm_bytes(
-                operator, operator_shard, is_saved=is_saved
-            )
+            saved_bytes += _saved_gemm_bytes(operator, operator_shard, is_saved=is_saved)
         elif is_saved and isinstance(operator, FlashAttention):
             width = operator.v_head_dim or operator.head_dim
             output_elements = operator.heads * operator.seq_len * width / operator_shard.tp_size
-            saved_bytes = (
-                saved_bytes
-                + operator_shard.dtype_bytes * operator_shard.samples * output_elements
-                + operator.saved_bytes(operator_shard)
-            )
+            saved_bytes += operator_shard.dtype_bytes * operator_shard.samples * output_elements
+            saved_bytes += operator.saved_bytes(operator_shard)
     return saved_bytes
 
 
@@ -131,13 +126,10 @@ def _named_policy_indices(operators: Sequence[Operator], *, saves_attention_outp
     attention_indices = [i for i, operator in enumerate(operators) if operator.is_core_attention]
     if not attention_indices:
         return range(0)
+    if not saves_attention_output:
+        return range(gemm_indices[0], attention_indices[0])
     projection_ends = (index + 1 for index in gemm_indices if index > attention_indices[-1])
-    return range(
-        gemm_indices[0],
-        next(projection_ends, attention_indices[-1])
-        if saves_attention_output
-        else attention_indices[0],
-    )
+    return range(gemm_indices[0], next(projection_ends, attention_indices[-1]))
 
 
 def _saved_gemm_bytes(operator: Linear, shard: ShardSpec, *, is_saved: bool) -> Bytes:

@@ -32,7 +32,6 @@ from typing import NamedTuple
 from rehearsal.models.context_parallel import ScoreBlock, full_score_block, ring_score_blocks
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.kernel_work import KernelWork, ShardSpec
-from rehearsal.simulator.cost_models.formulas.elementwise import maximum
 from rehearsal.simulator.planning.tables.value_types import ContextMethod
 from rehearsal.simulator.primitives.workload import (
     Message,
@@ -67,7 +66,7 @@ def cp_attention_forward(
     kv_bytes = attention.key_value_bytes(shard)
     if options.method == "all-gather":
         tile = _all_gather_tile(attention, shard, options)
-        all_gather = _kv_collective("all-gather", shard.cp_size * kv_bytes)
+        all_gather = _kv_message("all-gather", shard.cp_size * kv_bytes)
         return [all_gather, attention.forward_block(tile, shard)]
     local_tile, remote_tile = _ring_tiles(attention, shard, options)
     remote_kernels = (
@@ -89,15 +88,13 @@ def cp_attention_backward(
     if options.method == "all-gather":
         tile = _all_gather_tile(attention, shard, options)
         return [
-            _kv_collective("all-gather", shard.cp_size * kv_bytes),
+            _kv_message("all-gather", shard.cp_size * kv_bytes),
             attention.backward_block(tile, shard),
-            _kv_collective("reduce-scatter", shard.cp_size * kv_bytes),
+            _kv_message("reduce-scatter", shard.cp_size * kv_bytes),
         ]
     local_tile, remote_tile = _ring_tiles(attention, shard, options)
-    kernel, accumulate_kernel = (
-        attention.backward_block(remote_tile, shard),
-        attention.merge_gradients_kernel(shard, is_eager=options.is_eager),
-    )
+    kernel = attention.backward_block(remote_tile, shard)
+    accumulate_kernel = attention.merge_gradients_kernel(shard, is_eager=options.is_eager)
     kernels = (
         (kernel,),
         (kernel, accumulate_kernel),
@@ -109,8 +106,7 @@ def cp_attention_backward(
 def ulysses_bytes(attention: FlashAttention, shard: ShardSpec) -> dict[str, Bytes]:
     """Return the per-GPU bytes of each Ulysses all-to-all, in forward order."""
     heads = attention.heads / shard.tp_size
-    kv_heads = (attention.kv_heads or attention.heads) / shard.tp_size
-    kv_heads = maximum(kv_heads, shard.cp_size)
+    kv_heads = max((attention.kv_heads or attention.heads) / shard.tp_size, shard.cp_size)
     bytes_per_feature = shard.dtype_bytes * shard.samples * attention.seq_len
     value_width = attention.v_head_dim or attention.head_dim
     return {
@@ -160,7 +156,9 @@ def _build_ring_steps(
     Both sequences have one entry for each of the three. A size of None sends nothing.
     """
     first, middle, last = (
-        [*kernels] if size is None else [OverlappedMessage(_kv_ring_message(size), kernels)]
+        [*kernels]
+        if size is None
+        else [OverlappedMessage(_kv_message("neighbour-exchange", size), kernels)]
         for size, kernels in zip(message_sizes, step_kernels, strict=True)
     )
     num_middle_steps = shard.cp_size - 2
@@ -168,10 +166,5 @@ def _build_ring_steps(
     return [*first, *repeated, *last]
 
 
-def _kv_ring_message(kv_bytes: Bytes) -> Message:
-    name = "keys and values neighbour-exchange"
-    return Message(name, "neighbour-exchange", "context", kv_bytes)
-
-
-def _kv_collective(pattern: Pattern, kv_bytes: Bytes) -> Message:
+def _kv_message(pattern: Pattern, kv_bytes: Bytes) -> Message:
     return Message(f"keys and values {pattern}", pattern, "context", kv_bytes)

@@ -44,12 +44,9 @@ def quantized_size_ratio(shard: ShardSpec, options: PassOptions) -> Ratio:
 
     This applies to DTensor, and to Transformer Engine's fused casts.
     """
-    sent_dtype_bytes = (
-        shard.quantized_dtype_bytes or shard.dtype_bytes
-        if options.uses_dtensor
-        else shard.gemm_input_dtype_bytes
-    )
-    return sent_dtype_bytes / shard.dtype_bytes
+    if options.uses_dtensor:
+        return (shard.quantized_dtype_bytes or shard.dtype_bytes) / shard.dtype_bytes
+    return shard.gemm_input_dtype_bytes / shard.dtype_bytes
 
 
 def all_gather_with_reorder(
@@ -68,11 +65,9 @@ def reduce_with_reorder(
 
 def _reorder_copy(message: Message, shard: ShardSpec, options: PassOptions) -> list[SequenceItem]:
     """Return the layout copy that DTensor needs for more than one sample."""
-    is_torch = options.uses_dtensor and shard.sp_size > 1
-    samples = shard.samples * shard.cp_size
-    if not is_torch or samples <= 1:
+    if not options.uses_dtensor or shard.sp_size <= 1 or shard.samples * shard.cp_size <= 1:
         return []
-    return [memory_kernel(f"{message.name} order", 2.0 * message.bytes_accessed * (samples > 1))]
+    return [memory_kernel(f"{message.name} order", 2.0 * message.bytes_accessed)]
 
 
 def dtensor_backward(

@@ -63,9 +63,8 @@ def iter_operator_shards(layer: Layer, shard: ShardSpec) -> Iterator[tuple[Opera
     current_shard = shard
     for operator in layer.operators:
         if isinstance(operator, TokenExchange):
-            current_shard = (
-                _expert_shard_spec(expert_shard) if operator.direction == "dispatch" else shard
-            )
+            is_dispatch = operator.direction == "dispatch"
+            current_shard = _expert_shard_spec(expert_shard) if is_dispatch else shard
             yield operator, shard
         else:
             yield operator, current_shard
@@ -85,34 +84,21 @@ def _expert_shard_spec(shard: ShardSpec) -> ShardSpec:
 
 def token_exchange_forward(exchange: TokenExchange, shard: ShardSpec) -> list[SequenceItem]:
     """Return the forward kernels and messages of a dispatch or a combine."""
-    kernels = exchange.forward(shard)
+    kernels, sort = exchange.forward(shard), _sort_kernels(exchange, shard, "F")
     if exchange.direction == "dispatch":
-        return [
-            *kernels,
-            *_messages_to_experts(exchange, shard),
-            *_sort_kernels(exchange, shard, "F"),
-        ]
-    return_items: list[SequenceItem] = [
-        *_sort_kernels(exchange, shard, "F"),
-        *_messages_from_experts(exchange, shard),
-    ]
-    return [*return_items, *kernels, *_token_all_reduce(exchange, shard)]
+        return [*kernels, *_messages_to_experts(exchange, shard), *sort]
+    messages = _messages_from_experts(exchange, shard)
+    return [*sort, *messages, *kernels, *_token_all_reduce(exchange, shard)]
 
 
 def token_exchange_backward(exchange: TokenExchange, shard: ShardSpec) -> list[SequenceItem]:
     """Return the backward kernels and messages of a dispatch or a combine."""
-    kernels = exchange.backward_input(shard)
+    kernels, sort = exchange.backward_input(shard), _sort_kernels(exchange, shard, "I")
     if exchange.direction == "combine":
-        send_items: list[SequenceItem] = [
-            *_messages_to_experts(exchange, shard),
-            *_sort_kernels(exchange, shard, "I"),
-        ]
-        return [*kernels, *_routing_grad_all_reduce(exchange, shard), *send_items]
-    return_items: list[SequenceItem] = [
-        *_sort_kernels(exchange, shard, "I"),
-        *_messages_from_experts(exchange, shard),
-    ]
-    return [*return_items, *kernels, *_token_all_reduce(exchange, shard)]
+        messages = _messages_to_experts(exchange, shard)
+        return [*kernels, *_routing_grad_all_reduce(exchange, shard), *messages, *sort]
+    messages = _messages_from_experts(exchange, shard)
+    return [*sort, *messages, *kernels, *_token_all_reduce(exchange, shard)]
 
 
 def build_grad_all_reduces(
@@ -180,12 +166,9 @@ def _all_to_alls(
     if shard.experts.dispatch_group_size <= 1:
         yield _exchange_message(exchange, "all-to-all", "expert", routed_bytes)
         return
-    num_nodes_reached = min(
-        shard.experts.ep_size / shard.experts.dispatch_group_size, exchange.top_k
-    )
-    num_nodes_reached = min(
-        shard.experts.max_groups_per_token or num_nodes_reached, num_nodes_reached
-    )
+    num_nodes = shard.experts.ep_size / shard.experts.dispatch_group_size
+    max_nodes = shard.experts.max_groups_per_token or num_nodes
+    num_nodes_reached = min(num_nodes, exchange.top_k, max_nodes)
     if shard.experts.ep_size > shard.experts.dispatch_group_size:
         inter_node_bytes = routed_bytes * num_nodes_reached / exchange.top_k
         yield _exchange_message(exchange, "all-to-all", "expert-across", inter_node_bytes)

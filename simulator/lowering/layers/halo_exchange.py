@@ -16,19 +16,10 @@ from rehearsal.models.operators import Elementwise, LocallyConnected, Operator, 
 from rehearsal.simulator.primitives.workload import Message, Repeat, Transfer
 
 
-def forward_halo_exchange(operator: Operator, shard: ShardSpec) -> Message | Repeat | None:
-    """Return the halo exchange before an operator's forward pass, if any."""
-    return _build_halo_exchange(operator, shard, is_backward=False)
-
-
-def backward_halo_exchange(operator: Operator, shard: ShardSpec) -> Message | Repeat | None:
-    """Return the halo exchange after an operator's input gradient, if any."""
-    return _build_halo_exchange(operator, shard, is_backward=True)
-
-
-def _build_halo_exchange(
+def build_halo_exchange(
     operator: Operator, shard: ShardSpec, *, is_backward: bool
 ) -> Message | Repeat | None:
+    """Build the exchange before an operator's forward pass or after its input gradient, if any."""
     if operator.split is not Split.SPATIAL or shard.tp_size == 1:
         return None
     if not isinstance(operator, LocallyConnected | Elementwise):

@@ -45,13 +45,11 @@ from rehearsal.simulator.lowering.layers.expert_parallel import (
     token_exchange_forward,
 )
 from rehearsal.simulator.lowering.layers.halo_exchange import (
-    backward_halo_exchange,
-    forward_halo_exchange,
+    build_halo_exchange,
 )
 from rehearsal.simulator.lowering.layers.layer_shard_spec import (
     block_input_bytes,
-    cp_input_all_gather,
-    cp_input_grad_reduce_scatter,
+    cp_input_collective,
 )
 from rehearsal.simulator.lowering.layers.pass_options import DEFAULT_PASS_OPTIONS, PassOptions
 from rehearsal.simulator.lowering.layers.tensor_parallel import (
@@ -109,14 +107,12 @@ def _cached_layer_passes(
         _operator_forward(operator, layer, operator_shard, options)
         for operator, operator_shard in operators
     ]
-    input_gather = cp_input_all_gather(layer, shard)
+    input_gather = cp_input_collective("all-gather", layer, shard)
     forward = (*input_gather, *chain.from_iterable(forward_by_operator))
     recomputed_forward = forward
     if recompute == "full" and options.early_stop:
-        forward_by_operator = forward_by_operator[
-            : len(operators_until_early_stop(layer.operators))
-        ]
-        recomputed_forward = (*input_gather, *chain.from_iterable(forward_by_operator))
+        stop = len(operators_until_early_stop(layer.operators))
+        recomputed_forward = (*input_gather, *chain.from_iterable(forward_by_operator[:stop]))
     recompute_items = _build_recompute(layer, shard, recompute, recomputed_forward, options)
     backward: list[SequenceItem] = [*recompute_items]
     dgrad_items: list[SequenceItem] = [*recompute_items]
@@ -130,7 +126,7 @@ def _cached_layer_passes(
         dgrad_items += parts[0]
         wgrad_kernels += parts[1]
         operator_backwards.append((tuple(parts[0]), parts[1]))
-    input_grad_scatter = tuple(cp_input_grad_reduce_scatter(layer, shard))
+    input_grad_scatter = cp_input_collective("reduce-scatter", layer, shard)
     backward += input_grad_scatter
     dgrad_items += input_grad_scatter
     operator_backwards.append((input_grad_scatter, ()))
@@ -155,22 +151,16 @@ def _build_recompute(
         return ()
     if recompute == "full":
         if options.gathers_saved_input and shard.tp_size > 1:
-            recomputed_forward = (
-                activation_all_gather(block_input_bytes(layer, shard)),
-                *recomputed_forward,
-            )
+            input_gather = activation_all_gather(block_input_bytes(layer, shard))
+            recomputed_forward = (input_gather, *recomputed_forward)
         return (Repeat(recomputed_forward, 1, "forward"),)
     if recompute in PER_OP_RECOMPUTE_MODES:
         items = [*_regather_inputs(layer, shard, options)]
         for operator, operator_shard in iter_recomputed_operators(layer, shard, recompute):
             items += _recompute_operator(operator, operator_shard)
         return (Repeat(tuple(items), 1, "forward"),)
-    forward = (
-        _operator_forward(operator, layer, operator_shard, options)
-        for operator, operator_shard in select_recomputed_operators(
-            layer, shard, early_stop=options.early_stop
-        )
-    )
+    selected = select_recomputed_operators(layer, shard, early_stop=options.early_stop)
+    forward = (_operator_forward(op, layer, op_shard, options) for op, op_shard in selected)
     return (Repeat(tuple(chain.from_iterable(forward)), 1, "forward"),)
 
 
@@ -182,9 +172,8 @@ def _regather_inputs(
         return
     for operator, operator_shard in iter_operator_shards(layer, shard):
         if isinstance(operator, Linear) and operator.split is Split.COLUMN:
-            yield from all_gather_with_reorder(
-                input_all_gather(operator, operator_shard, options), operator_shard, options
-            )
+            message = input_all_gather(operator, operator_shard, options)
+            yield from all_gather_with_reorder(message, operator_shard, options)
 
 
 def _recompute_operator(operator: Operator, shard: ShardSpec) -> list[SequenceItem]:
@@ -216,7 +205,7 @@ def _operator_forward(
         tp_items = tp_forward(operator, shard, options, is_head=is_head)
         return [*_input_casts(operator, shard), *tp_items]
     items: list[SequenceItem] = [*_input_casts(operator, shard), *operator.forward(shard)]
-    halo = forward_halo_exchange(operator, shard)
+    halo = build_halo_exchange(operator, shard, is_backward=False)
     return [halo, *items] if halo else items
 
 
@@ -239,11 +228,8 @@ def _join_backward_parts(
     """Join dgrad and wgrad, overlapping a final TP reduction with the wgrad."""
     dgrad_items, wgrad_kernels = parts
     last_item = dgrad_items[-1] if dgrad_items else None
-    if (
-        options.overlaps_grad_gemms
-        and operator.split is Split.COLUMN
-        and isinstance(last_item, Message)
-    ):
+    may_overlap = options.overlaps_grad_gemms and operator.split is Split.COLUMN
+    if may_overlap and isinstance(last_item, Message):
         return [*dgrad_items[:-1], OverlappedMessage(last_item, wgrad_kernels)]
     return [*dgrad_items, *wgrad_kernels]
 
@@ -274,7 +260,7 @@ def _backward_parts_without_casts(
     if isinstance(operator, Linear | Embedding) and is_tensor_parallel(operator, shard):
         return tp_backward_input(operator, shard, options), wgrad_kernels
     dgrad_kernels = operator.backward_input(shard)
-    halo = backward_halo_exchange(operator, shard)
+    halo = build_halo_exchange(operator, shard, is_backward=True)
     return [*dgrad_kernels, halo] if halo else [*dgrad_kernels], wgrad_kernels
 
 
@@ -303,11 +289,7 @@ def grad_accumulation_kernel(operator: Operator, shard: ShardSpec) -> KernelWork
     It reads both and writes the sum. Weight and bias take one launch each.
     """
     num_params = count_operator_params(operator, shard.tp_size, shard.experts.ep_size)
-    num_tensors = 2 if _has_weight_and_bias(operator) else 1
+    has_bias = isinstance(operator, Linear | Convolution) and operator.bias
+    num_tensors = 2 if has_bias or isinstance(operator, Elementwise) else 1
     bytes_accessed = (shard.dtype_bytes + 2.0 * shard.grad_dtype_bytes) * num_params
     return memory_kernel(f"{operator.name} accumulate", bytes_accessed, launches=num_tensors)
-
-
-def _has_weight_and_bias(operator: Operator) -> bool:
-    has_bias = isinstance(operator, Linear | Convolution) and operator.bias
-    return has_bias or isinstance(operator, Elementwise)

@@ -38,16 +38,6 @@ def layer_shard_spec(parallelism: ParallelismSection, layer: Layer, shard: Shard
     return shard
 
 
-def cp_input_all_gather(layer: Layer, shard: ShardSpec) -> tuple[SequenceItem, ...]:
-    """Return the all-gather that gives a layer full sequences, if it needs one."""
-    return _cp_input_collective("all-gather", layer, shard)
-
-
-def cp_input_grad_reduce_scatter(layer: Layer, shard: ShardSpec) -> tuple[SequenceItem, ...]:
-    """Return the reduce-scatter of the gradient of an all-gathered input."""
-    return _cp_input_collective("reduce-scatter", layer, shard)
-
-
 def block_input_bytes(layer: Layer, shard: ShardSpec) -> Bytes:
     """Return the bytes of a block's input on one GPU, after any CP all-gather.
 
@@ -56,9 +46,10 @@ def block_input_bytes(layer: Layer, shard: ShardSpec) -> Bytes:
     return shard.dtype_bytes * shard.samples * layer.output_elements / shard.sp_size
 
 
-def _cp_input_collective(
+def cp_input_collective(
     pattern: Pattern, layer: Layer, shard: ShardSpec
 ) -> tuple[SequenceItem, ...]:
+    """Return the all-gather of a layer's input or the reduce-scatter of its gradient, if any."""
     if shard.cp_gather_size == 1:
         return ()
     size = block_input_bytes(layer, shard)

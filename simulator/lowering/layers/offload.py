@@ -42,14 +42,12 @@ def add_offload_copies(
     refetched_bytes = weight_bytes * resolve_layer_settings(plan.parallelism, layer).reshard
     forward_copy = _offload_copy(passes.forward, activation_bytes, weight_bytes)
     backward_copy = _offload_copy(passes.backward, 0.0, activation_bytes + refetched_bytes)
+    dgrad_copy = replace(backward_copy, overlapped=passes.backward_input)
     return replace(
         passes,
         forward=(*passes.forward, forward_copy),
         backward=(*passes.backward, backward_copy),
-        backward_input=(
-            *passes.backward_input,
-            replace(backward_copy, overlapped=passes.backward_input),
-        ),
+        backward_input=(*passes.backward_input, dgrad_copy),
         operator_backwards=(*passes.operator_backwards, ((backward_copy,), ())),
     )
 

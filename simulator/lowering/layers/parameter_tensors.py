@@ -31,12 +31,9 @@ def layer_param_sizes(
             for grad in layer.measurements.gradients
             if ep_size == 1 or not grad.is_expert
         )
-        has_tied_copy = is_tied_copy and layer.tied_to is not None
-        return (
-            (count_tied_params(layer, tp_size), *recorded_sizes)
-            if has_tied_copy
-            else recorded_sizes
-        )
+        if is_tied_copy and layer.tied_to is not None:
+            return (count_tied_params(layer, tp_size), *recorded_sizes)
+        return recorded_sizes
     sizes: list[Count] = []
     for operator in reversed(layer.operators):
         if ep_size > 1 and isinstance(operator, ExpertLinear):

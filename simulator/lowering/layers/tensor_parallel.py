@@ -65,10 +65,8 @@ def async_all_gather_gemm(
     message: Message, gemm: GemmBuilder, shard: ShardSpec
 ) -> list[SequenceItem]:
     """Overlap an all-gather with the GEMM that reads its result."""
-    return [
-        OverlappedMessage(message, _remote_chunks_gemm(gemm, shard)),
-        *_local_chunk_gemm(gemm, shard),
-    ]
+    overlapped = OverlappedMessage(message, _remote_chunks_gemm(gemm, shard))
+    return [overlapped, *_local_chunk_gemm(gemm, shard)]
 
 
 def async_gemm_reduce_scatter(
@@ -80,11 +78,8 @@ def async_gemm_reduce_scatter(
     """
     bytes_accessed = message.bytes_accessed * (shard.tp_size + 1) / shard.tp_size
     sum_kernel = memory_kernel(f"{message.name} sum", bytes_accessed)
-    return [
-        *_local_chunk_gemm(gemm, shard),
-        OverlappedMessage(message, _remote_chunks_gemm(gemm, shard)),
-        sum_kernel,
-    ]
+    overlapped = OverlappedMessage(message, _remote_chunks_gemm(gemm, shard))
+    return [*_local_chunk_gemm(gemm, shard), overlapped, sum_kernel]
 
 
 def _local_chunk_gemm(gemm: GemmBuilder, shard: ShardSpec) -> tuple[KernelWork, ...]:
@@ -115,7 +110,7 @@ def tp_forward(
             size = _FP32_BYTES * shard.samples * operator.num_lookups
             items += [_tp_message("loss", "all-reduce", size)] * _NUM_LOSS_ALL_REDUCES
         return items
-    is_sequence_parallel = _is_sequence_parallel(shard)
+    is_sequence_parallel = shard.sp_size > 1
     pattern: Pattern = "reduce-scatter" if is_sequence_parallel else "all-reduce"
     message = _tp_message(operator.name, pattern, _output_bytes(operator, shard))
     if options.async_tp and is_sequence_parallel and isinstance(operator, Linear):
@@ -124,7 +119,7 @@ def tp_forward(
 
 
 def _column_forward(operator: Linear, shard: ShardSpec, options: PassOptions) -> list[SequenceItem]:
-    if not _is_sequence_parallel(shard):
+    if shard.sp_size <= 1:
         return [*operator.forward(shard)]
     message = input_all_gather(operator, shard, options)
     if options.async_tp:
@@ -146,7 +141,7 @@ def tp_backward_input(
     if operator.split is Split.COLUMN and isinstance(operator, Linear):
         return _column_backward_input(operator, shard, options)
     is_frozen_table = isinstance(operator, Embedding) and operator.is_frozen
-    if not _is_sequence_parallel(shard) or is_frozen_table:  # no gradient reaches a frozen table
+    if shard.sp_size <= 1 or is_frozen_table:  # no gradient reaches a frozen table
         return [*dgrad_kernels]
     size = _output_bytes(operator, shard) * quantized_size_ratio(shard, options)
     message = _tp_message(f"{operator.name} gradient", "all-gather", size)
@@ -161,7 +156,7 @@ def _column_backward_input(
     if not operator.needs_input_gradient:
         return []
     dgrad_kernels, size = operator.backward_input(shard), _input_bytes(operator, shard)
-    is_sequence_parallel = _is_sequence_parallel(shard)
+    is_sequence_parallel = shard.sp_size > 1
     pattern: Pattern = "reduce-scatter" if is_sequence_parallel else "all-reduce"
     grad_reduction = _tp_message(f"{operator.name} gradient", pattern, size)
     if not is_sequence_parallel or options.uses_dtensor:
@@ -189,7 +184,3 @@ def _input_bytes(operator: Linear, shard: ShardSpec) -> float:
 def _output_bytes(operator: Linear | Embedding, shard: ShardSpec) -> float:
     width = operator.out_features if isinstance(operator, Linear) else operator.embedding_dim
     return shard.dtype_bytes * shard.samples * operator.num_lookups * width
-
-
-def _is_sequence_parallel(shard: ShardSpec) -> bool:
-    return shard.sp_size > 1

@@ -21,7 +21,7 @@ from rehearsal.simulator.lowering.data_parallel.sharding.config import (
     get_sharding_config,
 )
 from rehearsal.simulator.lowering.data_parallel.sharding.units import ShardingUnit, get_unit_spans
-from rehearsal.simulator.lowering.layers.layer_shard_spec import layer_shard_spec
+from rehearsal.simulator.lowering.layers.layer_shard_spec import block_input_bytes, layer_shard_spec
 from rehearsal.simulator.lowering.stage_lowering import build_shard_spec
 from rehearsal.simulator.lowering.stage_partition import count_layer_params
 from rehearsal.simulator.planning.plan import Plan
@@ -55,13 +55,10 @@ def is_captured_fsdp(plan: Plan) -> bool:
     sharding, training = get_sharding_config(plan), plan.training
     if sharding is None or plan.build_model().layers[0].measurements is None:
         return False
-    is_default = (
-        sharding.prefetch == 1 and sharding.reduces_every_microbatch and sharding.has_copy_out
-    )
+    is_default = sharding.prefetch == 1 and sharding.reduces_every_microbatch
+    is_fsdp2 = sharding.zero_stage == 3 and sharding.has_copy_out
     is_unsupported = sharding.gathers_per_weight or training.gradient_copies or training.offload
-    return (
-        sharding.zero_stage == 3 and is_default and not (is_unsupported or plan.parallelism.layers)
-    )
+    return is_fsdp2 and is_default and not (is_unsupported or plan.parallelism.layers)
 
 
 def iter_fsdp_snapshots(
@@ -85,7 +82,7 @@ def iter_fsdp_snapshots(
                 span.unit,
                 0.0 if span.unit.is_root else _gathered_bytes(sharding, span.unit),
                 sharding.param_dtype_bytes * num_params,
-                shard.dtype_bytes * shard.samples * layer.output_elements / shard.sp_size,
+                block_input_bytes(layer, shard),
                 new_grad_bytes.get(layer, 0.0),
             )
         )
@@ -106,18 +103,11 @@ def _forward_snapshots(
     for call in calls:
         unit_bytes, name = call.gathered_bytes, call.layer.name
         if unit_bytes:
-            yield MemorySnapshot(
-                saved_bytes, 0.0, 0.0, gathered_bytes + flat_buffer + 2 * unit_bytes, action, name
-            )
+            buffers = gathered_bytes + flat_buffer + 2 * unit_bytes
+            yield MemorySnapshot(saved_bytes, 0.0, 0.0, buffers, action, name)
             flat_buffer = unit_bytes
-        yield MemorySnapshot(
-            saved_bytes,
-            call.memory.forward_peak,
-            0.0,
-            gathered_bytes + flat_buffer + unit_bytes,
-            action,
-            name,
-        )
+        buffers = gathered_bytes + flat_buffer + unit_bytes
+        yield MemorySnapshot(saved_bytes, call.memory.forward_peak, 0.0, buffers, action, name)
         saved_bytes += call.memory.saved
         gathered_bytes += unit_bytes * _stays_gathered(call)
 
@@ -151,7 +141,11 @@ def _backward_snapshots(
 
     for index, call in reversed([*enumerate(calls)]):
         memory, unit_bytes = call.memory, 0.0
-        if _is_regathered(call) and _has_backward(call):
+        if (
+            _is_regathered(call)
+            and call.layer.measurements
+            and call.layer.measurements.has_backward
+        ):
             unit_bytes = call.gathered_bytes
             yield snapshot(call, call.output_bytes, root_grads + reduce_input + 2 * unit_bytes)
             flat_buffer = next(prefetches, 0.0)
@@ -165,17 +159,13 @@ def _backward_snapshots(
             reduce_input = _reduce_scatter_input_bytes(sharding, call.unit)
             input_grad_bytes = calls[index - 1].output_bytes if index else 0.0
             unsharded_grads = max(call.grad_bytes, reduce_input / sharding.num_shards)
-            yield snapshot(
-                call, input_grad_bytes, root_grads + reduce_input + flat_buffer + unsharded_grads
-            )
+            buffers = root_grads + reduce_input + flat_buffer + unsharded_grads
+            yield snapshot(call, input_grad_bytes, buffers)
             grad_shards += call.new_grad_bytes
     gathered_bytes = 0.0
     reduce_input = _reduce_scatter_input_bytes(sharding, root)
-    yield snapshot(
-        calls[0],
-        0.0,
-        flat_buffer + reduce_input + max(root_grads, reduce_input / sharding.num_shards),
-    )
+    unsharded_grads = max(root_grads, reduce_input / sharding.num_shards)
+    yield snapshot(calls[0], 0.0, flat_buffer + reduce_input + unsharded_grads)
 
 
 def _iter_prefetch_bytes(calls: Sequence[_LayerCall]) -> Iterator[Bytes]:
@@ -188,16 +178,9 @@ def _iter_prefetch_bytes(calls: Sequence[_LayerCall]) -> Iterator[Bytes]:
             previous_block = block
 
 
-def _has_backward(call: _LayerCall) -> bool:
-    return bool(call.layer.measurements and call.layer.measurements.has_backward)
-
-
 def _is_regathered(call: _LayerCall) -> bool:
-    return (
-        bool(call.gathered_bytes)
-        and call.unit.is_gathered_in_backward
-        and not _stays_gathered(call)
-    )
+    is_resharded_block = bool(call.gathered_bytes) and not _stays_gathered(call)
+    return is_resharded_block and call.unit.is_gathered_in_backward
 
 
 def _reduce_scatter_input_bytes(sharding: ShardingConfig, unit: ShardingUnit) -> Bytes:

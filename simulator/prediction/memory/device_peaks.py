@@ -67,7 +67,5 @@ def iter_plans_by_device(
             node = dims.device_index(rank, local_rank) // cluster.devices_per_node
             ranks_by_device.setdefault(device_names[node], set()).add(rank)
     for name, pipeline_ranks in ranks_by_device.items():
-        yield (
-            partition_plan(with_uniform_device(plan, name), profile),
-            tuple(sorted(pipeline_ranks)),
-        )
+        uniform_plan = with_uniform_device(plan, name)
+        yield partition_plan(uniform_plan, profile), tuple(sorted(pipeline_ranks))

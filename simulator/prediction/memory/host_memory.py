@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from dataclasses import astuple, dataclass
 
+from rehearsal.models.model import Layer
 from rehearsal.simulator.lowering.data_parallel.model_states import (
     count_params_by_zero_stage,
     cpu_optimizer_precision,
@@ -79,15 +80,15 @@ def _rank_host_memory(job: ScheduledPlan, rank: int) -> HostMemory:
 def _peak_offloaded_activations(job: ScheduledPlan, rank: int) -> Bytes:
     """Return the peak bytes that a rank's in-flight micro-batches offload."""
     plan, shard = job.plan, build_shard_spec(job.plan)
+
+    def layer_bytes(layer: Layer) -> Bytes:
+        layer_shard = layer_shard_spec(plan.parallelism, layer, shard)
+        return offloaded_activation_bytes(plan, layer, layer_shard)
+
+    stages = (lowered.stage for lowered in get_rank_stages(job.stages, rank))
     bytes_by_stage = {
-        lowered.stage.index: sum(
-            count
-            * offloaded_activation_bytes(
-                plan, layer, layer_shard_spec(plan.parallelism, layer, shard)
-            )
-            for layer, count in lowered.stage.layer_runs()
-        )
-        for lowered in get_rank_stages(job.stages, rank)
+        stage.index: sum(count * layer_bytes(layer) for layer, count in stage.layer_runs())
+        for stage in stages
     }
     resident_bytes = peak_bytes = 0.0
     for stage, kind, _ in job.schedule[rank]:

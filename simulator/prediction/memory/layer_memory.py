@@ -23,7 +23,6 @@ from rehearsal.models.moe import ExpertLinear, TokenExchange
 from rehearsal.models.operators import Elementwise, Embedding, EmbeddingBag, Linear, Operator, Split
 from rehearsal.models.quantization import Dequantize
 from rehearsal.models.softmax import MaskedSoftmax
-from rehearsal.simulator.cost_models.formulas.elementwise import maximum
 from rehearsal.simulator.lowering.layers.context_parallel import ulysses_bytes
 from rehearsal.simulator.lowering.layers.expert_parallel import iter_operator_shards
 from rehearsal.simulator.lowering.layers.saved_activations import (
@@ -91,26 +90,24 @@ def _cached_layer_memory(  # noqa: PLR0913, PLR0917 - as `layer_needs`
 ) -> LayerMemory:
     saved = saved_activation_bytes(layer, shard, recompute)
     if shards_saved_input and layer.role == "block" and recompute == "full":
-        saved = saved / shard.tp_size
+        saved /= shard.tp_size
     ulysses_saved = _saved_by_ulysses(layer, shard) if cp_method == "ulysses" else 0.0
     if recompute in {"none", "selective"}:
-        saved = saved + ulysses_saved
+        saved += ulysses_saved
     if layer.measurements:
         return _captured_layer_memory(layer, shard, saved)
-    activation_grads: Bytes = 0.0
-    weight_grad: Bytes = 0.0
-    backward_peak: Bytes = 0.0
+    activation_grads = weight_grad = backward_peak = 0.0
     for operator, operator_shard in iter_operator_shards(layer, shard):
         transient_bytes = activation_grad_bytes(operator, operator_shard, cp_method)
         wgrad_bytes = weight_grad_bytes(operator, operator_shard)
-        activation_grads = maximum(activation_grads, transient_bytes)
-        weight_grad = maximum(weight_grad, wgrad_bytes)
-        backward_peak = maximum(backward_peak, transient_bytes + wgrad_bytes)
+        activation_grads = max(activation_grads, transient_bytes)
+        weight_grad = max(weight_grad, wgrad_bytes)
+        backward_peak = max(backward_peak, transient_bytes + wgrad_bytes)
     logits = logits_memory(layer, shard, loss_copies, setup)
     loss_bytes = logits.temporaries + logits.gather_buffers - logits.chunking_savings
     return LayerMemory(
         saved + logits.extra_saved,
-        maximum(saved_activation_bytes(layer, shard, "none") + ulysses_saved - saved, 0.0),
+        max(saved_activation_bytes(layer, shard, "none") + ulysses_saved - saved, 0.0),
         wgrad_saved_bytes(layer, shard),
         activation_grads + loss_bytes,
         weight_grad,
@@ -124,10 +121,10 @@ def _captured_layer_memory(layer: Layer, shard: ShardSpec, saved: Bytes) -> Laye
     peak = layer.measurements.peak_bytes
     weight_grad: Bytes = 0.0
     for operator, operator_shard in iter_operator_shards(layer, shard):
-        weight_grad = maximum(weight_grad, weight_grad_bytes(operator, operator_shard))
+        weight_grad = max(weight_grad, weight_grad_bytes(operator, operator_shard))
     return LayerMemory(
         saved=saved,
-        recomputed=maximum(saved_activation_bytes(layer, shard, "none") - saved, 0.0),
+        recomputed=max(saved_activation_bytes(layer, shard, "none") - saved, 0.0),
         saved_for_wgrad=wgrad_saved_bytes(layer, shard),
         activation_grads=peak("backward", shard),
         weight_grad=weight_grad,
@@ -152,9 +149,8 @@ def activation_grad_bytes(operator: Operator, shard: ShardSpec, cp_method: str) 
     if isinstance(operator, Linear):
         return _linear_grad_bytes(operator, shard)
     if isinstance(operator, Dequantize):
-        return operator.buffer_bytes(shard) + activation_grad_bytes(
-            operator.linear, shard, cp_method
-        )
+        linear_bytes = activation_grad_bytes(operator.linear, shard, cp_method)
+        return operator.buffer_bytes(shard) + linear_bytes
     if isinstance(operator, ExpertLinear):
         return operator.wgrad_operand_bytes(shard)
     if isinstance(operator, FlashAttention):
@@ -178,8 +174,7 @@ def _linear_grad_bytes(operator: Linear, shard: ShardSpec) -> Bytes:
     rows = operator.num_lookups / (shard.sp_size if operator.split is Split.NONE else 1)
     elements = rows * (inner + columns)
     if operator.split is Split.COLUMN and shard.sp_size > 1:
-        gathered_elements = rows * inner * (shard.sp_size > 1)
-        elements = elements + gathered_elements
+        elements += rows * inner
     return shard.dtype_bytes * shard.samples * elements
 
 

@@ -43,14 +43,10 @@ def lazy_grad_bytes_by_layer(plan: Plan, stages: tuple[LoweredStage, ...]) -> di
     dtype_bytes = get_dtype_bytes(plan.training.gradient_precision)
     layers = {layer for lowered in stages for layer in lowered.stage.layers}
     tied_names = {layer.tied_to for layer in layers if not layer.measurements}
-    return {
-        layer: dtype_bytes
-        * count_layer_params(
-            layer,
-            parallelism.tensor,
-            resolve_layer_settings(parallelism, layer).ep_size,
-            is_tied_copy=False,
-        )
-        for layer in layers
-        if layer.name not in tied_names
-    }
+    bytes_by_layer = {}
+    for layer in layers:
+        if layer.name not in tied_names:
+            ep_size = resolve_layer_settings(parallelism, layer).ep_size
+            num_params = count_layer_params(layer, parallelism.tensor, ep_size, is_tied_copy=False)
+            bytes_by_layer[layer] = dtype_bytes * num_params
+    return bytes_by_layer

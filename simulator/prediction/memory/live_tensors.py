@@ -25,7 +25,7 @@ from typing import NamedTuple
 
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
-from rehearsal.models.operators import Embedding, Operator
+from rehearsal.models.operators import Embedding
 from rehearsal.simulator.lowering.data_parallel.pass_segments import LiveBuffers, PassSegment
 from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.lowering.layers.expert_parallel import iter_operator_shards
@@ -139,9 +139,8 @@ def _iter_snapshots(
             keeps_grads = layer in new_grad_bytes or not segment.has_separate_wgrads
             peak_step = peaks.allocating if keeps_grads else peaks.accumulating
             # Autograd adds the two gradients of a tied table into a third tensor.
-            tied_sum_bytes = pending_tied_grads * (
-                layer.role == "embedding" and not layer.measurements
-            )
+            is_table = layer.role == "embedding" and not layer.measurements
+            tied_sum_bytes = pending_tied_grads * is_table
             for step, buffer_bytes in (
                 (peaks.loss, buffers.before_prefetch),
                 (peak_step, buffers.during_compute),
@@ -171,9 +170,7 @@ def _iter_snapshots(
 
 
 def _capped_buffers(segment: PassSegment, max_buffer_bytes: Bytes) -> LiveBuffers:
-    live = segment.live_buffers or LiveBuffers(
-        segment.buffer_bytes, segment.buffer_bytes, segment.buffer_bytes
-    )
+    live = segment.live_buffers or (segment.buffer_bytes,) * 3
     return LiveBuffers(*(min(size, max_buffer_bytes) for size in live))
 
 
@@ -184,18 +181,13 @@ def _max_buffer_bytes(plan: Plan, layers: tuple[Layer, ...]) -> Bytes:
         return float("inf")
     sizes = (
         count_operator_params(operator, parallelism.tensor, parallelism.ep_replicas)
-        / _num_fused_matrices(operator)
+        / (2 if operator.name.endswith("gate up") else 1)  # two fused matrices
         for layer in set(layers)
         if layer.role == "block"
         for operator in layer.operators
     )
     dtype_bytes = get_dtype_bytes(plan.training.precision)
     return _XLA_GATHERED_MATRICES * dtype_bytes * max(sizes, default=0.0)
-
-
-def _num_fused_matrices(operator: Operator) -> int:
-    """Return 2 for the fused gate and up projection, otherwise 1."""
-    return 2 if operator.name.endswith("gate up") else 1
 
 
 def _new_grad_bytes_by_layer(tracker: MemoryTracker) -> Mapping[Layer, Bytes]:
@@ -249,17 +241,14 @@ def _iter_operator_steps(
     is_block = layer.role == "block"
     residual = is_block * shard.dtype_bytes * shard.samples * layer.output_elements
     freed_bytes = 0.0
-    for index, (operator, operator_shard) in enumerate(
-        reversed(list(iter_operator_shards(layer, shard)))
-    ):
-        transient_bytes = (
-            activation_grad_bytes(operator, operator_shard, method) + residual / shard.sp_size
-        )
+    operators = list(iter_operator_shards(layer, shard))
+    for index, (operator, operator_shard) in enumerate(reversed(operators)):
+        transient_bytes = activation_grad_bytes(operator, operator_shard, method)
+        transient_bytes += residual / shard.sp_size
         wgrad_bytes = weight_grad_bytes(operator, operator_shard)
         if isinstance(operator, Embedding):
-            wgrad_bytes = operator_shard.dtype_bytes * count_operator_params(
-                operator, operator_shard.tp_size
-            )
+            num_params = count_operator_params(operator, operator_shard.tp_size)
+            wgrad_bytes = operator_shard.dtype_bytes * num_params
         if index == 0:
             transient_bytes += logits.temporaries
         else:

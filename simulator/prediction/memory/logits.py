@@ -21,7 +21,6 @@ from rehearsal.models.functions import Loss
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
 from rehearsal.models.operators import Elementwise, Linear
-from rehearsal.simulator.cost_models.formulas.elementwise import maximum
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies.units import Bytes
 
@@ -89,14 +88,13 @@ def logits_memory(
     if loss.temporary_bytes:
         scale = 1.0 if setup.is_upcast else shard.dtype_bytes / _FP32_BYTES
         if setup.is_gathered:
-            scale = scale * shard.tp_size
-            gather_buffers = (
-                2 * shard.dtype_bytes * logits_per_chunk * shard.tp_size * (shard.tp_size > 1)
-            )
+            scale *= shard.tp_size
+            if shard.tp_size > 1:
+                gather_buffers = 2 * shard.dtype_bytes * logits_per_chunk * shard.tp_size
     declared_bytes = _FP32_BYTES * (min_fp32_copies - 1) * num_logits
     return LogitsMemory(
         extra_saved=(scale - 1) * loss.saved_bytes(shard),
-        temporaries=maximum(scale * loss.transient_bytes(shard), declared_bytes),
+        temporaries=max(scale * loss.transient_bytes(shard), declared_bytes),
         gather_buffers=gather_buffers,
         chunking_savings=shard.dtype_bytes * (num_logits - logits_per_chunk),
     )

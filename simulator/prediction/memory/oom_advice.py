@@ -66,9 +66,8 @@ def _peak_if_fits(plan: Plan) -> Bytes | None:
 def _iter_changes(plan: Plan) -> Iterator[dict[str, Any]]:
     """Yield plan changes, cheapest first: single keys, then combinations."""
     parallelism = plan.parallelism
-    higher_zero_stages = (
-        range(parallelism.zero + 1, 4) if parallelism.num_replicas > 1 else range(0)
-    )
+    max_zero_stage = 3 if parallelism.num_replicas > 1 else 0
+    higher_zero_stages = range(parallelism.zero + 1, max_zero_stage + 1)
     if not parallelism.reshard:
         yield {"parallelism.reshard": True}
     if parallelism.zero and parallelism.shard != parallelism.num_replicas:
@@ -78,10 +77,8 @@ def _iter_changes(plan: Plan) -> Iterator[dict[str, Any]]:
     while micro > 1:
         micro //= 2
         yield {"batch.micro": micro}
-    recompute_modes = (
-        ("selective", "full") if materializes_attention_scores(plan.build_model()) else ("full",)
-    )
-    for recompute in recompute_modes:
+    has_scores = materializes_attention_scores(plan.build_model())
+    for recompute in ("selective", "full") if has_scores else ("full",):
         yield {"parallelism.recompute": recompute}
         yield {"parallelism.recompute": recompute, "batch.micro": 1}
     if 3 in higher_zero_stages:
@@ -99,11 +96,7 @@ def _iter_changes(plan: Plan) -> Iterator[dict[str, Any]]:
 def _iter_larger_layouts(plan: Plan) -> Iterator[dict[str, Any]]:
     """Yield changes that increase one parallel size, smallest first."""
     parallelism = plan.parallelism
-    axes = {
-        "tensor": parallelism.tensor,
-        "pipeline": parallelism.pipeline,
-        "context": parallelism.context,
-    }
+    axes = {axis: getattr(parallelism, axis) for axis in ("tensor", "pipeline", "context")}
     layers = plan.build_model().layer_counts
     if any(isinstance(op, ExpertLinear) for layer in layers for op in layer.operators):
         axes["expert"] = parallelism.expert

@@ -68,9 +68,8 @@ def grad_copy_block_bytes(
     transient_sizes: list[Bytes] = []
     if parallelism.zero == 1:  # ZeRO-2 and ZeRO-3 keep their buckets allocated
         num_grads = sum(lowered.num_params for lowered in stages)
-        transient_sizes.append(
-            dtype_bytes * min(num_grads, max(_REDUCE_BUCKET_SIZE, max_tensor_size))
-        )
+        bucket_size = min(num_grads, max(_REDUCE_BUCKET_SIZE, max_tensor_size))
+        transient_sizes.append(dtype_bytes * bucket_size)
     tensor_size = min(max_tensor_size, shard_params)
     transient_sizes += [4.0 * tensor_size] * (training.precision == "fp16") + [8.0 * tensor_size]
     return _simulate_allocator(transient_sizes, (dtype_bytes * shard_params, 4.0 * shard_params))

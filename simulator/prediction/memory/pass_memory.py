@@ -86,16 +86,14 @@ def compute_memory_effect(
         # A run of identical layers peaks at its first or its last layer.
         layers_before_peak = count - 1 if saved_delta + grads_per_layer > 0 else 0
         workspace = workspaces.get((layer, kind), 0.0)
+        recomputed = 0.0 if kind in {"F", "W"} else memory.recomputed
+        allocates_grads = bool(grads_per_layer)
+        working = _transient_bytes(
+            memory, kind, has_separate_wgrads=has_separate_wgrads, allocates_grads=allocates_grads
+        )
         during_layer = MemorySnapshot(
-            saved_bytes
-            + layers_before_peak * saved_delta
-            + (0.0 if kind in {"F", "W"} else memory.recomputed),
-            _transient_bytes(
-                memory,
-                kind,
-                has_separate_wgrads=has_separate_wgrads,
-                allocates_grads=bool(grads_per_layer),
-            ),
+            saved_bytes + layers_before_peak * saved_delta + recomputed,
+            working,
             workspace,
             layer=layer.name,
             gradients=allocated_grads + layers_before_peak * grads_per_layer,

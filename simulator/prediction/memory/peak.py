@@ -102,21 +102,20 @@ def find_peak(
 
 
 def find_step_peak(
-    base: ScheduledPlan, limit: Bytes = inf, ranks: tuple[int, ...] | None = None
+    partitioned: ScheduledPlan, limit: Bytes = inf, ranks: tuple[int, ...] | None = None
 ) -> PeakMemory:
     """Like `find_peak`, for a plan that has no schedule yet.
 
     A short step already fills the pipeline. If its last round of micro-batches does not change the
     peak, later rounds do not either. If it exceeds `limit`, so does the full step.
     """
-    base = base.with_schedule(())
-    for shorter, short, _ in islice(iter_short_steps(base), _MAX_SHORT_STEPS):
+    partitioned = partitioned.with_schedule(())
+    for shorter, short, _ in islice(iter_short_steps(partitioned), _MAX_SHORT_STEPS):
         short_peak = find_peak(short, limit, ranks)
-        if short_peak.breakdown.total > limit or short_peak == find_peak(
-            shorter, limit, (short_peak.rank,)
-        ):
+        is_over_limit = short_peak.breakdown.total > limit
+        if is_over_limit or short_peak == find_peak(shorter, limit, (short_peak.rank,)):
             return short_peak
-    return find_peak(add_schedule(base), limit, ranks)
+    return find_peak(add_schedule(partitioned), limit, ranks)
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,12 +192,13 @@ def _later_ranks_need_less(plan: Plan, tracker: MemoryTracker) -> bool:
     """
     parallelism = plan.parallelism
     is_in_place = parallelism.zero == 1 and not parallelism.layers and parallelism.fsdp_version != 1
+    has_extras = (
+        tracker.new_grad_bytes or tracker.early_input_bytes or tracker.retained_output_bytes
+    )
     return (
         SCHEDULES[parallelism.schedule].differs_only_in_warmup
         and (is_in_place or get_sharding_config(plan) is None)
-        and not (
-            tracker.new_grad_bytes or tracker.early_input_bytes or tracker.retained_output_bytes
-        )
+        and not has_extras
     )
 
 
@@ -228,13 +228,11 @@ class _ResidentMemory(NamedTuple):
 def _resident_memory(
     plan: Plan, scheme: DataParallelScheme, rank_stages: tuple[LoweredStage, ...]
 ) -> _ResidentMemory:
-    num_updated = num_updated_at_once(
-        plan, scheme.num_updated_params(count_params_by_zero_stage(rank_stages))
-    )
+    shard_params = scheme.num_updated_params(count_params_by_zero_stage(rank_stages))
+    num_updated = num_updated_at_once(plan, shard_params)
     states = _model_state_bytes(plan, scheme, rank_stages)
-    return _ResidentMemory(
-        rank_stages, states, num_updated, update_temp_bytes_per_param(plan) * num_updated
-    )
+    temp_bytes = update_temp_bytes_per_param(plan) * num_updated
+    return _ResidentMemory(rank_stages, states, num_updated, temp_bytes)
 
 
 def _model_state_bytes(
@@ -256,11 +254,8 @@ def _peak_snapshot(job: ScheduledPlan, rank: int, footprints: _RankFootprints) -
     Overlapped passes of one stage alternate layer by layer, so the backward pass frees what the
     forward pass allocates. They need one layer more than sequential passes.
     """
-    plan, rank_stages, rank_schedule = (
-        job.plan,
-        footprints.resident[rank].stages,
-        job.schedule[rank],
-    )
+    plan, rank_schedule = job.plan, job.schedule[rank]
+    rank_stages = footprints.resident[rank].stages
     is_paired = plan.parallelism.num_stages == 1 and plan.parallelism.overlaps_passes
     if not is_paired or plan.num_microbatches == 1:
         return footprints.tracker.find_peak_snapshot(rank_stages, rank_schedule)
@@ -282,9 +277,8 @@ def _rank_peak(job: ScheduledPlan, rank: int, footprints: _RankFootprints) -> Pe
     copy_block_bytes = 0.0
     if plan.training.gradient_copies:
         # The optimizer's copies follow the last gradient and need new blocks.
-        copy_block_bytes = max(snapshot.total, lazy_grad_bytes) + grad_copy_block_bytes(
-            plan, rank_stages, num_updated
-        )
+        new_blocks = grad_copy_block_bytes(plan, rank_stages, num_updated)
+        copy_block_bytes = max(snapshot.total, lazy_grad_bytes) + new_blocks
     if optimizer_snapshot.total > snapshot.total:
         snapshot = optimizer_snapshot
     unallocated_grads = lazy_grad_bytes - snapshot.gradients
@@ -303,11 +297,9 @@ def _rank_peak(job: ScheduledPlan, rank: int, footprints: _RankFootprints) -> Pe
         updating=optimizer_snapshot.working + unallocated_grads,
     )
     reserved_peak = PeakMemory(breakdown, rank, _describe_snapshot(snapshot))
-    return (
-        _with_live_tensors(job, footprints, reserved_peak)
-        if supports_live_peak(plan)
-        else reserved_peak
-    )
+    if supports_live_peak(plan):
+        return _with_live_tensors(job, footprints, reserved_peak)
+    return reserved_peak
 
 
 def _with_live_tensors(
@@ -330,9 +322,8 @@ def _with_live_tensors(
     unused = max(reserved_peak.breakdown.reserved - live.allocated, 0.0)
     if job.plan.model.kernels == "xla":
         unused = job.profile.allocator_share * live.allocated
-    return PeakMemory(
-        replace(live, allocator=unused), reserved_peak.rank, _describe_snapshot(snapshot)
-    )
+    breakdown = replace(live, allocator=unused)
+    return PeakMemory(breakdown, reserved_peak.rank, _describe_snapshot(snapshot))
 
 
 def _workspace_bytes(job: ScheduledPlan) -> dict[tuple[Layer, PassKind], Bytes]:
@@ -340,12 +331,10 @@ def _workspace_bytes(job: ScheduledPlan) -> dict[tuple[Layer, PassKind], Bytes]:
     parallelism = job.plan.parallelism
     workspaces: dict[tuple[Layer, PassKind], Bytes] = {}
     for layer in filter(_has_convolutions, distinct_layers(job.stages)):
-        default_shard = build_shard_spec(job.plan)
+        shard = layer_shard_spec(parallelism, layer, build_shard_spec(job.plan))
         recompute = resolve_layer_settings(parallelism, layer).recompute
         is_recomputed = layer.role == "block" and recompute == "full"
-        for direction, kernel in _iter_conv_kernels(
-            layer, layer_shard_spec(parallelism, layer, default_shard)
-        ):
+        for direction, kernel in _iter_conv_kernels(layer, shard):
             rates = job.cost_model.device_rates.convolution_rates
             size = conv_workspace_bytes(kernel, rates, job.cost_model.profile.convolutions)
             for kind in _passes_running(direction, is_recomputed=is_recomputed):

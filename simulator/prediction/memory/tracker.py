@@ -52,22 +52,20 @@ def estimate_memory_by_layer(
     shard, parallelism = build_shard_spec(plan), plan.parallelism
     layers = distinct_layers(stages)
     loss = get_loss_setup(plan)
-    settings = {layer: resolve_layer_settings(parallelism, layer) for layer in layers}
-    memory_by_layer = {
-        layer: estimate_layer_memory(
+    memory_by_layer = {}
+    for layer in layers:
+        settings = resolve_layer_settings(parallelism, layer)
+        memory = estimate_layer_memory(
             layer,
             layer_shard_spec(parallelism, layer, shard),
-            recompute or settings[layer].recompute,
+            recompute or settings.recompute,
             loss_copies=plan.training.loss_copies,
-            cp_method=settings[layer].context_method,
+            cp_method=settings.context_method,
             shards_saved_input=parallelism.recompute_divided,
             loss=loss,
         )
-        for layer in layers
-    }
-    return {
-        layer: apply_offloading(plan, layer, memory) for layer, memory in memory_by_layer.items()
-    }
+        memory_by_layer[layer] = apply_offloading(plan, layer, memory)
+    return memory_by_layer
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,9 +142,7 @@ class MemoryTracker:
         actions, distinct, indices = self.scheme.pass_segments(rank_schedule, rank_stages)
         effects = [self._get_effect(segment, skips_recompute=False) for segment in distinct]
         buffers = [segment.buffer_bytes for segment in distinct]
-        if self.memory_without_recompute is not None and first_microbatch_skips_recompute(
-            self.plan
-        ):
+        if first_microbatch_skips_recompute(self.plan):
             # Micro-batch 0 skips recomputation, so it indexes a second copy of the tables.
             effects += [self._get_effect(segment, skips_recompute=True) for segment in distinct]
             buffers *= 2
@@ -166,7 +162,8 @@ class MemoryTracker:
             for current_bytes, i in zip(resident_bytes, indices, strict=False)
         ]
         peak_bytes, peak_index = _max_with_index(totals)
-        dense_chunk_bytes = _dense_chunk_bytes(rank_stages)
+        all_chunks = (lowered.dense_chunks for lowered in rank_stages if lowered.dense_chunks)
+        dense_chunk_bytes = max((chunks.activation_bytes for chunks in all_chunks), default=0.0)
         if dense_chunk_bytes:
             dense_totals = [
                 current_bytes + dense_chunk_bytes + buffers[i] if action.kind == "F" else 0.0
@@ -174,12 +171,10 @@ class MemoryTracker:
             ]
             dense_peak, dense_index = _max_with_index(dense_totals)
             if (dense_peak, -dense_index) > (peak_bytes, -peak_index):
-                current_bytes, buffer_bytes = (
-                    saved_bytes[dense_index + 1] + dense_chunk_bytes,
-                    buffers[indices[dense_index]],
-                )
+                activations = saved_bytes[dense_index + 1] + dense_chunk_bytes
+                buffer_bytes = buffers[indices[dense_index]]
                 return MemorySnapshot(
-                    current_bytes, buffers=buffer_bytes, action=actions[dense_index]
+                    activations, buffers=buffer_bytes, action=actions[dense_index]
                 )
         if peak_bytes <= 0:
             return MemorySnapshot()
@@ -215,11 +210,9 @@ class MemoryTracker:
         )
         effect = self.effect_cache.get(key)
         if effect is None:
-            memory_by_layer = (
-                self.memory_without_recompute
-                if skips_recompute and self.memory_without_recompute
-                else self.layer_memory
-            )
+            memory_by_layer = self.layer_memory
+            if skips_recompute and self.memory_without_recompute:
+                memory_by_layer = self.memory_without_recompute
             entry_by_layer = {
                 layer: LayerEntry(
                     layer, memory_by_layer[layer], self.new_grad_bytes.get(layer, 0.0)
@@ -257,23 +250,8 @@ def _merge_for_early_recompute(
 
 def _retained_output_entry(layer: Layer, size: Bytes) -> LayerEntry:
     """Model a retained output as a leading layer, whose backward pass runs last."""
-    memory = LayerMemory(
-        saved=size,
-        recomputed=0.0,
-        saved_for_wgrad=0.0,
-        activation_grads=0.0,
-        weight_grad=0.0,
-        backward_peak=0.0,
-    )
+    memory = LayerMemory(size, 0.0, 0.0, 0.0, 0.0, 0.0)  # only `saved`
     return LayerEntry(replace(layer, name="output"), memory)
-
-
-def _dense_chunk_bytes(rank_stages: tuple[LoweredStage, ...]) -> Bytes:
-    """Return the activation bytes of a rank's model-parallel dense layers."""
-    return max(
-        (lowered.dense_chunks.activation_bytes for lowered in rank_stages if lowered.dense_chunks),
-        default=0.0,
-    )
 
 
 def _max_with_index(totals: list[Bytes]) -> tuple[Bytes, int]:

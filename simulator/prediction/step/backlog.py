@@ -14,6 +14,11 @@ from rehearsal.simulator.engines.graph import OpGraph, OpTimes
 from rehearsal.topologies.units import Seconds
 
 
+def launch_lead_time(graph: OpGraph, index: int) -> Seconds:
+    """Return how early the host must start to issue an op in order not to delay it."""
+    return max(graph.host_time[index], graph.end_if_idle[index] - graph.device_time[index])
+
+
 def find_back_to_back_ops(
     graph: OpGraph, times: OpTimes, stream: Sequence[int], since: Seconds, tolerance: Seconds
 ) -> list[int]:
@@ -67,9 +72,6 @@ def only_step_end_waits(
             if graph.blocks_host[index]:
                 issue_time = times.host_start[index - 1] + graph.host_time[index - 1]
                 is_host_early = False
-            launch_lead = max(
-                graph.host_time[index], graph.end_if_idle[index] - graph.device_time[index]
-            )
-            if issue_time + launch_lead + lag > ready[index]:
+            if issue_time + launch_lead_time(graph, index) + lag > ready[index]:
                 return False
     return True

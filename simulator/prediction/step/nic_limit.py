@@ -52,13 +52,11 @@ def nic_wait_time(
         return 0.0
     bytes_by_port = _port_bytes(job)
     shorter_bytes_by_port = _port_bytes(shorter) if shorter and extra_rounds else bytes_by_port
-    max_port_bytes = max(
-        (
-            size + extra_rounds * (size - shorter_bytes_by_port[port])
-            for port, size in bytes_by_port.items()
-        ),
-        default=0,
+    full_step_bytes = (
+        size + extra_rounds * (size - shorter_bytes_by_port[port])
+        for port, size in bytes_by_port.items()
     )
+    max_port_bytes = max(full_step_bytes, default=0)
     link = cluster.network
     rate = max(large_message_bandwidth(fit, link) for fit in get_protocol_fits(link, job.profile))
     return max(max_port_bytes / (cluster.adapters_per_node * rate) - step_time, 0.0)
@@ -89,10 +87,9 @@ def _port_bytes(step: ScheduledPlan) -> dict[_Port, Bytes]:
                 bytes_by_kind[stage, kind] += num_ops * count * message.bytes_accessed
     dims, devices_per_node = step.cost_model.dims, step.cluster.devices_per_node
     bytes_by_port: dict[_Port, Bytes] = defaultdict(float)
+    num_ranks = min(int(dims.ranks_per_stage), _MAX_NODES_PER_STAGE * devices_per_node)
     for (stage, kind), size in bytes_by_kind.items():
-        for local_rank in range(
-            min(int(dims.ranks_per_stage), _MAX_NODES_PER_STAGE * devices_per_node)
-        ):
+        for local_rank in range(num_ranks):
             for port, fraction in _iter_port_fractions(step, kind, stage, local_rank):
                 bytes_by_port[port] += fraction * size
     return bytes_by_port
@@ -111,9 +108,8 @@ def _iter_port_fractions(
         return
     device = dims.device_index(stage, local_rank)
     node, group = device // devices_per_node, _group_devices(dims, axis, device, local_rank)
-    num_local = sum(
-        peer in group for peer in range(node * devices_per_node, (node + 1) * devices_per_node)
-    )
+    node_devices = range(node * devices_per_node, (node + 1) * devices_per_node)
+    num_local = sum(peer in group for peer in node_devices)
     num_nodes = min(len(group), group[-1] // devices_per_node - group[0] // devices_per_node + 1)
     remote_fraction = 1 - num_local / len(group)
     match pattern:

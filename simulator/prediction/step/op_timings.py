@@ -41,16 +41,12 @@ def estimate_timings(cost_model: CostModel, workload: Workload) -> dict[KernelSe
         return {sequence: cost_model.sequence_timing(sequence) for sequence in sequences}
     previous_model, intra_node = entry
     if not intra_node:
-        intra_node = frozenset(
-            sequence for sequence in sequences if _is_intra_node(previous_model, sequence)
-        )
+        intra_node = frozenset(seq for seq in sequences if _is_intra_node(previous_model, seq))
         _TIMING_CACHE[workload] = _CacheEntry(previous_model, intra_node)
     # The previous cost model has the intra-node timings cached.
     return {
-        sequence: (previous_model if sequence in intra_node else cost_model).sequence_timing(
-            sequence
-        )
-        for sequence in sequences
+        seq: (previous_model if seq in intra_node else cost_model).sequence_timing(seq)
+        for seq in sequences
     }
 
 

@@ -43,9 +43,8 @@ def estimate_routed_timings(
         for part in parts:
             timings[part] = replace(timings[part], end_if_idle=0.0, host_time=0.0)
         first, last = timings[parts[0]], timings[parts[-1]]
-        timings[parts[0]] = replace(
-            first, end_if_idle=first.device_time + unmerged.end_if_idle - unmerged.device_time
-        )
+        end_if_idle = first.device_time + unmerged.end_if_idle - unmerged.device_time
+        timings[parts[0]] = replace(first, end_if_idle=end_if_idle)
         timings[parts[-1]] = replace(last, host_time=unmerged.host_time)
     return timings
 
@@ -60,15 +59,12 @@ def _time_items(
 
     def time_item(item: SequenceItem) -> OpTiming:
         if isinstance(item, Repeat):
-            single_timing = _time_items(
-                cost_model, item.items, item.phase or phase, timing_by_message_id
-            )
-            return single_timing.repeat(item.count)
+            once = _time_items(cost_model, item.items, item.phase or phase, timing_by_message_id)
+            return once.repeat(item.count)
         if isinstance(item, OverlappedMessage):
             kernel_timing = cost_model.items_timing(item.kernels, phase)
-            return time_item(item.message).overlapped_with(
-                kernel_timing, cost_model.profile.overlap_slowdown
-            )
+            slowdown = cost_model.profile.overlap_slowdown
+            return time_item(item.message).overlapped_with(kernel_timing, slowdown)
         return timing_by_message_id.get(id(item)) or cost_model.item_timing(item, phase)
 
     return concat_timings(map(time_item, items))

@@ -13,7 +13,6 @@ from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.schedules.actions import PassKind, Schedule
 from rehearsal.simulator.primitives.schedules.zero_bubble_search import PassTimes
 from rehearsal.simulator.primitives.workload import Message
-from rehearsal.topologies.units import Seconds
 
 _SPLIT_PASS_KINDS: tuple[PassKind, ...] = ("F", "I", "W")
 
@@ -29,35 +28,16 @@ def choose_schedule(
     if plan.parallelism.schedule != "zb-auto":
         return build_plan_schedule(plan)
     wgrad_fraction = wgrad_activation_fraction(plan, plan.build_model())
-    stage_times = plan.stage_times
-    if stage_times is not None:
-        pass_times = (stage_times.forward, stage_times.backward_input, stage_times.backward_weight)
-        return build_plan_schedule(
-            plan, PassTimes(*pass_times, stage_times.transfer, wgrad_fraction)
+    if (stage_times := plan.stage_times) is not None:
+        forward, dgrad = stage_times.forward, stage_times.backward_input
+        wgrad, send = stage_times.backward_weight, stage_times.transfer
+    else:
+        forward, dgrad, wgrad = (
+            max(float(cost_model.sequence_timing(s.sequences[kind]).device_time) for s in stages)
+            for kind in _SPLIT_PASS_KINDS
         )
-    forward_time, dgrad_time, wgrad_time = (
-        _max_pass_time(stages, kind, cost_model) for kind in _SPLIT_PASS_KINDS
-    )
-    send_time = _first_send_time(plan, stages, cost_model)
-    return build_plan_schedule(
-        plan, PassTimes(forward_time, dgrad_time, wgrad_time, send_time, wgrad_fraction)
-    )
-
-
-def _max_pass_time(
-    stages: tuple[LoweredStage, ...], kind: PassKind, cost_model: CostModel
-) -> Seconds:
-    """Return the longest GPU time of a pass kind over all stages."""
-    return max(
-        float(cost_model.sequence_timing(lowered.sequences[kind]).device_time) for lowered in stages
-    )
-
-
-def _first_send_time(
-    plan: Plan, stages: tuple[LoweredStage, ...], cost_model: CostModel
-) -> Seconds:
-    """Return the time of a send between the first two stages."""
-    if len(stages) == 1:
-        return 0.0
-    message = Message("send", "send", "pipeline", boundary_bytes(plan, stages[0]))
-    return float(cost_model.message_time(message))
+        send = 0.0
+        if len(stages) > 1:
+            message = Message("send", "send", "pipeline", boundary_bytes(plan, stages[0]))
+            send = float(cost_model.message_time(message))
+    return build_plan_schedule(plan, PassTimes(forward, dgrad, wgrad, send, wgrad_fraction))

@@ -29,7 +29,11 @@ from rehearsal.simulator.engines.longest_path import longest_path
 from rehearsal.simulator.lowering.plan_schedule import build_plan_schedule
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.prediction.step.backlog import find_back_to_back_ops, only_step_end_waits
+from rehearsal.simulator.prediction.step.backlog import (
+    find_back_to_back_ops,
+    launch_lead_time,
+    only_step_end_waits,
+)
 from rehearsal.simulator.prediction.step.job import (
     Job,
     ScheduledPlan,
@@ -132,28 +136,21 @@ def iter_short_steps(
 
     `short` has one round more than `shorter`, and `extra_rounds` fewer than the plan.
     """
-    plan = scheduled_plan.plan
-    for num_rounds, round_size in _plan_round_counts(plan):
-        shorter = scheduled_plan.with_schedule(
-            build_plan_schedule(plan, num_microbatches=round_size * num_rounds)
-        )
-        short = scheduled_plan.with_schedule(
-            build_plan_schedule(plan, num_microbatches=round_size * (num_rounds + 1))
+    plan, parallelism = scheduled_plan.plan, scheduled_plan.plan.parallelism
+    for num_rounds, round_size in _iter_round_counts(
+        plan.cluster, parallelism.schedule, parallelism.pipeline, plan.num_microbatches
+    ):
+        shorter, short = (
+            scheduled_plan.with_schedule(build_plan_schedule(plan, num_microbatches=count))
+            for count in (round_size * num_rounds, round_size * (num_rounds + 1))
         )
         yield shorter, short, plan.num_microbatches // round_size - num_rounds - 1
-
-
-def _plan_round_counts(plan: Plan) -> Iterator[tuple[int, int]]:
-    """Yield increasing round counts to try, with the micro-batches per round."""
-    parallelism = plan.parallelism
-    return _iter_round_counts(
-        plan.cluster, parallelism.schedule, parallelism.pipeline, plan.num_microbatches
-    )
 
 
 def _iter_round_counts(
     cluster: ClusterSection, schedule: str, pp_size: int, num_microbatches: int
 ) -> Iterator[tuple[int, int]]:
+    """Yield increasing round counts to try, with the micro-batches per round."""
     get_round_shape = SCHEDULES[schedule].steady_state
     if get_round_shape is None or cluster.background or cluster.shared_cores:
         return
@@ -180,12 +177,8 @@ def analytical_step_time(scheduled_plan: ScheduledPlan) -> Seconds:
     if steady_state is None:
         full_step = _run_longest_path(lower_and_time(add_schedule(scheduled_plan)))
         return full_step.time + nic_wait_time(full_step.job, full_step.time)
-    return steady_state.time + nic_wait_time(
-        steady_state.short_step.job,
-        steady_state.time,
-        steady_state.shorter,
-        steady_state.extra_rounds,
-    )
+    job, time = steady_state.short_step.job, steady_state.time
+    return time + nic_wait_time(job, time, steady_state.shorter, steady_state.extra_rounds)
 
 
 def _run_longest_path(job: Job) -> SimulatedStep:
@@ -240,20 +233,16 @@ def _find_period(step: SimulatedStep, shorter: ScheduledPlan) -> _Period | None:
         return None
     period = window[1] - window[0]
     # A longer step runs the ops of its next round where this one begins to drain.
-    drain_time = min(
-        drain_time, period + min(_first_ready_time(step, cycle.last_round) for cycle in cycles)
-    )
+    last_round_time = min(_first_ready_time(step, cycle.last_round) for cycle in cycles)
+    drain_time = min(drain_time, period + last_round_time)
     windows, periodic_since = [], drain_time
     for cycle in cycles:
         window = _last_round_window(step, cycle, drain_time + tolerance)
         if window is None:
             return None
         windows.append(window)
-        periodic_since = min(
-            periodic_since,
-            window[1],
-            _earliest_running_ready_time(step, cycle, drain_time - tolerance),
-        )
+        running_since = _earliest_running_ready_time(step, cycle, drain_time - tolerance)
+        periodic_since = min(periodic_since, window[1], running_since)
     periodic_since = max(periodic_since - 2 * tolerance, drain_time - period + tolerance)
     for cycle in cycles:
         if not _is_periodic(step, cycle, period, (periodic_since, drain_time), tolerance):
@@ -273,10 +262,7 @@ _CYCLE_CACHE: WeakKeyDictionary[OpTable, dict[tuple[int, ...], list[_ProgramCycl
 def _find_all_cycles(step: SimulatedStep, shorter_plan: ScheduledPlan) -> list[_ProgramCycle]:
     """Return each rank's cycle, or an empty list if any rank has none."""
     schedule_pairs = zip(step.job.schedule, shorter_plan.schedule, strict=True)
-    passes_per_round = tuple(
-        len(rank_schedule) - len(shorter_schedule)
-        for rank_schedule, shorter_schedule in schedule_pairs
-    )
+    passes_per_round = tuple(len(longer) - len(shorter) for longer, shorter in schedule_pairs)
     cache = _CYCLE_CACHE.setdefault(step.job.workload.op_table, {})
     if passes_per_round not in cache:
         candidates = [_find_cycle(step, rank, count) for rank, count in enumerate(passes_per_round)]
@@ -291,9 +277,8 @@ def _may_extrapolate_backlog(short: SimulatedStep, plan: Plan) -> bool:
     if len(job.workload.sim_ranks) > 1 or job.routed is not None:
         return False
     num_microbatches = sum(action.kind == "F" for action in job.schedule[0])
-    return (
-        len(short.graph.device_time) * plan.num_microbatches > _MAX_BACKLOG_OPS * num_microbatches
-    )
+    num_ops = len(short.graph.device_time)
+    return num_ops * plan.num_microbatches > _MAX_BACKLOG_OPS * num_microbatches
 
 
 def _find_backlog_period(step: SimulatedStep, shorter: ScheduledPlan) -> _Period | None:
@@ -459,10 +444,7 @@ def _is_host_steady(
     if gain <= tolerance:
         return gain >= -tolerance
     for index in cycle.program[position:]:
-        launch_lead = max(
-            graph.host_time[index], graph.end_if_idle[index] - graph.device_time[index]
-        )
-        if issue_time + launch_lead > times.ready[index]:
+        if issue_time + launch_lead_time(graph, index) > times.ready[index]:
             return False
         if graph.blocks_host[index]:
             break
@@ -492,10 +474,8 @@ def _find_cycle_anchors(
     job = step.job
     rank_schedule = job.schedule[rank]
     position = (len(rank_schedule) + passes_per_round) // 2
-    earlier_action, later_action = (
-        rank_schedule[position - passes_per_round],
-        rank_schedule[position],
-    )
+    earlier_action = rank_schedule[position - passes_per_round]
+    later_action = rank_schedule[position]
     if earlier_action[:2] != later_action[:2]:
         return None
     labels = itemgetter(*step.graph.ops_by_rank[rank])(job.workload.op_table.labels)

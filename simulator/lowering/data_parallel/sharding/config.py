@@ -92,6 +92,8 @@ def get_sharding_config(plan: Plan) -> ShardingConfig | None:
         return None
     has_pipeline = parallelism.pipeline > 1
     reduce_each = not has_pipeline if parallelism.reduce_each is None else parallelism.reduce_each
+    reduces_every_microbatch = parallelism.zero > 1 and (reduce_each or plan.num_microbatches == 1)
+    is_default_pipeline = has_pipeline and parallelism.reduce_each is None
     return ShardingConfig(
         zero_stage=parallelism.zero,
         num_shards=parallelism.shard,
@@ -103,11 +105,8 @@ def get_sharding_config(plan: Plan) -> ShardingConfig | None:
         prefetch=parallelism.prefetch,
         keeps_params_until_step_end=has_pipeline,
         keeps_params_after_backward=has_pipeline and training.framework == "torch",
-        reduces_every_microbatch=parallelism.zero > 1
-        and (reduce_each or plan.num_microbatches == 1),
-        reduces_after_each_run=parallelism.zero == 2
-        and has_pipeline
-        and parallelism.reduce_each is None,
+        reduces_every_microbatch=reduces_every_microbatch,
+        reduces_after_each_run=parallelism.zero == 2 and is_default_pipeline,
         all_reduces_grads=parallelism.sum_whole,
         gathers_per_weight=parallelism.gather == "weight",
         overlaps_reduction=plan.synchronization.overlap,

@@ -63,13 +63,10 @@ def build_sharded_segments(
         if sharding.reduces_after_each_run
         else last_grad_pass_by_stage(rank_schedule).values()
     )
-    reducing_passes, only_reduces_at_end = (
-        frozenset(reducing_actions),
-        _only_reduces_at_end(sharding, spans_by_stage),
-    )
-    has_zero3_units = any(
-        span.unit.zero_stage == 3 for stage_spans in spans_by_stage.values() for span in stage_spans
-    )
+    reducing_passes = frozenset(reducing_actions)
+    zero_stages = {span.unit.zero_stage for spans in spans_by_stage.values() for span in spans}
+    only_reduces_at_end = not sharding.gathers_in_forward and zero_stages <= {0, 1}
+    has_zero3_units = 3 in zero_stages
     in_flight: dict[int, set[int]] = {stage: set() for stage in spans_by_stage}
     state = _ShardingState(frozenset(), frozenset())
     cache = _get_pass_cache(sharding, *spans_by_stage.items())
@@ -86,11 +83,8 @@ def build_sharded_segments(
             in_flight[stage].discard(microbatch)
         backward_follows = next_action and next_action.stage == stage and next_action.kind != "F"
         is_idle = has_zero3_units and kind != "F" and not in_flight[stage]
-        situation = (
-            is_final_backward,
-            is_idle,
-            has_zero3_units and kind == "F" and bool(backward_follows),
-        )
+        is_turnaround = has_zero3_units and kind == "F" and bool(backward_follows)
+        situation = (is_final_backward, is_idle, is_turnaround)
         key = (stage, kind, situation, state)
         if key not in cache:
             planner = _PassPlanner(sharding, action, *situation, state)
@@ -120,18 +114,8 @@ def _merge_if_no_collectives(segments: list[ShardedSegment]) -> list[ShardedSegm
     gathered_params = max(segment.gathered_params for segment in segments)
     unsharded_grads = max(segment.unsharded_grads for segment in segments)
     return [
-        segments[0]._replace(
-            span=None, gathered_params=gathered_params, unsharded_grads=unsharded_grads
-        )
+        ShardedSegment(segments[0].action, None, False, False, gathered_params, unsharded_grads)
     ]
-
-
-def _only_reduces_at_end(
-    sharding: ShardingConfig, spans_by_stage: Mapping[int, tuple[UnitSpan, ...]]
-) -> bool:
-    """Return whether a rank gathers nothing and reduces only in its last passes."""
-    units = (span.unit for stage_spans in spans_by_stage.values() for span in stage_spans)
-    return not sharding.gathers_in_forward and all(unit.zero_stage < 2 for unit in units)
 
 
 def _last_backward_of_each_run(rank_schedule: RankSchedule) -> Iterator[Action]:
@@ -155,24 +139,20 @@ class _UnitSet:
         return unit in self._units
 
     def snapshot(self) -> frozenset[ShardingUnit]:
-        """Return the current units as a frozenset."""
         return frozenset(self._units)
 
     def add(self, unit: ShardingUnit) -> None:
-        """Add a unit."""
         if unit not in self._units:
             self._units.add(unit)
             self._num_params = None
 
     def discard(self, unit: ShardingUnit) -> None:
-        """Remove a unit if it is present."""
         if unit in self._units:
             self._units.remove(unit)
             self._num_params = None
 
     @property
     def num_params(self) -> Count:
-        """The total size of the units."""
         if self._num_params is None:
             self._num_params = sum(map(self._get_size, self._units))
         return self._num_params
@@ -209,11 +189,9 @@ class _PassPlanner:
         state: _ShardingState,
     ) -> None:
         self.sharding, self.action = sharding, action
-        self.is_final_backward, self.is_idle, self.backward_follows = (
-            is_final_backward,
-            is_idle,
-            backward_follows,
-        )
+        self.is_final_backward = is_final_backward
+        self.is_idle = is_idle
+        self.backward_follows = backward_follows
         self.gathered = _UnitSet(state.gathered, attrgetter("num_gathered_params"))
         self.accumulating = _UnitSet(state.accumulating, attrgetter("num_params"))
 
@@ -233,10 +211,8 @@ class _PassPlanner:
     def _plan_segment(self, span: UnitSpan, *, backward_follows: bool) -> ShardedSegment:
         """Plan the next segment and update the state."""
         action, unit = self.action, span.unit
-        needs_params = (
-            self._is_gathered_in_passes(unit)
-            and action.kind in _PASSES_THAT_GATHER[unit.zero_stage]
-        )
+        gathers_in_passes = unit.zero_stage == 3 or self.sharding.gathers_in_forward
+        needs_params = gathers_in_passes and action.kind in _PASSES_THAT_GATHER[unit.zero_stage]
         needs_params = needs_params and (action.kind == "F" or unit.is_gathered_in_backward)
         is_gathered = bool(needs_params and unit.num_gathered_params and unit not in self.gathered)
         if is_gathered:
@@ -253,9 +229,6 @@ class _PassPlanner:
         return ShardedSegment(
             action, span, is_gathered, is_reduced, gathered_params, unsharded_grads
         )
-
-    def _is_gathered_in_passes(self, unit: ShardingUnit) -> bool:
-        return unit.zero_stage == 3 or self.sharding.gathers_in_forward
 
     def _reduces_grads(self, action: Action, unit: ShardingUnit) -> bool:
         """Return whether the pass reduces a unit's gradients."""
@@ -338,38 +311,31 @@ def segment_buffer_bytes(
     ]
     if sharding.zero_stage < 3:
         buckets = [0.0, *filter(None, _reduce_buffer_sizes(sharding, segments))]
-        max_bucket_pair = max(
-            (bucket + next_bucket for bucket, next_bucket in pairwise(buckets)), default=0.0
-        )
+        max_bucket_pair = max((first + second for first, second in pairwise(buckets)), default=0.0)
+        bucket_bytes = sharding.grad_dtype_bytes * max_bucket_pair
         size_by_extra = {
-            extra_bytes: min(
-                sharding.grad_dtype_bytes * max_bucket_pair + extra_bytes, sharding_savings
-            )
-            for extra_bytes in set(unsharded_bytes)
+            extra: min(bucket_bytes + extra, sharding_savings) for extra in set(unsharded_bytes)
         }
         return tuple(map(size_by_extra.__getitem__, unsharded_bytes))
     prefetch_order = PrefetchOrder(sharding, segments)
-    gather_sizes = [_all_gather_size(segment) for segment in segments]
+    gather_sizes = [
+        segment.span.unit.num_gathered_params if segment.span and segment.is_gathered else 0.0
+        for segment in segments
+    ]
     buffer_sizes: list[Bytes] = []
     previous_reduced = 0.0
     for index, reduced in enumerate(_reduce_buffer_sizes(sharding, segments)):
         segment = segments[index]
-        prefetched = sum(
-            map(gather_sizes.__getitem__, prefetch_order.next_indices(index, sharding.prefetch))
-        )
+        next_indices = prefetch_order.next_indices(index, sharding.prefetch)
+        prefetched = sum(map(gather_sizes.__getitem__, next_indices))
         buffer_bytes = sharding.param_dtype_bytes * (segment.gathered_params + prefetched)
-        buffer_bytes += (
-            sharding.grad_dtype_bytes * max(reduced, previous_reduced) + unsharded_bytes[index]
-        )
+        reduce_input_bytes = sharding.grad_dtype_bytes * max(reduced, previous_reduced)
+        buffer_bytes += reduce_input_bytes + unsharded_bytes[index]
         if segment.span and segment.span.unit.zero_stage == sharding.zero_stage:
             buffer_bytes += sharding.param_dtype_bytes * reduced
         buffer_sizes.append(buffer_bytes)
         previous_reduced = reduced
     return tuple(buffer_sizes)
-
-
-def _all_gather_size(segment: ShardedSegment) -> Count:
-    return segment.span.unit.num_gathered_params if segment.span and segment.is_gathered else 0.0
 
 
 def _reduce_buffer_sizes(

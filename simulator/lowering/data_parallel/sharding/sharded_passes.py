@@ -83,14 +83,6 @@ def all_gather_messages(sharding: ShardingConfig, unit: ShardingUnit) -> tuple[M
     )
 
 
-def regather_messages(sharding: ShardingConfig, unit: ShardingUnit) -> tuple[Message, ...]:
-    """Return the all-gathers that are repeated after recomputation.
-
-    Weights are freed after each use. The last one stays, because it is used next.
-    """
-    return all_gather_messages(sharding, unit)[:-1] if unit.is_regathered else ()
-
-
 @_cache_per_unit
 def build_grad_reductions(
     sharding: ShardingConfig, unit: ShardingUnit
@@ -101,12 +93,12 @@ def build_grad_reductions(
     shard across its replicas. An unsharded unit is all-reduced.
     """
     if unit.zero_stage == 0:
-        grad_bytes = (
-            sharding.reduce_dtype_bytes * unit.num_params,
-            sharding.reduce_dtype_bytes * unit.num_expert_params,
-        )
+        grad_bytes = sharding.reduce_dtype_bytes * unit.num_params
+        expert_bytes = sharding.reduce_dtype_bytes * unit.num_expert_params
         has_expert_replicas = sharding.num_shard_replicas * sharding.num_expert_shards > 1
-        all_reduces = build_grad_all_reduces(*grad_bytes, has_expert_replicas=has_expert_replicas)
+        all_reduces = build_grad_all_reduces(
+            grad_bytes, expert_bytes, has_expert_replicas=has_expert_replicas
+        )
         return (GradReduction("data", all_reduces),)
     weights = unit.weight_sizes if sharding.gathers_per_weight else ()
     sizes = (*weights, _num_dense_params(unit) + unit.padding - sum(weights))
@@ -116,9 +108,8 @@ def build_grad_reductions(
     unit_reductions = [GradReduction("reduce", shard_messages)] if shard_messages else []
     if sharding.num_shard_replicas > 1:
         shard_params = (_num_dense_params(unit) + unit.padding) / sharding.num_shards
-        size = sharding.reduce_dtype_bytes * (
-            shard_params + unit.num_expert_params / sharding.num_expert_shards
-        )
+        shard_params += unit.num_expert_params / sharding.num_expert_shards
+        size = sharding.reduce_dtype_bytes * shard_params
         replica_all_reduce = Message("gradients", "all-reduce", "replicate", size)
         unit_reductions.append(GradReduction("data", (replica_all_reduce,)))
     return tuple(unit_reductions)
@@ -138,21 +129,12 @@ def grad_upcast_kernels(sharding: ShardingConfig, unit: ShardingUnit) -> tuple[K
     """Return the kernels that upcast a rank's reduced gradients of a unit."""
     if sharding.reduce_dtype_bytes == sharding.grad_dtype_bytes:
         return ()
-    shard_params = (
-        _num_dense_params(unit) / sharding.num_shards
-        + unit.num_expert_params / sharding.num_expert_shards
-    )
+    shard_params = _num_dense_params(unit) / sharding.num_shards
+    shard_params += unit.num_expert_params / sharding.num_expert_shards
     is_unsharded = unit.zero_stage == 0 or sharding.all_reduces_grads
-    size = (sharding.grad_dtype_bytes + sharding.reduce_dtype_bytes) * (
-        unit.num_params if is_unsharded else shard_params
-    )
+    num_params = unit.num_params if is_unsharded else shard_params
+    size = (sharding.grad_dtype_bytes + sharding.reduce_dtype_bytes) * num_params
     return (memory_kernel("gradient cast back", size),)
-
-
-def copy_out_kernel(sharding: ShardingConfig, unit: ShardingUnit) -> KernelWork:
-    """Return the copy from a unit's all-gather buffer into its parameters."""
-    gathered_bytes = sum(message.bytes_accessed for message in all_gather_messages(sharding, unit))
-    return memory_kernel("copy out", 2 * gathered_bytes)
 
 
 def _num_dense_params(unit: ShardingUnit) -> Count:
@@ -172,21 +154,14 @@ def _build_unit_messages(
     `template` is the message of one parameter. Identical units share the cached result, so it is
     timed once.
     """
-    name, pattern = template.name, template.pattern
-    dense_messages = [
-        Message(name, pattern, template.axis, template.bytes_accessed * num_params)
-        for num_params in dense_param_counts
-    ]
-    expert_message = Message(
-        f"expert {name}", pattern, sharding.expert_axis, template.bytes_accessed * num_expert_params
-    )
-    candidates = (
-        *((dense_message, sharding.num_shards) for dense_message in dense_messages),
-        (expert_message, sharding.num_expert_shards),
-    )
-    return tuple(
-        message for message, group_size in candidates if group_size > 1 and message.bytes_accessed
-    )
+    name, pattern, size = template.name, template.pattern, template.bytes_accessed
+    messages = []
+    if sharding.num_shards > 1:
+        messages += [Message(name, pattern, template.axis, size * n) for n in dense_param_counts]
+    if sharding.num_expert_shards > 1:
+        expert_bytes = size * num_expert_params
+        messages.append(Message(f"expert {name}", pattern, sharding.expert_axis, expert_bytes))
+    return tuple(message for message in messages if message.bytes_accessed)
 
 
 @dataclass(slots=True)
@@ -300,10 +275,8 @@ class ShardedPassEmitter:
         span = self.segments[self.position].span
         if span is not None and span.unit.zero_stage < self.sharding.zero_stage:
             prefetch_depth = 0
-        end = (
-            max([self.position, *self.prefetch_order.next_indices(self.position, prefetch_depth)])
-            + 1
-        )
+        prefetched = self.prefetch_order.next_indices(self.position, prefetch_depth)
+        end = max([self.position, *prefetched]) + 1
         for index in range(self.num_gathered, end):
             segment = self.segments[index]
             if segment.action != action:
@@ -322,10 +295,9 @@ class ShardedPassEmitter:
             if not sequence.items:
                 continue
             blocking_index = self.prefetch_order.earlier_index(index, self.sharding.prefetch + 1)
-            deps = (
-                *self.last_collective,
-                *([] if blocking_index is None else [self._segment_key(blocking_index)]),
-            )
+            deps = self.last_collective
+            if blocking_index is not None:
+                deps += (self._segment_key(blocking_index),)
             key = ("gather", self.rank, index)
             name = f"gather {segment.action} {unit.name}"
             emitter.emit(key, PendingOp(name, (self.rank,), "gather", sequence, deps))
@@ -365,7 +337,7 @@ class ShardedPassEmitter:
         kind, span = segment.action.kind, segment.span
         if span is None:
             return lowered.sequences[kind]
-        key = ("part", kind, span, segment.is_gathered)
+        key = ("segment", kind, span, segment.is_gathered)
         return emitter.get_or_build_sequence(
             key, lambda: self._build_segment_sequence(emitter, segment, span, lowered)
         )
@@ -381,15 +353,12 @@ class ShardedPassEmitter:
             layer_items, prologue = (lowered.sequences[kind].items,), ()
         copy_out: tuple[SequenceItem, ...] = ()
         needs_copy_out = self.sharding.has_copy_out and segment.is_gathered and unit.zero_stage == 3
-        if needs_copy_out and all_gather_messages(self.sharding, unit):
-            copy_out = (copy_out_kernel(self.sharding, unit),)
-        key = ("visit", kind, prologue, copy_out, *map(id, layer_items))
+        if needs_copy_out and (messages := all_gather_messages(self.sharding, unit)):
+            gathered_bytes = sum(message.bytes_accessed for message in messages)
+            copy_out = (memory_kernel("copy out", 2 * gathered_bytes),)
+        key = ("segment items", kind, prologue, copy_out, *map(id, layer_items))
         if key not in emitter.sequences:
-            items = (
-                *prologue,
-                *copy_out,
-                *(Repeat(items_of_layer, 1) for items_of_layer in layer_items),
-            )
+            items = (*prologue, *copy_out, *(Repeat(layer, 1) for layer in layer_items))
             phase = lowered.sequences[kind].phase
             emitter.sequences[key] = KernelSequence(f"{phase} of {unit.name}", phase, items)
         return emitter.sequences[key]
@@ -423,19 +392,14 @@ class ShardedPassEmitter:
                 self.last_collective = deps
             self.last_key_by_stream[stream] = key
             first_key = first_key or key
-        is_awaited = (
-            self.sharding.has_reduce_buffers(unit.zero_stage)
-            or not self.sharding.overlaps_reduction
-        )
-        if first_key and is_awaited:
+        has_buffer = self.sharding.has_reduce_buffers(unit.zero_stage)
+        if first_key and (has_buffer or not self.sharding.overlaps_reduction):
             self.pending_reductions.append(first_key)
 
     def _emit_upcasts(self, emitter: OpEmitter) -> None:
         """Emit the kernels that cast all reduced gradients back to their dtype."""
         key = ("compression", self.rank, self.position)
-        kernels = tuple(
-            kernel for unit_kernels in self.upcast_kernels.values() for kernel in unit_kernels
-        )
+        kernels = tuple(kernel for casts in self.upcast_kernels.values() for kernel in casts)
         sequence = KernelSequence(f"gradient cast of rank {self.rank}", "step", kernels)
         deps = tuple(self.last_key_by_stream.values())
         op = PendingOp("compression", (self.rank,), "compute", sequence, deps)
@@ -460,11 +424,8 @@ def emit_param_all_gather(
     )
     if sharding.gathers_in_forward or not unsharded_params:
         return
-    spans = [
-        span
-        for stage_spans in get_unit_spans(plan, sharding, rank_stages).values()
-        for span in stage_spans
-    ]
+    spans_by_stage = get_unit_spans(plan, sharding, rank_stages)
+    spans = [span for stage_spans in spans_by_stage.values() for span in stage_spans]
     padding = sum(span.unit.padding for span in spans if span.unit.zero_stage in {1, 2})
     unit = ShardingUnit(f"rank {rank}", *unsharded_params[1], padding=padding, zero_stage=1)
     sequence = _get_all_gather_sequence(emitter, sharding, unit)
@@ -477,8 +438,10 @@ def emit_param_all_gather(
 def _get_all_gather_sequence(
     emitter: OpEmitter, sharding: ShardingConfig, unit: ShardingUnit, *, is_backward: bool = False
 ) -> KernelSequence:
-    regathers = regather_messages(sharding, unit) if is_backward else ()
-    messages = all_gather_messages(sharding, unit) + regathers
+    messages = all_gather_messages(sharding, unit)
+    if is_backward and unit.is_regathered:
+        # Recomputation frees each weight after its use, except the last, which is used next.
+        messages += messages[:-1]
     key = ("gather", unit, len(messages))
     return emitter.get_or_build_sequence(
         key, lambda: KernelSequence(f"gather {unit.name}", "message", messages)

@@ -18,7 +18,6 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from operator import add
 
-from rehearsal.simulator.cost_models.formulas.elementwise import maximum
 from rehearsal.simulator.lowering.data_parallel.model_states import (
     ModelStateBytes,
     count_params_by_zero_stage,
@@ -114,7 +113,7 @@ def grad_sharding_savings(
         for for_experts in (False, True)
     )
     shard_bytes = dense_bytes * (num_params - num_expert_params) + expert_bytes * num_expert_params
-    return maximum(sharding.grad_dtype_bytes * num_params - shard_bytes, 0.0)
+    return max(sharding.grad_dtype_bytes * num_params - shard_bytes, 0.0)
 
 
 def count_optimizer_shard_params(
@@ -126,11 +125,8 @@ def count_optimizer_shard_params(
         if zero_stage == 0:
             total += num_params
         else:
-            num_dense_params = num_params - num_expert_params
-            total += (
-                num_dense_params / sharding.num_shards
-                + num_expert_params / sharding.num_expert_shards
-            )
+            dense_shard = (num_params - num_expert_params) / sharding.num_shards
+            total += dense_shard + num_expert_params / sharding.num_expert_shards
     return total
 
 
@@ -145,24 +141,18 @@ def build_sharded_segment_table(
     # treat those messages as one.
     is_bucketed = sharding.zero_stage == 2 and sharding.reduces_every_microbatch
     bucket_sharding = replace(sharding, overlaps_reduction=True) if is_bucketed else sharding
-    segments = build_sharded_segments(
-        sharding, rank_schedule, get_unit_spans(plan, bucket_sharding, stages)
-    )
-    sharded_counts = [
-        counts
-        for zero_stage, counts in count_params_by_zero_stage(stages).items()
-        if zero_stage > 1
-    ]
+    spans = get_unit_spans(plan, bucket_sharding, stages)
+    segments = build_sharded_segments(sharding, rank_schedule, spans)
+    params_by_zero_stage = count_params_by_zero_stage(stages)
+    sharded_counts = [counts for zero, counts in params_by_zero_stage.items() if zero > 1]
     num_params = sum(counts.num_params for counts in sharded_counts)
     num_expert_params = sum(counts.num_expert_params for counts in sharded_counts)
     savings = grad_sharding_savings(plan, sharding, num_params, num_expert_params)
     buffer_sizes = segment_buffer_bytes(sharding, segments, savings, num_params)
     if has_root_embeddings(plan) or plan.parallelism.fsdp_version == 1:
         buffer_sizes = tuple(map(add, buffer_sizes, iter_retained_bytes(plan, segments, stages)))
-    return SegmentTable.build(
-        [segment.action for segment in segments],
-        _iter_segment_fields(sharding, segments, buffer_sizes),
-    )
+    actions = [segment.action for segment in segments]
+    return SegmentTable.build(actions, _iter_segment_fields(sharding, segments, buffer_sizes))
 
 
 def _iter_segment_fields(
@@ -202,19 +192,10 @@ def _live_buffers(
     FSDP keeps the previous reduce-scatter's input until this unit's starts, and reshards the unit
     first. `buffer_bytes` comes from `segment_buffer_bytes`.
     """
-    unit_params = unit.num_params
-    base_bytes = buffer_bytes - sharding.grad_dtype_bytes * max(unit_params, previous_params)
-    resharded_bytes = (
-        sharding.param_dtype_bytes * unit.num_gathered_params * unit.reshard_after_forward
-    )
-    during_compute = (
-        base_bytes
-        + sharding.grad_dtype_bytes * previous_params
-        - sharding.param_dtype_bytes * unit_params
-    )
-    during_reduce = base_bytes + sharding.grad_dtype_bytes * unit_params - resharded_bytes
-    return LiveBuffers(
-        during_compute - sharding.param_dtype_bytes * prefetched_params,
-        during_compute,
-        during_reduce,
-    )
+    param_size, grad_size = sharding.param_dtype_bytes, sharding.grad_dtype_bytes
+    base_bytes = buffer_bytes - grad_size * max(unit.num_params, previous_params)
+    resharded_bytes = param_size * unit.num_gathered_params * unit.reshard_after_forward
+    during_compute = base_bytes + grad_size * previous_params - param_size * unit.num_params
+    before_prefetch = during_compute - param_size * prefetched_params
+    during_reduce = base_bytes + grad_size * unit.num_params - resharded_bytes
+    return LiveBuffers(before_prefetch, during_compute, during_reduce)

@@ -72,19 +72,14 @@ class ShardingUnit:
 
     def merge(self, other: ShardingUnit, name: str, *, is_root: bool = False) -> ShardingUnit:
         """Merge two units, keeping the settings of the first that has parameters."""
-        base_unit = self if self.num_gathered_params else other
-        num_params = self.num_params + other.num_params
-        num_expert_params = self.num_expert_params + other.num_expert_params
-        weight_sizes = self.weight_sizes + other.weight_sizes
-        padding = self.padding + other.padding
         return replace(
-            base_unit,
+            self if self.num_gathered_params else other,
             name=name,
-            num_params=num_params,
-            num_expert_params=num_expert_params,
+            num_params=self.num_params + other.num_params,
+            num_expert_params=self.num_expert_params + other.num_expert_params,
             is_root=is_root,
-            weight_sizes=weight_sizes,
-            padding=padding,
+            weight_sizes=self.weight_sizes + other.weight_sizes,
+            padding=self.padding + other.padding,
             num_frozen=self.num_frozen + other.num_frozen,
             num_frozen_expert=self.num_frozen_expert + other.num_frozen_expert,
             frozen_weight_sizes=self.frozen_weight_sizes + other.frozen_weight_sizes,
@@ -138,15 +133,13 @@ def _build_unit_spans(key: _SpansKey) -> Mapping[int, tuple[UnitSpan, ...]]:
         return {lowered.stage.index: (_whole_stage_span(plan, lowered),) for lowered in stages}
     if sharding.zero_stage < 3:
         bucket_bytes = plan.synchronization.bucket if sharding.overlaps_reduction else float("inf")
-        units, bucket_params = (
-            _units_by_layer(plan, stages),
-            bucket_bytes / sharding.grad_dtype_bytes,
-        )
+        units = _units_by_layer(plan, stages)
+        bucket_params = bucket_bytes / sharding.grad_dtype_bytes
         return {
             lowered.stage.index: _bucket_spans(plan, lowered, units, bucket_params)
             for lowered in stages
         }
-    if len(stages) == plan.parallelism.num_stages == 1 and _is_captured(stages[0]):
+    if len(stages) == plan.parallelism.num_stages == 1 and stages[0].stage.layers[0].measurements:
         return {0: _captured_model_spans(plan, stages[0].stage.layers)}
     if key.has_root:
         return {0: _spans_with_root_embeddings(plan, stages[0])}
@@ -201,10 +194,6 @@ def _spans_with_root_embeddings(plan: Plan, lowered: LoweredStage) -> tuple[Unit
     )
 
 
-def _is_captured(lowered: LoweredStage) -> bool:
-    return lowered.stage.layers[0].measurements is not None
-
-
 def _as_frozen(unit: ShardingUnit) -> ShardingUnit:
     return replace(
         unit,
@@ -226,15 +215,15 @@ def _captured_model_spans(plan: Plan, layers: tuple[Layer, ...]) -> tuple[UnitSp
     block_units: dict[int, ShardingUnit] = {}
     is_prefetched = True
     for index, layer in reversed([*enumerate(layers)]):
-        recorded = layer.measurements
-        assert recorded
-        if recorded.is_block:
-            unit = _layer_unit(plan, layers[recorded.reused_layer or index])
-            if recorded.reused_layer:
+        measurements = layer.measurements
+        assert measurements
+        if measurements.is_block:
+            unit = _layer_unit(plan, layers[measurements.reused_layer or index])
+            if measurements.reused_layer:
                 unit = _as_frozen(unit)
-            is_needed = recorded.has_backward or is_prefetched
+            is_needed = measurements.has_backward or is_prefetched
             block_units[index] = replace(unit, is_gathered_in_backward=is_needed)
-            is_prefetched = recorded.has_backward
+            is_prefetched = measurements.has_backward
         else:
             root = root.merge(_layer_unit(plan, layer), "root", is_root=True)
     return tuple(
@@ -293,9 +282,8 @@ def _merge_tied_units(
             owner = spans_by_stage[stage][owner_index]
             root = owner.unit.merge(span.unit, "root", is_root=True)
             merged[stage][owner_index] = owner._replace(unit=root)
-            merged[lowered.stage.index][span_index] = span._replace(
-                unit=root, completes_grads=False
-            )
+            tied_span = span._replace(unit=root, completes_grads=False)
+            merged[lowered.stage.index][span_index] = tied_span
     return {stage: tuple(stage_spans) for stage, stage_spans in merged.items()}
 
 
@@ -318,9 +306,8 @@ def _layer_unit(plan: Plan, layer: Layer) -> ShardingUnit:
         size / dtype_bytes * (settings.zero_stage == 3) for size in frozen_sizes
     )
     if layer.measurements:  # `padding` is also reduced, which frozen weights are not
-        num_frozen += _fsdp_padding(
-            plan, replace(layer, operators=layer.frozen_operators), settings
-        )
+        frozen_layer = replace(layer, operators=layer.frozen_operators)
+        num_frozen += _fsdp_padding(plan, frozen_layer, settings)
     return ShardingUnit(
         layer.name,
         count_layer_params(layer, tp_size, ep_size, is_tied_copy=has_tied_copy),
@@ -345,9 +332,8 @@ def _frozen_weight_sizes(
     """Split a layer's frozen parameters into per-weight all-gathers."""
     if not num_frozen:
         return ()
-    sizes = _gathered_weight_sizes(
-        plan, replace(layer, operators=layer.frozen_operators), settings
-    ) or (1.0,)
+    frozen_layer = replace(layer, operators=layer.frozen_operators)
+    sizes = _gathered_weight_sizes(plan, frozen_layer, settings) or (1.0,)
     return tuple(num_frozen * size / sum(sizes) for size in sizes)
 
 
@@ -370,10 +356,9 @@ def _fsdp_padding(plan: Plan, layer: Layer, settings: LayerSettings) -> Count:
         for operator in layer.operators
         if has_replicated_experts or not isinstance(operator, ExpertLinear)
     )
-    has_tied_copy = has_tied_embedding_copy(plan) and layer.tied_to is not None
-    return operator_padding + (
-        tied_shard_padding(layer, parallelism.tensor, parallelism.shard) if has_tied_copy else 0.0
-    )
+    if has_tied_embedding_copy(plan) and layer.tied_to is not None:
+        return operator_padding + tied_shard_padding(layer, parallelism.tensor, parallelism.shard)
+    return float(operator_padding)
 
 
 def _gathered_weight_sizes(plan: Plan, layer: Layer, settings: LayerSettings) -> tuple[Count, ...]:
