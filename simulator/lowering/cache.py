@@ -80,6 +80,7 @@ def get_workload(plan: Plan, stages: tuple[LoweredStage, ...], schedule: Schedul
     key = _WorkloadKey(stages, schedule, plan)
     is_too_large = sum(map(len, schedule)) > _MAX_CACHED_PASSES
     check_limits([_estimate_simulation_cost(plan, stages, schedule)])
+    # `__wrapped__` bypasses the cache, which would keep a huge workload alive.
     return (_cached_workload.__wrapped__ if is_too_large else _cached_workload)(key)
 
 
@@ -93,6 +94,7 @@ def _estimate_simulation_cost(
     is_zero3 = parallelism.zero == 3 and parallelism.shard > 1
     if is_zero3 and parallelism.reshard and not parallelism.layers:
         num_layers = sum(len(lowered.stage.layers) for lowered in stages)
+        # Each layer is gathered once for the forward and once for the backward pass.
         count = 2 * num_layers * (1 + max(action.microbatch for action in schedule[0]))
         time, memory = _COST_PER_ALL_GATHER
         cause = f"all {count:,} ZeRO-3 all-gathers of the step must be simulated"

@@ -37,7 +37,7 @@ from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
 from rehearsal.topologies.units import Bytes
 
 NORM_BYTES: Bytes = 4
-"""The gradient norm is agreed on as one fp32 number."""
+"""The all-reduce of the gradient norm carries one fp32 value."""
 
 _DTYPE_BYTES: dict[str, int] = {
     "fp32": 4,
@@ -56,14 +56,14 @@ _NUM_OPTIMIZER_STATES: dict[str, int] = {
     "sgd": 0,
 }
 _COMPACT_STATE_BYTES: dict[str, Bytes] = {"adam-8bit": 2 * (1 + 4 / 256), "adafactor": 0.0}
-"""Bytes of states that have a format of their own, per parameter.
+"""State bytes per parameter of the optimizers with a compact format.
 
-Two numbers of a byte, of which 256 share an fp32 scale (bitsandbytes, after Dettmers et
-al., arXiv:2110.02861); sums of squares by row and by column alone, which are nothing
-beside a matrix (Shazeer and Stern, arXiv:1804.04235); both from memory.
+8-bit Adam stores two one-byte moments, with an fp32 scale per 256 values (bitsandbytes; Dettmers et
+al., arXiv:2110.02861). Adafactor stores only row and column sums of squares, which are negligible
+(Shazeer and Stern, arXiv:1804.04235). Both are from memory.
 """
 _EXTRA_MEMORY_PASSES = {"adafactor": 3}
-"""Further passes: squares are summed before the update, and those of the update too."""
+"""Adafactor also sums the squares of the gradient and of the update."""
 _LBFGS_PASSES_PER_PAIR = 2 * (2 + 3)
 _LBFGS_FIXED_PASSES = 3 + 2 + 2 + 2
 
@@ -103,11 +103,8 @@ def optimizer_state_bytes(
 ) -> Bytes:
     """Return the optimizer state per parameter, including the master weight [B].
 
-    Args:
-        optimizer: The optimizer's name.
-        precision: The dtype in which parameters are stored.
-        history: The L-BFGS history size.
-        has_master: Whether low-precision parameters have an fp32 copy.
+    `precision` is the dtype in which parameters are stored, `history` the L-BFGS history size, and
+    `has_master` whether low-precision parameters have an fp32 copy.
     """
     has_master_copy = has_master and is_mixed_precision(precision)
     if optimizer in _COMPACT_STATE_BYTES:
@@ -138,6 +135,7 @@ def optimizer_bytes_accessed(
 
     Gradients reduced in fp32 need no upcast. `optimizer_state_bytes` describes the other arguments.
     """
+    # One read of the gradient, and a read and a write of the weight and of each state.
     memory_passes = 1 + 2 * (1 + _NUM_OPTIMIZER_STATES.get(optimizer, 0))
     memory_passes += _EXTRA_MEMORY_PASSES.get(optimizer, 0)
     if optimizer == "lbfgs":
@@ -147,5 +145,6 @@ def optimizer_bytes_accessed(
         return float(_DTYPE_BYTES[precision] * (memory_passes + 1)) + compact_state_bytes
     zero_grad_bytes = _DTYPE_BYTES[grad_precision]
     upcast_bytes = 0 if zero_grad_bytes == 4 else zero_grad_bytes + 4
+    # The module docstring lists these terms.
     mixed_precision_bytes = upcast_bytes + 4 + 8 + 4 * memory_passes + (4 + 2) + zero_grad_bytes
     return float(mixed_precision_bytes) + compact_state_bytes

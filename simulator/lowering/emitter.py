@@ -33,7 +33,7 @@ class PendingOp(NamedTuple):
 
 
 _OpEntry = tuple[Hashable, str, tuple[int, ...], Stream, int, tuple[Hashable, ...], bool]
-"""The key of a draft and its fields, with the index of its body."""
+"""The key and the fields of a `PendingOp`, with its kernel sequence replaced by an index."""
 
 
 class _ComputeOnlyEntry(NamedTuple):
@@ -100,6 +100,7 @@ class OpEmitter:
 
     def resolve(self, sim_ranks: tuple[SimulatedRank, ...]) -> Workload:
         """Build the workload, replacing each dependency key with an op index."""
+        # A compute-only pass expands to at most two ops: itself and its send.
         is_too_large = len(self.pending_ops) + 2 * self._num_compute_only > _MAX_CACHED_OPS
         build_table = _build_op_table.__wrapped__ if is_too_large else _build_op_table
         op_table = build_table(tuple(self._entries))

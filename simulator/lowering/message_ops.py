@@ -138,6 +138,7 @@ def _split_workload(workload: Workload, splitter: _MessageSplitter) -> SplitWork
             first_index = len(ops)
             for sequence, stream in step:
                 ops.append(Op(op.name, op.ranks, stream or op.stream, sequence, deps, host_waits))
+            # Each step waits for all concurrent parts of the previous one.
             deps, host_waits = tuple(range(first_index, len(ops))), False
     messages = {
         sequence: _to_sent_message(sequence, tuple(workload.sim_ranks[rank] for rank in ranks))
@@ -196,6 +197,7 @@ class _MessageSplitter:
         sequence = part.sequence
         if len(sequence.items) != 1 or not self._is_routed(sequence.items[0]):
             return part
+        # Identical layers share one message object, so they also share its route.
         key = (id(sequence.items[0]), ranks)
         if key not in self._placed_messages:
             self._placed_messages[key] = self._copy_sequence(sequence, ranks)

@@ -51,7 +51,7 @@ from rehearsal.simulator.primitives.workload import (
 )
 
 PhasedKernels = tuple[tuple[SequenceItem, Phase], ...]
-"""Kernels in a row, each with its phase."""
+"""Consecutive kernels, each with its phase."""
 
 
 class PassChunk(NamedTuple):
@@ -94,6 +94,7 @@ class PassChunker:
             elif isinstance(item, OverlappedMessage):
                 self._close_chunk()
                 self.messages.append(item.message)
+                # The message's own kernels go before the weight gradients deferred so far.
                 self.deferred_kernels[:0] = [(kernel, current_phase) for kernel in item.kernels]
                 self._close_chunk()
             else:

@@ -27,7 +27,7 @@ _MAX_CACHED_PASSES = 20_000  # a longer schedule is not cached
 _STAGE_AND_KIND = itemgetter(0, 1)
 
 OpTableRow = tuple[OpLabel, tuple[int, ...], Stream, int, tuple[int, ...], bool]
-"""One op's entry in each column of an `Outline`."""
+"""One op's entry in each column of an `OpTable`."""
 
 _PassKey = tuple[int, PassKind, int]  # equals an `Action`, but faster to create
 
@@ -142,6 +142,7 @@ class ComputeOnlyPasses(NamedTuple):
         }
         op_counts = map(ops_per_pass.__getitem__, map(_STAGE_AND_KIND, actions))
         starts = list(accumulate(op_counts, initial=first_index))
+        # `starts` has one more entry than `actions`: the next free index.
         op_indices.update(zip(actions, starts, strict=False))
         op_indices.end_by_pass.update(zip(actions, starts[1:], strict=True))
         return starts[-1]
@@ -180,6 +181,7 @@ class ComputeOnlyPasses(NamedTuple):
             prior_deps = ()
             if send_sequence_index is not None:
                 send_index = len(ops)
+                # A send has no label of its own.
                 ops.append((None, ranks, stream, send_sequence_index, (send_index - 1,), False))
                 if has_blocking_sends:
                     prior_deps = (send_index,)

@@ -140,6 +140,7 @@ def lower_stages(
     for stage, ranks in zip(stages, placement, strict=True):
         is_first, is_last = stage is stages[0], stage is stages[-1]
         key = (stage.layers, is_first, is_last)
+        # A profiled pass is not cloned, because its time depends on the stage's rank.
         if key in stage_cache and plan.stage_times is None:
             lowered_stages.append(_clone_stage(stage_cache[key], stage, ranks))
             continue
@@ -163,6 +164,7 @@ def lower_stages(
             backward_prologue,
             passes,
             replicated_params.num_params + dense_params.num_params,
+            # Model-parallel dense layers have no replicas, so their gradients are not reduced.
             grad_dtype_bytes * replicated_params.num_params,
             replicated_params.num_expert_params,
             sum_by_zero_stage([*params_by_zero_stage.items(), (parallelism.zero, dense_params)]),

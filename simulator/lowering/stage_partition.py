@@ -123,6 +123,7 @@ def frozen_weight_bytes(
         (op, dtype_bytes * count_operator_params(op, tp_size, ep_size))
         for op in layer.frozen_operators
     ]
+    # Correct quantized weights, which were counted at `dtype_bytes` above.
     sizes += [
         (op.linear, (op.stored_bytes - dtype_bytes) * op.local_weights(tp_size, ep_size))
         for op in layer.operators

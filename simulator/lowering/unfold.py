@@ -85,6 +85,7 @@ def unfold_workload(workload: Workload, dims: ParallelDims) -> Workload:
             previous_ops = current_ops
         final_ops.append(previous_ops)
         stream_tails.update({(rank, op.stream): tail for rank, tail in previous_ops.items()})
+    # A second loop, because an op can depend on one that comes later in the workload.
     for unfolded in unfolded_ops:
         if unfolded.is_first:
             folded_deps = workload.ops[unfolded.folded_index].dependencies

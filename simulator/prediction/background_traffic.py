@@ -56,6 +56,7 @@ def simulate_contended(
     background = job.plan.cluster.background
     tenant = _build_tenant(job, routed, graph)
     if any(section.period for section in background):
+        # The uncontended step time is a lower bound on how long the flows run.
         duration = max(longest_path(replace(graph, overlap=None)).end)
         check_limits(_cross_traffic_costs(background, duration, routed.builder))
     if is_expanded:

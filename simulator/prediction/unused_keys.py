@@ -29,7 +29,7 @@ from rehearsal.simulator.prediction.results.prediction import Engine
 
 _AnyPlan = TypeVar("_AnyPlan", bound=PlanFile)
 _Outcome = tuple[PlanFile, tuple[Callable[[], object], ...]]
-"""The plan as it was predicted, and lazy figures of the prediction, cheapest first."""
+"""The resolved plan, and functions that compute the prediction's metrics, cheapest first."""
 
 _NO_EFFECT_REASON = "the prediction is the same without it"
 
@@ -46,7 +46,7 @@ class _Requirement(NamedTuple):
 
     is_met: Callable[[Plan], bool]
     reason: str
-    keys: Mapping[str, str]  # blank-separated names, by table
+    keys: Mapping[str, str]  # space-separated names, by table
 
 
 _REQUIREMENTS = (
@@ -177,7 +177,7 @@ def find_unused_keys(plan: Plan, engine: Engine = "event", seed: int = 0) -> dic
         elif not key.is_in(_ALWAYS_USED):
             uncertain.append(key)
     if not _is_quick(plan):
-        # What these keys do is independent of the topology.
+        # The effect of these keys does not depend on the topology.
         uncertain = [key for key in uncertain if key.path[0] in {"model", "training"}]
         plan = with_ideal_switch(plan) if uncertain else plan
         if not _is_quick(plan):
@@ -280,12 +280,12 @@ def _is_unused(
     if key.field is None:
         return _are_same(baseline, outcome_without)
     value = _get_value(baseline[0], key)
-    # Values first: equal outcomes are only known after every figure is computed.
+    # Compare the values first, because proving two outcomes equal computes every metric.
     if value == _get_value(outcome_without[0], key) or not _are_same(baseline, outcome_without):
         return False
     if key.field.default not in {None, "auto"}:
         return True
-    # The plan does not record what is derived here, so try whether any value matters.
+    # The plan does not record this derived default, so test whether any value matters.
     is_number = type(value) in {int, float}
     values = [2 * value] if is_number else _choices(key.field.annotation)
     return all(
@@ -306,7 +306,7 @@ def _with_value(plan: _AnyPlan, key: _PlanEntry, value: Any) -> _AnyPlan:
     else:
         table[leaf] = value
     if inner_path == ["node"] and not table:
-        del section_data["node"]  # even an empty one asks for a graph inside the node
+        del section_data["node"]  # even an empty table enables the intra-node graph
     return plan.replace({str(section): section_data})
 
 

@@ -141,6 +141,7 @@ def _emit_bucketed_backward(
         is_last = position == len(layers) - 1
         if (not ready_buckets or is_profiled or exchange.defers_buckets) and not is_last:
             continue
+        # Other ops depend on the key of the pass, so the last segment must take it.
         key: Hashable = action if is_last else (action, bucket_index)
         sequence = KernelSequence(f"backward of bucket {bucket_index}", "backward", tuple(items))
         if is_profiled:
@@ -160,8 +161,10 @@ def _emit_bucketed_backward(
             messages = exchange.bucket_messages(bucket)
             sequence = KernelSequence(f"gradients of bucket {bucket_index}", "message", messages)
             name = f"bucket {bucket_index} of stage {action.stage}"
+            # `_ddp_bucket_deps` in pipeline.py finds the buckets by counting up this key.
             bucket_key = ("bucket", action, bucket_index)
             emitter.emit(bucket_key, PendingOp(name, ranks, "data", sequence, (ready_key,)))
             exchange.emit_reply(emitter, bucket_key, bucket.size)
             bucket_index += 1
+        # Only the first segment needs `deps`. The compute stream orders the others.
         items, ready_buckets, deps, is_first = [], [], (), False

@@ -56,6 +56,7 @@ def assign_buckets(
     counted_dtype_bytes = get_dtype_bytes(param_precision) if is_torch else grad_dtype_bytes
     buckets_by_layer: list[tuple[GradBucket, ...]] = []
     num_params, num_expert_params = 0.0, 0.0
+    # Identical blocks are one `Layer`, so the groups are computed once for all of them.
     groups_by_layer = {
         layer: list(_iter_param_groups(plan, layer, has_tied_copy=has_tied_copy))
         for layer in set(layers)

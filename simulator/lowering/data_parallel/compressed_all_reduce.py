@@ -87,6 +87,7 @@ class CompressedScheme(AllReduceScheme):
         rank_stages = get_rank_stages(step.stages, rank)
         exchange_rounds = self._build_rounds(self._rank_gradients(rank_stages))
         if self.is_bucketed:
+            # The buckets run every round but the final decompression.
             exchange_rounds = (CompressionRound(()), exchange_rounds[-1])
         return CompressedPassEmitter(base_emitter, exchange_rounds)
 
@@ -162,7 +163,6 @@ class CompressedScheme(AllReduceScheme):
         return self._build_rounds(GradBuffer(bucket.size / dtype_bytes, dtype_bytes))
 
     def _rank_gradients(self, stages: tuple[LoweredStage, ...]) -> GradBuffer:
-        """Return all gradients of a rank's stages."""
         plan = self.plan
         dtype_bytes = get_dtype_bytes(plan.training.gradient_precision)
         matrices = (
@@ -190,6 +190,7 @@ class CompressedPassEmitter(NamedTuple):
     def skip_compute_only(self, start: int) -> int:
         """Return the index of the first pass from `start` that is not compute-only."""
         rank_schedule = self.base_emitter.step.schedule[self.base_emitter.rank]
+        # The last pass is never skipped, because `emit` appends the exchange to it.
         return min(self.base_emitter.skip_compute_only(start), len(rank_schedule) - 1)
 
     @property
@@ -220,6 +221,7 @@ class CompressedPassEmitter(NamedTuple):
                 op = PendingOp("compression", ranks, "compute", sequence, (previous_key,))
                 emitter.emit(key, op)
                 previous_key = key
+            # `final_reduction_keys` relies on these keys, and on which round has a message op.
             if messages or round_index < len(self.rounds) - 1:
                 key = ("compressed gradients", *ranks, round_index)
                 name = f"compressed gradients {round_index} of rank {ranks[0]}"

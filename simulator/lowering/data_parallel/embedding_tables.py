@@ -46,6 +46,7 @@ def _shard_layer_tables(layer: Layer, num_replicas: int) -> Layer:
     sorted_tables = sorted(_layer_tables(layer), key=lambda table: -table.parameters)
     if not sorted_tables:
         return layer
+    # With round-robin assignment, the first replica gets every `num_replicas`-th table.
     local_tables = [
         replace(table, num_replicas=num_replicas) for table in sorted_tables[::num_replicas]
     ]

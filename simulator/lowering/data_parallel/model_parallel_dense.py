@@ -203,6 +203,7 @@ def _shard_operators(
             gathers = operator is not first_linear
             size = shard.dtype_bytes * shard.samples * operator.in_features if gathers else 0.0
             operator_shards.append(_OperatorShard(sharded_linear, shard, size, gathers))
+        # The operator after the last GEMM is the loss, which needs all logits.
         elif operator_shards and operator_shards[-1].operator.name == last_linear.name:
             operator_shards.append(_OperatorShard(operator, shard, logits_bytes))
         else:
@@ -226,6 +227,7 @@ def _build_chunk_passes(operator_shards: list[_OperatorShard]) -> tuple[Sequence
         if operator.parameters:
             backward.append(grad_accumulation_kernel(operator, shard))
     loss = HostTask("chunk loss", "pass")
+    # A `Repeat` of 1 only switches these kernels to the backward phase.
     return (loss, *forward, Repeat(tuple(backward), 1, "backward"))
 
 

@@ -165,6 +165,7 @@ def _emit_sharded_grad_norm(emitter: OpEmitter, rank: int) -> Hashable:
 
 
 def _optimizer_deps(emitter: OpEmitter, rank: int) -> tuple[Hashable, ...]:
+    # With post-validation there is no norm op to wait for.
     if "norm" in emitter.pending_ops:
         return ("norm",)
     cross_stage_deps = (
@@ -197,6 +198,7 @@ def _build_optimizer_items(
 ) -> tuple[SequenceItem, ...]:
     """Build a rank's optimizer step, a few memory passes over its model states."""
     stage_chunks = (lowered.dense_chunks for lowered in rank_stages if lowered.dense_chunks)
+    # Dense layers that update after every chunk have already done so.
     num_params = scheme.num_updated_params(count_params_by_zero_stage(rank_stages)) - sum(
         dense_chunks.num_params for dense_chunks in stage_chunks if dense_chunks.updates_per_chunk
     )

@@ -261,6 +261,7 @@ class PullingPassEmitter(NamedTuple):
                 segments.append(([*items, *passes.forward], size))
                 if pulls_per_bucket and size >= plan.synchronization.bucket:
                     segments.append(([], 0.0))
+        # The last layer may have closed its segment and opened an empty one.
         if not segments[-1][0]:
             segments.pop()
         return segments

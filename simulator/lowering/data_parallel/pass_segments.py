@@ -41,7 +41,7 @@ class PassSegment(NamedTuple):
 
 
 SegmentFields = tuple[tuple[int, int] | None, Bytes, bool, LiveBuffers | None]
-"""The fields of `Visited` behind its action."""
+"""The fields of a `PassSegment` after its action."""
 
 
 class SegmentTable(NamedTuple):
@@ -65,6 +65,7 @@ class SegmentTable(NamedTuple):
         distinct, indices = list[PassSegment](), []
         index_by_key: dict[Hashable, int] = {}
         for action, fields in zip(actions, segment_fields, strict=True):
+            # The key has the action's stage and kind, but not its micro-batch.
             index = index_by_key.setdefault((action[0], action[1], fields), len(index_by_key))
             if index == len(distinct):
                 distinct.append(PassSegment(action, *fields))

@@ -138,6 +138,7 @@ def _saved_gemm_bytes(operator: Linear, shard: ShardSpec, *, is_saved: bool) -> 
     rows = operator.num_lookups / (shard.sp_size if operator.split is Split.NONE else 1)
     output_bytes = shard.dtype_bytes * shard.samples * rows * columns
     saved_bytes = output_bytes if is_saved else 0.0
+    # The reduce-scatter output is saved whatever the policy decides for the GEMM.
     if operator.split is Split.ROW and shard.sp_size > 1:
         return saved_bytes + output_bytes / shard.sp_size
     return saved_bytes

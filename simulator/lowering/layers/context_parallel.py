@@ -88,6 +88,7 @@ def cp_attention_backward(
     if options.method == "all-gather":
         tile = _all_gather_tile(attention, shard, options)
         return [
+            # The forward pass saved only the local keys and values.
             _kv_message("all-gather", shard.cp_size * kv_bytes),
             attention.backward_block(tile, shard),
             _kv_message("reduce-scatter", shard.cp_size * kv_bytes),

@@ -151,6 +151,7 @@ def _sort_kernels(
     routed_bytes = shard.experts.load_imbalance * exchange.exchanged_bytes(shard)
     if _gathers_across_tp(shard):
         routed_bytes = shard.sp_size * routed_bytes
+    # Rows go to the experts in a forward dispatch and in a backward combine.
     is_toward_experts = (pass_kind == "F") == (exchange.direction == "dispatch")
     if is_toward_experts and shard.experts.dispatch_dtype_bytes is not None:
         routed_bytes = routed_bytes * shard.experts.dispatch_dtype_bytes / shard.dtype_bytes

@@ -37,6 +37,7 @@ def build_halo_exchange(
     name = f"{operator.name} halo exchange"
     if is_backward:
         name = f"{operator.name} gradient halo exchange"
+        # Gradients return to the owner of each halo.
         sends = tuple(Transfer(destination, source, size) for source, destination, size in sends)
     total_bytes = sum(send.size for send in sends)
     message = Message(name, "neighbour-exchange", "tensor", total_bytes, sends=sends)

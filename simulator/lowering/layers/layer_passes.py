@@ -65,7 +65,7 @@ from rehearsal.simulator.primitives.workload import Message, OverlappedMessage, 
 
 _GEMM_KINDS = ("matrix", "grouped")
 OperatorBackward = tuple[tuple[SequenceItem, ...], tuple[KernelWork, ...]]
-"""What an operator's gradients take: those of its inputs, and those of its weights."""
+"""An operator's input-gradient items and weight-gradient kernels."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,10 +177,7 @@ def _regather_inputs(
 
 
 def _recompute_operator(operator: Operator, shard: ShardSpec) -> list[SequenceItem]:
-    """Recompute one operator.
-
-    A reduce-scatter output is saved, but an all-reduce is repeated.
-    """
+    """Recompute one operator. A reduce-scatter output is saved, but an all-reduce is repeated."""
     items: list[SequenceItem] = [*_input_casts(operator, shard), *operator.forward(shard)]
     needs_all_reduce = operator.split is Split.ROW and shard.sp_size <= 1
     if isinstance(operator, Linear) and needs_all_reduce and shard.tp_size > 1:
@@ -255,6 +252,7 @@ def _backward_parts_without_casts(
     if isinstance(operator, FlashAttention) and shard.cp_size > 1:
         return cp_attention_backward(operator, shard, options.context), ()
     wgrad_kernels = operator.backward_weight(shard)
+    # The sparse gradient of an `EmbeddingBag` is not accumulated into a dense buffer.
     if operator.parameters and not isinstance(operator, EmbeddingBag):
         wgrad_kernels = _add_grad_accumulation(wgrad_kernels, operator, shard)
     if isinstance(operator, Linear | Embedding) and is_tensor_parallel(operator, shard):

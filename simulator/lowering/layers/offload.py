@@ -39,6 +39,7 @@ def add_offload_copies(
     activation_bytes = offloaded_activation_bytes(plan, layer, shard)
     if not weight_bytes and not activation_bytes:
         return passes
+    # Weights that are not resharded are still on the GPU for the backward pass.
     refetched_bytes = weight_bytes * resolve_layer_settings(plan.parallelism, layer).reshard
     forward_copy = _offload_copy(passes.forward, activation_bytes, weight_bytes)
     backward_copy = _offload_copy(passes.backward, 0.0, activation_bytes + refetched_bytes)
@@ -80,5 +81,5 @@ def weight_shard_bytes(plan: Plan, layer: Layer) -> Bytes:
     expert_bytes += dtype_bytes * count_expert_params(layer, *parallel_sizes)
     if settings.zero_stage < 3:
         return total_bytes
-    # Experts are sharded over only `shard / expert_ranks` GPUs.
+    # Experts are sharded over only `shard / ep_replicas` GPUs.
     return (total_bytes + expert_bytes * (parallelism.ep_replicas - 1)) / parallelism.shard

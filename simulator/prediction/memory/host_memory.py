@@ -92,6 +92,7 @@ def _peak_offloaded_activations(job: ScheduledPlan, rank: int) -> Bytes:
     }
     resident_bytes = peak_bytes = 0.0
     for stage, kind, _ in job.schedule[rank]:
+        # F offloads the activations, and B or I brings them back.
         resident_bytes += bytes_by_stage[stage] * {"F": 1, "W": 0}.get(kind, -1)
         peak_bytes = max(peak_bytes, resident_bytes)
     return peak_bytes

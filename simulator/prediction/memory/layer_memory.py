@@ -58,7 +58,7 @@ class LayerMemory(NamedTuple):
     allocating_peak: Bytes | None = None
 
 
-def estimate_layer_memory(  # noqa: PLR0913 - what a plan says of a layer
+def estimate_layer_memory(  # noqa: PLR0913 - independent settings of a layer
     layer: Layer,
     shard: ShardSpec,
     recompute: str,
@@ -79,7 +79,7 @@ def estimate_layer_memory(  # noqa: PLR0913 - what a plan says of a layer
 
 
 @lru_cache(maxsize=1024)
-def _cached_layer_memory(  # noqa: PLR0913, PLR0917 - as `layer_needs`
+def _cached_layer_memory(  # noqa: PLR0913, PLR0917 - as `estimate_layer_memory`
     layer: Layer,
     shard: ShardSpec,
     recompute: str,
@@ -161,6 +161,7 @@ def activation_grad_bytes(operator: Operator, shard: ShardSpec, cp_method: str) 
         return 2.0 * shard.experts.load_imbalance * operator.exchanged_bytes(shard)
     if isinstance(operator, Elementwise):
         transient_bytes = operator.saved_bytes(shard) + operator.transient_bytes(shard)
+        # `logits_memory` counts the temporaries of the loss.
         return 0.0 if operator.kind == "loss" else transient_bytes
     gemms = (kernel for kernel in operator.forward(shard) if kernel.kind == "matrix")
     output_sizes = (kernel.rows * kernel.columns * kernel.batch for kernel in gemms)

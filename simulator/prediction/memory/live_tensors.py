@@ -50,7 +50,7 @@ from rehearsal.simulator.primitives.schedules.actions import RankSchedule
 from rehearsal.topologies.units import Bytes
 
 _XLA_GATHERED_MATRICES = 3
-"""Gathered at once: the weight in use, the next one, and a gradient."""
+"""XLA holds three gathered matrices: the weight in use, the next one and a gradient."""
 
 
 def supports_live_peak(plan: Plan) -> bool:

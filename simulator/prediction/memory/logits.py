@@ -1,6 +1,6 @@
 """The extra memory of the loss during its backward pass.
 
-torch's `build_cross_entropy` saves the log-softmax in fp32. Its backward then holds two more
+torch's `cross_entropy` saves the log-softmax in fp32. Its backward then holds two more
 fp32 tensors: the gradients of the log-softmax and of the logits. Megatron-LM's
 vocabulary-parallel loss overwrites a single copy.
 
@@ -29,7 +29,7 @@ _TORCH_KERNELS = {"eager", "fused-norm", "huggingface", "huggingface-autocast"}
 
 
 class LossSetup(NamedTuple):
-    """How a plan runs torch's `build_cross_entropy`. Fused losses ignore it.
+    """How a plan runs torch's `cross_entropy`. Fused losses ignore it.
 
     Fields:
         is_gathered: Whether every TP rank has the logits of the whole vocabulary.
@@ -85,6 +85,7 @@ def logits_memory(
     num_logits = shard.samples * linear.num_lookups * linear.out_features / shard.tp_size
     logits_per_chunk = num_logits / loss.function.num_chunks
     scale, gather_buffers = 1.0, 0.0
+    # A fused loss has no temporaries and ignores `setup`.
     if loss.temporary_bytes:
         scale = 1.0 if setup.is_upcast else shard.dtype_bytes / _FP32_BYTES
         if setup.is_gathered:

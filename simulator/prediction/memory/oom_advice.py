@@ -38,6 +38,7 @@ def suggest_memory_fix(plan: Plan) -> tuple[dict[str, Any], Bytes] | None:
     """Return the first change that makes `plan` fit and its peak bytes, or None."""
     for change in _iter_changes(plan):
         zero = change.get("parallelism.zero", plan.parallelism.zero)
+        # The DP size must be derived again, because the change may alter the other sizes.
         reset_keys = {"parallelism.data": None, **overrides_for_zero_stage(plan.parallelism, zero)}
         try:
             candidate = plan.replace({**reset_keys, **change})

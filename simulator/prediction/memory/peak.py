@@ -139,6 +139,7 @@ class _PeakKey:
 @lru_cache(maxsize=64)
 def _cached_peak(key: _PeakKey, ranks: tuple[int, ...] | None) -> PeakMemory:
     job, limit = key.job, key.limit
+    # Footprints depend on neither the schedule nor the limit, so all of those share an entry.
     footprints = _build_footprints(replace(key, schedule=(), limit=inf))
     worst_peak: PeakMemory | None = None
     max_total = -inf
@@ -279,6 +280,7 @@ def _rank_peak(job: ScheduledPlan, rank: int, footprints: _RankFootprints) -> Pe
         # The optimizer's copies follow the last gradient and need new blocks.
         new_blocks = grad_copy_block_bytes(plan, rank_stages, num_updated)
         copy_block_bytes = max(snapshot.total, lazy_grad_bytes) + new_blocks
+    # Activations are freed before the optimizer runs, so the two peaks do not add up.
     if optimizer_snapshot.total > snapshot.total:
         snapshot = optimizer_snapshot
     unallocated_grads = lazy_grad_bytes - snapshot.gradients

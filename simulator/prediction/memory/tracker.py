@@ -110,6 +110,7 @@ class MemoryTracker:
         input_bytes = _stage_input_bytes(plan, stages) if is_early or retains_outputs else {}
         early_inputs = input_bytes if is_early else {}
         layer_memory = full_memory if is_early and full_memory else default_memory
+        # A stage's output is the next stage's input.
         output_bytes = {stage - 1: size for stage, size in input_bytes.items() if stage}
         retained_outputs = output_bytes if retains_outputs else {}
         new_grad_bytes = lazy_grad_bytes_by_layer(plan, stages)
@@ -170,6 +171,7 @@ class MemoryTracker:
                 for current_bytes, action, i in zip(saved_bytes[1:], actions, indices, strict=True)
             ]
             dense_peak, dense_index = _max_with_index(dense_totals)
+            # On a tie, the earlier segment wins.
             if (dense_peak, -dense_index) > (peak_bytes, -peak_index):
                 activations = saved_bytes[dense_index + 1] + dense_chunk_bytes
                 buffer_bytes = buffers[indices[dense_index]]

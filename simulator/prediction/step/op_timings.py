@@ -40,6 +40,7 @@ def estimate_timings(cost_model: CostModel, workload: Workload) -> dict[KernelSe
         _TIMING_CACHE[workload] = _CacheEntry(cost_model, frozenset())
         return {sequence: cost_model.sequence_timing(sequence) for sequence in sequences}
     previous_model, intra_node = entry
+    # Classify the sequences only now: most workloads are never timed on a second network.
     if not intra_node:
         intra_node = frozenset(seq for seq in sequences if _is_intra_node(previous_model, seq))
         _TIMING_CACHE[workload] = _CacheEntry(previous_model, intra_node)

@@ -72,7 +72,7 @@ class SimulatedStep(NamedTuple):
 
 
 TimeWindow = tuple[Seconds, Seconds]
-"""When something begins and ends [s]."""
+"""A start and an end time [s]."""
 
 
 class SteadyState(NamedTuple):
@@ -204,8 +204,8 @@ class _ProgramCycle(NamedTuple):
     Fields:
         program: Op indices in host issue order.
         start, stop: The half-open range of such positions k.
-        warm_up, first_round: The last op of each stream before `start`, and before `start +
-            length`. Streams run in order, so no earlier op ends later.
+        warm_up, first_round: The last op of each stream before `start`, and before
+            `start + length`. Streams run in order, so no earlier op ends later.
         last_round, drain: The first op of each stream from `stop`, and from `stop + length`.
         compute_pairs: The recurring compute-stream ops, each with its recurrence.
     """
@@ -300,6 +300,7 @@ def _find_backlog_period(step: SimulatedStep, shorter: ScheduledPlan) -> _Period
     queue = find_back_to_back_ops(graph, times, stream, drain_time - 2 * compute_period, tolerance)
     round_messages = [index for index in last_round if ops[index].stream == stream_name]
     period = sum(graph.device_time[index] for index in round_messages)
+    # `drain_time` may have moved since the first window was found.
     window = _last_round_window(step, cycle, drain_time + tolerance)
     is_message = get_workload_order(step.job.workload).is_message
     if window is None or period <= compute_period or round_messages[-1] not in queue:
@@ -328,6 +329,7 @@ def _find_cycle(step: SimulatedStep, rank: int, passes_per_round: int) -> _Progr
     program, op_table = step.graph.ops_by_rank[rank], step.job.workload.op_table
     select_program = itemgetter(*program)
     sequence_indices = select_program(op_table.sequence_indices)
+    # Grow the range from the anchor in both directions while the ops recur.
     start = stop = anchors[0]
     length = anchors[1] - start
     while (
@@ -360,7 +362,6 @@ def _find_cycle(step: SimulatedStep, rank: int, passes_per_round: int) -> _Progr
 
 
 def _first_ready_time(step: SimulatedStep, ops: Collection[int]) -> Seconds:
-    """Return the time at which the first of `ops` is ready."""
     return min(map(step.times.ready.__getitem__, ops), default=inf)
 
 

@@ -101,6 +101,7 @@ def get_sharding_config(plan: Plan) -> ShardingConfig | None:
         num_expert_shards=parallelism.shard // parallelism.ep_replicas,
         param_dtype_bytes=get_dtype_bytes(training.precision),
         grad_dtype_bytes=grad_dtype_bytes,
+        # The compressed size of one element is the dtype size on the wire.
         reduce_dtype_bytes=compressed_bytes(plan.synchronization, GradBuffer(1, grad_dtype_bytes)),
         prefetch=parallelism.prefetch,
         keeps_params_until_step_end=has_pipeline,

@@ -82,6 +82,7 @@ def build_sharded_segments(
         else:
             in_flight[stage].discard(microbatch)
         backward_follows = next_action and next_action.stage == stage and next_action.kind != "F"
+        # Only ZeRO-3 reads these two flags. Keeping them False otherwise saves cache entries.
         is_idle = has_zero3_units and kind != "F" and not in_flight[stage]
         is_turnaround = has_zero3_units and kind == "F" and bool(backward_follows)
         situation = (is_final_backward, is_idle, is_turnaround)
@@ -90,6 +91,7 @@ def build_sharded_segments(
             planner = _PassPlanner(sharding, action, *situation, state)
             cache[key] = planner.plan_pass(spans_by_stage[stage]), planner.state
         pass_segments, state = cache[key]
+        # The cached segments may carry the action of another micro-batch.
         segments += [
             ShardedSegment(action, span, is_gathered, is_reduced, gathered_params, unsharded_grads)
             for _, span, is_gathered, is_reduced, gathered_params, unsharded_grads in pass_segments
@@ -179,7 +181,7 @@ class _PassPlanner:
             follows immediately.
     """
 
-    def __init__(  # noqa: PLR0913, PLR0917 - its fields
+    def __init__(  # noqa: PLR0913, PLR0917 - one per attribute
         self,
         sharding: ShardingConfig,
         action: Action,
@@ -217,6 +219,7 @@ class _PassPlanner:
         is_gathered = bool(needs_params and unit.num_gathered_params and unit not in self.gathered)
         if is_gathered:
             self.gathered.add(unit)
+        # Read before the reshard: the unit is still gathered while the segment runs.
         gathered_params = self.gathered.num_params
         if self._reshards(action, span, backward_follows=backward_follows):
             self.gathered.discard(unit)
@@ -305,6 +308,7 @@ def segment_buffer_bytes(
 
     `sharding_savings` is the result of `grad_sharding_savings` for `num_params`.
     """
+    # `and` avoids the division if there are no sharded parameters.
     unsharded_bytes = [
         sharding_savings * (segment.unsharded_grads and segment.unsharded_grads / num_params)
         for segment in segments

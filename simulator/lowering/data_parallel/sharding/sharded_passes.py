@@ -58,7 +58,7 @@ from rehearsal.simulator.primitives.workload import (
 from rehearsal.topologies.units import Count
 
 _cache_per_unit = lru_cache(maxsize=1024)
-"""The same for a unit in every micro-batch, and on every rank that has it."""
+"""Results depend only on the unit, so all micro-batches and ranks share them."""
 
 
 class GradReduction(NamedTuple):
@@ -138,7 +138,6 @@ def grad_upcast_kernels(sharding: ShardingConfig, unit: ShardingUnit) -> tuple[K
 
 
 def _num_dense_params(unit: ShardingUnit) -> Count:
-    """Return the parameters of a unit that are not expert-parallel."""
     return unit.num_params - unit.num_expert_params
 
 
@@ -280,6 +279,7 @@ class ShardedPassEmitter:
         for index in range(self.num_gathered, end):
             segment = self.segments[index]
             if segment.action != action:
+                # Prefetching stops at the end of the pass.
                 end = index
                 break
             if segment.span is None or not segment.is_gathered:
@@ -294,6 +294,7 @@ class ShardedPassEmitter:
                 self.gather_cache[unit, is_backward] = sequence
             if not sequence.items:
                 continue
+            # Waiting for an earlier segment limits how many units are gathered ahead.
             blocking_index = self.prefetch_order.earlier_index(index, self.sharding.prefetch + 1)
             deps = self.last_collective
             if blocking_index is not None:
@@ -356,6 +357,7 @@ class ShardedPassEmitter:
         if needs_copy_out and (messages := all_gather_messages(self.sharding, unit)):
             gathered_bytes = sum(message.bytes_accessed for message in messages)
             copy_out = (memory_kernel("copy out", 2 * gathered_bytes),)
+        # Identical layers share their item tuples, so `id` identifies them cheaply.
         key = ("segment items", kind, prologue, copy_out, *map(id, layer_items))
         if key not in emitter.sequences:
             items = (*prologue, *copy_out, *(Repeat(layer, 1) for layer in layer_items))
@@ -394,6 +396,7 @@ class ShardedPassEmitter:
             first_key = first_key or key
         has_buffer = self.sharding.has_reduce_buffers(unit.zero_stage)
         if first_key and (has_buffer or not self.sharding.overlaps_reduction):
+            # Compute waits for the first reduction only, not for HSDP's all-reduce.
             self.pending_reductions.append(first_key)
 
     def _emit_upcasts(self, emitter: OpEmitter) -> None:

@@ -91,6 +91,7 @@ def sharded_state_bytes(
     two and ZeRO-3 all three. A gradient shard is at least as wide as its parameter.
     `segment_buffer_bytes` covers gradients that accumulate unsharded.
     """
+    # `replicas=2` stands for any count above one, which keeps the gradient buffers.
     weights, gradients, optimizer = unsharded = unsharded_state_bytes(plan, replicas=2)
     if zero_stage == 0:
         return unsharded

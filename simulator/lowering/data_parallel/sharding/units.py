@@ -169,6 +169,7 @@ def _layer_spans(plan: Plan, lowered: LoweredStage) -> tuple[UnitSpan, ...]:
     units = _units_by_layer(plan, (lowered,))
     for index, layer in enumerate(lowered.stage.layers):
         unit = replace(units[layer])  # units compare by identity
+        # A layer without parameters joins the previous span. A leading one joins the next.
         starts_span = unit.num_gathered_params and (not spans or spans[-1].unit.num_gathered_params)
         if spans and not starts_span and layer.tied_to is None:
             previous_unit = spans[-1].unit
@@ -227,6 +228,7 @@ def _captured_model_spans(plan: Plan, layers: tuple[Layer, ...]) -> tuple[UnitSp
         else:
             root = root.merge(_layer_unit(plan, layer), "root", is_root=True)
     return tuple(
+        # The root's gradients are complete only after the backward pass of layer 0.
         UnitSpan(block_units.get(index, root), index, index, index in block_units or not index)
         for index in range(len(layers))
     )
@@ -259,6 +261,7 @@ def _pad_bucket(plan: Plan, unit: ShardingUnit) -> ShardingUnit:
     """Pad a bucket to equal shards, as torch's collectives require."""
     if plan.training.framework != "torch" or not unit.zero_stage:
         return unit
+    # In Python, -n % s is what n lacks to a multiple of s. Experts are not padded.
     num_padded = (unit.num_expert_params - unit.num_params) % plan.parallelism.shard
     return replace(unit, padding=num_padded)
 
@@ -294,7 +297,6 @@ def _units_by_layer(plan: Plan, stages: Iterable[LoweredStage]) -> dict[Layer, S
 
 
 def _layer_unit(plan: Plan, layer: Layer) -> ShardingUnit:
-    """Build the unit of a single layer."""
     parallelism = plan.parallelism
     settings = resolve_layer_settings(parallelism, layer)
     tp_size, ep_size = parallelism.tensor, settings.ep_size
