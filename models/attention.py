@@ -1,4 +1,4 @@
-"""The operators of self-attention, from the QKV to the output projection.
+"""The operators of self-attention, multi-head latent attention (MLA) and cross-attention.
 
 Limits: grouped keys and values are repeated for all heads before attention, as without a fused
 kernel. Adding a bias and reducing its gradient are free. A dense mask takes memory, but attention
@@ -7,10 +7,20 @@ still skips the blocks outside its window.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
+from math import sqrt
 
+from rehearsal.models.compressed_attention import build_indexer
 from rehearsal.models.flash_attention import FlashAttention
-from rehearsal.models.functions import HeadGains, HeadNorm, Heads, JoinedHeads
+from rehearsal.models.functions import (
+    HeadGains,
+    HeadNorm,
+    Heads,
+    JoinedHeads,
+    LatentHeads,
+    Normalisation,
+)
 from rehearsal.models.hf_implementation import HfImplementation
 from rehearsal.models.kernel_bytes import (
     FUSED_ROPE_BYTES,
@@ -24,14 +34,15 @@ from rehearsal.models.kernel_bytes import (
 )
 from rehearsal.models.operators import BatchedMatmul, Elementwise, Linear, Operator, Split
 from rehearsal.models.softmax import MaskedSoftmax
-from rehearsal.models.sparse_indexer import build_indexer
 from rehearsal.models.transformer_elementwise import (
     build_dropout,
+    build_hidden_norm,
     build_norm,
     build_parameter,
+    build_residual,
     inner_norm_cost,
 )
-from rehearsal.models.transformer_shape import TransformerShape
+from rehearsal.models.transformer_shape import MlaShape, TransformerShape
 
 _UNFUSED_SOFTMAX_MIN_DTYPE_BYTES = {
     "eager": 0,
@@ -313,4 +324,145 @@ def _build_softmax(shape: TransformerShape) -> MaskedSoftmax:
         eager_min_dtype_bytes=0,
         is_autocast=softmax.is_autocast or hf_impl.softmax != "native",
         extra_cost=SOFTCAP if hf_impl.has_softcap else SINKS if traits.has_sinks else ZERO_COST,
+    )
+
+
+def build_latent_attention(shape: TransformerShape, latent: MlaShape) -> tuple[Operator, ...]:
+    """Build multi-head latent attention, from the down to the output projection.
+
+    The input is projected down to a query latent, a KV latent and a rotary key that all heads
+    share. The latents are normalised and projected up to the heads. TP shards only the up
+    projections.
+
+    Limits: keys and values are materialized for all heads, as in training; the absorbed form for
+    decoding is not modelled. The two down projections are one GEMM that saves its input once.
+
+    Source: DeepSeek-V2, arXiv:2405.04434, section 2.1; the replicated down projections,
+    Megatron-LM's MLASelfAttention; both from memory.
+    """
+    return (
+        *_build_down_and_q_projections(shape, latent),
+        *_build_kv_up_projection(shape, latent),
+        *(build_indexer(shape, shape.indexer) if shape.indexer else ()),
+        _build_mla_layout(shape, latent),
+        *build_core_attention(shape, latent.qk_head_dim, latent.value_width),
+        *(_build_mla_gate(shape, latent) if shape.traits.output_gate == "feature" else ()),
+        *build_output_projection(shape, shape.heads * latent.value_width),
+    )
+
+
+def _build_mla_gate(shape: TransformerShape, latent: MlaShape) -> tuple[Operator, ...]:
+    """Build a per-feature gate on the attention output."""
+    seq_len, hidden = shape.sequence_length, shape.hidden
+    gate_features = shape.heads * latent.value_width
+    gate_projection = Linear(
+        "gates", seq_len, hidden, gate_features, bias=False, split=Split.COLUMN, saves_input=False
+    )
+    return gate_projection, build_output_gate(seq_len * gate_features)
+
+
+def _build_down_and_q_projections(
+    shape: TransformerShape, latent: MlaShape
+) -> tuple[Operator, ...]:
+    seq_len, hidden = shape.sequence_length, shape.hidden
+    query_rank, query_features = latent.query_rank, shape.heads * latent.qk_head_dim
+    down_features = query_rank + latent.kv_rank + latent.rotary_width
+    bias = shape.traits.qkv_bias
+    down_projection = Linear("down projection", seq_len, hidden, down_features, bias=bias)
+    if not query_rank:
+        q_projection = Linear(
+            "q", seq_len, hidden, query_features, bias=False, split=Split.COLUMN, saves_input=False
+        )
+        return down_projection, q_projection
+    function = Normalisation("rms", query_rank)
+    return (
+        down_projection,
+        build_norm(
+            "q norm", seq_len * query_rank, query_rank, function, cost=inner_norm_cost(shape)
+        ),
+        Linear("q up", seq_len, query_rank, query_features, bias=False, split=Split.COLUMN),
+    )
+
+
+def _build_kv_up_projection(shape: TransformerShape, latent: MlaShape) -> tuple[Operator, ...]:
+    seq_len, kv_rank = shape.sequence_length, latent.kv_rank
+    kv_features = shape.heads * (latent.plain_width + latent.value_width)
+    function = Normalisation("rms", kv_rank, start=latent.query_rank)
+    return (
+        build_norm("kv norm", seq_len * kv_rank, kv_rank, function, cost=inner_norm_cost(shape)),
+        Linear("kv up", seq_len, kv_rank, kv_features, bias=False, split=Split.COLUMN),
+    )
+
+
+def _build_mla_layout(shape: TransformerShape, latent: MlaShape) -> Elementwise:
+    """Build the RoPE and the concatenation of each head's NoPE and RoPE features.
+
+    It reads the projections and the shared key, and writes and saves q, k and v. In Hugging Face
+    code, v is a view of the up projection, which keeps the NoPE keys alive too.
+    """
+    seq_len, heads = shape.sequence_length, shape.heads
+    read_features = heads * (latent.qk_head_dim + latent.plain_width + latent.value_width)
+    written_features = heads * (2 * latent.qk_head_dim + latent.value_width)
+    bytes_accessed = 2.0 * seq_len * (read_features + latent.rotary_width + written_features)
+    is_fused = shape.hf_implementation is None
+    saved_features = written_features if is_fused else written_features + heads * latent.plain_width
+    return Elementwise(
+        "qkv layout",
+        forward_bytes=bytes_accessed,
+        backward_bytes=bytes_accessed,
+        activation_bytes=2.0 * seq_len * saved_features,
+        split=Split.INNER,
+        launches=(3, 3) if is_fused else (18, 26),
+        function=LatentHeads(latent.plain_width, latent.rotary_width, latent.value_width),
+    )
+
+
+def build_cross_attention(shape: TransformerShape) -> tuple[Operator, ...]:
+    """Build a decoder block's norm, attention to the encoder output, and residual addition.
+
+    Assumes: it costs as much as self-attention with the same number of scores.
+
+    Source: T5, arXiv:1910.10683, section 2.1, from memory; tensors as in huggingface/transformers.
+    """
+    target_length, hidden, traits = shape.sequence_length, shape.hidden, shape.traits
+    query_features, has_bias = shape.heads * shape.head_dim, traits.qkv_bias
+    bidirectional = replace(shape, variant=replace(traits, is_causal=False, is_rotary=False))
+    source_length = shape.encoder_length or target_length
+    scores_shape = replace(
+        bidirectional, sequence_length=round(sqrt(source_length * target_length))
+    )
+    # Queries are the target's; keys and values are the source's.
+    layout_shape = replace(
+        bidirectional, sequence_length=round((target_length + 2 * source_length) / 3)
+    )
+    return prefix_names(
+        "cross",
+        (
+            build_hidden_norm("attention norm", shape),
+            Linear("q", target_length, hidden, query_features, bias=has_bias, split=Split.COLUMN),
+            Linear(
+                "kv",
+                source_length,
+                hidden,
+                2 * query_features,
+                bias=has_bias,
+                split=Split.COLUMN,
+                # All blocks read the same encoder output, so only the first saves it.
+                saves_input=shape.side == "first target",
+                split_sizes=(query_features, query_features),
+                is_unfused=shape.has_unfused_qkv,
+            ),
+            build_qkv_layout(layout_shape, 3 * query_features),
+            *build_core_attention(scores_shape, shape.head_dim, shape.v_head_dim),
+            *build_output_projection(shape, shape.heads * shape.v_head_dim),
+            build_residual("attention residual", shape),
+        ),
+    )
+
+
+def prefix_names(prefix: str, operators: Iterable[Operator]) -> tuple[Operator, ...]:
+    """Return the operators with `prefix` before their names."""
+    return tuple(
+        replace(op, name=f"{prefix} {op.name}")  # type: ignore[type-var]  # all are
+        for op in operators
     )

@@ -13,19 +13,24 @@ from dataclasses import dataclass
 from difflib import get_close_matches
 from typing import Literal, get_args
 
-from rehearsal.models.convolutional.norm_fusion import fuse_batch_norms
+from rehearsal.models.convolutional.norm_fusion import NORM_KERNELS, NormKernels, fuse_batch_norms
 from rehearsal.models.dlrm import fuse_interaction
-from rehearsal.models.kernel_names import CELL_KERNELS, NORM_KERNELS, NormKernels
-from rehearsal.models.lstm import LstmShape, apply_lstm_kernels, build_lstm
+from rehearsal.models.lstm import CELL_KERNELS, LstmShape, apply_lstm_kernels, build_lstm
 from rehearsal.models.mlp import build_mlp
 from rehearsal.models.model import Model
 from rehearsal.models.non_transformers import NON_TRANSFORMERS
 from rehearsal.models.open_weights import OPEN_WEIGHTS
-from rehearsal.models.overrides import check_allowed_keys, check_integer, check_required_keys
+from rehearsal.models.overrides import (
+    build_custom_shape,
+    check_allowed_keys,
+    check_integer,
+    check_required_keys,
+    override_shape,
+    required_keys,
+)
 from rehearsal.models.published import PUBLISHED_TRANSFORMERS
 from rehearsal.models.transformer import Family as TransformerFamily
 from rehearsal.models.transformer import build_transformer
-from rehearsal.models.transformer_overrides import build_custom_shape, override_shape, required_keys
 from rehearsal.models.transformer_shape import Kernels as TransformerKernels
 
 MLP_KEYS = ("widths",)

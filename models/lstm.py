@@ -24,6 +24,8 @@ from rehearsal.models.functions import Dropout
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Elementwise, Embedding, Linear, Lstm, Operator, Split
 
+CELL_KERNELS = ("library", "eager")
+
 
 class LstmShape(NamedTuple):
     """The dimensions of a stacked LSTM.

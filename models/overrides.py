@@ -1,4 +1,4 @@
-"""Validation of the keys and values with which a plan overrides a model.
+"""Validate the keys with which a plan overrides a model, and apply them to a transformer.
 
 Every `ValueError` message starts with the plan key.
 """
@@ -6,6 +6,18 @@ Every `ValueError` message starts with the plan key.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import fields, replace
+from math import ceil
+from typing import Any, cast, get_args
+
+from rehearsal.models.published import gpt_shape, llama_shape
+from rehearsal.models.transformer_shape import (
+    AttentionKind,
+    Kernels,
+    MlaShape,
+    MoeShape,
+    TransformerShape,
+)
 
 
 def check_allowed_keys(
@@ -46,3 +58,198 @@ def check_boolean(key: str, value: object) -> bool:
     if not isinstance(value, bool):
         raise ValueError(f"{key}: {value!r} is neither true nor false")  # noqa: TRY004
     return value
+
+
+_DIMENSION_KEYS = (
+    "layers",
+    "hidden",
+    "heads",
+    "kv_heads",
+    "head_width",
+    "feed_forward",
+    "sequence_length",
+    "decoder_length",
+    "vocabulary",
+)
+_EXPERT_KEYS = (
+    "experts",
+    "top_k",
+    "expert_feed_forward",
+    "shared_experts",
+    "dense_layers",
+    "capacity_factor",
+)
+_LATENT_KEYS = tuple(key.name for key in fields(MlaShape))
+TRANSFORMER_KEYS = (
+    *_DIMENSION_KEYS,
+    *_EXPERT_KEYS,
+    *_LATENT_KEYS,
+    "attention",
+    "kernels",
+    "fused_loss",
+    "loss_chunks",
+    "loss_metrics",
+    "dropout",
+    "padding_mask",
+    "tied_embeddings",
+)
+_REQUIRED_KEYS = ("layers", "hidden", "heads", "sequence_length", "vocabulary")
+_KEYS_ALLOWING_ZERO = ("loss_metrics", "shared_experts", "dense_layers", "query_rank")
+
+
+def required_keys(family: str) -> tuple[str, ...]:
+    """Return the keys from which all other dimensions of a family follow."""
+    return (*_REQUIRED_KEYS, "feed_forward") if family == "llama" else _REQUIRED_KEYS
+
+
+def build_custom_shape(family: str, overrides: Mapping[str, object]) -> TransformerShape:
+    """Build the shape of a `gpt`, `bert` or `llama` from `TRANSFORMER_KEYS`."""
+    check_allowed_keys(family, overrides, allowed=TRANSFORMER_KEYS)
+    check_required_keys(family, overrides, required_keys(family))
+    dims = _validate_overrides(overrides)
+    layers, hidden, heads = dims["layers"], dims["hidden"], dims["heads"]
+    seq_len, vocabulary = dims["sequence_length"], dims["vocabulary"]
+    # One head is valid for any hidden size. The overrides set the real number.
+    if family == "llama":
+        ffn_hidden = dims["feed_forward"]
+        base_shape = llama_shape(layers, hidden, 1, 1, ffn_hidden, seq_len, vocabulary)
+    else:
+        base_shape = gpt_shape(layers, hidden, 1, seq_len, vocabulary, family=family)
+    kv_heads = dims.get("kv_heads", heads)
+    return _apply_overrides(base_shape, {**dims, "kv_heads": kv_heads})
+
+
+def override_shape(
+    name: str, shape: TransformerShape, overrides: Mapping[str, object]
+) -> TransformerShape:
+    """Return `shape` with `overrides` and the changes that follow from them.
+
+    The MLP stays at 4h for GPT and BERT. Without GQA, KV heads follow the heads. A longer sequence
+    extends the learned position table. Experts that were as wide as the dense MLP stay so.
+    """
+    check_allowed_keys(name, overrides, allowed=TRANSFORMER_KEYS)
+    dims = _validate_overrides(overrides)
+    if shape.has_encoder and dims.get("layers", shape.layers) != shape.layers:
+        raise ValueError(
+            f"layers: the {shape.layers} layers are split between an encoder and a"
+            " decoder; change both counts in the config file"
+        )
+    if "hidden" in dims and "feed_forward" not in dims:
+        if shape.family == "llama" and dims["hidden"] != shape.hidden:
+            raise ValueError(
+                f"feed_forward: {shape.feed_forward} was chosen for hidden size"
+                f" {shape.hidden}; also set feed_forward when you change hidden to"
+                f" {dims['hidden']}"
+            )
+        if shape.family != "llama":
+            dims["feed_forward"] = 4 * dims["hidden"]
+    if shape.kv_heads == shape.heads:
+        dims.setdefault("kv_heads", dims.get("heads", shape.heads))
+    seq_len = dims.get("sequence_length", shape.sequence_length)
+    seq_len = max(seq_len, dims.get("decoder_length", 0))
+    dims["positions"] = max(shape.positions, seq_len) if shape.positions else 0
+    _propagate_ffn_to_experts(shape, dims)
+    return _apply_overrides(shape, dims)
+
+
+def _propagate_ffn_to_experts(shape: TransformerShape, dims: dict[str, Any]) -> None:
+    """Apply an override of `feed_forward` to experts of the same width."""
+    experts = shape.experts
+    if experts is None or "feed_forward" not in dims:
+        return
+    if experts.expert_feed_forward == shape.feed_forward:
+        dims.setdefault("expert_feed_forward", dims["feed_forward"])
+    elif not dims.get("dense_layers", experts.dense_layers) and "hidden" not in dims:
+        raise ValueError(
+            "feed_forward: has no effect, because every layer is an MoE layer; set"
+            " expert_feed_forward instead"
+        )
+
+
+def _validate_overrides(overrides: Mapping[str, object]) -> dict[str, Any]:
+    return {key: _validate_value(key, value) for key, value in overrides.items()}
+
+
+def _validate_value(key: str, value: object) -> object:
+    if key == "attention":
+        return cast("AttentionKind", value)
+    if key == "kernels":
+        if value not in (*get_args(Kernels), "liger"):
+            supported = ", ".join((*get_args(Kernels), "liger"))
+            raise ValueError(f"kernels: transformers support {supported}")
+        return cast("Kernels", value)
+    if key in {"dropout", "fused_loss", "padding_mask", "tied_embeddings"}:
+        return check_boolean(key, value)
+    if key == "capacity_factor":
+        return check_number(key, value)
+    return check_integer(key, value, minimum=0 if key in _KEYS_ALLOWING_ZERO else 1)
+
+
+def _apply_overrides(shape: TransformerShape, dims: dict[str, Any]) -> TransformerShape:
+    """Apply validated overrides to the shape and its MoE and MLA settings."""
+    ffn_hidden = dims.get("feed_forward", shape.feed_forward)
+    if "decoder_length" in dims and not shape.has_encoder:
+        raise ValueError(
+            "decoder_length: applies only to encoder-decoder models; set sequence_length instead"
+        )
+    if dims.get("kernels") == "liger":
+        dims = _apply_liger_defaults(shape, dims)
+    if "tied_embeddings" in dims:
+        dims["tied"] = dims.pop("tied_embeddings")
+    if "dropout" in dims:
+        has_dropout = dims.pop("dropout")
+        dims["variant"] = replace(shape.traits, has_dropout=has_dropout)
+    if "padding_mask" in dims:
+        if shape.traits.is_causal:
+            raise ValueError(
+                "padding_mask: applies only to bidirectional attention, and this"
+                " model is causal; remove it, or use family = bert"
+            )
+        traits = dims.get("variant", shape.traits)
+        has_mask = dims.pop("padding_mask")
+        dims["variant"] = replace(traits, has_padding_mask=has_mask)
+    expert_overrides = {key: dims.pop(key) for key in _EXPERT_KEYS if key in dims}
+    latent_overrides = {key: dims.pop(key) for key in _LATENT_KEYS if key in dims}
+    return replace(
+        shape,
+        experts=_override_experts(shape.experts, expert_overrides, ffn_hidden),
+        latent=_override_latent(shape.latent, latent_overrides),
+        **dims,
+    )
+
+
+def _apply_liger_defaults(shape: TransformerShape, dims: dict[str, Any]) -> dict[str, Any]:
+    """Select Liger's kernels and, by default, its fused linear cross-entropy.
+
+    That loss computes the logits in chunks about as large as the hidden states.
+
+    Source: linkedin/Liger-Kernel, `ops/fused_linear_cross_entropy.py`, from memory.
+    """
+    if shape.family != "llama":
+        raise ValueError("kernels: liger supports only Llama-like models")
+    vocabulary = dims.get("vocabulary", shape.vocabulary)
+    num_chunks = ceil(vocabulary / dims.get("hidden", shape.hidden))
+    loss_defaults = {"fused_loss": True, "loss_chunks": num_chunks}
+    defaults = loss_defaults if dims.get("fused_loss", True) else {}
+    return {**defaults, **dims, "kernels": "huggingface", "has_liger": True}
+
+
+def _override_experts(
+    experts: MoeShape | None, overrides: dict[str, Any], ffn_hidden: int
+) -> MoeShape | None:
+    if experts is not None:
+        return replace(experts, **overrides)
+    if not overrides:
+        return None
+    check_required_keys("a mixture of experts", overrides, ("experts", "top_k"))
+    return MoeShape(**{"expert_feed_forward": ffn_hidden, **overrides})
+
+
+def _override_latent(latent: MlaShape | None, overrides: dict[str, Any]) -> MlaShape | None:
+    if latent is not None:
+        return replace(latent, **overrides)
+    if not overrides:
+        return None
+    required = [key for key in _LATENT_KEYS if key != "query_rank"]
+    check_required_keys("latent attention", overrides, required)
+    return MlaShape(**{"query_rank": 0, **overrides})

@@ -18,13 +18,17 @@ from __future__ import annotations
 from dataclasses import replace
 from itertools import cycle, islice
 
-from rehearsal.models.attention import build_attention
+from rehearsal.models.attention import (
+    build_attention,
+    build_cross_attention,
+    build_latent_attention,
+    prefix_names,
+)
 from rehearsal.models.compressed_attention import (
     build_compressed_attention,
     build_hyper_connections,
     build_stream_merge,
 )
-from rehearsal.models.cross_attention import build_cross_attention, prefix_names
 from rehearsal.models.dataflow import (
     FIRST_TOKEN,
     LAYER_INPUT,
@@ -35,7 +39,6 @@ from rehearsal.models.dataflow import (
 from rehearsal.models.feed_forward import build_feed_forward, build_moe
 from rehearsal.models.functions import Activation, Addition, Loss
 from rehearsal.models.kernel_bytes import LOSS, SOFTCAP
-from rehearsal.models.latent_attention import build_latent_attention
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Elementwise, Embedding, Linear, Operator, Split
 from rehearsal.models.state_space_mixer import build_state_space_mixer
@@ -246,6 +249,8 @@ def _build_decoder_block(name: str, shape: TransformerShape, encoder_elements: i
     """Build a decoder block, which also passes on the encoder output.
 
     The first one applies the encoder's final norm, and embeds the target with the encoder's table.
+
+    Limits: the all-reduce between the two copies of that table in a pipeline is not modelled.
     """
     input_operators: tuple[Operator, ...] = ()
     decoder = shape.decoder_shape

@@ -5,9 +5,7 @@ Every layer has the role `block`, so a pipeline can be split between any two.
 
 from rehearsal.models.convolutional.alexnet import alexnet
 from rehearsal.models.convolutional.amoebanet import amoebanet_d
-from rehearsal.models.convolutional.bn_inception import bn_inception
-from rehearsal.models.convolutional.googlenet import googlenet
-from rehearsal.models.convolutional.inception import inception_v3
+from rehearsal.models.convolutional.inception import bn_inception, googlenet, inception_v3
 from rehearsal.models.convolutional.lenet import lenet5
 from rehearsal.models.convolutional.overfeat import overfeat
 from rehearsal.models.convolutional.resnet import resnet, resnext

@@ -25,14 +25,15 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 from functools import lru_cache
-from typing import cast
+from typing import Literal, cast, get_args
 
 from rehearsal.models.dataflow import PREVIOUS_OUTPUT
 from rehearsal.models.functions import function_label
-from rehearsal.models.kernel_names import NormKernels
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Convolution, Elementwise, Operator
 
+NormKernels = Literal["eager", "fused-norm", "fused-statistics", "compiled"]
+NORM_KERNELS: tuple[NormKernels, ...] = get_args(NormKernels)
 _NORM, _RELU, _ADDITION = "batch normalisation", "relu activation", "addition"
 
 

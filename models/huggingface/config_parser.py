@@ -6,16 +6,16 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 
-from rehearsal.models.huggingface import encoder_decoders, gpt_like, hybrids, kimi, nemotron_nas
+from rehearsal.models.huggingface import encoder_decoders, gpt_like, hybrids
 from rehearsal.models.huggingface.common_keys import ParsedConfig
 from rehearsal.models.huggingface.config import ConfigError, HfConfig
-from rehearsal.models.huggingface.gpt_kin import GPT_VARIANTS, parse_gpt_variant
+from rehearsal.models.huggingface.gpt_like import GPT_VARIANTS, parse_gpt_variant
 from rehearsal.models.huggingface.implementations import apply_hf_implementation
 from rehearsal.models.huggingface.llama_like import LLAMA_VARIANTS, parse_llama_variant
 from rehearsal.models.model import Model
 from rehearsal.models.non_transformers import NON_TRANSFORMERS
+from rehearsal.models.overrides import override_shape
 from rehearsal.models.transformer import build_transformer
-from rehearsal.models.transformer_overrides import override_shape
 from rehearsal.models.transformer_shape import TransformerShape
 
 _CLASS_SUFFIXES = ("ForCausalLM", "LMHeadModel", "ForPreTraining", "ForMaskedLM", "Model")
@@ -43,11 +43,11 @@ _PARSERS: Mapping[str, Callable[[HfConfig], ParsedConfig]] = {
     **dict.fromkeys(("t5", "mt5", "umt5", "switch_transformers"), encoder_decoders.parse_t5),
     "deepseek_v4": hybrids.parse_deepseek_v4,
     "gemma4": hybrids.parse_gemma4,
-    "kimi_linear": kimi.parse_kimi_linear,
+    "kimi_linear": hybrids.parse_kimi_linear,
     "mamba": hybrids.parse_mamba,
     "mamba2": hybrids.parse_mamba2,
     "mimo_v2_flash": hybrids.parse_mimo_v2,
-    "nemotron-nas": nemotron_nas.parse_nemotron_nas,
+    "nemotron-nas": hybrids.parse_nemotron_nas,
     "nemotron_h": hybrids.parse_nemotron_h,
 }
 MODEL_TYPES = tuple(sorted(_PARSERS))

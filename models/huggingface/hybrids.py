@@ -10,11 +10,14 @@ from rehearsal.models.huggingface.config import ConfigError, HfConfig
 from rehearsal.models.huggingface.layer_kinds import (
     BlockOverrides,
     apply_block_overrides,
+    dense_block_overrides,
     parse_layer_types,
+    parse_moe_layers,
 )
 from rehearsal.models.huggingface.llama_like import LLAMA_TRAITS, parse_llama_variant, parse_moe
 from rehearsal.models.state_space import ChunkedScanShape, SelectiveScanShape
 from rehearsal.models.transformer_shape import BlockKind, CompressedAttentionShape, IndexerShape
+from rehearsal.models.transformer_traits import TRAITS_BY_FAMILY
 
 _LAYER_TYPE_BY_SYMBOL = {"M": "mamba", "*": "attention", "-": "mlp", "E": "moe"}
 _LAYER_TYPE_ALIASES = {"linear_attention": "mamba", "full_attention": "attention"}
@@ -265,3 +268,128 @@ def _per_layer_overrides(per_layer_config: HfConfig, index: int) -> BlockOverrid
 
 def _layer_index_keys(index: int) -> tuple[str, str]:
     return f"{index}", f"{index:02d}"
+
+
+_PER_LAYER_KEYS = ("layer_types", "mlp_layer_types", "first_k_dense_replace")
+
+
+def parse_kimi_linear(config: HfConfig) -> ParsedConfig:
+    """Parse a Kimi Linear, or the language model of a Kimi K3.
+
+    Source: for Kimi Linear, huggingface/transformers 5.27. For what Kimi K3 adds (full-rank gates,
+    latent MoE, attention residuals), public inference engines and the names and shapes of a layer's
+    tensors.
+    """
+    common_config = {k: v for k, v in config.content.items() if k not in _PER_LAYER_KEYS}
+    parsed = parse_llama_variant("kimi_linear", HfConfig(common_config))
+    shape, linear_attn_config = parsed.shape, config.get_subconfig("linear_attn_config")
+    heads = linear_attn_config.get_int("num_heads", config.get_int("linear_num_heads", 32))
+    head_dim = linear_attn_config.get_int("head_dim", config.get_int("linear_head_dim", 128))
+    conv_kernel = config.get_int("linear_conv_kernel_dim", 4)
+    recurrence = ChunkedScanShape(
+        rule="delta",
+        heads=heads,
+        head_dim=head_dim,
+        num_groups=heads,
+        state_dim=head_dim,
+        conv_kernel=linear_attn_config.get_int("short_conv_kernel_size", conv_kernel),
+        decay_rank=head_dim,
+        gate_rank=0
+        if linear_attn_config.get_bool("use_full_rank_gate", default=False)
+        else head_dim,
+    )
+    if config.get_bool("mla_use_output_gate", default=False):
+        shape = replace(shape, variant=replace(shape.traits, output_gate="feature"))
+    if residual_block_size := config.get_int("attn_res_block_size", 0, minimum=0):
+        shape = replace(shape, mixed_residuals=-(-shape.layers // residual_block_size))
+    if shape.experts:
+        latent_size = config.get_int("routed_expert_hidden_size", 0, minimum=0)
+        has_latent_norm = config.get_bool("latent_moe_use_norm", default=False)
+        experts = replace(shape.experts, latent=latent_size, has_latent_norm=has_latent_norm)
+        shape = replace(shape, experts=experts)
+    block_overrides: list[list[BlockOverrides]] = [
+        [
+            {"recurrence": recurrence} if name == "linear_attention" else {}
+            for name in _parse_kimi_layer_types(config, linear_attn_config, shape.layers)
+        ]
+    ]
+    if shape.experts:
+        is_moe_layer = parse_moe_layers(
+            config.with_defaults({"first_k_dense_replace": 1}), shape.layers
+        )
+        block_overrides.append(dense_block_overrides(shape, is_moe_layer))
+    return parsed._replace(shape=apply_block_overrides(shape, *block_overrides))
+
+
+def _parse_kimi_layer_types(
+    config: HfConfig, linear_attn_config: HfConfig, num_layers: int
+) -> list[str]:
+    """Return each block's type; by default every fourth has full attention."""
+    if names := config.get_str_list("layer_types"):
+        return names
+    layer_numbers = linear_attn_config.get_int_list("full_attn_layers")
+    full_attention_indices = [n - 1 for n in layer_numbers] or [
+        i for i in range(num_layers) if i and i % 4 == 0
+    ]
+    return [
+        "full_attention" if index in full_attention_indices else "linear_attention"
+        for index in range(num_layers)
+    ]
+
+
+_FFN_MULTIPLE = 256
+"""Inner widths are rounded up to a multiple of this."""
+
+
+def parse_nemotron_nas(config: HfConfig) -> ParsedConfig:
+    """Parse a Nemotron-NAS, dropping blocks that are no-ops.
+
+    Source: the keys of DeciLM's blocks, as public inference engines read them.
+    """
+    blocks = [HfConfig(block) for block in config.get_dict_list("block_configs")]
+    block_overrides = [
+        overrides for block in blocks if (overrides := _parse_nas_block(config, block))
+    ]
+    if not block_overrides:
+        raise ConfigError("block_configs: is missing")
+    parsed = parse_common_keys(
+        config.with_values({"num_hidden_layers": len(block_overrides)}),
+        family="llama",
+        traits=replace(TRAITS_BY_FAMILY["llama"], label="nemotron-nas"),
+        kv_heads=num_heads(config),
+        ffn_hidden=_FFN_MULTIPLE,
+    )
+    return parsed._replace(shape=apply_block_overrides(parsed.shape, block_overrides))
+
+
+def _parse_nas_block(config: HfConfig, block: HfConfig) -> BlockOverrides:
+    """Return the overrides of a block, which are empty for a no-op."""
+    attention, ffn_config = block.get_subconfig("attention"), block.get_subconfig("ffn")
+    sublayers = {"mixer": attention, "feed forward": ffn_config}
+    active = [
+        name
+        for name, sublayer in sublayers.items()
+        if not sublayer.get_bool("no_op", default=False)
+    ]
+    if not active:
+        return {}
+    linear_sublayers = tuple(
+        name for name in active if sublayers[name].get_bool("replace_with_linear", default=False)
+    )
+    overrides: dict[str, object] = {"matrices": linear_sublayers}
+    if len(active) == 1:
+        overrides["half"] = active[0]
+    if "mixer" in active and "mixer" not in linear_sublayers:
+        heads = num_heads(config)
+        overrides["kv_heads"] = heads // attention.get_int("n_heads_in_group", maximum=heads)
+    if "feed forward" in active and "feed forward" not in linear_sublayers:
+        overrides["feed_forward"] = _parse_nas_ffn_hidden(config, ffn_config)
+    return overrides
+
+
+def _parse_nas_ffn_hidden(config: HfConfig, ffn_config: HfConfig) -> int:
+    """Return `intermediate_size`, or 2 / 3 · ffn_mult · hidden rounded up."""
+    if ffn_config.content.get("intermediate_size") is not None:
+        return ffn_config.get_int("intermediate_size")
+    ffn_hidden = int(2 * ffn_config.get_number("ffn_mult") * config.get_int("hidden_size") / 3)
+    return -(-ffn_hidden // _FFN_MULTIPLE) * _FFN_MULTIPLE

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from rehearsal.models.compressed_attention import IndexerScores
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.huggingface import build_from_config
 from rehearsal.models.kernel_work import ShardSpec
-from rehearsal.models.sparse_indexer import IndexerScores
 from rehearsal.models.state_space import ChunkedScan, ChunkedScanShape
 
 HYBRID_CONFIG = {

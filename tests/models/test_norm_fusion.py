@@ -3,7 +3,7 @@
 import pytest
 
 from rehearsal.models.catalogue import create_model
-from rehearsal.models.kernel_names import NORM_KERNELS
+from rehearsal.models.convolutional.norm_fusion import NORM_KERNELS
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Model
 from rehearsal.simulator.errors import PlanError

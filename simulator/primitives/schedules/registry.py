@@ -8,10 +8,14 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from rehearsal.simulator.primitives.schedules.actions import RankSchedule, Schedule
-from rehearsal.simulator.primitives.schedules.bidirectional import (
+from rehearsal.simulator.primitives.schedules.generators import (
     dualpipe_schedule,
     dualpipe_v_schedule,
+    gpipe_schedule,
+    interleaved_schedule,
+    one_f_one_b_schedule,
     zb_v_schedule,
+    zero_bubble_schedule,
 )
 from rehearsal.simulator.primitives.schedules.overlap_pairs import (
     OverlapPairs,
@@ -19,12 +23,6 @@ from rehearsal.simulator.primitives.schedules.overlap_pairs import (
     dualpipe_v_pairs,
     interleaved_pairs,
     single_rank_pairs,
-)
-from rehearsal.simulator.primitives.schedules.unidirectional import (
-    gpipe_schedule,
-    interleaved_schedule,
-    one_f_one_b_schedule,
-    zero_bubble_schedule,
 )
 from rehearsal.simulator.primitives.schedules.zero_bubble_search import (
     PassTimes,

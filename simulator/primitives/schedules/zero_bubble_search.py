@@ -19,7 +19,7 @@ from math import inf
 from typing import NamedTuple
 
 from rehearsal.simulator.primitives.schedules.actions import Action, PassKind, Schedule
-from rehearsal.simulator.primitives.schedules.unidirectional import zero_bubble_schedule
+from rehearsal.simulator.primitives.schedules.generators import zero_bubble_schedule
 from rehearsal.topologies.units import Count, Ratio, Seconds
 
 

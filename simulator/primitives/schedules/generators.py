@@ -1,0 +1,193 @@
+"""Generators of one rank's actions for each handwritten pipeline schedule.
+
+The zero-bubble schedules split the backward pass, and defer the weight gradients to fill bubbles.
+In ZB-V, rank r holds stages r and 2p - 1 - r. DualPipe feeds the pipeline from both ends: rank r
+runs stage r for the first half of the micro-batches, and a copy of stage p - 1 - r for the second.
+DualPipeV is one half of a DualPipe of 2p ranks, placed like ZB-V, so no weights are duplicated.
+
+Source: GPipe, arXiv:1811.06965, figure 2; 1F1B, PipeDream-Flush, arXiv:2006.09503; interleaved
+1F1B, arXiv:2104.04473, section 2.2; ZB-H1 and ZB-H2, Qi et al., arXiv:2401.10241, section 2, in the
+order of `efficiency.py` in sail-sg/zero-bubble-pipeline-parallelism, which gives the bubbles of
+table 5; ZB-V, the same paper and torch's `ScheduleZBVZeroBubble`, from memory; DualPipe,
+deepseek-ai/DualPipe, dualpipe/dualpipe.py (`step`); DualPipeV, torch's `ScheduleDualPipeV`. Tests
+check the published bubbles.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from itertools import repeat
+
+from rehearsal.simulator.primitives.schedules.actions import Action, PassKind, RankSchedule
+
+
+def gpipe_schedule(rank: int, num_microbatches: int) -> RankSchedule:
+    """Return a rank's GPipe schedule: all forward passes, then all backward passes."""
+    microbatches = range(num_microbatches)
+    forwards = (Action(rank, "F", i) for i in microbatches)
+    return (*forwards, *(Action(rank, "B", i) for i in microbatches))
+
+
+def one_f_one_b_schedule(
+    rank: int, pp_size: int, num_microbatches: int, *, is_overlapped: bool = False
+) -> RankSchedule:
+    """Return a rank's 1F1B schedule, with one more warm-up pass if overlapped."""
+    forwards = list(_build_passes(rank, "F", 0, num_microbatches))
+    backwards = list(_build_passes(rank, "B", 0, num_microbatches))
+    num_warmup = pp_size - rank - 1 + is_overlapped
+    return _alternate_passes(forwards, backwards, min(num_warmup, num_microbatches))
+
+
+def interleaved_schedule(
+    rank: int, pp_size: int, num_microbatches: int, num_chunks: int, *, is_overlapped: bool = False
+) -> RankSchedule:
+    """Return a rank's interleaved 1F1B schedule, in Megatron's order.
+
+    Groups of `pp_size` micro-batches pass through each virtual stage in turn, so `num_microbatches`
+    must be a multiple of `pp_size`. Overlapping forward with backward passes needs one more warm-up
+    pass, or the last rank would have no independent forward pass.
+    """
+    num_forwards = num_microbatches * num_chunks
+    stages = range(rank, pp_size * num_chunks, pp_size)
+    forwards: list[Action] = []
+    backwards: list[Action] = []
+    for first_microbatch in range(0, num_microbatches, pp_size):
+        for stage, backward_stage in zip(stages, reversed(stages), strict=True):
+            forwards += _cached_passes(stage, "F", first_microbatch, pp_size)
+            backwards += _cached_passes(backward_stage, "B", first_microbatch, pp_size)
+    num_warmup = (pp_size - rank - 1) * 2 + (num_chunks - 1) * pp_size + is_overlapped
+    if num_microbatches == pp_size:
+        num_warmup = num_forwards
+    return _alternate_passes(forwards, backwards, min(num_warmup, num_forwards))
+
+
+def _build_passes(stage: int, kind: PassKind, first_microbatch: int, count: int) -> RankSchedule:
+    """Return passes of consecutive micro-batches, twice as fast as `Action(...)`."""
+    fields = zip(repeat(stage), repeat(kind), range(first_microbatch, first_microbatch + count))
+    return tuple(map(tuple.__new__, repeat(Action), fields))
+
+
+_cached_passes = lru_cache(maxsize=4096)(_build_passes)
+"""The same for a round, which interleaved schedules of any length share."""
+
+
+def zero_bubble_schedule(
+    rank: int, pp_size: int, num_microbatches: int, depth: int
+) -> RankSchedule:
+    """Return a rank's ZB-H1 (`depth` 1) or ZB-H2 (`depth` 2) schedule.
+
+    Rank r runs depth · (p - r - 1) warm-up passes and then alternates F and I. Its W passes start
+    after depth · r I passes, so that every rank holds depth · (p - 1) + 1 micro-batches and ends
+    without a bubble.
+    """
+    num_warmup = min(depth * (pp_size - 1 - rank), num_microbatches)
+    actions = [Action(rank, "F", i) for i in range(num_warmup)]
+    num_wgrads = 0
+    for i in range(num_microbatches):
+        if num_warmup + i < num_microbatches:
+            actions.append(Action(rank, "F", num_warmup + i))
+        actions.append(Action(rank, "I", i))
+        if i >= depth * rank:
+            actions.append(Action(rank, "W", num_wgrads))
+            num_wgrads += 1
+    return (*actions, *(Action(rank, "W", i) for i in range(num_wgrads, num_microbatches)))
+
+
+def _alternate_passes(
+    forwards: list[Action], backwards: list[Action], num_warmup: int
+) -> RankSchedule:
+    """Return the warm-up passes, the steady 1F1B phase and the cool-down passes."""
+    num_steady = len(forwards) - num_warmup
+    steady = forwards[num_warmup:] * 2
+    steady[::2], steady[1::2] = forwards[num_warmup:], backwards[:num_steady]
+    return (*forwards[:num_warmup], *steady, *backwards[num_steady:])
+
+
+_PASS_KINDS: dict[str, PassKind] = {"F": "F", "B": "B", "I": "I"}
+
+
+class _RankScheduleBuilder:
+    """Appends passes of two chunks, each in the order of its micro-batches."""
+
+    def __init__(self, stages: tuple[int, int], first_microbatches: tuple[int, int]) -> None:
+        self.actions: list[Action] = []
+        self.stages = stages
+        self.next_microbatch = {"F": list(first_microbatches), "back": list(first_microbatches)}
+        self.pending_wgrads: list[Action] = []
+
+    def add(self, chunk: int, kind: PassKind) -> None:
+        """Append the next F, B or I of a chunk. An I queues a W."""
+        next_microbatch = self.next_microbatch["F" if kind == "F" else "back"]
+        action = Action(self.stages[chunk], kind, next_microbatch[chunk])
+        next_microbatch[chunk] += 1
+        self.actions.append(action)
+        if kind == "I":
+            self.pending_wgrads.append(action._replace(kind="W"))
+
+    def repeat(self, count: int, passes: str) -> None:
+        """Repeat passes such as `F0 I1 W`, where W is the oldest pending one."""
+        for _ in range(count):
+            for word in passes.split():
+                if word == "W":
+                    self.actions.append(self.pending_wgrads.pop(0))
+                else:
+                    self.add(int(word[1]), _PASS_KINDS[word[0]])
+
+    def finish(self) -> RankSchedule:
+        """Return the schedule, with the pending W passes at its end."""
+        return (*self.actions, *self.pending_wgrads)
+
+
+def zb_v_schedule(rank: int, pp_size: int, num_microbatches: int) -> RankSchedule:
+    """Return a rank's ZB-V schedule, for at least 2p micro-batches.
+
+    Every rank holds at most 2p chunks of activations, as rank 0 does in 1F1B.
+    """
+    builder = _RankScheduleBuilder((rank, 2 * pp_size - 1 - rank), (0, 0))
+    ranks_to_end = pp_size - rank
+    builder.repeat(2 * ranks_to_end - 1, "F0")
+    builder.repeat(rank, "F1 F0")
+    builder.repeat(ranks_to_end, "F1 I1 W")
+    # F0 is now 2p - r - 1, and F1 p, micro-batches into the step.
+    num_steady = num_microbatches - (2 * pp_size - rank - 1)
+    builder.repeat(num_steady, "F0 I0 W F1 I1 W")
+    builder.repeat(pp_size - rank - 1, "I0 W F1 I1 W")
+    builder.repeat(rank, "I0 I1")
+    builder.repeat(ranks_to_end, "I0 W")
+    return builder.finish()
+
+
+def dualpipe_schedule(rank: int, pp_size: int, num_microbatches: int) -> RankSchedule:
+    """Return a rank's DualPipe schedule, for even p and even m >= 2p.
+
+    Chunk 0 belongs to the direction that starts nearer to the rank. Backward passes are split into
+    I and W only where that fills a bubble.
+    """
+    per_direction = num_microbatches // 2
+    near_stage = min(rank, pp_size - 1 - rank)
+    first_microbatches = (0, per_direction) if rank == near_stage else (per_direction, 0)
+    builder = _RankScheduleBuilder((near_stage, pp_size - 1 - near_stage), first_microbatches)
+    return _build_dualpipe_actions(builder, near_stage, pp_size, per_direction)
+
+
+def dualpipe_v_schedule(rank: int, pp_size: int, num_microbatches: int) -> RankSchedule:
+    """Return a rank's DualPipeV schedule, for at least 2p micro-batches."""
+    builder = _RankScheduleBuilder((rank, 2 * pp_size - 1 - rank), (0, 0))
+    return _build_dualpipe_actions(builder, rank, 2 * pp_size, num_microbatches)
+
+
+def _build_dualpipe_actions(
+    builder: _RankScheduleBuilder, near_stage: int, num_stages: int, passes_per_chunk: int
+) -> RankSchedule:
+    """Return the schedule of the rank that holds `near_stage`."""
+    ranks_to_middle = num_stages // 2 - near_stage - 1
+    builder.repeat(2 * ranks_to_middle, "F0")
+    builder.repeat(near_stage + 1, "F0 F1")
+    builder.repeat(ranks_to_middle, "I1 W F1")
+    builder.repeat(passes_per_chunk - num_stages + near_stage + 1, "F0 B1 F1 B0")
+    builder.repeat(ranks_to_middle, "B1 F1 B0")
+    for position in range(2 * (near_stage + 1)):
+        kind: PassKind = "B" if position <= near_stage else "I"
+        builder.add(1 - position % 2, kind)
+    builder.repeat(ranks_to_middle, "W I0")
+    return builder.finish()
