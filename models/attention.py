@@ -50,7 +50,7 @@ _UNFUSED_SOFTMAX_MIN_DTYPE_BYTES = {
     "huggingface": 4,
     "huggingface-autocast": 4,
 }
-"""By whose kernels, bytes a number from which none joins the softmax to its mask."""
+"""By kernel backend, the smallest dtype size at which softmax and mask are not fused."""
 
 
 def build_attention(shape: TransformerShape) -> tuple[Operator, ...]:
@@ -60,6 +60,7 @@ def build_attention(shape: TransformerShape) -> tuple[Operator, ...]:
         shape.kv_heads * shape.head_dim,
         shape.kv_heads * shape.v_head_dim,
     )
+    # A block that reuses keys or values projects fewer than three of Q, K and V.
     split_sizes = (shape.heads * shape.head_dim, key_features, value_features)[
         : 1 + shape.kv_products
     ]
@@ -428,6 +429,7 @@ def build_cross_attention(shape: TransformerShape) -> tuple[Operator, ...]:
     query_features, has_bias = shape.heads * shape.head_dim, traits.qkv_bias
     bidirectional = replace(shape, variant=replace(traits, is_causal=False, is_rotary=False))
     source_length = shape.encoder_length or target_length
+    # The geometric mean gives as many scores as target x source tokens.
     scores_shape = replace(
         bidirectional, sequence_length=round(sqrt(source_length * target_length))
     )
@@ -463,6 +465,6 @@ def build_cross_attention(shape: TransformerShape) -> tuple[Operator, ...]:
 def prefix_names(prefix: str, operators: Iterable[Operator]) -> tuple[Operator, ...]:
     """Return the operators with `prefix` before their names."""
     return tuple(
-        replace(op, name=f"{prefix} {op.name}")  # type: ignore[type-var]  # all are
+        replace(op, name=f"{prefix} {op.name}")  # type: ignore[type-var]  # every operator is a dataclass
         for op in operators
     )

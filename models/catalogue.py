@@ -38,13 +38,13 @@ LSTM_KEYS = ("layers", "hidden", "sequence_length", "vocabulary")
 
 Family = Literal[TransformerFamily, "mlp", "lstm"]
 Kernels = Literal[TransformerKernels, "liger", NormKernels]
-"""Whose kernels do what is between products; no network has them all."""
+"""Backends of the non-GEMM kernels. Each model family supports only some."""
 REQUIRED_KEYS: Mapping[Family, tuple[str, ...]] = {
     **{family: required_keys(family) for family in get_args(TransformerFamily)},
     "mlp": MLP_KEYS,
     "lstm": LSTM_KEYS,
 }
-"""Dimensions without which a model of a family cannot be built."""
+"""The dimensions that a custom model of each family must set."""
 
 FAMILIES = get_args(Family)
 

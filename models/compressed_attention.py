@@ -1,8 +1,8 @@
 """DeepSeek's compressed attention (V4) and the indexer of its sparse attention (V3.2).
 
-In V4, all heads share one vector per token as key and value. A query attends to the last w tokens, and to
-compressed vectors of m tokens each: to all of them if m is large, and to the top k if m is small.
-For s tokens, the fraction of the causal triangle is
+In V4, all heads share one vector per token as key and value. A query attends to the last w tokens,
+and to compressed vectors of m tokens each: to all of them if m is large, and to the top k if m is
+small. For s tokens, the fraction of the causal triangle is
 
     1 - (1 - w / s)² + (1 - (1 - k m / s)²) / m
 
@@ -34,7 +34,7 @@ from rehearsal.models.transformer_shape import (
 )
 
 OUTPUT_GROUPS = "output groups"
-"""Name of an operator that no tensor rank divides."""
+"""Name of the grouped output projection, which tensor parallelism cannot shard."""
 
 
 def build_compressed_attention(
@@ -80,6 +80,7 @@ def _attended_fraction(shape: TransformerShape, compression: CompressedAttention
     window_fraction = 1 - max(1 - shape.window / seq_len, 0) ** 2
     if not rate:
         return min(window_fraction, 1.0)
+    # A `top_k` of 0 selects all compressed keys.
     selected_tokens = compression.top_k * rate or seq_len
     return min(window_fraction + (1 - max(1 - selected_tokens / seq_len, 0) ** 2) / rate, 1.0)
 

@@ -15,13 +15,13 @@ from collections.abc import Mapping
 LAYER_INPUT = "input"
 """The layer's input."""
 PREVIOUS_OUTPUT = "previous"
-"""What the operator before puts out."""
+"""The output of the preceding operator."""
 FIRST_TOKEN = "input of the first token"
 LAST_TOKEN = "input of the last token"
 
 OperatorInputs = Mapping[str, tuple[str, ...]]
 SEQUENTIAL: OperatorInputs = {}
-"""Every operator reads the one before it."""
+"""No exceptions: every operator reads its predecessor."""
 
 
 def skip_input(position: int) -> str:

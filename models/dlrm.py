@@ -39,13 +39,13 @@ class DlrmShape(NamedTuple):
     Fields:
         bottom_mlp: Widths from the dense features to the embedding dimension.
         top_mlp: Widths after the interaction, ending in 1.
-        num_lookups: Per table and sample.
+        lookups_per_table: Per sample.
     """
 
     table_sizes: tuple[int, ...]
     bottom_mlp: tuple[int, ...]
     top_mlp: tuple[int, ...]
-    num_lookups: int = 1
+    lookups_per_table: int = 1
 
 
 CRITEO_KAGGLE = DlrmShape(
@@ -81,7 +81,9 @@ def build_dlrm(name: str, shape: DlrmShape) -> Model:
     embedding_dim = shape.bottom_mlp[-1]
     embedding_elements = len(shape.table_sizes) * embedding_dim
     tables = tuple(
-        EmbeddingBag(f"table {table_number}", num_embeddings, embedding_dim, shape.num_lookups)
+        EmbeddingBag(
+            f"table {table_number}", num_embeddings, embedding_dim, shape.lookups_per_table
+        )
         for table_number, num_embeddings in enumerate(shape.table_sizes, start=1)
     )
     elements = embedding_elements + shape.bottom_mlp[0]

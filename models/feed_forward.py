@@ -23,7 +23,7 @@ from rehearsal.models.transformer_shape import MoeShape, TransformerShape
 
 _ROUTING_LAUNCHES = (6, 4)
 _GROUPED_ROUTING_LAUNCHES = (19, 13)
-"""Of the fp32 routers in transformers, which first choose groups of experts."""
+"""Launches of the fp32 routers in transformers, which first select groups of experts."""
 
 
 def build_feed_forward(

@@ -88,6 +88,7 @@ class FlashAttention:
         key_matmuls, value_matmuls = attention_pass.num_matmuls
         num_matmuls = key_matmuls + value_matmuls
         model_features = value_matmuls * (self.head_dim + v_head_dim)
+        # A sliding window and shorter sequences mask the same far keys, so they do not multiply.
         attended_fraction = min(self.window_fraction, shard.attended_fraction)
         pairs_per_head = attended_fraction * (self.seq_len / shard.cp_size) * self.seq_len
         num_pairs = heads * pairs_per_head * block.flop_fraction
@@ -118,6 +119,7 @@ class FlashAttention:
             block.num_keys,
             (key_matmuls * self.head_dim + value_matmuls * v_head_dim) / num_matmuls,
             num_matmuls * heads * block.unmasked_fraction * attended_fraction,
+            # The last character of the name is the pass: F or I.
             function=f"flash attention {name[-1]}",
             attention=attention,
         )

@@ -54,7 +54,7 @@ _UNFUSED_BACKENDS: tuple[Kernels, ...] = (
     "huggingface",
     "huggingface-autocast",
 )
-"""One kernel for each operation of PyTorch, but perhaps for the norm."""
+"""Backends with one kernel per PyTorch operator, except possibly for the norm."""
 
 # Forward reads and writes once. Backward reads the input and gradient and writes once, then reads
 # both again for the weight gradient.
@@ -136,7 +136,7 @@ TRANSFORMERS_NORM: dict[NormKind, ElementwiseCost] = {
     # Subtracts the mean twice, and saves both differences and the normalised input.
     "layer-fp32": ElementwiseCost(60.0, 144.0, 12.0, (12, 24)),
 }
-"""Of a 16-bit input."""
+"""Costs of the norms in transformers, for a 16-bit input."""
 
 ACTIVATION: dict[ActivationKernels, ElementwiseCost] = {
     "native": ElementwiseCost(4.0, 6.0, 2.0, (1, 1)),
@@ -173,6 +173,6 @@ TRANSFORMERS_DISPATCH = ElementwiseCost(4.0, 6.0, 0.0, (4, 4))
 TRANSFORMERS_COMBINE = ElementwiseCost(11.0, 12.0, 4.0, (4, 5))
 
 UNFUSED_ROPE_BYTES: float = 20.0
-"""To fp32 (6), times a complex number (8), back (6), an element of query or key."""
+"""Per query or key element: upcast (6), complex multiplication (8), downcast (6)."""
 FUSED_ROPE_BYTES: float = 4.0
-"""In one kernel: reads and writes once."""
+"""A fused RoPE kernel reads and writes each element once."""

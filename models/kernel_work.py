@@ -113,6 +113,7 @@ class ShardSpec:
     @property
     def gemm_input_dtype_bytes(self) -> float:
         """Bytes per element of a GEMM input that is saved or all-gathered."""
+        # Without fused casts the high-precision input is saved, unless block scaling replaces it.
         if self.quantization is None or (
             self.quantization.num_reads and not self.quantization.saves_quantized_inputs
         ):
@@ -197,7 +198,7 @@ class KernelWork:
     attention: AttentionWork | None = None
 
 
-def gemm_kernel(  # noqa: PLR0913 - the four dimensions of a batched product
+def gemm_kernel(  # noqa: PLR0913 - the four dimensions of a batched matmul
     name: str,
     *,
     rows: float,

@@ -112,6 +112,7 @@ class _LoraInjector:
             elif op.name == "word embedding" and self._match_target(_EMBEDDING):
                 assert isinstance(op, Embedding)
                 operators += _build_embedding_adapter(op, self.rank)
+        # Kept for memory accounting, since the frozen copies report no parameters.
         frozen_operators = tuple(op for op in layer.operators if op.parameters)
         return replace(
             layer, operators=tuple(operators), frozen_operators=frozen_operators, tied_to=None
@@ -145,6 +146,7 @@ class _LoraInjector:
         if layer.role == "block":
             groups.add("mlp" if kind in FEED_FORWARD_KINDS else "attention")
         fused_names = {MEGATRON_MODULE_NAMES.get(kind, ""), "qkv" * (linear.name == "qkv")} - {""}
+        # Evaluated even if the fused module wins, because matching also records the names.
         unfused_modules = [module for module in modules if self._match_target(module.name, *groups)]
         if self.targets & (fused_names | groups if self.is_fused else fused_names):
             self.matched_targets.update(self.targets & fused_names)

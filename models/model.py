@@ -24,6 +24,7 @@ _Number = TypeVar("_Number", int, float)
 LayerRole = Literal["embedding", "block", "head"]
 
 
+# Layers compare and hash by identity, which keeps `layer_counts` and per-layer caches cheap.
 @dataclass(frozen=True, slots=True, eq=False)
 class Layer:
     """Consecutive operators that always run on the same pipeline stage.

@@ -120,6 +120,7 @@ def get_module_names(linear: Linear | ExpertLinear, model: Model) -> list[str]:
     """Return the names of the Transformers modules that one operator stands for."""
     assert model.shape is not None
     kind, model_type = linear_kind(linear), model.shape.traits.label
+    # The traits' label is shared by several model types, so the exact type takes precedence.
     if model.model_type in _ARCHITECTURES:
         model_type = model.model_type
     elif not model.model_type and model.name.startswith("mixtral"):

@@ -62,6 +62,7 @@ class ExpertLinear:
         """Return `(rows, columns, inner)` of one expert's GEMM."""
         columns = self.out_features / (shard.tp_size if self.split is Split.COLUMN else 1)
         inner = self.in_features / (shard.tp_size if self.split is Split.ROW else 1)
+        # Each local expert receives its tokens from all EP ranks.
         rows = self.num_lookups * shard.samples * shard.experts.ep_size / self.num_experts
         return self.capacity_factor * rows, columns, inner
 
@@ -78,6 +79,7 @@ class ExpertLinear:
             dtype_bytes=shard.dtype_bytes,
             operand_bytes=shard.quantized_dtype_bytes,
         )
+        # Padding rows are executed but are no model FLOP. Dropped tokens reduce both.
         padding_factor = max(1.0, self.capacity_factor)
         return replace(gemm, kind="grouped", flop=gemm.flop / padding_factor)
 
@@ -177,6 +179,7 @@ class TokenExchange:
         """Return the kernel that gathers or sums the rows."""
         if self.unfused_cost is None:
             return (memory_kernel(f"{self.name} F", self._bytes_accessed(shard)),)
+        # `ElementwiseCost` is per 2-byte element, hence the division by 2.
         bytes_accessed = self.unfused_cost.forward_bytes * self.exchanged_bytes(shard) / 2
         return (
             memory_kernel(f"{self.name} F", bytes_accessed, launches=self.unfused_cost.launches[0]),

@@ -53,6 +53,7 @@ def add_mtp_layers(model: Model, num_layers: int) -> Model:
             *[mtp_head] * (num_layers - 1),
             head,
         ),
+        # Drop the config parser's note that the MTP layers are not applied.
         notes=tuple(note for note in model.notes if "mtp_layers" not in note),
     )
 

@@ -87,7 +87,7 @@ _CONFIG_VALUES: dict[str, tuple[Any, ...]] = {
     "gpt-oss-120b": ("gpt_oss", 36, 2880, 64, 8, 64, 2880, 201088, False),
     "kimi-k2": ("kimi_k2", 61, 7168, 64, 64, None, 18432, 163840, False),
 }
-"""The `model_type`, then the values of `_KEYS`; None leaves a key out."""
+"""The `model_type`, then the values of `_CONFIG_KEYS`; None omits a key."""
 _EXTRA_CONFIG_KEYS: dict[str, dict[str, Any]] = {
     "gemma2": {"sliding_window": 4096},
     "gemma3": {"sliding_window": 1024},
@@ -127,7 +127,7 @@ _EXTRA_CONFIG_KEYS: dict[str, dict[str, Any]] = {
         "linear_value_head_dim": 128,
     },
 }
-"""By `model_type`, and by name."""
+"""Further config keys, by `model_type` or by model name."""
 _SOURCES = {
     **dict.fromkeys(("llama4-scout", "qwen3-next-80b-a3b"), _CLASS_DEFAULTS_SOURCE),
     **dict.fromkeys(("gpt-oss-20b", "gpt-oss-120b"), _GPT_OSS),

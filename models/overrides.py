@@ -39,6 +39,7 @@ def check_required_keys(name: str, overrides: Mapping[str, object], keys: Sequen
 
 def check_integer(key: str, value: object, *, minimum: int = 1) -> int:
     """Return `value` if it is an integer of at least `minimum`, else raise."""
+    # bool is a subclass of int, so it must be rejected explicitly.
     if isinstance(value, bool) or not isinstance(value, int):
         raise ValueError(f"{key}: {value!r} is not an integer")  # noqa: TRY004
     if value < minimum:
@@ -205,6 +206,7 @@ def _apply_overrides(shape: TransformerShape, dims: dict[str, Any]) -> Transform
                 "padding_mask: applies only to bidirectional attention, and this"
                 " model is causal; remove it, or use family = bert"
             )
+        # Build on the traits that a `dropout` override may just have set.
         traits = dims.get("variant", shape.traits)
         has_mask = dims.pop("padding_mask")
         dims["variant"] = replace(traits, has_padding_mask=has_mask)

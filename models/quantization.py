@@ -1,9 +1,8 @@
 """Frozen weights stored in 4 or 8 bits, as in QLoRA.
 
-GEMMs still run in the compute precision. Before each one, in the forward and in the
-backward pass, a kernel reads the stored weight and writes it out in that precision.
-LLM.int8() does so only in backward; its forward pass quantizes the input rows and
-rescales the int32 result instead.
+GEMMs still run in the compute precision. Before each one, in the forward and in the backward pass,
+a kernel reads the stored weight and writes it out in that precision. LLM.int8() does so only in
+backward; its forward pass quantizes the input rows and rescales the int32 result instead.
 
 Embeddings, the LM head, routers, norms and biases are not quantized.
 

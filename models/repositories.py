@@ -94,6 +94,7 @@ def guess_catalogue_name(path: str) -> str | None:
     'llama3-8b'
     """
     needs_size = False  # a project's folder may be named after any model
+    # The innermost folder is the most specific. The slices bound the search on long paths.
     for folder in reversed(path.lower().split("/")[-8:]):
         name = folder.rpartition("--")[2][:100]  # the Hub's cache: models--owner--name
         for pattern, replacement in _LOOSE_REWRITES:

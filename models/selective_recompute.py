@@ -62,6 +62,7 @@ def _select_checkpoint(
     start = next(iter(_find_by_name(operators, *first_names)), len(operators))
     remaining = range(start, len(operators))
     stop = next((n for n in remaining if operators[n].name.startswith(end_prefix)), len(operators))
+    # The first operator still saves its input, from which the checkpoint restarts.
     return _make_selection(range(start, stop), range(start + 1, stop))
 
 

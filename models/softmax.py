@@ -96,6 +96,7 @@ class MaskedSoftmax:
     ) -> KernelWork:
         num_matrices = self._num_score_matrices(shard)
         fits_fused_kernel = self.seq_len <= _MAX_FUSED_SEQ_LEN and shard.dtype_bytes <= _FP16_BYTES
+        # Arithmetic instead of a branch, so that the shard's fields may be arrays.
         is_fused = (num_matrices % _ROWS_PER_BLOCK == 0) * fits_fused_kernel
         bytes_per_score = is_fused * fused_bytes + (1 - is_fused) * _UNFUSED_BYTES[direction]
         launches = is_fused + (1 - is_fused) * _UNFUSED_LAUNCHES[direction]

@@ -27,7 +27,7 @@ from rehearsal.models.kernel_work import KernelWork, ShardSpec, gemm_kernel
 from rehearsal.models.operators.operator import Split
 
 _MATMUL_COUNTS = {"decay": (1, 1, 2), "delta": (3, 2, 3)}
-"""Products of c n, c p and n p numbers by each token of a head."""
+"""The factors (w, v, d) of the formula above, by update rule."""
 
 
 class ChunkedScanShape(NamedTuple):
@@ -99,6 +99,7 @@ class ChunkedScan:
             rows=chunk_size,
             columns=head_dim,
             inner=state_dim,
+            # As many chunk-sized matmuls as give the executed multiply-adds.
             batch=executed_factor * rows * macs_per_token / (chunk_size * head_dim * state_dim),
             dtype_bytes=shard.dtype_bytes,
         )

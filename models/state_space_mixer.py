@@ -18,7 +18,7 @@ from rehearsal.models.transformer_elementwise import build_parameter
 from rehearsal.models.transformer_shape import TransformerShape
 
 _SCAN_BYTES = 10.0
-"""A feature of a Mamba-1: reads input, time step and gate, writes two results."""
+"""Per feature, the Mamba-1 scan reads the input, time step and gate, and writes two outputs."""
 
 
 def build_state_space_mixer(

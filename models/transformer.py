@@ -99,6 +99,7 @@ def build_block(shape: TransformerShape, *, is_dense: bool = False) -> tuple[Ope
             *attention_half,
         )
         mlp_half = (*_build_attention_residuals("mlp residuals", shape), *mlp_half)
+    # Hyper-connections replace the residual addition that ends each half.
     if shape.streams > 1:
         attention_half = (
             *attention_half[:-1],
@@ -159,6 +160,7 @@ def block_operator_inputs(shape: TransformerShape, *, is_dense: bool = False) ->
     mlp_input = "mlp norm" if shape.traits.norms > 1 else "attention norm"
     has_experts = shape.experts is not None and not is_dense
     first_mlp_operator = "router" if has_experts else "gate up" if shape.traits.is_gated else "fc1"
+    # Entries for operators that this block lacks are never looked up.
     inputs: dict[str, tuple[str, ...]] = {
         "context": (PREVIOUS_OUTPUT, "qkv layout"),
         "attention residual": (PREVIOUS_OUTPUT, LAYER_INPUT),
@@ -216,6 +218,7 @@ def _build_blocks(shape: TransformerShape) -> tuple[Layer, ...]:
     if shape.kinds:
         layer_by_kind = {
             kind: _build_block_of_kind(kind, replace(shape, kinds=(), **dict(kind.overrides)))
+            # Build each kind once, so that equal blocks are the same object.
             for kind in dict.fromkeys(shape.kinds)
         }
         kinds = islice(cycle(shape.kinds), shape.layers)

@@ -58,6 +58,7 @@ def build_hidden_norm(
         cost = cost_by_backend["engine"] if shape.has_liger else inner_norm_cost(shape)
     if not saves_input:
         cost = cost._replace(saved_bytes=0.0)
+    # The autocast norm cost already includes the cast for its first reader.
     for _ in range((num_readers - 1) * is_autocast):
         cost = cost.followed_by(INPUT_CAST)
     return build_norm(

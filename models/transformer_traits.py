@@ -66,7 +66,7 @@ _BERT = replace(
 _LLAMA = TransformerTraits(label="llama", norm="rms", is_gated=True, is_rotary=True)
 
 TRAITS_BY_FAMILY: Mapping[Family, TransformerTraits] = {"gpt": _GPT, "bert": _BERT, "llama": _LLAMA}
-"""What a family is made of, unless a shape says otherwise."""
+"""The default traits of each family, which `TransformerShape.variant` overrides."""
 
 QWEN3_TRAITS = replace(_LLAMA, label="qwen3", has_head_norms=True)
 """A Llama that normalises queries and keys."""

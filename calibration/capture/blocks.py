@@ -11,7 +11,7 @@ from rehearsal.calibration.capture.errors import CaptureError
 
 _LIST_MODULES = (nn.ModuleList, nn.Sequential)
 _PARALLEL_LIST_NAMES = ("expert", "heads")
-"""Words in the names of lists whose elements do not feed one another."""
+"""Substrings in the names of lists whose modules run in parallel, not in sequence."""
 
 
 def find_blocks(root: nn.Module, classes: Collection[str] = ()) -> dict[str, nn.Module]:

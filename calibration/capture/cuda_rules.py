@@ -68,6 +68,7 @@ class CudaRules(TorchFunctionMode):
         """Run a torch function with CUDA's kernel choice and casts."""
         full_name = getattr(function, "__name__", "")
         name, kwargs = full_name.strip("_"), kwargs or {}
+        # Attribute reads such as `.shape` arrive as `__get__` and need no casts.
         if name == "get":
             return function(*args, **kwargs)
         if name == "cuda":
@@ -81,6 +82,7 @@ class CudaRules(TorchFunctionMode):
                 return torch.overrides.redispatch_function(function, types, args, kwargs)
         is_in_place = full_name == f"{name}_"
         function = _FUSED_REPLACEMENTS.get(function, function)
+        # Autocast does not apply to in-place operators.
         if is_in_place or not torch.is_autocast_enabled("cpu"):
             return function(*args, **kwargs)
         # Disable CPU autocast during the call, or it would apply its own rules as well.

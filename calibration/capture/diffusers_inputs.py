@@ -14,7 +14,7 @@ from rehearsal.calibration.capture.errors import CaptureError
 _DEFAULT_TEXT_TOKENS = 77
 _DEFAULT_SAMPLE_SIZE = 64
 _NUM_TIME_IDS = 6
-"""Of SDXL: original size, crop offset and target size."""
+"""SDXL's conditioning values: original size, crop offset and target size."""
 _BUILD_HINT = "write a build function for it, and pass FILE.py:FUNCTION"
 
 

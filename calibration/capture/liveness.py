@@ -20,10 +20,10 @@ from rehearsal.models.captured.symbolic_size import SymbolicSize
 
 _GRID_BATCH_SIZES = (1, 2, 4, 16, 128, 4096)
 _GRID_LENGTH_FACTORS = (1 / 16, 1 / 4, 1, 4, 64)
-"""Relative to the captured length."""
+"""Sequence lengths, relative to the captured one."""
 _GRID_PARALLEL_SIZES = ((1, 1, 1), (8, 1, 1), (8, 8, 1), (1, 1, 16))
 _TOLERANCE_BYTES = 0.01
-"""Bytes by which sums of equal moments may differ."""
+"""Terms smaller than this everywhere on the grid are rounding noise."""
 
 _Coefficients = NDArray[np.float64]
 

@@ -168,6 +168,7 @@ class PatternMatcher:
             for member in layer.forward_calls
             if member in region and member not in patterns.linears
         ]
+        # If anything outside the region read a sharded tensor, it would need an all-gather.
         is_closed = all(
             consumer in region or consumer is row_linear
             for member in region

@@ -15,7 +15,7 @@ from rehearsal.simulator.errors import MissingOptional
 from rehearsal.topologies.text_files import decode_text, read_bytes
 
 _CONFIG_PATHS = ("config.json", "unet/config.json", "transformer/config.json")
-"""Of a model, or of the denoiser of a diffusers pipeline."""
+"""Where a model, or the denoiser of a diffusers pipeline, has its config."""
 _MAX_CONFIG_SIZE = "10 MB"
 
 

@@ -252,6 +252,7 @@ class _TraceRecorder(ShapeOnlyMode):
         self, tensor: torch.Tensor, allocated_at: int, origin: Any = "call"
     ) -> TracedStorage:
         untyped_storage = tensor.untyped_storage()
+        # Views have distinct tensor objects but share the storage's C++ object.
         key = untyped_storage._cdata
         if key not in self._live_storages:
             shape, dtype = tuple(tensor.shape), _dtype_name(tensor.dtype)
@@ -292,6 +293,7 @@ class _TraceRecorder(ShapeOnlyMode):
             result.fill_(1.0)  # LayerDrop then keeps every layer
         sequence_number = torch.autograd._get_sequence_nr() - 1
         is_new_node = not self._sequence_numbers or sequence_number > self._sequence_numbers[-1]
+        # A view is recorded only if it creates an autograd node that backward calls can refer to.
         if kind == "view" and (self._current_forward_call is not None or not is_new_node):
             return result
         forward_call = self._find_forward_call()
@@ -310,8 +312,10 @@ class _TraceRecorder(ShapeOnlyMode):
             {key: args[position] for position, key in options if position < len(args)},
         )
         self.trace.calls.append(call)
+        # A cast of a parameter inherits its name, so GEMMs under autocast still find their weight.
         if name == "_to_copy" and call.inputs[0].storage.origin == "parameter":
             call.outputs[0].storage.name = call.inputs[0].storage.name
+        # Grad mode is on during backward only while a checkpoint recomputes its forward pass.
         if forward_call is not None and torch.is_grad_enabled():
             self.trace.recomputes = True
         if forward_call is None and is_new_node:

@@ -65,6 +65,7 @@ class TraceScaling:
     ) -> None:
         self._axes = (batch_scaling, length_scaling) if length_scaling else (batch_scaling,)
         shapes = (parameter.shape for parameter in trace.parameters.values())
+        # Sorted dimensions also match transposed weights and their gradients.
         self._weight_shapes = {tuple(sorted(shape)) for shape in shapes}
         for call, second_call in batch_scaling.calls.items():
             if call.kind == "dynamic":

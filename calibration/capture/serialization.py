@@ -61,6 +61,7 @@ class TraceSerializer:
                 self._call_by_weight[get_input_and_weight(call)[1].storage.name] = call
             if split is Split.COLUMN and call.op == "addmm":
                 self._call_by_weight[call.inputs[0].storage.name] = call
+        # Storages that are not parameters have the empty name.
         self._call_by_weight.pop("", None)
         self._sizes = {
             storage: self._sharded_bytes(storage)
@@ -90,6 +91,7 @@ class TraceSerializer:
             record["peaks"] = {
                 kind: [*map(_size_to_json, layer_peaks[kind])] for kind in layer_peaks
             }
+            # Layers with equal JSON are stored once.
             order.append(
                 distinct_layers.setdefault(json.dumps(record), (len(distinct_layers), record))[0]
             )

@@ -28,7 +28,7 @@ _MAX_FLOAT_ELEMENTS = 2**16
 _MAX_INT_ELEMENTS = 2**24
 """Elements of the largest tensors whose values are computed."""
 _MAX_MASK_SIZE = 512
-"""Of the largest attention mask whose values are computed."""
+"""Sequence length of the largest attention mask whose values are computed."""
 _LAYOUT_CACHE: dict[tuple[Any, ...], Any] = {}
 
 
@@ -127,6 +127,7 @@ class ShapeOnlyMode(TorchDispatchMode):
         inputs = [*iter_tensors(args), *iter_tensors([*kwargs.values()])]
         if is_view(op):
             return _run_view_op(op, args, kwargs)
+        # The stand-ins for fused kernels have no CPU implementation.
         has_values = op.namespace != "rehearsal" and all(map(self._has_values, inputs))
         if is_data_dependent(op):
             if has_values:
@@ -169,6 +170,7 @@ class ShapeOnlyMode(TorchDispatchMode):
         if isinstance(layouts, _InPlaceResult):
             mutated = inputs[layouts.position]
             if not isinstance(mutated, ShapeOnly):
+                # The write was skipped, so the values of this real tensor are now stale.
                 self._overwritten.add(mutated.untyped_storage())
             return mutated
         if isinstance(layouts, list | tuple):

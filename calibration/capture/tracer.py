@@ -52,6 +52,7 @@ def trace_all_precisions(request: CaptureRequest, precisions: Sequence[Precision
         try:
             with gc_disabled():
                 traces[precision] = tracer.trace_precision(precision)
+        # Data-dependent shapes fail in every precision, so do not try the others.
         except DataDependentError:
             raise
         except CaptureError as error:
@@ -183,8 +184,8 @@ def _iter_notes(
         )
     if reused_blocks := [layer.path for layer in layers if layer.reused_layer is not None]:
         yield (
-            f"{_format_names(dict.fromkeys(reused_blocks))} run more than once, and a pipeline holds"
-            " their parameters only on the stage of the first call"
+            f"{_format_names(dict.fromkeys(reused_blocks))} run more than once, and a pipeline"
+            " holds their parameters only on the stage of the first call"
         )
 
 

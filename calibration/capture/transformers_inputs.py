@@ -27,7 +27,7 @@ _SAMPLE_LABEL_CLASSES = ("SequenceClassification", "ImageClassification", "Audio
 _DEFAULT_SEQ_LEN = 4096
 _DEFAULT_IMAGE_SIZE = 224
 _PATCHES_PER_SIDE = 32
-"""Along each side of an image, for encoders that take any resolution."""
+"""Image size in patches, for vision encoders that accept any resolution."""
 _AUDIO_SAMPLES = 160_000
 _TEXT_TOKEN_ID = 5
 _BUILD_HINT = "write a build function for it, and pass FILE.py:FUNCTION"

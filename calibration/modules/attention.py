@@ -17,10 +17,10 @@ from rehearsal.models.functions import HeadGains, HeadNorm, Heads, LatentHeads
 from rehearsal.models.softmax import MaskedSoftmax
 
 ROTARY_BASE = 10_000.0
-"""Of the angles by which positions rotate: Su et al., arXiv:2104.09864 (memory)."""
+"""RoPE's theta, from Su et al., arXiv:2104.09864 (from memory)."""
 
 QkvTensors = tuple[Tensor, Tensor, Tensor]
-"""Queries, keys and values: samples x heads x tokens x width."""
+"""Queries, keys and values, each of shape (batch, heads, tokens, head_dim)."""
 
 
 def apply_rope(heads: Tensor, positions: Tensor) -> Tensor:

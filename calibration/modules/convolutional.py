@@ -65,6 +65,7 @@ class LocallyConnectedModule(nn.Module):
         window = self.operator.window
         patches = functional.unfold(inputs, window.size, stride=window.stride)
         weight, num_positions = self.weight, patches.shape[2]
+        # Weights are padded to the largest patch, so a smaller patch uses only a prefix.
         local_weight = weight if len(weight) == num_positions else weight[:num_positions]
         outputs = torch.bmm(patches.permute(2, 0, 1), local_weight)
         return torch.unflatten(outputs.permute(1, 2, 0), 2, self.output_size)

@@ -174,6 +174,7 @@ def _to_local_shard(parameter: Tensor, window: ShardWindow) -> tuple[Tensor, Sha
 def _fill_shard(
     init_spec: ParameterInitSpec, shard: Tensor, window: ShardWindow, seed: int
 ) -> None:
+    # One-dimensional parameters are norm weights or biases.
     if len(window.shape) == 1:
         shard.fill_(0.0 if init_spec.name.startswith("bias") else 1.0)
         return
@@ -190,6 +191,7 @@ def _fill_shard(
     tile = _tile_shape(window.shape)
     for tile_index, in_tile, in_shard in _iter_tile_overlaps(window, shard.shape, tile):
         generator = torch.Generator().manual_seed(base_seed + tile_index * _TILE_SEED_STRIDE)
+        # Always draw the full tile, so that the values do not depend on the shard's bounds.
         values = torch.randn(tile, generator=generator)
         shard[in_shard].copy_(values[in_tile] * std)
 
@@ -197,6 +199,7 @@ def _fill_shard(
 def _fill_rows(init_spec: ParameterInitSpec, shard: Tensor, window: ShardWindow, seed: int) -> None:
     """Fill each run of consecutive rows, and zero the padding."""
     shard.zero_()
+    # Row minus position is constant within a run of consecutive rows.
     for _, pairs in groupby(enumerate(window.rows or ()), lambda pair: pair[1] - pair[0]):
         (start, row), *other_rows = pairs
         run_window = ShardWindow(window.shape, (row, *window.offset[1:]))
@@ -250,5 +253,6 @@ def _is_tied(module: nn.Module) -> bool:
 def _init_std(module: nn.Module, shape: Sequence[int]) -> float:
     if isinstance(module, EmbeddingModule | EmbeddingBagModule) or _is_tied(module):
         return _EMBEDDING_STD
+    # Expert and locally connected weights are (count, in, out); the others are (out, ...).
     fan_in = shape[1] if len(shape) == 3 else math.prod(shape[1:])
     return 1 / math.sqrt(fan_in)

@@ -23,7 +23,7 @@ from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Elementwise, Operator
 
 NamedOutputs = dict[str, Any]
-"""What operators put out, by their names: tensors, or tuples of them."""
+"""Operator outputs by operator name: tensors, or tuples of tensors."""
 
 
 class OperatorStep(NamedTuple):
@@ -75,6 +75,7 @@ class LayerModule(nn.Module):
     def _register_operator(self, operator: Operator, options: ModuleOptions) -> str:
         """Register the module of an operator, and return its name."""
         name = operator.name.replace(" ", "_").replace(".", "_")
+        # Names may repeat in a layer, or collide with attributes of `nn.Module`.
         while hasattr(self, name):
             name += "_again"
         self.add_module(name, build_operator_module(operator, options))

@@ -50,6 +50,7 @@ class StageModule(nn.Module):
 
     def __init__(self, model_module: ModelModule, layer_indices: range) -> None:
         super().__init__()
+        # A ModuleDict keeps the global layer indices in the parameter names and seeds.
         self.layers = nn.ModuleDict({str(i): model_module.layers[i] for i in layer_indices})
 
     @override

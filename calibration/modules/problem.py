@@ -25,7 +25,7 @@ class ModuleProblem:
     Training overwrites the module's parameters. `start` holds their initial values.
     """
 
-    def __init__(  # noqa: PLR0913 - a module, its data, and what is asked of them
+    def __init__(  # noqa: PLR0913 - a module, its data and the training settings
         self,
         module: torch.nn.Module,
         inputs: torch.Tensor,

@@ -32,7 +32,7 @@ def _build_pool(function: functions.Pool, options: ModuleOptions) -> nn.Module:
 
 
 ModuleFactory = Callable[[Any, ModuleOptions], nn.Module]
-"""From a record of `models` to its torch module."""
+"""Builds the torch module for an operator or an elementwise function."""
 
 _OPERATOR_FACTORIES: Mapping[type, ModuleFactory] = {
     operators.Linear: lambda spec, options: matmul.LinearModule(spec, options.tensor_options),
@@ -58,7 +58,7 @@ _MATMUL_MODULES: Mapping[str, Callable[..., nn.Module]] = {
     "context": matmul.AttentionContextModule,
     "pairs": matmul.PairwiseDotModule,
 }
-"""Products of two activations by their names in the layer table."""
+"""Modules for matmuls of two activations, by operator name."""
 _EXCHANGE_MODULES: Mapping[str, Callable[..., nn.Module]] = {
     "dispatch": pointwise.DispatchModule,
     "combine": pointwise.CombineModule,

@@ -15,7 +15,7 @@ VERSION = 1
 MAX_FILE_SIZE = "32 MB"
 MAX_LAYERS = 10_000
 MAX_STEPS = 100_000
-"""Of a recurrence or a loop, each of which is a kernel."""
+"""Limit on the steps of an RNN or a loop, because each step becomes a kernel."""
 
 Precision = Literal["bf16", "autocast", "fp32"]
 _FORMAT_PATTERN = re.compile(rf'"format"\s*:\s*"{FORMAT}"')

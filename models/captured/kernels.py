@@ -82,7 +82,7 @@ class RecordedCall:
 
     @property
     def has_flop(self) -> bool:
-        """Whether it is a GEMM, a convolution, attention or a recurrence."""
+        """Whether the operator is a GEMM, a convolution, attention or an RNN."""
         op_sets = (GEMM_OPS, ATTENTION_OPS, ATTENTION_BACKWARD_OPS, {GROUPED_GEMM})
         return any(self.op in op_set for op_set in op_sets) or bool(
             _CONV_AND_RNN_OPS.fullmatch(self.op)
@@ -90,12 +90,12 @@ class RecordedCall:
 
     @property
     def is_launched(self) -> bool:
-        """Whether the GPU runs anything for it."""
+        """Whether the call launches a kernel."""
         return not _OPS_WITHOUT_KERNEL.fullmatch(self.op)
 
     @property
     def has_cost_model(self) -> bool:
-        """Whether it has a cost model."""
+        """Whether the operator has a cost model."""
         is_known = _FILL_OPS.fullmatch(self.op) or _STREAMING_OPS.fullmatch(self.op)
         is_aten_op = "::" not in self.op
         return self.has_flop or self.is_streaming or (is_aten_op and bool(is_known))
@@ -127,6 +127,7 @@ class RecordedCall:
         """Return the kernels of a call that has FLOP, for one of `num_shards` GPUs."""
         shapes = [[_evaluate_dim(dim, shard) for dim in operand.shape] for operand in self.inputs]
         num_repeats = self.count.evaluate(ShardSpec(samples=1))
+        # A loop with a fixed trip count runs small kernels in sequence, not one large kernel.
         if self.count.is_constant and 1 < num_repeats <= MAX_STEPS and num_repeats.is_integer():
             return replace(self, count=ONE).compute_kernels(name, shard, num_shards) * int(
                 num_repeats
@@ -140,6 +141,7 @@ class RecordedCall:
             return (self._attention_kernel(name, shard, shapes, scale),)
         if self.op == GROUPED_GEMM:
             return (_grouped_gemm_kernel(name, shard, shapes, scale),)
+        # `addmm` and its relatives take the bias first, so the matrices are the last two inputs.
         left, right = shapes[-2:]
         rows, batch = (left[-2] if len(left) > 1 else 1), prod(left[:-2])
         is_batched = len(left) > 2

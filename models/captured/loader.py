@@ -214,6 +214,7 @@ class _LayerReader:
                 parallel_operators = self._read_parallel_operators(
                     first["as"], name, Split(split), shapes, saved
                 )
+                # The parallel operator now accounts for the saved tensors.
                 saved = SymbolicSize()
             calls_split = Split.NONE if split in {"none", "row"} else Split.INNER
             calls = CapturedCalls(
@@ -324,6 +325,7 @@ class _LayerReader:
 
 def _merge_key(record: Json) -> tuple[str, str, bool, int]:
     """Return a key that is equal for records that become one operator."""
+    # A unique id keeps each parallel operator out of its neighbours' group.
     unique_id = id(record) if "as" in record else 0
     return str(record["name"]), record["split"], bool(record.get("is_core")), unique_id
 

@@ -55,5 +55,6 @@ class LayerMeasurements:
         max_bytes = 0.0
         for size in self.peaks[kind]:
             value = size.evaluate(shard)
+            # A branch-free max, so that the shard's fields may be arrays.
             max_bytes = max_bytes + (value > max_bytes) * (value - max_bytes)
         return max_bytes

@@ -22,7 +22,7 @@ from rehearsal.models.operators import Embedding, Linear, Split, num_shards
 
 ParameterShapes = tuple[tuple[int, ...], ...]
 UNMODELLED_PREFIX = "unpriced "
-"""Prefix of the `Work.function` of an operator that has no cost model."""
+"""Prefix of the `KernelWork.function` of an operator that has no cost model."""
 
 
 class MemoryTraffic(NamedTuple):

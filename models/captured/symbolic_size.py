@@ -74,12 +74,12 @@ class SymbolicSize:
 
     @property
     def is_constant(self) -> bool:
-        """Whether it is the same for every micro-batch size."""
+        """Whether the size is independent of the micro-batch size."""
         return not any(powers[0] for powers, _ in self.terms)
 
     @property
     def is_per_sample(self) -> bool:
-        """Whether it is proportional to the micro-batch size."""
+        """Whether the size is proportional to the micro-batch size."""
         return all(powers[0] == 1 for powers, _ in self.terms)
 
     def sharded(self, *, by_tensor: bool, by_expert: bool = False) -> SymbolicSize:

@@ -223,6 +223,7 @@ def amoebanet_d(num_layers: int, num_filters: int) -> Model:
         "average", inputs.previous.height, saves_input=True
     )
     classifier = head.linear("fc", _NUM_CLASSES).loss().to_layer("classify")
+    # Pop the last cell's skip connection, which nothing else consumes.
     layers.append(replace(classifier, num_skip_inputs=1))
     return Model(f"amoebanet-d-{num_layers}-{num_filters}", tuple(layers), 1)
 
@@ -251,6 +252,7 @@ def _build_cell(
         builder = builder.append_branch(second_input, second_input_name)
     state_names.append(builder.output_name if second_input.operators else second_input_name)
     states = [first_input.shape, second_input.shape]
+    # Zipping one iterator with itself yields consecutive pairs.
     steps = iter(genotype.steps)
     for state_index, step_pair in enumerate(zip(steps, steps, strict=True), start=2):
         branches = [

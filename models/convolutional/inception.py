@@ -135,6 +135,7 @@ def build_inception_module(
         module_builder = module_builder.append_branch(branch_builder, LAYER_INPUT)
         branch_shapes.append(branch_builder.shape)
         branch_outputs.append(branch_builder.output_name)
+        # Parallel convolutions save their own outputs, and a bare pooling has no ReLU.
         if branch[-1] not in {PARALLEL_CONVS, STRIDED_MAX_POOL}:
             saved_elements += branch_builder.shape.elements
     output_shape = _concatenate_shapes(branch_shapes)

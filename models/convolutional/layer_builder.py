@@ -98,7 +98,7 @@ class LayerBuilder:
         """Append an in-place ReLU."""
         return self.append(elementwise_ops.build_relu(name, self.shape))
 
-    def max_pool(  # noqa: PLR0913 - how a window slides, and what it keeps
+    def max_pool(  # noqa: PLR0913 - the arguments of a pooling
         self,
         name: str,
         kernel_size: int,

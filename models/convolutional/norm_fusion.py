@@ -115,6 +115,7 @@ def _find_producers(layer: Layer) -> list[tuple[int, ...]]:
         producers.append(
             tuple(index_by_name[name] for name in input_names if name in index_by_name)
         )
+        # Updated after the lookup, so that PREVIOUS_OUTPUT still means the predecessor.
         index_by_name[operator.name] = index_by_name[PREVIOUS_OUTPUT] = index
     return producers
 
@@ -126,7 +127,7 @@ def _has_function(operator: Operator, function: str) -> bool:
 def _add_passes(norm: Operator, *, forward: int = 0, backward: int = 0) -> Operator:
     """Return the norm with more, or fewer, passes over its tensor."""
     assert isinstance(norm, Elementwise)
-    pass_bytes = norm.activation_bytes  # its input
+    pass_bytes = norm.activation_bytes  # a norm saves exactly its input
     return replace(
         norm,
         forward_bytes=norm.forward_bytes + forward * pass_bytes,
@@ -138,5 +139,6 @@ def _keep_gradient_sum(addition: Operator, kernels: NormKernels) -> Operator:
     """Reduce a fused residual addition to its sum of gradients in backward."""
     assert isinstance(addition, Elementwise)
     is_fused_with_reader = kernels == "compiled"
+    # A fused gradient sum still reads two tensors, but no longer writes the third.
     backward_bytes = addition.backward_bytes * (2 / 3 if is_fused_with_reader else 1)
     return replace(addition, backward_bytes=backward_bytes, launches=(0, 1))

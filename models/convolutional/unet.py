@@ -182,6 +182,7 @@ def _build_upsampling(
     upsample = LayerBuilder(
         upsampled_shape, (Elementwise("up", bytes_accessed, bytes_accessed, function=Doubling()),)
     )
+    # The skip connection is still live until the concatenation consumes it.
     yield _build_layer(upsample, "up", live_skip_elements + skip.elements)
     concatenation = Elementwise(
         "concatenation", 4.0 * concatenated.elements, 0.0, launches=(1, 0), function=Concatenation()

@@ -55,6 +55,7 @@ def parse_common_keys(  # noqa: PLR0913 - what architectures differ in
         tied=config.get_bool("tie_word_embeddings", default=is_tied),
         attention="materialized" if has_learned_positions else "flash",
         head_width=head_dim,
+        # None for the family's own traits, so that equal architectures have equal shapes.
         variant=None if traits == TRAITS_BY_FAMILY[family] else traits,
         window=window,
     )

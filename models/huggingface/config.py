@@ -10,7 +10,7 @@ from typing import Any
 from rehearsal.models.integer_parsing import coerce_integer
 
 MAX_VALUE = 1_073_741_824
-"""Of anything that a network counts; that a plan may hold in a key of its own."""
+"""Upper limit for any dimension, equal to the limit of the corresponding plan keys."""
 
 
 class ConfigError(ValueError):
@@ -101,6 +101,7 @@ class HfConfig:
             value = [int(item) if item.isdecimal() else item for item in items]
         if value is None:
             return []
+        # `type(...) is int` rejects booleans, which `isinstance` would accept.
         if not isinstance(value, list) or not all(type(item) is int for item in value):
             raise ConfigError(f"{key}: {_format_value(value)} is not a list of integers")
         return value

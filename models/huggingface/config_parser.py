@@ -37,6 +37,7 @@ _PARSERS: Mapping[str, Callable[[HfConfig], ParsedConfig]] = {
     "openai-gpt": gpt_like.parse_openai_gpt,
     "opt": gpt_like.parse_opt,
     "phi": gpt_like.parse_phi,
+    # Later entries override these for the variants that need their own parser.
     **{name: partial(parse_llama_variant, name) for name in LLAMA_VARIANTS},
     **{name: partial(parse_gpt_variant, name) for name in GPT_VARIANTS},
     **{name: partial(encoder_decoders.parse_bart, name) for name in encoder_decoders.BART_VARIANTS},
@@ -62,7 +63,7 @@ _MODEL_TYPE_ALIASES = {
     "qwen2_5": "qwen2",
     "step3p7": "step3p5",
 }
-"""Types of which another is the same network."""
+"""Model types that have the same architecture as a supported type."""
 
 
 def build_from_config(

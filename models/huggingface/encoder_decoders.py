@@ -30,7 +30,7 @@ BART_VARIANTS: Mapping[str, BartVariant] = {
     "plbart": BartVariant(has_learned_positions=True, has_embedding_norm=True),
 }
 _BART_POSITION_OFFSET = 2
-"""Rows of BART's position table that no token has."""
+"""Unused leading rows of BART's position table."""
 
 
 def parse_bart(model_type: str, config: HfConfig) -> ParsedConfig:

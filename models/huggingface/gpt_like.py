@@ -159,7 +159,7 @@ _LEGACY_KEY_NAMES: Mapping[str, tuple[str, ...]] = {
     "num_attention_heads": ("n_head", "num_heads"),
     "max_position_embeddings": ("n_positions", "seq_length"),
 }
-"""Names that older files have for keys of most architectures."""
+"""Legacy aliases of the standard config keys."""
 
 
 class GptVariant(NamedTuple):

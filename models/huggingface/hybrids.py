@@ -163,6 +163,7 @@ def parse_gemma4(config: HfConfig) -> ParsedConfig:
     config = config.with_defaults({"head_dim": 256, "tie_word_embeddings": True})
     expert_keys = ("num_experts", "top_k_experts", "moe_intermediate_size")
     has_experts = config.get_bool("enable_moe_block", default=False)
+    # Hide the expert keys, since `enable_moe_block` decides whether they apply.
     dense_config = {k: v for k, v in config.content.items() if k not in expert_keys}
     parsed = parse_llama_variant("gemma4", HfConfig(dense_config))
     shape = replace(
@@ -214,6 +215,7 @@ _DEFAULT_COMPRESSION_RATIOS = {
 def parse_deepseek_v4(config: HfConfig) -> ParsedConfig:
     """Parse a DeepSeek-V4, which has compressed attention and hyper-connections."""
     attention_keys = {"index_topk", "index_n_heads", "kv_lora_rank", "layer_types"}
+    # Hide the keys that would make the Llama parser build MLA or V3.2's sparse attention.
     base_config = {k: v for k, v in config.content.items() if k not in attention_keys}
     parsed = parse_llama_variant("deepseek_v4", HfConfig(base_config))
     indexer = IndexerShape(config.get_int("index_n_heads"), config.get_int("index_head_dim"))
@@ -338,7 +340,7 @@ def _parse_kimi_layer_types(
 
 
 _FFN_MULTIPLE = 256
-"""Inner widths are rounded up to a multiple of this."""
+"""Nemotron-NAS rounds FFN hidden sizes up to a multiple of this."""
 
 
 def parse_nemotron_nas(config: HfConfig) -> ParsedConfig:

@@ -17,7 +17,7 @@ BlockOverrides = Mapping[str, Any]
 _DENSE_OVERRIDES: BlockOverrides = {"experts": None}
 _NAME_BY_FIELD = {"recurrence": "state", "experts": "dense", "window": "windowed"}
 _NAME_BY_SIDE = {"source": "encoder", "first target": "decoder", "target": "decoder"}
-"""Names of blocks that differ in a field; others are called `other`."""
+"""Words for block names. A block whose overrides are in neither table is called `other`."""
 
 
 def parse_layer_types(config: HfConfig, num_layers: int, period: int = 0) -> list[str]:
@@ -27,6 +27,7 @@ def parse_layer_types(config: HfConfig, num_layers: int, period: int = 0) -> lis
     """
     names = config.get_str_list("layer_types", "layers_block_type")
     if names:
+        # Truncate the list, or repeat its last entry, to get one entry per layer.
         return names[:num_layers] + names[-1:] * (num_layers - len(names))
     if config.get_bool("use_sliding_window", default=False):
         first_local_layer = config.get_int("max_window_layers", 0, minimum=0)
@@ -90,6 +91,7 @@ def apply_block_overrides(
     ]
     if len(set(merged)) == 1:
         return replace(shape, **dict(merged[0]))
+    # If only leading blocks are dense, use `dense_layers`, which plans can override.
     num_dense = next((i for i, overrides in enumerate(merged) if not overrides), 0)
     dense_prefix = (tuple(_DENSE_OVERRIDES.items()),) * num_dense
     if shape.experts and merged == [*dense_prefix, *[()] * (shape.layers - num_dense)]:

@@ -58,7 +58,7 @@ _GATED_DELTA = LlamaVariant(
 )
 
 _OPTIONAL_QK_NORMS = {"cohere": "has_wide_norms", "glm4_moe": "has_head_norms"}
-"""Norms of queries and keys that a file has to ask for (`use_qk_norm`)."""
+"""By model type, the trait that `use_qk_norm` enables."""
 
 LLAMA_VARIANTS: Mapping[str, LlamaVariant] = {
     "arcee": LlamaVariant({"is_gated": False}),
@@ -168,6 +168,7 @@ def parse_llama_variant(model_type: str, raw_config: HfConfig) -> ParsedConfig:
         family="llama",
         traits=traits,
         kv_heads=kv_heads,
+        # A placeholder skips the check that heads divide the hidden size. It is reset below.
         head_dim=1 if is_mla else parse_head_dim(config, model_type),
         ffn_hidden=parse_dense_ffn_hidden(config, variant),
     )
@@ -307,7 +308,7 @@ _SPARSE_CONFIG_KEYS = {
     "index_block_size": "sparse_block_size",
     "index_topk_blocks": "sparse_topk_blocks",
 }
-"""Keys of an indexer, and their names in a table of their own."""
+"""The indexer's keys, and their names inside `sparse_attention_config`."""
 
 
 def parse_gated_delta_rule(config: HfConfig) -> ChunkedScanShape:

@@ -76,6 +76,7 @@ class Convolution:
         for stride in range(1, input_height + 1):
             if (height - 1) * stride <= last_offset < height * stride:
                 return stride
+        # No stride fits if the convolution pads or rounds differently, so use the size ratio.
         return max(1, round(input_height / height))
 
     def _gemm_kernel(

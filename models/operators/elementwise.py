@@ -50,6 +50,7 @@ class Elementwise:
     def _local_bytes(self, num_bytes: float, shard: ShardSpec) -> float:
         scale = shard.dtype_bytes / 2.0 if self.scales_with_dtype else 1.0
         num_bytes = num_bytes * scale + self.mask_bytes
+        # Patches are uneven, and the rank with the largest one sets the time.
         if self.sliding_window is not None and self.split is Split.SPATIAL:
             return num_bytes * shard.samples * self.sliding_window.max_patch_fraction(shard.tp_size)
         return num_bytes * shard.samples / num_shards(self.split, shard)

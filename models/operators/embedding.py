@@ -8,7 +8,7 @@ from rehearsal.models.kernel_work import KernelWork, ShardSpec, memory_kernel
 from rehearsal.models.operators.operator import Split, num_shards
 
 _SPARSE_TABLE_DTYPE_BYTES = 4.0
-"""Bytes of a number of a table with sparse gradients."""
+"""Tables with sparse gradients are always stored in fp32."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +64,7 @@ class Embedding:
         """Return the scatter-add into the dense gradient."""
         if self.is_frozen:
             return ()
+        # A dense gradient is written in full, however few rows were looked up.
         table_bytes = (
             shard.dtype_bytes
             * self.num_embeddings

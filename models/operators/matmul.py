@@ -119,6 +119,7 @@ class Linear:
         """Return the bytes of the input, unless another operator saves it."""
         if not self.saves_input or self.is_frozen:
             return 0.0
+        # A column-parallel layer saves only its sequence shard of the input.
         divisor = shard.tp_size if self.split is Split.ROW else shard.sp_size
         bytes_per_element = shard.gemm_input_dtype_bytes
         if self.casts_input and bytes_per_element != shard.dtype_bytes:
@@ -154,6 +155,7 @@ def _linear_kernels(
         )
         for rows, columns, inner in shapes
     )
+    # Fused casts (no extra reads) are added by `fp8_casts` instead.
     if shard.quantization is None or not shard.quantization.num_reads:
         return gemms
     if shard.quantization.is_block_scaled:
@@ -182,6 +184,7 @@ def _block_scaled_cast_kernels(
             (read_bytes + quantization.operand_bytes) * num_elements,
             2 * quantization.num_reads,
         )
+    # Both layouts were already written by the forward and dgrad casts.
     elif direction == "weight":
         return ()
     else:

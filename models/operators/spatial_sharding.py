@@ -128,6 +128,7 @@ class SlidingWindow(NamedTuple):
         """Return the input positions, including padding, that `outputs` read."""
         size, stride = self.window
         extent = (self.output_size[dimension] - 1) * stride + size
+        # The padding is not stored, so infer it from the extent of all windows.
         padding = max(0, extent - self.input_size[dimension]) // 2
         stop = (outputs.stop - 1) * stride - padding + size
         return range(outputs.start * stride - padding, stop)

@@ -153,6 +153,7 @@ def list_groups(layout: GroupLayout, ranks_per_stage: int) -> list[tuple[int, ..
     return [
         tuple(range(first, first + group_size * stride, stride))
         for first in range(ranks_per_stage)
+        # A group starts at each rank whose coordinate on this axis is 0.
         if first // stride % group_size == 0
     ]
 

@@ -78,7 +78,7 @@ class Message:
     Fields:
         name: Shown in traces.
         axis: The process group, as defined in `mesh`.
-        size: Bytes in NCCL's convention. All-reduce, broadcast and reduce: the buffer per rank.
+        bytes_accessed: Size in NCCL's convention. All-reduce, broadcast and reduce: the buffer per rank.
             All-gather: the full output. Reduce-scatter: the full input. All-to-all: the largest
             buffer of any rank. Neighbour exchange: what each rank sends to the next in a ring, or
             the total of `sends`. Push and pull: a worker's parameters.
@@ -209,7 +209,7 @@ class SimulatedRank(NamedTuple):
 
 
 OpLabel = str | Action | None
-"""An op's name, or the pass that it is, or None for the send of the op before it."""
+"""An op's name, its pipeline action, or None if it sends the previous op's output."""
 
 
 @dataclass(frozen=True, eq=False)

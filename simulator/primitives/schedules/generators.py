@@ -56,6 +56,7 @@ def interleaved_schedule(
             forwards += _cached_passes(stage, "F", first_microbatch, pp_size)
             backwards += _cached_passes(backward_stage, "B", first_microbatch, pp_size)
     num_warmup = (pp_size - rank - 1) * 2 + (num_chunks - 1) * pp_size + is_overlapped
+    # With a single group of micro-batches, Megatron runs all forward passes first.
     if num_microbatches == pp_size:
         num_warmup = num_forwards
     return _alternate_passes(forwards, backwards, min(num_warmup, num_forwards))
@@ -68,7 +69,7 @@ def _build_passes(stage: int, kind: PassKind, first_microbatch: int, count: int)
 
 
 _cached_passes = lru_cache(maxsize=4096)(_build_passes)
-"""The same for a round, which interleaved schedules of any length share."""
+"""Interleaved schedules of any length share their groups of passes."""
 
 
 def zero_bubble_schedule(
@@ -98,6 +99,7 @@ def _alternate_passes(
 ) -> RankSchedule:
     """Return the warm-up passes, the steady 1F1B phase and the cool-down passes."""
     num_steady = len(forwards) - num_warmup
+    # Allocate a list of the right length, then interleave by slice assignment.
     steady = forwards[num_warmup:] * 2
     steady[::2], steady[1::2] = forwards[num_warmup:], backwards[:num_steady]
     return (*forwards[:num_warmup], *steady, *backwards[num_steady:])
@@ -148,7 +150,7 @@ def zb_v_schedule(rank: int, pp_size: int, num_microbatches: int) -> RankSchedul
     builder.repeat(2 * ranks_to_end - 1, "F0")
     builder.repeat(rank, "F1 F0")
     builder.repeat(ranks_to_end, "F1 I1 W")
-    # F0 is now 2p - r - 1, and F1 p, micro-batches into the step.
+    # So far, chunk 0 has run 2p - r - 1 forward passes and chunk 1 has run p.
     num_steady = num_microbatches - (2 * pp_size - rank - 1)
     builder.repeat(num_steady, "F0 I0 W F1 I1 W")
     builder.repeat(pp_size - rank - 1, "I0 W F1 I1 W")

@@ -17,7 +17,7 @@ from itertools import pairwise
 from rehearsal.simulator.primitives.schedules.actions import Action, RankSchedule, Schedule
 
 OverlapPairs = Mapping[Action, Action]
-"""The backward pass that runs with each forward pass that has one."""
+"""Maps a forward pass to the backward pass that overlaps with it."""
 
 
 def interleaved_pairs(schedule: Schedule) -> OverlapPairs:

@@ -95,7 +95,7 @@ class ScheduleSpec:
     differs_only_in_warmup: bool = False
 
 
-def build_schedule(  # noqa: PLR0913 - the fields of a shape
+def build_schedule(  # noqa: PLR0913 - the fields of ScheduleConfig
     name: str,
     pp_size: int,
     num_microbatches: int,

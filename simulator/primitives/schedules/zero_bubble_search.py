@@ -129,6 +129,7 @@ class _ZeroBubbleSearch:
         """Process the wake-ups in time order and return the schedule."""
         while self.wakeups:
             now, pp_rank = heappop(self.wakeups)
+            # Skip a wake-up of a busy rank. It has another one for when its pass ends.
             if now < self.ranks[pp_rank].idle_at - self.tolerance:
                 continue
             kind, wake_time = self.choose_pass(pp_rank, now)
@@ -206,6 +207,7 @@ class _ZeroBubbleSearch:
     def run_pass(self, pp_rank: int, kind: PassKind, now: Seconds) -> None:
         """Append a pass to a rank's schedule, and wake the neighbour that needs it."""
         rank, rank_schedule = self.ranks[pp_rank], self.schedule[pp_rank]
+        # The wait before a rank's first pass is not a bubble within its span.
         if rank_schedule:
             rank.bubble_time += now - rank.idle_at
         if kind == "F":
@@ -240,6 +242,7 @@ def max_rank_span(schedule: Schedule, times: PassTimes) -> Seconds:
         [0] * len(schedule),
     )
     made_progress = True
+    # Sweep over the ranks until none can advance; each stops at an unfinished dependency.
     while made_progress:
         made_progress = False
         for rank, rank_schedule in enumerate(schedule):
