@@ -56,14 +56,11 @@ _UNFUSED_SOFTMAX_MIN_DTYPE_BYTES = {
 def build_attention(shape: TransformerShape) -> tuple[Operator, ...]:
     """Build the QKV projection, core attention and the output projection."""
     seq_len, hidden, traits = shape.sequence_length, shape.hidden, shape.traits
-    key_features, value_features = (
-        shape.kv_heads * shape.head_dim,
-        shape.kv_heads * shape.v_head_dim,
-    )
+    key_features = shape.kv_heads * shape.head_dim
+    value_features = shape.kv_heads * shape.v_head_dim
     # A block that reuses keys or values projects fewer than three of Q, K and V.
-    split_sizes = (shape.heads * shape.head_dim, key_features, value_features)[
-        : 1 + shape.kv_products
-    ]
+    qkv_features = (shape.heads * shape.head_dim, key_features, value_features)
+    split_sizes = qkv_features[: 1 + shape.kv_products]
     gates_per_head = {"none": 0, "head": 1, "feature": shape.v_head_dim}[traits.output_gate]
     split_sizes += (shape.heads * gates_per_head,) * (gates_per_head > 0)
     return (
@@ -465,6 +462,6 @@ def build_cross_attention(shape: TransformerShape) -> tuple[Operator, ...]:
 def prefix_names(prefix: str, operators: Iterable[Operator]) -> tuple[Operator, ...]:
     """Return the operators with `prefix` before their names."""
     return tuple(
-        replace(op, name=f"{prefix} {op.name}")  # type: ignore[type-var]  # every operator is a dataclass
+        replace(op, name=f"{prefix} {op.name}")  # type: ignore[type-var]    # all are dataclasses
         for op in operators
     )

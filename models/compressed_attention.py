@@ -25,7 +25,7 @@ from rehearsal.models.context_parallel import full_score_block
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.functions import Normalisation
 from rehearsal.models.kernel_work import KernelWork, ShardSpec
-from rehearsal.models.operators import Elementwise, Linear, Operator, Split
+from rehearsal.models.operators import Elementwise, Linear, Operator, ParameterFree, Split
 from rehearsal.models.transformer_elementwise import build_norm, build_parameter
 from rehearsal.models.transformer_shape import (
     CompressedAttentionShape,
@@ -97,11 +97,9 @@ def _build_compressor(
         return _build_compressor_projection(
             "compressor", shape, compression.compression_ratio, head_dim, head_dim
         )
-    seq_len, rate, index_head_dim = (
-        shape.sequence_length,
-        compression.compression_ratio,
-        indexer.head_dim,
-    )
+    seq_len = shape.sequence_length
+    rate = compression.compression_ratio
+    index_head_dim = indexer.head_dim
     query_features, rank = indexer.heads * index_head_dim, compression.query_rank
     head_weights = Linear("index weights", seq_len, shape.hidden, indexer.heads, bias=False)
     return (
@@ -162,7 +160,7 @@ _INDEX_BYTES = 4
 
 
 @dataclass(frozen=True, slots=True)
-class IndexerScores:
+class IndexerScores(ParameterFree):
     """A kernel that scores all keys for each query and writes the top-k indices.
 
     Fields:
@@ -177,7 +175,6 @@ class IndexerScores:
     compression_ratio: int = 1
 
     split = Split.NONE
-    parameters = 0
     is_core_attention = False
 
     def _kernel(self, pass_letter: str, shard: ShardSpec, num_matmuls: int) -> KernelWork:
@@ -204,11 +201,6 @@ class IndexerScores:
     def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
         """Return the kernel for dQ and dK, which runs two matmuls."""
         return (self._kernel("I", shard, 2),)
-
-    def backward_weight(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
-        """Return no kernels, because there is no weight."""
-        del shard
-        return ()
 
     def saved_bytes(self, shard: ShardSpec) -> float:
         """Return the bytes of the selected indices."""

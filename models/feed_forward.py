@@ -26,16 +26,10 @@ _GROUPED_ROUTING_LAUNCHES = (19, 13)
 """Launches of the fp32 routers in transformers, which first select groups of experts."""
 
 
-def build_feed_forward(
-    shape: TransformerShape, *, saves_input: bool = True
-) -> tuple[Operator, ...]:
-    """Build a dense MLP. Clear `saves_input` if another operator saves its input."""
-    return _build_dense_mlp(shape, shape.feed_forward, "", saves_input=saves_input)
-
-
-def _build_dense_mlp(
+def build_dense_mlp(
     shape: TransformerShape, ffn_hidden: int, prefix: str, *, saves_input: bool
 ) -> tuple[Operator, ...]:
+    """Build a dense MLP. Clear `saves_input` if another operator saves its input."""
     if shape.traits.is_gated:
         return _build_gated_mlp(shape, ffn_hidden, prefix, saves_input=saves_input)
     seq_len, hidden = shape.sequence_length, shape.hidden
@@ -96,13 +90,14 @@ def build_moe(shape: TransformerShape, experts: MoeShape) -> tuple[Operator, ...
     """
     seq_len, hidden = shape.sequence_length, shape.hidden
     top_k, capacity_factor = experts.top_k, experts.capacity_factor
-    expert_input_features = experts.latent or hidden
-    exchange_dims = (seq_len, expert_input_features, top_k, experts.experts, capacity_factor)
+    expert_features = experts.latent or hidden
+    exchange_dims = (seq_len, expert_features, top_k, experts.experts, capacity_factor)
     bias = shape.traits.feed_forward_bias
     latent_down = Linear(
-        "latent down", seq_len, hidden, expert_input_features, bias=bias, saves_input=False
+        "latent down", seq_len, hidden, expert_features, bias=bias, saves_input=False
     )
-    latent_up = Linear("latent up", seq_len, expert_input_features, hidden, bias=bias)
+    latent_up = Linear("latent up", seq_len, expert_features, hidden, bias=bias)
+    latent_norm = build_norm("latent norm", seq_len * expert_features, expert_features, None)
     hf_impl = shape.hf_implementation
     upcast_elements = seq_len * hidden if hf_impl and hf_impl.has_fp32_router else 0
     dispatch_cost = TRANSFORMERS_DISPATCH if hf_impl else None
@@ -112,17 +107,13 @@ def build_moe(shape: TransformerShape, experts: MoeShape) -> tuple[Operator, ...
         _build_routing(seq_len * experts.experts, upcast_elements, Routing(experts.experts, top_k)),
         *((latent_down,) if experts.latent else ()),
         TokenExchange("dispatch", "dispatch", *exchange_dims, unfused_cost=dispatch_cost),
-        *_build_routed_experts(shape, experts, expert_input_features),
+        *_build_routed_experts(shape, experts, expert_features),
         TokenExchange("combine", "combine", *exchange_dims, unfused_cost=combine_cost),
-        *(_build_latent_norm(seq_len, expert_input_features) if experts.has_latent_norm else ()),
+        *((latent_norm,) if experts.has_latent_norm else ()),
         *((latent_up,) if experts.latent else ()),
         *(_build_moe_norms(shape, experts) if experts.has_norms else ()),
         *_build_shared_experts(shape, experts),
     )
-
-
-def _build_latent_norm(seq_len: int, latent_features: int) -> tuple[Operator, ...]:
-    return (build_norm("latent norm", seq_len * latent_features, latent_features, None),)
 
 
 def _build_moe_norms(shape: TransformerShape, experts: MoeShape) -> tuple[Operator, ...]:
@@ -183,13 +174,11 @@ def _build_routed_experts(
         has_bias,
     )
     padded_rows = ceil(rows * capacity_factor)
-    if not is_gated:
-        return (
-            up_proj,
-            build_activation("experts gelu", padded_rows * ffn_hidden, Split.INNER, shape),
-            down_proj,
-        )
-    return up_proj, build_swiglu("experts swiglu", padded_rows, ffn_hidden, shape), down_proj
+    if is_gated:
+        activation = build_swiglu("experts swiglu", padded_rows, ffn_hidden, shape)
+    else:
+        activation = build_activation("experts gelu", padded_rows * ffn_hidden, Split.INNER, shape)
+    return up_proj, activation, down_proj
 
 
 def _build_shared_experts(shape: TransformerShape, experts: MoeShape) -> tuple[Operator, ...]:
@@ -202,7 +191,7 @@ def _build_shared_experts(shape: TransformerShape, experts: MoeShape) -> tuple[O
     # Reads and writes once, and saves its input.
     scale = Elementwise("shared scale", 4.0 * elements, 6.0 * elements, 2.0 * elements)
     return (
-        *_build_dense_mlp(shape, experts.shared_ffn_hidden, "shared ", saves_input=False),
+        *build_dense_mlp(shape, experts.shared_ffn_hidden, "shared ", saves_input=False),
         *((shared_gate, scale) if experts.has_shared_gate else ()),
         # Reads two tensors and writes one. Backward passes the gradient through.
         Elementwise("shared sum", 6.0 * elements, 0.0, launches=(1, 0), function=Addition()),

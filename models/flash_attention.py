@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 from rehearsal.models.context_parallel import ScoreBlock, full_score_block
 from rehearsal.models.kernel_work import AttentionWork, KernelWork, ShardSpec, memory_kernel
-from rehearsal.models.operators import Split
+from rehearsal.models.operators import ParameterFree, Split
 
 _FORWARD_MATMULS = 2
 _LOGSUMEXP_BYTES = 4  # log-sum-exp of a row, fp32
@@ -56,7 +56,7 @@ _MAX_LARGE_TILE_HEAD_DIM = 128
 
 
 @dataclass(frozen=True, slots=True)
-class FlashAttention:
+class FlashAttention(ParameterFree):
     """softmax(Q Kᵀ) V in one kernel.
 
     Fields:
@@ -76,7 +76,6 @@ class FlashAttention:
     window_fraction: float = 1.0
 
     split = Split.INNER
-    parameters = 0
     is_core_attention = True
 
     def _kernel(
@@ -156,11 +155,6 @@ class FlashAttention:
     def backward_block(self, block: ScoreBlock, shard: ShardSpec) -> KernelWork:
         """Return the backward kernel for one block of scores."""
         return self._kernel(f"{self.name} I", shard, _BACKWARD, block)
-
-    def backward_weight(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
-        """Return no kernels, because there is no weight."""
-        del shard
-        return ()
 
     def merge_outputs_kernel(self, shard: ShardSpec, *, is_eager: bool = False) -> KernelWork:
         """Return the kernel that merges a ring step's output into the running output.

@@ -24,7 +24,8 @@ class HfImplementation:
     """The operators of one `modeling_*.py`. The defaults are Llama's.
 
     Fields:
-        norm: `nn.LayerNorm` (`native`), or a norm written out in fp32 that applies its weight after (`rms`) or before the cast back to 16 bits.
+        norm: `nn.LayerNorm` (`native`), or a norm written out in fp32 that applies its weight after
+            (`rms`) or before the cast back to 16 bits.
         activation: a single kernel (`native`), or the name of a composite function.
         softmax: how eager attention runs it: in the dtype of the scores (`native`), in fp32, or
             in fp32 together with the GEMM of queries and keys.

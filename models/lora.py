@@ -69,8 +69,7 @@ def apply_lora(
         raise ValueError(f"adapter_rank: LoRA is supported only for transformers, not {model.name}")
     targets = (target_modules,) if isinstance(target_modules, str) else target_modules
     lora = _LoraInjector(model, rank, frozenset(targets), is_compiled, is_fused)
-    adapted_by_layer = {layer: lora.adapt_layer(layer) for layer in dict.fromkeys(model.layers)}
-    lora_model = replace(model, layers=tuple(adapted_by_layer[layer] for layer in model.layers))
+    lora_model = model.map_layers(lora.adapt_layer)
     missing = ", ".join(repr(name[:40]) for name in targets if name not in lora.matched_targets)
     error_message = (
         f"{model.name} has no such linear layer for LoRA to target: {missing}; it has"
@@ -79,7 +78,7 @@ def apply_lora(
     if not lora_model.parameters:
         raise ValueError(f"adapter_matrices: {error_message}")
     notes = [error_message] * bool(missing)
-    has_expert_adapters = any(layer.expert_parameters for layer in adapted_by_layer.values())
+    has_expert_adapters = any(layer.expert_parameters for layer in lora_model.layer_counts)
     if _EXPERTS in lora.seen_modules and not has_expert_adapters and target_modules == "all":
         notes.append(
             f'routed experts get no LoRA adapters; list "{_EXPERTS}" in'

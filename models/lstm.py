@@ -72,11 +72,9 @@ def apply_lstm_kernels(model: Model, kernels: str | None, num_stages: int = 1) -
             return operator
         return replace(operator, num_concurrent_layers=num_concurrent, is_fused=kernels != "eager")
 
-    updated_by_layer = {
-        layer: replace(layer, operators=tuple(map(update_operator, layer.operators)))
-        for layer in dict.fromkeys(model.layers)
-    }
-    return replace(model, layers=tuple(updated_by_layer[layer] for layer in model.layers))
+    return model.map_layers(
+        lambda layer: replace(layer, operators=tuple(map(update_operator, layer.operators)))
+    )
 
 
 def _build_embedding(shape: LstmShape, embedding_dim: int) -> Layer:

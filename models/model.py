@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Literal, TypeVar
 
 from rehearsal.models.captured.measurements import LayerMeasurements
@@ -197,6 +197,11 @@ class Model:
     def backward_flop(self) -> float:
         """Return the backward FLOP per sample."""
         return self._sum_over_layers(Layer.backward_flop)
+
+    def map_layers(self, transform: Callable[[Layer], Layer]) -> Model:
+        """Return the model with `transform` applied, keeping identical layers one object."""
+        transformed = {layer: transform(layer) for layer in self.layer_counts}
+        return replace(self, layers=tuple(transformed[layer] for layer in self.layers))
 
     def _sum_over_layers(self, layer_value: Callable[[Layer], _Number]) -> _Number:
         """Sum `layer_value` over all layers, evaluating identical layers once."""

@@ -15,7 +15,7 @@ from typing import Literal
 
 from rehearsal.models.kernel_bytes import ElementwiseCost
 from rehearsal.models.kernel_work import KernelWork, ShardSpec, gemm_kernel, memory_kernel
-from rehearsal.models.operators.operator import Split
+from rehearsal.models.operators.operator import ParameterFree, Split
 
 FIRST_PERMUTE_KERNELS = frozenset({"dispatch F", "combine I"})
 """Names of the first token permutation of an MoE layer, forward and backward."""
@@ -144,7 +144,7 @@ class ExpertLinear:
 
 
 @dataclass(frozen=True, slots=True)
-class TokenExchange:
+class TokenExchange(ParameterFree):
     """The dispatch of tokens to their experts, or the combine of their results.
 
     Both access each routed row and each token once, since repeated reads of a token hit the cache.
@@ -167,7 +167,6 @@ class TokenExchange:
     unfused_cost: ElementwiseCost | None = None
 
     split = Split.NONE
-    parameters = 0
     is_core_attention = False
 
     def _bytes_accessed(self, shard: ShardSpec) -> float:
@@ -193,11 +192,6 @@ class TokenExchange:
         return (
             memory_kernel(f"{self.name} I", bytes_accessed, launches=self.unfused_cost.launches[1]),
         )
-
-    def backward_weight(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
-        """Return no kernels, because there is no weight."""
-        del shard
-        return ()
 
     def saved_bytes(self, shard: ShardSpec) -> float:
         """Return the bytes of the rows that unfused operators save."""

@@ -23,7 +23,7 @@ from typing import Literal
 from rehearsal.models.kernel_work import KernelWork, ShardSpec, memory_kernel
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.moe import ExpertLinear
-from rehearsal.models.operators import Linear, Operator, Split, num_shards
+from rehearsal.models.operators import Linear, Operator, ParameterFree, Split, num_shards
 
 WeightFormat = Literal["none", "nf4", "fp4", "int8", "int4", "fp8", "mxfp4"]
 
@@ -41,7 +41,7 @@ _FP32_BYTES = 4
 
 
 @dataclass(frozen=True, slots=True)
-class Dequantize:
+class Dequantize(ParameterFree):
     """Converts the stored weight of a frozen `linear` to the compute precision."""
 
     name: str
@@ -50,7 +50,6 @@ class Dequantize:
     is_double_quantized: bool = False
 
     split = Split.INNER
-    parameters = 0
     is_core_attention = False
 
     @property
@@ -81,10 +80,8 @@ class Dequantize:
         return shard.dtype_bytes * num_weights / self._num_modules
 
     def _dequantize_kernel(self, pass_letter: str, shard: ShardSpec) -> KernelWork:
-        bytes_per_weight, launches = (
-            self.stored_bytes + shard.dtype_bytes,
-            1 + 2 * self.is_double_quantized,
-        )
+        bytes_per_weight = self.stored_bytes + shard.dtype_bytes
+        launches = 1 + 2 * self.is_double_quantized
         if self.format == "int8":  # a cast, then a multiplication in place
             bytes_per_weight, launches = bytes_per_weight + 2 * shard.dtype_bytes, 3
         bytes_accessed = bytes_per_weight * self.local_weights(shard.tp_size, shard.experts.ep_size)
@@ -105,11 +102,6 @@ class Dequantize:
     def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
         """Return the dequantization for the input-gradient GEMM."""
         return (self._dequantize_kernel("I", shard),)
-
-    def backward_weight(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
-        """Return no kernels, because the weight is frozen."""
-        del shard
-        return ()
 
     def saved_bytes(self, shard: ShardSpec) -> float:
         """Return 0, because the backward pass dequantizes the weight again."""

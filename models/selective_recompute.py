@@ -102,7 +102,4 @@ def has_module(model: Model, name: str) -> bool:
 @lru_cache(maxsize=256)
 def set_recompute_modules(model: Model, modules: tuple[str, ...]) -> Model:
     """Return the model with selective checkpointing applied to `modules`."""
-    updated_by_layer = {
-        layer: replace(layer, recompute_modules=modules) for layer in set(model.layers)
-    }
-    return replace(model, layers=tuple(updated_by_layer[layer] for layer in model.layers))
+    return model.map_layers(lambda layer: replace(layer, recompute_modules=modules))

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 
 from rehearsal.models.kernel_bytes import ZERO_COST, ElementwiseCost
 from rehearsal.models.kernel_work import KernelKind, KernelWork, ShardSpec, memory_kernel
-from rehearsal.models.operators import Split
+from rehearsal.models.operators import ParameterFree, Split
 
 _ROWS_PER_BLOCK = 4
 _MAX_FUSED_SEQ_LEN = 8192
@@ -58,7 +58,7 @@ def scores_kernel_kind(row_length: int) -> KernelKind:
 
 
 @dataclass(frozen=True, slots=True)
-class MaskedSoftmax:
+class MaskedSoftmax(ParameterFree):
     """The masked softmax over each head's score matrix.
 
     Fields:
@@ -81,7 +81,6 @@ class MaskedSoftmax:
     extra_cost: ElementwiseCost = ZERO_COST
 
     split = Split.INNER
-    parameters = 0
     is_core_attention = True
 
     def _num_score_matrices(self, shard: ShardSpec) -> float:
@@ -130,11 +129,6 @@ class MaskedSoftmax:
         """Return the kernels for the gradient of the scores."""
         fused_bytes = _FUSED_BYTES["backward"]
         return (self._kernel(f"{self.name} I", shard, fused_bytes, "backward"),)
-
-    def backward_weight(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
-        """Return no kernels, because there is no weight."""
-        del shard
-        return ()
 
     def transient_bytes(self, shard: ShardSpec) -> float:
         """Return the bytes allocated in backward beyond one gradient of the scores."""

@@ -24,7 +24,7 @@ from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
 from rehearsal.models.kernel_work import KernelWork, ShardSpec, gemm_kernel
-from rehearsal.models.operators.operator import Split
+from rehearsal.models.operators.operator import ParameterFree, Split
 
 _MATMUL_COUNTS = {"decay": (1, 1, 2), "delta": (3, 2, 3)}
 """The factors (w, v, d) of the formula above, by update rule."""
@@ -66,7 +66,7 @@ class SelectiveScanShape(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class ChunkedScan:
+class ChunkedScan(ParameterFree):
     """The chunked scan that updates and reads the states of all heads."""
 
     name: str
@@ -74,7 +74,6 @@ class ChunkedScan:
     recurrence: ChunkedScanShape
 
     split = Split.INNER
-    parameters = 0
     is_core_attention = False
 
     def _kernel(
@@ -84,11 +83,9 @@ class ChunkedScan:
 
         The two factors give its executed FLOP and model FLOP, relative to forward.
         """
-        heads, head_dim, state_dim = (
-            self.recurrence.heads / shard.tp_size,
-            self.recurrence.head_dim,
-            self.recurrence.state_dim,
-        )
+        heads = self.recurrence.heads / shard.tp_size
+        head_dim = self.recurrence.head_dim
+        state_dim = self.recurrence.state_dim
         chunk_size = min(self.recurrence.chunk_size, self.seq_len)
         key_matmuls, value_matmuls, state_matmuls = _MATMUL_COUNTS[self.recurrence.rule]
         macs_per_token = chunk_size * (key_matmuls * state_dim + value_matmuls * head_dim)
@@ -114,11 +111,6 @@ class ChunkedScan:
     def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
         """Return the kernel for the gradients of queries, keys, values and gates."""
         return (self._kernel("I", shard, 3, 2),)
-
-    def backward_weight(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
-        """Return no kernels, because there is no weight."""
-        del shard
-        return ()
 
     def saved_bytes(self, shard: ShardSpec) -> float:
         """Return the bytes of the queries, keys and values after the convolution."""

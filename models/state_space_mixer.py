@@ -32,15 +32,11 @@ def build_state_space_mixer(
     conv_features = inner_dim + 2 * recurrence.num_groups * recurrence.state_dim
     gates_per_head = 2 if is_delta else 1
     num_norm_weights = recurrence.head_dim if is_delta else inner_dim
-    out_features, num_gate_parameters = (
-        conv_features + inner_dim + gates_per_head * heads,
-        (4 - gates_per_head) * heads,
-    )
+    out_features = conv_features + inner_dim + gates_per_head * heads
+    num_gate_parameters = (4 - gates_per_head) * heads
     if recurrence.decay_rank:
-        out_features, num_gate_parameters = (
-            conv_features + inner_dim * (not recurrence.gate_rank),
-            inner_dim,
-        )
+        out_features = conv_features + inner_dim * (not recurrence.gate_rank)
+        num_gate_parameters = inner_dim
         out_features, num_gate_parameters = out_features + heads, num_gate_parameters + heads
     norm = Elementwise(
         "state norm",

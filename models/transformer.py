@@ -36,7 +36,7 @@ from rehearsal.models.dataflow import (
     SEQUENTIAL,
     OperatorInputs,
 )
-from rehearsal.models.feed_forward import build_feed_forward, build_moe
+from rehearsal.models.feed_forward import build_dense_mlp, build_moe
 from rehearsal.models.functions import Activation, Addition, Loss
 from rehearsal.models.kernel_bytes import LOSS, SOFTCAP
 from rehearsal.models.model import Layer, Model
@@ -195,7 +195,7 @@ def _build_mlp(shape: TransformerShape, *, is_dense: bool) -> tuple[Operator, ..
         return (_build_square_linear("mlp matrix", shape),)
     if shape.experts and not is_dense:
         return build_moe(shape, shape.experts)
-    return build_feed_forward(shape, saves_input=shape.traits.norms > 1)
+    return build_dense_mlp(shape, shape.feed_forward, "", saves_input=shape.traits.norms > 1)
 
 
 def build_transformer(name: str, shape: TransformerShape) -> Model:
@@ -264,7 +264,7 @@ def _build_decoder_block(name: str, shape: TransformerShape, encoder_elements: i
         )
         input_operators = (
             *encoder_norm,
-            *prefix_names("target", (_tie_embedding_table(embedding) for embedding in embeddings)),
+            *prefix_names("target", map(_tie_embedding_table, embeddings)),
         )
     passthrough_elements = encoder_elements if shape.side == "target" else 0
     operators = (*input_operators, *build_block(decoder))
@@ -335,7 +335,7 @@ def _build_per_layer_embeddings(shape: TransformerShape) -> tuple[Operator, ...]
 
 
 def _build_head(shape: TransformerShape) -> Layer:
-    seq_len, hidden, vocabulary = (shape.sequence_length, shape.hidden, shape.vocabulary)
+    seq_len, hidden, vocabulary = shape.sequence_length, shape.hidden, shape.vocabulary
     is_bert = shape.family == "bert"
     final_norm = (build_hidden_norm("final norm", shape),) if shape.traits.has_final_norm else ()
     final_norm = (*build_stream_merge(shape), *final_norm) if shape.streams > 1 else final_norm
@@ -381,7 +381,7 @@ def _build_head(shape: TransformerShape) -> Layer:
 def _build_metric_losses(elements: float, num_metrics: int) -> Elementwise:
     """Build the losses that metrics recompute from the logits, saving nothing.
 
-    Each is the forward pass of torch's `build_cross_entropy`, whichever kernels the training loss
+    Each is the forward pass of torch's `cross_entropy`, whichever kernels the training loss
     uses. Under autocast it upcasts the logits and writes the log-softmax.
 
     Limits: Composer does this after the backward pass, when the activations are freed, so its 10

@@ -109,10 +109,8 @@ class MemoryLiveness:
         saved_before, later_gradients = self._total_bytes(()), self._total_bytes(self._gradients)
         peaks: list[dict[PeakKind, list[SymbolicSize]]] = []
         for layer in layers:
-            forward_calls, backward_calls = (
-                calls_by_pass[layer.index, True],
-                calls_by_pass[layer.index, False],
-            )
+            forward_calls = calls_by_pass[layer.index, True]
+            backward_calls = calls_by_pass[layer.index, False]
             saved_through_layer = saved_before + self._total_bytes(saved[layer])
             later_gradients -= self._total_bytes(
                 gradients[name] for name in layer.parameters if name in gradients

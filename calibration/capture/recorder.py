@@ -216,7 +216,7 @@ class _TraceRecorder(ShapeOnlyMode):
             stack.enter_context(module.register_forward_hook(leave))
 
     def backward(self, loss: torch.Tensor) -> None:
-        """Run backward; `ParameterShape.backward` would leave `CudaRules` for recomputation."""
+        """Run backward; `Tensor.backward` would leave `CudaRules` for recomputation."""
         gradient = torch.ones_like(loss)
         self.trace.num_forward_calls = len(self.trace.calls)
         self._current_forward_call = self.trace.calls[-1]

@@ -19,7 +19,7 @@ from rehearsal.calibration.capture.trace import (
     TracedOperand,
     TracedStorage,
 )
-from rehearsal.models.captured.symbolic_size import BATCH, LENGTH, ONE, SymbolicSize, size_product
+from rehearsal.models.captured.symbolic_size import ONE, SymbolicSize, size_product
 
 
 class ScalingAxis:
@@ -187,15 +187,3 @@ def _relative_growth(points: _AxisPoints, first_dim: int, second_dim: int) -> Sy
 @lru_cache(maxsize=4096)
 def _shape_bytes(shape: tuple[SymbolicSize, ...], dtype_bytes: float) -> SymbolicSize:
     return size_product(shape) * dtype_bytes
-
-
-def pair_batch_axis(first: ModuleTrace, second: ModuleTrace, batch_size: int) -> ScalingAxis:
-    """Pair a trace with one at twice the batch size."""
-    return ScalingAxis(first, second, BATCH, (batch_size, 2 * batch_size))
-
-
-def pair_length_axis(
-    first: ModuleTrace, second: ModuleTrace, lengths: tuple[int, int]
-) -> ScalingAxis:
-    """Pair a trace with one at another sequence length."""
-    return ScalingAxis(first, second, LENGTH, lengths)

@@ -84,10 +84,8 @@ class TraceSerializer:
             self.layers, peaks, self._boundary_bytes(), strict=True
         ):
             record = self._layer_record(layer)
-            record["input"], record["output"] = (
-                _size_to_json(input_bytes),
-                _size_to_json(output_bytes),
-            )
+            record["input"] = _size_to_json(input_bytes)
+            record["output"] = _size_to_json(output_bytes)
             record["peaks"] = {
                 kind: [*map(_size_to_json, layer_peaks[kind])] for kind in layer_peaks
             }
@@ -186,10 +184,8 @@ class TraceSerializer:
                         first_reading_block.setdefault(storage, layer.index)
                 for operand in () if call.kind == "view" else call.outputs:
                     producer_layer.setdefault(operand.storage, layer.index)
-        input_bytes, output_bytes = (
-            [SymbolicSize()] * len(self.layers),
-            [SymbolicSize()] * len(self.layers),
-        )
+        input_bytes = [SymbolicSize()] * len(self.layers)
+        output_bytes = [SymbolicSize()] * len(self.layers)
         for storage, index in first_reading_block.items():
             input_bytes[index] += self._sizes[storage]
         for storage, first_layer in producer_layer.items():
@@ -244,10 +240,8 @@ class TraceSerializer:
             backward_calls = [*self._backward_calls[call]]
             parallel_record = self._parallel_operator_record(call, layer)
             if parallel_record:
-                forward_calls, backward_calls = (
-                    [],
-                    self._remaining_backward_calls(call, backward_calls),
-                )
+                forward_calls = []
+                backward_calls = self._remaining_backward_calls(call, backward_calls)
             saved = [
                 {
                     "dtype": storage.dtype,

@@ -12,7 +12,7 @@ from torch.utils._pytree import tree_leaves
 from rehearsal.calibration.capture.errors import CaptureError, DataDependentError
 from rehearsal.calibration.capture.layers import TracedLayer
 from rehearsal.calibration.capture.recorder import CaptureDevice, build_without_data, record_trace
-from rehearsal.calibration.capture.scaling import TraceScaling, pair_batch_axis, pair_length_axis
+from rehearsal.calibration.capture.scaling import ScalingAxis, TraceScaling
 from rehearsal.calibration.capture.serialization import Json, TraceSerializer
 from rehearsal.calibration.capture.trace import ModuleTrace
 from rehearsal.calibration.capture.user_module import (
@@ -21,6 +21,7 @@ from rehearsal.calibration.capture.user_module import (
     default_sequence_length,
 )
 from rehearsal.models.captured.file_format import Precision
+from rehearsal.models.captured.symbolic_size import BATCH, LENGTH
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 
 _MAX_LISTED_NAMES = 3
@@ -112,16 +113,13 @@ class _ModuleTracer:
         """Trace the module in one precision, and return the JSON of its layers."""
         request = self._request
 
-        def record_build(module_and_inputs: Any) -> ModuleTrace:
+        def record_build(module: Any, inputs: Any) -> ModuleTrace:
             device, blocks = request.device, request.blocks
-            return record_trace(
-                module_and_inputs[0], module_and_inputs[1], precision, device=device, blocks=blocks
-            )
+            return record_trace(module, inputs, precision, device=device, blocks=blocks)
 
-        trace = record_build(self._base_build)
-        batch_axis = pair_batch_axis(
-            trace, record_build(self._double_batch_build), request.batch_size
-        )
+        trace = record_build(*self._base_build)
+        batch_sizes = request.batch_size, 2 * request.batch_size
+        batch_axis = ScalingAxis(trace, record_build(*self._double_batch_build), BATCH, batch_sizes)
         if all(
             base_storage.shape == doubled_storage.shape
             for base_storage, doubled_storage in batch_axis.storages.items()
@@ -132,9 +130,8 @@ class _ModuleTracer:
         length_axis = None
         if self._other_length_build is not None:
             try:
-                length_axis = pair_length_axis(
-                    trace, record_build(self._other_length_build), self._lengths
-                )
+                other_trace = record_build(*self._other_length_build)
+                length_axis = ScalingAxis(trace, other_trace, LENGTH, self._lengths)
             except CaptureError as error:
                 self._disable_length_scaling(error)
         scaling = TraceScaling(trace, batch_axis, length_axis)

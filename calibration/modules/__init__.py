@@ -1,7 +1,6 @@
 """Torch modules built from a `Model`, so that real runs execute what is predicted."""
 
 from rehearsal.calibration.modules.batch import get_loss_function, make_random_batch
-from rehearsal.calibration.modules.initialization import initialize_parameters
 from rehearsal.calibration.modules.layer import LayerModule
 from rehearsal.calibration.modules.model_module import (
     ModelModule,
@@ -20,7 +19,6 @@ __all__ = [
     "UnsupportedOperatorError",
     "build_module",
     "get_loss_function",
-    "initialize_parameters",
     "make_random_batch",
     "materialize_module",
     "set_token_positions",

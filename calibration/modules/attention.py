@@ -72,11 +72,9 @@ class MlaLayout(nn.Module):
     @override
     def forward(self, queries: Tensor, keys_values: Tensor, down_projection: Tensor) -> QkvTensors:
         """Return q, k and v of the local heads."""
-        nope_dim, rope_dim, v_dim = (
-            self.function.qk_nope_head_dim,
-            self.function.qk_rope_head_dim,
-            self.function.v_head_dim,
-        )
+        nope_dim = self.function.qk_nope_head_dim
+        rope_dim = self.function.qk_rope_head_dim
+        v_dim = self.function.v_head_dim
         position_ids = get_position_ids(queries, self.positions)
         query_heads = torch.unflatten(queries, -1, (-1, nope_dim + rope_dim))
         kv_heads = torch.unflatten(keys_values, -1, (-1, nope_dim + v_dim))

@@ -154,11 +154,6 @@ def fill_parameters(
             _fill_shard(init_spec, *_to_local_shard(parameter, init_spec.window), seed)
 
 
-def initialize_parameters(model_module: nn.Module, seed: int = 0) -> None:
-    """Initialize all parameters of a model or pipeline stage."""
-    fill_parameters(iter_init_specs(model_module), seed)
-
-
 def _to_local_shard(parameter: Tensor, window: ShardWindow) -> tuple[Tensor, ShardWindow]:
     """Return this rank's shard of a parameter that FSDP may have sharded further."""
     if not isinstance(parameter, DTensor):
@@ -230,10 +225,8 @@ def _iter_tile_overlaps(
         tile_index, in_tile, in_shard = 0, [], []
         for index, (full_size, start, length, tile_size) in zip(indices, dims, strict=True):
             tile_index = tile_index * math.ceil(full_size / tile_size) + index
-            low, high = (
-                max(start, index * tile_size),
-                min(start + length, (index + 1) * tile_size),
-            )
+            low = max(start, index * tile_size)
+            high = min(start + length, (index + 1) * tile_size)
             in_tile.append(slice(low - index * tile_size, high - index * tile_size))
             in_shard.append(slice(low - start, high - start))
         yield tile_index, tuple(in_tile), tuple(in_shard)

@@ -246,10 +246,8 @@ class _LayerReader:
                     has_backward=has_backward,
                 )
             ]
-        in_features, split_sizes = (
-            _parse_count(record["inner"]),
-            (*map(_parse_count, record["columns"]),),
-        )
+        in_features = _parse_count(record["inner"])
+        split_sizes = (*map(_parse_count, record["columns"]),)
         common_kwargs: dict[str, Any] = {
             "split": split,
             "is_frozen": not record["weight_gradient"],

@@ -42,8 +42,7 @@ def fuse_batch_norms(model: Model, kernels: NormKernels) -> Model:
     """Return the model with its batch norms fused as `kernels` selects."""
     if kernels == "eager":
         return model
-    fused_by_layer = {layer: _fuse_layer(layer, kernels) for layer in dict.fromkeys(model.layers)}
-    return replace(model, layers=tuple(fused_by_layer[layer] for layer in model.layers))
+    return model.map_layers(lambda layer: _fuse_layer(layer, kernels))
 
 
 @lru_cache(maxsize=64)
@@ -56,10 +55,7 @@ def fuse_norms_into_convolutions(model: Model) -> Model:
 
     Source: the performance guide of tensorflow/tpu, from memory; the passes are counted here.
     """
-    fused_by_layer = {
-        layer: _fuse_layer_into_convolutions(layer) for layer in dict.fromkeys(model.layers)
-    }
-    return replace(model, layers=tuple(fused_by_layer[layer] for layer in model.layers))
+    return model.map_layers(_fuse_layer_into_convolutions)
 
 
 def _fuse_layer_into_convolutions(layer: Layer) -> Layer:

@@ -21,7 +21,7 @@ from rehearsal.models.huggingface.layer_kinds import (
 )
 from rehearsal.models.state_space import ChunkedScanShape
 from rehearsal.models.transformer_shape import IndexerShape, MlaShape, MoeShape, TransformerShape
-from rehearsal.models.transformer_traits import TRAITS_BY_FAMILY, TransformerTraits
+from rehearsal.models.transformer_traits import TRAITS_BY_FAMILY
 
 LLAMA_TRAITS = TRAITS_BY_FAMILY["llama"]
 _GEMMA_DEFAULTS = {"head_dim": 256, "tie_word_embeddings": True}
@@ -355,6 +355,3 @@ def parse_moe(config: HfConfig, **extra_fields: Any) -> MoeShape:
         shared_width=config.get_int(config.resolve_key(*_SHARED_FFN_KEYS), 0, minimum=0),
     )
     return replace(moe, **extra_fields)
-
-
-__all__ = ["LLAMA_TRAITS", "LLAMA_VARIANTS", "TransformerTraits", "parse_llama_variant"]

@@ -12,7 +12,7 @@ from rehearsal.models.operators.elementwise import Elementwise
 from rehearsal.models.operators.embedding import Embedding, EmbeddingAllToAll, EmbeddingBag
 from rehearsal.models.operators.locally_connected import LocallyConnected
 from rehearsal.models.operators.matmul import BatchedMatmul, Linear
-from rehearsal.models.operators.operator import Operator, Split, num_shards
+from rehearsal.models.operators.operator import Operator, ParameterFree, Split, num_shards
 from rehearsal.models.operators.recurrent import Lstm
 from rehearsal.models.operators.spatial_sharding import (
     RankGrid,
@@ -32,6 +32,7 @@ __all__ = [
     "LocallyConnected",
     "Lstm",
     "Operator",
+    "ParameterFree",
     "RankGrid",
     "SlidingWindow",
     "Split",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from rehearsal.models.kernel_work import KernelWork, ShardSpec, memory_kernel
-from rehearsal.models.operators.operator import Split, num_shards
+from rehearsal.models.operators.operator import ParameterFree, Split, num_shards
 
 _SPARSE_TABLE_DTYPE_BYTES = 4.0
 """Tables with sparse gradients are always stored in fp32."""
@@ -128,7 +128,7 @@ class EmbeddingBag:
 
 
 @dataclass(frozen=True, slots=True)
-class EmbeddingAllToAll:
+class EmbeddingAllToAll(ParameterFree):
     """The all-to-all that sends embeddings from the tables' GPUs to the samples' GPUs.
 
     Gradients travel in the opposite direction.
@@ -141,7 +141,6 @@ class EmbeddingAllToAll:
     elements: int
 
     split = Split.NONE
-    parameters = 0
     is_core_attention = False
 
     def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
@@ -151,11 +150,6 @@ class EmbeddingAllToAll:
 
     def backward_input(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
         """Return no kernels, because the operator only communicates."""
-        del shard
-        return ()
-
-    def backward_weight(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
-        """Return no kernels, because there is no weight."""
         del shard
         return ()
 

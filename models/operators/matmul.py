@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from rehearsal.models.kernel_work import KernelWork, ShardSpec, gemm_kernel, memory_kernel
-from rehearsal.models.operators.operator import Split, num_shards
+from rehearsal.models.operators.operator import ParameterFree, Split, num_shards
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,18 +180,14 @@ def _block_scaled_cast_kernels(
     num_elements: float = sum(lhs_elements) if direction == "input" else lhs_elements[0]
     if not quantization.is_cached:
         num_elements = num_elements + sum(inner * columns for _, columns, inner in shapes)
-        bytes_accessed, launches = (
-            (read_bytes + quantization.operand_bytes) * num_elements,
-            2 * quantization.num_reads,
-        )
+        bytes_accessed = (read_bytes + quantization.operand_bytes) * num_elements
+        launches = 2 * quantization.num_reads
     # Both layouts were already written by the forward and dgrad casts.
     elif direction == "weight":
         return ()
     else:
-        bytes_accessed, launches = (
-            (read_bytes + 2 * quantization.operand_bytes) * num_elements,
-            quantization.num_reads,
-        )
+        bytes_accessed = (read_bytes + 2 * quantization.operand_bytes) * num_elements
+        launches = quantization.num_reads
     return (memory_kernel(f"{name} casts", bytes_accessed, launches=launches),)
 
 
@@ -229,15 +225,13 @@ def _dynamic_cast_kernel(
         )
         launches = quantization.num_reads + 1
     else:
-        bytes_accessed, launches = (
-            cast_bytes * (lhs_elements[0] / num_shards + rhs_elements),
-            2 * quantization.num_reads,
-        )
+        bytes_accessed = cast_bytes * (lhs_elements[0] / num_shards + rhs_elements)
+        launches = 2 * quantization.num_reads
     return memory_kernel(f"{name} casts", bytes_accessed, launches=launches)
 
 
 @dataclass(frozen=True, slots=True)
-class BatchedMatmul:
+class BatchedMatmul(ParameterFree):
     """A batched matmul of two activations, such as the attention scores.
 
     Fields:
@@ -256,8 +250,6 @@ class BatchedMatmul:
     split: Split = Split.INNER
     is_core_attention: bool = False
     fused_kernel_elements: tuple[int, int] | None = None
-
-    parameters = 0
 
     def _gemm_kernel(
         self, pass_letter: str, shard: ShardSpec, dims: tuple[int, int, int]
@@ -305,11 +297,6 @@ class BatchedMatmul:
                 bytes_accessed=shard.dtype_bytes * elements / num_shards(self.split, shard),
             ),
         )
-
-    def backward_weight(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
-        """Return no kernels, because there is no weight."""
-        del shard
-        return ()
 
     def saved_bytes(self, shard: ShardSpec) -> float:
         """Return the bytes of the saved operands."""

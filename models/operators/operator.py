@@ -65,3 +65,15 @@ class Operator(Protocol):
 
     def saved_bytes(self, shard: ShardSpec) -> float:
         """Return the activation bytes saved for backward."""
+
+
+class ParameterFree:
+    """Base class of operators without trainable parameters."""
+
+    __slots__ = ()
+    parameters = 0
+
+    def backward_weight(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
+        """Return no kernels, because there is no weight gradient."""
+        del shard
+        return ()

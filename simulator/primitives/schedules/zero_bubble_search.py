@@ -142,10 +142,8 @@ class _ZeroBubbleSearch:
     def choose_pass(self, pp_rank: int, now: Seconds) -> tuple[PassKind | None, Seconds]:
         """Return the pass that a rank runs now, or None and when to wake it again."""
         rank = self.ranks[pp_rank]
-        forward_ready, dgrad_ready = (
-            self.forward_ready_time(pp_rank),
-            self.dgrad_ready_time(pp_rank),
-        )
+        forward_ready = self.forward_ready_time(pp_rank)
+        dgrad_ready = self.dgrad_ready_time(pp_rank)
         now_with_tolerance = now + self.tolerance
         if rank.num_dgrad == 0:
             if dgrad_ready <= now_with_tolerance:
@@ -236,11 +234,9 @@ def max_rank_span(schedule: Schedule, times: PassTimes) -> Seconds:
     """
     durations = {"F": times.forward, "I": times.backward_input, "W": times.backward_weight}
     end_times = _EndTimes(len(schedule))
-    idle_at, start_times, positions = (
-        [0.0] * len(schedule),
-        [0.0] * len(schedule),
-        [0] * len(schedule),
-    )
+    idle_at = [0.0] * len(schedule)
+    start_times = [0.0] * len(schedule)
+    positions = [0] * len(schedule)
     made_progress = True
     # Sweep over the ranks until none can advance; each stops at an unfinished dependency.
     while made_progress:
