@@ -6,19 +6,70 @@ import atexit
 import gc
 import io
 import os
+import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from threading import current_thread, main_thread
 from traceback import print_exc
+from types import FrameType
 from typing import NoReturn
 
 from click import ClickException
 
 from rehearsal.simulator.cli.commands import run_command
 from rehearsal.simulator.cli.plan_io import print_stderr
-from rehearsal.simulator.cli.signals import TerminationHandler, handle_termination_signals
 from rehearsal.simulator.errors import RehearsalError, TooExpensive
 from rehearsal.simulator.output.reporting.text_encoding import register_ascii_fallback
 from rehearsal.simulator.version import VERSION
+
+_SIGNAL_EXIT_BASE = 128  # shells add the number of the signal that ended a program
+
+
+class TerminationHandler:
+    """Records the first termination signal and interrupts the program."""
+
+    def __init__(self) -> None:
+        self.signum: int | None = None
+
+    @property
+    def exit_code(self) -> int:
+        """The exit code that shells report for the received signal."""
+        return _SIGNAL_EXIT_BASE + (self.signum or signal.SIGINT)
+
+    def interrupt(self, signum: int, _: FrameType | None) -> None:
+        """Raise `KeyboardInterrupt` once; a closed terminal sends several signals."""
+        if self.signum is not None:
+            return
+        self.signum = signum
+        _redirect_closed_terminal()
+        raise KeyboardInterrupt
+
+
+@contextmanager
+def handle_termination_signals() -> Iterator[TerminationHandler]:
+    """Handle SIGTERM and SIGHUP in this context, unless they were being ignored."""
+    termination = TerminationHandler()
+    previous_handlers = {}
+    if current_thread() is main_thread():  # only the main thread may set handlers
+        for name in ("SIGTERM", "SIGHUP"):
+            signum = getattr(signal, name, None)  # Windows has no SIGHUP
+            if signum is not None and signal.getsignal(signum) is signal.SIG_DFL:
+                previous_handlers[signum] = signal.signal(signum, termination.interrupt)
+    try:
+        yield termination
+    finally:
+        for signum, handler in previous_handlers.items():
+            signal.signal(signum, handler)
+
+
+def _redirect_closed_terminal() -> None:
+    """Redirect output to the null device if the terminal has been closed."""
+    for descriptor in (1, 2):  # stdout and stderr
+        try:
+            os.write(descriptor, b"")  # an empty write fails only on a closed terminal
+        except OSError:
+            os.dup2(os.open(os.devnull, os.O_WRONLY), descriptor)
 
 
 def run_program(arguments: Sequence[str]) -> NoReturn:

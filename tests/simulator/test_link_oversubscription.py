@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.output.reporting.contended_links import (
+from rehearsal.simulator.output.reporting.network import (
     _measure_oversubscription,
     find_oversubscribed_link,
 )

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from rehearsal.simulator.cli.signals import handle_termination_signals
+from rehearsal.simulator.cli.program import handle_termination_signals
 from rehearsal.simulator.process.atomic_write import AutosavedFile, atomic_write
 
 ROOT = Path(__file__).parents[2]

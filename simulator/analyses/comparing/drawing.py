@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from matplotlib.figure import Figure
 
-from rehearsal.simulator.analyses.comparing.report import format_change
+from rehearsal.simulator.analyses.comparing.comparison import format_change
 from rehearsal.simulator.output.plot.style import (
     ALERT_COLOUR,
     COMPONENT_STYLES,

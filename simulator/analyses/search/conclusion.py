@@ -23,7 +23,7 @@ from rehearsal.simulator.analyses.search.layout import Layout
 from rehearsal.simulator.analyses.search.run_limits import compute_run_metrics
 from rehearsal.simulator.analyses.search.validated_layouts import is_unvalidated
 from rehearsal.simulator.output.reporting.columns import format_rate
-from rehearsal.simulator.output.reporting.stage_sizes import format_stage_sizes
+from rehearsal.simulator.output.reporting.labels import format_stage_sizes
 from rehearsal.simulator.planning.libraries import check_library_support
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, format_settings
 from rehearsal.topologies.units import Ratio, format_memory, format_quantity

@@ -19,8 +19,7 @@ from rehearsal.simulator.analyses.search.report import REPORT_WIDTH, format_tabl
 from rehearsal.simulator.analyses.search.results import Search
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.output.reporting.columns import format_rate
-from rehearsal.simulator.output.reporting.html_table import format_html_table
+from rehearsal.simulator.output.reporting.columns import format_html_table, format_rate
 from rehearsal.simulator.output.reporting.text_encoding import format_csv
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.sweeping.points import (

@@ -18,8 +18,7 @@ from rehearsal.simulator.analyses.search.formatting import (
 )
 from rehearsal.simulator.analyses.search.layout import Layout
 from rehearsal.simulator.analyses.search.validated_layouts import is_unvalidated
-from rehearsal.simulator.output.reporting.columns import align_columns
-from rehearsal.simulator.output.reporting.html_table import format_html_table
+from rehearsal.simulator.output.reporting.columns import align_columns, format_html_table
 from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies.units import convert_to_unit

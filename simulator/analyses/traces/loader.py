@@ -5,15 +5,16 @@ from __future__ import annotations
 import gzip
 import json
 import os
+import re
 import zlib
 from collections.abc import Sequence
 from math import inf, isfinite
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 from rehearsal.simulator.analyses.traces.horovod import is_horovod, read_horovod
 from rehearsal.simulator.analyses.traces.kineto import read_kineto
-from rehearsal.simulator.analyses.traces.megatron_log import read_megatron_log
 from rehearsal.simulator.analyses.traces.traced_step import TracedStep
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.topologies.units import Bytes, UnitError, parse_quantity
@@ -23,6 +24,35 @@ _RECORDING_HINT = "record a trace with torch.profiler's export_chrome_trace() or
 _DEFAULT_SIZE_LIMIT = "256 MiB"  # uncompressed; parsed JSON takes several times as much memory
 _SIZE_LIMIT_ENV_VAR = "REHEARSAL_MAX_TRACE_SIZE"
 _CHUNK_BYTES = int(parse_quantity("1 MiB", "B"))
+
+_ITERATION_PATTERN = re.compile(r"elapsed time per iteration \((m?s)\): *(\d{1,12}(?:\.\d+)?)")
+_WORLD_SIZE_PATTERN = re.compile(r"\sworld_size \.{3,60} (\d{1,9})")
+
+
+def read_megatron_log(text: str) -> TracedStep | None:
+    """Return the median logged step, or None if the text logs no step.
+
+    The first iteration is skipped, because it includes compilation and communicator setup.
+    """
+    times = [
+        float(value) * parse_quantity(f"1 {unit}", "s")
+        for unit, value in _ITERATION_PATTERN.findall(text)
+    ]
+    if not times:
+        return None
+    steady_times = times[1:] or times
+    world_size = _WORLD_SIZE_PATTERN.search(text)
+    return TracedStep(
+        source="Megatron-LM log",
+        num_steps=len(steady_times),
+        step_time_s=median(steady_times),
+        compute_s=None,
+        exposed_s=None,
+        under_way_s={},
+        idle_s=None,
+        world_size=int(world_size[1]) if world_size else None,
+        is_median=True,
+    )
 
 
 class _InvalidTraceError(Exception):

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from html import escape
 
 from rehearsal.topologies.units import PerSecond
 
@@ -32,3 +33,24 @@ def format_rate(value: PerSecond) -> str:
     ('28.91', '59,203')
     """
     return f"{value:,.0f}" if value >= 1000 else f"{value:.4g}"
+
+
+def format_html_table(title: str, rows: Sequence[Sequence[str]], captions: Iterable[str]) -> str:
+    """Format a title, a table and lines of text as HTML.
+
+    The first row is the header. Leading spaces in a cell are kept as indentation.
+
+    >>> format_html_table("a", [["<b>"], ["1"]], ["c"])
+    '<p><b>a</b></p><table><tr><th>&lt;b&gt;</th></tr><tr><td>1</td></tr></table><p>c</p>'
+    """
+    heading, *body = rows or [[]]
+    head = "".join(f"<th>{escape(cell)}</th>" for cell in heading)
+    lines = "".join(f"<tr>{''.join(map(_format_cell, row))}</tr>" for row in body)
+    table = f"<table><tr>{head}</tr>{lines}</table>" if rows else ""
+    text = "<br>".join(map(escape, captions))
+    return f"<p><b>{escape(title)}</b></p>{table}<p>{text}</p>"
+
+
+def _format_cell(text: str) -> str:
+    indent = len(text) - len(text.lstrip())
+    return f"<td>{'&nbsp;' * indent}{escape(text.lstrip())}</td>"

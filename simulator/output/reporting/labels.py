@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from itertools import groupby
+
 from rehearsal.simulator.planning.node_devices import count_nodes_by_device
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.topologies.hardware import Device
@@ -64,3 +67,18 @@ def pluralize(count: int, noun: str, plural: str = "") -> str:
     ('1 GPU', '2,048 GPUs', '2 copies')
     """
     return f"{count:,} {noun if count == 1 else plural or noun + 's'}"
+
+
+def format_stage_sizes(sizes: Sequence[int]) -> str:
+    """Format the layers per stage, abbreviating runs of equal stages.
+
+    >>> format_stage_sizes([3, 4, 4, 4, 2, 2]), format_stage_sizes([8, 8])
+    ('3, 4 (3 stages), 2, 2', '8')
+    """
+    if len(set(sizes)) == 1:
+        return str(sizes[0])
+    runs = ((size, len(list(run))) for size, run in groupby(sizes))
+    return ", ".join(
+        f"{size} ({count} stages)" if count > 2 else ", ".join([str(size)] * count)
+        for size, count in runs
+    )

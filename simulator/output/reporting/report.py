@@ -143,8 +143,7 @@ def _format_host_memory(result: Prediction) -> str:
 def _format_network(result: Prediction) -> str:
     if result.routed is None:
         return ""
-    from rehearsal.simulator.output.reporting.contended_links import format_oversubscription
-    from rehearsal.simulator.output.reporting.network import format_network
+    from rehearsal.simulator.output.reporting.network import format_network, format_oversubscription
 
     text = format_network(result)
     if result.engine == "analytical" and (reason := format_oversubscription(result)):

@@ -19,10 +19,10 @@ from rehearsal.simulator.output.reporting.labels import (
     COMPONENT_LABELS,
     cluster_noun,
     device_noun,
+    format_stage_sizes,
     pluralize,
 )
 from rehearsal.simulator.output.reporting.plausibility import plausibility_warnings
-from rehearsal.simulator.output.reporting.stage_sizes import format_stage_sizes
 from rehearsal.simulator.planning.layer_settings import format_layer_rule
 from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
 from rehearsal.simulator.planning.model_builder import materializes_attention_scores
