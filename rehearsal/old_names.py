@@ -72,17 +72,16 @@ class _LegacyNameFinder(MetaPathFinder, InspectLoader):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        current_spec = (
-            self._find_current_spec(fullname) if fullname.startswith(self._prefix) else None
-        )
-        if current_spec is None:
+        spec = self._find_current_spec(fullname) if fullname.startswith(self._prefix) else None
+        if spec is None:
             return None
-        is_package = current_spec.submodule_search_locations is not None
-        return ModuleSpec(fullname, self, origin=current_spec.origin, is_package=is_package)
+        is_package = spec.submodule_search_locations is not None
+        return ModuleSpec(fullname, self, origin=spec.origin, is_package=is_package)
 
     @override
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         module = import_module(cast("str", current_name(spec.name)))
+        # The import system overwrites `__spec__`, so save it for `exec_module` to restore.
         spec.loader_state = module.__spec__
         return module
 
@@ -94,21 +93,13 @@ class _LegacyNameFinder(MetaPathFinder, InspectLoader):
     @override
     def get_code(self, fullname: str) -> CodeType | None:
         """Return the code that `python -m` runs."""
-        current_spec = self._find_current_spec(fullname)
-        return (
-            cast("InspectLoader", current_spec.loader).get_code(current_spec.name)
-            if current_spec
-            else None
-        )
+        spec = self._find_current_spec(fullname)
+        return cast("InspectLoader", spec.loader).get_code(spec.name) if spec else None
 
     @override
     def get_source(self, fullname: str) -> str | None:
-        current_spec = self._find_current_spec(fullname)
-        return (
-            cast("InspectLoader", current_spec.loader).get_source(current_spec.name)
-            if current_spec
-            else None
-        )
+        spec = self._find_current_spec(fullname)
+        return cast("InspectLoader", spec.loader).get_source(spec.name) if spec else None
 
     @staticmethod
     def _find_current_spec(name: str) -> ModuleSpec | None:

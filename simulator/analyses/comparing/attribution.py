@@ -17,6 +17,7 @@ from rehearsal.simulator.analyses.comparing.shapley import (
     count_orders,
     shapley_values,
 )
+from rehearsal.simulator.analyses.dotted_keys import get_dotted
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.errors import PlanError, RehearsalError
 from rehearsal.simulator.planning.plan import Plan
@@ -85,20 +86,11 @@ def diff_plans(first: Plan, second: Plan) -> dict[str, KeyChange]:
         for plan in (first, second)
     ]
     changes = {
-        key: KeyChange(_get_dotted(effective[0], key), _get_dotted(effective[1], key), explicit)
+        key: KeyChange(get_dotted(effective[0], key), get_dotted(effective[1], key), explicit)
         for key, explicit in _iter_unequal_values(first_explicit, second_explicit, "")
         if key.partition(".")[0] not in ignored_sections and key != _DP_SIZE_KEY
     }
     return {key: change for key, change in changes.items() if change.before != change.after}
-
-
-def _apply_changes(first: Plan, values: Mapping[str, Any]) -> Plan:
-    """Return `first` with some values of the second plan.
-
-    Raises:
-        PlanError: the values are invalid without further changes.
-    """
-    return first.replace({_DP_SIZE_KEY: None, **values})
 
 
 def _iter_unequal_values(
@@ -110,19 +102,13 @@ def _iter_unequal_values(
     """
     for name in {**first, **second}:
         key = f"{prefix}{name}"
+        # A missing top-level section counts as empty, so that its keys are listed singly.
         default: dict[str, Any] | None = None if prefix or key in _METADATA_KEYS else {}
         first_value, second_value = first.get(name, default), second.get(name, default)
         if isinstance(first_value, Mapping) and isinstance(second_value, Mapping):
             yield from _iter_unequal_values(first_value, second_value, f"{key}.")
         elif first_value != second_value:
             yield key, second_value
-
-
-def _get_dotted(tables: Mapping[str, Any], key: str) -> Any:
-    value: Any = tables
-    for name in key.split("."):
-        value = value.get(name) if isinstance(value, Mapping) else None
-    return value
 
 
 def compare(first: Plan, second: Plan, engine: Engine = "event") -> Comparison:
@@ -175,10 +161,11 @@ def _attribute_changes(
         return groups, shapley_values(len(groups), evaluate_subset)
     except _InseparableKeys as error:
         merged_groups = _merge_groups(groups, error)
+    # Each retry has one group fewer and reuses the evaluator's cache.
     return _attribute_changes(merged_groups, evaluator)
 
 
-class _InseparableKeys(Exception):  # noqa: N818 - says what holds
+class _InseparableKeys(Exception):  # noqa: N818 - control flow, not an error
     """The changed keys form no valid plan unless further keys change as well."""
 
     def __init__(self, changed_keys: frozenset[str], blamed_keys: frozenset[str]) -> None:
@@ -217,7 +204,8 @@ class _SubsetEvaluator:
             return self._compute_metrics(self._first, keys)
         values = {key: self._changes[key].explicit for key in keys}
         try:
-            return self._compute_metrics(_apply_changes(self._first, values), keys)
+            # The DP size is derived again, since other sizes may have changed.
+            return self._compute_metrics(self._first.replace({_DP_SIZE_KEY: None, **values}), keys)
         except PlanError as error:
             blamed_keys = {
                 key for issue in error.faults for key in (issue.key, *issue.related_keys)

@@ -1,4 +1,4 @@
-"""The result of `compare`: the differing keys and the contribution of each."""
+"""The result of `compare`: the contribution of each differing key, as data, text and HTML."""
 
 from __future__ import annotations
 
@@ -42,38 +42,16 @@ _SHORT_NAMES |= {"synchronization_s": "waiting", "host_s": "host"}
 _SHORT_NAMES |= {"cpu_optimizer_s": "CPU opt.", "host_copies_s": "offload"}
 
 
-def format_comparison(comparison: Comparison) -> str:
-    """Format the differences as a table, largest change in step time first."""
-    tables = (_build_step_rows(comparison), _build_run_rows(comparison))
-    lines = [line for rows in tables if rows for line in _format_table(rows)]
-    return "\n".join([*lines, _format_summary(comparison)])
-
-
-def _format_table(rows: list[list[str]]) -> list[str]:
-    return [*align_columns(rows, num_left=1), ""]
-
-
-def format_comparison_html(comparison: Comparison) -> str:
-    """Format the differences as an HTML table for a notebook."""
-    return format_html_table(
-        "Effect of each change", _build_step_rows(comparison), [_format_summary(comparison)]
-    )
-
-
 def _build_step_rows(comparison: Comparison) -> list[list[str]]:
     """Return the header, the baseline, one row per difference and the result."""
-    before, after = comparison.before, comparison.after
     changes = _step_differences(comparison)
     if not changes:
         return []
     rows = [["", "step", "mainly", "memory", "mainly"]]
-    rows.append(["before", *_format_totals(before)])
-    for difference in sorted(
-        changes, key=lambda difference: -abs(difference.contribution.step_time_s)
-    ):
+    rows.append(["before", *_format_totals(comparison.before)])
+    for difference in sorted(changes, key=lambda diff: -abs(diff.contribution.step_time_s)):
         rows += _label_rows(difference, _format_contribution(difference.contribution))
-    rows.append(["after", *_format_totals(after)])
-    return rows
+    return [*rows, ["after", *_format_totals(comparison.after)]]
 
 
 def _step_differences(comparison: Comparison) -> list[Difference]:
@@ -82,20 +60,14 @@ def _step_differences(comparison: Comparison) -> list[Difference]:
 
 def _label_rows(difference: Difference, cells: list[str]) -> list[list[str]]:
     """Return one row per key of a difference; only the first row has `cells`."""
-    first_label, *other_labels = (
-        format_change(key, pair) for key, pair in difference.values.items()
-    )
-    return [
-        [first_label, *cells],
-        *([f"  and {label}", *[""] * len(cells)] for label in other_labels),
-    ]
+    first_label, *other_labels = (format_change(*item) for item in difference.values.items())
+    blanks = [""] * len(cells)
+    return [[first_label, *cells], *([f"  and {label}", *blanks] for label in other_labels)]
 
 
 def _build_run_rows(comparison: Comparison) -> list[list[str]]:
     """Return the table of run totals, largest change in cost first."""
-    changes = [
-        (difference.run, difference) for difference in comparison.differences if difference.run
-    ]
+    changes = [(diff.run, diff) for diff in comparison.differences if diff.run]
     if comparison.costs is None or not changes:
         return []
     before, after = (
@@ -130,9 +102,8 @@ def _format_summary(comparison: Comparison) -> str:
     if not _step_differences(comparison):
         return "The plans do not differ in any key that affects the training step."
     relative_change = after.step_time_s / before.step_time_s - 1
-    summary = (
-        f"A step takes {abs(relative_change):.1%} {'more' if relative_change > 0 else 'less'} time."
-    )
+    direction = "more" if relative_change > 0 else "less"
+    summary = f"A step takes {abs(relative_change):.1%} {direction} time."
     for name, plan, metrics in (
         ("before", comparison.first, before),
         ("after", comparison.second, after),
@@ -262,8 +233,7 @@ class Comparison(Tabular):
         engine: the prediction engine that was used.
         before, after: step time and memory of each plan, with their breakdowns.
         differences: the contribution of each key; they sum to the total change.
-        num_orders: number of orders of the changes that contributions are averaged
-            over.
+        num_orders: number of orders of the changes that contributions are averaged over.
     """
 
     first: Plan
@@ -288,7 +258,10 @@ class Comparison(Tabular):
 
     def text(self) -> str:
         """Return the table that `simulate compare` prints."""
-        return format_comparison(self)
+        lines = []
+        for rows in filter(None, (_build_step_rows(self), _build_run_rows(self))):
+            lines += [*align_columns(rows, num_left=1), ""]
+        return "\n".join([*lines, _format_summary(self)])
 
     @property
     @override
@@ -298,7 +271,10 @@ class Comparison(Tabular):
             {
                 "keys": ", ".join(difference.values),
                 **asdict(difference.contribution),
-                **{f"run_{k}": v for k, v in _run_totals_dict(difference.run).items()},
+                **{
+                    f"run_{k}": v
+                    for k, v in (asdict(difference.run) if difference.run else {}).items()
+                },
             }
             for difference in self.differences
         ]
@@ -327,7 +303,7 @@ class Comparison(Tabular):
                 {
                     "keys": {key: list(pair) for key, pair in difference.values.items()},
                     "moved": asdict(difference.contribution),
-                    **({"run": _run_totals_dict(difference.run)} if difference.run else {}),
+                    **({"run": asdict(difference.run)} if difference.run else {}),
                 }
                 for difference in self.differences
             ],
@@ -336,13 +312,9 @@ class Comparison(Tabular):
 
     @override
     def __repr__(self) -> str:
-        """Return a one-line summary."""
         return f"<Comparison: {len(self.differences)} differences>"
 
     def _repr_html_(self) -> str:
-        """Render the table in a notebook."""
-        return format_comparison_html(self)
-
-
-def _run_totals_dict(run: RunTotals | None) -> dict[str, float]:
-    return asdict(run) if run else {}
+        return format_html_table(
+            "Effect of each change", _build_step_rows(self), [_format_summary(self)]
+        )

@@ -12,8 +12,8 @@ from rehearsal.simulator.output.plot.style import (
     ALERT_COLOUR,
     COMPONENT_STYLES,
     MUTED_COLOUR,
-    TEXT_COLOUR,
     extract_unit,
+    set_figure_title,
 )
 from rehearsal.topologies.units import convert_to_unit, format_quantity
 
@@ -26,17 +26,12 @@ _LABEL_LINE_HEIGHT = 0.18  # inches
 
 def draw_comparison(comparison: Comparison) -> Figure:
     """Plot each key's change in step time, with the largest on top."""
-    contributions = sorted(
-        (
-            (
-                "\n".join(starmap(format_change, difference.values.items())),
-                difference.contribution.step_time_s,
-            )
-            for difference in comparison.differences
-            if difference.affects_step
-        ),
-        key=lambda pair: abs(pair[1]),
-    )
+    contributions = [
+        ("\n".join(starmap(format_change, diff.values.items())), diff.contribution.step_time_s)
+        for diff in comparison.differences
+        if diff.affects_step
+    ]
+    contributions.sort(key=lambda pair: abs(pair[1]))  # `barh` draws the last bar on top
     before, after = comparison.before.step_time_s, comparison.after.step_time_s
     if len(contributions) != 1:
         contributions = [("total", after - before), *contributions]
@@ -45,21 +40,18 @@ def draw_comparison(comparison: Comparison) -> Figure:
     height = 1.4 + max(_BAR_HEIGHT, _LABEL_LINE_HEIGHT * max_label_lines) * len(contributions)
     figure = Figure(figsize=(8.0, height), layout="constrained")
     axes = figure.subplots()
-    colours = [
-        ALERT_COLOUR if change > 0 else COMPONENT_STYLES["compute_s"][1]
-        for _, change in contributions
-    ]
     names, changes = zip(*contributions, strict=True)
+    colours = [
+        ALERT_COLOUR if change > 0 else COMPONENT_STYLES["compute_s"][1] for change in changes
+    ]
     widths = [convert_to_unit(change, unit) for change in changes]
     bars = axes.barh(range(len(names)), widths, color=colours, tick_label=names)
     axes.bar_label(bars, [f"{change / before:+.1%}" for change in changes], padding=4)
+    # Otherwise the margins stop at zero and cut off the labels of short bars.
     axes.use_sticky_edges = False
     axes.margins(x=0.15)
     axes.axvline(0, color=MUTED_COLOUR, linewidth=1)
     axes.set_xlabel(f"change in step time [{unit}]")
     times = [format_quantity(time, "s") for time in (before, after)]
-    figure.suptitle(
-        f"Step time: {times[0]} before, {times[1]} after",
-        x=0.012, ha="left", fontsize=12, fontweight="bold", color=TEXT_COLOUR,
-    )  # fmt: skip
+    set_figure_title(figure, f"Step time: {times[0]} before, {times[1]} after")
     return figure

@@ -32,13 +32,10 @@ def shapley_values(num_changes: int, value_fn: ValueFunction) -> list[MetricVect
     Args:
         value_fn: Maps a subset of the changes to the metrics with it applied.
     """
-    marginals = (
-        _iter_exact_marginals(num_changes, value_fn)
-        if num_changes <= MAX_EXACT_CHANGES
-        else _iter_sampled_marginals(num_changes, value_fn)
-    )
+    is_exact = num_changes <= MAX_EXACT_CHANGES
+    iter_marginals = _iter_exact_marginals if is_exact else _iter_sampled_marginals
     totals = [[0.0] * len(value_fn(frozenset())) for _ in range(num_changes)]
-    for change, weight, before, after in marginals:
+    for change, weight, before, after in iter_marginals(num_changes, value_fn):
         for metric_index, (old, new) in enumerate(zip(before, after, strict=True)):
             totals[change][metric_index] += weight * (new - old)
     return [tuple(total) for total in totals]
@@ -51,12 +48,10 @@ def count_orders(num_changes: int) -> int:
     return 2 * max(2, _SAMPLING_BUDGET // (2 * num_changes))
 
 
-_MarginalContribution = tuple[int, float, MetricVector, MetricVector]
+_Marginal = tuple[int, float, MetricVector, MetricVector]  # change, weight, before, after
 
 
-def _iter_exact_marginals(
-    num_changes: int, value_fn: ValueFunction
-) -> Iterator[_MarginalContribution]:
+def _iter_exact_marginals(num_changes: int, value_fn: ValueFunction) -> Iterator[_Marginal]:
     for size in range(num_changes):
         weight = factorial(size) * factorial(num_changes - size - 1) / factorial(num_changes)
         for subset in combinations(range(num_changes), size):
@@ -65,11 +60,9 @@ def _iter_exact_marginals(
                 yield change, weight, value_fn(before), value_fn(before | {change})
 
 
-def _iter_sampled_marginals(
-    num_changes: int, value_fn: ValueFunction
-) -> Iterator[_MarginalContribution]:
+def _iter_sampled_marginals(num_changes: int, value_fn: ValueFunction) -> Iterator[_Marginal]:
     num_orders = count_orders(num_changes)
-    rng = Random(0)  # noqa: S311 - a sample, no secret
+    rng = Random(0)  # noqa: S311 - a fixed seed makes reports reproducible
     for _ in range(num_orders // 2):
         order = rng.sample(range(num_changes), num_changes)
         for permutation in (order, order[::-1]):

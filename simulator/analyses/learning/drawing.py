@@ -10,14 +10,18 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import LogFormatter
 from typing_extensions import override
 
-from rehearsal.simulator.output.plot.style import MUTED_COLOUR, TEXT_COLOUR
+from rehearsal.simulator.output.plot.style import (
+    LINE_COLOURS,
+    MUTED_COLOUR,
+    set_figure_title,
+)
+from rehearsal.simulator.output.reporting.columns import format_seconds
 from rehearsal.topologies.units import format_quantity
 
 if TYPE_CHECKING:
     from rehearsal.simulator.analyses.learning import Learning
     from rehearsal.simulator.analyses.learning.results import TrainingResult
 
-_COLOURS = ("#3b6ea5", "#e08a3c", "#8f7ab8", "#c8504f", "#4f9d69", "#7f7f7f")
 _LINE_STYLES = ("-", "--", ":")
 
 
@@ -33,10 +37,6 @@ class _LogTickFormatter(LogFormatter):
         return self._format_value(x) if super().__call__(x, pos) else ""
 
 
-def _format_time(seconds: float) -> str:
-    return format_quantity(seconds, "s")
-
-
 def draw_learning(comparison: Learning) -> Figure:
     """Draw one panel per swept value, with one line per plan."""
     panels = comparison.panels
@@ -49,10 +49,7 @@ def draw_learning(comparison: Learning) -> Figure:
     handles, labels = axes_row[0].get_legend_handles_labels()
     num_legend_columns = 2 if len(panels) == 1 else 3
     figure.legend(handles, labels, loc="outside lower center", ncols=num_legend_columns)
-    figure.suptitle(
-        f"{comparison.problem}: loss against simulated time",
-        x=0.008, ha="left", fontsize=12, fontweight="bold", color=TEXT_COLOUR,
-    )  # fmt: skip
+    set_figure_title(figure, f"{comparison.problem}: loss against simulated time", x=0.008)
     return figure
 
 
@@ -63,8 +60,9 @@ def _draw_panel(axes: Axes, panel: Mapping[str, TrainingResult], target: float) 
     """
     num_diverged = 0
     for index, (name, result) in enumerate(panel.items()):
-        points, colour = result.curve.points, _COLOURS[index % len(_COLOURS)]
-        line_style = _LINE_STYLES[index // len(_COLOURS) % len(_LINE_STYLES)]
+        points, colour = result.curve.points, LINE_COLOURS[index % len(LINE_COLOURS)]
+        line_style = _LINE_STYLES[index // len(LINE_COLOURS) % len(_LINE_STYLES)]
+        # The first point is at time 0, which a log axis cannot show.
         times, losses = [point.time for point in points[1:]], [point.loss for point in points[1:]]
         diverged_at = result.curve.diverged_at
         axes.plot(times, losses, color=colour, linestyle=line_style, linewidth=1.6, label=name)
@@ -83,7 +81,7 @@ def _draw_panel(axes: Axes, panel: Mapping[str, TrainingResult], target: float) 
     axes.axhline(target, color=MUTED_COLOUR, linestyle=(0, (4, 3)), linewidth=1, label=label)
     axes.set_xscale("log")
     axes.set_yscale("log")
-    for axis, format_value in ((axes.xaxis, _format_time), (axes.yaxis, "{:g}".format)):
+    for axis, format_value in ((axes.xaxis, format_seconds), (axes.yaxis, "{:g}".format)):
         axis.set_major_formatter(_LogTickFormatter(format_value))
         axis.set_minor_formatter(_LogTickFormatter(format_value))
     axes.set_xlabel("simulated time")

@@ -35,7 +35,7 @@ MAX_GRADIENTS = 1_048_576  # per run; takes a few minutes
 _DEFAULT_HYPERPARAMETERS = Hyperparameters()
 
 
-def learn(  # noqa: PLR0913 - plans, and what they learn
+def learn(  # noqa: PLR0913 - public API
     plans: Plan | str | os.PathLike[str] | Iterable[Plan | str | os.PathLike[str]],
     *,
     over: Mapping[str, Sequence[Any]] | None = None,
@@ -85,63 +85,30 @@ def learn(  # noqa: PLR0913 - plans, and what they learn
     problem_instance = PROBLEMS[problem](seed) if isinstance(problem, str) else problem
     learning_rates = rates or [problem_instance.rate * multiplier for multiplier in _LR_MULTIPLIERS]
     target_loss = problem_instance.target if target is None else target
-    return Learning(
-        problem=problem_instance.name,
-        target=target_loss,
-        plans=tuple(
-            _train_plan(
-                plan,
-                overrides,
-                problem_instance,
-                learning_rates,
-                others,
-                target_loss,
-                batches,
-                batch,
-                seed,
-            )
-            for overrides in settings
-            for plan in loaded_plans
-        ),
-    )
 
+    def train(plan: Plan, overrides: Mapping[str, Any]) -> TrainingResult:
+        plan = plan.replace(overrides)
+        # Timing does not depend on the learning rate, so one recording serves all rates.
+        run = record_run(plan, batches, seed)
+        assert run.history is not None
+        batch_size = batch or min(plan.batch.global_, problem_instance.samples)
+        sampler = BatchSampler(problem_instance.samples, batch_size, run.steps_per_batch, seed)
+        tasks = [TrainingTask(run, problem_instance, sampler, lr, others) for lr in learning_rates]
+        variants = [(ALGORITHMS[run.sync.scheme](task), task) for task in tasks]
+        curves = replay_variants(run.history, variants, target_loss)
+        trials = tuple(zip(learning_rates, curves, strict=True))
+        lr, curve = min(trials, key=lambda trial: _curve_sort_key(trial[1], target_loss))
+        return TrainingResult(
+            plan=plan,
+            settings=overrides,
+            workers=run.workers.num_workers,
+            lr=lr,
+            curve=curve,
+            lr_trials=trials,
+        )
 
-def _train_plan(  # noqa: PLR0913, PLR0917 - those of `learn`
-    plan: Plan,
-    settings: Mapping[str, Any],
-    problem: Problem,
-    learning_rates: Sequence[float],
-    hyperparameters: Hyperparameters,
-    target: float,
-    num_batches: int,
-    batch_size: int | None,
-    seed: int,
-) -> TrainingResult:
-    """Train under one plan at each learning rate, and return the best result."""
-    plan = plan.replace(settings)
-    run_config = record_run(plan, num_batches, seed)
-    num_workers = run_config.workers.num_workers
-    global_batch_size = batch_size or min(plan.batch.global_, problem.samples)
-    sampler = BatchSampler(problem.samples, global_batch_size, run_config.steps_per_batch, seed)
-    tasks = [
-        TrainingTask(run_config, problem, sampler, lr, hyperparameters) for lr in learning_rates
-    ]
-    make_algorithm = ALGORITHMS[run_config.sync.scheme]
-    assert run_config.history is not None
-    curves = replay_variants(
-        run_config.history, [(make_algorithm(task), task) for task in tasks], target
-    )
-    best_index = min(
-        range(len(learning_rates)), key=lambda index: _curve_sort_key(curves[index], target)
-    )
-    return TrainingResult(
-        plan=plan,
-        settings=settings,
-        workers=num_workers,
-        lr=learning_rates[best_index],
-        curve=curves[best_index],
-        lr_trials=tuple(zip(learning_rates, curves, strict=True)),
-    )
+    results = tuple(train(plan, overrides) for overrides in settings for plan in loaded_plans)
+    return Learning(problem=problem_instance.name, target=target_loss, plans=results)
 
 
 def record_run(plan: Plan, num_batches: int, seed: int) -> RunContext:
@@ -152,18 +119,19 @@ def record_run(plan: Plan, num_batches: int, seed: int) -> RunContext:
     """
     check_simulation_cost(plan)
     plan = apply_auto_defaults(plan)
-    run_config = build_run_context(plan, engine="event", seed=seed, profile=None)
-    num_gradients = num_batches * run_config.steps_per_batch
+    run = build_run_context(plan, engine="event", seed=seed, profile=None)
+    num_gradients = num_batches * run.steps_per_batch
     if num_gradients > MAX_GRADIENTS:
         problem = (
             f"{num_batches:,} batches need {num_gradients:,} gradient computations, which exceeds"
             " the limit"
         )
-        hint = f"use at most {MAX_GRADIENTS // run_config.steps_per_batch:,} batches"
+        hint = f"use at most {MAX_GRADIENTS // run.steps_per_batch:,} batches"
         raise PlanError([PlanIssue("batches", problem, hint)])
-    history = RunHistory(run_config.workers.num_workers, num_gradients)
-    run_config = replace(run_config, history=history)
-    SCHEMES[run_config.sync.scheme](run_config).simulate()
+    history = RunHistory(run.workers.num_workers, num_gradients)
+    run = replace(run, history=history)
+    SCHEMES[run.sync.scheme](run).simulate()
+    # Workers always finish their period, so a long period can overshoot the request.
     if (num_recorded := history.cumulative_steps[-1]) > num_gradients + MAX_GRADIENTS:
         problem = (
             f"completing a period between exchanges needs {num_recorded:,} gradient"
@@ -171,7 +139,7 @@ def record_run(plan: Plan, num_batches: int, seed: int) -> RunContext:
         )
         hint = "use a shorter period or fewer workers"
         raise PlanError([PlanIssue("synchronization", problem, hint)])
-    return run_config
+    return run
 
 
 def _curve_sort_key(curve: LossCurve, target: float) -> tuple[float, float]:

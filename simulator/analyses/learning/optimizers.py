@@ -14,7 +14,7 @@ import numpy as np
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 Optimizer = Callable[[FloatArray], FloatArray]
-"""Gives what a gradient takes off the parameters, and keeps its state."""
+"""A stateful function from a gradient to the update that is subtracted from the parameters."""
 
 _MOMENTUM = 0.9
 _BETA2 = 0.999
@@ -69,6 +69,7 @@ def adagrad(lr: float) -> Optimizer:
 
     def step(gradient: FloatArray) -> FloatArray:
         nonlocal sum_of_squares
+        # One buffer is reused for the squares, the denominator and the update.
         denom = np.square(gradient)
         sum_of_squares += denom
         np.sqrt(sum_of_squares, out=denom)

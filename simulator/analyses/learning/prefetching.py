@@ -21,7 +21,7 @@ _MAX_STACKED_SAMPLES = 512  # keeps the stacked tensors in the CPU cache
 _MAX_STACK_SIZE = 64
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, eq=False)  # hashed by identity, as a key of the pending set
 class LocalSteps:
     """A range of consecutive steps of one worker.
 
@@ -55,6 +55,7 @@ class GradientPrefetcher:
     def finish(self, steps: LocalSteps) -> FloatArray:
         """Complete `steps`, submitted or not, and return the resulting parameters."""
         while steps.current_step < steps.end_step:
+            # Remove `steps` first, so that it is not stacked with itself.
             self._pending.pop(steps, None)
             if self._pending:
                 self._step_stacked([steps, *islice(self._pending, self._stack_size - 1)])

@@ -31,26 +31,22 @@ def replay_variants(
     If its loss is still below the target there, the other variants stop early.
     """
     next_step_counts = _next_step_counts(history, variants[0][0].passive_events)
-    replays = [_Replay(history, next_step_counts, *variant) for variant in variants]
-    active = replays
+    trials = [_Replay(history, next_step_counts, *variant) for variant in variants]
+    active = trials
     with (
         np.errstate(all="ignore"),  # diverging runs overflow
         Progress("learning, steps", history.target_steps) as progress,
     ):
         while active:
-            at_target = [
-                variant_replay
-                for variant_replay in active
-                if variant_replay.points[-1].loss <= target
-            ]
-            for variant_replay in at_target:
-                while variant_replay.advance():
-                    progress.update(variant_replay.num_steps)
-            if any(variant_replay.curve.has_converged(target) for variant_replay in at_target):
+            at_target = [trial for trial in active if trial.points[-1].loss <= target]
+            for trial in at_target:
+                while trial.advance():
+                    progress.update(trial.num_steps)
+            if any(trial.curve.has_converged(target) for trial in at_target):
                 break
             progress.update(active[0].num_steps)
-            active = [variant_replay for variant_replay in active if variant_replay.advance()]
-    return [variant_replay.curve for variant_replay in replays]
+            active = [trial for trial in active if trial.advance()]
+    return [trial.curve for trial in trials]
 
 
 class _Replay:
@@ -86,13 +82,14 @@ class _Replay:
 
     def _iter_points(self, history: RunHistory, next_step_counts: list[int]) -> Iterator[LossPoint]:
         algorithm, task = self._algorithm, self._task
-        handle_event, prepare = algorithm.handle_event, algorithm.prefetch
+        handle_event, prefetch = algorithm.handle_event, algorithm.prefetch
         next_eval_step, total_steps = 0.0, 0
         events = zip(history.events, history.cumulative_steps, next_step_counts, strict=True)
         for event, total_steps, next_step_count in events:
             handle_event(event)
             if next_step_count:
-                prepare(event.worker, next_step_count)
+                prefetch(event.worker, next_step_count)
+            # The full loss is expensive: evaluate it only periodically, and after an update.
             if total_steps < next_eval_step or algorithm.num_updates == self.points[-1].updates:
                 continue
             next_eval_step = total_steps + history.target_steps / _POINTS_PER_CURVE

@@ -106,15 +106,9 @@ class Learning:
         if len(self.panels) == 1:
             rows = [row[1:] for row in rows]
         heading = f"{self.problem}: loss against simulated time, target {self.target:g}"
-        return "\n".join(
-            [
-                heading,
-                *(
-                    f"  {line}"
-                    for line in align_columns(rows, num_left=len(rows[0]) - len(_HEADINGS) + 2)
-                ),
-            ]
-        )
+        # Left-align the plan, the scheme and, if present, the swept values.
+        lines = align_columns(rows, num_left=len(rows[0]) - len(_HEADINGS) + 2)
+        return "\n".join([heading, *(f"  {line}" for line in lines)])
 
     def _format_row(self, name: str, result: TrainingResult) -> tuple[str, ...]:
         curve, target_point = result.curve, result.curve.reaches(self.target)
@@ -157,5 +151,4 @@ class Learning:
 
     @override
     def __repr__(self) -> str:
-        """Return a one-line summary."""
         return f"<Learning: {self.problem}, {len(self.plans)} plans>"

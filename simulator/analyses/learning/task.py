@@ -44,7 +44,7 @@ class TrainingTask:
         lr: Learning rate on the scale of plain SGD.
     """
 
-    run_config: RunContext
+    run: RunContext
     problem: Problem
     sampler: BatchSampler
     lr: float
@@ -53,7 +53,7 @@ class TrainingTask:
     @property
     def workers(self) -> range:
         """The worker indices."""
-        return range(self.run_config.workers.num_workers)
+        return range(self.run.workers.num_workers)
 
     @cached_property
     def prefetcher(self) -> GradientPrefetcher:
@@ -62,7 +62,7 @@ class TrainingTask:
 
     def build_optimizer(self) -> Optimizer:
         """Build a fresh instance of the plan's optimizer."""
-        training = self.run_config.plan.training
+        training = self.run.plan.training
         if training.optimizer == "lbfgs":
             return lbfgs(self.lr, training.history)
         return OPTIMIZERS[training.optimizer](self.lr)
@@ -101,6 +101,7 @@ class ModelReplica:
         )
 
     def _apply_gradient(self, _: int, parameters: FloatArray, gradient: FloatArray) -> FloatArray:
+        # Never update in place: snapshots and other replicas may share the array.
         return parameters - self._optimizer(gradient)
 
     def step(self, gradient: FloatArray) -> None:

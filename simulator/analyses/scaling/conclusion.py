@@ -13,7 +13,7 @@ from rehearsal.simulator.analyses.scaling.scaling_limit import (
     fastest_per_size,
     find_scaling_limit,
 )
-from rehearsal.simulator.output.reporting.columns import format_rate
+from rehearsal.simulator.output.reporting.columns import format_rate, format_seconds
 from rehearsal.simulator.output.reporting.labels import cluster_noun, pluralize
 from rehearsal.simulator.output.reporting.report import format_oom_hint
 from rehearsal.simulator.prediction.sweeping.points import (
@@ -79,12 +79,8 @@ def format_conclusion(points: Sequence[SweepPoint], *, is_interrupted: bool = Fa
         return format_curve_conclusion(points, is_interrupted=is_interrupted)
     lines = []
     for label, curve in curves_by_label.items():
-        size_only_points = [
-            replace(
-                point, settings={k: v for k, v in point.settings.items() if k in CLUSTER_SIZE_KEYS}
-            )
-            for point in curve
-        ]
+        # The label already names the other keys, so the sentence mentions only the size.
+        size_only_points = [replace(point, settings=_size_settings(point)) for point in curve]
         lines.append(f"{label}: {' '.join(format_curve_conclusion(size_only_points).splitlines())}")
     if fastest_per_size(points):
         lines.append(
@@ -94,22 +90,23 @@ def format_conclusion(points: Sequence[SweepPoint], *, is_interrupted: bool = Fa
     return f"{_INTERRUPTED_PREFIX}\n{text}" if is_interrupted else text
 
 
+def _size_settings(point: SweepPoint) -> dict[str, object]:
+    return {key: value for key, value in point.settings.items() if key in CLUSTER_SIZE_KEYS}
+
+
 def format_curve_conclusion(points: Sequence[SweepPoint], *, is_interrupted: bool = False) -> str:
     """Return how far one curve scales and why, or the fastest point at one size."""
-    fastest_by_size = fastest_per_size(points)
+    fastest = fastest_per_size(points)
     prefix = f"{_INTERRUPTED_PREFIX} " if is_interrupted else ""
-    if not fastest_by_size:
+    if not fastest:
         return f"{prefix}No point can run; the table says why.{_format_oom_hint(points)}"
     if not are_comparable(points):
         return prefix + _format_highest_mfu(points)
-    if len(fastest_by_size) == 1:
+    if len(fastest) == 1:
         return prefix + _format_fastest(points)
-    limit = find_scaling_limit(points)
-    return prefix + (
-        _format_full_scaling(fastest_by_size)
-        if limit is None
-        else _format_scaling_limit(limit, fastest_by_size)
-    )
+    if limit := find_scaling_limit(points):
+        return prefix + _format_scaling_limit(limit, fastest)
+    return prefix + _format_full_scaling(fastest)
 
 
 def _format_oom_hint(points: Sequence[SweepPoint]) -> str:
@@ -123,7 +120,7 @@ def _format_oom_hint(points: Sequence[SweepPoint]) -> str:
 
 
 def _format_scaling_limit(
-    limit: SizeIncrease, fastest_by_size: list[tuple[SweepPoint, PointMetrics]]
+    limit: SizeIncrease, fastest: list[tuple[SweepPoint, PointMetrics]]
 ) -> str:
     """Describe the first size increase below the threshold, and what lies beyond."""
     noun, size = common_device_noun([limit.before]), limit.before.devices
@@ -138,10 +135,10 @@ def _format_scaling_limit(
     lines = [
         f"{_BOTTLENECK_LABELS[limit.bottleneck]} beyond {_describe_point(limit.before)}: {change}."
     ]
-    limit_index = next(i for i, (point, _) in enumerate(fastest_by_size) if point is limit.before)
+    limit_index = next(i for i, (point, _) in enumerate(fastest) if point is limit.before)
+    # The next size is `limit.after`, which has been described above.
     later_increases = [
-        compare_sizes(fastest_by_size[limit_index], larger_size)
-        for larger_size in fastest_by_size[limit_index + 2 :]
+        compare_sizes(fastest[limit_index], size) for size in fastest[limit_index + 2 :]
     ]
     faster = [increase for increase in later_increases if increase.gain > max(1, limit.gain)]
     if faster and limit.gain < 1:
@@ -172,15 +169,12 @@ def _scaling_efficiency(increase: SizeIncrease) -> Ratio:
     return increase.gain * (increase.before.devices or 0) / (increase.after.devices or 1)
 
 
-def _format_full_scaling(fastest_by_size: list[tuple[SweepPoint, PointMetrics]]) -> str:
-    last, overall = (
-        compare_sizes(fastest_by_size[-2], fastest_by_size[-1]),
-        compare_sizes(fastest_by_size[0], fastest_by_size[-1]),
-    )
+def _format_full_scaling(fastest: list[tuple[SweepPoint, PointMetrics]]) -> str:
+    last, overall = compare_sizes(fastest[-2], fastest[-1]), compare_sizes(fastest[0], fastest[-1])
     summary = (
         f"Scales to the largest size, {_describe_point(last.after)}:"
         f" {_scaling_efficiency(overall):.0%} scaling efficiency relative to"
-        f" {fastest_by_size[0][1].devices:,}. The last increase gives"
+        f" {fastest[0][1].devices:,}. The last increase gives"
         f" {last.gain_per_doubling:.2f}x speedup per doubling"
         f" (threshold: {MIN_SPEEDUP_PER_DOUBLING}x)."
     )
@@ -188,12 +182,12 @@ def _format_full_scaling(fastest_by_size: list[tuple[SweepPoint, PointMetrics]])
 
 
 def _format_bottleneck(increase: SizeIncrease) -> str:
-    before = format_quantity(increase.cost_before, "s")
-    after = format_quantity(increase.cost_after, "s")
+    before, after = format_seconds(increase.cost_before), format_seconds(increase.cost_after)
+    # The fraction exceeds 1 if other components shrank.
     return (
-        f"{min(increase.loss_fraction, 1):.0%} of the efficiency loss is {COMPONENT_NAMES[increase.bottleneck]},"
-        f" which grows from {before} to {after} of {common_device_noun([increase.after])} time per"
-        " sample."
+        f"{min(increase.loss_fraction, 1):.0%} of the efficiency loss is"
+        f" {COMPONENT_NAMES[increase.bottleneck]}, which grows from {before} to {after} of"
+        f" {common_device_noun([increase.after])} time per sample."
     )
 
 
@@ -224,9 +218,7 @@ def _format_fastest(points: Sequence[SweepPoint]) -> str:
 
 def _format_highest_mfu(points: Sequence[SweepPoint]) -> str:
     """Name the point with the highest MFU among different models."""
-    best_point, best_metrics = max(
-        ((point, metrics) for point, metrics in rank_points(points)), key=lambda pair: pair[1].mfu
-    )
+    best_point, best_metrics = max(rank_points(points), key=lambda pair: pair[1].mfu)
     return (
         "These models differ in FLOPs per sample, so samples/s are not comparable."
         f" MFU is highest at {format_settings(best_point.settings)}: {best_metrics.mfu:.1%}"

@@ -18,8 +18,9 @@ from rehearsal.simulator.analyses.scaling.conclusion import (
     labelled_curves,
 )
 from rehearsal.simulator.analyses.scaling.scaling_limit import SizeIncrease, find_scaling_limit
-from rehearsal.simulator.output.reporting.columns import align_columns, format_rate
+from rehearsal.simulator.output.reporting.columns import align_columns, format_rate, format_seconds
 from rehearsal.simulator.output.reporting.dataframes import Tabular
+from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.output.reporting.text_encoding import format_csv
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.prediction import Engine
@@ -31,7 +32,7 @@ from rehearsal.simulator.prediction.sweeping.points import (
     short_names,
 )
 from rehearsal.simulator.version import SCHEMA_VERSION
-from rehearsal.topologies.units import Ratio, format_memory, format_quantity
+from rehearsal.topologies.units import Ratio, format_memory
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -39,54 +40,43 @@ if TYPE_CHECKING:
 
 REPORT_WIDTH = 80
 # Headings of the columns that are dropped, in this order, if the table is too wide.
-_COLUMN_DROP_ORDER: tuple[str, ...] = (
-    "90 % interval",
-    "host",
-    "speedup",
-    "bubble",
-    "samples/s",
-    "data",
+_COLUMN_DROP_ORDER = (
+    *("90 % interval", "host", "speedup", "bubble", "samples/s", "data"),
+    *("batch", "comm", "memory", "tokens/s", "MFU", "efficiency"),
 )
-_COLUMN_DROP_ORDER += ("batch", "comm", "memory", "tokens/s", "MFU", "efficiency")
 
 _Row = dict[str, Any]
 _Column = tuple[str, str, Callable[[Any], str]]
 _EMPTY_CELL = "–"
 
 
-def _format_percent(value: float) -> str:
-    return f"{value:.1%}"
-
-
-def _format_seconds(value: float) -> str:
-    return format_quantity(value, "s")
-
-
 # Heading, key in the row, formatter.
 _COLUMNS: tuple[_Column, ...] = (
-    ("step time", "step_time_s", _format_seconds),
+    ("step time", "step_time_s", format_seconds),
     ("samples/s", "samples_per_s", format_rate),
     ("tokens/s", "tokens_per_s", format_rate),
     ("speedup", "speedup", "{:.2f}".format),
-    ("efficiency", "efficiency", _format_percent),
-    ("MFU", "mfu", _format_percent),
-    ("comm", "exposed_communication_share", _format_percent),
-    ("bubble", "bubble_share", _format_percent),
-    ("host", "host_share", _format_percent),
+    ("efficiency", "efficiency", "{:.1%}".format),
+    ("MFU", "mfu", "{:.1%}".format),
+    ("comm", "exposed_communication_share", "{:.1%}".format),
+    ("bubble", "bubble_share", "{:.1%}".format),
+    ("host", "host_share", "{:.1%}".format),
     ("memory", "memory_peak_bytes", format_memory),
 )
 
 
-def build_cells(scaling: Scaling) -> tuple[list[str], list[tuple[list[str], str]]]:
+def _build_cells(scaling: Scaling) -> tuple[list[str], list[tuple[list[str], str]]]:
     """Return the headings and, for each row, its cells and its failure reason."""
     rows = scaling.rows
     names = short_names(scaling.keys)
     columns: list[_Column] = [(names[key], key, str) for key in scaling.keys]
-    columns += [
-        (heading, name, str)
-        for heading, name in (("data", "data"), ("batch", "batch_global"))
-        if len({row[name] for row in rows} - {None}) > 1 and heading not in _swept_headings(names)
-    ]
+    # Show the DP size and the batch size if they vary, unless they are swept keys already.
+    for heading, name, is_swept in (
+        ("data", "data", "data" in names.values()),
+        ("batch", "batch_global", "batch.global" in names),
+    ):
+        if len({row[name] for row in rows} - {None}) > 1 and not is_swept:
+            columns.append((heading, name, str))
     columns.append((f"{common_device_noun(scaling.points)}s", "devices", "{:,}".format))
     columns += [
         column
@@ -96,11 +86,6 @@ def build_cells(scaling: Scaling) -> tuple[list[str], list[tuple[list[str], str]
     headings = [*(heading for heading, _, _ in columns), "status", "90 % interval"]
     body = [([*_format_cells(row, columns), *_format_status(row)], row["reason"]) for row in rows]
     return headings, body
-
-
-def _swept_headings(names: dict[str, str]) -> set[str]:
-    """Return the optional columns that are already shown as swept keys."""
-    return {"data"} & set(names.values()) | ({"batch"} if "batch.global" in names else set())
 
 
 def _format_cells(row: _Row, columns: list[_Column]) -> list[str]:
@@ -113,17 +98,8 @@ def _format_status(row: _Row) -> tuple[str, str]:
     status = str(row["status"]).replace("_", " ")
     if row["interval_low_s"] is None:
         return status, _EMPTY_CELL
-    low, high = _format_seconds(row["interval_low_s"]), _format_seconds(row["interval_high_s"])
+    low, high = format_seconds(row["interval_low_s"]), format_seconds(row["interval_high_s"])
     return status, f"{low} … {high}"
-
-
-def format_scaling(scaling: Scaling) -> str:
-    """Format the heading, notes, table, failure reasons and conclusion."""
-    notes = (*scaling.notes, f"engine {scaling.engine}")
-    heading = [*_wrap(scaling.title), *(line for note in notes for line in _wrap(note, 2))]
-    conclusion = [line for paragraph in scaling.answer.split("\n") for line in _wrap(paragraph)]
-    sections = [heading, _format_table(scaling), _format_footnotes(scaling), conclusion]
-    return "\n\n".join("\n".join(section) for section in sections if section)
 
 
 def _wrap(text: str, indent: int = 0) -> list[str]:
@@ -140,7 +116,7 @@ def _wrap(text: str, indent: int = 0) -> list[str]:
 
 def _format_table(scaling: Scaling) -> list[str]:
     """Format the table, dropping columns until it fits the terminal."""
-    headings, body = build_cells(scaling)
+    headings, body = _build_cells(scaling)
     if not body:
         return []
     rows = scaling.rows  # the property rebuilds all rows on each access
@@ -153,14 +129,12 @@ def _format_table(scaling: Scaling) -> list[str]:
         footnotes = ", ".join(str(reason_numbers[part]) for part in _split_reasons(reason))
         status = f"{row[status_index]} [{footnotes}]" if footnotes else row[status_index]
         table.append([*row[:status_index], status, *row[status_index + 1 :]])
-    droppable = iter(_COLUMN_DROP_ORDER)
     if all(row["status"] == "completed" for row in rows):
         _drop_column(table, "status")
-    while max(map(len, align_columns(table, num_left=0))) > REPORT_WIDTH - 2:
-        name = next(droppable, None)
-        if name is None:
+    for heading in _COLUMN_DROP_ORDER:
+        if max(map(len, align_columns(table, num_left=0))) <= REPORT_WIDTH - 2:  # the indent
             break
-        _drop_column(table, name)
+        _drop_column(table, heading)
     return [f"  {line}" for line in align_columns(table, num_left=0)]
 
 
@@ -188,17 +162,9 @@ def _split_reasons(reason: str) -> list[str]:
     return reason.split(" | ") if reason else []
 
 
-def _format_footnotes(scaling: Scaling) -> list[str]:
-    return [
-        line
-        for reason, number in _number_reasons(scaling).items()
-        for line in _wrap(f"[{number}] {reason}", 2)
-    ]
-
-
-def format_scaling_html(scaling: Scaling) -> str:
+def _format_html(scaling: Scaling) -> str:
     """Format the heading, notes, table and conclusion as HTML."""
-    headings, body = build_cells(scaling)
+    headings, body = _build_cells(scaling)
     head = "".join(f"<th>{escape(heading)}</th>" for heading in headings)
     lines = []
     for row, reason in body:
@@ -248,8 +214,7 @@ class Scaling(Tabular):
     def title(self) -> str:
         """Heading of the report and the plot."""
         kind = "weak scaling" if self.is_weak else "scaling"
-        name = self.plan.title or self.plan.build_model().name
-        return f"{name}: {kind} over {', '.join(self.keys)}"
+        return f"{plan_name(self.plan)}: {kind} over {', '.join(self.keys)}"
 
     @property
     def reference(self) -> PointMetrics | None:
@@ -309,15 +274,16 @@ class Scaling(Tabular):
     def _find_baseline(self, point: SweepPoint) -> PointMetrics | None:
         """Return the metrics that the speedup of `point` is relative to."""
         metrics = point.measures
-        comparable = [other for other in self.points if metrics and _has_same_flops(other, metrics)]
+        comparable = [
+            other
+            for other in self.points
+            if metrics and other.measures and have_same_sample_flop(other.measures, metrics)
+        ]
         if len({other.measures.devices for other in self.points if other.measures}) == 1:
             return _first_metrics(comparable)
         if len(labelled_curves(self.points)) > 1:
-            comparable = [
-                other
-                for other in comparable
-                if _non_size_settings(other) == _non_size_settings(point)
-            ]
+            settings = _non_size_settings(point)
+            comparable = [other for other in comparable if _non_size_settings(other) == settings]
         return _first_metrics(sorted(comparable, key=lambda other: other.devices or 0))
 
     def text(self) -> str:
@@ -326,7 +292,13 @@ class Scaling(Tabular):
         Columns that do not fit are omitted; `rows` has all of them. Points are sorted
         by GPU count, then by throughput.
         """
-        return format_scaling(self)
+        notes = (*self.notes, f"engine {self.engine}")
+        heading = [*_wrap(self.title), *(line for note in notes for line in _wrap(note, 2))]
+        reasons = _number_reasons(self).items()
+        footnotes = [line for reason, i in reasons for line in _wrap(f"[{i}] {reason}", 2)]
+        conclusion = [line for paragraph in self.answer.split("\n") for line in _wrap(paragraph)]
+        sections = [heading, _format_table(self), footnotes, conclusion]
+        return "\n\n".join("\n".join(section) for section in sections if section)
 
     def to_csv(self) -> str:
         """Return `rows` as CSV with a header line."""
@@ -375,19 +347,17 @@ class Scaling(Tabular):
         Raises:
             UnknownFormat: the file extension of `path` is not supported.
         """
-        from rehearsal.simulator.analyses.scaling.drawing import draw_scaling  # noqa: PLC0415 - same
+        from rehearsal.simulator.analyses.scaling.drawing import draw_scaling  # noqa: PLC0415 - matplotlib is heavy
         from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - matplotlib is heavy
 
         return render_figure(lambda: draw_scaling(self), path)
 
     @override
     def __repr__(self) -> str:
-        """Return a one-line summary."""
         return f"<Scaling: {self.title}, {len(self.points)} points>"
 
     def _repr_html_(self) -> str:
-        """Render the table and conclusion in a notebook."""
-        return format_scaling_html(self)
+        return _format_html(self)
 
 
 def _first_metrics(points: Iterable[SweepPoint]) -> PointMetrics | None:
@@ -399,16 +369,6 @@ def _first_metrics(points: Iterable[SweepPoint]) -> PointMetrics | None:
     )
 
 
-def _has_same_flops(point: SweepPoint, metrics: PointMetrics) -> bool:
-    """Whether `point` was predicted and has the same FLOPs per sample as `metrics`."""
-    return point.measures is not None and have_same_sample_flop(point.measures, metrics)
-
-
 def _non_size_settings(point: SweepPoint) -> dict[str, Any]:
     """Return the swept values of a point that do not set the device count."""
     return {k: v for k, v in point.settings.items() if k not in CLUSTER_SIZE_KEYS}
-
-
-def plan_name(plan: Plan) -> str:
-    """Return the plan's title, or else its model's name."""
-    return plan.title or plan.build_model().name

@@ -26,14 +26,15 @@ from rehearsal.simulator.analyses.scaling.scaling_limit import (
     fastest_per_size,
     find_scaling_limit,
 )
-from rehearsal.simulator.analyses.scaling.scaling_limit import TIME_COMPONENTS as PART_KEYS
 from rehearsal.simulator.output.plot.style import (
     ALERT_COLOUR,
     COMPONENT_STYLES,
     MUTED_COLOUR,
     TEXT_COLOUR,
     extract_unit,
+    set_figure_title,
 )
+from rehearsal.simulator.output.reporting.labels import MIN_VISIBLE_FRACTION
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, format_settings
 from rehearsal.topologies.units import Seconds, convert_to_unit, format_quantity
 
@@ -45,7 +46,6 @@ _MAX_DETAILED_CURVES = 4  # curves with an interval band and a conclusion each
 _MAX_LINEAR_RATIO = 4  # ratio of step times that a linear axis still shows well
 _MAX_BARS = 24
 _MIN_TICK_SPACING = 0.1  # as a fraction of the axis
-_MIN_VISIBLE_FRACTION = 5e-4  # of the step time
 _CAPTION_WIDTH = 150  # characters
 _IDEAL_STYLE: dict[str, Any] = {"color": MUTED_COLOUR, "linestyle": (0, (4, 3)), "linewidth": 1}
 _SLOWER_STYLE: dict[str, Any] = {"linestyle": "none", "markersize": 4, "alpha": 0.45}
@@ -64,33 +64,30 @@ _Series = list[tuple[SweepPoint, PointMetrics]]
 def draw_scaling(scaling: Scaling) -> Figure:
     """Draw curves over the device count, or bars if it does not vary."""
     devices = {metrics.devices for _, metrics in _predicted_points(scaling)}
-    return _draw_curves(scaling) if len(devices) > 1 else draw_bars(scaling)
+    return _draw_curves(scaling) if len(devices) > 1 else _draw_bars(scaling)
 
 
 def _predicted_points(scaling: Scaling) -> _Series:
     return [(point, point.measures) for point in scaling.points if point.measures]
 
 
-# -- over devices ----------------------------------------------------------------------
+# -- line charts -----------------------------------------------------------------------
 
 
 def _draw_curves(scaling: Scaling) -> Figure:
     curves = labelled_curves(scaling.points)
     is_detailed = len(curves) <= _MAX_DETAILED_CURVES
-    conclusion_lines = scaling.answer.splitlines()
+    lines = scaling.answer.splitlines()
+    # With many curves, show only the last line, which names the best point overall.
     caption = "\n".join(
-        fill(line, _CAPTION_WIDTH)
-        for line in (conclusion_lines if is_detailed else conclusion_lines[-1:])
+        fill(line, _CAPTION_WIDTH) for line in (lines if is_detailed else lines[-1:])
     )
     layout = ConstrainedLayoutEngine(w_pad=0.12, h_pad=0.08)
     height = max(4.2, 2.0 + 0.22 * len(curves)) + 0.16 * len(caption.splitlines())
     width = 10.5 + 0.07 * max(map(len, curves))
     figure = Figure(figsize=(width, height), layout=layout)
     time_axes, efficiency_axes = figure.subplots(1, 2)
-    figure.suptitle(
-        fill(scaling.title, _CAPTION_WIDTH * 3 // 4),
-        x=0.012, ha="left", fontsize=12, fontweight="bold", color=TEXT_COLOUR,
-    )  # fmt: skip
+    set_figure_title(figure, fill(scaling.title, _CAPTION_WIDTH * 3 // 4))
     predicted = sorted(_predicted_points(scaling), key=lambda pair: pair[1].devices)
     fastest = fastest_per_size(scaling.points) or predicted
     unit = extract_unit(format_quantity(fastest[0][1].step_time_s, "s"))
@@ -209,19 +206,17 @@ def _format_device_axis(axes: Axes, devices: list[int], noun: str) -> None:
     axes.set_axisbelow(True)
 
 
-# -- at one number of devices ----------------------------------------------------------
+# -- bar chart -------------------------------------------------------------------------
 
 
-def draw_bars(scaling: Scaling) -> Figure:
+def _draw_bars(scaling: Scaling) -> Figure:
     """Draw one stacked bar per point, with the fastest on top."""
     plotted = sorted(_predicted_points(scaling), key=lambda pair: -pair[1].flop_per_s)
-    num_omitted = len(plotted) - _MAX_BARS
+    truncation_note = f", fastest {_MAX_BARS} of {len(plotted)}" if len(plotted) > _MAX_BARS else ""
     plotted = plotted[:_MAX_BARS]
     figure = Figure(figsize=(9.5, 1.7 + 0.34 * max(1, len(plotted))), layout="constrained")
     axes = figure.subplots()
-    figure.suptitle(
-        scaling.title, x=0.012, ha="left", fontsize=12, fontweight="bold", color=TEXT_COLOUR
-    )
+    set_figure_title(figure, scaling.title)
     if not plotted:
         axes.set_axis_off()
         axes.text(0, 0.5, scaling.answer, va="center", color=ALERT_COLOUR)
@@ -238,14 +233,11 @@ def draw_bars(scaling: Scaling) -> Figure:
     axes.spines["left"].set_visible(False)
     axes.set_ylim(len(plotted) - 0.45, -0.55)  # the fastest on top
     axes.set_xlim(0, 1.22 * convert_to_unit(longest, unit))
-    truncation_note = (
-        f", fastest {_MAX_BARS} of {num_omitted + _MAX_BARS}" if num_omitted > 0 else ""
-    )
     axes.set_xlabel(f"step time [{unit}]{truncation_note}")
     handles = [
-        Patch(color=COMPONENT_STYLES[component][1], label=COMPONENT_STYLES[component][0])
-        for component in PART_KEYS
-        if any(metrics.time_fraction(component) >= _MIN_VISIBLE_FRACTION for _, metrics in plotted)
+        Patch(color=colour, label=name)
+        for component, (name, colour) in COMPONENT_STYLES.items()
+        if any(metrics.time_fraction(component) >= MIN_VISIBLE_FRACTION for _, metrics in plotted)
     ]
     figure.legend(handles=handles, loc="outside lower left", ncols=4, handlelength=0.9)
     return figure
@@ -253,11 +245,10 @@ def draw_bars(scaling: Scaling) -> Figure:
 
 def _draw_bar(axes: Axes, row: int, point: SweepPoint, metrics: PointMetrics, unit: str) -> None:
     left = 0.0
-    for component in PART_KEYS:
+    for component, (_, colour) in COMPONENT_STYLES.items():
         width = convert_to_unit(getattr(metrics.breakdown, component), unit)
-        if metrics.time_fraction(component) < _MIN_VISIBLE_FRACTION:
+        if metrics.time_fraction(component) < MIN_VISIBLE_FRACTION:
             continue
-        colour = COMPONENT_STYLES[component][1]
         axes.barh(
             row, width, left=left, height=0.72, color=colour, edgecolor="white",
             linewidth=0.6, alpha=1.0 if point.is_feasible else 0.3,

@@ -73,9 +73,7 @@ def fastest_per_size(points: Iterable[SweepPoint]) -> list[tuple[SweepPoint, Poi
 
 def size_increases(points: Iterable[SweepPoint]) -> list[SizeIncrease]:
     """Return the change between each pair of adjacent sizes."""
-    return [
-        compare_sizes(smaller, larger) for smaller, larger in pairwise(fastest_per_size(points))
-    ]
+    return [compare_sizes(*pair) for pair in pairwise(fastest_per_size(points))]
 
 
 def find_scaling_limit(points: Iterable[SweepPoint]) -> SizeIncrease | None:
@@ -83,9 +81,8 @@ def find_scaling_limit(points: Iterable[SweepPoint]) -> SizeIncrease | None:
     all_points = tuple(points)
     if not are_comparable(all_points):
         return None
-    return next(
-        (increase for increase in size_increases(all_points) if not increase.is_efficient), None
-    )
+    increases = size_increases(all_points)
+    return next((increase for increase in increases if not increase.is_efficient), None)
 
 
 def compare_sizes(

@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
-from rehearsal.simulator.analyses.scaling.curve import Scaling, plan_name
+from rehearsal.simulator.analyses.scaling.curve import Scaling
 from rehearsal.simulator.analyses.scaling.sweep import SweepValues, scale
 from rehearsal.simulator.output.reporting.dataframes import Tabular
+from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.output.reporting.text_encoding import format_csv
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.prediction import Engine
@@ -68,19 +69,17 @@ class ScalingStudy(Tabular):
         Raises:
             UnknownFormat: the file extension of `path` is not supported.
         """
-        from rehearsal.simulator.analyses.scaling.study_drawing import draw_study  # noqa: PLC0415 - same
+        from rehearsal.simulator.analyses.scaling.study_drawing import draw_study  # noqa: PLC0415 - matplotlib is heavy
         from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - matplotlib is heavy
 
         return render_figure(lambda: draw_study(self), path)
 
     @override
     def __repr__(self) -> str:
-        """Return a one-line summary."""
         names = ", ".join(plan_name(scaling.plan) for scaling in self.scalings)
         return f"<Study: {names}, {len(self.rows)} points>"
 
     def _repr_html_(self) -> str:
-        """Render the tables and conclusions in a notebook."""
         return "".join(scaling._repr_html_() for scaling in self.scalings)
 
 

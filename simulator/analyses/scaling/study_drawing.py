@@ -15,8 +15,13 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter, NullFormatter, NullLocator
 
 from rehearsal.simulator.analyses.scaling.conclusion import common_device_noun
-from rehearsal.simulator.analyses.scaling.curve import Scaling, plan_name
-from rehearsal.simulator.output.plot.style import MUTED_COLOUR, TEXT_COLOUR
+from rehearsal.simulator.analyses.scaling.curve import Scaling
+from rehearsal.simulator.output.plot.style import (
+    LINE_COLOURS,
+    MUTED_COLOUR,
+    set_figure_title,
+)
+from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.prediction.sweeping.points import short_names
 from rehearsal.topologies.units import convert_to_unit
 
@@ -26,7 +31,6 @@ if TYPE_CHECKING:
 _SIZE_KEYS = frozenset(
     {"cluster.nodes", "cluster.devices_per_node", "parallelism.data", "batch.global"}
 )
-_COLOURS = ("#3b6ea5", "#e08a3c", "#8f7ab8", "#c8504f", "#4f9d69", "#7f7f7f")
 _MARKERS = "osD^vP"
 _PANEL_WIDTH, _PANEL_HEIGHT = 2.35, 2.1  # inches
 _TITLE_CHARS_PER_INCH = 9.0
@@ -42,10 +46,8 @@ def draw_study(study: ScalingStudy) -> Figure:
     non_size_keys = [key for key in keys if key not in _SIZE_KEYS]
     noun = common_device_noun([point for scaling in scalings for point in scaling.points])
     num_line_keys = len(non_size_keys) - (len(non_size_keys) > 1)
-    lines, columns = (
-        _value_combinations(scalings, non_size_keys[:num_line_keys]),
-        _value_combinations(scalings, non_size_keys[num_line_keys:]),
-    )
+    lines = _value_combinations(scalings, non_size_keys[:num_line_keys])
+    columns = _value_combinations(scalings, non_size_keys[num_line_keys:])
     figure = Figure(
         figsize=(1.2 + _PANEL_WIDTH * len(columns), 0.9 + _PANEL_HEIGHT * max(1, len(scalings))),
         layout="constrained",
@@ -65,20 +67,12 @@ def draw_study(study: ScalingStudy) -> Figure:
     kind = "Weak scaling" if any(scaling.is_weak for scaling in scalings) else "Scaling"
     width = figure.get_figwidth()
     text = f"{kind} efficiency: samples/s per {noun}, relative to the smallest size"
-    figure.suptitle(
-        fill(text, int(_TITLE_CHARS_PER_INCH * width)),
-        x=0.008, ha="left", fontsize=12, fontweight="bold", color=TEXT_COLOUR,
-    )  # fmt: skip
+    set_figure_title(figure, fill(text, int(_TITLE_CHARS_PER_INCH * width)), x=0.008)
     if non_size_keys:
         title = ", ".join(short_names(tuple(non_size_keys[:num_line_keys])).values())
         handles, labels = panels[0][0].get_legend_handles_labels()
-        figure.legend(
-            handles,
-            labels,
-            loc="outside lower left",
-            ncols=max(1, int(width / _LEGEND_ENTRY_WIDTH)),
-            title=title,
-        )
+        num_columns = max(1, int(width / _LEGEND_ENTRY_WIDTH))
+        figure.legend(handles, labels, loc="outside lower left", ncols=num_columns, title=title)
     return figure
 
 
@@ -107,7 +101,7 @@ def _draw_panel(
         axes.plot(
             [devices for devices, _ in curve],
             [efficiency for _, efficiency in curve],
-            color=_COLOURS[index % len(_COLOURS)],
+            color=LINE_COLOURS[index % len(LINE_COLOURS)],
             marker=_MARKERS[index % len(_MARKERS)],
             markersize=max(2.5, 8.0 - 1.2 * index),
             linewidth=max(0.8, 4.0 - 0.7 * index),

@@ -31,7 +31,7 @@ _CLUSTER_SIZE_KEYS = ("cluster.nodes", "cluster.devices_per_node")
 _MODEL_PARALLEL_KEYS = ("parallelism.tensor", "parallelism.pipeline")
 
 
-def scale(  # noqa: PLR0913 - a plan, what varies, and four options
+def scale(  # noqa: PLR0913 - public API
     plan: Plan,
     over: SweepValues,
     engine: Engine = "analytical",
@@ -73,7 +73,7 @@ def scale(  # noqa: PLR0913 - a plan, what varies, and four options
         _build_request(plan, point_settings, common_changes, engine, weak=weak)
         for point_settings in settings
     ]
-    points_by_index = {i: entry for i, entry in enumerate(entries) if isinstance(entry, SweepPoint)}
+    points = {i: entry for i, entry in enumerate(entries) if isinstance(entry, SweepPoint)}
     requests = {i: entry for i, entry in enumerate(entries) if isinstance(entry, PointRequest)}
     request_indices = list(requests)
 
@@ -84,28 +84,26 @@ def scale(  # noqa: PLR0913 - a plan, what varies, and four options
             engine=engine,
             is_weak=weak,
             notes=tuple(notes),
-            points=tuple(points_by_index[index] for index in sorted(points_by_index)),
+            points=tuple(points[index] for index in sorted(points)),
             is_interrupted=is_interrupted,
         )
 
     is_interrupted = False
-    with Progress("scaling", len(settings)) as progress, SweepExecutor(on) as worker_pool:
-        predictions = PointEvaluator(plan, worker_pool, is_fresh=fresh)
+    with Progress("scaling", len(settings)) as progress, SweepExecutor(on) as executor:
+        evaluator = PointEvaluator(plan, executor, is_fresh=fresh)
         try:
-            for position, point in predictions.evaluate(list(requests.values())):
-                points_by_index[request_indices[position]] = point
-                num_cached = len(settings) - len(requests) + predictions.num_cached
-                progress.update(
-                    len(points_by_index), format_settings(point.settings), num_cached=num_cached
-                )
+            # Points arrive in completion order; `build_result` restores the sweep order.
+            for position, point in evaluator.evaluate(list(requests.values())):
+                points[request_indices[position]] = point
+                # Invalid points took no time either, so they count as cached for the progress rate.
+                num_cached = len(settings) - len(requests) + evaluator.num_cached
+                progress.update(len(points), format_settings(point.settings), num_cached=num_cached)
                 if keep:
                     keep(build_result(is_interrupted=True))
         except KeyboardInterrupt:
             is_interrupted = True
-            notes.append(f"interrupted after {len(points_by_index)} of {len(settings)} points")
-    notes += automatic_default_notes(
-        *(point.plan for point in points_by_index.values() if point.plan)
-    )
+            notes.append(f"interrupted after {len(points)} of {len(settings)} points")
+    notes += automatic_default_notes(*(point.plan for point in points.values() if point.plan))
     return build_result(is_interrupted=is_interrupted)
 
 
@@ -118,10 +116,10 @@ def expand_sweep(over: SweepValues, *, weak: bool = False) -> list[dict[str, Any
     over = to_builtin_types(over)
     if issues := list(_iter_sweep_issues(over, weak=weak)):
         raise PlanError(issues, "the request")
-    values_by_group = {_canonical_keys(k): v for k, v in over.items()}
+    values_by_group = {_canonical_keys(group): values for group, values in over.items()}
     assignments_by_group = (
-        [list(zip(group, value if len(group) > 1 else (value,), strict=True)) for value in v]
-        for group, v in values_by_group.items()
+        [list(zip(group, value if len(group) > 1 else (value,), strict=True)) for value in values]
+        for group, values in values_by_group.items()
     )
     return [dict(chain(*assignments)) for assignments in product(*assignments_by_group)]
 
@@ -149,13 +147,11 @@ def _iter_sweep_issues(over: SweepValues, *, weak: bool) -> Iterator[PlanIssue]:
         elif key != group and any(
             not isinstance(value, list | tuple) or len(value) != len(group) for value in values
         ):
-            problem = f"needs {len(group)} values per point, got {values!r}"
-            yield PlanIssue(key, problem)
+            yield PlanIssue(key, f"needs {len(group)} values per point, got {values!r}")
     if weak and _GLOBAL_BATCH_KEY in swept_keys:
         problem = "cannot be swept with weak scaling, which derives it from the GPU count"
-        yield PlanIssue(
-            _GLOBAL_BATCH_KEY, problem, "remove this key from the sweep, or turn off weak scaling"
-        )
+        hint = "remove this key from the sweep, or turn off weak scaling"
+        yield PlanIssue(_GLOBAL_BATCH_KEY, problem, hint)
 
 
 def _common_changes(
@@ -193,6 +189,7 @@ def _common_changes(
 def _drop_inapplicable_zero_options(plan: Plan, settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return changes that unset the keys without effect at the point's ZeRO stage."""
     zero_stage = settings.get(_ZERO_KEY)
+    # Swept values are not validated yet; the plan reports a wrong type later.
     if not isinstance(zero_stage, int) or isinstance(zero_stage, bool):
         return {}
     changes = overrides_for_zero_stage(plan.parallelism, zero_stage)
@@ -239,9 +236,8 @@ def _build_request(
 
 def _num_devices(plan: Plan, settings: Mapping[str, Any]) -> int | None:
     """Return the device count of a point, or None if its settings are invalid."""
-    cluster = plan.cluster
-    nodes = settings.get(_CLUSTER_SIZE_KEYS[0], cluster.nodes)
-    per_node = settings.get(_CLUSTER_SIZE_KEYS[1], cluster.devices_per_node)
+    nodes = settings.get("cluster.nodes", plan.cluster.nodes)
+    per_node = settings.get("cluster.devices_per_node", plan.cluster.devices_per_node)
     if not (isinstance(nodes, int) and isinstance(per_node, int)):
         return None
     return nodes * per_node if min(nodes, per_node) > 0 else None

@@ -41,12 +41,10 @@ class CandidateQueue:
     """
 
     def __init__(self, space: SearchSpace, memory_limit: Bytes, pruned: Counter[str]) -> None:
-        self._space, self._memory_limit, self._pruned = (
-            space,
-            MEMORY_TOLERANCE * memory_limit,
-            pruned,
-        )
+        self._space, self._pruned = space, pruned
+        self._memory_limit = MEMORY_TOLERANCE * memory_limit
         self.estimator = LayoutEstimator(space)
+        # Entries are (priority, tie breaker, action, item). A complete layout has no action.
         self._queue: list[tuple[Seconds, int, Callable[[Any], None] | None, Any]] = []
         self._tie_breaker = count()
         self._visited: set[LayerLayout] = set()
@@ -79,6 +77,7 @@ class CandidateQueue:
         self._max_visited = 0
 
     def _push(self, time: Seconds, action: Callable[[Any], None] | None, item: Any) -> None:
+        # The counter keeps ties in insertion order and stops tuples from comparing actions.
         heappush(self._queue, (time, next(self._tie_breaker), action, item))
 
     def _visit(self, layer_layout: LayerLayout) -> None:
@@ -88,55 +87,45 @@ class CandidateQueue:
         for layout in self._space.pipelines(layer_layout):
             time = self.estimator.lower_bounds(self._space.with_max_interleaving(layout)).time
             if layout.pipeline > 1:
-                variants = (layout._replace(schedule=name) for name in _BIDIRECTIONAL_SCHEDULES)
-                supported = (
-                    variant for variant in variants if self._space.supports(variant, ("schedule",))
-                )
-                time = min(
-                    [time, *(self.estimator.lower_bounds(variant).time for variant in supported)]
-                )
+                for name in _BIDIRECTIONAL_SCHEDULES:
+                    variant = layout._replace(schedule=name)
+                    if self._space.supports(variant, ("schedule",)):
+                        time = min(time, self.estimator.lower_bounds(variant).time)
             self._push(time / _NEIGHBOUR_SLACK, self._add_schedules, layout)
 
     def _add_schedules(self, layout: Layout) -> None:
         """Queue each schedule of a layout, with a bound that includes sharding."""
-        estimator, ideal_pipeline = self.estimator, self.estimator.estimate_ideal_pipeline(layout)
+        estimator, ideal = self.estimator, self.estimator.estimate_ideal_pipeline(layout)
         shardings = [
             layout._replace(zero=zero, shard=shard) for zero, shard in self._space.shardings(layout)
         ]
-        memories = [estimator.peak_memory(sharded, ideal_pipeline) for sharded in shardings]
+        memories = [estimator.peak_memory(sharded, ideal) for sharded in shardings]
         min_memory = min(memories, default=inf)
         if min_memory > self._memory_limit:
             self._pruned["out of memory"] += len(shardings)
-            self._queue_oom_neighbours(ideal_pipeline.time, min_memory, layout)
+            self._queue_oom_neighbours(ideal.time, min_memory, layout)
             return
-        overhead = -ideal_pipeline.time + min(
-            estimator.step_time(variant, ideal_pipeline)
+        overhead = -ideal.time + min(
+            estimator.step_time(variant, ideal)
             for sharded, memory in zip(shardings, memories, strict=True)
             if memory <= self._memory_limit
             for variant in {sharded, self._space.with_max_interleaving(sharded)}
         )
-        activation_budget = (
-            self._memory_limit - min_memory + ideal_pipeline.ranks[0].activation_bytes
-        )
+        activation_budget = self._memory_limit - min_memory + ideal.ranks[0].activation_bytes
         bounds = {
-            scheduled: estimator.lower_bounds(scheduled)
-            for scheduled in self._space.schedules(layout)
+            variant: estimator.lower_bounds(variant) for variant in self._space.schedules(layout)
         }
-        fitting = [
-            scheduled for scheduled in bounds if bounds[scheduled].memory <= activation_budget
-        ]
+        fitting = [variant for variant in bounds if bounds[variant].memory <= activation_budget]
         # One standard schedule is completed early, to decide whether the search goes on.
         standard = [
-            scheduled
-            for scheduled in fitting
-            if scheduled.schedule in _STANDARD_SCHEDULES and scheduled.chunks <= 4
+            variant
+            for variant in fitting
+            if variant.schedule in _STANDARD_SCHEDULES and variant.chunks <= 4
         ]
         probe = standard[-1:] or fitting[:1]
-        for sharded in fitting:
-            time = bounds[sharded].time + overhead
-            self._push(
-                time / (_NEIGHBOUR_SLACK if sharded in probe else 1), self._complete, sharded
-            )
+        for variant in fitting:
+            slack = _NEIGHBOUR_SLACK if variant in probe else 1
+            self._push((bounds[variant].time + overhead) / slack, self._complete, variant)
 
     def _complete(self, layout: Layout) -> None:
         """Queue a layout with each stage partition and each sharding option."""
@@ -153,9 +142,8 @@ class CandidateQueue:
                     self._pruned["out of memory"] += 1
                     continue
                 time = self.estimator.step_time(sharded, pipeline)
-                self._push(
-                    time, None, (sharded, LayoutEstimate(time, memory, time - pipeline.time))
-                )
+                estimate = LayoutEstimate(time, memory, time - pipeline.time)
+                self._push(time, None, (sharded, estimate))
                 self._queue_neighbours(time, layout)
                 # A layout fits, so raise the cap, unless the search was stopped (0).
                 self._max_visited = self._max_visited and _MAX_LAYER_LAYOUTS

@@ -23,7 +23,7 @@ from rehearsal.simulator.analyses.search.layout import Layout
 from rehearsal.simulator.analyses.search.run_limits import compute_run_metrics
 from rehearsal.simulator.analyses.search.validated_layouts import is_unvalidated
 from rehearsal.simulator.output.reporting.columns import format_rate
-from rehearsal.simulator.output.reporting.labels import format_stage_sizes
+from rehearsal.simulator.output.reporting.labels import format_stage_sizes, pluralize
 from rehearsal.simulator.planning.libraries import check_library_support
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint, format_settings
 from rehearsal.topologies.units import Ratio, format_memory, format_quantity
@@ -42,11 +42,6 @@ _SHORT_NAMES = {
     "host_copies_s": "offload",
     "other_s": "other",
 }
-
-
-def format_search_conclusion(search: Search) -> str:
-    """Return the complete conclusion, one sentence per line."""
-    return "\n".join(line for line in (*incomplete_warning(search), *format_advice(search)) if line)
 
 
 def incomplete_warning(search: Search) -> list[str]:
@@ -81,9 +76,8 @@ def _format_list_item(search: Search, point: SweepPoint, bullet: str) -> list[st
     memory = format_memory(metrics.memory_peak_bytes)
     lines = [f"  {bullet} {format_step_time(metrics)}, {memory}: {size}{describe_layout(layout)}"]
     if layout.pipeline > 1:
-        lines.append(
-            f"     layers per stage: {format_stage_sizes(get_layers_per_stage(point) or [])}"
-        )
+        stage_sizes = format_stage_sizes(get_layers_per_stage(point) or [])
+        lines.append(f"     layers per stage: {stage_sizes}")
     return lines
 
 
@@ -100,10 +94,8 @@ def _format_near_oom(search: Search) -> list[str]:
     if not search.risky:
         return []
     heading = "Faster, but close to OOM:" if search.ranked else "Close to OOM:"
-    return [
-        heading,
-        *(line for point in search.risky for line in _format_list_item(search, point, " -")),
-    ]
+    items = (_format_list_item(search, point, " -") for point in search.risky)
+    return [heading, *(line for item in items for line in item)]
 
 
 def _format_best_layout(search: Search) -> list[str]:
@@ -116,9 +108,9 @@ def _format_best_layout(search: Search) -> list[str]:
         f"{COMPONENT_NAMES[component]} {best.time_fraction(component):.0%}" for component in largest
     )
     summary = (
-        f"Best layout: {format_rate(best.samples_per_s)} samples/s on {format_gpu_count(best.devices)},"
-        f" MFU {best.mfu:.1%}. Step time: {breakdown_text}. Peak memory per GPU:"
-        f" {format_memory(best.memory_peak_bytes)} of"
+        f"Best layout: {format_rate(best.samples_per_s)} samples/s on"
+        f" {format_gpu_count(best.devices)}, MFU {best.mfu:.1%}. Step time: {breakdown_text}."
+        f" Peak memory per GPU: {format_memory(best.memory_peak_bytes)} of"
         f" {format_memory(best.memory_capacity_bytes)}."
     )
     lines = [summary]
@@ -133,9 +125,8 @@ def _format_user_layout(search: Search) -> list[str]:
     if user_point.measures is None:
         return [f"Your layout cannot run: {user_point.reason}"]
     if user_point.plan and not is_launchable(user_point, request):
-        return [
-            f"Your layout cannot be launched: {check_library_support(user_point.plan)[0].problem}."
-        ]
+        issue = check_library_support(user_point.plan)[0]
+        return [f"Your layout cannot be launched: {issue.problem}."]
     if not search.ranked:
         return []
     if search.ranked[0] is user_point:
@@ -148,9 +139,8 @@ def _format_user_layout(search: Search) -> list[str]:
     if not fits_safely(user_point, request):
         text += f", and is {'close to OOM' if user_point.is_feasible else 'out of memory'}"
     elif relative_throughput < 1 - _TIE_TOLERANCE:
-        text += (
-            f"; it loses most to {COMPONENT_NAMES[_largest_regression(best, user_point.measures)]}"
-        )
+        component = _largest_regression(best, user_point.measures)
+        text += f"; it loses most to {COMPONENT_NAMES[component]}"
     lines, change = [f"{text}."], search.first_change
     if change and change.measures and not _is_tie(change.measures, user_point.measures):
         time = format_quantity(change.measures.step_time_s, "s")
@@ -165,10 +155,7 @@ def _format_no_result(search: Search) -> list[str]:
         return [f"No run is within the limits. The closest {search.nearest}."]
     verdict = "No layout fits safely." if search.risky else "No layout fits."
     if search.relaxations:
-        return [
-            f"{verdict} What would help:",
-            *(f"  {relaxation}" for relaxation in search.relaxations),
-        ]
+        return [f"{verdict} What would help:", *(f"  {hint}" for hint in search.relaxations)]
     return [f"{verdict} Dropping a kept key or using 32 times the nodes does not help."]
 
 
@@ -184,8 +171,7 @@ def _format_legend(search: Search) -> list[str]:
 
 
 def _format_pruning_counts(search: Search) -> list[str]:
-    num_predicted = search.num_priced
-    text = f"Predicted {num_predicted:,} layout{'s' * (num_predicted != 1)}."
+    text = f"Predicted {pluralize(search.num_priced, 'layout')}."
     reasons = sorted(search.left_out.items(), key=lambda pair: -pair[1])
     pruned = "; ".join(f"{num_pruned:,} {reason}" for reason, num_pruned in reasons)
     return [f"{text} Pruned: {pruned}." if pruned else text]

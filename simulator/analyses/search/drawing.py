@@ -23,14 +23,15 @@ from rehearsal.simulator.output.plot.style import (
     MUTED_COLOUR,
     TEXT_COLOUR,
     extract_unit,
+    set_figure_title,
 )
+from rehearsal.simulator.output.reporting.labels import MIN_VISIBLE_FRACTION
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
 from rehearsal.topologies.units import Ratio, convert_to_unit, format_quantity
 
 if TYPE_CHECKING:
     from rehearsal.simulator.analyses.search.results import Search
 
-_MIN_VISIBLE_FRACTION: Ratio = 5e-4  # of the step time
 _MAX_BAR_RATIO: Ratio = 2.0  # bars are clipped at this multiple of the slowest ranked layout
 
 
@@ -39,7 +40,7 @@ def draw_search(search: Search) -> Figure:
     rows = [(point, point.measures) for point in search.points if point.measures]
     figure = Figure(figsize=(10.0, 1.6 + 0.46 * max(len(rows), 1)), layout="constrained")
     heading = "\n".join([*incomplete_warning(search), format_title(search)])
-    figure.suptitle(heading, x=0.012, ha="left", fontsize=12, fontweight="bold")
+    set_figure_title(figure, heading)
     if not rows:
         figure.text(0.012, 0.4, "No layout fits.", color=ALERT_COLOUR)
         return figure
@@ -56,7 +57,7 @@ def draw_search(search: Search) -> Figure:
     handles = [
         Patch(color=colour, label=name)
         for component, (name, colour) in COMPONENT_STYLES.items()
-        if any(metrics.time_fraction(component) >= _MIN_VISIBLE_FRACTION for _, metrics in rows)
+        if any(metrics.time_fraction(component) >= MIN_VISIBLE_FRACTION for _, metrics in rows)
     ]
     figure.legend(handles=handles, loc="outside lower left", ncols=5, handlelength=0.9)
     return figure
@@ -81,6 +82,7 @@ def _format_label(search: Search, point: SweepPoint) -> str:
 
 def _draw_times(axes: Axes, search: Search, rows: list[PointMetrics]) -> None:
     longest = max(metrics.step_time_s for metrics in rows)
+    # The user's layout may be far slower, so it does not set the scale.
     ranked_metrics = [point.measures for point in search.ranked if point is not search.own]
     slowest = max((metrics.step_time_s for metrics in ranked_metrics if metrics), default=longest)
     axis_limit = min(longest, _MAX_BAR_RATIO * slowest)
@@ -89,7 +91,7 @@ def _draw_times(axes: Axes, search: Search, rows: list[PointMetrics]) -> None:
         left = 0.0
         scale = min(axis_limit / metrics.step_time_s, 1.0)
         for component, (_, colour) in COMPONENT_STYLES.items():
-            if metrics.time_fraction(component) >= _MIN_VISIBLE_FRACTION:
+            if metrics.time_fraction(component) >= MIN_VISIBLE_FRACTION:
                 width = scale * convert_to_unit(getattr(metrics.breakdown, component), unit)
                 axes.barh(row, width, left=left, height=0.66, color=colour)
                 left += width

@@ -62,7 +62,7 @@ _RELAXATION_WORK = MAX_WORK / 50  # for each change
 _DERIVED_FIELDS = frozenset({"data", "shard", "stages"})  # follow from the other settings
 _ENABLING_FIELDS = frozenset({"zero", "micro"})
 _MIN_GAIN_FRACTION: Ratio = 0.25  # of the best layout's gain
-_MAX_WORK: Count = 8_000  # budget for this hint; see `LayoutEvaluator.work_done`
+_FIRST_CHANGE_WORK: Count = 8_000  # see `LayoutEvaluator.work_done`
 
 
 def find_first_change(
@@ -95,7 +95,10 @@ def find_first_change(
             has_modules = "recompute" in choice and target.recompute_modules
             field_names = (*choice, "recompute_modules") if has_modules else choice
             layout = _copy_settings(user_layout, target, field_names)
-            if layout is None or evaluator.work_done + evaluator.estimate_work(layout) > _MAX_WORK:
+            if (
+                layout is None
+                or evaluator.work_done + evaluator.estimate_work(layout) > _FIRST_CHANGE_WORK
+            ):
                 continue
             if evaluator.check(layout).memory > request.safe_memory_limit:
                 continue
@@ -106,18 +109,16 @@ def find_first_change(
         return points
 
     improvements = find_improvements([(name,) for name in names])
-    target_time = step_time(user_point) - _MIN_GAIN_FRACTION * (
-        step_time(user_point) - step_time(best)
-    )
+    total_gain = step_time(user_point) - step_time(best)
+    target_time = step_time(user_point) - _MIN_GAIN_FRACTION * total_gain
     if not any(step_time(point) < target_time for point, _ in improvements):
         improvements += find_improvements(
             [pair for pair in combinations(names, 2) if not _ENABLING_FIELDS.isdisjoint(pair)]
         )
     if not improvements:
         return None
-    point, settings = min(
-        improvements, key=lambda improvement: objective_key(improvement[0], request)
-    )
+    point, settings = min(improvements, key=lambda pair: objective_key(pair[0], request))
+    # An estimate ignores contention, so confirm the gain with a full simulation.
     if is_estimate(point):
         point = evaluator.simulate(Layout.from_point(point))
     return replace(point, settings=settings) if is_improvement(point) else None
@@ -171,7 +172,7 @@ def iter_relaxations(
             return
 
 
-def search(  # noqa: PLR0913 - a job and its options
+def search(  # noqa: PLR0913 - public API
     plan: Plan | SearchInput | str | os.PathLike[str],
     objective: Objective = "time",
     *,
@@ -196,8 +197,8 @@ def search(  # noqa: PLR0913 - a job and its options
         keep: dotted keys that keep the plan's value, such as `parallelism.zero`.
         margin: fraction of GPU memory to leave free. The best layout is never close to OOM,
             whatever the margin.
-        within: limits on the whole run, such as `{"days": 30, "money": 250000, "energy": "500
-            MWh"}`.
+        within: limits on the whole run, such as
+            `{"days": 30, "money": 250000, "energy": "500 MWh"}`.
         budget: wall-clock time after which the best layout so far is returned [s].
         any_library: also consider layouts that `training.library` cannot launch.
         on, fresh: as for `scale`.
@@ -223,8 +224,8 @@ def search(  # noqa: PLR0913 - a job and its options
         any_library=any_library,
     )
     deadline = start_time + (budget or inf)
-    with SweepExecutor(on) as worker_pool:
-        predictions = PointEvaluator(request.plan, worker_pool, is_fresh=fresh)
+    with SweepExecutor(on) as executor:
+        predictions = PointEvaluator(request.plan, executor, is_fresh=fresh)
         user_point = _predict_user_layout(request, search_input.layout_error, predictions)
         state, is_interrupted = SearchState(), True
         with suppress(KeyboardInterrupt):
@@ -232,12 +233,8 @@ def search(  # noqa: PLR0913 - a job and its options
             is_interrupted = False
         if user_point.measures and request.plan.cluster.nodes in request.nodes:
             layout = get_layout(request.plan)
-            other_points = {
-                other_layout: point
-                for other_layout, point in state.points.items()
-                if other_layout != layout
-            }
-            state.points = {layout: user_point, **other_points}  # first, so that it wins ties
+            state.points.pop(layout, None)
+            state.points = {layout: user_point, **state.points}  # first, so that it wins ties
         if not is_interrupted:
             try:
                 _simulate_best(request, predictions, state, deadline)
@@ -251,20 +248,19 @@ def search(  # noqa: PLR0913 - a job and its options
             suggestion = find_first_change(request, user_point, ranked[0], predictions)
         if not ranked and not over_limits and is_complete:
             relaxation_hints = tuple(iter_relaxations(request, predictions, deadline))
+    is_too_costly = over_limits and not ranked
     return Search(
         request=request,
         ranked=tuple(ranked),
         risky=tuple(risky),
         own=user_point,
         num_priced=len(state.points),
-        left_out=dict(+state.pruned),
+        left_out=dict(+state.pruned),  # unary plus drops the zero counts
         relaxations=relaxation_hints,
         first_change=suggestion,
         is_interrupted=is_interrupted,
         is_complete=is_complete,
-        nearest=describe_closest_run(over_limits, request.limits)
-        if over_limits and not ranked
-        else "",
+        nearest=describe_closest_run(over_limits, request.limits) if is_too_costly else "",
     )
 
 
@@ -307,6 +303,7 @@ def _optimize(
 
             now, num_remaining = time.monotonic(), len(request.nodes) - num_done
             allowed_points = _allowed_points(request, state.points.values())
+            # Node counts are sorted, so the first one that works has the fewest GPUs.
             if allowed_points and request.objective == "devices":
                 state.pruned["node counts larger than needed"] += num_remaining
                 return
@@ -371,6 +368,7 @@ def _rank_layouts(
             state.pruned["over the limits of the run"] += 1
             over_limits.append(point)
         elif not fits_safely(point, request):
+            # A layout close to OOM is worth showing only if it beats every safe one.
             risky += [] if ranked else [point]
         elif rows_by_family[layout.family] < _MAX_ROWS_PER_FAMILY or point is user_point:
             rows_by_family[layout.family] += 1

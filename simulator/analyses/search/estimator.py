@@ -83,8 +83,8 @@ class LayoutEstimator:
     def _compute_layer_costs(self, layout: Layout) -> LayerCosts:
         # Some libraries use other kernels in a pipeline; the others share the costs.
         canonical = layout._replace(
-            schedule="1f1b", chunks=1, zero=0, shard=None, stages=None
-        )._replace(overlap_passes=None)
+            schedule="1f1b", chunks=1, zero=0, shard=None, stages=None, overlap_passes=None
+        )
         template = self._space.get_template(canonical)
         key = (LayerLayout.from_layout(layout), _profile_key(template))
         if key not in self._layer_costs:
@@ -96,16 +96,13 @@ class LayoutEstimator:
 
     def lower_bounds(self, layout: Layout) -> LayoutEstimate:
         """Return lower bounds that hold for any stage partition and any sharding."""
-        costs, num_microbatches = (
-            self.get_layer_costs(layout),
-            self._space.count_microbatches(layout),
-        )
+        costs = self.get_layer_costs(layout)
+        num_microbatches = self._space.count_microbatches(layout)
         total, pp_size = costs.total, layout.pipeline
         pass_time = total[CostColumn.FORWARD] + total[CostColumn.BACKWARD]
         if self._space.get_template(layout).parallelism.overlaps_passes:
-            pass_time -= PAIRED_OVERLAP_FRACTION * min(
-                total[CostColumn.COMPUTE], pass_time - total[CostColumn.COMPUTE]
-            )
+            compute_time = total[CostColumn.COMPUTE]
+            pass_time -= PAIRED_OVERLAP_FRACTION * min(compute_time, pass_time - compute_time)
         exposed_time = pass_time
         if SCHEDULES[layout.schedule].splits_backward:
             exposed_time = total[CostColumn.FORWARD] / 2
@@ -118,18 +115,12 @@ class LayoutEstimator:
             costs.prefix_sums[costs.block_end, CostColumn.SAVED_ACTIVATIONS] * in_flight
         )
         if SCHEDULES[layout.schedule].splits_backward:
-            activation_bytes = max(
-                activation_bytes,
-                total[CostColumn.WGRAD_ACTIVATIONS] * min(num_microbatches, pp_size / 2),
-            )
+            wgrad_bytes = total[CostColumn.WGRAD_ACTIVATIONS] * min(num_microbatches, pp_size / 2)
+            activation_bytes = max(activation_bytes, wgrad_bytes)
         imbalance_factor = _ACTIVATION_LOWER_BOUND if pp_size > 1 else 1.0
-        return LayoutEstimate(
-            float(
-                num_microbatches * max(pass_time, total[CostColumn.HOST_TIME]) / pp_size
-                + bubble_time
-            ),
-            float(imbalance_factor * activation_bytes / pp_size),
-        )
+        busy_time = num_microbatches * max(pass_time, total[CostColumn.HOST_TIME]) / pp_size
+        memory = imbalance_factor * activation_bytes / pp_size
+        return LayoutEstimate(float(busy_time + bubble_time), float(memory))
 
     def estimate_ideal_pipeline(self, layout: Layout) -> PipelineEstimate:
         """Estimate the pipeline as if all stages were equal, using `lower_bounds`."""
@@ -150,10 +141,8 @@ class LayoutEstimator:
         if sizes is None:
             return None
         stages, boundary_bytes = costs.stage_costs(sizes)
-        template, num_microbatches = (
-            self._space.get_template(layout),
-            self._space.count_microbatches(layout),
-        )
+        template = self._space.get_template(layout)
+        num_microbatches = self._space.count_microbatches(layout)
         if num_microbatches not in self._straggler_factors:
             plan = self._space.build_unvalidated_plan(layout)
             self._straggler_factors[num_microbatches] = plan_straggler_factor(
@@ -228,6 +217,7 @@ class LayoutEstimator:
                 update={"synchronization": synchronous, "parallelism": parallelism, "batch": batch}
             )
             cost_model = build_cost_model(plan, cluster, resolve_plan_profile(plan, cluster))
+            # Stragglers depend on the micro-batch count, so `estimate_layout_pipeline` adds them.
             self._cost_models[key] = replace(cost_model, straggler_factor=1.0)
         return self._cost_models[key]
 

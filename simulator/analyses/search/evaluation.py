@@ -56,22 +56,19 @@ class LayoutEvaluator:
             plan = request.plan.replace(layout_overrides(request.plan, layout))
             if request.library and (issues := check_library_support(plan)):
                 return LayoutCheck(f"not launchable: {issues[0].problem}")
-            memory_fraction = find_worst_device(
-                _single_worker_plan(plan), stops_at_oom=True
-            ).utilization
+            worst_device = find_worst_device(_single_worker_plan(plan), stops_at_oom=True)
         except PlanError as error:
             return LayoutCheck(f"invalid: {error.faults[0].key}")
         except RehearsalError as error:
             return LayoutCheck(f"cannot run: {' '.join(str(error).split())}")
-        memory = memory_fraction * request.capacity
+        memory = worst_device.utilization * request.capacity
         return LayoutCheck("out of memory" if memory > request.memory_limit else "", memory)
 
     def predict(self, layout: Layout) -> SweepPoint:
         """Predict a layout, approximately on a large graph; results are cached."""
         is_long = self.estimate_work(layout) > _MAX_SIMULATED_WORK
-        return self._run_prediction(
-            layout, FastEstimate(max_overlap=inf) if is_long else FastEstimate()
-        )
+        method = FastEstimate(max_overlap=inf) if is_long else FastEstimate()
+        return self._run_prediction(layout, method)
 
     def simulate(self, layout: Layout) -> SweepPoint:
         """Predict a layout with the event engine, whatever the network."""
@@ -81,10 +78,10 @@ class LayoutEvaluator:
         plan = self._request.plan
         self.work_done += self.estimate_work(layout)
         devices = layout.nodes * plan.cluster.devices_per_node
-        prediction_request = PointRequest(
+        request = PointRequest(
             plan, layout.settings, layout_overrides(plan, layout), method, devices
         )
-        ((_, point),) = self._predictions.evaluate([prediction_request])
+        ((_, point),) = self._predictions.evaluate([request])
         return point
 
     def estimate_work(self, layout: Layout) -> Count:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from rehearsal.simulator.analyses.search.layout import Layout
+from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS
 from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.simulator.prediction.sweeping.points import PointMetrics, SweepPoint
@@ -11,7 +12,7 @@ from rehearsal.topologies.units import format_quantity
 
 def format_gpu_count(count: int) -> str:
     """Return `1 GPU` or `1,024 GPUs`."""
-    return f"{count:,} GPU{'s' * (count != 1)}"
+    return pluralize(count, "GPU")
 
 
 def format_parallel_sizes(layout: Layout) -> str:

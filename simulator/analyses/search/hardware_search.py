@@ -165,11 +165,9 @@ class HardwareSearch:
 
     @override
     def __repr__(self) -> str:
-        """Return a one-line summary."""
         return f"<Machines: {len(self.results)}>"
 
     def _repr_html_(self) -> str:
-        """Render the table in a notebook."""
         rows = self._table_rows()
         table = [list(row) for row in (*rows[:1], *(row.values() for row in rows))]
         return format_html_table("The best layout on each machine", table, self._conclusion_lines())
@@ -199,7 +197,7 @@ def search_hardware(
         PlanError: an invalid argument or plan.
     """
     start_time, keep = time.monotonic(), kwargs.get("keep", ())
-    search_input, all_settings = to_search_input(plan, keep), list(expand_sweep(over))
+    search_input, all_settings = to_search_input(plan, keep), expand_sweep(over)
     results: list[HardwareResult] = []
     for num_done, settings in enumerate(all_settings):
         try:
@@ -211,6 +209,7 @@ def search_hardware(
         search_budget = budget
         if budget is not None and budget > 0:
             remaining_time = budget - (time.monotonic() - start_time)
+            # Time that earlier searches did not use goes to the remaining ones.
             search_budget = max(remaining_time / (len(all_settings) - num_done), _MIN_BUDGET)
         result = search(variant, *args, budget=search_budget, **kwargs)
         results.append(HardwareResult(settings=settings, search=result))

@@ -83,15 +83,10 @@ class LayerCosts:
 
     def layer_times(self) -> tuple[Seconds, CostTable, Seconds]:
         """Return forward plus backward time of embedding, blocks and head."""
-        cumulative_time = (
-            self.prefix_sums[:, CostColumn.FORWARD] + self.prefix_sums[:, CostColumn.BACKWARD]
-        )
-        block_times = np.diff(cumulative_time[self.block_start : self.block_end + 1])
-        return (
-            float(cumulative_time[self.block_start]),
-            block_times,
-            float(cumulative_time[-1] - cumulative_time[self.block_end]),
-        )
+        elapsed = self.prefix_sums[:, CostColumn.FORWARD] + self.prefix_sums[:, CostColumn.BACKWARD]
+        start, end = self.block_start, self.block_end
+        block_times = np.diff(elapsed[start : end + 1])
+        return float(elapsed[start]), block_times, float(elapsed[-1] - elapsed[end])
 
     def stage_costs(self, blocks_per_stage: tuple[int, ...]) -> tuple[CostTable, CostTable]:
         """Return each stage's costs and the bytes that cross each stage boundary."""
@@ -108,14 +103,10 @@ def compute_layer_costs(plan: Plan, cost_model: CostModel, row_cache: CostRowCac
     row_index_by_layer: dict[Layer, int] = {}
     rows: list[list[float]] = []
     for layer in dict.fromkeys(layers):
+        # Each `and` drops a setting that this layer ignores, so that more layouts share its row.
         key = (
-            *(
-                layer,
-                id(cost_model.profile),
-                parallelism.tensor,
-                parallelism.context,
-                parallelism.sequence,
-            ),
+            *(layer, id(cost_model.profile)),
+            *(parallelism.tensor, parallelism.context, parallelism.sequence),
             *(plan.batch.micro, shard.samples, layer.role == "block" and parallelism.recompute),
             parallelism.context > 1 and parallelism.context_method,
             plan.training.offload_parameters and parallelism.shard,
@@ -131,12 +122,13 @@ def compute_layer_costs(plan: Plan, cost_model: CostModel, row_cache: CostRowCac
     block_start = sum(layer.role == "embedding" for layer in layers)
     block_end = len(layers) - sum(layer.role == "head" for layer in layers)
     working_bytes = table[:, -1]
+    block_working_bytes = working_bytes[block_start:block_end]
     return LayerCosts(
         prefix_sums,
         block_start,
         block_end,
         output_bytes=table[:, -2],
-        block_working_bytes=float(np.median(working_bytes[block_start:block_end]))
+        block_working_bytes=float(np.median(block_working_bytes))
         if block_end > block_start
         else 0.0,
         head_working_bytes=float(working_bytes[block_end:].max(initial=0.0)),

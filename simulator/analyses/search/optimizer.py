@@ -29,13 +29,11 @@ from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds
 NUM_ALTERNATIVES = 3
 """Layouts of different families that a search tries to offer."""
 MAX_WORK: Count = 600_000
-"""Work after which a search without a time budget stops; see `Evaluator.work`."""
+"""Work after which a search without a time budget stops; see `LayoutEvaluator.work_done`."""
 
 _CORRECTION_DECAY: Ratio = 0.8  # per field in which two layouts differ
 _MIN_CORRECTION: Ratio = 0.97  # a prediction further below its estimate is an outlier
-_IMPROVEMENT_RATIO: Ratio = (
-    0.995  # candidates below this fraction of the best time are always predicted
-)
+_IMPROVEMENT_RATIO: Ratio = 0.995  # of the best time; faster candidates are always predicted
 # Estimates can be too high, so a few slower candidates are explored as well. The margin is wider if
 # nothing similar has been predicted.
 _EXPLORATION_RATIO: Ratio = 1.06
@@ -48,7 +46,7 @@ _TYPICAL_ESTIMATE_ERROR: Ratio = 0.1
 _MAX_HIDDEN_DP_FRACTION: Ratio = 0.6
 _MAX_PREDICTION_WORK: Count = 60_000  # applies only without a time budget
 _WORK_PER_SECOND = 10_000  # roughly
-_LONG_IMPROVEMENT_RATIO: Ratio = 0.99
+_LONG_IMPROVEMENT_RATIO: Ratio = 0.99  # a long prediction must promise a larger gain
 _LONG_PREDICTION_WORK: Count = 40_000
 _LONG_PREDICTION_PENALTY: Ratio = 0.02  # quick predictions go first and may prune long ones
 _MAX_ALTERNATIVE_SLOWDOWN: Ratio = 1.5  # relative to the best step time
@@ -107,7 +105,7 @@ class LayoutOptimizer:
         self._base_corrections: dict[tuple[bool, ...], Ratio] = {}
         self._default_correction: Ratio = 1.0
         self._is_lockstep = not request.plan.is_run
-        self._safe_step_times: dict[Layout, Seconds] = {}
+        self._step_times: dict[Layout, Seconds] = {}  # of the layouts that fit safely
         self._exploration_budget, self._neighbour_budget = _EXPLORATION_BUDGET, _NEIGHBOUR_BUDGET
         self._refined_layout: Layout | None = None
         # Ratios of peak memory to its estimate, for layouts with similar activations.
@@ -124,8 +122,7 @@ class LayoutOptimizer:
         self._find_risky()
         self._find_best()  # either may have come across a better layout
         num_pending = len(self._pool) + self._candidates.num_pending
-        is_complete = self._state.is_complete
-        reason = "estimated to be slower" if is_complete else "not predicted"
+        reason = "estimated to be slower" if self._state.is_complete else "not predicted"
         self._state.pruned[reason] += num_pending
         self._state.pruned["close to OOM"] += len(self._near_oom)
 
@@ -134,9 +131,7 @@ class LayoutOptimizer:
         while not self._must_stop():
             margin = _EXPLORATION_RATIO if self._exploration_budget > 0 else _IMPROVEMENT_RATIO
             entry = self._pop_candidate(self._best_time * margin, self._may_beat_best)
-            best_layout = min(
-                self._safe_step_times, key=self._safe_step_times.__getitem__, default=None
-            )
+            best_layout = min(self._step_times, key=self._step_times.__getitem__, default=None)
             if not entry and best_layout and best_layout != self._refined_layout:
                 self._refined_layout = best_layout
                 self._try_single_changes(best_layout)
@@ -147,7 +142,7 @@ class LayoutOptimizer:
             )
             if entry is None:
                 return
-            if self._safe_step_times and not self._can_afford(entry):
+            if self._step_times and not self._can_afford(entry):
                 self._state.is_complete = False
                 self._state.pruned["too long to predict"] += 1
                 continue
@@ -164,22 +159,22 @@ class LayoutOptimizer:
         """Return any layout that fits, with as little work as possible."""
         self._limit = limit
         self._candidates.stop_local_search()
-        while not self._safe_step_times and not self._must_stop():
+        while not self._step_times and not self._must_stop():
             if not (entry := self._pop_candidate(inf, lambda _: True)):
                 break
             self._predict(entry, self._request.safe_memory_limit)
-        return next((self._state.points[layout] for layout in self._safe_step_times), None)
+        return next((self._state.points[layout] for layout in self._step_times), None)
 
     @property
     def _best_time(self) -> Seconds:
-        return min(self._safe_step_times.values(), default=inf)
+        return min(self._step_times.values(), default=inf)
 
     def _must_stop(self) -> bool:
         """Whether the limit is reached; a deadline waits for the first result."""
         if time.monotonic() > self._limit.deadline:
             self._candidates.stop_local_search()
             self._state.is_complete = False
-            return bool(self._safe_step_times) or self._evaluator.work_done > MAX_WORK
+            return bool(self._step_times) or self._evaluator.work_done > MAX_WORK
         if self._evaluator.work_done > self._limit.work:
             self._state.is_complete = False
             return True
@@ -195,9 +190,8 @@ class LayoutOptimizer:
 
     def _priority(self, entry: _PoolEntry) -> Seconds:
         """Return the corrected time, with a small penalty for costly predictions."""
-        return self._corrected_time(entry) * (
-            1 + _LONG_PREDICTION_PENALTY * min(entry.work / _LONG_PREDICTION_WORK, 1)
-        )
+        penalty = _LONG_PREDICTION_PENALTY * min(entry.work / _LONG_PREDICTION_WORK, 1)
+        return self._corrected_time(entry) * (1 + penalty)
 
     def _may_beat_best(self, entry: _PoolEntry) -> bool:
         expected_time = self._corrected_time(entry)
@@ -221,6 +215,7 @@ class LayoutOptimizer:
         )
         best = min(eligible, key=self._priority, default=None)
         best_priority = self._priority(best) if best else max_time
+        # Expand the queue until its lower bound cannot beat the best entry found so far.
         while (
             self._candidates.lower_bound * self._default_correction < best_priority
             and not self._must_stop()
@@ -266,9 +261,11 @@ class LayoutOptimizer:
             self._add_candidate(time_balanced, estimator(best))
         neighbours, previous_best_time = {*layouts, time_balanced}, self._best_time
         while self._best_time == previous_best_time and not self._must_stop():
-            entries = [candidate for candidate in self._pool if candidate.layout in neighbours]
+            max_work = self._neighbour_budget / 2
             entries = [
-                candidate for candidate in entries if candidate.work < self._neighbour_budget / 2
+                entry
+                for entry in self._pool
+                if entry.layout in neighbours and entry.work < max_work
             ]
             entry = min(entries, key=self._optimistic_time, default=None)
             if entry is None or self._optimistic_time(entry) > previous_best_time:
@@ -279,21 +276,14 @@ class LayoutOptimizer:
 
     def _optimistic_time(self, entry: _PoolEntry) -> Seconds:
         """Return a neighbour's lowest plausible step time, given the errors so far."""
-        best_layout, shard = self._refined_layout, entry.layout.shard
-        if (
-            best_layout
-            and best_layout.shard
-            and shard in {2 * best_layout.shard, best_layout.shard / 2}
-        ):
-            is_adjacent = entry.layout == best_layout._replace(shard=shard)
+        best, shard = self._refined_layout, entry.layout.shard
+        if best and best.shard and shard in {2 * best.shard, best.shard / 2}:
+            is_adjacent = entry.layout == best._replace(shard=shard)
             if is_adjacent:  # estimates misjudge groups that begin to span nodes
                 return 0.0
         error = max(abs(entry.correction - 1) - _TYPICAL_ESTIMATE_ERROR, 0.0) * entry.estimate.time
-        return (
-            self._corrected_time(entry)
-            - _MAX_HIDDEN_DP_FRACTION * entry.estimate.dp_overhead
-            - error
-        )
+        hidden_time = _MAX_HIDDEN_DP_FRACTION * entry.estimate.dp_overhead
+        return self._corrected_time(entry) - hidden_time - error
 
     def _predict(self, entry: _PoolEntry, max_memory: Bytes) -> SweepPoint | None:
         """Predict a candidate if it is valid and needs at most `max_memory`."""
@@ -304,6 +294,7 @@ class LayoutOptimizer:
             *(layout.recompute, layout.recompute_modules),
         )
         errors = self._memory_errors.setdefault(memory_key, [])
+        # Skip the memory check if similar layouts were all underestimated by enough to be OOM.
         min_error = min(errors) if len(errors) >= _MIN_MEMORY_SAMPLES else 0.0
         if min_error * entry.estimate.memory > MEMORY_TOLERANCE * self._request.memory_limit:
             self._state.pruned["out of memory"] += 1
@@ -325,7 +316,7 @@ class LayoutOptimizer:
             return None
         self._state.points[layout] = point
         if fits_safely(point, self._request):
-            self._safe_step_times[layout] = step_time(point)
+            self._step_times[layout] = step_time(point)
         self._record_correction(layout, step_time(point) / entry.estimate.time)
         return point
 
@@ -347,18 +338,17 @@ class LayoutOptimizer:
     def _find_alternatives(self) -> None:
         """Predict the best layouts of other families as alternatives."""
         for _ in range(_MAX_TRIES):
-            if not self._safe_step_times or self._must_stop():
+            if not self._step_times or self._must_stop():
                 return
-            best_time_by_family: dict[tuple[int, ...], Seconds] = {}
-            for layout in sorted(self._safe_step_times, key=self._safe_step_times.__getitem__):
-                best_time_by_family.setdefault(layout.family, self._safe_step_times[layout])
-            cutoff_time = [*best_time_by_family.values()][NUM_ALTERNATIVES - 1 :][:1]
+            time_by_family: dict[tuple[int, ...], Seconds] = {}
+            for layout in sorted(self._step_times, key=self._step_times.__getitem__):
+                time_by_family.setdefault(layout.family, self._step_times[layout])
+            # Once enough families are known, a new one must beat the last that is offered.
+            cutoff = [*time_by_family.values()][NUM_ALTERNATIVES - 1 :][:1]
             max_time = _IMPROVEMENT_RATIO * min(
-                [*cutoff_time, _MAX_ALTERNATIVE_SLOWDOWN * self._best_time]
+                [*cutoff, _MAX_ALTERNATIVE_SLOWDOWN * self._best_time]
             )
-            entry = self._pop_candidate(
-                max_time, partial(_is_alternative, set(best_time_by_family))
-            )
+            entry = self._pop_candidate(max_time, partial(_is_alternative, set(time_by_family)))
             if entry is None:
                 return
             self._predict(entry, self._request.safe_memory_limit)
@@ -401,6 +391,7 @@ def _update_nearest(entry: _PoolEntry, layout: Layout, correction: Ratio) -> Non
     if _formula_key(entry.layout) != _formula_key(layout):
         return
     distance = sum(map(ne, entry.layout, layout))
+    # At equal distance the lower correction wins, which keeps the estimate optimistic.
     entry.distance, entry.correction = min(
         (entry.distance, entry.correction), (distance, correction)
     )

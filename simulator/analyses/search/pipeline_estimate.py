@@ -1,4 +1,6 @@
-"""Rank r runs m micro-batches of a_r seconds each. It also waits for the first one to
+"""Closed-form time and activation memory of a pipeline with unequal stages.
+
+Rank r runs m micro-batches of a_r seconds each. It also waits for the first one to
 
 arrive, and the step goes on until the last one is back on rank 0:
 
@@ -22,7 +24,7 @@ from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds
 
 PAIRED_OVERLAP_FRACTION: Ratio = 0.45
-"""Share of the communication of two paired passes that compute hides, at best.
+"""Fraction of the communication of two paired passes that compute hides, at best.
 
 The passes take turns in a fixed order, whatever the length of each turn.
 """
@@ -79,60 +81,44 @@ def estimate_pipeline(
     layout: Layout, costs: LayerCosts, stage_costs: CostTable, conditions: PipelineConditions
 ) -> PipelineEstimate:
     """Estimate the pipeline of a layout from the costs of its virtual stages."""
-    pp_size = layout.pipeline
+    pp_size, num_microbatches = layout.pipeline, conditions.num_microbatches
     rank_costs = _costs_by_rank(layout, stage_costs)
     forward, backward = rank_costs[:, CostColumn.FORWARD], rank_costs[:, CostColumn.BACKWARD]
     compute, pass_time = rank_costs[:, CostColumn.COMPUTE], forward + backward
     steady_time = pass_time
     if conditions.has_paired_passes:
-        paired_fraction = max(1 - pp_size / conditions.num_microbatches, 0.0)
-        steady_time = pass_time - paired_fraction * PAIRED_OVERLAP_FRACTION * np.minimum(
-            compute, pass_time - compute
-        )
+        paired_fraction = max(1 - pp_size / num_microbatches, 0.0)
+        hideable_time = np.minimum(compute, pass_time - compute)
+        steady_time = pass_time - paired_fraction * PAIRED_OVERLAP_FRACTION * hideable_time
     if layout.chunks > 1:
-        longest_chunk = (stage_costs[:, CostColumn.FORWARD] + stage_costs[:, CostColumn.BACKWARD])[
-            :-1
-        ].max()
-        steady_time = steady_time + _UNEVEN_CHUNK_STALL * max(
-            layout.chunks * longest_chunk - pass_time.max(), 0.0
-        )
+        stage_times = stage_costs[:, CostColumn.FORWARD] + stage_costs[:, CostColumn.BACKWARD]
+        excess_time = max(layout.chunks * stage_times[:-1].max() - pass_time.max(), 0.0)
+        steady_time = steady_time + _UNEVEN_CHUNK_STALL * excess_time
     straggler_delay = (conditions.straggler_factor - 1) * compute
     if pp_size == 1:
-        time = conditions.num_microbatches * float(
-            max(steady_time[0] + straggler_delay[0], rank_costs[0, CostColumn.HOST_TIME])
-        )
+        device_time = steady_time[0] + straggler_delay[0]
+        time = num_microbatches * float(max(device_time, rank_costs[0, CostColumn.HOST_TIME]))
     else:
-        time = _pipeline_time(
-            layout,
-            rank_costs,
-            pass_time + straggler_delay,
-            steady_time + straggler_delay,
-            conditions,
-        )
-    activation_bytes = _peak_activations(
-        layout, stage_costs, rank_costs, conditions.num_microbatches
-    )
+        delayed_times = pass_time + straggler_delay, steady_time + straggler_delay
+        time = _pipeline_time(layout, rank_costs, *delayed_times, conditions)
+    activation_bytes = _peak_activations(layout, stage_costs, rank_costs, num_microbatches)
     activation_bytes[:-1] += costs.block_working_bytes
     activation_bytes[-1] += max(
         costs.head_working_bytes, costs.block_working_bytes if pp_size == 1 else 0.0
     )
     parameter_columns = rank_costs[:, CostColumn.PARAMETERS : CostColumn.FROZEN_EXPERT_BYTES + 1]
     if layout.schedule == "dualpipe":
-        parameter_columns = 2 * parameter_columns
-    peak_memory_ranks = dict.fromkeys(
-        [
-            0,
-            pp_size - 1,
-            int((activation_bytes + parameter_columns[:, 2]).argmax()),
-            int(parameter_columns[:, 0].argmax()),
-        ]
-    )
+        parameter_columns = 2 * parameter_columns  # each rank holds two stages, not their mean
+    # The sharding is not known yet, so keep every rank that could have the peak.
+    most_bytes_rank = int((activation_bytes + parameter_columns[:, 2]).argmax())
+    most_params_rank = int(parameter_columns[:, 0].argmax())
+    peak_memory_ranks = dict.fromkeys([0, pp_size - 1, most_bytes_rank, most_params_rank])
     busiest = pass_time.argmax()
     host_slowdown = max(rank_costs[busiest, CostColumn.HOST_TIME] / pass_time[busiest], 1.0)
     return PipelineEstimate(
         time,
-        conditions.num_microbatches * max(float(pass_time.max() - steady_time.max()), 0.0),
-        conditions.num_microbatches,
+        num_microbatches * max(float(pass_time.max() - steady_time.max()), 0.0),
+        num_microbatches,
         float(host_slowdown * forward[busiest]),
         float(host_slowdown * backward[busiest]),
         tuple(
@@ -145,9 +131,9 @@ def estimate_pipeline(
 def _costs_by_rank(layout: Layout, stage_costs: CostTable) -> CostTable:
     """Return the costs of one micro-batch on each rank."""
     pp_size, rank_costs = layout.pipeline, stage_costs
-    if layout.schedule in {"zb-v", "dualpipe-v"}:
+    if layout.schedule in {"zb-v", "dualpipe-v"}:  # rank r holds stages r and 2 p - 1 - r
         rank_costs = stage_costs[:pp_size] + stage_costs[pp_size:][::-1]
-    elif layout.schedule == "dualpipe":
+    elif layout.schedule == "dualpipe":  # half of the micro-batches run in each direction
         rank_costs = (stage_costs + stage_costs[::-1]) / 2
     elif layout.chunks > 1:
         rank_costs = stage_costs.reshape(layout.chunks, pp_size, -1).sum(axis=0)
@@ -168,7 +154,7 @@ def _pipeline_time(
     send_time = chunks * conditions.send_time
     if conditions.has_blocking_sends:
         blocking_time = np.full(pp_size, 2 * send_time)
-        blocking_time[[0, -1]] -= conditions.send_time
+        blocking_time[[0, -1]] -= conditions.send_time  # the end stages have one neighbour
         steady_time = steady_time + blocking_time
     else:
         steady_time = np.maximum(
@@ -210,10 +196,8 @@ def _peak_activations(
 ) -> CostTable:
     """Return the peak size of the saved activations on each rank [B]."""
     pp_size = layout.pipeline
-    saved, deferred = (
-        rank_costs[:, CostColumn.SAVED_ACTIVATIONS],
-        rank_costs[:, CostColumn.WGRAD_ACTIVATIONS],
-    )
+    saved = rank_costs[:, CostColumn.SAVED_ACTIVATIONS]
+    deferred = rank_costs[:, CostColumn.WGRAD_ACTIVATIONS]
     rank = np.arange(pp_size, dtype=float)
     num_deferred = np.zeros(pp_size)
     match layout.schedule:
@@ -222,23 +206,16 @@ def _peak_activations(
         case "interleaved":
             # A round of every chunk, and then more of the first or fewer of the last.
             num_extra = np.minimum(pp_size - 2 * rank - 1, num_microbatches - pp_size)
-            end_chunk_bytes = (
-                stage_costs[:pp_size, CostColumn.SAVED_ACTIVATIONS],
-                stage_costs[-pp_size:, CostColumn.SAVED_ACTIVATIONS],
-            )
-            peak: CostTable = pp_size * saved + num_extra * np.where(
-                num_extra > 0, *end_chunk_bytes
-            )
+            stage_bytes = stage_costs[:, CostColumn.SAVED_ACTIVATIONS]
+            chunk_bytes = np.where(num_extra > 0, stage_bytes[:pp_size], stage_bytes[-pp_size:])
+            peak: CostTable = pp_size * saved + num_extra * chunk_bytes
             return peak
         case "zb-h1" | "zb-auto":
             in_flight, num_deferred = pp_size - rank, rank
         case "zb-h2":
             in_flight, num_deferred = 2 * (pp_size - rank) - 1, 2 * rank
         case "zb-v":
-            in_flight, num_deferred = (
-                np.full(pp_size, float(pp_size)),
-                np.full(pp_size, pp_size / 2),
-            )
+            in_flight, num_deferred = np.full(pp_size, 1.0 * pp_size), np.full(pp_size, pp_size / 2)
         case "dualpipe":
             in_flight, num_deferred = np.full(pp_size, pp_size + 1.0), np.full(pp_size, pp_size / 2)
         case "dualpipe-v":

@@ -14,6 +14,7 @@ from typing import Any
 
 import tomlkit
 
+from rehearsal.simulator.analyses.dotted_keys import get_dotted
 from rehearsal.simulator.analyses.search.layout import (
     LAYOUT_KEYS,
     Layout,
@@ -46,7 +47,7 @@ def apply_layout_to_text(
     override_tables, _ = apply_overrides({}, overrides_from_mapping(overrides))
     _rebase_paths(override_tables, override_tables, Path(), target.parent)
     for key, value in overrides.items():
-        _set_dotted(document, key, None if value is None else _get_dotted(override_tables, key))
+        _set_dotted(document, key, None if value is None else get_dotted(override_tables, key))
     tables = resolve_paths(canonical_tables(document.unwrap()), target.parent)
     for key, value in _layout_edits(tables, best).items():
         _set_dotted(document, key, value)
@@ -69,23 +70,17 @@ def _layout_edits(tables: Mapping[str, Any], best: Plan) -> dict[str, Any]:
     edits = {
         key: list(value) if isinstance(value, tuple) else value for key, value in edits.items()
     }
+    # Omit each new key whose absence gives the same plan.
     expected_dump = Plan.from_mapping(tables, edits).model_dump()
     for key in LAYOUT_KEYS.values():
         is_default = edits[key] == _DEFAULT_SETTINGS[key] or key == LAYOUT_KEYS["data"]
-        if is_default and _get_dotted(tables, key) is None and key != LAYOUT_KEYS["micro"]:
+        if is_default and get_dotted(tables, key) is None and key != LAYOUT_KEYS["micro"]:
             with suppress(PlanError):  # a library's default may differ
                 if Plan.from_mapping(tables, edits | {key: None}).model_dump() == expected_dump:
                     edits[key] = None
-    edits = {key: value for key, value in edits.items() if value != _get_dotted(tables, key)}
+    edits = {key: value for key, value in edits.items() if value != get_dotted(tables, key)}
     # Bounds on the old layout's prediction would fail `simulate check`.
     return edits | {"expect": None} if edits else edits
-
-
-def _get_dotted(tables: Any, key: str) -> Any:
-    """Return the value of a dotted key, or None if it is unset."""
-    for name in key.split("."):
-        tables = tables.get(name) if isinstance(tables, Mapping) else None
-    return tables
 
 
 def _set_dotted(document: MutableMapping[str, Any], key: str, value: Any) -> None:
@@ -111,9 +106,9 @@ def _rebase_paths(document: Any, tables: Mapping[str, Any], source: Path, target
     if source.resolve() == target.resolve():
         return
     tables = canonical_tables(tables)
-    for key_path, path in list(
-        _iter_changed_strings(tables, resolve_paths(tables, source.resolve()))
-    ):
+    # The paths are exactly the strings that resolving changes.
+    resolved = resolve_paths(tables, source.resolve())
+    for key_path, path in list(_iter_changed_strings(tables, resolved)):
         with suppress(ValueError):  # Windows has no relative path to another drive
             path = Path(os.path.relpath(path, target.resolve())).as_posix()  # noqa: PLW2901
         if all(isinstance(part, str) for part in key_path):

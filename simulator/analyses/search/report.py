@@ -19,6 +19,7 @@ from rehearsal.simulator.analyses.search.formatting import (
 from rehearsal.simulator.analyses.search.layout import Layout
 from rehearsal.simulator.analyses.search.validated_layouts import is_unvalidated
 from rehearsal.simulator.output.reporting.columns import align_columns, format_html_table
+from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.topologies.units import convert_to_unit
@@ -44,11 +45,8 @@ _OBJECTIVE_LABELS = {
 
 def format_search(search: Search) -> str:
     """Format the title, table and advice, warning if the search is incomplete."""
-    heading = [
-        line
-        for paragraph in (*incomplete_warning(search), format_title(search))
-        for line in _wrap(paragraph)
-    ]
+    titles = (*incomplete_warning(search), format_title(search))
+    heading = [line for title in titles for line in _wrap(title)]
     table = format_table(_build_rows(search))
     lines = [line for paragraph in format_advice(search) for line in _wrap(paragraph) or [""]]
     return "\n".join([*heading, "", *table, *[""] * bool(table), *lines])
@@ -72,7 +70,7 @@ def format_title(search: Search) -> str:
     """Name the job and the objective that its layouts are ranked by."""
     request = search.request
     plan = request.plan
-    name = plan.title or plan.build_model().name
+    name = plan_name(plan)
     if not plan.title and len(request.nodes) == 1:
         name += f" on {format_gpu_count(request.nodes[0] * plan.cluster.devices_per_node)}"
     library = f" for {request.library}" if request.library else ""
@@ -132,8 +130,7 @@ def _build_rows(search: Search) -> list[dict[str, str]]:
         if point.plan is None:
             continue
         name = "yours" if point is search.own else str(rank)
-        name += "*" * (len(pareto_ids) > 1 and id(point) in pareto_ids) + "?" * is_unvalidated(
-            point
-        )
+        name += "*" * (len(pareto_ids) > 1 and id(point) in pareto_ids)
+        name += "?" * is_unvalidated(point)
         rows.append({"": name, **layout_cells(point), "note": bottleneck_label(search, point)})
     return rows

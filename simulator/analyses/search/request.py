@@ -75,11 +75,7 @@ def make_request(  # noqa: PLR0913 - the arguments of `search`
     budget: Seconds | None = None,
     any_library: bool = False,
 ) -> SearchRequest:
-    """Validate the arguments of `search`.
-
-    Raises:
-        PlanError: with every error.
-    """
+    """Validate the arguments of `search`, and raise one `PlanError` that lists all errors."""
     keep = [canonical_key(key) for key in keep]
     limits, issues = parse_limits(within or {})
     issues += [*_iter_plan_issues(plan), *_iter_node_issues(nodes, keep), *_iter_keep_issues(keep)]
@@ -119,6 +115,7 @@ def _iter_plan_issues(plan: Plan) -> Iterator[PlanIssue]:
 def _iter_node_issues(nodes: Sequence[int] | None, keep: Sequence[str]) -> Iterator[PlanIssue]:
     if nodes is None:
         return
+    # `isinstance` would accept a bool.
     if not nodes or any(type(count) is not int or count < 1 for count in nodes):
         problem = f"must be positive node counts, got {list(nodes)}"
         yield PlanIssue("nodes", problem, "write 4,8,16")

@@ -5,12 +5,13 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from operator import le
 from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
 from rehearsal.simulator.analyses.scaling.curve import Scaling
-from rehearsal.simulator.analyses.search.conclusion import format_search_conclusion
+from rehearsal.simulator.analyses.search.conclusion import format_advice, incomplete_warning
 from rehearsal.simulator.analyses.search.evaluation import is_estimate
 from rehearsal.simulator.analyses.search.formatting import get_layers_per_stage
 from rehearsal.simulator.analyses.search.layout import LAYOUT_KEYS, Layout
@@ -19,6 +20,7 @@ from rehearsal.simulator.analyses.search.report import format_search, format_sea
 from rehearsal.simulator.analyses.search.request import SearchRequest
 from rehearsal.simulator.analyses.search.validated_layouts import is_unvalidated
 from rehearsal.simulator.output.reporting.dataframes import Tabular
+from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.output.reporting.text_encoding import format_csv
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.budget.cost import RunCost, estimate_run_cost
@@ -39,13 +41,13 @@ class Search(Tabular):
     """The result of a search.
 
     Fields:
-        request: what was asked for.
+        request: the arguments of the search.
         ranked: layouts that fit and are not close to OOM, the best first.
-        own: the plan as it was given; also in `ranked` if it qualifies.
-        num_priced: layouts that were predicted.
+        own: the user's original layout; also in `ranked` if it qualifies.
+        num_priced: the number of layouts that were predicted.
         left_out: the number of pruned layouts, by reason.
         relaxations: if nothing fits, changes to the request with which something does.
-        risky: layouts that are better than the best, but close to OOM.
+        risky: layouts that beat the best ranked one, but are close to OOM.
         first_change: the given plan with the one setting of the best layout that gains
             most; its `settings` name it. None if no single setting gains.
         is_interrupted: whether the user interrupted the search.
@@ -104,14 +106,7 @@ class Search(Tabular):
         return tuple(
             point
             for point, point_costs in zip(self.ranked, costs, strict=True)
-            if not any(
-                other_costs != point_costs
-                and all(
-                    other_cost <= cost
-                    for other_cost, cost in zip(other_costs, point_costs, strict=True)
-                )
-                for other_costs in costs
-            )
+            if not any(other != point_costs and all(map(le, other, point_costs)) for other in costs)
         )
 
     @property
@@ -136,7 +131,7 @@ class Search(Tabular):
     @property
     def answer(self) -> str:
         """The layouts to try and what was pruned, in words."""
-        return format_search_conclusion(self)
+        return "\n".join(filter(None, [*incomplete_warning(self), *format_advice(self)]))
 
     def text(self) -> str:
         """Return the report that `simulate search` prints, at most 80 columns wide."""
@@ -152,7 +147,7 @@ class Search(Tabular):
         request, best_cost = self.request, self.cost
         return {
             "schema_version": SCHEMA_VERSION,
-            "title": request.plan.title or request.plan.build_model().name,
+            "title": plan_name(request.plan),
             "objective": request.objective,
             "nodes": list(request.nodes),
             "kept": sorted(LAYOUT_KEYS[name] for name in request.pinned),
@@ -227,12 +222,9 @@ class Search(Tabular):
 
     @override
     def __repr__(self) -> str:
-        """Return a one-line summary."""
-        name = self.request.plan.title or self.request.plan.build_model().name
-        return f"<Search: {name}, {len(self.ranked)} plans>"
+        return f"<Search: {plan_name(self.request.plan)}, {len(self.ranked)} plans>"
 
     def _repr_html_(self) -> str:
-        """Render the table and conclusion in a notebook."""
         return format_search_html(self)
 
 

@@ -21,8 +21,8 @@ from rehearsal.simulator.planning.text.overrides import (
 )
 from rehearsal.simulator.planning.text.parser import parse_sections
 
-# Keys that are an error once the degree or schedule that they configure is removed.
-_DEPENDENT_KEYS = (*("async_tensor", "expert_imbalance", "expert_neighbours", "expert_nodes"),)
+# Keys that are an error once the parallel size that they configure is removed.
+_DEPENDENT_KEYS = ("async_tensor", "expert_imbalance", "expert_neighbours", "expert_nodes")
 
 
 class SearchInput(NamedTuple):
@@ -76,19 +76,13 @@ def _with_placeholder_layout(
             sections = parse_sections(content, overrides_from_mapping(changes))
             parallelism = sections.get("parallelism", ParallelismSection())
             batch, gpus = sections["batch"], sections["cluster"].num_devices
-            dp_size = max(
-                gpus // (parallelism.tensor * parallelism.context * parallelism.pipeline), 1
-            )
-            placeholder_batch_size = 2 * parallelism.pipeline * dp_size * max(batch.micro, 1)
-            valid_plan = Plan.from_mapping(
-                content, {**changes, "batch.global": placeholder_batch_size}
-            )
+            replica_size = parallelism.tensor * parallelism.context * parallelism.pipeline
+            dp_size = max(gpus // replica_size, 1)
+            batch_size = 2 * parallelism.pipeline * dp_size * max(batch.micro, 1)
+            valid_plan = Plan.from_mapping(content, {**changes, "batch.global": batch_size})
             actual_batch = valid_plan.batch.with_derived(global_=batch.global_)
-            issue = error.faults[0]
-            return SearchInput(
-                valid_plan.model_copy(update={"batch": actual_batch}),
-                f"{issue.key}: {issue.problem}",
-            )
+            plan = valid_plan.model_copy(update={"batch": actual_batch})  # skips validation
+            return SearchInput(plan, f"{error.faults[0].key}: {error.faults[0].problem}")
     raise error
 
 

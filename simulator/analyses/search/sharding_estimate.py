@@ -85,12 +85,9 @@ class ShardingEstimate:
             self._params_per_collective = self._gathered_block_bytes / self._dtype_bytes
 
     def _reduces_every_microbatch(self, num_microbatches: int) -> bool:
-        parallelism = self._plan.parallelism
-        is_requested = (
-            parallelism.pipeline == 1
-            if parallelism.reduce_each is None
-            else parallelism.reduce_each
-        )
+        is_requested = self._plan.parallelism.reduce_each
+        if is_requested is None:
+            is_requested = self._plan.parallelism.pipeline == 1
         return self._zero_stage > 1 and (is_requested or num_microbatches == 1)
 
     def _num_updated_params(self, rank: RankMemory) -> Count:
@@ -102,9 +99,8 @@ class ShardingEstimate:
         if self._plan.training.offload_parameters:
             return 0.0
         dense_shards, expert_shards = self._shard_sizes if self._zero_stage == 3 else (1, 1)
-        return (
-            rank.frozen_bytes - rank.frozen_expert_bytes
-        ) / dense_shards + rank.frozen_expert_bytes / expert_shards
+        dense_bytes = rank.frozen_bytes - rank.frozen_expert_bytes
+        return dense_bytes / dense_shards + rank.frozen_expert_bytes / expert_shards
 
     def peak_tensor_bytes(self, layout: Layout, pipeline: PipelineEstimate) -> Bytes:
         """Return the peak size of all tensors on the GPU that needs most memory [B]."""
@@ -118,7 +114,10 @@ class ShardingEstimate:
                 fraction * self._grad_dtype_bytes * (1 - 1 / self._shard_sizes[1])
             )
         elif not self._zero_stage and num_microbatches == layout.pipeline == 1:
+            # Negative: if gradients are freed between steps, they are absent at the activation
+            # peak.
             unsharded_grad_bytes = -self._grad_dtype_bytes * frees_gradients(self._plan)
+        # FSDP holds the current block and the prefetched one.
         gathered_bytes = 2 * self._gathered_block_bytes if self._zero_stage == 3 else 0.0
         return max(
             self._state_bytes_per_param[0] * (rank.num_parameters - rank.num_expert_parameters)
@@ -135,37 +134,28 @@ class ShardingEstimate:
         """Return the step time, including data parallelism and the optimizer [s]."""
         parallelism, num_microbatches = self._plan.parallelism, pipeline.num_microbatches
         largest_rank = max(pipeline.ranks, key=lambda rank: rank.num_parameters)
-        reduce_rate, replica_reduce_rate, gather_rate = self._rank_rates(largest_rank)
+        reduce_rate, hsdp_rate, gather_rate = self._rank_rates(largest_rank)
         time = pipeline.time + self._update_time_per_param * self._num_updated_params(largest_rank)
         if self._zero_stage > 1:  # passes with collectives between their layers do not pair
             time += pipeline.hidden_time
         forward, backward = pipeline.forward_time, pipeline.backward_time
         chunks = layout.num_stages // layout.pipeline
         overlaps = self._plan.synchronization.overlap
-        num_params, num_slots = (
-            largest_rank.num_parameters,
-            num_microbatches + (layout.pipeline - 1) / chunks,
-        )
+        num_params = largest_rank.num_parameters
+        num_slots = num_microbatches + (layout.pipeline - 1) / chunks  # includes the bubble
         if self._zero_stage == 3:
             has_prefetch, sharding = parallelism.prefetch > 0, self._sharding
             assert sharding
             # Frozen weights are gathered, but have no gradients to reduce.
-            gather_rate *= 1 + largest_rank.frozen_bytes / (
-                self._dtype_bytes * max(num_params, 1.0)
-            )
-            regather_rate = gather_rate * (
-                parallelism.reshard and not sharding.keeps_params_after_backward
-            )
-            forward_rate = (
-                gather_rate
-                if parallelism.reshard or not sharding.keeps_params_until_step_end
-                else gather_rate / num_microbatches
-            )
-            backward_rate = (
-                max(regather_rate + reduce_rate, replica_reduce_rate)
-                if self._reduces_every_microbatch(num_microbatches)
-                else regather_rate
-            )
+            trainable_bytes = self._dtype_bytes * max(num_params, 1.0)
+            gather_rate *= 1 + largest_rank.frozen_bytes / trainable_bytes
+            regathers = parallelism.reshard and not sharding.keeps_params_after_backward
+            forward_rate, regather_rate = gather_rate, gather_rate * regathers
+            if sharding.keeps_params_until_step_end and not parallelism.reshard:
+                forward_rate = gather_rate / num_microbatches  # one gather per step
+            backward_rate = regather_rate
+            if self._reduces_every_microbatch(num_microbatches):
+                backward_rate = max(regather_rate + reduce_rate, hsdp_rate)
             extra_time = self._exposed_time(forward_rate, num_params, forward * has_prefetch)
             extra_time += self._exposed_time(
                 backward_rate, num_params, backward * (has_prefetch or overlaps)
@@ -177,18 +167,14 @@ class ShardingEstimate:
         else:
             overlap_window = forward * parallelism.overlap_gather
             # With overlap, each rank starts to gather when a micro-batch reaches it.
-            mean_gather = (
-                self._rank_rates(self._mean_rank)[2],
-                self._mean_rank.num_parameters / chunks,
-            )
-            chunk_gather_time = self._exposed_time(*mean_gather, forward / chunks)
+            *_, mean_gather_rate = self._rank_rates(self._mean_rank)
+            chunk_params = self._mean_rank.num_parameters / chunks
+            chunk_gather_time = self._exposed_time(mean_gather_rate, chunk_params, forward / chunks)
             staggered_gather_time = layout.pipeline * chunk_gather_time * parallelism.overlap_gather
             time += max(
                 self._exposed_time(gather_rate, num_params, overlap_window), staggered_gather_time
             )
-        reduce_rate = (
-            max(reduce_rate, replica_reduce_rate) if overlaps else reduce_rate + replica_reduce_rate
-        )
+        reduce_rate = max(reduce_rate, hsdp_rate) if overlaps else reduce_rate + hsdp_rate
         if self._reduces_every_microbatch(num_microbatches):
             overlap_window = (forward + backward) * overlaps
             time += (num_microbatches - 1) * self._exposed_time(
@@ -201,13 +187,9 @@ class ShardingEstimate:
                 reduce_rate, num_params, overlap_window, has_tail=False
             )
         # Rank 0 ends its backward passes last; other ranks reduce in the bubble.
-        num_params, (reduce_rate, replica_reduce_rate, _) = (
-            pipeline.ranks[0].num_parameters,
-            self._rank_rates(pipeline.ranks[0]),
-        )
-        reduce_rate = (
-            max(reduce_rate, replica_reduce_rate) if overlaps else reduce_rate + replica_reduce_rate
-        )
+        num_params = pipeline.ranks[0].num_parameters
+        reduce_rate, hsdp_rate, _ = self._rank_rates(pipeline.ranks[0])
+        reduce_rate = max(reduce_rate, hsdp_rate) if overlaps else reduce_rate + hsdp_rate
         # With virtual stages, a chunk's gradients are final up to a round earlier.
         lead_time = (chunks - 1) * min(layout.pipeline, num_microbatches) * (backward + forward / 2)
         return time + self._exposed_time(
@@ -239,12 +221,8 @@ class ShardingEstimate:
     def _update_time_per_param(self) -> Seconds:
         plan, cost_model = self._plan, self._get_cost_model()
         if plan.training.has_cpu_optimizer:
-            return (
-                cost_model.item_timing(
-                    build_cpu_optimizer_step(plan, self._params_per_collective), "step"
-                ).device_time
-                / self._params_per_collective
-            )
+            step = build_cpu_optimizer_step(plan, self._params_per_collective)
+            return cost_model.item_timing(step, "step").device_time / self._params_per_collective
         return optimizer_traffic_per_param(plan) / cost_model.copy_bandwidth
 
     def _rank_rates(self, rank: RankMemory) -> list[Seconds]:
@@ -258,33 +236,22 @@ class ShardingEstimate:
 
         The entries are the gradient reduction, HSDP's all-reduce and the all-gather.
         """
-        sharding, no_cost = self._sharding, (0.0, 0.0)
-        gradients = GradBuffer(self._params_per_collective, self._grad_dtype_bytes)
-        num_bytes_sent = compressed_bytes(self._plan.synchronization, gradients)
+        sharding, num_params, no_cost = self._sharding, self._params_per_collective, (0.0, 0.0)
+        gradients = GradBuffer(num_params, self._grad_dtype_bytes)
+        grad_bytes = compressed_bytes(self._plan.synchronization, gradients)
         if sharding is None:
-            return [
-                self._collective_rate("all-reduce", ("data", "expert-data"), num_bytes_sent),
-                no_cost,
-                no_cost,
-            ]
+            all_reduce = self._collective_rate("all-reduce", ("data", "expert-data"), grad_bytes)
+            return [all_reduce, no_cost, no_cost]
         axes: tuple[Axis, Axis] = ("shard", sharding.expert_axis)
         pattern: Pattern = "all-reduce" if sharding.all_reduces_grads else "reduce-scatter"
-        replica_reduce = no_cost
+        hsdp_all_reduce = no_cost
         if sharding.num_shard_replicas > 1:
-            shard_fraction = (
-                self._num_updated_params(self._mean_rank) / self._mean_rank.num_parameters
-            )
-            message = Message(
-                "gradients", "all-reduce", "replicate", num_bytes_sent * shard_fraction
-            )
-            rate = self._get_cost_model().message_time(message) / (
-                self._params_per_collective * shard_fraction
-            )
-            replica_reduce = rate / self._shard_sizes[0], rate / self._shard_sizes[1]
-        gather = self._collective_rate(
-            "all-gather", axes, self._dtype_bytes * self._params_per_collective
-        )
-        return [self._collective_rate(pattern, axes, num_bytes_sent), replica_reduce, gather]
+            fraction = self._num_updated_params(self._mean_rank) / self._mean_rank.num_parameters
+            message = Message("gradients", "all-reduce", "replicate", grad_bytes * fraction)
+            rate = self._get_cost_model().message_time(message) / (num_params * fraction)
+            hsdp_all_reduce = rate / self._shard_sizes[0], rate / self._shard_sizes[1]
+        gather = self._collective_rate("all-gather", axes, self._dtype_bytes * num_params)
+        return [self._collective_rate(pattern, axes, grad_bytes), hsdp_all_reduce, gather]
 
     def _collective_rate(
         self, pattern: Pattern, axes: tuple[Axis, Axis], num_bytes: Bytes
@@ -296,6 +263,5 @@ class ShardingEstimate:
             and message_time(Message("states", pattern, axis, num_bytes * fraction)) / fraction
             for axis, fraction in zip(axes, (1 - expert_fraction, expert_fraction), strict=True)
         )
-        return float(dense) / self._params_per_collective, float(
-            expert
-        ) / self._params_per_collective
+        num_params = self._params_per_collective
+        return float(dense) / num_params, float(expert) / num_params

@@ -214,7 +214,7 @@ class SearchSpace:
         cp_sizes = {_largest_at_most(values["context"], cp) for cp in (1, domain_size)}
         size_pairs = {*product(tp_sizes, cp_sizes)}
         size_pairs.add((values["tensor"][-1], values["context"][0]))
-        for tp_size in sorted(tp_sizes):  # the fewest and the most context ranks that work
+        for tp_size in sorted(tp_sizes):  # add the smallest and largest usable CP size
             usable = [
                 cp
                 for cp in values["context"]
@@ -291,6 +291,7 @@ class SearchSpace:
         for micro_batch_size in self._values["micro"]:
             factor, remainder = divmod(micro_batch_size, layer_layout.micro)
             larger = layer_layout._replace(micro=micro_batch_size)
+            # A prime has exactly two divisors.
             if not remainder and len(divisors(factor)) == 2 and self.pipelines(larger):
                 yield larger
 
@@ -308,6 +309,7 @@ class SearchSpace:
             changed = layer_layout._replace(
                 **{name: self._values[name][i] for name, i in indices.items()}
             )
+            # Turning TP on or off changes which dependent settings, such as SP, are valid.
             if (changed.tensor > 1) == (layer_layout.tensor > 1) and self.pipelines(changed):
                 return [changed]
             if variants := self._usable_variants(changed):
@@ -316,9 +318,7 @@ class SearchSpace:
     def pipelines(self, layer_layout: LayerLayout) -> list[Layout]:
         """Return a layout for each PP size and rank order that suits `layer_layout`."""
         if layer_layout not in self._pipelines:
-            layouts = (
-                list(self._iter_pipelines(layer_layout)) if self._is_possible(layer_layout) else []
-            )
+            layouts = self._iter_pipelines(layer_layout) if self._is_possible(layer_layout) else ()
             keys = (*LayerLayout._fields, "pipeline", "order")
             self._pipelines[layer_layout] = [
                 layout for layout in layouts if self.supports(layout, keys)
@@ -326,24 +326,19 @@ class SearchSpace:
         return self._pipelines[layer_layout]
 
     def _is_possible(self, layer_layout: LayerLayout) -> bool:
-        tp_size, tokens = layer_layout.tensor, self._model.tokens_per_sample
-        if layer_layout.sequence and (tp_size == 1 or tokens % (tp_size * layer_layout.context)):
+        tp_size, cp_size, ep_size = layer_layout[:3]
+        has_sp, tokens = layer_layout.sequence, self._model.tokens_per_sample
+        if has_sp and (tp_size == 1 or tokens % (tp_size * cp_size)):
             return False
-        if layer_layout.expert_tensor and (
-            not layer_layout.sequence or layer_layout.expert % tp_size
-        ):
+        if layer_layout.expert_tensor and (not has_sp or ep_size % tp_size):
             return False
         for name in ("context_method", "recompute_modules"):
             if getattr(layer_layout, name) not in self._field_values(layer_layout, name):
                 return False
         is_ulysses = layer_layout.context_method == "ulysses"
-        if (
-            is_ulysses
-            and layer_layout.context > 1
-            and self._num_heads % (tp_size * layer_layout.context)
-        ):
+        if is_ulysses and cp_size > 1 and self._num_heads % (tp_size * cp_size):
             return False
-        return self.num_gpus % (tp_size * layer_layout.context) == 0
+        return self.num_gpus % (tp_size * cp_size) == 0
 
     def _iter_pipelines(self, layer_layout: LayerLayout) -> Iterator[Layout]:
         remaining_gpus = self.num_gpus // (layer_layout.tensor * layer_layout.context)
@@ -362,13 +357,11 @@ class SearchSpace:
                 or global_dp_size not in self._unless_pinned("data", [global_dp_size])
             ):
                 continue
-            does_order_matter = (
-                min(pp_size, dp_size) > 1 and self.num_gpus > domain_size > layer_layout.tensor
-            )
-            has_choice = does_order_matter and layer_layout.context == layer_layout.expert == 1
-            for order in self._unless_pinned(
-                "order", RANK_ORDERS if has_choice else RANK_ORDERS[:1]
-            ):
+            # The rank order decides whether PP or DP gets the rest of the fast domain.
+            has_choice = min(pp_size, dp_size) > 1 and self.num_gpus > domain_size > layout.tensor
+            has_choice = has_choice and layout.context == layout.expert == 1
+            orders = RANK_ORDERS if has_choice else RANK_ORDERS[:1]
+            for order in self._unless_pinned("order", orders):
                 yield layout._replace(order=order)
 
     @property
@@ -518,10 +511,8 @@ class SearchSpace:
         if not self._request.library:
             return True
         keys = {LAYOUT_KEYS[name] for name in fields}
-        return not any(
-            fault.key in keys
-            for fault in check_library_support(self.build_unvalidated_plan(layout))
-        )
+        issues = check_library_support(self.build_unvalidated_plan(layout))
+        return not any(issue.key in keys for issue in issues)
 
     def build_unvalidated_plan(self, layout: Layout) -> Plan:
         """Build one worker's plan for a layout, skipping validation for speed."""
@@ -546,15 +537,11 @@ class SearchSpace:
 
     def get_template(self, layout: Layout) -> Plan:
         """Return a cached plan with the library defaults that apply to a layout."""
+        # The key must hold every setting that a library's defaults can depend on.
         key = (
             *(layout.tensor > 1, layout.pipeline > 1, layout.expert > 1),
-            *(
-                layout.sequence,
-                layout.zero,
-                layout.schedule,
-                layout.recompute == "full",
-                layout.recompute == "selective",
-            ),
+            *(layout.sequence, layout.zero, layout.schedule),
+            *(layout.recompute == "full", layout.recompute == "selective"),
             *(layout.context_method, layout.overlap_passes, layout.recompute_modules),
         )
         if key not in self._templates:

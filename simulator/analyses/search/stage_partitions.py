@@ -47,6 +47,7 @@ def _iter_balanced_sizes(layout: Layout, costs: LayerCosts) -> Iterator[StageSiz
     embedding_time, block_times, head_time = _relative_times(costs)
     num_stages = layout.num_stages
     min_blocks = [1] * num_stages
+    # The embedding and the head can each fill a stage without any block.
     if costs.block_start:
         min_blocks[0] = 0
     if costs.block_end < len(costs.output_bytes):
@@ -55,9 +56,8 @@ def _iter_balanced_sizes(layout: Layout, costs: LayerCosts) -> Iterator[StageSiz
         return
     pipeline = layout.schedule, layout.pipeline, layout.chunks
     yield _balance_by_rank(pipeline, tuple(min_blocks), len(block_times), embedding_time, head_time)
-    if max(block_times) > _UNEQUAL_BLOCK_RATIO * min(block_times) and num_stages <= len(
-        block_times
-    ):
+    are_unequal = max(block_times) > _UNEQUAL_BLOCK_RATIO * min(block_times)
+    if are_unequal and num_stages <= len(block_times):
         yield _cached_balanced_sizes(block_times, num_stages, embedding_time, head_time)
 
 

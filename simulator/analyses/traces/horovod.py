@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from statistics import mode
 from typing import Any
 
-from rehearsal.simulator.analyses.traces.intervals import Interval, IntervalUnion
+from rehearsal.simulator.analyses.traces.intervals import Interval, total_time_by_kind
 from rehearsal.simulator.analyses.traces.traced_step import (
     TracedStep,
     classify_collective,
@@ -41,38 +41,26 @@ def read_horovod(events: Sequence[_Event], num_steps: int | None) -> TracedStep:
             collectives_by_tensor[tensor].append((kind, interval))
     if not collectives_by_tensor:
         raise ValueError("it contains no completed Horovod collective")
-    step_count = num_steps or mode(
-        len(collectives) for collectives in collectives_by_tensor.values()
-    )
-    regular_tensors = [
-        collectives
-        for collectives in collectives_by_tensor.values()
-        if len(collectives) == step_count
-    ]
-    first_tensor = min(
-        regular_tensors or collectives_by_tensor.values(), key=lambda collectives: collectives[0][1]
-    )
-    messages = [
-        message for collectives in collectives_by_tensor.values() for message in collectives
-    ]
+    tensors = collectives_by_tensor.values()
+    # Most tensors are reduced once per step, so the most common count is the step count.
+    step_count = num_steps or mode(map(len, tensors))
+    regular_tensors = [collectives for collectives in tensors if len(collectives) == step_count]
+    first_tensor = min(regular_tensors or tensors, key=lambda collectives: collectives[0][1])
+    messages = [message for collectives in tensors for message in collectives]
     start = min(interval[0] for _, interval in messages)
     end = max(interval[1] for _, interval in messages)
     step_time = (end - start) / step_count
+    # Prefer one tensor's period, since `end - start` omits the compute before the first collective.
     if len(first_tensor) > 1:
         step_time = (first_tensor[-1][1][0] - first_tensor[0][1][0]) / (len(first_tensor) - 1)
+    total_times = total_time_by_kind(messages, start, end)
     return TracedStep(
         source="Horovod Timeline",
         num_steps=step_count,
         step_time_s=step_time,
         compute_s=None,
         exposed_s=None,
-        under_way_s={
-            kind: IntervalUnion(
-                interval for message_kind, interval in messages if message_kind == kind
-            ).length_within(start, end)
-            / step_count
-            for kind in sorted({kind for kind, _ in messages})
-        },
+        under_way_s={kind: time / step_count for kind, time in total_times.items()},
         idle_s=None,
     )
 

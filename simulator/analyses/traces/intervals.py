@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate
 
 from rehearsal.topologies.units import Seconds
@@ -42,6 +42,17 @@ class IntervalUnion:
     def length_within(self, start: Seconds, end: Seconds) -> Seconds:
         """Return the covered time between `start` and `end` [s]."""
         return self.length_before(end) - self.length_before(start) if end > start else 0.0
+
+
+def total_time_by_kind(
+    messages: Sequence[tuple[str, Interval]], start: Seconds, end: Seconds
+) -> dict[str, Seconds]:
+    """Return the time within a window during which each kind of collective is active [s]."""
+    total_times = {}
+    for kind in sorted({kind for kind, _ in messages}):
+        union = IntervalUnion(interval for other_kind, interval in messages if other_kind == kind)
+        total_times[kind] = union.length_within(start, end)
+    return total_times
 
 
 def exposed_time_by_kind(

@@ -16,6 +16,7 @@ from rehearsal.simulator.analyses.traces.intervals import (
     Interval,
     IntervalUnion,
     exposed_time_by_kind,
+    total_time_by_kind,
 )
 from rehearsal.simulator.analyses.traces.traced_step import (
     TracedStep,
@@ -32,7 +33,7 @@ _LEGACY_CATEGORIES = {
     "Operator": "cpu_op",
     "Runtime": "cuda_runtime",
 }
-"""Today's names of the categories that older releases of Kineto wrote."""
+"""The current names of the categories that Kineto wrote before 2022."""
 _BACKEND_OP_PATTERN = re.compile(r"(?:gloo|nccl|mpi|ucc):(\w+)")
 _NON_COMPUTE_PATTERN = re.compile(r"(?:gloo|nccl|mpi|ucc|c10d|record_param_comms)\b")
 _WAIT_OP_PATTERN = re.compile(r"barrier|recv_any", re.IGNORECASE)
@@ -72,13 +73,7 @@ def read_kineto(
     compute_union = IntervalUnion(compute)
     compute_time = compute_union.length_within(start, end)
     exposed_times = exposed_time_by_kind(clipped_messages, compute_union)
-    kinds = sorted({kind for kind, _ in clipped_messages})
-    total_times = {
-        kind: IntervalUnion(
-            interval for message_kind, interval in clipped_messages if message_kind == kind
-        ).length_within(start, end)
-        for kind in kinds
-    }
+    total_times = total_time_by_kind(clipped_messages, start, end)
     idle = end - start - compute_time - sum(exposed_times.values())
     distributed_info = document.get("distributedInfo")
     distributed_info = distributed_info if isinstance(distributed_info, Mapping) else {}

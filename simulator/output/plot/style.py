@@ -32,6 +32,7 @@ COMPONENT_STYLES = {
     key: (COMPONENT_LABELS[key], colour) for key, colour in _COMPONENT_COLOURS.items()
 }
 """Name and colour of each part of the step."""
+LINE_COLOURS = ("#3b6ea5", "#e08a3c", "#8f7ab8", "#c8504f", "#4f9d69", "#7f7f7f")
 TEXT_COLOUR, MUTED_COLOUR, ALERT_COLOUR = "#22262e", "#8a919e", "#b3261e"
 STYLE: dict[Any, Any] = {
     "axes.edgecolor": MUTED_COLOUR,
@@ -86,6 +87,11 @@ def render_figure(draw: Callable[[], Figure], path: str | os.PathLike[str] | Non
             with atomic_write(Path(path)) as file:
                 figure.savefig(file, metadata=metadata, facecolor="white")
     return figure
+
+
+def set_figure_title(figure: Figure, title: str, x: float = 0.012) -> None:
+    """Set a bold title that starts at the fraction `x` of the figure's width."""
+    figure.suptitle(title, x=x, ha="left", fontsize=12, fontweight="bold", color=TEXT_COLOUR)
 
 
 def figure_to_svg(figure: Figure) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from html import escape
 
-from rehearsal.topologies.units import PerSecond
+from rehearsal.topologies.units import PerSecond, Seconds, format_quantity
 
 
 def align_columns(rows: Sequence[Sequence[str]], *, num_left: int) -> list[str]:
@@ -24,6 +24,11 @@ def align_columns(rows: Sequence[Sequence[str]], *, num_left: int) -> list[str]:
         ).rstrip()
         for row in rows
     ]
+
+
+def format_seconds(time: Seconds) -> str:
+    """Format a time with a suitable unit."""
+    return format_quantity(time, "s")
 
 
 def format_rate(value: PerSecond) -> str:

@@ -6,9 +6,12 @@ from collections.abc import Sequence
 from itertools import groupby
 
 from rehearsal.simulator.planning.node_devices import count_nodes_by_device
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.topologies.hardware import Device
 
+MIN_VISIBLE_FRACTION = 5e-4
+"""Plots and the HTML page omit components below this fraction of the total."""
 COMPONENT_LABELS = {
     "compute_s": "compute",
     "exposed_communication_s": "exposed communication",
@@ -47,6 +50,11 @@ GROUP_LABELS = {
 """Process groups by mesh axis. Other axes go by their own names."""
 
 _NON_GPU_NOUNS = {"x86": "CPU", "tpu": "TPU", "gaudi": "HPU", "trainium": "chip", "": "device"}
+
+
+def plan_name(plan: Plan) -> str:
+    """Return the plan's title, or else its model's name."""
+    return plan.title or plan.build_model().name
 
 
 def device_noun(device: Device) -> str:

@@ -53,6 +53,7 @@ class MatrixCompletion:
         flat_indices = _RANK * rows[..., None] + np.arange(_RANK)
         factors = parameters.take(flat_indices)  # left factors, then right factors
         errors = (factors[0] * factors[1]).sum(axis=-1) - self._value[samples]
+        # The gradient for each factor is the error times the other factor, hence the reversal.
         sample_gradients = errors[..., None] / samples.shape[1] * factors[::-1]
         summed = segment_sum(flat_indices.ravel(), sample_gradients.ravel(), parameters.size)
         return summed.reshape(parameters.shape)

@@ -84,6 +84,7 @@ def read_digits() -> tuple[FloatArray, IntArray]:
     with gzip.open(_DATA_PATH, "rt", encoding="ascii") as file:
         table = np.loadtxt(file, delimiter=",")
     labels = table[:, -1].astype(np.int64)
+    # The label column becomes the constant bias pixel.
     table[:, -1] = _MAX_PIXEL_VALUE
     return table / _MAX_PIXEL_VALUE, labels
 

@@ -54,6 +54,7 @@ class AsynchronousDiloco:
     def _merge(self) -> None:
         weight = sqrt(len(self._pending_deltas) / len(self._models))
         update = self._outer_optimizer(np.mean(self._pending_deltas, axis=0))
+        # Not in place: workers still hold the old array as their pulled parameters.
         self.shared_parameters = self.shared_parameters - weight * update
         self._pending_deltas = []
         self.num_updates += 1

@@ -4,8 +4,7 @@
     mix:   d = alpha (x - c);  x = x - d
     add:   centre = centre + d
 
-With p workers around a centre, alpha is 0.9 / p. With k neighbours, each one has the weight 0.9 /
-(k + 1).
+With p workers around a centre, alpha is 0.9 / p. With k neighbours, each weighs 0.9 / (k + 1).
 
 Source: Zhang, Choromanska and LeCun, arXiv:1412.6651; its alpha from memory.
 """
@@ -36,8 +35,8 @@ class ElasticAveraging:
         self.num_updates = 0
         self.models = [ModelReplica(task, worker) for worker in task.workers]
         self.centre: FloatArray = start.copy()
-        self._has_centre = task.run_config.sync.centre == "servers"
-        self._neighbors = to_undirected(build_gossip_graph(task.run_config))
+        self._has_centre = task.run.sync.centre == "servers"
+        self._neighbors = to_undirected(build_gossip_graph(task.run))
         self._elasticity = task.hyperparameters.elastic
         self._pulled_parameters = [start] * num_workers
         self._sent_deltas = [0 * start] * num_workers

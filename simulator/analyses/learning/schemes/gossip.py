@@ -39,9 +39,9 @@ class SynchronousGossip:
 
     def __init__(self, task: TrainingTask) -> None:
         """Start all replicas from the same parameters."""
-        exchange, graph = task.run_config.sync.exchange, build_gossip_graph(task.run_config)
+        exchange, graph = task.run.sync.exchange, build_gossip_graph(task.run)
         self._is_push_sum, self._graph = exchange == "sgp", graph
-        self._sends_before_step = task.run_config.sync.prefetch > 0
+        self._sends_before_step = task.run.sync.prefetch > 0
         self._rounds = gossip_rounds(exchange, graph)
         self._num_receivers = [
             Counter(sender for senders in gossip_round for sender in senders)
@@ -79,9 +79,7 @@ class SynchronousGossip:
             if not self._models[worker].is_prefetching:
                 self.prefetch(worker, step)
             if not self._sends_before_step:
-                self.push_sum_states[worker] = self.push_sum_states[worker] + self._local_update(
-                    worker, step
-                )
+                self._apply_local_step(worker, step)
             if num_receivers := self._num_receivers[round_index][worker]:
                 if self._is_push_sum:
                     self.push_sum_states[worker] = 0.5 * self.push_sum_states[worker]
@@ -89,19 +87,18 @@ class SynchronousGossip:
         elif event.kind == "mix":
             self._mix(worker, step, self._rounds[round_index][worker])
             if self._sends_before_step:
-                self.push_sum_states[worker] = self.push_sum_states[worker] + self._local_update(
-                    worker, step
-                )
+                self._apply_local_step(worker, step)
             self._num_mixes += 1
 
-    def _local_update(self, worker: int, end_step: int) -> FloatArray:
-        """Run the worker's prefetched step and return the change in its state."""
+    def _apply_local_step(self, worker: int, end_step: int) -> None:
+        """Run the worker's prefetched step and add the change to its state."""
         model = self._models[worker]
         before = model.parameters
         model.advance(end_step)
         update = np.zeros(len(before) + 1)  # the weight w is unchanged
         np.subtract(model.parameters, before, out=update[:-1])
-        return update
+        # Not in place: the old state may be in flight or shared with other workers.
+        self.push_sum_states[worker] = self.push_sum_states[worker] + update
 
     def _mix(self, worker: int, step: int, senders: Sequence[int]) -> None:
         """Mix the states that `senders` sent in `step` into the worker's state."""
@@ -111,6 +108,7 @@ class SynchronousGossip:
             mixture = (1 - sum(weights)) * mixture
         for sender, weight in zip(senders, weights, strict=True):
             state, num_receivers = self._in_flight.pop((sender, step))
+            # A message stays in flight until its last receiver has read it.
             if num_receivers > 1:
                 self._in_flight[sender, step] = state, num_receivers - 1
             mixture = mixture + weight * state

@@ -35,10 +35,10 @@ class PeriodicAveraging:
 
     def __init__(self, task: TrainingTask) -> None:
         """Split the parameters into the same fragments as the simulated run."""
-        sync_config, start = task.run_config.sync, task.problem.start
+        sync_config, start = task.run.sync, task.problem.start
         self._sync_config = sync_config
         self._models = [ModelReplica(task, worker) for worker in task.workers]
-        fractions = [fragment.fraction for fragment in get_parameter_chunks(task.run_config)]
+        fractions = [fragment.fraction for fragment in get_parameter_chunks(task.run)]
         boundaries = [round(end * len(start)) for end in accumulate(fractions, initial=0.0)]
         self._fragments = [slice(*pair) for pair in pairwise(boundaries)]
         self._outer_parameters = start.copy()
@@ -80,7 +80,8 @@ class PeriodicAveraging:
 
     def _apply_average(self, model: ModelReplica, key: _AverageKey) -> None:
         """Update one fragment of `model` from a completed average."""
-        fragment, self._num_received[key] = self._fragments[key[2]], self._num_received[key] + 1
+        fragment = self._fragments[key[2]]
+        self._num_received[key] += 1
         parameters = model.parameters.copy()
         if self._has_outer_step:
             # Only the first receiver runs the outer step; the others reuse its result.
@@ -93,6 +94,7 @@ class PeriodicAveraging:
         else:
             parameters[fragment] = self._averages[key]
         model.parameters = parameters
+        # Only an average over all workers counts as an update; a group never reaches this count.
         self._num_fragment_updates += self._num_received[key] == len(self._models)
 
     def _group_size(self, step: int) -> int:

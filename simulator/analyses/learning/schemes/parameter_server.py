@@ -44,7 +44,7 @@ class ParameterServerSGD:
             has_local_updates: Whether a worker applies its own gradients between pulls.
             is_pull_blocking: Whether a worker waits for its pull to complete.
         """
-        sync_config, num_workers = task.run_config.sync, len(task.workers)
+        sync_config, num_workers = task.run.sync, len(task.workers)
         start = task.problem.start
         self.num_updates = 0
         self.shared_parameters: FloatArray = start.copy()
@@ -83,6 +83,7 @@ class ParameterServerSGD:
                 self._complete_pull(worker)
         elif event_type == "add":
             in_flight = self._in_flight[worker]
+            # Without a preceding push event, the gradient goes to the server directly.
             self._apply_push(*(in_flight.popleft() if in_flight else self._pop_gradient(worker)))
         elif event_type == "take":
             self._complete_pull(worker)
@@ -120,10 +121,8 @@ class ParameterServerSGD:
 
     def _pop_gradient(self, worker: int) -> _Push:
         """Return the worker's accumulated gradient and reset it."""
-        gradient, self._accumulated_gradients[worker] = (
-            self._accumulated_gradients[worker],
-            self._zero,
-        )
+        gradient = self._accumulated_gradients[worker]
+        self._accumulated_gradients[worker] = self._zero
         return gradient, self._pulled_versions[worker]
 
     def _apply_push(self, gradient: FloatArray, version: int) -> None:
@@ -140,7 +139,8 @@ class ParameterServerSGD:
             )
             self._received_pushes = []
         update = self._optimizer(gradient)
-        self.shared_parameters = self.shared_parameters - (
-            update if weight == 1 else weight * update
-        )
+        if weight != 1:
+            update = weight * update
+        # Not in place: workers keep the old array as their stale copy.
+        self.shared_parameters = self.shared_parameters - update
         self.num_updates += 1

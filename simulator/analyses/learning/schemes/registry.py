@@ -20,14 +20,13 @@ from rehearsal.simulator.planning.plan import Plan
 
 def build_gossip(task: TrainingTask) -> TrainingAlgorithm:
     """Build asynchronous gossip for AD-PSGD, and synchronous gossip otherwise."""
-    return (
-        AsynchronousGossip if task.run_config.sync.exchange == "ad-psgd" else SynchronousGossip
-    )(task)
+    is_asynchronous = task.run.sync.exchange == "ad-psgd"
+    return AsynchronousGossip(task) if is_asynchronous else SynchronousGossip(task)
 
 
 def build_downpour(task: TrainingTask) -> TrainingAlgorithm:
     """Build Downpour, which updates locally unless every step starts with a pull."""
-    return ParameterServerSGD(task, has_local_updates=task.run_config.sync.n_fetch > 1)
+    return ParameterServerSGD(task, has_local_updates=task.run.sync.n_fetch > 1)
 
 
 ALGORITHMS: Mapping[str, Callable[[TrainingTask], TrainingAlgorithm]] = {
@@ -55,9 +54,8 @@ def iter_unsupported_settings(plan: Plan) -> Iterator[PlanIssue]:
         hint = "remove the key, or use fp16 or bf16"
         yield _unsupported_issue("synchronization.compression", sync_config.compression, hint)
     if 0 < sync_config.synchronous_share < 1:
-        hint = "use 0 or 1"
-        synchronous_fraction = sync_config.synchronous_share
-        yield _unsupported_issue("synchronization.synchronous_share", synchronous_fraction, hint)
+        fraction = sync_config.synchronous_share
+        yield _unsupported_issue("synchronization.synchronous_share", fraction, "use 0 or 1")
     supported = (*OPTIMIZERS, "lbfgs")
     if optimizer not in supported:
         hint = f"supported: {', '.join(supported)}"
