@@ -58,7 +58,7 @@ def run_benchmark(plan: PlanFile, options: RunOptions) -> BenchmarkResult:
     """Run a `[collective]` or `[similarity_search]` plan.
 
     Raises:
-        UnrunnableError: an option applies only to training plans.
+        UnrunnableError: An option applies only to training plans.
     """
     if isinstance(plan, SimilaritySearchPlan):
         return _SimilaritySearchBenchmark(

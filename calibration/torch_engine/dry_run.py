@@ -152,7 +152,7 @@ def dry_run(name: str, plan: Plan) -> DryRun:
 
     Raises:
         MissingOptional: torch is not installed.
-        PlanError: something in the plan cannot be run.
+        PlanError: The plan uses a feature that real runs lack.
     """
     require_torch()
     full_plan = _resolve_and_check(plan)

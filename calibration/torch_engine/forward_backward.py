@@ -19,7 +19,7 @@ from rehearsal.calibration.torch_engine.task import TrainingTask
 from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
 
 ForwardBackwardFn = Callable[[Any, Any], list[torch.Tensor]]
-"""Runs the passes on a replica's inputs and targets; returns losses, where known."""
+"""Runs the passes on a replica's inputs and targets; returns this rank's losses, if any."""
 
 
 def build_forward_backward_fn(

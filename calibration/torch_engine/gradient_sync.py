@@ -136,9 +136,8 @@ class GradientReducer:
         """Build each stage's gradient buckets, for plans that cannot use DDP's."""
         plan, parallelism = self.plan, self.plan.parallelism
         excluded_ids = set(map(id, self.local_model.expert_parameters))
-        param_precision = param_storage_precision(
-            plan
-        )  # fixed-point words are emulated in a wider dtype
+        param_precision = param_storage_precision(plan)
+        # Scale the bucket size, because fixed-point words are emulated in a wider dtype.
         bucket_bytes = (
             plan.synchronization.bucket
             * TORCH_DTYPES[param_precision].itemsize

@@ -24,12 +24,12 @@ def compute_rank_order(plan: Plan, node_by_rank: Sequence[str]) -> list[int]:
     """
     num_required, num_workers = num_processes(plan), plan.world_size
     if len(node_by_rank) != num_required:
-        server_note = (
-            f" ({num_workers} workers and {num_required - num_workers} for parameter servers)"
-        )
+        server_note = ""
+        if num_required > num_workers:
+            num_servers = num_required - num_workers
+            server_note = f" ({num_workers} workers and {num_servers} for parameter servers)"
         raise UnrunnableError(
-            f"the plan needs {num_required} ranks{server_note if num_required > num_workers else ''};"
-            f" {len(node_by_rank)} were started"
+            f"the plan needs {num_required} ranks{server_note}; {len(node_by_rank)} were started"
         )
     order = order_launcher_ranks(node_by_rank, num_workers, plan.cluster.nodes)
     sync = plan.synchronization

@@ -72,7 +72,7 @@ TORCH_DTYPES: dict[str, torch.dtype] = {
 
 
 ShardDims = tuple[tuple[Axis, int], ...]
-"""Axes whose ranks divide a parameter, with its dimension."""
+"""The `(mesh axis, tensor dimension)` pairs along which a parameter is sharded."""
 
 
 class LocalStage(NamedTuple):
@@ -95,7 +95,7 @@ class LocalModel:
 
     Fields:
         model: The simulator's description of the full model.
-        shard_dims: `(mesh axis, tensor dimension)` pairs of each sharded parameter.
+        shard_dims: For each sharded parameter, by name.
         tied_embedding_name: Name of the tied embedding, if another rank has a copy.
         expert_parameters: Weights that expert parallelism shards.
         neuron_sharded_layers: Final dense layers whose output features are sharded across

@@ -146,7 +146,7 @@ def aggregate_reports(
 
     Args:
         warm_up: Number of untimed steps at the start.
-        answers: One result per process, workers first.
+        rank_results: One result per process, workers first.
     """
     failed_workers = tuple(result for result in rank_results if isinstance(result, WorkerExit))
     reports = [result for result in rank_results if not isinstance(result, WorkerExit)]

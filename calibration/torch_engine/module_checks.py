@@ -32,7 +32,7 @@ def resolve_module_target(module: str) -> str:
     """Make the path in `FILE.py:FUNCTION` absolute, so that every rank finds it.
 
     Raises:
-        UnrunnableError: there is no such file.
+        UnrunnableError: There is no such file.
     """
     file, function = split_target(module)
     if not file.is_file():

@@ -46,7 +46,7 @@ from rehearsal.simulator.planning.model_source import resolve_model_source
 from rehearsal.simulator.planning.plan import Plan
 
 _MAX_BUCKET_BYTES = 1e12
-"""Bytes of a DDP bucket that holds all gradients."""
+"""A DDP bucket size that holds all gradients."""
 
 
 class _TracedModule(NamedTuple):

@@ -73,7 +73,7 @@ def _base_optimizer_spec(plan: Plan) -> OptimizerSpec:
             optimizer_kwargs = {"lr": _LEARNING_RATE, "max_iter": 1, "history_size": history}
             return ClosureFreeLbfgs, optimizer_kwargs
         case unsupported:
-            raise AssertionError(f"{unsupported} is refused before")
+            raise AssertionError(f"{unsupported} is rejected by `check_runnable`")
 
 
 class ClosureFreeLbfgs(torch.optim.LBFGS):

@@ -7,8 +7,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 
 from rehearsal.calibration.torch_engine.async_training.worker_plans import async_plan_issues
-from rehearsal.calibration.torch_engine.plan_keys import UNSUPPORTED_MESSAGE as _BEYOND
-from rehearsal.calibration.torch_engine.plan_keys import unsupported_key_issues
+from rehearsal.calibration.torch_engine.plan_keys import UNSUPPORTED_MESSAGE, unsupported_key_issues
 from rehearsal.calibration.torch_engine.task import TORCH_DTYPE_NAMES
 from rehearsal.models.dataflow import FIRST_TOKEN, LAST_TOKEN
 from rehearsal.models.functions import HeadGains, Heads, LatentHeads, Routing
@@ -85,11 +84,11 @@ def check_runnable(plan: Plan, *, is_timed: bool = False) -> None:
     """
     issues = list(_plan_issues(plan))
     if plan.cluster.has_uneven_nodes and not is_timed:
-        problem = f"slowing down individual nodes {_BEYOND}"
+        problem = f"slowing down individual nodes {UNSUPPORTED_MESSAGE}"
         hint = "remove stragglers, jitter and pauses"
         issues.append(PlanIssue("cluster", problem, hint))
     if plan.synchronization.by_layer and is_timed:
-        problem = f"layer-wise parameter averaging with --compute timed {_BEYOND}"
+        problem = f"layer-wise parameter averaging with --compute timed {UNSUPPORTED_MESSAGE}"
         hint = "remove the key, or use --compute real"
         issues.append(PlanIssue("synchronization.by_layer", problem, hint))
     if issues:
@@ -144,12 +143,14 @@ def _parameter_server_issues(plan: Plan) -> Iterator[PlanIssue]:
         return
     parallelism, key = plan.parallelism, "synchronization.scheme"
     if parallelism.tensor * parallelism.context * parallelism.pipeline > 1:
-        problem = f"a parameter server with tensor, context or pipeline parallelism {_BEYOND}"
+        problem = (
+            f"a parameter server with tensor, context or pipeline parallelism {UNSUPPORTED_MESSAGE}"
+        )
         names = ("tensor", "context", "pipeline")
         keys = tuple(f"parallelism.{name}" for name in names)
         yield PlanIssue(key, problem, "set these degrees to 1", related_keys=keys)
     if plan.synchronization.sum_on == "devices":
-        problem = f"sharding the reduction across a node's devices {_BEYOND}"
+        problem = f"sharding the reduction across a node's devices {UNSUPPORTED_MESSAGE}"
         yield PlanIssue("synchronization.sum_on", problem, 'use "device" or "host"')
 
 
@@ -168,7 +169,7 @@ def _compression_issues(plan: Plan) -> Iterator[PlanIssue]:
         "compression_between_nodes": is_power_sgd and sync.compression_between_nodes,
     }
     for name in (name for name, is_used in conflicts.items() if is_used):
-        problem = f"{sync.compression} compression with {name} {_BEYOND}"
+        problem = f"{sync.compression} compression with {name} {UNSUPPORTED_MESSAGE}"
         yield PlanIssue("synchronization.compression", problem, "remove the key")
 
 
@@ -190,7 +191,9 @@ def _fixed_point_issues(plan: Plan) -> Iterator[PlanIssue]:
         "training.parameter_precision": param_storage_precision(plan) != training.precision,
     }
     for key in (key for key, is_used in conflicts.items() if is_used):
-        yield PlanIssue(key, f"this setting with {training.precision} {_BEYOND}", "remove it")
+        yield PlanIssue(
+            key, f"this setting with {training.precision} {UNSUPPORTED_MESSAGE}", "remove it"
+        )
 
 
 def _model_issues(plan: Plan) -> Iterator[PlanIssue]:
@@ -202,7 +205,7 @@ def _model_issues(plan: Plan) -> Iterator[PlanIssue]:
             and operator.function is None
             and not operator.name.endswith(_LORA_KERNELS)
         ):
-            problem = f"{operator.name!r} of {model.name} {_BEYOND}"
+            problem = f"{operator.name!r} of {model.name} {UNSUPPORTED_MESSAGE}"
             alternative_name = f"{model.name}-no-aux"
             hint = (
                 f"try {alternative_name}"
@@ -215,7 +218,7 @@ def _model_issues(plan: Plan) -> Iterator[PlanIssue]:
         precision = getattr(plan.training, key)
         if precision is not None and precision not in TORCH_DTYPE_NAMES:
             hint = f"allowed: {', '.join(TORCH_DTYPE_NAMES)}"
-            yield PlanIssue(f"training.{key}", f"{precision} {_BEYOND}", hint)
+            yield PlanIssue(f"training.{key}", f"{precision} {UNSUPPORTED_MESSAGE}", hint)
     yield from _precision_issues(plan)
 
 
@@ -239,13 +242,12 @@ def _sequence_issues(plan: Plan) -> Iterator[PlanIssue]:
             key = "parallelism.sequence" if parallelism.sequence else "parallelism.context"
             problem = f"layer '{layer.name}' reads a single token; sharding its sequence "
             hint = f"set it to {'false' if parallelism.sequence else 1}"
-            yield PlanIssue(key, problem + _BEYOND, hint)
+            yield PlanIssue(key, problem + UNSUPPORTED_MESSAGE, hint)
     if parallelism.sequence and parallelism.context > 1:
         for index, rule in enumerate(parallelism.layers):
             if rule.context:
-                problem = (
-                    f"a per-layer context setting combined with sequence parallelism {_BEYOND}"
-                )
+                problem = "a per-layer context setting combined with sequence parallelism"
+                f" {UNSUPPORTED_MESSAGE}"
                 key = f"parallelism.layers[{index}].context"
                 yield PlanIssue(key, problem, "set sequence = false, or remove the key")
     if not is_routing_balanced(plan):
@@ -256,7 +258,7 @@ def _sequence_issues(plan: Plan) -> Iterator[PlanIssue]:
         hint = "use a longer sequence or fewer experts"
         yield PlanIssue("model.sequence_length", problem, hint)
     if parallelism.has_unsharded_experts:
-        problem = f"placing different experts on the tensor-parallel ranks {_BEYOND}"
+        problem = f"placing different experts on the tensor-parallel ranks {UNSUPPORTED_MESSAGE}"
         yield PlanIssue("parallelism.expert_tensor", problem, "remove the key")
 
 
@@ -264,21 +266,23 @@ def _tensor_parallel_issues(plan: Plan) -> Iterator[PlanIssue]:
     """Yield issues of spatial partitioning and of attention heads under TP."""
     parallelism, tp_size = plan.parallelism, plan.parallelism.tensor
     if tp_size > 1 and parallelism.pipeline > 1 and plan.build_model().smallest_spatial_output:
-        problem = f"a pipeline of spatially partitioned layers {_BEYOND}"
+        problem = f"a pipeline of spatially partitioned layers {UNSUPPORTED_MESSAGE}"
         yield PlanIssue("parallelism.pipeline", problem, "set it to 1")
     for layer in plan.build_model().layers:
         for previous, operator in pairwise(layer.operators):
             function = getattr(operator, "function", None)
             if isinstance(function, LatentHeads) and tp_size > 1:
                 problem = f"MLA with tensor parallelism ({tp_size} ranks) "
-                yield PlanIssue("parallelism.tensor", f"{problem}{_BEYOND}", "set it to 1")
+                yield PlanIssue(
+                    "parallelism.tensor", f"{problem}{UNSUPPORTED_MESSAGE}", "set it to 1"
+                )
                 return
             if isinstance(function, HeadGains) and tp_size > 1 and not parallelism.sequence:
                 problem = (
                     f"QK norm on {tp_size} tensor-parallel ranks without sequence parallelism "
                 )
                 hint = "set it to true, or set tensor = 1"
-                yield PlanIssue("parallelism.sequence", problem + _BEYOND, hint)
+                yield PlanIssue("parallelism.sequence", problem + UNSUPPORTED_MESSAGE, hint)
                 return
             if not isinstance(function, Heads) or not isinstance(previous, Linear):
                 continue
@@ -290,7 +294,7 @@ def _tensor_parallel_issues(plan: Plan) -> Iterator[PlanIssue]:
                     f"replicating {num_kv_heads} KV heads across {tp_size} tensor-parallel ranks "
                 )
                 yield PlanIssue(
-                    "parallelism.tensor", problem + _BEYOND, f"set it to {num_kv_heads}"
+                    "parallelism.tensor", problem + UNSUPPORTED_MESSAGE, f"set it to {num_kv_heads}"
                 )
                 return
 
@@ -304,7 +308,7 @@ def _per_layer_zero_issues(plan: Plan) -> Iterator[PlanIssue]:
         if parallelism.zero < 3 or rule.zero or parallelism.pipeline * parallelism.expert > 1:
             problem = (
                 f"a layer at ZeRO stage {rule.zero} in a plan with zero = {parallelism.zero}"
-                f" {_BEYOND}"
+                f" {UNSUPPORTED_MESSAGE}"
             )
             hint = (
                 "real runs support only stage-0 layers under zero = 3, without"
@@ -315,7 +319,7 @@ def _per_layer_zero_issues(plan: Plan) -> Iterator[PlanIssue]:
             problem = (
                 f"mixing unsharded {param_storage_precision(plan)} parameters with sharded ones"
             )
-            problem += f" that are all-gathered in {training.precision} {_BEYOND}"
+            problem += f" that are all-gathered in {training.precision} {UNSUPPORTED_MESSAGE}"
             yield PlanIssue(key, problem, 'set precision = "fp32"')
 
 
@@ -327,7 +331,9 @@ def _zero_issues(plan: Plan) -> Iterator[PlanIssue]:
     )
     has_sharded_buckets = has_sharded_buckets and parallelism.num_replicas > 1
     if has_sharded_buckets and parallelism.pipeline * parallelism.expert > 1:
-        problem = f"bucketed gradient sharding with pipeline or expert parallelism {_BEYOND}"
+        problem = (
+            f"bucketed gradient sharding with pipeline or expert parallelism {UNSUPPORTED_MESSAGE}"
+        )
         hint = "set zero = 1"
         yield PlanIssue("parallelism.zero", problem, hint)
     if has_sharded_buckets and parallelism.shard == 1:
@@ -357,8 +363,8 @@ def _fsdp_pipeline_issues(plan: Plan) -> Iterator[PlanIssue]:
 def _simulation_only_issues(plan: Plan) -> Iterator[PlanIssue]:
     parallelism, scheme = plan.parallelism, plan.synchronization.scheme
     if plan.model.adapter_rank and scheme != "all-reduce":
-        problem = f"LoRA with the {scheme} scheme {_BEYOND}"
+        problem = f"LoRA with the {scheme} scheme {UNSUPPORTED_MESSAGE}"
         yield PlanIssue("model.adapter_rank", problem, "use all-reduce")
     if parallelism.expert > 1 and parallelism.zero and parallelism.shard < parallelism.num_replicas:
-        problem = f"HSDP with expert parallelism {_BEYOND}"
+        problem = f"HSDP with expert parallelism {UNSUPPORTED_MESSAGE}"
         yield PlanIssue("parallelism.shard", problem, "remove the key")

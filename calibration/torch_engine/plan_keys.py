@@ -251,7 +251,7 @@ KEY_HANDLING: Mapping[str, KeyHandling] = {
     "synchronization.support": OverriddenKey(1.0, "updates are dense"),
     **_section_keys("synchronization", "server_device bandwidth latency", DescriptiveKey()),
 }
-"""Treatments by dotted key. `as_run` applies them in this order."""
+"""The handling of each dotted key. `apply_backend_overrides` applies them in this order."""
 
 
 class KeyChange(NamedTuple):

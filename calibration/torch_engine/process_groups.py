@@ -17,7 +17,7 @@ from rehearsal.simulator.primitives.mesh import ParallelDims, list_groups
 from rehearsal.simulator.primitives.workload import Axis
 
 GroupAxis = Axis | Literal["copies"]
-"""An axis; or the pairs of ranks with the same two stages, beside the pipeline."""
+"""A mesh axis, or `copies`: the pairs of pipeline ranks that hold the same stages (DualPipe)."""
 
 COMMON_AXES: tuple[GroupAxis, ...] = ("tensor", "context", "data", "pipeline", "embedding", "model")
 
@@ -126,14 +126,14 @@ class ProcessGroups:
         ]
         subgroups = [new_group(list(rank_list)) for rank_list in rank_lists]
         local_group: dist.ProcessGroup = subgroups[ranks.index(self.rank) // subgroup_size]
-        assert local_group is not None, "this rank is in it"
+        assert local_group is not None, "this rank is in the group"
         self.axis_by_group_name[local_group.group_name] = axis
         return local_group
 
     def create_transport_group(self) -> dist.ProcessGroup:
         """Create a group of all processes for sends that implement larger messages."""
         group: dist.ProcessGroup = new_group()
-        assert group is not None, "every process is in it"
+        assert group is not None, "this rank is in the group"
         self.transport_group_names.add(group.group_name)
         return group
 

@@ -60,9 +60,9 @@ _IGNORED_OPS = {
 }
 
 _SERVER_PATTERNS = {"c10d.send": "push", "c10d.recv_": "pull"}
-"""What a worker sends to servers, and receives from them."""
+"""The patterns of a worker's sends and receives in a server group."""
 _LIFT_FRESH = torch.ops.aten.lift_fresh.default
-"""What `torch.tensor` dispatches: a view by its schema, but of new memory."""
+"""Dispatched by `torch.tensor`. Its schema declares a view, but the memory is new."""
 
 
 class Recorder(TorchDispatchMode):
@@ -134,7 +134,8 @@ class Recorder(TorchDispatchMode):
         NCCL has no such copies. Gloo makes them on its own threads, or inside a
         collective, where they first show as the base of a view.
         """
-        is_backward = torch._C._current_graph_task_id() >= 0  # noqa: SLF001 - CUDA's has its own thread
+        is_backward = torch._C._current_graph_task_id() >= 0  # noqa: SLF001 - no public API
+        # On CUDA, the backward pass runs on autograd's own thread.
         if get_ident() != self._thread_id and not is_backward:
             return
         if getattr(func, "is_view", False) and func is not _LIFT_FRESH:
@@ -148,7 +149,7 @@ class Recorder(TorchDispatchMode):
     def _record_communication(
         self, name: str, func: Any, args: Any, kwargs: Any, result: Any
     ) -> None:
-        argument_names = [argument.name for argument in func._schema.arguments]  # noqa: SLF001 - no other way
+        argument_names = [argument.name for argument in func._schema.arguments]  # noqa: SLF001 - no public API
         arguments = {**dict(zip(argument_names, args, strict=False)), **kwargs}
         if (
             name in _SERVER_PATTERNS
@@ -223,7 +224,7 @@ class Recorder(TorchDispatchMode):
 
     def _track_storage(self, storage: torch.UntypedStorage) -> None:
         """Track a storage at its current size until it is freed."""
-        address = storage._cdata  # noqa: SLF001 - what views of one storage share
+        address = storage._cdata  # noqa: SLF001 - the same for all views of a storage
         if address not in self._storage_bytes:
             weakref.finalize(storage, self._untrack_storage, address)
         num_bytes = storage.nbytes()
@@ -248,13 +249,13 @@ class RecordingSender(Protocol):
 def get_storage(tensor: torch.Tensor) -> torch.UntypedStorage:
     """Return the storage of a tensor, or of a DTensor's local shard."""
     if isinstance(tensor, DTensor):
-        tensor = tensor._local_tensor  # noqa: SLF001 - its part, without an operation
+        tensor = tensor._local_tensor  # noqa: SLF001 - `to_local` would dispatch an op
     return tensor.untyped_storage()
 
 
 def _is_in_place(func: Any) -> bool:
     """Return whether an operation writes its result into one of its arguments."""
-    returns = func._schema.returns if hasattr(func, "_schema") else ()  # noqa: SLF001 - no other way
+    returns = func._schema.returns if hasattr(func, "_schema") else ()  # noqa: SLF001 - no public API
     is_written = (result.alias_info and result.alias_info.is_write for result in returns)
     return bool(returns) and all(is_written) and "resize" not in func.__name__
 
@@ -263,7 +264,7 @@ def _resolve_process_group(arguments: Mapping[str, Any]) -> dist.ProcessGroup:
     """Return a call's process group, which may be passed boxed or by name."""
     group = arguments.get("process_group", arguments.get("group_name"))
     if isinstance(group, str):
-        return dist.distributed_c10d._resolve_process_group(group)  # noqa: SLF001 - no other way
+        return dist.distributed_c10d._resolve_process_group(group)  # noqa: SLF001 - no public API
     if isinstance(group, dist.ProcessGroup):
         return group
     return dist.ProcessGroup.unbox(group)

@@ -359,9 +359,8 @@ def start_world(plan: Plan, options: RunOptions) -> Iterator[LocalWorld]:
     section = plan.cluster
     if num_network_nodes(section) < num_nodes + num_dedicated:  # else the graph has spare hosts
         section = section.model_copy(update={"nodes": num_nodes + num_dedicated})
-    topology = timed_runner.build_emulated_topology(
-        section
-    )  # refuses a single node, which has no network
+    # This rejects a single node, so it must precede the use of `cluster.network`.
+    topology = timed_runner.build_emulated_topology(section)
     link_shape = timed_runner.default_link_shape(cluster.network.bandwidth)
     with emulation.EmulatedNetwork(topology, link_shape) as network:
         host_by_rank = [rank // cluster.devices_per_node for rank in range(plan.world_size)]

@@ -22,7 +22,7 @@ from rehearsal.topologies.units import Bytes, Flop, Seconds
 DeviceName = Literal["cpu", "cuda"]
 
 DROPOUT = 0.1
-"""Probability wherever a model has dropout, as in GPT-2 and BERT."""
+"""The dropout probability of every model that has dropout, as in GPT-2 and BERT."""
 
 StageBoundary = tuple[tuple[tuple[int, ...], Any], ...]
 """Shape and torch dtype of each tensor that one pipeline stage hands to the next."""
@@ -35,7 +35,7 @@ TORCH_DTYPE_NAMES = {
     "fixed16": "float32",  # emulated; see `fixed_point`
     "fixed8": "float32",
 }
-"""Number formats that are run, with torch's names for them."""
+"""The torch dtype name of each precision that real runs support."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -196,7 +196,7 @@ def iter_all_reduce_specs(job: Job) -> Iterator[MessageLayout]:
     for routed_message in job.routed.messages.values():
         message = routed_message.message
         if (message.pattern, message.axis) == ("all-reduce", "data"):
-            arrangement = builder.message_layout(routed_message)
-            ranks = [rank for group in arrangement.groups for rank in group] if arrangement else []
-            if arrangement and len(set(ranks)) == len(ranks) > 1:
-                yield arrangement
+            spec = builder.message_layout(routed_message)
+            ranks = [rank for group in spec.groups for rank in group] if spec else []
+            if spec and len(set(ranks)) == len(ranks) > 1:
+                yield spec

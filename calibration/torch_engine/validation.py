@@ -19,7 +19,7 @@ from rehearsal.topologies.units import Bytes, Ratio, format_quantity
 _RELATIVE_TOLERANCE = 1e-13  # floating-point error from the order of summation
 
 CommMismatches = list[tuple[CommTableRow | None, CommTableRow | None]]
-"""Ledger rows that differ: predicted and measured, None where one is missing."""
+"""The `(predicted, measured)` rows that differ; None where a table lacks the row."""
 
 
 def find_comm_mismatches(
@@ -232,7 +232,8 @@ def validate(
 
 def _format_summary_line(comparison: RunComparison, width: int) -> str:
     step_time = comparison.metrics[0]
-    columns = f"{_format_value(step_time.predicted, 's'):>11}  {_format_value(step_time.measured, 's'):>11}"
+    predicted, measured = _format_values(step_time)
+    columns = f"{predicted:>11}  {measured:>11}"
     verdict = "equal" if comparison.is_comm_as_predicted else "UNEQUAL"
     return (
         f"{comparison.name:<{width}}  {columns}  {_format_percent(step_time.error):>8}  {verdict}"
@@ -247,8 +248,8 @@ def _format_comparison_table(comparison: RunComparison) -> str:
         name = metric.name.removesuffix("_s").replace("_", " ")
         if metric.name == "samples_per_s":
             name = "samples/s"
-        columns = f"{_format_value(metric.predicted, metric.unit):>14}{_format_value(metric.measured, metric.unit):>14}"
-        lines.append(f"{name:<24}{columns}{_format_percent(metric.error):>10}")
+        predicted, measured = _format_values(metric)
+        lines.append(f"{name:<24}{predicted:>14}{measured:>14}{_format_percent(metric.error):>10}")
     intervals = (comparison.predicted.interval_s, comparison.measured.interval_s)
     interval_texts = [
         " … ".join(format_quantity(end, "s") for end in interval) for interval in intervals
@@ -295,7 +296,7 @@ def format_comm_table(measured: Iterable[CommTableRow], mismatches: CommMismatch
     lines = ["communication: UNEQUAL to the prediction"]
     for predicted_row, measured_row in mismatches:
         row = predicted_row or measured_row
-        assert row is not None, "one of them is there"
+        assert row is not None, "a mismatch has at least one row"
         descriptions = [
             f"{comm_row.bytes:.0f} B in {pluralize(comm_row.count, 'call')}" if comm_row else "none"
             for comm_row in (predicted_row, measured_row)
@@ -309,8 +310,9 @@ def _format_comm_row(row: CommTableRow) -> str:
     return f"  {row.op:<20}{row.axis:<14}{row.count:>6}{size:>12}"
 
 
-def _format_value(value: float | None, unit: str) -> str:
-    return "-" if value is None else format_quantity(value, unit)
+def _format_values(metric: MetricComparison) -> list[str]:
+    values = (metric.predicted, metric.measured)
+    return ["-" if value is None else format_quantity(value, metric.unit) for value in values]
 
 
 def _format_percent(error: Ratio | None) -> str:

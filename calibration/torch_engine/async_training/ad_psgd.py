@@ -59,7 +59,7 @@ class AdPsgdExchange:
         connections = list(_connect_neighbors(sync, groups, num_workers, seed))
         self._pool = ThreadPoolExecutor(max(len(connections), 1))
         if groups.rank % 2:
-            rng = Random(f"{seed} {groups.rank}")  # noqa: S311 - no secret
+            rng = Random(f"{seed} {groups.rank}")  # noqa: S311 - not cryptographic
             self._futures = [self._pool.submit(self._initiate_loop, connections, rng)]
         else:
             self._futures = [

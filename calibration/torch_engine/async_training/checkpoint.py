@@ -59,7 +59,7 @@ def load_checkpoint(path: Path, plan: Plan) -> TrainingCheckpoint:
     Raises:
         UnrunnableError: The file is unreadable, or has another format or model.
     """
-    import numpy as np  # noqa: PLC0415 - same
+    import numpy as np  # noqa: PLC0415 - as in `save_checkpoint`
 
     try:
         with np.load(path, allow_pickle=False) as archive:

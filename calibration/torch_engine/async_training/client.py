@@ -64,9 +64,8 @@ class ParameterServerClient:
             self._pending_works.append(
                 dist.isend(message, connection.peer, group=connection.data_group)
             )
-            self._pending_works.append(
-                connection.irecv_control(1)[1]
-            )  # ack: a Gloo send completes early
+            # Wait for an acknowledgement, because a Gloo send may complete early.
+            self._pending_works.append(connection.irecv_control(1)[1])
 
     def pull(self, template: torch.Tensor, min_updates: int = 0) -> torch.Tensor:
         """Wait for the last push, then pull all parameters when servers allow it.

@@ -24,6 +24,7 @@ from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
 from rehearsal.calibration.torch_engine.processes.rank import new_group
 from rehearsal.simulator.planning.plan import Plan
 
+# The requests of a worker; `ParameterServerClient` has a method for each.
 (
     PUSH,
     PULL,
@@ -34,9 +35,6 @@ from rehearsal.simulator.planning.plan import Plan
     GET_OPTIMIZER_STATE,
     DISCONNECT,
 ) = range(8)
-"""What a worker asks for: to take numbers, to send parameters, to answer when others
-have done some steps, or when all are there, to give it a portion of a batch, to say
-whether it is the first with one, to show an optimizer's states, and to wait no more."""
 
 
 class PeerConnection(NamedTuple):
@@ -111,8 +109,8 @@ def create_connection(rank_pair: tuple[int, int], groups: ProcessGroups) -> Peer
     control_group, data_group = (new_group(rank_pair, backend="gloo") for _ in range(2))
     if groups.rank not in rank_pair:
         return None
-    assert control_group is not None, "this process is in it"
-    assert data_group is not None, "same"
+    assert control_group is not None, "this rank is in the group"
+    assert data_group is not None, "this rank is in the group"
     groups.transport_group_names.add(control_group.group_name)
     groups.server_group_names.add(data_group.group_name)
     return PeerConnection(rank_pair[groups.rank == rank_pair[0]], control_group, data_group)

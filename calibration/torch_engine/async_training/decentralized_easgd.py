@@ -42,9 +42,8 @@ class DecentralizedElasticAveraging:
         """Connect to the neighbours and start the responder threads."""
         self._period, self._prefetch = sync.period, sync.prefetch
         self._parameters = parameters
-        self._snapshot = flatten_parameters(
-            parameters
-        ).cpu()  # rebound after each step, never mutated
+        # Rebound after each step and never mutated, so the responder threads need no lock.
+        self._snapshot = flatten_parameters(parameters).cpu()
         num_workers = groups.group_size("data")
         graph = to_undirected(build_neighbor_graph(sync.neighbors, num_workers, seed))
         self._outgoing: list[PeerConnection] = []

@@ -15,7 +15,7 @@ from rehearsal.calibration.torch_engine.async_training.shard_ownership import (
 from rehearsal.calibration.torch_engine.errors import RunError
 
 ParameterExchange = Callable[[int], None]
-"""Called after each step of a worker, with the number of steps that it has done."""
+"""Called after each step of a worker, with the number of steps completed in this run."""
 
 
 @torch.no_grad()

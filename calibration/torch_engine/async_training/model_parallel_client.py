@@ -25,7 +25,7 @@ from rehearsal.calibration.torch_engine.async_training.connections import (
 )
 from rehearsal.calibration.torch_engine.async_training.multi_device_client import MultiDeviceClient
 from rehearsal.calibration.torch_engine.async_training.server_sharding import IndexRange
-from rehearsal.calibration.torch_engine.comm_accounting import record_message as count_message
+from rehearsal.calibration.torch_engine.comm_accounting import record_message
 from rehearsal.calibration.torch_engine.parameter_servers.process_layout import num_processes
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
 from rehearsal.calibration.torch_engine.processes.rank import new_group
@@ -121,7 +121,7 @@ class ModelParallelClient(MultiDeviceClient):
         return ordered
 
     def _record_and_track(self, pattern: Pattern, shard: Tensor, work: dist.Work | None) -> None:
-        count_message(pattern, "data", self._num_devices, self._num_devices * shard.nbytes)
+        record_message(pattern, "data", self._num_devices, self._num_devices * shard.nbytes)
         if work is not None:
             self._pending_works.append(work)
 
@@ -139,14 +139,14 @@ class PartitionChannel:
             self._indices.append(torch.empty(int(length), dtype=torch.int64))
             _wait_all([link.irecv(self._indices[-1])])
 
-    def irecv(self) -> Tensor:
+    def recv(self) -> Tensor:
         """Receive one push, assembled from all partitions."""
         shards = [torch.empty(len(indices), dtype=self._dtype) for indices in self._indices]
         _wait_all(list(map(PartitionLink.irecv, self._links, shards)))
         received = torch.cat(shards)
         return torch.empty_like(received).index_copy_(0, torch.cat(self._indices), received)
 
-    def isend(self, values: Tensor) -> None:
+    def send(self, values: Tensor) -> None:
         """Send every partition its elements of the server's shard."""
         shards = [values[indices] for indices in self._indices]
         _wait_all(list(map(PartitionLink.isend, self._links, shards)))

@@ -17,10 +17,10 @@ from rehearsal.calibration.torch_engine.async_training.server_sharding import Se
 from rehearsal.calibration.torch_engine.mixed_precision import get_master_weight, unwrap_optimizer
 
 FlatOptimizerState = dict[str, np.ndarray[Any, Any]]
-"""States by their names in torch."""
+"""Flat arrays by torch's state name, such as `exp_avg`."""
 
 OptimizerEntries = Sequence[tuple[torch.optim.Optimizer, Sequence[nn.Parameter]]]
-"""Optimizers, with what each moves, in order."""
+"""Optimizers with the parameters that they update, in model order."""
 
 _STEP_KEY = "step"  # a scalar, equal for all parameters
 
@@ -55,7 +55,9 @@ def load_optimizer_state(
     optimizers: OptimizerEntries, flat_state: Mapping[str, np.ndarray[Any, Any]]
 ) -> None:
     """Load flat arrays into the state of `optimizers`."""
-    targets = [(optimizer, parameter) for optimizer, tensor in optimizers for parameter in tensor]
+    targets = [
+        (optimizer, parameter) for optimizer, parameters in optimizers for parameter in parameters
+    ]
     for name, array in flat_state.items():
         flat = torch.tensor(array)
         if name == _STEP_KEY:
@@ -64,8 +66,8 @@ def load_optimizer_state(
             continue
         segments = flat.split([parameter.numel() for _, parameter in targets])
         for (optimizer, parameter), segment in zip(targets, segments, strict=True):
-            parameters = segment.to(get_master_weight(optimizer, parameter)).view_as(parameter)
-            optimizer.state[parameter][name] = parameters.clone()
+            state = segment.to(get_master_weight(optimizer, parameter)).view_as(parameter)
+            optimizer.state[parameter][name] = state.clone()
 
 
 def merge_state_shards(

@@ -71,10 +71,10 @@ from rehearsal.simulator.planning.tables.index import SynchronizationSection
 class WorkerChannel(Protocol):
     """A server's blocking transfers of its shard to and from one worker."""
 
-    def irecv(self) -> Tensor:
+    def recv(self) -> Tensor:
         """Receive one push."""
 
-    def isend(self, values: Tensor) -> None:
+    def send(self, values: Tensor) -> None:
         """Send the response to one pull."""
 
 
@@ -85,7 +85,7 @@ class SingleDeviceChannel:
         """Expect pushes shaped like `template`, encoded if there is a codec."""
         self._connection, self._template, self._codec = connection, template, codec
 
-    def irecv(self) -> Tensor:
+    def recv(self) -> Tensor:
         """Receive one push."""
         codec = self._codec
         # Encoding gives the message's size, and keeps random-k in step with the worker.
@@ -93,7 +93,7 @@ class SingleDeviceChannel:
         dist.recv(message, self._connection.peer, group=self._connection.data_group)
         return codec.decode(message, len(self._template)) if codec else message
 
-    def isend(self, values: Tensor) -> None:
+    def send(self, values: Tensor) -> None:
         """Send the response to one pull."""
         dist.send(values, self._connection.peer, group=self._connection.data_group)
 
@@ -105,7 +105,7 @@ class AsyncParameterServer:
         on_update: Optional callback that receives the shard after every update.
     """
 
-    def __init__(  # noqa: PLR0913 - a server's connections
+    def __init__(  # noqa: PLR0913 - one argument per kind of connection
         self,
         task: TrainingTask,
         global_plan: Plan,
@@ -209,10 +209,10 @@ class AsyncParameterServer:
         while (message := connection.recv_request(3))[0] != DISCONNECT:
             request, argument, work_item = message
             if request == PUSH:
-                self._handle_push(worker, self._to_gradient(channel.irecv()), argument)
+                self._handle_push(worker, self._to_gradient(channel.recv()), argument)
                 connection.send_control(0)
             elif request == PULL:
-                channel.isend(self._handle_pull(worker, argument))
+                channel.send(self._handle_pull(worker, argument))
             elif request == WAIT_FOR_STEP:
                 connection.send_control(self._wait_for_step(argument))
             elif request == GET_OPTIMIZER_STATE:

@@ -19,7 +19,7 @@ from rehearsal.calibration.torch_engine.async_training.gradient_factors import (
 from rehearsal.simulator.planning.plan import Plan
 
 IndexRange = tuple[int, int]
-"""Where numbers that follow each other begin and end in the row."""
+"""Start and end of a contiguous range of the flattened parameters."""
 
 
 class ServerSharding(NamedTuple):

@@ -41,7 +41,7 @@ class ShardedLbfgs(torch.optim.LBFGS):
     @torch.no_grad()
     def step(self, closure: Callable[[], float] | None = None) -> Any:
         """Move along the quasi-Newton direction of the shard's gradient."""
-        assert self._shard.grad is not None, "the server has set it"
+        assert self._shard.grad is not None, "the server sets it before each step"
         gradient, lr = self._shard.grad.float(), self.defaults["lr"]
         if self._last_step_and_grad is None:
             lr /= max(self._all_reduce_scalar(gradient.abs().sum()), 1.0)

@@ -79,7 +79,7 @@ class AsyncWorker(Trainer):
         steps_done: Steps completed so far, including `start_step`.
     """
 
-    def __init__(  # noqa: PLR0913 - a worker's connections
+    def __init__(  # noqa: PLR0913 - one argument per kind of connection
         self,
         task: TrainingTask,
         global_plan: Plan,
@@ -116,7 +116,7 @@ class AsyncWorker(Trainer):
         self._period = global_plan.synchronization.cycle_steps
         self.client = client
         self._step_deadline = 0.0
-        assert isinstance(self.optimizer, torch.optim.Optimizer), "nothing is divided"
+        assert isinstance(self.optimizer, torch.optim.Optimizer), "workers do not use ZeRO-1 or 2"
         if isinstance(self.optimizer, MixedPrecisionOptimizer):
             self.optimizer.reload_changed_weights = True
         self.optimizer.register_step_pre_hook(self._sleep_until_deadline)
@@ -140,7 +140,9 @@ class AsyncWorker(Trainer):
         if client is not None:
             self._exchange = build_server_exchange(global_plan, stage.chunk, parameters, client)
         elif sync.by_layer and global_groups.has_group("data"):
-            assert isinstance(self.optimizer, torch.optim.Optimizer), "not divided"
+            assert isinstance(self.optimizer, torch.optim.Optimizer), (
+                "workers do not use ZeRO-1 or 2"
+            )
             self._exchange = LayerwiseAverager(
                 sync,
                 get_layers(stage.chunk),
@@ -279,7 +281,7 @@ class AsyncWorker(Trainer):
 
     def _optimizers_by_name(self) -> dict[str, OptimizerEntries]:
         """Return this worker's optimizers and parameters, by name in checkpoints."""
-        assert isinstance(self.optimizer, torch.optim.Optimizer), "nothing is divided"
+        assert isinstance(self.optimizer, torch.optim.Optimizer), "workers do not use ZeRO-1 or 2"
         local_entries = [(self.optimizer, list(self.parameters.values()))]
         entries_by_name: dict[str, OptimizerEntries] = {self.plan.training.optimizer: local_entries}
         if isinstance(self._exchange, PeriodicAverager | LayerwiseAverager):
@@ -304,7 +306,7 @@ class AsyncWorker(Trainer):
         sync = self.global_task.plan.synchronization
         if not sync.has_threads:
             return None
-        assert isinstance(self.optimizer, torch.optim.Optimizer), "nothing is divided"
+        assert isinstance(self.optimizer, torch.optim.Optimizer), "workers do not use ZeRO-1 or 2"
         for param_group in self.optimizer.param_groups:
             param_group["lr"] /= self._num_devices
         parameters = list(self.parameters.values())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from rehearsal.calibration.torch_engine.plan_keys import UNSUPPORTED_MESSAGE
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.node_devices import HOMOGENEOUS_OVERRIDES
 from rehearsal.simulator.planning.plan import Plan
@@ -15,7 +16,6 @@ from rehearsal.simulator.planning.workers import (
 from rehearsal.simulator.prediction.runs.schemes.table import SCHEMES
 from rehearsal.simulator.prediction.runs.worker_steps import build_worker_plan
 
-_UNSUPPORTED = "is not supported in real runs yet (only in simulation)"
 _UNBALANCED_GRAPHS = ("wheel", "random")  # some workers send more often than others
 
 
@@ -80,7 +80,7 @@ def async_plan_issues(global_plan: Plan) -> Iterator[PlanIssue]:
     num_servers = sync.servers or global_plan.cluster.nodes
     is_sharded = sync.has_central_servers and num_servers > 1
     if global_plan.training.optimizer == "lbfgs" and is_sharded and sync.scheme != "sandblaster":
-        problem = f"L-BFGS sharded across {num_servers} asynchronous servers {_UNSUPPORTED}"
+        problem = f"L-BFGS sharded across {num_servers} asynchronous servers {UNSUPPORTED_MESSAGE}"
         hint = "set it to 1, use sandblaster, or choose another optimizer"
         involved_keys = ("training.optimizer",)
         yield PlanIssue("synchronization.servers", problem, hint, related_keys=involved_keys)
@@ -89,12 +89,12 @@ def async_plan_issues(global_plan: Plan) -> Iterator[PlanIssue]:
     if sync.spec.servers_run_gemms:
         yield from _project_adam_issues(global_plan)
     if sync.scheme == "gossip" and sync.prefetch:
-        problem = f"overlapping the gossip exchange with the training step {_UNSUPPORTED}"
+        problem = f"overlapping the gossip exchange with the training step {UNSUPPORTED_MESSAGE}"
         yield PlanIssue("synchronization.prefetch", problem, "set it to 0")
     if sync.exchange == "sgp" and sync.neighbors in _UNBALANCED_GRAPHS:
         problem = f"SGP on a {sync.neighbors} graph, where workers have unequal weights, "
         hint = "allowed: ring, exponential, complete"
-        yield PlanIssue("synchronization.neighbors", problem + _UNSUPPORTED, hint)
+        yield PlanIssue("synchronization.neighbors", problem + UNSUPPORTED_MESSAGE, hint)
 
 
 def _multi_device_issues(global_plan: Plan) -> Iterator[PlanIssue]:
@@ -105,7 +105,7 @@ def _multi_device_issues(global_plan: Plan) -> Iterator[PlanIssue]:
     is_central = sync.centre == "servers"
     is_supported = sync.spec.supports_multi_device_workers or sync.scheme == "sandblaster"
     if not (is_supported and is_central):
-        problem = f"{sync.scheme} with {num_devices} devices per worker {_UNSUPPORTED}"
+        problem = f"{sync.scheme} with {num_devices} devices per worker {UNSUPPORTED_MESSAGE}"
         yield PlanIssue(key, problem, "use one device per worker")
     is_sharded = has_model_parallel_workers(global_plan)
     conflicts = {
@@ -116,7 +116,7 @@ def _multi_device_issues(global_plan: Plan) -> Iterator[PlanIssue]:
         "synchronization.compression": is_sharded and sync.compression is not None,
     }
     for name in (name for name, is_used in conflicts.items() if is_used):
-        problem = f"this setting in a worker of {num_devices} devices {_UNSUPPORTED}"
+        problem = f"this setting in a worker of {num_devices} devices {UNSUPPORTED_MESSAGE}"
         hint = "use 0 or 3" if name == "parallelism.zero" else "remove it"
         yield PlanIssue(name, problem, f"{hint}, or use one device per worker")
 
@@ -133,7 +133,7 @@ def _layerwise_issues(global_plan: Plan) -> Iterator[PlanIssue]:
     for name in (name for name, is_used in conflicts.items() if is_used):
         yield PlanIssue(
             key,
-            f"layer-wise parameter averaging combined with {name} {_UNSUPPORTED}",
+            f"layer-wise parameter averaging combined with {name} {UNSUPPORTED_MESSAGE}",
             "remove the key",
         )
 
@@ -143,7 +143,7 @@ def _project_adam_issues(global_plan: Plan) -> Iterator[PlanIssue]:
     if any(layer.tied_to is not None for layer in model.layers):
         problem = f"sending gradient factors for the tied weights of {model.name} "
         hint = "choose a model without tied weights"
-        yield PlanIssue("synchronization.scheme", problem + _UNSUPPORTED, hint)
+        yield PlanIssue("synchronization.scheme", problem + UNSUPPORTED_MESSAGE, hint)
     if global_plan.parallelism.recompute != "none":
         problem = "sending gradient factors with activation checkpointing "
-        yield PlanIssue("parallelism.recompute", problem + _UNSUPPORTED, 'set it to "none"')
+        yield PlanIssue("parallelism.recompute", problem + UNSUPPORTED_MESSAGE, 'set it to "none"')

@@ -57,10 +57,10 @@ def run_collective(
 
     Raises:
         MissingOptional: torch is not installed.
-        PlanError: a key cannot be run.
-        UnrunnableError: the devices or the backend do not fit.
-        Infeasible: the buffers do not fit in memory.
-        RankError: a rank failed.
+        PlanError: A key cannot be run.
+        UnrunnableError: The devices or the backend do not fit.
+        Infeasible: The buffers do not fit in memory.
+        RankError: A rank failed.
     """
     require_torch()
     section, num_ranks = plan.collective, plan.num_ranks
@@ -154,8 +154,8 @@ def _select_backend(
     )
     if required_bytes > free_bytes:
         raise Infeasible(
-            f"the buffers of {ranks_per_device} ranks need {format_quantity(required_bytes, 'B')}, but"
-            f" {format_quantity(free_bytes, 'B')} are free; reduce collective.size"
+            f"the buffers of {ranks_per_device} ranks need {format_quantity(required_bytes, 'B')},"
+            f" but {format_quantity(free_bytes, 'B')} are free; reduce collective.size"
         )
     return backend
 

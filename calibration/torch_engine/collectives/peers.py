@@ -77,5 +77,5 @@ class P2PCommunicator:
     @property
     def _group(self) -> ProcessGroup:
         group = self.group or distributed.group.WORLD
-        assert group is not None, "a group is initialised before anything is sent"
+        assert group is not None, "the default process group is initialized"
         return group

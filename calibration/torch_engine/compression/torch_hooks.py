@@ -35,7 +35,7 @@ class _HookBucket(NamedTuple):
         segments = self.flat.split([shape.numel() for shape in self.shapes])
         return list(map(Tensor.view, segments, self.shapes))
 
-    def index(self) -> int:  # type: ignore[override]  # not the tuple's
+    def index(self) -> int:  # type: ignore[override]  # shadows `tuple.index`
         return 0
 
     def is_last(self) -> bool:
@@ -108,7 +108,7 @@ class _BlockingGroup:
 
 
 class _CompletedWork(NamedTuple):
-    """The `KernelWork` of a finished collective."""
+    """The `dist.Work` of a finished collective."""
 
     tensors: list[Tensor]
 

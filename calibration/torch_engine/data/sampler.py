@@ -21,7 +21,7 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.topologies.units import Count
 
 DiskDataset = TokenFileDataset | ImageFolderDataset
-"""Samples of a run; `inputs` and `targets` read those at some places of its order."""
+"""A run's samples; `inputs` and `targets` take positions in its sample order."""
 
 
 def load_dataset(
@@ -82,7 +82,7 @@ def _open_dataset(path: Path, model: Model) -> DiskDataset:
     if isinstance(first_op, Embedding):
         seq_len = model.tokens_per_sample
         return TokenFileDataset(path=path, seq_len=seq_len, vocab_size=first_op.num_embeddings)
-    assert shape is not None, "it was asked for"
+    assert shape is not None, "checked above"
     return ImageFolderDataset.from_directory(path, shape, num_classes)
 
 

@@ -47,7 +47,7 @@ def wrap_in_ddp(
         for name, tensor in module.named_parameters()
         if any(tensor is ignored for ignored in ignored_parameters)
     ]
-    set_ignored = DistributedDataParallel._set_params_and_buffers_to_ignore_for_model  # noqa: SLF001 - torch names no other way
+    set_ignored = DistributedDataParallel._set_params_and_buffers_to_ignore_for_model  # noqa: SLF001 - no public API
     set_ignored(module, ignored_names)
     ddp_module = DistributedDataParallel(
         module,

@@ -91,7 +91,7 @@ class GradientTransport:
             start = time.perf_counter()
             self._all_reduce(tensor)
             self.intervals.append((start, time.perf_counter()))
-        except Exception as error:  # noqa: BLE001 - raised by whoever waits
+        except Exception as error:  # noqa: BLE001 - re-raised in the waiting thread
             future.set_exception(error)
         else:
             future.set_result(tensor)

@@ -15,7 +15,7 @@ from rehearsal.simulator.primitives.schedules.actions import RankSchedule
 LossFn = Callable[[Any, Any], Tensor]
 
 
-def run_microbatches(  # noqa: PLR0913 - what a step is made of
+def run_microbatches(  # noqa: PLR0913 - independent inputs of a step
     module: nn.Module,
     schedule: RankSchedule,
     inputs: list[Any],

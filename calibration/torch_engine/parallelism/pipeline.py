@@ -176,7 +176,7 @@ def _to_torch_action(action: Action, paths: MicrobatchPaths, action_type: str) -
     return _Action.from_str(f"{torch_stage}{action_type}{action.microbatch}")
 
 
-def build_pipeline_runtime(  # noqa: PLR0913 - what a pipeline is made of
+def build_pipeline_runtime(  # noqa: PLR0913 - keyword-only
     *,
     modules: Mapping[int, nn.Module],
     schedule: Schedule,
@@ -309,7 +309,7 @@ class _MultiPathRuntime(_PipelineScheduleRuntime):
             super()._warmup_p2p(stages, *args, **kwargs)
             return
         for stage in stages:
-            stage._inference_mode = InferenceMode.STATIC  # noqa: SLF001 - as the vote does
+            stage._inference_mode = InferenceMode.STATIC  # noqa: SLF001 - as torch's vote does
 
     @override
     def _maybe_compute_loss(

@@ -36,12 +36,10 @@ class AttentionTile(NamedTuple):
 
 
 class AttentionRing(NamedTuple):
-    """A rank's position among those that split the sequence.
+    """The context-parallel ranks that pass key-value blocks around.
 
     Fields:
-        group: of these ranks.
-        is_causal: whether a query sees no later key.
-        is_balanced: whether each rank has one chunk from either end of the sequence.
+        is_balanced: Whether each rank has one chunk from either end of the sequence.
     """
 
     group: dist.ProcessGroup

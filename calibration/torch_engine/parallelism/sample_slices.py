@@ -91,7 +91,7 @@ class SampleSliceRunner:
             loss.backward()
             self.optimizer.step()
             self.optimizer.zero_grad(set_to_none=True)
-        assert inputs.grad is not None, "it was asked for"
+        assert inputs.grad is not None, "the inputs require a gradient"
         return loss.detach(), inputs.grad
 
     def _start_gather(self, activations: Tensor, index: int) -> _PendingTensor:
@@ -107,7 +107,7 @@ class SampleSliceRunner:
         buffer = activations.clone() if is_source else torch.empty_like(activations)
         source = dist.get_global_rank(self.group, index)
         work = dist.broadcast(buffer, source, group=self.group, async_op=True)
-        assert work is not None, "it is asynchronous"
+        assert work is not None, "async_op=True returns a handle"
         return _PendingTensor(buffer, work)
 
     def _start_grad_reduction(self, gradient: Tensor, index: int) -> _PendingTensor:
@@ -116,7 +116,7 @@ class SampleSliceRunner:
             return _PendingTensor(*start_reduce_scatter(gradient, self.group))
         target = dist.get_global_rank(self.group, index)
         work = dist.reduce(gradient, target, group=self.group, async_op=True)
-        assert work is not None, "it is asynchronous"
+        assert work is not None, "async_op=True returns a handle"
         return _PendingTensor(gradient, work)
 
     def _collect_gradient(self, outgoing: list[_PendingTensor]) -> Tensor:

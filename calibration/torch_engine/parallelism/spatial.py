@@ -161,7 +161,7 @@ def apply_spatial_partitioning(
             if operator.split is not Split.SPATIAL:
                 continue
             assert isinstance(operator, LocallyConnected | Elementwise), operator
-            assert operator.sliding_window is not None, "it is partitioned by its windows"
+            assert operator.sliding_window is not None, "spatial operators have one"
             halo = Halo(operator.sliding_window, group)
             if isinstance(module, LocallyConnectedModule):
                 _shard_filters(module, halo, group.size())

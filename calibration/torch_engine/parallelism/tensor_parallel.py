@@ -95,10 +95,10 @@ def _get_placements(module: nn.Module, *, is_sequence_parallel: bool) -> ModuleP
 def _shard_parameter(module: nn.Module, name: str, placement: Placement, mesh: DeviceMesh) -> None:
     """Replace a parameter by this rank's shard, only once if it is tied."""
     parameter = getattr(module, name)
-    if not isinstance(placement, Shard) or hasattr(parameter, "is_part"):
+    if not isinstance(placement, Shard) or hasattr(parameter, "is_tp_shard"):
         return
     keep_chunk(parameter, placement.dim, mesh.size(), mesh.get_local_rank())
-    parameter.is_part = True
+    parameter.is_tp_shard = True
 
 
 def _dtensor_forward(
@@ -133,4 +133,4 @@ def _parameters_as_dtensors(
     try:
         yield
     finally:
-        module._parameters.update(local_parameters)  # noqa: SLF001 - same
+        module._parameters.update(local_parameters)  # noqa: SLF001 - restores the above

@@ -82,7 +82,7 @@ class Zero2Optimizer:
             grad_norm_ids: The `id` of each parameter that only this rank adds to the norm.
         """
         sharding = get_sharding_config(plan)
-        assert sharding is not None, "replicas divide something"
+        assert sharding is not None, "ZeRO is enabled"
         self._sharding, self._groups = sharding, groups
         self._shard_group = groups.group("shard")
         self._num_replicas = plan.parallelism.num_replicas
@@ -104,7 +104,7 @@ class Zero2Optimizer:
             [bucket.parameters for bucket in self.buckets], num_passes, self._start_reduce_scatter
         )
         for gathered_bucket in self.buckets if sharding.gathers_in_forward else ():
-            gathered_bucket.layers[0].register_forward_pre_hook(self._before_layer)
+            gathered_bucket.layers[0].register_forward_pre_hook(self._wait_for_parameters)
 
     @property
     def gradients_for_norm(self) -> Iterator[Tensor]:
@@ -124,7 +124,7 @@ class Zero2Optimizer:
         """Wait for the reduce-scatters, and set them as the shards' gradients."""
         self._wait_for_reduction()
         for bucket in self.buckets:
-            assert bucket.grad_shard is not None, "a backward pass has ended"
+            assert bucket.grad_shard is not None, "every bucket was reduced in this step"
             bucket.shard.grad = bucket.grad_shard.to(bucket.shard.grad_dtype)
             bucket.grad_shard = None
 
@@ -196,7 +196,7 @@ class Zero2Optimizer:
             parameter.grad for parameter in bucket.parameters if parameter.grad is not None
         ]
         flat = bucket.flatten_and_pad(
-            [parameter.to(self._grad_dtype) for parameter in gradients], num_shards
+            [gradient.to(self._grad_dtype) for gradient in gradients], num_shards
         )
         flat = flat.div_(self._num_replicas)
         for parameter in bucket.parameters:
@@ -221,7 +221,7 @@ class Zero2Optimizer:
         work = dist.all_gather_into_tensor(full, shard, group=self._shard_group, async_op=True)
         return full, work
 
-    def _before_layer(self, layer: nn.Module, inputs: Any) -> None:
+    def _wait_for_parameters(self, layer: nn.Module, inputs: Any) -> None:
         """Wait for a bucket's parameters before its first layer runs."""
         del layer, inputs
         if self._pending_gathers:

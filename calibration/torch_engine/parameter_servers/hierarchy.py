@@ -74,7 +74,7 @@ class ReductionLevel(NamedTuple):
 
 
 PushRoute = Sequence[ReductionLevel]
-"""A participant's levels, from the devices on; it ends where it is no server."""
+"""A process's levels from the devices upwards, up to the first at which it is not a server."""
 
 
 class PendingTransfer:

@@ -30,14 +30,14 @@ class ParameterServer:
         """
         self._num_replicas = plan.parallelism.num_replicas
         self._buckets = [
-            [tensor_slice for tensor_slice in shard if tensor_slice.length] for shard in buckets
+            [tensor_slice for tensor_slice in bucket if tensor_slice.length] for bucket in buckets
         ]
         self._parameter_by_slice: dict[TensorSlice, nn.Parameter] = {}
         for slices in self._buckets:
             for tensor_slice in slices:
                 values = parameters[tensor_slice.tensor_index].detach().flatten()
-                bucket = values[tensor_slice.start : tensor_slice.end].to("cpu", copy=True)
-                self._parameter_by_slice[tensor_slice] = nn.Parameter(bucket)
+                stored = values[tensor_slice.start : tensor_slice.end].to("cpu", copy=True)
+                self._parameter_by_slice[tensor_slice] = nn.Parameter(stored)
         self.optimizers = [
             make_optimizer(
                 plan, [self._parameter_by_slice[tensor_slice] for tensor_slice in slices]

@@ -73,7 +73,7 @@ def assign_tensor_owners(
     sizes: list[float] = []
     seen: set[int] = set()
     for layer in chunk.layers.values():
-        assert isinstance(layer, LayerModule), "a part has layers"
+        assert isinstance(layer, LayerModule), "a chunk holds only layers"
         for step in layer.steps:
             parameters = list(layer.get_submodule(step.module_name).parameters())
             parameters = [parameter for parameter in parameters if id(parameter) not in seen]

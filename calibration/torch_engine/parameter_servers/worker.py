@@ -126,7 +126,7 @@ class ParameterServerWorker:
     def _finish_pull(self) -> None:
         slices, transfer = self._pending_pulls.pop(0)
         values = _finish_profiled("pull", transfer)
-        assert values is not None, "a worker gets what it asks for"
+        assert values is not None, "a pull returns parameters on a worker"
         unpack_into_parameters(values, self._layout.parameters, slices)
 
     def _before_segment(self, layer: nn.Module, inputs: Any) -> None:

@@ -39,7 +39,7 @@ class ForkClient:
         paths = [str(_PACKAGE_ROOT), *filter(None, [os.environ.get("PYTHONPATH")])]
         extra_env = {"PYTHONPATH": os.pathsep.join(paths), "OMP_NUM_THREADS": "1"}
         with server_socket:
-            self._process = subprocess.Popen(  # noqa: S603 - our own words
+            self._process = subprocess.Popen(  # noqa: S603 - a fixed command
                 [sys.executable, "-m", _SERVER_MODULE, str(server_socket.fileno())],
                 stdin=subprocess.DEVNULL,
                 stdout=self._output_fd,
@@ -60,8 +60,8 @@ class ForkClient:
         """
         request = {
             "rank": rank,
-            "size": world_size,
-            "entrance": slot.namespaces,
+            "world_size": world_size,
+            "namespaces": slot.namespaces,
             "environment": slot.build_environment(),
             "path": sys.path,
         }

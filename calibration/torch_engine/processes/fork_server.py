@@ -73,12 +73,12 @@ class ForkServer:
                 os.close(fd)
             os.dup2(output_fd, 1)
             os.dup2(output_fd, 2)
-            if request["entrance"]:
-                enter_namespaces(NamespacePaths(*request["entrance"]))
+            if request["namespaces"]:
+                enter_namespaces(NamespacePaths(*request["namespaces"]))
             os.environ.update(request["environment"])
             sys.path[:] = request["path"]
-            serve_tasks(Connection(connection_fd), request["rank"], request["size"])
-        except BaseException as error:  # noqa: BLE001 - it has nobody else to tell
+            serve_tasks(Connection(connection_fd), request["rank"], request["world_size"])
+        except BaseException as error:  # noqa: BLE001 - the parent reads this output
             os.write(output_fd, f"{type(error).__name__}: {error}\n".encode())
             os._exit(1)
         os._exit(0)

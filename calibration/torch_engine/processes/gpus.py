@@ -118,8 +118,8 @@ def query_all() -> list[GpuInfo | None]:
 def _require_gpu_build() -> None:
     """Reject a torch build without CUDA or ROCm, without importing torch."""
     module_spec = find_spec("torch")
-    assert module_spec is not None, "torch is required first"
-    assert module_spec.origin is not None, "same"
+    assert module_spec is not None, "`require_torch` has passed"
+    assert module_spec.origin is not None, "`require_torch` has passed"
     version = run_path(str(Path(module_spec.origin).with_name("version.py")))
     if not version.get("cuda") and not version.get("hip"):
         raise UnrunnableError(

@@ -20,7 +20,7 @@ from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.topologies.units import Bytes, Count, format_quantity, parse_quantity
 
 _PROCESS_OVERHEAD_BYTES: Bytes = parse_quantity("127 MiB", "B")
-"""Of a rank that are no tensors: its own pages after three steps of a small GPT.
+"""A rank's memory besides tensors: its private pages after three steps of a small GPT.
 
 Source: Private_Dirty of /proc/PID/smaps_rollup, four ranks, torch 2.13, 2026-11-21."""
 
@@ -73,6 +73,6 @@ def check_ranks_fit(job: Job, device: DeviceName, budget: MemoryBudget) -> None:
     )
     location = "this machine" if device == "cpu" else "a GPU"
     raise Infeasible(
-        f"{num_workers} ranks at {rank_text} each need {total_text} in total, but {location} has {free_text}"
-        " free; reduce batch.micro, the model size or the number of ranks"
+        f"{num_workers} ranks at {rank_text} each need {total_text} in total, but {location} has"
+        f" {free_text} free; reduce batch.micro, the model size or the number of ranks"
     )

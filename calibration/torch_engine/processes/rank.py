@@ -78,7 +78,7 @@ def serve_tasks(connection: Connection, rank: int, world_size: int) -> None:
 
 
 def _encode_progress(text: str) -> bytes:
-    return pickle.dumps(("place", text))
+    return pickle.dumps(("progress", text))
 
 
 def _run_task(message: bytes, rank_context: RankContext) -> tuple[str, Any]:
@@ -86,8 +86,8 @@ def _run_task(message: bytes, rank_context: RankContext) -> tuple[str, Any]:
         task, group_config = pickle.loads(message)  # noqa: S301 - from our own parent
         return "result", pickle.dumps(run_in_process_group(task, group_config, rank_context))
     except UnrunnableError as error:
-        return "refusal", str(error)
-    except BaseException as error:  # noqa: BLE001 - it goes to the parent
+        return "unrunnable", str(error)
+    except BaseException as error:  # noqa: BLE001 - reported to the parent
         return "error", (format_root_cause(error), traceback.format_exc())
 
 
@@ -102,8 +102,8 @@ def run_in_process_group(
     task: RankFn, group_config: ProcessGroupConfig, rank_context: RankContext
 ) -> Any:
     """Run a task in a new process group, and destroy the group afterwards."""
-    import torch  # noqa: PLC0415 - the parent need not have it
-    import torch.distributed as dist  # noqa: PLC0415 - same
+    import torch  # noqa: PLC0415 - only ranks load torch
+    import torch.distributed as dist  # noqa: PLC0415 - only ranks load torch
 
     warnings.simplefilter("ignore", FutureWarning)
     torch.set_num_threads(1)
@@ -127,6 +127,6 @@ def run_in_process_group(
 
 def new_group(ranks: Sequence[int] | None = None, backend: str | None = None) -> Any:
     """Create a process group with the task's timeout, which torch does not inherit."""
-    import torch.distributed as dist  # noqa: PLC0415 - the parent need not have it
+    import torch.distributed as dist  # noqa: PLC0415 - only ranks load torch
 
     return dist.new_group(ranks, timeout=_TIMEOUT.get(), backend=backend)

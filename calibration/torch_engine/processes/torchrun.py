@@ -50,7 +50,7 @@ class LaunchedWorld:
         """Gather a small value from every process through the store.
 
         Raises:
-            RunError: a process did not answer in time.
+            RunError: A process did not answer in time.
         """
         keys = [str(rank) for rank in range(self.launch.world_size)]
         try:
@@ -66,7 +66,7 @@ class LaunchedWorld:
             endpoint = f"{self.launch.address}:{self.launch.port}"
             reason = format_root_cause(error).partition("\n")[0]
             raise RunError(f"not all ranks reached {endpoint}: {reason}") from None
-        return [pickle.loads(payload) for payload in payloads]  # noqa: S301 - our own ranks'
+        return [pickle.loads(payload) for payload in payloads]  # noqa: S301 - from our own ranks
 
     def run(
         self, task: RankFn, backend: str, rank_order: Sequence[int] | None = None

@@ -223,29 +223,29 @@ class _TaskMonitor:
             return WorkerExit(
                 rank_index, describe_exit(self.tolerated_exits[rank_index].exit_code or 0)
             )
-        return pickle.loads(self.results[rank_index])  # noqa: S301 - our own ranks'
+        return pickle.loads(self.results[rank_index])  # noqa: S301 - from our own ranks
 
     def _handle_message(self, rank_index: int) -> None:
         """Handle one message from a rank, or its exit."""
         rank = self._ranks[rank_index]
         try:
-            kind, content = pickle.loads(rank.connection.recv_bytes())  # noqa: S301 - same
+            kind, content = pickle.loads(rank.connection.recv_bytes())  # noqa: S301 - from our own ranks
         except (EOFError, OSError):
             exit_code = get_fork_client().wait_exit_code(rank.pid)
-            kind, content = "end", RankFailure(read_last_line(rank.output_fd), exit_code=exit_code)
-        if kind == "place":
+            kind, content = "exit", RankFailure(read_last_line(rank.output_fd), exit_code=exit_code)
+        if kind == "progress":
             self.progress_by_rank[rank_index] = content
             return
         self.progress_by_rank.pop(rank_index)
         if kind == "result":
             self.results[rank_index] = content
             return
-        if kind == "refusal":
+        if kind == "unrunnable":
             raise UnrunnableError(content)
-        if kind == "end" and rank_index in self.expendable:
+        if kind == "exit" and rank_index in self.expendable:
             self.tolerated_exits[rank_index] = content
             return
-        failure = content if kind == "end" else RankFailure(*content)
+        failure = content if kind == "exit" else RankFailure(*content)
         if not self.failures:
             self._last_event_time = time.monotonic()
         self.failures[rank_index] = failure
@@ -270,4 +270,4 @@ def _wait_for_exit(ranks: Sequence[_RankProcess], timeout: Seconds) -> None:
     running_pidfds = [rank.pidfd for rank in ranks]
     while running_pidfds and (time.monotonic() < deadline):
         for pidfd in wait(running_pidfds, max(0.0, deadline - time.monotonic())):
-            running_pidfds.remove(pidfd)  # type: ignore[arg-type]  # we gave numbers
+            running_pidfds.remove(pidfd)  # type: ignore[arg-type]  # only fds were passed

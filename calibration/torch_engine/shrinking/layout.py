@@ -9,7 +9,7 @@ from rehearsal.calibration.torch_engine.async_training.worker_plans import devic
 from rehearsal.simulator.planning.plan import Plan
 
 KeyOverrides = dict[str, Any]
-"""Values by dotted key; None removes a key."""
+"""Plan values by dotted key; None removes a key."""
 
 _PARALLEL_SIZE_KEYS = ("tensor", "pipeline", "context", "expert", "virtual_stages")
 _SCHEME_LIMITS = {

@@ -47,7 +47,7 @@ _ESSENTIAL_KEYS = {
     *("synchronization.scheme", "synchronization.workers", "synchronization.threads"),
     *("model.name", "model.family", "model.file"),
 }
-"""Keys that make a plan what it is; they are never removed to make it run."""
+"""Keys that define the model, layout or scheme; they are never removed to make a plan run."""
 
 _WIDTHS = (2048, 1024, 512, 256, 128, 64, 32)
 _CHANNEL_DIVISORS = (1, 2, 4, 8, 16, 32, 64, 128)
@@ -168,7 +168,7 @@ def shrink_plan(plan: PlanFile, hardware: Hardware, profile: Path | None = None)
         plan = apply_auto_defaults(plan)
         small_plan, overrides, reasons = _shrink_training(plan, builder)
     else:
-        assert isinstance(plan, CollectivePlan | SimilaritySearchPlan), "no other kind"
+        assert isinstance(plan, CollectivePlan | SimilaritySearchPlan), "the remaining plan kinds"
         is_collective = isinstance(plan, CollectivePlan)
         overrides = _shrink_collective(plan, hardware) if is_collective else _shrink_search(plan)  # type: ignore[arg-type]
         small_plan, reasons = builder.build(plan, overrides)

@@ -211,11 +211,11 @@ class _StepExecution:
         while (item := queue.get()) is not None:
             rank_op, launch_time = item
             completion = self.completions[rank_op.op_index]
-            assert isinstance(completion, CompletionEvent), "arrivals are others' ops"
+            assert isinstance(completion, CompletionEvent), "only remote ops are receives"
             try:
                 self._execute_op(rank_op, launch_time)
                 completion.set()
-            except BaseException as error:  # noqa: BLE001 - raised by whoever waits
+            except BaseException as error:  # noqa: BLE001 - re-raised in the waiting thread
                 self.errors.append(error)
                 completion.set(error)
 

@@ -132,7 +132,7 @@ def _wire_bytes(spec: MessageLayout) -> Bytes:
 
 def _message_spec(job: Job, op: Op) -> MessageLayout | None:
     """Return the algorithm and the ranks of an op's message; None if it has none."""
-    assert job.routed is not None, "checked before"
+    assert job.routed is not None, "checked by `build_rank_programs`"
     routed_message = job.routed.messages.get(op.sequence)
     if routed_message is None:
         return None
@@ -183,7 +183,7 @@ def _iter_rank_ops(
 
 
 def _build_comm_call(job: Job, op: Op, spec: MessageLayout, rank: int) -> CommCall:
-    assert job.routed is not None, "checked before"
+    assert job.routed is not None, "checked by `build_rank_programs`"
     message = job.routed.messages[op.sequence].message
     return CommCall(spec, spec.groups[0].index(rank), (message.pattern, message.axis))
 

@@ -28,7 +28,7 @@ from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seco
 
 _DEFAULT_TIMEOUT: Seconds = 60.0
 _BURST_TIME: Seconds = 5e-4
-_MIN_BURST_BYTES = 1_500  # bytes
+_MIN_BURST_BYTES = 1_500  # one Ethernet MTU
 
 
 class TimedRun(NamedTuple):
