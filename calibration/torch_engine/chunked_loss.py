@@ -43,6 +43,7 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
         ctx: Any, num_chunks: int, targets: Tensor, hidden: Tensor, *weights: Tensor
     ) -> Tensor:
         """Return the loss, and save its gradients for the backward pass."""
+        # Input 3 is the weight of the projection.
         is_trainable = ctx.needs_input_grad[3]
         leaf_weights = [weight.detach().requires_grad_(is_trainable) for weight in weights]
         total_loss = hidden.new_zeros((), dtype=torch.float32)
@@ -68,6 +69,7 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
     @once_differentiable
     def backward(ctx: Any, grad_output: Tensor) -> tuple[Tensor | None, ...]:
         """Return the saved gradients, scaled by `grad_output`."""
+        # Release the reference, so that the gradients are freed after this pass.
         saved_grads, ctx.gradients = ctx.gradients, None
         scaled_grads = (None if grad is None else grad.mul_(grad_output) for grad in saved_grads)
         return None, None, *scaled_grads

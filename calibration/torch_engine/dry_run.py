@@ -168,6 +168,7 @@ def dry_run(name: str, plan: Plan) -> DryRun:
         )
         changes = (*changes, batch_change)
     job = build_job(short_plan)
+    # Imported by name, because it loads torch.
     fake_ranks = import_module("rehearsal.calibration.torch_engine.fake_ranks")
     task = replace(build_task(job, is_dry_run=True, dropout=DROPOUT), all_reduce_specs=())
     task = fake_ranks.with_stage_boundaries(task)
@@ -213,6 +214,7 @@ def _resolve_and_check(plan: Plan) -> Plan:
 def _with_fewest_microbatches(plan: Plan) -> Plan:
     """Reduce the number of micro-batches as far as predicted memory is unchanged."""
     parallelism, target_peaks = plan.parallelism, _predict_peak_memory(plan)
+    # Pin this key, so that the smaller batch cannot change its default.
     pinned_keys = {"training.gradient_precision": plan.training.gradient_precision}
     for num_microbatches in range(
         max(parallelism.pipeline, 2), plan.num_microbatches, parallelism.pipeline

@@ -67,6 +67,7 @@ class FixedPointFormat:
         else:
             noise = torch.empty_like(scaled).uniform_(generator=self.generator)
             rounded = scaled.floor()
+            # Round up with a probability equal to the remainder, which is unbiased.
             rounded += noise < scaled - rounded
         limits = torch.iinfo(self.int_dtype)
         return rounded.clamp_(limits.min, limits.max)

@@ -84,6 +84,7 @@ def _run_pipeline(
     loss_kwargs = {"target": targets, "losses": losses} if is_last else {}
     # Otherwise the last stage keeps the logits of all micro-batches, and joins them.
     runtime.step(*(input_args if is_first else ()), return_outputs=False, **loss_kwargs)
+    # Undo the division in `_scaled_microbatch_loss`.
     return [microbatch_loss * task.plan.num_microbatches for microbatch_loss in losses]
 
 

@@ -75,6 +75,7 @@ class GradientReducer:
             trainable = [
                 parameter for parameter in self.parameters.values() if parameter.requires_grad
             ]
+            # `PowerSgdReduction` expects the matrices before the vectors.
             matrices_first = sorted(trainable, key=lambda parameter: parameter.dim() == 1)
             self.buckets_by_stage = {
                 0: self._wrap_buckets([matrices_first] if matrices_first else [])
@@ -150,6 +151,7 @@ class GradientReducer:
             )
             if not SCHEDULES[parallelism.schedule].splits_backward:
                 buckets[stage.stage_index].send_when_full(plan.num_microbatches)
+            # A parameter that two local stages share must be reduced only once.
             excluded_ids |= set(map(id, stage.chunk.parameters()))
         return buckets
 

@@ -67,6 +67,7 @@ def require_shared_files(
         if world.launch.rank == 0:
             probe_file = stack.enter_context(NamedTemporaryFile(dir=checkpoint.parent))
             probe_name = Path(probe_file.name).name
+        # The second all-gather also keeps the probe file alive until all ranks have looked.
         is_visible = checkpoint.with_name(world.all_gather(probe_name)[0]).exists()
         if not all(world.all_gather(is_visible)):
             raise UnrunnableError(

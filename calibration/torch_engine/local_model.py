@@ -172,6 +172,7 @@ def build_local_model(
         if is_fsdp and any(True for _ in chunk.parameters()):
             apply_fsdp(chunk, _build_fsdp_config(plan, groups))
     allocate_parameters(init_sources, task.device)
+    # Fake tensors have no values to initialize.
     if not task.is_dry_run:
         fill_parameters(init_sources, task.seed, progress)
     if not is_fsdp:

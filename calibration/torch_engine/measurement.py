@@ -151,6 +151,7 @@ def aggregate_reports(
     failed_workers = tuple(result for result in rank_results if isinstance(result, WorkerExit))
     reports = [result for result in rank_results if not isinstance(result, WorkerExit)]
     num_alive = plan.world_size - len(failed_workers)
+    # Workers precede the servers, and only workers can have failed.
     worker_reports = reports[:num_alive]
     is_async = plan.synchronization.spec.has_independent_workers
     staleness = next((report.staleness for report in reports if report.staleness), {})

@@ -86,6 +86,7 @@ class MixedPrecisionOptimizer(torch.optim.Optimizer):
         ):
             group.update(inner_group, params=group["params"])
         for parameter, master in self.master_weights.items():
+            # Share the state dicts, so that lookups by parameter see the inner state.
             self.state[parameter] = self.inner_optimizer.state[master]
 
     @override
@@ -105,6 +106,7 @@ class MixedPrecisionOptimizer(torch.optim.Optimizer):
             if self._loss_scaler is not None:
                 master.grad.div_(self._loss_scaler.scale)
             if self.reload_changed_weights:
+                # Keep the extra precision of the elements that nobody has overwritten.
                 is_unchanged = master.to(parameter.dtype) == parameter
                 master.copy_(torch.where(is_unchanged, master, parameter))
         # Callers such as ZeRO edit `param_groups` between steps.

@@ -113,6 +113,7 @@ class ProcessGroups:
                 group = new_group([first_rank + rank for rank in ranks])
                 if first_rank == self.first_global_rank and self.rank in ranks:
                     self._groups[axis] = group
+                    # The simulator counts the reduction between stage copies as pipeline traffic.
                     self.axis_by_group_name[group.group_name] = (
                         "pipeline" if axis == "copies" else axis
                     )

@@ -225,6 +225,7 @@ class Recorder(TorchDispatchMode):
     def _track_storage(self, storage: torch.UntypedStorage) -> None:
         """Track a storage at its current size until it is freed."""
         address = storage._cdata  # noqa: SLF001 - the same for all views of a storage
+        # A strong reference would keep the storage alive and inflate the peak.
         if address not in self._storage_bytes:
             weakref.finalize(storage, self._untrack_storage, address)
         num_bytes = storage.nbytes()

@@ -124,6 +124,7 @@ def build_comm_table(reports: Iterable[RankReport]) -> tuple[CommTableRow, ...]:
     for report in reports:
         for stats in report.comm_stats:
             totals = rows.setdefault((stats.pattern, stats.axis), [Fraction(), Fraction()])
+            # Fractions keep the sum exact, because it is compared with the prediction for equality.
             totals[0] += Fraction(stats.total_bytes, stats.group_size)
             totals[1] += Fraction(stats.num_calls, stats.group_size)
     return tuple(

@@ -16,6 +16,7 @@ from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
 def grad_norm_parameter_ids(local_model: LocalModel, groups: ProcessGroups) -> set[int]:
     """Return the `id` of each parameter that only this rank adds to the norm."""
     has_embedding_copy = local_model.tied_embedding_name is not None and groups.pp_rank > 0
+    # Both halves of the pipeline hold every stage, so only the first half counts.
     if groups.has_group("copies") and 2 * groups.pp_rank >= groups.dims.pipeline:
         return set()
     unsharded_ids = {

@@ -220,6 +220,7 @@ class Trainer:
         if losses:
             loss = float(torch.stack(losses).detach().float().mean())
             self.losses.append(loss / self.loss_scaler.scale if self.loss_scaler else loss)
+        # Update last: the optimizer and the reported loss need the scale of this step.
         if self.loss_scaler is not None:
             self.loss_scaler.update()
 
@@ -252,6 +253,7 @@ class Trainer:
         if self.sample_slice_runner is not None:
             wrappers.append(self.sample_slice_runner.optimizer)
         return [
+            # `ZeroRedundancyOptimizer` keeps its local optimizer in `optim`.
             getattr(optimizer, "optim", optimizer)
             for optimizer in wrappers
             if isinstance(optimizer, torch.optim.Optimizer)
@@ -414,6 +416,7 @@ class Trainer:
         """
         if self._overflow_group is None:
             return 0.0
+        # 0 * inf and 0 * NaN are NaN, which survives the sum.
         flag = torch.tensor(0.0 * self.grad_norm, device=self.task.device)
         dist.all_reduce(flag, group=self._overflow_group)
         return float(flag)

@@ -57,6 +57,7 @@ class AdPsgdExchange:
         self._stop_event = Event()
         num_workers = groups.group_size("data")
         connections = list(_connect_neighbors(sync, groups, num_workers, seed))
+        # Responders block on their connections, so each needs its own thread.
         self._pool = ThreadPoolExecutor(max(len(connections), 1))
         if groups.rank % 2:
             rng = Random(f"{seed} {groups.rank}")  # noqa: S311 - not cryptographic
@@ -96,6 +97,7 @@ class AdPsgdExchange:
                 self._average_with(connection)
         for connection in connections:
             with _drop_if_disconnected(connection, alive):
+                # 0 ends the responder loop of the neighbour.
                 connection.send_control(0)
 
     def _respond_loop(self, connection: PeerConnection) -> None:
@@ -117,6 +119,7 @@ class AdPsgdExchange:
         dist.recv(peer_weights, connection.peer, group=connection.data_group)
         if is_responder:
             self._send_weights(connection, local_weights)
+        # Add a difference instead of assigning the mean: steps may have changed the weights since.
         self._add_to_weights((peer_weights - local_weights) / 2)
 
     def _send_weights(self, connection: PeerConnection, weights: torch.Tensor) -> None:

@@ -50,6 +50,7 @@ def save_checkpoint(path: Path, checkpoint: TrainingCheckpoint) -> None:
             for name, array in state.items()
         }
         arrays: dict[str, Any] = {**metadata, **checkpoint.parameters, **states}
+        # Write to an open file: given a path, NumPy would append `.npz` to it.
         np.savez(file, **arrays)
 
 

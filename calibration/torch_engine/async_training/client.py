@@ -40,6 +40,7 @@ class ParameterServerClient:
         """Create a gradient encoder per server, if the plan compresses gradients."""
         if sync.compression is not None:
             connections = self._connections
+            # An encoder has state, such as its error feedback, so servers cannot share one.
             self._encoders = [
                 build_gradient_encoder(sync, connections.push_dtype) for _ in connections.peers
             ]
@@ -143,6 +144,7 @@ class ParameterServerClient:
             connection.send_control(DISCONNECT, 0, 0)
 
     def _query_all_servers(self, request: int, value: int) -> list[int]:
+        # Send all requests before reading any reply, so that the servers wait concurrently.
         for connection in self._connections.peers:
             connection.send_control(request, value, 0)
         return [connection.recv_control(1)[0] for connection in self._connections.peers]

@@ -106,6 +106,7 @@ class ServerConnections(NamedTuple):
 
 def create_connection(rank_pair: tuple[int, int], groups: ProcessGroups) -> PeerConnection | None:
     """Connect two ranks; all processes call this, and the others get None."""
+    # `new_group` is collective, so ranks outside the pair must call it before they return.
     control_group, data_group = (new_group(rank_pair, backend="gloo") for _ in range(2))
     if groups.rank not in rank_pair:
         return None

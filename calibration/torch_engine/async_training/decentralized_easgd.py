@@ -62,6 +62,7 @@ class DecentralizedElasticAveraging:
         ]
         self._pull_buffers: list[torch.Tensor] = []
         self._pending_works: list[dist.Work] = []
+        # The first period's prefetch is due before the first step.
         if self._prefetch == self._period:
             self._start_pulls()
 

@@ -60,6 +60,7 @@ def gradient_from_factors(
         payload: Inputs and output gradients of linear layers, and the plain gradients of other
             operators.
     """
+    # The empty first tensor lets `torch.cat` work on a server that stores no operator.
     gradients = [payload[:0]]
     for start, end, linear in slices:
         if linear is None:

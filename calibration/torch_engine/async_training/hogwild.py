@@ -57,6 +57,7 @@ class SharedWeights:
             )
             self._next_writer = np.memmap(directory / "turn", np.int64, "r+", shape=1)
             self._lock_file = (directory / "turn").open("rb")
+        # All threads write the same values; the barrier keeps a late one from undoing a step.
         weights.copy_(initial_weights)
         dist.barrier(thread_group)
         segments = weights.split([parameter.numel() for parameter in parameters])
@@ -102,5 +103,6 @@ def _shared_temp_dir(thread_group: dist.ProcessGroup | None) -> Iterator[Path]:
             names = [stack.enter_context(TemporaryDirectory(dir=parent_dir))]
             (Path(names[0]) / "turn").write_bytes(bytes(8))
         dist.broadcast_object_list(names, group=thread_group, group_src=0)
+        # Open files and mappings stay valid after rank 0 has deleted the directory.
         yield Path(names[0])
         dist.barrier(thread_group)

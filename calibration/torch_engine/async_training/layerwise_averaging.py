@@ -41,6 +41,7 @@ class LayerwiseAverager:
         self._param_groups: list[dict[str, Any]] = []
         self._averagers: list[PeriodicAverager] = []
         self._sync_steps: list[int] = []
+        # A tied parameter belongs to the first layer that uses it.
         seen: set[nn.Parameter] = set()
         for layer in layers:
             layer_parameters = [

@@ -42,6 +42,7 @@ def build_outer_optimizer(
 ) -> torch.optim.Optimizer:
     """Build the optimizer that moves the global weights along the mean delta."""
     if not sync.spec.has_outer_step:
+        # With the mean delta as its gradient, this step yields the mean of the workers.
         return torch.optim.SGD([global_weights], lr=1.0)
     return torch.optim.SGD(
         [global_weights], lr=OUTER_LEARNING_RATE, momentum=OUTER_MOMENTUM, nesterov=True
@@ -144,6 +145,7 @@ class PeriodicAverager:
         for index, (fragment, local_weights) in enumerate(
             zip(self._fragments, fragment_weights, strict=True)
         ):
+            # In the first period, an apply step can come before any average has started.
             is_overlapped = fragment.start_step != fragment.apply_step
             if (
                 is_overlapped

@@ -121,6 +121,7 @@ class ModelParallelClient(MultiDeviceClient):
         return ordered
 
     def _record_and_track(self, pattern: Pattern, shard: Tensor, work: dist.Work | None) -> None:
+        # Each device records its share; the table divides by the group size again.
         record_message(pattern, "data", self._num_devices, self._num_devices * shard.nbytes)
         if work is not None:
             self._pending_works.append(work)

@@ -46,6 +46,7 @@ def flatten_optimizer_state(optimizers: OptimizerEntries) -> FlatOptimizerState:
             for parameter, states in parameter_states
         ]
         array = torch.cat(segments).cpu().numpy()
+        # Parameters without state contributed zeros, so the maximum is the real step count.
         flat_state[name] = array.max() if name == _STEP_KEY else array
     return flat_state
 

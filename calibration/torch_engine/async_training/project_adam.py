@@ -50,6 +50,7 @@ class ProjectAdamExchange:
         linears = [
             submodule for submodule in network.modules() if isinstance(submodule, LinearModule)
         ]
+        # The slices are sorted by offset, which is the order of the linear modules.
         for factors, module in zip(self._factors_by_offset.values(), linears, strict=True):
             module.register_forward_hook(partial(_save_factors, factors))
         self._is_pulling = False
@@ -76,6 +77,7 @@ class ProjectAdamExchange:
             if linear is None:
                 yield self._client.gather_from_threads(self._grad_sum[start:end]).mean(0)
                 continue
+            # `_save_factors` appends inputs and output gradients alternately.
             inputs, output_grads = (
                 self._client.gather_from_threads(
                     torch.cat([tensor.flatten().cpu() for tensor in tensors])

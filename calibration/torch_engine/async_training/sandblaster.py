@@ -63,6 +63,7 @@ class SandblasterReplica(AsyncWorker):
         while True:
             work_item = client.take_work_item(batch)
             if work_item is None:
+                # Push before waiting: the batch cannot complete without these gradients.
                 if count:
                     client.push(grad_sum, count)
                     grad_sum, count = torch.zeros_like(initial_weights), 0

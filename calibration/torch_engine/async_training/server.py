@@ -181,6 +181,7 @@ class AsyncParameterServer:
     def serve(self) -> RankReport:
         """Serve requests until the last worker has finished."""
         num_workers = len(self._connections.peers)
+        # One thread per worker, because a request may block until another worker acts.
         with ThreadPoolExecutor(num_workers) as pool:
             list(pool.map(self._serve_worker, range(num_workers), self._connections.peers))
         self._replicator.close()
@@ -269,6 +270,8 @@ class AsyncParameterServer:
                     weight = self._update_weight
                     if self._has_outer_step:  # smaller step with fewer participants
                         weight = sqrt(self._num_pushes / len(self._connections.peers))
+                    # Scale the finished update, since adaptive optimizers ignore the gradient
+                    # scale.
                     self._shard.lerp_(old_weights, 1 - weight)
                 self._push_sum.zero_()
             self._num_pushes = 0
@@ -283,10 +286,12 @@ class AsyncParameterServer:
         """Return a copy of the shard, once the policy allows the worker to pull."""
         with self._condition:
             while not self._policy.allow_pull(worker, min_updates):
+                # No push announces the end of a grace period, so wake up and check.
                 self._condition.wait(self._policy.time_until_update())
                 self._maybe_update()
             self._pulled_versions[worker] = self._policy.version_at_pull(worker)
             self._condition.notify_all()
+            # Copy under the lock: other threads may update the shard while it is being sent.
             return self._shard.detach().to(self._connections.pull_dtype, copy=True)
 
     def _handle_coordinator_request(
@@ -325,6 +330,7 @@ class AsyncParameterServer:
     def _deactivate_worker(self, worker: int) -> None:
         """Stop waiting for a worker's pushes; the last one releases the barrier."""
         self._policy.active_workers.discard(worker)
+        # With one worker fewer, the accumulated pushes may now complete an update.
         self._maybe_update()
         if not self._policy.active_workers:
             self._policy.active_workers |= self._connected_workers

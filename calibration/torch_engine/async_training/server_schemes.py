@@ -111,6 +111,7 @@ class StaleSynchronousExchange:
         """Push, and pull if the next step would exceed the staleness bound."""
         gradients = flatten_gradients(self._parameters)
         self._client.push(gradients)
+        # Keep only 1 / p of the local optimizer step.
         self._weights = torch.lerp(
             self._weights, flatten_parameters(self._parameters), self._step_weight
         )

@@ -69,6 +69,7 @@ class OwnedParameters(list[nn.Parameter]):
         super().__init__([nn.Parameter(self._empty)])
         self._offsets = [0]
         for shard_index, (shard_key, holder_devices) in enumerate(holders.items()):
+            # Rotate the owner, to spread the traffic across the devices with a copy.
             owner = holder_devices[shard_index % len(holder_devices)]
             if rank == owner:
                 self.append(parameter_by_shard[shard_key])

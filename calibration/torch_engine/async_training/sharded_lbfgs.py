@@ -44,6 +44,7 @@ class ShardedLbfgs(torch.optim.LBFGS):
         assert self._shard.grad is not None, "the server sets it before each step"
         gradient, lr = self._shard.grad.float(), self.defaults["lr"]
         if self._last_step_and_grad is None:
+            # Torch's first step is scaled by the gradient's L1 norm.
             lr /= max(self._all_reduce_scalar(gradient.abs().sum()), 1.0)
         else:
             self._update_history(

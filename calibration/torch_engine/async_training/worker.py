@@ -266,6 +266,7 @@ class AsyncWorker(Trainer):
         if self.task.checkpoint_path is None or self._global_groups.rank % self._num_devices:
             return  # only a worker's first device saves
         if isinstance(self._exchange, LayerwiseAverager):
+            # Apply the averages in flight, so that the checkpoint includes them.
             self._exchange.close()
         weights = gather_full_parameters(self.local_model, self.groups)
         states = {}
@@ -274,6 +275,8 @@ class AsyncWorker(Trainer):
                 self.client.fetch_optimizer_state()
             )
         for name, entries in self._optimizers_by_name().items():
+            # The servers may have saved state under the same name; keep it if there is no local
+            # one.
             states[name] = flatten_optimizer_state(entries) or states.get(name, {})
         save_checkpoint(
             self.task.checkpoint_path, TrainingCheckpoint(self.steps_done, weights, states)

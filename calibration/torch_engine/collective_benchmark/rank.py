@@ -58,6 +58,7 @@ def _measure_operation(
         call = partial(run_collective_algorithm, algorithm, buffer, peers, world_size, task.options)
     result, expected = call(), _expected_result(operation.pattern, make_data, rank_context)
     num_wrong = None if expected is None else int((result != expected).sum())
+    # Read the counter now, while it covers exactly one call.
     wire_bytes = task.num_calls * peers.wire_bytes
     del result, expected
     buffer.zero_()  # repeated sums would overflow

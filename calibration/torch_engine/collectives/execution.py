@@ -89,6 +89,7 @@ def _pack_blocks(transfer: BlockTransfer, blocks: Sequence[Tensor]) -> Tensor:
     """Concatenate a transfer's blocks; a single block is not copied."""
     if len(transfer.blocks) == 1:
         return blocks[transfer.blocks[0]]
+    # The empty first tensor lets `torch.cat` work on a transfer without blocks.
     return torch.cat([blocks[0][:0], *(blocks[k] for k in transfer.blocks)])
 
 

@@ -121,7 +121,9 @@ class BlockQuantizationCodec:
         blocks = functional.pad(values.float(), (0, -len(values) % _BLOCK_SIZE))
         blocks = blocks.view(-1, _BLOCK_SIZE)
         scales = blocks.abs().amax(1, keepdim=True) / self._max_level
+        # The clamp avoids 0 / 0 in a block of zeros.
         levels = (blocks / scales.clamp(min=torch.finfo().tiny)).round().flatten()
+        # Shift the signed levels, because only unsigned integers can be packed.
         codes = _pack_bits(levels[: len(values)] + self._max_level, self.bits)
         return torch.cat([as_bytes(scales), codes])
 

@@ -46,6 +46,7 @@ def _build_group_reduction(
         case "random-k":
             return partial(reductions.sum_by_all_reduce, make_encoder(), dtype, group)
         case "one-bit":
+            # Each chunk, and the sum, needs its own error feedback.
             chunk_encoders = [make_encoder() for _ in range(group.size())]
             return partial(reductions.sum_by_all_to_all, chunk_encoders, make_encoder(), group)
     return partial(reductions.sum_by_all_gather, make_encoder(), group)

@@ -85,6 +85,7 @@ def sum_by_all_to_all(
     received = torch.empty_like(send_buffer)
     yield dist.all_to_all_single(received, send_buffer, group=group, async_op=True)
     encoded_sum = sum_codec.encode(_decode_and_sum(sum_codec, received, world_size, chunk_length))
+    # The receive buffer has been decoded and has the right size, so it is reused.
     yield dist.all_gather_into_tensor(received, encoded_sum, group=group, async_op=True)
     chunk_sums = [
         sum_codec.decode(message, chunk_length) for message in received.tensor_split(world_size)

@@ -50,6 +50,7 @@ def load_dataset(
         selected = replace(dataset, sample_order=tuple(order))
     else:
         selected = replace(dataset, files=tuple(dataset.files[index] for index in order))
+    # Check the contents only now, so that samples that the run skips are never read.
     issues = list(selected.find_issues())
     if issues:
         raise PlanError(issues)

@@ -39,6 +39,7 @@ class TokenFileDataset:
     @property
     def num_samples(self) -> int:
         """Number of complete samples in the file."""
+        # The last token is only a target.
         return (len(self._memory_map()) - 1) // self.seq_len
 
     def find_issues(self) -> Iterator[PlanIssue]:

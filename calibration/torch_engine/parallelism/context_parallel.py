@@ -70,6 +70,7 @@ def apply_context_parallel(
                     _ring_attention, AttentionRing(group, is_causal, is_balanced)
                 )
                 if not is_ring:
+                    # Gathered keys are in rank order, so `is_causal` would mask the wrong ones.
                     mask = positions[:, None] >= torch.cat(positions_by_rank) if is_causal else None
                     attention_fn = partial(_all_gather_attention, group, mask)
                 module.forward = partial(_attention_forward, module, attention_fn)  # type: ignore[method-assign]

@@ -42,6 +42,7 @@ def wrap_in_ddp(
         dtype: The dtype in which gradients are sent.
         ignored_parameters: Parameters that DDP must not reduce.
     """
+    # Compare by identity: `in` would compare the tensors elementwise.
     ignored_names = [
         name
         for name, tensor in module.named_parameters()
@@ -85,4 +86,5 @@ def start_all_reduce(
 
 def _copy_result(gradients: torch.Tensor, future: torch.futures.Future[Any]) -> torch.Tensor:
     result = future.value()
+    # The backend's future holds a list of tensors, and a transport's holds the tensor.
     return gradients.copy_(result if isinstance(result, torch.Tensor) else result[0])

@@ -137,6 +137,7 @@ def _combine_forward(
 def _gated_forward_unweighted(
     module: SwiGluModule, gate_and_up: Tensor, routes: TokenRoutes | None = None
 ) -> Tensor:
+    # The router weights are applied in `_combine_forward` instead.
     del routes
     return SwiGluModule.forward(module, gate_and_up)
 

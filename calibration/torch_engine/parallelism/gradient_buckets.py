@@ -47,6 +47,7 @@ class GradientBuckets:
 
     def send_when_full(self, num_passes: int) -> None:
         """Send each bucket as soon as its gradients have accumulated all passes."""
+        # The parameters' hooks keep this object alive.
         BucketHooks(self.buckets, num_passes, self._send)
 
     def launch(self) -> None:

@@ -88,6 +88,7 @@ def compute_gradient_norm(
     """
     squared_norms = [to_local_tensor(gradient).float().square().sum() for gradient in gradients]
     total = torch.stack(squared_norms).sum() if squared_norms else torch.zeros((), device=device)
+    # A rank without gradients still takes part, or the others would hang.
     for group in groups:
         dist.all_reduce(total, group=group)
     return float(total.sqrt())

@@ -163,6 +163,7 @@ def _send_recv_actions(
     if not 0 <= next_stage < paths.num_stages:
         return
     target = paths.ranks_by_path[paths.path_by_microbatch[action.microbatch]][next_stage]
+    # Consecutive stages on one rank hand over their tensors without a message.
     if target != rank:
         yield rank, _to_torch_action(action, paths, f"SEND_{direction}")
         yield (
@@ -202,6 +203,7 @@ def build_pipeline_runtime(  # noqa: PLR0913 - keyword-only
         )
         for path, stage in paths.local_stages(group.rank())
     ]
+    # `loss_fn` already divides by the number of micro-batches, so torch must not scale again.
     runtime = _MultiPathRuntime(
         stages, len(paths.path_by_microbatch), loss_fn=loss_fn, scale_grads=False
     )

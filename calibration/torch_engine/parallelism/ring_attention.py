@@ -94,6 +94,7 @@ class RingAttention(torch.autograd.Function):
                 block_output, lse, ctx.states[step] = device.attention(
                     _prepare_qkv(queries, kv_block, tile),
                     is_causal=tile.is_causal,
+                    # The kernel's default would use the padded head dimension.
                     scale=queries.shape[-1] ** -0.5,
                 )
                 if step == 0:
@@ -137,6 +138,7 @@ class RingAttention(torch.autograd.Function):
                 )
                 grad_queries[:, :, query_slice] += grads[0][..., :head_dim]
                 grad_key_value = grads[1][..., :head_dim], grads[2][..., : output.shape[-1]]
+                # Sum over the query heads that share a key-value head (GQA).
                 grad_by_kv_head = torch.unflatten(
                     torch.cat(grad_key_value, -1), 1, (kv_block.shape[1], -1)
                 )
@@ -152,6 +154,7 @@ def _merge_block_output(
     output: Tensor, total_lse: Tensor, block_output: Tensor, lse: Tensor
 ) -> None:
     """Add the attention over one more block to `output` and its log-sum-exp."""
+    # sigmoid(lse - total) is the share of the new block in the merged softmax.
     output += (lse - total_lse).sigmoid()[..., None] * (block_output - output)
     total_lse.copy_(total_lse.logaddexp(lse))
 

@@ -69,6 +69,7 @@ class SampleSliceRunner:
         losses, outgoing = [], []
         incoming = [self._start_gather(activations, 0)]
         for index in range(self.num_slices):
+            # Prefetch the next slice while this one is computed.
             if index + 1 < self.num_slices:
                 incoming.append(self._start_gather(activations, index + 1))
             transfer = incoming.pop(0)

@@ -122,6 +122,7 @@ class Halo:
         regions[rank].view(result, target).copy_(local_part)
         blocks = [tensor.flatten() for tensor in sent]
         recv_sizes = [prod((*leading_shape, *region.shape)) for region in regions]
+        # The local part was copied above, and must not count as traffic.
         blocks[rank], recv_sizes[rank] = blocks[rank][:0], 0
         send_buffer, recv_buffer = torch.cat(blocks), local_part.new_empty(sum(recv_sizes))
         with as_transport_group(group):

@@ -114,6 +114,7 @@ def _dtensor_forward(
         return full_output.redistribute(placements=[placements.outputs]).to_local()
     first_input, *other_inputs = inputs
     distributed_input = DTensor.from_local(first_input, mesh, [placements.inputs], run_check=False)
+    # Sequence parallelism: all-gather the tokens before a column-parallel GEMM.
     if placements.inputs == Shard(_SEQUENCE_DIM) and placements.outputs == Shard(-1):
         distributed_input = distributed_input.redistribute(placements=[Replicate()])
     with _parameters_as_dtensors(module, placements.parameters, mesh):

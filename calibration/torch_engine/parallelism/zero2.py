@@ -117,6 +117,7 @@ class Zero2Optimizer:
         """Drop the gradients, and start the all-gathers for the next forward pass."""
         self.optimizer.zero_grad()
         if self._sharding.gathers_in_forward:
+            # Buckets are in backward order, and the forward pass needs the last one first.
             for bucket in reversed(self.buckets):
                 self._pending_gathers.append((bucket, *self._start_all_gather(bucket.shard)))
 

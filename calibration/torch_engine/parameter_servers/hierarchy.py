@@ -82,6 +82,7 @@ class PendingTransfer:
 
     def __init__(self, steps: Generator[None, None, Tensor | None]) -> None:
         self._steps = steps
+        # Run to the first `yield`, which posts the messages of the first level.
         next(steps)
 
     def finish(self) -> Tensor | None:

@@ -127,6 +127,7 @@ class HostProcess:
         self, recorder: Recorder, times: tuple[float, ...], spans: ProfiledSpans
     ) -> RankReport:
         """Build this rank's final report."""
+        # This answers the pulls in the workers' `sync_parameters`, which would otherwise hang.
         self.serve_pulls()
         return RankReport(
             comm_stats=recorder.comm_stats,

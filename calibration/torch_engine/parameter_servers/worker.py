@@ -142,6 +142,7 @@ class ParameterServerWorker:
 
 def _finish_profiled(pattern: str, transfer: PendingTransfer) -> torch.Tensor | None:
     """Finish a transfer inside a named profiler range, and return its result."""
+    # `step_profiler` counts ranges with this prefix as communication.
     with record_function(f"served:{pattern}"):
         return transfer.finish()
 

@@ -33,6 +33,7 @@ class ForkClient:
     def __init__(self) -> None:
         self._request_lock = Lock()  # one request and its reply at a time
         self._exit_codes: dict[int, int] = {}  # by pid
+        # SEQPACKET preserves message boundaries, so each `recv` is one JSON document.
         self._socket, server_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._socket.settimeout(_TIMEOUT)
         self._output_fd = os.memfd_create("fork-server")
@@ -71,6 +72,7 @@ class ForkClient:
                 socket.send_fds(self._socket, [message], [connection_fd, output_fd])
             except BrokenPipeError:
                 raise self._build_start_error(_EXITED_MESSAGE) from None
+            # Exit reports of other ranks may arrive before the reply.
             while "started" not in (reply := self._receive_reply()):
                 self._exit_codes[reply["ended"]] = reply["code"]
             pid = reply["started"]

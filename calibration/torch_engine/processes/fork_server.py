@@ -81,6 +81,7 @@ class ForkServer:
         except BaseException as error:  # noqa: BLE001 - the parent reads this output
             os.write(output_fd, f"{type(error).__name__}: {error}\n".encode())
             os._exit(1)
+        # Never return or unwind: the child would continue in the server's loop.
         os._exit(0)
 
     def _report_exit(self, pidfd: int) -> None:

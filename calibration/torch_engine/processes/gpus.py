@@ -92,6 +92,7 @@ def local_gpus() -> list[GpuInfo]:
     process = subprocess.run(  # noqa: S603 - a fixed command
         [sys.executable, "-c", _QUERY_SCRIPT], capture_output=True, text=True, check=False
     )
+    # Only the last line is the result; imports may print before it.
     gpu_rows = json.loads(process.stdout.splitlines()[-1]) if not process.returncode else []
     if not gpu_rows:
         error_lines = process.stderr.strip().splitlines() if process.returncode else []

@@ -30,4 +30,5 @@ def _read_cpu_ticks() -> tuple[int, int]:
     """Return the idle and total clock ticks of all cores since boot (proc(5))."""
     line = Path("/proc/stat").read_text(encoding="utf-8").partition("\n")[0]
     ticks = [int(column) for column in line.split()[1:9]]
+    # Waiting for I/O counts as idle.
     return ticks[3] + ticks[4], sum(ticks)

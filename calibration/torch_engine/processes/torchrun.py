@@ -96,6 +96,7 @@ class LaunchedWorld:
 
     def _new_store(self) -> Any:
         """Return a view of the job's store under a new prefix."""
+        # torchrun's store can outlive a restart, so old keys must not be reused.
         restart = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
         prefix = f"rehearsal/{restart}/{next(_STORE_COUNTER)}"
         dist = import_module("torch.distributed")

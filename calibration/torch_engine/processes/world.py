@@ -141,6 +141,7 @@ class LocalWorld:
             _wait_for_exit(ranks, _EXIT_TIMEOUT)
         for rank in ranks:
             with suppress(ProcessLookupError):
+                # Unlike a pid, a pidfd cannot refer to a later, unrelated process.
                 signal.pidfd_send_signal(rank.pidfd, signal.SIGKILL)
         _wait_for_exit(ranks, _EXIT_TIMEOUT)
         for rank in ranks:
@@ -213,6 +214,7 @@ class _TaskMonitor:
         ready_ranks = {rank_by_source[source] for source in ready}
         for rank_index in ready_ranks:
             self._handle_message(rank_index)
+        # After a failure, messages from other ranks must not extend the grace period.
         if ready_ranks and not self.failures:
             self._last_event_time = time.monotonic()
         return bool(ready_ranks)
@@ -254,6 +256,7 @@ class _TaskMonitor:
 def _start_rank(rank: int, world_size: int, slot: RankSlot) -> _RankProcess:
     parent_end, child_end = Pipe()
     output_fd = os.memfd_create(f"rank{rank}")
+    # Close our copy of the child's end, or its exit would not show as EOF.
     with child_end:
         pid = get_fork_client().start(rank, world_size, slot, child_end.fileno(), output_fd)
     try:

@@ -199,6 +199,7 @@ class _SmallPlanBuilder:
             overrides | self._cluster_overrides(full_plan, overrides),
             dict[str, str](),
         )
+        # Removing a key can expose further issues, so retry until nothing is removable.
         while True:
             try:
                 plan = type(full_plan).from_mapping(self.sections, overrides)

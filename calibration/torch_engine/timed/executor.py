@@ -217,6 +217,7 @@ class _StepExecution:
                 completion.set()
             except BaseException as error:  # noqa: BLE001 - re-raised in the waiting thread
                 self.errors.append(error)
+                # Complete the op anyway, or the ops that depend on it would wait forever.
                 completion.set(error)
 
     def _execute_op(self, rank_op: RankOp, launch_time: Seconds) -> None:

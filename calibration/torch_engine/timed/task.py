@@ -61,6 +61,7 @@ def run_rank_program(
     cpu_time = 0.0
     for step_index in range(int(repeats)):
         rank_context.report_progress(f"step {step_index + 1}")
+        # Post before the barrier, so that no send has to wait for its receive.
         receives = executor.post_receives()
         start_time = agree_on_start_time(rank_context)
         cpu_start = time.process_time()
@@ -88,6 +89,7 @@ def agree_on_start_time(rank_context: RankContext) -> Seconds:
     All ranks run on one machine, so they share the monotonic clock.
     """
     distributed.barrier()
+    # float32 would lose the milliseconds of the monotonic clock.
     now = torch.tensor([time.monotonic()], dtype=torch.float64)
     distributed.broadcast(now, 0)
     return float(now) + _START_DELAY + _START_DELAY_PER_RANK * rank_context.world_size
