@@ -23,13 +23,13 @@ from rehearsal.topologies.profile import Profile
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-_PREDICTION_FIELDS = tuple(each.name for each in fields(Prediction))
+_PREDICTION_FIELDS = tuple(field.name for field in fields(Prediction))
 
 
 class Result(LazyFields, Prediction):
     """What `simulate` returns: a `Prediction` with plots, tables and HTML output."""
 
-    __slots__ = ("_unread",)
+    __slots__ = ("_unread",)  # required by `LazyFields`
 
     @property
     def notes(self) -> list[str]:
@@ -52,7 +52,7 @@ class Result(LazyFields, Prediction):
 
         The sensitivity chart and the sliders simulate up to 100 variants of the plan.
         """
-        from rehearsal.simulator.output.page import render_page  # noqa: PLC0415 - predicts, and draws
+        from rehearsal.simulator.output.page import render_page  # noqa: PLC0415 - matplotlib is heavy
 
         html = render_page(self)
         if path is not None:
@@ -72,7 +72,7 @@ class Result(LazyFields, Prediction):
         return f"<pre>{escape(text_report(self))}</pre>"
 
 
-def simulate(  # noqa: PLR0913 - a plan, and five options
+def simulate(  # noqa: PLR0913 - public API
     plan: Plan | str | PathLike[str],
     *,
     engine: Engine = "event",

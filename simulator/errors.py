@@ -10,8 +10,8 @@ RehearsalError                 1   base class; otherwise an internal error
 ├── NoNetwork                  2   the plan has no topology to draw (`plot`)
 ├── ExpectationFailed          4   an assertion or tolerance failed
 ├── MissingOptional            5   an optional dependency is not installed
-├── NoCluster                  5   Dask or Ray is unreachable (`sweeping/backends.py`)
-├── Unavailable                5   the device is not available (`calibration/machine`)
+├── ClusterUnavailableError    5   Dask or Ray is unreachable (`sweeping/executor.py`)
+├── DeviceUnavailable          5   the device is not available (`calibration/machine`)
 ├── EmulationUnavailable       5   the kernel or its tools cannot emulate a network
 └── EmulationError             1   an emulated network failed (`calibration/emulation`)
 
@@ -87,23 +87,23 @@ class PlanError(RehearsalError):
         return "\n".join([*lines, f"{count_text} in {self.source or 'the plan'}"])
 
 
-class TooExpensive(PlanError):  # noqa: N818 - says what holds
+class TooExpensive(PlanError):  # noqa: N818 - public name
     """A valid plan whose simulation would exceed the limit on CPU time or memory."""
 
 
-class Infeasible(RehearsalError):  # noqa: N818 - says what holds
+class Infeasible(RehearsalError):  # noqa: N818 - public name
     """A valid plan that cannot run: out of memory (OOM) or a partitioned network."""
 
     exit_code = 3
 
 
-class ExpectationFailed(RehearsalError):  # noqa: N818 - same
+class ExpectationFailed(RehearsalError):  # noqa: N818 - public name
     """An `[expect]` bound, a comparison or a tolerance check failed."""
 
     exit_code = 4
 
 
-class MissingOptional(RehearsalError):  # noqa: N818 - same
+class MissingOptional(RehearsalError):  # noqa: N818 - public name
     """An optional dependency is missing; the message has the install command."""
 
     exit_code = 5

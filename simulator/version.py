@@ -3,4 +3,4 @@
 VERSION = "0.1.0"
 
 SCHEMA_VERSION = 1
-"""Version of every JSON object that a command prints; a later one may lack keys."""
+"""Version of the JSON that commands print. A later version may remove keys."""

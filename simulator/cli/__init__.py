@@ -17,7 +17,7 @@ EXIT_INTERRUPTED = 130  # 128 + SIGINT, as shells report it
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
     """Run the command line and exit, handling Ctrl-C even during the first imports."""
     try:
-        from rehearsal.simulator.cli.program import run_program  # noqa: PLC0415 - may be stopped
+        from rehearsal.simulator.cli.program import run_program  # noqa: PLC0415 - Ctrl-C can interrupt it
     except KeyboardInterrupt:
         sys.stderr.write("interrupted\n")
         sys.exit(EXIT_INTERRUPTED)

@@ -1,6 +1,6 @@
 """`simulate calibrate`: a profile from benchmarks, nccl-tests logs or measured runs."""
 
-# ruff: noqa: PLC0415 - bodies import what they need when they run
+# ruff: noqa: PLC0415 - lazy imports keep start-up fast
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ _KERNELS_HEADER, _RUNS_HEADER, _LINKS_HEADER = b"[kernels.", b"[[calibration.run
     help="Start no new kernel benchmark after this time, and write the results so far.",
 )
 @debug_option
-def calibrate(  # noqa: PLR0913, PLR0917 - one parameter an option
+def calibrate(  # noqa: PLR0913, PLR0917 - one parameter per option
     out: Path | None,
     runs: Sequence[tuple[str, str]],
     target: str | None,

@@ -1,6 +1,6 @@
 """The `check`, `schema` and `list` commands."""
 
-# ruff: noqa: PLC0415 - bodies import what they need when they run
+# ruff: noqa: PLC0415 - lazy imports keep start-up fast
 
 from __future__ import annotations
 

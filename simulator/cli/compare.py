@@ -1,6 +1,6 @@
 """`simulate compare`: compare two plans, or a plan with a profiler trace."""
 
-# ruff: noqa: PLC0415 - bodies import what they need when they run
+# ruff: noqa: PLC0415 - lazy imports keep start-up fast
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 )
 @debug_option
 @json_option
-def compare(  # noqa: PLR0913, PLR0917 - one parameter an option
+def compare(  # noqa: PLR0913, PLR0917 - one parameter per option
     first: str,
     second: str | None,
     changes: Sequence[str],
@@ -62,9 +62,9 @@ def compare(  # noqa: PLR0913, PLR0917 - one parameter an option
         )
     before = load_training_plan(first, changes if second else (), "compare")
     after = load_training_plan(second or first, changes, "compare")
-    from rehearsal.simulator.analyses.comparing import compare as compared
+    from rehearsal.simulator.analyses.comparing import compare as compare_plans
 
-    comparison = compared(before, after, engine)
+    comparison = compare_plans(before, after, engine)
     if as_json:
         print_json(comparison.to_json())
     else:

@@ -1,6 +1,6 @@
 """`simulate export`: convert a plan to a launch script or config file."""
 
-# ruff: noqa: PLC0415 - bodies import what they need when they run
+# ruff: noqa: PLC0415 - lazy imports keep start-up fast
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import click
 
 from rehearsal.simulator.cli.options import debug_option, set_option
 from rehearsal.simulator.cli.plan_io import load_training_plan, print_result
+from rehearsal.simulator.errors import PlanError
 
 
 @click.command("export")
@@ -33,7 +34,6 @@ def export(plan: str, to: str | None, changes: Sequence[str], *, slurm: bool) ->
     command, a DeepSpeed JSON config, or an accelerate YAML config with the Trainer's
     arguments. A setting that the library cannot express is an error.
     """
-    from rehearsal.simulator.errors import PlanError
     from rehearsal.simulator.interop.exporting import export_plan
     from rehearsal.simulator.planning.text.file_reader import read_text
     from rehearsal.simulator.planning.text.parser import locate_issues

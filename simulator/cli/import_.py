@@ -1,6 +1,6 @@
 """`simulate import`: convert a training library's script or config to a plan."""
 
-# ruff: noqa: PLC0415 - bodies import what they need when they run
+# ruff: noqa: PLC0415 - lazy imports keep start-up fast
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import click
 
 from rehearsal.simulator.cli.options import debug_option
 from rehearsal.simulator.cli.plan_io import print_result
+from rehearsal.simulator.errors import PlanError
 
 
 @click.command("import")
@@ -41,7 +42,6 @@ def import_(
     configs of the same job. The plan is printed to stdout. Guesses and ignored settings
     that may change the job are warnings on stderr.
     """
-    from rehearsal.simulator.errors import PlanError
     from rehearsal.simulator.interop.importing import import_plan
 
     imported = import_plan(file, changes, arguments, others=others)

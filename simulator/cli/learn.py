@@ -1,6 +1,6 @@
 """`simulate learn`: compare the convergence of synchronization schemes."""
 
-# ruff: noqa: PLC0415 - bodies import what they need when they run
+# ruff: noqa: PLC0415 - lazy imports keep start-up fast
 
 from __future__ import annotations
 
@@ -26,6 +26,7 @@ from rehearsal.simulator.cli.plan_io import (
     print_result,
 )
 from rehearsal.simulator.cli.sweep_arguments import parse_over_options
+from rehearsal.simulator.errors import PlanError
 
 if TYPE_CHECKING:
     from rehearsal.simulator.planning.plan import Plan
@@ -96,7 +97,7 @@ _PROBLEMS = ("digits", "quadratic", "logistic", "completion")
     "--seed", type=click.IntRange(min=0), default=0, show_default=True, help="Random seed."
 )
 @click.option("--plot", type=OUTPUT_FILE, help="Save a plot of loss against simulated time.")
-def learn(  # noqa: PLR0913, PLR0917 - one parameter an option
+def learn(  # noqa: PLR0913, PLR0917 - one parameter per option
     plans: Sequence[str],
     changes: Sequence[str],
     as_json: bool,
@@ -124,10 +125,10 @@ def learn(  # noqa: PLR0913, PLR0917 - one parameter an option
     ]
     check_plot_path(plot)
     from rehearsal.simulator.analyses.learning import Hyperparameters
-    from rehearsal.simulator.analyses.learning import learn as learnt
+    from rehearsal.simulator.analyses.learning import learn as run_learning
 
     hyperparameters = Hyperparameters(is_divided=by_staleness, outer_momentum=outer_momentum)
-    result = learnt(
+    result = run_learning(
         loaded_plans,
         over=sweep_values,
         problem=problem,
@@ -150,7 +151,6 @@ def _scheme_variants(plan: Plan, schemes: Sequence[str]) -> list[Plan]:
     """Return one variant of `plan` per `--scheme` option, or else `plan` itself."""
     import shlex
 
-    from rehearsal.simulator.errors import PlanError
     from rehearsal.simulator.planning.text.overrides import parse_override
 
     variants = []

@@ -15,7 +15,7 @@ _Function = TypeVar("_Function", bound=Callable[..., Any])
 class _OutputFile(click.Path):
     """An output path that is checked for write access before any work starts."""
 
-    def convert(  # type: ignore[explicit-override]  # of typing from Python 3.12 on
+    def convert(  # type: ignore[explicit-override]  # typing.override needs Python 3.12
         self, value: Any, param: click.Parameter | None, ctx: click.Context | None
     ) -> Path:
         """Return the path, or raise a usage error if it cannot be written."""

@@ -1,15 +1,20 @@
 """Helpers with which commands load plans, print results and write files."""
 
-# ruff: noqa: PLC0415 - bodies import what they need when they run
+# ruff: noqa: PLC0415 - lazy imports keep start-up fast
 
 from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+import click
+
+from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.version import SCHEMA_VERSION
 
 if TYPE_CHECKING:
     from rehearsal.simulator.planning.plan import Plan
@@ -39,14 +44,13 @@ def load_plan(path: str, changes: Sequence[str]) -> Plan | CollectivePlan | Simi
 
 def load_training_plan(path: str, changes: Sequence[str], command: str) -> Plan:
     """Load a training plan; raise `PlanError` for other kinds of plan."""
-    from rehearsal.simulator.errors import PlanError, PlanIssue
     from rehearsal.simulator.planning.plan import Plan
     from rehearsal.simulator.planning.text.file_reader import read_text
     from rehearsal.simulator.planning.text.parser import locate_issues
 
     plan = load_plan(path, changes)
     if not isinstance(plan, Plan):
-        name, _ = plan.kind.required_tables  # and the cluster
+        name, _ = plan.kind.required_tables  # the second is `cluster`
         problem = "this table does not belong to a training plan"
         hint = f"`simulate {command}` only accepts training plans"
         issue = PlanIssue(name, problem, hint)
@@ -58,8 +62,6 @@ def print_json(content: dict[str, Any]) -> None:
     """Print a result as JSON, with the schema version."""
     import json
 
-    from rehearsal.simulator.version import SCHEMA_VERSION
-
     versioned = {"schema_version": SCHEMA_VERSION, **content}
     print_result(json.dumps(versioned, indent=2, allow_nan=False))
 
@@ -70,6 +72,12 @@ def print_stderr(text: str) -> None:
         sys.stderr.write(f"{text}\n")
 
 
+def print_notes(notes: Iterable[str]) -> None:
+    """Print each note to stderr."""
+    for note in notes:
+        print_stderr(f"note: {note}")
+
+
 def print_result(text: str) -> None:
     """Print to stdout, ignoring a closed pipe so that files are still written."""
     try:
@@ -77,6 +85,7 @@ def print_result(text: str) -> None:
             sys.stdout.write(f"{text}\n")
             sys.stdout.flush()
     except BrokenPipeError:
+        # Later writes, and the flush at exit, must not raise again.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
@@ -108,8 +117,6 @@ def report_write(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        import click
-
         reason = error.strerror or str(error)
         raise click.UsageError(f"cannot write {path}: {reason}") from error
     print_stderr(f"wrote {path}")

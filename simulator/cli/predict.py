@@ -1,6 +1,6 @@
 """`simulate PLAN.toml`: predict one plan and print its report."""
 
-# ruff: noqa: PLC0415 - bodies import what they need when they run
+# ruff: noqa: PLC0415 - lazy imports keep start-up fast
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
@@ -23,9 +23,10 @@ from rehearsal.simulator.cli.plan_io import (
     load_plan,
     output_file,
     print_json,
+    print_notes,
     print_result,
-    print_stderr,
 )
+from rehearsal.simulator.errors import ExpectationFailed, Infeasible, TooExpensive
 
 if TYPE_CHECKING:
     from rehearsal.simulator.api import Result
@@ -40,7 +41,7 @@ _NonTrainingPlan = TypeVar("_NonTrainingPlan", "CollectivePlan", "SimilaritySear
 _RANDOM_TRIAL_TIME, _DETERMINISTIC_TRIAL_TIME = 1e-3, 1e-6  # minimum CPU time [s]
 
 
-def predict_plan(  # noqa: PLR0913 - one parameter an option of `simulate predict`
+def predict_plan(  # noqa: PLR0913 - one parameter per option
     plan: str,
     *,
     changes: Sequence[str] = (),
@@ -63,10 +64,8 @@ def predict_plan(  # noqa: PLR0913 - one parameter an option of `simulate predic
 
     if not isinstance(loaded_plan, Plan):
         if trace or plot or html or explain or sources:
-            from click import UsageError
-
             problem = "--trace, --plot, --html, --explain and --sources require a training plan"
-            raise UsageError(problem)
+            raise click.UsageError(problem)
         _predict_non_training(loaded_plan, plot_network, seed, as_json=as_json)
         return
     _check_plots(loaded_plan, plot, plot_network)
@@ -76,8 +75,7 @@ def predict_plan(  # noqa: PLR0913 - one parameter an option of `simulate predic
 
     loaded_plan = apply_auto_defaults(loaded_plan)
     notes = plan_notes(loaded_plan, engine, seed)
-    for note in notes:
-        print_stderr(f"note: {note}")
+    print_notes(notes)
     from rehearsal.simulator.api import simulate
     from rehearsal.simulator.output.reporting.plausibility import plausibility_warnings
 
@@ -102,6 +100,7 @@ def predict_plan(  # noqa: PLR0913 - one parameter an option of `simulate predic
     _write_outputs(result, trace, plot, html)
     if plot_network:
         _plot_result_network(result, plot_network, seed)
+    # Last, so that an infeasible plan still gets its report and files.
     _check_outcome(loaded_plan, result_json)
 
 
@@ -121,8 +120,6 @@ def _check_simulation_cost(plan: Plan, num_trials: int) -> None:
 @contextmanager
 def locate_limit_errors(path: str, changes: Sequence[str]) -> Iterator[None]:
     """Add the responsible line or override to a `TooExpensive` error."""
-    from rehearsal.simulator.errors import TooExpensive
-
     try:
         yield
     except TooExpensive as error:
@@ -182,15 +179,13 @@ def _extra_texts(result: Result, *, explain: bool, sources: bool) -> dict[str, s
     """Return the texts for `--explain` and `--sources`, by option name."""
     texts = {}
     if explain:
-        from rehearsal.simulator.output.reporting.critical_path import (
-            format_critical_path as explained,
-        )
+        from rehearsal.simulator.output.reporting.critical_path import format_critical_path
 
-        texts["explain"] = explained(result)
+        texts["explain"] = format_critical_path(result)
     if sources:
-        from rehearsal.simulator.output.reporting.sources import format_sources as sources_of
+        from rehearsal.simulator.output.reporting.sources import format_sources
 
-        texts["sources"] = sources_of(result)
+        texts["sources"] = format_sources(result)
     return texts
 
 
@@ -209,9 +204,7 @@ def _predict_non_training(
         _predict_collective(plan, plot_network, seed, as_json=as_json)
         return
     if plot_network:
-        from click import UsageError
-
-        raise UsageError("--plot-network is not supported for similarity search plans")
+        raise click.UsageError("--plot-network is not supported for similarity search plans")
     _predict_similarity_search(plan, as_json=as_json)
 
 
@@ -226,8 +219,7 @@ def _predict_collective(
     notes = _unused_key_notes(
         plan, lambda variant: predict_collective(variant, seed=seed).to_json()
     )
-    for note in notes:
-        print_stderr(f"note: {note}")
+    print_notes(notes)
     if as_json:
         from rehearsal.simulator.output.reporting.plausibility import collective_warnings
 
@@ -241,7 +233,6 @@ def _predict_collective(
 
 
 def _predict_similarity_search(plan: SimilaritySearchPlan, *, as_json: bool) -> None:
-    from rehearsal.simulator.errors import Infeasible
     from rehearsal.simulator.output.reporting.similarity_search import (
         format_similarity_search_report,
     )
@@ -249,8 +240,7 @@ def _predict_similarity_search(plan: SimilaritySearchPlan, *, as_json: bool) -> 
 
     result = predict_search(plan)
     notes = _unused_key_notes(plan, lambda variant: predict_search(variant).to_json())
-    for note in notes:
-        print_stderr(f"note: {note}")
+    print_notes(notes)
     if as_json:
         print_json({**result.to_json(), "notes": notes})
     else:
@@ -318,7 +308,6 @@ def _save_network_plot(
 
 def _check_outcome(plan: Plan, result_json: dict[str, Any]) -> None:
     """Raise if the plan is infeasible or misses an `[expect]` bound."""
-    from rehearsal.simulator.errors import ExpectationFailed, Infeasible
     from rehearsal.simulator.planning.rules.expectations import failed_expectations
 
     if result_json["status"] != "completed":

@@ -1,4 +1,8 @@
-"""The program entry point: run a command and map errors to exit codes."""
+"""The program entry point: run a command and map errors to exit codes.
+
+SIGTERM (from `kill`, `timeout` or a batch scheduler) and SIGHUP (from a closed terminal) are
+handled like Ctrl-C, so that finished work is saved.
+"""
 
 from __future__ import annotations
 
@@ -107,7 +111,7 @@ def _run(args: Sequence[str], termination: TerminationHandler) -> int:
     except KeyboardInterrupt:
         print_stderr("interrupted")
         return termination.exit_code
-    except Exception as error:  # noqa: BLE001 - the last resort of a program
+    except Exception as error:  # noqa: BLE001 - top-level handler
         if termination.signum is not None:  # the signal may have killed a child first
             print_stderr("interrupted")
             return termination.exit_code

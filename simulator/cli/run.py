@@ -1,12 +1,13 @@
 """`simulate run` and `simulate validate`: execute plans on torch.distributed."""
 
-# ruff: noqa: PLC0415 - bodies import what they need when they run
+# ruff: noqa: PLC0415 - lazy imports keep start-up fast
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from importlib import import_module
 from pathlib import Path
+from types import ModuleType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
@@ -19,6 +20,7 @@ from rehearsal.simulator.cli.options import (
     set_option,
 )
 from rehearsal.simulator.cli.plan_io import load_plan, output_file, print_json, print_stderr
+from rehearsal.simulator.errors import ExpectationFailed
 
 if TYPE_CHECKING:
     from rehearsal.simulator.planning.plan_file import PlanFile
@@ -113,17 +115,14 @@ def run(plan: str, changes: Sequence[str], as_json: bool, **options: Any) -> Non
     """
     check_outputs([plan], options["checkpoint"])
     loaded_plan = load_plan(plan, changes)
-    # Imported by name, because `calibration` is a layer above `simulator`.
-    runner = import_module(f"{_ENGINE_PACKAGE}.runner")
+    runner = _import_engine("runner")
 
     run_options = runner.RunOptions(**options)
     if _is_training(loaded_plan):
         measurement = runner.run(loaded_plan, run_options)
-        text = import_module(f"{_ENGINE_PACKAGE}.run_report").format_run_report(measurement)
+        text = _import_engine("run_report").format_run_report(measurement)
     else:
-        measurement = import_module(f"{_ENGINE_PACKAGE}.benchmarks").run_benchmark(
-            loaded_plan, run_options
-        )
+        measurement = _import_engine("benchmarks").run_benchmark(loaded_plan, run_options)
         text = measurement.text()
     if not _is_first_process():
         return
@@ -139,7 +138,7 @@ def run(plan: str, changes: Sequence[str], as_json: bool, **options: Any) -> Non
 @click.option(
     "--trace",
     type=OUTPUT_FILE,
-    help=("Save the predicted and measured timelines as a Chrome trace (opens in Perfetto)."),
+    help="Save the predicted and measured timelines as a Chrome trace (opens in Perfetto).",
 )
 @click.option(
     "--dry-run",
@@ -160,7 +159,7 @@ def run(plan: str, changes: Sequence[str], as_json: bool, **options: Any) -> Non
     help="With --shrink: this machine's profile from `simulate calibrate`. Without one,"
     " times are not compared.",
 )
-def validate(  # noqa: PLR0913, PLR0917 - the options of a command
+def validate(  # noqa: PLR0913, PLR0917 - one parameter per option
     plans: Sequence[str],
     changes: Sequence[str],
     as_json: bool,
@@ -184,15 +183,14 @@ def validate(  # noqa: PLR0913, PLR0917 - the options of a command
     is_training = all(map(_is_training, loaded_plans))
     if not is_training and (dry_run or trace):
         raise click.UsageError("--dry-run and --trace apply only to training plans")
-    validation = import_module(f"{_ENGINE_PACKAGE}.validation")
-    run_options = import_module(f"{_ENGINE_PACKAGE}.runner").RunOptions(**options)
+    validation = _import_engine("validation")
+    run_options = _import_engine("runner").RunOptions(**options)
 
     named_plans = list(zip(plans, loaded_plans, strict=True))
     if dry_run:
-        dry_run_module = import_module(f"{_ENGINE_PACKAGE}.dry_run")
-        report = dry_run_module.dry_run_plans(named_plans)
+        report = _import_engine("dry_run").dry_run_plans(named_plans)
     elif shrink:
-        report = import_module(f"{_ENGINE_PACKAGE}.shrinking.report").validate_shrunk(
+        report = _import_engine("shrinking.report").validate_shrunk(
             named_plans,
             run_options,
             device=options["device"] if _is_explicit_option("device") else None,
@@ -202,8 +200,7 @@ def validate(  # noqa: PLR0913, PLR0917 - the options of a command
     elif is_training:
         report = validation.validate(named_plans, run_options)
     else:
-        benchmarks = import_module(f"{_ENGINE_PACKAGE}.benchmarks")
-        report = benchmarks.validate_benchmarks(named_plans, run_options)
+        report = _import_engine("benchmarks").validate_benchmarks(named_plans, run_options)
     if not _is_first_process():
         return
     if as_json:
@@ -211,19 +208,22 @@ def validate(  # noqa: PLR0913, PLR0917 - the options of a command
     else:
         click.echo(report.text())
     if trace:
-        overlay = import_module(f"{_ENGINE_PACKAGE}.trace_overlay")
+        overlay = _import_engine("trace_overlay")
         with output_file(trace) as file:
             overlay.write_overlay(report.comparisons[0], file)
     _require_success(report.is_comm_as_predicted, is_finite=not shrink or report.is_finite)
 
 
 def _require_success(is_communication_equal: bool, *, is_finite: bool) -> None:
-    from rehearsal.simulator.errors import ExpectationFailed
-
     if not is_communication_equal:
         raise ExpectationFailed("the communication that ran differs from the prediction")
     if not is_finite:
         raise ExpectationFailed("a loss of the shrunk plan is not finite")
+
+
+def _import_engine(module: str) -> ModuleType:
+    """Import a module of the engine by name, because `calibration` is a layer above `simulator`."""
+    return import_module(f"{_ENGINE_PACKAGE}.{module}")
 
 
 def _check_shrink(shrink: bool, profile: Path | None, network: str) -> None:
@@ -241,8 +241,7 @@ def _is_explicit_option(name: str) -> bool:
 
 def _is_first_process() -> bool:
     """Whether this process reports; under torchrun or srun, only rank 0 does."""
-    launch = import_module(f"{_ENGINE_PACKAGE}.processes.launch")
-    return bool(launch.is_first_process())
+    return bool(_import_engine("processes.launch").is_first_process())
 
 
 def _reject_with_dry_run(names: Sequence[str]) -> None:

@@ -1,6 +1,6 @@
 """`simulate scale`: sweep plan keys for one or several plans."""
 
-# ruff: noqa: PLC0415 - bodies import what they need when they run
+# ruff: noqa: PLC0415 - lazy imports keep start-up fast
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ if TYPE_CHECKING:
 @click.option("--plot", type=OUTPUT_FILE, help="Save a plot of the scaling curves.")
 @on_option
 @fresh_option
-def scale(  # noqa: PLR0913, PLR0917 - one parameter an option
+def scale(  # noqa: PLR0913, PLR0917 - one parameter per option
     plans: Sequence[str],
     changes: Sequence[str],
     engine: Engine,
@@ -80,7 +80,7 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter an option
     check_plot_path(plot)
     check_outputs(plans, csv, plot)
     from rehearsal.simulator.analyses.scaling import run_study
-    from rehearsal.simulator.analyses.scaling import scale as scaled
+    from rehearsal.simulator.analyses.scaling import scale as run_sweep
     from rehearsal.simulator.process.atomic_write import AutosavedFile
 
     csv_file = AutosavedFile(csv)
@@ -90,7 +90,7 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter an option
 
     scaling: Scaling | ScalingStudy
     if len(loaded_plans) == 1:
-        scaling = scaled(
+        scaling = run_sweep(
             loaded_plans[0], sweep_values, engine, weak=weak, on=on, fresh=fresh, keep=autosave
         )
         points = scaling.points

@@ -14,7 +14,7 @@ from typing import Any
 
 from pydantic.json_schema import GenerateJsonSchema
 
-from rehearsal.models import catalogue as networks
+from rehearsal.models import catalogue as model_catalogue
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.tables.aliases import ALIASES, BOOLEAN_ALIASES
@@ -121,7 +121,7 @@ def _names_with_aliases(rows: list[dict[str, str]]) -> list[str]:
 
 
 _CATALOGUE_NAMES: dict[str, Callable[[], list[str]]] = {
-    "models": lambda: list(networks.model_names()),
+    "models": lambda: list(model_catalogue.model_names()),
     "devices": lambda: _names_with_aliases(catalogue.describe_devices()),
     "links": lambda: _names_with_aliases(catalogue.describe_links()),
     "profiles": lambda: list(profile_names()),

@@ -1,6 +1,6 @@
 """`simulate search`: find the best parallel layout."""
 
-# ruff: noqa: PLC0415 - bodies import what they need when they run
+# ruff: noqa: PLC0415 - lazy imports keep start-up fast
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
     check_outputs([], csv, write)  # --write may update the plan itself
     node_counts = None if nodes is None else _parse_node_counts(nodes)
     sweep_values = parse_over_options(over, allow_joined_keys=True)
-    from rehearsal.simulator.analyses.search import search as searched
+    from rehearsal.simulator.analyses.search import search as run_search
     from rehearsal.simulator.analyses.search import search_hardware
     from rehearsal.simulator.analyses.search.search_input import SearchInput
     from rehearsal.simulator.planning.text.overrides import parse_override
@@ -135,7 +135,7 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter per option
         result = search_hardware(search_input, sweep_values, objective, **options)
         settings |= result.best_settings
     else:
-        result = searched(search_input, objective, **options)
+        result = run_search(search_input, objective, **options)
     if as_json:
         print_json(result.to_json())
     else:

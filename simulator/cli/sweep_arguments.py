@@ -1,16 +1,15 @@
 """Parse `--over KEY=V1,V2` arguments, with ranges and joined keys."""
 
-# ruff: noqa: PLC0415 - only what varies something imports all this
+# ruff: noqa: PLC0415 - lazy imports keep start-up fast
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from re import fullmatch
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.errors import PlanError, PlanIssue
 
 _MAX_RANGE_LENGTH = 10_000
 RANGE_HELP = "4..64 means 4,8,16,32,64 and 4..64:4 means 4,8,12,...,64"
@@ -29,7 +28,6 @@ def parse_over_options(
     Raises:
         PlanError: lists every invalid option.
     """
-    from rehearsal.simulator.errors import PlanError
     from rehearsal.simulator.planning.tables.aliases import canonical_key
 
     values_by_key: dict[Any, list[Any]] = {}
@@ -52,7 +50,6 @@ def parse_over_options(
 def _iter_key_issues(
     keys: tuple[str, ...], values_by_key: dict[Any, list[Any]], option_text: str
 ) -> Iterator[PlanIssue]:
-    from rehearsal.simulator.errors import PlanIssue
     from rehearsal.simulator.planning.tables.index import plan_keys
     from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
 
@@ -69,8 +66,6 @@ def _iter_key_issues(
 
 
 def _iter_value_issues(keys: tuple[str, ...], values: str, option_text: str) -> Iterator[PlanIssue]:
-    from rehearsal.simulator.errors import PlanIssue
-
     key, items = "+".join(keys), values.split(",")
     if not all(item.strip() for item in items):
         example = ",".join("+".join(f"V{n}" for _ in keys) for n in (1, 2))

@@ -17,6 +17,8 @@ from rehearsal.topologies.units import Seconds
 
 _FILE_DESCRIPTOR_PATH = re.compile(r"/dev/(?:(stdin|stdout|stderr)|fd/(\d+))")
 _STANDARD_DESCRIPTORS = {"stdin": 0, "stdout": 1, "stderr": 2}
+_MIN_SAVE_INTERVAL: Seconds = 0.5
+_SAVE_INTERVAL_FACTOR = 20  # the interval between saves, in units of the last save's duration
 
 
 @contextmanager
@@ -33,7 +35,8 @@ def atomic_write(path: Path) -> Iterator[Path]:
     >>> with atomic_write(Path("table.csv")) as file:  # doctest: +SKIP
     ...     file.write_text("1,2")
     """
-    target = Path(os.path.realpath(path))
+    target = Path(os.path.realpath(path))  # replace a symlink's target, not the link
+    # Renames are atomic only within a file system, and writers choose the format by the suffix.
     temp_path = target.with_name(f".{os.getpid()}.{path.name}")
     if _needs_in_place_write(path, target):
         with tempfile.TemporaryDirectory() as temp_dir:
@@ -131,9 +134,7 @@ class AutosavedFile:
 
     def destination(self, *, is_complete: bool) -> Path:
         """Return the final path, unless incomplete content would overwrite a file."""
-        assert self._final_path is not None, (
-            "only text that is written to a file has a destination path"
-        )
+        assert self._final_path is not None, "there is no output file"
         would_overwrite = not is_complete and self._final_path.exists()
         return self._partial_path if would_overwrite and self._partial_path else self._final_path
 
@@ -148,7 +149,3 @@ class AutosavedFile:
         """Delete the partial file."""
         if self._partial_path is not None:
             self._partial_path.unlink(missing_ok=True)
-
-
-_MIN_SAVE_INTERVAL: Seconds = 0.5
-_SAVE_INTERVAL_FACTOR = 20  # the interval between saves, in units of the last save's duration

@@ -30,7 +30,7 @@ def _join_parent_and_exit() -> None:
     parent = parent_process()
     if parent is not None:
         parent.join()
-        os._exit(1)
+        os._exit(1)  # `sys.exit` would end only this thread
 
 
 @contextmanager
@@ -45,6 +45,7 @@ def block_termination_signals() -> Iterator[None]:
         yield
         return
     signals = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP}
+    # Children inherit the signal mask.
     previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, signals)
     try:
         yield

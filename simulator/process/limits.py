@@ -53,12 +53,10 @@ def check_limits(costs: Iterable[SimulationCost]) -> None:
             )
             raise_limit_hint = f"raise the limit, as in {_CPU_TIME_ENV_VAR}='10 h'"
             issues.append(PlanIssue(key, problem, f"{hint}, or {raise_limit_hint}"))
-        elif memory_bytes > _NEGLIGIBLE_BYTES and memory_bytes > (
-            available_bytes := memory_limit()
-        ):
+        elif memory_bytes > _NEGLIGIBLE_BYTES and memory_bytes > (available := memory_limit()):
             problem = (
                 f"{cause}, which would take about {format_quantity(memory_bytes, 'B')} of RAM"
-                f" or more (this process may use {format_quantity(available_bytes, 'B')})"
+                f" or more (this process may use {format_quantity(available, 'B')})"
             )
             issues.append(PlanIssue(key, problem, hint))
     if issues:
@@ -71,10 +69,9 @@ def cpu_time_limit() -> Seconds:
     Raises:
         PlanError: the environment variable is not a time.
     """
+    text = os.environ.get(_CPU_TIME_ENV_VAR) or _DEFAULT_CPU_TIME_LIMIT
     try:
-        return _parse_quantity_cached(
-            os.environ.get(_CPU_TIME_ENV_VAR) or _DEFAULT_CPU_TIME_LIMIT, "s"
-        )
+        return _parse_quantity_cached(text, "s")
     except ValueError as error:
         issue = PlanIssue(_CPU_TIME_ENV_VAR, str(error), "use a time such as '10 h'")
         raise PlanError([issue], "the request") from None
@@ -89,4 +86,4 @@ def memory_limit() -> Bytes:
     limits = [resource.getrlimit(resource.RLIMIT_AS)[0]]
     with suppress(ValueError, OSError):
         limits.append(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
-    return min((limit for limit in limits if limit > 0), default=inf)
+    return min((limit for limit in limits if limit > 0), default=inf)  # -1 means unlimited

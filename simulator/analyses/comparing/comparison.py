@@ -286,7 +286,7 @@ class Comparison(Tabular):
             UnknownFormat: the file extension of `path` is not supported.
         """
         from rehearsal.simulator.analyses.comparing.drawing import draw_comparison  # noqa: PLC0415 - matplotlib is heavy
-        from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - same
+        from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - matplotlib is heavy
 
         return render_figure(lambda: draw_comparison(self), path)
 

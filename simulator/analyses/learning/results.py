@@ -145,7 +145,7 @@ class Learning:
             UnknownFormat: the file extension of `path` is not supported.
         """
         from rehearsal.simulator.analyses.learning.drawing import draw_learning  # noqa: PLC0415 - matplotlib is heavy
-        from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - same
+        from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - matplotlib is heavy
 
         return render_figure(lambda: draw_learning(self), path)
 

@@ -186,7 +186,7 @@ class Search(Tabular):
             UnknownFormat: the suffix of `path` is not a supported format.
         """
         from rehearsal.simulator.analyses.search.drawing import draw_search  # noqa: PLC0415 - matplotlib is heavy
-        from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - same
+        from rehearsal.simulator.output.plot.style import render_figure  # noqa: PLC0415 - matplotlib is heavy
 
         return render_figure(lambda: draw_search(self), path)
 

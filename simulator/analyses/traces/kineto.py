@@ -142,20 +142,9 @@ def _find_step_window(
         if launch is not None and start <= launch <= end
     ]
     if not launched_kernels:
-        return (
-            start,
-            max(
-                [
-                    end,
-                    *(
-                        kernel_end
-                        for _, (kernel_start, kernel_end) in kernels
-                        if kernel_start < end
-                    ),
-                ]
-            ),
-            num_steps,
-        )
+        # Without launch times, any kernel that starts before the last marker ends may extend it.
+        ends = [kernel_end for _, (kernel_start, kernel_end) in kernels if kernel_start < end]
+        return start, max([end, *ends]), num_steps
     (first_start, _), launch = min(launched_kernels)
     last_end = max(finish for (_, finish), _ in launched_kernels)
     earlier_ends = [

@@ -75,7 +75,7 @@ def read_trace(path: str | os.PathLike[str], num_steps: int | None = None) -> Tr
         problem, hint = "the step duration is not a positive, finite number", ""
     except _InvalidTraceError as error:
         problem, hint = error.args
-    except gzip.BadGzipFile as error:
+    except gzip.BadGzipFile as error:  # a subclass of OSError, so it must come first
         problem, hint = f"is not a supported trace: {error}", _RECORDING_HINT
     except OSError as error:
         problem, hint = f"cannot be read: {error.strerror or error}", ""

@@ -17,10 +17,11 @@ from rehearsal.simulator.output.page.html_elements import (
 )
 from rehearsal.simulator.output.page.sensitivity import Sensitivity, key_label
 from rehearsal.simulator.output.reporting.columns import format_rate
-from rehearsal.simulator.output.reporting.cost import cost_rows, format_step_count
+from rehearsal.simulator.output.reporting.cost import cost_rows
 from rehearsal.simulator.output.reporting.labels import (
     COMPONENT_LABELS,
     MEMORY_LABELS,
+    MIN_VISIBLE_FRACTION,
     cluster_noun,
     device_noun,
 )
@@ -42,14 +43,11 @@ from rehearsal.simulator.output.reporting.summary import (
 )
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.topologies.units import (
-    Ratio,
     format_dollars,
     format_duration,
     format_memory,
     format_quantity,
 )
-
-_MIN_VISIBLE_FRACTION: Ratio = 5e-4  # smaller components get no row
 
 
 def render_headline(result: Prediction) -> str:
@@ -141,7 +139,7 @@ def render_run(result: Prediction) -> str:
     cost, run_section = result.cost, result.plan.run
     if cost is None or run_section is None:
         return ""
-    steps, _, _ = format_step_count(cost).partition(" ")
+    steps = f"{cost.steps:,}"
     time_row = "time", format_duration(cost.time_s), f"{steps} steps"
     rows = cost_rows(cost, run_section, cluster_noun(result.plan.cluster))
     return render_section("Full run", render_definition_list([time_row, *rows], "rows"))
@@ -152,7 +150,7 @@ def render_breakdown(result: Prediction) -> str:
     rows, start = [], 0.0
     for key, seconds in asdict(result.breakdown).items():
         fraction = seconds / result.step_time_s
-        if fraction >= _MIN_VISIBLE_FRACTION:
+        if fraction >= MIN_VISIBLE_FRACTION:
             cells = format_quantity(seconds, "s"), f"{fraction:.1%}"
             rows.append(BarRow(COMPONENT_LABELS[key], cells, start, start + fraction))
             start += fraction
@@ -168,7 +166,7 @@ def render_breakdown(result: Prediction) -> str:
 def render_timeline(result: Prediction) -> str:
     """Render the timeline as a scrollable inline SVG."""
     from rehearsal.simulator.output.plot import plot_timeline  # noqa: PLC0415 - matplotlib is heavy
-    from rehearsal.simulator.output.plot.style import figure_to_svg  # noqa: PLC0415 - same
+    from rehearsal.simulator.output.plot.style import figure_to_svg  # noqa: PLC0415 - matplotlib is heavy
 
     figure = plot_timeline(result)
     figure.suptitle("")  # the page has its own
@@ -188,7 +186,7 @@ def render_memory(result: Prediction) -> str:
     axis_limit = max(capacity, result.memory_peak_bytes)
     rows, start = [], 0.0
     for key, size in result.memory.parts().items():
-        if size / capacity >= _MIN_VISIBLE_FRACTION:
+        if size / capacity >= MIN_VISIBLE_FRACTION:
             cells = format_memory(size), f"{size / capacity:.1%}"
             end = start + size / axis_limit
             rows.append(BarRow(MEMORY_LABELS[key], cells, start, end))
@@ -207,22 +205,15 @@ def render_sensitivity(sensitivities: Sequence[Sensitivity], caveat: str) -> str
     )
     rows = []
     for sensitivity in sensitivities:
+        # On a log scale, halving and doubling the time give bars of equal length.
         end = 0.5 + 0.5 * log(1 + sensitivity.time_change) / max_log_change
         change = f"{sensitivity.time_change:+.0%}".replace("-", "−")
         values = f"{sensitivity.before} → {sensitivity.after}"
         if not sensitivity.fits:
             values += " (OOM)"
         start, end = sorted((0.5, end))
-        rows.append(
-            BarRow(
-                key_label(sensitivity.key),
-                (change,),
-                start,
-                end,
-                sensitivity.time_change > 0,
-                values,
-            )
-        )
+        is_slower = sensitivity.time_change > 0
+        rows.append(BarRow(key_label(sensitivity.key), (change,), start, end, is_slower, values))
     if not rows:
         return ""
     caption = (

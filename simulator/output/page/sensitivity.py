@@ -17,7 +17,7 @@ from rehearsal.topologies import catalogue
 from rehearsal.topologies.units import Ratio
 
 CLOUD_GPUS = ("a100-sxm4-80gb", "h100-sxm5-80gb", "h200-sxm-141gb", "b200-sxm-180gb")
-"""Devices that replace each other: nodes of eight, with a price."""
+"""Interchangeable GPUs: each comes in nodes of eight and has a known price."""
 
 _SCALED_KEYS = (
     *("cluster.nodes", "parallelism.tensor", "parallelism.pipeline"),

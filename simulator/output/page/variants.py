@@ -10,8 +10,12 @@ from rehearsal.simulator.output.page.sensitivity import (
     build_sensitivity_requests,
     rank_sensitivities,
 )
-from rehearsal.simulator.output.page.sliders import SliderGrid, build_slider_grid, choose_sliders
-from rehearsal.simulator.output.page.sliders import build_slider_requests as grid_questions
+from rehearsal.simulator.output.page.sliders import (
+    SliderGrid,
+    build_slider_grid,
+    build_slider_requests,
+    choose_sliders,
+)
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.sweeping.evaluation import PointEvaluator, PointRequest
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
@@ -50,7 +54,7 @@ def predict_variants(result: Prediction) -> PlanVariants:
     max_variants = min(max(_MAX_TOTAL_SPANS // num_spans, _MIN_GRID_CELLS), _MAX_GRID_CELLS)
     sliders = choose_sliders(plan, max_variants)
     single_changes = build_sensitivity_requests(plan, method, max_variants)
-    requests = [*single_changes, *grid_questions(plan, sliders, method)]
+    requests = [*single_changes, *build_slider_requests(plan, sliders, method)]
     points = _predict_points(result, requests)
     return PlanVariants(
         rank_sensitivities(result, points[: len(single_changes)], _MAX_SENSITIVITY_KEYS),

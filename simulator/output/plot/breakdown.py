@@ -19,7 +19,11 @@ from rehearsal.simulator.output.plot.style import (
     plot_title,
     render_figure,
 )
-from rehearsal.simulator.output.reporting.labels import MEMORY_LABELS, cluster_noun
+from rehearsal.simulator.output.reporting.labels import (
+    MEMORY_LABELS,
+    MIN_VISIBLE_FRACTION,
+    cluster_noun,
+)
 from rehearsal.simulator.output.reporting.summary import (
     format_layout,
     format_memory_fit,
@@ -40,7 +44,6 @@ _MEMORY_COLOURS = {
     "overhead": "#c3c9d4",
 }
 _MIN_LABELLED_FRACTION = 0.07  # of the axis; narrower segments get no label
-_MIN_VISIBLE_FRACTION = 5e-4  # of the total
 
 
 def plot_breakdown(result: Prediction, path: str | os.PathLike[str] | None = None) -> Figure:
@@ -88,7 +91,7 @@ def _draw_step_bar(axes: Axes, result: Prediction) -> None:
     segments = [
         (*COMPONENT_STYLES[key], seconds)
         for key, seconds in asdict(result.breakdown).items()
-        if seconds / result.step_time_s >= _MIN_VISIBLE_FRACTION
+        if seconds / result.step_time_s >= MIN_VISIBLE_FRACTION
     ]
     unit = extract_unit(format_quantity(result.step_time_s, "s"))
     low, high = result.interval_s
@@ -101,8 +104,8 @@ def _draw_step_bar(axes: Axes, result: Prediction) -> None:
         [convert_to_unit(high, unit) - step_time],
     )
     axes.errorbar(
-        [step_time], [0.62], xerr=error_range, color=TEXT_COLOUR, capsize=3, marker="o", markersize=3.5,
-        linewidth=1,
+        [step_time], [0.62], xerr=error_range, color=TEXT_COLOUR, capsize=3, marker="o",
+        markersize=3.5, linewidth=1,
     )  # fmt: skip
     axes.set_ylim(-0.5, 0.85)
     noun = cluster_noun(result.plan.cluster)
@@ -115,7 +118,7 @@ def _draw_memory_bar(axes: Axes, result: Prediction) -> None:
         (MEMORY_LABELS[key], _MEMORY_COLOURS[key], size)
         for key, size in result.memory.parts().items()
     ]
-    segments = [segment for segment in segments if segment[2] / capacity >= _MIN_VISIBLE_FRACTION]
+    segments = [segment for segment in segments if segment[2] / capacity >= MIN_VISIBLE_FRACTION]
     unit = extract_unit(format_memory(capacity))
     fits = result.memory_peak_bytes <= capacity
     title = format_memory_fit(result)

@@ -12,9 +12,16 @@ from __future__ import annotations
 from collections.abc import Iterable
 from math import ceil
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+import matplotlib as mpl
 import numpy as np
+from matplotlib import colormaps
+from matplotlib.axes import Axes
+from matplotlib.collections import LineCollection
+from matplotlib.figure import Figure
+from matplotlib.text import Text
+from matplotlib.transforms import Bbox
 from numpy.typing import ArrayLike
 
 from rehearsal.simulator.output.reporting.labels import pluralize
@@ -22,24 +29,14 @@ from rehearsal.simulator.process.atomic_write import atomic_write
 from rehearsal.topologies.graphs.network import Network
 from rehearsal.topologies.graphs.ragged_arrays import BoolArray, FloatArray
 
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
-    from matplotlib.figure import Figure
-    from matplotlib.text import Text
-    from matplotlib.transforms import Bbox
-
 FORMATS = (".svg", ".png")
 _MAX_SMALL_NODES = 64  # limit for large markers, and for the labels of a tier
 _LABEL_GAP = 1.5  # pixels
 _LABEL_OFFSET = (24, 11)  # points
+# A fixed salt makes the IDs in an SVG reproducible.
 _STYLE: dict[Any, Any] = {"svg.fonttype": "none", "svg.hashsalt": "rehearsal"}
-_TEXT_COLOUR, _HOST_COLOUR, _SWITCH_COLOUR, _LINK_COLOUR = (
-    "#22262e",
-    "#3b6ea5",
-    "#e08a3c",
-    "#c3c9d4",
-)
-_FAILED_COLOUR = "#b3261e"
+_TEXT_COLOUR, _HOST_COLOUR, _SWITCH_COLOUR = "#22262e", "#3b6ea5", "#e08a3c"
+_LINK_COLOUR, _FAILED_COLOUR = "#c3c9d4", "#b3261e"
 _RAIL_TIERS = {"server": -1, "host": 0, "leaf": 1, "spine": 2}
 _WRAPAROUND_BEND, _POINTS_PER_LINK = 0.1, 13
 
@@ -64,9 +61,6 @@ def draw_network(
     Raises:
         ValueError: the suffix is unsupported, or `loads` has the wrong length.
     """
-    import matplotlib as mpl  # noqa: PLC0415 - a prediction does not pay for it
-    from matplotlib.figure import Figure  # noqa: PLC0415
-
     file = None if path is None else Path(path)
     if file and file.suffix not in FORMATS:
         raise ValueError(f"{file}: a plot must be a {' or '.join(FORMATS)} file")
@@ -96,8 +90,6 @@ def draw_network(
 def _draw_failed_links(
     axes: Axes, network: Network, coordinates: FloatArray, failed: list[int]
 ) -> None:
-    from matplotlib.collections import LineCollection  # noqa: PLC0415
-
     segments = list(_link_polylines(network, coordinates)[failed])
     axes.add_collection(LineCollection(segments, colors="white", linewidths=6.0))
     axes.add_collection(
@@ -192,9 +184,6 @@ def _wraparound_mask(network: Network) -> BoolArray:
 def _draw_graph(
     axes: Axes, network: Network, coordinates: FloatArray, loads: FloatArray | None, label: str
 ) -> None:
-    from matplotlib import colormaps  # noqa: PLC0415
-    from matplotlib.collections import LineCollection  # noqa: PLC0415
-
     segments = _link_polylines(network, coordinates)
     width = 0.8 + 1.2 * (network.num_nodes <= _MAX_SMALL_NODES)
     if loads is None:

@@ -25,7 +25,7 @@ _DEVICE_RING_LABEL = "link load of a ring over all devices (1 = one flow)"
 _COST_PER_LINK = 60e-6, 1e3  # minimum CPU time [s] and memory [B] for drawing
 
 
-class NoNetwork(RehearsalError):  # noqa: N818 - says what holds
+class NoNetwork(RehearsalError):  # noqa: N818 - public name
     """A plan without a topology graph to plot."""
 
     exit_code = 2
@@ -67,7 +67,9 @@ def plot_network(
         loads, label = _node_ring_loads(plan, routed_network), _NODE_RING_LABEL
     if utilization is not None:
         loads = np.asarray(utilization, np.float64)[: network.num_links]
-        label = _UTILIZATION_LABEL.format(span="step" if _is_training_plan(plan) else "collective")
+        label = _UTILIZATION_LABEL.format(
+            span="collective" if isinstance(plan, CollectivePlan) else "step"
+        )
     return draw_network(network, loads, file, label=label, failed=failed)
 
 
@@ -95,10 +97,6 @@ def check_network(plan: Plan | CollectivePlan) -> None:
     cause = f"the plot would draw {num_links:,} links"
     time, memory = (num_links * cost for cost in _COST_PER_LINK)
     check_limits([SimulationCost(time, "cluster.nodes", cause, "plot fewer nodes", memory)])
-
-
-def _is_training_plan(plan: Plan | CollectivePlan) -> bool:
-    return not isinstance(plan, CollectivePlan)
 
 
 def _get_ring_order(plan: Plan | CollectivePlan) -> str | tuple[int, ...]:

@@ -61,7 +61,7 @@ STYLE: dict[Any, Any] = {
 _METADATA_BY_SUFFIX: dict[str, dict[str, Any]] = {".svg": {"Date": None}, ".png": {}}
 
 
-class UnknownFormat(RehearsalError):  # noqa: N818 - says what holds
+class UnknownFormat(RehearsalError):  # noqa: N818 - public name
     """A plot path whose suffix is not `.svg` or `.png`."""
 
     exit_code: ClassVar[int] = 2

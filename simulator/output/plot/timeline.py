@@ -17,11 +17,11 @@ from matplotlib.patches import Patch, PathPatch
 from matplotlib.path import Path
 
 from rehearsal.simulator.output.plot.style import (
-    TEXT_COLOUR,
     contrasting_text_colour,
     extract_unit,
     plot_title,
     render_figure,
+    set_figure_title,
 )
 from rehearsal.simulator.output.reporting.labels import cluster_noun, pluralize
 from rehearsal.simulator.prediction.results.prediction import Prediction
@@ -77,10 +77,7 @@ def _draw_timeline(result: Prediction) -> Figure:
     figure = Figure(figsize=(11.0, height), layout="constrained")
     panels = list(figure.subplots(rows, columns, sharey=True, squeeze=False).flat)
     time = format_quantity(result.step_time_s, "s")
-    figure.suptitle(
-        f"{plot_title(result)}: one step of {time}",
-        x=0.008, ha="left", fontsize=12, fontweight="bold", color=TEXT_COLOUR,
-    )  # fmt: skip
+    set_figure_title(figure, f"{plot_title(result)}: one step of {time}", x=0.008)
     unit = extract_unit(format_quantity(windows[0][1] - windows[0][0], "s"))
     for axes, (start, end) in zip(panels, windows, strict=True):
         _draw_window(axes, spans, (start, end), unit, _DIGIT_WIDTH * columns)
@@ -127,6 +124,7 @@ def _iter_windows(spans: list[Span], step_time: Seconds) -> Iterator[tuple[Secon
         return
     # Always include the pipeline's warm-up and cool-down.
     pass_spans = [span for span in spans if span.op.sequence.phase in {"forward", "backward"}]
+    # The last entry for a key wins, so the reversed order keeps each rank's first pass.
     first_start_by_rank = {span.rank: span.start for span in reversed(pass_spans)}
     last_end_by_rank = {span.rank: span.end for span in pass_spans}
     min_duration = step_time * _PASSES_PER_END / max_passes
@@ -178,9 +176,8 @@ def _label_pass(
     """Write the micro-batch index into a pass's box, if the box is wide enough."""
     letter = next((char for char in span.op.name if char in "FBIW"), None)
     microbatch = span.op.name.rpartition(letter)[2] if letter else ""
-    is_wide = (span.end - span.start) / (window[1] - window[0]) > digit_width * (
-        len(microbatch) + 0.4
-    )
+    box_width = (span.end - span.start) / (window[1] - window[0])
+    is_wide = box_width > digit_width * (len(microbatch) + 0.4)
     is_inside = span.start >= window[0] and span.end <= window[1]
     if microbatch.isdecimal() and is_wide and is_inside:
         middle = convert_to_unit((span.start + span.end) / 2, unit)

@@ -11,8 +11,6 @@ from rehearsal.simulator.prediction.collective_benchmark.result import Collectiv
 from rehearsal.simulator.prediction.results.links import rank_links_by_utilization
 from rehearsal.topologies.units import format_quantity
 
-_EXACTNESS_LABELS = {True: "exact", False: "approximate"}
-
 
 def format_collective_report(result: CollectiveResult) -> str:
     """Format the time, algorithm bandwidth and bus bandwidth, as nccl-tests does."""
@@ -39,11 +37,11 @@ def format_collective_report(result: CollectiveResult) -> str:
     for phase in result.parts:
         sent = format_quantity(phase.wire_bytes, "B")
         time = format_quantity(phase.time_s, "s")
+        exactness = "exact" if phase.is_exact else "approximate"
+        form = f"; {phase.form}, {exactness}" if phase.form else ""
         lines.append(
             f"  {phase.pattern}, algorithm {phase.algorithm}, protocol {phase.protocol}:"
-            f" {time}, {phase.steps:g} steps, {sent} on the wire"
-            + f"; {phase.form}, {_EXACTNESS_LABELS[phase.is_exact]}"
-            * bool(phase.form)
+            f" {time}, {phase.steps:g} steps, {sent} on the wire{form}"
         )
     if (network := result.network) is not None:
         builder, approximate = network.builder, list(network.approximations)

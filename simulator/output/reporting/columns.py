@@ -1,4 +1,4 @@
-"""Format numbers and align columns for the terminal."""
+"""Format numbers, and lay out tables as aligned text or as HTML."""
 
 from __future__ import annotations
 

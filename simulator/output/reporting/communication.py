@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rehearsal.simulator.output.reporting.columns import align_columns
+from rehearsal.simulator.output.reporting.columns import align_columns, format_seconds
 from rehearsal.simulator.output.reporting.labels import GROUP_LABELS, cluster_noun
 from rehearsal.simulator.prediction.results.messages import (
     MessageKind,
@@ -28,6 +28,7 @@ def format_communication_table(result: Prediction) -> str:
     rows, overlap_slowdown = result.messages
     rows_by_kind: dict[MessageKind, list[MessageStats]] = {}
     for row in rows:
+        # The size is zeroed in the key, so that all sizes of a collective share a line.
         rows_by_kind.setdefault(row.kind._replace(bytes=0.0), []).append(row)
     if not rows_by_kind:
         return ""
@@ -39,16 +40,14 @@ def format_communication_table(result: Prediction) -> str:
     if overlap_slowdown:
         time = format_quantity(overlap_slowdown, "s")
         cells.append(("overlap slowdown", "", "", "", "", time))
+    # The empty remarks belong to the header and to the optional row of overlap slowdown.
     remarks = ["", *(_format_remark(*entry, has_choice=has_choice) for entry in top_kinds), ""]
     lines = [
         f"    {line}  {remark}".rstrip()
         for line, remark in zip(align_columns(cells, num_left=2), remarks, strict=False)
     ]
-    remaining_kinds = kinds[_MAX_LINES:]
-    if remaining_kinds:
-        exposed = format_quantity(
-            sum(_exposed_time(kind_rows) for _, kind_rows in remaining_kinds), "s"
-        )
+    if remaining_kinds := kinds[_MAX_LINES:]:
+        exposed = format_seconds(sum(_exposed_time(kind_rows) for _, kind_rows in remaining_kinds))
         lines.append(f"    and {len(remaining_kinds)} more, {exposed} exposed")
     noun = cluster_noun(result.plan.cluster)
     title = f"  communication per step (calls per rank, mean times over {noun}s)"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.topologies.units import Ratio, format_dollars, format_duration, format_quantity
 
 if TYPE_CHECKING:
@@ -24,7 +25,7 @@ def format_run_cost(
     """
     time = format_duration(cost.time_s)
     low, high = (format_duration(ratio * cost.time_s) for ratio in interval)
-    lines = [f"  full run: {format_step_count(cost)} in {time} ({low} … {high})"]
+    lines = [f"  full run: {pluralize(cost.steps, 'step')} in {time} ({low} … {high})"]
     for name, value, detail in cost_rows(cost, run, noun):
         lines.append(f"    {name:<22}{value:>12}  {detail}".rstrip())
     return "\n".join(lines)
@@ -32,23 +33,18 @@ def format_run_cost(
 
 def cost_rows(cost: RunCost, run: RunSection, noun: str = "device") -> list[tuple[str, str, str]]:
     """Return `(name, amount, assumptions)` for each row of the section."""
+    money = "unknown" if cost.money is None else format_dollars(cost.money)
+    energy = "unknown" if cost.energy_j is None else format_quantity(cost.energy_j, "J")
+    carbon = "" if cost.carbon_kg is None else format_quantity(cost.carbon_kg, "kg")
+    region = cost.carbon_source.partition(",")[0]
     rows = (
-        ("cost", _format_cost(cost), _describe_price(cost, run, noun)),
-        ("energy", _format_energy(cost), _describe_power(cost, run, noun)),
-        ("carbon", _format_carbon(cost), _describe_carbon_source(cost, run)),
+        ("cost", money, _describe_price(cost, run, noun)),
+        ("energy", energy, _describe_power(cost, run, noun)),
+        ("carbon", carbon, f"CO2 equivalent, grid of {region}" if run.region else "CO2 equivalent"),
         ("goodput", f"{cost.goodput:.1%}", _describe_failures(cost, run)),
         ("checkpoint interval", *_describe_checkpoints(cost, run)),
     )
     return [row for row in rows if row[1]]
-
-
-def format_step_count(cost: RunCost) -> str:
-    """Format the number of steps of a run."""
-    return f"{cost.steps:,} step{'s' * (cost.steps != 1)}"
-
-
-def _format_cost(cost: RunCost) -> str:
-    return "unknown" if cost.money is None else format_dollars(cost.money)
 
 
 def _describe_price(cost: RunCost, run: RunSection, noun: str) -> str:
@@ -58,17 +54,10 @@ def _describe_price(cost: RunCost, run: RunSection, noun: str) -> str:
     date = cost.price_source.partition(",")[0]
     text += f" (on demand, {date}; override with run.price)" if date else ""
     if cost.server_price is not None:
-        text += f"; {_format_server_count(cost)} at ${cost.server_price:.2f} per hour"
+        servers = pluralize(cost.servers, "server")
+        text += f"; {servers} at ${cost.server_price:.2f} per hour"
         text += _assumed_marker(run, "server_price")
     return text
-
-
-def _format_server_count(cost: RunCost) -> str:
-    return f"{cost.servers:,} server{'s' * (cost.servers != 1)}"
-
-
-def _format_energy(cost: RunCost) -> str:
-    return "unknown" if cost.energy_j is None else format_quantity(cost.energy_j, "J")
 
 
 def _describe_power(cost: RunCost, run: RunSection, noun: str) -> str:
@@ -78,18 +67,10 @@ def _describe_power(cost: RunCost, run: RunSection, noun: str) -> str:
     overheads = f"+{run.host_power:.0%} for hosts, +{run.cooling:.0%} for cooling"
     text = f"{device_power} per {noun}, {overheads}{_assumed_marker(run, 'host_power', 'cooling')}"
     if cost.server_power_w is not None:
-        text += f"; {_format_server_count(cost)} at {format_quantity(cost.server_power_w, 'W')}"
+        servers = pluralize(cost.servers, "server")
+        text += f"; {servers} at {format_quantity(cost.server_power_w, 'W')}"
         text += _assumed_marker(run, "server_power")
     return text
-
-
-def _format_carbon(cost: RunCost) -> str:
-    return "" if cost.carbon_kg is None else format_quantity(cost.carbon_kg, "kg")
-
-
-def _describe_carbon_source(cost: RunCost, run: RunSection) -> str:
-    region = cost.carbon_source.partition(",")[0]
-    return f"CO2 equivalent, grid of {region}" if run.region else "CO2 equivalent"
 
 
 def _describe_failures(cost: RunCost, run: RunSection) -> str:
@@ -106,7 +87,7 @@ def _describe_checkpoints(cost: RunCost, run: RunSection) -> tuple[str, str]:
     interval = format_duration(cost.checkpoint_steps * step_time)
     size = format_quantity(cost.checkpoint_bytes, "B")
     pause = format_duration(cost.checkpoint_pause_s)
-    steps = f"{cost.checkpoint_steps:,} step{'s' * (cost.checkpoint_steps != 1)}"
+    steps = pluralize(cost.checkpoint_steps, "step")
     text = f"{steps}; writing {size} stalls training for {pause}"
     text += _assumed_marker(run, "checkpoint_rate") if run.checkpoint_pause is None else ""
     if cost.checkpoint_steps != cost.best_checkpoint_steps:

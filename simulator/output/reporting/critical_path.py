@@ -104,6 +104,7 @@ def find_critical_path(job: Job, timeline: Timeline) -> list[Op]:
     ops = workload.ops
     current = max(range(len(ops)), key=lambda index: end_times[id(ops[index])])
     path = [current]
+    # Walk backwards: each op waited for the predecessor that ended last.
     while predecessors[current]:
         current = max(predecessors[current], key=lambda index: end_times[id(ops[index])])
         path.append(current)
@@ -206,7 +207,7 @@ def _item_time(job: Job, item: SequenceItem, phase: Phase) -> Seconds:
 
 
 def _routed_message_formula() -> _CitedFormula:
-    from rehearsal.simulator.engines.network import Traffic  # noqa: PLC0415 - NumPy
+    from rehearsal.simulator.engines.network import Traffic  # noqa: PLC0415 - loads NumPy
 
     return _parse_formula(Traffic.isolated_time)
 
@@ -228,32 +229,26 @@ def _get_formula(job: Job, item: LeafItem) -> _CitedFormula:
         return _MEASURED_FORMULA
     if item.sends:
         return _parse_formula(exchange_time)
-    match item.pattern:
-        case "send" | "neighbour-exchange":
-            return _parse_formula(transfer_time)
-        case pattern:
-            choice = job.cost_model.collective_estimate(item)
-            algorithm, group = (
-                COLLECTIVE_ALGORITHMS[pattern, choice.algorithm],
-                job.cost_model.comm_group(item),
-            )
-            cost_function = get_cost_formula(
-                algorithm, group, job.cost_model.allowed_algorithms(item).options
-            )
-            cited = _parse_formula(
-                corrected_tuner_time if choice.is_tuner_estimate else cost_function
-            )
-    formula_text = cited.formula
-    if not choice.is_tuner_estimate:
-        formula_text = f"{_parse_formula(collective_time).formula}, {formula_text}"
-    return _CitedFormula(
-        f"{choice.algorithm}, protocol {choice.protocol}: {formula_text}", cited.source
-    )
+    if item.pattern in ("send", "neighbour-exchange"):
+        return _parse_formula(transfer_time)
+    choice = job.cost_model.collective_estimate(item)
+    if choice.is_tuner_estimate:
+        formula, source = _parse_formula(corrected_tuner_time)
+    else:
+        algorithm = COLLECTIVE_ALGORITHMS[item.pattern, choice.algorithm]
+        group = job.cost_model.comm_group(item)
+        options = job.cost_model.allowed_algorithms(item).options
+        formula, source = _parse_formula(get_cost_formula(algorithm, group, options))
+        formula = f"{_parse_formula(collective_time).formula}, {formula}"
+    return _CitedFormula(f"{choice.algorithm}, protocol {choice.protocol}: {formula}", source)
 
 
 @cache
 def _parse_formula(function: Callable[..., object]) -> _CitedFormula:
-    """Extract the formula and its source from a cost function's docstring."""
+    """Extract the formula and its source from a cost function's docstring.
+
+    The formula must be the second paragraph, and another paragraph must start with `Source:`.
+    """
     paragraphs = [paragraph.strip() for paragraph in (function.__doc__ or "").split("\n\n")]
     source = next(paragraph for paragraph in paragraphs if paragraph.startswith("Source:"))
     return _CitedFormula(

@@ -22,9 +22,8 @@ def describe_automatic_defaults(*plans: Plan) -> list[str]:
     ]
     descriptions = []
     if micro_batch_sizes:
-        sizes = " to ".join(
-            map(str, dict.fromkeys((min(micro_batch_sizes), max(micro_batch_sizes))))
-        )
+        low, high = min(micro_batch_sizes), max(micro_batch_sizes)
+        sizes = f"{low} to {high}" if low < high else str(low)
         descriptions.append(f"micro-batch size {sizes}, chosen for speed and memory")
     return [
         *descriptions,
@@ -111,12 +110,9 @@ def _domain_warnings(plan: Plan) -> list[str]:
     if num_domain_nodes == 1:
         return []
     if key := plan.host_level_key:
-        return [
-            (
-                f"NVLink between nodes is not modelled with {key}; to include it,"
-                f" write each domain as one node (devices_per_node = {domain_size})"
-            )
-        ]
+        hint = f"write each domain as one node (devices_per_node = {domain_size})"
+        return [f"NVLink between nodes is not modelled with {key}; to include it, {hint}"]
+    # The size of each group, and the number of consecutive ranks that it spans.
     group_spans = {
         "TP": (parallelism.tensor, parallelism.tensor),
         "CP": (parallelism.context, parallelism.tensor * parallelism.context),
@@ -144,18 +140,10 @@ def _node_warnings(plan: Plan) -> list[str]:
     if cluster.nodes == 1 or cluster.topology_file is not None or noun == "CPU":
         return []
     if "devices_per_node" not in cluster.model_fields_set:
-        return [
-            (
-                f"cluster.devices_per_node is not set, so each of the {cluster.nodes:,}"
-                f" nodes has only 1 {noun}"
-            )
-        ]
+        consequence = f"each of the {cluster.nodes:,} nodes has only 1 {noun}"
+        return [f"cluster.devices_per_node is not set, so {consequence}"]
     is_shared = network is not None and network.adapters_per_node == 1
     if is_shared and cluster.devices_per_node >= _MIN_MULTI_NIC_DEVICES and _has_default_nics(plan):
-        return [
-            (
-                "cluster.network.adapters_per_node is not set, so the"
-                f" {cluster.devices_per_node} {noun}s of a node share 1 NIC"
-            )
-        ]
+        consequence = f"the {cluster.devices_per_node} {noun}s of a node share 1 NIC"
+        return [f"cluster.network.adapters_per_node is not set, so {consequence}"]
     return []

@@ -1,4 +1,4 @@
-"""Labels that the text report, the HTML page and the plots share."""
+"""Labels and short phrases that the text report, the HTML page and the plots share."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ GROUP_LABELS = {
     "replicate": "DP replicate",
     "model": "TP x PP",
 }
-"""Process groups by mesh axis. Other axes go by their own names."""
+"""The label of each process group by mesh axis. Other axes are printed unchanged."""
 
 _NON_GPU_NOUNS = {"x86": "CPU", "tpu": "TPU", "gaudi": "HPU", "trainium": "chip", "": "device"}
 

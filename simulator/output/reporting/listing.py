@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import asdict
 from typing import Any, get_args
 
-from rehearsal.models import catalogue as networks
+from rehearsal.models import catalogue as model_catalogue
 from rehearsal.simulator.output.reporting.columns import align_columns
 from rehearsal.simulator.planning.tables.schemes import Scheme
 from rehearsal.simulator.planning.tables.value_types import EQUIVALENT_SETTINGS, UNSUPPORTED_VALUES
@@ -47,7 +47,7 @@ def _format_cell(value: object) -> str:
 
 
 def _model_rows() -> list[CatalogueRow]:
-    return [asdict(networks.describe_model(name)) for name in networks.model_names()]
+    return [asdict(model_catalogue.describe_model(name)) for name in model_catalogue.model_names()]
 
 
 def _topology_rows() -> list[CatalogueRow]:

@@ -1,6 +1,12 @@
-"""The report's network section: topology, ring order and busiest links.
+"""The report's network section: topology, ring order, busiest and oversubscribed links.
 
 This module needs NumPy, so it is imported only for results on a topology graph.
+
+The analytical engine gives each message exclusive use of its links. Where the rates of concurrent
+messages sum to more than a link's bandwidth, the report says that the event engine would differ.
+
+Limits: a message's rate is averaged over its duration, so short peaks are missed. Only the busiest
+links are checked.
 """
 
 from __future__ import annotations
@@ -29,6 +35,8 @@ from rehearsal.topologies.units import Ratio, Seconds, format_quantity
 _MAX_LISTED_HOSTS = 16
 _MAX_APPROXIMATION_NOTES = 4
 _MAX_DESCRIBED_ENDPOINTS = 512  # the statistics of larger graphs take seconds
+_MAX_LINKS = 256  # checked for oversubscription
+_TOLERANCE = 1e-7  # a link at exactly its bandwidth must not count
 
 
 def format_network(result: Prediction) -> str:
@@ -73,7 +81,7 @@ def iter_network_lines(
         yield f"network: {router.num_endpoints:,} endpoints"
     orders = list(builder.ring_planner.orders.values())
     if orders:
-        yield f"  ring order of nodes: {_format_ring_order(orders[0].hosts)}{_format_reordering_gain(orders[0])}"
+        yield f"  ring order of nodes: {_format_ring_order(orders[0])}"
     for link in links:
         bytes_text = format_quantity(link.bytes, "B")
         yield f"  {link.name:<25}{bytes_text:>9}{link.utilization:>8.1%} utilization"
@@ -83,18 +91,15 @@ def iter_network_lines(
         yield f"  approximate: {len(approximations) - _MAX_APPROXIMATION_NOTES} more"
 
 
-def _format_ring_order(hosts: tuple[int, ...]) -> str:
-    text = "-".join(map(str, hosts[:_MAX_LISTED_HOSTS]))
-    return text if len(hosts) <= _MAX_LISTED_HOSTS else f"{text}-…"
-
-
-def _format_reordering_gain(order: RingOrder) -> str:
+def _format_ring_order(order: RingOrder) -> str:
+    """List the hosts of a ring, and what reordering them has gained."""
+    text = "-".join(map(str, order.hosts[:_MAX_LISTED_HOSTS]))
+    if len(order.hosts) > _MAX_LISTED_HOSTS:
+        text += "-…"
     gain = order.initial_load / order.load if order.load else 1.0
-    return f"; rank order would put {gain:.3g}x the load on the busiest link" * (gain > 1.001)
-
-
-_MAX_LINKS = 256
-_TOLERANCE = 1e-7
+    if gain > 1.001:
+        text += f"; rank order would put {gain:.3g}x the load on the busiest link"
+    return text
 
 
 class OversubscribedLink(NamedTuple):
@@ -118,6 +123,7 @@ def find_oversubscribed_link(result: Prediction) -> OversubscribedLink | None:
     bytes_by_link = compute_link_bytes(result)
     links = np.argsort(-bytes_by_link, kind="stable")[:_MAX_LINKS]
     links = links[bytes_by_link[links] > 0]
+    # Keyed by op, so that a message that several ranks take part in counts once.
     spans = {
         id(span.op): span
         for span in result.timeline.spans

@@ -1,6 +1,6 @@
 """Notes on a plan: defaults, keys without effect, and what is not modelled."""
 
-# ruff: noqa: PLC0415 - a plan on a switch loads no graphs
+# ruff: noqa: PLC0415 - only plans with a topology graph need the graph modules
 
 from __future__ import annotations
 
@@ -34,10 +34,8 @@ _MAX_NODES = 4096  # routing more nodes just for a note would be too slow
 _MAX_LISTED_KEYS = 8
 _KEYS_UNUSED_ON_SWITCH = ("hop_latency", "routing", "multipath")
 
-_MEGATRON_LIBRARY_PREFIXES = ("megatron", "nemo")
-"""How the names of libraries begin that have Megatron's pipelines."""
-_FULLY_SHARDED_STAGE = 3
-"""The ZeRO stage that also shards parameters."""
+_MEGATRON_LIBRARY_PREFIXES = ("megatron", "nemo")  # libraries with Megatron's pipelines
+_FULLY_SHARDED_STAGE = 3  # the ZeRO stage that also shards parameters
 
 
 def optional_setting_notes(plan: Plan) -> list[str]:
@@ -52,9 +50,8 @@ def optional_setting_notes(plan: Plan) -> list[str]:
     if not has_attention(plan.build_model()):
         return []
     suggestions = [*_iter_megatron_flags(plan), *_iter_release_settings(plan)]
-    return [f"optional settings, if your job uses them: {'; '.join(suggestions)}"] * bool(
-        suggestions
-    )
+    note = f"optional settings, if your job uses them: {'; '.join(suggestions)}"
+    return [note] if suggestions else []
 
 
 def _iter_megatron_flags(plan: Plan) -> Iterator[str]:
@@ -67,7 +64,7 @@ def _iter_megatron_flags(plan: Plan) -> Iterator[str]:
         yield 'training.library = "megatron-recipe" (distributed optimizer)'
     if not plan.model.fused_loss and "fused_loss" not in plan.model.model_fields_set:
         yield "model.fused_loss = true"
-    num_blocks = len(plan.build_model().layers) - 2
+    num_blocks = len(plan.build_model().layers) - 2  # without the embedding and the head
     if "schedule" not in parallelism.model_fields_set and 1 < parallelism.pipeline < num_blocks:
         yield 'parallelism.schedule = "interleaved" with virtual_stages'
 
@@ -76,13 +73,12 @@ def _iter_release_settings(plan: Plan) -> Iterator[str]:
     """Yield settings for software releases other than the library's default."""
     model, cluster = plan.build_model(), plan.cluster
     has_default_profile = "profile" not in cluster.model_fields_set
-    is_a100 = catalogue.get_device(cluster.device).profile == "a100"
+    device = catalogue.get_device(cluster.device)
     is_attention_set = "attention" in plan.model.model_fields_set
     if materializes_attention_scores(model):
-        if not is_attention_set and "bf16" in catalogue.get_device(cluster.device).peak:
+        if not is_attention_set and "bf16" in device.peak:
             yield 'model.attention = "flash" (most runs since 2023)'
     elif has_default_profile and plan.training.attention_kernel is None:
-        device = catalogue.get_device(cluster.device)
         default_kernel = resolve_attention_kernel(plan, device, select_profile(plan, device))
         if other_kernels := [
             kernel for kernel in attention_kernels(device) if kernel != default_kernel
@@ -92,7 +88,7 @@ def _iter_release_settings(plan: Plan) -> Iterator[str]:
     is_deepspeed_zero3 = (
         plan.training.library == "deepspeed" and plan.parallelism.zero == _FULLY_SHARDED_STAGE
     )
-    if has_default_profile and is_a100 and is_deepspeed_zero3:
+    if has_default_profile and device.profile == "a100" and is_deepspeed_zero3:
         yield 'cluster.profile = "deepspeed-2021" (ZeRO-3 as of 2021)'
 
 
@@ -113,6 +109,7 @@ def plan_notes(plan: Plan, engine: str, seed: int = 0) -> list[str]:
         *state_notes(plan),
         *engine_notes(plan, engine),
     ]
+    # A note that starts with a key already explains it; do not report the key as unused too.
     explained = {note.partition(" ")[0] for note in notes}
     if any(note.startswith("the topology") for note in notes):
         explained.add("cluster.network.topology")
@@ -129,13 +126,15 @@ def engine_notes(plan: Plan, engine: str) -> list[str]:
     """Return notes on what the engine does not model."""
     if engine != "analytical":
         return []
-    prefix = "the analytical engine ignores"
-    background_notes = [f"{prefix} background traffic; the event engine models it"]
-    shared_core_notes = [f"{prefix} cluster.shared_cores; the event engine models it"]
-    cluster = plan.cluster
-    return background_notes * bool(cluster.background) + shared_core_notes * bool(
-        cluster.shared_cores
-    )
+    features = {
+        "background traffic": plan.cluster.background,
+        "cluster.shared_cores": plan.cluster.shared_cores,
+    }
+    return [
+        f"the analytical engine ignores {name}; the event engine models it"
+        for name, value in features.items()
+        if value
+    ]
 
 
 def state_notes(plan: Plan) -> list[str]:
@@ -155,9 +154,10 @@ def node_file_notes(cluster: ClusterSection) -> list[str]:
     file, network = cluster.read_topology_file(), cluster.network
     if file is None:
         return []
-    links = f"connected by {cluster.fabric}" if cluster.fabric else ""
     devices = pluralize(cluster.devices_per_node, cluster_noun(cluster))
-    parts = [f"{devices} per node", *([links] * bool(links))]
+    parts = [f"{devices} per node"]
+    if cluster.fabric:
+        parts.append(f"connected by {cluster.fabric}")
     if file.node_topology.num_nics and network and cluster.nodes > 1:
         num_used, num_listed = network.adapters_per_node, file.node_topology.num_nics
         parts.append(f"{num_used} of {num_listed} NICs used between nodes")
@@ -167,7 +167,7 @@ def node_file_notes(cluster: ClusterSection) -> list[str]:
 def automatic_default_notes(*plans: Plan) -> list[str]:
     """Return one note on the automatic defaults that affect the result."""
     descriptions = describe_automatic_defaults(*plans)
-    return [f"defaults used: {'; '.join(descriptions)}"] * bool(descriptions)
+    return [f"defaults used: {'; '.join(descriptions)}"] if descriptions else []
 
 
 def library_notes(plan: Plan) -> list[str]:
@@ -211,9 +211,8 @@ def link_notes(plan: Plan) -> list[str]:
     if cluster.devices_per_node > 1 and plan.synchronization.spec.reduces_in_step:
         max_rate = min(max_rate, network.adapters_per_node * link.collective_rate)
     if node_bandwidth > max_rate:
-        limit_text, bandwidth_text = (
-            format_quantity(value, "B/s") for value in (max_rate, node_bandwidth)
-        )
+        limit_text = format_quantity(max_rate, "B/s")
+        bandwidth_text = format_quantity(node_bandwidth, "B/s")
         notes.append(
             f"{network.link} uses TCP: CPU copies limit a node to {limit_text}, although "
             f"its NICs carry {bandwidth_text}; RoCE links (roce-*) avoid the copies"
@@ -255,7 +254,7 @@ def topology_notes(plan: Plan) -> list[str]:
     if sync_config.spec.has_independent_workers and workers.nodes_per_worker > 1:
         return []  # there is a ring in each worker, and several between them
     reason = _topology_irrelevance_reason(plan, network)
-    return [f'the topology "{network.topology}" has no effect: {reason}'] * bool(reason)
+    return [f'the topology "{network.topology}" has no effect: {reason}'] if reason else []
 
 
 def _switch_notes(plan: Plan, network: NetworkSection) -> list[str]:
@@ -286,10 +285,8 @@ def _topology_irrelevance_reason(plan: Plan, network: NetworkSection) -> str:
         and cluster.nodes <= _MAX_NODES
     )
     if is_one_ring and _is_ring_uncontended(plan):
-        return (
-            "all inter-node traffic is one ring whose hops share no link, as on a "
-            "non-blocking switch"
-        )
+        reason = "all inter-node traffic is one ring whose hops share no link"
+        return f"{reason}, as on a non-blocking switch"
     return ""
 
 
@@ -316,7 +313,7 @@ def _is_ring_uncontended(plan: Plan) -> bool:
     assert cluster.network is not None
     rates = datasheet_bandwidths(cluster)
     routed_network = build_routed_network(cluster, rates)
-    # What `auto` finds is no worse than the order of ranks.
+    # The ring order that `auto` finds is no worse than rank order, so checking that suffices.
     nodes = np.arange(cluster.nodes) if isinstance(order, str) else np.array(order)
     endpoint_pairs = np.stack([nodes, np.roll(nodes, -1)], 1)
     try:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 
@@ -19,7 +18,7 @@ if TYPE_CHECKING:
     from rehearsal.simulator.prediction.results.prediction import Prediction
 
 
-_MAX_PLAUSIBLE_TIME: Seconds = parse_quantity("30 d", "s")
+MAX_PLAUSIBLE_TIME: Seconds = parse_quantity("30 d", "s")
 _NETWORK_CAUSES = "link bandwidth, link latency and message sizes"
 _CAUSES_BY_COMPONENT = {
     "compute_s": "batch.global, the model dimensions and the device's peak FLOP/s",
@@ -93,16 +92,18 @@ def _replicated_layer_notes(result: Prediction) -> list[str]:
 
 def plausibility_warnings(result: Prediction) -> list[str]:
     """Return warnings about an implausible or approximate prediction, with causes."""
-    return [*_iter_mfu_warnings(result), *_iter_step_time_warnings(result), *capture_notes(result)]
-
-
-def _iter_mfu_warnings(result: Prediction) -> Iterator[str]:
+    warnings = []
     if result.mfu > 1:
-        yield f"an MFU of {result.mfu:.0%} is impossible: {_explain_excess_mfu(result)}"
+        warnings.append(f"an MFU of {result.mfu:.0%} is impossible: {_explain_excess_mfu(result)}")
+    if result.step_time_s > MAX_PLAUSIBLE_TIME:
+        components = asdict(result.breakdown)
+        causes = _CAUSES_BY_COMPONENT[max(components, key=components.__getitem__)]
+        time = format_quantity(result.step_time_s, "s")
+        warnings.append(f"a step time of {time} is implausible: check {causes}")
+    return [*warnings, *capture_notes(result)]
 
 
 def _explain_excess_mfu(result: Prediction) -> str:
-    """Explain why the MFU exceeds 100 %."""
     plan = result.job.plan
     for name in ("device_step", "stage_times"):
         if getattr(plan, name) is not None:
@@ -114,20 +115,11 @@ def _explain_excess_mfu(result: Prediction) -> str:
     return "MFU counts convolutions as GEMMs, but Winograd and FFT need fewer FLOPs"
 
 
-def _iter_step_time_warnings(result: Prediction) -> Iterator[str]:
-    if result.step_time_s <= _MAX_PLAUSIBLE_TIME:
-        return
-    components = asdict(result.breakdown)
-    largest = max(components, key=components.__getitem__)
-    time = format_quantity(result.step_time_s, "s")
-    yield f"a step time of {time} is implausible: check {_CAUSES_BY_COMPONENT[largest]}"
-
-
 def collective_warnings(result: CollectiveResult) -> list[str]:
     """Return warnings about an implausible or trivial collective."""
     if result.plan.num_ranks == 1:
         return ["a collective on one rank sends nothing: add devices or nodes"]
-    if result.time_s > _MAX_PLAUSIBLE_TIME:
+    if result.time_s > MAX_PLAUSIBLE_TIME:
         time = format_quantity(result.time_s, "s")
         return [f"a collective of {time} is implausible: check {_NETWORK_CAUSES}"]
     return []

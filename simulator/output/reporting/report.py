@@ -91,11 +91,10 @@ def _format_breakdown(result: Prediction) -> str:
 def _iter_straggler_lines(result: Prediction, noun: str) -> Iterator[str]:
     """Yield a line on the time spent waiting for the slowest device, if any."""
     straggler_fraction = 1 - 1 / result.job.cost_model.straggler_factor
-    if (
-        straggler_fraction * result.breakdown.compute_s / result.step_time_s
-        >= _MIN_VISIBLE_FRACTION
-    ):
-        time = format_quantity(straggler_fraction * result.breakdown.compute_s, "s")
+    # The cost model folds this wait into the compute time, so it is recovered from the factor.
+    wait_time = straggler_fraction * result.breakdown.compute_s
+    if wait_time / result.step_time_s >= _MIN_VISIBLE_FRACTION:
+        time = format_quantity(wait_time, "s")
         devices = pluralize(result.job.plan.world_size, noun)
         yield f"      includes {time} waiting for the slowest of {devices}"
 

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from rehearsal.simulator.output.reporting.columns import format_rate
 from rehearsal.simulator.output.reporting.labels import cluster_noun, device_noun, pluralize
+from rehearsal.simulator.output.reporting.plausibility import MAX_PLAUSIBLE_TIME
 from rehearsal.simulator.prediction.similarity_search.result import (
     SCAN_EFFICIENCY,
     SimilaritySearchResult,
 )
-from rehearsal.topologies.units import Seconds, format_memory, format_quantity, parse_quantity
-
-_MAX_PLAUSIBLE_TIME: Seconds = parse_quantity("30 d", "s")
+from rehearsal.topologies.units import format_memory, format_quantity
 
 
 def format_similarity_search_report(result: SimilaritySearchResult) -> str:
@@ -58,7 +57,7 @@ def _describe_index(num_shards: int, num_replicas: int) -> str:
 
 
 def _format_warnings(result: SimilaritySearchResult) -> list[str]:
-    if result.batch_time_s <= _MAX_PLAUSIBLE_TIME:
+    if result.batch_time_s <= MAX_PLAUSIBLE_TIME:
         return []
     time = format_quantity(result.batch_time_s, "s")
     return [f"  WARNING: {time} per batch is implausible: check probes and scan_rate", ""]
@@ -66,12 +65,11 @@ def _format_warnings(result: SimilaritySearchResult) -> list[str]:
 
 def _format_scan_rate(result: SimilaritySearchResult) -> str:
     rate = format_quantity(result.scan_rate, "B/s")
-    is_explicit = result.plan.similarity_search.scan_rate is not None
-    default_text = f"{SCAN_EFFICIENCY:.0%} of memory bandwidth"
-    explanation = (
-        "" if is_explicit else f", {default_text} (override with similarity_search.scan_rate)"
-    )
-    return f"  scan rate {rate} per {cluster_noun(result.plan.cluster)}{explanation}"
+    text = f"  scan rate {rate} per {cluster_noun(result.plan.cluster)}"
+    if result.plan.similarity_search.scan_rate is None:
+        text += f", {SCAN_EFFICIENCY:.0%} of memory bandwidth"
+        text += " (override with similarity_search.scan_rate)"
+    return text
 
 
 def _format_memory(result: SimilaritySearchResult) -> str:

@@ -28,7 +28,7 @@ from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
 from rehearsal.simulator.planning.model_builder import materializes_attention_scores
 from rehearsal.simulator.planning.node_devices import count_nodes_by_device
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.index import ParallelismSection, TrainingSection
+from rehearsal.simulator.planning.tables.index import ParallelismSection
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.prediction.intervals.calibrated import get_calibration_runs
 from rehearsal.simulator.prediction.intervals.kinds import (
@@ -51,9 +51,9 @@ from rehearsal.topologies.layers import default_parameter_values
 from rehearsal.topologies.units import Ratio, format_memory, format_quantity
 
 NEW_JOB_ERROR: Ratio = 0.17
-"""Median step-time error on published tables at their first score."""
+"""Median step time error on published results when they were first scored."""
 NEW_JOB_COVERAGE: Ratio = 0.45
-"""Share of their rows inside the 90 % interval. Method of both: docs/accuracy.md."""
+"""Fraction of those results inside the 90 % interval. See docs/accuracy.md for the method."""
 
 _MIN_CAUSAL_MFU_GAP: Ratio = 0.05  # relative; smaller gaps are not shown
 _MIN_SECOND_BOTTLENECK: Ratio = 0.1  # fraction of the step time
@@ -65,7 +65,7 @@ def format_summary(result: Prediction) -> str:
     rows = [
         *(("WARNING", text) for text in collect_warnings(result)),
         ("memory", format_memory_fit(result)),
-        *(("", text) for text in _oom_hint_lines(result)),
+        *([("", format_oom_hint(result.memory_plan))] if result.status == "out_of_memory" else []),
         ("step time", format_step_time_interval(result)),
         ("throughput", _format_throughput(result)),
         *_iter_utilization_rows(result),
@@ -83,11 +83,8 @@ def format_summary(result: Prediction) -> str:
 def collect_warnings(result: Prediction) -> list[str]:
     """Return warnings on unsupported layouts, unlikely defaults and odd results."""
     plan = result.plan
-    return [
-        *launch_warnings(plan),
-        *hardware_default_warnings(plan),
-        *plausibility_warnings(result),
-    ]
+    warnings = [*launch_warnings(plan), *hardware_default_warnings(plan)]
+    return [*warnings, *plausibility_warnings(result)]
 
 
 def collect_assumptions(plan: Plan) -> list[str]:
@@ -98,7 +95,7 @@ def collect_assumptions(plan: Plan) -> list[str]:
 def format_heading(result: Prediction) -> str:
     """Format the title, then one line each on hardware, model size and layout."""
     plan = result.plan
-    parallelism = plan.parallelism
+    parallelism, training = plan.parallelism, plan.training
     devices = pluralize(result.world_size, cluster_noun(plan.cluster))
     nodes = " + ".join(
         f"{pluralize(count, 'node')} x {plan.cluster.devices_per_node} {device.name}"
@@ -115,7 +112,7 @@ def format_heading(result: Prediction) -> str:
         *([f"{parallelism.schedule} schedule"] if parallelism.pipeline > 1 else []),
         f"{microbatches} of size {plan.batch.micro}",
         f"{recompute} activation checkpointing",
-        _format_precision(plan.training),
+        training.precision + ("" if training.fraction is None else f".{training.fraction}"),
     ]
     return "\n".join(
         [
@@ -170,12 +167,6 @@ def format_parameter_count(model: Model) -> str:
     return text
 
 
-def _format_precision(training: TrainingSection) -> str:
-    """Name the number format, such as `bf16` or `fixed16.14`."""
-    fraction_bits = training.fraction
-    return training.precision + ("" if fraction_bits is None else f".{fraction_bits}")
-
-
 def memory_verdict(result: Prediction) -> str:
     """Return `fits` or `OOM`, or a risk label if the peak is near the capacity."""
     if result.fits == "close":
@@ -192,10 +183,6 @@ def format_memory_fit(result: Prediction) -> str:
         low, high = map(format_memory, peak_interval(result.memory))
         text += f" (90% interval: {low} … {high})"
     return text
-
-
-def _oom_hint_lines(result: Prediction) -> list[str]:
-    return [format_oom_hint(result.memory_plan)] if result.status == "out_of_memory" else []
 
 
 def format_oom_hint(plan: Plan) -> str:

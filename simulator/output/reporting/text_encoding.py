@@ -25,6 +25,7 @@ _FORMULA_PREFIXES = ("=", "+", "-", "@", "\t", "\r")
 
 def register_ascii_fallback() -> str:
     """Register a codec error handler that substitutes ASCII, and return its name."""
+    # Without it, a terminal that is not UTF-8 would raise on the bars and dashes of a report.
     codecs.register_error("plain", _replace_with_ascii)
     return "plain"
 

@@ -47,12 +47,12 @@ _EXAMPLES: dict[str, dict[str, Any]] = {
     "dragonfly": {"a": 4, "h": 2, "p": 2, "g": 9},
 }
 _EXAMPLE_FABRIC = {"fabric_bandwidth": 8.0, "fabric_latency": 0.0}
-_STAT_COLUMNS = (
-    *("hosts", "switches", "cables", "diameter", "mean path", "bisection"),
-    "oversubscription",
+_EMPTY_STATS = dict.fromkeys(
+    ("hosts", "switches", "cables", "diameter", "mean path", "bisection", "oversubscription")
 )
-_EMPTY_STATS = dict.fromkeys(_STAT_COLUMNS)
 _EXAMPLE_DEVICES = 8
+# The plan keys of generator parameters that are derived from the cluster.
+_PLAN_KEY_NAMES = {"hosts": "nodes", "servers": "nodes", "rails": "devices_per_node"}
 
 
 def topology_rows() -> list[TopologyRow]:
@@ -87,9 +87,7 @@ def _network_row(name: str, summary: str) -> TopologyRow:
     row = _base_row(name, summary, _INTER_NODE)
     parameters = get_network_parameters(name)
     row["parameters"] = _format_parameters(parameters)
-    row["also"] = _format_parameters(
-        {key: value for key, value in parameters.items() if _is_optional(value)}
-    )
+    row["also"] = _format_optional_parameters(parameters)
     if name == "file":
         row["example"] = 'file = "graph.json"'
         return row
@@ -106,17 +104,13 @@ def _network_row(name: str, summary: str) -> TopologyRow:
         ),
         "hosts": stats.num_hosts,
         "switches": stats.num_switches,
-        "cables": stats.num_links // 2,
+        "cables": stats.num_links // 2,  # a cable is one link in each direction
         "diameter": stats.diameter,
         "mean path": round(stats.mean_path_length, 3),
         "bisection": round(stats.bisection_bandwidth, 3),
         "oversubscription": stats.oversubscription,
         "bisection is": stats.bisection_method,
     }
-
-
-# The plan keys of generator parameters that are derived from the cluster.
-_PLAN_KEY_NAMES = {"hosts": "nodes", "servers": "nodes", "rails": "devices_per_node"}
 
 
 def _node_row(name: str, summary: str) -> TopologyRow:
@@ -128,9 +122,7 @@ def _node_row(name: str, summary: str) -> TopologyRow:
         if not key.endswith("_latency")
     }
     row["parameters"] = _format_parameters(keys)
-    row["also"] = _format_parameters(
-        {key: value for key, value in keys.items() if _is_optional(value)}
-    )
+    row["also"] = _format_optional_parameters(keys)
     pcie = ', pcie = "pcie-3-x16"' if "pcie_bandwidth" in parameters else ""
     required_arguments = {
         key: 1.0 for key, default in parameters.items() if default is inspect.Parameter.empty
@@ -153,8 +145,10 @@ def _node_row(name: str, summary: str) -> TopologyRow:
     }
 
 
-def _is_optional(default: object) -> bool:
-    return default is not inspect.Parameter.empty
+def _format_optional_parameters(parameters: dict[str, Any]) -> str:
+    return _format_parameters(
+        {key: value for key, value in parameters.items() if value is not inspect.Parameter.empty}
+    )
 
 
 def _format_parameters(parameters: dict[str, Any]) -> str:

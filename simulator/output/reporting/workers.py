@@ -4,24 +4,24 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from rehearsal.simulator.output.reporting.columns import format_seconds
 from rehearsal.simulator.output.reporting.labels import cluster_noun, pluralize
 from rehearsal.topologies.units import format_quantity
 
 if TYPE_CHECKING:
     from rehearsal.simulator.prediction.runs.record import RunRecord
 
+_NUM_LISTED_LINKS = 3
+_SPEED_TOLERANCE = 0.01  # smaller differences between workers are not reported
+
 
 def format_workers(run: RunRecord) -> str:
     """Format the number of workers, their speed and their gradient staleness."""
     workers, scheme = run.workers, run.plan.synchronization.scheme
-    worker_description = (
-        f"workers of {pluralize(workers.devices_per_worker, cluster_noun(run.plan.cluster))} each"
-    )
-    if run.plan.synchronization.spec.shares_memory:
-        worker_description = "threads"
-    speeds = sorted(
-        worker_speed.steps_per_s for worker_speed in run.worker_rates if worker_speed.steps_per_s
-    )
+    devices = pluralize(workers.devices_per_worker, cluster_noun(run.plan.cluster))
+    is_threaded = run.plan.synchronization.spec.shares_memory
+    worker_description = "threads" if is_threaded else f"workers of {devices} each"
+    speeds = sorted(rate.steps_per_s for rate in run.worker_rates if rate.steps_per_s)
     single_worker_rate = 1 / run.step_time_s
     lines = [
         f"  {workers.num_workers} {worker_description}, scheme {scheme}",
@@ -30,9 +30,7 @@ def format_workers(run: RunRecord) -> str:
         f"    time in local steps      {run.compute_fraction:.1%}",
     ]
     if speeds[0] < (1 - _SPEED_TOLERANCE) * speeds[-1]:
-        slowest_time, fastest_time = (
-            format_quantity(1 / rate, "s") for rate in (speeds[0], speeds[-1])
-        )
+        slowest_time, fastest_time = format_seconds(1 / speeds[0]), format_seconds(1 / speeds[-1])
         lines.append(f"    step time with sync      {fastest_time} … {slowest_time}")
     if num_idle := workers.num_workers - len(speeds):
         lines.append(f"    idle workers             {num_idle}")
@@ -49,7 +47,3 @@ def format_workers(run: RunRecord) -> str:
             rate_text = format_quantity(rate, "B/s")
             lines.append(f"    {name:<25}{rate_text:>10}, {utilization:.1%} utilization")
     return "\n".join(lines)
-
-
-_NUM_LISTED_LINKS = 3
-_SPEED_TOLERANCE = 0.01  # smaller differences between workers are not reported
