@@ -61,9 +61,8 @@ def run_benchmark(plan: PlanFile, options: RunOptions) -> BenchmarkResult:
         UnrunnableError: An option applies only to training plans.
     """
     if isinstance(plan, SimilaritySearchPlan):
-        return _SimilaritySearchBenchmark(
-            run_search(plan, repeats=options.steps, seed=options.seed)
-        )
+        measured = run_search(plan, repeats=options.steps, seed=options.seed)
+        return _SimilaritySearchBenchmark(measured)
     assert isinstance(plan, CollectivePlan), "training plans have their own path"
     for field in fields(options):
         if field.name in _TRAINING_ONLY_OPTIONS and getattr(options, field.name) != field.default:
@@ -97,14 +96,17 @@ class BenchmarkValidation:
         )
 
 
+def validate_plan(
+    name: str, plan: PlanFile, options: RunOptions
+) -> BenchmarkResult | RunComparison:
+    """Predict and run a plan of any kind."""
+    if isinstance(plan, Plan):
+        return predict_and_run(name, plan, options)
+    return run_benchmark(plan, options)
+
+
 def validate_benchmarks(
     plans: Sequence[tuple[str, PlanFile]], options: RunOptions
 ) -> BenchmarkValidation:
     """Predict and run each plan in order."""
-    results: list[tuple[str, BenchmarkResult | RunComparison]] = []
-    for name, plan in plans:
-        if isinstance(plan, Plan):
-            results.append((name, predict_and_run(name, plan, options)))
-        else:
-            results.append((name, run_benchmark(plan, options)))
-    return BenchmarkValidation(results)
+    return BenchmarkValidation([(name, validate_plan(name, plan, options)) for name, plan in plans])

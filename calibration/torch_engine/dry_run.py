@@ -84,10 +84,8 @@ class DryRun:
             "predicted": {"ledger": [asdict(row) for row in self.predicted]},
             "measured": {"ledger": [asdict(row) for row in self.measured]},
             "pipeline_ranks": [
-                {"states": states.to_json(), "peak": peak_memory.to_json()}
-                for states, peak_memory in zip(
-                    self.model_state_memory, self.peak_memory, strict=True
-                )
+                {"states": states.to_json(), "peak": peak.to_json()}
+                for states, peak in zip(self.model_state_memory, self.peak_memory, strict=True)
             ],
             "changed_keys": [change._asdict() for change in self.changes],
         }
@@ -96,24 +94,19 @@ class DryRun:
         """Format memory by pipeline rank, the changed keys and the communication."""
         columns = f"{'predicted':>12}{'measured':>12}{'error':>10}"
         memory_by_rank = enumerate(zip(self.model_state_memory, self.peak_memory, strict=True))
-        return "\n".join(
-            [
-                f"{self.name}: dry run on fake tensors, one rank per pipeline stage",
-                "",
-                f"{'':<8}{'model states':>34}{'peak tensor memory':>34}",
-                f"{'PP rank':<8}{columns}{columns}",
-                *(
-                    f"{rank:<8}{states}{peak_memory}"
-                    for rank, (states, peak_memory) in memory_by_rank
-                ),
-                "error = predicted / measured - 1",
-                "",
-                *format_key_changes(self.changes),
-                *format_comm_table(
-                    self.measured, find_comm_mismatches(self.predicted, self.measured)
-                ),
-            ]
-        )
+        mismatches = find_comm_mismatches(self.predicted, self.measured)
+        lines = [
+            f"{self.name}: dry run on fake tensors, one rank per pipeline stage",
+            "",
+            f"{'':<8}{'model states':>34}{'peak tensor memory':>34}",
+            f"{'PP rank':<8}{columns}{columns}",
+            *(f"{rank:<8}{states}{peak}" for rank, (states, peak) in memory_by_rank),
+            "error = predicted / measured - 1",
+            "",
+            *format_key_changes(self.changes),
+            *format_comm_table(self.measured, mismatches),
+        ]
+        return "\n".join(lines)
 
 
 @dataclass(frozen=True, slots=True)

@@ -69,11 +69,8 @@ class _FakeAllocationMode(TorchDispatchMode):
             return 1.0  # for the loss and the gradient norm, which decide nothing
         device = kwargs.get("device")
         is_factory_call = device is not None and device.type == "cpu" and not types
-        if (
-            is_factory_call
-            and not _creates_index_tensor(func, args, kwargs)
-            and not active_fake_mode()
-        ):
+        is_data = is_factory_call and not _creates_index_tensor(func, args, kwargs)
+        if is_data and not active_fake_mode():
             with self._fake_mode:
                 return func(*args, **kwargs)
         return func(*args, **kwargs)

@@ -124,9 +124,8 @@ def fixed_point_all_reduce(
 
 def _round_output(rounding: FixedPointFormat, _: nn.Module, __: Any, output: Any) -> Any:
     def round_tensor(tensor: Tensor) -> Tensor:
-        return (
-            _StraightThroughRound.apply(tensor, rounding) if tensor.is_floating_point() else tensor
-        )
+        is_float = tensor.is_floating_point()
+        return _StraightThroughRound.apply(tensor, rounding) if is_float else tensor
 
     return tree_map_only(Tensor, round_tensor, output)
 

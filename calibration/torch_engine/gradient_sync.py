@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from torch import nn
@@ -87,13 +87,9 @@ class GradientReducer:
         There are none if two local stages share a parameter, because its gradient is complete only
         at the end of the step.
         """
-        ids_by_stage = [
-            {id(parameter) for parameter in stage.chunk.parameters()}
-            for stage in self.local_model.stages
-        ]
-        if not self._overlaps_backward or sum(map(len, ids_by_stage)) > len(
-            set().union(*ids_by_stage)
-        ):
+        ids_by_stage = self._parameter_ids_by_stage()
+        has_shared_parameters = sum(map(len, ids_by_stage)) > len(set().union(*ids_by_stage))
+        if not self._overlaps_backward or has_shared_parameters:
             return {}
         return {stage_index: stage.launch for stage_index, stage in self.buckets_by_stage.items()}
 
@@ -110,13 +106,9 @@ class GradientReducer:
                 for parameter in self.parameters.values()
                 if id(parameter) not in sharded_ids
             ]
-            all_reduce_gradients(
-                dense_parameters, self._replica_group, self.grad_dtype, parallelism.num_replicas
-            )
+            self._average_over_replicas(dense_parameters)
         for layer_parameters in self.local_model.unsharded_parameters:
-            all_reduce_gradients(
-                layer_parameters, self._replica_group, self.grad_dtype, parallelism.num_replicas
-            )
+            self._average_over_replicas(layer_parameters)
         for buckets in self.buckets_by_stage.values():
             buckets.finish()
         if self.local_model.expert_parameters and not self.is_sharded:
@@ -133,17 +125,21 @@ class GradientReducer:
         """The ranks that hold the same dense parameters."""
         return ReplicaGroup(self.groups.group("data"), self.transport)
 
+    def _average_over_replicas(self, parameters: Sequence[nn.Parameter]) -> None:
+        num_replicas = self.plan.parallelism.num_replicas
+        all_reduce_gradients(parameters, self._replica_group, self.grad_dtype, num_replicas)
+
+    def _parameter_ids_by_stage(self) -> list[set[int]]:
+        return [set(map(id, stage.chunk.parameters())) for stage in self.local_model.stages]
+
     def _make_buckets(self) -> dict[int, GradientBuckets]:
         """Build each stage's gradient buckets, for plans that cannot use DDP's."""
         plan, parallelism = self.plan, self.plan.parallelism
         excluded_ids = set(map(id, self.local_model.expert_parameters))
         param_precision = param_storage_precision(plan)
         # Scale the bucket size, because fixed-point words are emulated in a wider dtype.
-        bucket_bytes = (
-            plan.synchronization.bucket
-            * TORCH_DTYPES[param_precision].itemsize
-            / get_dtype_bytes(param_precision)
-        )
+        itemsize = TORCH_DTYPES[param_precision].itemsize
+        bucket_bytes = plan.synchronization.bucket * itemsize / get_dtype_bytes(param_precision)
         buckets = {}
         for stage in self.local_model.stages:
             buckets[stage.stage_index] = self._wrap_buckets(
@@ -174,12 +170,9 @@ class GradientReducer:
             replica_group = ReplicaGroup(self.groups.group("expert-data"))
         experts_by_stage = [experts]
         if self.plan.synchronization.overlap:
-            ids_by_stage = [
-                set(map(id, stage.chunk.parameters())) for stage in self.local_model.stages
-            ]
             experts_by_stage = [
                 [expert for expert in experts if id(expert) in stage_ids]
-                for stage_ids in ids_by_stage
+                for stage_ids in self._parameter_ids_by_stage()
             ]
         for stage_experts in filter(None, experts_by_stage):
             all_reduce_gradients(

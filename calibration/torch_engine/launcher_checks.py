@@ -36,10 +36,8 @@ def compute_rank_order(plan: Plan, node_by_rank: Sequence[str]) -> list[int]:
     if sync.has_threads:
         num_threads = devices_per_worker(plan) if sync.threads else num_workers
         for first_rank in range(0, num_workers, num_threads):
-            if (
-                len({node_by_rank[rank] for rank in order[first_rank : first_rank + num_threads]})
-                > 1
-            ):
+            thread_ranks = order[first_rank : first_rank + num_threads]
+            if len({node_by_rank[rank] for rank in thread_ranks}) > 1:
                 raise UnrunnableError(
                     f"{num_threads} processes share their weights in memory, but were started"
                     " on different nodes; start them on one node"

@@ -118,12 +118,10 @@ class LocalModel:
             by_name |= dict(stage.chunk.named_parameters())
         if self.neuron_sharded_layers is not None:
             by_name |= dict(self.neuron_sharded_layers.named_parameters())
-        seen: set[int] = set()
-        return {
-            name: parameter
-            for name, parameter in by_name.items()
-            if id(parameter) not in seen and not seen.add(id(parameter))  # type: ignore[func-returns-value]
-        }
+        name_by_parameter: dict[nn.Parameter, str] = {}
+        for name, parameter in by_name.items():
+            name_by_parameter.setdefault(parameter, name)
+        return {name: parameter for parameter, name in name_by_parameter.items()}
 
 
 def build_local_model(
@@ -145,16 +143,13 @@ def build_local_model(
     model = plan.build_model()
     param_dtype = TORCH_DTYPES[param_storage_precision(plan)]
     network = build_module(model, dtype=param_dtype, device="meta", dropout=task.dropout)
-    for frozen_parameter in (
-        parameter for parameter in network.parameters() if not parameter.requires_grad
-    ):
-        frozen_parameter.data = frozen_parameter.data.to(TORCH_DTYPES[plan.training.precision])
-    local_stage_indices = [
-        n for n, ranks in enumerate(parallelism.placement) if groups.pp_rank in ranks
-    ]
+    for parameter in network.parameters():
+        if not parameter.requires_grad:
+            parameter.data = parameter.data.to(TORCH_DTYPES[plan.training.precision])
     chunks = {
         stage_index: StageModule(network, range(*task.stage_layer_ranges[stage_index]))
-        for stage_index in local_stage_indices
+        for stage_index, ranks in enumerate(parallelism.placement)
+        if groups.pp_rank in ranks
     }
     shard_dims: dict[str, ShardDims] = {}
     for chunk in chunks.values():
@@ -222,13 +217,8 @@ def uses_ddp(task: TrainingTask) -> bool:
     rebuilds its buckets, which would invalidate the errors that compression keeps.
     """
     plan = task.plan
-    grad_precision, param_precision = (
-        plan.training.gradient_precision,
-        param_storage_precision(plan),
-    )
-    has_wider_gradients = (
-        TORCH_DTYPES[grad_precision].itemsize > TORCH_DTYPES[param_precision].itemsize
-    )
+    grad_dtype = TORCH_DTYPES[plan.training.gradient_precision]
+    has_wider_gradients = grad_dtype.itemsize > TORCH_DTYPES[param_storage_precision(plan)].itemsize
     has_split_backward = SCHEDULES[plan.parallelism.schedule].splits_backward
     needs_custom_buckets = (
         has_split_backward or has_wider_gradients or task.is_dry_run or encodes_gradients(plan)
@@ -376,7 +366,9 @@ def _apply_expert_parallel(
         ep_size = resolve_layer_settings(parallelism, layer.layer).ep_size
         if ep_size * parallelism.tensor == 1:
             continue
-        apply_expert_parallel([layer], _build_expert_groups(parallelism, groups, ep_size))
+        ep_group = groups.group("expert") if ep_size > 1 else None
+        tp_mesh = groups.device_mesh("tensor") if parallelism.tensor > 1 else None
+        apply_expert_parallel([layer], ExpertGroups(ep_group, tp_mesh, parallelism.sequence))
         for parameter, dim in iter_expert_weights([layer]):
             ep_dims: ShardDims = (("expert", 0),) if ep_size > 1 else ()
             tp_dims: ShardDims = (("tensor", dim),) if parallelism.tensor > 1 else ()
@@ -388,25 +380,13 @@ def apply_activation_checkpointing(layer: LayerModule, plan: Plan) -> None:
     recompute = resolve_layer_settings(plan.parallelism, layer.layer).recompute
     is_full = recompute == "full"
     operators = layer.layer.operators
-    recomputed_operators = [
-        operator for operator in operators if is_full or operator.is_core_attention
-    ]
+    recomputed = [operator for operator in operators if is_full or operator.is_core_attention]
     layer.recomputes_attention = recompute == "selective"
-    layer.checkpoint_early_stop = uses_early_stop(plan) and len(
-        operators_until_early_stop(recomputed_operators)
-    ) < len(recomputed_operators)
+    layer.checkpoint_early_stop = uses_early_stop(plan) and (
+        len(operators_until_early_stop(recomputed)) < len(recomputed)
+    )
     if is_full and layer.layer.role == "block":
         layer.forward = partial(layer.run_checkpointed, layer.forward)  # type: ignore[method-assign]
-
-
-def _build_expert_groups(
-    parallelism: ParallelismSection, groups: ProcessGroups, ep_size: int
-) -> ExpertGroups:
-    return ExpertGroups(
-        ep_group=groups.group("expert") if ep_size > 1 else None,
-        tp_mesh=groups.device_mesh("tensor") if parallelism.tensor > 1 else None,
-        is_sequence_parallel=parallelism.sequence,
-    )
 
 
 def get_cp_token_indices(plan: Plan, device: str) -> list[torch.Tensor]:

@@ -98,7 +98,7 @@ class RunMeasurement:
 
     def to_json(self) -> dict[str, Any]:
         """Return the measurements as JSON-serializable data, in SI base units."""
-        return {
+        document: dict[str, Any] = {
             "status": "completed",
             "engine": "torch",
             "step_time_s": self.step_time_s,
@@ -117,24 +117,18 @@ class RunMeasurement:
             "changed_keys": [change._asdict() for change in self.changes],
             "losses": list(self.losses),
             "ledger": [asdict(row) for row in self.comm_table],
-            **({"period": self.period} if self.period > 1 else {}),
-            **(
-                {"deaths": [worker._asdict() for worker in self.failed_workers]}
-                if self.failed_workers
-                else {}
-            ),
-            **({"steps_per_s": list(self.worker_steps_per_s)} if self.worker_steps_per_s else {}),
-            **({"lost": self.dropped_fraction} if self.dropped_fraction else {}),
-            **(
-                {
-                    "staleness": {
-                        str(staleness): count for staleness, count in sorted(self.staleness.items())
-                    }
-                }
-                if self.staleness
-                else {}
-            ),
         }
+        if self.period > 1:
+            document["period"] = self.period
+        if self.failed_workers:
+            document["deaths"] = [worker._asdict() for worker in self.failed_workers]
+        if self.worker_steps_per_s:
+            document["steps_per_s"] = list(self.worker_steps_per_s)
+        if self.dropped_fraction:
+            document["lost"] = self.dropped_fraction
+        if self.staleness:
+            document["staleness"] = {str(age): n for age, n in sorted(self.staleness.items())}
+        return document
 
 
 def aggregate_reports(
@@ -145,7 +139,6 @@ def aggregate_reports(
     Parameter-server hosts contribute only their step times and communication.
 
     Args:
-        warm_up: Number of untimed steps at the start.
         rank_results: One result per process, workers first.
     """
     failed_workers = tuple(result for result in rank_results if isinstance(result, WorkerExit))
@@ -157,7 +150,10 @@ def aggregate_reports(
     staleness = next((report.staleness for report in reports if report.staleness), {})
     num_dropped = max(report.num_dropped for report in reports)
     dropped_fraction = num_dropped / (num_dropped + sum(staleness.values())) if num_dropped else 0.0
+    step_rates: tuple[PerSecond, ...] = ()
     if is_async:
+        first_devices = worker_reports[:: devices_per_worker(plan)]
+        step_rates = _worker_step_rates([report.times for report in first_devices])
         times_by_step = zip(*(report.times for report in worker_reports), strict=True)
         useful_fraction = (1 - dropped_fraction) * num_alive / plan.world_size
         # Independent workers add their rates, hence the harmonic mean.
@@ -187,11 +183,7 @@ def aggregate_reports(
         spans=tuple(report.spans for report in worker_reports),
         period=plan.synchronization.cycle_steps,
         failed_workers=failed_workers,
-        worker_steps_per_s=_worker_step_rates(
-            [report.times for report in worker_reports[:: devices_per_worker(plan)]]
-        )
-        if is_async
-        else (),
+        worker_steps_per_s=step_rates,
         staleness=staleness,
         dropped_fraction=dropped_fraction,
     )
@@ -230,10 +222,8 @@ def _compute_breakdown(
         profiled_time = max((span.end for span in spans), default=1.0)
         compute = [(span.start, span.end) for span in spans if span.stream == "compute"]
         communication = [(span.start, span.end) for span in spans if span.stream == "communication"]
-        compute_time, active_time = (
-            _union_length(compute),
-            _union_length([*compute, *communication]),
-        )
+        compute_time = _union_length(compute)
+        active_time = _union_length([*compute, *communication])
         fraction_sums[0] += compute_time / profiled_time
         fraction_sums[1] += (active_time - compute_time) / profiled_time
     compute_s, exposed_s = (

@@ -21,6 +21,7 @@ from rehearsal.calibration.capture.recorder import record_trace
 from rehearsal.calibration.capture.user_module import call_build, compute_loss, load_build
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
+from rehearsal.calibration.torch_engine.local_model import TORCH_DTYPES
 from rehearsal.calibration.torch_engine.mixed_precision import optimizer_tensors
 from rehearsal.calibration.torch_engine.optimizers import make_optimizer
 from rehearsal.calibration.torch_engine.parallelism.ddp import ReplicaGroup, wrap_in_ddp
@@ -33,7 +34,6 @@ from rehearsal.calibration.torch_engine.processes.rank import RankContext, forma
 from rehearsal.calibration.torch_engine.recorder import Recorder
 from rehearsal.calibration.torch_engine.step_profiler import profile_spans
 from rehearsal.calibration.torch_engine.task import (
-    TORCH_DTYPE_NAMES,
     ProfiledSpans,
     RankReport,
     TrainingTask,
@@ -80,10 +80,8 @@ class ModuleTrainer:
     def __init__(self, task: TrainingTask, target: str, groups: ProcessGroups) -> None:
         self._task, self._groups, plan = task, groups, task.plan
         self._sharding = get_sharding_config(plan) if plan.world_size > 1 else None
-        param_dtype, compute_dtype = (
-            _torch_dtype(param_storage_precision(plan)),
-            _torch_dtype(plan.training.precision),
-        )
+        param_dtype = TORCH_DTYPES[param_storage_precision(plan)]
+        compute_dtype = TORCH_DTYPES[plan.training.precision]
         self._is_autocast = param_dtype != compute_dtype and self._sharding is None
         torch.manual_seed(task.seed)  # so that all ranks start from the same weights
         traced = _build_and_trace(plan, target)
@@ -105,15 +103,15 @@ class ModuleTrainer:
         if plan.parallelism.recompute == "full":
             for block in blocks:
                 block.forward = partial(checkpoint, block.forward, use_reentrant=False)
-        reduce_dtype = _torch_dtype(plan.training.gradient_precision)
+        reduce_dtype = TORCH_DTYPES[plan.training.gradient_precision]
         if self._sharding is not None:
             apply_fsdp = partial(
                 fully_shard,
                 mesh=self._groups.fsdp_mesh(),
-                mp_policy=MixedPrecisionPolicy(_torch_dtype(plan.training.precision), reduce_dtype),
+                mp_policy=MixedPrecisionPolicy(TORCH_DTYPES[plan.training.precision], reduce_dtype),
             )
             for buffer in module.buffers():  # FSDP2 casts parameters only
-                buffer.data = self._to_device(_torch_dtype(plan.training.precision), buffer)
+                buffer.data = self._to_device(TORCH_DTYPES[plan.training.precision], buffer)
             for scalar in (parameter for parameter in module.parameters() if not parameter.dim()):
                 scalar.data = scalar.data.view(1)  # FSDP2 shards dimension 0
             root_parameters = _register_shared_on_root(traced)
@@ -172,10 +170,8 @@ class ModuleTrainer:
     def record_step(self, _: int) -> Recorder:
         """Run one step under a `Recorder` and return the recorder."""
         recorder = Recorder(self._groups.axis_by_group_name)
-        module, gradients = (
-            self._unwrapped_module,
-            [parameter.grad for parameter in self._trainable_parameters],
-        )
+        module = self._unwrapped_module
+        gradients = [parameter.grad for parameter in self._trainable_parameters]
         recorder.track_tensors([*module.parameters(), *module.buffers(), self._inputs, gradients])
         # This reference would keep the old gradients alive after `zero_grad`.
         del gradients
@@ -207,10 +203,6 @@ class ModuleTrainer:
             losses=tuple(self._losses),
             gradient_norm=self._grad_norm,
         )
-
-
-def _torch_dtype(precision: str) -> torch.dtype:
-    return getattr(torch, TORCH_DTYPE_NAMES[precision])
 
 
 def _register_shared_on_root(traced: _TracedModule) -> set[nn.Parameter]:

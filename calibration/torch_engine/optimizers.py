@@ -82,8 +82,4 @@ class ClosureFreeLbfgs(torch.optim.LBFGS):
     @override
     def step(self, closure: Callable[[], float] | None = None) -> Any:
         """Update the parameters once."""
-        return super().step(closure or _dummy_closure)
-
-
-def _dummy_closure() -> float:
-    return 0.0
+        return super().step(closure or (lambda: 0.0))

@@ -56,12 +56,9 @@ def _token_indices_by_rank(plan: Plan, model: Model) -> Iterator[list[int]]:
     sp_size = parallelism.tensor if parallelism.sequence else 1
     for cp_rank in range(cp_size):
         local_tokens = chunks[cp_rank] + (chunks[-1 - cp_rank] if num_chunks > cp_size else [])
-        for sp_rank in range(sp_size):
-            yield local_tokens[
-                sp_rank * len(local_tokens) // sp_size : (sp_rank + 1)
-                * len(local_tokens)
-                // sp_size
-            ]
+        bounds = [sp_rank * len(local_tokens) // sp_size for sp_rank in range(sp_size + 1)]
+        for start, end in pairwise(bounds):
+            yield local_tokens[start:end]
 
 
 def _routes_evenly(token_indices: list[int], routing: Routing) -> bool:
@@ -116,11 +113,8 @@ def _plan_issues(plan: Plan) -> Iterator[PlanIssue]:
     has_full_recompute = any(
         resolve_layer_settings(parallelism, layer).recompute == "full" for layer in layers
     )
-    if (
-        has_full_recompute
-        and parallelism.pipeline > 1
-        and SCHEDULES[parallelism.schedule].splits_backward
-    ):
+    splits_backward = parallelism.pipeline > 1 and SCHEDULES[parallelism.schedule].splits_backward
+    if has_full_recompute and splits_backward:
         problem = (
             "with a split backward pass, PyTorch would recompute a layer for each weight gradient"
         )
@@ -207,23 +201,15 @@ def _model_issues(plan: Plan) -> Iterator[PlanIssue]:
         ):
             problem = f"{operator.name!r} of {model.name} {UNSUPPORTED_MESSAGE}"
             alternative_name = f"{model.name}-no-aux"
-            hint = (
-                f"try {alternative_name}"
-                if alternative_name in NON_TRANSFORMERS
-                else "try another model"
-            )
-            yield PlanIssue("model.name", problem, hint)
+            if alternative_name not in NON_TRANSFORMERS:
+                alternative_name = "another model"
+            yield PlanIssue("model.name", problem, f"try {alternative_name}")
             break
     for key in ("precision", "gradient_precision", "parameter_precision"):
         precision = getattr(plan.training, key)
         if precision is not None and precision not in TORCH_DTYPE_NAMES:
             hint = f"allowed: {', '.join(TORCH_DTYPE_NAMES)}"
             yield PlanIssue(f"training.{key}", f"{precision} {UNSUPPORTED_MESSAGE}", hint)
-    yield from _precision_issues(plan)
-
-
-def _precision_issues(plan: Plan) -> Iterator[PlanIssue]:
-    """Yield issues for combinations of dtypes in which PyTorch cannot train."""
     training, param_precision = plan.training, param_storage_precision(plan)
     is_adaptive = training.optimizer in {"adam", "adagrad"}
     if param_precision == "fp16" and is_adaptive and not training.master_weights:
@@ -234,11 +220,10 @@ def _precision_issues(plan: Plan) -> Iterator[PlanIssue]:
 def _sequence_issues(plan: Plan) -> Iterator[PlanIssue]:
     """Yield issues of sequence parallelism, context parallelism and MoE routing."""
     parallelism = plan.parallelism
+    is_sequence_sharded = parallelism.sequence or parallelism.context > 1
     for layer in plan.build_model().layers:
         input_names = {name for names in layer.operator_inputs.values() for name in names}
-        if input_names & {FIRST_TOKEN, LAST_TOKEN} and (
-            parallelism.sequence or parallelism.context > 1
-        ):
+        if input_names & {FIRST_TOKEN, LAST_TOKEN} and is_sequence_sharded:
             key = "parallelism.sequence" if parallelism.sequence else "parallelism.context"
             problem = f"layer '{layer.name}' reads a single token; sharding its sequence "
             hint = f"set it to {'false' if parallelism.sequence else 1}"

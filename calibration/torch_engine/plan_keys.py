@@ -288,15 +288,13 @@ def apply_backend_overrides(plan: Plan) -> Plan:
 
 def list_backend_overrides(plan: Plan) -> tuple[KeyChange, ...]:
     """Return the differences between `plan` and `apply_backend_overrides(plan)`."""
-    overridden_plan = apply_backend_overrides(plan)
-    return tuple(
-        KeyChange(
-            key, _get_key_value(plan, key), _get_key_value(overridden_plan, key), handling.reason
-        )
+    overridden = apply_backend_overrides(plan)
+    changes = (
+        KeyChange(key, _get_key_value(plan, key), _get_key_value(overridden, key), handling.reason)
         for key, handling in KEY_HANDLING.items()
         if isinstance(handling, OverriddenKey)
-        and _get_key_value(plan, key) != _get_key_value(overridden_plan, key)
     )
+    return tuple(change for change in changes if change.planned != change.used)
 
 
 def format_key_changes(

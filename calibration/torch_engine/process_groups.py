@@ -29,18 +29,12 @@ def has_duplicated_stages(parallelism: ParallelismSection) -> bool:
 
 def required_axes(parallelism: ParallelismSection) -> tuple[GroupAxis, ...]:
     """Return the mesh axes for which a plan needs process groups."""
-    zero_axes: tuple[GroupAxis, ...] = ("shard", "replicate")
-    expert_axes: tuple[GroupAxis, ...] = ("expert", "expert-data")
-    return (
-        *COMMON_AXES,
-        *(
-            zero_axes
-            if parallelism.zero > 0 or 1 < parallelism.shard < parallelism.num_replicas
-            else ()
-        ),
-        *(expert_axes if parallelism.expert > 1 else ()),
-        *(("copies",) if has_duplicated_stages(parallelism) else ()),
-    )
+    axes = COMMON_AXES
+    if parallelism.zero > 0 or 1 < parallelism.shard < parallelism.num_replicas:
+        axes += ("shard", "replicate")
+    if parallelism.expert > 1:
+        axes += ("expert", "expert-data")
+    return (*axes, "copies") if has_duplicated_stages(parallelism) else axes
 
 
 @dataclass(slots=True)
@@ -127,14 +121,12 @@ class ProcessGroups:
         ]
         subgroups = [new_group(list(rank_list)) for rank_list in rank_lists]
         local_group: dist.ProcessGroup = subgroups[ranks.index(self.rank) // subgroup_size]
-        assert local_group is not None, "this rank is in the group"
         self.axis_by_group_name[local_group.group_name] = axis
         return local_group
 
     def create_transport_group(self) -> dist.ProcessGroup:
         """Create a group of all processes for sends that implement larger messages."""
         group: dist.ProcessGroup = new_group()
-        assert group is not None, "this rank is in the group"
         self.transport_group_names.add(group.group_name)
         return group
 
@@ -188,23 +180,15 @@ class ProcessGroups:
         stage_size, last_stage = self.ranks_per_stage, int(self.dims.pipeline) - 1
         stages = range(last_stage + 1)
         if axis == "pipeline":
-            yield from (
-                tuple(stage * stage_size + i for stage in stages) for i in range(stage_size)
-            )
+            for i in range(stage_size):
+                yield tuple(stage * stage_size + i for stage in stages)
         elif axis == "copies":
-            first_half = range((last_stage + 1) // 2)
-            for stage in first_half:
-                yield from (
-                    (stage * stage_size + i, (last_stage - stage) * stage_size + i)
-                    for i in range(stage_size)
-                )
+            for stage, i in product(range((last_stage + 1) // 2), range(stage_size)):
+                yield stage * stage_size + i, (last_stage - stage) * stage_size + i
         elif axis == "embedding":
-            yield from (
-                (i, last_stage * stage_size + i) for i in range(stage_size * (last_stage > 0))
-            )
-            yield from (
-                (i,) for i in range(stage_size * (last_stage > 0), max(last_stage, 1) * stage_size)
-            )
+            num_pairs = stage_size if last_stage else 0
+            yield from ((i, last_stage * stage_size + i) for i in range(num_pairs))
+            yield from ((i,) for i in range(num_pairs, max(last_stage, 1) * stage_size))
         elif axis == "model":
             for group in list_groups(self.dims.group_layout("tensor"), stage_size):
                 yield tuple(stage * stage_size + i for stage in stages for i in group)

@@ -83,11 +83,9 @@ class Recorder(TorchDispatchMode):
         server_group_names: Collection[str] = (),
     ) -> None:
         super().__init__()
-        self.axis_by_group_name, self.transport_group_names, self.server_group_names = (
-            axis_by_group_name,
-            transport_group_names,
-            server_group_names,
-        )
+        self.axis_by_group_name = axis_by_group_name
+        self.transport_group_names = transport_group_names
+        self.server_group_names = server_group_names
         self.transport_bytes: Bytes = 0
         self.flop: Flop = 0
         self.live_bytes: Bytes = 0
@@ -155,8 +153,7 @@ class Recorder(TorchDispatchMode):
             name in _SERVER_PATTERNS
             and _resolve_process_group(arguments).group_name in self.server_group_names
         ):
-            num_bytes = sum(tensor.nbytes for tensor in tree_leaves(arguments["tensors"]))
-            self.record_message(_SERVER_PATTERNS[name], "data", 1, num_bytes)
+            self.record_message(_SERVER_PATTERNS[name], "data", 1, _nbytes(arguments["tensors"]))
             return
         if name in _IGNORED_OPS:
             return
@@ -165,17 +162,14 @@ class Recorder(TorchDispatchMode):
         pattern, message_argument = _COMM_OPS[name]
         group = _resolve_process_group(arguments)
         if group.group_name in self.transport_group_names:
-            self.transport_bytes += sum(
-                tensor.nbytes for tensor in tree_leaves(arguments[message_argument])
-            )
+            self.transport_bytes += _nbytes(arguments[message_argument])
             return
         axis = self.axis_by_group_name.get(group.group_name)
         if axis is None:
             raise RunError(
                 f"{name} ran in a process group that belongs to no parallelism dimension"
             )
-        message = tree_leaves(arguments[message_argument] if message_argument else result)
-        num_bytes = sum(tensor.nbytes for tensor in message)
+        num_bytes = _nbytes(arguments[message_argument] if message_argument else result)
         if pattern == "send" and axis == "context":
             pattern = "neighbour-exchange"  # the simultaneous sends form one message
         group_size = 1 if pattern == "send" else group.size()
@@ -252,6 +246,10 @@ def get_storage(tensor: torch.Tensor) -> torch.UntypedStorage:
     if isinstance(tensor, DTensor):
         tensor = tensor._local_tensor  # noqa: SLF001 - `to_local` would dispatch an op
     return tensor.untyped_storage()
+
+
+def _nbytes(tensors: Any) -> int:
+    return sum(tensor.nbytes for tensor in tree_leaves(tensors))
 
 
 def _is_in_place(func: Any) -> bool:

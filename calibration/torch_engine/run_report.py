@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from rehearsal.calibration.torch_engine.measurement import RunMeasurement
 from rehearsal.calibration.torch_engine.plan_keys import format_key_changes
+from rehearsal.simulator.prediction.results.metrics import CommTableRow
 from rehearsal.topologies.units import format_memory, format_quantity
 
 
@@ -14,6 +15,11 @@ def format_environment(measured: RunMeasurement) -> list[str]:
         for key, value in measured.environment.items()
     )
     return [f"{'measured on':<24}{description}"] if description else []
+
+
+def format_comm_row(row: CommTableRow) -> str:
+    """Format one row of a communication table."""
+    return f"  {row.op:<20}{row.axis:<14}{row.count:>6}{format_quantity(row.bytes, 'B'):>12}"
 
 
 def format_run_report(measured: RunMeasurement) -> str:
@@ -49,8 +55,5 @@ def format_run_report(measured: RunMeasurement) -> str:
         lines.append(f"{'loss':<24}{first_loss:.4g} → {last_loss:.4g}")
     lines += format_key_changes(measured.changes, "the run")
     lines.append(f"communication per {f'{period} steps' if period > 1 else 'step'}")
-    lines += [
-        f"  {row.op:<20}{row.axis:<14}{row.count:>6}{format_quantity(row.bytes, 'B'):>12}"
-        for row in measured.comm_table
-    ]
+    lines += map(format_comm_row, measured.comm_table)
     return "\n".join(lines)

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
 
 from rehearsal.calibration.torch_engine.async_training.checkpoint import load_checkpoint
 from rehearsal.calibration.torch_engine.async_training.step_timing import (
@@ -54,6 +54,7 @@ from rehearsal.calibration.torch_engine.processes.memory_check import (
     check_ranks_fit,
     free_memory,
 )
+from rehearsal.calibration.torch_engine.processes.rank import call_on_rank
 from rehearsal.calibration.torch_engine.processes.slots import (
     emulated_slots,
     host_slots,
@@ -64,7 +65,6 @@ from rehearsal.calibration.torch_engine.processes.world import LocalWorld, World
 from rehearsal.calibration.torch_engine.task import (
     DROPOUT,
     DeviceName,
-    RankReport,
     TrainingTask,
     build_task,
     total_num_steps,
@@ -187,10 +187,8 @@ def run(plan: Plan, options: RunOptions = RunOptions()) -> RunMeasurement:
 
 def _run_training(plan: Plan, options: RunOptions) -> RunMeasurement:
     """Run a plan whose backend overrides and defaults have been applied."""
-    is_async, is_timed = (
-        plan.synchronization.spec.has_independent_workers,
-        options.compute == "timed",
-    )
+    is_async = plan.synchronization.spec.has_independent_workers
+    is_timed = options.compute == "timed"
     check_module_support(plan, options.module)
     check_runnable(plan, is_timed=is_timed)
     plan = threads_as_processes(plan)
@@ -198,18 +196,13 @@ def _run_training(plan: Plan, options: RunOptions) -> RunMeasurement:
     period = plan.synchronization.cycle_steps  # a period is run and timed as a unit
     steps, warm_up = (-(-count // period) for count in (options.steps, options.warm_up))
     checkpoint = load_checkpoint(options.resume, plan) if options.resume else None
+    num_steps = period * total_num_steps(warm_up, steps)
     samples = None
     if options.data is not None:
-        total_steps = period * total_num_steps(warm_up, steps) + (
-            checkpoint.steps if checkpoint else 0
-        )
+        total_steps = num_steps + (checkpoint.steps if checkpoint else 0)
         batch_size, model = plan.batch.global_, plan.build_model()
         samples = load_dataset(options.data, model, batch_size, total_steps, options.seed)
-    target_step_times: tuple[tuple[Seconds, ...], ...] = ()
-    if is_timed:
-        target_step_times = sample_step_times(
-            plan, options.seed, period * total_num_steps(warm_up, steps)
-        )
+    target_step_times = sample_step_times(plan, options.seed, num_steps) if is_timed else ()
     job = build_job(build_local_plan(plan) if is_async else plan)
     task = build_task(
         job,
@@ -228,10 +221,13 @@ def _run_training(plan: Plan, options: RunOptions) -> RunMeasurement:
     )
     check_device_support(task, plan, options.backend)
     backend = _select_backend(job, plan, options, launched_world, rank_order)
-    # These import by name, so that only the ranks load torch.
-    train_fn = partial(_train_async, task, plan) if is_async else partial(_train, task)
     if options.module:
-        train_fn = partial(_train_module, task, resolve_module_target(options.module))
+        target = resolve_module_target(options.module)
+        train_fn = partial(call_on_rank, "module_trainer", "train_module", task, target)
+    elif is_async:
+        train_fn = partial(call_on_rank, "async_training.rank_main", "train_async", task, plan)
+    else:
+        train_fn = partial(call_on_rank, "trainer", "train", task)
     if launched_world is None:
         with start_world(plan, options) as world:
             reports = world.run(train_fn, backend=backend, expendable=expendable_ranks(plan))
@@ -317,25 +313,6 @@ def _check_local_capacity(plan: Plan, options: RunOptions) -> None:
         )
 
 
-def _train(task: Any, rank_context: Any) -> RankReport:
-    report: RankReport = import_module("rehearsal.calibration.torch_engine.trainer").train(
-        task, rank_context
-    )
-    return report
-
-
-def _train_module(task: Any, target: str, rank_context: Any) -> RankReport:
-    module_trainer = import_module("rehearsal.calibration.torch_engine.module_trainer")
-    report: RankReport = module_trainer.train_module(task, target, rank_context)
-    return report
-
-
-def _train_async(task: Any, global_plan: Plan, rank_context: Any) -> RankReport:
-    rank_main = import_module("rehearsal.calibration.torch_engine.async_training.rank_main")
-    report: RankReport = rank_main.train_async(task, global_plan, rank_context)
-    return report
-
-
 @contextmanager
 def start_world(plan: Plan, options: RunOptions) -> Iterator[LocalWorld]:
     """Start a plan's ranks, on this machine or in the hosts of an emulated network."""
@@ -365,18 +342,15 @@ def start_world(plan: Plan, options: RunOptions) -> Iterator[LocalWorld]:
     with emulation.EmulatedNetwork(topology, link_shape) as network:
         host_by_rank = [rank // cluster.devices_per_node for rank in range(plan.world_size)]
         if num_dedicated:
-            host_by_rank += [
-                *range(num_hosts - num_dedicated),
-                *range(num_nodes, num_nodes + num_dedicated),
-            ]
+            host_by_rank += range(num_hosts - num_dedicated)
+            host_by_rank += range(num_nodes, num_nodes + num_dedicated)
         elif plan.synchronization.has_central_servers:
             host_by_rank += place_servers(num_hosts, num_nodes)
         else:
             host_by_rank += range(num_hosts)
         hint = partial(timed_runner.describe_down_links, network)
-        with LocalWorld(
-            emulated_slots(network, host_by_rank), timeouts=timeouts, failure_hint=hint
-        ) as world:
+        slots = emulated_slots(network, host_by_rank)
+        with LocalWorld(slots, timeouts=timeouts, failure_hint=hint) as world:
             yield world
 
 
@@ -387,9 +361,8 @@ def _run_timed(plan: Plan, options: RunOptions) -> RunMeasurement:
     if options.network != "emulated":
         raise UnrunnableError("--compute timed requires --network emulated")
     job: Job = build_job(plan, is_folded=False)
-    timed_run = import_module("rehearsal.calibration.torch_engine.timed.runner").run_timed(
-        job, repeats=options.steps
-    )
+    timed_runner = import_module("rehearsal.calibration.torch_engine.timed.runner")
+    timed_run = timed_runner.run_timed(job, repeats=options.steps)
     return RunMeasurement(
         step_times=timed_run.step_times,
         warm_up=1,

@@ -19,20 +19,15 @@ _PREDICTED_PID, _MEASURED_PID = 1, 2
 _THREADS_PER_RANK = 16  # keeps the streams of a rank together
 
 
-def build_overlay_events(comparison: RunComparison) -> list[dict[str, Any]]:
-    """Build the trace events of the processes `predicted` and `measured`."""
-    return [
+def write_overlay(comparison: RunComparison, path: Path) -> None:
+    """Write the trace to `path`; a name that ends in `.gz` is compressed."""
+    events = [
         metadata_event("process_name", _PREDICTED_PID, 0, "predicted"),
         metadata_event("process_name", _MEASURED_PID, 0, "measured"),
         *_predicted_events(comparison),
         *_measured_events(comparison),
     ]
-
-
-def write_overlay(comparison: RunComparison, path: Path) -> None:
-    """Write the trace to `path`; a name that ends in `.gz` is compressed."""
-    trace = {"traceEvents": build_overlay_events(comparison), "displayTimeUnit": "ms"}
-    write_trace_json(trace, path)
+    write_trace_json({"traceEvents": events, "displayTimeUnit": "ms"}, path)
 
 
 def _predicted_events(comparison: RunComparison) -> Iterator[dict[str, Any]]:

@@ -40,8 +40,7 @@ from rehearsal.calibration.torch_engine.parallelism.gradient_reduction import (
     to_local_tensor,
 )
 from rehearsal.calibration.torch_engine.parallelism.gradient_transport import GradientTransport
-from rehearsal.calibration.torch_engine.parallelism.no_pipeline import LossFn
-from rehearsal.calibration.torch_engine.parallelism.sample_slices import SampleSliceRunner
+from rehearsal.calibration.torch_engine.parallelism.sample_slices import LossFn, SampleSliceRunner
 from rehearsal.calibration.torch_engine.parallelism.zero1 import (
     ChainedOptimizer,
     build_zero1_optimizer,
@@ -242,14 +241,8 @@ class Trainer:
 
     def local_optimizers(self) -> list[torch.optim.Optimizer]:
         """Return the optimizers that step on this rank, without ZeRO's wrappers."""
-        main_optimizer = (
-            self.zero2_optimizer.optimizer if self.zero2_optimizer is not None else self.optimizer
-        )
-        wrappers = (
-            list(main_optimizer.optimizers)
-            if isinstance(main_optimizer, ChainedOptimizer)
-            else [main_optimizer]
-        )
+        outer = self.zero2_optimizer.optimizer if self.zero2_optimizer else self.optimizer
+        wrappers = list(outer.optimizers) if isinstance(outer, ChainedOptimizer) else [outer]
         if self.sample_slice_runner is not None:
             wrappers.append(self.sample_slice_runner.optimizer)
         return [
@@ -276,12 +269,14 @@ class Trainer:
     def profile_step(self, step_index: int) -> ProfiledSpans:
         """Run one step under the profiler and return its spans."""
         start_times: list[Seconds] = []
-        step = partial(_run_and_record_start, start_times, self.prepare_step(step_index))
-        spans = profile_spans(step, get_device(self.task.device))
-        all_reduce_spans = (
-            self.transport.spans_since(start_times[0]) if self.transport is not None else ()
-        )
-        return (*spans, *all_reduce_spans)
+        step = self.prepare_step(step_index)
+
+        def timed_step() -> None:
+            start_times.append(time.perf_counter())
+            step()
+
+        spans = profile_spans(timed_step, get_device(self.task.device))
+        return spans + (self.transport.spans_since(start_times[0]) if self.transport else ())
 
     def close(self) -> None:
         """Stop the background threads."""
@@ -315,36 +310,25 @@ class Trainer:
 
     def _make_optimizer(self) -> torch.optim.Optimizer | ChainedOptimizer:
         """Build the optimizer, with sharded state under ZeRO-1."""
-        rule = first_neuron_split_rule(self.plan.parallelism, self.local_model.model)
-        updates_per_slice = rule is not None and rule.updates == "each-portion"
-        early_updated = self._neuron_sharded_parameters() if updates_per_slice else []
-        excluded_ids = {id(parameter) for parameter in early_updated}
+        excluded_ids = set(map(id, self._per_slice_parameters()))
         parameters = [
             parameter for parameter in self.parameters.values() if id(parameter) not in excluded_ids
         ]
         parallelism = self.plan.parallelism
         if parallelism.zero != 1 or parallelism.shard == 1:
             return make_optimizer(self.plan, parameters, self.loss_scaler)
-        expert_ids = {id(parameter) for parameter in self.local_model.expert_parameters}
-        dense_parameters = [
-            parameter for parameter in parameters if id(parameter) not in expert_ids
-        ]
+        experts = self.local_model.expert_parameters
+        expert_ids = set(map(id, experts))
+        dense = [parameter for parameter in parameters if id(parameter) not in expert_ids]
         optimizer_class, optimizer_kwargs = get_optimizer_spec(self.plan, self.loss_scaler)
-        group = self.groups.group("shard")
-        optimizers = [
-            build_zero1_optimizer(dense_parameters, group, optimizer_class, **optimizer_kwargs)
-        ]
-        if expert_ids and parallelism.expert == parallelism.num_replicas:
-            optimizers.append(
-                make_optimizer(self.plan, self.local_model.expert_parameters, self.loss_scaler)
-            )
-        elif expert_ids:
-            group = self.groups.group("expert-data")
-            optimizers.append(
-                build_zero1_optimizer(
-                    self.local_model.expert_parameters, group, optimizer_class, **optimizer_kwargs
-                )
-            )
+        build_sharded = partial(
+            build_zero1_optimizer, optimizer_class=optimizer_class, **optimizer_kwargs
+        )
+        optimizers = [build_sharded(dense, self.groups.group("shard"))]
+        if experts and parallelism.expert == parallelism.num_replicas:
+            optimizers.append(make_optimizer(self.plan, experts, self.loss_scaler))
+        elif experts:
+            optimizers.append(build_sharded(experts, self.groups.group("expert-data")))
         return ChainedOptimizer(optimizers)
 
     def _enable_fixed_point(self) -> FixedPointFormat:
@@ -366,27 +350,23 @@ class Trainer:
         rule = first_neuron_split_rule(self.plan.parallelism, self.local_model.model)
         if rule is None or self.local_model.neuron_sharded_layers is None:
             return None
-        updates_per_slice = rule.updates == "each-portion"
-        optimizer = (
-            make_optimizer(self.plan, self._neuron_sharded_parameters())
-            if updates_per_slice
-            else None
-        )
+        parameters = self._per_slice_parameters()
         return SampleSliceRunner(
             layers=self.local_model.neuron_sharded_layers,
             group=self.groups.group("data"),
             scheme=rule.scheme or "in-turn",
             loss_fn=self.loss_fn,
             num_microbatches=self.plan.num_microbatches,
-            optimizer=optimizer,
+            optimizer=make_optimizer(self.plan, parameters) if parameters else None,
         )
 
-    def _neuron_sharded_parameters(self) -> list[nn.Parameter]:
-        return (
-            list(self.local_model.neuron_sharded_layers.parameters())
-            if self.local_model.neuron_sharded_layers
-            else []
-        )
+    def _per_slice_parameters(self) -> list[nn.Parameter]:
+        """Return the neuron-sharded parameters, if they are updated after each sample slice."""
+        rule = first_neuron_split_rule(self.plan.parallelism, self.local_model.model)
+        layers = self.local_model.neuron_sharded_layers
+        if rule is None or layers is None or rule.updates != "each-portion":
+            return []
+        return list(layers.parameters())
 
     def _finalize_gradients(self) -> None:
         """Finish the gradient reductions and compute the norm, unless servers do."""
@@ -405,9 +385,8 @@ class Trainer:
                 self._gradients_for_norm(), groups, self.task.device
             )
         if self.loss_scaler is not None:
-            self.grad_norm = self.loss_scaler.check_and_unscale(
-                self.grad_norm + self._all_reduce_overflow_flag()
-            )
+            scaled_norm = self.grad_norm + self._all_reduce_overflow_flag()
+            self.grad_norm = self.loss_scaler.check_and_unscale(scaled_norm)
 
     def _all_reduce_overflow_flag(self) -> float:
         """Return NaN if the norm is not finite on any rank, and 0 otherwise.
@@ -427,8 +406,7 @@ class Trainer:
         Parameter servers, post-validation and per-slice updates use them too early.
         """
         plan = self.plan
-        rule = first_neuron_split_rule(plan.parallelism, self.local_model.model)
-        updates_per_slice = rule is not None and rule.updates == "each-portion"
+        updates_per_slice = bool(self._per_slice_parameters())
         can_check_overflow = not (
             updates_per_slice or uses_parameter_servers(plan) or plan.training.post_validation
         )
@@ -456,8 +434,3 @@ def _scaled_loss(
     loss_scaler: LossScaler, loss_fn: LossFn, outputs: Any, targets: Any
 ) -> torch.Tensor:
     return loss_fn(outputs, targets) * loss_scaler.scale
-
-
-def _run_and_record_start(start_times: list[Seconds], step: Callable[[], None]) -> None:
-    start_times.append(time.perf_counter())
-    step()

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from rehearsal.calibration.torch_engine.measurement import RunMeasurement
 from rehearsal.calibration.torch_engine.plan_keys import format_key_changes
-from rehearsal.calibration.torch_engine.run_report import format_environment
+from rehearsal.calibration.torch_engine.run_report import format_comm_row, format_environment
 from rehearsal.calibration.torch_engine.runner import RunOptions, apply_backend_overrides, run
 from rehearsal.simulator.api import Result, simulate
 from rehearsal.simulator.output.reporting.labels import pluralize
@@ -108,27 +108,19 @@ class RunComparison:
     def metrics(self) -> list[MetricComparison]:
         """The compared metrics, step time first."""
         predicted, measured = self.predicted, self.measured
-        measured_breakdown = measured.breakdown
+        compute, exposed, other = measured.breakdown or (None, None, None)
         breakdown = predicted.breakdown
         other_time = (
             breakdown.bubble_s + breakdown.synchronization_s + breakdown.host_s + breakdown.other_s
         )
         other_time = other_time if other_time > _RELATIVE_TOLERANCE * predicted.step_time_s else 0.0
-        exposed = measured_breakdown.exposed_communication_s if measured_breakdown else None
         return [
             MetricComparison("step_time_s", predicted.step_time_s, measured.step_time_s, "s"),
-            MetricComparison(
-                "compute_s",
-                breakdown.compute_s,
-                measured_breakdown and measured_breakdown.compute_s,
-                "s",
-            ),
+            MetricComparison("compute_s", breakdown.compute_s, compute, "s"),
             MetricComparison(
                 "exposed_communication_s", breakdown.exposed_communication_s, exposed, "s"
             ),
-            MetricComparison(
-                "other_s", other_time, measured_breakdown and measured_breakdown.other_s, "s"
-            ),
+            MetricComparison("other_s", other_time, other, "s"),
             MetricComparison("samples_per_s", predicted.samples_per_s, measured.samples_per_s, "1"),
         ]
 
@@ -156,10 +148,8 @@ def _predicted_comm_table(predicted: Result) -> Iterable[CommTableRow]:
     rows_by_key = {(row.op, row.axis): row for row in run.exchanges_per_period}
     for row in predicted.ledger:
         exchange_row = rows_by_key.get((row.op, row.axis), replace(row, bytes=0.0, count=0))
-        num_bytes, count = (
-            steps * row.bytes + exchange_row.bytes,
-            steps * row.count + exchange_row.count,
-        )
+        num_bytes = steps * row.bytes + exchange_row.bytes
+        count = steps * row.count + exchange_row.count
         rows_by_key[row.op, row.axis] = replace(row, bytes=num_bytes, count=count)
     return rows_by_key.values()
 
@@ -197,37 +187,19 @@ class Validation:
             return _format_comparison_table(self.comparisons[0])
         width = max(len(comparison.name) for comparison in self.comparisons)
         header = f"{'plan':<{width}}  {'predicted':>11}  {'measured':>11}  {'error':>8}"
-        return "\n".join(
-            [
-                f"{header}  communication",
-                *(_format_summary_line(comparison, width) for comparison in self.comparisons),
-                *(
-                    line
-                    for comparison in self.comparisons
-                    for line in format_key_changes(
-                        comparison.measured.changes, f"the run and prediction of {comparison.name}"
-                    )
-                ),
-                *dict.fromkeys(
-                    line
-                    for comparison in self.comparisons
-                    for line in format_environment(comparison.measured)
-                ),
-            ]
-        )
+        lines = [f"{header}  communication"]
+        lines += [_format_summary_line(comparison, width) for comparison in self.comparisons]
+        environments = []
+        for comparison in self.comparisons:
+            scope = f"the run and prediction of {comparison.name}"
+            lines += format_key_changes(comparison.measured.changes, scope)
+            environments += format_environment(comparison.measured)
+        return "\n".join([*lines, *dict.fromkeys(environments)])
 
 
-def validate(
-    plans: Sequence[tuple[str, Plan]],
-    options: RunOptions,
-    on_result: Callable[[RunComparison], None] = lambda _: None,
-) -> Validation:
-    """Predict and run named plans in order, calling `on_result` after each."""
-    comparisons = []
-    for name, plan in plans:
-        comparisons.append(predict_and_run(name, plan, options))
-        on_result(comparisons[-1])
-    return Validation(comparisons)
+def validate(plans: Sequence[tuple[str, Plan]], options: RunOptions) -> Validation:
+    """Predict and run named plans in order."""
+    return Validation([predict_and_run(name, plan, options) for name, plan in plans])
 
 
 def _format_summary_line(comparison: RunComparison, width: int) -> str:
@@ -282,7 +254,7 @@ def _format_comm_comparison(comparison: RunComparison) -> list[str]:
     if randomized_rows and comparison.is_comm_as_predicted:
         lines.append("randomized communication (not compared exactly):")
         lines += [
-            f"{_format_comm_row(row)}, {format_quantity(mean, 'B')} predicted on average"
+            f"{format_comm_row(row)}, {format_quantity(mean, 'B')} predicted on average"
             for row, mean in randomized_rows.items()
         ]
     return lines
@@ -292,7 +264,7 @@ def format_comm_table(measured: Iterable[CommTableRow], mismatches: CommMismatch
     """Format the measured communication, or only its mismatched rows."""
     if not mismatches:
         header = "communication: equal to the prediction in bytes and call counts"
-        return [header, *map(_format_comm_row, measured)]
+        return [header, *map(format_comm_row, measured)]
     lines = ["communication: UNEQUAL to the prediction"]
     for predicted_row, measured_row in mismatches:
         row = predicted_row or measured_row
@@ -303,11 +275,6 @@ def format_comm_table(measured: Iterable[CommTableRow], mismatches: CommMismatch
         ]
         lines.append(f"  {row.op} {row.axis}: predicted {descriptions[0]}, sent {descriptions[1]}")
     return lines
-
-
-def _format_comm_row(row: CommTableRow) -> str:
-    size = format_quantity(row.bytes, "B")
-    return f"  {row.op:<20}{row.axis:<14}{row.count:>6}{size:>12}"
 
 
 def _format_values(metric: MetricComparison) -> list[str]:

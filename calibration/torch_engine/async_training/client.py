@@ -30,9 +30,8 @@ class ParameterServerClient:
     """Sends one worker's pushes, pulls and control requests to all servers."""
 
     def __init__(self, connections: ServerConnections) -> None:
-        """Start with no transfers in flight."""
         self._connections = connections
-        self._pending_works: list[dist.Work | None] = []
+        self._pending_works: list[dist.Work] = []
         self._pull_buffer = torch.empty(0)
         self._encoders: list[Codec] = []
 
@@ -62,9 +61,7 @@ class ParameterServerClient:
             messages[server] = encoder.encode(messages[server])
         for connection, message in zip(self._connections.peers, messages, strict=True):
             self._pending_works.append(connection.isend_control(PUSH, count, 0))
-            self._pending_works.append(
-                dist.isend(message, connection.peer, group=connection.data_group)
-            )
+            self._pending_works.append(connection.isend(message))
             # Wait for an acknowledgement, because a Gloo send may complete early.
             self._pending_works.append(connection.irecv_control(1)[1])
 
@@ -85,9 +82,7 @@ class ParameterServerClient:
         shards = self._pull_buffer.split(self._connections.sharding.shard_sizes)
         for connection, shard in zip(self._connections.peers, shards, strict=True):
             self._pending_works.append(connection.isend_control(PULL, min_updates, 0))
-            self._pending_works.append(
-                dist.irecv(shard, connection.peer, group=connection.data_group)
-            )
+            self._pending_works.append(connection.irecv(shard))
 
     def finish_pull(self) -> torch.Tensor:
         """Wait for the last requested parameters and return them."""
@@ -133,7 +128,6 @@ class ParameterServerClient:
     def wait_pending(self) -> None:
         """Wait until all transfers have arrived and the servers have applied them."""
         for work in self._pending_works:
-            assert work is not None, "this rank is in the group"
             work.wait()
         self._pending_works = []
 

@@ -8,7 +8,7 @@ applied push. Neither counts as communication.
 from __future__ import annotations
 
 from itertools import product
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 import torch.distributed as dist
@@ -47,6 +47,14 @@ class PeerConnection(NamedTuple):
     peer: int
     control_group: dist.ProcessGroup
     data_group: dist.ProcessGroup
+
+    def isend(self, values: torch.Tensor) -> dist.Work:
+        """Start sending a tensor on the data group."""
+        return cast("dist.Work", dist.isend(values, self.peer, group=self.data_group))
+
+    def irecv(self, buffer: torch.Tensor) -> dist.Work:
+        """Start receiving a tensor on the data group."""
+        return cast("dist.Work", dist.irecv(buffer, self.peer, group=self.data_group))
 
     def send_control(self, *values: int) -> None:
         """Send integers on the control group."""
@@ -110,8 +118,6 @@ def create_connection(rank_pair: tuple[int, int], groups: ProcessGroups) -> Peer
     control_group, data_group = (new_group(rank_pair, backend="gloo") for _ in range(2))
     if groups.rank not in rank_pair:
         return None
-    assert control_group is not None, "this rank is in the group"
-    assert data_group is not None, "this rank is in the group"
     groups.transport_group_names.add(control_group.group_name)
     groups.server_group_names.add(data_group.group_name)
     return PeerConnection(rank_pair[groups.rank == rank_pair[0]], control_group, data_group)

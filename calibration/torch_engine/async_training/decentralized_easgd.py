@@ -39,7 +39,6 @@ class DecentralizedElasticAveraging:
         groups: ProcessGroups,
         seed: int,
     ) -> None:
-        """Connect to the neighbours and start the responder threads."""
         self._period, self._prefetch = sync.period, sync.prefetch
         self._parameters = parameters
         # Rebound after each step and never mutated, so the responder threads need no lock.
@@ -49,11 +48,9 @@ class DecentralizedElasticAveraging:
         self._outgoing: list[PeerConnection] = []
         incoming: list[PeerConnection] = []
         for requester, responder in permutations(range(num_workers), 2):
-            connection = (
-                create_connection((requester, responder), groups)
-                if responder in graph[requester]
-                else None
-            )
+            if responder not in graph[requester]:
+                continue
+            connection = create_connection((requester, responder), groups)
             if connection is not None:
                 (self._outgoing if groups.rank == requester else incoming).append(connection)
         self._pool = ThreadPoolExecutor(max(len(incoming), 1))
@@ -94,17 +91,14 @@ class DecentralizedElasticAveraging:
     def _start_pulls(self) -> None:
         for connection in self._outgoing:
             peer_weights = torch.empty_like(self._snapshot)
-            work = dist.irecv(peer_weights, connection.peer, group=connection.data_group)
-            assert work is not None, "this rank is in the group"
+            work = connection.irecv(peer_weights)
             self._pull_buffers.append(peer_weights)
             self._pending_works += connection.isend_control(1), work
 
     def _move_towards_neighbors(self) -> None:
         self.wait_pending()
         local_weights = flatten_parameters(self._parameters)
-        differences = [
-            local_weights - peer_weights.to(local_weights) for peer_weights in self._pull_buffers
-        ]
+        differences = [local_weights - weights.to(local_weights) for weights in self._pull_buffers]
         self._pull_buffers = []
         if differences:
             moving_rate = ELASTICITY / (len(differences) + 1)

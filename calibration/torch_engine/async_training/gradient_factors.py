@@ -83,12 +83,8 @@ def gradient_from_factors(
 def factor_payload_size(slices: Sequence[OperatorSlice], num_samples: int) -> int:
     """Return the number of elements that a worker pushes to one server."""
     return sum(
-        op_slice.end - op_slice.start
-        if op_slice.linear is None
-        else num_samples
-        * int(
-            op_slice.linear.num_lookups
-            * (op_slice.linear.in_features + op_slice.linear.out_features)
-        )
-        for op_slice in slices
+        end - start
+        if linear is None
+        else num_samples * int(linear.num_lookups * (linear.in_features + linear.out_features))
+        for start, end, linear in slices
     )

@@ -43,18 +43,12 @@ class SharedWeights:
             thread_group: Defaults to all processes.
         """
         self._thread_group = thread_group
-        self._rank, self._num_threads = (
-            dist.get_rank(thread_group),
-            dist.get_world_size(thread_group),
-        )
+        self._rank = dist.get_rank(thread_group)
+        self._num_threads = dist.get_world_size(thread_group)
         initial_weights = flatten_parameters(parameters)
         with _shared_temp_dir(thread_group) as directory:
-            weights = torch.from_file(
-                str(directory / "weights"),
-                True,
-                initial_weights.numel(),
-                dtype=initial_weights.dtype,
-            )
+            path, size = str(directory / "weights"), initial_weights.numel()
+            weights = torch.from_file(path, shared=True, size=size, dtype=initial_weights.dtype)
             self._next_writer = np.memmap(directory / "turn", np.int64, "r+", shape=1)
             self._lock_file = (directory / "turn").open("rb")
         # All threads write the same values; the barrier keeps a late one from undoing a step.

@@ -30,12 +30,9 @@ class LayerwiseAverager:
         optimizer: torch.optim.Optimizer,
         num_microbatches: int,
     ) -> None:
-        """Snapshot the initial parameters, and register hooks on every layer."""
-        self._period, self._num_microbatches, self._optimizer = (
-            sync.period,
-            num_microbatches,
-            optimizer,
-        )
+        self._period = sync.period
+        self._num_microbatches = num_microbatches
+        self._optimizer = optimizer
         (hyperparameters,) = optimizer.param_groups
         every_step_sync = sync.model_copy(update={"period": 1, "fragments": 1})
         self._param_groups: list[dict[str, Any]] = []
@@ -56,10 +53,9 @@ class LayerwiseAverager:
             self._param_groups.append({**hyperparameters, "params": layer_parameters})
             self._averagers.append(PeriodicAverager(every_step_sync, layer_parameters, group))
             layer.register_forward_pre_hook(partial(self._forward_pre_hook, layer_index))
+            on_grad_ready = partial(self._on_grad_ready, layer_index)
             for parameter in layer_parameters:
-                parameter.register_post_accumulate_grad_hook(
-                    partial(self._on_grad_ready, layer_index)
-                )
+                parameter.register_post_accumulate_grad_hook(on_grad_ready)
         optimizer.param_groups = list(self._param_groups)
         self._missing_grads = self._expected_grad_counts()
         self._step_in_period = 1  # 1-based
@@ -97,10 +93,8 @@ class LayerwiseAverager:
     def _on_grad_ready(self, layer_index: int, _: torch.Tensor) -> None:
         """Count a gradient; step and average a due layer after its last one."""
         self._missing_grads[layer_index] -= 1
-        if (
-            self._missing_grads[layer_index]
-            or self._sync_steps[layer_index] != self._step_in_period
-        ):
+        is_due = self._sync_steps[layer_index] == self._step_in_period
+        if self._missing_grads[layer_index] or not is_due:
             return
         remaining_groups = self._optimizer.param_groups
         # Step only this layer, and exclude it from the step at the end of the pass.

@@ -73,7 +73,6 @@ class PostLocalSgd:
         every_step_averager: ParameterExchange,
         periodic_averager: ParameterExchange,
     ) -> None:
-        """Store the averagers of the two phases."""
         self._cycle_steps = sync.cycle_steps
         self._num_synchronous_steps = self._cycle_steps * synchronous_period_fraction(sync)
         self._every_step_averager, self._periodic_averager = every_step_averager, periodic_averager
@@ -142,16 +141,12 @@ class PeriodicAverager:
             return
         flat = flatten_parameters(self._parameters)
         fragment_weights = flat.split(self._fragment_sizes)
-        for index, (fragment, local_weights) in enumerate(
-            zip(self._fragments, fragment_weights, strict=True)
-        ):
+        for index, fragment in enumerate(self._fragments):
+            local_weights = fragment_weights[index]
             # In the first period, an apply step can come before any average has started.
             is_overlapped = fragment.start_step != fragment.apply_step
-            if (
-                is_overlapped
-                and fragment.apply_step == step_in_period
-                and index in self._pending_deltas
-            ):
+            is_apply_due = is_overlapped and fragment.apply_step == step_in_period
+            if is_apply_due and index in self._pending_deltas:
                 self._apply_average(index, local_weights)
             if fragment.start_step == step_in_period:
                 self._pending_deltas[index] = self._start_average(fragment, local_weights)
@@ -193,9 +188,8 @@ class PeriodicAverager:
         self, fragment: Fragment, local_weights: torch.Tensor
     ) -> tuple[torch.Tensor, PendingReduction]:
         """Start the all-reduce that yields the mean delta of all workers."""
-        return self._start_all_reduce(
-            (fragment.global_weights.detach() - local_weights) / self._group.size()
-        )
+        delta = fragment.global_weights.detach() - local_weights
+        return self._start_all_reduce(delta / self._group.size())
 
     def _apply_average(self, index: int, local_weights: torch.Tensor) -> None:
         """Take the outer step, and move `local_weights` to the new global weights."""

@@ -31,7 +31,6 @@ class ProjectAdamExchange:
     def __init__(
         self, global_plan: Plan, network: nn.Module, client: ParameterServerClient
     ) -> None:
-        """Register the hooks that save inputs and output gradients."""
         self._push_interval, self._client = global_plan.synchronization.n_push, client
         self._parameters = list(network.parameters())
         model, num_servers = global_plan.build_model(), build_process_layout(global_plan).num_hosts
@@ -40,16 +39,11 @@ class ProjectAdamExchange:
             model, num_servers, is_greedy=is_greedy
         )
         self._grad_sum = torch.zeros(int(model.parameters))
+        all_slices = sorted(chain(*self._slices_by_server), key=lambda op_slice: op_slice.start)
         self._factors_by_offset: dict[int, list[torch.Tensor]] = {
-            op_slice.start: []
-            for op_slice in sorted(
-                chain(*self._slices_by_server), key=lambda op_slice: op_slice.start
-            )
-            if op_slice.linear is not None
+            start: [] for start, _, linear in all_slices if linear is not None
         }
-        linears = [
-            submodule for submodule in network.modules() if isinstance(submodule, LinearModule)
-        ]
+        linears = [module for module in network.modules() if isinstance(module, LinearModule)]
         # The slices are sorted by offset, which is the order of the linear modules.
         for factors, module in zip(self._factors_by_offset.values(), linears, strict=True):
             module.register_forward_hook(partial(_save_factors, factors))
@@ -77,15 +71,13 @@ class ProjectAdamExchange:
             if linear is None:
                 yield self._client.gather_from_threads(self._grad_sum[start:end]).mean(0)
                 continue
+            factors = self._factors_by_offset[start]
             # `_save_factors` appends inputs and output gradients alternately.
             inputs, output_grads = (
                 self._client.gather_from_threads(
                     torch.cat([tensor.flatten().cpu() for tensor in tensors])
                 )
-                for tensors in (
-                    self._factors_by_offset[start][::2],
-                    self._factors_by_offset[start][1::2],
-                )
+                for tensors in (factors[::2], factors[1::2])
             )
             yield from (inputs.flatten(), output_grads.flatten() / len(output_grads))
 

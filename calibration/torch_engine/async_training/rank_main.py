@@ -41,11 +41,9 @@ from rehearsal.simulator.primitives.mesh import ParallelDims
 def train_async(task: TrainingTask, global_plan: Plan, rank_context: RankContext) -> RankReport:
     """Train as a worker for a few periods, or serve workers; return the report."""
     participant = build_worker_or_server(task, global_plan, rank_context)
-    return (
-        participant.serve()
-        if isinstance(participant, AsyncParameterServer)
-        else measure_steps(participant, task, rank_context)
-    )
+    if isinstance(participant, AsyncParameterServer):
+        return participant.serve()
+    return measure_steps(participant, task, rank_context)
 
 
 def build_worker_or_server(
@@ -53,16 +51,12 @@ def build_worker_or_server(
 ) -> AsyncWorker | AsyncParameterServer:
     """Build this process's worker or server, with its groups and connections."""
     select_device(task, rank_context, global_plan.world_size)
-    groups = ProcessGroups(
-        ParallelDims(1, global_plan.world_size, 1), rank_context.rank, task.device
-    )
+    dims = ParallelDims(1, global_plan.world_size, 1)
+    groups = ProcessGroups(dims, rank_context.rank, task.device)
     groups.create_groups(("data",))
     local_groups = _create_local_groups(task, global_plan, groups)
-    worker_groups = (
-        _create_worker_groups(global_plan, groups)
-        if has_model_parallel_workers(global_plan)
-        else None
-    )
+    is_model_parallel = has_model_parallel_workers(global_plan)
+    worker_groups = _create_worker_groups(global_plan, groups) if is_model_parallel else None
     sync = global_plan.synchronization
     worker_class = SandblasterReplica if "portions" in sync.spec.keys else AsyncWorker
     build_worker = partial(
@@ -70,18 +64,11 @@ def build_worker_or_server(
     )
     if not sync.has_central_servers:
         return build_worker(task, global_plan, (groups, local_groups), None)
-    connections, replication = (
-        connect_workers_and_servers(global_plan, groups),
-        connect_server_replicas(global_plan, groups),
-    )
-    control_group = (
-        create_intra_worker_group(global_plan, groups)
-        if devices_per_worker(global_plan) > 1
-        else None
-    )
-    partition_links = (
-        connect_partitions(global_plan, groups) if has_model_parallel_workers(global_plan) else []
-    )
+    connections = connect_workers_and_servers(global_plan, groups)
+    replication = connect_server_replicas(global_plan, groups)
+    is_multi_device = devices_per_worker(global_plan) > 1
+    control_group = create_intra_worker_group(global_plan, groups) if is_multi_device else None
+    partition_links = connect_partitions(global_plan, groups) if is_model_parallel else []
     server_group = _create_server_group(global_plan)
     # Branch only here: every process must take part in creating the groups above.
     if rank_context.rank >= global_plan.world_size:
@@ -105,10 +92,8 @@ def build_worker_or_server(
 
 def _create_worker_groups(global_plan: Plan, groups: ProcessGroups) -> WorkerGroups | None:
     """Create the groups of a model-parallel worker's device; None on a server."""
-    control, intra_worker = (
-        create_intra_worker_group(global_plan, groups),
-        create_intra_worker_group(global_plan, groups, None),
-    )
+    control = create_intra_worker_group(global_plan, groups)
+    intra_worker = create_intra_worker_group(global_plan, groups, None)
     num_devices = devices_per_worker(global_plan)
     inter_worker = [
         new_group(range(device, global_plan.world_size, num_devices))

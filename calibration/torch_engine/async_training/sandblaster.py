@@ -54,10 +54,8 @@ class SandblasterReplica(AsyncWorker):
         client, push_interval = self.client, self.global_task.plan.synchronization.n_push
         assert client is not None, "replicas have servers"
         local_parameters, parameters = list(self.parameters.values()), self.exchanged_parameters
-        saved_weights, initial_weights = (
-            flatten_parameters(local_parameters),
-            flatten_parameters(parameters),
-        )
+        saved_weights = flatten_parameters(local_parameters)
+        initial_weights = flatten_parameters(parameters)
         grad_sum, count = torch.zeros_like(initial_weights), 0
         batch = self.steps_done - self.start_step
         while True:

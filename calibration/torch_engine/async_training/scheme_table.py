@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 from torch import nn
 
-from rehearsal.calibration.torch_engine.async_training import update_policies
 from rehearsal.calibration.torch_engine.async_training.ad_psgd import AdPsgdExchange
 from rehearsal.calibration.torch_engine.async_training.client import ParameterServerClient
 from rehearsal.calibration.torch_engine.async_training.decentralized_easgd import (
@@ -28,6 +27,14 @@ from rehearsal.calibration.torch_engine.async_training.server_schemes import (
     StaleSynchronousExchange,
 )
 from rehearsal.calibration.torch_engine.async_training.shard_ownership import OwnedParameters
+from rehearsal.calibration.torch_engine.async_training.update_policies import (
+    UpdatePolicy,
+    build_async_policy,
+    build_backup_worker_policy,
+    build_full_batch_policy,
+    build_quorum_policy,
+    build_stale_synchronous_policy,
+)
 from rehearsal.calibration.torch_engine.async_training.worker_plans import devices_per_worker
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
 from rehearsal.simulator.planning.plan import Plan
@@ -52,7 +59,7 @@ class ServerScheme(NamedTuple):
     """
 
     build_exchange: _ServerExchangeFactory
-    build_policy: Callable[[SynchronizationSection, int], update_policies.UpdatePolicy]
+    build_policy: Callable[[SynchronizationSection, int], UpdatePolicy]
 
 
 def _build_no_exchange(*_: object) -> ParameterExchange:
@@ -129,27 +136,19 @@ PEER_SCHEMES: Mapping[Scheme, _PeerExchangeFactory] = {
     "hogwild": _build_no_exchange,
 }
 SERVER_SCHEMES: Mapping[Scheme, ServerScheme] = {
-    "asynchronous": ServerScheme(
-        _adapt_exchange(DownpourExchange), update_policies.build_async_policy
-    ),
-    "downpour": ServerScheme(_adapt_exchange(DownpourExchange), update_policies.build_async_policy),
-    "sandblaster": ServerScheme(
-        _adapt_exchange(DownpourExchange), update_policies.build_full_batch_policy
-    ),
+    "asynchronous": ServerScheme(_adapt_exchange(DownpourExchange), build_async_policy),
+    "downpour": ServerScheme(_adapt_exchange(DownpourExchange), build_async_policy),
+    "sandblaster": ServerScheme(_adapt_exchange(DownpourExchange), build_full_batch_policy),
     "stale-synchronous": ServerScheme(
         _adapt_exchange_with_workers(StaleSynchronousExchange),
-        update_policies.build_stale_synchronous_policy,
+        build_stale_synchronous_policy,
     ),
-    "backup-workers": ServerScheme(
-        _adapt_exchange(DownpourExchange), update_policies.build_backup_worker_policy
-    ),
+    "backup-workers": ServerScheme(_adapt_exchange(DownpourExchange), build_backup_worker_policy),
     "elastic-averaging": ServerScheme(
-        _adapt_exchange_with_workers(ElasticAveragingExchange), update_policies.build_async_policy
+        _adapt_exchange_with_workers(ElasticAveragingExchange), build_async_policy
     ),
-    "asynchronous-diloco": ServerScheme(
-        _adapt_exchange(AsyncDilocoExchange), update_policies.build_quorum_policy
-    ),
-    "project-adam": ServerScheme(_build_project_adam, update_policies.build_async_policy),
+    "asynchronous-diloco": ServerScheme(_adapt_exchange(AsyncDilocoExchange), build_quorum_policy),
+    "project-adam": ServerScheme(_build_project_adam, build_async_policy),
 }
 
 
@@ -161,12 +160,3 @@ def build_peer_exchange(
     if 1 in {sync.workers, groups.group_size("data"), group and group.size()}:
         return _build_no_exchange()
     return PEER_SCHEMES[sync.scheme](sync, parameters, groups, seed)
-
-
-def build_server_exchange(
-    global_plan: Plan, network: nn.Module, parameters: _Parameters, client: ParameterServerClient
-) -> ParameterExchange:
-    """Build a worker's exchange for a scheme with servers."""
-    return SERVER_SCHEMES[global_plan.synchronization.scheme].build_exchange(
-        global_plan, network, parameters, client
-    )

@@ -127,10 +127,9 @@ class AsyncParameterServer:
         network = build_module(global_plan.build_model(), dtype=dtype, seed=task.seed)
         if task.resume_checkpoint is not None:
             restore_parameters(task.resume_checkpoint, dict(network.named_parameters()))
-        shards = connections.sharding.split_by_server(
-            flatten_parameters(list(network.parameters()))
-        )
-        self._shard = nn.Parameter(shards[connections.shard_index].clone())
+        sharding, shard_index = connections.sharding, connections.shard_index
+        shards = sharding.split_by_server(flatten_parameters(list(network.parameters())))
+        self._shard = nn.Parameter(shards[shard_index].clone())
         self._connections, sync = connections, global_plan.synchronization
         self._is_elastic_center = "centre" in sync.spec.keys
         self._is_lockstep = "bound" in sync.spec.keys and not sync.bound
@@ -143,30 +142,24 @@ class AsyncParameterServer:
         )
         self._optimizer_entries = [(self._optimizer, [self._shard])]
         if task.resume_checkpoint is not None:
-            states = task.resume_checkpoint.optimizer_states.get(
-                server_optimizer_name(global_plan), {}
-            )
-            load_optimizer_state(
-                self._optimizer_entries,
-                get_state_shard(states, connections.sharding, connections.shard_index),
-            )
+            name = server_optimizer_name(global_plan)
+            states = task.resume_checkpoint.optimizer_states.get(name, {})
+            state_shard = get_state_shard(states, sharding, shard_index)
+            load_optimizer_state(self._optimizer_entries, state_shard)
         self._push_sum, self._num_pushes = torch.zeros_like(self._shard), 0
         self._policy = SERVER_SCHEMES[sync.scheme].build_policy(sync, len(connections.peers))
-        self._push_size, self._to_gradient = self._shard.numel(), _identity
+        push_size = self._shard.numel()
+        self._to_gradient: Callable[[Tensor], Tensor] = lambda values: values
         if sync.spec.servers_run_gemms:
-            model, num_servers = (
-                global_plan.build_model(),
-                len(connections.sharding.ranges_by_server),
-            )
             slices = assign_operators_to_servers(
-                model, num_servers, is_greedy=sync.whole_variables
-            )[connections.shard_index]
+                global_plan.build_model(), len(shards), is_greedy=sync.whole_variables
+            )[shard_index]
             samples_per_push = sync.n_push * global_plan.batch.global_ // len(connections.peers)
-            self._push_size = factor_payload_size(slices, samples_per_push)
+            push_size = factor_payload_size(slices, samples_per_push)
             self._to_gradient = partial(
                 gradient_from_factors, slices=slices, num_samples=samples_per_push
             )
-        template = torch.zeros(self._push_size, dtype=connections.push_dtype)
+        template = torch.zeros(push_size, dtype=connections.push_dtype)
         self._channels = list(_build_channels(sync, connections, partition_links, template))
         num_work_items = sync.portions or len(connections.peers)
         self._coordinator = SandblasterCoordinator(num_work_items, sync.backup_portions)
@@ -224,9 +217,8 @@ class AsyncParameterServer:
                 self._barrier(worker)
                 connection.send_control(0)
             else:
-                connection.send_control(
-                    self._handle_coordinator_request(worker, request, argument, work_item)
-                )
+                reply = self._handle_coordinator_request(worker, request, argument, work_item)
+                connection.send_control(reply)
 
     @torch.no_grad()
     def _handle_push(self, worker: int, values: torch.Tensor, count: int) -> None:
@@ -249,10 +241,8 @@ class AsyncParameterServer:
 
         With a staleness bound of 0, a late pull must not see updates of a later step.
         """
-        version, other_workers = (
-            self._policy.version_at_push(worker),
-            self._connected_workers - {worker},
-        )
+        version = self._policy.version_at_push(worker)
+        other_workers = self._connected_workers - {worker}
         return not self._is_lockstep or all(
             self._pulled_versions[other_worker] >= version for other_worker in other_workers
         )
@@ -368,7 +358,3 @@ def server_optimizer_name(global_plan: Plan) -> str:
     if global_plan.synchronization.spec.has_outer_step:
         return "outer"
     return global_plan.training.optimizer
-
-
-def _identity(values: torch.Tensor) -> torch.Tensor:
-    return values

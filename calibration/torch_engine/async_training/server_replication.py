@@ -45,10 +45,8 @@ def connect_server_replicas(global_plan: Plan, groups: ProcessGroups) -> Replica
     num_copies = sync.copies if "copies" in sync.spec.keys else 1
     for primary in range(num_servers):
         for distance in range(1, num_copies):
-            rank_pair = (
-                first_server_rank + primary,
-                first_server_rank + (primary + distance) % num_servers,
-            )
+            secondary = (primary + distance) % num_servers
+            rank_pair = first_server_rank + primary, first_server_rank + secondary
             connection = create_connection(rank_pair, groups)
             if connection is not None and groups.rank == rank_pair[0]:
                 secondaries.append(connection)

@@ -29,7 +29,6 @@ class DownpourExchange:
         parameters: Sequence[nn.Parameter],
         client: ParameterServerClient,
     ) -> None:
-        """Start with no accumulated gradient."""
         self._sync, self._parameters, self._client = sync, parameters, client
         self._grad_sum: torch.Tensor | None = None
 
@@ -62,7 +61,6 @@ class ElasticAveragingExchange:
         client: ParameterServerClient,
         num_workers: int,
     ) -> None:
-        """Start at the center, and prefetch it if the first period needs that."""
         self._period, self._parameters, self._client = sync.period, parameters, client
         self._prefetch = sync.prefetch
         if self._prefetch == self._period:
@@ -102,7 +100,6 @@ class StaleSynchronousExchange:
         client: ParameterServerClient,
         num_workers: int,
     ) -> None:
-        """Start from the initial parameters."""
         self._staleness_bound, self._parameters, self._client = sync.bound, parameters, client
         self._step_weight, self._weights = 1 / num_workers, flatten_parameters(parameters)
         self._min_worker_step = 0  # steps of every worker that the weights include
@@ -130,7 +127,6 @@ class AsyncDilocoExchange:
         parameters: Sequence[nn.Parameter],
         client: ParameterServerClient,
     ) -> None:
-        """Snapshot the initial parameters."""
         self._period, self._parameters, self._client = sync.period, parameters, client
         self._global_weights = flatten_parameters(parameters)
 

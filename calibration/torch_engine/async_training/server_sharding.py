@@ -8,7 +8,7 @@ operators.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from itertools import pairwise
+from itertools import chain, pairwise
 from typing import NamedTuple
 
 import torch
@@ -30,10 +30,7 @@ class ServerSharding(NamedTuple):
     @property
     def shard_sizes(self) -> tuple[int, ...]:
         """Number of parameters on each server."""
-        return tuple(
-            sum(end - start for start, end in server_ranges)
-            for server_ranges in self.ranges_by_server
-        )
+        return tuple(sum(end - start for start, end in ranges) for ranges in self.ranges_by_server)
 
     def split_by_server(self, flat: torch.Tensor) -> list[torch.Tensor]:
         """Split a flat tensor into one shard per server."""
@@ -41,9 +38,7 @@ class ServerSharding(NamedTuple):
 
     def to_model_order(self, concatenated: torch.Tensor) -> torch.Tensor:
         """Reorder the concatenated shards of all servers into parameter order."""
-        ranges = [
-            index_range for server_ranges in self.ranges_by_server for index_range in server_ranges
-        ]
+        ranges = list(chain(*self.ranges_by_server))
         if ranges == sorted(ranges):
             return concatenated
         flat = torch.empty_like(concatenated)

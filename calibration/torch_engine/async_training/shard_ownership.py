@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Mapping
+from itertools import chain
 from typing import Any, NamedTuple
 
 import torch
@@ -52,14 +53,10 @@ class OwnedParameters(list[nn.Parameter]):
         self._group, self.num_devices = groups.intra_worker, groups.intra_worker.size()
         self.inter_worker_group = groups.inter_worker
         offsets, rank = _parameter_offsets(model), groups.intra_worker.rank()
-        parameter_by_shard = {
-            (
-                offsets[name],
-                get_local_shard(parameter)[1],
-                tuple(unpadded_shard(parameter).shape),
-            ): parameter
-            for name, parameter in parameters.items()
-        }
+        parameter_by_shard = {}
+        for name, parameter in parameters.items():
+            shape = tuple(unpadded_shard(parameter).shape)
+            parameter_by_shard[offsets[name], get_local_shard(parameter)[1], shape] = parameter
         self._send_lists: list[list[nn.Parameter]] = [[] for _ in range(self.num_devices)]
         self._recv_lists: list[list[nn.Parameter]] = [[] for _ in range(self.num_devices)]
         holders = _gather_shard_holders(parameter_by_shard, groups.control)
@@ -100,12 +97,10 @@ class OwnedParameters(list[nn.Parameter]):
             [sum(tensor.numel() for tensor in per_device) for per_device in tensor_lists]
             for tensor_lists in (targets, sources)
         )
-        send_buffer = torch.cat(
-            [self._empty, *(tensor for per_device in sources for tensor in per_device)]
-        )
+        send_buffer = torch.cat([self._empty, *chain(*sources)])
         recv_buffer = self._empty.new_empty(sum(recv_sizes))
         dist.all_to_all_single(recv_buffer, send_buffer, recv_sizes, send_sizes, self._group)
-        flat_targets = [tensor for per_device in targets for tensor in per_device]
+        flat_targets = list(chain(*targets))
         segments = (
             recv_buffer.split([tensor.numel() for tensor in flat_targets]) if flat_targets else ()
         )

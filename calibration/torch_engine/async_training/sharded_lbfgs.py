@@ -47,9 +47,8 @@ class ShardedLbfgs(torch.optim.LBFGS):
             # Torch's first step is scaled by the gradient's L1 norm.
             lr /= max(self._all_reduce_scalar(gradient.abs().sum()), 1.0)
         else:
-            self._update_history(
-                self._last_step_and_grad[0], gradient - self._last_step_and_grad[1]
-            )
+            last_step, last_gradient = self._last_step_and_grad
+            self._update_history(last_step, gradient - last_gradient)
         direction = self._compute_direction(gradient)
         self._last_step_and_grad = lr * direction, gradient.clone()
         if self._global_dot(gradient, direction) <= -self.defaults["tolerance_change"]:

@@ -55,6 +55,5 @@ def stagger_start(global_task: TrainingTask, worker: int) -> None:
     """
     sync = global_task.plan.synchronization
     if sync.spec.never_waits(sync):
-        time.sleep(
-            worker * global_task.target_step_times[0][0] / len(global_task.target_step_times)
-        )
+        step_times = global_task.target_step_times
+        time.sleep(worker * step_times[0][0] / len(step_times))

@@ -21,7 +21,6 @@ class UpdatePolicy:
     """
 
     def __init__(self, num_workers: int, pushes_per_update: int = 1) -> None:
-        """Start with all workers active."""
         self.active_workers = set(range(num_workers))
         self._pushes_per_update = pushes_per_update
         self._num_updates = 0
@@ -66,7 +65,6 @@ class StaleSynchronousPolicy(UpdatePolicy):
     """Counts each worker's steps, so that workers can wait for the slowest."""
 
     def __init__(self, num_workers: int) -> None:
-        """Start with no steps completed."""
         super().__init__(num_workers)
         self._steps_by_worker = [0] * num_workers
 
@@ -114,11 +112,9 @@ class QuorumPolicy(UpdatePolicy):
             drops_stale: Drop pushes that were computed on outdated parameters.
         """
         super().__init__(num_workers, pushes_per_update)
-        self._grace_period, self._drops_stale, self._num_workers = (
-            grace_period,
-            drops_stale,
-            num_workers,
-        )
+        self._grace_period = grace_period
+        self._drops_stale = drops_stale
+        self._num_workers = num_workers
         self._participants: set[int] = set()
         self._pulled_versions = [0] * num_workers
         self._quorum_time: Seconds | None = None
@@ -156,10 +152,8 @@ class QuorumPolicy(UpdatePolicy):
     @override
     def time_until_update(self) -> Seconds | None:
         """Return the rest of the grace period, or None without a quorum."""
-        if (
-            len(self._participants) + self._num_workers - len(self.active_workers)
-            < self._pushes_per_update
-        ):
+        num_inactive = self._num_workers - len(self.active_workers)
+        if len(self._participants) + num_inactive < self._pushes_per_update:
             return None
         if self._quorum_time is None:
             self._quorum_time = time.monotonic()

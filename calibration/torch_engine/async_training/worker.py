@@ -41,8 +41,8 @@ from rehearsal.calibration.torch_engine.async_training.optimizer_state import (
     load_optimizer_state,
 )
 from rehearsal.calibration.torch_engine.async_training.scheme_table import (
+    SERVER_SCHEMES,
     build_peer_exchange,
-    build_server_exchange,
 )
 from rehearsal.calibration.torch_engine.async_training.server import server_optimizer_name
 from rehearsal.calibration.torch_engine.async_training.shard_ownership import (
@@ -65,6 +65,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies.units import Seconds
 
 _PERIOD_KEY, _DYNAMIC_STEPS_KEY = "synchronization.period", "synchronization.dynamic_steps"
+_OverlappedExchange = PeriodicAverager | LayerwiseAverager | DecentralizedElasticAveraging
 
 
 class AsyncWorker(Trainer):
@@ -109,9 +110,8 @@ class AsyncWorker(Trainer):
         super().__init__(replace(task, all_reduce_specs=()), local_groups, None, progress)
         if task.resume_checkpoint is not None:
             restore_parameters(task.resume_checkpoint, self.parameters)
-        self.start_step = self.steps_done = (
-            task.resume_checkpoint.steps if task.resume_checkpoint is not None else 0
-        )
+        self.start_step = task.resume_checkpoint.steps if task.resume_checkpoint else 0
+        self.steps_done = self.start_step
         self._global_groups, self.global_task = global_groups, replace(task, plan=global_plan)
         self._period = global_plan.synchronization.cycle_steps
         self.client = client
@@ -121,16 +121,12 @@ class AsyncWorker(Trainer):
             self.optimizer.reload_changed_weights = True
         self.optimizer.register_step_pre_hook(self._sleep_until_deadline)
         self._shared_weights = self._share_weights(thread_group)
-        sync, parameters = (
-            global_plan.synchronization,
-            self._select_exchanged_parameters(worker_groups),
-        )
+        sync = global_plan.synchronization
+        parameters = self._select_exchanged_parameters(worker_groups)
         self.exchanged_parameters, stage = parameters, self.local_model.stages[0]
         # The rank that this device would have if all workers formed one mesh.
-        batch_rank = (
-            self._worker_index * local_groups.ranks_per_stage
-            + local_groups.rank % local_groups.ranks_per_stage
-        )
+        stage_size = local_groups.ranks_per_stage
+        batch_rank = self._worker_index * stage_size + local_groups.rank % stage_size
         if sync.threads:  # each thread is a mesh of one, but has its own samples
             batch_rank = global_groups.rank
         self._batch_position = ProcessGroups(
@@ -138,7 +134,8 @@ class AsyncWorker(Trainer):
         )
         self._exchange: ParameterExchange
         if client is not None:
-            self._exchange = build_server_exchange(global_plan, stage.chunk, parameters, client)
+            build_exchange = SERVER_SCHEMES[sync.scheme].build_exchange
+            self._exchange = build_exchange(global_plan, stage.chunk, parameters, client)
         elif sync.by_layer and global_groups.has_group("data"):
             assert isinstance(self.optimizer, torch.optim.Optimizer), (
                 "workers do not use ZeRO-1 or 2"
@@ -215,9 +212,7 @@ class AsyncWorker(Trainer):
             run_period()
             if client is not None:
                 client.wait_pending()
-            if isinstance(
-                exchange, PeriodicAverager | LayerwiseAverager | DecentralizedElasticAveraging
-            ):
+            if isinstance(exchange, _OverlappedExchange):
                 exchange.wait_pending()
 
         return profile_spans(run_and_wait, get_device(self.task.device))
@@ -226,10 +221,7 @@ class AsyncWorker(Trainer):
     def close(self) -> None:
         """Save a checkpoint, and disconnect from the servers or neighbours."""
         super().close()
-        if isinstance(
-            self._exchange,
-            AdPsgdExchange | PeriodicAverager | LayerwiseAverager | DecentralizedElasticAveraging,
-        ):
+        if isinstance(self._exchange, AdPsgdExchange | _OverlappedExchange):
             self._exchange.close()
         if self._shared_weights is not None:
             self._shared_weights.close()
@@ -271,16 +263,14 @@ class AsyncWorker(Trainer):
         weights = gather_full_parameters(self.local_model, self.groups)
         states = {}
         if self.client is not None:
-            states[server_optimizer_name(self.global_task.plan)] = (
-                self.client.fetch_optimizer_state()
-            )
+            name = server_optimizer_name(self.global_task.plan)
+            states[name] = self.client.fetch_optimizer_state()
         for name, entries in self._optimizers_by_name().items():
             # The servers may have saved state under the same name; keep it if there is no local
             # one.
             states[name] = flatten_optimizer_state(entries) or states.get(name, {})
-        save_checkpoint(
-            self.task.checkpoint_path, TrainingCheckpoint(self.steps_done, weights, states)
-        )
+        checkpoint = TrainingCheckpoint(self.steps_done, weights, states)
+        save_checkpoint(self.task.checkpoint_path, checkpoint)
 
     def _optimizers_by_name(self) -> dict[str, OptimizerEntries]:
         """Return this worker's optimizers and parameters, by name in checkpoints."""

@@ -131,11 +131,8 @@ def _layerwise_issues(global_plan: Plan) -> Iterator[PlanIssue]:
         "L-BFGS": global_plan.training.optimizer == "lbfgs",
     }
     for name in (name for name, is_used in conflicts.items() if is_used):
-        yield PlanIssue(
-            key,
-            f"layer-wise parameter averaging combined with {name} {UNSUPPORTED_MESSAGE}",
-            "remove the key",
-        )
+        problem = f"layer-wise parameter averaging combined with {name} {UNSUPPORTED_MESSAGE}"
+        yield PlanIssue(key, problem, "remove the key")
 
 
 def _project_adam_issues(global_plan: Plan) -> Iterator[PlanIssue]:

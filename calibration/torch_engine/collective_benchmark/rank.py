@@ -42,11 +42,7 @@ def _measure_operation(
     task: CollectiveTask, operation: CollectiveOperation, rank_context: RankContext
 ) -> OperationTiming:
     device, world_size = get_device(task.device), rank_context.world_size
-    count = (
-        task.num_elements // world_size
-        if operation.pattern in _GATHER_PATTERNS
-        else task.num_elements
-    )
+    count = task.num_elements // (world_size if operation.pattern in _GATHER_PATTERNS else 1)
     make_data = partial(_make_test_data, count, task.device)
     buffer = make_data(rank_context.rank)
     peers = P2PCommunicator(group_ranks=range(world_size), rank=rank_context.rank, timeout=None)

@@ -136,11 +136,10 @@ class MeasuredCollective:
         calls, num_ranks = plan.collective.calls, plan.num_ranks
         size, time = round(plan.collective.size / calls), operation.time_s / calls
         algbw = convert_to_unit(size / time, "GB/s")
+        num_blocks = num_ranks if operation.pattern in _PER_RANK_COUNT_PATTERNS else 1
         return (
             size,
-            size
-            // DTYPE_BYTES
-            // (num_ranks if operation.pattern in _PER_RANK_COUNT_PATTERNS else 1),
+            size // DTYPE_BYTES // num_blocks,
             "float",
             "sum" if operation.pattern in _REDUCING_PATTERNS else "none",
             0 if operation.pattern in _ROOTED_PATTERNS else -1,

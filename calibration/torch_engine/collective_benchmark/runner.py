@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
-from importlib import import_module
-from typing import Any
 
 from rehearsal.calibration.torch_engine.collective_benchmark.result import (
     MeasuredCollective,
@@ -26,6 +24,7 @@ from rehearsal.calibration.torch_engine.processes.gpus import (
 )
 from rehearsal.calibration.torch_engine.processes.launch import detect_launch
 from rehearsal.calibration.torch_engine.processes.memory_check import free_memory
+from rehearsal.calibration.torch_engine.processes.rank import call_on_rank
 from rehearsal.calibration.torch_engine.processes.slots import local_slots
 from rehearsal.calibration.torch_engine.processes.torchrun import LaunchedWorld
 from rehearsal.calibration.torch_engine.processes.world import LocalWorld, WorldTimeouts
@@ -109,7 +108,8 @@ def _run_on_ranks(
     task: CollectiveTask, num_ranks: int, options: RunOptions
 ) -> list[CollectiveRankReport]:
     """Run the task and return all ranks' reports, on every launched process."""
-    launch, rank_fn = detect_launch(), partial(_benchmark_rank, task)
+    launch = detect_launch()
+    rank_fn = partial(call_on_rank, "collective_benchmark.rank", "benchmark_rank", task)
     if launch is None:
         check_process_count(num_ranks)
         backend = _select_backend(task, num_ranks, options, None)
@@ -146,22 +146,11 @@ def _select_backend(
         algorithm and pattern in {"all-to-all", "neighbour-exchange"}
         for pattern, algorithm in task.operations
     )
-    required_bytes = (
-        ranks_per_device
-        * (_BUFFERS_PER_RANK + 2 * num_ranks * has_pairwise_blocks)
-        * DTYPE_BYTES
-        * task.num_elements
-    )
+    num_buffers = _BUFFERS_PER_RANK + 2 * num_ranks * has_pairwise_blocks
+    required_bytes = ranks_per_device * num_buffers * DTYPE_BYTES * task.num_elements
     if required_bytes > free_bytes:
         raise Infeasible(
             f"the buffers of {ranks_per_device} ranks need {format_quantity(required_bytes, 'B')},"
             f" but {format_quantity(free_bytes, 'B')} are free; reduce collective.size"
         )
     return backend
-
-
-def _benchmark_rank(task: CollectiveTask, rank_context: Any) -> CollectiveRankReport:
-    # Imported by name, so that only the ranks load torch.
-    rank_module = import_module("rehearsal.calibration.torch_engine.collective_benchmark.rank")
-    report: CollectiveRankReport = rank_module.benchmark_rank(task, rank_context)
-    return report

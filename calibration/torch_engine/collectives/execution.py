@@ -66,23 +66,16 @@ def start_round(
     p2p_round: P2PRound, blocks: Sequence[Tensor], peers: P2PCommunicator
 ) -> PendingRound:
     """Start the sends and receives of one round."""
-    recv_buffers = [_allocate_recv_buffer(transfer, blocks) for transfer in p2p_round.receives]
-    send_buffers = [_pack_blocks(transfer, blocks) for transfer in p2p_round.sends]
+    sends, receives = p2p_round
+    recv_buffers = [
+        blocks[0].new_empty(sum(len(blocks[k]) for k in transfer.blocks)) for transfer in receives
+    ]
+    send_buffers = [_pack_blocks(transfer, blocks) for transfer in sends]
     works = peers.batch_isend_irecv(
-        [
-            (transfer.peer, buffer)
-            for transfer, buffer in zip(p2p_round.receives, recv_buffers, strict=True)
-        ],
-        [
-            (transfer.peer, message)
-            for transfer, message in zip(p2p_round.sends, send_buffers, strict=True)
-        ],
+        [(transfer.peer, buffer) for transfer, buffer in zip(receives, recv_buffers, strict=True)],
+        [(transfer.peer, buffer) for transfer, buffer in zip(sends, send_buffers, strict=True)],
     )
     return PendingRound(p2p_round, blocks, peers, works, recv_buffers, send_buffers)
-
-
-def _allocate_recv_buffer(transfer: BlockTransfer, blocks: Sequence[Tensor]) -> Tensor:
-    return blocks[0].new_empty(sum(len(blocks[k]) for k in transfer.blocks))
 
 
 def _pack_blocks(transfer: BlockTransfer, blocks: Sequence[Tensor]) -> Tensor:

@@ -61,9 +61,8 @@ def run_collective_algorithm(
     )
     buffer = prepare(tensor, peers, num_ranks, rank_rounds.steps)
     if rank_rounds.rounds:
-        execute_rounds(
-            rank_rounds.rounds, split_into_blocks(buffer, rank_rounds.steps[0].num_blocks), peers
-        )
+        blocks = split_into_blocks(buffer, rank_rounds.steps[0].num_blocks)
+        execute_rounds(rank_rounds.rounds, blocks, peers)
     return extract(buffer, peers, num_ranks)
 
 

@@ -87,7 +87,6 @@ class RandomKCodec:
     """Sends values at random indices, which both ends redraw at every `encode`."""
 
     def __init__(self, sync: SynchronizationSection, dtype: torch.dtype) -> None:
-        """Start before the first message."""
         self._sync, self._dtype, self._num_messages = sync, dtype, 0
 
     def encode(self, values: Tensor) -> Tensor:
@@ -143,7 +142,6 @@ class ErrorFeedback:
     """A codec that adds the compression error of one vector to the next."""
 
     def __init__(self, codec: Codec) -> None:
-        """Start with no error."""
         self._codec = codec
         self._error: Tensor | None = None
 

@@ -43,10 +43,8 @@ def start_payload_all_reduce(
         values: May be overwritten.
     """
     if payload in _INTEGER_PAYLOAD_BITS:
-        codec, bits = (
-            BlockQuantizationCodec(_INTEGER_PAYLOAD_BITS[payload]),
-            _INTEGER_PAYLOAD_BITS[payload],
-        )
+        bits = _INTEGER_PAYLOAD_BITS[payload]
+        codec = BlockQuantizationCodec(bits)
         steps = sum_by_all_to_all([codec] * group.size(), codec, group, values)
     else:
         values = values.to(_FLOAT_PAYLOADS[payload]) if payload else values

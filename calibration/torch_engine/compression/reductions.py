@@ -43,11 +43,8 @@ class PendingReduction:
 
     @torch.no_grad()
     def _advance(self) -> Any:
-        with (
-            nullcontext()
-            if self._transport_group is None
-            else as_transport_group(self._transport_group)
-        ):
+        group = self._transport_group
+        with nullcontext() if group is None else as_transport_group(group):
             return next(self._steps, None)
 
 

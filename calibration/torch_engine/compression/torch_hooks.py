@@ -56,7 +56,6 @@ class PowerSgdReduction:
     """
 
     def __init__(self, rank: int, shapes: Sequence[torch.Size], group: dist.ProcessGroup) -> None:
-        """Prepare for a bucket with tensors of these shapes."""
         self._group = group
         self._matrix_shapes = [shape for shape in shapes if len(shape) > 1]
         self._state = powerSGD_hook.PowerSGDState(

@@ -13,7 +13,7 @@ import numpy as np
 
 from rehearsal.calibration.torch_engine.data.image_folder import ImageFolderDataset
 from rehearsal.calibration.torch_engine.data.issues import data_issue
-from rehearsal.calibration.torch_engine.data.token_file import TokenFileDataset, min_num_tokens
+from rehearsal.calibration.torch_engine.data.token_file import TokenFileDataset
 from rehearsal.models.input_output import first_operator, logits_shape, loss_kind, sample_shape
 from rehearsal.models.model import Model
 from rehearsal.models.operators import Embedding
@@ -33,13 +33,12 @@ def load_dataset(
         PlanError: The data is invalid or does not match the model.
     """
     dataset = _open_dataset(path, model)
-    file_issues = list(dataset.find_issues()) if isinstance(dataset, TokenFileDataset) else []
-    if file_issues:
-        raise PlanError(file_issues)
+    if isinstance(dataset, TokenFileDataset) and (issues := list(dataset.find_issues())):
+        raise PlanError(issues)
     if dataset.num_samples < batch_size:
         problem = f"{path} has {dataset.num_samples} samples, but a global batch needs {batch_size}"
         if isinstance(dataset, TokenFileDataset):
-            min_tokens = min_num_tokens(dataset.seq_len, batch_size)
+            min_tokens = int(batch_size) * dataset.seq_len + 1
             problem += (
                 f" samples of {dataset.seq_len} tokens (at least {min_tokens} tokens in the file)"
             )
@@ -51,8 +50,7 @@ def load_dataset(
     else:
         selected = replace(dataset, files=tuple(dataset.files[index] for index in order))
     # Check the contents only now, so that samples that the run skips are never read.
-    issues = list(selected.find_issues())
-    if issues:
+    if issues := list(selected.find_issues()):
         raise PlanError(issues)
     return selected
 
@@ -73,11 +71,9 @@ def _open_dataset(path: Path, model: Model) -> DiskDataset:
         problem = f"{path} does not exist"
         raise PlanError([data_issue(problem, "pass a file or a directory")])
     if is_language_model != path.is_file():
-        expected_layout = (
-            "a single token file"
-            if is_language_model
-            else "a directory with one subdirectory per class"
-        )
+        expected_layout = "a directory with one subdirectory per class"
+        if is_language_model:
+            expected_layout = "a single token file"
         problem = f"{path} is a {'directory' if path.is_dir() else 'file'}"
         raise PlanError([data_issue(problem, f"{model.name} needs {expected_layout}")])
     if isinstance(first_op, Embedding):

@@ -17,7 +17,6 @@ import numpy as np
 
 from rehearsal.calibration.torch_engine.data.issues import data_issue
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.topologies.units import Count
 
 Array = np.ndarray[Any, np.dtype[Any]]
 _UINT16_VOCABULARY_LIMIT = 2**16
@@ -55,10 +54,9 @@ class TokenFileDataset:
             return
         for sample_index in self.sample_order:
             sample = tokens[sample_index * self.seq_len : (sample_index + 1) * self.seq_len + 1]
-            if sample.max() >= self.vocab_size or sample.min() < 0:
-                position = sample_index * self.seq_len + int(
-                    np.argmax((sample >= self.vocab_size) | (sample < 0))
-                )
+            is_invalid = (sample >= self.vocab_size) | (sample < 0)
+            if is_invalid.any():
+                position = sample_index * self.seq_len + int(np.argmax(is_invalid))
                 problem = (
                     f"token {position} of {self.path} is {tokens[position]}, but the"
                     f" vocabulary has {self.vocab_size} entries"
@@ -86,8 +84,3 @@ class TokenFileDataset:
             return tokens
         dtype = np.uint16 if self.vocab_size <= _UINT16_VOCABULARY_LIMIT else np.uint32
         return np.memmap(self.path, dtype=dtype, mode="r")
-
-
-def min_num_tokens(seq_len: int, num_samples: Count) -> int:
-    """Return the tokens needed for `num_samples`; the last one is only a target."""
-    return int(num_samples) * seq_len + 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from torch import nn
 
@@ -32,17 +33,12 @@ class BucketHooks:
         self._expected_counts = [len(bucket) * num_passes for bucket in buckets]
         self._missing_counts = list(self._expected_counts)
         self._next_bucket = 0
-        self._bucket_by_id = {
-            id(bucket_parameter): index
-            for index, bucket in enumerate(buckets)
-            for bucket_parameter in bucket
-        }
-        for bucket in buckets:
+        for index, bucket in enumerate(buckets):
             for parameter in bucket:
-                parameter.register_post_accumulate_grad_hook(self._on_grad_ready)
+                parameter.register_post_accumulate_grad_hook(partial(self._on_grad_ready, index))
 
-    def _on_grad_ready(self, parameter: nn.Parameter) -> None:
-        self._missing_counts[self._bucket_by_id[id(parameter)]] -= 1
+    def _on_grad_ready(self, bucket_index: int, _: nn.Parameter) -> None:
+        self._missing_counts[bucket_index] -= 1
         while (
             self._next_bucket < len(self._missing_counts)
             and not self._missing_counts[self._next_bucket]

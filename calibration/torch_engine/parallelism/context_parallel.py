@@ -66,19 +66,19 @@ def apply_context_parallel(
                 module.positions = positions
             if isinstance(module, FlashAttentionModule):
                 is_causal = module.operator.is_causal
-                attention_fn = partial(
-                    _ring_attention, AttentionRing(group, is_causal, is_balanced)
-                )
+                attention_fn: Any = RingAttention.apply
+                extra_args: tuple[Any, ...] = (AttentionRing(group, is_causal, is_balanced),)
                 if not is_ring:
                     # Gathered keys are in rank order, so `is_causal` would mask the wrong ones.
                     mask = positions[:, None] >= torch.cat(positions_by_rank) if is_causal else None
-                    attention_fn = partial(_all_gather_attention, group, mask)
-                module.forward = partial(_attention_forward, module, attention_fn)  # type: ignore[method-assign]
+                    attention_fn, extra_args = _AllGatherAttention.apply, (group, mask)
+                module.forward = partial(_attention_forward, module, attention_fn, extra_args)  # type: ignore[method-assign]
 
 
 def _attention_forward(
     module: FlashAttentionModule,
-    attention_fn: Callable[[Tensor, Tensor], Tensor],
+    attention_fn: Callable[..., Tensor],
+    extra_args: tuple[Any, ...],
     heads: QkvTensors,
 ) -> Tensor:
     """Attend from this rank's queries to the keys of all ranks."""
@@ -87,19 +87,7 @@ def _attention_forward(
     queries_per_kv = operator.heads // (operator.kv_heads or operator.heads)
     # GQA heads arrive repeated; send each key and value head only once.
     local_kv = torch.cat((keys[:, ::queries_per_kv], values[:, ::queries_per_kv]), dim=-1)
-    return attention_fn(queries, local_kv)
-
-
-def _ring_attention(ring: AttentionRing, queries: Tensor, local_kv: Tensor) -> Tensor:
-    output: Tensor = RingAttention.apply(queries, local_kv, ring)
-    return output
-
-
-def _all_gather_attention(
-    group: dist.ProcessGroup, mask: Tensor | None, queries: Tensor, local_kv: Tensor
-) -> Tensor:
-    output: Tensor = _AllGatherAttention.apply(queries, local_kv, group, mask)
-    return output
+    return attention_fn(queries, local_kv, *extra_args)
 
 
 def _attend_to_gathered(queries: Tensor, gathered_kv: Tensor, mask: Tensor | None) -> Tensor:

@@ -15,7 +15,10 @@ from torch import nn
 
 from rehearsal.calibration.modules import StageModule
 from rehearsal.calibration.torch_engine.compression.reductions import PendingReduction, Reduction
-from rehearsal.calibration.torch_engine.parallelism.bucket_hooks import BucketHooks
+from rehearsal.calibration.torch_engine.parallelism.bucket_hooks import (
+    BucketHooks,
+    split_into_buckets,
+)
 from rehearsal.calibration.torch_engine.parallelism.ddp import ReplicaGroup, start_all_reduce
 from rehearsal.calibration.torch_engine.parallelism.gradient_reduction import PendingGradientSum
 from rehearsal.topologies.units import Bytes
@@ -80,16 +83,12 @@ def build_stage_buckets(
     chunk: StageModule, bucket_bytes: Bytes, excluded_ids: set[int]
 ) -> list[list[nn.Parameter]]:
     """Group a stage's trainable parameters into buckets, as DDP would."""
-    buckets: list[list[nn.Parameter]] = []
-    open_bucket: list[nn.Parameter] = []
-    for parameter in _parameters_in_backward_order(chunk):
-        if id(parameter) in excluded_ids or not parameter.requires_grad:
-            continue
-        open_bucket.append(parameter)
-        if sum(bucket_parameter.nbytes for bucket_parameter in open_bucket) >= bucket_bytes:
-            buckets.append(open_bucket)
-            open_bucket = []
-    return [*buckets, open_bucket] if open_bucket else buckets
+    parameters = [
+        parameter
+        for parameter in _parameters_in_backward_order(chunk)
+        if id(parameter) not in excluded_ids and parameter.requires_grad
+    ]
+    return split_into_buckets(parameters, bucket_bytes)
 
 
 def _parameters_in_backward_order(chunk: StageModule) -> Iterator[nn.Parameter]:

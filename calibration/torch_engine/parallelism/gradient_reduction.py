@@ -41,13 +41,13 @@ class PendingGradientSum(NamedTuple):
 
 
 @torch.no_grad()
-def start_gradient_all_reduce(
+def all_reduce_gradients(
     parameters: Iterable[nn.Parameter],
     replica_group: ReplicaGroup | None,
     dtype: torch.dtype,
     divisor: int = 1,
-) -> PendingGradientSum:
-    """Start summing gradients across ranks as one message.
+) -> None:
+    """Sum gradients across ranks as one message, and divide them by `divisor`.
 
     Args:
         replica_group: None if there is no other rank; gradients are then only divided.
@@ -56,17 +56,7 @@ def start_gradient_all_reduce(
     gradients = [to_local_tensor(tensor.grad) for tensor in parameters if tensor.grad is not None]
     flat = torch.cat([tensor.flatten().to(dtype) for tensor in gradients]).div_(divisor)
     work = None if replica_group is None else start_all_reduce(flat, replica_group)
-    return PendingGradientSum(gradients, flat, work)
-
-
-def all_reduce_gradients(
-    parameters: Iterable[nn.Parameter],
-    replica_group: ReplicaGroup | None,
-    dtype: torch.dtype,
-    divisor: int = 1,
-) -> None:
-    """Sum gradients across ranks as one message, and divide them by `divisor`."""
-    start_gradient_all_reduce(parameters, replica_group, dtype, divisor).finish()
+    PendingGradientSum(gradients, flat, work).finish()
 
 
 @torch.no_grad()

@@ -98,16 +98,10 @@ class GradientTransport:
 
     def _all_reduce(self, tensor: Tensor) -> None:
         spec, group_ranks = self._spec_by_size[tensor.nbytes]
-        communicator = P2PCommunicator(
-            group_ranks=group_ranks,
-            rank=group_ranks.index(self._rank),
-            group=self._group,
-            timeout=None,
-        )
+        rank = group_ranks.index(self._rank)
+        peers = P2PCommunicator(group_ranks=group_ranks, rank=rank, group=self._group, timeout=None)
         algorithm = COLLECTIVE_ALGORITHMS["all-reduce", spec.algorithm]
         with torch.no_grad():
-            run_collective_algorithm(
-                algorithm, tensor, communicator, len(group_ranks), spec.options
-            )
+            run_collective_algorithm(algorithm, tensor, peers, len(group_ranks), spec.options)
         if self.recorder is not None:
             self.recorder.record_message("all-reduce", "data", len(group_ranks), tensor.nbytes)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import nullcontext
 from typing import Any
 
@@ -10,9 +9,8 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 from torch.nn.parallel import DistributedDataParallel
 
+from rehearsal.calibration.torch_engine.parallelism.sample_slices import LossFn
 from rehearsal.simulator.primitives.schedules.actions import RankSchedule
-
-LossFn = Callable[[Any, Any], Tensor]
 
 
 def run_microbatches(  # noqa: PLR0913 - independent inputs of a step
@@ -39,9 +37,9 @@ def run_microbatches(  # noqa: PLR0913 - independent inputs of a step
         is_synced = microbatch == last_backward.microbatch
         with _maybe_no_sync(module, is_synced=is_synced):
             if action.kind == "F":
-                pending_losses[microbatch] = loss_fn(
-                    _call_module(module, inputs[microbatch]), targets[microbatch]
-                )
+                batch = inputs[microbatch]
+                args = batch if isinstance(batch, tuple) else (batch,)
+                pending_losses[microbatch] = loss_fn(module(*args), targets[microbatch])
                 losses.append(pending_losses[microbatch].detach())
             else:
                 if isinstance(module, FSDPModule):
@@ -49,10 +47,6 @@ def run_microbatches(  # noqa: PLR0913 - independent inputs of a step
                     module.set_requires_gradient_sync(is_reduced)
                 (pending_losses.pop(microbatch) / num_microbatches).backward()
     return losses
-
-
-def _call_module(module: nn.Module, inputs: Any) -> Any:
-    return module(*inputs) if isinstance(inputs, tuple) else module(inputs)
 
 
 def _maybe_no_sync(module: nn.Module, *, is_synced: bool) -> Any:

@@ -83,13 +83,8 @@ def find_microbatch_paths(schedule: Schedule) -> MicrobatchPaths:
     for microbatch, _, rank in forward_passes:
         ranks_by_microbatch[microbatch] = (*ranks_by_microbatch.get(microbatch, ()), rank)
     distinct_paths = tuple(dict.fromkeys(ranks_by_microbatch.values()))
-    return MicrobatchPaths(
-        distinct_paths,
-        tuple(
-            distinct_paths.index(ranks_by_microbatch[index])
-            for index in sorted(ranks_by_microbatch)
-        ),
-    )
+    path_indices = map(distinct_paths.index, ranks_by_microbatch.values())
+    return MicrobatchPaths(distinct_paths, tuple(path_indices))
 
 
 def to_torch_actions(schedule: Schedule, paths: MicrobatchPaths) -> TorchActionsByRank:
@@ -166,10 +161,8 @@ def _send_recv_actions(
     # Consecutive stages on one rank hand over their tensors without a message.
     if target != rank:
         yield rank, _to_torch_action(action, paths, f"SEND_{direction}")
-        yield (
-            target,
-            _to_torch_action(action._replace(stage=next_stage), paths, f"RECV_{direction}"),
-        )
+        next_action = action._replace(stage=next_stage)
+        yield target, _to_torch_action(next_action, paths, f"RECV_{direction}")
 
 
 def _to_torch_action(action: Action, paths: MicrobatchPaths, action_type: str) -> _Action:
@@ -240,10 +233,8 @@ class _PathStage(PipelineStage):
         num_torch_stages = paths.torch_stage_index(paths.num_stages, len(paths.ranks_by_path))
         self.is_static = bool(boundaries)
         example_tensors = [
-            _make_example_tensors(
-                boundaries[boundary_index], device, has_gradient=boundary_index > 0
-            )
-            for boundary_index in (self.model_stage_index, self.model_stage_index + 1)
+            _make_example_tensors(boundaries[index], device, has_gradient=index > 0)
+            for index in (self.model_stage_index, self.model_stage_index + 1)
             if boundaries
         ]
         super().__init__(

@@ -98,11 +98,7 @@ class SampleSliceRunner:
     def _start_gather(self, activations: Tensor, index: int) -> _PendingTensor:
         """Start collecting the activations of a slice."""
         if self.scheme != "in-turn":
-            local_slice = (
-                activations
-                if self.scheme == "all-at-once"
-                else _local_slice(activations, self, index)
-            )
+            local_slice = activations.chunk(self.num_slices)[index]
             return _PendingTensor(*start_all_gather(local_slice, self.group))
         is_source = index == self.group.rank()
         buffer = activations.clone() if is_source else torch.empty_like(activations)
@@ -147,10 +143,6 @@ def select_sample_slice(values: Tensor, scheme: DenseScheme, index: int) -> Tens
     if scheme == "all-at-once":
         return values.flatten(0, 1)
     return values.chunk(len(values), dim=1)[index].flatten(0, 1)
-
-
-def _local_slice(activations: Tensor, runner: SampleSliceRunner, index: int) -> Tensor:
-    return activations.chunk(runner.group.size())[index]
 
 
 class _LossWithGradient(torch.autograd.Function):

@@ -79,7 +79,6 @@ class Halo:
     """
 
     def __init__(self, sliding: SlidingWindow, group: dist.ProcessGroup) -> None:
-        """Find the borders that this rank sends and receives."""
         input_patches = split_into_patches(sliding.input_size, group.size())
         output_patches = split_into_patches(sliding.output_size, group.size())
         extended_patches = [
@@ -87,11 +86,9 @@ class Halo:
         ]
         rank, self._group = group.rank(), group
         self.full_region = Region(*map(range, sliding.input_size))
-        self.local_region, self.extended_region, self.output_region = (
-            input_patches[rank],
-            extended_patches[rank],
-            output_patches[rank],
-        )
+        self.local_region = input_patches[rank]
+        self.extended_region = extended_patches[rank]
+        self.output_region = output_patches[rank]
         self._send_regions = [self.local_region.intersect(region) for region in extended_patches]
         self._recv_regions = [self.extended_region.intersect(region) for region in input_patches]
         pairs = permutations(range(group.size()), 2)
@@ -172,9 +169,8 @@ def apply_spatial_partitioning(
             else:
                 module.register_forward_pre_hook(partial(_halo_pre_hook, halo))
             if layer.layer == model.layers[-1] and step is layer.steps[-1]:
-                area_fraction = prod(halo.output_region.shape) / prod(
-                    operator.sliding_window.output_size
-                )
+                full_area = prod(operator.sliding_window.output_size)
+                area_fraction = prod(halo.output_region.shape) / full_area
                 module.register_forward_hook(partial(_scale_grad_by_area, area_fraction))
 
 
@@ -201,9 +197,8 @@ def _crop_pre_hook(halo: Halo, _: nn.Module, inputs: tuple[Tensor]) -> Tensor:
 def _smooth_patch(halo: Halo, window_size: int, values: Tensor) -> Tensor:
     """Smooth a patch for contrast normalization, ignoring positions outside the map."""
     inside_mask = values.new_zeros((1, 1, *halo.extended_region.shape))
-    halo.extended_region.intersect(halo.full_region).view(inside_mask, halo.extended_region).fill_(
-        1
-    )
+    inside_region = halo.extended_region.intersect(halo.full_region)
+    inside_region.view(inside_mask, halo.extended_region).fill_(1)
     sums, counts = (
         functional.avg_pool2d(tensor, window_size, 1) for tensor in (halo(values), inside_mask)
     )

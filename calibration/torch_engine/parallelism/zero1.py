@@ -30,7 +30,6 @@ class ChainedOptimizer:
     """Steps several optimizers as one, such as those of dense and expert parameters."""
 
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
-        """Store optimizers over disjoint parameters."""
         self.optimizers = optimizers
 
     def zero_grad(self) -> None:

@@ -49,11 +49,6 @@ class Zero2Bucket:
     norm_mask: Tensor
     grad_shard: Tensor | None = None
 
-    def flatten_and_pad(self, tensors: Sequence[Tensor], num_shards: int) -> Tensor:
-        """Concatenate `tensors`, padded to a multiple of `num_shards`."""
-        flat = torch.cat([tensor.flatten() for tensor in tensors])
-        return nn.functional.pad(flat, (0, -len(flat) % num_shards))
-
     @torch.no_grad()
     def load_parameters(self, flat: Tensor) -> None:
         """Overwrite the parameters from a flat tensor."""
@@ -62,6 +57,12 @@ class Zero2Bucket:
             end = start + parameter.numel()
             parameter.copy_(flat[start:end].view_as(parameter))
             start = end
+
+
+def _flatten_and_pad(tensors: Sequence[Tensor], num_shards: int) -> Tensor:
+    """Concatenate `tensors`, padded to a multiple of `num_shards`."""
+    flat = torch.cat([tensor.flatten() for tensor in tensors])
+    return nn.functional.pad(flat, (0, -len(flat) % num_shards))
 
 
 class Zero2Optimizer:
@@ -98,7 +99,6 @@ class Zero2Optimizer:
         self.optimizer = make_optimizer(plan, shards, loss_scaler)
         self._pending_reductions: list[tuple[Zero2Bucket, Tensor, Any]] = []
         self._pending_gathers: list[tuple[Zero2Bucket, Tensor, Any]] = []
-        self._is_new = False
         num_passes = 1 if sharding.reduces_every_microbatch else plan.num_microbatches
         BucketHooks(
             [bucket.parameters for bucket in self.buckets], num_passes, self._start_reduce_scatter
@@ -155,14 +155,9 @@ class Zero2Optimizer:
         seen: set[int] = set()
         parameters_by_layer: list[list[nn.Parameter]] = []
         for layer in layers:
-            parameters_by_layer.append(
-                [
-                    parameter
-                    for parameter in layer.parameters()
-                    if id(parameter) not in seen and parameter.requires_grad
-                ]
-            )
-            seen |= {id(parameter) for parameter in parameters_by_layer[-1]}
+            unseen = [parameter for parameter in layer.parameters() if id(parameter) not in seen]
+            parameters_by_layer.append([tensor for tensor in unseen if tensor.requires_grad])
+            seen |= set(map(id, unseen))
         bucket_layers: list[LayerModule] = []
         bucket_parameters: list[nn.Parameter] = []
         for layer, parameters in zip(reversed(layers), reversed(parameters_by_layer), strict=True):
@@ -181,13 +176,10 @@ class Zero2Optimizer:
             torch.full_like(parameter, float(id(parameter) in grad_norm_ids))
             for parameter in parameters
         ]
-        bucket = Zero2Bucket(layers, parameters, nn.Parameter(), torch.empty(0))
         num_shards, rank = self._sharding.num_shards, self._shard_group.rank()
-        bucket.shard = nn.Parameter(
-            bucket.flatten_and_pad(values, num_shards).chunk(num_shards)[rank].clone()
-        )
-        bucket.norm_mask = bucket.flatten_and_pad(masks, num_shards).chunk(num_shards)[rank].clone()
-        return bucket
+        shard = _flatten_and_pad(values, num_shards).chunk(num_shards)[rank].clone()
+        norm_mask = _flatten_and_pad(masks, num_shards).chunk(num_shards)[rank].clone()
+        return Zero2Bucket(layers, parameters, nn.Parameter(shard), norm_mask)
 
     def _start_reduce_scatter(self, index: int) -> None:
         """Reduce-scatter a full bucket, once the previous one has finished."""
@@ -196,7 +188,7 @@ class Zero2Optimizer:
         gradients = [
             parameter.grad for parameter in bucket.parameters if parameter.grad is not None
         ]
-        flat = bucket.flatten_and_pad(
+        flat = _flatten_and_pad(
             [gradient.to(self._grad_dtype) for gradient in gradients], num_shards
         )
         flat = flat.div_(self._num_replicas)
@@ -222,9 +214,8 @@ class Zero2Optimizer:
         work = dist.all_gather_into_tensor(full, shard, group=self._shard_group, async_op=True)
         return full, work
 
-    def _wait_for_parameters(self, layer: nn.Module, inputs: Any) -> None:
+    def _wait_for_parameters(self, *_: Any) -> None:
         """Wait for a bucket's parameters before its first layer runs."""
-        del layer, inputs
         if self._pending_gathers:
             self._finish_all_gather()
 

@@ -12,7 +12,7 @@ from torch import nn
 
 from rehearsal.calibration.modules import LayerModule, StageModule
 from rehearsal.calibration.torch_engine.collectives.peers import P2PCommunicator
-from rehearsal.calibration.torch_engine.local_model import TORCH_DTYPES
+from rehearsal.calibration.torch_engine.local_model import TORCH_DTYPES, get_layers
 from rehearsal.calibration.torch_engine.parallelism.bucket_hooks import split_into_buckets
 from rehearsal.calibration.torch_engine.parameter_servers.hierarchy import PushRoute, ReductionLevel
 from rehearsal.calibration.torch_engine.parameter_servers.process_layout import (
@@ -85,7 +85,7 @@ def build_push_pull_layout(plan: Plan, chunk: StageModule) -> PushPullLayout:
     parameters = tuple(chunk.parameters())
     bucket_bytes = sync.bucket if sync.overlap else float("inf")
     segment_bytes = sync.bucket if sync.pull == "before-use" else float("inf")
-    layers = [layer for layer in chunk.layers.values() if isinstance(layer, LayerModule)]
+    layers = get_layers(chunk)
     return PushPullLayout(
         parameters=parameters,
         buckets=tuple(map(tuple, split_into_buckets(parameters[::-1], bucket_bytes))),
@@ -109,13 +109,11 @@ def _split_into_segments(
         segments[-1].append(layer)
         parameters = [parameter for parameter in layer.parameters() if id(parameter) not in seen]
         seen |= {id(parameter) for parameter in parameters}
-        filled_bytes += sum(
-            parameter.numel() * parameter.element_size() for parameter in parameters
-        )
+        filled_bytes += sum(parameter.nbytes for parameter in parameters)
     return tuple(map(tuple, segments))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class RouteBuilder:
     """Builds the push and pull routes of one process.
 
@@ -137,37 +135,26 @@ class RouteBuilder:
     def worker_route(self) -> PushRoute:
         """Return the route of a worker."""
         processes = self.processes
-        node, device = divmod(self.rank, processes.devices_per_node)
-        device_ranks = [
-            processes.worker_rank(node, index) for index in range(processes.devices_per_node)
-        ]
+        num_devices = processes.devices_per_node
+        node, device = divmod(self.rank, num_devices)
+        device_ranks = [processes.worker_rank(node, index) for index in range(num_devices)]
         if self.device_by_tensor is None:
-            return (
-                self._build_level(
-                    [*device_ranks, processes.host_rank(node)], processes.devices_per_node, 1
-                ),
-            )
+            return (self._build_level([*device_ranks, processes.host_rank(node)], num_devices, 1),)
         intra_node = self._build_level(
-            device_ranks,
-            processes.devices_per_node,
-            processes.devices_per_node,
-            self.device_by_tensor,
+            device_ranks, num_devices, num_devices, self.device_by_tensor
         )
-        return (
-            (intra_node, self._inter_node_level(device)) if processes.num_servers else (intra_node,)
-        )
+        if not processes.num_servers:
+            return (intra_node,)
+        return intra_node, self._inter_node_level(device)
 
     def host_routes(self) -> list[tuple[PushRoute, int | None]]:
         """Return the routes that end at this host, each with its source device.
 
         There is one route for all tensors if hosts sum, or else one per device of a node.
         """
-        processes = self.processes
+        processes, devices = self.processes, range(self.processes.devices_per_node)
         if self.device_by_tensor is not None:
-            return [
-                ((self._inter_node_level(index),), index)
-                for index in range(processes.devices_per_node)
-            ]
+            return [((self._inter_node_level(device),), device) for device in devices]
         node = self.rank - processes.num_workers
         host_ranks = [processes.host_rank(index) for index in range(processes.num_hosts)]
         inter_node = self._build_level(
@@ -175,9 +162,7 @@ class RouteBuilder:
         )
         if node >= processes.num_nodes:  # a dedicated server
             return [((inter_node,), None)]
-        device_ranks = [
-            processes.worker_rank(node, index) for index in range(processes.devices_per_node)
-        ]
+        device_ranks = [processes.worker_rank(node, device) for device in devices]
         intra_node = self._build_level([*device_ranks, self.rank], processes.devices_per_node, 1)
         return [((intra_node, inter_node), None)]
 
@@ -185,9 +170,8 @@ class RouteBuilder:
         """Select the slices that take the route of `device`."""
         if device is None or self.device_by_tensor is None:
             return slices
-        return split_by_owner(slices, self.device_by_tensor, self.processes.devices_per_node)[
-            device
-        ]
+        num_devices = self.processes.devices_per_node
+        return split_by_owner(slices, self.device_by_tensor, num_devices)[device]
 
     def _inter_node_level(self, device: int) -> ReductionLevel:
         """Build the level that connects one device per node to all servers."""
@@ -227,17 +211,9 @@ def make_route_builder(
     """Create the `RouteBuilder` of a process."""
     plan, processes = task.plan, build_process_layout(task.plan)
     sync, index_by_id = plan.synchronization, layout.index_by_id
-    sums_on_devices = sync.sum_on == "device"
-    has_whole_variables = sync.whole_variables and processes.num_servers > 0
-    return RouteBuilder(
-        processes=processes,
-        rank=rank,
-        group=group,
-        timeout=task.timeout,
-        device_by_tensor=assign_tensor_owners(chunk, index_by_id, processes.devices_per_node)
-        if sums_on_devices
-        else None,
-        server_by_tensor=assign_tensor_owners(chunk, index_by_id, processes.num_servers)
-        if has_whole_variables
-        else None,
-    )
+    device_by_tensor = server_by_tensor = None
+    if sync.sum_on == "device":
+        device_by_tensor = assign_tensor_owners(chunk, index_by_id, processes.devices_per_node)
+    if sync.whole_variables and processes.num_servers > 0:
+        server_by_tensor = assign_tensor_owners(chunk, index_by_id, processes.num_servers)
+    return RouteBuilder(processes, rank, group, task.timeout, device_by_tensor, server_by_tensor)

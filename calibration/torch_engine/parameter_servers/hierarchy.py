@@ -13,7 +13,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from rehearsal.calibration.torch_engine.collectives.execution import start_round
+from rehearsal.calibration.torch_engine.collectives.execution import PendingRound, start_round
 from rehearsal.calibration.torch_engine.collectives.peers import P2PCommunicator
 from rehearsal.calibration.torch_engine.collectives.rank_rounds import (
     BlockTransfer,
@@ -57,10 +57,10 @@ class ReductionLevel(NamedTuple):
         index = self.communicator.rank - first_server
         return index if 0 <= index < self.num_servers else None
 
-    def build_round(
-        self, pattern: CollectivePattern, slices_by_server: list[TensorSlices]
-    ) -> P2PRound:
-        """Build this process's sends and receives, omitting empty messages."""
+    def start(
+        self, pattern: CollectivePattern, slices_by_server: list[TensorSlices], blocks: list[Tensor]
+    ) -> PendingRound:
+        """Start this process's sends and receives, omitting empty messages."""
         options = CollectiveOptions(num_servers=self.num_servers, is_colocated=self.is_colocated)
         num_elements = float(sum(map(total_length, slices_by_server)))
         algorithm = COLLECTIVE_ALGORITHMS[pattern, "sharded"]
@@ -68,9 +68,9 @@ class ReductionLevel(NamedTuple):
             algorithm, self.num_workers, num_elements, options, self.communicator.rank
         ).rounds
         sends, receives = rounds[0] if rounds else P2PRound((), ())
-        return P2PRound(
-            _drop_empty(sends, slices_by_server), _drop_empty(receives, slices_by_server)
-        )
+        sends = _drop_empty(sends, slices_by_server)
+        receives = _drop_empty(receives, slices_by_server)
+        return start_round(P2PRound(sends, receives), blocks, self.communicator)
 
 
 PushRoute = Sequence[ReductionLevel]
@@ -111,9 +111,7 @@ def push(
             else select_slices(values, slices, server_slices)
             for server_slices in slices_by_server
         ]
-        pending = start_round(
-            level.build_round("push", slices_by_server), blocks, level.communicator
-        )
+        pending = level.start("push", slices_by_server, blocks)
         yield
         pending.finish()
         if level.server_index is None:
@@ -144,9 +142,7 @@ def pull(
         ]
         if level.server_index is not None and values is not None:
             blocks[level.server_index] = values
-        pending = start_round(
-            level.build_round("pull", slices_by_server), blocks, level.communicator
-        )
+        pending = level.start("pull", slices_by_server, blocks)
         yield
         pending.finish()
         if not level.is_worker:

@@ -73,9 +73,8 @@ class HostProcess:
             server = ParameterServer(plan, self._layout.parameters, endpoint.owned_slices)
             self._endpoints.append((endpoint, server))
 
-    def prepare_step(self, step_index: int) -> Callable[[], None]:
+    def prepare_step(self, _: int) -> Callable[[], None]:
         """Return a function that serves one step of the workers."""
-        del step_index
         return self._step
 
     def barrier(self) -> None:
@@ -87,9 +86,8 @@ class HostProcess:
         for bucket in range(len(self._layout.buckets)):
             for endpoint, server in self._endpoints:
                 slices = endpoint.pushes[bucket]
-                grad_sum = PendingTransfer(
-                    push(endpoint.route, None, slices, self._layout.push_dtype)
-                ).finish()
+                steps = push(endpoint.route, None, slices, self._layout.push_dtype)
+                grad_sum = PendingTransfer(steps).finish()
                 if grad_sum is not None:
                     server.update(bucket, grad_sum)
                 if not self._layout.segments:

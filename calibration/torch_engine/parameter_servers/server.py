@@ -33,19 +33,14 @@ class ParameterServer:
             [tensor_slice for tensor_slice in bucket if tensor_slice.length] for bucket in buckets
         ]
         self._parameter_by_slice: dict[TensorSlice, nn.Parameter] = {}
+        self.optimizers: list[torch.optim.Optimizer | None] = []
         for slices in self._buckets:
             for tensor_slice in slices:
                 values = parameters[tensor_slice.tensor_index].detach().flatten()
                 stored = values[tensor_slice.start : tensor_slice.end].to("cpu", copy=True)
                 self._parameter_by_slice[tensor_slice] = nn.Parameter(stored)
-        self.optimizers = [
-            make_optimizer(
-                plan, [self._parameter_by_slice[tensor_slice] for tensor_slice in slices]
-            )
-            if slices
-            else None
-            for slices in self._buckets
-        ]
+            owned = [self._parameter_by_slice[tensor_slice] for tensor_slice in slices]
+            self.optimizers.append(make_optimizer(plan, owned) if owned else None)
 
     @property
     def parameters(self) -> list[nn.Parameter]:
@@ -64,9 +59,8 @@ class ParameterServer:
             return
         slices = self._buckets[bucket]
         mean_grad = grad_sum / self._num_replicas
-        for tensor_slice, grad in zip(
-            slices, mean_grad.split([tensor_slice.length for tensor_slice in slices]), strict=True
-        ):
+        lengths = [tensor_slice.length for tensor_slice in slices]
+        for tensor_slice, grad in zip(slices, mean_grad.split(lengths), strict=True):
             parameter = self._parameter_by_slice[tensor_slice]
             parameter.grad = grad.to(parameter.dtype)
         optimizer.step()

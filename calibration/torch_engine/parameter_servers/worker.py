@@ -13,7 +13,6 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import nn
 from torch.profiler import record_function
 
 from rehearsal.calibration.modules import StageModule
@@ -33,6 +32,7 @@ from rehearsal.calibration.torch_engine.parameter_servers.server import Paramete
 from rehearsal.calibration.torch_engine.parameter_servers.tensor_slices import (
     TensorSlices,
     pack_slices,
+    total_length,
     unpack_into_parameters,
 )
 from rehearsal.calibration.torch_engine.recorder import Recorder
@@ -54,9 +54,7 @@ class ParameterServerWorker:
         self._layout = build_push_pull_layout(task.plan, chunk)
         self._route = make_route_builder(task, rank, self._layout, chunk, group).worker_route()
         self._pushes, self._pulls = self._layout.pushes, self._layout.pulls
-        owned_slices = [
-            get_owned_slices(self._route, bucket_slices) for bucket_slices in self._pushes
-        ]
+        owned_slices = [get_owned_slices(self._route, slices) for slices in self._pushes]
         self._server = ParameterServer(task.plan, self._layout.parameters, owned_slices)
         self._num_replicas = task.plan.parallelism.num_replicas
         self._pending_pushes: list[PendingTransfer] = []
@@ -102,13 +100,13 @@ class ParameterServerWorker:
 
     def _start_push(self, bucket: int) -> None:
         slices = self._pushes[bucket]
-        gradients = [parameter.grad for parameter in self._layout.parameters]
-        values = pack_slices(
-            [_gradient_or_empty(gradient) for gradient in gradients],
-            slices,
-            self._layout.push_dtype,
-        )
-        self._record_message("push", values)
+        # Gradients of later buckets do not exist yet; `pack_slices` does not read them.
+        gradients = [
+            torch.empty(0) if parameter.grad is None else parameter.grad
+            for parameter in self._layout.parameters
+        ]
+        values = pack_slices(gradients, slices, self._layout.push_dtype)
+        self._record_message("push", values.nbytes)
         transfer = PendingTransfer(push(self._route, values, slices, self._layout.push_dtype))
         self._pending_pushes.append(transfer)
         if not self._pulls and is_send_only(self._route):
@@ -116,12 +114,10 @@ class ParameterServerWorker:
 
     def _start_pull(self, slices: TensorSlices) -> None:
         dtype = self._layout.pull_dtype
-        num_elements = sum(tensor_slice.length for tensor_slice in slices)
-        self._record_message("pull", torch.empty(num_elements, dtype=dtype, device="meta"))
+        self._record_message("pull", total_length(slices) * dtype.itemsize)
         owned_values = self._server.read_slices(get_owned_slices(self._route, slices), dtype)
-        self._pending_pulls.append(
-            (slices, PendingTransfer(pull(self._route, owned_values, slices, dtype)))
-        )
+        transfer = PendingTransfer(pull(self._route, owned_values, slices, dtype))
+        self._pending_pulls.append((slices, transfer))
 
     def _finish_pull(self) -> None:
         slices, transfer = self._pending_pulls.pop(0)
@@ -129,15 +125,14 @@ class ParameterServerWorker:
         assert values is not None, "a pull returns parameters on a worker"
         unpack_into_parameters(values, self._layout.parameters, slices)
 
-    def _before_segment(self, layer: nn.Module, inputs: Any) -> None:
+    def _before_segment(self, *_: Any) -> None:
         """Wait for a segment's parameters before its first layer runs."""
-        del layer, inputs
         if self._pending_pulls:
             self._finish_pull()
 
-    def _record_message(self, pattern: str, message: torch.Tensor) -> None:
+    def _record_message(self, pattern: str, num_bytes: int) -> None:
         if self.recorder is not None:
-            self.recorder.record_message(pattern, "data", self._num_replicas, message.nbytes)
+            self.recorder.record_message(pattern, "data", self._num_replicas, num_bytes)
 
 
 def _finish_profiled(pattern: str, transfer: PendingTransfer) -> torch.Tensor | None:
@@ -145,7 +140,3 @@ def _finish_profiled(pattern: str, transfer: PendingTransfer) -> torch.Tensor | 
     # `step_profiler` counts ranges with this prefix as communication.
     with record_function(f"served:{pattern}"):
         return transfer.finish()
-
-
-def _gradient_or_empty(gradient: torch.Tensor | None) -> torch.Tensor:
-    return torch.empty(0) if gradient is None else gradient

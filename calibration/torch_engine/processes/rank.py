@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import timedelta
+from importlib import import_module
 from multiprocessing.connection import Connection
 from typing import Any, NamedTuple
 
@@ -59,10 +60,16 @@ RankFn = Callable[[RankContext], Any]
 _TIMEOUT: ContextVar[timedelta | None] = ContextVar("timeout", default=None)
 
 
+def call_on_rank(module: str, function: str, *args: Any) -> Any:
+    """Import and call a function of the torch engine by name, so that only ranks load torch."""
+    imported = import_module(f"rehearsal.calibration.torch_engine.{module}")
+    return getattr(imported, function)(*args)
+
+
 def serve_tasks(connection: Connection, rank: int, world_size: int) -> None:
     """Run tasks until the connection closes or a task fails."""
     rank_context = RankContext(
-        rank, world_size, lambda progress: connection.send_bytes(_encode_progress(progress))
+        rank, world_size, lambda text: connection.send_bytes(pickle.dumps(("progress", text)))
     )
     while True:
         try:
@@ -75,10 +82,6 @@ def serve_tasks(connection: Connection, rank: int, world_size: int) -> None:
             # Skip destroying the process groups: that would block on ranks that are waiting for
             # this one.
             os._exit(1)
-
-
-def _encode_progress(text: str) -> bytes:
-    return pickle.dumps(("progress", text))
 
 
 def _run_task(message: bytes, rank_context: RankContext) -> tuple[str, Any]:

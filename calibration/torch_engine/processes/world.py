@@ -15,7 +15,6 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from multiprocessing.connection import Connection, Pipe, wait
 from pathlib import Path
-from types import TracebackType
 from typing import Any, NamedTuple, Self
 
 from rehearsal.calibration.torch_engine.errors import RankError, RunError, UnrunnableError
@@ -85,12 +84,7 @@ class LocalWorld:
             raise
         return self
 
-    def __exit__(
-        self,
-        exc_type: type[BaseException] | None,
-        exc_value: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, exc_type: type[BaseException] | None, *_: object) -> None:
         """Stop the ranks, killing them if an exception was raised."""
         self.close(force=exc_type is not None)
 
@@ -166,18 +160,12 @@ class LocalWorld:
                 reason = f"no rank responded for {timeout:g} s"
                 raise self._add_hint(build_hang_error(monitor.progress_by_rank, host_names, reason))
             break
-        if monitor.failures:
-            collective_timeout = self._timeouts.collective
-            raise self._add_hint(
-                build_root_cause_error(
-                    monitor.failures, monitor.progress_by_rank, host_names, collective_timeout
-                )
-            )
-        if monitor.tolerated_exits and not monitor.results.keys() & monitor.expendable:
-            collective_timeout = self._timeouts.collective
-            raise self._add_hint(
-                build_root_cause_error(monitor.tolerated_exits, {}, host_names, collective_timeout)
-            )
+        failures, progress = monitor.failures, monitor.progress_by_rank
+        if not failures and not monitor.results.keys() & monitor.expendable:
+            failures = monitor.tolerated_exits  # fatal, because no expendable rank survived
+        if failures:
+            timeout = self._timeouts.collective
+            raise self._add_hint(build_root_cause_error(failures, progress, host_names, timeout))
         return [monitor.get_result(rank) for rank in range(len(self.slots))]
 
     def _add_hint(self, error: RankError) -> RankError:
@@ -222,9 +210,8 @@ class _TaskMonitor:
     def get_result(self, rank_index: int) -> Any:
         """Return a rank's result, or its `WorkerExit`."""
         if rank_index in self.tolerated_exits:
-            return WorkerExit(
-                rank_index, describe_exit(self.tolerated_exits[rank_index].exit_code or 0)
-            )
+            exit_code = self.tolerated_exits[rank_index].exit_code or 0
+            return WorkerExit(rank_index, describe_exit(exit_code))
         return pickle.loads(self.results[rank_index])  # noqa: S301 - from our own ranks
 
     def _handle_message(self, rank_index: int) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any
 
 from rehearsal.calibration.torch_engine.async_training.worker_plans import devices_per_worker
@@ -20,13 +19,8 @@ _SCHEME_LIMITS = {
 _WORK_ITEMS_PER_WORKER = 4
 
 
-def iter_small_layouts(plan: Plan) -> Iterator[KeyOverrides]:
-    """Yield layouts, smallest first; some graphs and schemes need over two workers."""
-    for max_workers in (2, 3, 4):
-        yield _shrink_layout(plan, max_workers)
-
-
-def _shrink_layout(plan: Plan, max_workers: int) -> KeyOverrides:
+def shrink_layout(plan: Plan, max_workers: int) -> KeyOverrides:
+    """Return the smallest layout that keeps each kind of parallelism and the scheme."""
     parallelism, sync = plan.parallelism, plan.synchronization
     sizes = {name: min(getattr(parallelism, name), 2) for name in _PARALLEL_SIZE_KEYS}
     ranks_per_replica = sizes["tensor"] * sizes["pipeline"] * sizes["context"]
@@ -43,10 +37,8 @@ def _shrink_layout(plan: Plan, max_workers: int) -> KeyOverrides:
     else:
         is_hsdp = parallelism.zero > 0 and 1 < parallelism.shard < parallelism.num_replicas
         needs_2d_mesh = is_hsdp and sizes["context"] == 1
-        num_nodes, dp_size = (
-            1,
-            min(parallelism.data, 2 * max_workers if needs_2d_mesh else max_workers),
-        )
+        num_nodes = 1
+        dp_size = min(parallelism.data, 2 * max_workers if needs_2d_mesh else max_workers)
     if plan.is_written("parallelism.shard"):
         is_fully_sharded = parallelism.shard == parallelism.num_replicas
         overrides["parallelism.shard"] = None if is_fully_sharded else min(parallelism.shard, 2)

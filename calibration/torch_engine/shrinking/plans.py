@@ -16,7 +16,10 @@ from typing import Any
 from rehearsal.calibration.torch_engine.plan_checks import check_runnable
 from rehearsal.calibration.torch_engine.plan_keys import KeyChange, apply_backend_overrides
 from rehearsal.calibration.torch_engine.shrinking.hardware import Hardware
-from rehearsal.calibration.torch_engine.shrinking.layout import KeyOverrides, iter_small_layouts
+from rehearsal.calibration.torch_engine.shrinking.layout import (
+    KeyOverrides,
+    shrink_layout,
+)
 from rehearsal.models.non_transformers import IMAGE_KEYS, NON_TRANSFORMERS
 from rehearsal.models.transformer_shape import TransformerShape
 from rehearsal.simulator.errors import PlanError, PlanIssue
@@ -56,13 +59,8 @@ _HEAD_WIDTH = 64
 _MAX_EXPERTS = 4  # two on each of two EP ranks
 
 
-def iter_smaller_models(plan: Plan, num_stages: int) -> Iterator[KeyOverrides]:
+def _iter_smaller_models(plan: Plan, num_stages: int) -> Iterator[KeyOverrides]:
     """Yield `[model]` overrides, largest first, for `num_stages` virtual stages."""
-    for overrides in _iter_model_dimensions(plan, num_stages):
-        yield {f"model.{name}": value for name, value in overrides.items()}
-
-
-def _iter_model_dimensions(plan: Plan, num_stages: int) -> Iterator[KeyOverrides]:
     section, model = plan.model, plan.build_model()
     network = NON_TRANSFORMERS.get(section.name or "")
     if model.is_captured:  # its operators are recorded at one size
@@ -172,17 +170,12 @@ def shrink_plan(plan: PlanFile, hardware: Hardware, profile: Path | None = None)
         is_collective = isinstance(plan, CollectivePlan)
         overrides = _shrink_collective(plan, hardware) if is_collective else _shrink_search(plan)  # type: ignore[arg-type]
         small_plan, reasons = builder.build(plan, overrides)
-    changes = (
-        KeyChange(
-            key,
-            _effective_value(plan, key),
-            _effective_value(small_plan, key),
-            reasons.get(key, ""),
-        )
-        for key in overrides | reasons
-    )
-    actual_changes = tuple(change for change in changes if change.planned != change.used)
-    return ShrunkPlan(small_plan, hardware, profile, actual_changes)
+    changes = []
+    for key in overrides | reasons:
+        planned, used = _effective_value(plan, key), _effective_value(small_plan, key)
+        if planned != used:
+            changes.append(KeyChange(key, planned, used, reasons.get(key, "")))
+    return ShrunkPlan(small_plan, hardware, profile, tuple(changes))
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,10 +188,8 @@ class _SmallPlanBuilder:
 
     def build(self, full_plan: Any, overrides: KeyOverrides) -> tuple[Any, dict[str, str]]:
         """Build a runnable plan; also return why further keys had to be removed."""
-        overrides, reasons = (
-            overrides | self._cluster_overrides(full_plan, overrides),
-            dict[str, str](),
-        )
+        overrides = overrides | self._cluster_overrides(full_plan, overrides)
+        reasons: dict[str, str] = {}
         # Removing a key can expose further issues, so retry until nothing is removable.
         while True:
             try:
@@ -246,7 +237,8 @@ def _shrink_training(
 ) -> tuple[Plan, KeyOverrides, dict[str, str]]:
     """Return the largest valid candidate within the budget, or else the cheapest."""
     errors: list[PlanError] = []
-    for layout in iter_small_layouts(plan):
+    for max_workers in (2, 3, 4):  # some graphs and schemes need more than two workers
+        layout = shrink_layout(plan, max_workers)
         valid_candidates = []
         for overrides in _iter_candidates(plan, layout):
             try:
@@ -295,8 +287,8 @@ def _iter_candidates(plan: Plan, layout: KeyOverrides) -> Iterator[KeyOverrides]
         length_keys = ("mean_length", "length_deviation", "padding")
         overrides |= {f"batch.{name}": None for name in length_keys}
     stages_per_rank = parallelism.num_stages // parallelism.pipeline if pp_size > 1 else 1
-    for model_overrides in iter_smaller_models(plan, pp_size * min(stages_per_rank, 2)):
-        yield overrides | model_overrides
+    for dimensions in _iter_smaller_models(plan, pp_size * min(stages_per_rank, 2)):
+        yield overrides | {f"model.{name}": value for name, value in dimensions.items()}
 
 
 def _rules_for_first_block(plan: Plan) -> list[KeyOverrides]:

@@ -8,7 +8,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from rehearsal.calibration.torch_engine.benchmarks import BenchmarkResult, run_benchmark
+from rehearsal.calibration.torch_engine.benchmarks import (
+    BenchmarkResult,
+    validate_plan,
+)
 from rehearsal.calibration.torch_engine.errors import UnrunnableError, require_torch
 from rehearsal.calibration.torch_engine.plan_keys import format_key_changes
 from rehearsal.calibration.torch_engine.processes.launch import detect_launch
@@ -28,7 +31,6 @@ from rehearsal.calibration.torch_engine.validation import (
     RunComparison,
     Validation,
     format_comm_table,
-    predict_and_run,
 )
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
@@ -151,14 +153,9 @@ def validate_shrunk(
     if warning := busy_warning():
         warn(f"{warning}, so measured times will be too long")
     runs = []
-    for name, shrunk_plan in shrunk_plans:
-        run_options = replace(options, device=shrunk_plan.hardware.device)
-        if isinstance(shrunk_plan.plan, Plan):
-            runs.append(
-                ShrunkRun(name, shrunk_plan, predict_and_run(name, shrunk_plan.plan, run_options))
-            )
-        else:
-            runs.append(ShrunkRun(name, shrunk_plan, run_benchmark(shrunk_plan.plan, run_options)))
+    for name, shrunk in shrunk_plans:
+        run_options = replace(options, device=shrunk.hardware.device)
+        runs.append(ShrunkRun(name, shrunk, validate_plan(name, shrunk.plan, run_options)))
     return ShrunkValidation(runs)
 
 

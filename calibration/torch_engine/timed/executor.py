@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from queue import SimpleQueue
 from threading import Thread
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, distributed
@@ -81,12 +81,7 @@ class ProgramExecutor:
 
     def post_receives(self) -> dict[int, PendingReceive]:
         """Post the receives for other ranks' sends, before the step starts."""
-        return {
-            receive.op_index: PendingReceive(
-                partial(self._finish_receive, receive, self._start_receive(receive))
-            )
-            for receive in self.program.receives
-        }
+        return {receive.op_index: self._start_receive(receive) for receive in self.program.receives}
 
     def run_step(
         self, receives: Mapping[int, PendingReceive], start_time: Seconds
@@ -125,15 +120,12 @@ class ProgramExecutor:
             size /= len(call.group_ranks)
         return torch.full((_num_elements(size),), float(self.program.rank + 1))
 
-    def _start_receive(self, receive: IncomingSend) -> Any:
+    def _start_receive(self, receive: IncomingSend) -> PendingReceive:
         communicator = self.make_communicator(
             receive.stream, receive.op_index, (receive.sender, self.program.rank), 1
         )
-        return communicator, communicator.irecv(0, self.tensors[receive.op_index])
-
-    def _finish_receive(self, _receive: IncomingSend, pending: tuple[P2PCommunicator, Any]) -> None:
-        communicator, work = pending
-        communicator.wait([work])
+        work = communicator.irecv(0, self.tensors[receive.op_index])
+        return PendingReceive(partial(communicator.wait, [work]))
 
     def make_communicator(
         self, stream: Stream, tag: int, group_ranks: Sequence[int], group_rank: int
@@ -194,13 +186,10 @@ class _StepExecution:
         for rank_op in self.executor.program.ops:
             launch_time = host_free_time
             if rank_op.host_waits:
-                previous_ops = (
-                    [last_op_by_stream[rank_op.stream]]
-                    if rank_op.stream in last_op_by_stream
-                    else []
-                )
-                for dependency in (*rank_op.dependencies, *previous_ops):
+                for dependency in rank_op.dependencies:
                     self.completions[dependency].wait()
+                if rank_op.stream in last_op_by_stream:
+                    self.completions[last_op_by_stream[rank_op.stream]].wait()
                 launch_time = max(host_free_time, time.monotonic())
             last_op_by_stream[rank_op.stream] = rank_op.op_index
             host_free_time = launch_time + rank_op.host_time

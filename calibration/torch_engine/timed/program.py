@@ -167,7 +167,11 @@ def _iter_rank_ops(
             raise UnrunnableError(
                 f"{op.name} depends on another rank without any communication, so it cannot be run"
             )
-        call = None if spec is None else _build_comm_call(job, op, spec, rank)
+        call = None
+        if spec is not None:
+            assert job.routed is not None, "checked by `build_rank_programs`"
+            message = job.routed.messages[op.sequence].message
+            call = CommCall(spec, spec.groups[0].index(rank), (message.pattern, message.axis))
         is_kernel = call is None
         yield RankOp(
             op_index=index,
@@ -180,12 +184,6 @@ def _iter_rank_ops(
             host_time=float(timing.host_time),
             call=call,
         )
-
-
-def _build_comm_call(job: Job, op: Op, spec: MessageLayout, rank: int) -> CommCall:
-    assert job.routed is not None, "checked by `build_rank_programs`"
-    message = job.routed.messages[op.sequence].message
-    return CommCall(spec, spec.groups[0].index(rank), (message.pattern, message.axis))
 
 
 def _iter_incoming_sends(
