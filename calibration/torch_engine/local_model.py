@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import torch
+import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy
 from torch.distributed.tensor import DTensor, Shard
@@ -22,6 +23,7 @@ from rehearsal.calibration.modules import (
 from rehearsal.calibration.modules.initialization import (
     allocate_parameters,
     fill_parameters,
+    get_window,
     iter_init_specs,
 )
 from rehearsal.calibration.modules.matmul import LinearModule
@@ -30,6 +32,7 @@ from rehearsal.calibration.torch_engine.mixed_precision import set_grad_dtype
 from rehearsal.calibration.torch_engine.parallelism import tensor_parallel
 from rehearsal.calibration.torch_engine.parallelism.context_parallel import (
     apply_context_parallel,
+    run_on_full_sequence,
     shard_sequence_positions,
 )
 from rehearsal.calibration.torch_engine.parallelism.ddp import ReplicaGroup, wrap_in_ddp
@@ -46,9 +49,8 @@ from rehearsal.calibration.torch_engine.parallelism.fsdp import (
     get_unsharded_layers,
 )
 from rehearsal.calibration.torch_engine.parallelism.gradient_transport import GradientTransport
-from rehearsal.calibration.torch_engine.parallelism.neuron_sharding import apply_neuron_sharding
+from rehearsal.calibration.torch_engine.parallelism.sample_slices import apply_neuron_sharding
 from rehearsal.calibration.torch_engine.parallelism.spatial import apply_spatial_partitioning
-from rehearsal.calibration.torch_engine.parallelism.unsharded_sequence import run_on_full_sequence
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
 from rehearsal.calibration.torch_engine.task import TORCH_DTYPE_NAMES, TrainingTask
 from rehearsal.models.model import Model
@@ -73,6 +75,47 @@ TORCH_DTYPES: dict[str, torch.dtype] = {
 
 ShardDims = tuple[tuple[Axis, int], ...]
 """The `(mesh axis, tensor dimension)` pairs along which a parameter is sharded."""
+
+
+def grad_norm_parameter_ids(local_model: LocalModel, groups: ProcessGroups) -> set[int]:
+    """Return the `id` of each parameter that only this rank adds to the norm."""
+    has_embedding_copy = local_model.tied_embedding_name is not None and groups.pp_rank > 0
+    # Both halves of the pipeline hold every stage, so only the first half counts.
+    if groups.has_group("copies") and 2 * groups.pp_rank >= groups.dims.pipeline:
+        return set()
+    unsharded_ids = {
+        id(parameter) for layer in local_model.unsharded_parameters for parameter in layer
+    }
+    counts_unsharded = not unsharded_ids or dist.get_rank(groups.group("shard")) == 0
+    return {
+        id(parameter)
+        for name, parameter in local_model.parameters().items()
+        if (name in local_model.shard_dims or groups.tp_rank == 0)
+        and not (has_embedding_copy and name == local_model.tied_embedding_name)
+        and (counts_unsharded or id(parameter) not in unsharded_ids)
+    }
+
+
+def gather_full_parameters(local_model: LocalModel, groups: ProcessGroups) -> dict[str, Any]:
+    """Gather the unsharded parameters as NumPy arrays, by name."""
+    arrays_by_name = {}
+    for name, parameter in local_model.parameters().items():
+        full = parameter.detach()
+        if isinstance(full, DTensor):
+            full = full.full_tensor()
+        shard_dims, window = local_model.shard_dims.get(name, ()), get_window(parameter)
+        if window.rows is not None:  # a patch of a locally connected layer
+            patch, full = full[: len(window.rows)], full.new_zeros(window.shape)
+            full[list(window.rows)] = patch
+            dist.all_reduce(full, group=groups.group("tensor"))
+            shard_dims = ()
+        for axis, dim in reversed(shard_dims):
+            group = groups.group(axis)
+            shards = [torch.empty_like(full) for _ in range(group.size())]
+            dist.all_gather(shards, full.contiguous(), group=group)
+            full = torch.cat(shards, dim)
+        arrays_by_name[name] = full.float().cpu().numpy()
+    return arrays_by_name
 
 
 class LocalStage(NamedTuple):

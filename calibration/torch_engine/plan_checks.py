@@ -6,7 +6,9 @@ from collections import Counter
 from collections.abc import Iterator
 from itertools import pairwise
 
+from rehearsal.calibration.capture.target import split_target
 from rehearsal.calibration.torch_engine.async_training.worker_plans import async_plan_issues
+from rehearsal.calibration.torch_engine.errors import UnrunnableError
 from rehearsal.calibration.torch_engine.plan_keys import UNSUPPORTED_MESSAGE, unsupported_key_issues
 from rehearsal.calibration.torch_engine.task import TORCH_DTYPE_NAMES
 from rehearsal.models.dataflow import FIRST_TOKEN, LAST_TOKEN
@@ -20,9 +22,60 @@ from rehearsal.simulator.lowering.data_parallel.parameter_servers import uses_pa
 from rehearsal.simulator.lowering.data_parallel.zero_redundancy import uses_zero_redundancy
 from rehearsal.simulator.planning.layer_settings import neuron_split_layers, resolve_layer_settings
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
 
 _LORA_KERNELS = (" adapter sum", " adapter gradient")  # run by the LoRA module
+
+_ALLOWED_VALUES: dict[str, tuple[object, ...]] = {
+    "parallelism.tensor": (1,),
+    "parallelism.context": (1,),
+    "parallelism.pipeline": (1,),
+    "parallelism.expert": (1,),
+    "parallelism.zero": (0, 3),
+    "parallelism.recompute": ("none", "full"),
+    "synchronization.scheme": ("all-reduce",),
+    "training.precision": ("fp32", "tf32", "bf16"),
+}
+
+
+def check_module_support(plan: Plan, module: str | None) -> None:
+    """Raise `PlanError` if a capture lacks its module, or the plan cannot run it."""
+    if issues := list(_module_issues(plan, module)):
+        raise PlanError(issues)
+
+
+def resolve_module_target(module: str) -> str:
+    """Make the path in `FILE.py:FUNCTION` absolute, so that every rank finds it.
+
+    Raises:
+        UnrunnableError: There is no such file.
+    """
+    file, function = split_target(module)
+    if not file.is_file():
+        raise UnrunnableError(f"--module {file}: no such file")
+    return f"{file.absolute()}:{function}"
+
+
+def _module_issues(plan: Plan, module: str | None) -> Iterator[PlanIssue]:
+    is_captured = plan.build_model().is_captured
+    if module is None:
+        if is_captured:
+            problem = "a capture holds no code to run"
+            yield PlanIssue("model.file", problem, "pass --module FILE.py:FUNCTION")
+        return
+    if not is_captured:
+        hint = f"run `simulate capture {module} --out net.json`, and name that file"
+        yield PlanIssue("model.file", "--module needs the module's capture", hint)
+    for key, allowed_values in _ALLOWED_VALUES.items():
+        section, _, name = key.partition(".")
+        value = getattr(getattr(plan, section), name)
+        if value not in allowed_values:
+            problem = f"--module runs DDP and FSDP only, not {toml_value(value)}"
+            yield PlanIssue(key, problem, f"allowed: {', '.join(map(toml_value, allowed_values))}")
+    if plan.parallelism.layers:
+        problem = "--module does not apply per-layer settings"
+        yield PlanIssue("parallelism.layers", problem, "remove them")
 
 
 def is_routing_balanced(plan: Plan) -> bool:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple, cast
 
 from rehearsal.calibration.torch_engine.async_training.checkpoint import TrainingCheckpoint
-from rehearsal.calibration.torch_engine.data.sampler import DiskDataset
+from rehearsal.calibration.torch_engine.datasets import DiskDataset
 from rehearsal.simulator.engines.mapping.traffic_builder import MessageLayout
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.metrics import CommTableRow

@@ -31,7 +31,9 @@ from rehearsal.calibration.torch_engine.gradient_sync import GradientReducer, ha
 from rehearsal.calibration.torch_engine.local_model import (
     build_local_model,
     build_loss_fn,
+    gather_full_parameters,
     get_layers,
+    grad_norm_parameter_ids,
 )
 from rehearsal.calibration.torch_engine.mixed_precision import LossScaler, optimizer_tensors
 from rehearsal.calibration.torch_engine.optimizers import get_optimizer_spec, make_optimizer
@@ -41,11 +43,11 @@ from rehearsal.calibration.torch_engine.parallelism.gradient_reduction import (
 )
 from rehearsal.calibration.torch_engine.parallelism.gradient_transport import GradientTransport
 from rehearsal.calibration.torch_engine.parallelism.sample_slices import LossFn, SampleSliceRunner
-from rehearsal.calibration.torch_engine.parallelism.zero1 import (
+from rehearsal.calibration.torch_engine.parallelism.zero import (
     ChainedOptimizer,
+    Zero2Optimizer,
     build_zero1_optimizer,
 )
-from rehearsal.calibration.torch_engine.parallelism.zero2 import Zero2Optimizer
 from rehearsal.calibration.torch_engine.parameter_servers.host import HostProcess
 from rehearsal.calibration.torch_engine.parameter_servers.worker import ParameterServerWorker
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups, required_axes
@@ -53,10 +55,6 @@ from rehearsal.calibration.torch_engine.processes.rank import RankContext
 from rehearsal.calibration.torch_engine.recorder import Recorder, RecordingSender
 from rehearsal.calibration.torch_engine.step_profiler import profile_spans
 from rehearsal.calibration.torch_engine.task import ProfiledSpans, RankReport, TrainingTask
-from rehearsal.calibration.torch_engine.trained_parameters import (
-    gather_full_parameters,
-    grad_norm_parameter_ids,
-)
 from rehearsal.simulator.lowering.data_parallel.parameter_servers import uses_parameter_servers
 from rehearsal.simulator.planning.layer_settings import first_neuron_split_rule
 from rehearsal.simulator.primitives.workload import Axis

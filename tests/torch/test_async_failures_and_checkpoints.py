@@ -20,7 +20,7 @@ from rehearsal.calibration.torch_engine.async_training.checkpoint import (  # no
     save_checkpoint,
 )
 from rehearsal.calibration.torch_engine.async_training.rank_main import train_async  # noqa: E402
-from rehearsal.calibration.torch_engine.async_training.sandblaster_coordinator import (  # noqa: E402
+from rehearsal.calibration.torch_engine.async_training.server import (  # noqa: E402
     SandblasterCoordinator,
 )
 from rehearsal.calibration.torch_engine.async_training.worker_plans import (  # noqa: E402

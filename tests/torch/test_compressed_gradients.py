@@ -12,8 +12,8 @@ from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.torch_engine.async_training.rank_main import train_async  # noqa: E402
 from rehearsal.calibration.torch_engine.async_training.worker_plans import build_local_plan  # noqa: E402
 from rehearsal.calibration.torch_engine.compression.codecs import ErrorFeedback, ScaledSignCodec  # noqa: E402
+from rehearsal.calibration.torch_engine.compression.gradients import PowerSgdReduction  # noqa: E402
 from rehearsal.calibration.torch_engine.compression.reductions import PendingReduction  # noqa: E402
-from rehearsal.calibration.torch_engine.compression.torch_hooks import PowerSgdReduction  # noqa: E402
 from rehearsal.calibration.torch_engine.measurement import aggregate_reports  # noqa: E402
 from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
 from rehearsal.calibration.torch_engine.task import build_comm_table, build_task  # noqa: E402

@@ -11,7 +11,7 @@ from small_plans import COMMON_SECTIONS, GPT, LLAMA, MLP, WorldPool, make_plan  
 from test_run_and_validate_commands import run_cli  # noqa: E402
 
 from rehearsal.calibration.torch_engine.batches import get_global_batch  # noqa: E402
-from rehearsal.calibration.torch_engine.data.sampler import load_dataset  # noqa: E402
+from rehearsal.calibration.torch_engine.datasets import load_dataset  # noqa: E402
 from rehearsal.calibration.torch_engine.task import build_task, total_num_steps  # noqa: E402
 from rehearsal.calibration.torch_engine.trainer import train  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402

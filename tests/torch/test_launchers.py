@@ -23,13 +23,13 @@ from worlds import launch
 
 from rehearsal.calibration.torch_engine.async_training.connections import create_connection
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
-from rehearsal.calibration.torch_engine.launcher_checks import (
-    compute_rank_order,
-    require_shared_files,
-)
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
 from rehearsal.calibration.torch_engine.processes.launch import detect_launch
 from rehearsal.calibration.torch_engine.processes.world import WorldTimeouts
+from rehearsal.calibration.torch_engine.runner import (
+    compute_rank_order,
+    require_shared_files,
+)
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies.profile_file import load_profile
 

@@ -12,7 +12,7 @@ from test_run_and_validate_commands import plan_file, run_cli  # noqa: E402, F40
 from rehearsal.calibration.torch_engine import runner  # noqa: E402
 from rehearsal.calibration.torch_engine.errors import UnrunnableError  # noqa: E402
 from rehearsal.calibration.torch_engine.processes import gpus, memory_check  # noqa: E402
-from rehearsal.calibration.torch_engine.processes.fork_client import get_fork_client  # noqa: E402
+from rehearsal.calibration.torch_engine.processes.world import get_fork_client  # noqa: E402
 from rehearsal.simulator.errors import Infeasible  # noqa: E402
 from rehearsal.simulator.planning.plan import Plan  # noqa: E402
 from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank  # noqa: E402

@@ -9,11 +9,13 @@ torch = pytest.importorskip("torch")
 from small_plans import GPT, MOE, WorldPool, make_plan  # noqa: E402
 
 from rehearsal.calibration.modules import build_module  # noqa: E402
-from rehearsal.calibration.torch_engine.local_model import build_local_model  # noqa: E402
+from rehearsal.calibration.torch_engine.local_model import (  # noqa: E402
+    build_local_model,
+    gather_full_parameters,
+)
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups, required_axes  # noqa: E402
 from rehearsal.calibration.torch_engine.recorder import Recorder  # noqa: E402
 from rehearsal.calibration.torch_engine.task import build_task  # noqa: E402
-from rehearsal.calibration.torch_engine.trained_parameters import gather_full_parameters  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 
 # Matrices of several tiles, whose edges are not those of the shards.

@@ -1,23 +1,40 @@
-"""The parameter-server client of a worker that has several devices or threads.
+"""Parameter-server clients of workers that have several devices or threads.
 
-All devices compute the same gradient, so only the first one pushes and pulls. It broadcasts the
-pulled parameters to the others.
+Under data parallelism, all devices compute the same gradient, so only the first one pushes and
+pulls. It broadcasts the pulled parameters to the others.
+
+Under model parallelism, as in DistBelief, every partition (device) of a replica pushes its
+gradients directly to the servers that store those parameters, and pulls from them. Only the first
+device sends the requests. A replica's transfer to or from one server counts as one message.
+
+Source: Dean et al., Large Scale Distributed Deep Networks, NIPS 2012, section 4.1.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import product
+from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
+from torch import Tensor
 from typing_extensions import override
 
 from rehearsal.calibration.torch_engine.async_training.client import ParameterServerClient
-from rehearsal.calibration.torch_engine.async_training.connections import ServerConnections
+from rehearsal.calibration.torch_engine.async_training.connections import (
+    PULL,
+    PUSH,
+    ServerConnections,
+)
+from rehearsal.calibration.torch_engine.async_training.server_sharding import IndexRange
 from rehearsal.calibration.torch_engine.async_training.worker_plans import devices_per_worker
+from rehearsal.calibration.torch_engine.comm_accounting import record_message
+from rehearsal.calibration.torch_engine.parameter_servers.process_layout import num_processes
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
 from rehearsal.calibration.torch_engine.processes.rank import new_group
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.workload import Pattern
 
 
 def create_intra_worker_group(
@@ -110,3 +127,139 @@ class MultiDeviceClient(ParameterServerClient):
         if self._is_first_device:
             super().barrier()
         dist.barrier(self._control_group)
+
+
+class PartitionLink(NamedTuple):
+    """A connection between one partition and one server; `peer` is the other end."""
+
+    peer: int
+    group: dist.ProcessGroup
+
+    def isend(self, values: Tensor) -> dist.Work | None:
+        """Start a send, unless it is empty."""
+        return dist.isend(values, self.peer, self.group) if len(values) else None
+
+    def irecv(self, values: Tensor) -> dist.Work | None:
+        """Start a receive, unless it is empty."""
+        return dist.irecv(values, self.peer, self.group) if len(values) else None
+
+
+def connect_partitions(global_plan: Plan, groups: ProcessGroups) -> list[PartitionLink]:
+    """Link every device to every server; all processes must call this together."""
+    devices = range(global_plan.world_size)
+    links = []
+    for rank_pair in product(devices, range(len(devices), num_processes(global_plan))):
+        group = new_group(rank_pair, backend="gloo")
+        if groups.rank in rank_pair:
+            groups.transport_group_names.add(group.group_name)
+            links.append(PartitionLink(rank_pair[groups.rank == rank_pair[0]], group))
+    return links
+
+
+class ModelParallelClient(MultiDeviceClient):
+    """The client of one partition, whose flat tensors hold its owned elements."""
+
+    def __init__(
+        self,
+        connections: ServerConnections,
+        control: dist.ProcessGroup,
+        links: Sequence[PartitionLink],
+    ) -> None:
+        """Store the connections; `control` is the group of the replica's devices."""
+        super().__init__(connections, control, control)
+        self._links, self._num_devices = links, control.size()
+        self._indices_by_server: list[Tensor] = []
+
+    def announce_indices(self, indices: Tensor) -> None:
+        """Tell each server which of its elements this device owns.
+
+        Args:
+            indices: Positions of the owned elements in the flattened full model.
+        """
+        for link, ranges in zip(
+            self._links, self._connections.sharding.ranges_by_server, strict=True
+        ):
+            selected, shard_indices = _select_server_indices(indices, ranges)
+            self._indices_by_server.append(selected)
+            _wait_all([link.isend(torch.tensor([len(selected)])), link.isend(shard_indices)])
+
+    @override
+    def push(self, values: Tensor, count: int = 1) -> None:
+        """Start sending each server the elements that it stores."""
+        self.wait_pending()
+        values = values.to("cpu", self._connections.push_dtype)
+        for connection in self._connections.peers:
+            self._pending_works += [
+                connection.isend_control(PUSH, count, 0),
+                connection.irecv_control(1)[1],
+            ]
+        for link, selected in zip(self._links, self._indices_by_server, strict=True):
+            shard = values[selected]
+            self._record_and_track("push", shard, link.isend(shard))
+
+    @override
+    def start_pull(self, template: Tensor, min_updates: int = 0) -> None:
+        """Start receiving this device's elements from each server."""
+        self._pull_buffer = torch.empty(template.shape, dtype=self._connections.pull_dtype)
+        self._pending_works += [
+            connection.isend_control(PULL, min_updates, 0) for connection in self._connections.peers
+        ]
+        shards = self._pull_buffer.split([len(indices) for indices in self._indices_by_server])
+        for link, shard in zip(self._links, shards, strict=True):
+            self._record_and_track("pull", shard, link.irecv(shard))
+
+    @override
+    def finish_pull(self) -> Tensor:
+        """Wait for the requested elements, and return them in this device's order."""
+        self.wait_pending()
+        ordered = torch.empty_like(self._pull_buffer)
+        ordered[torch.cat(self._indices_by_server)] = self._pull_buffer
+        return ordered
+
+    def _record_and_track(self, pattern: Pattern, shard: Tensor, work: dist.Work | None) -> None:
+        # Each device records its share; the table divides by the group size again.
+        record_message(pattern, "data", self._num_devices, self._num_devices * shard.nbytes)
+        if work is not None:
+            self._pending_works.append(work)
+
+
+class PartitionChannel:
+    """A server's end of the links to one replica; a `WorkerChannel`."""
+
+    def __init__(self, links: Sequence[PartitionLink], dtype: torch.dtype) -> None:
+        """Receive each partition's announced indices; pushes arrive in `dtype`."""
+        self._links, self._dtype = links, dtype
+        self._indices = []
+        for link in links:
+            length = torch.empty(1, dtype=torch.int64)
+            _wait_all([link.irecv(length)])
+            self._indices.append(torch.empty(int(length), dtype=torch.int64))
+            _wait_all([link.irecv(self._indices[-1])])
+
+    def recv(self) -> Tensor:
+        """Receive one push, assembled from all partitions."""
+        shards = [torch.empty(len(indices), dtype=self._dtype) for indices in self._indices]
+        _wait_all(list(map(PartitionLink.irecv, self._links, shards)))
+        received = torch.cat(shards)
+        return torch.empty_like(received).index_copy_(0, torch.cat(self._indices), received)
+
+    def send(self, values: Tensor) -> None:
+        """Send every partition its elements of the server's shard."""
+        shards = [values[indices] for indices in self._indices]
+        _wait_all(list(map(PartitionLink.isend, self._links, shards)))
+
+
+def _select_server_indices(indices: Tensor, ranges: Sequence[IndexRange]) -> tuple[Tensor, Tensor]:
+    """Return which `indices` lie in a server's ranges, and where in its shard."""
+    selected, shard_indices, offset = [indices[:0]], [indices[:0]], 0
+    for start, end in ranges:
+        selected.append(((indices >= start) & (indices < end)).nonzero().flatten())
+        shard_indices.append(indices[selected[-1]] - start + offset)
+        offset += end - start
+    return torch.cat(selected), torch.cat(shard_indices)
+
+
+def _wait_all(works: Sequence[dist.Work | None]) -> None:
+    for work in works:
+        if work is not None:
+            work.wait()

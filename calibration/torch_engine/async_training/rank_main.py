@@ -10,12 +10,10 @@ from rehearsal.calibration.torch_engine.async_training.client import ParameterSe
 from rehearsal.calibration.torch_engine.async_training.connections import (
     connect_workers_and_servers,
 )
-from rehearsal.calibration.torch_engine.async_training.model_parallel_client import (
-    ModelParallelClient,
-    connect_partitions,
-)
 from rehearsal.calibration.torch_engine.async_training.multi_device_client import (
+    ModelParallelClient,
     MultiDeviceClient,
+    connect_partitions,
     create_intra_worker_group,
 )
 from rehearsal.calibration.torch_engine.async_training.sandblaster import SandblasterReplica

@@ -19,11 +19,11 @@ from rehearsal.calibration.torch_engine.async_training.local_sgd import (
     PeriodicAverager,
     PostLocalSgd,
 )
-from rehearsal.calibration.torch_engine.async_training.project_adam import ProjectAdamExchange
 from rehearsal.calibration.torch_engine.async_training.server_schemes import (
     AsyncDilocoExchange,
     DownpourExchange,
     ElasticAveragingExchange,
+    ProjectAdamExchange,
     StaleSynchronousExchange,
 )
 from rehearsal.calibration.torch_engine.async_training.shard_ownership import OwnedParameters

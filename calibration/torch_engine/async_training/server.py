@@ -6,7 +6,7 @@ A server stores one shard of the parameters and serves each worker in a thread. 
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -40,7 +40,7 @@ from rehearsal.calibration.torch_engine.async_training.gradient_factors import (
     gradient_from_factors,
 )
 from rehearsal.calibration.torch_engine.async_training.local_sgd import build_outer_optimizer
-from rehearsal.calibration.torch_engine.async_training.model_parallel_client import (
+from rehearsal.calibration.torch_engine.async_training.multi_device_client import (
     PartitionChannel,
     PartitionLink,
 )
@@ -48,9 +48,6 @@ from rehearsal.calibration.torch_engine.async_training.optimizer_state import (
     flatten_optimizer_state,
     get_state_shard,
     load_optimizer_state,
-)
-from rehearsal.calibration.torch_engine.async_training.sandblaster_coordinator import (
-    SandblasterCoordinator,
 )
 from rehearsal.calibration.torch_engine.async_training.scheme_table import SERVER_SCHEMES
 from rehearsal.calibration.torch_engine.async_training.server_replication import (
@@ -66,6 +63,70 @@ from rehearsal.calibration.torch_engine.task import RankReport, TrainingTask
 from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.index import SynchronizationSection
+
+
+class SandblasterCoordinator:
+    """Tracks the assigned and the finished work items of the current batch.
+
+    A work item is reassigned if its replica dies before its gradients arrive.
+
+    Limits: a replica that dies while pushing to several servers leaves them inconsistent.
+
+    Fields:
+        batch: Index of the current batch.
+    """
+
+    def __init__(self, num_items: int, num_backups: int) -> None:
+        """Start the first batch; `num_backups` extra replicas may compute each item."""
+        self.batch = 0
+        self._num_items, self._max_assignments = num_items, num_items * (1 + num_backups)
+        self._num_assignments = 0
+        self._finished_items: set[int] = set()
+        self._retry_items: list[int] = []
+        self._items_by_worker: defaultdict[int, set[int]] = defaultdict(set)
+
+    def start_next_batch(self) -> None:
+        """Start the next batch."""
+        self.batch += 1
+        self._num_assignments = 0
+        self._finished_items.clear()
+        self._retry_items.clear()
+        self._items_by_worker.clear()
+
+    def assign_work_item(self, batch: int, worker: int) -> int | None:
+        """Assign the next unfinished work item to `worker`; None if there is none."""
+        while batch == self.batch and (
+            self._retry_items or self._num_assignments < self._max_assignments
+        ):
+            if self._retry_items:
+                work_item = self._retry_items.pop()
+            else:
+                work_item = self._num_assignments % self._num_items
+                self._num_assignments += 1
+            if work_item not in self._finished_items:
+                self._items_by_worker[worker].add(work_item)
+                return work_item
+        return None
+
+    def claim_result(self, batch: int, work_item: int, worker: int) -> bool:
+        """Mark a work item as finished; return whether `worker` was the first."""
+        if batch != self.batch:
+            return False
+        if work_item in self._finished_items:
+            self._items_by_worker[worker].discard(work_item)
+            return False
+        self._finished_items.add(work_item)
+        return True
+
+    def confirm_push(self, worker: int) -> None:
+        """Record that the gradients of all of a worker's items have arrived."""
+        self._items_by_worker[worker].clear()
+
+    def remove_worker(self, worker: int) -> None:
+        """Reassign the items whose gradients a departed worker has not pushed."""
+        lost_items = self._items_by_worker.pop(worker, set())
+        self._finished_items -= lost_items
+        self._retry_items += sorted(lost_items)
 
 
 class WorkerChannel(Protocol):

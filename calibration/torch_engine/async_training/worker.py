@@ -32,7 +32,7 @@ from rehearsal.calibration.torch_engine.async_training.flat_parameters import (
 from rehearsal.calibration.torch_engine.async_training.hogwild import SharedWeights
 from rehearsal.calibration.torch_engine.async_training.layerwise_averaging import LayerwiseAverager
 from rehearsal.calibration.torch_engine.async_training.local_sgd import PeriodicAverager
-from rehearsal.calibration.torch_engine.async_training.model_parallel_client import (
+from rehearsal.calibration.torch_engine.async_training.multi_device_client import (
     ModelParallelClient,
 )
 from rehearsal.calibration.torch_engine.async_training.optimizer_state import (
@@ -52,14 +52,13 @@ from rehearsal.calibration.torch_engine.async_training.shard_ownership import (
 from rehearsal.calibration.torch_engine.async_training.step_timing import stagger_start
 from rehearsal.calibration.torch_engine.async_training.worker_plans import devices_per_worker
 from rehearsal.calibration.torch_engine.batches import get_local_batch
-from rehearsal.calibration.torch_engine.local_model import get_layers
+from rehearsal.calibration.torch_engine.local_model import gather_full_parameters, get_layers
 from rehearsal.calibration.torch_engine.mixed_precision import MixedPrecisionOptimizer
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
 from rehearsal.calibration.torch_engine.recorder import Recorder, RecordingSender
 from rehearsal.calibration.torch_engine.step_profiler import profile_spans
 from rehearsal.calibration.torch_engine.task import ProfiledSpans, RankReport, TrainingTask
 from rehearsal.calibration.torch_engine.timed.clock import sleep_until
-from rehearsal.calibration.torch_engine.trained_parameters import gather_full_parameters
 from rehearsal.calibration.torch_engine.trainer import Trainer
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies.units import Seconds

@@ -11,9 +11,9 @@ import torch.distributed as dist
 from torch import nn
 
 from rehearsal.calibration.modules import LayerModule, StageModule
-from rehearsal.calibration.torch_engine.collectives.peers import P2PCommunicator
+from rehearsal.calibration.torch_engine.collectives import P2PCommunicator
 from rehearsal.calibration.torch_engine.local_model import TORCH_DTYPES, get_layers
-from rehearsal.calibration.torch_engine.parallelism.bucket_hooks import split_into_buckets
+from rehearsal.calibration.torch_engine.parallelism.gradient_buckets import split_into_buckets
 from rehearsal.calibration.torch_engine.parameter_servers.hierarchy import PushRoute, ReductionLevel
 from rehearsal.calibration.torch_engine.parameter_servers.process_layout import (
     ProcessLayout,

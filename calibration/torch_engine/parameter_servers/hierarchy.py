@@ -13,12 +13,13 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from rehearsal.calibration.torch_engine.collectives.execution import PendingRound, start_round
-from rehearsal.calibration.torch_engine.collectives.peers import P2PCommunicator
-from rehearsal.calibration.torch_engine.collectives.rank_rounds import (
+from rehearsal.calibration.torch_engine.collectives import (
     BlockTransfer,
+    P2PCommunicator,
     P2PRound,
+    PendingRound,
     build_rank_rounds,
+    start_round,
 )
 from rehearsal.calibration.torch_engine.parameter_servers.tensor_slices import (
     TensorSlices,

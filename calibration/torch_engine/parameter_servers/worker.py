@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch.profiler import record_function
 
 from rehearsal.calibration.modules import StageModule
-from rehearsal.calibration.torch_engine.parallelism.bucket_hooks import BucketHooks
+from rehearsal.calibration.torch_engine.parallelism.gradient_buckets import BucketHooks
 from rehearsal.calibration.torch_engine.parameter_servers.bucket_layout import (
     build_push_pull_layout,
     make_route_builder,

@@ -1,23 +1,49 @@
-"""A rank's task in a timed run: execute its program from synchronized starts."""
+"""Execute a rank's program, with a host thread and one thread per stream.
+
+This is the simulator's recurrence on a real clock: a kernel sequence ends at max(ready + device
+time, launch + launch-bound time). Host time is added rather than slept, because the OS scheduler
+would swamp its microseconds. A message starts when it is ready and launched, and ends when it has
+really arrived.
+
+Every stream has its own process group and connections, so messages of two streams share a link
+without waiting for each other. A stream sends one message at a time. Gloo's two threads per group
+stay idle, because none of its collectives are used.
+"""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from queue import SimpleQueue
+from threading import Thread
 from typing import NamedTuple
 
 import torch
-from torch import distributed
+from torch import Tensor, distributed
+from torch.distributed import ProcessGroup
 
+from rehearsal.calibration.torch_engine.collectives import P2PCommunicator, run_collective_algorithm
 from rehearsal.calibration.torch_engine.processes.rank import RankContext
-from rehearsal.calibration.torch_engine.timed.executor import (
-    OpTimes,
-    ProgramExecutor,
-    create_stream_groups,
+from rehearsal.calibration.torch_engine.timed.clock import (
+    CompletionEvent,
+    PendingReceive,
+    sleep_until,
 )
-from rehearsal.calibration.torch_engine.timed.program import MessageKind, RankProgram
+from rehearsal.calibration.torch_engine.timed.program import (
+    CommCall,
+    IncomingSend,
+    MessageKind,
+    RankOp,
+    RankProgram,
+)
+from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.primitives.workload import Stream
 from rehearsal.topologies.units import Bytes, Count, Seconds
+
+_DTYPE_BYTES = 4  # float32
 
 _START_DELAY: Seconds = 0.02  # between agreeing on a start time and that time
 _START_DELAY_PER_RANK: Seconds = 0.005  # extra time for each rank to wake up
@@ -93,3 +119,213 @@ def agree_on_start_time(rank_context: RankContext) -> Seconds:
     now = torch.tensor([time.monotonic()], dtype=torch.float64)
     distributed.broadcast(now, 0)
     return float(now) + _START_DELAY + _START_DELAY_PER_RANK * rank_context.world_size
+
+
+class OpTimes(NamedTuple):
+    """When an op became ready and when it ended, from the start of the step [s]."""
+
+    ready: Seconds
+    end: Seconds
+
+
+@dataclass(slots=True, kw_only=True, eq=False)
+class ProgramExecutor:
+    """Executes one rank's program, step after step.
+
+    Fields:
+        timeout: Per message [s].
+        tensors: Message buffers, by op index.
+        wire_bytes: Bytes sent in the last step.
+        message_sizes: Bytes of the messages that this rank initiated in the last step, by pattern
+            and axis. A collective counts on its first participant.
+    """
+
+    program: RankProgram
+    groups: Mapping[Stream, ProcessGroup]
+    timeout: Seconds
+    tensors: dict[int, Tensor] = field(default_factory=dict)
+    wire_bytes: Bytes = 0.0
+    message_sizes: dict[MessageKind, list[Bytes]] = field(default_factory=dict)
+
+    def allocate_buffers(self) -> None:
+        """Allocate all message buffers; send buffers are filled with `rank + 1`."""
+        for rank_op in self.program.ops:
+            if rank_op.call is not None:
+                self.tensors[rank_op.op_index] = self._make_send_buffer(rank_op.call)
+        for receive in self.program.receives:
+            self.tensors[receive.op_index] = torch.zeros(_num_elements(receive.size))
+
+    def post_receives(self) -> dict[int, PendingReceive]:
+        """Post the receives for other ranks' sends, before the step starts."""
+        return {receive.op_index: self._start_receive(receive) for receive in self.program.receives}
+
+    def run_step(
+        self, receives: Mapping[int, PendingReceive], start_time: Seconds
+    ) -> dict[int, OpTimes]:
+        """Execute the program once, and return the times of each op.
+
+        Args:
+            receives: The result of `post_receives`.
+            start_time: When the step starts, on the monotonic clock.
+
+        Raises:
+            RuntimeError: A peer died or timed out.
+        """
+        step = _StepExecution(self, receives, start_time)
+        step.run()
+        self.wire_bytes, self.message_sizes = step.wire_bytes, dict(step.message_sizes)
+        return step.op_times
+
+    def find_data_errors(self) -> list[str]:
+        """Describe the buffers that hold wrong data after the first step."""
+        return [
+            f"{rank_op.name}: the reduction returned a wrong result"
+            for rank_op in self.program.ops
+            if rank_op.call is not None
+            and rank_op.call.spec.pattern == "all-reduce"
+            and not bool((self.tensors[rank_op.op_index] == _expected_sum(rank_op.call)).all())
+        ] + [
+            f"op {receive.op_index}: received unexpected data"
+            for receive in self.program.receives
+            if not bool((self.tensors[receive.op_index] == receive.sender + 1).all())
+        ]
+
+    def _make_send_buffer(self, call: CommCall) -> Tensor:
+        size, pattern = call.spec.size, call.spec.pattern
+        if pattern == "all-gather":
+            size /= len(call.group_ranks)
+        return torch.full((_num_elements(size),), float(self.program.rank + 1))
+
+    def _start_receive(self, receive: IncomingSend) -> PendingReceive:
+        communicator = self.make_communicator(
+            receive.stream, receive.op_index, (receive.sender, self.program.rank), 1
+        )
+        work = communicator.irecv(0, self.tensors[receive.op_index])
+        return PendingReceive(partial(communicator.wait, [work]))
+
+    def make_communicator(
+        self, stream: Stream, tag: int, group_ranks: Sequence[int], group_rank: int
+    ) -> P2PCommunicator:
+        """Create the communicator for one message on a stream."""
+        return P2PCommunicator(
+            group_ranks=group_ranks,
+            rank=group_rank,
+            group=self.groups[stream],
+            tag=tag,
+            timeout=self.timeout,
+        )
+
+
+class _StepExecution:
+    """The stream queues, completion events and measurements of one step."""
+
+    def __init__(
+        self, executor: ProgramExecutor, receives: Mapping[int, PendingReceive], start_time: Seconds
+    ) -> None:
+        self.executor, self.start_time = executor, start_time
+        rank_ops = executor.program.ops
+        self.completions: dict[int, CompletionEvent | PendingReceive] = {
+            **receives,
+            **{rank_op.op_index: CompletionEvent() for rank_op in rank_ops},
+        }
+        self.op_times: dict[int, OpTimes] = {}
+        self.wire_bytes = 0.0
+        self.message_sizes: dict[MessageKind, list[Bytes]] = defaultdict(list)
+        self.queues: dict[Stream, SimpleQueue[tuple[RankOp, Seconds] | None]] = {
+            stream: SimpleQueue() for stream in executor.program.streams
+        }
+        self.errors: list[BaseException] = []
+
+    def run(self) -> None:
+        """Launch all ops and wait until they have finished."""
+        threads = [
+            Thread(target=self._stream_loop, args=(queue,), daemon=True)
+            for queue in self.queues.values()
+        ]
+        sleep_until(self.start_time)
+        for thread in threads:
+            thread.start()
+        try:
+            self._launch_ops()
+        finally:
+            for queue in self.queues.values():
+                queue.put(None)
+            for thread in threads:
+                thread.join()
+        if self.errors:
+            raise self.errors[0]
+
+    def _launch_ops(self) -> None:
+        """Enqueue every op on its stream, with its launch time on the host."""
+        last_op_by_stream: dict[Stream, int] = {}
+        host_free_time = self.start_time
+        for rank_op in self.executor.program.ops:
+            launch_time = host_free_time
+            if rank_op.host_waits:
+                for dependency in rank_op.dependencies:
+                    self.completions[dependency].wait()
+                if rank_op.stream in last_op_by_stream:
+                    self.completions[last_op_by_stream[rank_op.stream]].wait()
+                launch_time = max(host_free_time, time.monotonic())
+            last_op_by_stream[rank_op.stream] = rank_op.op_index
+            host_free_time = launch_time + rank_op.host_time
+            self.queues[rank_op.stream].put((rank_op, launch_time))
+
+    def _stream_loop(self, queue: SimpleQueue[tuple[RankOp, Seconds] | None]) -> None:
+        """Execute the ops of one stream in order."""
+        while (item := queue.get()) is not None:
+            rank_op, launch_time = item
+            completion = self.completions[rank_op.op_index]
+            assert isinstance(completion, CompletionEvent), "only remote ops are receives"
+            try:
+                self._execute_op(rank_op, launch_time)
+                completion.set()
+            except BaseException as error:  # noqa: BLE001 - re-raised in the waiting thread
+                self.errors.append(error)
+                # Complete the op anyway, or the ops that depend on it would wait forever.
+                completion.set(error)
+
+    def _execute_op(self, rank_op: RankOp, launch_time: Seconds) -> None:
+        for dependency in rank_op.dependencies:
+            self.completions[dependency].wait()
+        ready = time.monotonic()
+        sleep_until(max(ready + rank_op.device_time, launch_time + rank_op.launch_bound_time))
+        if rank_op.call is not None:
+            self._communicate(rank_op, rank_op.call)
+        step_start = self.start_time
+        self.op_times[rank_op.op_index] = OpTimes(ready - step_start, time.monotonic() - step_start)
+
+    def _communicate(self, rank_op: RankOp, call: CommCall) -> None:
+        executor = self.executor
+        communicator = executor.make_communicator(
+            rank_op.stream, rank_op.op_index, call.group_ranks, call.group_rank
+        )
+        tensor = executor.tensors[rank_op.op_index]
+        spec = call.spec
+        if spec.pattern == "send":
+            communicator.wait([communicator.isend(1, tensor)])
+        else:
+            algorithm = COLLECTIVE_ALGORITHMS[spec.pattern, spec.algorithm]
+            run_collective_algorithm(
+                algorithm, tensor, communicator, len(call.group_ranks), spec.options
+            )
+        self.wire_bytes += communicator.wire_bytes
+        if call.group_rank == 0:
+            num_bytes = float(tensor.numel() * tensor.element_size())
+            num_blocks = len(call.group_ranks) if spec.pattern == "all-gather" else 1
+            self.message_sizes[call.kind].append(num_blocks * num_bytes)
+
+
+def create_stream_groups(streams: Sequence[Stream]) -> dict[Stream, ProcessGroup]:
+    """Create a process group of all ranks for each stream; all ranks call this."""
+    groups = {stream: distributed.new_group() for stream in streams}
+    return {stream: group for stream, group in groups.items() if group is not None}
+
+
+def _num_elements(num_bytes: Bytes) -> int:
+    """Return the number of elements in a message, which is at least one."""
+    return max(1, round(num_bytes / _DTYPE_BYTES))
+
+
+def _expected_sum(call: CommCall) -> float:
+    return float(sum(rank + 1 for rank in call.group_ranks))

@@ -1,6 +1,8 @@
-"""ZeRO-2: reduce-scatter gradient buckets, and update one shard of each per rank.
+"""ZeRO stages 1 and 2.
 
-ZeRO-1 with an overlapped all-gather does the same once, after the last micro-batch.
+Under ZeRO-1, one rank holds the optimizer state of each parameter and updates it. ZeRO-2
+reduce-scatters gradient buckets, and updates one shard of each per rank. ZeRO-1 with an overlapped
+all-gather does the same once, after the last micro-batch.
 
 A bucket closes with the layer that fills it. Full buckets are reduce-scattered in order, each after
 the previous one has finished, so at most two exist. Unsharded gradients are freed immediately. The
@@ -12,7 +14,7 @@ Source: Rajbhandari et al., arXiv:1910.02054, section 5.2.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -24,11 +26,44 @@ from rehearsal.calibration.modules import LayerModule
 from rehearsal.calibration.torch_engine.local_model import TORCH_DTYPES, LocalStage, get_layers
 from rehearsal.calibration.torch_engine.mixed_precision import LossScaler, set_grad_dtype
 from rehearsal.calibration.torch_engine.optimizers import make_optimizer
-from rehearsal.calibration.torch_engine.parallelism.bucket_hooks import BucketHooks
+from rehearsal.calibration.torch_engine.parallelism.gradient_buckets import BucketHooks
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
 from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies.units import Count
+
+
+def build_zero1_optimizer(
+    parameters: list[nn.Parameter],
+    dp_group: dist.ProcessGroup,
+    optimizer_class: Callable[..., torch.optim.Optimizer],
+    **optimizer_kwargs: Any,
+) -> torch.optim.Optimizer:
+    """Build an optimizer that shards its state across `dp_group`."""
+    # Imported late, because the import emits an irrelevant torch.jit warning.
+    from torch.distributed.optim import ZeroRedundancyOptimizer  # noqa: PLC0415
+
+    optimizer: torch.optim.Optimizer = ZeroRedundancyOptimizer(
+        parameters, optimizer_class=optimizer_class, process_group=dp_group, **optimizer_kwargs
+    )
+    return optimizer
+
+
+class ChainedOptimizer:
+    """Steps several optimizers as one, such as those of dense and expert parameters."""
+
+    def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
+        self.optimizers = optimizers
+
+    def zero_grad(self) -> None:
+        """Reset the gradients of all optimizers."""
+        for optimizer in self.optimizers:
+            optimizer.zero_grad()
+
+    def step(self) -> None:
+        """Step all optimizers."""
+        for optimizer in self.optimizers:
+            optimizer.step()
 
 
 @dataclass(slots=True)
