@@ -68,8 +68,7 @@ _KERNELS_HEADER, _RUNS_HEADER, _LINKS_HEADER = b"[kernels.", b"[[calibration.run
     metavar="KEY=VALUE",
     multiple=True,
     help="Describe the links of this cluster, or of the one that produced the log, e.g."
-    " cluster.network.link=infiniband-hdr. With --from-run: override a key of every"
-    " measured plan.",
+    " cluster.network.link=infiniband-hdr. With --from-run: override a key of every measured plan.",
 )
 @click.option(
     "--out",

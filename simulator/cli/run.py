@@ -47,8 +47,7 @@ def _add_run_options(function: _Function) -> _Function:
             "--data",
             type=click.Path(path_type=Path),
             help="Training data: a token file (.npy or raw binary), or a directory"
-            " with one subdirectory of images or .npy arrays per class. Default:"
-            " synthetic data.",
+            " with one subdirectory of images or .npy arrays per class. Default: synthetic data.",
         ),
         click.option(
             "--module",

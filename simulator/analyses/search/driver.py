@@ -204,7 +204,7 @@ def search(  # noqa: PLR0913 - public API
         on, fresh: as for `scale`.
 
     Raises:
-        NoCluster: no scheduler answers at `on`.
+        ClusterUnavailableError: no scheduler answers at `on`.
         PlanError: an invalid argument or plan.
 
     >>> search(plan, keep=["parallelism.zero"]).best  # doctest: +SKIP
