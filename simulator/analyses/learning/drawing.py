@@ -10,11 +10,7 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import LogFormatter
 from typing_extensions import override
 
-from rehearsal.simulator.output.plot.style import (
-    LINE_COLOURS,
-    MUTED_COLOUR,
-    set_figure_title,
-)
+from rehearsal.simulator.output.plot.style import LINE_COLOURS, MUTED_COLOUR, set_figure_title
 from rehearsal.simulator.output.reporting.columns import format_seconds
 from rehearsal.topologies.units import format_quantity
 

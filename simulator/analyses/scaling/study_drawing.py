@@ -16,11 +16,7 @@ from matplotlib.ticker import FuncFormatter, NullFormatter, NullLocator
 
 from rehearsal.simulator.analyses.scaling.conclusion import common_device_noun
 from rehearsal.simulator.analyses.scaling.curve import Scaling
-from rehearsal.simulator.output.plot.style import (
-    LINE_COLOURS,
-    MUTED_COLOUR,
-    set_figure_title,
-)
+from rehearsal.simulator.output.plot.style import LINE_COLOURS, MUTED_COLOUR, set_figure_title
 from rehearsal.simulator.output.reporting.labels import plan_name
 from rehearsal.simulator.prediction.sweeping.points import short_names
 from rehearsal.topologies.units import convert_to_unit
