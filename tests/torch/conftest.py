@@ -13,9 +13,19 @@ if not has_torch():
 
 @pytest.fixture(autouse=True)
 def _one_thread():
-    import torch  # noqa: PLC0415 - it may be missing
+    import torch  # noqa: PLC0415 - torch is optional
 
     num_threads = torch.get_num_threads()
     torch.set_num_threads(1)
     yield
     torch.set_num_threads(num_threads)
+
+
+@pytest.fixture(scope="module")
+def worlds():
+    """A pool of local worlds that the tests of one module share."""
+    from small_plans import WorldPool  # noqa: PLC0415 - it imports torch, which is optional
+
+    pool = WorldPool()
+    yield pool
+    pool.close()

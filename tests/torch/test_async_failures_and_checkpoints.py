@@ -11,7 +11,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 import torch.distributed as dist  # noqa: E402
-from small_plans import MLP, WorldPool, make_plan  # noqa: E402
+from small_plans import MLP, make_plan  # noqa: E402
 
 from rehearsal.calibration.torch_engine.async_training.checkpoint import (  # noqa: E402
     FORMAT_VERSION,
@@ -107,13 +107,6 @@ def test_checkpoint_survives_a_killed_server(tmp_path):
     with pytest.raises(RankError, match=r"rank 3 \(server on node 0\): was killed by"):
         run_with_killed_rank(3, checkpoint_path=path)
     assert 1 <= load_checkpoint(path, BACKUP_WORKER_PLAN).steps <= 4
-
-
-@pytest.fixture(scope="module")
-def worlds():
-    pool = WorldPool()
-    yield pool
-    pool.close()
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import MLP, WorldPool, make_plan  # noqa: E402
+from small_plans import MLP, make_plan  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.modules import build_module, get_loss_function, make_random_batch  # noqa: E402
@@ -265,7 +265,7 @@ CASES = {
         {},
         post_local_sgd_reference,
     ),
-    "local-sgd, pairs": (
+    "local-sgd, hierarchical": (
         {"groups": 2, "global_period": 2},
         FOUR_DEVICES,
         hierarchical_sgd_reference,
@@ -284,13 +284,13 @@ CASES = {
     ),
     "gossip, ring": ({"neighbors": "ring"}, FOUR_DEVICES, ring_gossip_reference),
     "asynchronous": ({}, ONE_DEVICE, single_worker_reference),
-    "asynchronous, whole": (
+    "asynchronous, whole variables": (
         {"whole_variables": True, "servers": 3, "dedicated_servers": True},
         ONE_DEVICE,
         single_worker_reference,
     ),
     "elastic-averaging": ({"period": 2}, ONE_DEVICE, make_easgd_reference()),
-    "elastic-averaging, ahead": (
+    "elastic-averaging, prefetch": (
         {"period": 2, "prefetch": 1},
         ONE_DEVICE,
         make_prefetched_easgd_reference(),
@@ -312,21 +312,25 @@ CASES = {
         FOUR_DEVICES | {"training__optimizer": "sgd"},
         None,
     ),
-    "diloco, late": ({"period": 2, "overlap_steps": 1}, {}, make_overlapped_diloco_reference()),
+    "diloco, overlapped": (
+        {"period": 2, "overlap_steps": 1},
+        {},
+        make_overlapped_diloco_reference(),
+    ),
     "downpour": ({"n_push": 2, "n_fetch": 3, "servers": 2}, THREE_NODES, None),
     "stale-synchronous": ({}, THREE_DEVICES_SGD, synchronous_reference),
     "stale-synchronous, bound": ({"bound": 2}, THREE_DEVICES_SGD, None),
     "backup-workers": ({}, THREE_DEVICES_SGD, synchronous_reference),
-    "backup-workers, one": ({"backups": 1}, THREE_DEVICES_SGD, None),
+    "backup-workers, one backup": ({"backups": 1}, THREE_DEVICES_SGD, None),
     "sandblaster": ({"portions": 9}, THREE_DEVICES_SGD, synchronous_reference),
-    "sandblaster, two": ({"portions": 9, "n_push": 2}, THREE_DEVICES, None),
+    "sandblaster, two items per push": ({"portions": 9, "n_push": 2}, THREE_DEVICES, None),
     "project-adam": (PROJECT_ADAM, THREE_DEVICES_SGD | ONE_DEVICE, make_project_adam_reference()),
     "project-adam, LeNet": (
         PROJECT_ADAM | {"n_push": 2, "servers": 2, "copies": 2},
         THREE_DEVICES_SGD | THREE_NODES | LENET,
         None,
     ),
-    "project-adam, whole": (
+    "project-adam, whole variables": (
         PROJECT_ADAM | {"servers": 2, "whole_variables": True},
         THREE_DEVICES_SGD | ONE_DEVICE,
         make_project_adam_reference(),
@@ -336,7 +340,7 @@ CASES = {
         THREE_DEVICES,
         make_async_diloco_reference(),
     ),
-    "asynchronous-diloco, two": ({"quorum": 2, "grace": "1 ms"}, THREE_DEVICES, None),
+    "asynchronous-diloco, quorum of 2": ({"quorum": 2, "grace": "1 ms"}, THREE_DEVICES, None),
     "gossip, ad-psgd": (
         {"exchange": "ad-psgd", "latency": "1 ms"},  # keeps the simulation short
         THREE_NODES | {"cluster__nodes": 4, "batch__global": 16},
@@ -389,13 +393,6 @@ def train_reference(plan, exchange):
                 for parameter, segment in zip(worker_parameters, segments, strict=True):
                     parameter.copy_(segment.view_as(parameter))
     return [params_to_numpy(network) for network in networks for _ in range(devices_per_replica)]
-
-
-@pytest.fixture(scope="module")
-def worlds():
-    pool = WorldPool()
-    yield pool
-    pool.close()
 
 
 @pytest.mark.parametrize("case", CASES)

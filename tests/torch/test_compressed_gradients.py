@@ -6,7 +6,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import GPT, MLP, WorldPool, make_plan  # noqa: E402
+from small_plans import GPT, MLP, make_plan  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.torch_engine.async_training.rank_main import train_async  # noqa: E402
@@ -26,13 +26,6 @@ from tests.oracles.single_process import max_relative_error  # noqa: E402
 METHODS = ["fp16", "bf16", "top-k", "random-k", "sign", "one-bit", "power-sgd"]
 STEPS = 3
 slow = pytest.mark.slow
-
-
-@pytest.fixture(scope="module")
-def worlds():
-    pool = WorldPool()
-    yield pool
-    pool.close()
 
 
 def make_compressed_plan(method, model=MLP, sync_keys=None, **overrides):

@@ -7,7 +7,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import COMMON_SECTIONS, GPT, LLAMA, MLP, WorldPool, make_plan  # noqa: E402
+from small_plans import COMMON_SECTIONS, GPT, LLAMA, MLP, make_plan  # noqa: E402
 from test_run_and_validate_commands import run_cli  # noqa: E402
 
 from rehearsal.calibration.torch_engine.batches import get_global_batch  # noqa: E402
@@ -28,13 +28,6 @@ global = 4
 micro = 2
 {COMMON_SECTIONS}
 """
-
-
-@pytest.fixture(scope="module")
-def worlds():
-    pool = WorldPool()
-    yield pool
-    pool.close()
 
 
 @pytest.fixture

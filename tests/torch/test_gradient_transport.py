@@ -8,7 +8,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import MLP, WorldPool, make_plan  # noqa: E402
+from small_plans import MLP, make_plan  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.torch_engine.task import build_comm_table, iter_all_reduce_specs  # noqa: E402
@@ -25,13 +25,6 @@ def make_ring_plan(**overrides):
     network_overrides = {f"cluster__network__{key}": value for key, value in network_keys.items()}
     cluster_overrides = {"cluster__nodes": 4, "cluster__devices_per_node": 1, **network_overrides}
     return make_plan(MLP, **cluster_overrides, **overrides)
-
-
-@pytest.fixture(scope="module")
-def worlds():
-    pool = WorldPool()
-    yield pool
-    pool.close()
 
 
 @pytest.mark.parametrize(

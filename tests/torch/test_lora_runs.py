@@ -5,7 +5,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import GPT, LLAMA, MOE, WorldPool, make_plan  # noqa: E402
+from small_plans import GPT, LLAMA, MOE, make_plan  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.modules import build_module  # noqa: E402
@@ -34,13 +34,6 @@ CASES = {
     "chunked loss, tied head": (GPT, CHUNKED_LOSS),
     "chunked loss, FSDP": (LLAMA, CHUNKED_LOSS | {"parallelism__zero": 3}),
 }
-
-
-@pytest.fixture(scope="module")
-def worlds():
-    pool = WorldPool()
-    yield pool
-    pool.close()
 
 
 @pytest.mark.slow

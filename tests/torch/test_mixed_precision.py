@@ -9,7 +9,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import GPT, LLAMA, MLP, MOE, WorldPool, make_plan  # noqa: E402
+from small_plans import GPT, LLAMA, MLP, MOE, make_plan  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.modules import build_module  # noqa: E402
@@ -48,13 +48,6 @@ CASES = {
     "autocast, TP": (GPT, FP16 | AUTOCAST | TP),
     "autocast, PP": (LLAMA, BF16 | AUTOCAST | PP | {"parallelism__recompute": "full"}),
 }
-
-
-@pytest.fixture(scope="module")
-def worlds():
-    pool = WorldPool()
-    yield pool
-    pool.close()
 
 
 @pytest.mark.slow

@@ -9,7 +9,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import GPT, LLAMA, LOCALLY_CONNECTED, MLP, WorldPool, make_plan  # noqa: E402
+from small_plans import GPT, LLAMA, LOCALLY_CONNECTED, MLP, make_plan  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.modules import build_module  # noqa: E402
@@ -25,13 +25,6 @@ from tests.oracles.single_process import max_relative_error, params_to_numpy  # 
 
 TOLERANCE = 2e-5
 slow = pytest.mark.slow
-
-
-@pytest.fixture(scope="module")
-def worlds():
-    pool = WorldPool()
-    yield pool
-    pool.close()
 
 
 def make_worker_plan(

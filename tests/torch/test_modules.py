@@ -8,7 +8,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel  # noqa: E402
 from torch.utils.flop_counter import FlopCounterMode  # noqa: E402
 
 from rehearsal.calibration.modules import build_module, get_loss_function, make_random_batch  # noqa: E402
-from rehearsal.models.catalogue import create_model as table  # noqa: E402
+from rehearsal.models.catalogue import create_model  # noqa: E402
 from rehearsal.models.parameter_shapes import layer_parameter_shapes, operator_parameter_shapes  # noqa: E402
 
 BATCH_SIZE = 3
@@ -21,7 +21,7 @@ CASES = {
     "gpt with flash attention": ("gpt", DIMENSIONS | {"attention": "flash"}),
     "bert": ("bert", DIMENSIONS),
     "llama": ("llama", LLAMA_DIMENSIONS | {"kv_heads": 2}),
-    "llama with its scores kept": ("llama", LLAMA_DIMENSIONS | {"attention": "materialized"}),
+    "llama with eager attention": ("llama", LLAMA_DIMENSIONS | {"attention": "materialized"}),
     "mixture of experts": (
         "llama",
         LLAMA_DIMENSIONS | {"experts": 4, "top_k": 2, "shared_experts": 1, "dense_layers": 1},
@@ -36,7 +36,7 @@ CASES = {
 
 @pytest.fixture(params=CASES.values(), ids=list(CASES))
 def model(request):
-    return table(*request.param)
+    return create_model(*request.param)
 
 
 def count_step_flops(model, network, batch_size=BATCH_SIZE):

@@ -6,7 +6,7 @@ torch = pytest.importorskip("torch")
 
 from rehearsal.calibration.modules import build_module, get_loss_function, make_random_batch  # noqa: E402
 from rehearsal.models.autoencoder import AutoencoderStack, build_locally_connected  # noqa: E402
-from rehearsal.models.catalogue import create_model as table  # noqa: E402
+from rehearsal.models.catalogue import create_model  # noqa: E402
 from rehearsal.models.convolutional import lenet5, unet  # noqa: E402
 from rehearsal.models.convolutional.elementwise_ops import FeatureMapShape  # noqa: E402
 from rehearsal.models.dlrm import DlrmShape, build_dlrm  # noqa: E402
@@ -16,19 +16,19 @@ from rehearsal.models.operators import Window  # noqa: E402
 SMALL_TRANSFORMER = {"layers": 1, "hidden": 16, "heads": 4, "sequence_length": 8, "vocabulary": 16}
 SMALL_STACK = AutoencoderStack(4, Window(5), Window(3))
 MODELS = {
-    "mlp": lambda: table("mlp", {"widths": [8, 16, 4]}),
-    "binary classifier": lambda: table("mlp", {"widths": [8, 1]}),
-    "gpt": lambda: table("gpt", SMALL_TRANSFORMER),
-    "bert": lambda: table("bert", SMALL_TRANSFORMER),
-    "llama": lambda: table("llama", SMALL_TRANSFORMER | {"feed_forward": 24}),
-    "experts": lambda: table(
+    "mlp": lambda: create_model("mlp", {"widths": [8, 16, 4]}),
+    "binary classifier": lambda: create_model("mlp", {"widths": [8, 1]}),
+    "gpt": lambda: create_model("gpt", SMALL_TRANSFORMER),
+    "bert": lambda: create_model("bert", SMALL_TRANSFORMER),
+    "llama": lambda: create_model("llama", SMALL_TRANSFORMER | {"feed_forward": 24}),
+    "experts": lambda: create_model(
         "llama", SMALL_TRANSFORMER | {"feed_forward": 24, "experts": 4, "top_k": 2}
     ),
     "lenet": lenet5,
-    "alexnet": lambda: table("alexnet", {"image": 64, "thinning": 16}),
-    "vgg": lambda: table("vgg11", {"image": 32, "thinning": 16}),
-    "resnet": lambda: table("resnet18", {"image": 64, "thinning": 16}),
-    "bottlenecks": lambda: table("resnet50", {"image": 64, "thinning": 16}),
+    "alexnet": lambda: create_model("alexnet", {"image": 64, "thinning": 16}),
+    "vgg": lambda: create_model("vgg11", {"image": 32, "thinning": 16}),
+    "resnet": lambda: create_model("resnet18", {"image": 64, "thinning": 16}),
+    "bottlenecks": lambda: create_model("resnet50", {"image": 64, "thinning": 16}),
     "unet": lambda: unet(1, 2),
     "lstm": lambda: build_lstm("small", LstmShape(2, 16, 8, 16)),
     "lstm of a whole sequence": lambda: build_lstm(

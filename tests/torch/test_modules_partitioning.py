@@ -14,7 +14,7 @@ from rehearsal.calibration.modules import (  # noqa: E402
     materialize_module,
     set_token_positions,
 )
-from rehearsal.models.catalogue import create_model as table  # noqa: E402
+from rehearsal.models.catalogue import create_model  # noqa: E402
 from rehearsal.models.dataflow import LAYER_INPUT, PREVIOUS_OUTPUT  # noqa: E402
 from rehearsal.models.operators import Split  # noqa: E402
 
@@ -32,7 +32,7 @@ CASES = {
 
 @pytest.fixture(params=CASES.values(), ids=list(CASES))
 def model(request):
-    return table(*request.param)
+    return create_model(*request.param)
 
 
 def shard_module(module, operator, rank, tp_size):
@@ -99,7 +99,7 @@ def test_pipeline_chunks_reproduce_the_full_network(model):
 
 @pytest.mark.parametrize("family", ["gpt", "bert"])
 def test_embeddings_are_summed_without_dropout(family):
-    embedding = build_module(table(family, DIMENSIONS | {"dropout": False})).layers[0]
+    embedding = build_module(create_model(family, DIMENSIONS | {"dropout": False})).layers[0]
     tokens = torch.zeros((1, DIMENSIONS["sequence_length"]), dtype=torch.long)
     assert not torch.equal(embedding(tokens), embedding(tokens + 1))
 
@@ -118,7 +118,7 @@ def test_chunks_keep_the_parameter_names_of_the_full_network(model):
 
 
 def test_position_embedding_uses_context_parallel_positions():
-    embedding = build_module(table("gpt", DIMENSIONS)).layers[0]
+    embedding = build_module(create_model("gpt", DIMENSIONS)).layers[0]
     tokens = torch.arange(8)[None]
     expected = embedding(tokens)[:, 4:]
     set_token_positions(embedding, torch.arange(4, 8))
@@ -126,7 +126,7 @@ def test_position_embedding_uses_context_parallel_positions():
 
 
 def test_rope_uses_context_parallel_positions():
-    qkv_layout = build_module(table("llama", LLAMA_DIMENSIONS)).layers[1].qkv_layout
+    qkv_layout = build_module(create_model("llama", LLAMA_DIMENSIONS)).layers[1].qkv_layout
     qkv = torch.randn(1, 8, 48, generator=torch.Generator().manual_seed(1))
     expected = [heads[:, :, 4:] for heads in qkv_layout(qkv)]
     set_token_positions(qkv_layout, torch.arange(4, 8))
@@ -136,7 +136,7 @@ def test_rope_uses_context_parallel_positions():
 
 @pytest.mark.parametrize(("family", "is_causal"), [("gpt", True), ("bert", False)])
 def test_only_causal_models_mask_later_tokens(family, is_causal):
-    network = build_module(table(family, DIMENSIONS))
+    network = build_module(create_model(family, DIMENSIONS))
     tokens = torch.arange(8)[None]
     changed_tokens = tokens.clone()
     changed_tokens[0, 7] = 31
@@ -149,7 +149,9 @@ def test_only_causal_models_mask_later_tokens(family, is_causal):
 
 def test_flash_attention_matches_materialized_attention():
     materialized, flash = (
-        build_module(table("llama", LLAMA_DIMENSIONS | {"kv_heads": 2, "attention": attention}))
+        build_module(
+            create_model("llama", LLAMA_DIMENSIONS | {"kv_heads": 2, "attention": attention})
+        )
         for attention in ("materialized", "flash")
     )
     tokens = torch.arange(8)[None]
@@ -163,7 +165,7 @@ def compute_gradients(network, model):
 
 
 def test_selective_recompute_keeps_gradients_equal():
-    model = table("gpt", DIMENSIONS)
+    model = create_model("gpt", DIMENSIONS)
     baseline, recomputing = build_module(model), build_module(model)
     for layer in recomputing.layers:
         layer.recomputes_attention = True
@@ -177,7 +179,7 @@ def test_selective_recompute_keeps_gradients_equal():
 def test_identical_experts_act_like_one_dense_mlp():
     # If all experts have the same weights, dispatch and combine must give each token that one MLP's
     # output, regardless of the row order.
-    model = table("llama", LLAMA_DIMENSIONS | {"layers": 1, "experts": 4, "top_k": 2})
+    model = create_model("llama", LLAMA_DIMENSIONS | {"layers": 1, "experts": 4, "top_k": 2})
     block = build_module(model).layers[1]
     with torch.no_grad():
         for module in (block.experts_gate_up, block.experts_down):

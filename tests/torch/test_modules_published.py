@@ -12,7 +12,7 @@ from rehearsal.calibration.modules import (  # noqa: E402
     get_loss_function,
     make_random_batch,
 )
-from rehearsal.models.catalogue import create_model as table  # noqa: E402
+from rehearsal.models.catalogue import create_model  # noqa: E402
 from rehearsal.models.kernel_work import ShardSpec  # noqa: E402
 from rehearsal.models.operators import Convolution, Lstm  # noqa: E402
 from rehearsal.models.parameter_shapes import layer_parameter_shapes  # noqa: E402
@@ -57,7 +57,7 @@ def flop_counter_discrepancy(model):
 
 @pytest.mark.parametrize("name", NETWORKS)
 def test_published_model_matches_predicted_flops_and_output_sizes(name):
-    model = table(name)
+    model = create_model(name)
     network = build_module(model, device="meta")
     activations, targets = make_random_batch(model, BATCH_SIZE, device="meta")
     activations = activations if isinstance(activations, tuple) else (activations,)
@@ -81,7 +81,7 @@ def test_published_model_matches_predicted_flops_and_output_sizes(name):
 
 @pytest.mark.parametrize("name", [*NETWORKS, *LARGE_MODELS])
 def test_published_model_matches_predicted_parameters(name):
-    model = table(name)
+    model = create_model(name)
     network = build_module(model, device="meta")
     seen_ids = set()
     for layer_spec, layer in zip(model.layers, network.layers, strict=True):
@@ -96,10 +96,10 @@ def test_published_model_matches_predicted_parameters(name):
 def test_auxiliary_heads_are_unsupported(name):
     message = rf"model {name} \(convolutional\): operator 'auxiliary join'"
     with pytest.raises(UnsupportedOperatorError, match=message):
-        build_module(table(name), device="meta")
+        build_module(create_model(name), device="meta")
 
 
 def test_capacity_factor_other_than_1_is_unsupported():
     overrides = {"layers": 1, "capacity_factor": 1.25}
     with pytest.raises(UnsupportedOperatorError, match=r"capacity_factor 1\.25 pads or drops"):
-        build_module(table("mixtral-8x7b", overrides), device="meta")
+        build_module(create_model("mixtral-8x7b", overrides), device="meta")

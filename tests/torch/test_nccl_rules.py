@@ -13,7 +13,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 import torch.distributed as dist  # noqa: E402
-from small_plans import FIXED_POINT, GPT, LLAMA, LOCALLY_CONNECTED, MLP, MOE, WorldPool, make_plan  # noqa: E402
+from small_plans import FIXED_POINT, GPT, LLAMA, LOCALLY_CONNECTED, MLP, MOE, make_plan  # noqa: E402
 
 from rehearsal.calibration.machine import link_benchmark  # noqa: E402
 from rehearsal.calibration.machine.benchmark_grids import TOY_GRID  # noqa: E402
@@ -141,13 +141,6 @@ FAST_PLANS = ("ddp", "ring attention", "d-psgd")
 def build_named_plan(name):
     plan_toml, overrides = PLANS[name]
     return make_plan(plan_toml, **overrides)
-
-
-@pytest.fixture(scope="module")
-def worlds():
-    pool = WorldPool()
-    yield pool
-    pool.close()
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import MLP, WorldPool, make_plan  # noqa: E402
+from small_plans import MLP, make_plan  # noqa: E402
 from test_parallel_layouts import TOLERANCE  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
@@ -16,13 +16,6 @@ ALEXNET = {
     "model": {"name": "alexnet", "image": 63, "thinning": 16},
     "batch": {"global": 16, "micro": 4},
 }
-
-
-@pytest.fixture(scope="module")
-def worlds():
-    pool = WorldPool()
-    yield pool
-    pool.close()
 
 
 def make_hybrid_plan(scheme, match="fc[34]", **overrides):

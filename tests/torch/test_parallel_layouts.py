@@ -7,7 +7,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import GPT, LLAMA, MLP, MOE, WorldPool, make_plan  # noqa: E402
+from small_plans import GPT, LLAMA, MLP, MOE, make_plan  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
@@ -20,21 +20,21 @@ from tests.oracles.single_process import max_relative_error  # noqa: E402
 TOLERANCE = 2e-5
 
 CASES = {
-    "data": (MLP, {}),
-    "data, small buckets": (GPT, {"synchronization__bucket": "20 kB"}),
-    "data, at the end": (MLP, {"synchronization__overlap": False}),
-    "data, 4 replicas of convex buckets": (
+    "DP": (MLP, {}),
+    "DP, small buckets": (GPT, {"synchronization__bucket": "20 kB"}),
+    "DP, no overlap": (MLP, {"synchronization__overlap": False}),
+    "DP of 4, tiny buckets": (
         MLP,
         {"cluster__devices_per_node": 4, "synchronization__bucket": "1 kB"},
     ),
-    "tensor of a perceptron": (MLP, {"parallelism__tensor": 2}),
-    "tensor, grouped queries": (LLAMA, {"parallelism__tensor": 2}),
-    "sequence, recomputed": (
+    "TP, MLP": (MLP, {"parallelism__tensor": 2}),
+    "TP, GQA": (LLAMA, {"parallelism__tensor": 2}),
+    "SP, full recompute": (
         LLAMA,
         {"parallelism__tensor": 2, "parallelism__sequence": True, "parallelism__recompute": "full"},
     ),
-    "pipeline, 1f1b": (GPT, {"parallelism__pipeline": 2}),
-    "pipeline, gpipe": (
+    "PP, 1f1b": (GPT, {"parallelism__pipeline": 2}),
+    "PP, gpipe": (
         GPT,
         {
             "cluster__devices_per_node": 4,
@@ -42,7 +42,7 @@ CASES = {
             "parallelism__schedule": "gpipe",
         },
     ),
-    "pipeline, interleaved": (
+    "PP, interleaved": (
         GPT,
         {
             "parallelism__pipeline": 2,
@@ -50,13 +50,13 @@ CASES = {
             "parallelism__virtual_stages": 2,
         },
     ),
-    "pipeline, zb-h1": (GPT, {"parallelism__pipeline": 2, "parallelism__schedule": "zb-h1"}),
-    "pipeline, zb-v": (GPT, {"parallelism__pipeline": 2, "parallelism__schedule": "zb-v"}),
-    "pipeline, recomputed": (
+    "PP, zb-h1": (GPT, {"parallelism__pipeline": 2, "parallelism__schedule": "zb-h1"}),
+    "PP, zb-v": (GPT, {"parallelism__pipeline": 2, "parallelism__schedule": "zb-v"}),
+    "PP, selective recompute": (
         GPT,
         {"parallelism__pipeline": 2, "parallelism__recompute": "selective"},
     ),
-    "data x tensor": (
+    "DP x TP": (
         GPT,
         {
             "cluster__devices_per_node": 4,
@@ -64,7 +64,7 @@ CASES = {
             "synchronization__bucket": "20 kB",
         },
     ),
-    "data x sequence": (
+    "DP x SP": (
         GPT,
         {
             "cluster__devices_per_node": 4,
@@ -73,26 +73,26 @@ CASES = {
             "synchronization__bucket": "10 kB",
         },
     ),
-    "tensor x pipeline": (
+    "TP x PP": (
         GPT,
         {"cluster__devices_per_node": 4, "parallelism__tensor": 2, "parallelism__pipeline": 2},
     ),
-    "pipeline, first block of each stage recomputed": (
+    "PP, first block of each stage recomputed": (
         GPT,
         {
             "parallelism__pipeline": 2,
             "parallelism__layers": [{"match": "block", "stage_blocks": "0", "recompute": "full"}],
         },
     ),
-    "experts": (MOE, {"parallelism__expert": 2}),
-    "experts, those of one block on every rank": (
+    "EP": (MOE, {"parallelism__expert": 2}),
+    "EP, one block replicated": (
         MOE,
         {
             "parallelism__expert": 2,
             "parallelism__layers": [{"match": "block", "blocks": "0", "expert": 1}],
         },
     ),
-    "experts, each on two of four ranks": (
+    "EP x expert DP": (
         MOE,
         {
             "cluster__devices_per_node": 4,
@@ -100,7 +100,7 @@ CASES = {
             "synchronization__bucket": "10 kB",
         },
     ),
-    "experts x pipeline": (
+    "EP x PP": (
         MOE,
         {
             "cluster__devices_per_node": 4,
@@ -109,7 +109,7 @@ CASES = {
             "synchronization__overlap": False,
         },
     ),
-    "experts of two stages in buckets, zb-v": (
+    "EP x PP, zb-v, small buckets": (
         MOE,
         {
             "model__layers": 4,
@@ -120,11 +120,11 @@ CASES = {
             "synchronization__bucket": "20 kB",
         },
     ),
-    "experts x tensor": (
+    "EP x TP": (
         MOE,
         {"cluster__devices_per_node": 4, "parallelism__expert": 2, "parallelism__tensor": 2},
     ),
-    "experts x sequence, recomputed": (
+    "EP x SP, full recompute": (
         MOE,
         {
             "cluster__devices_per_node": 4,
@@ -134,20 +134,23 @@ CASES = {
             "parallelism__recompute": "full",
         },
     ),
-    "experts whose features tensor ranks divide": (
+    "MoE x SP": (
         MOE,
         {"parallelism__tensor": 2, "parallelism__sequence": True},
     ),
-    "experts x optimizer": (
+    "EP x ZeRO-1": (
         MOE,
         {"cluster__devices_per_node": 4, "parallelism__expert": 2, "parallelism__zero": 1},
     ),
-    "experts x states, each expert on one rank": (
+    "EP x FSDP": (
         MOE,
         {"parallelism__expert": 2, "parallelism__zero": 3},
     ),
-    "context": (LLAMA, {"parallelism__context": 2, "parallelism__context_method": "all-gather"}),
-    "context, a ring in one block and gathered in others": (
+    "CP, all-gather": (
+        LLAMA,
+        {"parallelism__context": 2, "parallelism__context_method": "all-gather"},
+    ),
+    "CP, method per block": (
         LLAMA,
         {
             "parallelism__context": 2,
@@ -156,23 +159,23 @@ CASES = {
             ],
         },
     ),
-    "context, a block of whole samples": (
+    "CP, one block on the full sequence": (
         LLAMA,
         {
             "parallelism__context": 2,
             "parallelism__layers": [{"match": "block", "blocks": "0", "context": 1}],
         },
     ),
-    "context around a ring of two": (LLAMA, {"parallelism__context": 2}),
-    "context around a ring of two, attention recomputed": (
+    "CP, ring of 2": (LLAMA, {"parallelism__context": 2}),
+    "CP, ring of 2, selective recompute": (
         LLAMA,
         {"parallelism__context": 2, "parallelism__recompute": "selective"},
     ),
-    "context around a ring of four": (
+    "CP, ring of 4": (
         LLAMA,
         {"cluster__devices_per_node": 4, "parallelism__context": 4},
     ),
-    "context x data x tensor": (
+    "CP x DP x TP": (
         LLAMA,
         {
             "cluster__devices_per_node": 8,
@@ -181,7 +184,7 @@ CASES = {
             "parallelism__tensor": 2,
         },
     ),
-    "context of experts in a pipeline": (
+    "CP x EP x PP": (
         MOE,
         {
             "cluster__devices_per_node": 4,
@@ -191,12 +194,12 @@ CASES = {
             "parallelism__pipeline": 2,
         },
     ),
-    "optimizer": (GPT, {"parallelism__zero": 1}),
-    "optimizer x tensor": (
+    "ZeRO-1": (GPT, {"parallelism__zero": 1}),
+    "ZeRO-1 x TP": (
         LLAMA,
         {"cluster__devices_per_node": 4, "parallelism__zero": 1, "parallelism__tensor": 2},
     ),
-    "optimizer, gathered in the forward": (
+    "ZeRO-1, overlapped all-gather": (
         GPT,
         {
             "parallelism__zero": 1,
@@ -204,8 +207,8 @@ CASES = {
             "synchronization__bucket": "20 kB",
         },
     ),
-    "gradients": (GPT, {"parallelism__zero": 2, "synchronization__bucket": "20 kB"}),
-    "gradients, reduced once at the end": (
+    "ZeRO-2": (GPT, {"parallelism__zero": 2, "synchronization__bucket": "20 kB"}),
+    "ZeRO-2, one reduction per step": (
         MLP,
         {
             "parallelism__zero": 2,
@@ -213,7 +216,7 @@ CASES = {
             "synchronization__overlap": False,
         },
     ),
-    "gradients of three ranks' uneven buckets, gathered in the forward": (
+    "ZeRO-2 of 3, uneven buckets, overlapped all-gather": (
         MLP,
         {
             "batch__global": 18,
@@ -223,7 +226,7 @@ CASES = {
             "synchronization__bucket": "4 kB",
         },
     ),
-    "gradients over half of the replicas": (
+    "ZeRO-2, hybrid sharding": (
         GPT,
         {
             "cluster__devices_per_node": 4,
@@ -232,7 +235,7 @@ CASES = {
             "synchronization__bucket": "20 kB",
         },
     ),
-    "gradients x sequence": (
+    "ZeRO-2 x SP": (
         LLAMA,
         {
             "cluster__devices_per_node": 4,
@@ -242,7 +245,7 @@ CASES = {
             "synchronization__bucket": "10 kB",
         },
     ),
-    "gradients x context": (
+    "ZeRO-2 x CP": (
         LLAMA,
         {
             "cluster__devices_per_node": 4,
@@ -251,20 +254,20 @@ CASES = {
             "synchronization__bucket": "10 kB",
         },
     ),
-    "states": (GPT, {"parallelism__zero": 3}),
-    "states of untied tables": (LLAMA, {"parallelism__zero": 3}),
-    "states, gathered once, reduced once": (
+    "FSDP": (GPT, {"parallelism__zero": 3}),
+    "FSDP, untied embeddings": (LLAMA, {"parallelism__zero": 3}),
+    "FSDP, no reshard, one reduction per step": (
         LLAMA,
         {"parallelism__zero": 3, "parallelism__reshard": False, "parallelism__reduce_each": False},
     ),
-    "states but for those of one block": (
+    "FSDP, one unsharded block": (
         GPT,
         {
             "parallelism__zero": 3,
             "parallelism__layers": [{"match": "block", "blocks": "0", "zero": 0}],
         },
     ),
-    "states of blocks alone, one of which stays gathered": (
+    "HSDP of blocks only, one not resharded": (
         LLAMA,
         {
             "cluster__devices_per_node": 4,
@@ -277,12 +280,12 @@ CASES = {
             ],
         },
     ),
-    "states of a perceptron": (MLP, {"parallelism__zero": 3}),
-    "states of rows that four ranks do not divide": (
+    "FSDP, MLP": (MLP, {"parallelism__zero": 3}),
+    "FSDP of 4, uneven shards": (
         MLP,
         {"cluster__devices_per_node": 4, "parallelism__zero": 3},
     ),
-    "states of uneven rows x tensor, over three": (
+    "FSDP of 3 x TP, uneven shards": (
         GPT,
         {
             "model__hidden": 40,
@@ -293,11 +296,11 @@ CASES = {
             "batch__global": 6,
         },
     ),
-    "states over half of the replicas": (
+    "HSDP": (
         GPT,
         {"cluster__devices_per_node": 4, "parallelism__zero": 3, "parallelism__shard": 2},
     ),
-    "states x sequence": (
+    "FSDP x SP": (
         LLAMA,
         {
             "cluster__devices_per_node": 4,
@@ -306,15 +309,15 @@ CASES = {
             "parallelism__sequence": True,
         },
     ),
-    "states of no parts, over two copies": (
+    "HSDP, shard group of 1": (
         LLAMA,
         {"parallelism__zero": 3, "parallelism__shard": 1},
     ),
-    "states x pipeline, dropped after forward": (
+    "FSDP x PP, resharded": (
         GPT,
         {"cluster__devices_per_node": 4, "parallelism__zero": 3, "parallelism__pipeline": 2},
     ),
-    "states of both stages, zb-v": (
+    "FSDP x PP, zb-v": (
         LLAMA,
         {
             "model__layers": 4,
@@ -326,7 +329,7 @@ CASES = {
             "parallelism__schedule": "zb-v",
         },
     ),
-    "data x pipeline, gpipe": (
+    "DP x PP, gpipe": (
         GPT,
         {
             "cluster__devices_per_node": 4,
@@ -334,7 +337,7 @@ CASES = {
             "parallelism__schedule": "gpipe",
         },
     ),
-    "data x pipeline, zb-h1": (
+    "DP x PP, zb-h1": (
         GPT,
         {
             "cluster__devices_per_node": 4,
@@ -343,7 +346,7 @@ CASES = {
             "synchronization__bucket": "20 kB",
         },
     ),
-    "pipeline, DualPipeV": (
+    "PP, DualPipeV": (
         GPT,
         {
             "cluster__devices_per_node": 2,
@@ -351,7 +354,7 @@ CASES = {
             "parallelism__schedule": "dualpipe-v",
         },
     ),
-    "pipeline, both ways": (
+    "PP, DualPipe": (
         GPT,
         {
             "cluster__devices_per_node": 4,
@@ -359,7 +362,7 @@ CASES = {
             "parallelism__schedule": "dualpipe",
         },
     ),
-    "pipeline, both ways x data": (
+    "DP x PP, DualPipe": (
         GPT,
         {
             "cluster__devices_per_node": 4,
@@ -368,7 +371,7 @@ CASES = {
             "synchronization__bucket": "20 kB",
         },
     ),
-    "pipeline, both ways x states": (
+    "FSDP x PP, DualPipe": (
         LLAMA,
         {
             "batch__micro": 1,
@@ -379,15 +382,8 @@ CASES = {
             "parallelism__schedule": "dualpipe",
         },
     ),
-    "data, whole gradients for lbfgs": (MLP, {"training__optimizer": "lbfgs"}),
+    "DP, L-BFGS": (MLP, {"training__optimizer": "lbfgs"}),
 }
-
-
-@pytest.fixture(scope="module")
-def worlds():
-    pool = WorldPool()
-    yield pool
-    pool.close()
 
 
 def _with_two_microbatches(plan):

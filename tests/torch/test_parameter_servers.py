@@ -6,7 +6,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import GPT, MLP, WorldPool, make_plan  # noqa: E402
+from small_plans import GPT, MLP, make_plan  # noqa: E402
 from worlds import train_with_killed_rank  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
@@ -48,7 +48,7 @@ LEAF_SPINE = {
 CASES = {
     "one host": (GPT, {"synchronization__bucket": "20 kB"}, 3),
     "one device and its host": (MLP, {"cluster__devices_per_node": 1}, 2),
-    "at the end": (MLP, {"synchronization__overlap": False}, 3),
+    "no overlap": (MLP, {"synchronization__overlap": False}, 3),
     "pulled layer by layer": (
         GPT,
         {"synchronization__pull": "before-use", "synchronization__bucket": "20 kB"},
@@ -57,18 +57,18 @@ CASES = {
     "pulled before the forward": (MLP, {"synchronization__pull": "before-forward"}, 3),
     "two nodes": (MLP, {**TWO_NODES, "synchronization__bucket": "4 kB"}, 4),
     "dedicated servers": (MLP, {**TWO_NODES, **DEDICATED, "synchronization__servers": 1}, 5),
-    "dedicated servers of devices that add": (
+    "dedicated servers, device reduction": (
         MLP,
         {**DEDICATED, "synchronization__servers": 2, "synchronization__sum_on": "device"},
         4,
     ),
     "a dedicated server on a leaf-spine network": (MLP, LEAF_SPINE, 5),
-    "two nodes, one of them serves whole variables": (
+    "two nodes, one server, whole variables": (
         MLP,
         {**TWO_NODES, "synchronization__servers": 1, "synchronization__whole_variables": True},
         4,
     ),
-    "whole variables on two nodes, pulled first": (
+    "two nodes, whole variables, pulled before use": (
         MLP,
         {
             **TWO_NODES,
@@ -78,12 +78,12 @@ CASES = {
         },
         4,
     ),
-    "devices add": (
+    "device reduction": (
         GPT,
         {"synchronization__sum_on": "device", "synchronization__bucket": "20 kB"},
         2,
     ),
-    "three devices add, pulled first": (
+    "device reduction of 3, pulled before use": (
         MLP,
         {
             "batch__global": 18,
@@ -94,7 +94,7 @@ CASES = {
         },
         3,
     ),
-    "devices of two nodes add": (
+    "device reduction on two nodes": (
         MLP,
         {
             **TWO_NODES,
@@ -106,13 +106,6 @@ CASES = {
         5,
     ),
 }
-
-
-@pytest.fixture(scope="module")
-def worlds():
-    pool = WorldPool()
-    yield pool
-    pool.close()
 
 
 def make_server_plan(plan_toml, **overrides):

@@ -5,7 +5,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from random_plans import SMALL_TRANSFORMER, random_catalogue_plan, random_plan  # noqa: E402
-from small_plans import MLP, WorldPool, make_plan  # noqa: E402
+from small_plans import MLP, make_plan  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
@@ -16,14 +16,14 @@ from tests.oracles.single_process import max_relative_error  # noqa: E402
 # Twice the usual tolerance, because some plans have more reductions.
 TOLERANCE = 4e-5
 REGRESSION_SEEDS = {
-    (random_plan, 118): "tensor ranks, whose mesh was taken for that of the next plan",
-    (random_plan, 132): "experts, tokens and states divided among the same four ranks",
-    (random_plan, 309): "the copy of a tied table, whose rows three ranks do not divide",
-    (random_plan, 326): "all axes at once: tensor, context, interleaved stages that stay gathered",
-    (random_catalogue_plan, 225): "two heads, and so two tensors of targets, in a pipeline",
-    (random_catalogue_plan, 29): "broadcasts of each weight and bias, for networks of any kind",
-    (random_catalogue_plan, 35): "a recurrent layer, whose outputs lie in another order",
-    (random_catalogue_plan, 42): "two heads, of which tensor ranks divide one",
+    (random_plan, 118): "a TP mesh that the next plan reused",
+    (random_plan, 132): "EP, CP and FSDP on the same four ranks",
+    (random_plan, 309): "a tied embedding, unevenly sharded over three ranks",
+    (random_plan, 326): "TP, CP and interleaved stages without resharding",
+    (random_catalogue_plan, 225): "two heads with two target tensors in a pipeline",
+    (random_catalogue_plan, 29): "one broadcast per weight and bias in any model",
+    (random_catalogue_plan, 35): "a recurrent layer with non-contiguous outputs",
+    (random_catalogue_plan, 42): "two heads, of which TP shards one",
 }
 UNSUPPORTED_PLANS = {
     "model.name": {"model": {"name": "googlenet"}},
@@ -40,13 +40,6 @@ UNSUPPORTED_PLANS = {
     "parallelism.sequence": {"model": {"name": "qwen3-30b-a3b"}, "parallelism__tensor": 2},
     "training.precision": {"cluster__device": "h100-sxm", "training__precision": "fp8"},
 }
-
-
-@pytest.fixture(scope="module")
-def worlds():
-    pool = WorldPool()
-    yield pool
-    pool.close()
 
 
 @pytest.mark.parametrize(("generator", "seed"), REGRESSION_SEEDS)

@@ -17,12 +17,12 @@ FLASH = {"model__attention": "flash"}
 CASES = {
     "gpt": (GPT, "full", {"model__dropout": False}),
     "gpt with dropout": (GPT, "full", {}),
-    "gpt, scores": (GPT, "selective", {}),
-    "gpt, one kernel of attention": (GPT, "selective", FLASH),
+    "gpt, selective": (GPT, "selective", {}),
+    "gpt, selective, flash attention": (GPT, "selective", FLASH),
     "llama": (LLAMA, "full", {}),
-    "one kernel of attention": (LLAMA, "full", FLASH),
-    "experts": (MOE, "full", {}),
-    "experts, one of them shared": (MOE, "full", SHARED_EXPERT),
+    "llama, flash attention": (LLAMA, "full", FLASH),
+    "MoE": (MOE, "full", {}),
+    "MoE with a shared expert": (MOE, "full", SHARED_EXPERT),
 }
 
 

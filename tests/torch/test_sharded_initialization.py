@@ -6,7 +6,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import GPT, MOE, WorldPool, make_plan  # noqa: E402
+from small_plans import GPT, MOE, make_plan  # noqa: E402
 
 from rehearsal.calibration.modules import build_module  # noqa: E402
 from rehearsal.calibration.torch_engine.local_model import (  # noqa: E402
@@ -26,13 +26,6 @@ CASES = {
     "TP x PP, tied": (GPT, {"parallelism__pipeline": 2}),
     "TP x EP": (MOE, {"parallelism__expert": 2, "model__expert_feed_forward": 330}),
 }
-
-
-@pytest.fixture(scope="module")
-def worlds():
-    pool = WorldPool()
-    yield pool
-    pool.close()
 
 
 def build_and_compare(task, rank_context):

@@ -4,7 +4,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from small_plans import LOCALLY_CONNECTED, WorldPool, make_plan  # noqa: E402
+from small_plans import LOCALLY_CONNECTED, make_plan  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.modules import build_module  # noqa: E402
@@ -14,13 +14,6 @@ from rehearsal.calibration.torch_engine.task import build_comm_table  # noqa: E4
 from tests.oracles.single_process import params_to_numpy  # noqa: E402
 
 slow = pytest.mark.slow
-
-
-@pytest.fixture(scope="module")
-def worlds():
-    pool = WorldPool()
-    yield pool
-    pool.close()
 
 
 @pytest.mark.parametrize(

@@ -75,11 +75,11 @@ def test_send_cost_fit_recovers_synthetic_rates_despite_an_outlier():
 class FakeBusyLoops:
     """Busy loops on two cores that run at 3/4 speed while other processes send."""
 
-    cores = 2
+    num_cores = 2
 
-    def done(self, moments):
+    def count_completed(self, timestamps):
         """Return the kernels completed in each interval."""
-        durations = [end - start for start, end in pairwise(moments)]
+        durations = [end - start for start, end in pairwise(timestamps)]
         return [durations[0], 0.75 * durations[1], durations[2]]
 
 

@@ -15,8 +15,8 @@ from rehearsal.calibration.torch_engine.timed.runner import run_timed
 from rehearsal.simulator.prediction.results.metrics import build_comm_table
 
 GRADIENT_BYTES = 4 * 6 * (WIDTH * WIDTH + WIDTH)  # six layers of fp32, with biases
-PIPELINE = {"parallelism": {"pipeline": 3}, "count": 4}
-PIPELINE_AND_DATA = {"hosts": 4, "parallelism": {"pipeline": 2}, "count": 2}
+PIPELINE = {"parallelism": {"pipeline": 3}, "num_microbatches": 4}
+PIPELINE_AND_DATA = {"hosts": 4, "parallelism": {"pipeline": 2}, "num_microbatches": 2}
 
 
 def approx_bytes(size):

@@ -4,7 +4,7 @@ import pytest
 
 pytest.importorskip("transformers")
 
-from benchmarks import transformers_memory as oracle
+from benchmarks import transformers_memory
 
 pytestmark = pytest.mark.filterwarnings("ignore:FSDP2-wrapped module")
 MODEL_TYPES = (
@@ -15,15 +15,17 @@ MODEL_TYPES = (
 
 @pytest.mark.parametrize("model_type", MODEL_TYPES)
 def test_saved_activations_and_launches_match_transformers(model_type):
-    errors = oracle.block_errors(oracle.load_config(model_type, num_blocks=2))
+    errors = transformers_memory.block_errors(
+        transformers_memory.load_config(model_type, num_blocks=2)
+    )
     assert abs(errors.saved_bytes) < 0.03
     assert abs(errors.launches) < 0.15
 
 
 @pytest.mark.parametrize("model_type", ["bert", "gemma3", "gpt2", "llama", "phi"])
 def test_saved_activations_match_transformers_under_autocast(model_type):
-    config = oracle.load_config(model_type, num_blocks=2)
-    assert abs(oracle.block_errors(config, is_autocast=True).saved_bytes) < 0.03
+    config = transformers_memory.load_config(model_type, num_blocks=2)
+    assert abs(transformers_memory.block_errors(config, is_autocast=True).saved_bytes) < 0.03
 
 
 @pytest.mark.parametrize(
@@ -31,5 +33,5 @@ def test_saved_activations_match_transformers_under_autocast(model_type):
     [("llama", "none"), ("gpt2", "full"), ("mixtral", "none"), ("gpt_oss", "full")],
 )
 def test_peak_memory_matches_fsdp2(model_type, recompute):
-    config = oracle.load_config(model_type, num_blocks=3)
-    assert abs(oracle.fsdp_error(config, recompute)) < 0.05
+    config = transformers_memory.load_config(model_type, num_blocks=3)
+    assert abs(transformers_memory.fsdp_error(config, recompute)) < 0.05

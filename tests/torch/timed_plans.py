@@ -21,7 +21,7 @@ def make_plan_mapping(topology="ring", hosts=3, rate="100 Mbit/s", microbatch_si
     network = {"topology": topology, "link": "ethernet-1", "bandwidth": rate, "multipath": "one"}
     parallelism = sections.get("parallelism", {})
     dp_size = hosts // (parallelism.get("pipeline", 1) * parallelism.get("tensor", 1))
-    num_microbatches = sections.pop("count", 1)
+    num_microbatches = sections.pop("num_microbatches", 1)
     return {
         "model": {"family": "mlp", "widths": [WIDTH] * 7},
         "batch": {"global": microbatch_size * num_microbatches * dp_size, "micro": microbatch_size},
