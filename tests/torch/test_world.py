@@ -20,6 +20,7 @@ from worlds import (  # noqa: E402
     raise_on_one_rank,
     sleep_all,
     stop_one_rank,
+    stream_group_timeout,
     sum_of_ranks,
 )
 
@@ -52,6 +53,10 @@ def test_world_reuses_its_processes_across_tasks():
         assert [float(value) for value in world.run(sum_of_ranks)] == [1.0, 1.0]
         assert [float(value) for value in world.run(sum_of_ranks)] == [1.0, 1.0]
         assert initial_pids == world.pids
+
+
+def test_stream_groups_inherit_the_timeout_of_the_task():
+    assert launch(stream_group_timeout, 1, timeouts=WorldTimeouts(collective=42.0)) == [42.0]
 
 
 def test_error_names_the_raising_rank_and_its_message():

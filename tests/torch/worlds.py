@@ -11,6 +11,7 @@ import torch.distributed as dist
 
 from rehearsal.calibration.torch_engine.processes.slots import local_slots
 from rehearsal.calibration.torch_engine.processes.world import LocalWorld
+from rehearsal.calibration.torch_engine.timed.task import create_stream_groups
 from rehearsal.calibration.torch_engine.trainer import train
 
 
@@ -24,6 +25,12 @@ def sum_of_ranks(rank_context):
     value = torch.tensor(float(rank_context.rank))
     dist.all_reduce(value)
     return value
+
+
+def stream_group_timeout(_):
+    """Return the timeout of a timed run's process group, in seconds."""
+    (group,) = create_stream_groups(["data"]).values()
+    return group._get_backend(torch.device("cpu")).options._timeout.total_seconds()
 
 
 def kill_one_rank(rank_context, victim=0):

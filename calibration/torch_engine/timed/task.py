@@ -26,7 +26,7 @@ from torch import Tensor, distributed
 from torch.distributed import ProcessGroup
 
 from rehearsal.calibration.torch_engine.collectives import P2PCommunicator, run_collective_algorithm
-from rehearsal.calibration.torch_engine.processes.rank import RankContext
+from rehearsal.calibration.torch_engine.processes.rank import RankContext, new_group
 from rehearsal.calibration.torch_engine.timed.clock import (
     CompletionEvent,
     PendingReceive,
@@ -318,8 +318,7 @@ class _StepExecution:
 
 def create_stream_groups(streams: Sequence[Stream]) -> dict[Stream, ProcessGroup]:
     """Create a process group of all ranks for each stream; all ranks call this."""
-    groups = {stream: distributed.new_group() for stream in streams}
-    return {stream: group for stream, group in groups.items() if group is not None}
+    return {stream: new_group() for stream in streams}
 
 
 def _num_elements(num_bytes: Bytes) -> int:
