@@ -19,11 +19,12 @@ import click
 
 from rehearsal.calibration.fitting import after_calibration
 from rehearsal.calibration.fitting.observations import Observation, sample_observations
-from rehearsal.calibration.fitting.sensitivity import linearize, step_time
 from rehearsal.calibration.fitting.surrogate import (
     LinearizedStep,
     Surrogate,
     fitted_parameter_names,
+    linearize,
+    step_time,
 )
 from rehearsal.calibration.program import run_program
 from rehearsal.calibration.score_files.parser import read_score_files

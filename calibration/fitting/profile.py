@@ -1,13 +1,26 @@
-"""Fit a profile to published step times and write it; see `profile_fit`.
+"""Fit the constants of a profile to published step times, and write the profile.
 
-python -m rehearsal.calibration.fitting.profile a100
+    python -m rehearsal.calibration.fitting.profile a100
+
+The fit is least squares on log(predicted / measured) with the analytical engine, over the score
+file rows that have `fit = true`. It optimizes the logs of the constants, which keeps them positive,
+within the bounds in `calibration/fits`. Each file has the same total weight, and the soft_l1 loss
+limits the influence of outliers.
+
+The prediction interval comes from cross-validation on the same rows, with log step times linearized
+at the full fit.
+
+Limits: rows of one file resemble each other, so cross-validation underestimates the error on a new
+cluster. Standard errors come from the linearized fit and are only indicative.
 """
 
 from __future__ import annotations
 
+import math
 import sys
 import tomllib
 from collections.abc import Sequence
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
@@ -15,22 +28,274 @@ from platform import python_version
 
 import click
 import numpy as np
+from scipy.optimize import OptimizeResult, least_squares
 
-from rehearsal.calibration.fitting.fit_config import FitConfig, list_fit_configs
-from rehearsal.calibration.fitting.profile_fit import ProfileFit, fit, fit_named
-from rehearsal.calibration.fitting.retiming import constant_unit
+from rehearsal.calibration.fitting.dataset import FitDataset, RowMask, build_dataset, make_folds
+from rehearsal.calibration.fitting.fit_config import FitConfig, list_fit_configs, read_fit_config
+from rehearsal.calibration.fitting.retiming import FloatArray, constant_unit, with_constants
 from rehearsal.calibration.program import run_program
+from rehearsal.calibration.score_files.parser import read_score_files
+from rehearsal.calibration.scoring.conformal import central_interval
 from rehearsal.simulator.cli.options import OUTPUT_FILE
 from rehearsal.simulator.planning.text.toml_writer import TomlMatrix, to_toml
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.topologies.profile_file import parse_profile
-from rehearsal.topologies.units import format_quantity
+from rehearsal.topologies.units import Ratio, format_quantity
 
 __all__ = ["ProfileFit", "fit", "fit_named", "main"]
 
 PROGRAM = "python -m rehearsal.calibration.fitting.profile"
 _DIGITS = 4
 _TOO_MANY_TO_NAME = 3  # from this many tables on, `basis` gives only their count
+
+_AT_BOUND_TOLERANCE = 0.002  # in log space
+
+_DIFF_STEP = 1e-4  # in log space, like the four constants below
+_BOUND_MARGIN = 0.0002  # the solver must start strictly inside the bounds
+_CONVERGENCE_TOLERANCE = 0.0005  # between rounds
+_SOLVER_TOLERANCE = 1e-8  # within a round
+_TRUST_RADIUS = 0.5  # of the linearization
+_MAX_ROUNDS = 12
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class LogLinearModel:
+    """Log step times as a linear function of the log constants.
+
+    Fields:
+        log_values: The point of linearization.
+        slopes: Derivatives of `log_times`, one column per constant.
+    """
+
+    log_values: FloatArray
+    log_times: FloatArray
+    slopes: FloatArray
+
+    def step_times(self, log_values: FloatArray, mask: RowMask) -> FloatArray:
+        """Return step times of the selected rows, one column per point [s]."""
+        delta = self.slopes[mask] @ (log_values - self.log_values).T
+        return np.asarray(np.exp(self.log_times[mask][:, np.newaxis] + delta))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class LeastSquaresSolution:
+    """The optimum of a profile fit.
+
+    Fields:
+        log_values: In the order of the config's fitted constants.
+        cost: Half the weighted loss, in units of the loss scale.
+        jacobian: Of the weighted residuals, one column per constant.
+        num_evaluations: How often all rows were predicted.
+    """
+
+    log_values: FloatArray
+    cost: float
+    jacobian: FloatArray
+    linear_model: LogLinearModel
+    num_evaluations: int
+
+
+class LeastSquaresProblem:
+    """The weighted residuals as a function of the log constants."""
+
+    def __init__(
+        self,
+        config: FitConfig,
+        rows: FitDataset,
+        mask: RowMask,
+        linear_model: LogLinearModel | None = None,
+    ) -> None:
+        self._config, self._rows, self._mask = config, rows, mask
+        self._linear_model = linear_model
+        self._base_profile = config.initial_profile()
+        self._weights = np.sqrt(rows.weights(mask)[mask])
+        self._cached_log_values: FloatArray | None = None
+        self._cached_residuals = np.empty(0)
+        self.num_evaluations = 0
+
+    def step_times(self, log_values: FloatArray) -> FloatArray:
+        """Return step times, one column per row of `log_values` [s]."""
+        if self._linear_model is not None:
+            return self._linear_model.step_times(log_values, self._mask)
+        names = [fitted.name for fitted in self._config.fitted]
+        values = dict(zip(names, np.exp(log_values).T, strict=True))
+        profile = with_constants(self._base_profile, self._config.all_values(values))
+        self.num_evaluations += len(log_values)
+        return self._rows.step_times(profile, len(log_values), self._mask)
+
+    def linearize(self, log_values: FloatArray) -> LogLinearModel:
+        """Linearize the log step times at `log_values` by finite differences."""
+        points = np.vstack([log_values, log_values + _DIFF_STEP * np.eye(len(log_values))])
+        log_times = np.log(self.step_times(points))
+        return LogLinearModel(
+            log_values, log_times[:, 0], (log_times[:, 1:] - log_times[:, :1]) / _DIFF_STEP
+        )
+
+    def weighted_residuals(self, log_values: FloatArray) -> FloatArray:
+        """Return sign(u) √(w ρ(u)), whose square is the weighted soft_l1 loss.
+
+        Here ρ(u) = 2 (√(1 + u²) - 1) and u = residual / loss scale.
+        """
+        times = self.step_times(log_values)
+        measured = self._rows.measured_times[self._mask][:, np.newaxis]
+        u = np.log(times / measured) / self._config.loss_scale
+        loss = 2 * (np.sqrt(1 + u**2) - 1)
+        weighted: FloatArray = self._weights[:, np.newaxis] * np.sign(u) * np.sqrt(loss)
+        return weighted
+
+    def residuals(self, log_values: FloatArray) -> FloatArray:
+        """Return the weighted residuals at one point, cached for `jacobian`."""
+        if self._cached_log_values is None or not np.array_equal(
+            log_values, self._cached_log_values
+        ):
+            self._cached_log_values = log_values.copy()
+            self._cached_residuals = self.weighted_residuals(log_values[np.newaxis])[:, 0]
+        return self._cached_residuals
+
+    def jacobian(self, log_values: FloatArray) -> FloatArray:
+        """Return the Jacobian of the weighted residuals, one column per constant."""
+        base = self.residuals(log_values)
+        perturbed = log_values + _DIFF_STEP * np.eye(len(log_values))
+        return (self.weighted_residuals(perturbed) - base[:, np.newaxis]) / _DIFF_STEP
+
+
+def solve(config: FitConfig, rows: FitDataset, initial: FloatArray) -> LeastSquaresSolution:
+    """Fit the constants to all rows, starting from `initial`.
+
+    Log step times are almost linear in the log constants. Each round therefore solves a linearized
+    problem within a trust region, until the constants converge.
+    """
+    all_rows = np.ones(len(rows.ids), dtype=bool)
+    low, high = log_bounds(config)
+    problem = LeastSquaresProblem(config, rows, all_rows)
+    linear_model = problem.linearize(np.clip(initial, low + _BOUND_MARGIN, high - _BOUND_MARGIN))
+    optimum = solve_linearized(config, rows, all_rows, linear_model)
+    for _ in range(_MAX_ROUNDS):
+        if np.abs(optimum.x - linear_model.log_values).max() < _CONVERGENCE_TOLERANCE:
+            break
+        linear_model = problem.linearize(optimum.x)
+        optimum = solve_linearized(config, rows, all_rows, linear_model)
+    return LeastSquaresSolution(
+        log_values=optimum.x,
+        cost=float(optimum.cost),
+        jacobian=optimum.jac,
+        linear_model=linear_model,
+        num_evaluations=problem.num_evaluations,
+    )
+
+
+def solve_linearized(
+    config: FitConfig, rows: FitDataset, mask: RowMask, linear_model: LogLinearModel
+) -> OptimizeResult:
+    """Fit the constants to the selected rows under `linear_model`."""
+    low, high = log_bounds(config)
+    problem = LeastSquaresProblem(config, rows, mask, linear_model)
+    return least_squares(
+        problem.residuals,
+        linear_model.log_values,
+        jac=problem.jacobian,
+        bounds=(
+            np.maximum(low, linear_model.log_values - _TRUST_RADIUS),
+            np.minimum(high, linear_model.log_values + _TRUST_RADIUS),
+        ),
+        method="trf",
+        x_scale=1.0,
+        xtol=_SOLVER_TOLERANCE,
+        ftol=_SOLVER_TOLERANCE,
+    )
+
+
+def log_bounds(config: FitConfig) -> tuple[FloatArray, FloatArray]:
+    """Return the logs of the lower and upper bounds of the fitted constants."""
+    low: FloatArray = np.array([math.log(constant.low) for constant in config.fitted])
+    high: FloatArray = np.array([math.log(constant.high) for constant in config.fitted])
+    return low, high
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class ProfileFit:
+    """The result of a profile fit.
+
+    Fields:
+        standard_errors: Of the log values; None for a constant at a bound.
+        covariance: Of the log values that have a standard error.
+        errors: predicted / measured - 1 for each row.
+        held_out_errors: measured / predicted - 1 for each row, when held out.
+    """
+
+    config: FitConfig
+    values: dict[str, float]
+    standard_errors: dict[str, Ratio | None]
+    covariance: FloatArray
+    at_bound: tuple[str, ...]
+    errors: FloatArray
+    held_out_errors: FloatArray
+    rows: FitDataset
+    solution: LeastSquaresSolution
+
+    def interval(self) -> tuple[float, float]:
+        """Return the 90 % interval of the held-out errors, weighting files equally."""
+        file_indices = self.rows.file_indices
+        return central_interval(
+            self.held_out_errors[file_indices == file_index]
+            for file_index in np.unique(file_indices)
+        )
+
+
+def fit(config: FitConfig, rows: FitDataset) -> ProfileFit:
+    """Fit the constants to `rows` and cross-validate them."""
+    all_rows = np.ones(len(rows.ids), dtype=bool)
+    initial = np.log([fitted.initial for fitted in config.fitted])
+    solution = solve(config, rows, initial)
+    linear_model = solution.linear_model
+    held_out_errors = np.empty(len(rows.ids))
+    for fold in make_folds(rows, config.num_folds):
+        fold_optimum = solve_linearized(config, rows, ~fold, linear_model)
+        times = linear_model.step_times(fold_optimum.x[np.newaxis], fold)
+        held_out_errors[fold] = rows.measured_times[fold] / times[:, 0] - 1
+    times = linear_model.step_times(solution.log_values[np.newaxis], all_rows)
+    low, high = log_bounds(config)
+    is_free = (solution.log_values > low + _AT_BOUND_TOLERANCE) & (
+        solution.log_values < high - _AT_BOUND_TOLERANCE
+    )
+    covariance = _covariance(solution, is_free)
+    names = [fitted.name for fitted in config.fitted]
+    free_names = [name for name, keep in zip(names, is_free, strict=True) if keep]
+    standard_errors = dict(zip(free_names, np.sqrt(np.diag(covariance)), strict=True))
+    return ProfileFit(
+        config=config,
+        values=dict(zip(names, map(float, np.exp(solution.log_values)), strict=True)),
+        standard_errors={
+            name: float(standard_errors[name]) if name in standard_errors else None
+            for name in names
+        },
+        covariance=covariance,
+        at_bound=tuple(name for name in names if name not in free_names),
+        errors=times[:, 0] / rows.measured_times - 1,
+        held_out_errors=held_out_errors,
+        rows=rows,
+        solution=solution,
+    )
+
+
+def _covariance(solution: LeastSquaresSolution, is_free: RowMask) -> FloatArray:
+    """Return the covariance of the log constants that are not at a bound.
+
+    s² (JᵀJ)⁻¹ with s² = 2 · cost / (rows - constants).
+    """
+    jacobian = solution.jacobian[:, is_free]
+    num_rows, num_constants = jacobian.shape
+    variance = 2 * solution.cost / max(1, num_rows - num_constants)
+    inverse = np.linalg.pinv(jacobian.T @ jacobian)
+    return np.asarray(variance * inverse, dtype=np.float64)
+
+
+def fit_named(name: str) -> ProfileFit:
+    """Run the fit described by `calibration/fits/NAME.toml`."""
+    config = read_fit_config(name)
+    files = read_score_files(config.score_files)
+    rows = build_dataset(files, config.initial_profile())
+    return fit(config, rows)
 
 
 def format_summary(profile_fit: ProfileFit) -> str:

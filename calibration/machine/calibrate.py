@@ -1,17 +1,24 @@
-"""`simulate calibrate`: benchmark this machine and write a profile."""
+"""`simulate calibrate`: benchmark this machine and write a profile.
+
+Cores share caches, memory bandwidth and a thermal budget, so a kernel is slower, even in thread
+time, while other cores compute. Jobs with a rank on every core are therefore predicted from kernels
+measured under `background_load`.
+"""
 
 from __future__ import annotations
 
 import math
+import multiprocessing
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from datetime import timedelta
 from itertools import groupby
+from multiprocessing.synchronize import Semaphore
 from pathlib import Path
 
 from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.environment import describe_environment, reduce_timing_noise
-from rehearsal.calibration.machine.background_load import background_load
 from rehearsal.calibration.machine.benchmark_grids import GRIDS
 from rehearsal.calibration.machine.kernel_sweep import KernelSweep, LogFn, log_to_stderr
 from rehearsal.calibration.machine.link_benchmark import (
@@ -35,9 +42,50 @@ from rehearsal.calibration.torch_engine.processes.load import busy_warning
 from rehearsal.calibration.torch_engine.processes.torchrun import LaunchedWorld
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.process.atomic_write import AutosavedFile, back_up
+from rehearsal.simulator.process.child_process import block_termination_signals, run_as_child
 from rehearsal.topologies.units import Count, Seconds
 
 _KERNEL_SWEEP_TIMEOUT = timedelta(days=1)  # other ranks wait this long for rank 0
+
+_STARTUP_TIMEOUT: Seconds = 60.0  # for importing torch
+
+
+@contextmanager
+def background_load(num_processes: Count, grid: str) -> Iterator[None]:
+    """Run the benchmark grid in a loop in other processes while in the context."""
+    context = multiprocessing.get_context("spawn")
+    with block_termination_signals():
+        started = context.Semaphore(0)  # starts the resource tracker, another child
+    processes = [
+        context.Process(
+            target=run_as_child, args=(__name__, "_run_benchmarks", grid, started), daemon=True
+        )
+        for _ in range(int(num_processes))
+    ]
+    try:
+        with block_termination_signals():
+            for process in processes:
+                process.start()
+        for _ in processes:
+            started.acquire(timeout=_STARTUP_TIMEOUT)
+        yield
+    finally:
+        for process in processes:
+            if process.pid is not None:
+                process.kill()
+                process.join()
+
+
+def _run_benchmarks(grid: str, started: Semaphore) -> None:
+    """Run benchmarks until killed."""
+    reduce_timing_noise()
+    started.release()
+    while True:
+        KernelSweep(timer=BenchmarkTimer("cpu"), log=_discard_log).run(GRIDS[grid])
+
+
+def _discard_log(_: str) -> None:
+    """Ignore a progress message."""
 
 
 class DeviceUnavailable(RehearsalError):  # noqa: N818 - says what holds

@@ -10,11 +10,13 @@ import pytest
 from rehearsal import Plan, simulate
 from rehearsal.calibration.fitting.joint import PUBLISHED_DIR, replace_layer_values
 from rehearsal.calibration.fitting.observations import iter_observations
-from rehearsal.calibration.fitting.sensitivity import Tangent, linearize, step_time
 from rehearsal.calibration.fitting.surrogate import (
     LinearizedStep,
     Surrogate,
+    Tangent,
     fitted_parameter_names,
+    linearize,
+    step_time,
 )
 from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.scoring.folds import load_cross_validation
