@@ -14,8 +14,9 @@ from itertools import count
 
 from bench_utils import (
     BenchmarkSample,
+    cpu_times_by_run,
     format_median_range,
-    paired_ratios,
+    format_ratio,
     run_interleaved,
     time_function,
 )
@@ -37,13 +38,11 @@ def main() -> None:
     for size in SIZES:
         runs = {name: make_prediction_run(name, size, options.hosts) for name in ("auto", "ring")}
         samples = run_interleaved(runs, options.repeats)
-        cpu_times = {
-            name: [sample.cpu for sample in run_samples] for name, run_samples in samples.items()
-        }
+        cpu_times = cpu_times_by_run(samples)
         print(f"{size} over {options.hosts:,} hosts, median (least … most)")
         for name, seconds in cpu_times.items():
             print(f"  {name:5}{format_median_range(seconds, '.2f')} s of CPU")
-        ratio = format_median_range(paired_ratios(cpu_times["auto"], cpu_times["ring"]), ".2f")
+        ratio = format_ratio(cpu_times["auto"], cpu_times["ring"], ".2f")
         print(f"  auto / ring  {ratio}   goal {MAX_TIME_RATIO}")
 
 

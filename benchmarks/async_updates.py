@@ -14,7 +14,7 @@ import argparse
 
 from bench_utils import (
     format_median_range,
-    paired_ratios,
+    format_ratio,
     run_interleaved,
     throughputs,
     time_function,
@@ -73,9 +73,7 @@ def main() -> None:
     print(f"{num_updates:,} updates, {repeats} repeats, median (min … max)")
     print(f"  bare loop, 1,000 processes  {format_median_range(baseline_rates, ',.0f')} /s of CPU")
     print(f"  updates                     {format_median_range(update_rates, ',.0f')} /s of CPU")
-    print(
-        f"  updates / bare loop         {format_median_range(paired_ratios(update_rates, baseline_rates))}"
-    )
+    print(f"  updates / bare loop         {format_ratio(update_rates, baseline_rates)}")
     goal = TARGET_UPDATES_PER_S_ON_GRAPH if arguments.fat_tree else TARGET_UPDATES_PER_S
     print(f"  goal: {goal:,} updates /s of CPU")
 

@@ -75,9 +75,17 @@ def throughputs(samples: Sequence[BenchmarkSample]) -> list[float]:
     return [sample.count / sample.cpu for sample in samples]
 
 
-def paired_ratios(numerators: Sequence[float], denominators: Sequence[float]) -> list[float]:
-    """Return the ratios of measurements from the same round."""
-    return [a / b for a, b in zip(numerators, denominators, strict=True)]
+def format_ratio(
+    numerators: Sequence[float], denominators: Sequence[float], format_spec: str = ".3g"
+) -> str:
+    """Format the median and the range of the ratios of measurements from the same round."""
+    ratios = [a / b for a, b in zip(numerators, denominators, strict=True)]
+    return format_median_range(ratios, format_spec)
+
+
+def cpu_times_by_run(samples: Mapping[str, Sequence[BenchmarkSample]]) -> dict[str, list[float]]:
+    """Return the CPU time of every sample of each run [s]."""
+    return {name: [sample.cpu for sample in run_samples] for name, run_samples in samples.items()}
 
 
 def compile_simgrid_program(source: Path, target: Path) -> str:

@@ -1,8 +1,8 @@
 """Measure the CPU time and memory of capturing and searching full-size models.
 
-python benchmarks/captures.py [NAME ...]
-
 Each capture runs in a new process, so import time is included.
+
+    python benchmarks/captures.py [NAME ...]
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ import argparse
 import sys
 from pathlib import Path
 
-from bench_utils import format_median_range, paired_ratios, run_interleaved, time_process
+from bench_utils import format_median_range, format_ratio, run_interleaved, time_process
 
 ROOT = Path(__file__).parent.parent
 PLAN = ROOT / "plans" / "gpt-175b-512gpu.toml"
@@ -50,10 +50,10 @@ def _compare(name: str, command: list[str], baseline: list[str], repeats: int) -
             run: [1e3 * getattr(sample, clock) for sample in run_samples]
             for run, run_samples in samples.items()
         }
-        ratio = paired_ratios(times["ours"], times["bare"])
+        ratio = format_ratio(times["ours"], times["bare"], ".2f")
         print(f"  {clock:<5} simulate {format_median_range(times['ours'], '.0f')} ms")
         print(f"  {'':<5} bare     {format_median_range(times['bare'], '.0f')} ms")
-        print(f"  {'':<5} ratio    {format_median_range(ratio, '.2f')}")
+        print(f"  {'':<5} ratio    {ratio}")
     print()
 
 

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import argparse
 import platform
-import subprocess
 import tempfile
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -32,12 +31,12 @@ from bench_utils import (
     BenchmarkSample,
     compile_simgrid_program,
     format_median_range,
-    paired_ratios,
+    format_ratio,
     run_interleaved,
     time_function,
 )
 from numpy.typing import ArrayLike
-from simgrid_ring import SIMGRID_MODEL, format_ring_input, run_simgrid_ring
+from simgrid_ring import SIMGRID_MODEL, format_ring_input, run_simgrid_ring, simgrid_version
 from typing_extensions import override
 
 from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
@@ -123,15 +122,10 @@ def main() -> None:
         skip_reason = compile_simgrid_program(source, simgrid_binary)
         if skip_reason:
             print(f"SimGrid skipped: {skip_reason}")
-        lines = [
-            format_header(
-                options.repeats, "none" if skip_reason else simgrid_version(simgrid_binary)
-            )
-        ]
+        binary = None if skip_reason else simgrid_binary
+        lines = [format_header(options.repeats, simgrid_version(binary) if binary else "none")]
         for num_ranks in options.ranks:
-            lines += compare_variants(
-                num_ranks, options.repeats, None if skip_reason else simgrid_binary
-            )
+            lines += compare_variants(num_ranks, options.repeats, binary)
     for family in ("ring", "star", "tree"):
         for num_ranks in (*options.ranks, LARGE_NUM_RANKS):
             lines += benchmark_fluid_only(family, num_ranks, options.repeats)
@@ -172,9 +166,7 @@ def compare_variants(num_ranks: int, repeats: int, simgrid_binary: Path | None) 
     baselines = [name for name in ("SimGrid", "bare SimPy") if name in cpu_times]
     for baseline in baselines:
         for name in (*FLUID_VARIANTS, "expanded"):
-            print(
-                f"  {baseline} ÷ {name:22}{format_median_range(paired_ratios(cpu_times[baseline], cpu_times[name]))}"
-            )
+            print(f"  {baseline} ÷ {name:22}{format_ratio(cpu_times[baseline], cpu_times[name])}")
     message_rates = [num_messages / elapsed for elapsed in cpu_times["expanded"]]
     print(f"  expanded {format_median_range(message_rates, ',.0f')} messages per CPU second")
     expected = COLLECTIVE_ALGORITHMS["all-reduce", "ring"].time(SIZE, num_ranks, LATENCY, BANDWIDTH)
@@ -308,15 +300,6 @@ def cpu_name() -> str:
         return platform.machine()
     names = [line.partition(": ")[2] for line in lines if line.startswith("model name")]
     return names[0] if names else platform.machine()
-
-
-def simgrid_version(simgrid_binary: Path) -> str:
-    """Return the version that the SimGrid binary reports."""
-    completed = subprocess.run(
-        [str(simgrid_binary), "--version"], check=False, capture_output=True, text=True
-    )
-    words = (completed.stdout + completed.stderr).split()
-    return words[words.index("version") + 1]
 
 
 def format_case(

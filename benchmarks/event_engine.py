@@ -17,7 +17,7 @@ import simpy
 from bench_utils import (
     BenchmarkSample,
     format_median_range,
-    paired_ratios,
+    format_ratio,
     run_interleaved,
     throughputs,
     time_function,
@@ -48,11 +48,6 @@ def overlapping_plan() -> Plan:
     return plan.replace({"cluster.network": link})
 
 
-def num_events(graph: OpGraph) -> int:
-    """Return the number of ops, each of which is one event."""
-    return len(graph.device_time)
-
-
 def make_bare_simpy_run(num_timeouts: int, num_processes: int) -> Callable[[], float]:
     """Return a run in which `num_processes` processes share the timeouts."""
     timeouts_per_process = num_timeouts // num_processes
@@ -79,7 +74,7 @@ def main() -> None:
     unfolded = build_job(unfolded_plan(), is_folded=False)
     folded = build_job(Plan.load(PLANS_DIR / "gpt-1t-3072gpu.toml"))
     overlapping = build_job_graph(build_job(overlapping_plan()))
-    assert overlapping.overlap is not None, "messages slow kernels"
+    assert overlapping.overlap is not None, "this plan's sends must slow down its kernels"
     graphs = {
         f"{NUM_RANKS} ranks, unfolded": build_graph(unfolded.workload, unfolded.timings),
         "GPT-1T, folded to 64 ranks": build_graph(folded.workload, folded.timings),
@@ -90,20 +85,18 @@ def main() -> None:
 
 
 def _compare(name: str, graph: OpGraph, repeats: int) -> None:
-    event_count = num_events(graph)
+    num_events = len(graph.device_time)  # one per op
 
     def make_engine_run(simulate: Callable[[OpGraph], object]) -> Callable[[], BenchmarkSample]:
         @gc_disabled()  # as in any prediction
         def run() -> float:
             simulate(graph)
-            return event_count
+            return num_events
 
         return lambda: time_function(run)
 
-    single_process, multi_process = (
-        make_bare_simpy_run(event_count, 1),
-        make_bare_simpy_run(event_count, NUM_RANKS),
-    )
+    single_process = make_bare_simpy_run(num_events, 1)
+    multi_process = make_bare_simpy_run(num_events, NUM_RANKS)
     samples = run_interleaved(
         {
             "bare": lambda: time_function(single_process),
@@ -114,10 +107,10 @@ def _compare(name: str, graph: OpGraph, repeats: int) -> None:
         repeats,
     )
     event_rates = {run: throughputs(run_samples) for run, run_samples in samples.items()}
-    ratio = paired_ratios(event_rates["bare"], event_rates["event"])
-    multi_process_ratio = paired_ratios(event_rates["bare 64"], event_rates["event"])
-    longest_path_ratio = paired_ratios(event_rates["longest path"], event_rates["event"])
-    print(f"{name}: {event_count:,} events, {repeats} repeats, median (min … max)")
+    ratio = format_ratio(event_rates["bare"], event_rates["event"], ".2f")
+    multi_process_ratio = format_ratio(event_rates["bare 64"], event_rates["event"], ".2f")
+    longest_path_ratio = format_ratio(event_rates["longest path"], event_rates["event"], ".2f")
+    print(f"{name}: {num_events:,} events, {repeats} repeats, median (min … max)")
     for label, run in (
         ("bare SimPy, one process", "bare"),
         ("bare SimPy, 64 processes", "bare 64"),
@@ -125,11 +118,9 @@ def _compare(name: str, graph: OpGraph, repeats: int) -> None:
     ):
         print(f"  {label:26}{format_median_range(event_rates[run], ',.0f')} events per CPU second")
     print("  CPU time of the event engine over that of")
-    print(
-        f"    bare SimPy, one process   {format_median_range(ratio, '.2f')}   goal {MAX_TIME_RATIO}"
-    )
-    print(f"    bare SimPy, 64 processes  {format_median_range(multi_process_ratio, '.2f')}")
-    print(f"    the longest path          {format_median_range(longest_path_ratio, '.2f')}\n")
+    print(f"    bare SimPy, one process   {ratio}   goal {MAX_TIME_RATIO}")
+    print(f"    bare SimPy, 64 processes  {multi_process_ratio}")
+    print(f"    the longest path          {longest_path_ratio}\n")
 
 
 if __name__ == "__main__":

@@ -24,8 +24,9 @@ import numpy as np
 from bench_utils import (
     BenchmarkSample,
     compile_simgrid_program,
+    cpu_times_by_run,
     format_median_range,
-    paired_ratios,
+    format_ratio,
     run_interleaved,
     time_function,
 )
@@ -104,10 +105,8 @@ def compare(family: str, router: RoutedNetwork, repeats: int, simgrid_binary: Pa
         microseconds = [1e6 * sample.cpu / num_messages for sample in run_samples]
         print(f"  {name:10}{format_median_range(microseconds)} µs CPU a message")
     if simgrid_binary:
-        cpu_times = {
-            name: [sample.cpu for sample in run_samples] for name, run_samples in samples.items()
-        }
-        ratio = format_median_range(paired_ratios(cpu_times["ours"], cpu_times["SimGrid"]))
+        cpu_times = cpu_times_by_run(samples)
+        ratio = format_ratio(cpu_times["ours"], cpu_times["SimGrid"])
         print(f"  ours / SimGrid  {ratio}   goal {MAX_TIME_RATIO}")
         difference = abs(simulated_times["ours"] / simulated_times["SimGrid"] - 1)
         print(f"  relative difference of simulated times {difference:.1e}")

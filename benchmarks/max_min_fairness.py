@@ -16,7 +16,7 @@ from __future__ import annotations
 import argparse
 
 import numpy as np
-from bench_utils import format_median_range, paired_ratios, run_interleaved, time_function
+from bench_utils import format_median_range, format_ratio, run_interleaved, time_function
 from scipy.sparse import csr_array
 
 from rehearsal.simulator.engines.network.fair_rates import Flows, progressive_fill
@@ -40,20 +40,15 @@ def main() -> None:
     print(f"{options.flows} flows, {network.name}, {num_hosts} hosts, {options.repeats}×")
     for routing in ("one", "hashed", "split"):
         pairs = np.stack([sender, receiver], 1)
-        flow_routes = compute_routes(network, pairs, spread=routing)
-        compare(routing, flow_routes, network.bandwidth, options.repeats)
+        routes = compute_routes(network, pairs, spread=routing)
+        compare(routing, routes, network.bandwidth, options.repeats)
 
 
-def compare(routing: str, flow_routes: Routes, bandwidth: np.ndarray, repeats: int) -> None:
+def compare(routing: str, routes: Routes, bandwidth: np.ndarray, repeats: int) -> None:
     """Print the times of a filling round and of an SpMV, and their ratio."""
-    flows = Flows(
-        flow_routes.offsets,
-        flow_routes.link,
-        flow_routes.fraction,
-        np.ones(len(flow_routes.latency)),
-    )
-    shape = (len(flow_routes.latency), len(bandwidth))
-    matrix = csr_array((flow_routes.fraction, flow_routes.link, flow_routes.offsets), shape=shape)
+    flows = Flows(routes.offsets, routes.link, routes.fraction, np.ones(len(routes.latency)))
+    shape = (len(routes.latency), len(bandwidth))
+    matrix = csr_array((routes.fraction, routes.link, routes.offsets), shape=shape)
     vector = np.ones(shape[1])
 
     def run_spmv() -> float:
@@ -75,19 +70,14 @@ def compare(routing: str, flow_routes: Routes, bandwidth: np.ndarray, repeats: i
     rates, num_rounds = progressive_fill(flows, bandwidth)
     num_levels = len(np.unique(np.round(np.log(rates), 9)))
     total_ms = [1e3 * sample.wall for sample in samples["round"]]
-    microseconds_per_level = [time * num_rounds / num_levels for time in microseconds["round"]]
-    print(
-        f"{routing}: {len(flow_routes.link)} links of flows, {num_rounds} rounds, {num_levels} levels"
-    )
+    round_us, spmv_us = microseconds["round"], microseconds["product"]
+    level_us = [time * num_rounds / num_levels for time in round_us]
+    print(f"{routing}: {len(routes.link)} links of flows, {num_rounds} rounds, {num_levels} levels")
     print(f"  all rates        {format_median_range(total_ms)} ms")
-    print(f"  a round          {format_median_range(microseconds['round'])} us")
-    print(f"  a product        {format_median_range(microseconds['product'])} us")
-    print(
-        f"  round ÷ product  {format_median_range(paired_ratios(microseconds['round'], microseconds['product']))}"
-    )
-    print(
-        f"  level ÷ product  {format_median_range(paired_ratios(microseconds_per_level, microseconds['product']))}"
-    )
+    print(f"  a round          {format_median_range(round_us)} us")
+    print(f"  a product        {format_median_range(spmv_us)} us")
+    print(f"  round ÷ product  {format_ratio(round_us, spmv_us)}")
+    print(f"  level ÷ product  {format_ratio(level_us, spmv_us)}")
 
 
 if __name__ == "__main__":

@@ -25,7 +25,7 @@ from time import process_time
 from typing import Any
 
 import calculon_model
-from bench_utils import format_median_range, paired_ratios
+from bench_utils import format_median_range, format_ratio
 
 from rehearsal import Plan, simulate
 
@@ -101,7 +101,7 @@ def main() -> None:
             rehearsal_times = times.pop(REHEARSAL)
             print(f"{schedule:<32} {format_median_range(rehearsal_times, '.1f')} ms", flush=True)
             for name, baseline_times in times.items():
-                ratio = format_median_range(paired_ratios(rehearsal_times, baseline_times), ".1f")
+                ratio = format_ratio(rehearsal_times, baseline_times, ".1f")
                 print(f"  {name:<30} {format_median_range(baseline_times, '.2f')} ms   x {ratio}")
 
 

@@ -22,7 +22,7 @@ import calculon_model
 from bench_utils import (
     BenchmarkSample,
     format_median_range,
-    paired_ratios,
+    format_ratio,
     run_interleaved,
     time_function,
     time_process,
@@ -168,7 +168,7 @@ def compare(title: str, runs: dict[str, Callable[[], float]], baseline: str, rep
     for name, run_times in times.items():
         line = f"  {name:<22} {format_median_range(run_times, '.1f')} ms"
         if baseline in times and name != baseline:
-            line += f"   x {format_median_range(paired_ratios(run_times, times[baseline]), '.2f')}"
+            line += f"   x {format_ratio(run_times, times[baseline], '.2f')}"
         print(line)
 
 

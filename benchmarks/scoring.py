@@ -13,15 +13,14 @@ import subprocess
 import sys
 from pathlib import Path
 
-from bench_utils import format_median_range, paired_ratios, run_interleaved, time_process
+from bench_utils import format_median_range, format_ratio, run_interleaved, time_process
 
 ROOT = Path(__file__).parent.parent
 PUBLISHED_DIR = ROOT / "calibration" / "published"
 PLAN = ROOT / "plans" / "gpt-175b-512gpu.toml"
 ENVIRONMENT = {"PYTHONPATH": str(ROOT), "PYTHONDONTWRITEBYTECODE": ""}
 SIMULATE = [sys.executable, "-m", "rehearsal"]
-FIRST_RELEASE_COMMIT = "a0c9be1"
-"""The first one: the goal is about its files, as they are today."""
+FIRST_RELEASE_COMMIT = "a0c9be1"  # the goal covers today's versions of this release's files
 
 
 def main() -> None:
@@ -50,9 +49,7 @@ def main() -> None:
     print(f"{len(files)} files, {options.repeats} repeats, median (min … max) of CPU time")
     print(f"  a cold prediction  {format_median_range(cold_times)} s")
     print(f"  all scores         {format_median_range(score_times)} s")
-    print(
-        f"  ratio              {format_median_range(paired_ratios(score_times, cold_times), '.1f')}"
-    )
+    print(f"  ratio              {format_ratio(score_times, cold_times, '.1f')}")
 
 
 def _first_release_files() -> list[Path]:

@@ -76,12 +76,12 @@ FAMILIES = {
 LIBRARIES = (None, None, "megatron-bridge", "megatron-lm", "torchtitan", "deepspeed")
 NETWORKS = (("infiniband-ndr", 8), ("infiniband-hdr", 4), ("ethernet-100", 1))
 PUBLISHED_DIR = Path(__file__).parent.parent / "calibration" / "published"
-MIN_LARGE_RUN_GPUS = 512  # GPUs
+MIN_LARGE_RUN_GPUS = 512
 DEEPSEEK_PLAN = """model.name = "deepseek-v3"
 batch.global = 16384
 cluster = { device = "h100-sxm5-80gb", nodes = 256, devices_per_node = 8 }
 """
-DRAWS_PER_LAYOUT = 40  # draws per requested layout; small jobs have fewer layouts than requested
+DRAWS_PER_LAYOUT = 40  # small jobs have fewer layouts than requested
 
 
 class SearchScore(NamedTuple):
@@ -256,21 +256,16 @@ def find_fastest(
 ) -> tuple[float, Layout]:
     """Return the fastest layout that safely fits and beats `best_time`."""
     capacity, best_layout = plan.build_cluster().device.memory, {}
-    plans = [
-        (candidate_layout, apply_layout(plan, candidate_layout)) for candidate_layout in layouts
-    ]
     bounds = [
-        (busiest_gpu_time(valid_plan), candidate_layout, valid_plan)
-        for candidate_layout, valid_plan in plans
-        if valid_plan
+        (busiest_gpu_time(candidate), layout, candidate)
+        for layout in layouts
+        if (candidate := apply_layout(plan, layout))
     ]
     for bound, layout, candidate in sorted(bounds, key=lambda entry: entry[0]):
         if bound >= best_time:
             break
-        if (
-            fit_verdict(find_step_peak(partition_plan(candidate), capacity).breakdown, capacity)
-            != "yes"
-        ):
+        peak = find_step_peak(partition_plan(candidate), capacity)
+        if fit_verdict(peak.breakdown, capacity) != "yes":
             continue
         if (step_time := simulate(candidate).step_time_s) < best_time:
             best_time, best_layout = step_time, layout
@@ -309,12 +304,9 @@ def compare_with_published() -> None:
         large_plans = [
             candidate
             for candidate in plans
-            if isinstance(candidate, Plan) and candidate.world_size >= MIN_LARGE_RUN_GPUS
-        ]
-        large_plans = [
-            candidate
-            for candidate in large_plans
-            if not (candidate.stage_times or candidate.device_step or candidate.is_run)
+            if isinstance(candidate, Plan)
+            and candidate.world_size >= MIN_LARGE_RUN_GPUS
+            and not (candidate.stage_times or candidate.device_step or candidate.is_run)
         ]
         if not large_plans:
             continue
@@ -329,10 +321,8 @@ def compare_with_published() -> None:
             search_job, any_library=bool(check_library_support(plan)), fresh=True
         )
         search_time = simulate(search_result.best).step_time_s if search_result.best else inf
-        print(
-            f"{label}  vs published {search_time / published_result.step_time_s - 1:+6.1%}",
-            flush=True,
-        )
+        slowdown = search_time / published_result.step_time_s - 1
+        print(f"{label}  vs published {slowdown:+6.1%}", flush=True)
 
 
 def benchmark_search_speed() -> None:
@@ -380,7 +370,8 @@ def main() -> None:
         print(
             f"{seed:>2} {plan.model.name:<17} {plan.world_size:>6,} GPUs"
             f" {plan.training.library or '-':<16} {score.search_time:8.3f} s"
-            f"  vs {score.num_sampled} random {score.search_time / score.best_random_time - 1:+6.1%}"
+            f"  vs {score.num_sampled} random"
+            f" {score.search_time / score.best_random_time - 1:+6.1%}"
             f"  vs one change {score.search_time / score.best_neighbor_time - 1:+5.1%}"
             f"  {score.cpu_time:4.1f} CPU s",
             flush=True,

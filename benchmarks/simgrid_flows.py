@@ -27,12 +27,12 @@ import numpy as np
 import simpy
 from bench_utils import compile_simgrid_program
 from simgrid_cases import CASE_SETS, MAX_FLOWS, FlowCase, RandomFlow, iter_cases
+from simgrid_ring import SIMGRID_MODEL, SIMGRID_PRECISION, simgrid_version
 
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network import FluidNetwork
 
-SIMGRID_MODEL = ("network/model:CM02", "network/crosstraffic:0", "network/TCP-gamma:0")
-PRECISION = {"default": (), "fine": ("maxmin/precision:1e-9", "surf/precision:1e-12")}
+PRECISION = {"default": (), "fine": SIMGRID_PRECISION}
 NUM_WORST_CASES = 5  # listed in the report
 
 
@@ -126,10 +126,8 @@ def find_worst_differences(
     case_differences = []
     for case, fluid_ends, simgrid_ends in zip(flow_cases, fluid_times, simgrid_times, strict=True):
         start_times = np.array([flow.start_time for flow in case.flows])
-        fluid_durations, simgrid_durations = (
-            np.array(fluid_ends) - start_times,
-            np.array(simgrid_ends) - start_times,
-        )
+        fluid_durations = np.array(fluid_ends) - start_times
+        simgrid_durations = np.array(simgrid_ends) - start_times
         relative_errors = np.abs(fluid_durations - simgrid_durations) / simgrid_durations
         flow_index = int(relative_errors.argmax())
         case_differences.append(
@@ -146,11 +144,6 @@ def find_worst_differences(
 
 def format_header(simgrid_binary: Path, seed: int) -> str:
     """Format the header of the results file."""
-    completed = subprocess.run(
-        [str(simgrid_binary), "--version"], check=False, capture_output=True, text=True
-    )
-    words = (completed.stdout + completed.stderr).split()
-    release = words[words.index("version") + 1]
     packages = ("rehearsal", "numpy", "simpy")
     return "\n".join(
         [
@@ -159,7 +152,7 @@ def format_header(simgrid_binary: Path, seed: int) -> str:
             f'date = "{datetime.now(UTC):%Y-%m-%d}"',
             f"seed = {seed}",
             f"flows = [2, {MAX_FLOWS}] # of a case, drawn evenly",
-            f'simgrid = "{release}"',
+            f'simgrid = "{simgrid_version(simgrid_binary)}"',
             f"simgrid_options = {list(SIMGRID_MODEL)}".replace("'", '"'),
             *(f'{name} = "{version(name)}"' for name in packages),
             "",

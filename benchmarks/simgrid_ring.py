@@ -1,4 +1,4 @@
-"""Run a ring all-reduce in SimGrid."""
+"""Run a ring all-reduce in SimGrid, with the model options that all SimGrid benchmarks share."""
 
 from __future__ import annotations
 
@@ -44,3 +44,12 @@ def run_simgrid_ring(
     )
     simulated_times["SimGrid"], cpu_time, num_messages = map(float, completed.stdout.split())
     return BenchmarkSample(cpu_time, cpu_time, num_messages)
+
+
+def simgrid_version(simgrid_binary: Path) -> str:
+    """Return the version that the SimGrid binary reports."""
+    completed = subprocess.run(
+        [str(simgrid_binary), "--version"], check=False, capture_output=True, text=True
+    )
+    words = (completed.stdout + completed.stderr).split()
+    return words[words.index("version") + 1]

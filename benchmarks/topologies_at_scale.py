@@ -15,8 +15,9 @@ from typing import Any, NamedTuple
 
 from bench_utils import (
     BenchmarkSample,
+    cpu_times_by_run,
     format_median_range,
-    paired_ratios,
+    format_ratio,
     run_interleaved,
     time_process,
 )
@@ -131,12 +132,11 @@ def measure_case(name: str, repeats: int) -> str:
         command = [sys.executable, "-m", "rehearsal", *arguments]
         runs = {"ours": lambda: run_cold(command), "baseline": lambda: run_cold(BASELINE)}
         samples = run_interleaved(runs, repeats)
-    command_times, baseline_times = (
-        [sample.cpu for sample in run_samples] for run_samples in samples.values()
-    )
+    command_times, baseline_times = cpu_times_by_run(samples).values()
+    ratio = format_ratio(command_times, baseline_times)
     peak = max(sample.peak_rss for sample in samples["ours"])
     return (
-        f"{name:<22}{format_median_range(command_times):<24}{format_median_range(paired_ratios(command_times, baseline_times)):<24}"
+        f"{name:<22}{format_median_range(command_times):<24}{ratio:<24}"
         f"{case.max_time_ratio:>4g}{peak / 1e6:>9.0f} MB"
     )
 

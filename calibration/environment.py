@@ -56,7 +56,7 @@ def describe_environment(device: str) -> dict[str, str]:
 
 def _cpu_name() -> str:
     try:
-        with open("/proc/cpuinfo", encoding="utf-8") as file:  # noqa: PTH123 - a device
+        with open("/proc/cpuinfo", encoding="utf-8") as file:  # noqa: PTH123 - a fixed procfs path
             names = [line for line in file if line.startswith("model name")]
     except OSError:
         names = []

@@ -128,10 +128,8 @@ def run_suite(
     folder.mkdir(parents=True, exist_ok=True)
     back_up_results(folder / RESULTS_FILE)
     suite, profile_path = _GpuSuite(folder, device), folder / PROFILE_FILE
-    results, phase_budgets = (
-        suite.results,
-        {name: fraction * budget for name, fraction in _BUDGET_FRACTIONS.items()},
-    )
+    results = suite.results
+    phase_budgets = {name: fraction * budget for name, fraction in _BUDGET_FRACTIONS.items()}
     run_calibration = partial(calibrate, device=device, grid=grid, budget=phase_budgets["profile"])
     suite.run_task("profile", partial(run_calibration, profile_path))
 

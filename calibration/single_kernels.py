@@ -9,7 +9,7 @@ from the tables listed in `calibration/fits/kernels`, convolution timings from D
 from __future__ import annotations
 
 from rehearsal.calibration.fitting.kernels import KERNEL_FITS_DIR, load_kernel_problem
-from rehearsal.calibration.scoring.kernels import format_convolution_errors as convolutions
+from rehearsal.calibration.scoring.kernels import format_convolution_errors
 
 
 def format_gemm_errors() -> str:
@@ -31,4 +31,4 @@ def format_gemm_errors() -> str:
 
 
 if __name__ == "__main__":
-    print(format_gemm_errors(), convolutions(), sep="\n\n")  # noqa: T201 - what it is for
+    print(format_gemm_errors(), format_convolution_errors(), sep="\n\n")  # noqa: T201

@@ -84,12 +84,12 @@ def _demo_command(
         raise click.BadParameter(str(error), param_hint="--bandwidth") from None
     shaping = TrafficShaping(queueing=queueing)
     link_params = measure_link_params(bandwidth, shaping)
-    _print_line(f"seed {seed}, {shaping}")
-    _print_line(
+    click.echo(f"seed {seed}, {shaping}")
+    click.echo(
         f"two hosts: {format_quantity(link_params.efficiency * bandwidth, 'B/s', 4)} payload"
         f" throughput, {link_params.efficiency / shaping.payload_fraction:.4f} of the shaped rate"
     )
-    rng = Random(seed)  # noqa: S311 - no secrets
+    rng = Random(seed)  # noqa: S311 - not for cryptography
     _compare_random_flows(bandwidth, shaping, link_params, rng, rounds)
     if unplug:
         _demo_link_failures(bandwidth)
@@ -103,7 +103,7 @@ def _compare_random_flows(
     num_rounds: int,
 ) -> None:
     """Run random flows on every topology and print their times and errors."""
-    _print_line(f"{'flow':32}{'alone':>9}{'predicted':>11}{'measured':>10}{'error':>9}")
+    click.echo(f"{'flow':32}{'alone':>9}{'predicted':>11}{'measured':>10}{'error':>9}")
     rows = []
     for family, parameters in _TOPOLOGIES:
         graph = build_topology(family, bandwidth=bandwidth, latency=0.0, **parameters)
@@ -113,9 +113,9 @@ def _compare_random_flows(
                 rows += _time_flows(family, network, flows, link_params)
     for row in rows:
         times = f"{row.uncontended:9.3f}{row.predicted:11.3f}{row.measured:10.3f}"
-        _print_line(f"{row.name:32}{times}{row.error:+9.1%}")
-    _print_line(_format_summary("all flows", rows))
-    _print_line(_format_summary("contended flows", [row for row in rows if row.is_contended]))
+        click.echo(f"{row.name:32}{times}{row.error:+9.1%}")
+    click.echo(_format_summary("all flows", rows))
+    click.echo(_format_summary("contended flows", [row for row in rows if row.is_contended]))
 
 
 def _demo_link_failures(bandwidth: BytesPerSecond) -> None:
@@ -131,10 +131,10 @@ def _demo_link_failures(bandwidth: BytesPerSecond) -> None:
             try:
                 run_flows(network, [flow], timeout=5)
             except EmulationError as error:
-                _print_line(f"{family}: {error}")
+                click.echo(f"{family}: {error}")
             network.set_link(link, up=True)
             run_flows(network, [flow])
-            _print_line(f"{family}: traffic flows again after the link is reconnected")
+            click.echo(f"{family}: traffic flows again after the link is reconnected")
 
 
 def _sample_flows(rng: Random, num_hosts: int, bandwidth: BytesPerSecond) -> list[Flow]:
@@ -170,11 +170,6 @@ def _format_summary(heading: str, rows: list[_FlowTiming]) -> str:
         f"p90 {errors.p90:.1%}, bias {errors.bias:+.1%}, "
         f"worst {errors.worst:+.1%} ({errors.worst_id})"
     )
-
-
-def _print_line(line: str) -> None:
-    sys.stdout.write(line + "\n")
-    sys.stdout.flush()
 
 
 if __name__ == "__main__":

@@ -86,7 +86,7 @@ def probe_support() -> EmulationSupport:
         unshare, *_ = [find_command(name) for name in PACKAGE_BY_COMMAND]
     except EmulationUnavailable as error:
         return EmulationSupport(error.reason)
-    probe = subprocess.run(  # noqa: S603 - our own words, by full path
+    probe = subprocess.run(  # noqa: S603 - fixed arguments, absolute path
         [unshare, *UNSHARE_FLAGS, "/bin/sh", "-c", _PROBE_SCRIPT],
         env={**os.environ, "PATH": search_path()},
         capture_output=True,

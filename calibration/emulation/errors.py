@@ -11,7 +11,7 @@ class EmulationError(RehearsalError):
     """An emulated network could not be built, or failed while in use."""
 
 
-class EmulationUnavailable(RehearsalError):  # noqa: N818 - says what holds
+class EmulationUnavailable(RehearsalError):  # noqa: N818 - names a state, not a fault
     """This machine does not support network emulation.
 
     Fields:

@@ -13,8 +13,11 @@ from itertools import permutations
 from typing import NamedTuple
 
 from rehearsal.calibration.emulation.errors import EmulationError
-from rehearsal.calibration.emulation.traffic_shaping import ShapedLink, TrafficShaping
-from rehearsal.calibration.emulation.traffic_shaping import build_tc_commands as shaping
+from rehearsal.calibration.emulation.traffic_shaping import (
+    ShapedLink,
+    TrafficShaping,
+    build_tc_commands,
+)
 from rehearsal.topologies.graphs.network import Network
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 
@@ -140,17 +143,17 @@ def _build_namespace_config(
     network: Network,
     node: int,
     next_links: dict[int, int],
-    traffic_shaping: TrafficShaping,
+    shaping: TrafficShaping,
     link_specs: list[ShapedLink],
 ) -> NamespaceConfig:
     outgoing_links = [link for link in range(network.num_links) if network.source[link] == node]
     link_up_commands = {
-        cable_name(link): list(_link_up_commands(network, link, next_links, traffic_shaping))
+        cable_name(link): list(_link_up_commands(network, link, next_links, shaping))
         for link in outgoing_links
     }
     return NamespaceConfig(
         label=network.labels[node],
-        sysctls=_sysctls(traffic_shaping),
+        sysctls=_sysctls(shaping),
         veths=[
             VethPair(cable_name(link), int(network.target[link]))
             for link in outgoing_links
@@ -165,7 +168,7 @@ def _build_namespace_config(
             *(line for lines in link_up_commands.values() for line in lines),
         ],
         tc_commands=[
-            line for link in outgoing_links for line in shaping(link_specs[link], traffic_shaping)
+            line for link in outgoing_links for line in build_tc_commands(link_specs[link], shaping)
         ],
         link_up_commands=link_up_commands,
     )

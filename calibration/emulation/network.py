@@ -19,7 +19,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from threading import Lock
-from typing import Any, Self
+from typing import IO, Any, Self
 
 import numpy as np
 from typing_extensions import override
@@ -48,7 +48,7 @@ _CLOSED_MESSAGE = "the emulated network is closed; use it inside its `with` bloc
 _EXIT_TIMEOUT: Seconds = 10.0  # before a process is killed
 
 
-class HostProcess(subprocess.Popen[Any]):
+class NamespaceProcess(subprocess.Popen[Any]):
     """A `Popen` of `nsenter` that signals the process inside the host.
 
     Signals bypass `nsenter` so that it survives to reap its child. A PID namespace cannot be
@@ -100,7 +100,7 @@ class EmulatedNetwork:
         )
         self._supervisor: subprocess.Popen[str] | None = None
         self._request_lock = Lock()  # one request at a time
-        self._processes: list[HostProcess] = []
+        self._processes: list[NamespaceProcess] = []
         self._namespace_paths: list[NamespacePaths] = []  # by node
 
     def __enter__(self) -> Self:
@@ -136,7 +136,7 @@ class EmulatedNetwork:
         argv: Sequence[str],
         env: Mapping[str, str] | None = None,
         **popen_kwargs: Any,
-    ) -> HostProcess:
+    ) -> NamespaceProcess:
         """Start `argv` inside a host, which shares this machine's file system.
 
         `env` defaults to the environment of this process.
@@ -145,7 +145,7 @@ class EmulatedNetwork:
         namespace_flags = [f"--user={user_ns}", f"--pid={pid_ns}", f"--net={net_ns}"]
         full_argv = [find_command("nsenter"), "--preserve-credentials", *namespace_flags, "--"]
         full_argv += [find_command("setpriv"), "--pdeathsig", "KILL", "--", *argv]
-        process = HostProcess(full_argv, env=env, **popen_kwargs)
+        process = NamespaceProcess(full_argv, env=env, **popen_kwargs)
         self._processes.append(process)
         return process
 
@@ -192,9 +192,9 @@ class EmulatedNetwork:
         supervisor, self._supervisor = self._supervisor, None
         if supervisor is not None:
             # An empty line stops it even if a forked child keeps the pipe open.
-            with suppress(BrokenPipeError), _require_pipe(supervisor.stdin) as requests:
+            with suppress(BrokenPipeError), require_pipe(supervisor.stdin) as requests:
                 requests.write("\n")
-            _require_pipe(supervisor.stdout).close()
+            require_pipe(supervisor.stdout).close()
             _wait_or_kill(supervisor)
         for process in self._processes:
             _wait_or_kill(process)
@@ -204,7 +204,7 @@ class EmulatedNetwork:
         """Start the supervisor process and have it create the namespaces."""
         parent_pidfd = os.pidfd_open(os.getpid())
         try:
-            self._supervisor = subprocess.Popen(  # noqa: S603 - our own words
+            self._supervisor = subprocess.Popen(  # noqa: S603 - fixed arguments
                 [*_supervisor_argv(), str(parent_pidfd)],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
@@ -232,10 +232,10 @@ class EmulatedNetwork:
             raise EmulationError(_CLOSED_MESSAGE)
         line = ""
         with self._request_lock, suppress(BrokenPipeError):
-            file = _require_pipe(self._supervisor.stdin)
+            file = require_pipe(self._supervisor.stdin)
             file.write(json.dumps(request) + "\n")
             file.flush()
-            line = _require_pipe(self._supervisor.stdout).readline()
+            line = require_pipe(self._supervisor.stdout).readline()
         if not line:
             raise EmulationError("the emulated network's supervisor process has exited")
         response = json.loads(line)
@@ -253,17 +253,13 @@ class EmulatedNetwork:
 def _supervisor_argv() -> list[str]:
     """Return the supervisor's command line, without the final pidfd argument."""
     python_argv = [sys.executable, "-m", "rehearsal.calibration.emulation.supervisor"]
-    return [
-        find_command("unshare"),
-        *UNSHARE_FLAGS,
-        *python_argv,
-        find_command("ip"),
-        find_command("tc"),
-    ]
+    unshare, ip, tc = map(find_command, ("unshare", "ip", "tc"))
+    return [unshare, *UNSHARE_FLAGS, *python_argv, ip, tc]
 
 
-def _require_pipe(file: Any) -> Any:
-    assert file is not None, "asked for a pipe"
+def require_pipe(file: IO[str] | None) -> IO[str]:
+    """Narrow the type of a subprocess's stdin or stdout."""
+    assert file is not None, "the process was started with a pipe"
     return file
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from statistics import median
 from typing import NamedTuple
 
@@ -13,7 +14,7 @@ from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network.fluid import FluidNetwork
 from rehearsal.topologies.graphs.direct_networks import ring
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Ratio, Seconds
+from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds
 
 
 class LinkParams(NamedTuple):
@@ -64,28 +65,13 @@ def predict_flow_times(
     network = FluidNetwork(clock, wiring.bandwidth * link_params.efficiency)
     routes = wiring.routes([flow[:2] for flow in flows])
     end_times: dict[int, Seconds] = {}
+
+    def start_flow(flow_id: int, _: object) -> None:
+        done = network.start(routes.for_pair(flow_id)[0].tolist(), flows[flow_id].size)
+        done.callbacks.append(lambda _: end_times.setdefault(flow_id, clock.now))
+
     for flow_id, flow in enumerate(flows):
-        pending_flow = _PendingFlow(
-            network, flow_id, flow.size, routes.for_pair(flow_id)[0].tolist(), end_times
-        )
-        clock.timeout(flow.start_time + link_params.latency).callbacks.append(pending_flow.start)
+        start = clock.timeout(flow.start_time + link_params.latency)
+        start.callbacks.append(partial(start_flow, flow_id))
     clock.run()
     return [end_times[flow_id] - flow.start_time for flow_id, flow in enumerate(flows)]
-
-
-class _PendingFlow(NamedTuple):
-    """The SimPy callbacks that start a flow and record its end."""
-
-    network: FluidNetwork
-    flow_id: int
-    size: Bytes
-    links: list[int]
-    end_times: dict[int, Seconds]
-
-    def start(self, _: object) -> None:
-        """Start the flow and record the time when it completes."""
-        done = self.network.start(self.links, self.size)
-        done.callbacks.append(self._record_end)
-
-    def _record_end(self, _: object) -> None:
-        self.end_times[self.flow_id] = self.network.clock.now

@@ -118,7 +118,7 @@ def _set_sysctl(name: str, value: str) -> None:
 
 def _run_command(argv: list[str], stdin_text: str) -> str:
     """Run a command and return its stdout. Raise `RuntimeError` on failure."""
-    completed = subprocess.run(  # noqa: S603 - our own words, by full path
+    completed = subprocess.run(  # noqa: S603 - fixed arguments, absolute path
         argv, input=stdin_text, capture_output=True, text=True, check=False
     )
     if completed.returncode:

@@ -10,10 +10,10 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import IO, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from rehearsal.calibration.emulation.errors import EmulationError
-from rehearsal.calibration.emulation.network import EmulatedNetwork
+from rehearsal.calibration.emulation.network import EmulatedNetwork, require_pipe
 from rehearsal.topologies.units import Seconds
 
 _AGENT_SCRIPT = Path(__file__).with_name("agent.py")
@@ -73,9 +73,10 @@ def run_flows(
             agent.communicate()
     lost_flows = [flow for flow_id, flow in enumerate(flows) if flow_id not in end_times]
     if lost_flows:
+        first = lost_flows[0]
         raise EmulationError(
             f"{len(lost_flows)} of {len(flows)} flows did not arrive; the first is from"
-            f" host {lost_flows[0].sender} to host {lost_flows[0].receiver}{_format_down_links(network)}"
+            f" host {first.sender} to host {first.receiver}{_format_down_links(network)}"
         )
     return [end_times[flow_id] - flow.start_time for flow_id, flow in enumerate(flows)]
 
@@ -105,7 +106,7 @@ def _build_agent_task(
 
 
 def _send_line(agent: subprocess.Popen[str], line: str) -> None:
-    file = _require_pipe(agent.stdin)
+    file = require_pipe(agent.stdin)
     with suppress(BrokenPipeError):  # the missing response is reported instead
         file.write(line + "\n")
         file.flush()
@@ -122,11 +123,11 @@ def _gather_responses(
     responses = []
     with selectors.DefaultSelector() as selector:
         for host, agent in agents.items():
-            selector.register(_require_pipe(agent.stdout), selectors.EVENT_READ, host)
+            selector.register(require_pipe(agent.stdout), selectors.EVENT_READ, host)
         while selector.get_map():
             for key, _ in selector.select():
                 selector.unregister(key.fileobj)
-                line = _require_pipe(agents[key.data].stdout).readline()
+                line = require_pipe(agents[key.data].stdout).readline()
                 response = json.loads(line or '{"error": "timed out"}')
                 if isinstance(response, dict) and "error" in response:
                     raise EmulationError(
@@ -135,11 +136,6 @@ def _gather_responses(
                     )
                 responses.append(response)
     return responses
-
-
-def _require_pipe(file: IO[str] | None) -> IO[str]:
-    assert file is not None, "asked for a pipe"
-    return file
 
 
 def _format_down_links(network: EmulatedNetwork) -> str:

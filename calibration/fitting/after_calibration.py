@@ -83,11 +83,8 @@ def evaluate_site(runs: Sequence[Observation]) -> Iterator[CalibratedError]:
     scale = geometric_mean(measured_times) / geometric_mean(posterior.prior_times)
     num_tests = min(_MAX_TEST_RUNS, len(test_runs))
     for run in (test_runs[int((k + 0.5) * len(test_runs) / num_tests)] for k in range(num_tests)):
-        plan, values, measured = (
-            run.plan,
-            {**initial_values, **posterior.values},
-            run.measured_time(),
-        )
+        plan, measured = run.plan, run.measured_time()
+        values = {**initial_values, **posterior.values}
         time_before = step_time_with_profile(plan, profile_with_parameters(plan, initial_values))
         time_after, sensitivities = compute_sensitivities(plan, values)
         regime = classify_regime(partition_plan(plan, profile_with_parameters(plan, values)))

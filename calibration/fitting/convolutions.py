@@ -19,12 +19,12 @@ import numpy as np
 from scipy.optimize import least_squares
 
 from rehearsal.calibration.fitting.kernels import MeasuredKernel, load_kernel_problem
-from rehearsal.calibration.fitting.retiming import FloatArray
 from rehearsal.calibration.scoring.kernels import ALGORITHMS_BY_DEVICE
 from rehearsal.simulator.cost_models.convolutions.rates import ConvEfficiencies, ConvRates
 from rehearsal.simulator.cost_models.convolutions.selection import select_conv_algorithm
 from rehearsal.simulator.pricing.kernels import DeviceRates
 from rehearsal.topologies.catalogue import get_device
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.units import FlopPerSecond
 
 CONFIG_FILE = Path(__file__).parents[1] / "fits" / "shared" / "convolutions.toml"
@@ -114,10 +114,8 @@ def main() -> int:
     """Print constants and errors."""
     config = tomllib.loads(CONFIG_FILE.read_text("utf-8"))
     devices = load_devices(config)
-    current_values, fitted_values = (
-        current_constants(config, devices),
-        fit_constants(config, devices),
-    )
+    current_values = current_constants(config, devices)
+    fitted_values = fit_constants(config, devices)
     lines = [f"{'':16} {'found':>6} {'in use':>6}"]
     for name, fitted, current in zip(config["shared"], fitted_values, current_values, strict=False):
         lines.append(f"{name:16} {fitted:6.3f} {current:6.3f}")
@@ -129,7 +127,7 @@ def main() -> int:
     for device_data, fitted, current in zip(devices, *errors, strict=True):
         medians = [np.median(np.abs(np.expm1(log_ratios))) for log_ratios in (fitted, current)]
         lines.append(f"{device_data.name:16} {medians[0]:6.1%} {medians[1]:6.1%}")
-    print("\n".join(lines))  # noqa: T201 - what it is for
+    print("\n".join(lines))  # noqa: T201 - command output
     return 0
 
 

@@ -10,24 +10,18 @@ from itertools import compress
 import numpy as np
 from numpy.typing import NDArray
 
-from rehearsal.calibration.fitting.retiming import (
-    FloatArray,
-    KernelTimeCache,
-    LoweredPlan,
-    lower_for_retiming,
-)
+from rehearsal.calibration.fitting.retiming import KernelTimeCache, LoweredPlan, lower_for_retiming
 from rehearsal.calibration.score_files.records import ScoreFile, ScoreRow
 from rehearsal.calibration.scoring.score import build_row_plan
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.step.job import resolve_plan_profile
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import rebase_profile
 from rehearsal.topologies.units import Seconds
 
-IntArray = NDArray[np.int64]
-RowMask = NDArray[np.bool_]
-"""Which rows take part, one entry a row."""
+RowMask = NDArray[np.bool_]  # one entry per row
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)

@@ -85,10 +85,8 @@ class FitConfig:
 
     def names(self) -> list[str]:
         """Return the names of all constants in profile file order."""
-        fitted, fixed = (
-            (constant.name for constant in self.fitted),
-            (constant.name for constant in self.fixed),
-        )
+        fitted = [constant.name for constant in self.fitted]
+        fixed = [constant.name for constant in self.fixed]
         return required_constants([*fitted, *fixed, *self.tied])
 
     def reasons(self) -> dict[str, str]:
@@ -144,10 +142,10 @@ def read_fit_config(name: str, folder: Path = FITS_DIR) -> FitConfig:
     text, table = load_toml(path)
     parser = _FitConfigParser(table, IssueCollector(text))
     parser.check_names()
-    if not parser.issues.issues:
+    if not parser.collector.issues:
         parser.check_values()
-    if parser.issues.issues:
-        raise PlanError(parser.issues.issues, str(path))
+    if parser.collector.issues:
+        raise PlanError(parser.collector.issues, str(path))
     return parser.build_config(path.parent)
 
 
@@ -156,7 +154,7 @@ class _FitConfigParser:
     """Parses one fit config and collects its issues."""
 
     content: Mapping[str, Any]
-    issues: IssueCollector
+    collector: IssueCollector
 
     def constants(self, section: str) -> dict[str, Any]:
         """Return the constants in the `fitted`, `fixed` or `same` section."""
@@ -171,16 +169,16 @@ class _FitConfigParser:
         for section, name in entries:
             if name not in required:
                 hint = format_choices(name, required)
-                self.issues.add((section, name), "is not a profile constant", hint)
+                self.collector.add((section, name), "is not a profile constant", hint)
             elif declared.count(name) > 1:
-                self.issues.add((section, name), "is declared twice")
+                self.collector.add((section, name), "is declared twice")
         for name in required:
             if name not in declared:
                 hint = f"add it to {', '.join(_SECTIONS)}"
-                self.issues.add((), f"{name} is not declared", hint)
+                self.collector.add((), f"{name} is not declared", hint)
         for key in _REQUIRED_KEYS:
             if key not in self.content:
-                self.issues.add((key,), "is missing")
+                self.collector.add((key,), "is missing")
         self.check_tied_constants()
 
     def check_tied_constants(self) -> None:
@@ -188,7 +186,7 @@ class _FitConfigParser:
         valid_sources = {*self.constants("fitted"), *self.constants("fixed")}
         for name, source in self.constants("same").items():
             if source not in valid_sources:
-                self.issues.add(
+                self.collector.add(
                     ("same", name), f"{source!r} is neither a fitted nor a fixed constant"
                 )
 
@@ -199,7 +197,7 @@ class _FitConfigParser:
                 self.parse_value("fitted", name, key) for key in ("low", "start", "high")
             )
             if not 0 < low < start < high:
-                self.issues.add(("fitted", name), "needs 0 < low < start < high")
+                self.collector.add(("fitted", name), "needs 0 < low < start < high")
         for name in self.constants("fixed"):
             self.parse_value("fixed", name, "value")
 
@@ -208,9 +206,9 @@ class _FitConfigParser:
         try:
             return parse_quantity(str(self.constants(section)[name][key]), constant_unit(name))
         except KeyError:
-            self.issues.add((section, name, key), "is missing")
+            self.collector.add((section, name, key), "is missing")
         except UnitError as error:
-            self.issues.add((section, name, key), str(error))
+            self.collector.add((section, name, key), str(error))
         return 1.0
 
     def build_config(self, folder: Path) -> FitConfig:

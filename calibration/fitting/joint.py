@@ -103,8 +103,8 @@ def _refine(row: LinearizedStep, observation: Observation, values: ParameterValu
 def build_cross_validation_report(surrogate: Surrogate, max_error: Ratio) -> dict[str, Any]:
     """Return the content of the cross-validation file."""
 
-    def mean_error(*frozen_names: str) -> Ratio:
-        return round(surrogate.mean_error(surrogate.held_out_errors(frozen_names)), 4)
+    def mean_error(*disabled: str) -> Ratio:
+        return round(surrogate.mean_error(surrogate.held_out_errors(disabled)), 4)
 
     return {
         "format": folds.FORMAT_VERSION,

@@ -31,11 +31,9 @@ import numpy as np
 from scipy.optimize import least_squares
 
 from rehearsal.calibration.fitting.dataset import FitDataset, RowMask, build_dataset
-from rehearsal.calibration.fitting.retiming import FloatArray
 from rehearsal.calibration.program import run_program
 from rehearsal.calibration.score_files.parser import read_score_files
-from rehearsal.calibration.scoring.kernels import ALGORITHMS_BY_DEVICE
-from rehearsal.calibration.scoring.kernels import read_deepbench as convolutions
+from rehearsal.calibration.scoring.kernels import ALGORITHMS_BY_DEVICE, read_deepbench
 from rehearsal.calibration.scoring.statistics import ErrorStats, summarize
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.kernel_work import KernelWork, ShardSpec, gemm_kernel
@@ -43,6 +41,7 @@ from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.topologies.catalogue import get_device, get_link
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import load_profile
@@ -53,61 +52,10 @@ PUBLISHED_DIR = Path(__file__).parents[1] / "published"
 _LOSS_SCALE_BY_KIND = {"convolution": 0.1}  # larger residuals count linearly
 _DEFAULT_LOSS_SCALE = 0.02
 _ACCUMULATION_BYTES = {"": 0.0, "bf16": 2.0, "fp32": 6.0}
-"""More than a fresh 16-bit output, by the format of a sum read and written [B]."""
-_BACKWARD_FLOP_RATIO = 2.5
-"""Of an attention's backward over its forward, by the convention of the tables."""
+"""Extra traffic per output element when a GEMM accumulates, by the accumulator's dtype [B]."""
+_BACKWARD_FLOP_RATIO = 2.5  # attention backward over forward, as the tables count FLOP
 
-_PUBLISHED_DIR = Path(__file__).parents[1] / "published"
-_LOSS_SCALE = 0.02  # larger residuals count linearly
 _DIFF_STEP = 2e-3  # relative; large because the longest path has kinks
-
-
-def load_step_dataset(config: Mapping[str, Any], profile: Profile) -> FitDataset:
-    """Lower the fitted rows of the score files that a `[steps]` config lists."""
-    paths = [_PUBLISHED_DIR / f"{name}.toml" for name in config["on"]]
-    return build_dataset(read_score_files(paths), profile)
-
-
-def fit_steps(
-    config: Mapping[str, Any], profile: Profile, rows: FitDataset, mask: RowMask | None = None
-) -> dict[str, float]:
-    """Fit the constants that `config` lists, keeping the others fixed.
-
-    Args:
-        config: Its `constants` table holds the initial guesses.
-        profile: The base profile.
-        rows: The measured steps.
-        mask: The rows to use. Defaults to all.
-    """
-    selected = np.ones(len(rows.ids), dtype=bool) if mask is None else mask
-    names = list(config["constants"])
-
-    def residuals(log_values: FloatArray) -> FloatArray:
-        trial_values = dict(zip(names, map(float, np.exp(log_values)), strict=True))
-        times = rows.step_times(replace(profile, **trial_values), 1, selected)[:, 0]
-        return np.asarray(np.log(times / rows.measured_times[selected]))
-
-    initial = np.log([float(config["constants"][name]) for name in names])
-    solution = least_squares(
-        residuals, initial, loss="soft_l1", f_scale=_LOSS_SCALE, diff_step=_DIFF_STEP
-    )
-    return dict(zip(names, map(float, np.exp(solution.x)), strict=True))
-
-
-def leave_one_out_ranges(
-    config: Mapping[str, Any], profile: Profile, rows: FitDataset
-) -> dict[str, tuple[float, float]]:
-    """Return each constant's range over leave-one-out fits; empty for one row."""
-    if len(rows.ids) == 1:
-        return {}
-    fits = [
-        fit_steps(config, profile, rows, np.arange(len(rows.ids)) != row)
-        for row in range(len(rows.ids))
-    ]
-    return {
-        name: (min(fit[name] for fit in fits), max(fit[name] for fit in fits))
-        for name in config["constants"]
-    }
 
 
 class MeasuredKernel(NamedTuple):
@@ -249,7 +197,7 @@ def _read_convolutions(config: Mapping[str, Any]) -> Iterator[MeasuredKernel]:
         return
     precision = config["precision"]
     group_key = (config["device"], f"{get_dtype_bytes(precision):g}", precision)
-    device_kernels = [kernel for kernel in convolutions() if kernel.group[:3] == group_key]
+    device_kernels = [kernel for kernel in read_deepbench() if kernel.group[:3] == group_key]
     row_ids = list(dict.fromkeys(kernel.name.split()[0] for kernel in device_kernels))
     for kernel in device_kernels:  # forward, dgrad and wgrad of a row stay in one split
         is_fit = row_ids.index(kernel.name.split()[0]) % config["fit_every"] == 0
@@ -310,6 +258,54 @@ def _single_device_cost_model(config: Mapping[str, Any], profile: Profile) -> Co
     )
     dims = ParallelDims(tensor=1, data=1, pipeline=1)
     return CostModel(cluster, profile, datasheet.peak[config["precision"]], dims, "ring")
+
+
+def load_step_dataset(config: Mapping[str, Any], profile: Profile) -> FitDataset:
+    """Lower the fitted rows of the score files that a `[steps]` config lists."""
+    paths = [PUBLISHED_DIR / f"{name}.toml" for name in config["on"]]
+    return build_dataset(read_score_files(paths), profile)
+
+
+def fit_steps(
+    config: Mapping[str, Any], profile: Profile, rows: FitDataset, mask: RowMask | None = None
+) -> dict[str, float]:
+    """Fit the constants that `config` lists, keeping the others fixed.
+
+    Args:
+        config: Its `constants` table holds the initial guesses.
+        profile: The base profile.
+        rows: The measured steps.
+        mask: The rows to use. Defaults to all.
+    """
+    selected = np.ones(len(rows.ids), dtype=bool) if mask is None else mask
+    names = list(config["constants"])
+
+    def residuals(log_values: FloatArray) -> FloatArray:
+        trial_values = dict(zip(names, map(float, np.exp(log_values)), strict=True))
+        times = rows.step_times(replace(profile, **trial_values), 1, selected)[:, 0]
+        return np.asarray(np.log(times / rows.measured_times[selected]))
+
+    initial = np.log([float(config["constants"][name]) for name in names])
+    solution = least_squares(
+        residuals, initial, loss="soft_l1", f_scale=_DEFAULT_LOSS_SCALE, diff_step=_DIFF_STEP
+    )
+    return dict(zip(names, map(float, np.exp(solution.x)), strict=True))
+
+
+def leave_one_out_ranges(
+    config: Mapping[str, Any], profile: Profile, rows: FitDataset
+) -> dict[str, tuple[float, float]]:
+    """Return each constant's range over leave-one-out fits; empty for one row."""
+    if len(rows.ids) == 1:
+        return {}
+    fits = [
+        fit_steps(config, profile, rows, np.arange(len(rows.ids)) != row)
+        for row in range(len(rows.ids))
+    ]
+    return {
+        name: (min(fit[name] for fit in fits), max(fit[name] for fit in fits))
+        for name in config["constants"]
+    }
 
 
 def _format_leave_one_out_ranges(

@@ -4,8 +4,8 @@
 
 A config in `calibration/fits/links` is a template of the profile, with initial guesses. Its
 `[bounds]` table gives each free constant two bounds, or the name of the constant that it is tied
-to. The fit is least squares on log(predicted / measured), over the score file rows that have `fit =
-true` and use this profile.
+to. The fit is least squares on log(predicted / measured), over the score file rows that have
+`fit = true` and use this profile.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ from typing import Any
 
 import click
 import numpy as np
-from numpy.typing import NDArray
 from scipy.optimize import least_squares
 
 from rehearsal.calibration.program import run_program
@@ -30,10 +29,11 @@ from rehearsal.simulator.planning.text.toml_writer import to_toml
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.process.atomic_write import write_text
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import PROFILES_DIR, load_builtin_profile, parse_profile
 from rehearsal.topologies.profile_schema import LINK_UNITS, OPTIONAL_LINK_UNITS
-from rehearsal.topologies.units import Seconds, format_quantity, parse_quantity
+from rehearsal.topologies.units import format_quantity, parse_quantity
 
 LINK_FITS_DIR = Path(__file__).parents[1] / "fits" / "links"
 _SCORE_DIRS = ("published", "measured")
@@ -41,7 +41,6 @@ _LOSS_SCALE = 0.02  # default; larger residuals count linearly
 _DIGITS = 4  # in the written profile
 _FULL_DIGITS = 15  # during the fit
 _UNITS = {**LINK_UNITS, **OPTIONAL_LINK_UNITS}
-FloatArray = NDArray[np.float64]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -72,7 +71,7 @@ class LinkFitProblem:
         value_by_name = dict(zip(self.bounds, values, strict=True))
         for name, bound in self.config["bounds"].items():
             value = value_by_name[bound if isinstance(bound, str) else name]
-            *path, constant = _split_name(name)
+            *path, constant = name.split(".")
             subtable = table
             for key in path:
                 subtable = subtable[key]
@@ -86,7 +85,7 @@ class LinkFitProblem:
     def predict_times(self, values: Sequence[float]) -> FloatArray:
         """Predict the time of every collective [s]."""
         profile = self.build_profile(values)
-        return np.array([_predict_time(plan, profile) for plan in self.plans])
+        return np.array([predict_collective(plan, profile).time_s for plan in self.plans])
 
     def residuals(self, log_values: FloatArray) -> FloatArray:
         """Return log(predicted / measured) for every collective."""
@@ -146,29 +145,20 @@ def format_profile(problem: LinkFitProblem, values: Sequence[float]) -> str:
     return to_toml({**profile_tables, "fit": fit_info}, heading)
 
 
-def _split_name(name: str) -> list[str]:
-    """Split `links.LINK.CONSTANT` or `links.LINK.PROTOCOL.CONSTANT` into keys."""
-    return name.split(".")
-
-
 def _initial_text(config: Mapping[str, Any], name: str) -> str:
     value: Any = config
-    for key in _split_name(name):
+    for key in name.split("."):
         value = value[key]
     return str(value)
 
 
 def _parse_value(name: str, text: str) -> float:
-    return parse_quantity(text, _UNITS[_split_name(name)[-1]])
+    return parse_quantity(text, _UNITS[name.rsplit(".", maxsplit=1)[-1]])
 
 
 def _uses_profile(plan: CollectivePlan, profile_name: str) -> bool:
     plan_profile = plan.cluster.profile or plan.build_cluster().device.profile
     return plan_profile == profile_name
-
-
-def _predict_time(plan: CollectivePlan, profile: Profile) -> Seconds:
-    return predict_collective(plan, profile).time_s
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -32,17 +32,16 @@ from scipy.optimize import OptimizeResult, least_squares
 
 from rehearsal.calibration.fitting.dataset import FitDataset, RowMask, build_dataset, make_folds
 from rehearsal.calibration.fitting.fit_config import FitConfig, list_fit_configs, read_fit_config
-from rehearsal.calibration.fitting.retiming import FloatArray, constant_unit, with_constants
+from rehearsal.calibration.fitting.retiming import constant_unit, with_constants
 from rehearsal.calibration.program import run_program
 from rehearsal.calibration.score_files.parser import read_score_files
 from rehearsal.calibration.scoring.conformal import central_interval
 from rehearsal.simulator.cli.options import OUTPUT_FILE
 from rehearsal.simulator.planning.text.toml_writer import TomlMatrix, to_toml
 from rehearsal.simulator.process.atomic_write import write_text
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.profile_file import parse_profile
 from rehearsal.topologies.units import Ratio, format_quantity
-
-__all__ = ["ProfileFit", "fit", "fit_named", "main"]
 
 PROGRAM = "python -m rehearsal.calibration.fitting.profile"
 _DIGITS = 4
@@ -109,7 +108,7 @@ class LeastSquaresProblem:
         self._linear_model = linear_model
         self._base_profile = config.initial_profile()
         self._weights = np.sqrt(rows.weights(mask)[mask])
-        self._cached_log_values: FloatArray | None = None
+        self._cached_log_values = np.empty(0)
         self._cached_residuals = np.empty(0)
         self.num_evaluations = 0
 
@@ -145,9 +144,7 @@ class LeastSquaresProblem:
 
     def residuals(self, log_values: FloatArray) -> FloatArray:
         """Return the weighted residuals at one point, cached for `jacobian`."""
-        if self._cached_log_values is None or not np.array_equal(
-            log_values, self._cached_log_values
-        ):
+        if not np.array_equal(log_values, self._cached_log_values):
             self._cached_log_values = log_values.copy()
             self._cached_residuals = self.weighted_residuals(log_values[np.newaxis])[:, 0]
         return self._cached_residuals

@@ -12,7 +12,6 @@ from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 from typing_extensions import override
 
 from rehearsal.models.kernel_work import KernelWork
@@ -31,15 +30,13 @@ from rehearsal.simulator.prediction.step.steady_state import SimulatedStep, find
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.pricing.price import OpTiming
 from rehearsal.simulator.primitives.workload import KernelSequence
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_schema import CONSTANT_UNITS, LINK_UNITS
 from rehearsal.topologies.units import FlopPerSecond, Ratio, Seconds
 
-FloatArray = NDArray[np.float64]
-
-
 KernelTimeCache = dict[tuple[str, FlopPerSecond, KernelWork], Seconds]
-"""Device times under one profile, by device, peak and work."""
+"""Kernel times under one profile, by device name, peak rate and kernel."""
 
 
 @dataclass(frozen=True, slots=True)

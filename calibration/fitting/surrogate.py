@@ -14,7 +14,6 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
 from scipy.optimize import least_squares
 
 from rehearsal.simulator.planning.plan import Plan
@@ -22,12 +21,9 @@ from rehearsal.simulator.planning.rules.context_and_expert import num_experts
 from rehearsal.simulator.prediction.results.data_loading import data_loader_wait
 from rehearsal.simulator.prediction.step.job import partition_plan, resolve_plan_profile
 from rehearsal.simulator.prediction.step.steady_state import analytical_step_time
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.layers import LayerParameter, ParameterValues, layer_parameters
-from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio, Seconds
-
-FloatArray = NDArray[np.float64]
-RowMask = NDArray[np.bool_]
 
 _NOISE_STD: Ratio = 0.05  # of the log error of a source with one table
 _CAUCHY_SCALE: Ratio = 0.08  # log error from which the Cauchy loss discounts a row
@@ -82,15 +78,13 @@ def linearize(
         if not point[name] or not _can_affect(layer_parameters()[name], plan):
             continue
         perturbed = {**point, name: point[name] * (1 + _DIFF_STEP)}
-        if _constants_differ(resolve_plan_profile(plan, cluster, perturbed), profile):
+        perturbed_profile = resolve_plan_profile(plan, cluster, perturbed)
+        # Simulate only if the parameter changes a constant of this plan's profile.
+        if replace(perturbed_profile, parameters=point) != profile:
             elasticities[name] = (step_time(plan, perturbed) / time - 1) / _DIFF_STEP
     return Tangent(
         time, point, {name: elasticity for name, elasticity in elasticities.items() if elasticity}
     )
-
-
-def _constants_differ(profile: Profile, other: Profile) -> bool:
-    return replace(profile, parameters=other.parameters) != other
 
 
 def _can_affect(parameter: LayerParameter, plan: Plan) -> bool:

@@ -49,7 +49,7 @@ _MIN_RELEVANT_STD: Ratio = 0.025  # relative, in the target's step time
 _ERROR_SOURCE = "the request"
 
 _MAX_PLAUSIBLE_RATIO: Ratio = 1.5  # in either direction
-_MIN_SLOWDOWN: Ratio = 1.15
+_MIN_SLOWDOWN: Ratio = 1.15  # of a cause worth suggesting
 _MAX_CAUSES = 3
 _UNMODELLED_CAUSES = (
     "a slow data loader, or one throttled GPU (nvidia-smi -q -d PERFORMANCE);"
@@ -62,151 +62,13 @@ _TOO_FAST_CAUSES = (
 )
 
 _MAX_ALLOCATOR_OVERHEAD: Ratio = 0.25  # more cannot be fragmentation
-_TOLERANCE: Ratio = 0.05
+_PEAK_TOLERANCE: Ratio = 0.05
 
 _BASIS = "parameters fitted to measured runs"
 _HEADING = (
     "Written by `simulate calibrate --from-run`.",
     "Set cluster.profile to this file to use it.",
 )
-
-
-def get_profile_name(plan: Plan) -> str:
-    """Return the name or path of a plan's profile."""
-    return plan.cluster.profile or plan.build_cluster().device.profile
-
-
-def format_calibrated_profile(
-    plan: Plan, posterior: Posterior, allocator_share: Ratio | None
-) -> str:
-    """Format the profile as TOML, preserving the rest of the plan's profile file."""
-    name = get_profile_name(plan)
-    document: Any
-    if is_file_name(name):
-        document = read_document(Path(name))
-        bases = select_profile(plan, plan.build_cluster().device).bases
-        if bases and not is_file_name(document["base"]):
-            document["base"] = bases[-1]  # links may come from a log of another GPU
-        if _BASIS not in document["basis"]:
-            document["basis"] += f", and {_BASIS}"
-    else:
-        tables = {"format": PROFILE_FORMAT_VERSION, "basis": _BASIS, "base": name}
-        document = tomlkit.parse(to_toml(tables, _HEADING))
-    for table in ("parameters", "calibration"):
-        document.pop(table, None)
-    if allocator_share is not None:
-        document.setdefault("constants", {})["allocator_share"] = allocator_share
-    record = posterior.runs.model_dump(exclude_defaults=True)
-    record["covariance"] = TomlMatrix(posterior.runs.covariance, ".4f")
-    values = {
-        name: value if layer_parameters()[name].unit == "1" else format_quantity(value, "s", 4)
-        for name, value in {**posterior.runs.start, **posterior.values}.items()
-    }
-    new_tables = {"parameters": values, "calibration": record}
-    return f"{tomlkit.dumps(document).rstrip()}\n{to_toml(new_tables)}"
-
-
-def merge_links(profile: Path, links: Path) -> str:
-    """Return the text of `profile` with the links of the profile `links`."""
-    document, links_document = read_document(profile), read_document(links)
-    document.setdefault("links", {}).update(links_document["links"].unwrap())
-    document["fit"] = links_document["fit"].unwrap()
-    document["basis"] = f"{links_document['basis']}, and {document['basis']}"
-    return tomlkit.dumps(document)
-
-
-def read_document(path: Path) -> Any:
-    """Parse a profile file, preserving its comments."""
-    return tomlkit.parse(decode_text(read_bytes(path, MAX_FILE_SIZE)))
-
-
-class MemoryFit(NamedTuple):
-    """The profile's `allocator_share`, and a line of the report for each peak."""
-
-    allocator_share: Ratio
-    report_lines: tuple[str, ...]
-
-
-def fit_memory(runs: Sequence[MeasuredRun]) -> MemoryFit | None:
-    """Fit the overhead to the runs' peaks. Return None if no run has a peak."""
-    peaks = [
-        (run_number, measured, _predict_peak(run, 0.0), _predict_peak(run, _MAX_ALLOCATOR_OVERHEAD))
-        for run_number, run in enumerate(runs, start=1)
-        if (measured := run.record.reserved_bytes or run.record.used_bytes)
-    ]
-    if not peaks:
-        return None
-    # Interpolate between the peaks predicted without and with the maximum overhead.
-    mean_position = fmean((peak - low) / (high - low) for _, peak, low, high in peaks)
-    position = min(max(mean_position, 0.0), 1.0)
-    lines = []
-    for run_number, peak, low, high in peaks:
-        fitted = low + position * (high - low)
-        line = (
-            f"run {run_number}: {format_quantity(peak, 'B')} measured,"
-            f" {format_quantity(fitted, 'B')} after calibration"
-        )
-        if abs(fitted / peak - 1) > _TOLERANCE:
-            line += (
-                "; the allocator cannot explain the rest, so check the plan's"
-                " recomputation, ZeRO stage and precision"
-            )
-        lines.append(line)
-    return MemoryFit(round(position * _MAX_ALLOCATOR_OVERHEAD, 4), tuple(lines))
-
-
-def _predict_peak(run: MeasuredRun, allocator_share: Ratio) -> Bytes:
-    """Predict reserved or total memory, whichever the run measured [B]."""
-    profile = resolve_plan_profile(run.plan, run.plan.build_cluster())
-    breakdown = find_step_peak(
-        partition_plan(run.plan, replace(profile, allocator_share=allocator_share))
-    ).breakdown
-    return breakdown.reserved if run.record.reserved_bytes else breakdown.total
-
-
-def likely_causes(run: MeasuredRun, predicted: Seconds, prior_means: ParameterValues) -> list[str]:
-    """Return likely causes, best match first, or none for a plausible run."""
-    measured = run.record.step_time_s
-    if measured < predicted / _MAX_PLAUSIBLE_RATIO:
-        return list(_TOO_FAST_CAUSES)
-    if measured < predicted * _MAX_PLAUSIBLE_RATIO:
-        return []
-    candidates = []
-    for cause, changes in _iter_candidate_causes(run.plan):
-        try:
-            plan = run.plan.replace(changes)
-            time = step_time_with_profile(
-                plan, profile_with_parameters(plan, {**default_parameter_values(), **prior_means})
-            )
-        except RehearsalError:  # this cause does not apply to the job
-            continue
-        if time > _MIN_SLOWDOWN * predicted:
-            text = f"{cause}: would take {format_quantity(time, 's')}"
-            candidates.append((abs(log(time / measured)), text))
-    return [*(text for _, text in sorted(candidates)[:_MAX_CAUSES]), _UNMODELLED_CAUSES]
-
-
-def _iter_candidate_causes(plan: Plan) -> Iterator[tuple[str, dict[str, Any]]]:
-    cluster = plan.build_cluster()
-    one_nic = {"cluster.network.adapters_per_node": 1}
-    if cluster.num_nodes > 1 and cluster.network.kind in RDMA_KINDS:
-        yield (
-            "NCCL fell back to TCP (NCCL_DEBUG=INFO prints 'Using network Socket')",
-            one_nic | {"cluster.network.link": "ethernet-100"},
-        )
-        yield (
-            "NCCL uses one NIC per node (check NCCL_IB_HCA)",
-            one_nic | {"cluster.network.link": cluster.network.name},
-        )
-    if cluster.devices_per_node > 1 and cluster.fabric.kind == "nvlink":
-        yield (
-            "NCCL uses PCIe, not NVLink (check NCCL_P2P_DISABLE, nvidia-smi topo -m)",
-            {"cluster.fabric": "pcie-4-x16"},
-        )
-    yield "full activation recomputation is on", {"parallelism.recompute": "full"}
-    yield "attention is not a fused kernel", {"model.attention": "materialized"}
-    yield "the run is in FP32, not mixed precision", {"training.precision": "fp32"}
-    yield "CUDA_LAUNCH_BLOCKING=1 is set", {"training.launch_blocking": True}
 
 
 def calibrate(
@@ -353,3 +215,141 @@ def _check_plans(plans: Sequence[Plan], target: Plan | None) -> None:
             issues.append(PlanIssue(f"cluster.{key}", message, hint))
     if issues:
         raise PlanError(issues, _ERROR_SOURCE)
+
+
+def get_profile_name(plan: Plan) -> str:
+    """Return the name or path of a plan's profile."""
+    return plan.cluster.profile or plan.build_cluster().device.profile
+
+
+def format_calibrated_profile(
+    plan: Plan, posterior: Posterior, allocator_share: Ratio | None
+) -> str:
+    """Format the profile as TOML, preserving the rest of the plan's profile file."""
+    name = get_profile_name(plan)
+    document: Any
+    if is_file_name(name):
+        document = read_document(Path(name))
+        bases = select_profile(plan, plan.build_cluster().device).bases
+        if bases and not is_file_name(document["base"]):
+            document["base"] = bases[-1]  # links may come from a log of another GPU
+        if _BASIS not in document["basis"]:
+            document["basis"] += f", and {_BASIS}"
+    else:
+        tables = {"format": PROFILE_FORMAT_VERSION, "basis": _BASIS, "base": name}
+        document = tomlkit.parse(to_toml(tables, _HEADING))
+    for table in ("parameters", "calibration"):
+        document.pop(table, None)
+    if allocator_share is not None:
+        document.setdefault("constants", {})["allocator_share"] = allocator_share
+    record = posterior.runs.model_dump(exclude_defaults=True)
+    record["covariance"] = TomlMatrix(posterior.runs.covariance, ".4f")
+    values = {
+        name: value if layer_parameters()[name].unit == "1" else format_quantity(value, "s", 4)
+        for name, value in {**posterior.runs.start, **posterior.values}.items()
+    }
+    new_tables = {"parameters": values, "calibration": record}
+    return f"{tomlkit.dumps(document).rstrip()}\n{to_toml(new_tables)}"
+
+
+def merge_links(profile: Path, links: Path) -> str:
+    """Return the text of `profile` with the links of the profile `links`."""
+    document, links_document = read_document(profile), read_document(links)
+    document.setdefault("links", {}).update(links_document["links"].unwrap())
+    document["fit"] = links_document["fit"].unwrap()
+    document["basis"] = f"{links_document['basis']}, and {document['basis']}"
+    return tomlkit.dumps(document)
+
+
+def read_document(path: Path) -> Any:
+    """Parse a profile file, preserving its comments."""
+    return tomlkit.parse(decode_text(read_bytes(path, MAX_FILE_SIZE)))
+
+
+class MemoryFit(NamedTuple):
+    """The profile's `allocator_share`, and a line of the report for each peak."""
+
+    allocator_share: Ratio
+    report_lines: tuple[str, ...]
+
+
+def fit_memory(runs: Sequence[MeasuredRun]) -> MemoryFit | None:
+    """Fit the overhead to the runs' peaks. Return None if no run has a peak."""
+    peaks = [
+        (run_number, measured, _predict_peak(run, 0.0), _predict_peak(run, _MAX_ALLOCATOR_OVERHEAD))
+        for run_number, run in enumerate(runs, start=1)
+        if (measured := run.record.reserved_bytes or run.record.used_bytes)
+    ]
+    if not peaks:
+        return None
+    # Interpolate between the peaks predicted without and with the maximum overhead.
+    mean_position = fmean((peak - low) / (high - low) for _, peak, low, high in peaks)
+    position = min(max(mean_position, 0.0), 1.0)
+    lines = []
+    for run_number, peak, low, high in peaks:
+        fitted = low + position * (high - low)
+        line = (
+            f"run {run_number}: {format_quantity(peak, 'B')} measured,"
+            f" {format_quantity(fitted, 'B')} after calibration"
+        )
+        if abs(fitted / peak - 1) > _PEAK_TOLERANCE:
+            line += (
+                "; the allocator cannot explain the rest, so check the plan's"
+                " recomputation, ZeRO stage and precision"
+            )
+        lines.append(line)
+    return MemoryFit(round(position * _MAX_ALLOCATOR_OVERHEAD, 4), tuple(lines))
+
+
+def _predict_peak(run: MeasuredRun, allocator_share: Ratio) -> Bytes:
+    """Predict reserved or total memory, whichever the run measured [B]."""
+    profile = resolve_plan_profile(run.plan, run.plan.build_cluster())
+    breakdown = find_step_peak(
+        partition_plan(run.plan, replace(profile, allocator_share=allocator_share))
+    ).breakdown
+    return breakdown.reserved if run.record.reserved_bytes else breakdown.total
+
+
+def likely_causes(run: MeasuredRun, predicted: Seconds, prior_means: ParameterValues) -> list[str]:
+    """Return likely causes, best match first, or none for a plausible run."""
+    measured = run.record.step_time_s
+    if measured < predicted / _MAX_PLAUSIBLE_RATIO:
+        return list(_TOO_FAST_CAUSES)
+    if measured < predicted * _MAX_PLAUSIBLE_RATIO:
+        return []
+    candidates = []
+    for cause, changes in _iter_candidate_causes(run.plan):
+        try:
+            plan = run.plan.replace(changes)
+            time = step_time_with_profile(
+                plan, profile_with_parameters(plan, {**default_parameter_values(), **prior_means})
+            )
+        except RehearsalError:  # this cause does not apply to the job
+            continue
+        if time > _MIN_SLOWDOWN * predicted:
+            text = f"{cause}: would take {format_quantity(time, 's')}"
+            candidates.append((abs(log(time / measured)), text))
+    return [*(text for _, text in sorted(candidates)[:_MAX_CAUSES]), _UNMODELLED_CAUSES]
+
+
+def _iter_candidate_causes(plan: Plan) -> Iterator[tuple[str, dict[str, Any]]]:
+    cluster = plan.build_cluster()
+    one_nic = {"cluster.network.adapters_per_node": 1}
+    if cluster.num_nodes > 1 and cluster.network.kind in RDMA_KINDS:
+        yield (
+            "NCCL fell back to TCP (NCCL_DEBUG=INFO prints 'Using network Socket')",
+            one_nic | {"cluster.network.link": "ethernet-100"},
+        )
+        yield (
+            "NCCL uses one NIC per node (check NCCL_IB_HCA)",
+            one_nic | {"cluster.network.link": cluster.network.name},
+        )
+    if cluster.devices_per_node > 1 and cluster.fabric.kind == "nvlink":
+        yield (
+            "NCCL uses PCIe, not NVLink (check NCCL_P2P_DISABLE, nvidia-smi topo -m)",
+            {"cluster.fabric": "pcie-4-x16"},
+        )
+    yield "full activation recomputation is on", {"parallelism.recompute": "full"}
+    yield "attention is not a fused kernel", {"model.attention": "materialized"}
+    yield "the run is in FP32, not mixed precision", {"training.precision": "fp32"}
+    yield "CUDA_LAUNCH_BLOCKING=1 is set", {"training.launch_blocking": True}

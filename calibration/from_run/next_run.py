@@ -71,8 +71,9 @@ def _iter_small_runs(target: Plan, values: ParameterValues) -> Iterator[tuple[Pl
     nodes, num_sizes_tried = -(-gpus_per_replica // target.cluster.devices_per_node), 0
     while nodes < target.cluster.nodes and num_sizes_tried < _NUM_NODE_COUNTS:
         plans = []
-        # A dict serves as an ordered set.
-        for num_microbatches in {target.num_microbatches: 0, target.parallelism.pipeline: 0}:
+        for num_microbatches in dict.fromkeys(
+            [target.num_microbatches, target.parallelism.pipeline]
+        ):
             overrides = _overrides_for_nodes(target, nodes, num_microbatches)
             with suppress(RehearsalError):
                 plan = _apply_overrides(target, overrides)

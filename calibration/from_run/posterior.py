@@ -13,7 +13,6 @@ from math import exp
 from typing import NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
 
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
@@ -25,11 +24,10 @@ from rehearsal.simulator.prediction.intervals.sensitivity import (
     step_time_with_profile,
 )
 from rehearsal.topologies.calibrated_runs import CalibratedRun, CalibratedRuns
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.layers import ParameterValues, default_parameter_values, layer_parameters
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio, Seconds
-
-FloatArray = NDArray[np.float64]
 
 NOISE_SCALE: Ratio = 0.02
 """Scale of log(measured / predicted) at the site's true parameters."""
@@ -192,9 +190,8 @@ def _linear_update(jacobian: FloatArray, targets: FloatArray) -> tuple[FloatArra
         weighted = jacobian.T / (variance_factors * NOISE_SCALE**2)
         covariance = np.asarray(np.linalg.inv(np.eye(len(mean)) + weighted @ jacobian))
         mean = covariance @ weighted @ targets
-        squared_errors = (targets - jacobian @ mean) ** 2 + np.diag(
-            jacobian @ covariance @ jacobian.T
-        )
+        prediction_variances = np.diag(jacobian @ covariance @ jacobian.T)
+        squared_errors = (targets - jacobian @ mean) ** 2 + prediction_variances
         variance_factors = (_STUDENT_T_DOF + squared_errors / NOISE_SCALE**2) / (_STUDENT_T_DOF + 1)
         # Outliers are relative: an unusual site must not downweight all of its runs.
         variance_factors /= max(variance_factors.min(), 1.0)

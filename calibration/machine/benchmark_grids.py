@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from rehearsal.models.operators import Convolution, Linear
 
 ModelCase = tuple[Mapping[str, Any], tuple[int, ...]]
-"""A plan's `[model]`, and the samples of the batches."""
+"""A plan's `[model]` table and the batch sizes to benchmark."""
 
 
 class BenchmarkGrid(NamedTuple):
@@ -164,9 +164,8 @@ def iter_convolutions(grid: BenchmarkGrid) -> Iterator[tuple[Convolution, int]]:
         grid.channels, grid.channels, grid.kernels_and_strides, grid.image_sizes
     )
     for in_channels, out_channels, (kernel_size, stride), image_size in sizes:
-        if image_size % stride or max(in_channels, out_channels) > 4 * min(
-            in_channels, out_channels
-        ):
+        fewer, more = sorted((in_channels, out_channels))
+        if image_size % stride or more > 4 * fewer:
             continue
         output_size = image_size // stride
         operator = Convolution(

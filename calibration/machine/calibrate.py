@@ -50,51 +50,13 @@ _KERNEL_SWEEP_TIMEOUT = timedelta(days=1)  # other ranks wait this long for rank
 _STARTUP_TIMEOUT: Seconds = 60.0  # for importing torch
 
 
-@contextmanager
-def background_load(num_processes: Count, grid: str) -> Iterator[None]:
-    """Run the benchmark grid in a loop in other processes while in the context."""
-    context = multiprocessing.get_context("spawn")
-    with block_termination_signals():
-        started = context.Semaphore(0)  # starts the resource tracker, another child
-    processes = [
-        context.Process(
-            target=run_as_child, args=(__name__, "_run_benchmarks", grid, started), daemon=True
-        )
-        for _ in range(int(num_processes))
-    ]
-    try:
-        with block_termination_signals():
-            for process in processes:
-                process.start()
-        for _ in processes:
-            started.acquire(timeout=_STARTUP_TIMEOUT)
-        yield
-    finally:
-        for process in processes:
-            if process.pid is not None:
-                process.kill()
-                process.join()
-
-
-def _run_benchmarks(grid: str, started: Semaphore) -> None:
-    """Run benchmarks until killed."""
-    reduce_timing_noise()
-    started.release()
-    while True:
-        KernelSweep(timer=BenchmarkTimer("cpu"), log=_discard_log).run(GRIDS[grid])
-
-
-def _discard_log(_: str) -> None:
-    """Ignore a progress message."""
-
-
-class DeviceUnavailable(RehearsalError):  # noqa: N818 - says what holds
+class DeviceUnavailable(RehearsalError):  # noqa: N818 - names a state, not a fault
     """The requested device is not present."""
 
     exit_code = 5
 
 
-def calibrate(  # noqa: PLR0913 - the options of a command
+def calibrate(  # noqa: PLR0913 - one per command-line option
     out: Path,
     *,
     device: str = "cpu",
@@ -215,7 +177,7 @@ class _MachineCalibration:
                     )
                     sweep.run(GRIDS[grid])
             if not self._nonempty_sweeps():
-                raise KeyboardInterrupt  # noqa: TRY301 - the budget allowed nothing
+                raise KeyboardInterrupt  # noqa: TRY301 - no kernel fit in the budget
             if not self._machine.memory_overhead:
                 overhead = get_device(device).memory_overhead()
                 self._machine = self._machine._replace(memory_overhead=overhead)
@@ -266,3 +228,37 @@ class _MachineCalibration:
         self._log(line)
         if self._nonempty_sweeps():
             self._partial_file.autosave(self._format_profile)
+
+
+@contextmanager
+def background_load(num_processes: Count, grid: str) -> Iterator[None]:
+    """Run the benchmark grid in a loop in other processes while in the context."""
+    context = multiprocessing.get_context("spawn")
+    with block_termination_signals():
+        started = context.Semaphore(0)  # starts the resource tracker, another child
+    processes = [
+        context.Process(
+            target=run_as_child, args=(__name__, "_run_benchmarks", grid, started), daemon=True
+        )
+        for _ in range(int(num_processes))
+    ]
+    try:
+        with block_termination_signals():
+            for process in processes:
+                process.start()
+        for _ in processes:
+            started.acquire(timeout=_STARTUP_TIMEOUT)
+        yield
+    finally:
+        for process in processes:
+            if process.pid is not None:
+                process.kill()
+                process.join()
+
+
+def _run_benchmarks(grid: str, started: Semaphore) -> None:
+    """Run benchmarks until killed."""
+    reduce_timing_noise()
+    started.release()
+    while True:
+        KernelSweep(timer=BenchmarkTimer("cpu"), log=lambda _: None).run(GRIDS[grid])

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from functools import cache
+from collections.abc import Iterator
+from functools import cache, partial
 from typing import Any
 
 import torch
@@ -27,7 +27,7 @@ def copy_bandwidth(device: str) -> BytesPerSecond:
     """
     size = int(parse_quantity(_COPY_SIZES[-1], "B"))
     source, target = (torch.ones(size // 4, device=device) for _ in range(2))
-    (timing,) = BenchmarkTimer(device).measure([_make_copy_fn(source, target)])
+    (timing,) = BenchmarkTimer(device).measure([partial(target.copy_, source, non_blocking=True)])
     return 2 * size / timing.device_time
 
 
@@ -40,20 +40,13 @@ def benchmark_copies(device: str) -> Iterator[dict[str, Any]]:
     for size_text in _COPY_SIZES if device == "cuda" else _TOY_COPY_SIZES:
         size = int(parse_quantity(size_text, "B"))
         for kind, (source, target) in _allocate_copy_buffers(device, size).items():
-            (timing,) = timer.measure([_make_copy_fn(source, target)])
+            (timing,) = timer.measure([partial(target.copy_, source, non_blocking=True)])
             yield {
                 "kind": kind,
                 "size": size_text,
                 "time": format_quantity(timing.device_time, "s", 4),
                 "rate": format_quantity(size / timing.device_time, "B/s", 4),
             }
-
-
-def _make_copy_fn(source: Tensor, target: Tensor) -> Callable[[], object]:
-    def call() -> object:
-        return target.copy_(source, non_blocking=True)
-
-    return call
 
 
 def _allocate_copy_buffers(device: str, size: int) -> dict[str, tuple[Tensor, Tensor]]:
@@ -80,7 +73,7 @@ def benchmark_fp8_gemms(device: str) -> Iterator[dict[str, Any]]:
         right = torch.randn(n, n, device=device).to(torch.float8_e4m3fn).t()
 
         def call(left: Tensor = left, right: Tensor = right) -> object:
-            return torch._scaled_mm(  # noqa: SLF001 - torch has no other product of fp8
+            return torch._scaled_mm(  # noqa: SLF001 - no public FP8 GEMM
                 left, right, scale_a=unit_scale, scale_b=unit_scale, out_dtype=torch.bfloat16
             )
 

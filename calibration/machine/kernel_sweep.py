@@ -35,7 +35,7 @@ from rehearsal.calibration.modules import build_module
 from rehearsal.calibration.modules.registry import ModuleOptions, build_operator_module
 from rehearsal.calibration.modules.tensor_options import TensorOptions
 from rehearsal.calibration.torch_engine.parallelism.gradient_reduction import compute_gradient_norm
-from rehearsal.models.catalogue import create_model as build_model
+from rehearsal.models.catalogue import create_model
 from rehearsal.models.kernel_work import memory_kernel
 from rehearsal.models.model import Model
 from rehearsal.models.operators import Convolution, Linear, Lstm
@@ -182,11 +182,9 @@ class KernelSweep:
         for operator in (operator for layer in layers for operator in layer.operators):
             if isinstance(operator, Lstm):
                 gate_width = 4 * operator.hidden_size
-                rows_by_input_size = {operator.input_size: batch_size * operator.num_steps}
-                for input_size, num_rows in (
-                    *rows_by_input_size.items(),
-                    (operator.hidden_size, batch_size),
-                ):
+                # The input projection covers all time steps at once; the recurrent one cannot.
+                input_gemm = operator.input_size, batch_size * operator.num_steps
+                for input_size, num_rows in (input_gemm, (operator.hidden_size, batch_size)):
                     inputs = torch.randn(num_rows, input_size, **self.tensor_options._asdict())
                     linear = Linear("product", 1, input_size, gate_width)
                     gemm_replays.append(
@@ -202,7 +200,7 @@ class KernelSweep:
         all_points = [measurement.point for measurement in self.measurements]
         return KernelTable(
             start=min(point.time for point in all_points),
-            rate=max(_positive_rates(point.flop / point.time for point in all_points)),
+            rate=max(point.flop / point.time for point in all_points) or 1.0,
             bandwidth=copy_bandwidth(self.timer.device),
             points={name: merge_duplicate_points(curve) for name, curve in points.items()},
         )
@@ -215,7 +213,7 @@ class KernelSweep:
 def model_from_config(model_config: Mapping[str, Any]) -> Model:
     """Build the model of a plan's `[model]` table."""
     overrides = {key: value for key, value in model_config.items() if key != "name"}
-    return build_model(str(model_config.get("name") or model_config.get("family")), overrides)
+    return create_model(str(model_config.get("name") or model_config.get("family")), overrides)
 
 
 def merge_duplicate_points(points: list[KernelMeasurement]) -> tuple[KernelMeasurement, ...]:
@@ -224,7 +222,7 @@ def merge_duplicate_points(points: list[KernelMeasurement]) -> tuple[KernelMeasu
     for point in points:
         points_by_dims.setdefault(point.dims, []).append(point)
     return tuple(
-        duplicates[0].__class__(
+        KernelMeasurement(
             dims,
             duplicates[0].flop,
             duplicates[0].bytes_accessed,
@@ -232,10 +230,6 @@ def merge_duplicate_points(points: list[KernelMeasurement]) -> tuple[KernelMeasu
         )
         for dims, duplicates in sorted(points_by_dims.items())
     )
-
-
-def _positive_rates(rates: Iterator[float]) -> list[float]:
-    return [rate for rate in rates if rate > 0] or [1.0]
 
 
 def _runs_multiple_kernels(call: OperatorCall) -> bool:

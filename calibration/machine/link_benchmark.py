@@ -107,9 +107,8 @@ def benchmark_links(
     if world is not None:
         rank_results = world.run(task, backend)
     else:
-        with LocalWorld(
-            local_slots(len(ranks)), timeouts=WorldTimeouts(collective=TIMEOUT)
-        ) as local_world:
+        timeouts = WorldTimeouts(collective=TIMEOUT)
+        with LocalWorld(local_slots(len(ranks)), timeouts=timeouts) as local_world:
             rank_results = local_world.run(task, backend=backend)
     if not rank_results:
         return LinkBenchmarkResults()
@@ -122,16 +121,16 @@ def benchmark_links(
 
 
 def benchmark_on_rank(
-    device: str, groups: Sequence[RankGroup], sizes: Sequence[int], member: RankContext
+    device: str, groups: Sequence[RankGroup], sizes: Sequence[int], context: RankContext
 ) -> LinkBenchmarkResults:
     """Run this rank's side of the link benchmark."""
     hardware, timings = get_device(device), []
-    hardware.set_device(member.device_index)
+    hardware.set_device(context.device_index)
     for ranks, num_nodes in groups:
         group, group_size = new_group(list(ranks)), len(ranks)
-        for pattern in PATTERNS if member.rank in ranks else ():
+        for pattern in PATTERNS if context.rank in ranks else ():
             for size in sizes:
-                member.report_progress(f"{pattern} of {size} B")
+                context.report_progress(f"{pattern} of {size} B")
                 shard = torch.zeros(max(1, size // _DTYPE_BYTES // group_size), device=device)
                 time = _time_collective(_make_collective_fn(pattern, shard, group), hardware, group)
                 message_bytes = shard.nbytes * group_size

@@ -14,7 +14,7 @@ from rehearsal.calibration.fitting.links import LinkFitProblem, fit_links
 from rehearsal.calibration.machine.kernel_sweep import LogFn
 from rehearsal.calibration.machine.link_benchmark import CollectiveTiming, RankGroup
 from rehearsal.calibration.nccl_tests.cluster import infer_cluster, match_catalogue_device
-from rehearsal.calibration.nccl_tests.links import fit_all_links, format_link_tables
+from rehearsal.calibration.nccl_tests.links import fit_all_links, format_link_tables, with_links
 from rehearsal.calibration.nccl_tests.log_parser import NcclTestLog
 from rehearsal.calibration.nccl_tests.protocols import (
     CollectiveSample,
@@ -57,17 +57,12 @@ def assumed_cluster(
         PlanError: The overrides give an invalid cluster.
     """
     num_ranks, num_nodes = (len(groups[-1].ranks), groups[-1].num_nodes) if groups else (1, 1)
-    device_override = (
-        f"cluster.device={match_catalogue_device(gpu_name or '') or _PLACEHOLDER_DEVICE}"
-    )
+    device = match_catalogue_device(gpu_name or "") or _PLACEHOLDER_DEVICE
     link_overrides = () if gpu_name else _CPU_LINK_OVERRIDES[: None if num_nodes > 1 else 1]
-    source = "the command line"
-    cluster = infer_cluster(
-        NcclTestLog((), num_ranks, num_nodes, ""),
-        (device_override, *link_overrides, *overrides),
-        source,
-    )
-    _collective_plan("all-reduce", 1, cluster).build_cluster()
+    all_overrides = (f"cluster.device={device}", *link_overrides, *overrides)
+    empty_log = NcclTestLog((), num_ranks, num_nodes, "")
+    cluster = infer_cluster(empty_log, all_overrides, "the command line")
+    _collective_plan("all-reduce", 1, cluster).build_cluster()  # fail before benchmarking
     return cluster
 
 
@@ -115,9 +110,7 @@ def fit_link_tables(
             name: replace(fit, transfer=_send_latency(rows))
             for name, fit in fit_all_links(samples, profile).items()
         }
-        abs_errors = np.abs(
-            relative_errors(samples, replace(profile, links={**profile.links, **fits}))
-        )
+        abs_errors = np.abs(relative_errors(samples, with_links(profile, fits)))
         link_name = bottleneck_link(samples[0].plan).name
     log(f"{link_name} fit: median error {np.median(abs_errors):.1%}, worst {abs_errors.max():.1%}")
     if np.median(abs_errors) > _POOR_FIT_ERROR:

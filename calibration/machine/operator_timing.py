@@ -55,29 +55,19 @@ def time_operator_calls(
     different kernels.
     """
     empty_backward = OperatorCall((), _make_empty_backward(timer.device), is_backward=True)
-    backward_calls = [
-        backward_call for backward_call in operator_calls if backward_call.is_backward
-    ]
+    backward_calls = [call for call in operator_calls if call.is_backward]
     # Time autograd's overhead after each backward call: the first of a round is cold.
-    interleaved = [
-        timed_call
-        for backward_call in backward_calls
-        for timed_call in (backward_call, empty_backward)
-    ]
-    forward_calls = [timed_call for timed_call in operator_calls if not timed_call.is_backward]
+    interleaved = [call for call in backward_calls for call in (call, empty_backward)]
+    forward_calls = [call for call in operator_calls if not call.is_backward]
     calls = [*forward_calls, *interleaved]
-    timings = timer.measure([timed_call.fn for timed_call in calls])
+    timings = timer.measure([call.fn for call in calls])
     overhead_timings = [
-        timing
-        for timed_call, timing in zip(calls, timings, strict=True)
-        if timed_call is empty_backward
+        timing for call, timing in zip(calls, timings, strict=True) if call is empty_backward
     ]
-    for timed_call, timing in zip(calls, timings, strict=True):
-        net_timing = (
-            _subtract_overhead(timing, overhead_timings) if timed_call.is_backward else timing
-        )
-        if timed_call is not empty_backward:
-            yield from _split_by_function(timed_call.kernels, net_timing, kernel_table)
+    for call, timing in zip(calls, timings, strict=True):
+        net_timing = _subtract_overhead(timing, overhead_timings) if call.is_backward else timing
+        if call is not empty_backward:
+            yield from _split_by_function(call.kernels, net_timing, kernel_table)
 
 
 def iter_operator_calls(replay: OperatorReplay, dtype_bytes: float) -> Iterator[OperatorCall]:
@@ -109,10 +99,8 @@ def _iter_backward_kernels(
         if isinstance(operator, Linear):
             yield wgrad_kernels[1:], parameters[1:]
     else:
-        yield (
-            (*dgrad_kernels, *wgrad_kernels),
-            [*replay.inputs_requiring_grad(), *replay.parameters()],
-        )
+        grad_targets = [*replay.inputs_requiring_grad(), *replay.parameters()]
+        yield (*dgrad_kernels, *wgrad_kernels), grad_targets
 
 
 def _compute_gradients(
@@ -157,11 +145,9 @@ def _split_by_function(
     remaining_time, unmeasured = timing.device_time, []
     for kernel in named_kernels:
         is_standalone = kernel.function.startswith(_STANDALONE_PREFIXES)
-        known_time = (
-            interpolate_kernel_time(kernel, kernel_table)
-            if kernel_table and is_standalone
-            else None
-        )
+        known_time = None
+        if kernel_table and is_standalone:
+            known_time = interpolate_kernel_time(kernel, kernel_table)
         if known_time is None:
             unmeasured.append(kernel)
         else:

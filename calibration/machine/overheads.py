@@ -33,8 +33,7 @@ from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies.units import Ratio, Seconds, parse_quantity
 
-ProfileConstants = Mapping[str, float]
-"""Profile constants by name, in SI units."""
+ProfileConstants = Mapping[str, float]  # by name, in SI units
 
 _RUN_OPTIONS = RunOptions(steps=15, is_profiled=False)
 _NUM_ROUNDS = 9
@@ -127,7 +126,7 @@ def predict_probe_time(probe: Probe, profile_text: str) -> Seconds:
         return simulate(build_probe_plan(path, probe.overrides)).step_time_s
 
 
-def _measure_contention(plan: Plan, member: RankContext) -> dict[str, float]:
+def _measure_contention(plan: Plan, context: RankContext) -> dict[str, float]:
     """Time a step alone, concurrently on two ranks, and overlapping an all-reduce."""
     reduce_timing_noise()
     step = build_step_fn(plan, "cpu")
@@ -139,7 +138,7 @@ def _measure_contention(plan: Plan, member: RankContext) -> dict[str, float]:
         work.wait()
 
     calls: list[Callable[[], object]] = [
-        step if member.rank == 0 else list,
+        step if context.rank == 0 else list,  # `list` is a no-op: rank 0 steps alone
         step,
         overlapped_step,
         lambda: dist.all_reduce(buffer),

@@ -46,7 +46,7 @@ PARALLEL_LAYOUTS: Mapping[str, tuple[int, TomlTable]] = {
     "pipeline, zb-h1": (4, {"pipeline": 4, "schedule": "zb-h1"}),
     "hybrid FSDP": (4, {"zero": 3, "shard": 2}),
 }
-"""Ranks and the plan's `[parallelism]` of every split, the most common first."""
+"""The world size and `[parallelism]` table of each layout, most common first."""
 
 
 class ValidationOutcome(NamedTuple):
@@ -59,13 +59,8 @@ class ValidationOutcome(NamedTuple):
 def built_in_plans(device: str, *, is_toy: bool) -> Iterator[tuple[str, Plan]]:
     """Yield a plan for each parallel layout, on a placeholder cluster."""
     hardware = get_device(device)
-    sizes = dict(
-        zip(
-            _MODEL_KEYS,
-            _TOY_MODEL_SIZES if is_toy or device == "cpu" else _GPU_MODEL_SIZES,
-            strict=True,
-        )
-    )
+    model_sizes = _TOY_MODEL_SIZES if is_toy or device == "cpu" else _GPU_MODEL_SIZES
+    sizes = dict(zip(_MODEL_KEYS, model_sizes, strict=True))
     for name, (fixed_ranks, parallelism) in PARALLEL_LAYOUTS.items():
         num_ranks = fixed_ranks or hardware.device_count()
         if not fixed_ranks and num_ranks <= _MAX_FIXED_RANKS:
@@ -117,9 +112,8 @@ def validate_plan(
     if measured.memory_reserved_bytes and measured.memory_peak_bytes:
         measurements["memory_allocated_bytes"] = measured.memory_peak_bytes
         measurements["memory_reserved_bytes"] = measured.memory_reserved_bytes
-    plan_tables = _plan_tables(comparison.predicted.plan) | {
-        "cluster": {"devices_per_node": num_ranks}
-    }
+    plan_tables = _plan_tables(comparison.predicted.plan)
+    plan_tables["cluster"] = {"devices_per_node": num_ranks}
     return ValidationOutcome(result, {"id": name, "set": plan_tables, "measured": measurements})
 
 

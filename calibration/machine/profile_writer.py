@@ -49,6 +49,7 @@ def format_machine_profile(machine: MachineMeasurements) -> str:
     """Format the profile as TOML."""
     tables = {name: sweep.build_kernel_table() for name, sweep in machine.sweeps.items()}
     primary_table = next(iter(tables.values()))
+    link_timings = [_link_timing_table(row) for row in machine.link_timings]
     content = {
         "format": PROFILE_FORMAT_VERSION,
         "title": f"{machine.name}, measured {machine.environment['date']}",
@@ -65,11 +66,7 @@ def format_machine_profile(machine: MachineMeasurements) -> str:
         },
         "conditions": machine.environment,
         **({"links": machine.links} if machine.links else {}),
-        **(
-            {"exchanges": [_link_timing_table(row) for row in machine.link_timings]}
-            if machine.link_timings
-            else {}
-        ),
+        **({"exchanges": link_timings} if link_timings else {}),
         "kernels": {
             name: _kernels_table(table, machine.sweeps[name]) for name, table in tables.items()
         },
@@ -103,7 +100,7 @@ def _describe_basis(machine: MachineMeasurements) -> str:
 
 def _constants_table(machine: MachineMeasurements, table: KernelTable) -> dict[str, str]:
     """Return the constants for kernels that have no measured curve."""
-    host_times = _host_times(machine)
+    forward_time, backward_time = _host_times(machine)
     return {
         "matrix_efficiency": "1",
         "attention_efficiency": "1",
@@ -111,9 +108,9 @@ def _constants_table(machine: MachineMeasurements, table: KernelTable) -> dict[s
         "scores_efficiency": "1",
         "loss_efficiency": "1",
         "kernel_time": format_quantity(table.start, "s", _DIGITS),
-        "host_forward": format_quantity(host_times[0], "s", _DIGITS),
-        "host_backward": format_quantity(host_times[1], "s", _DIGITS),
-        "host_message": format_quantity(host_times[0], "s", _DIGITS),
+        "host_forward": format_quantity(forward_time, "s", _DIGITS),
+        "host_backward": format_quantity(backward_time, "s", _DIGITS),
+        "host_message": format_quantity(forward_time, "s", _DIGITS),
         "host_pass": "0 s",
         "host_step": "0 s",
         "device_overhead": format_quantity(machine.memory_overhead, "B", _DIGITS),
@@ -142,19 +139,16 @@ def _host_times(machine: MachineMeasurements) -> tuple[float, float]:
 
 
 def _device_table(machine: MachineMeasurements, table: KernelTable) -> dict[str, Any]:
+    architecture = "arm" if platform.machine().startswith(("arm", "aarch")) else "x86"
     return {
         "name": machine.name,
         "title": machine.name,
         "memory": format_quantity(machine.memory_bytes, "B", _DIGITS),
         "memory_bandwidth": format_quantity(table.bandwidth, "B/s", _DIGITS),
         "num_units": 1,
-        **({"architecture": _architecture()} if machine.device == "cpu" else {}),
+        **({"architecture": architecture} if machine.device == "cpu" else {}),
         **machine.device_links,
     }
-
-
-def _architecture() -> str:
-    return "arm" if platform.machine().startswith(("arm", "aarch")) else "x86"
 
 
 def _link_timing_table(row: CollectiveTiming) -> dict[str, Any]:

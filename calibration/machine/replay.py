@@ -58,14 +58,13 @@ def record_operators(
     yield from recorded
     last_op = model.layers[-1].operators[-1]
     if isinstance(last_op, Elementwise) and isinstance(last_op.function, Loss):
-        loss_fn = partial(_call_loss, get_loss_function(model), targets)
-        yield OperatorReplay(
-            last_op, loss_fn, _clone_tensors((outputs,), is_model_input=False), batch_size
+        loss_fn, arguments = (
+            get_loss_function(model),
+            _clone_tensors((outputs,), is_model_input=False),
         )
-
-
-def _call_loss(loss_fn: Any, targets: Any, outputs: Any) -> Any:
-    return loss_fn(outputs, targets)
+        yield OperatorReplay(
+            last_op, lambda logits: loss_fn(logits, targets), arguments, batch_size
+        )
 
 
 def _iter_operator_modules(root_module: nn.Module) -> Iterator[tuple[Operator, nn.Module]]:

@@ -13,6 +13,7 @@ import torch
 from torch import nn
 
 from rehearsal.calibration.devices import get_device
+from rehearsal.calibration.machine.timer import relative_spread
 from rehearsal.calibration.modules import build_module, get_loss_function, make_random_batch
 from rehearsal.calibration.torch_engine.task import DROPOUT
 from rehearsal.simulator.planning.plan import Plan
@@ -24,7 +25,6 @@ TORCH_DTYPES = {
     "fp16": torch.float16,
     "bf16": torch.bfloat16,
 }
-"""Torch's number formats by the names that plans have for them."""
 ExecutionMode = Literal["eager", "compiled", "graph"]
 _LEARNING_RATE = 0.002
 _WARMUP_STEPS = 3
@@ -95,10 +95,7 @@ def measure_step(
             thread_times.append(time.thread_time() - start)
     step_times = wall_times if hardware.is_asynchronous else thread_times
     peak = hardware.peak_memory() or math.nan
-    ordered, quarter = sorted(step_times), len(step_times) // 4
-    middle_half = ordered[quarter : len(ordered) - quarter]
-    median = statistics.median(step_times)
-    spread = (middle_half[-1] - middle_half[0]) / 2 / median
+    median, spread = statistics.median(step_times), relative_spread(step_times)
     return StepMeasurement(median, statistics.median(wall_times), spread, peak)
 
 

@@ -47,18 +47,16 @@ def iter_step_comparisons(
     precision = get_device(device).supported_dtypes()[0]
     for mode in MODES_BY_DEVICE[device]:
         for model, batch_size in _iter_cases_round_robin(study):
+            label = f"steps: {mode} {format_model_name(model)} x {batch_size}"
             if time.monotonic() > deadline:
-                skipped.append(
-                    f"steps: {mode} {format_model_name(model)} x {batch_size}: skipped, time budget"
-                    " used up"
-                )
+                skipped.append(f"{label}: skipped, time budget used up")
                 continue
             plan = build_single_device_plan(model, batch_size, profile, precision=precision)
             try:
                 yield _compare_step(plan, format_model_name(model), device, mode)
             except (RuntimeError, torch.OutOfMemoryError) as error:
                 reason = str(error).partition("\n")[0]
-                skipped.append(f"steps: {mode} {format_model_name(model)} x {batch_size}: {reason}")
+                skipped.append(f"{label}: {reason}")
             get_device(device).empty_cache()
 
 

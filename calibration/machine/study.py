@@ -33,8 +33,6 @@ from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.process.atomic_write import AutosavedFile
 from rehearsal.topologies.units import Ratio, Seconds, format_quantity
 
-_NUM_ROUNDS = 1  # of operator and step benchmarks, which are averaged
-
 
 class StepComparison(NamedTuple):
     """The measured step of one plan and its two predictions.
@@ -81,19 +79,11 @@ class StepStudy:
         """Measure one plan's step and predict it from both profiles."""
         plan = build_single_device_plan(model, batch_size, self.profile)
         general_time = simulate(plan).step_time_s
-        self.sweep.measurements, steps = [], []
-        for _ in range(_NUM_ROUNDS):
-            self.sweep.benchmark_model(model, batch_size)
-            steps.append(measure_step(plan, self.device, num_steps=5))
-        step = StepMeasurement(
-            statistics.fmean(measurement.time for measurement in steps),
-            statistics.fmean(measurement.wall_time for measurement in steps),
-            max(measurement.spread for measurement in steps),
-            steps[0].peak_memory,
-        )
+        self.sweep.measurements = []
+        self.sweep.benchmark_model(model, batch_size)
+        step = measure_step(plan, self.device, num_steps=5)
         kernels = {"fp32": self.sweep.build_kernel_table()}
-        job = build_job(plan)
-        specific_profile = replace(job.profile, kernels=kernels)
+        specific_profile = replace(build_job(plan).profile, kernels=kernels)
         specific_time = simulate(plan, profile=specific_profile).step_time_s
         return StepComparison(
             format_model_name(model), batch_size, general_time, specific_time, step

@@ -68,7 +68,7 @@ def fit_log(
         raise PlanError([PlanIssue("file", message, "", 1, 1)], str(paths[0]))
     base_profile_name = _base_profile_name(samples[0].plan)
     profile, test_samples = load_profile(base_profile_name), samples[1::2]
-    half_fit_profile = _with_links(profile, fit_all_links(samples[::2], profile))
+    half_fit_profile = with_links(profile, fit_all_links(samples[::2], profile))
     held_out_errors, baseline_errors = (
         np.abs(relative_errors(test_samples, candidate))
         for candidate in (half_fit_profile, profile)
@@ -173,11 +173,12 @@ def fit_all_links(samples: Sequence[CollectiveSample], profile: Profile) -> dict
         samples_by_link.setdefault(bottleneck_link(sample.plan).name, []).append(sample)
     links: dict[str, LinkFit] = {}
     for link_samples in samples_by_link.values():
-        links |= fit_link(link_samples, _with_links(profile, links))
+        links |= fit_link(link_samples, with_links(profile, links))
     return links
 
 
-def _with_links(profile: Profile, links: Mapping[str, LinkFit]) -> Profile:
+def with_links(profile: Profile, links: Mapping[str, LinkFit]) -> Profile:
+    """Return the profile with these link fits added or replaced."""
     return replace(profile, links={**profile.links, **links})
 
 

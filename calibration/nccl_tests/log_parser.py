@@ -46,8 +46,7 @@ _HALF_LAST_DIGIT = 0.005
 _MIN_PRECISE_ALGBW = 0.2  # GB/s; below it, busbw / algbw is lost in rounding
 _TRUNCATION_MARGIN: Ratio = 0.9
 
-DEFAULT_GPUS_PER_NODE = 8
-"""GPUs per node where a log does not say."""
+DEFAULT_GPUS_PER_NODE = 8  # assumed if a log does not state it
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,11 +126,9 @@ def _iter_result_rows(lines: Iterable[str]) -> Iterator[tuple[str, NcclTestRow]]
                 factor_error = (
                     _HALF_LAST_DIGIT * (1 + factor) / (algbw - _HALF_LAST_DIGIT) if factor else 0
                 )
-                label = test_name or (match[3] or "none")
-                yield (
-                    label,
-                    NcclTestRow("all-reduce", size, time * _MICROSECOND, factor, factor_error),
-                )
+                # The pattern is a placeholder until `_assign_patterns` has seen all rows.
+                row = NcclTestRow("all-reduce", size, time * _MICROSECOND, factor, factor_error)
+                yield test_name or match[3] or "none", row
                 break
 
 
@@ -191,9 +188,6 @@ def _infer_num_ranks(min_ranks: float, max_ranks: float) -> int:
     if max_ranks == math.inf:
         return 0
     counts = range(math.ceil(min_ranks), math.floor(max_ranks) + 1)
-    candidates = (
-        counts
-        if len(counts) == 1
-        else counts[-counts.start % DEFAULT_GPUS_PER_NODE :: DEFAULT_GPUS_PER_NODE]
-    )
-    return candidates[0] if len(candidates) == 1 else 0
+    if len(counts) > 1:
+        counts = counts[-counts.start % DEFAULT_GPUS_PER_NODE :: DEFAULT_GPUS_PER_NODE]
+    return counts[0] if len(counts) == 1 else 0

@@ -14,25 +14,19 @@ from itertools import count, islice
 from typing import NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
 from scipy.optimize import least_squares
 
 from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORITHMS
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.pricing.link_fits import get_protocol_fits
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.hardware import Link
 from rehearsal.topologies.profile import LinkFit, Profile
 from rehearsal.topologies.units import Count, Ratio, Seconds, parse_quantity
 
-FloatArray = NDArray[np.float64]
-
-_SEPARATELY_FITTED = (
-    "double-binary-tree",
-    "nvls-tree",
-    "in-network",
-    "pat",
-)  # others use the ring's
+# All other algorithms share the ring's protocols.
+_SEPARATELY_FITTED = ("double-binary-tree", "nvls-tree", "in-network", "pat")
 _TARGET_ERROR: Ratio = 0.02  # above it, another protocol is tried
 _MAX_PROTOCOLS = 3
 _MAX_EVALUATIONS = 25
@@ -67,29 +61,28 @@ def bottleneck_link(plan: CollectivePlan) -> Link:
 def required_line_rate_fraction(sample: CollectiveSample, profile: Profile) -> Ratio:
     """Return the fraction of the total line rate that a sample's time implies."""
     num_nics = sample.plan.build_cluster().adapters_per_node
-    return _ProtocolFitter(bottleneck_link(sample.plan), profile, num_nics).implied_efficiency(
-        sample
-    )
+    fitter = _ProtocolFitter(bottleneck_link(sample.plan), profile, num_nics)
+    return fitter.implied_efficiency(sample)
 
 
 def fit_link(samples: Sequence[CollectiveSample], profile: Profile) -> dict[str, LinkFit]:
     """Fit the samples' bottleneck link. The keys are those of `Profile.links`."""
-    problem = _ProtocolFitter(bottleneck_link(samples[0].plan), profile)
+    fitter = _ProtocolFitter(bottleneck_link(samples[0].plan), profile)
     largest = max(samples, key=lambda sample: sample.plan.collective.size)
-    problem = problem.with_inferred_nics(largest, min(sample.time for sample in samples))
-    efficiency = problem.implied_efficiency(largest)
-    guess = replace(problem.current_protocols[0], efficiency=min(efficiency, 1.0))
+    fitter = fitter.with_inferred_nics(largest, min(sample.time for sample in samples))
+    efficiency = fitter.implied_efficiency(largest)
+    guess = replace(fitter.current_protocols[0], efficiency=min(efficiency, 1.0))
     samples_by_algorithm: dict[str, list[CollectiveSample]] = {}
     for sample in sorted(samples, key=lambda sample: sample.time):
-        samples_by_algorithm.setdefault(problem.selected_algorithm(sample), []).append(sample)
+        samples_by_algorithm.setdefault(fitter.selected_algorithm(sample), []).append(sample)
     protocols_by_algorithm = {
-        algorithm: problem.fit_protocols(algorithm_samples, guess)
+        algorithm: fitter.fit_protocols(algorithm_samples, guess)
         for algorithm, algorithm_samples in samples_by_algorithm.items()
     }
     protocols_by_algorithm.setdefault(
-        "", protocols_by_algorithm[problem.selected_algorithm(largest)]
+        "", protocols_by_algorithm[fitter.selected_algorithm(largest)]
     )
-    return problem.to_link_fits(protocols_by_algorithm)
+    return fitter.to_link_fits(protocols_by_algorithm)
 
 
 class _ProtocolFitter(NamedTuple):
@@ -119,10 +112,8 @@ class _ProtocolFitter(NamedTuple):
         transfer_only = largest._replace(time=largest.time - latency)
         for num_nics in range(1, int(cluster.adapters_per_node)):
             candidate = self._replace(num_nics=num_nics)
-            if (
-                candidate.implied_efficiency(transfer_only)
-                <= self.link.efficiency * _NIC_RATE_MARGIN
-            ):
+            efficiency = candidate.implied_efficiency(transfer_only)
+            if efficiency <= self.link.efficiency * _NIC_RATE_MARGIN:
                 return candidate
         return all_nics
 
@@ -144,17 +135,15 @@ class _ProtocolFitter(NamedTuple):
 
     def selected_algorithm(self, sample: CollectiveSample) -> str:
         """Return the algorithm that NCCL selects, or "" if it is fitted as a ring."""
-        (phase,) = predict_collective(
-            sample.plan, self.trial_profile(self.current_protocols[:1])
-        ).parts
+        profile = self.trial_profile(self.current_protocols[:1])
+        (phase,) = predict_collective(sample.plan, profile).parts
         return phase.algorithm if phase.algorithm in _SEPARATELY_FITTED else ""
 
     def implied_efficiency(self, sample: CollectiveSample) -> Ratio:
         """Return the bandwidth efficiency that a sample implies at zero latency."""
         slow_protocol = _make_protocol(self.current_protocols[0], (_PROBE_EFFICIENCY, 0.0, 0.0))
-        return _PROBE_EFFICIENCY * (
-            1 + float(relative_errors([sample], self.trial_profile([slow_protocol]))[0])
-        )
+        (error,) = relative_errors([sample], self.trial_profile([slow_protocol]))
+        return _PROBE_EFFICIENCY * (1 + float(error))
 
     def fit_protocols(self, samples: Sequence[CollectiveSample], guess: LinkFit) -> list[LinkFit]:
         """Fit the protocols of one algorithm to samples sorted by time."""
@@ -205,9 +194,8 @@ class _ProtocolFitter(NamedTuple):
             return [_make_protocol(initial[0], row) for row in rows]
 
         def residuals(log_values: FloatArray) -> FloatArray:
-            log_errors = np.log1p(
-                relative_errors(samples, self.trial_profile(to_protocols(log_values)))
-            )
+            profile = self.trial_profile(to_protocols(log_values))
+            log_errors = np.log1p(relative_errors(samples, profile))
             return np.append(log_errors, _PRIOR_WEIGHT * (log_values - guess))
 
         solution = least_squares(
@@ -234,14 +222,10 @@ class _ProtocolFitter(NamedTuple):
         for fit in secondary:
             fitted_algorithms = [name for name in fit.algorithms if name in protocols_by_algorithm]
             if fitted_algorithms or not set(fit.algorithms) & set(_SEPARATELY_FITTED):
-                labels_by_algorithm[fitted_algorithms[0] if fitted_algorithms else ""].append(
-                    fit.protocol
-                )
+                labels_by_algorithm[next(iter(fitted_algorithms), "")].append(fit.protocol)
             else:  # scale an unmeasured algorithm like the measured ones
                 prior_efficiency = max(
-                    protocol.efficiency
-                    for protocol in self.current_protocols
-                    if protocol is not fit
+                    other.efficiency for other in self.current_protocols if other is not fit
                 )
                 slowdown = min(protocols_by_algorithm[""][0].efficiency / prior_efficiency, 1.0)
                 fit_by_label[fit.protocol] = replace(fit, efficiency=slowdown * fit.efficiency)

@@ -21,17 +21,14 @@ QUANTITIES: dict[str, str] = {
     "staleness_mean": "1",
     "collective_time_s": "s",
 }
-"""What may be measured, and its unit; the first that a row has is its main one."""
+"""The unit of each measurable quantity. The order decides a row's default main quantity."""
 
 SPEEDUPS: dict[str, str] = {"speedup": "samples_per_s", "flop_speedup": "flop_per_s"}
-"""Quantities that are relative to another row, and what is divided by what is there:
-samples, or the model's FLOP, by which networks that grow with the devices compare."""
+"""The rate behind each speedup. FLOP/s compares models that grow with the device count."""
 
-OUTCOMES = ("ran", "oom")
-"""Values of a row's `outcome`; the first is the default."""
+OUTCOMES = ("ran", "oom")  # values of a row's `outcome`; the first is the default
 
-CONSTANT_MFU = "constant-mfu"
-"""The one baseline computed here (`rehearsal.calibration.scoring.statistics`)."""
+CONSTANT_MFU = "constant-mfu"  # the only computed baseline; see `scoring.statistics`
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

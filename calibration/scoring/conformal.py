@@ -10,19 +10,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 
 import numpy as np
-from numpy.typing import NDArray
 
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.units import Ratio
 
-FloatArray = NDArray[np.float64]
-
 ErrorsBySource = Mapping[str, Sequence[float]]
-"""Errors by source."""
 
 _MIN_SOURCES = 12  # with fewer, a class borrows from the pool
 
-COVERAGE_LEVEL: Ratio = 0.9
-"""Share of new rows that an interval is to hold."""
+COVERAGE_LEVEL: Ratio = 0.9  # target fraction of new rows inside an interval
 
 
 def central_interval(
@@ -30,9 +26,9 @@ def central_interval(
 ) -> tuple[float, float]:
     """Return the equal-tailed interval for a row of a new source.
 
-    The quantile is that of split conformal prediction, (1 + level) / 2 · (1 + 1 / n), where n = (Σ
-    w)² / Σ w² is the effective number of rows. This treats a source's rows as independent. If
-    sources vary twice as much as their rows, twelve sources give 87 % coverage instead of 90 %.
+    The quantile is that of split conformal prediction, (1 + level) / 2 · (1 + 1 / n), where
+    n = (Σ w)² / Σ w² is the effective number of rows. This treats a source's rows as independent.
+    If sources vary twice as much as their rows, twelve sources give 87 % coverage instead of 90 %.
 
     Args:
         error_groups: The errors of each source; at least one source.
@@ -43,9 +39,8 @@ def central_interval(
     weights = np.concatenate([np.full(len(group), 1 / len(group)) for group in groups])
     weights /= weights.sum()
     quantile = min(1.0, (1 + level) / 2 * (1 + float((weights**2).sum())))
-    return -_weighted_quantile(-errors, weights, quantile), _weighted_quantile(
-        errors, weights, quantile
-    )
+    low = -_weighted_quantile(-errors, weights, quantile)
+    return low, _weighted_quantile(errors, weights, quantile)
 
 
 def _weighted_quantile(values: FloatArray, weights: FloatArray, quantile: Ratio) -> float:
@@ -56,13 +51,10 @@ def _weighted_quantile(values: FloatArray, weights: FloatArray, quantile: Ratio)
     return float(values[order][min(index, len(values) - 1)])
 
 
-def exclude_source(
-    errors_by_source: Mapping[str, Sequence[float]], held_out: str
-) -> list[Sequence[float]]:
+def exclude_source(errors_by_source: ErrorsBySource, held_out: str) -> list[Sequence[float]]:
     """Return the errors of all other sources, or of all if there is no other."""
-    return [errors for source, errors in errors_by_source.items() if source != held_out] or [
-        *errors_by_source.values()
-    ]
+    others = [errors for source, errors in errors_by_source.items() if source != held_out]
+    return others or [*errors_by_source.values()]
 
 
 def shortest_interval(
@@ -78,13 +70,8 @@ def shortest_interval(
     pool_weight = max(_MIN_SOURCES - len(errors_by_source), 0) / len(pool)
     groups = [(1.0, source_errors) for source_errors in errors_by_source.values()]
     groups += [(pool_weight, source_errors) for source_errors in pool.values() if pool_weight]
-    errors = np.concatenate([source_errors for _, source_errors in groups])
-    weights = np.concatenate(
-        [
-            np.full(len(source_errors), weight / len(source_errors))
-            for weight, source_errors in groups
-        ]
-    )
+    errors = np.concatenate([group for _, group in groups])
+    weights = np.concatenate([np.full(len(group), weight / len(group)) for weight, group in groups])
     order = np.argsort(errors, kind="stable")
     errors, weights = errors[order], weights[order] / weights.sum()
     cumulative = np.cumsum(weights)
@@ -98,11 +85,9 @@ def shortest_interval(
 
 def class_interval(errors_by_source: ErrorsBySource, pool: ErrorsBySource) -> tuple[float, float]:
     """Return the shortest interval if there is a pool, else the central one."""
-    return (
-        shortest_interval(errors_by_source, pool)
-        if pool
-        else central_interval(errors_by_source.values())
-    )
+    if pool:
+        return shortest_interval(errors_by_source, pool)
+    return central_interval(errors_by_source.values())
 
 
 def held_out_interval(
@@ -113,11 +98,9 @@ def held_out_interval(
         {source: errors for source, errors in group.items() if source != held_out}
         for group in (errors_by_source, pool)
     )
-    return (
-        shortest_interval(other_sources, other_pool)
-        if other_pool
-        else central_interval(exclude_source(errors_by_source, held_out))
-    )
+    if other_pool:
+        return shortest_interval(other_sources, other_pool)
+    return central_interval(exclude_source(errors_by_source, held_out))
 
 
 def held_out_coverage(

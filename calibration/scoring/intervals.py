@@ -65,9 +65,9 @@ _GENERIC_PROFILE = "generic"
 _MAX_ABLATED_ROWS = 12  # per file
 _DIGITS = 3
 _DOUBLING_EXPOSURE: Mapping[IntervalKind, Ratio] = {"measured-step": 0.1}
-"""Share of a step that waits for messages where its interval is twice as wide.
+"""The fraction of exposed communication at which an interval is twice as wide.
 
-Chosen so that an interval holds as many steps that send much as such that send little.
+Chosen to give communication-heavy and compute-heavy steps the same coverage.
 """
 
 ProfilesByFamily = Mapping[str, frozenset[str]]
@@ -105,8 +105,8 @@ def collect_errors(files: Sequence[ScoreFile], fitted_by_family: ProfilesByFamil
                     plan = build_row_plan(file, row)
                 except PlanError:
                     continue
-                has_variants = row_index % ablation_stride == 0
-                for kind, error in _row_errors(file, row, plan, fitted_by_family, has_variants):
+                is_ablated = row_index % ablation_stride == 0
+                for kind, error in _row_errors(file, row, plan, fitted_by_family, is_ablated):
                     errors[kind][get_source(file)].append(error)
     return errors
 
@@ -116,7 +116,7 @@ def _row_errors(
     row: ScoreRow,
     plan: Plan | CollectivePlan,
     fitted_by_family: ProfilesByFamily,
-    has_variants: bool,
+    is_ablated: bool,
 ) -> Iterator[tuple[IntervalKind, float]]:
     """Yield a row's error for each kind of prediction that it represents."""
     if timed_quantity(file, row) is None:
@@ -128,7 +128,7 @@ def _row_errors(
         yield collective_kind(plan.cluster.nodes), _time_error(file, row, plan)
         return
     plans = [plan]
-    if has_variants and not is_layered:
+    if is_ablated and not is_layered:
         plans += (
             variant
             for variant in _iter_ablated_plans(file, row, plan)
@@ -275,10 +275,8 @@ def main() -> None:
     """Write the intervals file and print the table of `docs/accuracy.md`."""
     files = [file for file in read_score_files([_PUBLISHED_DIR]) if not file.composed]
     fitted_by_family = find_fitted_profiles(files)
-    write_text(
-        INTERVALS_FILE,
-        format_intervals_json(collect_errors(files, fitted_by_family), fitted_by_family),
-    )
+    errors = collect_errors(files, fitted_by_family)
+    write_text(INTERVALS_FILE, format_intervals_json(errors, fitted_by_family))
     published.cache_clear()
     sys.stdout.write(format_intervals_table())
 

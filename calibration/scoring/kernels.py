@@ -29,14 +29,13 @@ from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import Seconds, parse_quantity
 
 DEEPBENCH_FILE = Path(__file__).parents[1] / "published" / "deepbench-convolution.csv"
-_IMPLICIT_GEMM_ONLY = ("implicit-gemm",)
+IMPLICIT_GEMM_ONLY = ("implicit-gemm",)
 ALGORITHMS_BY_DEVICE = {"titan-x-maxwell": CUDNN_5_0_ALGORITHMS, "m40": CUDNN_5_0_ALGORITHMS}
-"""Algorithms of tables that were made before others came.
+"""The algorithms of devices that were benchmarked before cuDNN had newer ones.
 
-No convolution of 3x3 in them is faster than F(2x2, 3x3) allows.
+None of their 3x3 convolutions is faster than Winograd F(2x2, 3x3) allows.
 """
-_CHANNEL_ALIGNMENT = 8
-"""Channels are rounded up to so many for tensor cores (conv_bench.cu @da81ba7)."""
+_CHANNEL_ALIGNMENT = 8  # DeepBench pads channels for tensor cores (conv_bench.cu @da81ba7)
 _DIRECTIONS: tuple[Direction, ...] = ("forward", "input", "weight")
 
 
@@ -91,7 +90,7 @@ def convolution_errors(algorithms: Sequence[str] = ()) -> dict[tuple[str, ...], 
 
 def format_convolution_errors() -> str:
     """Format the errors of implicit GEMM and of the fastest algorithm, by group."""
-    gemm_errors, best_errors = convolution_errors(_IMPLICIT_GEMM_ONLY), convolution_errors()
+    gemm_errors, best_errors = convolution_errors(IMPLICIT_GEMM_ONLY), convolution_errors()
     header = f"{'device':16} {'B':>2} {'rate':5} {'direction':9} {'rows':>4}"
     error_header = f"{'product: MAPE':>14} {'bias':>6} {'fastest: MAPE':>14} {'bias':>6}"
     lines = [f"{header} {error_header} {'median':>7}"]
@@ -99,28 +98,18 @@ def format_convolution_errors() -> str:
         best_stats = best_errors[device_name, dtype_bytes, peak, direction]
         lines.append(
             f"{device_name:16} {dtype_bytes:>2} {peak:5} {direction:9} {gemm_stats.rows:4}"
-            f" {gemm_stats.mape:14.0%} {gemm_stats.bias:+6.0%} {best_stats.mape:14.0%} {best_stats.bias:+6.0%}"
-            f" {best_stats.median:7.0%}"
+            f" {gemm_stats.mape:14.0%} {gemm_stats.bias:+6.0%} {best_stats.mape:14.0%}"
+            f" {best_stats.bias:+6.0%} {best_stats.median:7.0%}"
         )
     return "\n".join(lines)
 
 
 def _build_convolution(row: dict[str, str], alignment: int) -> Convolution:
-    height, width, kernel_height, kernel_width, stride, padding, in_channels, out_channels = (
-        int(row[name])
-        for name in (
-            "height",
-            "width",
-            "kernel_height",
-            "kernel_width",
-            "stride",
-            "padding",
-            "channels_in",
-            "channels_out",
-        )
-    )
+    height, width = int(row["height"]), int(row["width"])
+    kernel_height, kernel_width = int(row["kernel_height"]), int(row["kernel_width"])
+    stride, padding = int(row["stride"]), int(row["padding"])
     in_channels, out_channels = (
-        alignment * -(-channels // alignment) for channels in (in_channels, out_channels)
+        alignment * -(-int(row[name]) // alignment) for name in ("channels_in", "channels_out")
     )
     return Convolution(
         row["id"],

@@ -57,7 +57,7 @@ after the first score; their files give the reasons.""",
         "These tables are in no fit and in no summary figure.",
     ),
 }
-"""Heading and first line of the files with each value of `seen`, and of composed."""
+"""The title and remark of each section, by the value of `seen` or by "composed"."""
 
 _ERROR_COLUMNS = ("rows", "median", "mean", "p90", "worst", "bias")
 
@@ -131,20 +131,10 @@ def _secondary_cells(score: FileScore) -> Iterator[list[str]]:
 
 def _baseline_cells(score: FileScore) -> Iterator[list[str]]:
     for baseline_score in score.baselines:
-        num_rows = (
-            baseline_score.errors.rows
-            if baseline_score.errors
-            else baseline_score.baseline.num_rows
-        )
-        source = baseline_score.baseline.source or "–"
-        name = baseline_score.baseline.name
-        yield [
-            _format_file_name(score),
-            name,
-            str(num_rows or "–"),
-            _format_percent(baseline_score.mape),
-            source,
-        ]
+        baseline, errors = baseline_score.baseline, baseline_score.errors
+        num_rows = str((errors.rows if errors else baseline.num_rows) or "–")
+        mape = _format_percent(baseline_score.mape)
+        yield [_format_file_name(score), baseline.name, num_rows, mape, baseline.source or "–"]
 
 
 def _format_file_name(score: FileScore) -> str:

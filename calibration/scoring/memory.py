@@ -25,11 +25,9 @@ if TYPE_CHECKING:
     from rehearsal.calibration.scoring.report import FileScore
 
 _MAX_ROWS_PER_SOURCE = 10
-_MIN_SOURCES = 5
-"""With fewer, the others say too little about the one that is left out."""
+_MIN_SOURCES = 5  # fewer make leave-one-source-out coverage meaningless
 
-RatiosBySource = Mapping[str, Sequence[Ratio]]
-"""Measured / predicted peaks, by source."""
+RatiosBySource = Mapping[str, Sequence[Ratio]]  # measured / predicted peaks
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -108,11 +106,7 @@ def peak_ratios(files: Iterable[FileScore]) -> RatiosBySource:
     for file in files:
         for score in file.rows:
             comparisons = (score.main, *score.others)
-            peaks = [
-                comparison
-                for comparison in comparisons
-                if comparison and QUANTITIES[comparison.quantity] == "B"
-            ]
+            peaks = [entry for entry in comparisons if entry and QUANTITIES[entry.quantity] == "B"]
             if peaks:
                 peak = max(peaks, key=lambda comparison: comparison.measured)
                 source_ratios = ratios.setdefault(get_source(file.file), [])

@@ -166,6 +166,12 @@ def predict_training(
         if result.run is not None:
             staleness = result.run.all_staleness.mean
     num_workers = plan.batch.global_ / job.plan.batch.global_  # an async job is one worker's
+    interval = None
+    if has_interval:
+        # The breakdown needs a full simulation, so it is computed only if the interval asks for it.
+        interval = step_interval(
+            plan, job, lambda: (result or simulate(plan, engine=engine, profile=profile)).breakdown
+        )
     return TrainingPrediction(
         step_time_s=step_time,
         ideal_time_s=hardware_flop(job) / peak_flop_rate(job),
@@ -180,9 +186,5 @@ def predict_training(
         staleness_mean=staleness,
         fits=memory.total <= job.cluster.device.memory,
         verdict=fit_verdict(memory, job.cluster.device.memory),
-        interval=step_interval(
-            plan, job, lambda: (result or simulate(plan, engine=engine, profile=profile)).breakdown
-        )
-        if has_interval
-        else None,
+        interval=interval,
     )

@@ -102,17 +102,15 @@ def _iter_regime_rows(score: FileScore) -> Iterator[tuple[str, RegimeRow]]:
         if not isinstance(predicted, TrainingPrediction) or interval is None or time_error is None:
             continue
         if interval.kind in REGIMES:
-            yield (
-                interval.kind,
-                RegimeRow(
-                    table=file.path,
-                    source=get_source(file),
-                    error=1 / (1 + time_error) - 1,
-                    baseline_error=predicted.mfu / BASELINE_MFU / (1 + time_error) - 1,
-                    is_inside=interval.contains(time_error),
-                    interval_width=interval.high - interval.low,
-                ),
+            regime_row = RegimeRow(
+                table=file.path,
+                source=get_source(file),
+                error=1 / (1 + time_error) - 1,
+                baseline_error=predicted.mfu / BASELINE_MFU / (1 + time_error) - 1,
+                is_inside=interval.contains(time_error),
+                interval_width=interval.high - interval.low,
             )
+            yield interval.kind, regime_row
 
 
 def _calibrated_error(regime: str, regime_rows: Iterable[RegimeRow]) -> Ratio | None:

@@ -39,252 +39,6 @@ _FILE_HEADER = ("", "rows", "MAPE", "bias", "median", "p90", "worst")
 _ROW_HEADER = ("row", "measured", "predicted", "error")
 
 
-def report_text(report: ScoreReport) -> str:
-    """Format the report as text."""
-    parts = [_format_file(file, has_rows=report.has_rows) for file in report.files]
-    if len(report.files) > 1:
-        rows = [(file.file.title, *_error_cells(file.errors)) for file in report.files]
-        header = ("held out", *_FILE_HEADER[1:])
-        parts.insert(0, "\n".join(align_columns([header, *rows], num_left=1)))
-    if regimes := report.regimes_text():
-        parts.append(regimes)
-    if coverage := report.coverage_text():
-        parts.append(coverage)
-    if memory := report.memory.text():
-        parts.append(memory)
-    parts.append(
-        f"Error = predicted / measured - 1 ({report.engine} engine); positive means"
-        " overestimated. MAPE, median and p90 use absolute errors."
-    )
-    if report.is_interrupted:
-        parts.append("Interrupted: the remaining rows were not scored.")
-    return "\n\n".join(parts)
-
-
-def _format_file(score: FileScore, *, has_rows: bool) -> str:
-    lines = [score.file.title, f"  {score.file.path}"]
-    if score.file.composed:
-        lines.append(f"  summed from parts, not measured end to end: {score.file.composed}")
-    table = [_FILE_HEADER, ("held out", *_error_cells(score.errors))]
-    if score.fit_errors:
-        table.append(("fitted", *_error_cells(score.fit_errors)))
-    table += [
-        (f"{name}, held out", *_error_cells(errors))
-        for name, errors in score.other_errors().items()
-    ]
-    table += [_baseline_cells(baseline) for baseline in score.baselines]
-    lines.append(_format_indented_table(table))
-    lines += _format_skip_reasons(score.invalid, "with an invalid plan")
-    lines += _format_skip_reasons(score.not_compared, "not compared")
-    lines += _format_row_ids(score.false_ooms, "predicted to run out of memory")
-    lines += _format_row_ids(score.missed_ooms, "out of memory, but called a safe fit")
-    scored = [row for row in score.rows if row.main]
-    listed = scored if has_rows else _worst_rows(scored)
-    if listed:
-        lines.append("  all rows" if has_rows else "  worst held-out rows")
-        lines.append(_format_indented_table([_ROW_HEADER, *map(_row_cells, listed)]))
-    if has_rows and scored:
-        ids = ", ".join(row.row.id for row in _worst_rows(scored))
-        lines.append(f"  worst held-out rows: {ids}")
-    lines += [f"  {name}: {note}" for name, note in score.file.notes.items()]
-    return "\n".join(lines)
-
-
-def _format_row_ids(rows: Sequence[RowScore], verdict: str) -> list[str]:
-    """Return a line with the count and first IDs of `rows`, if there are any."""
-    if not rows:
-        return []
-    names = ", ".join(row.row.id for row in rows[:_MAX_LISTED_ROWS])
-    ellipsis = ", ..." if len(rows) > _MAX_LISTED_ROWS else ""
-    return [f"  {_format_count(len(rows), 'row')} {verdict}: {names}{ellipsis}"]
-
-
-def _format_skip_reasons(rows: Sequence[RowScore], verdict: str) -> list[str]:
-    """Return lines that explain why the first few of `rows` were not scored."""
-    if not rows:
-        return []
-    lines = [f"  {_format_count(len(rows), 'row')} {verdict}:"]
-    lines += [f"    {row.row.id}: {row.reason}" for row in rows[:_MAX_LISTED_ROWS]]
-    if len(rows) > _MAX_LISTED_ROWS:
-        lines.append(f"    and {len(rows) - _MAX_LISTED_ROWS} more (--rows --json)")
-    return lines
-
-
-def _worst_rows(rows: Iterable[RowScore]) -> list[RowScore]:
-    """Return the held-out rows with the largest errors."""
-    held_out = [row for row in rows if not row.row.is_fit]
-    return sorted(held_out, key=lambda row: -abs(row.main.error if row.main else 0))[
-        :_MAX_LISTED_ROWS
-    ]
-
-
-def _error_cells(errors: ErrorStats | None) -> tuple[str, ...]:
-    if errors is None:
-        return ("0", "-", "-", "-", "-", "-")
-    return (
-        str(errors.rows),
-        _format_percent(errors.mape),
-        _format_signed_percent(errors.bias),
-        _format_percent(errors.median),
-        _format_percent(errors.p90),
-        f"{_format_signed_percent(errors.worst)} ({errors.worst_id})",
-    )
-
-
-def _baseline_cells(score: BaselineScore) -> tuple[str, ...]:
-    name = score.baseline.name
-    if score.errors:
-        label = f"{name} {score.fitted_mfu:.3f}" if score.fitted_mfu else name
-        return (label, *_error_cells(score.errors))
-    num_rows = str(score.baseline.num_rows or "?")
-    return (name, num_rows, _format_percent(score.mape), "-", "-", "-", "-")
-
-
-def _row_cells(score: RowScore) -> tuple[str, ...]:
-    assert score.main is not None
-    primary = score.main
-    suffix = " (fitted)" if score.row.is_fit else ""
-    return (
-        f"{score.row.id}{suffix}",
-        _format_value(primary.measured, primary.quantity),
-        _format_value(primary.predicted, primary.quantity),
-        _format_signed_percent(primary.error),
-    )
-
-
-def _format_value(value: float, quantity: str) -> str:
-    unit = QUANTITIES[quantity]
-    if unit == "B":
-        return format_memory(value, 4)
-    text = format_quantity(value, unit, 4)
-    return text if unit == "s" or not quantity.endswith("_per_s") else f"{text} /s"
-
-
-def _format_percent(value: float) -> str:
-    return f"{100 * value:.2f} %"
-
-
-def _format_signed_percent(value: float) -> str:
-    return f"{100 * value:+.2f} %"
-
-
-def _format_count(count: int, noun: str) -> str:
-    return f"{count} {noun}{'s' * (count != 1)}"
-
-
-def _format_indented_table(rows: Sequence[Sequence[str]]) -> str:
-    return "\n".join(f"  {line}" for line in align_columns(rows, num_left=1))
-
-
-def report_json(report: ScoreReport) -> dict[str, Any]:
-    """Return the report as JSON data. Errors are signed fractions."""
-    content: dict[str, Any] = {
-        "engine": report.engine,
-        "files": [_file_json(file, has_rows=report.has_rows) for file in report.files],
-        "regimes": {name: accuracy._asdict() for name, accuracy in report.regimes.items()},
-        "intervals": {
-            kind: {"rows": coverage.rows, "inside": coverage.inside}
-            for kind, coverage in report.covered.items()
-        },
-        "memory": asdict(report.memory),
-    }
-    if report.is_interrupted:
-        content["interrupted"] = True
-    return content
-
-
-def _file_json(score: FileScore, *, has_rows: bool) -> dict[str, Any]:
-    errors, fit_errors = score.errors, score.fit_errors
-    content: dict[str, Any] = {
-        "file": score.file.path,
-        "title": score.file.title,
-        "rows": len(score.rows),
-        "fit_rows": sum(row.row.is_fit for row in score.rows),
-        "scored_rows": errors.rows if errors else 0,
-        "invalid_rows": len(score.invalid),
-        "out_of_memory_rows": len(score.false_ooms),
-        "memory": asdict(score.memory),
-        **_errors_json(errors),
-        "fit": _errors_json(fit_errors) if fit_errors else None,
-        "quantities": {
-            name: _errors_json(quantity_errors)
-            for name, quantity_errors in score.other_errors().items()
-        },
-        "baselines": {baseline.baseline.name: baseline.mape for baseline in score.baselines},
-        "baseline_details": {
-            baseline.baseline.name: _baseline_json(baseline) for baseline in score.baselines
-        },
-        "invalid": [
-            {"id": row_score.row.id, "reason": row_score.reason} for row_score in score.invalid
-        ],
-        "notes": dict(score.file.notes),
-        "composed": score.file.composed,
-    }
-    if has_rows:
-        content["rows_detail"] = [_row_json(row) for row in score.rows]
-    return content
-
-
-def _errors_json(errors: ErrorStats | None) -> dict[str, Any]:
-    if errors is None:
-        empty = dict.fromkeys(("mape", "bias", "median", "p90", "worst"))
-        return {**empty}
-    return {
-        "mape": errors.mape,
-        "bias": errors.bias,
-        "median": errors.median,
-        "p90": errors.p90,
-        "worst": {"id": errors.worst_id, "error": errors.worst},
-    }
-
-
-def _baseline_json(score: BaselineScore) -> dict[str, Any]:
-    content: dict[str, Any] = {
-        "mape": score.mape,
-        "rows": score.errors.rows if score.errors else score.baseline.num_rows,
-        "source": score.baseline.source,
-        "computed": bool(score.baseline.compute),
-    }
-    if score.errors:
-        content |= _errors_json(score.errors)
-        content["constant"] = score.fitted_mfu
-    return content
-
-
-def _row_json(score: RowScore) -> dict[str, Any]:
-    primary = score.main
-    status = "scored" if primary else "not compared" if score.prediction else "invalid"
-    if score.row.is_oom and score.prediction:
-        status = "out of memory"
-    content: dict[str, Any] = {
-        "id": score.row.id,
-        "measured": primary.measured if primary else None,
-        "predicted": primary.predicted if primary else None,
-        "error": primary.error if primary else None,
-        "quantity": primary.quantity if primary else None,
-        "fit": score.row.is_fit,
-        "status": status,
-    }
-    if score.prediction:
-        content["fits_memory"] = score.prediction.fits
-    if isinstance(score.prediction, TrainingPrediction):
-        content["memory_verdict"] = score.prediction.verdict
-        content["world_size"] = score.prediction.world_size
-        content["predicted_mfu"] = score.prediction.mfu
-    if score.others:
-        content["others"] = {
-            comparison.quantity: {
-                "measured": comparison.measured,
-                "predicted": comparison.predicted,
-                "error": comparison.error,
-            }
-            for comparison in score.others
-        }
-    if score.reason:
-        content["reason"] = score.reason
-    return content
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Comparison:
     """The measured and predicted values of one quantity, in SI units."""
@@ -484,3 +238,242 @@ class ScoreReport:
     def to_json(self) -> dict[str, Any]:
         """Return the report as JSON data. Errors are signed fractions."""
         return report_json(self)
+
+
+def report_text(report: ScoreReport) -> str:
+    """Format the report as text."""
+    parts = [_format_file(file, has_rows=report.has_rows) for file in report.files]
+    if len(report.files) > 1:
+        rows = [(file.file.title, *_error_cells(file.errors)) for file in report.files]
+        header = ("held out", *_FILE_HEADER[1:])
+        parts.insert(0, "\n".join(align_columns([header, *rows], num_left=1)))
+    parts += filter(None, (report.regimes_text(), report.coverage_text(), report.memory.text()))
+    parts.append(
+        f"Error = predicted / measured - 1 ({report.engine} engine); positive means"
+        " overestimated. MAPE, median and p90 use absolute errors."
+    )
+    if report.is_interrupted:
+        parts.append("Interrupted: the remaining rows were not scored.")
+    return "\n\n".join(parts)
+
+
+def _format_file(score: FileScore, *, has_rows: bool) -> str:
+    lines = [score.file.title, f"  {score.file.path}"]
+    if score.file.composed:
+        lines.append(f"  summed from parts, not measured end to end: {score.file.composed}")
+    table = [_FILE_HEADER, ("held out", *_error_cells(score.errors))]
+    if score.fit_errors:
+        table.append(("fitted", *_error_cells(score.fit_errors)))
+    table += [
+        (f"{name}, held out", *_error_cells(errors))
+        for name, errors in score.other_errors().items()
+    ]
+    table += [_baseline_cells(baseline) for baseline in score.baselines]
+    lines.append(_format_indented_table(table))
+    lines += _format_skip_reasons(score.invalid, "with an invalid plan")
+    lines += _format_skip_reasons(score.not_compared, "not compared")
+    lines += _format_row_ids(score.false_ooms, "predicted to run out of memory")
+    lines += _format_row_ids(score.missed_ooms, "out of memory, but called a safe fit")
+    scored = [row for row in score.rows if row.main]
+    listed = scored if has_rows else _worst_rows(scored)
+    if listed:
+        lines.append("  all rows" if has_rows else "  worst held-out rows")
+        lines.append(_format_indented_table([_ROW_HEADER, *map(_row_cells, listed)]))
+    if has_rows and scored:
+        ids = ", ".join(row.row.id for row in _worst_rows(scored))
+        lines.append(f"  worst held-out rows: {ids}")
+    lines += [f"  {name}: {note}" for name, note in score.file.notes.items()]
+    return "\n".join(lines)
+
+
+def _format_row_ids(rows: Sequence[RowScore], verdict: str) -> list[str]:
+    """Return a line with the count and first IDs of `rows`, if there are any."""
+    if not rows:
+        return []
+    names = ", ".join(row.row.id for row in rows[:_MAX_LISTED_ROWS])
+    ellipsis = ", ..." if len(rows) > _MAX_LISTED_ROWS else ""
+    return [f"  {_format_count(len(rows), 'row')} {verdict}: {names}{ellipsis}"]
+
+
+def _format_skip_reasons(rows: Sequence[RowScore], verdict: str) -> list[str]:
+    """Return lines that explain why the first few of `rows` were not scored."""
+    if not rows:
+        return []
+    lines = [f"  {_format_count(len(rows), 'row')} {verdict}:"]
+    lines += [f"    {row.row.id}: {row.reason}" for row in rows[:_MAX_LISTED_ROWS]]
+    if len(rows) > _MAX_LISTED_ROWS:
+        lines.append(f"    and {len(rows) - _MAX_LISTED_ROWS} more (--rows --json)")
+    return lines
+
+
+def _worst_rows(rows: Iterable[RowScore]) -> list[RowScore]:
+    """Return the held-out rows with the largest errors."""
+    held_out = [row for row in rows if not row.row.is_fit]
+    held_out.sort(key=lambda row: -abs(row.main.error if row.main else 0))
+    return held_out[:_MAX_LISTED_ROWS]
+
+
+def _error_cells(errors: ErrorStats | None) -> tuple[str, ...]:
+    if errors is None:
+        return ("0", "-", "-", "-", "-", "-")
+    return (
+        str(errors.rows),
+        _format_percent(errors.mape),
+        _format_signed_percent(errors.bias),
+        _format_percent(errors.median),
+        _format_percent(errors.p90),
+        f"{_format_signed_percent(errors.worst)} ({errors.worst_id})",
+    )
+
+
+def _baseline_cells(score: BaselineScore) -> tuple[str, ...]:
+    name = score.baseline.name
+    if score.errors:
+        label = f"{name} {score.fitted_mfu:.3f}" if score.fitted_mfu else name
+        return (label, *_error_cells(score.errors))
+    num_rows = str(score.baseline.num_rows or "?")
+    return (name, num_rows, _format_percent(score.mape), "-", "-", "-", "-")
+
+
+def _row_cells(score: RowScore) -> tuple[str, ...]:
+    assert score.main is not None
+    primary = score.main
+    suffix = " (fitted)" if score.row.is_fit else ""
+    return (
+        f"{score.row.id}{suffix}",
+        _format_value(primary.measured, primary.quantity),
+        _format_value(primary.predicted, primary.quantity),
+        _format_signed_percent(primary.error),
+    )
+
+
+def _format_value(value: float, quantity: str) -> str:
+    unit = QUANTITIES[quantity]
+    if unit == "B":
+        return format_memory(value, 4)
+    text = format_quantity(value, unit, 4)
+    return text if unit == "s" or not quantity.endswith("_per_s") else f"{text} /s"
+
+
+def _format_percent(value: float) -> str:
+    return f"{100 * value:.2f} %"
+
+
+def _format_signed_percent(value: float) -> str:
+    return f"{100 * value:+.2f} %"
+
+
+def _format_count(count: int, noun: str) -> str:
+    return f"{count} {noun}{'s' * (count != 1)}"
+
+
+def _format_indented_table(rows: Sequence[Sequence[str]]) -> str:
+    return "\n".join(f"  {line}" for line in align_columns(rows, num_left=1))
+
+
+def report_json(report: ScoreReport) -> dict[str, Any]:
+    """Return the report as JSON data. Errors are signed fractions."""
+    content: dict[str, Any] = {
+        "engine": report.engine,
+        "files": [_file_json(file, has_rows=report.has_rows) for file in report.files],
+        "regimes": {name: accuracy._asdict() for name, accuracy in report.regimes.items()},
+        "intervals": {
+            kind: {"rows": coverage.rows, "inside": coverage.inside}
+            for kind, coverage in report.covered.items()
+        },
+        "memory": asdict(report.memory),
+    }
+    if report.is_interrupted:
+        content["interrupted"] = True
+    return content
+
+
+def _file_json(score: FileScore, *, has_rows: bool) -> dict[str, Any]:
+    errors, fit_errors = score.errors, score.fit_errors
+    content: dict[str, Any] = {
+        "file": score.file.path,
+        "title": score.file.title,
+        "rows": len(score.rows),
+        "fit_rows": sum(row.row.is_fit for row in score.rows),
+        "scored_rows": errors.rows if errors else 0,
+        "invalid_rows": len(score.invalid),
+        "out_of_memory_rows": len(score.false_ooms),
+        "memory": asdict(score.memory),
+        **_errors_json(errors),
+        "fit": _errors_json(fit_errors) if fit_errors else None,
+        "quantities": {
+            name: _errors_json(quantity_errors)
+            for name, quantity_errors in score.other_errors().items()
+        },
+        "baselines": {baseline.baseline.name: baseline.mape for baseline in score.baselines},
+        "baseline_details": {
+            baseline.baseline.name: _baseline_json(baseline) for baseline in score.baselines
+        },
+        "invalid": [
+            {"id": row_score.row.id, "reason": row_score.reason} for row_score in score.invalid
+        ],
+        "notes": dict(score.file.notes),
+        "composed": score.file.composed,
+    }
+    if has_rows:
+        content["rows_detail"] = [_row_json(row) for row in score.rows]
+    return content
+
+
+def _errors_json(errors: ErrorStats | None) -> dict[str, Any]:
+    if errors is None:
+        return dict.fromkeys(("mape", "bias", "median", "p90", "worst"))
+    return {
+        "mape": errors.mape,
+        "bias": errors.bias,
+        "median": errors.median,
+        "p90": errors.p90,
+        "worst": {"id": errors.worst_id, "error": errors.worst},
+    }
+
+
+def _baseline_json(score: BaselineScore) -> dict[str, Any]:
+    content: dict[str, Any] = {
+        "mape": score.mape,
+        "rows": score.errors.rows if score.errors else score.baseline.num_rows,
+        "source": score.baseline.source,
+        "computed": bool(score.baseline.compute),
+    }
+    if score.errors:
+        content |= _errors_json(score.errors)
+        content["constant"] = score.fitted_mfu
+    return content
+
+
+def _row_json(score: RowScore) -> dict[str, Any]:
+    primary = score.main
+    status = "scored" if primary else "not compared" if score.prediction else "invalid"
+    if score.row.is_oom and score.prediction:
+        status = "out of memory"
+    content: dict[str, Any] = {
+        "id": score.row.id,
+        "measured": primary.measured if primary else None,
+        "predicted": primary.predicted if primary else None,
+        "error": primary.error if primary else None,
+        "quantity": primary.quantity if primary else None,
+        "fit": score.row.is_fit,
+        "status": status,
+    }
+    if score.prediction:
+        content["fits_memory"] = score.prediction.fits
+    if isinstance(score.prediction, TrainingPrediction):
+        content["memory_verdict"] = score.prediction.verdict
+        content["world_size"] = score.prediction.world_size
+        content["predicted_mfu"] = score.prediction.mfu
+    if score.others:
+        content["others"] = {
+            comparison.quantity: {
+                "measured": comparison.measured,
+                "predicted": comparison.predicted,
+                "error": comparison.error,
+            }
+            for comparison in score.others
+        }
+    if score.reason:
+        content["reason"] = score.reason
+    return content

@@ -47,8 +47,7 @@ from rehearsal.simulator.process.progress import Progress
 from rehearsal.topologies.layers import ParameterValues
 
 _AnyPlan = Plan | CollectivePlan
-_PredictionOrReason = TrainingPrediction | CollectivePrediction | str
-"""A prediction, or why there is none."""
+_PredictionOrReason = TrainingPrediction | CollectivePrediction | str  # or why it failed
 
 
 def score_files(
@@ -181,12 +180,9 @@ def _score_row(
     if file.quantity in names:
         names.sort(key=lambda name: name != file.quantity)
     comparisons = []
-    unpredicted = ", ".join(name for name in row.measured if name not in names)
-    reason = (
-        f"{unpredicted} is not predicted for this plan"
-        if unpredicted
-        else "the row has no measured value"
-    )
+    reason = "the row has no measured value"
+    if unpredicted := ", ".join(name for name in row.measured if name not in names):
+        reason = f"{unpredicted} is not predicted for this plan"
     for name in names:
         if name not in SPEEDUPS:
             value = predicted.quantity(name)
@@ -197,18 +193,16 @@ def _score_row(
             reason = f"its baseline row {row.relative_to} has no prediction"
             continue
         else:
-            rate_name = SPEEDUPS[name]
-            value = predicted.quantity(rate_name) / prediction_by_id[row.relative_to].quantity(
-                rate_name
-            )
+            rate_name, baseline = SPEEDUPS[name], prediction_by_id[row.relative_to]
+            value = predicted.quantity(rate_name) / baseline.quantity(rate_name)
         comparisons.append(Comparison(quantity=name, measured=row.measured[name], predicted=value))
+    interval = predicted.interval and interval_without_source(predicted.interval, get_source(file))
     return RowScore(
         row=row,
         main=comparisons[0] if comparisons else None,
         others=tuple(comparisons[1:]),
         prediction=predicted,
-        interval=predicted.interval
-        and interval_without_source(predicted.interval, get_source(file)),
+        interval=interval,
         reason="" if comparisons else reason,
     )
 

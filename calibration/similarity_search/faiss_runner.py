@@ -60,11 +60,9 @@ class MeasuredSearch:
         predicted, batch = self.predicted, self.plan.similarity_search.batch
         predicted_scan_time = predicted.breakdown.scan_s / batch
         measured_scan_time = self.query_time_s - (predicted.query_time_s - predicted_scan_time)
-        return (
-            predicted.scan_rate * predicted_scan_time / measured_scan_time
-            if measured_scan_time > 0
-            else float("inf")
-        )
+        if measured_scan_time > 0:
+            return predicted.scan_rate * predicted_scan_time / measured_scan_time
+        return float("inf")
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON data in SI units."""

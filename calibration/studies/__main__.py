@@ -92,12 +92,12 @@ def _study_options(command: Callable[..., None]) -> Callable[..., None]:
 def _links(repeats: int) -> None:
     """Measure one emulated link between two hosts."""
     for row in two_hosts.measure_and_write(repeats):
-        _print(f"{row['id']:40} {row['time_s']}")
+        click.echo(f"{row['id']:40} {row['time_s']}")
     cpu_costs = []
     for cpu_cost in comm_cpu_cost.measure_cpu_costs():
         cpu_costs.append(cpu_cost)
         case = f"{cpu_cost.pattern}-{cpu_cost.size}-{cpu_cost.rate}"
-        _print(f"{case}: {cpu_cost.cpu_time:.3f} s of CPU time")
+        click.echo(f"{case}: {cpu_cost.cpu_time:.3f} s of CPU time")
     results.write(comm_cpu_cost.NAME, comm_cpu_cost.format_report(cpu_costs))
 
 
@@ -112,7 +112,7 @@ def _orders(repeats: int) -> None:
 
 
 def _print_slowdown(slowdown: ring_orders.OrderSlowdown) -> None:
-    _print(
+    click.echo(
         f"{slowdown.case.name:42}{slowdown.predicted_factor:8.3f}{slowdown.measured_factor:8.3f}"
     )
 
@@ -123,7 +123,7 @@ def _capacity() -> None:
     points = []
     for point in capacity.measure_capacity():
         points.append(point)
-        _print(f"{point.num_hosts:3} hosts at {point.rate_mbps} Mbit/s {point.efficiency:8.1%}")
+        click.echo(f"{point.num_hosts:3} hosts at {point.rate_mbps} Mbit/s {point.efficiency:8.1%}")
     results.write("emulated-capacity", capacity.format_report(points))
 
 
@@ -165,11 +165,11 @@ def _curves(seeds: int, resume: bool) -> None:
         with write_lock:
             runs.append(run)
             results.write(path, learning_curves.format_report(runs, seeds))
-            _print(f"{run.scheme:24}seed {run.seed}{run.error:+8.1%}")
+            click.echo(f"{run.scheme:24}seed {run.seed}{run.error:+8.1%}")
 
     learning_curves.run_all_schemes(seeds, tuple(runs), save_run)
     for scheme, error in learning_curves.median_errors(runs).items():
-        _print(f"{scheme:24}median error {error:.1%}")
+        click.echo(f"{scheme:24}median error {error:.1%}")
 
 
 @_studies.command("again")
@@ -195,17 +195,17 @@ def _again(which: str, file: Path | None, update: bool) -> None:
         results.write(path, [_RECOMPUTED_REMARK, *study.report(all_rows, seed)])
     rows = [row for row in all_rows if row.measurement]
     for row in rows:
-        _print(f"{row.sampled_plan.name:44}{row.predicted_time:8.3f}{row.error:+8.1%}")
+        click.echo(f"{row.sampled_plan.name:44}{row.predicted_time:8.3f}{row.error:+8.1%}")
     for name, subset in (("even", rows[::2]), ("odd", rows[1::2]), ("all", rows)):
         errors = summarize_rows(subset)
         if errors is not None:
-            _print(
+            click.echo(
                 f"{name:5}{errors.rows:3} plans, median error {errors.median:.1%}, "
                 f"p90 {errors.p90:.1%}, bias {errors.bias:+.1%}"
             )
 
 
-def _run_study(  # noqa: PLR0913 - the options of a command
+def _run_study(  # noqa: PLR0913 - one per command-line option
     study: ModuleType,
     *,
     seed: int,
@@ -220,7 +220,7 @@ def _run_study(  # noqa: PLR0913 - the options of a command
     sampled_rows: list[StudyRow] = study.predicted_rows(seed, plans)
     if predict:
         for row in sampled_rows:
-            _print(f"{row.sampled_plan.name:44}{_format_predictions(row)}")
+            click.echo(f"{row.sampled_plan.name:44}{_format_predictions(row)}")
         return
     rows, remarks = list(sampled_rows), []
     if resume and path.exists():
@@ -230,7 +230,7 @@ def _run_study(  # noqa: PLR0913 - the options of a command
         back_up_results(path)
     plan_keys = set(map(plan_key, sampled_rows))
     if num_foreign := sum(plan_key(row) not in plan_keys for row in rows):
-        _print(f"kept {num_foreign} rows of plans that are not part of this study")
+        click.echo(f"kept {num_foreign} rows of plans that are not part of this study")
     for index, row in enumerate(rows):
         if row.measurement is None and plan_key(row) in plan_keys:
             # The prediction is on disk before the run, and the result right after it.
@@ -245,7 +245,7 @@ def _run_plan(study: ModuleType, row: StudyRow, repeats: int) -> StudyRow:
     try:
         measured_row: StudyRow = study.measured(row, repeats)
     except RankError as error:
-        _print(f"{row.sampled_plan.name:44} FAILED: {error}")
+        click.echo(f"{row.sampled_plan.name:44} FAILED: {error}")
         return row
     _print_row(measured_row, is_as_predicted=study.is_as_predicted(measured_row))
     return measured_row
@@ -261,9 +261,10 @@ def _format_predictions(row: StudyRow) -> str:
 
 def _print_row(row: StudyRow, *, is_as_predicted: bool) -> None:
     measurement = row.measurement
-    assert measurement is not None, "it has run"
-    _print(
-        f"{row.sampled_plan.name:44}{row.predicted_time:8.3f}{measurement.median_time:8.3f}{row.error:+8.1%}"
+    assert measurement is not None, "the plan must have run"
+    click.echo(
+        f"{row.sampled_plan.name:44}{row.predicted_time:8.3f}{measurement.median_time:8.3f}"
+        f"{row.error:+8.1%}"
         f"{measurement.metrics['load']:6.1f}{'' if is_as_predicted else ' OTHER BYTES'}"
     )
 
@@ -273,18 +274,13 @@ def _print_summary(rows: Sequence[StudyRow]) -> None:
     if errors is None:
         return
     if num_unfinished := sum(row.measurement is None for row in rows):
-        _print(f"{num_unfinished} plans did not finish; continue with --resume")
-    _print(
+        click.echo(f"{num_unfinished} plans did not finish; continue with --resume")
+    click.echo(
         f"{errors.rows} plans, median error {errors.median:.1%}, "
         f"p90 {errors.p90:.1%}, bias {errors.bias:+.1%}, worst {errors.worst:+.1%} "
         f"({errors.worst_id}); {contention_counts['contended']} contended, "
         f"{contention_counts['contended_between_ops']} between ops"
     )
-
-
-def _print(line: str) -> None:
-    sys.stdout.write(line + "\n")
-    sys.stdout.flush()
 
 
 @_studies.command("all")

@@ -141,7 +141,7 @@ SCHEME_NAMES = tuple(_SCHEME_SAMPLERS)
 
 def predicted_rows(seed: int, num_plans: Count) -> list[StudyRow]:
     """Sample `num_plans` plans and predict them."""
-    rng = Random(seed)  # noqa: S311 - no secrets
+    rng = Random(seed)  # noqa: S311 - not for cryptography
     rows = iter_sampled_rows(
         lambda scheme: sample_plan(rng, scheme),
         SCHEME_NAMES,
@@ -154,7 +154,7 @@ def predicted_rows(seed: int, num_plans: Count) -> list[StudyRow]:
 def predicted(sampled_plan: SampledPlan) -> StudyRow:
     """Predict a sampled plan."""
     result = simulate(apply_backend_overrides(Plan.from_mapping(sampled_plan.tables)))
-    assert result.run is not None, "workers are apart"
+    assert result.run is not None, "every sampled scheme has independent workers"
     return StudyRow(
         sampled_plan=sampled_plan,
         predicted_time=result.step_time_s,
@@ -226,7 +226,7 @@ def measured(row: StudyRow, repeats: Count) -> StudyRow:
 
 def is_as_predicted(row: StudyRow) -> bool:
     """Return whether a run sent the predicted messages."""
-    assert row.measurement is not None, "it has run"
+    assert row.measurement is not None, "the plan must have run"
     return bool(row.measurement.metrics["sent"] == row.extra_predictions["exchanged"])
 
 

@@ -40,11 +40,11 @@ def measure_capacity() -> Iterator[CapacityPoint]:
 
 def _measure_ring(num_hosts: int, rate_mbps: int) -> CapacityPoint:
     bandwidth = parse_quantity(f"{rate_mbps} Mbit/s", "B/s")
-    wiring = RoutedNetwork(network=ring(hosts=num_hosts, bandwidth=bandwidth, latency=0.0))
+    ring_network = RoutedNetwork(network=ring(hosts=num_hosts, bandwidth=bandwidth, latency=0.0))
     shaping = default_link_shape(bandwidth)
     size = round(_FLOW_TIME * bandwidth * shaping.payload_fraction)
     flows = [Flow(host, (host + 1) % num_hosts, size) for host in range(num_hosts)]
-    with EmulatedNetwork(wiring, shaping) as network:
+    with EmulatedNetwork(ring_network, shaping) as network:
         max_time = max(run_flows(network, flows))
     return CapacityPoint(num_hosts, rate_mbps, _FLOW_TIME / max_time, os.getloadavg()[0])
 

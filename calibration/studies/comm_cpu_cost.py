@@ -18,6 +18,7 @@ import time
 import tomllib
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
+from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -117,19 +118,19 @@ class _HostTrace(NamedTuple):
     timestamps: tuple[Seconds, Seconds, Seconds, Seconds]
 
 
-def _run_case(case: _CommCase, member: RankContext) -> _HostTrace:
+def _run_case(case: _CommCase, context: RankContext) -> _HostTrace:
     """Sleep, communicate and sleep again, and return this host's trace."""
     torch.set_num_threads(1)
     algorithm = COLLECTIVE_ALGORITHMS[case.pattern, case.algorithm]  # type: ignore[index]  # known keys
     tensor = torch.zeros(case.num_bytes // _FP32_BYTES)
-    peers = P2PCommunicator(group_ranks=(0, 1), rank=member.rank)
-    run_collective_algorithm(algorithm, tensor, peers, member.world_size)  # opens the connection
-    peers = P2PCommunicator(group_ranks=(0, 1), rank=member.rank)
+    peers = P2PCommunicator(group_ranks=(0, 1), rank=context.rank)
+    run_collective_algorithm(algorithm, tensor, peers, context.world_size)  # opens the connection
+    peers = P2PCommunicator(group_ranks=(0, 1), rank=context.rank)
     # The new `peers` excludes the warm-up from the traffic counters.
-    sleep_until(sleep_start := agree_on_start_time(member))
+    sleep_until(sleep_start := agree_on_start_time(context))
     sleep_until(send_start := sleep_start + case.duration / 2)
     for _ in range(case.repeats):
-        run_collective_algorithm(algorithm, tensor, peers, member.world_size)
+        run_collective_algorithm(algorithm, tensor, peers, context.world_size)
     torch.distributed.barrier()
     send_end = time.monotonic()
     sleep_until(sleep_end := send_end + case.duration / 2)
@@ -142,16 +143,10 @@ def _compute_cost(
     case: _CommCase, rank0_trace: _HostTrace, rank1_trace: _HostTrace, load_workers: LoadWorkers
 ) -> CommCpuCost:
     """Compute a case's cost from the GEMM rates before, during and after it."""
-    gemm_rates = [
-        num_completed / (end - start)
-        for num_completed, start, end in zip(
-            load_workers.count_completed(rank0_trace.timestamps),
-            rank0_trace.timestamps,
-            rank0_trace.timestamps[1:],
-            strict=False,
-        )
-    ]
-    elapsed = rank0_trace.timestamps[2] - rank0_trace.timestamps[1]
+    durations = [end - start for start, end in pairwise(rank0_trace.timestamps)]
+    counts = load_workers.count_completed(rank0_trace.timestamps)
+    gemm_rates = [count / duration for count, duration in zip(counts, durations, strict=True)]
+    elapsed = durations[1]
     idle_rate = (gemm_rates[0] + gemm_rates[2]) / 2
     return CommCpuCost(
         case.rate,

@@ -41,10 +41,8 @@ class LoadWorkers:
         """
         for pipe in self._pipes:
             pipe.send(tuple(timestamps))
-        return [float(sum(counts)) for counts in zip(*self._receive_counts(), strict=True)]
-
-    def _receive_counts(self) -> list[list[int]]:
-        return [pipe.recv() for pipe in self._pipes]
+        counts_by_worker = [pipe.recv() for pipe in self._pipes]
+        return [float(sum(counts)) for counts in zip(*counts_by_worker, strict=True)]
 
 
 @contextmanager

@@ -161,7 +161,7 @@ def simulate_curve(
 ) -> tuple[LossCurve, BatchSampler]:
     """Return the simulated loss curve and the batches that it used."""
     recording = record_run(plan, int(num_steps), seed)
-    assert recording.history is not None, "it was asked for"
+    assert recording.history is not None, "`record_run` always keeps the history"
     batches = BatchSampler(problem.samples, _GLOBAL_BATCH_SIZE, recording.steps_per_batch, seed)
     task = TrainingTask(recording, problem, batches, _LEARNING_RATE, Hyperparameters())
     algorithm = ALGORITHMS[plan.synchronization.scheme](task)

@@ -1,7 +1,7 @@
 """Sample random networks: a topology, a host count and a link rate.
 
-Rates are capped so that the total stays within this machine's forwarding rate, which `python -m
-rehearsal.calibration.studies capacity` measures.
+Rates are capped so that the total stays within this machine's forwarding rate, which the `capacity`
+study measures.
 """
 
 from __future__ import annotations

@@ -65,7 +65,7 @@ class DigitSamples:
         return read_digits()[1][self.sample_indices[positions]]
 
 
-def measure_real_curve(  # noqa: PLR0913, PLR0917 - all describe the run
+def measure_real_curve(  # noqa: PLR0913, PLR0917 - all describe one run
     plan: Plan,
     problem: Problem,
     batches: BatchSampler,
@@ -103,19 +103,19 @@ def _record_snapshots(
     task: TrainingTask,
     global_plan: Plan,
     num_periods: int,
-    member: RankContext,
+    context: RankContext,
 ) -> list[ParameterSnapshot]:
     """Set up this process, then run `worker_fn` and return its snapshots."""
-    select_device(task, member, global_plan.world_size)
+    select_device(task, context, global_plan.world_size)
     read_digits()  # load now; it takes as long as several steps
-    return worker_fn(task, global_plan, num_periods, member)
+    return worker_fn(task, global_plan, num_periods, context)
 
 
 def _run_async_process(
-    task: TrainingTask, global_plan: Plan, num_periods: int, member: RankContext
+    task: TrainingTask, global_plan: Plan, num_periods: int, context: RankContext
 ) -> list[ParameterSnapshot]:
     """Run an asynchronous worker or a server, taking snapshots."""
-    runner = build_worker_or_server(task, global_plan, member)
+    runner = build_worker_or_server(task, global_plan, context)
     snapshots: list[ParameterSnapshot] = []
     if isinstance(runner, AsyncParameterServer):
         runner.on_update = lambda flat_params: snapshots.append(_take_snapshot(flat_params))
@@ -132,13 +132,13 @@ def _run_async_process(
 
 
 def _run_sync_process(
-    task: TrainingTask, _: Plan, num_periods: int, member: RankContext
+    task: TrainingTask, _: Plan, num_periods: int, context: RankContext
 ) -> list[ParameterSnapshot]:
     """Run a synchronous worker or a host's servers, taking snapshots.
 
     A worker sleeps before it computes, because its messages follow its gradients immediately.
     """
-    runner = build_trainer(task, member)
+    runner = build_trainer(task, context)
     runner.barrier()
     if isinstance(runner, HostProcess):
         for period in range(num_periods):
@@ -146,7 +146,7 @@ def _run_sync_process(
         return []
     parameters = list(runner.parameters.values())
     snapshots = [_take_snapshot(flatten_parameters(parameters))]
-    step_times = cycle(task.target_step_times[member.rank])
+    step_times = cycle(task.target_step_times[context.rank])
     for period in range(num_periods):
         step = runner.prepare_step(period)
         time.sleep(next(step_times))

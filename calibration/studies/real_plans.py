@@ -46,7 +46,7 @@ from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.topologies.profile_file import PROFILES_DIR
-from rehearsal.topologies.units import Count, Flop, Ratio, Seconds, parse_quantity
+from rehearsal.topologies.units import Count, Flop, Seconds, parse_quantity
 
 NAME = "emulated-real-plans"
 FIGURES = ("ledger_equal", "load")
@@ -59,8 +59,7 @@ _MAX_STEP_TIME: Seconds = 2.5
 _WARMUP_STEPS = 2
 _LINK = "ethernet-1"
 
-PROFILE_FILE = "emulated-cpu.toml"
-"""What plans call the profile of the machine, a file beside those of results."""
+PROFILE_FILE = "emulated-cpu.toml"  # this machine's profile, stored next to the results
 
 _FP32_BYTES = 4
 _SEQ_LEN = 64
@@ -71,20 +70,10 @@ _MAX_WIDTH = 960  # within the benchmarked sizes
 _MAX_DEPTH = 6  # layers per stage
 _MAX_MICRO_BATCH_SIZE = {"mlp": 8192, "gpt": 192, "resnet18": 48}  # as benchmarked
 _MAX_TOTAL_MBPS = 2_000  # summed over all hosts, while kernels run too
-_COMPUTE_COMM_WEIGHTS: tuple[tuple[Ratio, Ratio], ...] = (
-    (1, 1),
-    (1, 1),
-    (1, 1),
-    (0.3, 1),
-    (1, 0.3),
-)
+_COMPUTE_COMM_WEIGHTS = ((1, 1), (1, 1), (1, 1), (0.3, 1), (1, 0.3))  # mostly balanced
 _ROUGH_FLOP_RATES = {
-    name: parse_quantity(rate, "FLOP/s")
-    for name, rate in {
-        "mlp": "250 GFLOP/s",
-        "gpt": "120 GFLOP/s",
-        "resnet18": "100 GFLOP/s",
-    }.items()
+    name: parse_quantity(f"{gflops} GFLOP/s", "FLOP/s")
+    for name, gflops in {"mlp": 250, "gpt": 120, "resnet18": 100}.items()
 }
 
 
@@ -104,11 +93,8 @@ class StepBudget(NamedTuple):
 
     def flop(self, family: str) -> Flop:
         """Return roughly how many FLOP a rank can compute in `compute_time`."""
-        return (
-            self.compute_time
-            * min(1.0, self.num_cores / self.network.num_hosts)
-            * _ROUGH_FLOP_RATES[family]
-        )
+        core_fraction = min(1.0, self.num_cores / self.network.num_hosts)
+        return self.compute_time * core_fraction * _ROUGH_FLOP_RATES[family]
 
 
 def sample_plan(rng: Random, layout: str, num_cores: Count) -> SampledPlan:
@@ -129,7 +115,7 @@ def sample_plan(rng: Random, layout: str, num_cores: Count) -> SampledPlan:
         "nodes": network.num_hosts,
         "network": network.config,
     }
-    family = plan["model"].get("family") or plan["model"]["name"]
+    family = _model_family(plan["model"])
     return SampledPlan(f"{layout} of {family} on {topology} of {num_hosts}", layout, plan)
 
 
@@ -275,7 +261,7 @@ def predicted_rows(
     seed: int, num_plans: Count, folder: Path = results.RESULTS_DIR
 ) -> list[StudyRow]:
     """Sample `num_plans` plans and predict them with the profile in `folder`."""
-    rng = Random(seed)  # noqa: S311 - no secrets
+    rng = Random(seed)  # noqa: S311 - not for cryptography
     rows = iter_sampled_rows(
         lambda layout: sample_plan(rng, layout, _num_cores()),
         _LAYOUT_CYCLE,
@@ -329,7 +315,7 @@ def measured(row: StudyRow, repeats: Count, folder: Path = results.RESULTS_DIR) 
 
 def is_as_predicted(row: StudyRow) -> bool:
     """Return whether a run sent the predicted messages."""
-    assert row.measurement is not None, "it has run"
+    assert row.measurement is not None, "the plan must have run"
     return bool(row.measurement.metrics["ledger_equal"])
 
 

@@ -24,7 +24,6 @@ _CONTENTION_THRESHOLD: Ratio = 1.05
 _UNCONTENDED_KEYS = ("unshared_s", "alone_s")
 
 PlanTable = dict[str, Any]
-"""A table of a plan."""
 
 
 class SampledPlan(NamedTuple):
@@ -68,7 +67,7 @@ class StudyRow:
     @property
     def error(self) -> float:
         """The relative error of the prediction."""
-        assert self.measurement is not None, "it has run"
+        assert self.measurement is not None, "the plan must have run"
         return self.predicted_time / self.measurement.median_time - 1
 
     @property

@@ -179,7 +179,7 @@ _LAYOUT_SAMPLERS: dict[str, Callable[[Random, SampledNetwork], PlanTable]] = {
 
 def predicted_rows(seed: int, num_plans: Count) -> list[StudyRow]:
     """Sample `num_plans` plans and predict them."""
-    rng = Random(seed)  # noqa: S311 - no secrets
+    rng = Random(seed)  # noqa: S311 - not for cryptography
     rows = iter_sampled_rows(
         lambda layout: sample_plan(rng, layout),
         _LAYOUT_CYCLE,
@@ -192,14 +192,13 @@ def predicted_rows(seed: int, num_plans: Count) -> list[StudyRow]:
 def predicted(sampled_plan: SampledPlan) -> StudyRow:
     """Predict a sampled plan."""
     job = _build_unfolded_job(sampled_plan.tables)
+    full_mesh_job = _build_unfolded_job(with_full_mesh(sampled_plan.tables))
     return StudyRow(
         sampled_plan=sampled_plan,
         predicted_time=simulate_timeline(job, "event").step_time,
         extra_predictions={
             "alone_s": simulate_timeline(job, "analytical").step_time,
-            "unshared_s": simulate_timeline(
-                _build_unfolded_job(with_full_mesh(sampled_plan.tables)), "event"
-            ).step_time,
+            "unshared_s": simulate_timeline(full_mesh_job, "event").step_time,
             "sent_bytes": expected_wire_bytes(job),
         },
     )
@@ -227,7 +226,7 @@ def measured(row: StudyRow, repeats: Count) -> StudyRow:
 
 def is_as_predicted(row: StudyRow) -> bool:
     """Return whether a run sent the predicted bytes, up to rounding to elements."""
-    assert row.measurement is not None, "it has run"
+    assert row.measurement is not None, "the plan must have run"
     predicted_bytes = row.extra_predictions["sent_bytes"]
     return bool(
         abs(row.measurement.metrics["measured_bytes"] - predicted_bytes) <= 1e-4 * predicted_bytes

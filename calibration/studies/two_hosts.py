@@ -57,13 +57,8 @@ class CollectiveCase(NamedTuple):
 
 def measure_link(rate: BytesPerSecond, repeats: Count) -> list[tuple[CollectiveCase, Seconds]]:
     """Return the median time of every case on a link shaped to `rate` [B/s]."""
-    cases = [
-        case
-        for case in (
-            CollectiveCase(*collective, size) for collective in _COLLECTIVES for size in _SIZES
-        )
-        if case.num_bytes < _MAX_MESSAGE_TIME * rate
-    ]
+    cases = [CollectiveCase(*collective, size) for collective in _COLLECTIVES for size in _SIZES]
+    cases = [case for case in cases if case.num_bytes < _MAX_MESSAGE_TIME * rate]
     two_hosts = RoutedNetwork(network=ring(hosts=2, bandwidth=rate, latency=0.0))
     with (
         EmulatedNetwork(two_hosts, default_link_shape(rate)) as network,
@@ -78,22 +73,22 @@ def measure_link(rate: BytesPerSecond, repeats: Count) -> list[tuple[CollectiveC
 
 
 def _time_cases(
-    member: RankContext, cases: Sequence[CollectiveCase], repeats: Count
+    context: RankContext, cases: Sequence[CollectiveCase], repeats: Count
 ) -> list[list[Seconds]]:
     """Return this rank's times for every case, without the first repetition [s]."""
     return [
-        [_time_once(member, case, 2 * case_index) for _ in range(int(repeats) + 1)][1:]
+        [_time_once(context, case, 2 * case_index) for _ in range(int(repeats) + 1)][1:]
         for case_index, case in enumerate(cases)
     ]
 
 
-def _time_once(member: RankContext, case: CollectiveCase, tag: int) -> Seconds:
+def _time_once(context: RankContext, case: CollectiveCase, tag: int) -> Seconds:
     algorithm = COLLECTIVE_ALGORITHMS[case.pattern, case.algorithm]  # type: ignore[index]  # known keys
     tensor = torch.zeros(case.num_bytes // _FP32_BYTES)
-    peers = P2PCommunicator(group_ranks=(0, 1), rank=member.rank, tag=tag)
-    start = agree_on_start_time(member)
+    peers = P2PCommunicator(group_ranks=(0, 1), rank=context.rank, tag=tag)
+    start = agree_on_start_time(context)
     sleep_until(start)
-    run_collective_algorithm(algorithm, tensor, peers, member.world_size)
+    run_collective_algorithm(algorithm, tensor, peers, context.world_size)
     return time.monotonic() - start
 
 

@@ -38,7 +38,7 @@ def test_convolution_errors_do_not_regress(best_algorithm_errors, group):
 
 @pytest.mark.parametrize("name", ["p100-pcie-16gb", "v100-sxm2-16gb"])
 def test_algorithm_selection_cuts_the_implicit_gemm_error_by_a_third(best_algorithm_errors, name):
-    gemm_errors = kernels.convolution_errors(kernels._IMPLICIT_GEMM_ONLY)
+    gemm_errors = kernels.convolution_errors(kernels.IMPLICIT_GEMM_ONLY)
     groups = [group for group in best_algorithm_errors if group[:3] == (name, "4", "fp32")]
     assert len(groups) == 3
     for group in groups:

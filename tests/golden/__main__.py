@@ -6,4 +6,4 @@ from tests.golden.predictions import GOLDEN_FILE, write_golden_file
 
 ArgumentParser(description=__doc__).parse_args()
 write_golden_file()
-print(f"wrote {GOLDEN_FILE}")  # noqa: T201 - a command
+print(f"wrote {GOLDEN_FILE}")  # noqa: T201 - command output

@@ -8,4 +8,4 @@ ArgumentParser(description=__doc__).parse_args()
 EXPECTED_DIR.mkdir(exist_ok=True)
 for plan in example_plans():
     expected_output_path(plan).write_text(run_cli(plan), "utf-8")
-print(f"wrote {len(example_plans())} files in {EXPECTED_DIR}")  # noqa: T201 - a command
+print(f"wrote {len(example_plans())} files in {EXPECTED_DIR}")  # noqa: T201 - command output

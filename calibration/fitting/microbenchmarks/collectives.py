@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import compress
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,6 @@ from rehearsal.calibration.fitting.microbenchmarks.problem import (
     MICROSECOND,
     BenchmarkProblem,
     CsvRow,
-    FloatArray,
     ParamRange,
     ParamValues,
     column,
@@ -29,6 +29,7 @@ from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import Message
 from rehearsal.topologies.catalogue import get_device, get_link
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.kernel_rates import replace_profile_fields
 from rehearsal.topologies.profile import LinkFit, Profile
@@ -36,6 +37,7 @@ from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import parse_quantity
 
 _GPUS_PER_NODE = 8
+_SHAPE_COLUMNS = ("pattern", "ranks", "bytes")
 _MIN_SCORED_BYTES = parse_quantity("1 MiB", "B")  # training uses no smaller collectives
 _LOCAL_COPY_RANGE = ParamRange(0.5, 0.01, 2.0)
 # Initial startup latency [us], hop latency [us] and efficiency. Hop latencies are from NVIDIA/nccl
@@ -123,25 +125,13 @@ def _read_nvlink_rows(folder: Path) -> dict[str, list[CsvRow]]:
     }
 
 
-def _held_out_mask(rows: Sequence[CsvRow]) -> Any:
-    return held_out_mask(rows, "pattern", "ranks", "bytes")
-
-
 def fit_nvlink(folder: Path) -> Iterator[tuple[str, Mapping[str, Any]]]:
     """Yield each device's `links` section. Devices with equal NVLink share a fit."""
     rows_by_device = _read_nvlink_rows(folder)
     for fabric in sorted({get_device(device_name).fabric for device_name in rows_by_device}):
-        device_names = [
-            device_name
-            for device_name in rows_by_device
-            if get_device(device_name).fabric == fabric
-        ]
+        device_names = [name for name in rows_by_device if get_device(name).fabric == fabric]
         rows = [row for device_name in device_names for row in rows_by_device[device_name]]
-        rows = [
-            row
-            for row, is_held_out in zip(rows, _held_out_mask(rows), strict=True)
-            if not is_held_out
-        ]
+        rows = list(compress(rows, ~held_out_mask(rows, *_SHAPE_COLUMNS)))
         base_profile = load_profile(get_device(device_names[0]).profile)
         ranges = {"own_part": _LOCAL_COPY_RANGE, "all-to-all.own_part": _LOCAL_COPY_RANGE}
         for protocol, (start, hop, efficiency) in _PROTOCOL_PRIORS.items():
@@ -177,7 +167,7 @@ def _build_scoring_problem(
     predict = partial(_predict_times, device_name, rows, algorithm)
     times = column(rows, "time_us") * MICROSECOND
     return BenchmarkProblem(
-        device_name, "", label, "", {}, {}, predict, times, _held_out_mask(rows)
+        device_name, "", label, "", {}, {}, predict, times, held_out_mask(rows, *_SHAPE_COLUMNS)
     )
 
 
@@ -188,9 +178,8 @@ def collective_problems(folder: Path) -> Iterator[BenchmarkProblem]:
     """
     for device_name, rows in _read_nvlink_rows(folder).items():
         yield _build_scoring_problem(device_name, "NVLink collectives", rows, "auto")
-    for (device_name,), rows in group_rows(
-        read_csv_rows(folder / "nccl-a100-nodes.csv"), "device"
-    ).items():
+    echo_rows = read_csv_rows(folder / "nccl-a100-nodes.csv")
+    for (device_name,), rows in group_rows(echo_rows, "device").items():
         intra_node = [row for row in rows if int(row["ranks"]) <= _GPUS_PER_NODE]
         inter_node = [row for row in rows if int(row["ranks"]) > _GPUS_PER_NODE]
         for problem in (

@@ -13,7 +13,6 @@ import tomlkit
 from rehearsal.calibration.fitting.microbenchmarks import collectives, kernels
 from rehearsal.calibration.fitting.microbenchmarks.problem import (
     BenchmarkProblem,
-    FloatArray,
     ParamValues,
     fit_parameters,
 )
@@ -22,6 +21,7 @@ from rehearsal.calibration.fitting.microbenchmarks.training_kernels import (
     training_kernel_problems,
 )
 from rehearsal.topologies.catalogue import get_device
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.kernel_rates import (
     FORMAT_VERSION,
     KernelRates,
@@ -41,7 +41,6 @@ REQUIRED_TABLES = (
     "nccl-one-node.csv",
     "nccl-a100-nodes.csv",
 )
-"""Files that the folder of microbenchmarks must have."""
 
 _FittedRates = dict[str, dict[str, dict[str, Any]]]
 _NO_OVERLAP_CONSTANTS = {
@@ -160,10 +159,8 @@ def _score_problem(
     problem: BenchmarkProblem, setup: ParamValues, unfitted: float, rates: KernelRates
 ) -> BenchmarkScore:
     other_devices = {name: sections for name, sections in rates.items() if name != problem.device}
-    profile, inherited_profile = (
-        _build_profile(problem, rates),
-        _build_profile(problem, other_devices),
-    )
+    profile = _build_profile(problem, rates)
+    inherited_profile = _build_profile(problem, other_devices)
     fitted_ratios, in_step_ratios, inherited_ratios = (
         _time_ratios(problem, variant, values)[problem.is_held_out]
         for variant, values in (

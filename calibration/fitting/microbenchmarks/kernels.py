@@ -279,9 +279,8 @@ def _attention_times(
     device_name: str, kernel: KernelWork, kv_cache_bytes: Any, profile: Profile, setup: ParamValues
 ) -> Any:
     rates = device_rates(device_name, profile)
-    return burst_kernel_time(kernel, rates, setup["burst"]) + _harness_time(
-        kv_cache_bytes, rates, setup
-    )
+    attention_time = burst_kernel_time(kernel, rates, setup["burst"])
+    return attention_time + _harness_time(kv_cache_bytes, rates, setup)
 
 
 def attention_problems(folder: Path) -> Iterator[BenchmarkProblem]:

@@ -13,12 +13,12 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.optimize import least_squares
 
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import parse_quantity
 
 CsvRow = Mapping[str, str]
 ParamValues = Mapping[str, float]
-FloatArray = NDArray[np.float64]
 
 MICROSECOND = parse_quantity("1 us", "s")
 _LIBRARY_COLUMNS = ("sglang_us", "trtllm_us", "vllm_us")

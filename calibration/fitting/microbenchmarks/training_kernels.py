@@ -25,7 +25,6 @@ from rehearsal.calibration.fitting.microbenchmarks.kernels import (
 from rehearsal.calibration.fitting.microbenchmarks.problem import (
     BenchmarkProblem,
     CsvRow,
-    FloatArray,
     ParamRange,
     ParamValues,
     group_rows,
@@ -35,6 +34,7 @@ from rehearsal.calibration.fitting.microbenchmarks.problem import (
 from rehearsal.models.kernel_work import KernelWork
 from rehearsal.simulator.pricing.kernels import analytical_kernel_time
 from rehearsal.topologies.catalogue import get_device
+from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.kernel_rates import attention_kernels
 from rehearsal.topologies.profile import Profile
 
@@ -89,14 +89,9 @@ def training_kernel_problems() -> Iterator[BenchmarkProblem]:
             kernels_by_row, times = zip(*map(_parse_row, rows), strict=True)
             section, ranges, is_held_out = "", {}, np.ones(len(rows), bool)
             if kind == "attention" and kernel_name:
-                has_forward = (
-                    get_device(device_name).architecture,
-                    kernel_name,
-                ) in _MEASURED_FORWARD
-                section, ranges = (
-                    kernel_name,
-                    _BACKWARD_RANGES if has_forward else _FORWARD_BACKWARD_RANGES,
-                )
+                section, architecture = kernel_name, get_device(device_name).architecture
+                has_forward = (architecture, kernel_name) in _MEASURED_FORWARD
+                ranges = _BACKWARD_RANGES if has_forward else _FORWARD_BACKWARD_RANGES
                 is_held_out = held_out_mask(rows, "tokens", "heads", "key_width")
             elif kind == "grouped" and device_name in _DEVICES_WITHOUT_MOE_DATA:
                 section, ranges = "grouped", GROUPED_GEMM_RANGES
