@@ -40,11 +40,13 @@ def time_process(command: Sequence[str], *, environment: Mapping[str, str]) -> B
     """Time a child process. Its CPU time is user plus system time."""
     wall = time.perf_counter()
     child = subprocess.Popen(command, stdout=subprocess.DEVNULL, env={**os.environ, **environment})
+    # Unlike `child.wait`, `wait4` also returns the resource usage of this one child.
     _, status, usage = os.wait4(child.pid, 0)
     wall = time.perf_counter() - wall
     child.returncode = os.waitstatus_to_exitcode(status)
     if child.returncode:
         raise subprocess.CalledProcessError(child.returncode, command)
+    # macOS reports ru_maxrss in bytes, Linux in KiB.
     rss_unit = 1 if sys.platform == "darwin" else 1024
     return BenchmarkSample(
         usage.ru_utime + usage.ru_stime, wall, peak_rss=rss_unit * usage.ru_maxrss

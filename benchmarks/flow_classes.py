@@ -11,6 +11,7 @@ from pathlib import Path
 
 import numpy as np
 
+# The random plans come from the test suite, which is not installed.
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
 from tests.oracles.contended_plans import measure_approximation_errors

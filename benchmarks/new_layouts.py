@@ -91,6 +91,7 @@ def main() -> None:
     parser.add_argument("--calculon", type=Path, help="a checkout of Calculon")
     options = parser.parse_args()
     print(f"{options.repeats} repeats, median (min … max)")
+    # One process per repeat, so that no cache survives from an earlier one.
     with ProcessPoolExecutor(1, max_tasks_per_child=1) as pool:
         for schedule in VIRTUAL_STAGES:
             repeats = [

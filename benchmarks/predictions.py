@@ -94,6 +94,7 @@ def make_full_result_run(next_plan: Callable[[], Plan]) -> Callable[[], float]:
 
     def run() -> float:
         result = simulate(next_plan(), engine="analytical")
+        # Reading these fields forces the lazy parts of the result to be computed.
         assert result.status
         assert result.mfu * result.breakdown.total > 0
         return 1

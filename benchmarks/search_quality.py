@@ -261,6 +261,7 @@ def find_fastest(
         for layout in layouts
         if (candidate := apply_layout(plan, layout))
     ]
+    # Branch and bound: once a lower bound reaches the best time, no later layout can win.
     for bound, layout, candidate in sorted(bounds, key=lambda entry: entry[0]):
         if bound >= best_time:
             break

@@ -138,6 +138,7 @@ def _sample_flows(
     """Sample flows between distinct hosts, some of which start at time zero."""
     num_flows = int(rng.integers(2, MAX_FLOWS + 1))
     sender = rng.integers(0, network.num_hosts, num_flows)
+    # A nonzero offset keeps the receiver distinct from the sender.
     offset = rng.integers(1, network.num_hosts, num_flows)
     pairs = np.stack([sender, (sender + offset) % network.num_hosts], 1)
     single_paths = compute_routes(

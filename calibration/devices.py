@@ -255,6 +255,7 @@ class Cuda(Device):
 
     @override
     def capture_graph(self, step: Callable[[], None]) -> Callable[[], None]:
+        # PyTorch requires the warm-up before a capture to run on a side stream.
         stream = torch.cuda.Stream()
         stream.wait_stream(torch.cuda.current_stream())
         with torch.cuda.stream(stream):
@@ -309,6 +310,7 @@ class Cuda(Device):
             extra_args = (*lengths, 0.0, is_causal, seed, offset)
             return tuple(kernel(grad, *qkv, forward_output.output, lse, *extra_args, scale=scale))
         if not torch.version.hip:
+            # `attention` trimmed the padding of the log-sum-exp, which the CUDA kernel expects.
             padding = -lse.shape[-1] % _LSE_ALIGNMENT
             lse = functional.pad(lse, (0, padding), value=float("inf"))
         kernel = aten._scaled_dot_product_efficient_attention_backward  # noqa: SLF001

@@ -98,6 +98,7 @@ class _GpuSuite:
             self.results["failed"].append(f"{name}: {message}")
         if score is None:
             return
+        # Back up only before the first write; later ones replace this run's own file.
         if not self._scores:
             back_up_results(self._folder / SCORES_FILE)
         self._scores.append(score)

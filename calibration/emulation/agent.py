@@ -81,6 +81,7 @@ def reply(response: object) -> None:
 def main() -> None:
     """Run this host's side of one traffic experiment."""
     task = json.loads(sys.stdin.readline())
+    # SIGALRM kills the agent at the timeout; `run_flows` reports the missing response.
     signal.alarm(int(task["limit"]))
     num_incoming = len(task["receive"])
     server = socket.create_server((task["address"], task["port"]), backlog=num_incoming + 1)

@@ -157,10 +157,12 @@ def _build_namespace_config(
         veths=[
             VethPair(cable_name(link), int(network.target[link]))
             for link in outgoing_links
+            # Only one end creates the veth pair of a cable.
             if link % 2 == 0
         ],
         ip_commands=[
             "link set lo up",
+            # An unconnected veth pair holds the address; it needs no further kernel module.
             f"link add {HOST_INTERFACE} type veth peer name behind0",
             f"address add {node_address(node)}/32 dev {HOST_INTERFACE}",
             f"link set {HOST_INTERFACE} up",
@@ -199,6 +201,7 @@ def _sysctls(shaping: TrafficShaping) -> dict[str, str]:
     tcp_buffer_sizes = f"4096 {shaping.tcp_window} {shaping.tcp_window}"
     return {
         "net/ipv4/ip_forward": "1",
+        # The two directions of a connection may take different paths.
         "net/ipv4/conf/all/rp_filter": "0",
         "net/ipv4/conf/default/rp_filter": "0",
         "net/ipv4/conf/all/send_redirects": "0",
@@ -208,6 +211,7 @@ def _sysctls(shaping: TrafficShaping) -> dict[str, str]:
         "net/ipv4/tcp_congestion_control": shaping.congestion_control,
         "net/ipv4/tcp_rmem": tcp_buffer_sizes,
         "net/ipv4/tcp_wmem": tcp_buffer_sizes,
+        # Keep earlier flows and idle periods from changing how a flow starts.
         "net/ipv4/tcp_no_metrics_save": "1",
         "net/ipv4/tcp_slow_start_after_idle": "0",
         "net/ipv4/tcp_retries2": str(shaping.num_retries),

@@ -202,6 +202,7 @@ class EmulatedNetwork:
 
     def _start(self) -> None:
         """Start the supervisor process and have it create the namespaces."""
+        # The supervisor watches this pidfd, so it exits even if this process is killed.
         parent_pidfd = os.pidfd_open(os.getpid())
         try:
             self._supervisor = subprocess.Popen(  # noqa: S603 - fixed arguments

@@ -50,6 +50,7 @@ class Supervisor:
             self._namespace_fds.append(_create_network_namespace())
             for name, value in sysctls.items():
                 _set_sysctl(name, value)
+        # Separate passes: a veth pair needs both namespaces, and routes need the interfaces.
         for node, config in enumerate(configs):
             commands = [self._veth_command(name, peer) for name, peer in config[2]]
             self._run_batch(self._ip_path, node, commands)
@@ -82,6 +83,7 @@ class Supervisor:
         enter_network(fd)
         text = Path("/proc/thread-self/net/dev").read_text(encoding="ascii")
         rows = [line.split(":") for line in text.splitlines()[2:]]
+        # The first eight counters are for received traffic.
         return {name.strip(): int(counters.split()[8]) for name, counters in rows}
 
     def _veth_command(self, name: str, peer: int) -> str:

@@ -82,6 +82,7 @@ def run_flows(
 
 
 def _start_agent(network: EmulatedNetwork, host: int) -> subprocess.Popen[str]:
+    # The agent needs only the standard library, so skip site-packages to start faster.
     argv = [sys.executable, "-I", "-S", str(_AGENT_SCRIPT)]
     pipe = subprocess.PIPE
     return network.run(host, argv, text=True, stdin=pipe, stdout=pipe)

@@ -107,6 +107,7 @@ def _fair_commands(link: ShapedLink, shaping: TrafficShaping) -> Iterable[str]:
         yield f"class add {class_spec} {class_options} prio {priority}"
         yield f"qdisc add dev {interface} parent 1:{class_id:x} {_leaf_qdisc(link, shaping)}"
     filter_prefix = f"filter add dev {interface} parent 1: protocol ip"
+    # Bytes 2-3 of the IP header are the total length; the mask matches lengths below 128.
     yield f"{filter_prefix} prio 1 u32 match u16 0 0xff80 at 2 flowid 1:{_SHORT_PACKET_CLASS:x}"
     for class_id, (sender, receiver) in zip(pair_class_ids, link.address_pairs, strict=True):
         pair_match = f"match ip src {sender}/32 match ip dst {receiver}/32"

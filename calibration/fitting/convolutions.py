@@ -92,6 +92,7 @@ def residuals(
     is_fit: bool = True,
 ) -> list[FloatArray]:
     """Return log(predicted / measured) per device, on fitted or held-out rows."""
+    # The order of the `next` calls must match the layout of `current_constants`.
     value_iter = iter(map(float, values))
     shared = ConvEfficiencies(**{name: next(value_iter) for name in config["shared"]})
     log_ratios = []

@@ -136,6 +136,7 @@ def write_results(surrogate: Surrogate, max_error: Ratio) -> None:
         folds.FOLDS_FILE,
         json.dumps(build_cross_validation_report(surrogate, max_error), indent=1) + "\n",
     )
+    # The later stages run in this process and must see the new file.
     folds.load_cross_validation.cache_clear()
 
 
@@ -151,6 +152,7 @@ def _fit_command(dry_run: bool) -> None:
         click.echo(f"{name} = {value:g}")
     if not dry_run:
         write_results(surrogate, max_error)
+        # Order matters: the calibration test uses the intervals, which use the new folds.
         intervals.main()
         after_calibration.main()
 

@@ -283,6 +283,7 @@ def _covariance(solution: LeastSquaresSolution, is_free: RowMask) -> FloatArray:
     jacobian = solution.jacobian[:, is_free]
     num_rows, num_constants = jacobian.shape
     variance = 2 * solution.cost / max(1, num_rows - num_constants)
+    # Pseudo-inverse, because constants that no row distinguishes make JᵀJ singular.
     inverse = np.linalg.pinv(jacobian.T @ jacobian)
     return np.asarray(variance * inverse, dtype=np.float64)
 
@@ -301,6 +302,7 @@ def format_summary(profile_fit: ProfileFit) -> str:
     for file_index, path in enumerate(profile_fit.config.score_files):
         in_file = profile_fit.rows.file_indices == file_index
         errors = profile_fit.errors[in_file]
+        # Convert measured / predicted - 1 to the convention of `errors`.
         held_out_errors = 1 / (1 + profile_fit.held_out_errors[in_file]) - 1
         lines.append(
             f"{path.name}: {in_file.sum()} rows, MAPE {_format_percent(np.abs(errors).mean())}"

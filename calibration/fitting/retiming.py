@@ -51,6 +51,7 @@ class _CachingCostModel(CostModel):
         key = (self.cluster.device.name, peak, kernel)
         time = self.kernel_times.get(key)
         if time is None:
+            # A dataclass with slots cannot use `super()` without arguments.
             time = self.kernel_times[key] = CostModel.unscaled_kernel_time(self, kernel)
         return time
 
@@ -193,6 +194,7 @@ def lower_for_retiming(plan: Plan, profile: Profile | None = None) -> LoweredPla
         )
         for job in jobs
     )
+    # `steady.extra_rounds` counts from the second graph, which is one round longer.
     extra_rounds = steady.extra_rounds + 1 if steady else 0
     return LoweredPlan(step_graphs, extra_rounds, tuple(sequences))
 

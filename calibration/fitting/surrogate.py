@@ -127,6 +127,7 @@ class Surrogate:
         self.sources = np.array([row.source for row in rows])
         max_tangents = max(len(row.tangents) for row in rows)
         self._slopes = np.zeros((len(rows), max_tangents, len(self.names)))
+        # Rows with fewer tangents are padded with planes at -inf, which never win the maximum.
         self._offsets = np.full((len(rows), max_tangents), -np.inf)
         for i, row in enumerate(rows):
             for j, (time, values, elasticities) in enumerate(row.tangents):

@@ -134,6 +134,7 @@ def refit_with_links(profile: Path, logs: Sequence[Path], changes: Sequence[str]
 def _fit_runs(runs: Sequence[MeasuredRun], target: Plan | None, notes: list[str]) -> Calibration:
     first_plan = runs[0].plan
     profile = load_profile(get_profile_name(first_plan))
+    # Start from the original priors; earlier posteriors would count the stored runs twice.
     prior_means = profile.calibration.start if profile.calibration else profile.parameters
     posterior, memory = fit_posterior(runs, prior_means), fit_memory(runs)
     prior_values = {**default_parameter_values(), **prior_means}

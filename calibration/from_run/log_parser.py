@@ -158,6 +158,7 @@ def parse_log(lines: Iterable[str], plan: Plan) -> RunMeasurement:
     tokens_per_step = plan.batch.global_ * plan.build_model().tokens_per_sample
     parser = _LogParser(tokens_per_step / plan.world_size)
     for line_number, line in enumerate(lines, start=1):
+        # Truncating each segment bounds the time that the regular expressions can take.
         for segment in line.split("\r"):  # tqdm redraws its bar
             parser.parse_line(_ANSI_ESCAPE.sub("", segment[:_MAX_LINE_LENGTH]), line_number)
     if parser.intervals:
@@ -246,6 +247,7 @@ def _measure_steady_state(
     intervals: Sequence[_LogInterval], num_logged: int, library: str
 ) -> RunMeasurement:
     """Take the median after the warm-up, excluding evaluations and checkpoints."""
+    # The first interval includes start-up and compilation.
     after_first = intervals[1:]
     if not after_first:
         raise UnusableMeasurementError(

@@ -81,6 +81,7 @@ def _read_file(path: Path, plan: Plan) -> RunMeasurement:
     try:
         with path.open("rb") as file:
             stream = gzip.GzipFile(fileobj=file) if file.peek()[:2] == _GZIP_MAGIC else file
+            # Bound the decompressed size; the extra byte reveals a file that is too large.
             content = stream.read(_MAX_FILE_BYTES + 1)
     except (OSError, EOFError, zlib.error) as error:
         reason = getattr(error, "strerror", None) or error

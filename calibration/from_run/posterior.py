@@ -81,6 +81,7 @@ def make_measured_run(
         used_bytes=used,
         sizes=job_sizes(plan),
         settings=job_settings(plan),
+        # Stored without its profile, so that the profile file can be moved or renamed.
         plan=plan.replace({"cluster.profile": None}).dump(),
     )
     return MeasuredRun(plan, record)
@@ -103,6 +104,7 @@ def fit_posterior(runs: Sequence[MeasuredRun], prior_means: ParameterValues) -> 
             for name, x in zip(names, position, strict=True)
         }
 
+    # A position is log(value / prior) in units of the prior standard deviation.
     position = linearized_at = np.zeros(len(names))
     times, jacobian = _linearize(plans, prior_values, names)
     prior_times, measured = times, np.array([run.record.step_time_s for run in runs])

@@ -132,6 +132,7 @@ def calibrate(  # noqa: PLR0913 - one per command-line option
             formats or hardware.supported_dtypes(), grid_name, budget, processes, cluster
         )
     if world is not None:
+        # A barrier: the other ranks must not exit while rank 0 still benchmarks kernels.
         world.all_gather(None, _KERNEL_SWEEP_TIMEOUT)
     if failure and is_rank_zero:
         raise RunError(f"{out} has kernels but no links: {failure}")
@@ -181,6 +182,7 @@ class _MachineCalibration:
             if not self._machine.memory_overhead:
                 overhead = get_device(device).memory_overhead()
                 self._machine = self._machine._replace(memory_overhead=overhead)
+            # Intra-node timings come first, and their fit is part of the inter-node fit's profile.
             for _, rows in groupby(self._machine.link_timings, lambda row: row.nodes):
                 self._link_tables |= fit_link_tables(
                     list(rows), cluster, self._format_profile(), self._log

@@ -70,6 +70,7 @@ def benchmark_fp8_gemms(device: str) -> Iterator[dict[str, Any]]:
     timer, unit_scale = BenchmarkTimer(device), torch.ones((), device=device)
     for n in _FP8_GEMM_SIZES:
         left = torch.randn(n, n, device=device).to(torch.float8_e4m3fn)
+        # cuBLAS requires the second FP8 operand in column-major layout.
         right = torch.randn(n, n, device=device).to(torch.float8_e4m3fn).t()
 
         def call(left: Tensor = left, right: Tensor = right) -> object:

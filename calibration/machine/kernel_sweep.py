@@ -108,6 +108,7 @@ class KernelSweep:
         """Benchmark every GEMM, convolution and model of a grid."""
         copy_bandwidth(self.timer.device)  # cache it now; it may not fit after an OOM
         with get_device(self.timer.device).tf32(enabled=self.dtype_name == "tf32"):
+            # GEMMs first: their times are subtracted from operators that run several kernels.
             self._benchmark_operators("products", self._iter_gemm_replays(grid))
             self._benchmark_operators("convolutions", self._iter_convolution_replays(grid))
             for model, batch_sizes in grid.models:

@@ -114,6 +114,7 @@ def benchmark_links(
         return LinkBenchmarkResults()
     slowest: dict[CollectiveTiming, CollectiveTiming] = {}
     for row in (row for rank_result in rank_results for row in rank_result.timings):
+        # With the time zeroed, all ranks' rows of one case are equal.
         key = row._replace(time=0.0)
         slowest[key] = max(slowest.get(key, row), row)
     # The first GPU also holds the context of the process that started the ranks.
@@ -127,6 +128,7 @@ def benchmark_on_rank(
     hardware, timings = get_device(device), []
     hardware.set_device(context.device_index)
     for ranks, num_nodes in groups:
+        # Every rank must create the group, including those that are not in it.
         group, group_size = new_group(list(ranks)), len(ranks)
         for pattern in PATTERNS if context.rank in ranks else ():
             for size in sizes:

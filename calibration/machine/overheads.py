@@ -114,6 +114,7 @@ def fit_host_times(
         for _ in range(_SECANT_STEPS if value else 0):
             trial_profile = format_profile(constants | dict.fromkeys(probe.constants, value))
             value *= (measured - baseline) / (predict_probe_time(probe, trial_profile) - baseline)
+        # Later probes include the host times of earlier ones, so the order of `PROBES` matters.
         constants |= dict.fromkeys(probe.constants, value)
     return constants
 

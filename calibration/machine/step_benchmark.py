@@ -71,6 +71,7 @@ def build_step_fn(plan: Plan, device: str, mode: ExecutionMode = "eager") -> Cal
 
     if mode != "graph":
         return step
+    # Adam must keep its step counter on the GPU to be captured in a CUDA graph.
     for group in optimizer.param_groups:
         if "capturable" in group:
             group["capturable"] = True

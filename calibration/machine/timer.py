@@ -68,6 +68,7 @@ class BenchmarkTimer(NamedTuple):
         while len(rounds) < self.repetitions:
             if len(rounds) >= _MIN_REPETITIONS and time.monotonic() - start > total_limit:
                 break
+            # Keeping the outputs alive stops the allocator from reusing cached buffers.
             outputs: list[object] = []
             rounds.append([time_once(fn, outputs) for fn in fns])
         return [_summarize_samples(samples) for samples in zip(*rounds, strict=True)]

@@ -113,6 +113,7 @@ def match_catalogue_device(name: str) -> str:
             candidate for candidate in names if _matches_name(candidate.split("-"), query_words)
         ]
         if matches:
+            # Prefer the SXM variant if the name does not say.
             return min(matches, key=lambda candidate: "pcie" in candidate)
     return ""
 

@@ -156,10 +156,12 @@ class _ProtocolFitter(NamedTuple):
                 self._initial_protocol(samples[segment[0]], samples[segment[-1]], guess)
                 for segment in segments
             ]
+            # Latency-bound samples say nothing about bandwidth, so keep the guess.
             if len(samples) == 1 or samples[-1].time < 2 * samples[0].time:
                 initial = [replace(fit, efficiency=guess.efficiency) for fit in initial]
             protocols = self._solve(samples, initial)
             sample_errors = relative_errors(samples, self.trial_profile(protocols))
+            # Accept another protocol only if it clearly improves the fit.
             if np.linalg.norm(sample_errors) < best_error - _TARGET_ERROR:
                 best, best_error = protocols, float(np.linalg.norm(sample_errors))
             if np.abs(sample_errors).max() < _TARGET_ERROR:

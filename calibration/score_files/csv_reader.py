@@ -45,6 +45,7 @@ def read_csv_table(path: Path) -> CsvTable:
     except OSError as error:
         reason = error.strerror or str(error)
         raise _table_error(source, 1, f"cannot be read: {reason}") from None
+    # Must precede ValueError, of which it is a subclass.
     except UnicodeDecodeError as error:
         raise _table_error(source, 1, f"is not UTF-8 text: {error.reason}") from None
     except ValueError:
@@ -102,6 +103,7 @@ def _convert_decimal_comma(source: str, line: int, cell: str) -> str:
     if not _DECIMAL_COMMA.fullmatch(cell):
         return cell
     integer_part, _, decimals = cell.replace(".", "").partition(",")
+    # "1,234" could have a decimal comma or a thousands separator.
     if len(decimals) == 3 and integer_part.lstrip("-0") and "." not in cell:
         raise _ambiguity_error(
             source, line, cell, f"{integer_part}.{decimals}", f"{integer_part}{decimals}"

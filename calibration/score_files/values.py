@@ -47,6 +47,7 @@ def parse_scaled(cell: str, unit: str, scale: float) -> float:
     number = parse_positive(cell, unit)
     if scale == 1 or _parse_unitless(cell) is not None:
         return scale * number
+    # A cell with a unit is not scaled again, so `scale` must equal that unit.
     one_unit = _NUMBER.sub("1", cell, count=1)
     if not math.isclose(parse_positive(one_unit, unit), scale):
         message = f"{format_value(cell)} has a unit, but its column also has scale = {scale:g}"

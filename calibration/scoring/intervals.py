@@ -122,6 +122,7 @@ def _row_errors(
     if timed_quantity(file, row) is None:
         return
     is_layered = isinstance(plan, Plan) and _get_profile(plan).is_layered
+    # A layered profile is refitted without the source, so even its fitted rows are held out.
     if row.is_fit and not is_layered:
         return
     if isinstance(plan, CollectivePlan):
@@ -142,6 +143,7 @@ def _row_errors(
         if variant is plan:
             kinds.add("assumed")
         for kind in kinds:
+            # Store errors before widening; each prediction applies its own factor again.
             yield kind, error / _widening_factor(variant, kind)
 
 

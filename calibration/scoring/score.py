@@ -177,6 +177,7 @@ def _score_row(
     if row.is_oom:
         return RowScore(row=row, prediction=predicted)
     names = [name for name in predicted.quantities if name in row.measured]
+    # Move the file's main quantity to the front; the sort is stable.
     if file.quantity in names:
         names.sort(key=lambda name: name != file.quantity)
     comparisons = []

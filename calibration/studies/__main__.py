@@ -138,6 +138,7 @@ def _timed(**options: Any) -> None:
 @_study_options
 def _real(**options: Any) -> None:
     """Predict random plans, then run them with real kernels."""
+    # A resumed study must keep the profile that its stored predictions used.
     if not (options["resume"] or options["predict"]):
         real_plans.write_profile()
     _run_study(real_plans, **options)

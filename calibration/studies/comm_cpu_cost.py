@@ -147,6 +147,7 @@ def _compute_cost(
     counts = load_workers.count_completed(rank0_trace.timestamps)
     gemm_rates = [count / duration for count, duration in zip(counts, durations, strict=True)]
     elapsed = durations[1]
+    # Averaging the sleeps before and after cancels a linear drift in machine speed.
     idle_rate = (gemm_rates[0] + gemm_rates[2]) / 2
     return CommCpuCost(
         case.rate,

@@ -158,6 +158,7 @@ def _run_sync_process(
 
 def _take_snapshot(flat_params: torch.Tensor) -> ParameterSnapshot:
     now = time.monotonic()
+    # `numpy` shares memory with the tensor, which training goes on to overwrite.
     return ParameterSnapshot(now, flat_params.detach().double().numpy().copy())
 
 

@@ -100,6 +100,7 @@ def iter_sampled_rows(
         while True:
             try:
                 row = predict(sample(kind))
+            # Invalid plans are expected; the samplers do not check every constraint.
             except RehearsalError:
                 continue
             if min_time <= row.predicted_time <= max_time:

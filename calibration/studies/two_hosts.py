@@ -66,6 +66,7 @@ def measure_link(rate: BytesPerSecond, repeats: Count) -> list[tuple[CollectiveC
     ):
         times_by_rank = world.run(partial(_time_cases, cases=cases, repeats=repeats))
     times_by_case = zip(*times_by_rank, strict=True)  # by case, then by rank
+    # A repetition takes as long as its slower rank.
     return [
         (case, median(map(max, zip(*rank_times, strict=True))))
         for case, rank_times in zip(cases, times_by_case, strict=True)

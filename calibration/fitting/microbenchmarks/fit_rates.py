@@ -144,6 +144,7 @@ def _copy_cudnn_backward(rates: _FittedRates) -> None:
 def _iter_problems(folder: Path) -> Iterator[BenchmarkProblem]:
     """Yield all problems, each after those whose coefficients it needs."""
     yield from kernels.elementwise_problems(folder)
+    # BF16 first, because the low-precision fits build on its coefficients.
     yield from sorted(kernels.gemm_problems(folder), key=lambda problem: problem.section != "gemm")
     yield from kernels.attention_problems(folder)
     yield from kernels.expert_problems(folder)

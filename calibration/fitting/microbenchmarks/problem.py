@@ -90,6 +90,7 @@ def median_times(rows: Sequence[CsvRow]) -> FloatArray:
 
 def held_out_mask(rows: Sequence[CsvRow], *shape_columns: str) -> NDArray[np.bool_]:
     """Hold out a third of the shapes, by a hash that is the same for all devices."""
+    # CRC32, because `hash` of a string differs between processes.
     shape_keys = (" ".join(row[key] for key in shape_columns) for row in rows)
     return np.array(
         [zlib.crc32(shape_key.encode()) % _HOLD_OUT_EVERY == 0 for shape_key in shape_keys]
