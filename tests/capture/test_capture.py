@@ -88,9 +88,9 @@ def test_dropout_saves_one_byte_per_element_as_on_cuda():
 
 def test_an_lstm_has_the_flop_of_its_gates(capture_file):
     model = make_capture_plan(capture_file("lstm"), seq_len=50).build_model()
-    hidden = modules.WIDTH
+    hidden = modules.HIDDEN
     cell_weights = 2 * 4 * hidden * (hidden + hidden) + 2 * 4 * hidden * (2 * hidden + hidden)
-    forward_flop = 2 * 50 * (cell_weights + 2 * hidden * modules.WORDS)
+    forward_flop = 2 * 50 * (cell_weights + 2 * hidden * modules.VOCAB_SIZE)
     assert model.forward_flop() == pytest.approx(forward_flop)
     assert model.backward_flop() == pytest.approx(2 * forward_flop)
 
@@ -115,7 +115,7 @@ def test_tensor_parallelism_adds_megatrons_all_reduces_and_shards_the_flop(captu
     passes = sharded.job.stages[0].layer_passes[1][0]
     for items in (passes.forward, passes.backward):
         sizes = [item.bytes_accessed for item in items if hasattr(item, "pattern")]
-        assert sizes == [2 * 2 * 64 * modules.WIDTH] * 2
+        assert sizes == [2 * 2 * 64 * modules.HIDDEN] * 2
     block = sharded.job.model.layers[2]
     flop = sum(
         kernel.flop for op in block.operators for kernel in op.forward(ShardSpec(1, tp_size=4))
@@ -145,7 +145,7 @@ def test_pipelines_send_skip_connections_and_encoder_outputs(capture_file):
 
     skip, downsampled = 8 * 32 * 32, 8 * 16 * 16
     assert output_elements("unet")[:2] == [skip + downsampled, skip + downsampled]
-    source, target = 48 * modules.WIDTH, 16 * modules.WIDTH
+    source, target = 48 * modules.HIDDEN, 16 * modules.HIDDEN
     assert output_elements("encoder_decoder") == [source, source, source, source + target, target]
 
 
