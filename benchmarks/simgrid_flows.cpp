@@ -1,13 +1,13 @@
-// SimGrid's flow model as a referee: when does each flow end?
+// Compute flow completion times with SimGrid's flow model, as a reference.
 //
-// A case on standard input, numbers separated by white space:
+// Reads one case from stdin, as whitespace-separated numbers:
 //
 //     LINKS FLOWS
 //     BANDWIDTH LATENCY            for each link, one direction [B/s] [s]
-//     START SIZE HOPS LINK...      for each flow [s] [B]; a link may come several times
+//     START SIZE HOPS LINK...      for each flow [s] [B]; a link may repeat
 //
-// Each flow is one message between two hosts of its own, over exactly its links.
-// Output: the end of each flow [s].
+// Each flow is one message between two dedicated hosts, over exactly the given links.
+// Output: the end time of each flow [s].
 
 #include <simgrid/s4u.hpp>
 

@@ -1,4 +1,4 @@
-// A ring all-reduce on SimGrid, message by message: one actor a host.
+// A ring all-reduce on SimGrid, message by message: one actor per host.
 //
 //     simgrid_ring BYTES --cfg=network/model:CM02 ... < NETWORK
 //
@@ -8,9 +8,9 @@
 //     BANDWIDTH LATENCY            for each link, one direction [B/s] [s]
 //     HOPS LINK...                 for each host, its route to the next
 //
-// Each host sends BYTES / HOSTS to the next in each of 2 (HOSTS - 1) rounds, and goes
-// on when that has arrived and its own has too.
-// Prints the simulated seconds, the CPU seconds of the run alone, and the messages.
+// Each host sends BYTES / HOSTS to the next in each of 2 (HOSTS - 1) rounds, and
+// continues once both its send and its receive have completed.
+// Prints the simulated seconds, the CPU seconds of the simulation only, and the message count.
 
 #include <simgrid/s4u.hpp>
 
