@@ -14,7 +14,7 @@ from rehearsal.simulator.lowering.data_parallel.model_parallel_dense import (
     build_dense_chunks,
     without_dense_layers,
 )
-from rehearsal.simulator.lowering.data_parallel.param_counts import ParamCounts, sum_by_zero_stage
+from rehearsal.simulator.lowering.data_parallel.model_states import ParamCounts, sum_by_zero_stage
 from rehearsal.simulator.lowering.dtype_sizes import (
     dispatch_dtype_bytes,
     get_dtype_bytes,

@@ -51,7 +51,8 @@ def format_summary(records):
     return (
         f"{len(records)} plans in {sum(record['cpu_s'] for record in records):.0f} CPU s, "
         f"{sum(comm_bound_flags)} of {len(comm_bound_flags)} training plans communication-bound, "
-        f"exceptions {dict(exception_counts) or 'none'}, {num_failed} failed {dict(violations_by_law) or ''}"
+        f"exceptions {dict(exception_counts) or 'none'},"
+        f" {num_failed} failed {dict(violations_by_law) or ''}"
     )
 
 

@@ -402,7 +402,10 @@ def zero_stage_holds_less(case):
         )
     if _is_below(lower_stage_bytes, higher_stage_bytes):
         higher_stage = max(stage, other_stage)
-        yield f"ZeRO-{higher_stage} holds {higher_stage_bytes:.6g} B, ZeRO-{higher_stage - 1} {lower_stage_bytes:.6g} B"
+        yield (
+            f"ZeRO-{higher_stage} holds {higher_stage_bytes:.6g} B,"
+            f" ZeRO-{higher_stage - 1} {lower_stage_bytes:.6g} B"
+        )
 
 
 @law(TRAINING_LAWS)

@@ -33,8 +33,7 @@ from rehearsal.simulator.lowering.data_parallel.compression import (
     make_hierarchical,
     max_received_bytes,
 )
-from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes
-from rehearsal.simulator.lowering.data_parallel.param_counts import ParamCounts
+from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes, ParamCounts
 from rehearsal.simulator.lowering.data_parallel.pass_segments import SegmentTable
 from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.lowering.emitter import OpEmitter, PendingOp

@@ -1,4 +1,4 @@
-"""Memory per parameter for weights, gradients and optimizer state.
+"""Parameter counts, and the memory per parameter of weights, gradients and optimizer state.
 
 Parameters are stored in the compute dtype, with an fp32 master copy under mixed precision
 (Micikevicius et al., arXiv:1710.03740). FSDP instead stores only fp32 and casts at each use.
@@ -8,10 +8,10 @@ Source: Rajbhandari et al., arXiv:1910.02054, section 3.1 and figure 1 (bytes by
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
 from rehearsal.models.model import Layer
-from rehearsal.simulator.lowering.data_parallel.param_counts import ParamCounts, sum_by_zero_stage
 from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
 from rehearsal.simulator.lowering.dtype_sizes import (
     get_dtype_bytes,
@@ -30,6 +30,34 @@ from rehearsal.topologies.units import Bytes, Count
 
 if TYPE_CHECKING:
     from rehearsal.simulator.lowering.stage_lowering import LoweredStage
+
+
+class ParamCounts(NamedTuple):
+    """The parameters on one TP rank, and their expert-parallel subset."""
+
+    num_params: Count = 0.0
+    num_expert_params: Count = 0.0
+
+    def plus(self, other: ParamCounts) -> ParamCounts:
+        """Return the sum of both counts."""
+        return ParamCounts(
+            self.num_params + other.num_params, self.num_expert_params + other.num_expert_params
+        )
+
+    def times(self, count: Count) -> ParamCounts:
+        """Return the counts of `count` identical layers."""
+        return ParamCounts(count * self.num_params, count * self.num_expert_params)
+
+
+_NO_PARAMS = ParamCounts()
+
+
+def sum_by_zero_stage(entries: Iterable[tuple[int, ParamCounts]]) -> dict[int, ParamCounts]:
+    """Sum `(zero_stage, counts)` entries by ZeRO stage."""
+    totals: dict[int, ParamCounts] = {}
+    for zero_stage, counts in entries:
+        totals[zero_stage] = totals.get(zero_stage, _NO_PARAMS).plus(counts)
+    return totals
 
 
 class ModelStateBytes(NamedTuple):

@@ -1,19 +1,4 @@
-"""The orthogonalization GEMMs and all-to-alls of the Muon optimizer.
-
-Five Newton-Schulz iterations of three GEMMs each orthogonalize the momentum of an m x n matrix with
-m ≤ n:
-
-    5 · 2 (2 m² n + m³) FLOP
-
-With sharded optimizer state, each rank handles a subset of the matrices. One all-to-all collects
-their momentum, and another returns the updates.
-
-Assumes: TP ranks orthogonalize their local shards. Adam updates the embedding and the head, and its
-second moment is not counted.
-
-Source: Jordan et al., Muon (kellerjordan.github.io/posts/muon); microsoft/dion for the all-to-alls;
-both from memory.
-"""
+"""The orthogonalization GEMMs and all-to-alls of the Muon optimizer."""
 
 from __future__ import annotations
 
@@ -33,7 +18,22 @@ _BF16_BYTES = 2  # the iterations run in bf16
 
 
 def iter_muon_items(plan: Plan, stages: Iterable[LoweredStage]) -> Iterator[SequenceItem]:
-    """Yield the GEMMs of one GPU's matrices, between the two all-to-alls."""
+    """Yield the GEMMs of one GPU's matrices, between the two all-to-alls.
+
+    Five Newton-Schulz iterations of three GEMMs each orthogonalize the momentum of an m x n matrix
+    with m ≤ n:
+
+        5 · 2 (2 m² n + m³) FLOP
+
+    With sharded optimizer state, each rank handles a subset of the matrices. One all-to-all
+    collects their momentum, and another returns the updates.
+
+    Assumes: TP ranks orthogonalize their local shards. Adam updates the embedding and the head, and
+    its second moment is not counted.
+
+    Source: Jordan et al., Muon (kellerjordan.github.io/posts/muon); microsoft/dion for the
+    all-to-alls; both from memory.
+    """
     parallelism = plan.parallelism
     num_shards = parallelism.shard if parallelism.zero else 1
     layers = [layer for lowered in stages for layer in lowered.stage.layers]

@@ -10,12 +10,13 @@ from itertools import chain
 from rehearsal.models.kernel_work import memory_kernel
 from rehearsal.simulator.lowering.data_parallel.embedding_tables import iter_table_updates
 from rehearsal.simulator.lowering.data_parallel.model_states import (
+    ParamCounts,
     build_cpu_optimizer_step,
     count_params_by_zero_stage,
     optimizer_traffic_per_param,
+    sum_by_zero_stage,
 )
 from rehearsal.simulator.lowering.data_parallel.muon import iter_muon_items
-from rehearsal.simulator.lowering.data_parallel.param_counts import ParamCounts, sum_by_zero_stage
 from rehearsal.simulator.lowering.data_parallel.scheme import DataParallelScheme
 from rehearsal.simulator.lowering.dtype_sizes import NORM_BYTES, get_dtype_bytes
 from rehearsal.simulator.lowering.emitter import OpEmitter, PendingOp

@@ -22,6 +22,7 @@ from typing import ClassVar, NamedTuple
 from typing_extensions import override
 
 from rehearsal.models.kernel_work import KernelWork
+from rehearsal.simulator.lowering.data_parallel.all_reduce import ReplicatedScheme
 from rehearsal.simulator.lowering.data_parallel.bucketed_passes import BucketedPassEmitter
 from rehearsal.simulator.lowering.data_parallel.buckets import GradBucket, all_grads_as_bucket
 from rehearsal.simulator.lowering.data_parallel.compression import (
@@ -30,9 +31,7 @@ from rehearsal.simulator.lowering.data_parallel.compression import (
     compression_kernels,
     error_buffer_ratio,
 )
-from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes
-from rehearsal.simulator.lowering.data_parallel.param_counts import ParamCounts
-from rehearsal.simulator.lowering.data_parallel.replicated_scheme import ReplicatedScheme
+from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes, ParamCounts
 from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.lowering.emitter import OpEmitter, PendingOp
 from rehearsal.simulator.lowering.pipeline import StepContext

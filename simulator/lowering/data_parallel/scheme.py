@@ -22,8 +22,7 @@ from rehearsal.simulator.lowering.data_parallel.compressed_all_reduce import (
     CompressedScheme,
     uses_compression,
 )
-from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes
-from rehearsal.simulator.lowering.data_parallel.param_counts import ParamCounts
+from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes, ParamCounts
 from rehearsal.simulator.lowering.data_parallel.parameter_servers import (
     ParameterServerScheme,
     uses_parameter_servers,

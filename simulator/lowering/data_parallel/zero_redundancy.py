@@ -23,9 +23,9 @@ from rehearsal.simulator.lowering.data_parallel.all_reduce import (
 )
 from rehearsal.simulator.lowering.data_parallel.model_states import (
     ModelStateBytes,
+    ParamCounts,
     param_storage_precision,
 )
-from rehearsal.simulator.lowering.data_parallel.param_counts import ParamCounts
 from rehearsal.simulator.lowering.data_parallel.pass_segments import SegmentTable
 from rehearsal.simulator.lowering.data_parallel.sharding.config import ShardingConfig
 from rehearsal.simulator.lowering.data_parallel.sharding.state_memory import (

@@ -6,8 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar
 
-from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes
-from rehearsal.simulator.lowering.data_parallel.param_counts import ParamCounts
+from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes, ParamCounts
 from rehearsal.simulator.lowering.data_parallel.pass_segments import SegmentTable
 from rehearsal.simulator.lowering.data_parallel.sharding.config import ShardingConfig
 from rehearsal.simulator.lowering.data_parallel.sharding.sharded_passes import (

@@ -12,7 +12,7 @@ arXiv:2205.05198, section 4 (activations).
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from itertools import islice
@@ -29,6 +29,8 @@ from rehearsal.simulator.lowering.data_parallel.model_states import (
     ModelStateBytes,
     count_params_by_zero_stage,
     frozen_bytes,
+    optimizer_temp_bytes,
+    param_storage_precision,
 )
 from rehearsal.simulator.lowering.data_parallel.scheme import (
     DataParallelScheme,
@@ -36,23 +38,21 @@ from rehearsal.simulator.lowering.data_parallel.scheme import (
     total_state_bytes,
 )
 from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
+from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.lowering.layers.layer_shard_spec import layer_shard_spec
+from rehearsal.simulator.lowering.layers.parameter_tensors import layer_param_sizes
 from rehearsal.simulator.lowering.stage_lowering import (
     LoweredStage,
     build_shard_spec,
     distinct_layers,
     get_rank_stages,
     get_stage_layers,
+    has_tied_embedding_copy,
 )
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.memory.breakdown import MemoryBreakdown, PeakMemory
 from rehearsal.simulator.prediction.memory.live_tensors import find_live_peak, supports_live_peak
-from rehearsal.simulator.prediction.memory.optimizer_copies import (
-    grad_copy_block_bytes,
-    num_updated_at_once,
-    update_temp_bytes_per_param,
-)
 from rehearsal.simulator.prediction.memory.pass_memory import MemorySnapshot
 from rehearsal.simulator.prediction.memory.tracker import MemoryTracker, estimate_memory_by_layer
 from rehearsal.simulator.prediction.step.job import ScheduledPlan, add_schedule
@@ -77,6 +77,88 @@ _PASS_DESCRIPTIONS: Mapping[PassKind, str] = {
     "I": "input-gradient pass",
     "W": "weight-gradient pass",
 }
+
+_REDUCE_BUCKET_SIZE: Count = 5e8
+_SUB_GROUP_SIZE: Count = 2 * _REDUCE_BUCKET_SIZE
+
+
+def num_updated_at_once(plan: Plan, shard_params: Count) -> Count:
+    """Return how many parameters of a shard are copied and updated together.
+
+    DeepSpeed's ZeRO-3 updates one sub-group at a time (`sub_group_size`).
+    """
+    has_groups = plan.training.gradient_copies and plan.parallelism.zero > 2
+    return min(shard_params, _SUB_GROUP_SIZE) if has_groups else shard_params
+
+
+def update_temp_bytes_per_param(plan: Plan) -> Bytes:
+    """Return the temporary bytes of the optimizer step, including `foreach`.
+
+    Adam's foreach implementation takes the square root of all second moments at once.
+
+    Source: torch 2.13, `torch/optim/adam.py`, `_multi_tensor_adam`.
+    """
+    training = plan.training
+    if not training.foreach or training.optimizer != "adam" or training.offload:
+        return optimizer_temp_bytes(plan)
+    moment_precision = "fp32" if training.master_weights else param_storage_precision(plan)
+    return optimizer_temp_bytes(plan) + get_dtype_bytes(moment_precision)
+
+
+def grad_copy_block_bytes(
+    plan: Plan, stages: tuple[LoweredStage, ...], shard_params: Count
+) -> Bytes:
+    """Return the bytes of the blocks that the copies of one update occupy.
+
+    At the end of a step, ZeRO-1 and ZeRO-2 copy gradients into buckets for the reduction. They then
+    copy each tensor of the local shard to fp32 for the fp16 overflow check, and to fp64 for the
+    norm. Finally they copy the whole shard into one flat buffer of its own dtype and one of fp32.
+    Each copy takes the smallest free block that fits, or a new one. Activation blocks are too
+    small, and torch releases none.
+
+    Limits: the local shard is assumed to contain as much of the largest tensor as fits.
+
+    Source: DeepSpeed of February 2022, `runtime/zero/stage_1_and_2.py` (`allreduce_bucket`,
+    `_has_inf_or_nan`, `get_grad_norm_direct`, `step`), `stage3.py` and `config.py`.
+    """
+    parallelism, training = plan.parallelism, plan.training
+    dtype_bytes = get_dtype_bytes(training.gradient_precision)
+    has_tied_copy = has_tied_embedding_copy(plan)
+    sizes_by_layer = (
+        layer_param_sizes(layer, parallelism.tensor, is_tied_copy=has_tied_copy)
+        for layer in {layer for lowered in stages for layer in lowered.stage.layers}
+    )
+    max_tensor_size = max((size for sizes in sizes_by_layer for size in sizes), default=0.0)
+    transient_sizes: list[Bytes] = []
+    if parallelism.zero == 1:  # ZeRO-2 and ZeRO-3 keep their buckets allocated
+        num_grads = sum(lowered.num_params for lowered in stages)
+        bucket_size = min(num_grads, max(_REDUCE_BUCKET_SIZE, max_tensor_size))
+        transient_sizes.append(dtype_bytes * bucket_size)
+    tensor_size = min(max_tensor_size, shard_params)
+    transient_sizes += [4.0 * tensor_size] * (training.precision == "fp16") + [8.0 * tensor_size]
+    return _simulate_allocator(transient_sizes, (dtype_bytes * shard_params, 4.0 * shard_params))
+
+
+def _simulate_allocator(
+    transient_sizes: Iterable[Bytes], persistent_sizes: Iterable[Bytes]
+) -> Bytes:
+    """Return the bytes that a best-fit allocator reserves.
+
+    Each transient block is freed before the next. The persistent blocks follow and are live
+    together.
+    """
+    free_blocks: list[Bytes] = []
+    allocated_bytes = 0.0
+    for size in transient_sizes:
+        if size > max(free_blocks, default=0.0):
+            free_blocks.append(size)
+    for size in persistent_sizes:
+        allocated_bytes += size
+        best_fit = min((block for block in free_blocks if block >= size), default=None)
+        if best_fit is not None:
+            free_blocks.remove(best_fit)
+            free_blocks.append(best_fit - size)
+    return allocated_bytes + sum(free_blocks)
 
 
 def peak_breakdown_and_rank(job: ScheduledPlan) -> tuple[MemoryBreakdown, int]:

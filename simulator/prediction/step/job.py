@@ -24,8 +24,7 @@ from rehearsal.simulator.lowering.stage_lowering import (
 from rehearsal.simulator.lowering.unfold import unfold_workload
 from rehearsal.simulator.planning.low_precision import high_precision_dtype, peak_flops
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.step.op_timings import estimate_timings
-from rehearsal.simulator.prediction.step.routed_prices import estimate_routed_timings
+from rehearsal.simulator.prediction.step.op_timings import estimate_routed_timings, estimate_timings
 from rehearsal.simulator.prediction.step.scheduling import choose_schedule
 from rehearsal.simulator.pricing.cache import override_profile
 from rehearsal.simulator.pricing.cost_model import CostModel

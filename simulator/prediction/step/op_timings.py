@@ -6,20 +6,77 @@ message takes its uncontended time on its route.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 from weakref import WeakKeyDictionary
 
 from rehearsal.simulator.engines.dependencies import get_workload_order
 from rehearsal.simulator.pricing.cost_model import CostModel
-from rehearsal.simulator.pricing.price import OpTiming
+from rehearsal.simulator.pricing.price import OpTiming, concat_timings, message_timing
 from rehearsal.simulator.primitives.workload import (
     KernelSequence,
     Message,
     OverlappedMessage,
+    Phase,
+    Repeat,
+    SequenceItem,
     Workload,
     iter_leaf_items,
 )
+
+if TYPE_CHECKING:
+    from rehearsal.simulator.engines.mapping.routing import RoutedWorkload
+
+
+def estimate_routed_timings(
+    cost_model: CostModel, routed: RoutedWorkload, switch_timings: Mapping[KernelSequence, OpTiming]
+) -> dict[KernelSequence, OpTiming]:
+    """Return all timings, with each message's uncontended time on its route.
+
+    Merging layers reorders their launches, so the CPU could no longer run ahead during the
+    collectives. To correct that, the first op of a merged pass takes the launch stalls of the
+    unmerged pass, and the last op takes all of its CPU time.
+    """
+    timings, per_call = dict(switch_timings), {}
+    for sequence, traffic in routed.traffic.items():
+        item, _, num_calls = routed.messages[sequence]
+        time = traffic.isolated_time() / num_calls
+        per_call[sequence] = message_timing(time, cost_model.message_host_time(item))
+        timings[sequence] = per_call[sequence].repeat(num_calls)
+    for sequence, parts in routed.merged_passes:
+        timing_by_message_id = {
+            id(routed.messages[part].message): per_call[part] for part in parts if part in per_call
+        }
+        unmerged = _time_items(cost_model, sequence.items, sequence.phase, timing_by_message_id)
+        for part in parts:
+            timings[part] = replace(timings[part], end_if_idle=0.0, host_time=0.0)
+        first, last = timings[parts[0]], timings[parts[-1]]
+        end_if_idle = first.device_time + unmerged.end_if_idle - unmerged.device_time
+        timings[parts[0]] = replace(first, end_if_idle=end_if_idle)
+        timings[parts[-1]] = replace(last, host_time=unmerged.host_time)
+    return timings
+
+
+def _time_items(
+    cost_model: CostModel,
+    items: Iterable[SequenceItem],
+    phase: Phase,
+    timing_by_message_id: Mapping[int, OpTiming],
+) -> OpTiming:
+    """Return the timing of consecutive items, overriding that of some messages."""
+
+    def time_item(item: SequenceItem) -> OpTiming:
+        if isinstance(item, Repeat):
+            once = _time_items(cost_model, item.items, item.phase or phase, timing_by_message_id)
+            return once.repeat(item.count)
+        if isinstance(item, OverlappedMessage):
+            kernel_timing = cost_model.items_timing(item.kernels, phase)
+            slowdown = cost_model.profile.overlap_slowdown
+            return time_item(item.message).overlapped_with(kernel_timing, slowdown)
+        return timing_by_message_id.get(id(item)) or cost_model.item_timing(item, phase)
+
+    return concat_timings(map(time_item, items))
 
 
 class _CacheEntry(NamedTuple):

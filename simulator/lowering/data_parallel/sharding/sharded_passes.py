@@ -27,8 +27,10 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from rehearsal.models.kernel_work import KernelWork, memory_kernel
-from rehearsal.simulator.lowering.data_parallel.model_states import count_params_by_zero_stage
-from rehearsal.simulator.lowering.data_parallel.param_counts import sum_by_zero_stage
+from rehearsal.simulator.lowering.data_parallel.model_states import (
+    count_params_by_zero_stage,
+    sum_by_zero_stage,
+)
 from rehearsal.simulator.lowering.data_parallel.sharding.config import ShardingConfig
 from rehearsal.simulator.lowering.data_parallel.sharding.segments import (
     PrefetchOrder,

@@ -20,11 +20,11 @@ from operator import add
 
 from rehearsal.simulator.lowering.data_parallel.model_states import (
     ModelStateBytes,
+    ParamCounts,
     count_params_by_zero_stage,
     param_storage_precision,
     unsharded_state_bytes,
 )
-from rehearsal.simulator.lowering.data_parallel.param_counts import ParamCounts
 from rehearsal.simulator.lowering.data_parallel.pass_segments import (
     LiveBuffers,
     SegmentFields,
