@@ -8,6 +8,7 @@ import tomllib
 import pytest
 
 from rehearsal.simulator.api import simulate
+from rehearsal.simulator.lowering.data_parallel.scheme import select_scheme
 from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
 from rehearsal.simulator.lowering.data_parallel.sharding.segments import (
     PrefetchOrder,
@@ -203,3 +204,19 @@ def test_plan_with_layer_rules_survives_a_toml_round_trip():
     )
     plan = make_zero_plan(3, *rules, pipeline=2)
     assert Plan.from_mapping(tomllib.loads(plan.dump())) == plan
+
+
+@pytest.mark.parametrize("reshard", [True, False])
+def test_block_is_resharded_before_its_reduce_scatter(reshard):
+    """From compute to reduction, a block's buffers gain its gradients and lose its parameters.
+
+    Between two equal blocks, one reduce-scatter input replaces the other.
+    """
+    plan = make_zero_plan(3, {"reshard": reshard})
+    job = build_job(plan)
+    segments = select_scheme(plan).pass_segments(job.schedule[0], job.stages).iter_segments()
+    middle_block = next(s for s in segments if s.action.kind == "B" and s.layer_range == (3, 3))
+    live = middle_block.live_buffers
+    new_grad_bytes = PARAM_BYTES * BLOCK_PARAMS
+    freed_bytes = PARAM_BYTES * BLOCK_PARAMS if reshard else 0
+    assert live.during_reduce - live.during_compute == new_grad_bytes - freed_bytes
