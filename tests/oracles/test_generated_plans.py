@@ -17,7 +17,30 @@ NUM_SEEDS, SEEDS_PER_TEST = 400, 50
 REGRESSION_SEEDS = [979, 6955, 7614, 7830, 8208, 8709, 9385, 13440, 13499, 13609]
 REGRESSION_SEEDS += [13652, 13944, 14429, 14799, 15788, 15850, 16266, 16420]
 REGRESSION_SEEDS += [3427, 3796, 16296, 16816, 4247, 11265, 11385, 11415, 6531, 12006, 12922]
-REGRESSION_SEEDS += [6101, 19953]
+REGRESSION_SEEDS += [6101, 19953, 17536]
+# Among the first 20,000 seeds: the violated law, the reason, and the seeds.
+KNOWN_FAILURES = [
+    (
+        "folding_equals_full",
+        "folding changes the step time by up to 2.6 %",
+        [5358, 11574, 15648, 19228, 19814],
+    ),
+    (
+        "more_micro_batches",
+        "more micro-batches are up to 13 % faster at a saturated parameter server",
+        [12435, 15476, 17158],
+    ),
+    (
+        "zero_stage_holds_less",
+        "without ZeRO, a DeepSpeed bf16 pipeline shards its optimizer more than shard = 2 does",
+        [1675],
+    ),
+    (
+        "star_equals_switch",
+        "the switch is 1.5 times slower than a star for context rings that straddle nodes",
+        [19930],
+    ),
+]
 PUBLIC_IMPORTS = {
     "rehearsal.Plan",
     "rehearsal.PlanError",
@@ -51,6 +74,24 @@ def test_generated_plans_obey_the_laws(first):
 def test_plans_that_once_failed_obey_the_laws(seed):
     record = check_seed(seed)
     assert not record["violations"], format_failure(record)
+
+
+@pytest.mark.parametrize(
+    ("seed", "law"),
+    [
+        pytest.param(
+            seed, law, marks=pytest.mark.xfail(reason=reason, raises=AssertionError, strict=True)
+        )
+        for law, reason, seeds in KNOWN_FAILURES
+        for seed in seeds
+    ],
+)
+def test_known_failures(seed, law):
+    record = check_seed(seed)
+    violated = {name for name, _ in record["violations"]}
+    if violated - {law}:  # not an AssertionError, so the mark does not hide it
+        pytest.fail(format_failure(record))
+    assert law not in violated
 
 
 def test_hogwild_and_project_adam_obey_the_laws():
