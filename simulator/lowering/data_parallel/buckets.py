@@ -38,8 +38,7 @@ if TYPE_CHECKING:
 class GradBucket(NamedTuple):
     """Gradients that are reduced together, in bytes as sent.
 
-    Fields:
-        expert_bytes: The expert-parallel subset of `size`.
+    `expert_bytes` is the expert-parallel subset of `size`.
     """
 
     size: Bytes

@@ -65,8 +65,7 @@ def uncompressed_group_size(plan: Plan) -> int:
 class CompressedScheme(AllReduceScheme):
     """The `DataParallelScheme` of a plan with gradient compression.
 
-    Fields:
-        base_scheme: The scheme that the plan would use without compression.
+    `base_scheme` is the scheme that the plan would use without compression.
     """
 
     base_scheme: AllReduceScheme

@@ -71,8 +71,7 @@ class GradMatrix(NamedTuple):
 class GradBuffer(NamedTuple):
     """Gradients that are compressed together.
 
-    Fields:
-        matrices: The tensors among them that PowerSGD approximates.
+    `matrices` is the tensors among them that PowerSGD approximates.
     """
 
     num_elements: Count

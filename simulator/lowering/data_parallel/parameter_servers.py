@@ -80,8 +80,7 @@ def gpu_compressed_fraction(plan: Plan) -> Ratio:
 class ParameterServerScheme(ReplicatedScheme):
     """The `DataParallelScheme` of a plan with parameter servers.
 
-    Fields:
-        rank: The pipeline rank that pushes the buckets.
+    `rank` is the pipeline rank that pushes the buckets.
     """
 
     rank: int = 0

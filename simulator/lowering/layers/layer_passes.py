@@ -44,9 +44,7 @@ from rehearsal.simulator.lowering.layers.expert_parallel import (
     token_exchange_backward,
     token_exchange_forward,
 )
-from rehearsal.simulator.lowering.layers.halo_exchange import (
-    build_halo_exchange,
-)
+from rehearsal.simulator.lowering.layers.halo_exchange import build_halo_exchange
 from rehearsal.simulator.lowering.layers.layer_shard_spec import (
     block_input_bytes,
     cp_input_collective,
