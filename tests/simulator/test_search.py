@@ -68,7 +68,7 @@ def search_result():
 
 
 def test_no_random_layout_and_no_single_change_is_faster():
-    score = search_quality.score(seed=2, count=12)
+    score = search_quality.score_search(seed=2, num_layouts=12)
     assert score.num_sampled == 12
     assert score.search_time <= 1.01 * min(score.best_random_time, score.best_neighbor_time)
 
@@ -321,7 +321,7 @@ def test_a_plan_on_one_gpu_is_searched():
 
 def test_search_finds_a_micro_batch_size_beyond_a_gap_in_valid_sizes():
     # 39 samples per GPU: the divisors of the batch between 13 and 39 need a pipeline.
-    path = search_quality.PUBLISHED / "mlperf-resnet50-first.toml"
+    path = search_quality.PUBLISHED_DIR / "mlperf-resnet50-first.toml"
     (file,) = read_score_files([path])
     plans = (build_row_plan(file, row) for row in file.rows)
     published = max(plans, key=lambda plan: plan.world_size)
