@@ -31,7 +31,7 @@ class Clock(simpy.Environment):
     def call_at(self, time: Seconds, callback: Callable[[Any], None], value: Any) -> None:
         """Call `callback(value)` at `time`, after other events due at that time."""
         event = _allocate(_CallbackEvent)
-        event.callbacks, event.then, event.argument = _CALLBACKS, callback, value
+        event.callbacks, event.function, event.argument = _CALLBACKS, callback, value
         # `schedule` takes a delay, and now + (time - now) can differ from time in the last bit. The
         # engines compare the clock with the exact times that they requested.
         heappush(self._queue, (time, NORMAL, next(self._eid), event))
@@ -40,11 +40,11 @@ class Clock(simpy.Environment):
 class _CallbackEvent(simpy.Event):
     """An event that calls one function. No process waits for it."""
 
-    __slots__ = ("argument", "callbacks", "then")
+    __slots__ = ("argument", "callbacks", "function")
     _ok = True
-    then: Callable[[Any], None]
+    function: Callable[[Any], None]
     argument: Any
 
 
 _allocate = object.__new__  # `Event.__init__` would make a list of callbacks for each call
-_CALLBACKS: Any = (lambda event: event.then(event.argument),)
+_CALLBACKS: Any = (lambda event: event.function(event.argument),)

@@ -150,7 +150,7 @@ def _build_dependencies(
     num_ranks: int,
     ranks: tuple[tuple[int, ...], ...],
     streams: tuple[Stream, ...],
-    after: tuple[tuple[int, ...], ...],
+    dependencies: tuple[tuple[int, ...], ...],
     blocks_host: tuple[bool, ...],
 ) -> Dependencies:
     """Build the dependencies from the columns of an op table."""
@@ -162,7 +162,7 @@ def _build_dependencies(
     is_chain = [True] * num_ranks  # so far, each op waits for the one before
     is_serialized = True
     for op_index, (stream, predecessors, op_ranks) in enumerate(
-        zip(streams, after, ranks, strict=True)
+        zip(streams, dependencies, ranks, strict=True)
     ):
         for rank in op_ranks:
             last_on_stream, program = last_op_by_stream[rank], ops_by_rank[rank]

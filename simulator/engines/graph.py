@@ -2,7 +2,7 @@
 
 Both engines solve the same recurrence. For op i on the ranks R(i):
 
-    ready_i = latest end of its predecessors (stream order and `after`)
+    ready_i = latest end of its predecessors (stream order and its dependencies)
     host_i  = latest host free time over R(i), and ready_i if the op blocks the host
     end_i   = max(ready_i + device_time_i, host_i + end_if_idle_i)
 
@@ -121,7 +121,7 @@ def build_graph(
     """
     order = get_workload_order(workload)
     dependencies = order.dependencies
-    sequence_timings = [timings[body] for body in order.sequences]
+    sequence_timings = [timings[sequence] for sequence in order.sequences]
     device_time = [float(timing.device_time) for timing in sequence_timings]
     end_if_idle = [float(timing.end_if_idle) for timing in sequence_timings]
     host_time = [float(timing.host_time) for timing in sequence_timings]

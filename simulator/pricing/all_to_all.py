@@ -37,11 +37,11 @@ def build_all_to_all_group(
     Traffic from a GPU to a NIC also passes through the GPU's fabric port.
     """
     ring = build_axis_group(axis, dims, cluster, profile)
-    span, devices_per_node = dims.device_layout(axis), cluster.devices_per_node
-    group_size = span.ranks
+    layout, devices_per_node = dims.device_layout(axis), cluster.devices_per_node
+    group_size = layout.ranks
     if group_size <= 1:
         return ring
-    num_local_ranks = _min_ranks_per_node(span, dims, devices_per_node)
+    num_local_ranks = _min_ranks_per_node(layout, dims, devices_per_node)
     inter_node_fraction = (group_size - num_local_ranks) / (group_size - 1)
     network = cluster.network
     nic_rate = node_bandwidth(cluster, profile, is_collective=True) / devices_per_node
@@ -62,13 +62,13 @@ def build_all_to_all_group(
     )
 
 
-def _min_ranks_per_node(span: GroupLayout, dims: ParallelDims, devices_per_node: int) -> Count:
+def _min_ranks_per_node(layout: GroupLayout, dims: ParallelDims, devices_per_node: int) -> Count:
     """Return the ranks per node of the group that has the fewest."""
-    group_size, stride = span
+    group_size, stride = layout
     if (
         dims.ranks_per_stage * dims.pipeline <= devices_per_node
         or devices_per_node % (group_size * stride) == 0
     ):
         return group_size
-    num_local_ranks = group_ranks_per_node(span, devices_per_node)
+    num_local_ranks = group_ranks_per_node(layout, devices_per_node)
     return num_local_ranks if num_local_ranks < group_size else 1

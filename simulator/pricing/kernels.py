@@ -13,7 +13,7 @@ from functools import cached_property, lru_cache
 from rehearsal.models.kernel_work import AttentionWork, KernelWork
 from rehearsal.simulator.cost_models.convolutions.rates import ConvRates
 from rehearsal.simulator.cost_models.convolutions.selection import (
-    conv_time as fastest_convolution_time,
+    conv_time,
 )
 from rehearsal.simulator.cost_models.formulas.attention import attention_time
 from rehearsal.simulator.cost_models.formulas.compute import (
@@ -163,7 +163,7 @@ def analytical_kernel_time(kernel: KernelWork, device_rates: DeviceRates) -> Sec
     profile = device_rates.profile
     if kernel.conv_shape and kernel.kind in _GEMM_KINDS:
         algorithms = profile.convolutions
-        return fastest_convolution_time(kernel, device_rates.convolution_rates, algorithms)
+        return conv_time(kernel, device_rates.convolution_rates, algorithms)
     launch_time = kernel.launches * profile.kernel_time
     if kernel.attention:
         return launch_time + _fused_attention_time(kernel, kernel.attention, device_rates)

@@ -382,9 +382,9 @@ def _make_protocol_params(
     )
 
 
-def group_ranks_per_node(span: GroupLayout, devices_per_node: Count) -> Count:
+def group_ranks_per_node(layout: GroupLayout, devices_per_node: Count) -> Count:
     """Return a group's ranks per node, or 1 if they are not spread evenly."""
-    group_size, stride = span
+    group_size, stride = layout
     num_local_ranks = min(max(floor(devices_per_node / stride), 1), group_size)
     is_uniform = group_size % num_local_ranks == 0 and stride <= devices_per_node
     return num_local_ranks if is_uniform else 1

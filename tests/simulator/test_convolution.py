@@ -215,15 +215,17 @@ def test_rgb_input_is_slow_without_few_channel_kernels():
     assert channels_first_time > 2 * channels_last_time
 
 
-def implicit_gemm_times(operator, batch_size=16, *, name="v100-sxm2-16gb", peak="fp32", element=4):
+def implicit_gemm_times(
+    operator, batch_size=16, *, name="v100-sxm2-16gb", dtype="fp32", dtype_bytes=4
+):
     """Return the forward, dgrad and wgrad times on a calibrated device."""
-    rates, kernels = calibrated_rates(name, peak), conv_kernels(operator, batch_size, element)
+    rates, kernels = calibrated_rates(name, dtype), conv_kernels(operator, batch_size, dtype_bytes)
     return [select_conv_algorithm(kernel, rates, ("implicit-gemm",)).time for kernel in kernels]
 
 
 def test_p100_computes_two_fp16_tiles_per_sm_at_once():
     """DeepBench: 86 µs with 104 tiles on 56 SMs, 138 µs with 200."""
-    p100_fp16 = {"name": "p100-pcie-16gb", "peak": "fp16", "element": 2}
+    p100_fp16 = {"name": "p100-pcie-16gb", "dtype": "fp16", "dtype_bytes": 2}
     batch_8_time, batch_16_time = (
         implicit_gemm_times(conv(256, 1024, 1, 14), n, **p100_fp16)[0] for n in (8, 16)
     )
@@ -231,7 +233,7 @@ def test_p100_computes_two_fp16_tiles_per_sm_at_once():
 
 
 def v100_fp16_times(operator, batch_size=16):
-    return implicit_gemm_times(operator, batch_size, peak="fp16", element=2)
+    return implicit_gemm_times(operator, batch_size, dtype="fp16", dtype_bytes=2)
 
 
 def test_p100_halves_tiles_only_at_low_occupancy():
@@ -277,10 +279,10 @@ def test_only_depthwise_convolution_selects_direct():
     )
 
 
-def fft_speedup(filter_size, *, channels=64, samples=64):
+def fft_speedup(filter_size, *, channels=64, batch_size=64):
     """Return the speedup of FFT over direct convolution on 64 x 64 feature maps."""
     operator = conv(channels, channels, filter_size, 64)
-    times = [forward_estimate(operator, name, samples).time for name in ("direct", "fft")]
+    times = [forward_estimate(operator, name, batch_size).time for name in ("direct", "fft")]
     return times[0] / times[1]
 
 
@@ -306,9 +308,9 @@ def fft_crossover(**sizes):
     "sizes",
     [
         [{"channels": n} for n in (2, 4, 8, 16, 32, 64, 128)],
-        [{"samples": n, "channels": 16} for n in (1, 4, 16, 64, 256)],
+        [{"batch_size": n, "channels": 16} for n in (1, 4, 16, 64, 256)],
     ],
-    ids=["channels", "samples"],
+    ids=["channels", "batch_size"],
 )
 def test_fft_crossover_falls_with_more_channels_and_larger_batches(sizes):
     crossovers = [fft_crossover(**size) for size in sizes]

@@ -47,7 +47,7 @@ def resolve_options(
 ) -> dict[str, Any]:
     """Return the named options as keyword arguments, with defaults filled in.
 
-    A name is a field of `CollectiveOptions`, `mean_sends` or `most_sends`.
+    A name is a field of `CollectiveOptions`, `mean_sends` or `max_sends`.
     """
     return {
         name: _OPTION_RESOLVERS[name](num_ranks, options)
@@ -86,5 +86,5 @@ _OPTION_RESOLVERS: dict[str, Callable[[Count, CollectiveOptions], Count]] = {
     "columns": _num_columns,
     "num_servers": _num_servers,
     "mean_sends": _mean_sends,
-    "most_sends": _max_sends,
+    "max_sends": _max_sends,
 }

@@ -62,7 +62,7 @@ def in_network_all_reduce(num_ranks: int, size: float, *, grain: float) -> list[
     )
 
 
-def two_tree_all_reduce(num_ranks: int, size: float, *, grain: float) -> list[CollectiveStep]:
+def double_tree_all_reduce(num_ranks: int, size: float, *, grain: float) -> list[CollectiveStep]:
     """Build a double-binary-tree all-reduce: reduce, then broadcast.
 
     Each tree carries half of the buffer. The first is an in-order tree with its leaves at odd
@@ -75,7 +75,7 @@ def two_tree_all_reduce(num_ranks: int, size: float, *, grain: float) -> list[Co
     return _double_tree_steps(np.arange(num_ranks)[None, :], size, num_chunks)
 
 
-def switch_tree_all_reduce(
+def nvls_tree_all_reduce(
     num_ranks: int, size: float, *, per_node: int, grain: float
 ) -> list[CollectiveStep]:
     """Build an NVLS-tree all-reduce: reduce within nodes, then trees across nodes.

@@ -62,8 +62,8 @@ def _all_reduce_algorithms() -> list[CollectiveAlgorithm]:
         entry("tree", all_reduces.tree_all_reduce, "trees.all_reduce"),
         entry(
             "double-binary-tree",
-            all_reduces.two_tree_all_reduce,
-            "pipelines.two_tree_all_reduce",
+            all_reduces.double_tree_all_reduce,
+            "pipelines.double_tree_all_reduce",
             "grain",
             cost_options=("grain",),
         ),
@@ -101,8 +101,8 @@ def _all_reduce_algorithms() -> list[CollectiveAlgorithm]:
         ),
         entry(
             "nvls-tree",
-            all_reduces.switch_tree_all_reduce,
-            "pipelines.switch_tree_all_reduce",
+            all_reduces.nvls_tree_all_reduce,
+            "pipelines.nvls_tree_all_reduce",
             *("per_node", "grain"),
             cost_options=("per_node", "grain"),
             validate=constraints.check_full_nodes,
@@ -200,7 +200,7 @@ def _exchange_algorithms() -> list[CollectiveAlgorithm]:
             exchanges.neighbour_exchange,
             "exchange.neighbour_exchange",
             "pairs",
-            cost_options=("mean_sends", "most_sends"),
+            cost_options=("mean_sends", "max_sends"),
             validate=constraints.check_pairs,
         ),
         _make_entry(

@@ -87,7 +87,7 @@ def tree_all_reduce(size: Bytes, num_ranks: Count) -> CollectiveCost:
     )
 
 
-def two_tree_all_reduce(size: Bytes, num_ranks: Count, grain: Bytes) -> CollectiveCost:
+def double_tree_all_reduce(size: Bytes, num_ranks: Count, grain: Bytes) -> CollectiveCost:
     """Cost of a pipelined double-binary-tree all-reduce.
 
     steps = 2 (k + h - 1 + [3/2 · 2^h ≤ n < 2^(h+1) - 1]), h = ⌊log₂ n⌋
@@ -98,7 +98,7 @@ def two_tree_all_reduce(size: Bytes, num_ranks: Count, grain: Bytes) -> Collecti
     Source: Sanders, Speck and Träff, Two-tree algorithms for full bandwidth broadcast,
         reduction and scan, 2009 (from memory); rounds and bytes derived above.
 
-    >>> two_tree_all_reduce(0.0, 8, grain=1.0).steps
+    >>> double_tree_all_reduce(0.0, 8, grain=1.0).steps
     6
     """
     num_chunks = double_tree_chunks(size, num_ranks, grain)
@@ -112,7 +112,7 @@ def two_tree_all_reduce(size: Bytes, num_ranks: Count, grain: Bytes) -> Collecti
     )
 
 
-def switch_tree_all_reduce(
+def nvls_tree_all_reduce(
     size: Bytes, num_ranks: Count, per_node: Count, grain: Bytes
 ) -> CollectiveCost:
     """Cost of an NVLS-tree all-reduce: reduction in nodes, double tree across them.
@@ -120,15 +120,15 @@ def switch_tree_all_reduce(
     steps = 2 [g > 1] + those of two trees for S / g over n / g ranks
     port = 2 (g - 1) / g · S + that of the trees, wire = 2 (n - 1) S
 
-    Assumes: as `two_tree_all_reduce`; the ranks of a node send each other what its switch would
+    Assumes: as `double_tree_all_reduce`; the ranks of a node send each other what its switch would
     reduce.
 
     Source: NVLS tree of NVIDIA/nccl v2.30.7, src/graph/connect.cc; derived above.
 
-    >>> switch_tree_all_reduce(800.0, 16, per_node=8, grain=1e9).steps
+    >>> nvls_tree_all_reduce(800.0, 16, per_node=8, grain=1e9).steps
     4.0
     """
-    tree_cost = two_tree_all_reduce(size / per_node, num_ranks / per_node, grain)
+    tree_cost = double_tree_all_reduce(size / per_node, num_ranks / per_node, grain)
     num_local_peers = per_node - 1
     wire_bytes = 2 * (num_ranks - 1) * size
     return CollectiveCost(
@@ -165,7 +165,7 @@ def nccl_tree_cost(size: Bytes, per_node: Count, num_nodes: Count, grain: Bytes)
     >>> nccl_tree_cost(0.0, 8, 8, grain=1.0).intra_node_steps
     14
     """
-    tree_cost = two_tree_all_reduce(size, num_nodes, grain)
+    tree_cost = double_tree_all_reduce(size, num_nodes, grain)
     return TwoLevelCost(
         intra_node_steps=2 * (per_node - 1),
         intra_node_bytes=2 * minimum(per_node - 1, 1) * size,
@@ -209,7 +209,7 @@ def nvls_tree_cost(size: Bytes, per_node: Count, num_nodes: Count, grain: Bytes)
     >>> nvls_tree_cost(0.0, 8, 8, grain=1.0).intra_node_steps
     2
     """
-    tree_cost = two_tree_all_reduce(size, num_nodes, grain)
+    tree_cost = double_tree_all_reduce(size, num_nodes, grain)
     has_local_peers = minimum(per_node - 1, 1)
     return TwoLevelCost(
         intra_node_steps=2 * has_local_peers,
@@ -224,7 +224,7 @@ def double_tree_chunks(size: Bytes, num_ranks: Count, grain: Bytes) -> Count:
 
     k as in `optimal_num_chunks`, f = h - 3/2 + [n ≥ 3/2 · 2^h] / 2, h = ⌊log₂ n⌋
 
-    Assumes: as `two_tree_all_reduce`.
+    Assumes: as `double_tree_all_reduce`.
 
     Source: derived above: the time is 2 k α + 2 f S / (k · bandwidth), and a constant.
 

@@ -151,24 +151,24 @@ def _round_trip(cost: CollectiveCost) -> CollectiveCost:
 
 
 def neighbour_exchange(
-    size: Bytes, num_ranks: Count, mean_sends: Ratio, most_sends: Count
+    size: Bytes, num_ranks: Count, mean_sends: Ratio, max_sends: Count
 ) -> CollectiveCost:
     """Cost of an exchange between neighbours, with `size` bytes per send.
 
     steps = 1, port = most sends · S, wire = n · mean sends · S
 
-    `mean_sends` is the mean per rank; `most_sends` is the maximum from or to one rank.
+    `mean_sends` is the mean per rank; `max_sends` is the maximum from or to one rank.
 
     Assumes: all sends are concurrent.
 
     Source: derived above.
 
-    >>> neighbour_exchange(10.0, 8, mean_sends=2, most_sends=2).wire_bytes
+    >>> neighbour_exchange(10.0, 8, mean_sends=2, max_sends=2).wire_bytes
     160.0
     """
     wire_bytes = num_ranks * mean_sends * size
     return CollectiveCost(
-        steps=minimum(most_sends, 1), port_bytes=most_sends * size, wire_bytes=wire_bytes
+        steps=minimum(max_sends, 1), port_bytes=max_sends * size, wire_bytes=wire_bytes
     )
 
 

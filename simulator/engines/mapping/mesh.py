@@ -46,20 +46,20 @@ class PlacedMesh:
 
 @lru_cache(maxsize=256)
 def _device_groups(
-    mesh: PlacedMesh, span: GroupLayout, stages: tuple[int, ...], stage_rank: int | None
+    mesh: PlacedMesh, layout: GroupLayout, stages: tuple[int, ...], stage_rank: int | None
 ) -> tuple[DeviceGroup, ...]:
-    """Return the groups of a span across `stages`, or only that of `stage_rank`."""
+    """Return the groups of a layout across `stages`, or only that of `stage_rank`."""
     ranks_per_stage = int(mesh.dims.ranks_per_stage)
     stage_ranks = (
-        _group_ranks(span, ranks_per_stage)
+        _group_ranks(layout, ranks_per_stage)
         if stage_rank is None
-        else np.array([find_group(span, stage_rank)])
+        else np.array([find_group(layout, stage_rank)])
     )
     devices = [mesh.first_device + mesh.dims.device_index(stage, stage_ranks) for stage in stages]  # type: ignore[arg-type]  # plain arithmetic, which takes arrays
     return tuple(map(tuple, np.hstack(devices).tolist()))
 
 
 @lru_cache(maxsize=16)
-def _group_ranks(span: GroupLayout, ranks_per_stage: int) -> IntArray:
+def _group_ranks(layout: GroupLayout, ranks_per_stage: int) -> IntArray:
     """Return the ranks of all groups within a stage, one row per group."""
-    return np.array(list_groups(span, ranks_per_stage))
+    return np.array(list_groups(layout, ranks_per_stage))

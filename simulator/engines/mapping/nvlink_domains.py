@@ -23,7 +23,9 @@ def with_nvlink_domains(
     if per_domain <= per_node:
         return placement
     assert isinstance(placement.router, ClusterGraph | RoutedNetwork)
-    racks = NvlinkDomainGraph(placement.router, per_node, per_domain)
+    domain_graph = NvlinkDomainGraph(placement.router, per_node, per_domain)
     return NetworkPlacement(
-        racks, placement.first_device, compute_host_limits(racks, cluster, profile, per_domain)
+        domain_graph,
+        placement.first_device,
+        compute_host_limits(domain_graph, cluster, profile, per_domain),
     )

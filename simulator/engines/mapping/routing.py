@@ -232,11 +232,11 @@ def route_workload(  # noqa: PLR0913 - five inputs and one option
 
 def _intra_node_axes(cost_model: CostModel) -> tuple[Axis, ...]:
     """Return the layer axes whose groups each lie within one node."""
-    spans = {axis: cost_model.dims.device_layout(axis) for axis in _LAYER_AXES}
+    layouts = {axis: cost_model.dims.device_layout(axis) for axis in _LAYER_AXES}
     devices_per_node = cost_model.cluster.devices_per_node
     return tuple(
         axis
-        for axis, (group_size, stride) in spans.items()
+        for axis, (group_size, stride) in layouts.items()
         if not devices_per_node % (group_size * stride)
     )
 

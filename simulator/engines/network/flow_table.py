@@ -24,19 +24,18 @@ class FlowTable:
 
     Fields:
         size: Bytes on a link with a fraction of 1; infinite if the flow never ends.
-        limit: Maximum rate [B/s].
-        left, through: Bytes remaining and sent at time `since`.
-        since: When the rate was last set [s].
-        owner, place: The flow's batch, and its index in that batch.
-        work: CPU time per byte and link [s/B].
+        remaining, sent: Bytes remaining and sent at `last_update`.
+        last_update: When the rate was last set [s].
+        batch_id, batch_index: The flow's batch, and its index in that batch.
+        cpu_per_byte: CPU time per byte and link [s/B].
     """
 
     def __init__(self) -> None:
         no_indices, zeros = np.zeros(0, np.int64), np.zeros(0)
         self.flows = Flows(np.zeros(1, np.int64), no_indices, zeros, zeros)
-        self.size = self.limit = self.left = self.through = zeros
-        self.since = self.rate = self.work = zeros
-        self.owner = self.place = no_indices
+        self.size = self.max_rate = self.remaining = self.sent = zeros
+        self.last_update = self.rate = self.cpu_per_byte = zeros
+        self.batch_id = self.batch_index = no_indices
 
     def __len__(self) -> int:
         """Return the number of active flows."""
@@ -62,49 +61,49 @@ class FlowTable:
         )
         zeros = np.zeros(num_flows)
         self.size = np.concatenate([self.size, size])
-        self.left = np.concatenate([self.left, size])
-        self.through = np.concatenate([self.through, zeros])
+        self.remaining = np.concatenate([self.remaining, size])
+        self.sent = np.concatenate([self.sent, zeros])
         self.rate = np.concatenate([self.rate, zeros])
-        self.limit = np.concatenate([self.limit, np.full(num_flows, max_rate)])
-        self.since = np.concatenate([self.since, np.full(num_flows, now)])
-        self.owner = np.concatenate([self.owner, np.full(num_flows, batch_id, np.int64)])
-        self.place = np.concatenate([self.place, np.arange(num_flows)])
-        self.work = np.concatenate([self.work, np.full(num_flows, cpu_per_byte)])
+        self.max_rate = np.concatenate([self.max_rate, np.full(num_flows, max_rate)])
+        self.last_update = np.concatenate([self.last_update, np.full(num_flows, now)])
+        self.batch_id = np.concatenate([self.batch_id, np.full(num_flows, batch_id, np.int64)])
+        self.batch_index = np.concatenate([self.batch_index, np.arange(num_flows)])
+        self.cpu_per_byte = np.concatenate([self.cpu_per_byte, np.full(num_flows, cpu_per_byte)])
 
     def remove(self, is_removed: BoolArray) -> None:
         """Remove the flows where `is_removed` is true."""
         keep = ~is_removed
         self.flows = select_flows(self.flows, np.flatnonzero(keep))
-        for name in ("size", "limit", "left", "through"):
+        for name in ("size", "max_rate", "remaining", "sent"):
             setattr(self, name, getattr(self, name)[keep])
-        for name in ("since", "rate", "owner", "place", "work"):
+        for name in ("last_update", "rate", "batch_id", "batch_index", "cpu_per_byte"):
             setattr(self, name, getattr(self, name)[keep])
 
     def end_times(self) -> FloatArray:
         """Return the end time of each flow at its current rate."""
         with np.errstate(divide="ignore", invalid="ignore"):
-            ends: FloatArray = self.since + self.left / self.rate
+            ends: FloatArray = self.last_update + self.remaining / self.rate
         ends[self.rate <= 0] = np.inf
         return ends
 
     def bytes_sent(self, now: Seconds) -> FloatArray:
         """Return the bytes that each flow has sent on a link with a fraction of 1."""
-        sent_since = np.zeros(len(self)) + self.rate * (now - self.since)
-        return np.minimum(self.through + sent_since, self.size)
+        sent_since = np.zeros(len(self)) + self.rate * (now - self.last_update)
+        return np.minimum(self.sent + sent_since, self.size)
 
     def set_rates(self, indices: IntArray, rates: FloatArray, now: Seconds) -> None:
         """Set the rates of some flows from `now` on; unchanged flows are not touched."""
         is_new = rates != self.rate[indices]
         indices, rates = indices[is_new], rates[is_new]
-        sent_since = self.rate[indices] * (now - self.since[indices])
-        self.left[indices] = np.maximum(self.left[indices] - sent_since, 0.0)
-        self.through[indices] += sent_since
-        self.since[indices] = now
+        sent_since = self.rate[indices] * (now - self.last_update[indices])
+        self.remaining[indices] = np.maximum(self.remaining[indices] - sent_since, 0.0)
+        self.sent[indices] += sent_since
+        self.last_update[indices] = now
         self.rate[indices] = rates
 
     def cpu_demand(self) -> Count:
         """Return the number of CPU cores that the flows keep busy."""
-        hop_demand = np.repeat(self.rate * self.work, np.diff(self.flows.offsets))
+        hop_demand = np.repeat(self.rate * self.cpu_per_byte, np.diff(self.flows.offsets))
         return float(hop_demand @ self.flows.fraction)
 
     def sum_by_link(self, amounts: FloatArray, num_links: int) -> FloatArray:

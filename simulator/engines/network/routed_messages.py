@@ -24,7 +24,7 @@ from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, fact
 from rehearsal.topologies.graphs.routing import Routes
 from rehearsal.topologies.units import Seconds
 
-MAX_KEPT = 20_000  # in distinct rounds
+MAX_CACHED_MESSAGES = 20_000  # in distinct rounds
 
 
 def reduction_tree_routes(
@@ -208,7 +208,7 @@ class RoutedRounds(Sequence[RoutedRound]):
         self.num_messages = sum(n * count for n, count in zip(sends_per_round, counts, strict=True))
         self.num_distinct_messages = sum(sends_per_round)
         self.is_chained = _is_chained(self._rounds)
-        self.is_cached = self.num_distinct_messages <= MAX_KEPT
+        self.is_cached = self.num_distinct_messages <= MAX_CACHED_MESSAGES
         self._cached_rounds = self._route(self._rounds) if self.is_cached else None
 
     def shifted(self, offset: int) -> RoutedRounds:

@@ -165,7 +165,7 @@ class VectorSolver:
         table = self._table
         bytes_sent = table.bytes_sent(self.clock.now)[is_selected]
         stopped = self._to_scalar_flows(np.flatnonzero(is_selected), bytes_sent)
-        for batch_id in table.owner[is_selected].tolist():
+        for batch_id in table.batch_id[is_selected].tolist():
             self._leave_batch(batch_id, 1)
         self._remove(is_selected, bytes_sent)
         self._set_timer()
@@ -177,10 +177,10 @@ class VectorSolver:
         flows = select_flows(table.flows, indices)
         columns = (
             table.size[indices] - bytes_sent,
-            table.owner[indices],
-            table.place[indices],
+            table.batch_id[indices],
+            table.batch_index[indices],
             flows.weight,
-            table.work[indices],
+            table.cpu_per_byte[indices],
         )
         return [
             Flow(
@@ -192,7 +192,7 @@ class VectorSolver:
                 cpu_per_byte=cpu_per_byte,
             )
             for route, size, batch_id, index, weight, cpu_per_byte in zip(
-                build_flow_routes(flows, self.bandwidth, table.limit[indices]),
+                build_flow_routes(flows, self.bandwidth, table.max_rate[indices]),
                 *(column.tolist() for column in columns),
                 strict=True,
             )
@@ -240,7 +240,7 @@ class VectorSolver:
                 is_all = len(affected) == len(table)
                 flows = table.flows if is_all else select_flows(table.flows, affected)
                 self.num_solved += len(affected)
-                rates = capped_fair_rates(flows, table.limit[affected], self.bandwidth)
+                rates = capped_fair_rates(flows, table.max_rate[affected], self.bandwidth)
                 table.set_rates(affected, rates, self.clock.now)
         self._is_link_changed[:] = False
         self._set_timer()
@@ -259,7 +259,7 @@ class VectorSolver:
             return
         table, ends = self._table, self._table.end_times()
         is_finished = ends <= max(self.clock.now * (1.0 + TIME_TOLERANCE), ends.min())
-        batch_ids, indices = table.owner[is_finished], table.place[is_finished]
+        batch_ids, indices = table.batch_id[is_finished], table.batch_index[is_finished]
         links = self._remove(is_finished, table.size[is_finished])
         if 0 < len(table.flows.link) <= MAX_SCALAR_SOLVER_HOPS:
             for flow in self._extract(np.ones(len(table), bool)):

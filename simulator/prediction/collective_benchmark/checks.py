@@ -114,8 +114,8 @@ def _check_ring_order(
     order = collective.ring_order
     if order != "auto" and not cluster.has_graph:
         problem = 'has no effect, because topology = "switch" is non-blocking'
-        involves = ("cluster.network.topology",)
-        yield PlanIssue("collective.ring_order", problem, "remove it", related_keys=involves)
+        related_keys = ("cluster.network.topology",)
+        yield PlanIssue("collective.ring_order", problem, "remove it", related_keys=related_keys)
     yield from check_ring_order(order, cluster.nodes, "collective")
 
 

@@ -116,7 +116,7 @@ def build_communicator(topology: NcclTopology) -> Communicator:
         num_nodes=topology.num_nodes,
         has_nvlink=topology.has_nvlink,
         has_gpu_direct=topology.has_gpu_direct and topology.has_ordered_delivery,
-        has_nic_per_gpu=(topology.num_nics >= ranks_per_node) * (domain.adding > 0),
+        has_nic_per_gpu=(topology.num_nics >= ranks_per_node) * (domain.num_nvls_channels > 0),
         has_amd_cpu=topology.has_amd_cpu,
         ring=Channels(num_channels, ring_bw, ring_bw),
         tree=Channels(num_channels, tree_bw, min(tree_bw, ring_bw)),
@@ -131,13 +131,10 @@ def _nvls_channels(
 ) -> Channels | None:
     """Return the NVLS channels, or None if the switches cannot reduce."""
     board = NVLINK_DOMAINS[topology.generation]
-    if not board.adding:
+    if not board.num_nvls_channels:
         return None
-    num_channels, intra_node_bw, inter_node_bw = (
-        (getattr(NVL72_DOMAIN, name) if is_rack else getattr(board, name))
-        for name in ("adding", "inside", "between")
-    )
-    achieved_bw = (
-        min(inter_node_bw, network_bw / num_channels) if topology.num_nodes > 1 else inter_node_bw
-    )
-    return Channels(num_channels, min(intra_node_bw, achieved_bw), achieved_bw)
+    domain = NVL72_DOMAIN if is_rack else board
+    num_channels, inter_node_bw = domain.num_nvls_channels, domain.nvls_inter_bw
+    if topology.num_nodes > 1:
+        inter_node_bw = min(inter_node_bw, network_bw / num_channels)
+    return Channels(num_channels, min(domain.nvls_intra_bw, inter_node_bw), inter_node_bw)

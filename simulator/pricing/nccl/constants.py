@@ -138,14 +138,13 @@ class NvlinkDomain(NamedTuple):
 
     Fields:
         num_channels: Ring and tree channels.
-        adding, inside, between: Number of NVLS channels, and the bandwidth of each within the
-            domain and beyond it.
+        nvls_intra_bw, nvls_inter_bw: Bandwidth of one NVLS channel in the domain and beyond it.
     """
 
     num_channels: Count
-    adding: Count
-    inside: BytesPerSecond
-    between: BytesPerSecond
+    num_nvls_channels: Count
+    nvls_intra_bw: BytesPerSecond
+    nvls_inter_bw: BytesPerSecond
     min_nvls_ranks: Count
 
 

@@ -27,7 +27,7 @@ from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
 Architecture = Literal["cdna-2", "cdna-3", "cdna-4"]
 
-AMD_ARCHITECTURES: dict[str, Architecture] = {each: each for each in get_args(Architecture)}
+AMD_ARCHITECTURES: dict[str, Architecture] = {name: name for name in get_args(Architecture)}
 AMD_ARCHITECTURES["cdna"] = "cdna-3"
 """Architectures by what data sheets call them."""
 

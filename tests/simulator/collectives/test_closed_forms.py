@@ -161,10 +161,10 @@ def test_num_hops_counts_set_bits():
 def test_chunk_size_is_optimal_at_the_bandwidth_delay_product(key, num_ranks):
     algorithm = COLLECTIVE_ALGORITHMS[key]
     latency, bandwidth, size = 2e-6, 1e10, 1e8
-    grains = latency * bandwidth * 1.1 ** np.arange(-20, 21)
+    bdp_sizes = latency * bandwidth * 1.1 ** np.arange(-20, 21)
     times = [
         algorithm.time(size, num_ranks, latency, bandwidth, CollectiveOptions(grain=grain))
-        for grain in grains
+        for grain in bdp_sizes
     ]
     assert abs(int(np.argmin(times)) - 20) <= 1
 

@@ -86,9 +86,9 @@ def test_both_forms_equal_the_closed_form_on_a_crossbar(key, num_ranks, size, la
 def test_double_binary_tree_matches_the_closed_form_with_few_chunks(num_chunks):
     algorithm = COLLECTIVE_ALGORITHMS["all-reduce", "double-binary-tree"]
     for num_ranks in range(4, 65):
-        grains = 1e6 * 1.1 ** np.arange(-40, 80)
-        counts = double_tree_chunks(1e6, num_ranks, grains)
-        options = CollectiveOptions(grain=grains[list(counts).index(num_chunks)])
+        bdp_sizes = 1e6 * 1.1 ** np.arange(-40, 80)
+        counts = double_tree_chunks(1e6, num_ranks, bdp_sizes)
+        options = CollectiveOptions(grain=bdp_sizes[list(counts).index(num_chunks)])
         crossbar = make_router("star", num_ranks)
         rounds = algorithm.build_rounds(num_ranks, 1e6, options)
         collective = Traffic.from_rounds(crossbar, [range(num_ranks)], rounds, latency=1e-6)
@@ -273,7 +273,9 @@ def test_routing_rounds_on_demand_matches_routing_them_at_once(family, monkeypat
     router = make_router(family, 8, latency=1e-6)
     rounds = COLLECTIVE_ALGORITHMS["all-to-all", "pairwise"].build_rounds(8, 1e6)
     cached = Traffic.from_rounds(router, [range(8)], rounds, latency=0.0)
-    monkeypatch.setattr("rehearsal.simulator.engines.network.routed_messages.MAX_KEPT", 0)
+    monkeypatch.setattr(
+        "rehearsal.simulator.engines.network.routed_messages.MAX_CACHED_MESSAGES", 0
+    )
     on_demand = Traffic.from_rounds(router, [range(8)], rounds, latency=0.0)
     assert on_demand.form == cached.form
     assert on_demand.isolated_time() == cached.isolated_time()
