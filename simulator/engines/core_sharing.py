@@ -57,6 +57,7 @@ class SharedCoreTracker(OverlapTracker):
         if op_index in self._running and self._expected_end[op_index] <= self._clock.now:
             self._accrue_contention(op_index)
             _, contention_delay = self._running.pop(op_index)
+            # Read the delay first: the base class overwrites the expected end.
             total_delay = self._expected_end[op_index] - self._nominal_end[op_index]
             super().check_completion(op_index)
             if total_delay > 0:

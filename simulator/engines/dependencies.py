@@ -117,6 +117,7 @@ def _build_order(workload: Workload) -> WorkloadOrder:
         columns = op_table.ranks, op_table.streams, op_table.dependencies, op_table.blocks_host
         new_dependencies = build(len(workload.sim_ranks), *columns)
         pairs = zip(op_table.sequence_indices, new_dependencies.is_compute, strict=True)
+        # Index -1 selects the 0 that `by_compute_op` appends.
         compute_indices = [
             sequence_index if is_compute else -1 for sequence_index, is_compute in pairs
         ]

@@ -22,8 +22,7 @@ from rehearsal.simulator.engines.longest_path import has_overlap
 from rehearsal.simulator.engines.slowdown import OverlapTracker
 from rehearsal.topologies.units import Seconds
 
-SendFn = Callable[[], Any]
-"""Begins to send a message, and returns the event that it has arrived."""
+SendFn = Callable[[], Any]  # starts a message and returns the event of its arrival
 
 
 def simulate_events(graph: OpGraph) -> OpTimes:
@@ -100,6 +99,7 @@ class StepSimulation:
         self.num_pending = graph.count_dependencies()
         now = clock.now
         self.ready = [now] * len(graph.device_time)
+        # An op that never ends keeps its negative end time, which signals a deadlock.
         self.end = [-1.0] * len(graph.device_time)
         self.host_start = [now] * len(graph.device_time)
         self.host_free = [now] * len(graph.ops_by_rank)
@@ -207,6 +207,7 @@ class StepSimulation:
     def record_end_and_count(self, op_index: int) -> None:
         """End an op, and complete the step if it was the last sink."""
         self.record_end(op_index)
+        # Every other op precedes a sink, so counting sinks is enough.
         if not self.successors[op_index]:
             self.num_open_sinks -= 1
             if not self.num_open_sinks and self.on_complete:
@@ -231,6 +232,7 @@ class StepSimulation:
         num_pending, ready = self.num_pending, self.ready
         now = self.end[op_index] = self.clock.now
         for successor in self.successors[op_index]:
+            # The clock only advances, so the last predecessor to end is also the latest.
             ready[successor] = now
             remaining = num_pending[successor] - 1
             num_pending[successor] = remaining

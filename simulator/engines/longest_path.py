@@ -149,6 +149,7 @@ def _topological_order(graph: OpGraph) -> list[int]:
             if not remaining:
                 order.append(next_op)
         for rank in ranks[op_index]:
+            # Take only the next op from the rank's iterator, if there is one.
             for next_op in programs[rank]:
                 num_pending[next_op] = remaining = num_pending[next_op] - 1
                 if not remaining:
@@ -222,6 +223,7 @@ def has_overlap(
     device_time = graph.device_time
     tolerance = _TIME_TOLERANCE * max(end, default=0.0)
     for program in graph.ops_by_rank:
+        # Shrink the intervals, so that a message that merely touches a kernel is no overlap.
         message_intervals = sorted(
             (end[i] - device_time[i] + tolerance, end[i] - tolerance)
             for i in program
@@ -229,7 +231,7 @@ def has_overlap(
         )
         if not message_intervals:
             continue
-        message_intervals.append((inf, inf))
+        message_intervals.append((inf, inf))  # a sentinel, so that `next` never fails
         remaining_intervals = iter(message_intervals)
         message_start, message_end = next(remaining_intervals)
         for op_index in program:
@@ -316,6 +318,7 @@ class _OverlapWalk:
                 return
             end_time, op_index = heappop(end_heap)
             if self.compute_fraction[op_index]:
+                # A message that started in the meantime may postpone the end.
                 is_final = self.intervals.changed_ranks.isdisjoint(graph.ranks[op_index])
                 if not is_final and (new_end := self.slowed_end(op_index)) > end_time:
                     heappush(end_heap, (new_end, op_index))

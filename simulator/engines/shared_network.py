@@ -130,6 +130,7 @@ class _SharedSimulation:
         self, tenant: NetworkTenant, on_complete: Callable[[], None]
     ) -> StepSimulation:
         """Build the simulation of a step that starts now."""
+        # The default argument binds each op's own traffic.
         send_fns: dict[int, SendFn] = {
             op_index: lambda traffic=traffic: traffic.run(self.network)  # type: ignore[misc]
             for op_index, traffic in tenant.traffic_by_op.items()

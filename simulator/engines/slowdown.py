@@ -120,6 +120,7 @@ class OverlapTracker:
             num_in_flight, running_op = self._num_in_flight, self._running_op
             for rank in self._ranks[op_index]:
                 num_in_flight[rank] += 1
+                # The slowdown is the same for any number of messages, so only the first counts.
                 if num_in_flight[rank] == 1:
                     self._message_end[rank] = end_time
                     if running_op[rank] != NO_OP:

@@ -141,6 +141,7 @@ def _candidate_estimates(
     if allowed.algorithm != AUTO:
         algorithm_estimates = tuner_estimates.get(allowed.algorithm, ())
         return _estimate_algorithm(pattern, size, group, allowed, algorithm_estimates)
+    # The library's estimates select the algorithm, even if the link fits time another faster.
     offered = allowed.offered or tuple(tuner_estimates)
     tuner_times = {
         name: _tuner_time(pattern, name, size, group)
@@ -233,6 +234,7 @@ def _estimate_algorithm(
     if not closed_forms or not tuner_estimates or group.nccl_topology is None:
         return closed_forms
     is_nccl_supported = any(tuner_estimate.is_enabled for tuner_estimate in tuner_estimates)
+    # Closed forms without a fit give way to NCCL's estimates below.
     estimates = [
         estimate
         if not is_nccl_supported or _is_fitted(allowed.algorithm, estimate.protocol, group)

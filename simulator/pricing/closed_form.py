@@ -163,6 +163,7 @@ def _round_loads(
     if algorithm.unsupported_reason(num_ranks, options):
         return ()
     num_passes = _ALL_PAIRS_PASSES.get((algorithm.pattern, algorithm.name), 0)
+    # With one colocated shard per rank, a push or pull is also an all-pairs pass.
     if algorithm.name == "sharded" and options.is_colocated:
         num_passes = int(options.num_servers in {None, num_ranks})
     if algorithm.name == "pairwise" and num_ranks <= _MAX_PAIRWISE_RANKS:
@@ -427,6 +428,7 @@ def _estimate_with_protocol(
         cost = algorithm.cost(size, group.num_ranks, replace(options, grain=grain))
     steps, latency = cost.steps, cost.steps * params.hop_latency
     time = collective_time(cost, params.hop_latency, bandwidth)
+    # Each rank also copies its own shard, which crosses no link.
     time = time + params.local_copy_ratio * size / group.num_ranks / bandwidth
     if group.nics is not None:
         # Tiny messages are latency-bound, so counting their NIC traffic is wasted.

@@ -77,15 +77,12 @@ from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import BytesPerSecond, FlopPerSecond, Ratio, Seconds
 
 _LIST_PATTERNS = frozenset({"all-gather", "reduce-scatter"})
-_LAYER_AXES = frozenset({"tensor", "context", "expert", "expert-inside"})
-"""Axes whose collectives a layer's Python code issues."""
+_LAYER_AXES = frozenset({"tensor", "context", "expert", "expert-inside"})  # issued by layers
 _FSDP_PATTERNS = frozenset({"all-gather", "reduce-scatter"})
 
+# Collectives recur from plan to plan, and a report asks for the selection of every message.
 _cached_collective_time = lru_cache(maxsize=4096)(selected_algorithm_time)
-"""The same for one plan, whose collectives come back in the next."""
-
 _cached_selection = lru_cache(maxsize=4096)(select_algorithm)
-"""The same for one plan, whose report asks for it at every message."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,9 +147,11 @@ class CostModel:
         """Return the timing of consecutive items, caching each by identity."""
         timings = []
         for item in items:
+            # Kernel timings do not depend on the mesh, so other layouts share their cache.
             cache = self._kernel_cache if isinstance(item, KernelWork) else self._item_cache
             key = (id(item), phase)
             entry = cache.get(key)
+            # In a copied cost model, the same id may belong to another object.
             if entry is None or entry[0] is not item:
                 entry = cache[key] = (item, self.item_timing(item, phase))
             timings.append(entry[1])
@@ -280,7 +279,7 @@ class CostModel:
         try:
             time = float(_cached_collective_time(*collective))
         except TypeError:  # a fit passes arrays, which are unhashable
-            time = selected_algorithm_time(*collective)  # type: ignore[arg-type]  # no send
+            time = selected_algorithm_time(*collective)  # type: ignore[arg-type]  # never a send
         if message.pattern in _LIST_PATTERNS and self.profile.part_copy:
             time = time + group.num_ranks * self.profile.part_copy
         return time
@@ -318,7 +317,7 @@ class CostModel:
             # TP all-reduces on V100 are slower than NCCL expects (dlperf-gpt-v100).
             return AllowedAlgorithms("ring")
         if name is None:
-            default = default_algorithm(message.pattern, self.cluster, self.profile)  # type: ignore[arg-type]  # no send
+            default = default_algorithm(message.pattern, self.cluster, self.profile)  # type: ignore[arg-type]  # never a send
             return AllowedAlgorithms(default, offered=offered)
         if message.axis in SMALL_MESSAGE_AXES and self._has_selection_model:
             return AllowedAlgorithms(offered=offered)
@@ -327,7 +326,7 @@ class CostModel:
         ranks_per_node = group_ranks_per_node(
             self.dims.device_layout("data"), self.cluster.devices_per_node
         )
-        options = CollectiveOptions(per_node=ranks_per_node)  # type: ignore[arg-type]  # a whole number
+        options = CollectiveOptions(per_node=ranks_per_node)  # type: ignore[arg-type]  # always an int
         if name == AUTO:
             name = default_algorithm(message.pattern, self.cluster, self.profile)
         return AllowedAlgorithms(name, offered=offered, options=options)
@@ -363,7 +362,7 @@ class CostModel:
         """Return the algorithm that a collective uses on a network graph."""
         group, allowed = self.comm_group(message), self.allowed_algorithms(message)
         return select_algorithm_on_graph(
-            message.pattern,  # type: ignore[arg-type]  # no send
+            message.pattern,  # type: ignore[arg-type]  # never a send
             message.bytes_accessed,
             group,
             allowed,

@@ -76,6 +76,7 @@ class DeviceRates:
     def gemm_efficiency(self) -> Ratio:
         """The fraction of the dtype's peak that large GEMMs achieve."""
         profile = self.profile
+        # The exponent is a bool: the second factor applies only without tensor cores.
         return profile.matrix_efficiency * (profile.vector_efficiency**self.uses_cuda_cores)
 
     @cached_property
@@ -262,8 +263,7 @@ def _call_formula(formula: Callable[..., Seconds], *dimensions: Count, **kwargs:
     return formula(*dimensions, **kwargs)
 
 
-_cached_formula_time = lru_cache(maxsize=4096)(_call_formula)
-"""The same for one plan, whose products come back in the next."""
+_cached_formula_time = lru_cache(maxsize=4096)(_call_formula)  # GEMMs recur across plans
 
 
 def _is_unaligned_bmm(kernel: KernelWork) -> Count:
@@ -276,6 +276,7 @@ def _is_unaligned_bmm(kernel: KernelWork) -> Count:
     then run at the fp32 CUDA-core rate is inferred from BigScience's head-size trials
     (chronicles-prequel.md). Libraries pad or split single GEMMs, so these are exempt.
     """
+    # Products stand for `and`, because the dimensions may be arrays.
     is_aligned = (kernel.columns % _ALIGNMENT_ELEMENTS == 0) * (
         kernel.inner % _ALIGNMENT_ELEMENTS == 0
     )

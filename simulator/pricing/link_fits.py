@@ -13,7 +13,6 @@ from rehearsal.topologies.profile import LinkFit, Profile
 from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, parse_quantity
 
 RDMA_KINDS = frozenset({"infiniband", "rdma"})
-"""Kinds of links over which adapters read and write the memory of other nodes."""
 
 _NVLINK = "nvlink"
 
@@ -76,9 +75,7 @@ def _fallback_rdma_fit(profile: Profile) -> LinkFit | None:
 
 def _first_fitted_link(kinds: Collection[str], profile: Profile) -> str:
     """Return the first fitted link of one of these kinds, or an empty string."""
-    catalogue_links = (
-        catalogue.link_names()
-    )  # host memory may be fitted but is not in the catalogue
+    catalogue_links = catalogue.link_names()  # host memory may be fitted but is not among them
     fitted = (name for name in profile.links if name in catalogue_links)
     return next((name for name in fitted if catalogue.get_link(name).kind in kinds), "")
 

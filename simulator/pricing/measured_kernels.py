@@ -18,7 +18,6 @@ from rehearsal.topologies.measured_kernels import KernelMeasurement, KernelTable
 from rehearsal.topologies.units import Bytes, Flop, Ratio, Seconds
 
 NUM_NEIGHBOURS = 5
-"""Measured kernels that are asked."""
 
 _DISTANCE_OFFSET = 0.05  # in log space; keeps the weight of an exact match finite
 

@@ -37,12 +37,11 @@ def scale_to_measured_step(plan: Plan, cost_model: CostModel) -> CostModel:
     measured = plan.device_step
     if measured is None:
         return cost_model
+    # The measured time already includes the host's overhead.
     no_host_profile = replace(
         cost_model.profile, host_forward=0.0, host_backward=0.0, host_pass=0.0, host_step=0.0
     )
-    single_device_model = replace(
-        cost_model, straggler_factor=1.0
-    )  # a single device has no stragglers
+    single_device_model = replace(cost_model, straggler_factor=1.0)  # one device has no stragglers
     compute_time = measured.time - _initial_pull_time(plan, single_device_model)
     if compute_time <= 0:
         problem = "is shorter than the parameter pull that it must include"

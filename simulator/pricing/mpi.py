@@ -13,8 +13,7 @@ from __future__ import annotations
 from rehearsal.simulator.cost_models.collectives.algorithm import CollectivePattern
 from rehearsal.topologies.units import Bytes, Count, parse_quantity
 
-SizeRules = tuple[tuple[str, str], ...]
-"""Algorithms, each up to the size that is too large for it; the last for all others."""
+SizeRules = tuple[tuple[str, str], ...]  # exclusive size limit and algorithm; the last has no limit
 
 _ANY_SIZE = "any"
 _DOUBLING, _HALVING, _TREE = "recursive-doubling", "halving-doubling", "tree"
@@ -71,6 +70,7 @@ def select_mpi_algorithm(
         name = _select_mpich(pattern, size, num_ranks, is_power_of_two=is_power_of_two)
     else:
         name = _select_open_mpi(pattern, size, num_ranks, num_nodes)
+    # The all-reduce schedules handle any rank count themselves.
     if name is None or is_power_of_two or pattern == "all-reduce":
         return name
     return _NON_POWER_OF_TWO_VARIANTS.get(name, name)

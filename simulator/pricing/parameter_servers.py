@@ -107,6 +107,7 @@ class ParameterServers:
         """Return `time` without the transfers between nodes."""
         if pattern == "pull":
             return self._latency + self._intra_node_copy_time(size)
+        # `size` is compressed, but gradients that a node reduces first are copied uncompressed.
         is_reduced_locally = self.is_remote and self.replicas_per_node > 1
         copy_time = self._intra_node_copy_time(
             self.compression_ratio * size if is_reduced_locally else size

@@ -222,6 +222,7 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
         minimum(large_message_bandwidth(fit, cluster.network) * num_nics, host_limit)
         for fit in network_fits
     ]
+    # Traffic to a NIC also passes through the GPU's fabric port.
     inter_node_bandwidths = [minimum(fabric_bandwidth, rate) for rate in nic_bandwidths]
     fabric_fit, network_fit = fabric_fits[0], network_fits[0]
     intra_node_latency = maximum(fabric_fit.hop, net_overhead_time(cluster))
@@ -252,6 +253,7 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
         lockstep_bandwidth = minimum(
             rank_bandwidth, _nics_per_adjacent_sender(cluster, num_adjacent_senders) * nic_rate
         )
+    # In context parallelism, adjacent GPUs all send at the same time.
     p2p_bandwidth = lockstep_bandwidth if axis == "context" else rank_bandwidth
     nics = NicBandwidths(
         nic_bandwidths[0],

@@ -157,6 +157,7 @@ def _compose_profile(
     clock_slowdown = values["site.clock"] if device.architecture in _POWER_LIMITED_ARCHS else 1.0
     fields["gemm_slowdown"] *= clock_slowdown
     fields["attention_slowdown"] = clock_slowdown
+    # An efficiency that the user states is final, so no layer may slow it down.
     if "memory_efficiency" in profile.stated:
         del fields["elementwise_slowdown"]
     if "attention_efficiency" in profile.stated:
@@ -197,6 +198,7 @@ def _software_fields(
         launch_slowdown *= values["software.zero_3_hooks"]
     fused_slowdown = values["software.fused_kernels"]
     elementwise_slowdown = values["software.eager_kernels"] if stack.is_eager else fused_slowdown
+    # Here and below, a bool exponent turns a factor into 1 where it does not apply.
     loss_slowdown = values["software.engine_loss"] ** stack.has_engine_loss
     has_host_overhead = not stack.is_xla_compiled
     return {

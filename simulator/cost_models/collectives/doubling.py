@@ -94,6 +94,7 @@ def _halving_steps(members: IntArray, size: float, *, accumulate: bool) -> list[
     blocks that it keeps instead of those that it gives away.
     """
     num_members = len(members)
+    # `x & -distance` rounds x down to the start of its aligned run of `distance` blocks.
     position = np.arange(num_members)
     distances = [num_members >> bit for bit in range(1, num_members.bit_length())]
     return [

@@ -1,8 +1,8 @@
 """Message schedules of pipelined collectives: chains, double binary trees and SHARP.
 
 An edge with delay d carries chunk p in round p + d. Rounds are identical until an edge starts or
-stops sending, so a few repeated rounds cover many chunks. The bandwidth-delay product `grain` sets
-the chunk size.
+stops sending, so a few repeated rounds cover many chunks. The bandwidth-delay product `grain`
+sets the chunk size.
 """
 
 from __future__ import annotations
@@ -91,6 +91,7 @@ def nvls_tree_all_reduce(
     local_sender, local_receiver = (grid.ravel() for grid in np.meshgrid(local_rank, local_rank))
     is_sent = local_sender != local_receiver
     sender, receiver = nodes[:, local_sender[is_sent]], nodes[:, local_receiver[is_sent]]
+    # The reduce moves each receiver's shard, and the broadcast each sender's.
     endpoints = sender.ravel(), receiver.ravel()
     intra_node_steps = [
         make_step(

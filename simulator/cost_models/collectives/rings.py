@@ -93,6 +93,7 @@ def build_ring_pass(  # noqa: PLR0913 - one pass serves seven algorithms
     if ring_size == 1:
         return []
     first_block = np.zeros(num_rings, np.int64) if first_block is None else first_block
+    # A reduce-scatter starts one shard back, so that each position ends with its own shard.
     blocks = partial(
         _ring_blocks,
         position=np.tile(np.arange(ring_size) + first_shard - int(accumulate), num_rings),

@@ -224,6 +224,7 @@ def _parameter_server_algorithms() -> list[CollectiveAlgorithm]:
     ]
 
 
+# The order matters: error messages list algorithms in it, and ties go to the first.
 COLLECTIVE_ALGORITHMS: dict[tuple[CollectivePattern, str], CollectiveAlgorithm] = {
     (algorithm.pattern, algorithm.name): algorithm
     for algorithm in (

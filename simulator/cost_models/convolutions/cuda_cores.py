@@ -14,20 +14,16 @@ from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds
 
 _TILE_ROWS: Count = 128
 
+# The columns of each tile, from the names of cuDNN's kernels (from memory), and the exponent of
+# `small_tiles` that gives its relative rate.
 _TILE_WIDTHS = ((128, 0.0), (64, 0.5), (32, 1.0))
-"""Columns of tiles of 128 rows, and the power of `small_tiles` that they reach.
-
-The widths are in the names of cuDNN's kernels (from memory).
-"""
 
 _WGRAD_SPLIT_K = (1, 2, 4, 8, 16, 32, 64, 128)
 
+# cuDNN 5 and 6 halve the tiles only if less than this fraction of the SMs has one: on a P100, 26
+# tiles of 128 x 128 take as long as 50, and 16 take less. The best of 0.30, 0.45 and 0.60 on the
+# rows that `ConvEfficiencies` is fitted on.
 _LOW_OCCUPANCY: Ratio = 0.45
-"""Of a device's units: cuDNN 5 and 6 halve tiles only if less than so many have one.
-
-Chosen among 0.30, 0.45 and 0.60, on the rows that `Shared` is fitted on: on a P100, 26
-tiles of 128 x 128 take as long as 50, and 16 less.
-"""
 
 
 def cuda_core_conv_time(kernel: KernelWork, shape: ConvShape, rates: ConvRates) -> Seconds:
@@ -38,11 +34,13 @@ def cuda_core_conv_time(kernel: KernelWork, shape: ConvShape, rates: ConvRates) 
         return maximum(unsplit_gemm_time(*dimensions, rates), transfer_time)
     if shape.direction == "input":
         time = maximum(_dgrad_time(kernel, shape, rates), transfer_time)
+        # A strided dgrad first zeroes the input gradient.
         zero_fill_bytes = (
             shape.dtype_bytes * shape.samples * shape.input_elements * (shape.stride > 1)
         )
         return time + memory_time(zero_fill_bytes, rates.gather_bandwidth)
     output_bytes: Bytes = shape.dtype_bytes * kernel.batch * kernel.rows * kernel.columns
+    # The traffic is in `transfer_time`; multiplying by 0 keeps the shape of an array.
     gemm_time = best_gemm_time(
         kernel.rows,
         kernel.columns,

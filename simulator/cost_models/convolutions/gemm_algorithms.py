@@ -21,21 +21,14 @@ from rehearsal.simulator.cost_models.formulas.convolution import direct_conv_tim
 from rehearsal.simulator.cost_models.formulas.elementwise import ceil, maximum, minimum
 from rehearsal.topologies.units import Bytes, Count, Seconds
 
+# Rows, columns and relative efficiency of the tile for few channels. The shape is from the names of
+# cuDNN's kernels (from memory); the efficiency is assumed to be that of the next larger tile.
 NARROW_TILE = (128, 32, 0.6)
-"""A tile of convolutions for few channels: rows, columns, relative efficiency.
-
-Its shape is in the names of cuDNN's kernels (from memory); its efficiency is taken to
-be that of the next larger tile.
-"""
 
 _VECTOR_LOAD_BYTES: Bytes = 16.0  # per thread and load instruction
 _GemmTimeFn = Callable[[KernelWork, ConvShape, ConvRates], Seconds]
 
-_CHANNEL_ALIGNMENT_BYTES: Bytes = 64.0
-"""Channels of one place are multiplied so many bytes at a time.
-
-In fp16, maps of 8 and 16 channels take as long as if they had 32.
-"""
+_CHANNEL_ALIGNMENT_BYTES: Bytes = 64.0  # in fp16, 8 or 16 channels take as long as 32
 
 _WGRAD_ACCUMULATOR_BYTES: Bytes = 4.0  # per element of a partial weight gradient
 
@@ -177,6 +170,7 @@ def estimate_im2col_gemm(
     )
     image_bytes = shape.dtype_bytes * shape.input_elements
     rows, inner = kernel.rows, kernel.inner
+    # The batch is the inner dimension of wgrad, and part of the rows otherwise.
     if shape.direction == "weight":
         inner = inner / shape.samples
     else:

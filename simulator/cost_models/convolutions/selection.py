@@ -55,18 +55,15 @@ CONV_ESTIMATORS: dict[str, _Estimator] = {
     "winograd": estimate_winograd,
     "fft": estimate_fft,
 }
-"""The variants of each algorithm, by name."""
 
+# F(4x4, 3x3) came with cuDNN 5.1, according to its release notes.
 CUDNN_5_0_ALGORITHMS = ("implicit-gemm", "gemm", "direct", "winograd-fused", "fft")
-"""What cuDNN had before 5.1, with which F(4x4, 3x3) came, by its release notes."""
 
-LEGACY_CONV_LIBRARIES = {"cudnn-5.0": CUDNN_5_0_ALGORITHMS}
-"""Algorithms of older libraries that a plan can name."""
+LEGACY_CONV_LIBRARIES = {"cudnn-5.0": CUDNN_5_0_ALGORITHMS}  # a plan can name these
 
-_VARIANT_ESTIMATORS = {"winograd-fused": estimate_fused_winograd}
-"""Parts of algorithms, for profiles that name them."""
+_VARIANT_ESTIMATORS = {"winograd-fused": estimate_fused_winograd}  # used only if named
 
-_MAX_WORKSPACE_BYTES: Bytes = parse_quantity("4 GiB", "B")  # workspace
+_MAX_WORKSPACE_BYTES: Bytes = parse_quantity("4 GiB", "B")
 
 _ANY_DTYPE_ALGORITHMS = frozenset({"implicit-gemm", "gemm"})
 
@@ -90,6 +87,7 @@ def _cached_selection(
     kernel: KernelWork, rates: ConvRates, algorithms: tuple[str, ...]
 ) -> ConvEstimate:
     """Cache the selection, which both timing and workspace estimates need."""
+    # False sorts first, so an oversized workspace is chosen only if no algorithm fits.
     return min(
         _candidate_estimates(kernel, rates, algorithms),
         key=lambda estimate: (estimate.workspace > _MAX_WORKSPACE_BYTES, estimate.time),

@@ -35,26 +35,13 @@ from rehearsal.simulator.cost_models.formulas.convolution import (
 from rehearsal.simulator.cost_models.formulas.elementwise import maximum
 from rehearsal.topologies.units import Bytes, Count, Ratio
 
+# Rate of fused F(2x2, 3x3) relative to a GEMM. Assumed before DeepBench was scored.
 FUSED_EFFICIENCY: Ratio = 0.8
-"""Of F(2x2, 3x3) in one kernel, beside that of a product: it transforms as well.
-
-Assumed; DeepBench's rows were scored with it afterwards.
-"""
-
-FUSED_TILE: Count = 32
-"""Rows and columns of its tile, which holds all 16 points.
-
-It counts where the profile has constants of single convolutions.
-"""
-
+FUSED_TILE: Count = 32  # rows and columns of a tile with all 16 points, in calibrated profiles
+# Fraction of a freshly transformed tensor that is read back from DRAM, in calibrated profiles.
+# Assumed; fitting it together with `ConvEfficiencies` hardly does better.
 CACHE_MISS_FRACTION: Ratio = 0.5
-"""What of a transformed tensor comes from memory there, where it was just written.
-
-Assumed: a fit of `Shared` with it hardly does better.
-"""
-
-FFT_TILE_SIZES = (16, 32, 64, 128)
-"""Sides of a transformed tile: cuDNN has 32 and, for whole maps, larger ones."""
+FFT_TILE_SIZES = (16, 32, 64, 128)  # cuDNN has 32, and larger ones for whole feature maps
 
 
 class ConvTransform(NamedTuple):
@@ -141,6 +128,7 @@ def estimate_fft(kernel: KernelWork, shape: ConvShape, rates: ConvRates) -> Iter
     """Yield one estimate for each FFT tile size that is large enough for the filter."""
     filter_size = max(shape.kernel_size)
     for tile_size in FFT_TILE_SIZES:
+        # A tile below twice the filter size is mostly overlap. The largest is always a candidate.
         if tile_size < 2 * filter_size and tile_size != max(FFT_TILE_SIZES):
             continue
         outputs_per_side = fft_outputs_per_side(tile_size, filter_size)

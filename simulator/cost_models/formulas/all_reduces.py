@@ -1,8 +1,8 @@
 """Rounds and traffic of each all-reduce algorithm.
 
 In the formulas, S is the buffer `size` per rank, n ≥ 1 is `num_ranks`, g is `per_node` (which
-divides n) and m is `num_nodes`. The bandwidth-delay product `grain` sets the number k of pipeline
-chunks. See `collectives.py` for the cost model and its limits.
+divides n) and m is `num_nodes`. The bandwidth-delay product `grain` sets the number k of
+pipeline chunks. See `collectives.py` for the cost model and its limits.
 """
 
 from __future__ import annotations
@@ -120,8 +120,7 @@ def nvls_tree_all_reduce(
     steps = 2 [g > 1] + those of two trees for S / g over n / g ranks
     port = 2 (g - 1) / g · S + that of the trees, wire = 2 (n - 1) S
 
-    Assumes: as `double_tree_all_reduce`; the ranks of a node send each other what its switch would
-    reduce.
+    Assumes: as `double_tree_all_reduce`; a node's ranks exchange what its switch would reduce.
 
     Source: NVLS tree of NVIDIA/nccl v2.30.7, src/graph/connect.cc; derived above.
 

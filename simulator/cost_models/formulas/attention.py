@@ -72,6 +72,7 @@ def attention_time(  # noqa: PLR0913 - shape, work per score and device rates
     1.5
     """
     num_key_tiles = ceil(num_keys / _TILE_SIZE)
+    # A mask cuts through the tiles on its diagonal, which adds half a tile on average.
     mean_tiles = minimum(num_key_tiles, mask_density * num_key_tiles + 0.5 * (mask_density < 1))
     max_tiles = minimum(num_key_tiles, 2 * mean_tiles) + ramp_tiles
     num_blocks = num_heads * ceil(num_queries / _TILE_SIZE)

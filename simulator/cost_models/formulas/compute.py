@@ -36,6 +36,9 @@ from rehearsal.topologies.units import (
     Seconds,
 )
 
+# Rows, columns and relative efficiency of the tiles in CUTLASS and cuBLAS. Halving a tile's area
+# costs about 10 % and quartering it 40 %, read roughly from the figure "tile efficiency" in
+# NVIDIA's Matrix Multiplication Background, section 3.
 GEMM_TILES: tuple[tuple[int, int, float], ...] = (
     (256, 128, 1.0),
     (128, 256, 1.0),
@@ -44,21 +47,12 @@ GEMM_TILES: tuple[tuple[int, int, float], ...] = (
     (128, 64, 0.6),
     (64, 64, 0.4),
 )
-"""Rows, columns and relative efficiency of the tiles that a library chooses among.
-
-Source: CUTLASS and cuBLAS ship these shapes; that halving a tile's area costs about a
-tenth and quartering it four tenths is NVIDIA's figure 'tile efficiency' (Matrix
-Multiplication Background, section 3), read roughly.
-"""
 
 FLOP_PER_MULTIPLY_ADD: Flop = 2.0
-"""What one multiply-add counts as; where dimensions become FLOP."""
 
 SPLIT_K_FACTORS = (1, 2, 4, 8, 32, 128, 512)
-"""Parts into which a library may cut the inner dimension to fill the device."""
 
-MIN_SPLIT_K_LENGTH = 256
-"""Inner parts shorter than this are not worth their extra pass."""
+MIN_SPLIT_K_LENGTH = 256  # shorter slices of the inner dimension are not worth the reduction
 
 _REFERENCE_TILE_AREA: Count = 128 * 256  # the tile to which `tile_time` refers
 _ROUNDING_TOLERANCE: Ratio = 1 + 1e-12
@@ -201,6 +195,7 @@ def best_gemm_time(  # noqa: PLR0913 - dimensions, bytes and the device
     )
     is_scalar = candidates is configs
     for tile_rows, tile_columns, efficiency, split_k in candidates:
+        # Conditions are multiplied, because `and` and `if` do not work on arrays.
         is_too_short = (split_k > 1) * (inner / split_k < MIN_SPLIT_K_LENGTH)
         reduction_time = (split_k > 1) * (2 * split_k + 2) * write_time
         if is_scalar:  # prune configs that cannot win even at their full rate

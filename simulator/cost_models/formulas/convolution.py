@@ -15,8 +15,7 @@ from rehearsal.simulator.cost_models.formulas.elementwise import ceil, maximum
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Flop, FlopPerSecond, Ratio
 from rehearsal.topologies.units import Seconds as Time
 
-COMPLEX64_BYTES: Bytes = 8.0
-"""A spectrum is kept in single precision, whatever the format of the tensors."""
+COMPLEX64_BYTES: Bytes = 8.0  # spectra are single precision, whatever the dtype of the tensors
 
 
 def num_output_tiles(height: Count, width: Count, tile_size: Count) -> Count:

@@ -20,27 +20,15 @@ from rehearsal.topologies.units import (
     Seconds,
 )
 
-PQ_CENTROIDS: Count = 256.0
-"""Centroids of each part, which a byte tells apart."""
-
-DISTANCE_BYTES: Bytes = 4.0
-"""Of a distance, and of each dimension of a centroid."""
-
-FLOP_PER_DIMENSION: Flop = FLOP_PER_MULTIPLY_ADD
-"""Of one dimension of a distance, in a product of queries and centroids."""
-
+PQ_CENTROIDS: Count = 256.0  # per subvector, so that a code is one byte
+DISTANCE_BYTES: Bytes = 4.0  # per distance, and per dimension of a centroid
+FLOP_PER_DIMENSION: Flop = FLOP_PER_MULTIPLY_ADD  # in the GEMM of queries and centroids
+# Fraction of the memory bandwidth that k-selection achieves, from the abstract of Johnson, Douze
+# and Jégou, Billion-scale similarity search with GPUs.
 SELECTION_EFFICIENCY: Ratio = 0.55
-"""Share of the memory's bandwidth at which the nearest are selected.
-
-Source: Johnson, Douze and Jégou, Billion-scale similarity search with GPUs, abstract.
-"""
-
+# Time of a Hamming comparison relative to a table lookup. In Faiss's benchs/README.md, SIFT1M takes
+# 1.272 ms if almost no code passes the filter, and 7.517 ms without the filter.
 HAMMING_TIME_RATIO: Ratio = 0.17
-"""Time to compare the bits of two codes, over that of looking a code up.
-
-Source: Faiss, benchs/README.md, SIFT1M: 1.272 ms where almost none pass, 7.517 ms
-without the comparison.
-"""
 
 
 def cell_search_time(

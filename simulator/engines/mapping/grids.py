@@ -63,6 +63,7 @@ def iter_snake_orders(
     sizes = boxes[0].shape if boxes else ()
     axes = tuple(range(len(sizes)))
     rotations = [axes[first:] + axes[:first] for first in axes]
+    # Orders of dimensions that give the same shape count as one.
     order_by_shape = {
         tuple(sizes[axis] for axis in axis_order): axis_order
         for axis_order in (*rotations, *(axis_order[::-1] for axis_order in rotations))

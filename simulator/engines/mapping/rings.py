@@ -24,8 +24,7 @@ from rehearsal.topologies.nvlink_domains import NvlinkDomainGraph
 # ring's position hardly changes its best order.
 _MAX_SEARCHES, _MAX_SEARCHES_SWITCHED = 64, 4
 
-NodeOrder = str | tuple[int, ...]
-"""Order of the nodes around a ring: `auto`, `rank`, or all of them."""
+NodeOrder = str | tuple[int, ...]  # `auto`, `rank`, or all nodes in ring order
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -50,6 +49,7 @@ class RingPlanner:
 
         Groups on the same nodes get the same node order.
         """
+        # Fewer than three devices have only one ring order.
         if self.node_order == "rank" or len(groups[0]) < 3:
             return list(groups)
         devices = np.array(groups)
@@ -74,6 +74,7 @@ class RingPlanner:
         if len(groups) <= max_searches or self.node_order != "auto":
             return {}
         devices = np.array(groups)
+        # A shape is a group's devices relative to the start of its first node.
         shapes = devices - devices[:, :1] // self._devices_per_node * self._devices_per_node
         groups_by_shape: dict[bytes, list[DeviceGroup]] = {}
         for shape, group in zip(shapes, groups, strict=True):

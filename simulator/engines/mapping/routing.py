@@ -67,6 +67,7 @@ def has_too_many_calls(
     num_simulated, num_total = microbatches
     num_calls = 0.0
     for sequence, num_ops in _ops_per_sequence(workload).items():
+        # Ops beyond a multiple of the micro-batch count run once per step.
         per_microbatch, per_step = divmod(num_ops, num_simulated)
         for item, _, count in iter_leaf_items(sequence.items, sequence.phase):
             message = item.message if isinstance(item, OverlappedMessage) else item
@@ -237,6 +238,7 @@ def _intra_node_axes(cost_model: CostModel) -> tuple[Axis, ...]:
     return tuple(
         axis
         for axis, (group_size, stride) in layouts.items()
+        # Blocks that divide the node size never straddle a node boundary.
         if not devices_per_node % (group_size * stride)
     )
 

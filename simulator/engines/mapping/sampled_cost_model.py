@@ -57,6 +57,7 @@ class _GraphSlowdowns:
             SentMessage(message, (SimulatedRank(0, stage, 0, ranks_per_stage),))
             for stage in self.routed_stages
         )
+        # Stages with the same groups, as for the `model` axis, are routed only once.
         message_by_groups = {
             tuple(self.builder.mesh.groups(message, stage_message.sim_ranks)): stage_message
             for stage_message in stage_messages

@@ -435,9 +435,10 @@ class TrafficBuilder:
 
     def _server_traffic(self, message: Message, groups: tuple[DeviceGroup, ...]) -> Traffic:
         """Return the traffic of a push or pull, which starts after its intra-node work."""
+        # This depends on the plan's servers, so it must stay out of the shared `traffic_cache`.
         key = (message.pattern, message.bytes_accessed, groups)
         if key not in self._server_traffic_cache:
-            assert self.servers is not None, "somebody has what is pushed"
+            assert self.servers is not None, "a push or pull needs parameter servers"
             first_node = self.mesh.first_device // self.endpoint_costs.devices_per_node
             devices, round_ = build_server_round(
                 message, groups, self.endpoint_costs, self.servers, first_node

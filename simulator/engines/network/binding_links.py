@@ -60,6 +60,7 @@ class _HopTable(NamedTuple):
         link = representative[self.link]
         order = np.lexsort((-self.load, link, self.flow))
         link, flow = link[order], self.flow[order]
+        # After sorting by descending load, the first row of each pair has the highest.
         is_first = np.ones(len(link), bool)
         is_first[1:] = (link[1:] != link[:-1]) | (flow[1:] != flow[:-1])
         return _HopTable(link, flow, self.load[order]).select(is_first)
@@ -148,6 +149,7 @@ def _merge_sequential_links(
     for first, last in pairwise(set_ends):
         is_in_set = (hops.flow >= first) & (hops.flow < last)
         set_hops = hops.select(is_in_set)
+        # Link hashes are sums, so subtracting the set's hops gives the hash without them.
         other_hashes = hashes - set_hops.link_hashes(len(hashes))
         representative = _first_with_same_hash(other_hashes, links)
         if np.array_equal(representative[links], links):

@@ -155,6 +155,7 @@ class ExpandedSimulation:
         self.num_endpoints = np.where(self.sender == self.receiver, 1, 2)
         self.num_ready = np.zeros(len(self.sender), np.int64)
         self.visits = _build_visits(self.sender, self.receiver, rounds, len(start_delays))
+        # The scalar path holds views of these arrays, so they must be updated in place.
         self.current_visit = self.visits.participant_offsets[:-1].copy()
         self.repetition = np.zeros(len(start_delays), np.int64)
         self.num_pending = np.zeros(len(start_delays), np.int64)
@@ -170,6 +171,7 @@ class ExpandedSimulation:
         message = self.visits.messages[positions]
         np.add.at(self.num_ready, message, 1)
         is_ready = self.num_ready[message] == self.num_endpoints[message]
+        # A message appears twice if both of its endpoints enter the round together.
         starting = _unique_keep_last(message[is_ready], len(self.num_ready))
         self.num_ready[starting] = 0
         self._call_after_delays(starting, self.latency[starting], self._start_messages)
@@ -271,6 +273,7 @@ def _build_visits(
     round_index = np.repeat(np.arange(len(rounds)), lengths)
     message = np.arange(len(sender))
     is_pair = sender != receiver
+    # One integer key sorts by participant, then by round.
     key = np.concatenate([sender, receiver[is_pair]]) * len(rounds)
     key += np.concatenate([round_index, round_index[is_pair]])
     message = np.concatenate([message, message[is_pair]])

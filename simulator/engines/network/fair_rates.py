@@ -187,6 +187,7 @@ class _LinkState:
         load = flows.broadcast_to_hops(flows.demand * level)
         self.spare_bandwidth -= np.bincount(link, load, len(self.spare_bandwidth))
         np.subtract.at(self.num_unsettled, link, 1)
+        # If both are one array, the line above has already updated the demand.
         if self.is_exact and self.demand is not self.num_unsettled:
             np.subtract.at(self.demand, link, flows.broadcast_to_hops(flows.demand))
 

@@ -77,7 +77,7 @@ class CoupledClassSolver:
         self._rate: Sequence[BytesPerSecond] = [0.0] * num_classes
         self._virtual_bytes: list[Bytes] = [0.0] * num_classes
         self._end_heaps: list[list[tuple[Bytes, int, Any]]] = [[] for _ in range(num_classes)]
-        self._tie_breaker = count()
+        self._tie_breaker = count()  # keeps the heaps from comparing events
         self._last_update: Seconds = clock.now
         self._timer_time: Seconds = _INFINITY
 
@@ -125,6 +125,7 @@ class CoupledClassSolver:
 
     def _on_timer(self, timer_time: Seconds) -> None:
         """End the flows whose last byte has arrived."""
+        # Timers cannot be cancelled, so a superseded one still fires.
         if timer_time != self._timer_time:
             return
         self._timer_time = _INFINITY
@@ -137,7 +138,7 @@ class CoupledClassSolver:
                 self._num_flows[flow_class] -= 1
                 heapq.heappop(end_heap)[2].succeed()
             if not end_heap:
-                self._virtual_bytes[flow_class] = 0.0
+                self._virtual_bytes[flow_class] = 0.0  # restart the count to keep its precision
         self._update_rates()
 
 

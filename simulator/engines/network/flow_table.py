@@ -147,6 +147,7 @@ def connected_flows(flows: Flows, links: BoolArray) -> BoolArray:
     is_reached = links.copy()
     counts = np.diff(flows.offsets)
     while True:
+        # `reduceat` is wrong for empty segments, so every flow must have a link.
         updated: BoolArray = np.logical_or.reduceat(is_reached[flows.link], flows.offsets[:-1])
         if updated.all() or np.array_equal(updated, is_connected):
             return updated

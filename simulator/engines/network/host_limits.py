@@ -76,6 +76,7 @@ class _HostLimitedRouter:
     def routes(self, pairs: ArrayLike, *, bundled: bool = False) -> Routes:
         routes = self.graph.routes(pairs, bundled=bundled)
         nodes = np.asarray(pairs, np.int64).reshape(-1, 2) // self.limits.endpoints_per_node
+        # The total limit comes first in `_rates`, and is the only one for other messages.
         num_limits = len(self._rates) if self.is_collective else self.limits.total < inf
         is_inter_node = nodes[:, 0] != nodes[:, 1]
         link_offsets = self._num_nodes * np.arange(2 * num_limits)
@@ -102,6 +103,4 @@ class _HostLimitedRouter:
         return f"host of node {virtual_index % self._num_nodes}"
 
 
-_cached_limited_router = lru_cache(maxsize=4)(
-    _HostLimitedRouter
-)  # all traffic shares one router's arrays
+_cached_limited_router = lru_cache(maxsize=4)(_HostLimitedRouter)  # all traffic shares its arrays

@@ -25,11 +25,9 @@ _RATE_TOLERANCE = 1.0 - 2.0**-42  # also for a link's bandwidth
 _MAX_CACHED_FLOWS = 64  # per set
 _MAX_CACHED_SETS = 10_000
 
+# Rate and bottleneck link by route id. Holding the route keeps its id from being reused.
 _CachedRates = Mapping[int, tuple[BytesPerSecond, int, "FlowRoute"]]
-"""Rate of each route, the link that holds it back, and itself, so that it lives on."""
-
-FlowsByLink = Mapping[int, Mapping["Flow", Ratio]]
-"""Flows on every link, with the share of their rate there."""
+FlowsByLink = Mapping[int, Mapping["Flow", Ratio]]  # with the fraction of each flow's rate
 
 
 class RateCache:
@@ -67,7 +65,7 @@ class RateCache:
 
 def _connected_flows(flows_by_link: FlowsByLink, links: Iterable[int]) -> Collection[Flow] | None:
     """Return the flows connected to `links`, or None if there are too many to cache."""
-    connected: dict[Flow, None] = {}
+    connected: dict[Flow, None] = {}  # an ordered set, so that results are reproducible
     queue = list(links)
     seen = set(queue)
     for link in queue:  # the list grows during the iteration
@@ -115,6 +113,7 @@ def _redistribute(
             if len(flows_by_link[link]) > 1:
                 shared_links[link] = None
     _progressive_fill(flows_by_link, bandwidth, shared_links)
+    # Flows that no shared link limits run at their own maximum.
     for flow in flows:
         if flow.new_rate < 0.0:
             flow.new_rate = flow.route.max_rate

@@ -58,6 +58,7 @@ class RingCosts(NamedTuple):
         """Return the index of the first cheapest order."""
         scale = max(float(self.busiest.max(initial=0.0)), np.finfo(float).tiny)
         rounded = [np.round(cost / scale, _COST_DIGITS) for cost in self]
+        # `lexsort` sorts by its last key first.
         return int(np.lexsort((rounded[1], rounded[0]))[0])
 
 
@@ -180,6 +181,7 @@ class RingSearch:
         (busiest,), (total,) = self.costs(orders[most_promising : most_promising + 1])
         slack = busiest * 10.0**-_COST_DIGITS
         is_candidate = lower_bounds.total < total - slack
+        # Ties go to the first order, so only earlier ones can win with an equal cost.
         is_candidate[: most_promising + 1] |= (
             lower_bounds.total[: most_promising + 1] <= total + slack
         )

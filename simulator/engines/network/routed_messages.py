@@ -24,7 +24,7 @@ from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, fact
 from rehearsal.topologies.graphs.routing import Routes
 from rehearsal.topologies.units import Seconds
 
-MAX_CACHED_MESSAGES = 20_000  # in distinct rounds
+MAX_CACHED_MESSAGES = 20_000  # without repetitions
 
 
 def reduction_tree_routes(

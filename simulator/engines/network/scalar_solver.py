@@ -26,8 +26,7 @@ TIME_TOLERANCE = 2.0**-48  # relative; flows that end this close end together
 _RATE_TOLERANCE: Ratio = 2.0**-46  # smaller relative changes are ignored
 _INFINITY = float("inf")
 
-OnEnd = Callable[[Any], None]
-"""Told the places of those flows that end in one instant, a list or an array."""
+OnEnd = Callable[[Any], None]  # gets a list or array of the indices of flows that end together
 
 
 class FlowRoute(NamedTuple):
@@ -154,6 +153,7 @@ class ScalarSolver:
         """
         self.clock, self._call = clock, clock.call
         self.num_solved = 0
+        # A memory view yields Python floats, which are faster than NumPy scalars.
         self._bandwidth: Sequence[BytesPerSecond] = bandwidth.data
         self._flows_by_link: dict[int, dict[Flow, Ratio]] = {}  # with each fraction
         self._rate_cache = RateCache(self._flows_by_link, self._bandwidth)
@@ -253,6 +253,7 @@ class ScalarSolver:
         flows_by_link, route = self._flows_by_link, flow.route
         for link in route.links:
             self._cancel_reservation(link)
+        # While a solve is pending, the current rates are out of date.
         has_room = not self._is_solve_pending and self._has_room(route)
         for link, fraction in route.hops:
             if link in flows_by_link:
@@ -348,6 +349,7 @@ class ScalarSolver:
             check_time, _, flow = end_heap[0]
             if flow.scheduled_check == check_time == flow.end:
                 break
+            # The entry is stale: drop it, and push it again if the flow merely ends later.
             heapq.heappop(end_heap)
             if flow.scheduled_check == check_time:
                 self._schedule_check(flow)
@@ -358,6 +360,7 @@ class ScalarSolver:
 
     def _on_timer(self, timer_time: Seconds) -> None:
         """End the flows in the heap whose last byte has arrived."""
+        # Timers cannot be cancelled, so a superseded one still fires.
         if timer_time != self._timer_time:
             return
         latest = max(self.clock.now * (1.0 + TIME_TOLERANCE), self._timer_time)

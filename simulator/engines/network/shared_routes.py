@@ -199,9 +199,8 @@ class FairRateTable:
             if len(unsettled):
                 settled_loads = load_per_rate[settled]
                 spare = spare - (rates[settled] * num_flows[settled]) @ settled_loads
-                demand = (
-                    demand - num_flows[settled] @ settled_loads
-                )  # exact, thanks to quantization
+                # Not in place: at first `demand` is `self._demand`. Quantization keeps it exact.
+                demand = demand - num_flows[settled] @ settled_loads
         return rates / self._scale
 
 

@@ -136,6 +136,7 @@ class Traffic:
             GraphError: Groups differ in size or are not in the network, or in-network reduction
                 finds no tree of switches.
         """
+        # Each group has one more participant, its switch, which never has a delay.
         start_delays = np.zeros(sum(map(len, groups)) + len(groups))
         if delays:
             start_delays[:] = [

@@ -153,6 +153,7 @@ class VectorSolver:
 
     def _occupy_links(self, links: IntArray) -> None:
         """Count new flows on `links`, which may contain duplicates."""
+        # `+=` on a fancy index would count a repeated link only once.
         np.add.at(self._flows_per_link, links, 1)
         self.num_hops += len(links)
 
@@ -210,7 +211,7 @@ class VectorSolver:
     def _make_contended(self, flow_id: int) -> None:
         """Move the remainder of an uncontended flow into the flow table."""
         flow = self._uncontended.pop(flow_id)
-        assert flow is not None, "it was under way"
+        assert flow is not None, "only an active flow is listed on its links"
         bytes_sent = flow.size * min(flow.progress(self.clock.now), 1.0)
         self._vacate_links(flow.link)
         self._finished_bytes[flow.link] += flow.fraction * bytes_sent
@@ -258,9 +259,11 @@ class VectorSolver:
         if timer.value != self._timer_id:
             return
         table, ends = self._table, self._table.end_times()
+        # At least the first flow ends, even if rounding made the timer fire early.
         is_finished = ends <= max(self.clock.now * (1.0 + TIME_TOLERANCE), ends.min())
         batch_ids, indices = table.batch_id[is_finished], table.batch_index[is_finished]
         links = self._remove(is_finished, table.size[is_finished])
+        # The few flows that remain are cheaper in the scalar solver.
         if 0 < len(table.flows.link) <= MAX_SCALAR_SOLVER_HOPS:
             for flow in self._extract(np.ones(len(table), bool)):
                 self._start_scalar(flow)

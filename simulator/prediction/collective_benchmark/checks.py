@@ -35,6 +35,7 @@ def validate_collective_plan(sections: Mapping[str, Section | str]) -> list[Plan
             problem = "applies only to training steps, not to a single collective"
             issues.append(PlanIssue(f"cluster.{name}", problem, "remove it"))
     issues += _check_names(collective)
+    # These checks assume valid names and a valid cluster.
     if not issues:
         issues += _check_ranks(collective, cluster)
         issues += _check_ring_order(collective, cluster)

@@ -182,7 +182,7 @@ def _library_algorithm(
 ) -> str:
     """Return the algorithm that the devices' library selects."""
     options = collective_options(plan.collective, plan.cluster)
-    pattern: CollectivePattern = message.pattern  # type: ignore[assignment]  # no send
+    pattern: CollectivePattern = message.pattern  # type: ignore[assignment]  # never a send
     group, allowed = resolve_group_and_algorithms(plan, profile, pattern, AUTO, options)
     return select_algorithm_on_graph(
         pattern, message.bytes_accessed, group, allowed, has_switches=has_switches(router)
@@ -197,7 +197,7 @@ def _ideal_estimate(
     if ideal_clusters is None:
         return None
     options = collective_options(plan.collective, plan.cluster)
-    pattern: CollectivePattern = message.pattern  # type: ignore[assignment]  # no send
+    pattern: CollectivePattern = message.pattern  # type: ignore[assignment]  # never a send
 
     def estimate_on(index: int) -> CollectiveEstimate:
         group, allowed = resolve_group_and_algorithms(
@@ -219,7 +219,7 @@ def _route_pattern(
     ranks: DeviceGroup,
 ) -> _RoutedPattern:
     """Select the algorithm of a pattern and route its traffic."""
-    message = Message(pattern, pattern, "data", size)  # type: ignore[arg-type]  # or a gather
+    message = Message(pattern, pattern, "data", size)  # type: ignore[arg-type]  # also gather and scatter
     if algorithm == AUTO:
         algorithm = builder.library_algorithm(message)
     ideal_estimate = builder.ideal_estimate(message, algorithm)
@@ -236,4 +236,5 @@ def _pattern_times(
         return [num_calls * traffic.isolated_time() for traffic in traffic_by_pattern]
     all_calls = [traffic for traffic in traffic_by_pattern for _ in range(num_calls)]
     end_times = simulate_collective_series(all_calls, background, builder)
+    # A pattern ends with its last call and starts where the previous pattern ended.
     return [end - start for start, end in pairwise([0.0, *end_times[num_calls - 1 :: num_calls]])]

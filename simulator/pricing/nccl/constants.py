@@ -156,11 +156,7 @@ NVLINK_DOMAINS: dict[Generation, NvlinkDomain] = {
     "hopper": NvlinkDomain(12, 8, 40 * _GB_PER_S, 60 * _GB_PER_S, 5),
     "blackwell": NvlinkDomain(16, 8, 80 * _GB_PER_S, 90 * _GB_PER_S, 6),
 }
-NVL72_DOMAIN = NvlinkDomain(
-    16, 32, 20 * _GB_PER_S, 40 * _GB_PER_S, 6
-)  # GB200 NVL72: more than 8 GPUs
-MAX_GPUS_PER_BOARD: Count = 8
-"""GPUs of one host; a domain of more is a rack."""
-MAX_NVLS_GATHER_RANKS: Count = 32
-"""Ranks whose all-gathers and reduce-scatters switches help with."""
+NVL72_DOMAIN = NvlinkDomain(16, 32, 20 * _GB_PER_S, 40 * _GB_PER_S, 6)  # GB200 NVL72
+MAX_GPUS_PER_BOARD: Count = 8  # a larger NVLink domain is a rack
+MAX_NVLS_GATHER_RANKS: Count = 32  # larger all-gathers and reduce-scatters do not use NVLS
 INFINITY: Seconds = float("inf")

@@ -28,8 +28,7 @@ from rehearsal.topologies.units import Bytes, Ratio, Seconds
 Architecture = Literal["cdna-2", "cdna-3", "cdna-4"]
 
 AMD_ARCHITECTURES: dict[str, Architecture] = {name: name for name in get_args(Architecture)}
-AMD_ARCHITECTURES["cdna"] = "cdna-3"
-"""Architectures by what data sheets call them."""
+AMD_ARCHITECTURES["cdna"] = "cdna-3"  # for data sheets that give no generation
 
 _CORRECTION_BASE_BYTES: Bytes = 64.0  # size of the first entry of f; each next entry doubles it
 _BASE_LATENCIES_US = (12, 12, 17)  # LL, LL128 and Simple

@@ -182,6 +182,7 @@ def _estimate_ring(
     inter_node_steps = num_passes * (num_nodes - 1)
     step_latency = num_passes * intra_node_latency + inter_node_steps * network_latency
     plugin_latency = _plugin_latency(inter_node_steps, protocol, comm)
+    # This is the only use of `size`; `canonical_size` relies on that.
     if protocol == "simple" and pattern == "all-reduce":
         is_large = size >= _PLATEAU_MIN_BYTES * comm.num_active_channels * num_ranks
         plateau_factor = (
@@ -250,6 +251,7 @@ def _estimate_nvls(pattern: CollectivePattern, comm: Communicator, nvls: Channel
     bandwidth = (
         num_channels * min(rate, nvls.inter_node_bw) * num_ranks / (num_passes * (num_ranks - 1))
     )
+    # The bandwidth is at least 1 B/s, because even a disabled estimate divides by it.
     return TunerEstimate(
         "in-network", "simple", constants.NVLS_LATENCY, max(bandwidth, 1), is_enabled=is_enabled
     )
