@@ -61,10 +61,8 @@ class SharedCoreTracker(OverlapTracker):
             total_delay = self._expected_end[op_index] - self._nominal_end[op_index]
             super().check_completion(op_index)
             if total_delay > 0:
-                self.contention_delay[op_index], self.overlap_delay[op_index] = (
-                    contention_delay,
-                    total_delay - contention_delay,
-                )
+                self.contention_delay[op_index] = contention_delay
+                self.overlap_delay[op_index] = total_delay - contention_delay
             self._schedule_rebalance()
         else:
             super().check_completion(op_index)

@@ -74,9 +74,7 @@ class _SequenceLookups(NamedTuple):
 class WorkloadOrder:
     """The dependencies of a workload's ops, and the kernel sequence of each op.
 
-    Fields:
-        is_message: Whether each op slows the kernels of its ranks. Pushes and pulls do not, because
-            they run on copy engines.
+    See `OverlapModel` for `is_message`.
     """
 
     sequences: tuple[KernelSequence, ...]
@@ -118,23 +116,14 @@ def _build_order(workload: Workload) -> WorkloadOrder:
         new_dependencies = build(len(workload.sim_ranks), *columns)
         pairs = zip(op_table.sequence_indices, new_dependencies.is_compute, strict=True)
         # Index -1 selects the 0 that `by_compute_op` appends.
-        compute_indices = [
-            sequence_index if is_compute else -1 for sequence_index, is_compute in pairs
-        ]
-        _OP_TABLE_CACHE[op_table] = (
-            new_dependencies,
-            _SequenceLookups(
-                _make_lookup(op_table.sequence_indices), _make_lookup(compute_indices)
-            ),
-        )
+        by_compute_op = _make_lookup([index if is_compute else -1 for index, is_compute in pairs])
+        lookups = _SequenceLookups(_make_lookup(op_table.sequence_indices), by_compute_op)
+        _OP_TABLE_CACHE[op_table] = (new_dependencies, lookups)
     dependencies, lookups = _OP_TABLE_CACHE[op_table]
     is_message = dependencies.is_communication
     if copy_sequences := _copy_engine_sequences(workload.sequences):
         flagged_ops = zip(is_message, op_table.sequence_indices, strict=True)
-        is_message = [
-            is_communication and sequence_index not in copy_sequences
-            for is_communication, sequence_index in flagged_ops
-        ]
+        is_message = [flag and index not in copy_sequences for flag, index in flagged_ops]
     return WorkloadOrder(
         workload.sequences, op_table.sequence_indices, is_message, dependencies, lookups
     )
@@ -162,9 +151,8 @@ def _build_dependencies(
     last_op_by_stream: list[dict[str, int]] = [{} for _ in range(num_ranks)]
     is_chain = [True] * num_ranks  # so far, each op waits for the one before
     is_serialized = True
-    for op_index, (stream, predecessors, op_ranks) in enumerate(
-        zip(streams, dependencies, ranks, strict=True)
-    ):
+    rows = zip(streams, dependencies, ranks, strict=True)
+    for op_index, (stream, predecessors, op_ranks) in enumerate(rows):
         for rank in op_ranks:
             last_on_stream, program = last_op_by_stream[rank], ops_by_rank[rank]
             if program and not (is_chain[rank] and program[-1] in predecessors):
@@ -179,9 +167,7 @@ def _build_dependencies(
         num_predecessors[op_index] = len(predecessors)
         for predecessor in predecessors:
             successors[predecessor].append(op_index)
-    bursts = (
-        burst for program in ops_by_rank for burst in _iter_message_bursts(program, is_compute)
-    )
+    bursts = (burst for ops in ops_by_rank for burst in _iter_message_bursts(ops, is_compute))
     return Dependencies(
         list(map(tuple, successors)),  # the garbage collector skips int tuples
         num_predecessors,

@@ -33,19 +33,17 @@ def simulate_events(graph: OpGraph) -> OpTimes:
     """
     overlap = graph.overlap
     if overlap is not None and overlap.is_serialized and overlap.shared_cores == inf:
-        without_overlap = _simulate(replace(graph, overlap=None))
-        if not has_overlap(
-            graph, without_overlap.ready, without_overlap.host_start, without_overlap.end, overlap
-        ):
-            return without_overlap.to_times()
-    return _simulate(graph).to_times()
+        times = _simulate(replace(graph, overlap=None))
+        if not has_overlap(graph, times.ready, times.host_start, times.end, overlap):
+            return times
+    return _simulate(graph)
 
 
-def _simulate(graph: OpGraph) -> StepSimulation:
+def _simulate(graph: OpGraph) -> OpTimes:
     simulation = StepSimulation(Clock(), graph, {})
     simulation.start()
     simulation.clock.run()
-    return simulation
+    return simulation.to_times()
 
 
 class StepSimulation:
@@ -119,18 +117,13 @@ class StepSimulation:
 
     def to_times(self) -> OpTimes:
         """Return the times recorded so far."""
-        overlap_delay, contention_delay = {}, {}
-        if self.overlap_tracker is not None:
-            overlap_delay, contention_delay = (
-                self.overlap_tracker.overlap_delay,
-                self.overlap_tracker.contention_delay,
-            )
+        tracker = self.overlap_tracker
         return OpTimes(
             self.ready,
             self.end,
             self.network_time,
-            overlap_delay,
-            contention_delay,
+            {} if tracker is None else tracker.overlap_delay,
+            {} if tracker is None else tracker.contention_delay,
             self.host_start,
         )
 
@@ -171,9 +164,8 @@ class StepSimulation:
         elif overlap_tracker is None:
             self.clock.call_at(end_time, self.end_op, op_index)
         elif overlap_tracker.compute_fraction[op_index]:
-            overlap_tracker.start_compute(
-                op_index, max(self.ready[op_index], launch_time), end_time
-            )
+            start_time = max(self.ready[op_index], launch_time)
+            overlap_tracker.start_compute(op_index, start_time, end_time)
         elif self.device_time[op_index]:
             self.clock.call_at(end_time, overlap_tracker.end_message, op_index)
             # A message is in flight for the last `device_time` seconds of its op.

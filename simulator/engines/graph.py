@@ -122,13 +122,10 @@ def build_graph(
     order = get_workload_order(workload)
     dependencies = order.dependencies
     sequence_timings = [timings[sequence] for sequence in order.sequences]
-    device_time = [float(timing.device_time) for timing in sequence_timings]
-    end_if_idle = [float(timing.end_if_idle) for timing in sequence_timings]
-    host_time = [float(timing.host_time) for timing in sequence_timings]
     return OpGraph(
-        order.by_op(device_time),
-        order.by_op(end_if_idle),
-        order.by_op(host_time),
+        order.by_op([float(timing.device_time) for timing in sequence_timings]),
+        order.by_op([float(timing.end_if_idle) for timing in sequence_timings]),
+        order.by_op([float(timing.host_time) for timing in sequence_timings]),
         dependencies.successors,
         dependencies.num_predecessors,
         dependencies.ops_by_rank,

@@ -41,7 +41,6 @@ class MessageIntervals:
     __slots__ = ("_by_rank", "_graph", "_overlap", "changed_ranks")
 
     def __init__(self, graph: OpGraph, overlap: OverlapModel) -> None:
-        """Start without messages."""
         self._graph = graph
         self._overlap = overlap
         self._by_rank: list[list[TimeInterval]] = [[] for _ in graph.ops_by_rank]
@@ -70,13 +69,10 @@ class MessageIntervals:
         if not intervals:
             return 0.0
         if len(intervals) > 1:
-            intervals = _merge_intervals(
-                interval for interval in intervals if interval[1] > start_time
-            )
+            intervals = _merge_intervals(span for span in intervals if span[1] > start_time)
         slowdown = self._overlap.slowdown * self._overlap.compute_fraction[op_index]
-        return _delay_from_intervals(
-            start_time, self._graph.device_time[op_index], slowdown, intervals
-        )
+        duration = self._graph.device_time[op_index]
+        return _delay_from_intervals(start_time, duration, slowdown, intervals)
 
 
 def _delay_from_intervals(
@@ -117,15 +113,11 @@ def longest_path(graph: OpGraph) -> OpTimes:
         if not graph.topological_order:
             graph.topological_order.extend(_topological_order(graph))
         if len(graph.topological_order) == num_ops:
-            without_overlap = _times_without_overlap(graph)
+            times = _times_without_overlap(graph)
             if overlap is None or not has_overlap(
-                graph,
-                without_overlap.ready,
-                without_overlap.host_start,
-                without_overlap.end,
-                overlap,
+                graph, times.ready, times.host_start, times.end, overlap
             ):
-                return without_overlap
+                return times
     walk = _OverlapWalk(graph, overlap or OverlapModel(0.0, [0.0] * num_ops, [False] * num_ops))
     walk.run()
     return OpTimes(
@@ -162,11 +154,8 @@ def _times_without_overlap(graph: OpGraph) -> OpTimes:
     """Return the op times if no message slows any kernel."""
     device_time, end_if_idle, host_time = graph.device_time, graph.end_if_idle, graph.host_time
     successors, ranks, blocks_host = graph.successors, graph.ranks, graph.blocks_host
-    ready, end, host_start = (
-        [0.0] * len(device_time),
-        [-1.0] * len(device_time),
-        [0.0] * len(device_time),
-    )
+    num_ops = len(device_time)
+    ready, end, host_start = [0.0] * num_ops, [-1.0] * num_ops, [0.0] * num_ops
     host_free = [0.0] * len(graph.ops_by_rank)
     for op_index in graph.topological_order:
         start_time, op_ranks = ready[op_index], ranks[op_index]
@@ -179,10 +168,8 @@ def _times_without_overlap(graph: OpGraph) -> OpTimes:
                 launch_time = start_time
             host_free[rank] = launch_time + host_time[op_index]
         host_start[op_index] = launch_time
-        end_time, launch_bound_end = (
-            start_time + device_time[op_index],
-            launch_time + end_if_idle[op_index],
-        )
+        end_time = start_time + device_time[op_index]
+        launch_bound_end = launch_time + end_if_idle[op_index]
         if launch_bound_end > end_time:  # noqa: PLR1730 - faster than max
             end_time = launch_bound_end
         end[op_index] = end_time
@@ -199,9 +186,8 @@ def _launch_on_all_ranks(
     ranks, blocks_host = graph.ranks[op_index], graph.blocks_host[op_index]
     launch_time = max(ready if blocks_host else 0.0, *(host_free[rank] for rank in ranks))
     for rank in ranks:
-        host_free[rank] = (launch_time if blocks_host else host_free[rank]) + graph.host_time[
-            op_index
-        ]
+        start_time = launch_time if blocks_host else host_free[rank]
+        host_free[rank] = start_time + graph.host_time[op_index]
     return launch_time
 
 
@@ -280,11 +266,8 @@ class _OverlapWalk:
     def launch_ops(self, rank: int) -> None:
         """Let a rank's host launch ops until it reaches one that blocks it."""
         graph, num_pending, host_start = self.graph, self.num_pending, self.host_start
-        program, blocks_host, host_time = (
-            graph.ops_by_rank[rank],
-            graph.blocks_host,
-            graph.host_time,
-        )
+        program = graph.ops_by_rank[rank]
+        blocks_host, host_time = graph.blocks_host, graph.host_time
         position, free_time = self.program_counter[rank], self.host_free[rank]
         while position < len(program):
             op_index = program[position]
@@ -301,12 +284,8 @@ class _OverlapWalk:
 
     def visit_all(self) -> None:
         """Start ready ops and end the earliest one, until none is left."""
-        graph, startable, end_heap, num_pending = (
-            self.graph,
-            self.startable,
-            self.end_heap,
-            self.num_pending,
-        )
+        graph, startable, end_heap = self.graph, self.startable, self.end_heap
+        num_pending = self.num_pending
         ready, successors, started = self.ready, graph.successors, self.started
         while True:
             while startable:

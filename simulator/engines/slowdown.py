@@ -85,9 +85,8 @@ class OverlapTracker:
         elif len(ranks) == 1 and self._message_end[ranks[0]] <= end_time:
             # No check is needed: the message ends first, and its end updates the op.
             self._rate[op_index] = rate = 1.0 / (1.0 + slowdown * self.compute_fraction[op_index])
-            self._expected_end[op_index] = max(
-                start_time + self._remaining_time[op_index] / rate, end_time
-            )
+            slowed_end = start_time + self._remaining_time[op_index] / rate
+            self._expected_end[op_index] = max(slowed_end, end_time)
         else:
             self.update_rate(op_index, slowdown)
             self.schedule_check(op_index)
@@ -139,9 +138,8 @@ class OverlapTracker:
                         self.schedule_check(compute_op)
                 elif compute_op != NO_OP:
                     is_single_rank = len(self._ranks[compute_op]) == 1
-                    self.update_rate(
-                        compute_op, 0.0 if is_single_rank else self.current_slowdown(compute_op)
-                    )
+                    slowdown = 0.0 if is_single_rank else self.current_slowdown(compute_op)
+                    self.update_rate(compute_op, slowdown)
         self._on_op_end(op_index)
 
     def current_slowdown(self, op_index: int) -> Ratio:

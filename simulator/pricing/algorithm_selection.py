@@ -81,9 +81,7 @@ def _with_nccl_protocol(
     """Label an estimate with NCCL's protocol, since one fit may cover several."""
     if estimate.protocol not in PROTOCOLS or estimate.algorithm not in tuner_estimates:
         return estimate
-    fastest = min(
-        tuner_estimates[estimate.algorithm], key=lambda tuner_estimate: tuner_estimate.time(size)
-    )
+    fastest = min(tuner_estimates[estimate.algorithm], key=lambda option: option.time(size))
     return estimate._replace(protocol=fastest.protocol)
 
 
@@ -134,9 +132,8 @@ def _candidate_estimates(
     if allowed.algorithm == AUTO and group.backend:
         num_ranks, num_nodes = group.num_ranks, group.num_nodes
         name = select_mpi_algorithm(group.backend, pattern, size, num_ranks, num_nodes) or AUTO
-        return list(
-            iter_closed_form_estimates(pattern, size, group, allowed._replace(algorithm=name))
-        )
+        selected = allowed._replace(algorithm=name)
+        return list(iter_closed_form_estimates(pattern, size, group, selected))
     tuner_estimates = _tuner_estimates(pattern, size, group)
     if allowed.algorithm != AUTO:
         algorithm_estimates = tuner_estimates.get(allowed.algorithm, ())
@@ -166,11 +163,10 @@ def _tuner_time(pattern: CollectivePattern, name: str, size: Bytes, group: CommG
     topology = group.nccl_topology
     if topology is None or (name in _NVLS_ALGORITHMS and not topology.has_nvls):
         return INFINITY
+    communicator = _nominal_communicator(topology)
     if topology.rccl_architecture is not None:
-        return rccl_tuner_time(
-            pattern, name, size, _nominal_communicator(topology), topology.rccl_architecture
-        )
-    return _cached_tuner_times(pattern, size, _nominal_communicator(topology))[name]
+        return rccl_tuner_time(pattern, name, size, communicator, topology.rccl_architecture)
+    return _cached_tuner_times(pattern, size, communicator)[name]
 
 
 @lru_cache(maxsize=1024)
@@ -211,10 +207,8 @@ def _cached_tuner_estimates(
 ) -> dict[str, tuple[TunerEstimate, ...]]:
     by_algorithm: dict[str, tuple[TunerEstimate, ...]] = {}
     for tuner_estimate in iter_tuner_estimates(pattern, size, communicator):
-        by_algorithm[tuner_estimate.algorithm] = (
-            *by_algorithm.get(tuner_estimate.algorithm, ()),
-            tuner_estimate,
-        )
+        name = tuner_estimate.algorithm
+        by_algorithm[name] = (*by_algorithm.get(name, ()), tuner_estimate)
     return by_algorithm
 
 
@@ -241,25 +235,18 @@ def _estimate_algorithm(
         else estimate._replace(time=INFINITY)
         for estimate in closed_forms
     ]
+    name, steps = closed_forms[0].algorithm, closed_forms[0].steps
     for tuner_estimate in tuner_estimates:
-        if tuner_estimate.protocol in (allowed.protocol or tuner_estimate.protocol):
-            if _is_fitted(tuner_estimate.algorithm, tuner_estimate.protocol, group):
-                continue
-            time = corrected_tuner_time(tuner_estimate, size, group.nccl_topology)
-            latency = corrected_tuner_time(tuner_estimate, 0.0, group.nccl_topology)
-            if tuner_estimate.algorithm in _DOUBLE_TREE_ALGORITHMS:
-                time = maximum(time, latency + _tree_nic_time(size, group))
-            name, steps = closed_forms[0].algorithm, closed_forms[0].steps
-            estimates.append(
-                CollectiveEstimate(
-                    name,
-                    tuner_estimate.protocol,
-                    time,
-                    steps,
-                    is_tuner_estimate=True,
-                    latency=latency,
-                )
-            )
+        algorithm, protocol = tuner_estimate.algorithm, tuner_estimate.protocol
+        if protocol not in (allowed.protocol or protocol) or _is_fitted(algorithm, protocol, group):
+            continue
+        time = corrected_tuner_time(tuner_estimate, size, group.nccl_topology)
+        latency = corrected_tuner_time(tuner_estimate, 0.0, group.nccl_topology)
+        if algorithm in _DOUBLE_TREE_ALGORITHMS:
+            time = maximum(time, latency + _tree_nic_time(size, group))
+        estimates.append(
+            CollectiveEstimate(name, protocol, time, steps, is_tuner_estimate=True, latency=latency)
+        )
     return estimates
 
 

@@ -43,20 +43,18 @@ def build_all_to_all_group(
         return ring
     num_local_ranks = _min_ranks_per_node(layout, dims, devices_per_node)
     inter_node_fraction = (group_size - num_local_ranks) / (group_size - 1)
-    network = cluster.network
+    crosses_nodes = inter_node_fraction > 0
     nic_rate = node_bandwidth(cluster, profile, is_collective=True) / devices_per_node
     nic_rate = nic_rate / profile.all_to_all_slowdown
     fits = get_protocol_fits(cluster.fabric, profile)
     fit = next((candidate for candidate in fits if "all-to-all" in candidate.algorithms), fits[0])
     if fit is not fits[0]:
-        start = ring.base_latency if inter_node_fraction > 0 else fit.start
+        start = ring.base_latency if crosses_nodes else fit.start
         ring = replace(ring, base_latency=start, hop_latency=fit.hop)
     fabric_rate = minimum(large_message_bandwidth(fit, cluster.fabric), cluster.fabric.copy_rate)
     traffic_factor = 1 + fit.own_part / (group_size - 1)
     time_per_byte = maximum(traffic_factor / fabric_rate, inter_node_fraction / nic_rate)
-    hop_latency = (
-        get_link_fit(network, profile).hop if inter_node_fraction > 0 else ring.hop_latency
-    )
+    hop_latency = get_link_fit(cluster.network, profile).hop if crosses_nodes else ring.hop_latency
     return replace(
         ring, bandwidth=1 / time_per_byte, hop_latency=hop_latency, protocol_params=(), nics=None
     )
@@ -65,10 +63,8 @@ def build_all_to_all_group(
 def _min_ranks_per_node(layout: GroupLayout, dims: ParallelDims, devices_per_node: int) -> Count:
     """Return the ranks per node of the group that has the fewest."""
     group_size, stride = layout
-    if (
-        dims.ranks_per_stage * dims.pipeline <= devices_per_node
-        or devices_per_node % (group_size * stride) == 0
-    ):
+    is_single_node = dims.ranks_per_stage * dims.pipeline <= devices_per_node
+    if is_single_node or devices_per_node % (group_size * stride) == 0:
         return group_size
     num_local_ranks = group_ranks_per_node(layout, devices_per_node)
     return num_local_ranks if num_local_ranks < group_size else 1

@@ -14,7 +14,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial
 from math import ceil
-from typing import TYPE_CHECKING, NamedTuple
+from operator import add
+from typing import NamedTuple
 
 from rehearsal.simulator.cost_models.collectives.algorithm import (
     CollectiveAlgorithm,
@@ -41,10 +42,6 @@ from rehearsal.simulator.pricing.placement import CommGroup, ProtocolParams
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
-
-if TYPE_CHECKING:
-    from rehearsal.simulator.cost_models.collectives.rounds import IntArray
-
 
 AUTO = "auto"
 INFINITY = float("inf")
@@ -107,15 +104,8 @@ def nic_bound_time(
         return 0.0
     node_bandwidth, rank_bandwidth, num_nics, fabric_bandwidth, _, lockstep_bandwidth = group.nics
     root_bandwidth = rank_bandwidth if algorithm.pattern == "all-to-all" else lockstep_bandwidth
-    values = (
-        group.num_ranks,
-        group.num_nodes,
-        node_bandwidth,
-        rank_bandwidth,
-        num_nics,
-        fabric_bandwidth,
-        root_bandwidth,
-    )
+    links = (node_bandwidth, rank_bandwidth, num_nics, fabric_bandwidth, root_bandwidth)
+    values = (group.num_ranks, group.num_nodes, *links)
     if all(map(is_scalar, values)):
         return size * _time_per_byte(algorithm, options, *values)
     import numpy as np  # noqa: PLC0415 - only the arrays of a fit need it
@@ -168,25 +158,13 @@ def _round_loads(
         num_passes = int(options.num_servers in {None, num_ranks})
     if algorithm.name == "pairwise" and num_ranks <= _MAX_PAIRWISE_RANKS:
         num_passes = 0  # its first and last rounds stay mostly inside nodes
+    inter_node_fraction = 1 - ranks_per_node / num_ranks
+    nic, node = ranks_per_nic * inter_node_fraction, ranks_per_node * inter_node_fraction
     if num_passes:
-        inter_node_fraction = 1 - ranks_per_node / num_ranks
-        return (
-            _RoundLoad(
-                1 - 1 / num_ranks,
-                ranks_per_nic * inter_node_fraction,
-                ranks_per_node * inter_node_fraction,
-            ),
-        ) * num_passes
+        return (_RoundLoad(1 - 1 / num_ranks, nic, node),) * num_passes
     if (algorithm.pattern, algorithm.name) == ("all-to-all", "hierarchical"):
-        intra_node_fraction, inter_node_fraction = (
-            1 - 1 / ranks_per_node,
-            1 - ranks_per_node / num_ranks,
-        )
-        return _RoundLoad(intra_node_fraction, 0.0, 0.0), _RoundLoad(
-            inter_node_fraction,
-            ranks_per_nic * inter_node_fraction,
-            ranks_per_node * inter_node_fraction,
-        )
+        intra_node_load = _RoundLoad(1 - 1 / ranks_per_node, 0.0, 0.0)
+        return intra_node_load, _RoundLoad(inter_node_fraction, nic, node)
     return _count_round_loads(algorithm, num_ranks, ranks_per_node, ranks_per_nic, options)
 
 
@@ -209,32 +187,17 @@ def _count_round_loads(
             (ranks_per_node, inter_node_bytes),
             (1, inter_node_bytes),
         )
-        busiest = (
-            max(
-                float(
-                    np.bincount(_port_id(endpoint, ranks_per_port, ranks_per_node), num_bytes).max(
-                        initial=0.0
-                    )
-                )
-                for endpoint in (sender, receiver)
-            )
-            for ranks_per_port, num_bytes in ports
-        )
+        busiest = []
+        for ranks_per_port, num_bytes in ports:
+            # A port is identified by the first rank that shares it.
+            ends = [rank - rank % ranks_per_node % ranks_per_port for rank in (sender, receiver)]
+            busiest.append(max(float(np.bincount(end, num_bytes).max(initial=0.0)) for end in ends))
         loads.append(_RoundLoad(*(count * load for load in busiest)))
     return tuple(loads)
 
 
-def _port_id(rank: IntArray, ranks_per_port: int, ranks_per_node: int) -> IntArray:
-    """Identify each rank's port by the first rank that shares it."""
-    return rank - rank % ranks_per_node % ranks_per_port
-
-
 class _TwoLevelModel(NamedTuple):
-    """An algorithm with different intra-node and inter-node phases.
-
-    Fields:
-        is_pipelined: Whether chunks flow through both levels at once.
-    """
+    """An algorithm with an intra-node and an inter-node level, which overlap if pipelined."""
 
     cost: Callable[..., TwoLevelCost]
     reduces_in_switch: bool = False
@@ -431,10 +394,8 @@ def _estimate_with_protocol(
     # Each rank also copies its own shard, which crosses no link.
     time = time + params.local_copy_ratio * size / group.num_ranks / bandwidth
     if group.nics is not None:
-        # Tiny messages are latency-bound, so counting their NIC traffic is wasted.
-        transfer_time = (
-            nic_bound_time(algorithm, size, group, options) if size > _LATENCY_BOUND_BYTES else 0.0
-        )
+        is_tiny = size <= _LATENCY_BOUND_BYTES  # counting its NIC traffic would be wasted
+        transfer_time = 0.0 if is_tiny else nic_bound_time(algorithm, size, group, options)
         time = maximum(time, latency + transfer_time)
     return params.base_latency + time, steps, params.base_latency + latency
 
@@ -466,22 +427,15 @@ def _two_level_time(
 ) -> tuple[Seconds, Count, Seconds]:
     """Return the time, rounds and latency of a two-level all-reduce."""
     num_nodes, intra_node = group.num_nodes, group.intra_node
-    cost = two_level.cost(
-        size,
-        group.num_ranks / num_nodes,
-        num_nodes,
-        bandwidth_delay_product(hop_latency, bandwidth),
-    )
+    grain = bandwidth_delay_product(hop_latency, bandwidth)
+    cost = two_level.cost(size, group.num_ranks / num_nodes, num_nodes, grain)
     intra_node_time = cost.intra_node_bytes / (
         intra_node.all_reduce_bandwidth if two_level.reduces_in_switch else intra_node.bandwidth
     )
     inter_node_time = cost.inter_node_bytes / bandwidth
     latency = cost.intra_node_steps * intra_node.hop_latency + cost.inter_node_steps * hop_latency
-    time = latency + (
-        maximum(intra_node_time, inter_node_time)
-        if two_level.is_pipelined
-        else intra_node_time + inter_node_time
-    )
+    combine = maximum if two_level.is_pipelined else add
+    time = latency + combine(intra_node_time, inter_node_time)
     return time, cost.intra_node_steps + cost.inter_node_steps, latency
 
 
@@ -492,10 +446,8 @@ def _oversubscription_slowdown(algorithm: CollectiveAlgorithm, params: ProtocolP
     leave its switch. On a ring over several switches f = 1. For recursive halving with r of n
     endpoints per switch, f = (1 - r / n) n / (n - 1).
     """
-    num_endpoints, per_switch = (
-        params.num_endpoints,
-        min(params.endpoints_per_switch, params.num_endpoints),
-    )
+    num_endpoints = params.num_endpoints
+    per_switch = min(params.endpoints_per_switch, num_endpoints)
     cross_switch_fraction = float(num_endpoints > per_switch)
     if algorithm.name in _RECURSIVE_ALGORITHMS:
         cross_switch_fraction = (

@@ -76,9 +76,8 @@ from rehearsal.topologies.measured_kernels import KernelTable
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import BytesPerSecond, FlopPerSecond, Ratio, Seconds
 
-_LIST_PATTERNS = frozenset({"all-gather", "reduce-scatter"})
+_SHARDED_PATTERNS = frozenset({"all-gather", "reduce-scatter"})
 _LAYER_AXES = frozenset({"tensor", "context", "expert", "expert-inside"})  # issued by layers
-_FSDP_PATTERNS = frozenset({"all-gather", "reduce-scatter"})
 
 # Collectives recur from plan to plan, and a report asks for the selection of every message.
 _cached_collective_time = lru_cache(maxsize=4096)(selected_algorithm_time)
@@ -184,9 +183,8 @@ class CostModel:
         """Return how long a GPU waits for the CPU optimizer or offload copies."""
         rates = estimate_host_rates(self.cluster, self.profile)
         if task.kind == "update":
-            return (
-                task.d2h_bytes + task.h2d_bytes
-            ) / rates.copy_bandwidth + task.host_bytes_accessed / rates.optimizer_bandwidth
+            copy_time = (task.d2h_bytes + task.h2d_bytes) / rates.copy_bandwidth
+            return copy_time + task.host_bytes_accessed / rates.optimizer_bandwidth
         copy_time = max(task.d2h_bytes, task.h2d_bytes) / rates.copy_bandwidth
         return max(copy_time - self._cached_timing(task.overlapped, phase).end_if_idle, 0.0)
 
@@ -235,14 +233,12 @@ class CostModel:
 
     def message_host_time(self, message: Message) -> Seconds:
         """Return the host time to launch a message; 0 for a group of one rank."""
-        if message.time is not None:
-            return 0.0
-        if self.comm_group(message).num_ranks <= 1:
+        if message.time is not None or self.comm_group(message).num_ranks <= 1:
             return 0.0
         time = self.profile.host_message
         if message.axis in _LAYER_AXES:
             time = time + self.profile.host_collective
-        elif message.axis == "shard" and message.pattern in _FSDP_PATTERNS:
+        elif message.axis == "shard" and message.pattern in _SHARDED_PATTERNS:
             time = time + self.profile.host_sharded
         return time
 
@@ -270,17 +266,13 @@ class CostModel:
 
     def _estimate_collective_time(self, message: Message, group: CommGroup) -> Seconds:
         message = self._as_executed(message)
-        collective = (
-            message.pattern,
-            message.bytes_accessed,
-            group,
-            self.allowed_algorithms(message),
-        )
+        allowed = self.allowed_algorithms(message)
+        collective = (message.pattern, message.bytes_accessed, group, allowed)
         try:
             time = float(_cached_collective_time(*collective))
         except TypeError:  # a fit passes arrays, which are unhashable
             time = selected_algorithm_time(*collective)  # type: ignore[arg-type]  # never a send
-        if message.pattern in _LIST_PATTERNS and self.profile.part_copy:
+        if message.pattern in _SHARDED_PATTERNS and self.profile.part_copy:
             time = time + group.num_ranks * self.profile.part_copy
         return time
 
@@ -323,9 +315,8 @@ class CostModel:
             return AllowedAlgorithms(offered=offered)
         if message.axis != "data" or message.pattern != "all-reduce":
             return AllowedAlgorithms(name)
-        ranks_per_node = group_ranks_per_node(
-            self.dims.device_layout("data"), self.cluster.devices_per_node
-        )
+        layout = self.dims.device_layout("data")
+        ranks_per_node = group_ranks_per_node(layout, self.cluster.devices_per_node)
         options = CollectiveOptions(per_node=ranks_per_node)  # type: ignore[arg-type]  # always an int
         if name == AUTO:
             name = default_algorithm(message.pattern, self.cluster, self.profile)
@@ -341,22 +332,17 @@ class CostModel:
         if message.pattern in {"push", "pull"}:
             return CollectiveEstimate("sharded", "simple", self._parameter_server_time(message), 1)
         message = self._as_executed(message)
-        return _cached_selection(
-            message.pattern,
-            message.bytes_accessed,
-            self.comm_group(message),
-            self.allowed_algorithms(message),
-        )
+        group, allowed = self.comm_group(message), self.allowed_algorithms(message)
+        return _cached_selection(message.pattern, message.bytes_accessed, group, allowed)
 
     def estimate_with_algorithm(self, message: Message, algorithm: str) -> CollectiveEstimate:
         """Estimate a collective that uses `algorithm` on an ideal switch."""
         estimate = self.collective_estimate(message)
         if estimate.algorithm == algorithm:
             return estimate._replace(time=self.message_time(message))
+        group = self.comm_group(message)
         allowed = self.allowed_algorithms(message)._replace(algorithm=algorithm)
-        return _cached_selection(
-            message.pattern, message.bytes_accessed, self.comm_group(message), allowed
-        )
+        return _cached_selection(message.pattern, message.bytes_accessed, group, allowed)
 
     def algorithm_on_graph(self, message: Message, *, has_switches: bool) -> str:
         """Return the algorithm that a collective uses on a network graph."""
@@ -371,12 +357,10 @@ class CostModel:
 
     def is_intra_node(self, message: Message) -> bool:
         """Return whether a message has a fixed time or is an intra-node collective."""
-        is_ring_collective = (
-            message.pattern in {"all-reduce", *_LIST_PATTERNS} and not message.sends
-        )
-        return message.time is not None or (
-            is_ring_collective and self.comm_group(message).num_nodes == 1
-        )
+        if message.time is not None:
+            return True
+        is_ring = message.pattern in {"all-reduce", *_SHARDED_PATTERNS} and not message.sends
+        return is_ring and self.comm_group(message).num_nodes == 1
 
     def comm_group(self, message: Message) -> CommGroup:
         """Return the group that a message runs on, with its link rates."""
@@ -400,10 +384,9 @@ class CostModel:
     def _build_ring_group(self, placement: GroupPlacement) -> CommGroup:
         group = build_comm_group(placement, self.cluster, self.profile)
         # Without a model of the library's selection, tiny messages use the default protocol.
-        uses_default_protocol = (
-            placement.axis in SMALL_MESSAGE_AXES and not self._has_selection_model
-        )
-        return replace(group, protocol_params=()) if uses_default_protocol else group
+        if placement.axis in SMALL_MESSAGE_AXES and not self._has_selection_model:
+            return replace(group, protocol_params=())
+        return group
 
 
 @lru_cache(maxsize=4096)

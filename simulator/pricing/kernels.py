@@ -12,9 +12,7 @@ from functools import cached_property, lru_cache
 
 from rehearsal.models.kernel_work import AttentionWork, KernelWork
 from rehearsal.simulator.cost_models.convolutions.rates import ConvRates
-from rehearsal.simulator.cost_models.convolutions.selection import (
-    conv_time,
-)
+from rehearsal.simulator.cost_models.convolutions.selection import conv_time
 from rehearsal.simulator.cost_models.formulas.attention import attention_time
 from rehearsal.simulator.cost_models.formulas.compute import (
     best_gemm_time,
@@ -121,41 +119,34 @@ class DeviceRates:
     @cached_property
     def convolution_rates(self) -> ConvRates:
         """The rates of the GEMMs and copies in a convolution."""
-        is_channels_last = self.profile.has_channels_last
+        profile, device, uses_cuda_cores = self.profile, self.device, self.uses_cuda_cores
+        is_channels_last = profile.has_channels_last
         if is_channels_last is None:
-            is_channels_last = self.peak_flops != self.device.peak.get("tf32")
-        profile = self.profile
-        fp32_rate = self.fp32_gemm_rate
-        conv_efficiency = (
-            profile.vector_convolutions
-            if self._has_tensor_cores
-            else profile.convolution_efficiency
-        )
-        if conv_efficiency:
-            fp32_rate = conv_efficiency * self.device.peak.get("fp32", self.peak_flops)
-        if not self.uses_cuda_cores:
-            conv_efficiency = profile.convolution_efficiency
-        is_conv_calibrated = self.uses_cuda_cores and profile.convolution_time > 0
-        is_packed = is_conv_calibrated and self.peak_flops > self.device.peak.get(
-            "fp32", self.peak_flops
-        )
-        launch_time = profile.convolution_time if is_conv_calibrated else profile.kernel_time
+            is_channels_last = self.peak_flops != device.peak.get("tf32")
+        fp32_peak = device.peak.get("fp32", self.peak_flops)
+        conv_efficiency = fp32_efficiency = profile.convolution_efficiency
+        if self._has_tensor_cores:
+            fp32_efficiency = profile.vector_convolutions
+        if uses_cuda_cores:
+            conv_efficiency = fp32_efficiency
+        is_conv_calibrated = uses_cuda_cores and profile.convolution_time > 0
+        is_packed = is_conv_calibrated and self.peak_flops > fp32_peak
+        has_image_kernels = is_channels_last and profile.has_image_kernels
+        is_first_generation = device.architecture in _FIRST_TENSOR_CORE_ARCHS
         return ConvRates(
             num_sms=self.num_sms,
             gemm_rate=(conv_efficiency or self.gemm_efficiency) * self.peak_flops,
-            fp32_rate=fp32_rate,
+            fp32_rate=fp32_efficiency * fp32_peak if fp32_efficiency else self.fp32_gemm_rate,
             bandwidth=self.feature_map_bandwidth,
-            kernel_time=launch_time,
+            kernel_time=profile.convolution_time if is_conv_calibrated else profile.kernel_time,
             is_conv_calibrated=is_conv_calibrated,
-            has_fp32="fp32" in self.device.peak,
-            needs_layout_transpose=not self.uses_cuda_cores and not is_channels_last,
+            has_fp32="fp32" in device.peak,
+            needs_layout_transpose=not uses_cuda_cores and not is_channels_last,
             is_pre_volta=not self._has_tensor_cores,
             tiles_per_sm=_HALF2_PACKING if is_packed else 1,
-            uses_tensor_cores=not self.uses_cuda_cores,
-            has_few_channel_kernels=self.uses_cuda_cores
-            or (is_channels_last and self.profile.has_image_kernels),
-            is_volta_or_turing=not self.uses_cuda_cores
-            and self.device.architecture in _FIRST_TENSOR_CORE_ARCHS,
+            uses_tensor_cores=not uses_cuda_cores,
+            has_few_channel_kernels=uses_cuda_cores or has_image_kernels,
+            is_volta_or_turing=not uses_cuda_cores and is_first_generation,
         )
 
 
@@ -163,8 +154,7 @@ def analytical_kernel_time(kernel: KernelWork, device_rates: DeviceRates) -> Sec
     """Return the device time of a kernel, including all its launches."""
     profile = device_rates.profile
     if kernel.conv_shape and kernel.kind in _GEMM_KINDS:
-        algorithms = profile.convolutions
-        return conv_time(kernel, device_rates.convolution_rates, algorithms)
+        return conv_time(kernel, device_rates.convolution_rates, profile.convolutions)
     launch_time = kernel.launches * profile.kernel_time
     if kernel.attention:
         return launch_time + _fused_attention_time(kernel, kernel.attention, device_rates)
@@ -181,9 +171,8 @@ def analytical_kernel_time(kernel: KernelWork, device_rates: DeviceRates) -> Sec
     if kernel.kind != "memory":
         is_loss = kernel.kind == "loss"
         efficiency = profile.loss_efficiency if is_loss else profile.scores_efficiency
-    return launch_time + memory_time(
-        kernel.bytes_accessed, efficiency * device_rates.device.memory_bandwidth
-    )
+    bandwidth = efficiency * device_rates.device.memory_bandwidth
+    return launch_time + memory_time(kernel.bytes_accessed, bandwidth)
 
 
 def _fused_attention_time(
@@ -225,10 +214,8 @@ def _gemm_time(kernel: KernelWork, device_rates: DeviceRates) -> Seconds:
         attention_limit = profile.attention_sustained
         sustained_efficiency = where(attention_limit > 0, attention_limit, 1.0)
     else:
-        rate, sustained_efficiency = (
-            peak * device_rates.gemm_efficiency,
-            profile.sustained_efficiency,
-        )
+        rate = peak * device_rates.gemm_efficiency
+        sustained_efficiency = profile.sustained_efficiency
     if kernel.kind == "matrix":
         rate = where(_is_unaligned_bmm(kernel), device_rates.fp32_gemm_rate, rate)
     formula = grouped_gemm_time if kernel.kind == "grouped" else best_gemm_time
@@ -243,10 +230,8 @@ def _gemm_time(kernel: KernelWork, device_rates: DeviceRates) -> Seconds:
         "wave_rounding": profile.wave_rounding,
     }
     if kernel.is_low_precision:
-        low_precision_tile_time = profile.narrow_tile_time
-        formula_kwargs["tile_time"] = where(
-            low_precision_tile_time > 0, low_precision_tile_time, profile.tile_time
-        )
+        tile_time = profile.narrow_tile_time
+        formula_kwargs["tile_time"] = where(tile_time > 0, tile_time, profile.tile_time)
         formula_kwargs["sustained_rate"] = peak * sustained_efficiency * profile.narrow_sustained
     if kernel.kind == "grouped":
         formula_kwargs["rate"] = rate * profile.grouped_efficiency
@@ -277,7 +262,6 @@ def _is_unaligned_bmm(kernel: KernelWork) -> Count:
     (chronicles-prequel.md). Libraries pad or split single GEMMs, so these are exempt.
     """
     # Products stand for `and`, because the dimensions may be arrays.
-    is_aligned = (kernel.columns % _ALIGNMENT_ELEMENTS == 0) * (
-        kernel.inner % _ALIGNMENT_ELEMENTS == 0
-    )
+    columns, inner = kernel.columns, kernel.inner
+    is_aligned = (columns % _ALIGNMENT_ELEMENTS == 0) * (inner % _ALIGNMENT_ELEMENTS == 0)
     return (kernel.batch > 1) * (1 - is_aligned)

@@ -32,7 +32,7 @@ def interpolate_kernel_time(kernel: KernelWork, table: KernelTable) -> Seconds |
     points = table.points.get(kernel.function)
     if not points:
         return None
-    return _interpolate((*kernel_dims(kernel), kernel.flop, kernel.bytes_accessed), points, table)
+    return _interpolate(kernel, points, table)
 
 
 def kernel_dims(kernel: KernelWork) -> tuple[float, ...]:
@@ -53,11 +53,10 @@ def table_roofline_time(flop: Flop, size: Bytes, table: KernelTable) -> Seconds:
 
 
 def _interpolate(
-    sizes: Sequence[float], points: Sequence[KernelMeasurement], table: KernelTable
+    kernel: KernelWork, points: Sequence[KernelMeasurement], table: KernelTable
 ) -> Seconds:
-    """Interpolate a kernel's time from its dimensions, FLOP and bytes."""
-    *dims, flop, size = sizes
-    roofline = table_roofline_time(flop, size, table)
+    dims = kernel_dims(kernel)
+    roofline = table_roofline_time(kernel.flop, kernel.bytes_accessed, table)
     neighbours = [
         (
             _log_distance(dims, point.dims),
@@ -66,9 +65,8 @@ def _interpolate(
         for point in points
     ]
     if len(dims) == 1:
-        return roofline * math.exp(
-            _interpolate_1d(dims[0], points, [log_ratio for _, log_ratio in neighbours])
-        )
+        log_ratios = [log_ratio for _, log_ratio in neighbours]
+        return roofline * math.exp(_interpolate_1d(dims[0], points, log_ratios))
     return roofline * math.exp(_inverse_distance_mean(neighbours))
 
 
@@ -84,9 +82,7 @@ def _interpolate_1d(
     size: float, points: Sequence[KernelMeasurement], log_ratios: Sequence[float]
 ) -> Ratio:
     """Interpolate the log ratio linearly in log size between the two nearest sizes."""
-    curve = sorted(
-        (point.dims[0], log_ratio) for point, log_ratio in zip(points, log_ratios, strict=True)
-    )
+    curve = sorted(zip((point.dims[0] for point in points), log_ratios, strict=True))
     below = [pair for pair in curve if pair[0] <= size]
     above = [pair for pair in curve if pair[0] > size]
     if not below or not above:

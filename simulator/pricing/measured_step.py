@@ -46,11 +46,8 @@ def scale_to_measured_step(plan: Plan, cost_model: CostModel) -> CostModel:
     if compute_time <= 0:
         problem = "is shorter than the parameter pull that it must include"
         raise PlanError([PlanIssue("device_step.time", problem)])
-    scale = (
-        compute_time
-        * node_contention_slowdown(plan)
-        / estimate_single_device_step(plan, single_device_model)
-    )
+    estimated_time = estimate_single_device_step(plan, single_device_model)
+    scale = compute_time * node_contention_slowdown(plan) / estimated_time
     return replace(cost_model, profile=no_host_profile, measured_scale=scale)
 
 
@@ -90,9 +87,8 @@ def estimate_single_device_step(plan: Plan, cost_model: CostModel) -> Seconds:
     bytes_per_parameter = optimizer_bytes_accessed(
         training.optimizer, training.precision, training.gradient_precision
     )
-    optimizer_time = cost_model.kernel_time(
-        memory_kernel("optimizer", bytes_per_parameter * model.parameters)
-    )
+    optimizer = memory_kernel("optimizer", bytes_per_parameter * model.parameters)
+    optimizer_time = cost_model.kernel_time(optimizer)
     num_microbatches = plan.device_step.micro_batches if plan.device_step else 1
     return num_microbatches * sum(times[layer] for layer in model.layers) + optimizer_time
 
@@ -117,12 +113,8 @@ def _layer_times(
     key = min(map(id, passes))
     constants = (
         *(cost_model.profile, cost_model.cluster.device, cost_model.kernel_table),
-        *(
-            cost_model.peak_flops,
-            cost_model.low_precision_peak_flops,
-            cost_model.measured_scale,
-            cost_model.straggler_factor,
-        ),
+        *(cost_model.peak_flops, cost_model.low_precision_peak_flops),
+        *(cost_model.measured_scale, cost_model.straggler_factor),
     )
     cached = _LAYER_TIME_CACHE.get(key)
     if cached and cached.constants == constants and cached.passes == passes:

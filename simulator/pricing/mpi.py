@@ -90,10 +90,7 @@ def _select_open_mpi(
             rules = _BROADCAST_RULES
         case _:
             return None
-    size_rules = next(
-        candidate_rules for rank_limit, candidate_rules in rules if num_ranks < rank_limit
-    )
-    return _lookup_by_size(size, size_rules)
+    return _lookup_by_size(size, next(rule for limit, rule in rules if num_ranks < limit))
 
 
 def _select_mpich(
@@ -121,7 +118,5 @@ _MPICH_BROADCAST_RULES: SizeRules = (("12 KiB", "binomial"), (_ANY_SIZE, _SCATTE
 
 def _lookup_by_size(size: Bytes, rules: SizeRules) -> str:
     """Return the algorithm of the first rule whose limit exceeds `size`."""
-    return next(
-        (name for size_limit, name in rules[:-1] if size < parse_quantity(size_limit, "B")),
-        rules[-1][1],
-    )
+    names = (name for size_limit, name in rules[:-1] if size < parse_quantity(size_limit, "B"))
+    return next(names, rules[-1][1])

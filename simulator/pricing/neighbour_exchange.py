@@ -1,8 +1,4 @@
-"""Traffic of the busiest device and the busiest node in a neighbour exchange.
-
-Limits: a group's ranks fill nodes in order, from the first device of a node. Groups that share a
-node or start within one are timed like the first group.
-"""
+"""Traffic of the busiest device and the busiest node in a neighbour exchange."""
 
 from __future__ import annotations
 
@@ -15,19 +11,18 @@ from rehearsal.topologies.units import Bytes
 
 
 class PeakTraffic(NamedTuple):
-    """The most bytes through one port in one direction.
-
-    Fields:
-        device_bytes: Between one device and all others.
-        node_bytes: Between one node and all other nodes.
-    """
+    """The most bytes in one direction between a device, or a node, and all the others."""
 
     device_bytes: Bytes
     node_bytes: Bytes
 
 
 def compute_peak_traffic(sends: Iterable[Transfer], devices_per_node: int) -> PeakTraffic:
-    """Return the most that one device and one node send or receive."""
+    """Return the most that one device and one node send or receive.
+
+    Limits: a group's ranks fill nodes in order, from the first device of a node. Groups that share
+    a node or start within one are timed like the first group.
+    """
     bytes_by_device: dict[tuple[str, int], Bytes] = defaultdict(float)
     bytes_by_node: dict[tuple[str, int], Bytes] = defaultdict(float)
     for source, destination, size in sends:

@@ -109,9 +109,8 @@ class ParameterServers:
             return self._latency + self._intra_node_copy_time(size)
         # `size` is compressed, but gradients that a node reduces first are copied uncompressed.
         is_reduced_locally = self.is_remote and self.replicas_per_node > 1
-        copy_time = self._intra_node_copy_time(
-            self.compression_ratio * size if is_reduced_locally else size
-        )
+        copied_bytes = self.compression_ratio * size if is_reduced_locally else size
+        copy_time = self._intra_node_copy_time(copied_bytes)
         reduced_bytes = self.compression_ratio * self._relative_load(pattern, pp_rank) * size
         return self._latency + copy_time + self._reduce_time(reduced_bytes)
 
@@ -120,17 +119,11 @@ class ParameterServers:
         stages_by_rank = [get_rank_stages(stages, rank) for rank in range(int(self.dims.pipeline))]
         if len(stages_by_rank) == 1:
             return self
-        gradient_bytes = tuple(
-            sum(stage.grad_bytes for stage in rank_stages) for rank_stages in stages_by_rank
-        )
-        parameter_counts = tuple(
-            sum(stage.num_params for stage in rank_stages) for rank_stages in stages_by_rank
-        )
+        grad_bytes = [sum(stage.grad_bytes for stage in owned) for owned in stages_by_rank]
+        num_params = [sum(stage.num_params for stage in owned) for owned in stages_by_rank]
         sizes = {
-            "push": tuple(size / self.compression_ratio for size in gradient_bytes),
-            "pull": tuple(
-                self.parameter_dtype_bytes * num_parameters for num_parameters in parameter_counts
-            ),
+            "push": tuple(size / self.compression_ratio for size in grad_bytes),
+            "pull": tuple(self.parameter_dtype_bytes * count for count in num_params),
         }
         return replace(self, bytes_by_stage=sizes)
 
@@ -149,9 +142,8 @@ class ParameterServers:
             return 1.0
         stage_bytes = self.bytes_by_stage[pattern]
         rank_bytes = stage_bytes[pp_rank]
-        return sum(min(rank_bytes, peer_bytes) for peer_bytes in stage_bytes) / (
-            rank_bytes * len(stage_bytes)
-        )
+        concurrent_bytes = sum(min(rank_bytes, peer_bytes) for peer_bytes in stage_bytes)
+        return concurrent_bytes / (rank_bytes * len(stage_bytes))
 
     @property
     def is_remote(self) -> bool:
@@ -221,7 +213,10 @@ def build_parameter_servers(
         return None
     num_servers = synchronization.servers or cluster.num_nodes
     sizes = variable_sizes(plan.build_model())
-    keeps_variables_whole = synchronization.whole_variables
+    shard_fractions, effective_servers = (1 / num_servers,) * num_servers, float(num_servers)
+    if synchronization.whole_variables:
+        shard_fractions = server_fractions(sizes, num_servers)
+        effective_servers = effective_num_servers(sizes, num_servers)
     dims = plan.parallelism.parallel_dims
     replicas_per_node = count_replicas_per_node(dims, cluster)
     dtype_bytes = get_dtype_bytes(plan.training.gradient_precision)
@@ -233,12 +228,8 @@ def build_parameter_servers(
         cluster=cluster,
         dims=dims,
         profile=profile,
-        shard_fractions=server_fractions(sizes, num_servers)
-        if keeps_variables_whole
-        else (1 / num_servers,) * num_servers,
-        effective_servers=effective_num_servers(sizes, num_servers)
-        if keeps_variables_whole
-        else float(num_servers),
+        shard_fractions=shard_fractions,
+        effective_servers=effective_servers,
         effective_reducers=replicas_per_node
         if synchronization.sum_on == "devices"
         else effective_num_servers(sizes, int(replicas_per_node)),
@@ -286,9 +277,7 @@ def effective_num_servers(sizes: tuple[Count, ...], num_servers: int) -> Count:
     >>> effective_num_servers((6.0, 1.0, 2.0), 2)
     1.5
     """
-    loads = [0.0] * num_servers
-    for size, server in zip(sizes, assign_variables(sizes, num_servers), strict=True):
-        loads[server] += size
+    loads = _server_loads(sizes, num_servers)
     return sum(loads) / max(loads)
 
 
@@ -298,10 +287,14 @@ def server_fractions(sizes: tuple[Count, ...], num_servers: int) -> tuple[Ratio,
     >>> server_fractions((6.0, 1.0, 1.0), 2)
     (0.75, 0.25)
     """
+    return tuple(load / sum(sizes) for load in _server_loads(sizes, num_servers))
+
+
+def _server_loads(sizes: tuple[Count, ...], num_servers: int) -> list[Count]:
     loads = [0.0] * num_servers
     for size, server in zip(sizes, assign_variables(sizes, num_servers), strict=True):
         loads[server] += size
-    return tuple(load / sum(sizes) for load in loads)
+    return loads
 
 
 def assign_variables(sizes: tuple[Count, ...], num_servers: int) -> tuple[int, ...]:

@@ -97,11 +97,7 @@ class GroupPlacement(NamedTuple):
 
 
 class IntraNodeLinks(NamedTuple):
-    """The latency and bandwidth between the ranks of a node.
-
-    Fields:
-        all_reduce_bandwidth: Algorithm bandwidth of an intra-node all-reduce.
-    """
+    """The hop latency and bandwidth within a node, and an all-reduce's algorithm bandwidth."""
 
     hop_latency: Seconds
     bandwidth: BytesPerSecond
@@ -168,11 +164,9 @@ def build_axis_group(
 
     For the `pipeline` axis, `pair` holds the PP ranks of sender and receiver.
     """
-    devices_per_node = cluster.devices_per_node
-    spread = compute_node_spread(axis, dims, devices_per_node, pair)
-    return build_comm_group(
-        compute_placement(axis, dims, devices_per_node, spread), cluster, profile
-    )
+    spread = compute_node_spread(axis, dims, cluster.devices_per_node, pair)
+    placement = compute_placement(axis, dims, cluster.devices_per_node, spread)
+    return build_comm_group(placement, cluster, profile)
 
 
 def compute_placement(
@@ -198,15 +192,7 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
     A group within one node contains no network parameters, so it compares equal on any network.
     """
     cluster = with_benchmarked_nics(cluster, profile)
-    (
-        axis,
-        group_size,
-        num_nodes,
-        crosses_nodes,
-        groups_per_node,
-        inter_node_fraction,
-        num_adjacent_senders,
-    ) = placement
+    axis, group_size, num_nodes, crosses_nodes, groups_per_node, inter_node_fraction, _ = placement
     num_nics = _nics_per_group(cluster, axis, groups_per_node)
     fabric_fits = [
         _scale_torus_latency(fit, cluster.fabric, group_size)
@@ -215,9 +201,8 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
     network_fits = get_protocol_fits(cluster.network, profile)
     usable_fraction = usable_link_fraction(cluster.fabric, group_size)
     fabric_bandwidth = large_message_bandwidth(fabric_fits[0], cluster.fabric)
-    host_limit = (
-        host_bandwidth_limit(cluster, profile, is_collective=axis != "pipeline") / groups_per_node
-    )
+    node_limit = host_bandwidth_limit(cluster, profile, is_collective=axis != "pipeline")
+    host_limit = node_limit / groups_per_node
     nic_bandwidths = [
         minimum(large_message_bandwidth(fit, cluster.network) * num_nics, host_limit)
         for fit in network_fits
@@ -246,13 +231,11 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
                     _make_protocol_params(fit, hop_latency, rate, name, num_hosts)
                 )
     nic_rate = large_message_bandwidth(network_fit, cluster.network)
-    lockstep_bandwidth = rank_bandwidth = minimum(
-        nic_bandwidths[0], _nics_per_gpu(cluster) * nic_rate
-    )
-    if num_adjacent_senders:
-        lockstep_bandwidth = minimum(
-            rank_bandwidth, _nics_per_adjacent_sender(cluster, num_adjacent_senders) * nic_rate
-        )
+    nics_per_gpu = max(cluster.adapters_per_node / cluster.devices_per_node, 1.0)
+    lockstep_bandwidth = rank_bandwidth = minimum(nic_bandwidths[0], nics_per_gpu * nic_rate)
+    if placement.num_adjacent_senders:
+        nics_per_sender = _nics_per_adjacent_sender(cluster, placement.num_adjacent_senders)
+        lockstep_bandwidth = minimum(rank_bandwidth, nics_per_sender * nic_rate)
     # In context parallelism, adjacent GPUs all send at the same time.
     p2p_bandwidth = lockstep_bandwidth if axis == "context" else rank_bandwidth
     nics = NicBandwidths(
@@ -280,11 +263,6 @@ def build_comm_group(placement: GroupPlacement, cluster: Cluster, profile: Profi
         cluster.backend,
         nics if crosses_nodes else None,
     )
-
-
-def _nics_per_gpu(cluster: Cluster) -> Count:
-    """Return the NICs that one GPU sends through: one, unless it owns several."""
-    return max(cluster.adapters_per_node / cluster.devices_per_node, 1.0)
 
 
 def _nics_per_group(cluster: Cluster, axis: Axis, groups_per_node: Count) -> Count:
@@ -322,16 +300,12 @@ def _scale_torus_latency(fit: LinkFit, fabric: Link, num_ranks: Count) -> LinkFi
 
 def _intra_node_links(fabric: Link, fits: Sequence[LinkFit]) -> IntraNodeLinks:
     """Build the intra-node rates; without NVLS an all-reduce sends its data twice."""
-    in_switch_rates = [
-        large_message_bandwidth(fit, fabric) for fit in fits if "in-network" in fit.algorithms
-    ]
-    send_rates = [
-        large_message_bandwidth(fit, fabric) for fit in fits if "in-network" not in fit.algorithms
-    ]
-    rate = reduce(maximum, send_rates or in_switch_rates)
-    return IntraNodeLinks(
-        fits[0].hop, rate, reduce(maximum, in_switch_rates) if in_switch_rates else rate / 2
-    )
+    rates = [(large_message_bandwidth(fit, fabric), fit.algorithms) for fit in fits]
+    in_switch_rates = [rate for rate, algorithms in rates if "in-network" in algorithms]
+    send_rates = [rate for rate, algorithms in rates if "in-network" not in algorithms]
+    bandwidth = reduce(maximum, send_rates or in_switch_rates)
+    all_reduce_bandwidth = reduce(maximum, in_switch_rates) if in_switch_rates else bandwidth / 2
+    return IntraNodeLinks(fits[0].hop, bandwidth, all_reduce_bandwidth)
 
 
 def _count_nodes(axis: Axis, dims: ParallelDims, devices_per_node: int, group_size: Count) -> Count:
@@ -411,11 +385,8 @@ def compute_node_spread(
             stages, is_duplex = (int(first), int(last)), axis == "embedding"
             num_flows = _max_inter_node_flows(stages, dims, devices_per_node, is_duplex=is_duplex)
             return NodeSpread(num_endpoints, num_flows > 0, max(num_flows, 1))
-        return NodeSpread(
-            num_endpoints,
-            _stages_cross_nodes(first, last, ranks_per_stage, devices_per_node),
-            ranks_per_stage,
-        )
+        crosses_nodes = _stages_cross_nodes(first, last, ranks_per_stage, devices_per_node)
+        return NodeSpread(num_endpoints, crosses_nodes, ranks_per_stage)
     group_size, stride = dims.device_layout(axis)
     block_size = group_size * stride
     straddles = devices_per_node % block_size != 0 and ranks_per_stage * pp > devices_per_node

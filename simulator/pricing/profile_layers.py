@@ -66,9 +66,7 @@ def build_layered_profile(
     """
     profile = select_profile(plan, device)
     if not uses_profile_layers(plan, device, profile):
-        if not profile.parameters:
-            return profile
-        return _cached_scaled_profile(ByIdentity(profile))
+        return _cached_scaled_profile(ByIdentity(profile)) if profile.parameters else profile
     model, parallelism, training = plan.model, plan.parallelism, plan.training
     stack = _SoftwareStack(
         precision=training.precision,
@@ -173,11 +171,7 @@ def _with_hardware(profile: Profile, fields: dict[str, Any]) -> Profile:
     user_fields = profile.stated
     fields = {name: value for name, value in fields.items() if name not in user_fields}
     if "attention_efficiency" in user_fields:
-        fields = {
-            key: field_value
-            for key, field_value in fields.items()
-            if not key.startswith("attention_")
-        }
+        fields = {key: value for key, value in fields.items() if not key.startswith("attention_")}
     fields["links"] = {
         name: fit
         for name, fit in fields.get("links", {}).items()
@@ -198,6 +192,8 @@ def _software_fields(
         launch_slowdown *= values["software.zero_3_hooks"]
     fused_slowdown = values["software.fused_kernels"]
     elementwise_slowdown = values["software.eager_kernels"] if stack.is_eager else fused_slowdown
+    if not has_microbenchmarks:  # such profiles already have the efficiency of fused kernels
+        elementwise_slowdown = elementwise_slowdown / fused_slowdown
     # Here and below, a bool exponent turns a factor into 1 where it does not apply.
     loss_slowdown = values["software.engine_loss"] ** stack.has_engine_loss
     has_host_overhead = not stack.is_xla_compiled
@@ -205,10 +201,7 @@ def _software_fields(
         "gemm_slowdown": values["software.older_gemm"] ** profile.software.is_older,
         "grouped_slowdown": values["software.grouped_gemm"] ** has_microbenchmarks,
         "expert_time": values["software.expert_gemm"],
-        # Other profiles already have the efficiency of a training step's fused kernels.
-        "elementwise_slowdown": elementwise_slowdown
-        if has_microbenchmarks
-        else elementwise_slowdown / fused_slowdown,
+        "elementwise_slowdown": elementwise_slowdown,
         "loss_efficiency": profile.loss_efficiency / loss_slowdown,
         "host_forward": launch_slowdown * profile.host_forward,
         "host_backward": launch_slowdown * profile.host_backward,

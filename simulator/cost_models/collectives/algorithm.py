@@ -7,10 +7,11 @@ schedules use NumPy and are imported on demand.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from importlib import import_module
 from typing import TYPE_CHECKING, Literal
 
+from rehearsal.simulator.cost_models.collectives.constraints import unconstrained
 from rehearsal.simulator.cost_models.collectives.options import (
     DEFAULT_OPTIONS,
     CollectiveOptions,
@@ -38,7 +39,7 @@ CollectivePattern = Literal[
 ]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class CollectiveAlgorithm:
     """One algorithm for one collective, such as a ring all-reduce.
 
@@ -57,9 +58,10 @@ class CollectiveAlgorithm:
     name: str
     formula: Callable[..., CollectiveCost]
     schedule_builder: str
-    validate: Callable[[int, CollectiveOptions], str]
     schedule_options: tuple[str, ...] = ()
+    _: KW_ONLY
     cost_options: tuple[str, ...] = ()
+    validate: Callable[[int, CollectiveOptions], str] = unconstrained
     is_in_switch: bool = False
     is_explicit_only: bool = False
 
@@ -107,22 +109,16 @@ class CollectiveAlgorithm:
         reason = self.unsupported_reason(num_ranks, options)
         if reason:
             raise ValueError(f"{self.pattern} by {self.name}: {reason}")
-        module, _, function = self.schedule_builder.partition(".")
-        builder = getattr(
-            import_module(f"rehearsal.simulator.cost_models.collectives.{module}"), function
-        )
+        module_name, _, function = self.schedule_builder.partition(".")
+        module = import_module(f"rehearsal.simulator.cost_models.collectives.{module_name}")
         kwargs = resolve_options(self.schedule_options, num_ranks, options)
-        steps: list[CollectiveStep] = builder(num_ranks, size, **kwargs)
+        steps: list[CollectiveStep] = getattr(module, function)(num_ranks, size, **kwargs)
         return steps
 
     def build_rounds(
         self, num_ranks: int, size: Bytes, options: CollectiveOptions = DEFAULT_OPTIONS
     ) -> list[Round]:
-        """Build the senders, receivers and message sizes of each round.
-
-        Raises:
-            ValueError: The rank count or an option is unsupported.
-        """
+        """Build the senders, receivers and message sizes of each round; see `build_steps`."""
         return [step.round for step in self.build_steps(num_ranks, size, options)]
 
     def unsupported_reason(

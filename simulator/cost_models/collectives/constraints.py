@@ -34,9 +34,8 @@ def check_full_nodes(num_ranks: int, options: CollectiveOptions) -> str:
 
 def check_torus(num_ranks: int, options: CollectiveOptions) -> str:
     """Check that the number of torus columns divides the rank count."""
-    return _check_divides(
-        resolve_options(["columns"], num_ranks, options)["columns"], num_ranks, "columns"
-    )
+    columns = resolve_options(["columns"], num_ranks, options)["columns"]
+    return _check_divides(columns, num_ranks, "columns")
 
 
 def check_rings(num_ranks: int, options: CollectiveOptions) -> str:

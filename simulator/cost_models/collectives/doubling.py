@@ -66,7 +66,6 @@ def bruck_all_gather(num_ranks: int, size: float) -> list[CollectiveStep]:
             size * width / num_ranks,
             partial(_wrapped_blocks, width=width, num_ranks=num_ranks),
             num_blocks=num_ranks,
-            accumulate=False,
         )
         for distance, width in zip(distances, widths, strict=True)
     ]
@@ -126,13 +125,8 @@ def _add_excess_steps(
         return steps
     partner = active[: len(excess)]
     all_blocks = block_ranges(np.zeros_like(excess), num_blocks)
-    reduce_step = make_step(
-        excess, partner, size, all_blocks, num_blocks=num_blocks, accumulate=True
-    )
-    result_step = make_step(
-        partner, excess, size, all_blocks, num_blocks=num_blocks, accumulate=False
-    )
-    return [reduce_step, *steps, result_step]
+    send = partial(make_step, size=size, blocks=all_blocks, num_blocks=num_blocks)
+    return [send(excess, partner, accumulate=True), *steps, send(partner, excess)]
 
 
 def _bit_reversal_permutation(length: int) -> IntArray:

@@ -38,7 +38,6 @@ def pairwise_all_to_all(num_ranks: int, size: float) -> list[CollectiveStep]:
             size / num_ranks,
             block_ranges(rank * num_ranks + receiver, 1),
             num_blocks=num_ranks**2,
-            accumulate=False,
         )
         for receiver in pairwise_partners(rank, num_ranks)
     ]
@@ -48,11 +47,7 @@ def direct_all_to_all(num_ranks: int, size: float) -> list[CollectiveStep]:
     """Build an all-to-all that issues all sends in one round."""
     sender, receiver = _all_pairs(num_ranks)
     blocks = block_ranges(sender * num_ranks + receiver, 1)
-    num_blocks = num_ranks**2
-    message_bytes = size / num_ranks
-    step = make_step(
-        sender, receiver, message_bytes, blocks, num_blocks=num_blocks, accumulate=False
-    )
+    step = make_step(sender, receiver, size / num_ranks, blocks, num_blocks=num_ranks**2)
     return [step] if num_ranks > 1 else []
 
 
@@ -72,7 +67,6 @@ def bruck_all_to_all(num_ranks: int, size: float) -> list[CollectiveStep]:
                 size * len(sent_distances) / num_ranks,
                 partial(_bruck_blocks, sent_distances=sent_distances, bit=bit, num_ranks=num_ranks),
                 num_blocks=num_ranks**2,
-                accumulate=False,
             )
         )
     return steps
@@ -98,11 +92,8 @@ def direct_reduce_scatter(num_ranks: int, size: float) -> list[CollectiveStep]:
 def direct_all_gather(num_ranks: int, size: float) -> list[CollectiveStep]:
     """Build a single-round all-gather; rank r starts with block r."""
     sender, receiver = _all_pairs(num_ranks)
-    message_bytes = size / num_ranks
     blocks = block_ranges(sender, 1)
-    step = make_step(
-        sender, receiver, message_bytes, blocks, num_blocks=num_ranks, accumulate=False
-    )
+    step = make_step(sender, receiver, size / num_ranks, blocks, num_blocks=num_ranks)
     return [step] if num_ranks > 1 else []
 
 
@@ -126,20 +117,14 @@ def neighbour_exchange(
     elif num_ranks == 1:
         return []
     blocks = block_ranges(np.arange(len(sender)), 1)
-    return [make_step(sender, receiver, size, blocks, num_blocks=len(sender), accumulate=False)]
+    return [make_step(sender, receiver, size, blocks, num_blocks=len(sender))]
 
 
 def barrier(num_ranks: int, size: float) -> list[CollectiveStep]:
     """Build a dissemination barrier: in round k, rank r signals rank r + 2^k."""
     rank = np.arange(num_ranks)
+    no_blocks = block_ranges(np.zeros(num_ranks, np.int64), 0)
     return [
-        make_step(
-            rank,
-            (rank + (1 << bit)) % num_ranks,
-            0.0 * size,
-            block_ranges(np.zeros(num_ranks, np.int64), 0),
-            num_blocks=1,
-            accumulate=False,
-        )
+        make_step(rank, (rank + (1 << bit)) % num_ranks, 0.0 * size, no_blocks, num_blocks=1)
         for bit in range((num_ranks - 1).bit_length())
     ]

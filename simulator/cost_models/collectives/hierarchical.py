@@ -52,23 +52,20 @@ def all_to_all(num_ranks: int, size: float, *, per_node: int) -> list[Collective
     num_nodes = num_ranks // per_node
     intra_node_peers = [node * per_node + peer for peer in pairwise_partners(local_rank, per_node)]
     inter_node_peers = [peer * per_node + local_rank for peer in pairwise_partners(node, num_nodes)]
-    make_exchange = partial(make_step, rank, num_blocks=num_ranks**2, accumulate=False)
-    block_bytes = size / num_ranks
-    intra_node_blocks = partial(_intra_node_blocks, per_node=per_node)
-    inter_node_blocks = partial(_inter_node_blocks, per_node=per_node)
+    levels = (
+        (intra_node_peers, num_nodes, _intra_node_blocks),
+        (inter_node_peers, per_node, _inter_node_blocks),
+    )
     return [
-        *(
-            make_exchange(
-                receiver, block_bytes * num_nodes, partial(intra_node_blocks, receiver=receiver)
-            )
-            for receiver in intra_node_peers
-        ),
-        *(
-            make_exchange(
-                receiver, block_bytes * per_node, partial(inter_node_blocks, receiver=receiver)
-            )
-            for receiver in inter_node_peers
-        ),
+        make_step(
+            rank,
+            receiver,
+            size / num_ranks * blocks_per_send,
+            partial(blocks, receiver=receiver, per_node=per_node),
+            num_blocks=num_ranks**2,
+        )
+        for peers, blocks_per_send, blocks in levels
+        for receiver in peers
     ]
 
 

@@ -7,6 +7,7 @@ sets the chunk size.
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import pairwise
 
 import numpy as np
@@ -17,7 +18,6 @@ from rehearsal.simulator.cost_models.collectives.rounds import (
     IntArray,
     block_ranges,
     make_step,
-    pipelined_blocks,
 )
 from rehearsal.simulator.cost_models.formulas.all_reduces import double_tree_chunks
 from rehearsal.simulator.cost_models.formulas.collectives import optimal_num_chunks
@@ -30,7 +30,7 @@ def chain_broadcast(
     num_chunks = int(optimal_num_chunks(size, num_ranks - 2, grain))
     position = np.arange(num_ranks - 1)
     sender, receiver = (position + root) % num_ranks, (position + 1 + root) % num_ranks
-    return _pipelined_steps(sender, receiver, position, size, num_chunks=num_chunks)
+    return _pipelined_steps(sender, receiver, position, size, num_chunks)
 
 
 def chain_reduce(num_ranks: int, size: float, *, root: int, grain: float) -> list[CollectiveStep]:
@@ -38,10 +38,7 @@ def chain_reduce(num_ranks: int, size: float, *, root: int, grain: float) -> lis
     num_chunks = int(optimal_num_chunks(size, num_ranks - 2, grain))
     position = np.arange(num_ranks - 1)
     sender, receiver = (position + 1 + root) % num_ranks, (position + 2 + root) % num_ranks
-    accumulate = np.ones(num_ranks - 1, np.bool_)
-    return _pipelined_steps(
-        sender, receiver, position, size, num_chunks=num_chunks, accumulate=accumulate
-    )
+    return _pipelined_steps(sender, receiver, position, size, num_chunks, accumulate=True)
 
 
 def in_network_all_reduce(num_ranks: int, size: float, *, grain: float) -> list[CollectiveStep]:
@@ -57,9 +54,7 @@ def in_network_all_reduce(num_ranks: int, size: float, *, grain: float) -> list[
     sender = np.concatenate([rank, switch])
     receiver = np.concatenate([switch, rank])
     delay = is_downlink.astype(np.int64)
-    return _pipelined_steps(
-        sender, receiver, delay, size, num_chunks=num_chunks, accumulate=~is_downlink
-    )
+    return _pipelined_steps(sender, receiver, delay, size, num_chunks, accumulate=~is_downlink)
 
 
 def double_tree_all_reduce(num_ranks: int, size: float, *, grain: float) -> list[CollectiveStep]:
@@ -103,14 +98,8 @@ def nvls_tree_all_reduce(
         )
         for shard_owner, accumulate in ((endpoints[1], True), (endpoints[0], False))
     ]
-    inter_node_steps = (
-        _double_tree_steps(nodes.T, shard_bytes, num_chunks) if len(nodes) > 1 else []
-    )
-    return (
-        [intra_node_steps[0], *inter_node_steps, intra_node_steps[1]]
-        if per_node > 1
-        else inter_node_steps
-    )
+    tree_steps = _double_tree_steps(nodes.T, shard_bytes, num_chunks) if len(nodes) > 1 else []
+    return [intra_node_steps[0], *tree_steps, intra_node_steps[1]] if per_node > 1 else tree_steps
 
 
 def _double_tree_steps(groups: IntArray, size: float, num_chunks: int) -> list[CollectiveStep]:
@@ -124,21 +113,14 @@ def _double_tree_steps(groups: IntArray, size: float, num_chunks: int) -> list[C
     delay = np.tile(np.concatenate([level, level]), num_groups)
     tree_offset = np.repeat([0, num_chunks], num_ranks - 1)
     first_block = (2 * num_chunks * np.arange(num_groups)[:, None] + tree_offset).ravel()
-    accumulate = np.ones(len(children), np.bool_)
-    size = size / 2
-    reduce_steps = _pipelined_steps(
-        children,
-        parents,
-        delay,
-        size,
-        num_chunks=num_chunks,
-        accumulate=accumulate,
-        first_block=first_block,
-    )
-    broadcast_steps = _pipelined_steps(
-        parents, children, delay.max() - delay, size, num_chunks=num_chunks, first_block=first_block
-    )
+    pipeline = partial(_pipelined_steps, first_block=first_block)
+    reduce_steps = pipeline(children, parents, delay, size / 2, num_chunks, accumulate=True)
+    broadcast_steps = pipeline(parents, children, delay.max() - delay, size / 2, num_chunks)
     return [*reduce_steps, *broadcast_steps]
+
+
+def _pipelined_blocks(first_block: IntArray, repetition: int) -> IntArray:
+    return first_block[:, None] + repetition
 
 
 def _in_order_tree(num_ranks: int) -> tuple[IntArray, IntArray, IntArray]:
@@ -172,16 +154,16 @@ def _pipelined_steps(  # noqa: PLR0913 - edges and chunks
     receiver: IntArray,
     delay: IntArray,
     size: float,
-    *,
     num_chunks: int,
-    accumulate: BoolArray | None = None,
+    *,
+    accumulate: bool | BoolArray = False,
     first_block: IntArray | None = None,
 ) -> list[CollectiveStep]:
     """Send `size` bytes in `num_chunks` chunks along edges that start after `delay`.
 
     Each edge starts with its entry of `first_block`, by default block 0.
     """
-    accumulate = np.zeros(len(sender), np.bool_) if accumulate is None else accumulate
+    accumulate = np.full(len(sender), accumulate, np.bool_)
     block_offset = np.zeros(len(sender), np.int64) if first_block is None else first_block
     boundaries = np.unique(np.concatenate([delay, delay + num_chunks]))
     steps = []
@@ -192,7 +174,7 @@ def _pipelined_steps(  # noqa: PLR0913 - edges and chunks
                 sender[active],
                 receiver[active],
                 size / num_chunks,
-                pipelined_blocks((block_offset + first_round - delay)[active]),
+                partial(_pipelined_blocks, (block_offset + first_round - delay)[active]),
                 num_blocks=int(block_offset.max()) + num_chunks,
                 accumulate=accumulate[active],
                 count=end_round - first_round,

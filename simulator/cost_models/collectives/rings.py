@@ -36,11 +36,8 @@ def multi_ring_all_reduce(
     if orders:
         return _concurrent_all_reduce(np.array(orders, np.int64), size)
     strides = [k for k in range(1, num_ranks + 1) if gcd(k, num_ranks) == 1]
-    ranks = np.arange(num_ranks)
     ring_strides = [strides[ring % len(strides)] for ring in range(num_rings)]
-    return _concurrent_all_reduce(
-        np.stack([ranks * stride % num_ranks for stride in ring_strides]), size
-    )
+    return _concurrent_all_reduce(np.outer(ring_strides, np.arange(num_ranks)) % num_ranks, size)
 
 
 def reduce_scatter(num_ranks: int, size: float) -> list[CollectiveStep]:
@@ -60,13 +57,8 @@ def _concurrent_all_reduce(orders: IntArray, size: float) -> list[CollectiveStep
     num_rings, num_ranks = orders.shape
     num_blocks = num_rings * num_ranks
     first_block = np.arange(0, num_blocks, num_ranks)
-    reduce_scatter_steps = build_ring_pass(
-        orders, size, num_blocks=num_blocks, accumulate=True, first_block=first_block
-    )
-    all_gather_steps = build_ring_pass(
-        orders, size, num_blocks=num_blocks, accumulate=False, first_block=first_block
-    )
-    return [*reduce_scatter_steps, *all_gather_steps]
+    ring_pass = partial(build_ring_pass, num_blocks=num_blocks, first_block=first_block)
+    return [*ring_pass(orders, size, accumulate=True), *ring_pass(orders, size, accumulate=False)]
 
 
 def build_ring_pass(  # noqa: PLR0913 - one pass serves seven algorithms

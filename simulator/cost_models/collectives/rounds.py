@@ -58,15 +58,13 @@ def make_step(  # noqa: PLR0913 - one argument per field
     blocks: Callable[[int], IntArray],
     *,
     num_blocks: int,
-    accumulate: bool | BoolArray,
+    accumulate: bool | BoolArray = False,
     count: int = 1,
 ) -> CollectiveStep:
     """Build a step; a scalar `size` or `accumulate` applies to all sends."""
     sizes = np.full(len(sender), size, np.float64)
-    accumulate_flags = np.full(len(sender), accumulate, np.bool_)
-    return CollectiveStep(
-        Round(sender, receiver, sizes, count), accumulate_flags, blocks, num_blocks
-    )
+    flags = np.full(len(sender), accumulate, np.bool_)
+    return CollectiveStep(Round(sender, receiver, sizes, count), flags, blocks, num_blocks)
 
 
 def block_ranges(first_block: IntArray, width: int) -> Callable[[int], IntArray]:
@@ -74,14 +72,5 @@ def block_ranges(first_block: IntArray, width: int) -> Callable[[int], IntArray]
     return partial(_block_ranges, first_block=first_block, width=width)
 
 
-def pipelined_blocks(first_block: IntArray) -> Callable[[int], IntArray]:
-    """Select one block per send, advancing by one block in each repetition."""
-    return partial(_pipelined_blocks, first_block=first_block)
-
-
 def _block_ranges(_repetition: int, first_block: IntArray, width: int) -> IntArray:
     return first_block[:, None] + np.arange(width)
-
-
-def _pipelined_blocks(repetition: int, first_block: IntArray) -> IntArray:
-    return first_block[:, None] + repetition

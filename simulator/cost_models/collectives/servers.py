@@ -34,7 +34,7 @@ def pull(
     worker, server, shard = _worker_server_pairs(num_ranks, num_servers, is_colocated=is_colocated)
     shard_bytes = size / num_servers
     blocks = block_ranges(shard, 1)
-    step = make_step(server, worker, shard_bytes, blocks, num_blocks=num_servers, accumulate=False)
+    step = make_step(server, worker, shard_bytes, blocks, num_blocks=num_servers)
     return [step] if len(worker) else []
 
 

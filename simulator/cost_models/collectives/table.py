@@ -8,7 +8,6 @@ send for neighbour-exchange.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 
 from rehearsal.simulator.cost_models.collectives import constraints
@@ -16,39 +15,13 @@ from rehearsal.simulator.cost_models.collectives.algorithm import (
     CollectiveAlgorithm,
     CollectivePattern,
 )
-from rehearsal.simulator.cost_models.collectives.options import CollectiveOptions
 from rehearsal.simulator.cost_models.formulas import all_reduces, exchanges, gathers
-from rehearsal.simulator.cost_models.formulas.collectives import CollectiveCost
 
 _CENTRAL_SERVER_COST = partial(exchanges.server_exchange, num_servers=1)
 
 
-def _make_entry(  # noqa: PLR0913 - the columns of the table
-    pattern: CollectivePattern,
-    name: str,
-    formula: Callable[..., CollectiveCost],
-    schedule_builder: str,
-    *schedule_options: str,
-    cost_options: tuple[str, ...] = (),
-    validate: Callable[[int, CollectiveOptions], str] = constraints.unconstrained,
-    is_in_switch: bool = False,
-    is_explicit_only: bool = False,
-) -> CollectiveAlgorithm:
-    return CollectiveAlgorithm(
-        pattern=pattern,
-        name=name,
-        formula=formula,
-        schedule_builder=schedule_builder,
-        schedule_options=schedule_options,
-        cost_options=cost_options,
-        validate=validate,
-        is_in_switch=is_in_switch,
-        is_explicit_only=is_explicit_only,
-    )
-
-
 def _all_reduce_algorithms() -> list[CollectiveAlgorithm]:
-    entry = partial(_make_entry, "all-reduce")
+    entry = partial(CollectiveAlgorithm, "all-reduce")
     return [
         entry("ring", all_reduces.ring_all_reduce, "rings.all_reduce"),
         entry("bidirectional-ring", all_reduces.ring_all_reduce, "rings.bidirectional_all_reduce"),
@@ -56,7 +29,7 @@ def _all_reduce_algorithms() -> list[CollectiveAlgorithm]:
             "multi-ring",
             all_reduces.ring_all_reduce,
             "rings.multi_ring_all_reduce",
-            *("num_rings", "orders"),
+            ("num_rings", "orders"),
             validate=constraints.check_rings,
         ),
         entry("tree", all_reduces.tree_all_reduce, "trees.all_reduce"),
@@ -64,7 +37,7 @@ def _all_reduce_algorithms() -> list[CollectiveAlgorithm]:
             "double-binary-tree",
             all_reduces.double_tree_all_reduce,
             "pipelines.double_tree_all_reduce",
-            "grain",
+            ("grain",),
             cost_options=("grain",),
         ),
         entry(
@@ -79,7 +52,7 @@ def _all_reduce_algorithms() -> list[CollectiveAlgorithm]:
             "hierarchical",
             all_reduces.two_level_all_reduce,
             "hierarchical.all_reduce",
-            "per_node",
+            ("per_node",),
             cost_options=("per_node",),
             validate=constraints.check_full_nodes,
         ),
@@ -87,7 +60,7 @@ def _all_reduce_algorithms() -> list[CollectiveAlgorithm]:
             "torus-2d",
             all_reduces.torus_all_reduce,
             "hierarchical.torus_all_reduce",
-            "columns",
+            ("columns",),
             cost_options=("columns",),
             validate=constraints.check_torus,
         ),
@@ -95,7 +68,7 @@ def _all_reduce_algorithms() -> list[CollectiveAlgorithm]:
             "in-network",
             all_reduces.in_network_all_reduce,
             "pipelines.in_network_all_reduce",
-            "grain",
+            ("grain",),
             cost_options=("grain",),
             is_in_switch=True,
         ),
@@ -103,7 +76,7 @@ def _all_reduce_algorithms() -> list[CollectiveAlgorithm]:
             "nvls-tree",
             all_reduces.nvls_tree_all_reduce,
             "pipelines.nvls_tree_all_reduce",
-            *("per_node", "grain"),
+            ("per_node", "grain"),
             cost_options=("per_node", "grain"),
             validate=constraints.check_full_nodes,
             is_explicit_only=True,
@@ -124,8 +97,8 @@ def _all_reduce_algorithms() -> list[CollectiveAlgorithm]:
 
 
 def _all_gather_and_reduce_scatter_algorithms() -> list[CollectiveAlgorithm]:
-    reduce_scatter = partial(_make_entry, "reduce-scatter")
-    all_gather = partial(_make_entry, "all-gather")
+    reduce_scatter = partial(CollectiveAlgorithm, "reduce-scatter")
+    all_gather = partial(CollectiveAlgorithm, "all-gather")
     doubling_cost = gathers.doubling_pass
     return [
         reduce_scatter("ring", gathers.ring_pass, "rings.reduce_scatter"),
@@ -151,37 +124,29 @@ def _all_gather_and_reduce_scatter_algorithms() -> list[CollectiveAlgorithm]:
 
 
 def _rooted_algorithms() -> list[CollectiveAlgorithm]:
-    entry = partial(_make_entry, validate=constraints.check_root)
-    chain = partial(entry, cost_options=("grain",))
+    rooted = partial(CollectiveAlgorithm, validate=constraints.check_root)
+    entry = partial(rooted, schedule_options=("root",))
+    chain = partial(rooted, schedule_options=("root", "grain"), cost_options=("grain",))
     return [
-        entry("broadcast", "binomial", gathers.binomial_tree, "trees.broadcast", "root"),
-        chain(
-            "broadcast",
-            "chain",
-            gathers.pipelined_chain,
-            "pipelines.chain_broadcast",
-            *("root", "grain"),
-        ),
+        entry("broadcast", "binomial", gathers.binomial_tree, "trees.broadcast"),
+        chain("broadcast", "chain", gathers.pipelined_chain, "pipelines.chain_broadcast"),
         entry(
             "broadcast",
             "scatter-all-gather",
             gathers.scatter_all_gather,
             "trees.scatter_all_gather_broadcast",
-            "root",
         ),
-        entry("reduce", "binomial", gathers.binomial_tree, "trees.reduce", "root"),
-        chain(
-            "reduce", "chain", gathers.pipelined_chain, "pipelines.chain_reduce", *("root", "grain")
-        ),
-        entry("gather", "direct", gathers.direct_gather, "trees.direct_gather", "root"),
-        entry("gather", "binomial", gathers.binomial_gather, "trees.gather", "root"),
-        entry("scatter", "direct", gathers.direct_gather, "trees.direct_scatter", "root"),
-        entry("scatter", "binomial", gathers.binomial_gather, "trees.scatter", "root"),
+        entry("reduce", "binomial", gathers.binomial_tree, "trees.reduce"),
+        chain("reduce", "chain", gathers.pipelined_chain, "pipelines.chain_reduce"),
+        entry("gather", "direct", gathers.direct_gather, "trees.direct_gather"),
+        entry("gather", "binomial", gathers.binomial_gather, "trees.gather"),
+        entry("scatter", "direct", gathers.direct_gather, "trees.direct_scatter"),
+        entry("scatter", "binomial", gathers.binomial_gather, "trees.scatter"),
     ]
 
 
 def _exchange_algorithms() -> list[CollectiveAlgorithm]:
-    entry = partial(_make_entry, "all-to-all")
+    entry = partial(CollectiveAlgorithm, "all-to-all")
     return [
         entry("pairwise", exchanges.pairwise_all_to_all, "exchange.pairwise_all_to_all"),
         entry("bruck", exchanges.bruck_all_to_all, "exchange.bruck_all_to_all"),
@@ -190,37 +155,36 @@ def _exchange_algorithms() -> list[CollectiveAlgorithm]:
             "hierarchical",
             exchanges.two_level_all_to_all,
             "hierarchical.all_to_all",
-            "per_node",
+            ("per_node",),
             cost_options=("per_node",),
             validate=constraints.check_full_nodes,
         ),
-        _make_entry(
+        CollectiveAlgorithm(
             "neighbour-exchange",
             "direct",
             exchanges.neighbour_exchange,
             "exchange.neighbour_exchange",
-            "pairs",
+            ("pairs",),
             cost_options=("mean_sends", "max_sends"),
             validate=constraints.check_pairs,
         ),
-        _make_entry(
+        CollectiveAlgorithm(
             "barrier", "dissemination", exchanges.dissemination_barrier, "exchange.barrier"
         ),
     ]
 
 
 def _parameter_server_algorithms() -> list[CollectiveAlgorithm]:
-    colocated = "is_colocated"
-    central = partial(_make_entry, cost_options=(colocated,))
+    central_options, sharded_options = ("is_colocated",), ("num_servers", "is_colocated")
+    central = partial(CollectiveAlgorithm, cost_options=central_options)
     sharded = partial(
-        _make_entry, cost_options=("num_servers", colocated), validate=constraints.check_servers
+        CollectiveAlgorithm, cost_options=sharded_options, validate=constraints.check_servers
     )
-    sharded_cost = exchanges.server_exchange
     return [
-        central("push", "central", _CENTRAL_SERVER_COST, "servers.central_push", colocated),
-        central("pull", "central", _CENTRAL_SERVER_COST, "servers.central_pull", colocated),
-        sharded("push", "sharded", sharded_cost, "servers.push", *("num_servers", colocated)),
-        sharded("pull", "sharded", sharded_cost, "servers.pull", *("num_servers", colocated)),
+        central("push", "central", _CENTRAL_SERVER_COST, "servers.central_push", central_options),
+        central("pull", "central", _CENTRAL_SERVER_COST, "servers.central_pull", central_options),
+        sharded("push", "sharded", exchanges.server_exchange, "servers.push", sharded_options),
+        sharded("pull", "sharded", exchanges.server_exchange, "servers.pull", sharded_options),
     ]
 
 

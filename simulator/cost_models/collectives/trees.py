@@ -31,7 +31,6 @@ def broadcast(num_ranks: int, size: float, *, root: int) -> list[CollectiveStep]
             size,
             block_ranges(np.zeros_like(parent), 1),
             num_blocks=1,
-            accumulate=False,
         )
         for parent, child, _ in _tree_edges(num_ranks)
     ]
@@ -80,39 +79,24 @@ def scatter_all_gather_broadcast(num_ranks: int, size: float, *, root: int) -> l
 def direct_scatter(num_ranks: int, size: float, *, root: int) -> list[CollectiveStep]:
     """Build a scatter in which the root sends to all ranks at once."""
     peers = np.delete(np.arange(num_ranks), root)
-    step = make_step(
-        np.full_like(peers, root),
-        peers,
-        size / num_ranks,
-        block_ranges(peers, 1),
-        num_blocks=num_ranks,
-        accumulate=False,
-    )
+    sender, blocks = np.full_like(peers, root), block_ranges(peers, 1)
+    step = make_step(sender, peers, size / num_ranks, blocks, num_blocks=num_ranks)
     return [step] if num_ranks > 1 else []
 
 
 def direct_gather(num_ranks: int, size: float, *, root: int) -> list[CollectiveStep]:
     """Build a gather in which all ranks send to the root at once."""
     peers = np.delete(np.arange(num_ranks), root)
-    step = make_step(
-        peers,
-        np.full_like(peers, root),
-        size / num_ranks,
-        block_ranges(peers, 1),
-        num_blocks=num_ranks,
-        accumulate=False,
-    )
+    receiver, blocks = np.full_like(peers, root), block_ranges(peers, 1)
+    step = make_step(peers, receiver, size / num_ranks, blocks, num_blocks=num_ranks)
     return [step] if num_ranks > 1 else []
 
 
 def _tree_edges(num_ranks: int) -> list[tuple[IntArray, IntArray, int]]:
     """Return the parents, children and their distance per level, from the root down."""
     distances = [1 << bit for bit in reversed(range((num_ranks - 1).bit_length()))]
-    parents_by_level = [np.arange(0, num_ranks - stride, 2 * stride) for stride in distances]
-    return [
-        (parent, parent + stride, stride)
-        for parent, stride in zip(parents_by_level, distances, strict=True)
-    ]
+    parents = {distance: np.arange(0, num_ranks - distance, 2 * distance) for distance in distances}
+    return [(parent, parent + distance, distance) for distance, parent in parents.items()]
 
 
 def _subtree_step(  # noqa: PLR0913 - an edge and its payload
@@ -133,9 +117,7 @@ def _subtree_step(  # noqa: PLR0913 - an edge and its payload
     )
     subtree_size = np.minimum(distance, num_ranks - child)
     message_bytes = size * subtree_size / num_ranks
-    return make_step(
-        sender, receiver, message_bytes, blocks, num_blocks=num_ranks, accumulate=False
-    )
+    return make_step(sender, receiver, message_bytes, blocks, num_blocks=num_ranks)
 
 
 def _subtree_blocks(

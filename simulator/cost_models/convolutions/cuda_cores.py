@@ -35,10 +35,8 @@ def cuda_core_conv_time(kernel: KernelWork, shape: ConvShape, rates: ConvRates) 
     if shape.direction == "input":
         time = maximum(_dgrad_time(kernel, shape, rates), transfer_time)
         # A strided dgrad first zeroes the input gradient.
-        zero_fill_bytes = (
-            shape.dtype_bytes * shape.samples * shape.input_elements * (shape.stride > 1)
-        )
-        return time + memory_time(zero_fill_bytes, rates.gather_bandwidth)
+        input_bytes = shape.dtype_bytes * shape.samples * shape.input_elements
+        return time + memory_time(input_bytes * (shape.stride > 1), rates.gather_bandwidth)
     output_bytes: Bytes = shape.dtype_bytes * kernel.batch * kernel.rows * kernel.columns
     # The traffic is in `transfer_time`; multiplying by 0 keeps the shape of an array.
     gemm_time = best_gemm_time(
@@ -68,9 +66,8 @@ def _dgrad_time(kernel: KernelWork, shape: ConvShape, rates: ConvRates) -> Secon
         shape.dtype_bytes * kernel.batch * kernel.rows * kernel.columns, rates.gather_bandwidth
     )
     columns, inner = kernel.columns / num_filter_taps(shape), kernel.inner * num_filter_taps(shape)
-    return minimum(
-        per_tap_time, unsplit_gemm_time(kernel.rows, columns, inner, kernel.batch, rates)
-    )
+    summed_time = unsplit_gemm_time(kernel.rows, columns, inner, kernel.batch, rates)
+    return minimum(per_tap_time, summed_time)
 
 
 def unsplit_gemm_time(
@@ -95,11 +92,10 @@ def unsplit_gemm_time(
     if not rates.is_pre_volta:
         return minimum(minimum(time_128, time_64), time_32)
     (width_128, _), (width_64, _), (width_32, _) = _TILE_WIDTHS
-    fitting_tile_time = where(
-        columns > width_64, time_128, where(columns > width_32, time_64, time_32)
-    )
-    smaller_tile_time = where(columns > width_64, time_64, time_32)
-    width = where(columns > width_64, width_128, where(columns > width_32, width_64, width_32))
+    is_wide, is_medium = columns > width_64, columns > width_32
+    fitting_tile_time = where(is_wide, time_128, where(is_medium, time_64, time_32))
+    smaller_tile_time = where(is_wide, time_64, time_32)
+    width = where(is_wide, width_128, where(is_medium, width_64, width_32))
     num_tiles = batch * ceil(rows / _TILE_ROWS) * ceil(columns / width)
     is_underoccupied = num_tiles < _LOW_OCCUPANCY * rates.num_sms
     return where(is_underoccupied, minimum(fitting_tile_time, smaller_tile_time), fitting_tile_time)

@@ -15,9 +15,10 @@ from rehearsal.simulator.cost_models.convolutions.rates import (
 from rehearsal.simulator.cost_models.formulas.compute import (
     best_gemm_time,
     memory_time,
+    roofline_time,
     tiled_gemm_time,
 )
-from rehearsal.simulator.cost_models.formulas.convolution import direct_conv_time, im2col_bytes
+from rehearsal.simulator.cost_models.formulas.convolution import im2col_bytes
 from rehearsal.simulator.cost_models.formulas.elementwise import ceil, maximum, minimum
 from rehearsal.topologies.units import Bytes, Count, Seconds
 
@@ -40,10 +41,8 @@ def _volta_conv_time(kernel: KernelWork, shape: ConvShape, rates: ConvRates) -> 
     later GPUs copy asynchronously. The formula and the channel alignment were read off DeepBench's
     channels-last fp16 convolutions on a V100 (cuDNN 7.6.2).
     """
-    if shape.direction == "input":
-        gemm_time = _volta_dgrad_time(kernel, shape, rates)
-    else:
-        gemm_time = _volta_split_k_time(kernel, shape, rates)
+    gemm_time_fn = _volta_dgrad_time if shape.direction == "input" else _volta_split_k_time
+    gemm_time = gemm_time_fn(kernel, shape, rates)
     transfer_time = memory_time(kernel.bytes_accessed, rates.bandwidth)
     time: Seconds = (gemm_time**2 + transfer_time**2) ** 0.5
     return time
@@ -53,6 +52,7 @@ def _volta_split_k_time(kernel: KernelWork, shape: ConvShape, rates: ConvRates) 
     """Return the GEMM time of the forward pass or wgrad, which may use split-K."""
     channels = num_filter_taps(shape) * _padded_channels(shape.channels_in, shape)
     is_forward = shape.direction == "forward"
+    output_dtype_bytes = shape.dtype_bytes if is_forward else _WGRAD_ACCUMULATOR_BYTES
     return best_gemm_time(
         kernel.rows if is_forward else channels,
         kernel.columns,
@@ -62,9 +62,7 @@ def _volta_split_k_time(kernel: KernelWork, shape: ConvShape, rates: ConvRates) 
         num_units=rates.num_sms,
         rate=rates.gemm_rate,
         bandwidth=rates.bandwidth,
-        output_bytes=(shape.dtype_bytes if is_forward else _WGRAD_ACCUMULATOR_BYTES)
-        * kernel.rows
-        * kernel.columns,
+        output_bytes=output_dtype_bytes * kernel.rows * kernel.columns,
     )
 
 
@@ -103,21 +101,16 @@ def estimate_implicit_gemm(
     kernel: KernelWork, shape: ConvShape, rates: ConvRates
 ) -> Iterator[ConvEstimate]:
     """Yield the estimate for a GEMM that gathers its operand while reading it."""
-    if not (rates.has_few_channel_kernels or rates.is_volta_or_turing) and _has_unaligned_channels(
-        shape
-    ):
+    needs_alignment = not (rates.has_few_channel_kernels or rates.is_volta_or_turing)
+    if needs_alignment and _has_unaligned_channels(shape):
         rates = rates._replace(gemm_rate=rates.fp32_rate, needs_layout_transpose=False)
     gemm_time_fn: _GemmTimeFn = cuda_core_conv_time if rates.is_conv_calibrated else _best_tile_time
     if rates.is_volta_or_turing and shape.groups == 1:
         gemm_time_fn = _volta_conv_time
-    time, bytes_accessed = (
-        rates.kernel_time + gemm_time_fn(kernel, shape, rates),
-        kernel.bytes_accessed,
-    )
-    if rates.needs_layout_transpose:
-        bytes_accessed = (
-            3 * kernel.bytes_accessed
-        )  # the layout transposes read and write everything once more
+    time = rates.kernel_time + gemm_time_fn(kernel, shape, rates)
+    bytes_accessed = kernel.bytes_accessed
+    if rates.needs_layout_transpose:  # the transposes read and write everything once more
+        bytes_accessed = 3 * kernel.bytes_accessed
         time += 2 * rates.kernel_time + memory_time(2 * kernel.bytes_accessed, rates.bandwidth)
     yield ConvEstimate("implicit-gemm", "", time, kernel.flop, bytes_accessed, 0.0)
 
@@ -135,21 +128,16 @@ def _has_unaligned_channels(shape: ConvShape) -> bool:
 def _best_tile_time(kernel: KernelWork, _: ConvShape, rates: ConvRates) -> Seconds:
     """Return the GEMM time with the best of the standard tiles and `NARROW_TILE`."""
     tile_rows, tile_columns, efficiency = NARROW_TILE
+    dims = (kernel.rows, kernel.columns, kernel.inner, kernel.batch)
     gemm_time = best_gemm_time(
-        kernel.rows,
-        kernel.columns,
-        kernel.inner,
-        kernel.batch,
+        *dims,
         size=kernel.bytes_accessed,
         num_units=rates.num_sms,
         rate=rates.gemm_rate,
         bandwidth=rates.bandwidth,
     )
     narrow_tile_time = tiled_gemm_time(
-        kernel.rows,
-        kernel.columns,
-        kernel.inner,
-        kernel.batch,
+        *dims,
         tile_rows=tile_rows,
         tile_columns=tile_columns,
         num_units=rates.num_sms,
@@ -198,7 +186,7 @@ def estimate_im2col_gemm(
 
 def estimate_direct(kernel: KernelWork, _: ConvShape, rates: ConvRates) -> Iterator[ConvEstimate]:
     """Yield the estimate for a direct convolution, which sums over the filter taps."""
-    time = direct_conv_time(
+    time = roofline_time(
         kernel.flop, kernel.bytes_accessed, rate=rates.fp32_rate, bandwidth=rates.bandwidth
     )
     time += rates.kernel_time

@@ -101,10 +101,8 @@ def conv_time(kernel: KernelWork, rates: ConvRates, algorithms: Sequence[str] = 
     min_time = min_time_within_limit = inf
     for estimate in _candidate_estimates(kernel, rates, algorithms):
         min_time = minimum(min_time, estimate.time)
-        min_time_within_limit = minimum(
-            min_time_within_limit,
-            where(estimate.workspace > _MAX_WORKSPACE_BYTES, inf, estimate.time),
-        )
+        time_if_fits = where(estimate.workspace > _MAX_WORKSPACE_BYTES, inf, estimate.time)
+        min_time_within_limit = minimum(min_time_within_limit, time_if_fits)
     return where(min_time_within_limit < inf, min_time_within_limit, min_time)
 
 

@@ -69,18 +69,11 @@ def estimate_winograd(
 ) -> Iterator[ConvEstimate]:
     """Yield the estimates for fused F(2x2, 3x3) and four-kernel F(4x4, 3x3)."""
     yield from estimate_fused_winograd(kernel, shape, rates)
-    yield _estimate_transformed(
-        kernel,
-        shape,
-        rates,
-        transform=ConvTransform(
-            "winograd",
-            "F(4x4, 3x3)",
-            num_points=36,
-            num_tiles=num_output_tiles(*shape.output_size, 4),
-            dtype_bytes=shape.dtype_bytes,
-        ),
+    num_tiles = num_output_tiles(*shape.output_size, 4)
+    transform = ConvTransform(
+        "winograd", "F(4x4, 3x3)", num_points=36, num_tiles=num_tiles, dtype_bytes=shape.dtype_bytes
     )
+    yield _estimate_transformed(kernel, shape, rates, transform)
 
 
 def estimate_fused_winograd(
@@ -132,24 +125,20 @@ def estimate_fft(kernel: KernelWork, shape: ConvShape, rates: ConvRates) -> Iter
         if tile_size < 2 * filter_size and tile_size != max(FFT_TILE_SIZES):
             continue
         outputs_per_side = fft_outputs_per_side(tile_size, filter_size)
-        yield _estimate_transformed(
-            kernel,
-            shape,
-            rates,
-            transform=ConvTransform(
-                "fft",
-                f"{tile_size}x{tile_size}",
-                num_points=num_fft_points(tile_size),
-                num_tiles=num_output_tiles(*shape.output_size, outputs_per_side),
-                dtype_bytes=COMPLEX64_BYTES,
-                num_transposes=2,
-                is_complex=True,
-            ),
+        transform = ConvTransform(
+            "fft",
+            f"{tile_size}x{tile_size}",
+            num_points=num_fft_points(tile_size),
+            num_tiles=num_output_tiles(*shape.output_size, outputs_per_side),
+            dtype_bytes=COMPLEX64_BYTES,
+            num_transposes=2,
+            is_complex=True,
         )
+        yield _estimate_transformed(kernel, shape, rates, transform)
 
 
 def _estimate_transformed(
-    kernel: KernelWork, shape: ConvShape, rates: ConvRates, *, transform: ConvTransform
+    kernel: KernelWork, shape: ConvShape, rates: ConvRates, transform: ConvTransform
 ) -> ConvEstimate:
     """Estimate the operand transforms, a GEMM per point, and the inverse transform."""
     complex_factor = 2 if transform.is_complex else 1
@@ -168,12 +157,8 @@ def _estimate_transformed(
         transform.dtype_bytes,
     )
     rows, columns, inner = _gemm_dims(shape, transform.num_tiles)
-    dims = (
-        rows,
-        complex_factor * columns,
-        complex_factor * inner,
-        transform.num_points * shape.groups,
-    )
+    num_gemms = transform.num_points * shape.groups
+    dims = (rows, complex_factor * columns, complex_factor * inner, num_gemms)
     transform_traffic = kernel.bytes_accessed + (1 + transform.num_transposes) * workspace_bytes
     if rates.is_conv_calibrated:
         transfer_time = memory_time(workspace_bytes, rates.gather_bandwidth)

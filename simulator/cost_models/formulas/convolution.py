@@ -12,8 +12,7 @@ Limits: only GEMM FLOP are counted; transforms cost their memory traffic.
 from __future__ import annotations
 
 from rehearsal.simulator.cost_models.formulas.elementwise import ceil, maximum
-from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Flop, FlopPerSecond, Ratio
-from rehearsal.topologies.units import Seconds as Time
+from rehearsal.topologies.units import Bytes, Count, Ratio
 
 COMPLEX64_BYTES: Bytes = 8.0  # spectra are single precision, whatever the dtype of the tensors
 
@@ -124,20 +123,3 @@ def im2col_bytes(num_pixels: Count, channels: Count, num_taps: Count, dtype_byte
     1557504.0
     """
     return num_pixels * channels * num_taps * dtype_bytes
-
-
-def direct_conv_time(
-    flop: Flop, size: Bytes, *, rate: FlopPerSecond, bandwidth: BytesPerSecond
-) -> Time:
-    """Time of a direct convolution, which accesses its `size` bytes once.
-
-    T = max(FLOP / rate, S / bandwidth)
-
-    Assumes: neighbouring outputs reuse their inputs from cache.
-
-    Source: roofline of Williams et al., CACM 52(4), 2009.
-
-    >>> direct_conv_time(2e9, 1e6, rate=1e12, bandwidth=1e12)
-    0.002
-    """
-    return maximum(flop / rate, size / bandwidth)

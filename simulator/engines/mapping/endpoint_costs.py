@@ -59,7 +59,5 @@ class EndpointCosts:
         nodes = self.node_indices(group)
         pairs = zip(nodes, [*nodes[1:], nodes[0]], strict=True)
         inter_node_fraction = sum(node != successor for node, successor in pairs) / len(nodes)
-        return (
-            inter_node_fraction * self.network_fit.hop
-            + (1 - inter_node_fraction) * self.fabric_fit.hop
-        )
+        inter_node_latency = inter_node_fraction * self.network_fit.hop
+        return inter_node_latency + (1 - inter_node_fraction) * self.fabric_fit.hop

@@ -47,10 +47,8 @@ def iter_grid_layouts(
         column_axes = [axis for axis in range(len(sizes)) if axis not in row_axes]
         columns = prod(sizes[axis] for axis in row_axes)
         tables = [box.transpose(*column_axes, *row_axes).reshape(-1, columns) for box in boxes]
-        row_order, column_order = (
-            _ring_permutation(tables[0][0], order_ring),
-            _ring_permutation(tables[0][:, 0], order_ring),
-        )
+        row_order = _ring_permutation(tables[0][0], order_ring)
+        column_order = _ring_permutation(tables[0][:, 0], order_ring)
         reordered = (table[np.ix_(column_order, row_order)].ravel().tolist() for table in tables)
         yield GridLayout(tuple(map(tuple, reordered)), columns)
 
@@ -99,10 +97,8 @@ def _group_boxes(
 
 def _group_box(group: DeviceGroup, shape: Sequence[int]) -> IntArray:
     """Arrange a group by its coordinates; empty if it does not fill a box."""
-    coordinates = [
-        np.unique(axis_coordinates, return_inverse=True)
-        for axis_coordinates in np.unravel_index(np.array(group), shape)
-    ]
+    unraveled = np.unravel_index(np.array(group), shape)
+    coordinates = [np.unique(values, return_inverse=True) for values in unraveled]
     sizes = [len(values) for values, _ in coordinates]
     if prod(sizes) != len(group):
         return np.empty(0, np.int64)

@@ -50,11 +50,10 @@ def _device_groups(
 ) -> tuple[DeviceGroup, ...]:
     """Return the groups of a layout across `stages`, or only that of `stage_rank`."""
     ranks_per_stage = int(mesh.dims.ranks_per_stage)
-    stage_ranks = (
-        _group_ranks(layout, ranks_per_stage)
-        if stage_rank is None
-        else np.array([find_group(layout, stage_rank)])
-    )
+    if stage_rank is None:
+        stage_ranks = _group_ranks(layout, ranks_per_stage)
+    else:
+        stage_ranks = np.array([find_group(layout, stage_rank)])
     devices = [mesh.first_device + mesh.dims.device_index(stage, stage_ranks) for stage in stages]  # type: ignore[arg-type]  # plain arithmetic, which takes arrays
     return tuple(map(tuple, np.hstack(devices).tolist()))
 

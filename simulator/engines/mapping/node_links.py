@@ -102,9 +102,8 @@ def _relative_link_bandwidths(
     if isinstance(router, NvlinkDomainGraph):  # `cluster` has the NICs of a whole domain
         port_bandwidth *= router.gpus_per_node / router.gpus_per_domain
     relative_bandwidths = network.bandwidth[is_host_link] / port_bandwidth
-    return float(relative_bandwidths.max()), float(
-        np.bincount(network.source[is_host_link], relative_bandwidths).max()
-    )
+    host_totals = np.bincount(network.source[is_host_link], relative_bandwidths)
+    return float(relative_bandwidths.max()), float(host_totals.max())
 
 
 def _inter_node_network(router: Router) -> RoutedNetwork:

@@ -24,8 +24,5 @@ def with_nvlink_domains(
         return placement
     assert isinstance(placement.router, ClusterGraph | RoutedNetwork)
     domain_graph = NvlinkDomainGraph(placement.router, per_node, per_domain)
-    return NetworkPlacement(
-        domain_graph,
-        placement.first_device,
-        compute_host_limits(domain_graph, cluster, profile, per_domain),
-    )
+    host_limits = compute_host_limits(domain_graph, cluster, profile, per_domain)
+    return NetworkPlacement(domain_graph, placement.first_device, host_limits)

@@ -61,10 +61,8 @@ class RingPlanner:
         common_orders = self._common_orders(list(unordered.values()))
         for nodes, group in unordered.items():
             self.orders[nodes] = order = common_orders.get(group) or self._find_order(group)
-            index_by_device = {device: index for index, device in enumerate(group)}
-            self._permutations[nodes] = np.array(
-                [index_by_device[device] for device in order.hosts]
-            )
+            position = {device: index for index, device in enumerate(group)}
+            self._permutations[nodes] = np.array([position[device] for device in order.hosts])
         permutations = np.array([self._permutations[nodes] for nodes in nodes_by_group])
         return list(map(tuple, np.take_along_axis(devices, permutations, 1).tolist()))
 
@@ -101,30 +99,22 @@ class RingPlanner:
         devices_per_node = self.endpoint_costs.devices_per_node
         if len(order) > 1 and order[0] // devices_per_node != order[1] // devices_per_node:
             return [order]
-        nodes = [
-            list(devices)
-            for _, devices in groupby(order, lambda device: device // devices_per_node)
-        ]
+        nodes = [list(run) for _, run in groupby(order, lambda device: device // devices_per_node)]
         min_local_ranks = min(map(len, nodes))
         if len(nodes) == 1 or min_local_ranks == 1:
             return [order]
         num_rings = max(1, min(self.endpoint_costs.nics_per_node, min_local_ranks))
         return [
-            tuple(
-                device for devices in nodes for device in _rotate_devices(devices, ring, num_rings)
-            )
+            tuple(device for local in nodes for device in _rotate_devices(local, ring, num_rings))
             for ring in range(num_rings)
         ]
 
     @property
     def _devices_per_node(self) -> int:
         """Devices per physical node; `endpoint_costs` counts an NVLink domain as one."""
-        router = self.router
-        return (
-            router.gpus_per_node
-            if isinstance(router, NvlinkDomainGraph)
-            else self.endpoint_costs.devices_per_node
-        )
+        if isinstance(self.router, NvlinkDomainGraph):
+            return self.router.gpus_per_node
+        return self.endpoint_costs.devices_per_node
 
     def _find_order(self, group: DeviceGroup) -> RingOrder:
         if isinstance(self.node_order, str):
@@ -133,9 +123,7 @@ class RingPlanner:
             return self.shared_orders[group]
         devices_per_node = self._devices_per_node
         first_node = self.first_device // devices_per_node
-        position_by_node = {
-            first_node + node: position for position, node in enumerate(self.node_order)
-        }
+        position_by_node = {first_node + node: index for index, node in enumerate(self.node_order)}
         devices = sorted(group, key=lambda device: position_by_node[device // devices_per_node])
         return RingOrder(
             hosts=tuple(devices),

@@ -71,12 +71,8 @@ def has_too_many_calls(
         per_microbatch, per_step = divmod(num_ops, num_simulated)
         for item, _, count in iter_leaf_items(sequence.items, sequence.phase):
             message = item.message if isinstance(item, OverlappedMessage) else item
-            if count > 1 and isinstance(message, Message):
-                num_calls += (
-                    (per_microbatch * num_total + per_step)
-                    * count
-                    * (message.axis not in inline_axes)
-                )
+            if count > 1 and isinstance(message, Message) and message.axis not in inline_axes:
+                num_calls += (per_microbatch * num_total + per_step) * count
     return num_calls > MAX_CALLS
 
 
@@ -117,10 +113,8 @@ def _count_events(
     for sequence, num_calls in _ops_per_sequence(workload).items():
         if sequence not in traffic:
             continue
-        call_traffic, (per_microbatch, per_step) = (
-            traffic[sequence],
-            divmod(num_calls, num_simulated),
-        )
+        call_traffic = traffic[sequence]
+        per_microbatch, per_step = divmod(num_calls, num_simulated)
         if call_traffic.form == "rounds":
             # Every distinct message of an uneven round is solved separately.
             num_events += call_traffic.rounds.num_distinct_messages * per_microbatch * num_total
@@ -216,15 +210,10 @@ def route_workload(  # noqa: PLR0913 - five inputs and one option
         return builder.build_traffic(message) if is_shared else None
 
     try:
-        traffic = {
-            sequence: message_traffic
-            for sequence, (message, sim_ranks, _) in messages.items()
-            if (
-                message_traffic := traffic_if_shared(
-                    SentMessage(replace(message, name=""), sim_ranks)
-                )
-            )
-        }
+        traffic = {}
+        for sequence, (message, sim_ranks, _) in messages.items():
+            if shared := traffic_if_shared(SentMessage(replace(message, name=""), sim_ranks)):
+                traffic[sequence] = shared
         coarsened = coarsen_traffic(traffic, messages, split_workload, microbatch_counts)
     except GraphError as error:
         raise Infeasible(str(error)) from None

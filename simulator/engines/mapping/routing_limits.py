@@ -48,19 +48,15 @@ def check_message_count(
     first_group, num_ranks = groups[0], len(groups[0])
     if collective not in _ALL_PAIRS_ALGORITHMS and algorithm not in _SHARDED_ALGORITHMS:
         return
-    num_peers = (
-        min(num_servers or num_ranks, num_ranks) if algorithm in _SHARDED_ALGORITHMS else num_ranks
-    )
+    is_sharded = algorithm in _SHARDED_ALGORITHMS
+    num_peers = min(num_servers or num_ranks, num_ranks) if is_sharded else num_ranks
     num_messages = len(groups) * (num_ranks - 1) * num_peers
     if num_messages < _MIN_CHECKED_MESSAGES:
         return
     # From the middle, since the ends of a mesh are farther from others than average.
     middle_endpoint = first_group[num_ranks // 2]
-    sampled_peers = [
-        endpoint
-        for endpoint in first_group[:: max(num_ranks // _NUM_SAMPLED_ROUTES, 1)]
-        if endpoint != middle_endpoint
-    ]
+    sample = first_group[:: max(num_ranks // _NUM_SAMPLED_ROUTES, 1)]
+    sampled_peers = [endpoint for endpoint in sample if endpoint != middle_endpoint]
     routes = router.routes([(middle_endpoint, peer) for peer in sampled_peers], bundled=bundled)
     mean_hops = len(routes.link) / len(sampled_peers)
     num_concurrent = num_messages / num_ranks if algorithm == "pairwise" else num_messages

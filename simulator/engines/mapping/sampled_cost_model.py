@@ -104,12 +104,7 @@ def build_sampled_cost_model(
     num_routed_stages = max(_MAX_ROUTED_DEVICES * pp // plan.world_size, 1)
     has_bad_links = network.failed or network.degraded  # these can affect any stage
     stages = range(0, pp, 1 if has_bad_links else -(-pp // num_routed_stages))
-    slowdowns = _GraphSlowdowns(
-        make_traffic_builder(plan, cost_model, placement), cost_model, stages
-    )
-    init_kwargs = {
-        model_field.name: getattr(cost_model, model_field.name)
-        for model_field in fields(cost_model)
-        if model_field.init
-    }
-    return _SampledCostModel(**init_kwargs, slowdowns=slowdowns)
+    builder = make_traffic_builder(plan, cost_model, placement)
+    names = [model_field.name for model_field in fields(cost_model) if model_field.init]
+    init_kwargs = {name: getattr(cost_model, name) for name in names}
+    return _SampledCostModel(**init_kwargs, slowdowns=_GraphSlowdowns(builder, cost_model, stages))

@@ -75,17 +75,13 @@ def build_server_round(
     )
     server_nodes = first_node + np.array(server_offsets)
     worker, server = np.repeat(nodes, num_servers), np.tile(server_nodes, len(nodes))
-    size = np.outer(
-        message.bytes_accessed * devices_on_node / servers.replicas_per_node,
-        servers.shard_fractions,
-    ).ravel()
+    node_bytes = message.bytes_accessed * devices_on_node / servers.replicas_per_node
+    size = np.outer(node_bytes, servers.shard_fractions).ravel()
     is_remote = (worker != server) & (size > 0)
     num_nics = min(endpoint_costs.nics_per_node, endpoint_costs.devices_per_node)
     endpoints = np.stack([worker[is_remote], server[is_remote]]) * endpoint_costs.devices_per_node
-    endpoints = (
-        endpoints[:, :, np.newaxis]
-        + np.arange(num_nics) * endpoint_costs.devices_per_node // num_nics
-    ).reshape(2, -1)
+    nic_offsets = np.arange(num_nics) * endpoint_costs.devices_per_node // num_nics
+    endpoints = (endpoints[:, :, np.newaxis] + nic_offsets).reshape(2, -1)
     used_devices, indices = np.unique(endpoints, return_inverse=True)
     sender, receiver = indices.reshape(2, -1)
     if message.pattern == "pull":
@@ -164,7 +160,11 @@ class TrafficBuilder:
             case "push" | "pull":
                 return self._server_traffic(message, groups)
             case pattern:
-                return self._message_collective_traffic(pattern, message, groups)
+                algorithm = self._select_algorithm(message)
+                size, estimate = message.bytes_accessed, self.ideal_estimate(message, algorithm)
+                traffic = self.collective_traffic(pattern, size, groups, algorithm, estimate)
+                self._record_collective(message, groups, algorithm, traffic)
+                return traffic
 
     def message_layout(self, placed_message: SentMessage) -> MessageLayout | None:
         """Return a message's layout; None for a neighbour exchange of unequal sizes.
@@ -187,29 +187,13 @@ class TrafficBuilder:
                 algorithm = self._select_algorithm(message)
                 return self.collective_layout(pattern, message.bytes_accessed, groups, algorithm)
 
-    def _message_collective_traffic(
-        self, pattern: CollectivePattern, message: Message, groups: tuple[DeviceGroup, ...]
-    ) -> Traffic:
-        algorithm = self._select_algorithm(message)
-        ideal_estimate = self.ideal_estimate(message, algorithm)
-        traffic = self.collective_traffic(
-            pattern, message.bytes_accessed, groups, algorithm, ideal_estimate
-        )
-        self._record_collective(message, groups, algorithm, traffic)
-        return traffic
-
     def _record_collective(
         self, message: Message, groups: tuple[DeviceGroup, ...], algorithm: str, traffic: Traffic
     ) -> None:
         """Record the first collective of each kind with its algorithm, for reports."""
-        collective = Collective(
-            message.pattern,
-            message.axis,
-            float(message.bytes_accessed),
-            len(groups[0]),
-            algorithm,
-            self.endpoint_costs.slowest_link_fit(groups).protocol,
-        )
+        size, num_ranks = float(message.bytes_accessed), len(groups[0])
+        protocol = self.endpoint_costs.slowest_link_fit(groups).protocol
+        collective = Collective(message.pattern, message.axis, size, num_ranks, algorithm, protocol)
         self.traffic_by_collective.setdefault(collective, traffic)
 
     def _select_algorithm(self, message: Message) -> str:
@@ -254,13 +238,10 @@ class TrafficBuilder:
         self, layout: MessageLayout, ideal_estimate: CollectiveEstimate | None = None
     ) -> Traffic:
         pattern, algorithm, groups, size, options = layout
-        base_latency, ranks_per_node = (
-            self.endpoint_costs.slowest_link_fit(groups).start,
-            options.per_node,
-        )
-        is_pipelined = algorithm in _PIPELINED_ALGORITHMS and any(
-            map(self.endpoint_costs.is_multi_node, groups)
-        )
+        base_latency = self.endpoint_costs.slowest_link_fit(groups).start
+        ranks_per_node = options.per_node
+        is_multi_node = any(map(self.endpoint_costs.is_multi_node, groups))
+        is_pipelined = algorithm in _PIPELINED_ALGORITHMS and is_multi_node
         if ideal_estimate and is_pipelined and has_switches(self.router):
             devices, flow = self._steady_flow(layout)
             traffic = self._route_rounds(
@@ -271,19 +252,14 @@ class TrafficBuilder:
             intra_node_steps: float = ranks_per_node - 1
             if algorithm in _TWO_LEVEL_COSTS:
                 num_nodes = len(groups[0]) // ranks_per_node
-                two_level_cost = _TWO_LEVEL_COSTS[algorithm](
-                    size, ranks_per_node, num_nodes, options.grain
-                )
-                intra_node_steps, algorithm = two_level_cost.intra_node_steps, "double-binary-tree"
+                cost = _TWO_LEVEL_COSTS[algorithm](size, ranks_per_node, num_nodes, options.grain)
+                intra_node_steps, algorithm = cost.intra_node_steps, "double-binary-tree"
             else:  # chunks shrink with each rank's shard
                 options = replace(options, grain=options.grain / ranks_per_node**2)
             base_latency += intra_node_steps * self.endpoint_costs.fabric_fit.hop
             # The library's channels spread the buffer over the NICs of all ranks.
-            groups = tuple(
-                group[local_rank::ranks_per_node]
-                for group in groups
-                for local_rank in range(ranks_per_node)
-            )
+            local_ranks = range(ranks_per_node)
+            groups = tuple(group[rank::ranks_per_node] for group in groups for rank in local_ranks)
             size /= ranks_per_node
         check_message_count(
             self.router, (pattern, algorithm), groups, options.num_servers, bundled=self.bundled
@@ -364,9 +340,8 @@ class TrafficBuilder:
             return self._torus_layout(size, groups)
         num_rings = 1
         if algorithm in _RING_ALGORITHMS:
-            rings = list(
-                map(self.ring_planner.rings_per_nic, self.ring_planner.order_groups(groups))
-            )
+            orders = self.ring_planner.order_groups(groups)
+            rings = [self.ring_planner.rings_per_nic(order) for order in orders]
             num_rings = len(rings[0])
             groups = tuple(ring for group_rings in rings for ring in group_rings)
         elif algorithm in _RING_ORDERED_ALGORITHMS:
@@ -376,15 +351,8 @@ class TrafficBuilder:
         if algorithm == "multi-ring" and self.ring_planner.node_order == "auto":
             shape, devices_per_node = grid_shape(self.router), self.endpoint_costs.devices_per_node
             snake_orders = iter_snake_orders(groups, shape, devices_per_node)
-            return self._fastest_layout(
-                [
-                    default_layout,
-                    *(
-                        default_layout._replace(groups=snake_groups)
-                        for snake_groups in snake_orders
-                    ),
-                ]
-            )
+            snake_layouts = [default_layout._replace(groups=order) for order in snake_orders]
+            return self._fastest_layout([default_layout, *snake_layouts])
         return default_layout
 
     def _torus_layout(self, size: Bytes, groups: tuple[DeviceGroup, ...]) -> MessageLayout:
@@ -392,13 +360,10 @@ class TrafficBuilder:
         options = self.group_options(groups[0])
         default_layout = MessageLayout("all-reduce", "torus-2d", groups, size, options)
         shape, devices_per_node = grid_shape(self.router), self.endpoint_costs.devices_per_node
+        grids = iter_grid_layouts(groups, shape, devices_per_node, self.ring_planner.order_subgroup)
         layouts = [
-            default_layout._replace(
-                groups=grid.groups, options=replace(options, columns=grid.columns)
-            )
-            for grid in iter_grid_layouts(
-                groups, shape, devices_per_node, self.ring_planner.order_subgroup
-            )
+            default_layout._replace(groups=ordered, options=replace(options, columns=columns))
+            for ordered, columns in grids
         ]
         return self._fastest_layout(layouts or [default_layout])
 
@@ -455,15 +420,11 @@ class TrafficBuilder:
 
     def group_options(self, group: DeviceGroup) -> CollectiveOptions:
         """Return the algorithm options that follow from a group's placement."""
-        nodes = self.endpoint_costs.node_indices(group)
-        counts = set(Counter(nodes).values())
+        costs = self.endpoint_costs
+        counts = set(Counter(costs.node_indices(group)).values())
         ranks_per_node = counts.pop() if len(counts) == 1 else 1
-        rate = (
-            self.endpoint_costs.nic_bandwidth
-            if self.endpoint_costs.is_multi_node(group)
-            else self.endpoint_costs.intra_node_bandwidth
-        )
-        grain = bandwidth_delay_product(self.endpoint_costs.mean_hop_latency(group), rate)
+        rate = costs.nic_bandwidth if costs.is_multi_node(group) else costs.intra_node_bandwidth
+        grain = bandwidth_delay_product(costs.mean_hop_latency(group), rate)
         return replace(self.options, per_node=ranks_per_node, grain=grain)
 
 

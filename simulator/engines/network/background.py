@@ -39,7 +39,7 @@ class ConstantStream:
         """Start a flow that never ends."""
         del is_running
         size, flow = np.full(1, np.inf), network.prune(self.flow)
-        network.start_flows(flow, size, _ignore_end, max_rate=self.max_rate)
+        network.start_flows(flow, size, lambda _: None, max_rate=self.max_rate)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -105,7 +105,3 @@ def build_periodic_messages(
 
 def _single_flow(link: IntArray, fraction: FloatArray) -> Flows:
     return Flows(np.array([0, len(link)]), link, fraction, np.ones(1))
-
-
-def _ignore_end(_: IntArray) -> None:
-    """Do nothing; the flow never ends."""

@@ -49,11 +49,7 @@ class _HopTable(NamedTuple):
 
     def concat(self, other: _HopTable) -> _HopTable:
         """Return these rows followed by those of `other`."""
-        return _HopTable(
-            np.concatenate([self.link, other.link]),
-            np.concatenate([self.flow, other.flow]),
-            np.concatenate([self.load, other.load]),
-        )
+        return _HopTable._make(np.concatenate(pair) for pair in zip(self, other, strict=True))
 
     def remap_links(self, representative: IntArray) -> _HopTable:
         """Replace links by their representatives, keeping each flow's highest load."""
@@ -93,9 +89,7 @@ class BindingLinks:
         self._bandwidth = bandwidth
         flow_sets = [list(flows), *map(list, sequential)]
         all_flows = [flow_batch for flow_set in flow_sets for flow_batch in flow_set]
-        set_ends = np.cumsum(
-            [sum(len(flow_batch.weight) for flow_batch in flow_set) for flow_set in flow_sets]
-        )
+        set_ends = np.cumsum([sum(len(batch.weight) for batch in batches) for batches in flow_sets])
         hops = _build_hop_table(all_flows, bandwidth)
         used_links, link = factorize(hops.link)
         hops = _HopTable(link, hops.flow, _round_loads(hops.load))
@@ -110,18 +104,14 @@ class BindingLinks:
         self._representative = np.arange(len(bandwidth))
         self._representative[used_links] = used_links[duplicate_of]
         self._is_binding = np.zeros(len(bandwidth), bool)
-        self._is_binding[
-            used_links[
-                distinct_links[(_undominated_links if is_exact else _worst_collision_links)(hops)]
-            ]
-        ] = True
+        find_binding = _undominated_links if is_exact else _worst_collision_links
+        self._is_binding[used_links[distinct_links[find_binding(hops)]]] = True
 
     def prune(self, flows: Flows) -> Flows:
         """Return the flows without the links that can never limit them."""
         hops = _build_hop_table([flows], self._bandwidth)
-        hops = hops.select(self._is_binding[self._representative[hops.link]]).remap_links(
-            self._representative
-        )
+        is_binding = self._is_binding[self._representative[hops.link]]
+        hops = hops.select(is_binding).remap_links(self._representative)
         offsets = np.searchsorted(hops.flow, np.arange(len(flows.offsets)))
         fraction = hops.load * self._bandwidth[hops.link]
         return Flows(offsets, hops.link, fraction, flows.weight)
@@ -201,14 +191,11 @@ def _worst_collision_links(hops: _HopTable) -> IntArray:
         links = hops.link[flow_hops]
         hop_index, positions = expand_groups(link_offsets, links)
         colliding_hops = hops_by_link[positions]
-        order = np.lexsort(
-            (-utilization[flow_hops][hop_index] - utilization[colliding_hops], row[colliding_hops])
-        )
+        pair_utilization = utilization[flow_hops][hop_index] + utilization[colliding_hops]
+        order = np.lexsort((-pair_utilization, row[colliding_hops]))
         is_worst = np.diff(row[colliding_hops][order], prepend=-1) != 0
-        worst_links += [
-            links[hop_index[order][is_worst]],
-            links[[total_utilization[links].argmax()]],
-        ]
+        worst_links.append(links[hop_index[order][is_worst]])
+        worst_links.append(links[[total_utilization[links].argmax()]])
     return np.concatenate(worst_links)
 
 

@@ -40,14 +40,11 @@ class ScalarMessagePath:
         self.call = simulation.network.clock.call
         self.start_flow = simulation.network.start_scalar_flow
         pairs = zip(simulation.sender.tolist(), simulation.receiver.tolist(), strict=True)
-        self.endpoints = [
-            (sender, receiver) if sender != receiver else (sender,) for sender, receiver in pairs
-        ]
+        self.endpoints = [pair if pair[0] != pair[1] else pair[:1] for pair in pairs]
         self.num_other_endpoints = (simulation.num_endpoints - 1).tolist()
         self.size, self.latency = simulation.size.tolist(), simulation.latency.tolist()
-        routes = build_flow_routes(
-            simulation.flows, simulation.network.bandwidth, simulation.max_rate
-        )
+        bandwidth = simulation.network.bandwidth
+        routes = build_flow_routes(simulation.flows, bandwidth, simulation.max_rate)
         self.flows = [
             Flow(route, size, self.on_arrival, index=message, cpu_per_byte=simulation.cpu_per_byte)
             for message, (route, size) in enumerate(zip(routes, self.size, strict=True))
@@ -58,10 +55,8 @@ class ScalarMessagePath:
         self.participant_offsets, self.repetitions = participant_offsets, repetitions
         self.messages = [message[lo:hi] for lo, hi in pairwise(message_offsets)]
         self.num_ready, self.num_pending = simulation.num_ready.data, simulation.num_pending.data
-        self.current_visit, self.repetition = (
-            simulation.current_visit.data,
-            simulation.repetition.data,
-        )
+        self.current_visit = simulation.current_visit.data
+        self.repetition = simulation.repetition.data
 
     def start_message(self, message: int, latency: Seconds = 0.0) -> None:
         """Put a message on its links after `latency`; without links it arrives then."""
@@ -95,11 +90,8 @@ class ScalarMessagePath:
                 self.simulation.finish_participants(1)
                 return
         self.repetition[participant] = repetition
-        messages, num_ready, num_other_endpoints = (
-            self.messages[visit],
-            self.num_ready,
-            self.num_other_endpoints,
-        )
+        messages = self.messages[visit]
+        num_ready, num_other_endpoints = self.num_ready, self.num_other_endpoints
         self.num_pending[participant] = len(messages)
         for message in messages:
             if num_ready[message] == num_other_endpoints[message]:
@@ -187,7 +179,7 @@ class ExpandedSimulation:
             self.network.start_flows(
                 select_flows(self.flows, routed),
                 self.size[routed],
-                partial(self._on_flows_end, routed),
+                lambda indices: self.on_arrival(routed[indices]),
                 max_rate=self.max_rate,
                 cpu_per_byte=self.cpu_per_byte,
             )
@@ -196,9 +188,6 @@ class ExpandedSimulation:
             # Go through the clock: thousands of empty rounds would recurse too deeply.
             timer = self.network.clock.timeout(0.0)
             timer.callbacks.append(partial(self.on_arrival, local))
-
-    def _on_flows_end(self, messages: IntArray, indices: IntArray) -> None:
-        self.on_arrival(messages[indices])
 
     def on_arrival(self, messages: IntArray, _: Any = None) -> None:
         """Advance the endpoints for which these messages were the last of a round."""

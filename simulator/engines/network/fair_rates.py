@@ -62,8 +62,7 @@ def fair_rates(flows: Flows, bandwidth: FloatArray) -> FloatArray:
     Source: Bertsekas and Gallager, Data Networks, section 6.5.2, from memory. The rounds by local
     minima are derived above and tested against a slow reference.
     """
-    rates, _ = progressive_fill(flows, bandwidth)
-    return rates
+    return progressive_fill(flows, bandwidth)[0]
 
 
 def progressive_fill(flows: Flows, bandwidth: FloatArray) -> tuple[FloatArray, int]:
@@ -159,12 +158,8 @@ class _LinkState:
             return cls(spare_bandwidth, num_unsettled, num_unsettled, is_exact=True)
         demand = _total_demand(blocks, len(num_unsettled))
         is_integral = not any((block.demand % 1.0).any() for block in blocks)
-        return cls(
-            spare_bandwidth,
-            num_unsettled,
-            demand,
-            is_integral and demand.max() < _MAX_EXACT_INTEGER,
-        )
+        is_exact = is_integral and demand.max() < _MAX_EXACT_INTEGER
+        return cls(spare_bandwidth, num_unsettled, demand, is_exact)
 
     def levels(self, blocks: list[_FlowBlock]) -> FloatArray:
         """Return the level at which each link would saturate."""
@@ -176,10 +171,8 @@ class _LinkState:
 
     def saturated(self, bottlenecks: list[_Bottlenecks]) -> BoolArray:
         """Return a mask of the links that are the lowest link of all their flows."""
-        votes = _count_hops(
-            [bottleneck.link for bottleneck in bottlenecks], len(self.spare_bandwidth)
-        )
-        return np.equal(votes, self.num_unsettled)
+        links = [bottleneck.link for bottleneck in bottlenecks]
+        return np.equal(_count_hops(links, len(self.spare_bandwidth)), self.num_unsettled)
 
     def settle(self, flows: _FlowBlock, level: FloatArray) -> None:
         """Fix the rates of `flows` at their levels and remove them from their links."""
@@ -193,9 +186,7 @@ class _LinkState:
 
 
 def _count_hops(links: list[IntArray], num_links: int) -> IntArray:
-    return reduce(
-        np.add, [np.bincount(block_links.ravel(), None, num_links) for block_links in links]
-    )
+    return reduce(np.add, [np.bincount(link.ravel(), None, num_links) for link in links])
 
 
 def _total_demand(blocks: list[_FlowBlock], num_links: int) -> FloatArray:
@@ -219,9 +210,8 @@ def _split_settled(
 ) -> tuple[IntArray, IntArray]:
     """Return the columns that settle on a saturated link, and the others."""
     is_on_saturated = np.zeros(block.link.shape, bool)
-    is_on_saturated.ravel()[
-        bottleneck.hop.take(is_saturated.take(bottleneck.link).nonzero()[0])
-    ] = True
+    saturated_hops = bottleneck.hop.take(is_saturated.take(bottleneck.link).nonzero()[0])
+    is_on_saturated.ravel()[saturated_hops] = True
     settles = np.logical_or.reduce(is_on_saturated, axis=0)
     return settles.nonzero()[0], (~settles).nonzero()[0]
 

@@ -37,9 +37,7 @@ class SharedPort(NamedTuple):
 
     def restrict_to(self, classes: Sequence[int]) -> SharedPort:
         """Return the port as seen by some of the classes."""
-        per_flow, per_class = (
-            [fractions[flow_class] for flow_class in classes] for fractions in self[1:]
-        )
+        per_flow, per_class = ([fractions[index] for index in classes] for fractions in self[1:])
         return SharedPort(self.capacity, tuple(per_flow), tuple(per_class))
 
 
@@ -50,11 +48,8 @@ class ClassFlowSolver:
         """Start without flows; each class must cross at least one of `ports`."""
         self._start_fns: dict[int, Callable[[Bytes], Any]] = {}
         for classes in _connected_classes(ports):
-            crossed_ports = [
-                restricted
-                for port in ports
-                if any(map(any, (restricted := port.restrict_to(classes))[1:]))
-            ]
+            restricted = (port.restrict_to(classes) for port in ports)
+            crossed_ports = [port for port in restricted if any(port.per_flow + port.per_class)]
             solver = CoupledClassSolver(clock, crossed_ports)
             for local_index, flow_class in enumerate(classes):
                 self._start_fns[flow_class] = partial(solver.start, local_index)
@@ -68,7 +63,6 @@ class CoupledClassSolver:
     """Simulates flow classes that share ports with each other but with no others."""
 
     def __init__(self, clock: Clock, ports: Sequence[SharedPort]) -> None:
-        """Start without flows."""
         num_classes = len(ports[0].per_flow)
         self._clock = clock
         self._classes = tuple(range(num_classes))
@@ -112,9 +106,8 @@ class CoupledClassSolver:
         wait = _INFINITY
         for flow_class in self._classes:
             if end_heap := self._end_heaps[flow_class]:
-                time_left = (end_heap[0][0] - self._virtual_bytes[flow_class]) / self._rate[
-                    flow_class
-                ]
+                bytes_left = end_heap[0][0] - self._virtual_bytes[flow_class]
+                time_left = bytes_left / self._rate[flow_class]
                 if time_left < wait:  # noqa: PLR1730 - a call of min() costs as much as the rest
                     wait = time_left
         now = self._last_update
@@ -146,11 +139,8 @@ def _connected_classes(ports: Sequence[SharedPort]) -> list[tuple[int, ...]]:
     """Partition the classes so that no two groups share a port; this aids caching."""
     groups: list[set[int]] = []
     for _, per_flow, per_class in ports:
-        classes = {
-            flow_class
-            for flow_class, fractions in enumerate(zip(per_flow, per_class, strict=True))
-            if any(fractions)
-        }
+        pairs = zip(per_flow, per_class, strict=True)
+        classes = {flow_class for flow_class, fractions in enumerate(pairs) if any(fractions)}
         disjoint = [group for group in groups if not group & classes]
         groups = [*disjoint, classes.union(*(group for group in groups if group & classes))]
     return [tuple(sorted(group)) for group in groups]
@@ -168,16 +158,10 @@ def class_fair_rates(
     """
     rates = [0.0] * len(num_flows)
     unsaturated = [index for index, count in enumerate(num_flows) if count]
-    port_states = [
-        [
-            capacity,
-            *(
-                count * per_flow[flow_class] + per_class[flow_class] if count else 0.0
-                for flow_class, count in enumerate(num_flows)
-            ),
-        ]
-        for capacity, per_flow, per_class in ports
-    ]  # per port: its unused capacity, then the weight of each class
+    port_states = []  # per port: its unused capacity, then the weight of each class
+    for capacity, per_flow, per_class in ports:
+        weights = [n * per_flow[i] + per_class[i] if n else 0.0 for i, n in enumerate(num_flows)]
+        port_states.append([capacity, *weights])
     while unsaturated:
         level, bottleneck = _INFINITY, port_states[0]
         for port in port_states:

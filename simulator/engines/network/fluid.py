@@ -111,9 +111,8 @@ class FluidNetwork:
         if not (weight > 0 and latency >= 0 and limit > 0 and np.all(size >= 0)):
             raise ValueError("weight and limit must be above 0, latency and sizes at least 0")
         flow, peak_bytes = build_single_flow(link, size, weight)
-        return self._start(
-            self._prepare(flow, limit), peak_bytes, latency, uncontended_time, cpu_per_byte
-        )
+        prepared = self._prepare(flow, limit)
+        return self._start(prepared, peak_bytes, latency, uncontended_time, cpu_per_byte)
 
     def start_cached_flow(  # noqa: PLR0913 - two inputs and four options
         self,
@@ -131,8 +130,7 @@ class FluidNetwork:
         """
         prepared = self._prepared.get(id(flow))
         if prepared is None:
-            prepared = self._prepare(flow, max_rate)
-            self._prepared[id(flow)] = prepared
+            prepared = self._prepared[id(flow)] = self._prepare(flow, max_rate)
         return self._start(prepared, peak_bytes, latency, uncontended_time, cpu_per_byte)
 
     def prune(self, flows: Flows) -> Flows:
@@ -248,9 +246,8 @@ class FluidNetwork:
 
     def rates(self) -> list[BytesPerSecond]:
         """Return the rate of every active flow, except uncontended vectorized ones."""
-        return [
-            flow.rate for flow in self._scalar_solver.active_flows()
-        ] + self._vector_solver.rates()
+        scalar_rates = [flow.rate for flow in self._scalar_solver.active_flows()]
+        return scalar_rates + self._vector_solver.rates()
 
     def bytes_carried(self) -> FloatArray:
         """Return the bytes that each link has carried so far."""

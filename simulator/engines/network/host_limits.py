@@ -61,8 +61,7 @@ class _HostLimitedRouter:
 
     @property
     def _rates(self) -> list[BytesPerSecond]:
-        limits = self.limits
-        return [rate for rate in (limits.total, limits.collectives) if rate < inf]
+        return [rate for rate in (self.limits.total, self.limits.collectives) if rate < inf]
 
     @cached_property
     def bandwidth(self) -> FloatArray:
@@ -80,11 +79,8 @@ class _HostLimitedRouter:
         num_limits = len(self._rates) if self.is_collective else self.limits.total < inf
         is_inter_node = nodes[:, 0] != nodes[:, 1]
         link_offsets = self._num_nodes * np.arange(2 * num_limits)
-        virtual_links = (
-            len(self.graph.bandwidth)
-            + link_offsets
-            + np.tile(nodes[is_inter_node], int(num_limits))
-        )
+        end_nodes = np.tile(nodes[is_inter_node], int(num_limits))
+        virtual_links = len(self.graph.bandwidth) + link_offsets + end_nodes
         insert_at = np.repeat(routes.offsets[1:][is_inter_node], len(link_offsets))
         return Routes(
             routes.offsets + len(link_offsets) * np.append(0, np.cumsum(is_inter_node)),

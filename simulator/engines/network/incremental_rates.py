@@ -20,7 +20,7 @@ from rehearsal.topologies.units import BytesPerSecond, Ratio
 if TYPE_CHECKING:
     from rehearsal.simulator.engines.network.scalar_solver import Flow, FlowRoute
 
-_RATE_TOLERANCE = 1.0 - 2.0**-42  # also for a link's bandwidth
+_FAIRNESS_TOLERANCE = 1.0 - 2.0**-42  # for comparing rates, and loads with bandwidths
 
 _MAX_CACHED_FLOWS = 64  # per set
 _MAX_CACHED_SETS = 10_000
@@ -34,7 +34,6 @@ class RateCache:
     """Computes fair rates after a change, with a cache for small sets of flows."""
 
     def __init__(self, flows_by_link: FlowsByLink, bandwidth: Sequence[BytesPerSecond]) -> None:
-        """Start with an empty cache."""
         self._flows_by_link, self._bandwidth = flows_by_link, bandwidth
         self._cache: dict[tuple[int, ...], _CachedRates] = {}  # by route ids
 
@@ -94,9 +93,8 @@ def update_affected_rates(
         joining = {}
         for link in shared_links:
             link_flows = flows_by_link[link]
-            if not (
-                link_flows.keys() <= affected.keys() or _is_fair(link, link_flows, bandwidth[link])
-            ):
+            is_covered = link_flows.keys() <= affected.keys()
+            if not (is_covered or _is_fair(link, link_flows, bandwidth[link])):
                 joining.update(link_flows)
         affected.update(joining)
     return affected
@@ -171,12 +169,8 @@ def _is_fair(link: int, link_flows: Mapping[Flow, Ratio], bandwidth: BytesPerSec
     ]
     if not limited_levels:
         return True
-    if (
-        sum(flow.new_rate * fraction for flow, fraction in link_flows.items())
-        < bandwidth * _RATE_TOLERANCE
-    ):
+    load = sum(flow.new_rate * fraction for flow, fraction in link_flows.items())
+    if load < bandwidth * _FAIRNESS_TOLERANCE:
         return False
-    return (
-        min(limited_levels)
-        >= max(flow.new_rate / flow.weight for flow in link_flows) * _RATE_TOLERANCE
-    )
+    max_level = max(flow.new_rate / flow.weight for flow in link_flows)
+    return min(limited_levels) >= max_level * _FAIRNESS_TOLERANCE

@@ -1,9 +1,4 @@
-"""Simulate rounds message by message on an idle network.
-
-Only the links in use are simulated, renumbered in order of appearance. Equal collectives on equal
-parts of a network, such as those of different pipeline stages, then compare equal and are simulated
-once.
-"""
+"""Simulate rounds message by message on an idle network."""
 
 from __future__ import annotations
 
@@ -25,6 +20,9 @@ from rehearsal.topologies.units import BytesPerSecond, Seconds
 @dataclass(frozen=True, slots=True)
 class IsolatedRounds:
     """Rounds on a private network; equal if they differ only in link numbers.
+
+    Only the links in use are kept, renumbered in order of appearance. Equal collectives on equal
+    parts of a network, such as those of different pipeline stages, are thus simulated once.
 
     Fields:
         digest: Hash of everything that their time depends on.
@@ -51,32 +49,19 @@ class IsolatedRounds:
         """Extract rounds from a network whose links have the given bandwidths."""
         links = [round_.flows.link for round_ in rounds]
         used_links, link = factorize(np.concatenate(links))
-        links_by_round = np.split(
-            link, np.cumsum([len(round_links) for round_links in links[:-1]], dtype=int)
-        )
+        links_by_round = np.split(link, np.cumsum(list(map(len, links[:-1])), dtype=int))
         renumbered_rounds = [
             replace(round_, flows=round_.flows._replace(link=round_links))
             for round_, round_links in zip(rounds, links_by_round, strict=True)
         ]
         digest = hashlib.sha256(bandwidth[used_links].tobytes() + start_delays.tobytes())
-        for local_round in renumbered_rounds:
-            digest.update(repr((local_round.count, len(local_round.size))).encode())
-            for column in (
-                local_round.sender,
-                local_round.receiver,
-                local_round.size,
-                local_round.latency,
-            ):
-                digest.update(column.tobytes())
-            for column in local_round.flows:
-                digest.update(column.tobytes())
+        for round_ in renumbered_rounds:
+            digest.update(repr((round_.count, len(round_.size))).encode())
+            columns = (round_.sender, round_.receiver, round_.size, round_.latency, *round_.flows)
+            digest.update(b"".join(column.tobytes() for column in columns))
+        used_bandwidth = bandwidth[used_links]
         return cls(
-            digest.digest(),
-            renumbered_rounds,
-            used_links,
-            bandwidth[used_links],
-            start_delays,
-            max_rate,
+            digest.digest(), renumbered_rounds, used_links, used_bandwidth, start_delays, max_rate
         )
 
 

@@ -66,9 +66,8 @@ def even_phase(
     round_: RoutedRound, bandwidth: FloatArray, max_flow_rate: BytesPerSecond
 ) -> FlowPhase | None:
     """Collapse a round whose messages start and end together; None for others."""
-    if not are_all_close(round_.latency) or not messages_end_together(
-        round_, bandwidth, max_flow_rate
-    ):
+    has_one_latency = are_all_close(round_.latency)
+    if not (has_one_latency and messages_end_together(round_, bandwidth, max_flow_rate)):
         return None
     min_time = float(round_.size.max()) / max_flow_rate
     time = _max_transfer_time(round_, bandwidth, max_flow_rate)
@@ -144,10 +143,8 @@ def staggered_time(
     np.minimum.at(min_latency, link, latency)
     np.maximum.at(max_latency, link, latency)
     transfer_time = load.size / bandwidth[load.link]
-    lower, upper = (
-        (link_latency[load.link] + transfer_time).max()
-        for link_latency in (min_latency, max_latency)
-    )
+    lower = (min_latency[load.link] + transfer_time).max()
+    upper = (max_latency[load.link] + transfer_time).max()
     tolerance = _LOOSE_TOLERANCE if len(round_.size) > _MANY_MESSAGES else _TOLERANCE
     if upper - lower > upper * tolerance:
         return None
@@ -175,12 +172,8 @@ def lockstep_phase(
     message_index = np.repeat(np.arange(len(times)), np.diff(round_.flows.offsets))
     hop_times = round_.size[message_index] * round_.flows.fraction / bandwidth[round_.flows.link]
     np.maximum.at(uncontended_times, message_index, hop_times)
-    np.maximum(
-        uncontended_times,
-        round_.size / max_flow_rate,
-        out=uncontended_times,
-        where=uncontended_times > 0,
-    )
+    capped_times = round_.size / max_flow_rate
+    np.maximum(uncontended_times, capped_times, out=uncontended_times, where=uncontended_times > 0)
     if np.any(times - uncontended_times > times * _TOLERANCE):
         return None
     slowest = int((round_.latency + times).argmax())

@@ -121,16 +121,10 @@ class RingSearch:
 
     def __init__(self, router: Router, hosts: Sequence[int]) -> None:
         self.num_hosts = len(hosts)
-        endpoint_pairs = np.stack(
-            [np.repeat(hosts, self.num_hosts), np.tile(hosts, self.num_hosts)], 1
-        )
-        self.hops = RingHops(router, endpoint_pairs)
-        self.hop_costs = RingCosts(
-            *(
-                column.reshape(self.num_hosts, self.num_hosts)
-                for column in self.hops.single_hop_costs()
-            )
-        )
+        pairs = np.stack([np.repeat(hosts, self.num_hosts), np.tile(hosts, self.num_hosts)], 1)
+        self.hops = RingHops(router, pairs)
+        shape = (self.num_hosts, self.num_hosts)
+        self.hop_costs = RingCosts(*(cost.reshape(shape) for cost in self.hops.single_hop_costs()))
         self._digest = self.hops.digest
 
     @override
@@ -182,9 +176,8 @@ class RingSearch:
         slack = busiest * 10.0**-_COST_DIGITS
         is_candidate = lower_bounds.total < total - slack
         # Ties go to the first order, so only earlier ones can win with an equal cost.
-        is_candidate[: most_promising + 1] |= (
-            lower_bounds.total[: most_promising + 1] <= total + slack
-        )
+        earlier = slice(most_promising + 1)
+        is_candidate[earlier] |= lower_bounds.total[earlier] <= total + slack
         is_candidate &= lower_bounds.busiest <= busiest + slack
         is_candidate |= lower_bounds.busiest < busiest - slack
         is_candidate[most_promising] = True
@@ -274,10 +267,8 @@ def _cached_best_order(router: Router, hosts: tuple[int, ...]) -> RingOrder:
     if len(ring) <= MAX_EXHAUSTIVE_HOSTS:
         order = _run_search(RingSearch(router, hosts), ())
     else:
-        heuristic_orders = (np.arange(len(ring)), *_iter_heuristic_orders(router, ring))
-        orders = np.array(
-            list({candidate.tobytes(): candidate for candidate in heuristic_orders}.values())
-        )
+        candidates = (np.arange(len(ring)), *_iter_heuristic_orders(router, ring))
+        orders = np.array(list({order.tobytes(): order for order in candidates}.values()))
         if len(ring) <= MAX_TWO_OPT_HOSTS and not _is_healthy_clos(router):
             order = _run_search(RingSearch(router, hosts), tuple(map(tuple, orders.tolist())))
         else:
@@ -300,9 +291,8 @@ def common_ring_order(router: Router, rings: tuple[tuple[int, ...], ...]) -> lis
     """
     initial = np.array(rings, np.int64)
     index_by_host = {host: index for index, host in enumerate(rings[0])}
-    reordered = initial[
-        :, [index_by_host[host] for host in _cached_best_order(router, rings[0]).hosts]
-    ]
+    best_hosts = _cached_best_order(router, rings[0]).hosts
+    reordered = initial[:, [index_by_host[host] for host in best_hosts]]
     orders = initial[None] if np.array_equal(reordered, initial) else np.stack([initial, reordered])
     costs = _order_costs(router, orders)
     best = costs.argmin()
@@ -417,6 +407,5 @@ def _iter_node_by_node_orders(machine: ClusterGraph, ring: IntArray) -> Iterator
     node_position, node_size = np.argsort(np.array(nodes))[node_index], np.diff(offsets)[node_index]
     for direction in (1, -1):
         for shift in range(int(node_size.max())):
-            yield rotate_to_zero(
-                np.lexsort(((direction * local_position + shift) % node_size, node_position))
-            )
+            position_in_node = (direction * local_position + shift) % node_size
+            yield rotate_to_zero(np.lexsort((position_in_node, node_position)))

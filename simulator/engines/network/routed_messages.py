@@ -6,10 +6,11 @@ of each group is its switch, which only in-network reduction uses.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
-from itertools import pairwise
+from itertools import chain, pairwise
 from typing import NamedTuple, overload
 
 import numpy as np
@@ -65,10 +66,8 @@ def _tree_branches(
     The routes to and from the first rank determine the tree.
     """
     num_ranks, first_endpoint = len(group), np.full(len(group), group[0])
-    from_first, to_first = (
-        np.stack([first_endpoint, group], 1),
-        np.stack([group, first_endpoint], 1),
-    )
+    from_first = np.stack([first_endpoint, group], 1)
+    to_first = np.stack([group, first_endpoint], 1)
     to_next = np.stack([group, np.roll(group, -1)], 1)
     routes = router.routes(np.concatenate([from_first, to_first, to_next]))
     link_sets = [set(routes.for_pair(pair)[0].tolist()) for pair in range(3 * num_ranks)]
@@ -84,8 +83,8 @@ def _tree_branches(
                 f"endpoints {group[rank]} and {group[next_rank]} do not go through one; "
                 "choose another algorithm, or single-path routing"
             )
-    inbound_counts = _count_link_uses(inbound)  # ranks that reach the first one over a link
-    outbound_counts = _count_link_uses(outbound)
+    inbound_counts = Counter(chain(*inbound))  # ranks that reach the first one over a link
+    outbound_counts = Counter(chain(*outbound))
     up = {link for link, count in inbound_counts.items() if 2 * count <= num_ranks}
     up |= {link for link, count in outbound_counts.items() if 2 * count > num_ranks}
     uplinks: list[list[int]] = [[] for _ in group]
@@ -101,14 +100,6 @@ def _tree_branches(
     return uplinks, downlinks, root_latency
 
 
-def _count_link_uses(link_sets: list[set[int]]) -> dict[int, int]:
-    counts: dict[int, int] = {}
-    for link_set in link_sets:
-        for link in link_set:
-            counts[link] = counts.get(link, 0) + 1
-    return counts
-
-
 def _assign_links(
     branches: list[list[int]],
     candidates: set[int],
@@ -119,9 +110,7 @@ def _assign_links(
 ) -> None:
     """Assign each candidate link to the first rank on its far side from the root."""
     for link in sorted(candidates & set(use_counts)):
-        owner = next(
-            rank for rank, link_set in enumerate(link_sets) if (link in link_set) == is_on_route
-        )
+        owner = next(rank for rank, links in enumerate(link_sets) if (link in links) == is_on_route)
         branches[owner].append(link)
 
 
@@ -162,10 +151,9 @@ class RoutedRound:
         offsets, hop_links, fraction, _ = self.flows
         link, link_index = factorize(hop_links)
         size = segment_sum(link_index, np.repeat(self.size, np.diff(offsets)) * fraction, len(link))
+        num_messages = segment_sum(link_index, fraction, len(link))
         order = np.argsort(link, kind="stable")
-        return LinkLoad(
-            link[order], size[order], segment_sum(link_index, fraction, len(link))[order]
-        )
+        return LinkLoad(link[order], size[order], num_messages[order])
 
 
 class RoutedRounds(Sequence[RoutedRound]):
@@ -293,8 +281,7 @@ def _merge_equal_rounds(rounds: Sequence[Round]) -> list[Round]:
         if not len(round_.sender) or not round_.count:
             continue
         if merged and all(map(np.array_equal, merged[-1][:3], round_[:3])):
-            count = merged[-1].count + round_.count
-            merged[-1] = merged[-1]._replace(count=count)
+            merged[-1] = merged[-1]._replace(count=merged[-1].count + round_.count)
         else:
             merged.append(round_)
     return merged

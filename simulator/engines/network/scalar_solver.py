@@ -105,7 +105,6 @@ class Flow:
         weight: Count = 1.0,
         cpu_per_byte: SecondsPerByte = 0.0,
     ) -> None:
-        """Create a flow with a rate of zero."""
         self.route, self.size, self.on_end, self.index = route, size, on_end, index
         self.weight, self.cpu_per_byte = weight, cpu_per_byte
         self.sent_before = self.rate = 0.0
@@ -220,9 +219,8 @@ class ScalarSolver:
         for link, bytes_sent in self._finished_bytes.items():
             total[link] += bytes_sent
         for link, link_flows in self._flows_by_link.items():
-            total[link] += sum(
-                fraction * flow.bytes_sent(now) for flow, fraction in link_flows.items()
-            )
+            flow_bytes = (fraction * flow.bytes_sent(now) for flow, fraction in link_flows.items())
+            total[link] += sum(flow_bytes)
 
     def cpu_demand(self) -> Count:
         """Return the number of CPU cores that the flows keep busy."""
@@ -237,9 +235,8 @@ class ScalarSolver:
     ) -> None:
         """Start a flow at its maximum rate and schedule its end."""
         flow.last_update = self.clock.now + latency
-        flow.rate = flow.new_rate = (
-            flow.size / uncontended_time if uncontended_time else flow.route.max_rate
-        )
+        rate = flow.size / uncontended_time if uncontended_time else flow.route.max_rate
+        flow.rate = flow.new_rate = rate
         time = uncontended_time or flow.size / flow.rate
         if time < _INFINITY:
             time += latency
@@ -256,10 +253,7 @@ class ScalarSolver:
         # While a solve is pending, the current rates are out of date.
         has_room = not self._is_solve_pending and self._has_room(route)
         for link, fraction in route.hops:
-            if link in flows_by_link:
-                flows_by_link[link][flow] = fraction
-            else:
-                flows_by_link[link] = {flow: fraction}
+            flows_by_link.setdefault(link, {})[flow] = fraction
         if has_room:
             self._start_uncontended(flow)
         else:
@@ -282,9 +276,8 @@ class ScalarSolver:
             wait = flow.last_update - self.clock.now
             if wait > 0:
                 self._remove(flow, 0.0)
-                uncontended_time = (
-                    0.0 if flow.rate == flow.route.max_rate else flow.size / flow.rate
-                )
+                is_at_max_rate = flow.rate == flow.route.max_rate
+                uncontended_time = 0.0 if is_at_max_rate else flow.size / flow.rate
                 flow.rate = 0.0
                 self._start_later(flow, uncontended_time, wait)
             # A reserving flow is alone on its link, so checking the first is enough.

@@ -33,7 +33,6 @@ class RouteTableSolver:
     """
 
     def __init__(self, clock: Clock, routes: Flows, bandwidth: FloatArray) -> None:
-        """Start without messages."""
         self.clock = clock
         self._routes, self._num_links = routes, len(bandwidth)
         self._rate_table = FairRateTable(routes, bandwidth)
@@ -58,9 +57,8 @@ class RouteTableSolver:
             return done
         self._advance()
         end_heap = self._end_heaps[route]
-        heapq.heappush(
-            end_heap, (float(self._virtual_bytes[route]) + size, next(self._tie_breaker), done)
-        )
+        end = float(self._virtual_bytes[route]) + size
+        heapq.heappush(end_heap, (end, next(self._tie_breaker), done))
         self._next_end[route] = end_heap[0][0]
         self._num_flows[route] += 1
         self._rate_table.add_flows(route, 1)
@@ -70,10 +68,9 @@ class RouteTableSolver:
     def bytes_carried(self) -> FloatArray:
         """Return the bytes that each link has carried so far."""
         self._advance()
-        hop_bytes = (
-            np.repeat(self._total_bytes, np.diff(self._routes.offsets)) * self._routes.fraction
-        )
-        return segment_sum(self._routes.link, hop_bytes, self._num_links)
+        offsets, link, fraction, _ = self._routes
+        hop_bytes = np.repeat(self._total_bytes, np.diff(offsets)) * fraction
+        return segment_sum(link, hop_bytes, self._num_links)
 
     def _advance(self) -> None:
         """Advance the virtual time of all routes to now."""
@@ -100,9 +97,8 @@ class RouteTableSolver:
         active_routes = self._num_flows.nonzero()[0]
         if not len(active_routes):
             return
-        time_left = (
-            self._next_end[active_routes] - self._virtual_bytes[active_routes]
-        ) / self._rate[active_routes]
+        bytes_left = self._next_end[active_routes] - self._virtual_bytes[active_routes]
+        time_left = bytes_left / self._rate[active_routes]
         wait = max(float(time_left.min()), 0.0)
         if self.clock.now + wait < self._timer_time:
             self._timer_time = self.clock.now + wait
@@ -151,9 +147,8 @@ class FairRateTable:
         with np.errstate(divide="ignore"):
             max_rate: FloatArray = 1 / max_load
         load = segment_sum(routes.link, load_per_rate * max_rate[route], len(bandwidth))
-        table = _build_load_table(
-            route, routes.link, load_per_rate, load > 1 + _TOLERANCE, num_routes
-        )
+        can_saturate = load > 1 + _TOLERANCE
+        table = _build_load_table(route, routes.link, load_per_rate, can_saturate, num_routes)
         self._scale = table.max(initial=0.0) or 1.0
         self._load_per_rate: FloatArray = (
             np.round(table / self._scale * _QUANTIZATION) / _QUANTIZATION

@@ -139,17 +139,10 @@ class Traffic:
         # Each group has one more participant, its switch, which never has a delay.
         start_delays = np.zeros(sum(map(len, groups)) + len(groups))
         if delays:
-            start_delays[:] = [
-                delays.get(endpoint, 0.0) for group in groups for endpoint in (*group, -1)
-            ]
-        return cls(
-            RoutedRounds(router, groups, rounds, latency, bundled=bundled),
-            router.bandwidth,
-            base_latency,
-            max_flow_rate,
-            start_delays,
-            cpu_cost,
-        )
+            endpoints = [endpoint for group in groups for endpoint in (*group, -1)]
+            start_delays[:] = [delays.get(endpoint, 0.0) for endpoint in endpoints]
+        routed = RoutedRounds(router, groups, rounds, latency, bundled=bundled)
+        return cls(routed, router.bandwidth, base_latency, max_flow_rate, start_delays, cpu_cost)
 
     @property
     def is_even(self) -> bool:
@@ -163,9 +156,8 @@ class Traffic:
             return "whole"
         if self.is_even:
             return "fluid"
-        max_messages = (
-            MAX_EXPANDED_MESSAGES if self._lockstep_phase is None else MAX_LOCKSTEP_MESSAGES
-        )
+        is_lockstep = self._lockstep_phase is not None
+        max_messages = MAX_LOCKSTEP_MESSAGES if is_lockstep else MAX_EXPANDED_MESSAGES
         return "expanded" if self.rounds.num_messages <= max_messages else "rounds"
 
     @property
@@ -190,10 +182,8 @@ class Traffic:
         if self.is_sequential():
             return replace(self, single_flow=collapse_phases(self._phases, self.bandwidth, time))
         isolated = self._isolated_rounds
-        single_flow = _collapse_isolated(isolated, time)
-        return replace(
-            self, single_flow=replace(single_flow, link=isolated.original_links[single_flow.link])
-        )
+        phase = _collapse_isolated(isolated, time)
+        return replace(self, single_flow=replace(phase, link=isolated.original_links[phase.link]))
 
     def repeated(self, num_calls: int) -> Traffic:
         """Return `num_calls` back-to-back calls as a single flow."""
@@ -257,9 +247,8 @@ class Traffic:
         clock = network.clock
         done, earliest_end = clock.event(), clock.now + self.min_time
         if self.is_sequential(expanded=expanded):
-            _PhaseRunner(network, self._phases, self._cpu_per_byte, done, earliest_end).start_next(
-                self._start_time
-            )
+            runner = _PhaseRunner(network, self._phases, self._cpu_per_byte, done, earliest_end)
+            runner.start_next(self._start_time)
             return done
         start_delays, rounds = self.start_delays + self.base_latency, self.rounds[:]
         arrived = ExpandedSimulation(
@@ -274,22 +263,18 @@ class Traffic:
     def _link_bytes(self) -> tuple[IntArray, FloatArray]:
         """The links that the routes list, and the total bytes on each."""
         if self.single_flow or not self.rounds.is_cached:  # avoids routing again
-            return sum_link_loads(
-                [(phase.link, phase.size * phase.fraction) for phase in self._phases]
-            )
-        return sum_link_loads(
-            [(round_.load.link, round_.load.size * round_.count) for round_ in self.rounds]
-        )
+            loads = [(phase.link, phase.size * phase.fraction) for phase in self._phases]
+        else:
+            loads = [(round_.load.link, round_.load.size * round_.count) for round_ in self.rounds]
+        return sum_link_loads(loads)
 
     @cached_property
     def _cpu_per_byte(self) -> SecondsPerByte:
         """The CPU time per byte and link, including the amortized per-message cost."""
         link_bytes = float(self.bytes_on_links().sum()) if self.cpu_cost.is_nonzero else 0.0
-        return (
-            self.cpu_cost.total_time(self.rounds.num_messages, link_bytes) / link_bytes
-            if link_bytes
-            else 0.0
-        )
+        if not link_bytes:
+            return 0.0
+        return self.cpu_cost.total_time(self.rounds.num_messages, link_bytes) / link_bytes
 
     @cached_property
     def _even_phases(self) -> tuple[FlowPhase, ...] | None:
@@ -350,12 +335,9 @@ class Traffic:
             return uniform
         time = staggered_time(round_, self.bandwidth, self.max_flow_rate)
         if time is None:
-            single_round, no_delay = [replace(round_, count=1)], self.start_delays * 0
-            time = simulate_isolated(
-                IsolatedRounds.from_rounds(
-                    single_round, self.bandwidth, no_delay, self.max_flow_rate
-                )
-            )
+            once, no_delay = [replace(round_, count=1)], self.start_delays * 0
+            local = IsolatedRounds.from_rounds(once, self.bandwidth, no_delay, self.max_flow_rate)
+            time = simulate_isolated(local)
         return timed_phase(round_, self.bandwidth, time)
 
     @property

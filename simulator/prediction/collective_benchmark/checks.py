@@ -104,9 +104,8 @@ def _check_ranks(collective: CollectiveSection, cluster: ClusterSection) -> Iter
         algorithms = find_algorithms(pattern, algorithm)
         reasons = [candidate.unsupported_reason(num_ranks, options) for candidate in algorithms]
         if all(reasons):
-            yield PlanIssue(
-                "collective.algorithm", reasons[0], "choose another algorithm, or 'auto'"
-            )
+            hint = "choose another algorithm, or 'auto'"
+            yield PlanIssue("collective.algorithm", reasons[0], hint)
 
 
 def _check_ring_order(

@@ -125,15 +125,13 @@ def predict_on_graph(
     )
     for routed in routed_patterns:
         link_bytes += num_calls * routed.traffic.bytes_on_links()
-    approximations = (
-        describe_approximation(
-            f"{routed.algorithm.name} {routed.algorithm.pattern}", routed.traffic
-        )
-        for routed in routed_patterns
-        if not routed.traffic.is_exact
+    approximations = tuple(
+        describe_approximation(f"{algorithm.name} {algorithm.pattern}", traffic)
+        for algorithm, traffic in routed_patterns
+        if not traffic.is_exact
     )
     network = CollectiveNetwork(
-        builder=builder, link_bytes=link_bytes, approximations=tuple(approximations)
+        builder=builder, link_bytes=link_bytes, approximations=approximations
     )
     return predictions, network
 

@@ -71,9 +71,7 @@ def predict_single_rank(plan: CollectivePlan, profile: Profile) -> tuple[Collect
     predictions = []
     for pattern, algorithm in parse_patterns(plan.collective):
         algorithms = find_algorithms(pattern, algorithm, profile.algorithms)
-        supported = [
-            candidate for candidate in algorithms if not candidate.unsupported_reason(1, options)
-        ]
+        supported = [entry for entry in algorithms if not entry.unsupported_reason(1, options)]
         part = CollectivePart(
             pattern=pattern,
             algorithm=(supported or algorithms)[0].name,

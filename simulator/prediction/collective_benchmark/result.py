@@ -113,12 +113,10 @@ def predict_collective(
     """
     if profile is None:
         cluster = plan.build_cluster()
-        base_profile = load_profile(plan.cluster.profile or cluster.device.profile)
+        profile = load_profile(plan.cluster.profile or cluster.device.profile)
         # A network fit reproduces its log only with its base profile's NVLink fits.
-        has_network_fit = f"links.{cluster.network.name}" in base_profile.stated
-        profile = (
-            base_profile if has_network_fit else with_measured_links(base_profile, cluster.device)
-        )
+        if f"links.{cluster.network.name}" not in profile.stated:
+            profile = with_measured_links(profile, cluster.device)
     if plan.cluster.has_graph:
         from rehearsal.simulator.prediction.collective_benchmark.network import predict_on_graph  # noqa: PLC0415 - NumPy
 

@@ -73,14 +73,12 @@ def corrected_tuner_time(estimate: TunerEstimate, size: Bytes, topology: NcclTop
     Source: an 8 B ring collective on 2 x 8 A100 takes 93 us, where NCCL's tuner
         expects 68 us (NVIDIA/nccl, issue 812).
     """
-    transfer_time = estimate.transfer_time(size) * (
-        topology.nic_slowdown if topology.num_nodes > 1 else 1
-    )
+    nic_slowdown = topology.nic_slowdown if topology.num_nodes > 1 else 1
+    transfer_time = estimate.transfer_time(size) * nic_slowdown
     extra_latency = estimate.inter_node_steps * topology.extra_latency
     if topology.large_message_latency and estimate.protocol != "ll":  # LL messages are small
-        extra_latency = max(
-            extra_latency, estimate.inter_node_steps * topology.large_message_latency
-        )
+        measured_latency = estimate.inter_node_steps * topology.large_message_latency
+        extra_latency = max(extra_latency, measured_latency)
     if topology.plugin_latency and estimate.protocol == "simple":
         extra_latency = max(extra_latency, estimate.plugin_latency)
     latency = topology.latency_factor * (estimate.latency - estimate.plugin_latency) + extra_latency
@@ -92,10 +90,8 @@ def build_communicator(topology: NcclTopology) -> Communicator:
     domain = NVLINK_DOMAINS[topology.generation]
     ranks_per_node = topology.num_ranks / topology.num_nodes
     is_multi_node = topology.num_nodes > 1
-    fabric_bw, network_bw = (
-        _FABRIC_EFFICIENCY * topology.fabric_bandwidth,
-        NETWORK_EFFICIENCY * topology.network_bandwidth,
-    )
+    fabric_bw = _FABRIC_EFFICIENCY * topology.fabric_bandwidth
+    network_bw = NETWORK_EFFICIENCY * topology.network_bandwidth
     # On boards with NVLS, each GPU has a NIC on its own PCIe switch. A ring leaves a node through
     # another GPU than it entered, one hop before it would close.
     pass_through_bw = fabric_bw * ranks_per_node / max(ranks_per_node - 1, 1)
@@ -109,7 +105,6 @@ def build_communicator(topology: NcclTopology) -> Communicator:
     if not topology.has_nvlink:
         max_tree_bw = _PCIE_TREE_EFFICIENCY * topology.fabric_bandwidth / num_channels
     tree_bw = min(2 * inter_node_bw, max_tree_bw) if is_multi_node else ring_bw
-    is_rack = topology.num_ranks / topology.num_nodes > MAX_GPUS_PER_BOARD
     return Communicator(
         generation=topology.generation,
         num_ranks=topology.num_ranks,
@@ -120,19 +115,18 @@ def build_communicator(topology: NcclTopology) -> Communicator:
         has_amd_cpu=topology.has_amd_cpu,
         ring=Channels(num_channels, ring_bw, ring_bw),
         tree=Channels(num_channels, tree_bw, min(tree_bw, ring_bw)),
-        nvls=_nvls_channels(topology, network_bw, is_rack) if topology.has_nvlink else None,
+        nvls=_nvls_channels(topology, network_bw) if topology.has_nvlink else None,
         num_active_channels=min(2 * num_channels, _MAX_CHANNELS),
         plugin_latency=topology.plugin_latency,
     )
 
 
-def _nvls_channels(
-    topology: NcclTopology, network_bw: BytesPerSecond, is_rack: Count
-) -> Channels | None:
+def _nvls_channels(topology: NcclTopology, network_bw: BytesPerSecond) -> Channels | None:
     """Return the NVLS channels, or None if the switches cannot reduce."""
     board = NVLINK_DOMAINS[topology.generation]
     if not board.num_nvls_channels:
         return None
+    is_rack = topology.num_ranks / topology.num_nodes > MAX_GPUS_PER_BOARD
     domain = NVL72_DOMAIN if is_rack else board
     num_channels, inter_node_bw = domain.num_nvls_channels, domain.nvls_inter_bw
     if topology.num_nodes > 1:

@@ -166,57 +166,34 @@ def _ring_times(
     """λ = α₀ + r [(n - m) max(αᵢ, o) + (m - 1) αₑ], B = β n / (r (n - 1))."""
     num_passes, num_ranks, num_nodes = NUM_PASSES[pattern], comm.num_ranks, comm.num_nodes
     rate = _total_bandwidth(comm) * num_ranks / (num_passes * (num_ranks - 1))
-    for protocol_index, base_latency in enumerate(_BASE_LATENCIES_US):
-        net_overhead = (
-            _NET_OVERHEAD_FACTORS[protocol_index] * NET_OVERHEAD / MICROSECOND * (num_nodes > 1)
-        )
-        intra_node_latency = (num_ranks - num_nodes) * max(
-            constants.intra_node_us[protocol_index], net_overhead
-        )
-        step_latency = num_passes * (
-            intra_node_latency + (num_nodes - 1) * constants.inter_node_us[protocol_index]
-        )
-        correction = (
-            _correction(constants.correction_factors[protocol_index], size) if num_nodes > 1 else 1
-        )
-        transfer_time = size / (
-            rate * _bandwidth_ratio(constants, protocol_index, comm) * correction
-        )
-        yield MICROSECOND * (base_latency + step_latency) + transfer_time
+    bw_ratios = constants.bw_ratio_many_nodes if num_nodes > 2 else constants.bw_ratio_two_nodes
+    for protocol, base_latency in enumerate(_BASE_LATENCIES_US):
+        overhead = _NET_OVERHEAD_FACTORS[protocol] * NET_OVERHEAD / MICROSECOND * (num_nodes > 1)
+        intra_latency = (num_ranks - num_nodes) * max(constants.intra_node_us[protocol], overhead)
+        inter_latency = (num_nodes - 1) * constants.inter_node_us[protocol]
+        latency = MICROSECOND * (base_latency + num_passes * (intra_latency + inter_latency))
+        factor = _correction(constants.correction_factors[protocol], size) if num_nodes > 1 else 1
+        yield latency + size / (rate * bw_ratios[protocol] * factor)
 
 
 def _tree_times(size: Bytes, comm: Communicator, tuning: RcclTuning) -> Iterator[Seconds]:
     """λ = α₀ + 2 [(g - 1) αᵢ + k αₑ], B = β / 2."""
     constants, num_nodes = tuning.tree, comm.num_nodes
-    for protocol_index, base_latency in enumerate(_BASE_LATENCIES_US):
-        intra_node_latency = (comm.ranks_per_node - 1) * constants.intra_node_us[protocol_index]
-        step_latency = 2 * (
-            intra_node_latency + comm.tree_depth * constants.inter_node_us[protocol_index]
-        )
-        rate = _total_bandwidth(comm) / 2 * _bandwidth_ratio(constants, protocol_index, comm)
-        time = MICROSECOND * (base_latency + step_latency) + size / (
-            rate * _correction(constants.correction_factors[protocol_index], size)
-        )
-        is_simple = protocol_index == len(_BASE_LATENCIES_US) - 1
+    bw_ratios = constants.bw_ratio_many_nodes if num_nodes > 2 else constants.bw_ratio_two_nodes
+    for protocol, base_latency in enumerate(_BASE_LATENCIES_US):
+        intra_latency = (comm.ranks_per_node - 1) * constants.intra_node_us[protocol]
+        inter_latency = comm.tree_depth * constants.inter_node_us[protocol]
+        latency = MICROSECOND * (base_latency + 2 * (intra_latency + inter_latency))
+        rate = _total_bandwidth(comm) / 2 * bw_ratios[protocol]
+        time = latency + size / (rate * _correction(constants.correction_factors[protocol], size))
+        is_simple = protocol == len(_BASE_LATENCIES_US) - 1
         is_enabled = tuning.has_simple_tree or not is_simple
         yield time if is_enabled or num_nodes > 1 else INFINITY
 
 
 def _total_bandwidth(comm: Communicator) -> float:
-    channels = comm.ring
-    return channels.num_channels * (
-        channels.inter_node_bw if comm.num_nodes > 1 else channels.intra_node_bw
-    )
-
-
-def _bandwidth_ratio(
-    constants: RcclAlgorithmConstants, protocol_index: int, comm: Communicator
-) -> Ratio:
-    return (
-        constants.bw_ratio_many_nodes[protocol_index]
-        if comm.num_nodes > 2
-        else constants.bw_ratio_two_nodes[protocol_index]
-    )
+    num_channels, intra_node_bw, inter_node_bw = comm.ring
+    return num_channels * (inter_node_bw if comm.num_nodes > 1 else intra_node_bw)
 
 
 def _correction(factors: tuple[Ratio, ...], size: Bytes) -> Ratio:

@@ -48,8 +48,7 @@ def nccl_generation(cluster: Cluster) -> Generation | None:
 
 def has_amd_hosts(cluster: Cluster) -> bool:
     """Return whether the cluster's hosts are assumed to have AMD CPUs."""
-    generation = nccl_generation(cluster)
-    return generation == "ampere" and cluster.fabric.kind == "nvlink"
+    return nccl_generation(cluster) == "ampere" and cluster.fabric.kind == "nvlink"
 
 
 def net_overhead_time(cluster: Cluster) -> Seconds:
@@ -83,6 +82,7 @@ def build_nccl_topology(
     generation = nccl_generation(cluster)
     if generation is None:
         return None
+    uses_shm = cluster.fabric.kind == "host-memory"
     topology = NcclTopology(
         generation=generation,
         num_ranks=maximum(num_ranks, 2),  # the model divides by n - 1
@@ -93,9 +93,7 @@ def build_nccl_topology(
         has_nvlink=cluster.fabric.kind == "nvlink",
         has_gpu_direct=cluster.network.kind != "tcp",
         has_nvls=cluster.fabric.allows_switch_reduction,
-        latency_factor=_SHM_LATENCY_FACTOR
-        if cluster.fabric.kind == "host-memory"
-        else DEFAULT_LATENCY_FACTOR,
+        latency_factor=_SHM_LATENCY_FACTOR if uses_shm else DEFAULT_LATENCY_FACTOR,
         rccl_architecture=AMD_ARCHITECTURES.get(cluster.device.architecture),
         has_amd_cpu=has_amd_hosts(cluster),
     )

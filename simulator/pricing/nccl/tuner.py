@@ -139,14 +139,12 @@ def iter_tuner_estimates(
         yield _estimate_ring(pattern, size, comm, protocol)
         if pattern == "all-reduce":
             yield _estimate_tree(comm, protocol)
-    if pattern == "all-reduce":
-        if comm.nvls:
-            yield _estimate_nvls(pattern, comm, comm.nvls)
-            yield _estimate_nvls_tree(comm, comm.nvls)
-        return
     if comm.nvls:
         yield _estimate_nvls(pattern, comm, comm.nvls)
-    yield _estimate_pat(comm)
+    if pattern != "all-reduce":
+        yield _estimate_pat(comm)
+    elif comm.nvls:
+        yield _estimate_nvls_tree(comm, comm.nvls)
 
 
 def canonical_size(size: Bytes, comm: Communicator) -> Bytes:
@@ -172,26 +170,20 @@ def _estimate_ring(
     elif protocol == "ll128":
         max_rate = comm.ring.num_channels * MAX_BANDWIDTHS[comm.generation].ring_ll128
         rate = min(0.92 * total_bandwidth, max_rate)
-    intra_node_latency = (num_ranks - num_nodes) * max(
-        _intra_node_latency(latencies, comm), net_overhead
-    )
+    hop_latency = max(_intra_node_latency(latencies, comm), net_overhead)
+    intra_node_latency = (num_ranks - num_nodes) * hop_latency
     # With one rank per node, nothing hides the network latency.
-    network_latency = (
-        TREE_LATENCIES[protocol].network if comm.ranks_per_node == 1 else latencies.network
-    )
+    network_latency = (TREE_LATENCIES[protocol] if comm.ranks_per_node == 1 else latencies).network
     inter_node_steps = num_passes * (num_nodes - 1)
     step_latency = num_passes * intra_node_latency + inter_node_steps * network_latency
     plugin_latency = _plugin_latency(inter_node_steps, protocol, comm)
     # This is the only use of `size`; `canonical_size` relies on that.
     if protocol == "simple" and pattern == "all-reduce":
         is_large = size >= _PLATEAU_MIN_BYTES * comm.num_active_channels * num_ranks
-        plateau_factor = (
-            constants.RING_PLATEAU_FACTORS[comm.generation] if is_large and is_multi_node else 1
-        )
-        step_latency, plugin_latency = (
-            plateau_factor * step_latency,
-            plateau_factor * plugin_latency,
-        )
+        if is_large and is_multi_node:
+            plateau_factor = constants.RING_PLATEAU_FACTORS[comm.generation]
+            step_latency *= plateau_factor
+            plugin_latency *= plateau_factor
     bandwidth = rate * num_ranks / (num_passes * (num_ranks - 1))
     return TunerEstimate(
         "ring",
@@ -208,9 +200,8 @@ def _estimate_tree(comm: Communicator, protocol: Protocol) -> TunerEstimate:
     """λ = α₀ + 2 [(g - 1) αᵢ + k αₑ], B = β f(S) / 2: a chain in each node."""
     latencies, limits = TREE_LATENCIES[protocol], MAX_BANDWIDTHS[comm.generation]
     num_channels, is_multi_node = comm.tree.num_channels, comm.num_nodes > 1
-    rate = min(
-        0.92 * _total_bandwidth(comm.tree, comm), num_channels * limits.tree[comm.node_count_index]
-    )
+    max_rate = num_channels * limits.tree[comm.node_count_index]
+    rate = min(0.92 * _total_bandwidth(comm.tree, comm), max_rate)
     match protocol:
         case "ll":
             rate = min(rate / 3.8, _max_ll_bandwidth(comm))
@@ -237,20 +228,15 @@ def _estimate_nvls(pattern: CollectivePattern, comm: Communicator, nvls: Channel
     """Estimate NVLS, in which the switches of one node reduce or multicast."""
     num_channels, num_ranks = nvls.num_channels, comm.num_ranks
     num_passes = NUM_PASSES[pattern]
-    rate = (
-        num_passes
-        * MAX_BANDWIDTHS[comm.generation].nvls_efficiency
-        * nvls.intra_node_bw
-        * (num_channels - 1)
-        / num_channels
-    )
-    is_enabled = (comm.num_nodes == 1) * (num_ranks >= _min_nvls_ranks(comm))
+    efficiency = MAX_BANDWIDTHS[comm.generation].nvls_efficiency
+    rate = num_passes * efficiency * nvls.intra_node_bw * (num_channels - 1) / num_channels
+    min_ranks = constants.NVLINK_DOMAINS[comm.generation].min_nvls_ranks
+    is_enabled = (comm.num_nodes == 1) * (num_ranks >= min_ranks)
     if pattern != "all-reduce":
         rate = rate * (comm.ranks_per_node - 1) / comm.ranks_per_node
         is_enabled = is_enabled * (num_ranks <= constants.MAX_NVLS_GATHER_RANKS)
-    bandwidth = (
-        num_channels * min(rate, nvls.inter_node_bw) * num_ranks / (num_passes * (num_ranks - 1))
-    )
+    rate = min(rate, nvls.inter_node_bw)
+    bandwidth = num_channels * rate * num_ranks / (num_passes * (num_ranks - 1))
     # The bandwidth is at least 1 B/s, because even a disabled estimate divides by it.
     return TunerEstimate(
         "in-network", "simple", constants.NVLS_LATENCY, max(bandwidth, 1), is_enabled=is_enabled
@@ -259,14 +245,9 @@ def _estimate_nvls(pattern: CollectivePattern, comm: Communicator, nvls: Channel
 
 def _estimate_nvls_tree(comm: Communicator, nvls: Channels) -> TunerEstimate:
     """Estimate the NVLS tree: switches reduce within nodes, a tree across them."""
-    limits, num_channels, num_ranks = (
-        MAX_BANDWIDTHS[comm.generation],
-        nvls.num_channels,
-        comm.num_ranks,
-    )
-    intra_node_rate = (
-        2 * limits.nvls_efficiency * nvls.intra_node_bw * (num_channels - 1) / num_channels
-    )
+    limits = MAX_BANDWIDTHS[comm.generation]
+    num_channels, num_ranks, efficiency = nvls.num_channels, comm.num_ranks, limits.nvls_efficiency
+    intra_node_rate = 2 * efficiency * nvls.intra_node_bw * (num_channels - 1) / num_channels
     inter_node_rate = (2 if comm.num_nodes == 2 else 1) * nvls.inter_node_bw
     rate = min(intra_node_rate, inter_node_rate, limits.nvls_tree[comm.node_count_index])
     step_latency = 2 * comm.tree_depth * constants.NVLS_NETWORK_LATENCY
@@ -287,12 +268,9 @@ def _estimate_nvls_tree(comm: Communicator, nvls: Channels) -> TunerEstimate:
 
 def _estimate_pat(comm: Communicator) -> TunerEstimate:
     """PAT: λ = 8 + 4 k + 2.8 n µs, B = 3/4 c b, for groups with one GPU per node."""
-    step_latency = (
-        constants.PAT_STEP_LATENCY * comm.tree_depth + constants.PAT_RANK_LATENCY * comm.num_ranks
-    )
-    plugin_latency = (
-        _plugin_latency(comm.tree_depth, "simple", comm) / constants.PAT_LATENCY_DIVISOR
-    )
+    depth = comm.tree_depth
+    step_latency = constants.PAT_STEP_LATENCY * depth + constants.PAT_RANK_LATENCY * comm.num_ranks
+    plugin_latency = _plugin_latency(depth, "simple", comm) / constants.PAT_LATENCY_DIVISOR
     is_enabled = (comm.num_nodes > 1) * (comm.ranks_per_node == 1)
     rate = 0.75 * _total_bandwidth(comm.ring, comm)
     return TunerEstimate(
@@ -300,7 +278,7 @@ def _estimate_pat(comm: Communicator) -> TunerEstimate:
         "simple",
         constants.PAT_BASE_LATENCY + step_latency + plugin_latency,
         rate,
-        comm.tree_depth,
+        depth,
         is_enabled=is_enabled,
         plugin_latency=plugin_latency,
     )
@@ -327,10 +305,6 @@ def _max_ll_bandwidth(comm: Communicator) -> BytesPerSecond:
         constants.LL_INTER_NODE_MAX_BW_AMD if comm.has_amd_cpu else constants.LL_INTER_NODE_MAX_BW
     )
     return (MAX_BANDWIDTHS[comm.generation].ll, *inter_node_limits)[comm.node_count_index]
-
-
-def _min_nvls_ranks(comm: Communicator) -> Count:
-    return constants.NVLINK_DOMAINS[comm.generation].min_nvls_ranks
 
 
 def _supports_protocol(protocol: Protocol, comm: Communicator) -> Count:
