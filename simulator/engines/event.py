@@ -3,8 +3,7 @@
 An op starts once its predecessors have ended and its host has launched it, and ends one event
 later. Times are read from the clock instead of being computed ahead, so shared resources can act
 between start and end. A routed message ends when the network delivers it (`shared_network.py`).
-Kernels slow down while their rank communicates (`slowdown.py`) or while others use their cores
-(`core_sharing.py`).
+Kernels slow down while their rank communicates or others use their cores (`slowdown.py`).
 """
 
 from __future__ import annotations
@@ -16,10 +15,9 @@ from operator import not_
 from typing import Any
 
 from rehearsal.simulator.engines.clock import Clock
-from rehearsal.simulator.engines.core_sharing import SharedCoreTracker
 from rehearsal.simulator.engines.graph import OpGraph, OpTimes
 from rehearsal.simulator.engines.longest_path import has_overlap
-from rehearsal.simulator.engines.slowdown import OverlapTracker
+from rehearsal.simulator.engines.slowdown import OverlapTracker, SharedCoreTracker
 from rehearsal.topologies.units import Seconds
 
 SendFn = Callable[[], Any]  # starts a message and returns the event of its arrival

@@ -14,12 +14,12 @@ from math import inf
 from typing import Any, Protocol
 
 from rehearsal.simulator.engines.clock import Clock
-from rehearsal.simulator.engines.core_sharing import SharedCoreTracker
 from rehearsal.simulator.engines.event import SendFn, StepSimulation
 from rehearsal.simulator.engines.graph import OpGraph, OpTimes
 from rehearsal.simulator.engines.network import FluidNetwork
 from rehearsal.simulator.engines.network.binding_links import BindingLinks
 from rehearsal.simulator.engines.network.fair_rates import Flows
+from rehearsal.simulator.engines.slowdown import SharedCoreTracker
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 
 

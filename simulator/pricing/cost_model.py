@@ -21,7 +21,6 @@ from rehearsal.simulator.pricing.algorithm_selection import (
     select_algorithm_on_graph,
     selected_algorithm_time,
 )
-from rehearsal.simulator.pricing.all_to_all import build_all_to_all_group
 from rehearsal.simulator.pricing.cache import (
     GroupCache,
     TimingCache,
@@ -46,6 +45,7 @@ from rehearsal.simulator.pricing.parameter_servers import ParameterServers
 from rehearsal.simulator.pricing.placement import (
     CommGroup,
     GroupPlacement,
+    build_all_to_all_group,
     build_comm_group,
     compute_node_spread,
     compute_placement,

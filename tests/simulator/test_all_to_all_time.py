@@ -7,7 +7,7 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from rehearsal.simulator.prediction.step.job import build_job
-from rehearsal.simulator.pricing.all_to_all import build_all_to_all_group
+from rehearsal.simulator.pricing.placement import build_all_to_all_group
 from rehearsal.simulator.primitives.mesh import list_groups
 from rehearsal.simulator.primitives.workload import Message
 from rehearsal.topologies.profile_file import load_profile

@@ -8,7 +8,7 @@ from rehearsal.simulator.prediction.collective_benchmark.plan import CollectiveP
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from tests.laws.small_plans import small_plan_tables
 
-EXPECTED_SELECTIONS = [  # from the sources that `mpi.py` cites
+EXPECTED_SELECTIONS = [  # from the sources that `select_mpi_algorithm` cites
     ("open-mpi", "all-reduce", "4 kB", 16, 8, "tree"),
     ("open-mpi", "all-reduce", "25 MB", 16, 8, "halving-doubling"),
     ("open-mpi", "all-reduce", "25 MB", 6, 1, "recursive-doubling"),

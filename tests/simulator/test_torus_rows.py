@@ -6,7 +6,7 @@ from math import prod
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.engines.mapping.grids import iter_grid_layouts
+from rehearsal.simulator.engines.mapping.rings import iter_grid_layouts
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.conftest import disable_nccl_model
 from tests.laws.small_plans import make_networked_plan

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from rehearsal.models.kernel_work import ConvShape, KernelWork
-from rehearsal.simulator.cost_models.convolutions.cuda_cores import unsplit_gemm_time
+from rehearsal.simulator.cost_models.convolutions.gemm_algorithms import unsplit_gemm_time
 from rehearsal.simulator.cost_models.convolutions.rates import (
     ConvEstimate,
     ConvRates,

@@ -29,21 +29,21 @@ from rehearsal.simulator.cost_models.collectives.usage import Collective, fixed_
 from rehearsal.simulator.cost_models.formulas.all_reduces import nccl_tree_cost, nvls_tree_cost
 from rehearsal.simulator.cost_models.formulas.collectives import bandwidth_delay_product
 from rehearsal.simulator.engines.mapping.endpoint_costs import EndpointCosts
-from rehearsal.simulator.engines.mapping.grids import (
+from rehearsal.simulator.engines.mapping.mesh import DeviceGroup, PlacedMesh
+from rehearsal.simulator.engines.mapping.node_links import has_switches
+from rehearsal.simulator.engines.mapping.rings import (
+    RingPlanner,
     grid_shape,
     iter_grid_layouts,
     iter_snake_orders,
 )
-from rehearsal.simulator.engines.mapping.mesh import DeviceGroup, PlacedMesh
-from rehearsal.simulator.engines.mapping.node_links import has_switches
-from rehearsal.simulator.engines.mapping.rings import RingPlanner
-from rehearsal.simulator.engines.mapping.routing_limits import check_message_count
 from rehearsal.simulator.engines.network import Router, Traffic
 from rehearsal.simulator.engines.network.host_limits import NO_LIMITS, HostLimits
 from rehearsal.simulator.lowering.message_ops import SentMessage
 from rehearsal.simulator.pricing.closed_form import AUTO, CollectiveEstimate
 from rehearsal.simulator.pricing.parameter_servers import ParameterServers, place_servers
 from rehearsal.simulator.primitives.workload import Message, Transfer
+from rehearsal.simulator.process.limits import SimulationCost, check_limits
 from rehearsal.topologies.graphs.ragged_arrays import IntArray, factorize, group_by_key
 from rehearsal.topologies.units import Bytes, Seconds
 
@@ -53,6 +53,65 @@ _RING_ALGORITHMS = frozenset({"ring", "bidirectional-ring"})
 _RING_ORDERED_ALGORITHMS = frozenset({"multi-ring", "hierarchical"})
 _TWO_LEVEL_COSTS = {"double-binary-tree": nccl_tree_cost, "nvls-tree": nvls_tree_cost}
 _PIPELINED_ALGORITHMS = frozenset({*_TWO_LEVEL_COSTS, "chain"})
+
+_MIN_CHECKED_MESSAGES = 100_000
+_NUM_SAMPLED_ROUTES = 16
+# Lower bounds on the time and memory that routing takes per message and per hop.
+_MESSAGE_TIME: Seconds = 0.3e-6
+_MESSAGE_MEMORY: Bytes = 120
+_HOP_TIME: Seconds = 0.05e-6
+_HOP_MEMORY: Bytes = 35
+_ALL_PAIRS_ALGORITHMS = {
+    ("all-to-all", "direct"),
+    ("all-to-all", "pairwise"),
+    ("all-gather", "direct"),
+    ("reduce-scatter", "direct"),
+}
+_SHARDED_ALGORITHMS = {"sharded", "sharded-servers"}
+
+
+def _check_message_count(
+    router: Router,
+    collective: tuple[str, str],
+    groups: Sequence[Sequence[int]],
+    num_servers: int | None,
+    *,
+    bundled: bool,
+) -> None:
+    """Check the cost of routing a collective before its rounds are built.
+
+    Args:
+        collective: Pattern and algorithm.
+        groups: Endpoints of each group that runs it.
+        num_servers: Shards of a push or pull; None for one per rank.
+
+    Raises:
+        TooExpensive: It has too many pairs of ranks.
+    """
+    pattern, algorithm = collective
+    first_group, num_ranks = groups[0], len(groups[0])
+    if collective not in _ALL_PAIRS_ALGORITHMS and algorithm not in _SHARDED_ALGORITHMS:
+        return
+    is_sharded = algorithm in _SHARDED_ALGORITHMS
+    num_peers = min(num_servers or num_ranks, num_ranks) if is_sharded else num_ranks
+    num_messages = len(groups) * (num_ranks - 1) * num_peers
+    if num_messages < _MIN_CHECKED_MESSAGES:
+        return
+    # From the middle, since the ends of a mesh are farther from others than average.
+    middle_endpoint = first_group[num_ranks // 2]
+    sample = first_group[:: max(num_ranks // _NUM_SAMPLED_ROUTES, 1)]
+    sampled_peers = [endpoint for endpoint in sample if endpoint != middle_endpoint]
+    routes = router.routes([(middle_endpoint, peer) for peer in sampled_peers], bundled=bundled)
+    mean_hops = len(routes.link) / len(sampled_peers)
+    num_concurrent = num_messages / num_ranks if algorithm == "pairwise" else num_messages
+    cost = SimulationCost(
+        num_messages * max(_MESSAGE_TIME, mean_hops * _HOP_TIME),
+        "cluster.network.topology",
+        f"the {pattern} of {num_ranks:,} ranks needs routes for {num_messages:,} messages",
+        'use smaller groups, or topology = "switch"',
+        num_concurrent * max(_MESSAGE_MEMORY, mean_hops * _HOP_MEMORY),
+    )
+    check_limits([cost])
 
 
 def build_server_round(
@@ -261,7 +320,7 @@ class TrafficBuilder:
             local_ranks = range(ranks_per_node)
             groups = tuple(group[rank::ranks_per_node] for group in groups for rank in local_ranks)
             size /= ranks_per_node
-        check_message_count(
+        _check_message_count(
             self.router, (pattern, algorithm), groups, options.num_servers, bundled=self.bundled
         )
         spec = COLLECTIVE_ALGORITHMS[pattern, algorithm]  # type: ignore[index]  # never a send

@@ -29,8 +29,11 @@ from rehearsal.simulator.engines.network.scalar_solver import (
     ScalarSolver,
     build_flow_routes,
 )
-from rehearsal.simulator.engines.network.uncontended import UncontendedFlow
-from rehearsal.simulator.engines.network.vector_solver import VectorSolver, trigger_done
+from rehearsal.simulator.engines.network.vector_solver import (
+    UncontendedFlow,
+    VectorSolver,
+    trigger_done,
+)
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
 from rehearsal.topologies.units import BytesPerSecond, Count, Seconds, SecondsPerByte
 
