@@ -12,7 +12,7 @@ from rehearsal.topologies.section import InvalidValueError, Quantity, Section, S
 
 NumberFormat = Literal["fp32", "tf32", "fp16", "bf16", "fp8", "fp4", "fixed16", "fixed8"]
 NUMBER_FORMATS: tuple[str, ...] = get_args(NumberFormat)
-"""Number formats in which a device can have a peak."""
+"""The number formats for which a device can list a peak FLOP/s."""
 
 PeakFlops = Annotated[float, Quantity("FLOP/s", accepts_bare_numbers=True)]
 PEAK_EXAMPLE = '{ bf16 = "312 TFLOP/s" }'

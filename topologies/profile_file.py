@@ -63,9 +63,8 @@ def load_profile(name: str) -> Profile:
         text = decode_text(read_bytes(path, MAX_FILE_SIZE))
         # Bypass the cache if the base is a file: it may change while this text does not.
         has_base_file = is_file_name(str(parse_toml_cached(text).get("base")))
-        return (_parse_user_profile.__wrapped__ if has_base_file else _parse_user_profile)(
-            path.stem, text
-        )
+        parse = _parse_user_profile.__wrapped__ if has_base_file else _parse_user_profile
+        return parse(path.stem, text)
     except OSError as error:
         problem = f"cannot be read: {error.strerror}"
     except InvalidKeysError as error:

@@ -21,7 +21,7 @@ from rehearsal.topologies.section import InvalidValueError, Quantity, Section, S
 from rehearsal.topologies.validation import explain_error, format_choices
 
 PROFILE_FORMAT_VERSION = 1
-"""Format of the profiles that are written, and the latest that is read."""
+"""The only supported version of the profile format."""
 
 
 def _field_units(dataclass_type: type, *, required: bool) -> dict[str, str]:
@@ -35,16 +35,16 @@ def _field_units(dataclass_type: type, *, required: bool) -> dict[str, str]:
 
 
 OPTIONAL_CONSTANT_UNITS = _field_units(Profile, required=False)
-"""Unit of every constant that a profile may leave out."""
+"""The units of the constants that a profile may omit, by name."""
 
 CONSTANT_UNITS = _field_units(Profile, required=True) | OPTIONAL_CONSTANT_UNITS
-"""Unit of every constant in a profile file."""
+"""The units of all constants, by name."""
 
 LINK_UNITS = _field_units(LinkFit, required=True)
-"""Unit of every constant that all links have."""
+"""The units of a link's required constants, by name."""
 
 OPTIONAL_LINK_UNITS = _field_units(LinkFit, required=False)
-"""Unit of every constant that only some links have."""
+"""The units of a link's optional constants, by name."""
 
 
 def _constant_quantity(unit: str) -> Quantity:

@@ -47,7 +47,7 @@ class PinnedFile:
 
 
 _PINNED_FILES: WeakValueDictionary[Path, PinnedFile] = WeakValueDictionary()
-_IGNORE_PINNED = ContextVar("needs_disk", default=False)
+_IGNORE_PINNED = ContextVar("ignore_pinned", default=False)
 
 
 def _register_pinned_file(path: Path, content: bytes) -> PinnedFile:

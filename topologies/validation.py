@@ -15,7 +15,7 @@ from pydantic_core import ErrorDetails
 from rehearsal.topologies.section import Section, format_value
 
 KeyPath = tuple[str | int, ...]
-"""Keys from the top of a file inwards; numbers index arrays."""
+"""The path from the root of a file to a key. Integers index arrays."""
 
 _SectionT = TypeVar("_SectionT", bound=Section)
 _MAX_REPORTED_ISSUES = 20  # a kernel table may have thousands
@@ -50,11 +50,8 @@ class KeyIssue(NamedTuple):
     @property
     def key(self) -> str:
         """The dotted key, such as `kernels.fp32.points.copy[3]`."""
-        components = (
-            f"[{component}]" if isinstance(component, int) else f".{component}"
-            for component in self.path
-        )
-        return "".join(components).removeprefix(".")
+        parts = (f"[{part}]" if isinstance(part, int) else f".{part}" for part in self.path)
+        return "".join(parts).removeprefix(".")
 
     def text(self) -> str:
         """Format the issue as `key: problem; hint`."""

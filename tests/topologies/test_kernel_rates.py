@@ -21,11 +21,11 @@ from rehearsal.simulator.primitives.workload import Message
 from rehearsal.topologies.catalogue import device_names, get_device, get_link
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.kernel_rates import (
-    apply_hardware_layer,
     attention_kernels,
     gemm_reference_device,
     hardware_fields,
     load_kernel_rates,
+    replace_profile_fields,
 )
 from rehearsal.topologies.profile_file import load_profile
 
@@ -35,7 +35,9 @@ NVLINK_GPUS = [name for name in GPUS if get_link(get_device(name).fabric).kind =
 
 def build_profile(name, precision="bf16", attention=""):
     gpu = get_device(name)
-    return apply_hardware_layer(load_profile(gpu.profile), gpu, precision, attention)
+    return replace_profile_fields(
+        load_profile(gpu.profile), hardware_fields(gpu, precision, attention)
+    )
 
 
 def build_device_rates(name, precision="bf16", peak="bf16", attention=""):

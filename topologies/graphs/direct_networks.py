@@ -9,12 +9,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from itertools import combinations
+from itertools import combinations, pairwise
 
 import numpy as np
 
 from rehearsal.topologies.graphs.layouts import RingLayout
-from rehearsal.topologies.graphs.network import Cable, CableArray, Network, build_network, require
+from rehearsal.topologies.graphs.network import (
+    Cable,
+    CableArray,
+    GraphError,
+    Network,
+    build_network,
+)
 from rehearsal.topologies.graphs.ragged_arrays import IntArray
 from rehearsal.topologies.units import BytesPerSecond, Seconds
 
@@ -24,7 +30,8 @@ def ring(*, hosts: int, bandwidth: BytesPerSecond, latency: Seconds) -> Network:
 
     Two hosts are connected by a single cable.
     """
-    require(condition=hosts >= 2, message=f"a ring needs at least 2 hosts, got {hosts}")
+    if hosts < 2:
+        raise GraphError(f"a ring needs at least 2 hosts, got {hosts}")
     cables = [CableArray(*_grid_edges((hosts,), wraps=True), bandwidth, latency)]
     layout = RingLayout(hosts) if hosts > 2 else None
     return build_network(
@@ -37,19 +44,18 @@ def wheel(*, hosts: int, bandwidth: BytesPerSecond, latency: Seconds) -> Network
 
     The hub is an ordinary host that forwards traffic, as in NetworkX. `hosts` includes it.
     """
-    require(condition=hosts >= 4, message=f"a wheel needs at least 4 hosts, got {hosts}")
+    if hosts < 4:
+        raise GraphError(f"a wheel needs at least 4 hosts, got {hosts}")
     rim = range(1, hosts)
-    edges = [*((0, host) for host in rim), *_ring_edges(rim)]
+    edges = [*((0, host) for host in rim), *pairwise([*rim, rim[0]])]
     cables = [Cable(a, b, bandwidth, latency) for a, b in edges]
     return build_network(f"wheel of {hosts}", hosts, cables, bisection_half=rim[: hosts // 2])
 
 
 def fully_connected(*, hosts: int, bandwidth: BytesPerSecond, latency: Seconds) -> Network:
     """Every host connected to every other host."""
-    require(
-        condition=hosts >= 2,
-        message=f"a fully connected network needs at least 2 hosts, got {hosts}",
-    )
+    if hosts < 2:
+        raise GraphError(f"a fully connected network needs at least 2 hosts, got {hosts}")
     cables = [Cable(a, b, bandwidth, latency) for a, b in combinations(range(hosts), 2)]
     return build_network(f"full of {hosts}", hosts, cables, bisection_half=range(hosts // 2))
 
@@ -73,10 +79,8 @@ def mesh(*, shape: Sequence[int], bandwidth: BytesPerSecond, latency: Seconds) -
 
 def hypercube(*, dimension: int, bandwidth: BytesPerSecond, latency: Seconds) -> Network:
     """2^dimension hosts, connected where their indices differ in one bit."""
-    require(
-        condition=1 <= dimension <= 20,
-        message=f"the dimension of a hypercube must be from 1 to 20, got {dimension}",
-    )
+    if not 1 <= dimension <= 20:
+        raise GraphError(f"the dimension of a hypercube must be from 1 to 20, got {dimension}")
     num_hosts = 2**dimension
     cables = [
         Cable(host, host | 1 << bit, bandwidth, latency)
@@ -91,30 +95,22 @@ def hypercube(*, dimension: int, bandwidth: BytesPerSecond, latency: Seconds) ->
     )
 
 
-def _ring_edges(nodes: Sequence[int]) -> list[tuple[int, int]]:
-    return list(zip(nodes, [*nodes[1:], nodes[0]], strict=True))
-
-
 def _build_grid(
     shape: Sequence[int], bandwidth: BytesPerSecond, latency: Seconds, *, wraps: bool
 ) -> Network:
     name = f"{'torus' if wraps else 'mesh'} {'x'.join(map(str, shape))}"
     sizes = tuple(shape)
-    require(
-        condition=len(sizes) > 0 and min(sizes) >= 1 and math.prod(sizes) >= 2,
-        message=(f"invalid shape = {list(sizes)}; use a list of positive sizes, such as [4, 4]"),
-    )
+    if not (len(sizes) > 0 and min(sizes) >= 1 and math.prod(sizes) >= 2):
+        raise GraphError(
+            f"invalid shape = {list(sizes)}; use a list of positive sizes, such as [4, 4]"
+        )
     cables = [CableArray(*_grid_edges(sizes, wraps=wraps), bandwidth, latency)]
     num_hosts = math.prod(sizes)
     longest_axis = max(range(len(sizes)), key=lambda axis: sizes[axis])
     stride = math.prod(sizes[longest_axis + 1 :])
-    half = [
-        host
-        for host in range(num_hosts)
-        # A straight cut is balanced only if the longest dimension is even.
-        if sizes[longest_axis] % 2 == 0
-        and host // stride % sizes[longest_axis] < sizes[longest_axis] // 2
-    ]
+    size, half = sizes[longest_axis], []
+    if size % 2 == 0:  # otherwise a straight cut is not balanced
+        half = [host for host in range(num_hosts) if host // stride % size < size // 2]
     return build_network(name, num_hosts, cables, shape=sizes, wraps=wraps, bisection_half=half)
 
 

@@ -44,7 +44,6 @@ NETWORK_FAMILIES: dict[str, NetworkGenerator] = {
     "dragonfly": switched_networks.dragonfly,
     "file": graph_files.from_file,
 }
-"""Generator of every family, by the name that a plan uses."""
 
 NODE_FAMILIES: dict[str, NodeGenerator] = {
     "switch": node_families.switched_node,
@@ -54,7 +53,6 @@ NODE_FAMILIES: dict[str, NodeGenerator] = {
     "pcie-single-root": pcie.pcie_single_root,
     "pcie-dual-root": pcie.pcie_dual_root,
 }
-"""Generator of every kind of node, by the name that a plan uses."""
 
 _COMMON_NETWORK_ARGS = ("bandwidth", "latency")
 _COMMON_NODE_ARGS = (*_COMMON_NETWORK_ARGS, "devices", "adapters", "adapter_bandwidth")
@@ -78,7 +76,7 @@ def build_topology(
     return NETWORK_FAMILIES[family](bandwidth=bandwidth, latency=latency, **parameters)
 
 
-def build_node(  # noqa: PLR0913 - what every node has, by keyword
+def build_node(  # noqa: PLR0913 - the arguments common to all nodes
     family: str,
     *,
     devices: int,
@@ -152,24 +150,16 @@ def _check_arguments(
     for name in parameters:
         if name not in defaults:
             raise GraphError(f"{family} has no parameter {name!r}; {usage}")
-    missing = [
-        name
-        for name, default in defaults.items()
-        if default is inspect.Parameter.empty and name not in parameters
-    ]
-    if missing:
+    required = [name for name, default in defaults.items() if default is inspect.Parameter.empty]
+    if missing := [name for name in required if name not in parameters]:
         raise GraphError(f"{family} needs {' and '.join(missing)}; {usage}")
 
 
 def _parameter_defaults(
     generator: Callable[..., Any], common_args: tuple[str, ...]
 ) -> dict[str, Any]:
-    signature = inspect.signature(generator)
-    return {
-        name: parameter.default
-        for name, parameter in signature.parameters.items()
-        if name not in common_args
-    }
+    parameters = inspect.signature(generator).parameters
+    return {name: parameters[name].default for name in parameters if name not in common_args}
 
 
 def _describe_families(

@@ -37,10 +37,8 @@ _MAX_NODES = 131_072  # 2 ** 17
 _TYPO_CUTOFF = 0.75  # matches "bandwith", but not "width" or "weight"
 
 _BANDWIDTH_ALIASES = ("bandwidth", "speed", "capacity", "linkspeed")
-_ZOO_RAW_SPEED = "linkspeedraw"
-"""Bits a second, in the Internet Topology Zoo."""
-_ZOO_SPEED_PREFIX = "linkspeedunits"
-"""Prefix of a number of bits a second, beside `LinkSpeed`, there too."""
+_ZOO_RAW_SPEED = "linkspeedraw"  # in bit/s
+_ZOO_SPEED_PREFIX = "linkspeedunits"  # the SI prefix of `LinkSpeed`, which is in bit/s
 
 
 class _ParsedGraph(NamedTuple):
@@ -84,12 +82,10 @@ def _read_json(path: Path) -> _ParsedGraph:
     links = data.get("edges", data.get("links"))  # the name before NetworkX 3.4
     if not isinstance(links, list):
         raise GraphError("the list 'edges' (or 'links') is missing")
-    for entry, keys in (
-        *((node, ("id",)) for node in data["nodes"]),
-        *_with_required_edge_keys(links),
-    ):
-        if not isinstance(entry, dict) or not all(key in entry for key in keys):
-            raise GraphError(f"{json.dumps(entry)} lacks {' or '.join(keys)}")
+    for entries, keys in ((data["nodes"], ("id",)), (links, ("source", "target"))):
+        for entry in entries:
+            if not isinstance(entry, dict) or not all(key in entry for key in keys):
+                raise GraphError(f"{json.dumps(entry)} lacks {' or '.join(keys)}")
     return _ParsedGraph(
         [(str(node["id"]), node) for node in data["nodes"]],
         [(str(link["source"]), str(link["target"]), link) for link in links],
@@ -97,12 +93,8 @@ def _read_json(path: Path) -> _ParsedGraph:
     )
 
 
-def _with_required_edge_keys(links: list[Any]) -> list[tuple[Any, tuple[str, ...]]]:
-    return [(link, ("source", "target")) for link in links]
-
-
 def _read_graphml(path: Path) -> _ParsedGraph:
-    import networkx as nx  # noqa: PLC0415 - a prediction does not pay for it
+    import networkx as nx  # noqa: PLC0415 - slow to import
 
     try:
         graph = nx.read_graphml(io.BytesIO(_read_xml_bytes(path)))
@@ -144,14 +136,26 @@ def _graph_to_network(
         if a == b:
             raise GraphError(f"edge {a!r} – {b!r} joins a node to itself")
         _check_attribute_names(f"edge {a!r} – {b!r}", attributes, _EDGE_ATTRIBUTES)
-        edge_bandwidth = _edge_bandwidth(attributes, bandwidth, (a, b))
-        edge_latency = _edge_quantity(attributes, "latency", "s", latency, (a, b))
+        edge_bandwidth, edge_latency = _parse_edge(a, b, attributes, bandwidth, latency)
         cables.append(Cable(node_index[a], node_index[b], edge_bandwidth, edge_latency))
     num_hosts = sum(kind == "host" for kind in kinds.values())
     if not is_connected(len(order), [(cable.a, cable.b) for cable in cables]):
         raise GraphError("not all nodes are connected")
     build = _build_from_directed_links if graph.is_directed else build_network
     return build(name, num_hosts, cables, num_switches=len(order) - num_hosts, labels=order)
+
+
+def _parse_edge(
+    a: str, b: str, attributes: Mapping[str, Any], bandwidth: BytesPerSecond, latency: Seconds
+) -> tuple[BytesPerSecond, Seconds]:
+    """Return an edge's own bandwidth and latency, or else the given defaults."""
+    try:
+        bandwidth = parse_bandwidth_attribute(attributes, bandwidth)
+        if "latency" in attributes:
+            latency = _parse_attribute("latency", str(attributes["latency"]), "s")
+    except UnitError as error:
+        raise GraphError(f"edge {a!r} – {b!r}: {error}") from None
+    return bandwidth, latency
 
 
 def _check_attribute_names(
@@ -193,26 +197,6 @@ def _build_from_directed_links(
     return replace(network, bandwidth=bandwidth, latency=latency)
 
 
-def _edge_bandwidth(
-    attributes: Mapping[str, Any], default: BytesPerSecond, endpoints: tuple[str, str]
-) -> BytesPerSecond:
-    try:
-        return parse_bandwidth_attribute(attributes, default)
-    except UnitError as error:
-        raise GraphError(f"edge {endpoints[0]!r} – {endpoints[1]!r}: {error}") from None
-
-
-def _edge_quantity(
-    attributes: Mapping[str, Any], key: str, unit: str, default: float, endpoints: Any
-) -> float:
-    if key not in attributes:
-        return default
-    try:
-        return parse_quantity(str(attributes[key]), unit)
-    except UnitError as error:
-        raise GraphError(f"edge {endpoints[0]!r} – {endpoints[1]!r}: {key}: {error}") from None
-
-
 def parse_bandwidth_attribute(
     attributes: Mapping[str, Any], default: BytesPerSecond
 ) -> BytesPerSecond:
@@ -229,17 +213,17 @@ def parse_bandwidth_attribute(
     by_lowercase_name = {name.lower(): (name, value) for name, value in attributes.items() if value}
     if _ZOO_RAW_SPEED in by_lowercase_name:
         name, value = by_lowercase_name[_ZOO_RAW_SPEED]
-        return _parse_bandwidth(name, f"{value} bit/s")
+        return _parse_attribute(name, f"{value} bit/s")
     for alias in _BANDWIDTH_ALIASES:
         if alias in by_lowercase_name:
             name, value = by_lowercase_name[alias]
             _, prefix = by_lowercase_name.get(_ZOO_SPEED_PREFIX, ("", ""))
-            return _parse_bandwidth(name, f"{value} {prefix}bit/s" if prefix else str(value))
+            return _parse_attribute(name, f"{value} {prefix}bit/s" if prefix else str(value))
     return default
 
 
-def _parse_bandwidth(name: str, text: str) -> BytesPerSecond:
+def _parse_attribute(name: str, text: str, unit: str = "B/s") -> float:
     try:
-        return parse_quantity(text, "B/s")
+        return parse_quantity(text, unit)
     except UnitError as error:
         raise UnitError(f"{name}: {error}") from None

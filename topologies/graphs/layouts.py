@@ -121,9 +121,8 @@ class ClosLayout:
         hops = self.hops(sender, receiver)
         spines, cores = np.arange(self.spines), np.arange(self.cores)
         if request.faulty is not None:
-            spines, cores = map(
-                _unique_representatives, self._switch_representatives(request.faulty)
-            )
+            representatives = self._switch_representatives(request.faulty)
+            spines, cores = map(_unique_representatives, representatives)
         for pair in _iter_pair_groups(hops > 0, hops + (sender < receiver)):
             endpoints = sender[pair, None], receiver[pair, None]
             leaf = [endpoint // self.hosts_per_leaf for endpoint in endpoints]
@@ -135,9 +134,8 @@ class ClosLayout:
                 if not is_split:
                     spine = request.choose_next_hop(pair, self._num_hosts + leaf[0], self.spines)
                 fraction = 1 / self.spines if is_split else 1.0
-                columns += _up_and_down_links(
-                    [self._uplink_cable(leaf_index, spine) for leaf_index in leaf], fraction
-                )
+                cables = [self._uplink_cable(leaf_index, spine) for leaf_index in leaf]
+                columns += _up_and_down_links(cables, fraction)
             if num_tiers > 2:
                 if is_split:
                     spine = np.repeat(spines, len(cores))[None]
@@ -164,9 +162,8 @@ class ClosLayout:
         offset = cable % max(self._cables_per_pod, 1) - self.leaves * self.spines
         spine, core = np.divmod(offset[offset >= 0], max(self.cores, 1))
         spine = np.append(spine, offset[offset < 0] % max(self.spines, 1))
-        return _assign_representatives(self.spines, spine), _assign_representatives(
-            self.cores, core
-        )
+        spine_representatives = _assign_representatives(self.spines, spine)
+        return spine_representatives, _assign_representatives(self.cores, core)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -200,9 +197,8 @@ class RailLayout:
     def representatives(self, faulty: IntArray) -> IntArray:
         """Return, for each link, the link that represents its bundle."""
         leaf = np.arange(self.groups * self.rails)[:, None]
-        return _link_representatives(
-            2 * self._num_hosts, self._uplink_cable(leaf, self._spine_representatives(faulty))
-        )
+        uplinks = self._uplink_cable(leaf, self._spine_representatives(faulty))
+        return _link_representatives(2 * self._num_hosts, uplinks)
 
     def iter_route_blocks(self, request: RouteRequest) -> Iterator[RouteBlock]:
         """Yield the routes of all requested pairs of distinct hosts."""
@@ -218,17 +214,15 @@ class RailLayout:
             endpoints = sender[pair, None], receiver[pair, None]
             used_spines = spines[None] if request.spread == "split" else spine[pair, None]
             num_spines = self.spines if request.spread == "split" else 1
-            yield _build_route_block(
-                pair, self._link_columns(kind[pair[0]], endpoints, used_spines, num_spines)
-            )
+            columns = self._link_columns(kind[pair[0]], endpoints, used_spines, num_spines)
+            yield _build_route_block(pair, columns)
 
     def _classify_routes(self, request: RouteRequest) -> tuple[IntArray, IntArray]:
         """Return each pair's route kind, and its spine under single-path routing."""
         sender, receiver = request.sender, request.receiver
         leaf, hosts_per_group = self._leaf(sender), self.servers_per_group * self.rails
-        kind = np.where(
-            sender // hosts_per_group == receiver // hosts_per_group, _ALL_PATHS, _SPINE
-        )
+        is_same_group = sender // hosts_per_group == receiver // hosts_per_group
+        kind = np.where(is_same_group, _ALL_PATHS, _SPINE)
         kind[leaf == self._leaf(receiver)] = _SAME_LEAF
         kind[sender // self.rails == receiver // self.rails] = _SAME_SERVER
         spine = np.zeros(len(kind), np.int64)
@@ -236,17 +230,15 @@ class RailLayout:
             return kind, spine
         leaf_node = self._num_hosts + self._num_hosts // self.rails + leaf
         cross_group, cross_rail = np.flatnonzero(kind == _SPINE), np.flatnonzero(kind == _ALL_PATHS)
-        spine[cross_group] = request.choose_next_hop(
-            cross_group, leaf_node[cross_group], self.spines
-        ).ravel()
+        next_hop = request.choose_next_hop(cross_group, leaf_node[cross_group], self.spines)
+        spine[cross_group] = next_hop.ravel()
         if request.spread == "one":
             use_fabric = self.is_fabric_faster or not self.spines
             kind[cross_rail] = _FABRIC_FIRST if use_fabric else _SPINE
             return kind, spine
         # A leaf's next hops are the receiver's server, by its host, and the spines.
-        spine[cross_rail] = (
-            request.choose_next_hop(cross_rail, leaf_node[cross_rail], 1 + self.spines).ravel() - 1
-        )
+        next_hop = request.choose_next_hop(cross_rail, leaf_node[cross_rail], 1 + self.spines)
+        spine[cross_rail] = next_hop.ravel() - 1
         kind[cross_rail] = np.where(spine[cross_rail] < 0, _FABRIC_LAST, _SPINE)
         # Exactly one path starts inside the sender's server; see `choose_by_hash`.
         path = request.choose_next_hop(cross_rail, sender[cross_rail], 2 + self.spines).ravel()
@@ -258,10 +250,8 @@ class RailLayout:
     ) -> list[_LinkColumns]:
         """Return the links of routes of one kind, split over `num_spines` spines."""
         sender, receiver = endpoints
-        fabric_cables, nic_cables = (
-            [2 * endpoint for endpoint in endpoints],
-            [2 * endpoint + 1 for endpoint in endpoints],
-        )
+        fabric_cables = [2 * endpoint for endpoint in endpoints]
+        nic_cables = [2 * endpoint + 1 for endpoint in endpoints]
         if kind in {_SAME_SERVER, _SAME_LEAF}:
             return _up_and_down_links(fabric_cables if kind == _SAME_SERVER else nic_cables, 1.0)
         uplinks = [self._uplink_cable(self._leaf(endpoint), spine) for endpoint in endpoints]
@@ -269,28 +259,18 @@ class RailLayout:
             return _up_and_down_links(nic_cables, 1.0) + _up_and_down_links(uplinks, 1 / num_spines)
         # A relay host is in one endpoint's server and on the other endpoint's rail.
         rail_shift = receiver % self.rails - sender % self.rails
-        sender_relay_cable, receiver_relay_cable = (
-            2 * (sender + rail_shift),
-            2 * (receiver - rail_shift),
-        )
-        sender_relay_links = [
-            2 * fabric_cables[0],
-            2 * sender_relay_cable + 1,
-            2 * (sender_relay_cable + 1),
-        ]
+        sender_relay, receiver_relay = 2 * (sender + rail_shift), 2 * (receiver - rail_shift)
+        sender_relay_links = [2 * fabric_cables[0], 2 * sender_relay + 1, 2 * (sender_relay + 1)]
         receiver_relay_links = [
-            2 * (receiver_relay_cable + 1) + 1,
-            2 * receiver_relay_cable,
+            2 * (receiver_relay + 1) + 1,
+            2 * receiver_relay,
             2 * fabric_cables[1] + 1,
         ]
         egress_link, ingress_link = 2 * nic_cables[0], 2 * nic_cables[1] + 1
-        if kind != _ALL_PATHS:
-            links = (
-                [*sender_relay_links, ingress_link]
-                if kind == _FABRIC_FIRST
-                else [egress_link, *receiver_relay_links]
-            )
-            return [(link, 1.0) for link in links]
+        if kind == _FABRIC_FIRST:
+            return [(link, 1.0) for link in (*sender_relay_links, ingress_link)]
+        if kind == _FABRIC_LAST:
+            return [(link, 1.0) for link in (egress_link, *receiver_relay_links)]
         fraction = 1 / (num_spines + 2)
         return [
             *((link, fraction) for link in sender_relay_links + receiver_relay_links),
@@ -353,7 +333,7 @@ class RingLayout:
 
 
 _LinkColumns = tuple[IntArray, float]
-"""Links, one row for each pair, and the fraction of its bytes on each of them."""
+"""Links with one row per pair, and the fraction of a pair's bytes that each link carries."""
 
 
 def _up_and_down_links(cables: Sequence[IntArray], fraction: float) -> list[_LinkColumns]:

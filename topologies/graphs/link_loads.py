@@ -44,9 +44,8 @@ def compute_link_loads(
         loads = np.zeros(network.num_links)
         for start in range(0, len(endpoints), _MAX_PAIRS_PER_BATCH):
             batch = slice(start, start + _MAX_PAIRS_PER_BATCH)
-            loads += routed_network.routes(endpoints[batch], bundled=True).link_loads(
-                amounts[batch], len(loads)
-            )
+            routes = routed_network.routes(endpoints[batch], bundled=True)
+            loads += routes.link_loads(amounts[batch], len(loads))
         return loads[routed_network.representative]
     is_up_down = routed_network.paths == "up-down"
     graph = build_state_graph(network, up_down=is_up_down)

@@ -11,7 +11,7 @@ and the minimum bisection if it is known.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, fields, replace
 from typing import NamedTuple
 
 import numpy as np
@@ -91,7 +91,7 @@ class Network:
     levels: tuple[int, ...] = ()
     shape: tuple[int, ...] = ()
     wraps: bool = False
-    bisection_half: tuple[int, ...] = field(default=())
+    bisection_half: tuple[int, ...] = ()
     layout: RoutingLayout | None = None
     degraded_links: tuple[int, ...] = ()
 
@@ -145,7 +145,7 @@ class Network:
         return replace(self, bandwidth=bandwidth, bisection_half=(), degraded_links=degraded_links)
 
 
-def build_network(  # noqa: PLR0913 - the fields of a record
+def build_network(  # noqa: PLR0913 - one argument per field of `Network`
     name: str,
     num_hosts: int,
     cables: Sequence[Cable | CableArray],
@@ -180,6 +180,9 @@ def build_network(  # noqa: PLR0913 - the fields of a record
         raise GraphError(f"{name}: link bandwidth must be positive and finite")
     if not np.all((latency >= 0) & np.isfinite(latency)):
         raise GraphError(f"{name}: link latency must be non-negative and finite")
+    if not labels:
+        labels = [f"host {host}" for host in range(num_hosts)]
+        labels += [f"switch {switch}" for switch in range(switch_count)]
     return Network(
         name=name,
         num_hosts=num_hosts,
@@ -188,20 +191,10 @@ def build_network(  # noqa: PLR0913 - the fields of a record
         target=endpoints[:, ::-1].reshape(-1).copy(),
         bandwidth=np.repeat(bandwidth, 2),
         latency=np.repeat(latency, 2),
-        labels=tuple(labels)
-        or (
-            *(f"host {host}" for host in range(num_hosts)),
-            *(f"switch {switch}" for switch in range(switch_count)),
-        ),
+        labels=tuple(labels),
         levels=tuple(levels),
         shape=shape,
         wraps=wraps,
         bisection_half=tuple(bisection_half),
         layout=layout,
     )
-
-
-def require(*, condition: bool, message: str) -> None:
-    """Raise `GraphError(message)` unless `condition` is true."""
-    if not condition:
-        raise GraphError(message)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from itertools import combinations
 
-from rehearsal.topologies.graphs.network import Cable, require
+from rehearsal.topologies.graphs.network import Cable, GraphError
 from rehearsal.topologies.graphs.node_graph import NodeGraph
 from rehearsal.topologies.graphs.pcie import NodeEndpoints, PcieTree, assemble_node
 from rehearsal.topologies.units import BytesPerSecond, Seconds
@@ -26,7 +26,7 @@ _P100_CROSS_NVLINKS = (1, 1, 1, 1)
 _DGX_PCIE_SWITCHES = 4
 
 
-def switched_node(  # noqa: PLR0913 - a table of parameters, by keyword
+def switched_node(  # noqa: PLR0913 - the arguments are plan keys
     *,
     devices: int,
     adapters: int = 1,
@@ -54,7 +54,7 @@ def switched_node(  # noqa: PLR0913 - a table of parameters, by keyword
     return assemble_node("switch", endpoints, fabric, tree, switch_label="switch")
 
 
-def hybrid_cube_mesh(  # noqa: PLR0913 - a table of parameters, by keyword
+def hybrid_cube_mesh(  # noqa: PLR0913 - the arguments are plan keys
     *,
     devices: int = 8,
     links: int = 6,
@@ -81,18 +81,13 @@ def hybrid_cube_mesh(  # noqa: PLR0913 - a table of parameters, by keyword
     microsoft/msccl-tools (50846977), tests/test_topologies.py. The P100 layout is from memory: the
     same pairs, with one link each.
     """
-    require(
-        condition=devices == 8 and links in {4, 6},
-        message=(
+    if not (devices == 8 and links in {4, 6}):
+        raise GraphError(
             f"a hybrid cube mesh cannot have {devices} GPUs with {links} NVLinks each;"
             " it has 8 GPUs with 6 (V100) or 4 (P100)"
-        ),
-    )
-    quad_links, cross_links = (
-        (_V100_QUAD_NVLINKS, _V100_CROSS_NVLINKS)
-        if links == 6
-        else (_P100_QUAD_NVLINKS, _P100_CROSS_NVLINKS)
-    )
+        )
+    quad_links = _V100_QUAD_NVLINKS if links == 6 else _P100_QUAD_NVLINKS
+    cross_links = _V100_CROSS_NVLINKS if links == 6 else _P100_CROSS_NVLINKS
     links_by_pair = {
         **quad_links,
         **{(a + 4, b + 4): count for (a, b), count in quad_links.items()},
@@ -108,7 +103,7 @@ def hybrid_cube_mesh(  # noqa: PLR0913 - a table of parameters, by keyword
     return assemble_node("hybrid-cube-mesh", endpoints, fabric, tree)
 
 
-def nvlink_pairs(  # noqa: PLR0913 - a table of parameters, by keyword
+def nvlink_pairs(  # noqa: PLR0913 - the arguments are plan keys
     *,
     devices: int,
     adapters: int = 1,
@@ -131,7 +126,7 @@ def nvlink_pairs(  # noqa: PLR0913 - a table of parameters, by keyword
     return assemble_node("nvlink-pairs", endpoints, fabric, tree)
 
 
-def fully_connected_node(  # noqa: PLR0913 - a table of parameters, by keyword
+def fully_connected_node(  # noqa: PLR0913 - the arguments are plan keys
     *,
     devices: int,
     adapters: int = 1,

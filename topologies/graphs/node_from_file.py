@@ -7,7 +7,6 @@ without oversubscription.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from itertools import combinations
 from typing import NamedTuple
 
@@ -77,13 +76,8 @@ def build_node_from_topology(
             if count := topology.nvlinks[a][b]:
                 fabric.append(Cable(a, b, count * bandwidths.nvlink, 0.0))
     cables = [*fabric, *_build_pcie_tree(topology, bandwidths, labels)]
-    network = build_network(
-        f"described node of {topology.num_devices}",
-        num_endpoints,
-        cables,
-        labels=labels,
-        num_switches=len(labels) - num_endpoints,
-    )
+    name, num_switches = f"described node of {topology.num_devices}", len(labels) - num_endpoints
+    network = build_network(name, num_endpoints, cables, labels=labels, num_switches=num_switches)
     return NodeGraph(
         network=network, num_devices=topology.num_devices, num_fabric_links=2 * len(fabric)
     )
@@ -117,11 +111,10 @@ def _build_pcie_tree(
     ]
     cables: list[Cable] = []
     for tier in sorted({distance for row in topology.distance for distance in row} - {0}):
-        for members in connected_components(num_endpoints, _adjacency_within_tier(topology, tier)):
-            node, children = (
-                len(labels),
-                dict.fromkeys(subtree_roots[endpoint] for endpoint in members),
-            )
+        is_within_tier = [[0 < distance <= tier for distance in row] for row in topology.distance]
+        for members in connected_components(num_endpoints, is_within_tier):
+            node = len(labels)
+            children = dict.fromkeys(subtree_roots[endpoint] for endpoint in members)
             switch_index = sum(label.startswith(_TIER_LABELS[tier]) for label in labels)
             labels.append(f"{_TIER_LABELS[tier]} {switch_index}")
             total_bandwidth = 0.0
@@ -136,8 +129,3 @@ def _build_pcie_tree(
             for endpoint in members:
                 subtree_roots[endpoint] = (node, total_bandwidth, tier)
     return cables
-
-
-def _adjacency_within_tier(topology: NodeTopology, tier: int) -> Sequence[Sequence[int]]:
-    """Return which pairs of endpoints are at most the distance `tier` apart."""
-    return [[0 < distance <= tier for distance in row] for row in topology.distance]

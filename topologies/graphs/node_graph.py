@@ -16,8 +16,8 @@ from functools import lru_cache
 import numpy as np
 
 from rehearsal.topologies.graphs.network import GraphError, Network
-from rehearsal.topologies.graphs.ragged_arrays import BoolArray, FloatArray, IntArray, expand_groups
-from rehearsal.topologies.graphs.routing import Routes, compute_routes
+from rehearsal.topologies.graphs.ragged_arrays import BoolArray, FloatArray, IntArray
+from rehearsal.topologies.graphs.routing import Routes, compute_routes, concat_routes
 from rehearsal.topologies.graphs.shortest_paths import (
     UNREACHED,
     build_state_graph,
@@ -67,7 +67,7 @@ def compute_node_routes(node: NodeGraph) -> Routes:
                 node.network, endpoints, spread="one", failed=blocked_links or ()
             )
             route_groups.append(group_routes)
-    return _merge_in_pair_order(np.concatenate(pairs), route_groups)
+    return concat_routes(route_groups).select(np.argsort(np.concatenate(pairs)))
 
 
 def _group_receivers(node: NodeGraph, sender: int) -> list[tuple[IntArray, tuple[int, ...] | None]]:
@@ -92,35 +92,15 @@ def _group_receivers(node: NodeGraph, sender: int) -> list[tuple[IntArray, tuple
         (reachable & ~reachable_by_fabric, tuple(np.flatnonzero(is_blocked).tolist())),
         (~reachable, None),
     )
-    return [
-        (np.flatnonzero(in_group), blocked_links)
-        for in_group, blocked_links in groups
-        if in_group.any()
-    ]
+    return [(np.flatnonzero(in_group), blocked) for in_group, blocked in groups if in_group.any()]
 
 
 def _reachable_hosts(network: Network, sender: int, is_blocked: BoolArray) -> BoolArray:
     hosts = np.arange(network.num_hosts)
     blocked_links = tuple(np.flatnonzero(is_blocked).tolist())
-    hops = compute_distances(build_state_graph(network, failed=blocked_links), hosts).hops[
-        :, sender
-    ]
-    is_reached: BoolArray = hops != UNREACHED
+    hops = compute_distances(build_state_graph(network, failed=blocked_links), hosts).hops
+    is_reached: BoolArray = hops[:, sender] != UNREACHED
     return is_reached
-
-
-def _merge_in_pair_order(pairs: IntArray, route_groups: list[Routes]) -> Routes:
-    """Concatenate groups of routes and sort them by pair index."""
-    counts = np.concatenate([np.diff(group.offsets) for group in route_groups])
-    offsets = np.concatenate([[0], np.cumsum(counts)])
-    order = np.argsort(pairs)
-    _, position = expand_groups(offsets, order)
-    return Routes(
-        np.concatenate([[0], np.cumsum(counts[order])]),
-        np.concatenate([group.link for group in route_groups])[position],
-        np.concatenate([group.fraction for group in route_groups])[position],
-        np.concatenate([group.latency for group in route_groups])[order],
-    )
 
 
 def compute_nic_fractions(node: NodeGraph, intra_routes: Routes) -> FloatArray:
@@ -140,10 +120,8 @@ def compute_nic_fractions(node: NodeGraph, intra_routes: Routes) -> FloatArray:
     """
     num_endpoints, num_devices = node.network.num_hosts, node.num_devices
     hops = np.diff(intra_routes.offsets).reshape(num_endpoints, num_endpoints)
-    hops_to_nic, hops_from_nic = (
-        hops[:num_devices, num_devices:],
-        hops[num_devices:, :num_devices].T,
-    )
+    hops_to_nic = hops[:num_devices, num_devices:]
+    hops_from_nic = hops[num_devices:, :num_devices].T
     unreachable_hops = node.network.num_links + 1
     hops_to_nic = np.where((hops_to_nic > 0) & (hops_from_nic > 0), hops_to_nic, unreachable_hops)
     min_hops = hops_to_nic.min(axis=1, keepdims=True, initial=unreachable_hops)

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from itertools import combinations
 from typing import Literal, NamedTuple, get_args
 
-from rehearsal.topologies.graphs.network import Cable, build_network, require
+from rehearsal.topologies.graphs.network import Cable, GraphError, build_network
 from rehearsal.topologies.graphs.node_graph import NodeGraph
 from rehearsal.topologies.units import BytesPerSecond, Seconds
 
@@ -49,7 +49,7 @@ class PcieTree(NamedTuple):
     nic_attachment: NicAttachment = "switch"
 
 
-def pcie_single_root(  # noqa: PLR0913 - a table of parameters, by keyword
+def pcie_single_root(  # noqa: PLR0913 - the arguments are plan keys
     *,
     devices: int,
     adapters: int = 1,
@@ -77,7 +77,7 @@ def pcie_single_root(  # noqa: PLR0913 - a table of parameters, by keyword
     return assemble_node("pcie-single-root", endpoints, [], tree)
 
 
-def pcie_dual_root(  # noqa: PLR0913 - a table of parameters, by keyword
+def pcie_dual_root(  # noqa: PLR0913 - the arguments are plan keys
     *,
     devices: int,
     adapters: int = 1,
@@ -123,13 +123,11 @@ def assemble_node(
         switch_label: Label of the fabric switch, if any. It is numbered after the endpoints.
     """
     num_devices, num_nics, nic_bandwidth = endpoints
-    require(
-        condition=num_devices >= 1 and num_nics >= 0 and (tree is None or tree.switches >= 0),
-        message=(
+    if not (num_devices >= 1 and num_nics >= 0 and (tree is None or tree.switches >= 0)):
+        raise GraphError(
             f"invalid node with {num_devices} GPUs and {num_nics} NICs; it needs at least 1"
             " GPU, and the NIC and PCIe switch counts cannot be negative"
-        ),
-    )
+        )
     num_endpoints = num_devices + num_nics
     labels = [
         *(f"device {device}" for device in range(num_devices)),
@@ -146,25 +144,18 @@ def assemble_node(
         cables += _build_tree_cables(tree, endpoints, len(labels))
         labels += (f"PCIe switch {index}" for index in range(tree.switches))
         labels += (f"host bridge {index}" for index in range(tree.sockets))
-    network = build_network(
-        f"{name} of {num_devices}",
-        num_endpoints,
-        cables,
-        labels=labels,
-        num_switches=len(labels) - num_endpoints,
-    )
+    name, num_switches = f"{name} of {num_devices}", len(labels) - num_endpoints
+    network = build_network(name, num_endpoints, cables, labels=labels, num_switches=num_switches)
     return NodeGraph(network=network, num_devices=num_devices, num_fabric_links=2 * len(fabric))
 
 
 def _build_tree_cables(tree: PcieTree, endpoints: NodeEndpoints, first_switch: int) -> list[Cable]:
     """Return the cables of a PCIe tree whose switches start at `first_switch`."""
-    require(
-        condition=tree.nic_attachment in get_args(NicAttachment),
-        message=(
+    if tree.nic_attachment not in get_args(NicAttachment):
+        raise GraphError(
             f"unknown adapters_on = {tree.nic_attachment!r}; allowed:"
             f" {', '.join(get_args(NicAttachment))}"
-        ),
-    )
+        )
     num_devices, num_nics, nic_bandwidth = endpoints
     switches = range(first_switch, first_switch + tree.switches)
     bridges = range(switches.stop, switches.stop + tree.sockets)
@@ -172,38 +163,20 @@ def _build_tree_cables(tree: PcieTree, endpoints: NodeEndpoints, first_switch: i
     nic_parents = device_parents if tree.nic_attachment == "switch" else bridges
     uplink_bandwidth = tree.bridge_bandwidth or tree.bandwidth
     socket_bandwidth = tree.socket_bandwidth or uplink_bandwidth
+    nics = range(num_devices, num_devices + num_nics)
     return [
-        *(
-            Cable(
-                device,
-                _assign_parent(device_parents, device, num_devices),
-                tree.bandwidth,
-                tree.latency,
-            )
-            for device in range(num_devices)
-        ),
-        *(
-            Cable(
-                num_devices + index,
-                _assign_parent(nic_parents, index, num_nics),
-                nic_bandwidth,
-                0.0,
-            )
-            for index in range(num_nics)
-        ),
-        *(
-            Cable(
-                switch,
-                _assign_parent(bridges, index, len(switches)),
-                uplink_bandwidth,
-                tree.latency,
-            )
-            for index, switch in enumerate(switches)
-        ),
+        *_attach_evenly(range(num_devices), device_parents, tree.bandwidth, tree.latency),
+        *_attach_evenly(nics, nic_parents, nic_bandwidth, 0.0),
+        *_attach_evenly(switches, bridges, uplink_bandwidth, tree.latency),
         *(Cable(a, b, socket_bandwidth, tree.socket_latency) for a, b in combinations(bridges, 2)),
     ]
 
 
-def _assign_parent(parents: range, index: int, count: int) -> int:
-    """Return the parent of item `index` if `count` items are spread evenly."""
-    return parents[index * len(parents) // count]
+def _attach_evenly(
+    children: range, parents: range, bandwidth: BytesPerSecond, latency: Seconds
+) -> list[Cable]:
+    """Return the cables that spread `children` over `parents`, in order."""
+    return [
+        Cable(child, parents[index * len(parents) // len(children)], bandwidth, latency)
+        for index, child in enumerate(children)
+    ]

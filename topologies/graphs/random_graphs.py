@@ -10,7 +10,12 @@ from collections.abc import Callable, Iterable
 
 import numpy as np
 
-from rehearsal.topologies.graphs.network import Cable, GraphError, Network, build_network, require
+from rehearsal.topologies.graphs.network import (
+    Cable,
+    GraphError,
+    Network,
+    build_network,
+)
 from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds
 
 _MAX_ATTEMPTS = 100
@@ -26,11 +31,10 @@ def erdos_renyi(
     Raises:
         GraphError: No sample was connected. The connectivity threshold is (ln n) / n.
     """
-    require(condition=hosts >= 2, message=f"a random graph needs at least 2 hosts, got {hosts}")
-    require(
-        condition=0 < probability <= 1,
-        message=f"probability must be above 0 and at most 1, got {probability}",
-    )
+    if hosts < 2:
+        raise GraphError(f"a random graph needs at least 2 hosts, got {hosts}")
+    if not 0 < probability <= 1:
+        raise GraphError(f"probability must be above 0 and at most 1, got {probability}")
     a, b = np.triu_indices(hosts, 1)
 
     def sample(rng: np.random.Generator) -> EdgeList:
@@ -53,16 +57,14 @@ def random_regular(
     Raises:
         GraphError: No such graph exists, or no sample was connected.
     """
-    require(
-        condition=2 <= degree < hosts and hosts * degree % 2 == 0,
-        message=(
+    if not (2 <= degree < hosts and hosts * degree % 2 == 0):
+        raise GraphError(
             f"no regular graph has {hosts} hosts of degree {degree}; degree must be"
             " from 2 to hosts - 1, and hosts · degree must be even"
-        ),
-    )
+        )
 
     def sample(rng: np.random.Generator) -> EdgeList:
-        import networkx as nx  # noqa: PLC0415 - a prediction does not pay for it
+        import networkx as nx  # noqa: PLC0415 - slow to import
 
         graph = nx.random_regular_graph(degree, hosts, seed=rng)
         return sorted((min(pair), max(pair)) for pair in graph.edges)

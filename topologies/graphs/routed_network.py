@@ -115,11 +115,8 @@ def summarize_network(network: Network, failed: Iterable[int] = ()) -> str:
         bisection_text = f"{num_links:.4g} × {format_quantity(float(host_bandwidths[0]), 'B/s')}"
     if metrics.bisection_method.startswith("upper bound"):
         bisection_text = f"at most {bisection_text}"
-    oversubscription = metrics.oversubscription
-    oversubscription_text = (
-        f", oversubscription {oversubscription:.3g}" if oversubscription is not None else ""
-    )
-    return (
-        f"{network.name}: diameter {metrics.diameter}, "
-        f"mean path {metrics.mean_path_length:.3g}, bisection {bisection_text}{oversubscription_text}"
-    )
+    paths_text = f"diameter {metrics.diameter}, mean path {metrics.mean_path_length:.3g}"
+    text = f"{network.name}: {paths_text}, bisection {bisection_text}"
+    if metrics.oversubscription is None:
+        return text
+    return f"{text}, oversubscription {metrics.oversubscription:.3g}"

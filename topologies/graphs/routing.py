@@ -133,9 +133,8 @@ def compute_routes(  # noqa: PLR0913 - two arguments and five options
         )
     bundles = _find_bundles(network, failed_links)
     is_bundled = bundled and spread == "split"
-    request = RouteRequest(
-        endpoints[:, 0], endpoints[:, 1], spread, seed, bundles.faulty if is_bundled else None
-    )
+    faulty = bundles.faulty if is_bundled else None
+    request = RouteRequest(endpoints[:, 0], endpoints[:, 1], spread, seed, faulty)
     layout_routes = _routes_from_layout(network, request, bundles)
     if not failed_links:
         return layout_routes
@@ -260,10 +259,8 @@ def _route_on_surviving_paths(
     """
     sender, receiver = request.sender, request.receiver
     healthy_routes = _routes_from_layout(network, request._replace(spread="split"), bundles)
-    pair, link = (
-        np.repeat(np.arange(len(sender)), np.diff(healthy_routes.offsets)),
-        healthy_routes.link,
-    )
+    pair = np.repeat(np.arange(len(sender)), np.diff(healthy_routes.offsets))
+    link = healthy_routes.link
     key_offset = (pair + 1) * network.num_nodes
     is_last = network.target[link] == receiver[pair]
     keys, source = np.unique(np.append(0, key_offset + network.source[link]), return_inverse=True)
@@ -284,13 +281,12 @@ def _route_on_surviving_paths(
     steps = walk_routes(graph, distances, np.zeros_like(start), start, selection)
     new_routes = _steps_to_routes(network, len(start), steps)
     if request.faulty is not None:
-        new_routes = replace(
-            new_routes, fraction=new_routes.fraction / bundles.size[new_routes.link]
-        )
+        fraction = new_routes.fraction / bundles.size[new_routes.link]
+        new_routes = replace(new_routes, fraction=fraction)
     return has_path, new_routes
 
 
-def _routes_from_search(  # noqa: PLR0913 - as `routes`
+def _routes_from_search(  # noqa: PLR0913 - as in `compute_routes`
     network: Network,
     endpoints: IntArray,
     failed_links: tuple[int, ...],
@@ -322,13 +318,8 @@ def _routes_from_search(  # noqa: PLR0913 - as `routes`
             network, failed_links, error.args[0], up_down=up_down
         ) from None
     switch_routes = _steps_to_routes(network, len(unique_index), steps).select(inverse)
-    steps = [
-        (
-            np.repeat(remote, np.diff(switch_routes.offsets)),
-            switch_routes.link,
-            switch_routes.fraction,
-        )
-    ]
+    pair = np.repeat(remote, np.diff(switch_routes.offsets))
+    steps = [(pair, switch_routes.link, switch_routes.fraction)]
     for link in (uplink[sender], downlink[receiver]):
         with_link = np.flatnonzero(link >= 0)
         steps.append((remote[with_link], link[with_link], np.ones(len(with_link))))
@@ -352,9 +343,7 @@ def _find_route_steps(
     destinations, destination_index = np.unique(end[long_pairs], return_inverse=True)
     batch_size = search_batch_size(graph)
     for batch_start in range(0, len(destinations), batch_size):
-        in_batch = (destination_index >= batch_start) & (
-            destination_index < batch_start + batch_size
-        )
+        in_batch = destination_index // batch_size == batch_start // batch_size
         batch_pairs, row = long_pairs[in_batch], destination_index[in_batch] - batch_start
         batch_destinations = destinations[batch_start : batch_start + batch_size]
         distances = compute_distances(graph, batch_destinations, (row, start[batch_pairs]))
@@ -364,10 +353,7 @@ def _find_route_steps(
         batch_steps = walk_routes(
             graph, distances, row, start[batch_pairs], selection.for_pairs(batch_pairs)
         )
-        steps += [
-            (batch_pairs[pair_index], links, fractions)
-            for pair_index, links, fractions in batch_steps
-        ]
+        steps += [(batch_pairs[pair], link, fraction) for pair, link, fraction in batch_steps]
     return steps
 
 
@@ -436,13 +422,9 @@ def _build_partition_error(
     names = ", ".join(network.labels[host] for host in isolated_hosts)
     other_side = network.labels[target] if is_smaller else "the other hosts"
     routing_note = " over up-down paths" if up_down else ""
-    return PartitionError(
-        (
-            f"{network.name} is partitioned by {format_failed_links(failed)}: {names} cannot"
-            f" reach {other_side}{routing_note}"
-        ),
-        isolated_hosts,
-    )
+    cause = f"{network.name} is partitioned by {format_failed_links(failed)}"
+    effect = f"{names} cannot reach {other_side}{routing_note}"
+    return PartitionError(f"{cause}: {effect}", isolated_hosts)
 
 
 def format_failed_links(failed: Iterable[int]) -> str:

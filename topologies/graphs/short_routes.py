@@ -85,9 +85,8 @@ class _EdgeIndex:
         counts = np.searchsorted(self.key, key, side="right") - first_match
         query_index = np.repeat(np.arange(len(key)), counts)
         offsets = np.cumsum(counts) - counts
-        return query_index, self.order[
-            np.arange(len(query_index)) - offsets[query_index] + first_match[query_index]
-        ]
+        position = np.arange(len(query_index)) - offsets[query_index] + first_match[query_index]
+        return query_index, self.order[position]
 
 
 _get_edge_index = lru_cache(maxsize=4)(_EdgeIndex)
@@ -167,13 +166,11 @@ def _choose_candidates(
     group_index = np.cumsum(is_group_start) - 1
     if selection.spread == "one":
         latency = graph.latency[candidates.edge] + candidates.remaining_latency
-        return choose_lowest_latency(
-            group_index, np.round(latency, 15), graph.link[candidates.edge]
-        )
+        link = graph.link[candidates.edge]
+        return choose_lowest_latency(group_index, np.round(latency, 15), link)
     pair = candidates.pair[is_group_start]
     endpoints = selection.sender[pair], selection.receiver[pair]
     node = graph.node[candidates.state[is_group_start]]
     hash_inputs = (selection.seed, *endpoints, node)
-    return choose_by_hash(
-        group_index, graph.is_nic[candidates.edge], candidates.num_paths, hash_inputs
-    )
+    is_nic = graph.is_nic[candidates.edge]
+    return choose_by_hash(group_index, is_nic, candidates.num_paths, hash_inputs)

@@ -104,12 +104,9 @@ def build_state_graph(
         levels = np.array(network.levels)
         is_uplink = levels[target] > levels[source]
         is_downlink = ~is_uplink
-        source = np.concatenate(
-            [source[is_uplink], source[is_downlink], source[is_downlink] + num_states]
-        )
-        target = np.concatenate(
-            [target[is_uplink], target[is_downlink] + num_states, target[is_downlink] + num_states]
-        )
+        down_source, down_target = source[is_downlink], target[is_downlink] + num_states
+        source = np.concatenate([source[is_uplink], down_source, down_source + num_states])
+        target = np.concatenate([target[is_uplink], down_target, down_target])
         link = np.concatenate([link[is_uplink], link[is_downlink], link[is_downlink]])
         num_states *= 2
     return state_graph_from_edges(network, np.arange(num_states), source, target, link)
@@ -139,12 +136,9 @@ def build_reduced_graph(
     state[host] = state[graph.target[out_edge]]
     is_remaining_edge = (uplink[graph.source] < 0) & (uplink[graph.target] < 0)
     source, target = state[graph.source[is_remaining_edge]], state[graph.target[is_remaining_edge]]
-    return ReducedGraph(
-        state_graph_from_edges(network, remaining, source, target, graph.link[is_remaining_edge]),
-        state,
-        uplink,
-        downlink,
-    )
+    link = graph.link[is_remaining_edge]
+    reduced_graph = state_graph_from_edges(network, remaining, source, target, link)
+    return ReducedGraph(reduced_graph, state, uplink, downlink)
 
 
 def host_hop_matrix(network: Network, hosts: IntArray, failed: tuple[int, ...]) -> IntArray:
@@ -219,9 +213,8 @@ def compute_distances(
         frontier_index, position = expand_groups(graph.in_offsets, state)
         edge = graph.in_edges[position]
         origin = graph.source[edge]
-        is_new = (hops[row[frontier_index], origin] == UNREACHED) & is_needed[
-            row[frontier_index], origin
-        ]
+        cell = row[frontier_index], origin
+        is_new = (hops[cell] == UNREACHED) & is_needed[cell]
         frontier_index, edge, origin = frontier_index[is_new], edge[is_new], origin[is_new]
         key = row[frontier_index] * graph.num_states + origin
         successor = row[frontier_index], state[frontier_index]

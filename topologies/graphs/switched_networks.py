@@ -1,8 +1,8 @@
 """Generators for switched networks: star, leaf-spine, Clos, fat-tree, rail-optimized, dragonfly.
 
-Hosts are tier 0, leaves 1, spines 2 and cores 3. `bandwidth` is that of a host's link, and
-`latency` that of each link. Uplink bandwidths follow from the oversubscription: a switch's total
-downlink ÷ total uplink bandwidth.
+`bandwidth` is that of a host's link, and `latency` that of each link. Uplink bandwidths follow from
+the oversubscription: a switch's total downlink ÷ total uplink bandwidth. In the Clos networks,
+hosts are tier 0, leaves 1, spines 2 and cores 3.
 """
 
 from __future__ import annotations
@@ -13,7 +13,13 @@ from itertools import combinations, product
 import numpy as np
 
 from rehearsal.topologies.graphs.layouts import ClosLayout, RailLayout
-from rehearsal.topologies.graphs.network import Cable, CableArray, Network, build_network, require
+from rehearsal.topologies.graphs.network import (
+    Cable,
+    CableArray,
+    GraphError,
+    Network,
+    build_network,
+)
 from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds
 
 
@@ -22,7 +28,8 @@ def star(*, hosts: int, bandwidth: BytesPerSecond, latency: Seconds) -> Network:
 
     A message crosses two links.
     """
-    require(condition=hosts >= 2, message=f"a star needs at least 2 hosts, got {hosts}")
+    if hosts < 2:
+        raise GraphError(f"a star needs at least 2 hosts, got {hosts}")
     cables = [CableArray(np.arange(hosts), hosts, bandwidth, latency)]
     levels = [0] * hosts + [1]
     name = f"star of {hosts}"
@@ -30,7 +37,7 @@ def star(*, hosts: int, bandwidth: BytesPerSecond, latency: Seconds) -> Network:
     return build_network(name, hosts, cables, levels=levels, bisection_half=half, layout=layout)
 
 
-def leaf_spine(  # noqa: PLR0913 - a table of parameters, by keyword
+def leaf_spine(  # noqa: PLR0913 - the arguments are plan keys
     *,
     leaves: int,
     hosts_per_leaf: int,
@@ -56,7 +63,7 @@ def leaf_spine(  # noqa: PLR0913 - a table of parameters, by keyword
     return build_network(name, num_hosts, cables, levels=levels, bisection_half=half, layout=layout)
 
 
-def clos(  # noqa: PLR0913 - a table of parameters, by keyword
+def clos(  # noqa: PLR0913 - the arguments are plan keys
     *,
     pods: int,
     leaves_per_pod: int,
@@ -105,10 +112,8 @@ def clos(  # noqa: PLR0913 - a table of parameters, by keyword
 
 def fat_tree(*, k: int, bandwidth: BytesPerSecond, latency: Seconds) -> Network:
     """K-ary fat-tree: k³ / 4 hosts, all switches with k equal ports."""
-    require(
-        condition=k >= 2 and k % 2 == 0,
-        message=f"k, the ports per switch of a fat-tree, must be even, got {k}",
-    )
+    if not (k >= 2 and k % 2 == 0):
+        raise GraphError(f"k, the ports per switch of a fat-tree, must be even, got {k}")
     network = clos(
         pods=k,
         leaves_per_pod=k // 2,
@@ -123,10 +128,11 @@ def fat_tree(*, k: int, bandwidth: BytesPerSecond, latency: Seconds) -> Network:
 
 def _check_positive(**values: float) -> None:
     for name, value in values.items():
-        require(condition=value > 0, message=f"{name} must be above 0, got {value}")
+        if not value > 0:
+            raise GraphError(f"{name} must be above 0, got {value}")
 
 
-def rail_optimized(  # noqa: PLR0913 - a table of parameters, by keyword
+def rail_optimized(  # noqa: PLR0913 - the arguments are plan keys
     *,
     servers: int,
     rails: int,
@@ -154,22 +160,18 @@ def rail_optimized(  # noqa: PLR0913 - a table of parameters, by keyword
         bandwidth: Bandwidth of a NIC's link.
         latency: Latency of each link outside the servers.
     """
-    require(
-        condition=min(servers, rails, groups) >= 1 and servers % groups == 0,
-        message=(
+    if not (min(servers, rails, groups) >= 1 and servers % groups == 0):
+        raise GraphError(
             f"invalid rail-optimized network with {servers} servers, {rails} rails and"
             f" {groups} groups; each must be at least 1, and the servers must be"
             " divisible into the groups"
-        ),
-    )
-    require(
-        condition=spines >= (groups > 1) and oversubscription > 0,
-        message=(
+        )
+    if not (spines >= (groups > 1) and oversubscription > 0):
+        raise GraphError(
             f"invalid spine layer with {spines} spines and oversubscription"
             f" {oversubscription}; multiple groups need at least 1 spine, and"
             " oversubscription must be above 0"
-        ),
-    )
+        )
     num_hosts, servers_per_group = servers * rails, servers // groups
     first_leaf = num_hosts + servers
     first_spine = first_leaf + groups * rails
@@ -186,10 +188,7 @@ def rail_optimized(  # noqa: PLR0913 - a table of parameters, by keyword
         CableArray(leaf, first_spine + np.arange(spines), uplink_bandwidth, latency),
     ]
     labels = [
-        *(
-            f"host {server_index}.{rail}"
-            for server_index, rail in product(range(servers), range(rails))
-        ),
+        *(f"host {server}.{rail}" for server, rail in product(range(servers), range(rails))),
         *(f"server {server}" for server in range(servers)),
         *(f"leaf {group}.{rail}" for group, rail in product(range(groups), range(rails))),
         *(f"spine {spine}" for spine in range(spines)),
@@ -208,7 +207,7 @@ def rail_optimized(  # noqa: PLR0913 - a table of parameters, by keyword
     )
 
 
-def dragonfly(  # noqa: PLR0913 - a table of parameters, by keyword
+def dragonfly(  # noqa: PLR0913 - the arguments are plan keys
     *, a: int, h: int, p: int, g: int, bandwidth: BytesPerSecond, latency: Seconds
 ) -> Network:
     """Fully connected groups of routers, with links between all groups.
@@ -222,13 +221,11 @@ def dragonfly(  # noqa: PLR0913 - a table of parameters, by keyword
         p: Hosts per router.
         g: Number of groups, at most a · h + 1.
     """
-    require(
-        condition=min(a, h, p, g) >= 1 and g <= a * h + 1,
-        message=(
+    if not (min(a, h, p, g) >= 1 and g <= a * h + 1):
+        raise GraphError(
             f"invalid dragonfly with a = {a}, h = {h}, p = {p}, g = {g}; each must be"
             f" at least 1, and g at most a · h + 1 = {a * h + 1}"
-        ),
-    )
+        )
     num_hosts = a * p * g
     edges = [(host, num_hosts + host // p) for host in range(num_hosts)]
     for group in range(g):
@@ -238,12 +235,8 @@ def dragonfly(  # noqa: PLR0913 - a table of parameters, by keyword
         for cable_index in range(a * h // (g - 1)):
             low_port = cable_index * (g - 1) + high_group - low_group - 1
             high_port = cable_index * (g - 1) + g - (high_group - low_group) - 1
-            edges.append(
-                (
-                    num_hosts + low_group * a + low_port // h,
-                    num_hosts + high_group * a + high_port // h,
-                )
-            )
+            low_router = num_hosts + low_group * a + low_port // h
+            edges.append((low_router, num_hosts + high_group * a + high_port // h))
     cables = [Cable(*pair, bandwidth, latency) for pair in edges]
     name = f"dragonfly a={a} h={h} p={p} g={g}"
     return build_network(name, num_hosts, cables, num_switches=a * g)

@@ -75,8 +75,8 @@ def compute_metrics(network: Network, failed: Iterable[int] = ()) -> TopologyMet
 def compute_oversubscription(network: Network) -> Ratio | None:
     """Return downlink ÷ uplink, multiplied over the tiers, or None without tiers.
 
-    Each tier counts with its worst switch. An uplink to a lower-tier switch that has no uplinks of
-    its own is ignored.
+    Each tier counts with its worst switch. Uplinks to a dead end, a switch below the top tier
+    without uplinks of its own, are ignored.
 
     Source: derived above; a pod's hosts share the pod's uplinks in this ratio.
     """
@@ -91,16 +91,12 @@ def compute_oversubscription(network: Network) -> Ratio | None:
     ratio, is_dead_end = 1.0, np.zeros(num_nodes, bool)
     for level in reversed(range(1, int(levels.max()))):
         is_useful_uplink = is_uplink & ~is_dead_end[network.target]
-        up_bandwidth = np.bincount(
-            network.source[is_useful_uplink],
-            network.bandwidth[is_useful_uplink],
-            minlength=num_nodes,
-        )
+        source, bandwidth = network.source[is_useful_uplink], network.bandwidth[is_useful_uplink]
+        up_bandwidth = np.bincount(source, bandwidth, minlength=num_nodes)
         is_dead_end |= (levels == level) & (up_bandwidth == 0)
         in_tier = (levels == level) & (up_bandwidth > 0)
-        ratio *= (
-            float((down_bandwidth[in_tier] / up_bandwidth[in_tier]).max()) if in_tier.any() else 1.0
-        )
+        if in_tier.any():
+            ratio *= float((down_bandwidth[in_tier] / up_bandwidth[in_tier]).max())
     return ratio
 
 
@@ -208,7 +204,7 @@ def _direct_cut_bandwidth(network: Network, in_half: BoolArray) -> BytesPerSecon
 
 def _min_cut_bandwidth(network: Network, in_half: BoolArray) -> BytesPerSecond:
     """Return the minimum cut from the hosts in `in_half` to the other hosts."""
-    from scipy.sparse import csr_array  # noqa: PLC0415 - a prediction does not pay
+    from scipy.sparse import csr_array  # noqa: PLC0415 - slow to import
     from scipy.sparse.csgraph import breadth_first_order, maximum_flow  # noqa: PLC0415
 
     hosts = np.arange(network.num_hosts)

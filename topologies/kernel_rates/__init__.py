@@ -26,7 +26,6 @@ from rehearsal.topologies.units import FlopPerSecond, Ratio
 
 KERNEL_RATES_DIR = Path(__file__).parent
 FORMAT_VERSION = 1
-"""Version of the files' layout."""
 
 RateSections = Mapping[str, Mapping[str, Any]]
 KernelRates = Mapping[str, RateSections]
@@ -42,7 +41,7 @@ _KERNEL_ALIASES = {"sdpa": "flash-2"}  # PyTorch's default backend is a copy of 
 _PRECISION_ALIASES = {"mxfp8": "fp8-block"}
 _32_BIT_PRECISIONS = frozenset({"fp32", "tf32"})
 _MAX_SIMILAR_PEAK_RATIO: Ratio = 1.5
-"""Peaks per SM further apart mean other tensor cores, as of an H20 and an H100."""
+"""A larger ratio of peaks per SM implies different tensor cores, as in an H20 and an H100."""
 
 
 @cache
@@ -56,13 +55,6 @@ def load_kernel_rates() -> KernelRates:
         name: {key: table for key, table in file.items() if key != "format"}
         for name, file in files.items()
     }
-
-
-def apply_hardware_layer(
-    profile: Profile, device: Device, precision: str = "bf16", attention: str = ""
-) -> Profile:
-    """Return `profile` with the device's `hardware_fields` applied."""
-    return replace_profile_fields(profile, hardware_fields(device, precision, attention))
 
 
 def replace_profile_fields(profile: Profile, fields: Mapping[str, Any]) -> Profile:

@@ -18,7 +18,7 @@ LAYERS_DIR = Path(__file__).parent
 LAYERS = ("software", "site")
 
 ParameterValues = Mapping[str, float]
-"""Values of parameters by dotted name, such as `site.network`, in SI units."""
+"""Parameter values in SI units by dotted name, such as `site.network`."""
 
 AttentionKernel = Literal["flash-1", "flash-2", "flash-3", "cudnn", "sdpa", "ck"]
 

@@ -82,10 +82,8 @@ def _build_endpoint(element: Element, parents: dict[Element, Element]) -> _XmlEn
 
 def _host_hash(endpoint: _XmlEndpoint) -> str:
     """Return a device's host, for files that cover a multi-node NVLink domain."""
-    return next(
-        (ancestor.get("host_hash", "") for ancestor in endpoint.ancestors if ancestor.tag == "cpu"),
-        "",
-    )
+    cpus = (ancestor for ancestor in endpoint.ancestors if ancestor.tag == "cpu")
+    return next((cpu.get("host_hash", "") for cpu in cpus), "")
 
 
 def _int_attribute(element: Element, name: str) -> int:
@@ -115,7 +113,8 @@ def _pcie_distance(a: _XmlEndpoint, b: _XmlEndpoint) -> int:
 def _count_nvlinks(devices: list[_XmlEndpoint]) -> tuple[tuple[int, ...], ...]:
     """Count the NVLinks between each pair of devices, direct or through a switch."""
     index_by_address = {
-        (_host_hash(endpoint), _bus_id(endpoint)): index for index, endpoint in enumerate(devices)
+        (_host_hash(endpoint), endpoint.ancestors[-1].get("busid", "").lower()): index
+        for index, endpoint in enumerate(devices)
     }
     direct_links = [[0] * len(devices) for _ in devices]
     switch_links = [0] * len(devices)
@@ -127,16 +126,9 @@ def _count_nvlinks(devices: list[_XmlEndpoint]) -> tuple[tuple[int, ...], ...]:
                 switch_links[index] += count
             elif peer is not None and peer != index:
                 direct_links[index][peer] += count
-    return tuple(
-        tuple(
-            0
-            if a == b
-            else max(forward_links, direct_links[b][a]) + min(switch_links[a], switch_links[b])
-            for b, forward_links in enumerate(row)
-        )
-        for a, row in enumerate(direct_links)
-    )
 
+    def count_links(a: int, b: int) -> int:
+        return max(direct_links[a][b], direct_links[b][a]) + min(switch_links[a], switch_links[b])
 
-def _bus_id(endpoint: _XmlEndpoint) -> str:
-    return endpoint.ancestors[-1].get("busid", "").lower()
+    indices = range(len(devices))
+    return tuple(tuple(0 if a == b else count_links(a, b) for b in indices) for a in indices)

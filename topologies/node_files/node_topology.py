@@ -10,8 +10,8 @@ from rehearsal.topologies.units import BytesPerSecond
 IntMatrix = tuple[tuple[int, ...], ...]
 
 PCIE_DISTANCES = ("X", "PIX", "PXB", "PHB", "NODE", "SYS")
-"""Names of distances over PCIe, the nearest first: the same end, one PCIe switch,
-several, a host bridge, the host bridges of a socket, and the link between sockets."""
+"""The PCIe distances of `nvidia-smi topo`, nearest first: the same endpoint, one PCIe switch,
+several switches, one host bridge, several host bridges of a socket, and across sockets."""
 PIX, PXB, PHB, NODE, SYS = range(1, len(PCIE_DISTANCES))
 
 MAX_ENDPOINTS = 1_000
@@ -55,23 +55,15 @@ class NodeTopology(NamedTuple):
 
     def keep_nearest_nics(self, num_nics: int) -> NodeTopology:
         """Keep the `num_nics` nearest NICs, spread over different devices."""
-        rows = self.distance[self.num_devices :]
+        rows = [row[: self.num_devices] for row in self.distance[self.num_devices :]]
+        # Among equally near NICs, those in a position that an earlier NIC has come last.
         order = sorted(
-            range(len(rows)),
-            key=lambda nic: (
-                min(rows[nic][: self.num_devices]),
-                _same_position_mask(rows, nic, self.num_devices)[:nic].count(True),
-            ),
+            range(len(rows)), key=lambda nic: (min(rows[nic]), rows[:nic].count(rows[nic]))
         )
         selected = sorted(self.num_devices + nic for nic in order[:num_nics])
         endpoints = [*range(self.num_devices), *selected]
         distance = tuple(tuple(self.distance[a][b] for b in endpoints) for a in endpoints)
         return self._replace(distance=distance)
-
-
-def _same_position_mask(rows: Sequence[tuple[int, ...]], nic: int, num_devices: int) -> list[bool]:
-    """Return which NICs have the same distances to all devices as `nic`."""
-    return [row[:num_devices] == rows[nic][:num_devices] for row in rows]
 
 
 class NvlinkGroup(NamedTuple):

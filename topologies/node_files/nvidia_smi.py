@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from itertools import product
 from typing import NamedTuple
 
 from rehearsal.topologies.node_files.node_topology import (
@@ -106,18 +107,12 @@ def _matrix_to_topology(table: _TopoMatrix) -> NodeTopology:
     ]
     listed_distances = [[_pcie_distance(cell) for cell in row] for row in cells]
     affinities = [table.affinity.get(name, "") for name in names]
-    distances = tuple(
-        tuple(
-            _infer_distance(
-                listed_distances, a, b, same_affinity=affinities[a] == affinities[b] != ""
-            )
-            if distance < 0
-            else distance
-            for b, distance in enumerate(row)
-        )
-        for a, row in enumerate(listed_distances)
-    )
-    return NodeTopology(len(devices), distances, tuple(map(tuple, nvlinks)))
+    distances = [list(row) for row in listed_distances]
+    for a, b in product(range(len(names)), repeat=2):
+        if listed_distances[a][b] < 0:
+            same_affinity = affinities[a] == affinities[b] != ""
+            distances[a][b] = _infer_distance(listed_distances, a, b, same_affinity=same_affinity)
+    return NodeTopology(len(devices), tuple(map(tuple, distances)), tuple(map(tuple, nvlinks)))
 
 
 def _connection_type(cells_by_name: Mapping[str, Mapping[str, str]], a: str, b: str) -> str:

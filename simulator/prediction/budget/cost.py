@@ -111,11 +111,8 @@ def estimate_run_cost(plan: Plan, step_time: Seconds) -> RunCost:
     run = _run_section(plan)
     steps, failure_model = count_run_steps(plan), build_failure_model(plan)
     training_time = steps * step_time
-    best_steps = _interval_in_steps(
-        optimal_checkpoint_interval(failure_model.checkpoint_pause, failure_model.mtbf),
-        step_time,
-        steps,
-    )
+    best_interval = optimal_checkpoint_interval(failure_model.checkpoint_pause, failure_model.mtbf)
+    best_steps = _interval_in_steps(best_interval, step_time, steps)
     interval_steps = best_steps
     if run.checkpoint_interval is not None:
         interval_steps = _interval_in_steps(run.checkpoint_interval, step_time, steps)
@@ -135,11 +132,8 @@ def estimate_run_cost(plan: Plan, step_time: Seconds) -> RunCost:
     energy = None if power is None else _total_energy(plan, power, total_time)
     carbon, carbon_source = _carbon_emissions(run, energy)
     num_workers = count_independent_workers(plan)
-    uptime_fraction = (
-        (1 - repair_wait_fraction(failure_model))
-        * failure_model.mtbf
-        / (failure_model.mtbf + failure_model.restart_time)
-    )
+    availability, mtbf = 1 - repair_wait_fraction(failure_model), failure_model.mtbf
+    uptime_fraction = availability * mtbf / (mtbf + failure_model.restart_time)
     failure_rate: PerSecond = num_workers / failure_model.node_mtbf + 1 / failure_model.job_mtbf
     return RunCost(
         steps=steps,
@@ -190,9 +184,8 @@ def count_run_steps(plan: Plan) -> int:
         return ceil(run.steps)
     samples = run.samples
     if run.tokens is not None:
-        samples = (
-            run.tokens / plan.build_model().tokens_per_sample / useful_fill(plan).token_fraction
-        )
+        full_samples = run.tokens / plan.build_model().tokens_per_sample
+        samples = full_samples / useful_fill(plan).token_fraction
     if run.epochs is not None and run.dataset is not None:
         samples = run.epochs * run.dataset
     assert samples is not None

@@ -95,11 +95,8 @@ def repair_wait_fraction(failure_model: FailureModel) -> Ratio:
     offered_load: Count = running_fraction * failure_model.repair_time / failure_model.node_mtbf
     blocking_probability: Ratio = 1.0
     for num_in_repair in range(1, failure_model.num_spares + 2):
-        blocking_probability = (
-            offered_load
-            * blocking_probability
-            / (num_in_repair + offered_load * blocking_probability)
-        )
+        blocked_load = offered_load * blocking_probability
+        blocking_probability = blocked_load / (num_in_repair + blocked_load)
         if blocking_probability < _NEGLIGIBLE_PROBABILITY:
             return 0.0
     return blocking_probability
@@ -114,14 +111,12 @@ def simulate_failures(
         training_time: Duration of the run without interruptions.
         interval: Training time between two checkpoints.
     """
-    rng = Random(seed)  # noqa: S311 - a sample, no secret
+    rng = Random(seed)  # noqa: S311 - not cryptographic
     remaining, now = training_time, 0.0
     repair_end_times: list[Seconds] = []  # a heap
     for _ in range(_MAX_SAMPLED_FAILURES):
-        time_to_node_failure, time_to_job_failure = (
-            _sample_time_to_failure(rng, failure_model.node_mtbf),
-            _sample_time_to_failure(rng, failure_model.job_mtbf),
-        )
+        time_to_node_failure = _sample_time_to_failure(rng, failure_model.node_mtbf)
+        time_to_job_failure = _sample_time_to_failure(rng, failure_model.job_mtbf)
         time_to_failure = min(time_to_node_failure, time_to_job_failure)
         time_to_finish = remaining + failure_model.checkpoint_pause * ceil(remaining / interval)
         if time_to_failure >= time_to_finish:

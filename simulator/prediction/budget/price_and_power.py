@@ -8,10 +8,10 @@ from rehearsal.topologies import catalogue, price_and_carbon
 from rehearsal.topologies.units import Ratio, Watts
 
 _CPU_HOST_PRICE_RATIO: Ratio = 1 / 8
-"""Price of a host without GPUs over that of a GPU node with the same NICs.
+"""Price of a CPU-only host relative to a GPU node with the same NICs.
 
-Source: AWS on demand, c5n.18xlarge ($3.89) and p3dn.24xlarge ($31.21), both with
-100 Gbit/s (from memory).
+Source: AWS on demand, c5n.18xlarge ($3.89) and p3dn.24xlarge ($31.21), both with 100 Gbit/s (from
+memory).
 """
 
 

@@ -69,28 +69,20 @@ def narrowing_factor(plan: Plan, sensitivities: Mapping[str, Ratio], runs: Calib
     site_variance = sum(site_variances(sensitivities, runs).values())
     distance = min(_job_distance(plan, run) for run in runs.runs)
     model_variance = _MODEL_ERROR_STD**2 * (1 - exp(-distance / _CORRELATION_LENGTH))
-    posterior_variance = (
-        max(site_variance, 0.0)
-        + model_variance
-        + _MISFIT_VARIANCE_FACTOR * runs.misfit**2
-        + _NOISE_STD**2
-    )
-    prior_variance = (
-        sum(sensitivity**2 for sensitivity in sensitivities.values())
-        + _MODEL_ERROR_STD**2
-        + _NOISE_STD**2
-    )
+    misfit_variance = _MISFIT_VARIANCE_FACTOR * runs.misfit**2
+    posterior_variance = max(site_variance, 0.0) + model_variance + misfit_variance + _NOISE_STD**2
+    prior_site_variance = sum(sensitivity**2 for sensitivity in sensitivities.values())
+    prior_variance = prior_site_variance + _MODEL_ERROR_STD**2 + _NOISE_STD**2
     return sqrt(posterior_variance / prior_variance)
 
 
 def site_variances(sensitivities: Mapping[str, Ratio], runs: CalibratedRuns) -> dict[str, float]:
     """Return each parameter's contribution to the posterior variance of log time."""
     fitted_sensitivities = [sensitivities.get(name, 0.0) for name in runs.names]
+    rows = zip(runs.names, fitted_sensitivities, runs.covariance, strict=True)
     fitted_variances = {
         name: sensitivity * sum(map(mul, row, fitted_sensitivities))
-        for name, sensitivity, row in zip(
-            runs.names, fitted_sensitivities, runs.covariance, strict=True
-        )
+        for name, sensitivity, row in rows
     }
     return {
         name: fitted_variances.get(name, sensitivity**2)

@@ -14,6 +14,7 @@ from typing import Literal
 from rehearsal.models.model import Model
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.intervals.regimes import REGIMES, Regime
+from rehearsal.simulator.pricing.link_fits import RDMA_KINDS
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Count
@@ -45,11 +46,9 @@ WORDS: Mapping[IntervalKind, str] = {
 }
 """Description of each kind."""
 
-_RDMA_KINDS = frozenset({"infiniband", "rdma"})
-"""Kinds of links on which libraries take alike beside the data sheet."""
 
 _PRE_2016_ARCHITECTURES = frozenset({"fermi", "kepler", "maxwell"})
-"""Architectures of the years in which libraries learnt to convolve."""
+"""GPU generations whose convolution libraries were still immature."""
 
 
 def kernel_family(model: Model) -> str:
@@ -105,8 +104,11 @@ def has_fitted_kernels(
 
 
 def has_measured_links(cluster: Cluster, profile: Profile) -> bool:
-    """Return whether the profile has measurements for the cluster's links."""
+    """Return whether the profile has measurements for the cluster's links.
+
+    RDMA networks need none: all libraries reach a similar fraction of their data-sheet rate.
+    """
     fabric, network = cluster.fabric, cluster.network
     return (cluster.devices_per_node == 1 or fabric.name in profile.links) and (
-        cluster.num_nodes == 1 or network.name in profile.links or network.kind in _RDMA_KINDS
+        cluster.num_nodes == 1 or network.name in profile.links or network.kind in RDMA_KINDS
     )

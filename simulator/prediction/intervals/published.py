@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from rehearsal.simulator.prediction.results.metrics import Breakdown
 
 FORMAT_VERSION = 2
-"""Format of the file that is written, and the only one that is read."""
+"""The only supported version of the file format."""
 
 INTERVALS_FILE = Path(__file__).with_name("published.json")
 
@@ -110,15 +110,12 @@ def parse_intervals(content: Mapping[str, Any]) -> PublishedIntervals:
         ValueError: The format version is unsupported.
     """
     if content.get("format") != FORMAT_VERSION:
-        raise ValueError(
-            f"format {content.get('format')} of {INTERVALS_FILE.name} is not {FORMAT_VERSION}: rewrite"
-            " it with `python -m rehearsal.calibration.scoring.intervals`"
-        )
+        problem = f"format {content.get('format')} of {INTERVALS_FILE.name} is not {FORMAT_VERSION}"
+        command = "python -m rehearsal.calibration.scoring.intervals"
+        raise ValueError(f"{problem}: rewrite it with `{command}`")
     kinds = content["kinds"]
     return PublishedIntervals(
-        fitted={
-            name: frozenset(profile_names) for name, profile_names in content["fitted"].items()
-        },
+        fitted={family: frozenset(names) for family, names in content["fitted"].items()},
         intervals={
             kind: Interval(kind, entry["low"], entry["high"], kind != "assumed")
             for kind, entry in kinds.items()
@@ -170,11 +167,9 @@ def _uncalibrated_interval(
         return stored.intervals[classify_regime(job)]
     kind = classify_prediction(plan, job.model, job.cluster, job.profile, stored.fitted)
     interval, doubling_fraction = stored.intervals[kind], stored.twice_at.get(kind)
-    return (
-        interval.widen(widening_factor(doubling_fraction, get_breakdown()))
-        if doubling_fraction
-        else interval
-    )
+    if not doubling_fraction:
+        return interval
+    return interval.widen(widening_factor(doubling_fraction, get_breakdown()))
 
 
 def collective_interval(plan: CollectivePlan) -> Interval:

@@ -28,7 +28,7 @@ REGIMES: Mapping[Regime, str] = {
 }
 """Description of each regime."""
 
-_LONG_CONTEXT_TOKENS = 32_768  # tokens
+_LONG_CONTEXT_TOKENS = 32_768
 _LAUNCH_BOUND_RATIO: Ratio = 0.8  # host ÷ device time; hosts vary by more than 20 %
 
 
@@ -69,11 +69,8 @@ def _host_to_device_ratio(job: ScheduledPlan) -> Ratio:
     host_time = device_time = 0.0
     for passes, count in job.stages[len(job.stages) // 2].layer_passes:
         forward = job.cost_model.items_timing(passes.forward, "forward")
-        forward_backward = forward.followed_by(
-            job.cost_model.items_timing(passes.backward, "backward")
-        )
-        host_time, device_time = (
-            host_time + count * forward_backward.host_time,
-            device_time + count * forward_backward.device_time,
-        )
+        backward = job.cost_model.items_timing(passes.backward, "backward")
+        forward_backward = forward.followed_by(backward)
+        host_time += count * forward_backward.host_time
+        device_time += count * forward_backward.device_time
     return host_time / device_time if device_time else 0.0

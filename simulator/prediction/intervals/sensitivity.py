@@ -52,15 +52,11 @@ def compute_sensitivities(
     step_time, sensitivities = timer(plan, profile), {}
     base_values = {**default_parameter_values(), **profile.parameters}
     for name in _relevant_parameters(plan, profile):
-        perturbed_values = base_values | {
-            name: base_values[name] * exp(layer_parameters()[name].between)
-        }
-        perturbed_profile = profile_with_parameters(plan, perturbed_values)
-        if _without_parameters(perturbed_profile) != _without_parameters(profile):
+        perturbed_value = base_values[name] * exp(layer_parameters()[name].between)
+        perturbed_profile = profile_with_parameters(plan, base_values | {name: perturbed_value})
+        if replace(perturbed_profile, parameters={}) != replace(profile, parameters={}):
             sensitivities[name] = log(timer(plan, perturbed_profile) / step_time)
-    return step_time, {
-        name: sensitivity for name, sensitivity in sensitivities.items() if sensitivity
-    }
+    return step_time, {name: change for name, change in sensitivities.items() if change}
 
 
 def link_parameters(cluster: Cluster) -> set[str]:
@@ -85,7 +81,3 @@ def _relevant_parameters(plan: Plan, profile: Profile) -> list[str]:
         if parameter.between and is_applicable[parameter.needs] and name not in unused
         if profile.is_layered or name in FIELDS_BY_PARAMETER
     ]
-
-
-def _without_parameters(profile: Profile) -> Profile:
-    return replace(profile, parameters={})

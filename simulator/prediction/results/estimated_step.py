@@ -66,9 +66,9 @@ def _message_overlap_fraction(timeline: Timeline) -> Ratio:
     Sharing links would delay each of two overlapping messages by at most that time.
     """
     overlap = 0.0
-    for busy in timeline.busy:
+    for activity in timeline.busy:
         latest_end = 0.0
-        for start, end in sorted(busy.comm_spans):
+        for start, end in sorted(activity.comm_spans):
             overlap += max(min(end, latest_end) - start, 0.0)
             latest_end = max(latest_end, end)
     return overlap / (len(timeline.roles) * timeline.step_time)

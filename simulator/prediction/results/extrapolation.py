@@ -21,12 +21,12 @@ from rehearsal.simulator.prediction.step.op_timings import estimate_timings
 from rehearsal.simulator.prediction.step.scheduling import choose_schedule
 from rehearsal.simulator.prediction.step.steady_state import SteadyState, TimeWindow
 
-_SCHEDULED_PLAN_FIELDS = tuple(each.name for each in fields(ScheduledPlan))
+_SCHEDULED_PLAN_FIELDS = tuple(job_field.name for job_field in fields(ScheduledPlan))
 
 K = TypeVar("K")
 T = TypeVar("T")
 JobTimeline = tuple[Job, Timeline]
-"""A job and how it went."""
+"""A job and its simulated timeline."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -51,13 +51,8 @@ class StepExtrapolation:
     @override
     def __reduce__(self) -> tuple[type[StepExtrapolation], tuple[object, ...]]:
         """Pickle without the cache, whose keys may be lambdas."""
-        return StepExtrapolation, (
-            self.shorter,
-            self.longer,
-            self.num_extra_rounds,
-            self.windows,
-            self.tail_per_round,
-        )
+        args = (self.shorter, self.longer, self.num_extra_rounds, self.windows, self.tail_per_round)
+        return StepExtrapolation, args
 
     def memoize(self, function: Callable[[StepExtrapolation], T]) -> T:
         """Return `function(self)`, computed once, because it reads every op."""
@@ -115,12 +110,9 @@ def extrapolate_long_step(
     )
     shorter_job = _build_lazy_job(steady.shorter, {}, seed)
     run_shorter = compute_once(lambda: run_job(shorter_job))
+    all_names = (*eager_fields, *lazy_names)
     shorter_timeline = LazyTimeline.made(
-        {},
-        {
-            name: partial(_get_timeline_field, run_shorter, name)
-            for name in (*eager_fields, *lazy_names)
-        },
+        {}, {name: partial(_get_timeline_field, run_shorter, name) for name in all_names}
     )
     extrapolation = StepExtrapolation(
         (shorter_job, shorter_timeline),

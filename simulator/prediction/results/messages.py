@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NamedTuple
 
 from rehearsal.simulator.cost_models.collectives.usage import Collective
@@ -137,21 +137,17 @@ def extrapolate_message_stats(
     def extrapolate(shorter: float, longer: float) -> float:
         return shorter + extrapolation.num_extra_rounds * (longer - shorter)
 
-    return [
-        MessageStats(
-            row.kind,
-            {
-                rank: RankMessageCount(
-                    rank_count.num_devices,
-                    extrapolate(rank_count.count, longer_row.counts_by_rank[rank].count),
-                )
-                for rank, rank_count in row.counts_by_rank.items()
-            },
-            extrapolate(row.alone_s, longer_row.alone_s),
-            extrapolate(row.exposed_s, longer_row.exposed_s),
-        )
-        for row, longer_row in zip(rows, longer_rows, strict=True)
-    ], extrapolate(slowdown_time, longer_slowdown_time)
+    def extrapolate_row(shorter: MessageStats, longer: MessageStats) -> MessageStats:
+        counts_by_rank = {
+            rank: replace(entry, count=extrapolate(entry.count, longer.counts_by_rank[rank].count))
+            for rank, entry in shorter.counts_by_rank.items()
+        }
+        alone_time = extrapolate(shorter.alone_s, longer.alone_s)
+        exposed_time = extrapolate(shorter.exposed_s, longer.exposed_s)
+        return MessageStats(shorter.kind, counts_by_rank, alone_time, exposed_time)
+
+    full_rows = [extrapolate_row(*pair) for pair in zip(rows, longer_rows, strict=True)]
+    return full_rows, extrapolate(slowdown_time, longer_slowdown_time)
 
 
 def compute_message_stats(job: Job, timeline: Timeline) -> tuple[list[MessageStats], Seconds]:
@@ -159,7 +155,8 @@ def compute_message_stats(job: Job, timeline: Timeline) -> tuple[list[MessageSta
 
     Both are means over devices.
     """
-    totals_by_sequence = _message_totals_by_sequence(job)
+    classifier = _MessageClassifier(job)
+    totals_by_sequence = {sequence: classifier.totals_by_kind(sequence) for sequence in job.timings}
     counts: dict[MessageKind, dict[int, Count]] = defaultdict(lambda: defaultdict(float))
     uncontended_by_kind: dict[MessageKind, Seconds] = defaultdict(float)
     exposed_by_kind: dict[MessageKind, Seconds] = defaultdict(float)
@@ -179,12 +176,10 @@ def compute_message_stats(job: Job, timeline: Timeline) -> tuple[list[MessageSta
             job, spans, totals_by_sequence, exposed_by_kind, weight
         )
         slowdown_time += weight * rank_slowdown
-        for span, exposed_time in _exposed_times(
-            spans, step_start, step_start + timeline.step_time
-        ):
-            _apportion_exposed_time(
-                totals_by_sequence[span.op.sequence], weight * exposed_time, exposed_by_kind
-            )
+        step_end = step_start + timeline.step_time
+        for span, exposed_time in _exposed_times(spans, step_start, step_end):
+            totals_by_kind = totals_by_sequence[span.op.sequence]
+            _apportion_exposed_time(totals_by_kind, weight * exposed_time, exposed_by_kind)
     rows = [
         MessageStats(
             kind,
@@ -228,9 +223,8 @@ def _apportion_exposed_time(
     """Split `time` among message kinds in proportion to their uncontended times."""
     total_time = sum(totals.uncontended_time for totals in totals_by_kind.values())
     for kind, totals in totals_by_kind.items():
-        exposed_by_kind[kind] += time * (
-            totals.uncontended_time / total_time if total_time else 1 / len(totals_by_kind)
-        )
+        share = totals.uncontended_time / total_time if total_time else 1 / len(totals_by_kind)
+        exposed_by_kind[kind] += time * share
 
 
 def _exposed_times(
@@ -254,11 +248,6 @@ def _exposed_times(
     return waits
 
 
-def _message_totals_by_sequence(job: Job) -> dict[KernelSequence, _TotalsByKind]:
-    classifier = _MessageClassifier(job)
-    return {sequence: classifier.totals_by_kind(sequence) for sequence in job.timings}
-
-
 class _MessageClassifier:
     """Determines the kind of each message in a job, with a cache."""
 
@@ -268,9 +257,7 @@ class _MessageClassifier:
         routed = job.routed
         self._routed_traffic = {} if routed is None else routed.traffic
         choices = () if routed is None else routed.builder.traffic_by_collective
-        self._choice_by_collective = {
-            collective.without_algorithm: collective for collective in choices
-        }
+        self._choice_by_collective = {choice.without_algorithm: choice for choice in choices}
 
     def totals_by_kind(self, sequence: KernelSequence) -> _TotalsByKind:
         """Return the message totals of one kernel sequence."""
@@ -282,9 +269,8 @@ class _MessageClassifier:
             if not isinstance(message, Message):
                 continue
             if is_routed:
-                uncontended_time = blocking_time = (
-                    float(self._job.timings[sequence].comm_time) / count
-                )
+                uncontended_time = float(self._job.timings[sequence].comm_time) / count
+                blocking_time = uncontended_time
             else:
                 uncontended_time = float(cost_model.message_time(message))
                 blocking_time = float(cost_model.item_timing(item, phase).comm_time)

@@ -82,7 +82,7 @@ class CommTableRow:
 
 
 TimeWindow = tuple[Seconds, Seconds]
-"""When something begins and ends [s]."""
+"""A start and an end time [s]."""
 
 
 def compute_breakdown(timeline: Timeline) -> Breakdown:
@@ -99,16 +99,11 @@ def compute_breakdowns(timeline: Timeline, windows: Sequence[TimeWindow]) -> lis
     totals = [[0.0] * 6 for _ in range(2 if windows else 1)]
     for rank, (sim_rank, activity) in enumerate(zip(timeline.roles, timeline.busy, strict=True)):
         start, comm_intervals = timeline.begins[rank], _merge_intervals(sorted(activity.comm_spans))
-        rank_components = [
-            _rank_breakdown(
-                activity.compute_spans, comm_intervals, start, start + timeline.step_time
-            )
-        ]
+        end = start + timeline.step_time
+        rank_components = [_rank_breakdown(activity.compute_spans, comm_intervals, start, end)]
         if windows:
             start, end = windows[rank]
-            spans_in_window = [
-                span_times for span_times in activity.compute_spans if start < span_times[1] <= end
-            ]
+            spans_in_window = [span for span in activity.compute_spans if start < span[1] <= end]
             rank_components.append(_rank_breakdown(spans_in_window, comm_intervals, start, end))
         for total, components in zip(totals, rank_components, strict=True):
             for index, component in enumerate(components):
@@ -141,12 +136,8 @@ def _rank_breakdown(
         previous_end = finish
     idle_intervals.append((previous_end, window_end))
     comm_during_idle = _overlap_durations(idle_intervals, comm_intervals)
-    pure_idle = [
-        idle_end - idle_start - comm_overlap
-        for (idle_start, idle_end), comm_overlap in zip(
-            idle_intervals, comm_during_idle, strict=True
-        )
-    ]
+    idle_and_comm = zip(idle_intervals, comm_during_idle, strict=True)
+    pure_idle = [end - start - comm_overlap for (start, end), comm_overlap in idle_and_comm]
     exposed += sum(comm_during_idle)
     # The last idle interval follows the rank's last kernel: synchronization.
     components = (compute, exposed, sum(pure_idle[:-1]), pure_idle[-1], host)
@@ -190,7 +181,7 @@ def _overlap_durations(
         while index < count and comm_intervals[index][0] < end:
             comm_start, comm_end = comm_intervals[index]
             overlap_start = comm_start if comm_start > start else start  # noqa: FURB136 - faster than max
-            overlap = (comm_end if comm_end < end else end) - overlap_start  # noqa: FURB136 - same
+            overlap = (comm_end if comm_end < end else end) - overlap_start  # noqa: FURB136
             if overlap > 0:
                 duration += overlap
             index += 1
@@ -209,7 +200,7 @@ def _merge_intervals(intervals: list[TimeWindow]) -> list[TimeWindow]:
 
 
 CallCounts = Mapping[tuple[Pattern, Axis, Bytes], int]
-"""How often messages of a pattern, axis and size are sent in a step."""
+"""Calls per step by pattern, mesh axis and message size."""
 
 
 def build_comm_table(workload: Workload, dims: ParallelDims) -> tuple[CommTableRow, ...]:

@@ -17,7 +17,6 @@ from rehearsal.simulator.prediction.results.extrapolation import StepExtrapolati
 from rehearsal.simulator.prediction.results.lazy_fields import LazyFields, compute_once
 from rehearsal.simulator.prediction.results.metrics import (
     Breakdown,
-    CommTableRow,
     comm_table_from_calls,
     compute_breakdowns,
     count_calls,
@@ -36,7 +35,6 @@ from rehearsal.simulator.prediction.results.utilization import (
 )
 from rehearsal.simulator.prediction.step.job import Job, partition_plan
 from rehearsal.simulator.prediction.step.steady_state import SimulatedStep
-from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.simulator.primitives.workload import HostTask, iter_leaf_items
 from rehearsal.simulator.version import VERSION
 from rehearsal.topologies.profile import Profile
@@ -68,9 +66,8 @@ def predict_step(  # noqa: PLR0913 - a plan and five options
 def simulate_job(job: Job, engine: Engine, seed: int, *, is_expanded: bool = False) -> Prediction:
     """Predict one step of an already built job. See `simulate` for the options."""
     step_timeline = simulate_timeline(job, engine, is_expanded=is_expanded)
-    return build_prediction(
-        time_full_step(job, step_timeline), engine, seed, is_expanded=is_expanded
-    )
+    timed_step = time_full_step(job, step_timeline)
+    return build_prediction(timed_step, engine, seed, is_expanded=is_expanded)
 
 
 def build_prediction(
@@ -80,23 +77,15 @@ def build_prediction(
 
     Step time and throughput are set at once. All other fields are computed on first access.
     """
-    (job, step_timeline), extrapolation, nic_wait, input_wait = timed_step
-    plan = job.plan
+    (job, step_timeline), extrapolation = timed_step.step, timed_step.extrapolation
+    plan, dims = job.plan, job.plan.parallelism.parallel_dims
     step_time = timed_step.step_time
     global_batch = plan.batch.global_
     tokens_per_sample = job.model.tokens_per_sample * useful_fill(plan).token_fraction
     get_peak = compute_once(
         lambda: find_step_peak(job) if extrapolation.num_extra_rounds else find_peak(job)
     )
-    get_breakdown = compute_once(
-        lambda: add_data_loader_wait(
-            _add_nic_wait(
-                split_out_offload_time(_extrapolate_breakdown(extrapolation), extrapolation),
-                nic_wait,
-            ),
-            input_wait,
-        )
-    )
+    get_breakdown = compute_once(lambda: _step_breakdown(timed_step))
     get_interval = compute_once(lambda: step_interval(plan, job, get_breakdown))
     eager_fields = {
         "engine": engine,
@@ -126,8 +115,8 @@ def build_prediction(
             "memory_rank": lambda _: get_peak().rank,
             "memory_when": lambda _: get_peak().location,
             "breakdown": lambda _: get_breakdown(),
-            "ledger": lambda _: _extrapolate_comm_table(
-                extrapolation, plan.parallelism.parallel_dims
+            "ledger": lambda _: comm_table_from_calls(
+                extrapolation.extrapolate_totals(lambda job, _: count_calls(job.workload, dims))
             ),
             "provenance": lambda _: get_provenance(),
             "interval_s": lambda _: get_interval().around(step_time),
@@ -143,16 +132,21 @@ class _LazyPrediction(LazyFields, Prediction):
     __slots__ = ("_unread",)
 
 
+def _step_breakdown(timed_step: TimedStep) -> Breakdown:
+    """Return the breakdown of the full step, including its stalls."""
+    _, extrapolation, nic_wait, input_wait = timed_step
+    breakdown = split_out_offload_time(_extrapolate_breakdown(extrapolation), extrapolation)
+    return add_data_loader_wait(_add_nic_wait(breakdown, nic_wait), input_wait)
+
+
 def _extrapolate_breakdown(extrapolation: StepExtrapolation) -> Breakdown:
     """Return the breakdown of the short step plus that of each further round."""
     _, step_timeline = extrapolation.longer
     breakdown, *window_breakdowns = compute_breakdowns(step_timeline, extrapolation.windows)
     if not window_breakdowns:
         return breakdown
-    per_round, num_rounds = (
-        _add_nic_wait(window_breakdowns[0], extrapolation.tail_per_round),
-        extrapolation.num_extra_rounds - 1,
-    )
+    per_round = _add_nic_wait(window_breakdowns[0], extrapolation.tail_per_round)
+    num_rounds = extrapolation.num_extra_rounds - 1
     names = [field.name for field in fields(Breakdown)]
     return Breakdown(
         *(getattr(breakdown, name) + num_rounds * getattr(per_round, name) for name in names)
@@ -163,14 +157,6 @@ def _add_nic_wait(breakdown: Breakdown, nic_wait: Seconds) -> Breakdown:
     """Add the time that messages queue for shared NICs to exposed communication."""
     exposed = breakdown.exposed_communication_s + nic_wait
     return replace(breakdown, exposed_communication_s=exposed) if nic_wait else breakdown
-
-
-def _extrapolate_comm_table(
-    extrapolation: StepExtrapolation, dims: ParallelDims
-) -> tuple[CommTableRow, ...]:
-    return comm_table_from_calls(
-        extrapolation.extrapolate_totals(lambda job, _: count_calls(job.workload, dims))
-    )
 
 
 def simulate_timeline(job: Job, engine: Engine, *, is_expanded: bool = False) -> Timeline:
@@ -218,7 +204,7 @@ def split_out_offload_time(breakdown: Breakdown, extrapolation: StepExtrapolatio
 def _offload_wait_times(job: Job) -> dict[str, Seconds]:
     """Return the mean time per GPU by kind of host task."""
     sim_ranks, waits = job.workload.sim_ranks, {"update": 0.0, "copy": 0.0}
-    num_gpus = sum(role.multiplicity for role in sim_ranks)
+    num_gpus = sum(sim_rank.multiplicity for sim_rank in sim_ranks)
     op_counts = Counter((op.sequence, rank) for op in job.workload.ops for rank in op.ranks)
     for (sequence, rank), num_ops in op_counts.items():
         for item, phase, count in iter_leaf_items(sequence.items, sequence.phase):

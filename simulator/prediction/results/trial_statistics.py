@@ -27,16 +27,11 @@ def summarize_trials(results: Sequence[tuple[float, ...]]) -> dict[str, object]:
 
 def percentiles(values: Sequence[float]) -> dict[str, float]:
     """Return the 5th percentile, the median and the 95th percentile."""
-    low, *_, high = _five_percent_quantiles(values)
-    median = quantiles(values, n=2)[0] if len(values) > 1 else values[0]
-    return {"p5": low, "median": median, "p95": high}
-
-
-def _five_percent_quantiles(values: Sequence[float]) -> Sequence[float]:
-    """Return the 5th, 10th, … 95th percentiles."""
     if len(values) == 1:
-        return [values[0]] * 2
-    return quantiles(values, n=_NUM_QUANTILES, method="inclusive")
+        return dict.fromkeys(("p5", "median", "p95"), values[0])
+    low, *_, high = quantiles(values, n=_NUM_QUANTILES, method="inclusive")
+    median = quantiles(values, n=2)[0]
+    return {"p5": low, "median": median, "p95": high}
 
 
 def format_trial_summary(summary: dict[str, object]) -> str:

@@ -43,7 +43,7 @@ def model_flop_utilization(job: ScheduledPlan, step_time: Seconds) -> Ratio:
 def hardware_flop_utilization(job: ScheduledPlan, step_time: Seconds) -> Ratio:
     """Return the HFU: executed FLOP/s over the total peak.
 
-    HFU: executed FLOP per second over all devices' peak.
+    HFU = (model FLOP + recomputed forward FLOP) / (T · N · peak)
 
     Convolutions count as GEMMs, whichever algorithm computes them.
 
@@ -133,11 +133,10 @@ def _recomputed_flop(layer: Layer, recompute: str, *, stops_early: bool) -> Flop
     if recompute in PER_OP_RECOMPUTE_MODES:
         recomputed_ops = [op for op, _ in iter_recomputed_operators(layer, shard, recompute)]
     elif recompute == "selective":
-        recomputed_ops = [
-            op for op, _ in select_recomputed_operators(layer, shard, early_stop=stops_early)
-        ]
+        selected = select_recomputed_operators(layer, shard, early_stop=stops_early)
+        recomputed_ops = [op for op, _ in selected]
+    elif stops_early:
+        recomputed_ops = list(operators_until_early_stop(layer.operators))
     else:
-        recomputed_ops = [
-            *(operators_until_early_stop(layer.operators) if stops_early else layer.operators)
-        ]
+        recomputed_ops = list(layer.operators)
     return sum(kernel.flop for op in recomputed_ops for kernel in op.forward(shard))

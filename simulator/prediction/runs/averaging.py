@@ -28,7 +28,6 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import simpy
 
-from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses
 from rehearsal.simulator.lowering.message_ops import SentMessage
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.runs.barrier import Barrier
@@ -165,11 +164,8 @@ class WorkerAllReduce:
     def group_size(self) -> int:
         """The number of workers per all-reduce. A group defaults to one worker."""
         num_workers = self.context.workers.num_workers
-        return (
-            num_workers // (self.context.sync.groups or num_workers)
-            if self.within_groups
-            else num_workers
-        )
+        num_groups = (self.context.sync.groups or num_workers) if self.within_groups else 1
+        return num_workers // num_groups
 
     def time(self, size: Bytes) -> Seconds:
         """Return the time of the slowest group's all-reduce.
@@ -183,27 +179,23 @@ class WorkerAllReduce:
             return self._time_across_devices(size)
         message = Message("parameters", "all-reduce", "data", size)
         dims = ParallelDims(tensor=1, data=context.inter_worker_cluster.num_nodes, pipeline=1)
-        return self._intra_group.time(size) + _time_on_switch(
-            context, context.inter_worker_cluster, message, dims
-        )
+        cost_model = _inter_worker_cost_model(context, context.inter_worker_cluster, dims)
+        return self._intra_group.time(size) + cost_model.message_time(message)
 
     def bytes_sent(self, size: Bytes) -> Bytes:
         """Return the bytes that each worker sends, and receives, in one all-reduce."""
         if self.within_groups or self.context.sync.bandwidth is None:
             return all_reduce_bytes(size, self.group_size)
         intra_group, num_groups = self._intra_group, self.context.inter_worker_cluster.num_nodes
-        return (
-            intra_group.bytes_sent(size)
-            + all_reduce_bytes(size, num_groups) / intra_group.group_size
-        )
+        inter_group_bytes = all_reduce_bytes(size, num_groups) / intra_group.group_size
+        return intra_group.bytes_sent(size) + inter_group_bytes
 
     def link_bytes(self, size: Bytes) -> FloatArray:
         """Return the bytes on each inter-node link for one all-reduce of all groups."""
         links = self.context.node_links
         assert links is not None, "only a graph has links"
-        bytes_per_link = reduce(
-            add, (traffic.bytes_on_links() for traffic in self._group_traffic(size))
-        )
+        group_bytes = (traffic.bytes_on_links() for traffic in self._group_traffic(size))
+        bytes_per_link = reduce(add, group_bytes)
         return bytes_per_link[: links.routed_network.network.num_links]
 
     @property
@@ -217,7 +209,8 @@ class WorkerAllReduce:
         if context.plan.cluster.has_graph:
             return max(traffic.isolated_time() for traffic in self._group_traffic(size))
         cluster = context.cluster if self.within_groups else context.inter_worker_cluster
-        return _time_on_switch(context, cluster, self._shard_message(size), self._dims)
+        cost_model = _inter_worker_cost_model(context, cluster, self._dims)
+        return cost_model.message_time(self._shard_message(size))
 
     @property
     def _dims(self) -> ParallelDims:
@@ -233,10 +226,8 @@ class WorkerAllReduce:
     def _group_traffic(self, size: Bytes) -> list[Traffic]:
         """Return the link traffic of each group's all-reduce."""
         message, workers = self._shard_message(size), self.context.workers
-        devices_per_group, num_groups = (
-            workers.devices_per_worker * self.group_size,
-            workers.num_workers // self.group_size,
-        )
+        devices_per_group = workers.devices_per_worker * self.group_size
+        num_groups = workers.num_workers // self.group_size
         sim_ranks = (SimulatedRank(0, group, 0, devices_per_group) for group in range(num_groups))
         return [
             self._traffic_builder.build_traffic(SentMessage(message, (sim_rank,)))
@@ -269,13 +260,6 @@ def all_reduce_bytes(size: Bytes, num_workers: Count) -> Bytes:
     12.0
     """
     return 2 * (num_workers - 1) / num_workers * size
-
-
-def _time_on_switch(
-    context: RunContext, cluster: Cluster, message: Message, dims: ParallelDims
-) -> Seconds:
-    """Return the time of a collective of all workers on a non-blocking switch."""
-    return _inter_worker_cost_model(context, cluster, dims).message_time(message)
 
 
 def _inter_worker_cost_model(
@@ -320,11 +304,8 @@ def layer_chunks(step: Prediction, num_fragments: int) -> tuple[ParameterChunk, 
     ):
         if layer.parameters:
             fraction, fragment = layer.parameters / num_parameters, len(chunks) % num_fragments
-            chunks.append(
-                ParameterChunk(
-                    fragment, fraction, needed_time / step_time, 1 - remaining_time / step_time
-                )
-            )
+            needed_at, ready_at = needed_time / step_time, 1 - remaining_time / step_time
+            chunks.append(ParameterChunk(fragment, fraction, needed_at, ready_at))
     return tuple(chunks)
 
 
@@ -332,13 +313,7 @@ def _iter_layer_times(step: Prediction) -> Iterator[tuple[Seconds, Seconds]]:
     """Yield each layer's forward and backward time for one micro-batch."""
     for lowered_stage in step.job.stages:
         for passes, count in lowered_stage.layer_passes:
-            yield from [_forward_backward_times(step, passes)] * count
-
-
-def _forward_backward_times(step: Prediction, passes: LayerPasses) -> tuple[Seconds, Seconds]:
-    cost_model = step.job.cost_model
-    forward = cost_model.items_timing(passes.forward, "forward")
-    backward = cost_model.items_timing(passes.backward, "backward")
-    return max(forward.device_time, forward.end_if_idle), max(
-        backward.device_time, backward.end_if_idle
-    )
+            forward = step.job.cost_model.items_timing(passes.forward, "forward")
+            backward = step.job.cost_model.items_timing(passes.backward, "backward")
+            forward_time = max(forward.device_time, forward.end_if_idle)
+            yield from [(forward_time, max(backward.device_time, backward.end_if_idle))] * count

@@ -86,17 +86,14 @@ class RunContext:
             self._worker_slowdowns(worker_index),
             cluster.jitter,
             cluster.pauses,
-            Random(f"{self.seed} {worker_index}"),  # noqa: S311 - no secret
+            Random(f"{self.seed} {worker_index}"),  # noqa: S311 - not cryptographic
         )
 
     def noiseless_step_time(self, worker_index: int) -> Seconds:
         """Return a worker's step time without jitter or pauses."""
         rng = Random(0)  # noqa: S311 - never drawn from
-        return next(
-            sample_step_times(
-                self.worker_steps[worker_index], self._worker_slowdowns(worker_index), 0, None, rng
-            )
-        )
+        step, slowdowns = self.worker_steps[worker_index], self._worker_slowdowns(worker_index)
+        return next(sample_step_times(step, slowdowns, 0, None, rng))
 
     def _worker_slowdowns(self, worker_index: int) -> tuple[Ratio, ...]:
         first_node = worker_index * self.workers.nodes_per_worker // self.workers.workers_per_node
@@ -174,12 +171,9 @@ class RunContext:
     @cached_property
     def compression_time(self) -> Seconds:
         """The time to compress the gradients of the device with the largest shard."""
-        local_gradients = self.gradients._replace(
-            num_elements=self.num_parameters * self.shard_fraction
-        )
-        return self.median_step.job.cost_model.items_timing(
-            compression_kernels(self.sync, local_gradients), "step"
-        ).end_if_idle
+        num_elements = self.num_parameters * self.shard_fraction
+        kernels = compression_kernels(self.sync, self.gradients._replace(num_elements=num_elements))
+        return self.median_step.job.cost_model.items_timing(kernels, "step").end_if_idle
 
     @cached_property
     def error_feedback_bytes(self) -> Bytes:
@@ -202,7 +196,6 @@ class RunContext:
     @cached_property
     def shard_fraction(self) -> Count:
         """The fraction of the parameters on a worker's peak-memory device."""
-        local_parameters = self.median_step.memory.weights / get_dtype_bytes(
-            self.plan.training.precision
-        )
+        dtype_bytes = get_dtype_bytes(self.plan.training.precision)
+        local_parameters = self.median_step.memory.weights / dtype_bytes
         return min(local_parameters / self.num_parameters, 1.0)

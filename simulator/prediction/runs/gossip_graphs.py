@@ -10,7 +10,7 @@ from rehearsal.simulator.planning.tables.value_types import GossipAlgorithm, Nei
 from rehearsal.topologies.units import Ratio
 
 NeighborLists = Sequence[Sequence[int]]
-"""Neighbours of each worker, in the order in which it turns to them."""
+"""Each worker's neighbours, in the order in which it contacts them."""
 
 
 def build_neighbor_graph(kind: NeighborGraph, num_workers: int, seed: int = 0) -> NeighborLists:

@@ -18,18 +18,18 @@ _FINAL_SIMULATED_CYCLES = 2  # never copied
 ParameterEventKind = Literal[
     "pull", "show", "push", "add", "drop", "join", "take", "merge", "mix", "swap"
 ]
-"""What may happen:
+"""The kinds of event.
 
-pull: a worker asks for parameters, and gets them as they are at this moment
-show: others see a worker's parameters as they are
-push: a worker hands over what it has learnt, and goes on
-add: servers add a worker's oldest push, or else what it has learnt by now
-drop: servers refuse what a worker has learnt
-join: a worker gives its part to a mean
-take: a worker takes a mean that is there
-merge: servers take an outer step with all that have joined
-mix: a worker moves towards what it has pulled, or what others have sent
-swap: two workers take their mean
+pull: A worker requests the current parameters.
+show: A worker's current parameters become visible to others.
+push: A worker hands off its accumulated update without blocking.
+add: The servers apply a worker's oldest pending push, or else its accumulated update.
+drop: The servers discard a worker's update.
+join: A worker contributes to an average.
+take: A worker adopts a finished average.
+merge: The servers take an outer step with the deltas of all workers that have joined.
+mix: A worker moves towards the parameters that it pulled or received.
+swap: Two workers average their parameters.
 """
 
 
@@ -93,16 +93,12 @@ class RunHistory:
         """
         steps_per_cycle, total_steps = cycle_steps * len(self._steps_by_worker), self._total_steps
         # Check only when the step count has doubled, to keep the total cost linear.
-        if (
-            total_steps
-            < max(2 * self._last_checked_steps, (_STEADY_STATE_CYCLES + 2) * steps_per_cycle)
-            or self._extrapolated
-        ):
+        min_steps = max(2 * self._last_checked_steps, (_STEADY_STATE_CYCLES + 2) * steps_per_cycle)
+        if total_steps < min_steps or self._extrapolated:
             return
         self._last_checked_steps = total_steps
-        events_per_cycle = bisect_left(self.cumulative_steps, total_steps) - bisect_left(
-            self.cumulative_steps, total_steps - steps_per_cycle
-        )
+        cycle_start = bisect_left(self.cumulative_steps, total_steps - steps_per_cycle)
+        events_per_cycle = bisect_left(self.cumulative_steps, total_steps) - cycle_start
         recent_events = self.events[-_STEADY_STATE_CYCLES * events_per_cycle :]
         if len(recent_events) <= events_per_cycle or events_per_cycle == 0:
             return
@@ -113,9 +109,8 @@ class RunHistory:
             for earlier, later in zip(recent_events, recent_events[events_per_cycle:], strict=False)
         ):
             return
-        num_copies = max(
-            (self.target_steps - total_steps) // steps_per_cycle - _FINAL_SIMULATED_CYCLES, 0
-        )
+        remaining_cycles = (self.target_steps - total_steps) // steps_per_cycle
+        num_copies = max(remaining_cycles - _FINAL_SIMULATED_CYCLES, 0)
         for copy in range(1, num_copies + 1):
             for event in recent_events[-events_per_cycle:]:
                 self.add(_shift_event(event, copy * cycle_time, copy * cycle_steps))

@@ -94,9 +94,6 @@ def _step_link_bytes(step: Prediction, first_device: int) -> FloatArray:
     bytes_per_link = np.zeros(len(router.bandwidth))
     for op in step.job.workload.ops:
         if op.sequence in routed.traffic:
-            bytes_per_link += (
-                routed.traffic[op.sequence]
-                .shifted(first_device - mesh.first_device)
-                .bytes_on_links()
-            )
+            traffic = routed.traffic[op.sequence].shifted(first_device - mesh.first_device)
+            bytes_per_link += traffic.bytes_on_links()
     return bytes_per_link

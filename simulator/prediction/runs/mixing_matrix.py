@@ -37,7 +37,7 @@ def second_eigenvalue(graph: _AdjacencyList, weight: _WeightFunction) -> float:
         dense[indices] = values
         return float(np.sort(abs(np.linalg.eigvals(dense)))[-2])
     from scipy.sparse import csr_array  # noqa: PLC0415 - SciPy is heavy
-    from scipy.sparse.linalg import eigsh  # noqa: PLC0415 - same
+    from scipy.sparse.linalg import eigsh  # noqa: PLC0415
 
     matrix, start = csr_array((values, indices)), np.random.default_rng(0).random(num_workers)
     largest = eigsh(matrix, 2, v0=start, tol=1e-5, return_eigenvectors=False)
@@ -61,8 +61,7 @@ def _circulant_second_eigenvalue(
     The eigenvalues of a circulant matrix are the DFT of its first row.
     """
     row = np.zeros(len(graph))
-    row[list(graph[first_worker])] = [
-        weight(first_worker, neighbor) for neighbor in graph[first_worker]
-    ]
+    neighbors = list(graph[first_worker])
+    row[neighbors] = [weight(first_worker, neighbor) for neighbor in neighbors]
     row[first_worker] = 1 - row.sum()
     return float(abs(np.fft.fft(row[first_worker:])[1:]).max())

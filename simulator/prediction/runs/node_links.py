@@ -88,12 +88,11 @@ class NodeLinks:
         routed_network = build_routed_network(section, rates, seed=seed)
         is_rail_optimized = section.network and section.network.topology == "rail-optimized"
         rails = section.devices_per_node if is_rail_optimized else 1
+        host_limits = compute_host_limits(routed_network, cluster, profile, rails)
         return cls(
             routed_network=routed_network,
             rails=rails,
-            router=compute_host_limits(routed_network, cluster, profile, rails).apply_to(
-                routed_network
-            ),
+            router=host_limits.apply_to(routed_network),
             connection_rate=connection_bandwidth(cluster.network, profile),
         )
 
@@ -130,27 +129,19 @@ class NodeLinks:
         latency = np.zeros(num_groups)
         endpoints, groups, message_fractions = self._to_host_pairs(messages)
         for batch_start in range(0, len(endpoints), _MAX_PAIRS_PER_BATCH):
+            batch = slice(batch_start, batch_start + _MAX_PAIRS_PER_BATCH)
             try:
-                batch_routes = self.router.routes(
-                    endpoints[batch_start : batch_start + _MAX_PAIRS_PER_BATCH]
-                )
+                batch_routes = self.router.routes(endpoints[batch])
             except PartitionError as error:
                 raise Infeasible(str(error)) from None
             hops = np.diff(batch_routes.offsets)
-            group, message_fraction = (
-                groups[batch_start : batch_start + _MAX_PAIRS_PER_BATCH],
-                message_fractions[batch_start : batch_start + _MAX_PAIRS_PER_BATCH],
-            )
+            group, message_fraction = groups[batch], message_fractions[batch]
             np.maximum.at(latency, group, batch_routes.latency)
-            key, inverse = np.unique(
-                np.repeat(group, hops) * num_links + batch_routes.link, return_inverse=True
-            )
+            hop_keys = np.repeat(group, hops) * num_links + batch_routes.link
+            key, inverse = np.unique(hop_keys, return_inverse=True)
             keys.append(key)
-            fractions.append(
-                segment_sum(
-                    inverse, batch_routes.fraction * np.repeat(message_fraction, hops), len(key)
-                )
-            )
+            hop_fractions = batch_routes.fraction * np.repeat(message_fraction, hops)
+            fractions.append(segment_sum(inverse, hop_fractions, len(key)))
         key, inverse = np.unique(np.concatenate(keys), return_inverse=True)
         fraction = segment_sum(inverse, np.concatenate(fractions), len(key))
         offsets = np.searchsorted(key, np.arange(num_groups + 1) * num_links)

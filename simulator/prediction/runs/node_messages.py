@@ -23,11 +23,9 @@ def server_messages(context: RunContext) -> NodeMessages:
     Servers are spread evenly over the cluster's nodes, or over dedicated hosts that follow them. A
     multi-node worker sends equally from all its nodes.
     """
-    sync, num_nodes, nodes_per_worker = (
-        context.sync,
-        context.inter_worker_cluster.num_nodes,
-        context.nodes_per_worker,
-    )
+    sync = context.sync
+    num_nodes = context.inter_worker_cluster.num_nodes
+    nodes_per_worker = context.nodes_per_worker
     num_servers = sync.servers or num_nodes
     server_node_ids = np.array(
         place_servers(num_servers, num_nodes, is_dedicated=sync.dedicated_servers)
@@ -42,7 +40,7 @@ def server_messages(context: RunContext) -> NodeMessages:
     senders = np.arange(context.workers.num_workers * nodes_per_worker)
     return NodeMessages(
         group=np.repeat(senders // nodes_per_worker, len(server_node_ids)),
-        sender=np.repeat(_node_indices(context, senders), len(server_node_ids)),
+        sender=np.repeat(senders // context.workers_per_port, len(server_node_ids)),
         receiver=np.tile(server_node_ids, len(senders)),
         fraction=np.tile(shard_sizes / shard_sizes.sum() / nodes_per_worker, len(senders)),
     )
@@ -79,19 +77,9 @@ def _worker_messages_by_node(
     nodes_per_worker = context.nodes_per_worker
     node_offset = np.tile(np.arange(nodes_per_worker), len(group))
     sender, receiver = (
-        _node_indices(
-            context, np.repeat(workers, nodes_per_worker) * nodes_per_worker + node_offset
-        )
+        (np.repeat(workers, nodes_per_worker) * nodes_per_worker + node_offset)
+        // context.workers_per_port
         for workers in (source_workers, target_workers)
     )
-    return NodeMessages(
-        np.repeat(group, nodes_per_worker),
-        sender,
-        receiver,
-        np.repeat(fraction / nodes_per_worker, nodes_per_worker),
-    )
-
-
-def _node_indices(context: RunContext, worker_slots: IntArray) -> IntArray:
-    """Return the node of each worker, or of each one-node slice of a larger worker."""
-    return worker_slots // context.workers_per_port
+    node_fraction = np.repeat(fraction / nodes_per_worker, nodes_per_worker)
+    return NodeMessages(np.repeat(group, nodes_per_worker), sender, receiver, node_fraction)

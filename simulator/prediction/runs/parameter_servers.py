@@ -211,9 +211,8 @@ def message_overhead(context: RunContext, size: Bytes) -> Seconds:
     cluster, host = context.inter_worker_cluster, context.profile.host
     device_bytes = size * context.shard_fraction
     num_devices = min(context.cluster.devices_per_node, context.workers.devices_per_worker)
-    copy_time = host_copy_time(
-        device_bytes, min(num_devices, host.per_root), host.device, host.root
-    )
+    devices_per_root = min(num_devices, host.per_root)
+    copy_time = host_copy_time(device_bytes, devices_per_root, host.device, host.root)
     fabric_latency = get_link_fit(cluster.fabric, context.profile).transfer
     if is_single_node(context):
         return copy_time + fabric_latency
@@ -228,9 +227,8 @@ def is_single_node(context: RunContext) -> bool:
 def has_few_colocated_servers(context: RunContext) -> bool:
     """Return whether workers on a server's node send notably less than the others."""
     num_servers, num_nodes = context.sync.servers, context.inter_worker_cluster.num_nodes
-    return not context.sync.dedicated_servers and (num_servers or num_nodes) < min(
-        num_nodes, _MAX_FEW_SERVERS
-    )
+    are_few = (num_servers or num_nodes) < min(num_nodes, _MAX_FEW_SERVERS)
+    return are_few and not context.sync.dedicated_servers
 
 
 def build_shared_ports(context: RunContext) -> list[SharedPort]:
@@ -244,24 +242,18 @@ def build_shared_ports(context: RunContext) -> list[SharedPort]:
         rate = context.profile.host.sum
         return [SharedPort(rate, (1.0, 1.0), (0.0, 0.0))]
     port_rate = node_bandwidth(context)
-    num_nodes, shard_fraction = (
-        context.inter_worker_cluster.num_nodes,
-        1 / effective_server_count(context),
-    )
+    num_nodes = context.inter_worker_cluster.num_nodes
+    shard_fraction = 1 / effective_server_count(context)
     nodes_per_worker = context.nodes_per_worker
     if context.sync.dedicated_servers:
         no_load = (0.0, 0.0)
         return [
             SharedPort(port_rate, (shard_fraction, 0.0), no_load),
             SharedPort(port_rate, (0.0, shard_fraction), no_load),
-            *(
-                SharedPort(port_rate, load, no_load)
-                for load in ((1 / num_nodes, 0.0), (0.0, 1 / num_nodes))
-            ),
-            *(
-                SharedPort(port_rate, no_load, load)
-                for load in ((1 / nodes_per_worker, 0.0), (0.0, 1 / nodes_per_worker))
-            ),
+            SharedPort(port_rate, (1 / num_nodes, 0.0), no_load),
+            SharedPort(port_rate, (0.0, 1 / num_nodes), no_load),
+            SharedPort(port_rate, no_load, (1 / nodes_per_worker, 0.0)),
+            SharedPort(port_rate, no_load, (0.0, 1 / nodes_per_worker)),
         ]
     local_saving = 1 - _GRPC_INTRA_NODE_COST if context.plan.has_grpc else 1.0
     remote_fraction = 1 - local_saving * shard_fraction

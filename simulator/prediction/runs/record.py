@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -94,12 +94,12 @@ class RunRecord:
     @property
     def compute_fraction(self) -> Ratio:
         """The mean fraction of time that workers spend in their local steps."""
-        return _mean(rates.compute_fraction for rates in self.worker_rates)
+        return sum(rates.compute_fraction for rates in self.worker_rates) / len(self.worker_rates)
 
     @property
     def wait_fraction(self) -> Ratio:
         """The mean fraction of time that workers wait for each other."""
-        return _mean(rates.wait_fraction for rates in self.worker_rates)
+        return sum(rates.wait_fraction for rates in self.worker_rates) / len(self.worker_rates)
 
     def bytes_per_step(self, op: Pattern) -> Bytes:
         """Return the bytes that all workers move with `op` while each does one step."""
@@ -115,6 +115,8 @@ class RunRecord:
 
     def to_json(self) -> dict[str, Any]:
         """Return the record as a dict in SI units."""
+        staleness = [Staleness.from_histogram(histogram) for histogram in self.staleness]
+        exchanges = [asdict(row) for row in self.exchanges_per_period]
         return {
             "scheme": self.plan.synchronization.scheme,
             "workers": self.workers.num_workers,
@@ -131,24 +133,11 @@ class RunRecord:
                 "waiting": [rates.wait_fraction for rates in self.worker_rates],
                 "sent_bytes_per_s": [rates.sent_bytes_per_s for rates in self.worker_rates],
                 "received_bytes_per_s": [rates.received_bytes_per_s for rates in self.worker_rates],
-                "staleness_mean": [
-                    Staleness.from_histogram(histogram).mean for histogram in self.staleness
-                ],
-                "staleness_max": [
-                    Staleness.from_histogram(histogram).max for histogram in self.staleness
-                ],
+                "staleness_mean": [statistics.mean for statistics in staleness],
+                "staleness_max": [statistics.max for statistics in staleness],
             },
-            **(
-                {"exchanged": [asdict(row) for row in self.exchanges_per_period]}
-                if self.exchanges_per_period
-                else {}
-            ),
+            **({"exchanged": exchanges} if exchanges else {}),
             **({"spectral_gap": spectral_gap(self.neighbors)} if self.neighbors else {}),
             **({} if self.collisions is None else {"collisions": self.collisions}),
             **({"by_link": self.link_usage.to_json()} if self.link_usage else {}),
         }
-
-
-def _mean(values: Iterable[float]) -> Count:
-    numbers = list(values)
-    return sum(numbers) / len(numbers)

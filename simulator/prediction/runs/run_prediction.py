@@ -161,6 +161,7 @@ def _build_run_prediction(
     interval = step_interval(plan, step.job, lambda: step.breakdown)
     extra_buffer_bytes = scheme.buffer_bytes + context.error_feedback_bytes
     memory = replace(peak.breakdown, buffers=peak.breakdown.buffers + extra_buffer_bytes)
+    padded_tokens = plan.batch.global_ * step.job.model.tokens_per_sample
     fits = memory.total <= device.memory
     peak_ratio = peak_flops(context.cluster.device, plan.training.precision) / mean_peak_flops(plan)
     return replace(
@@ -168,10 +169,7 @@ def _build_run_prediction(
         status="completed" if fits else "out_of_memory",
         step_time_s=step_time,
         samples_per_s=plan.batch.global_ / step_time,
-        tokens_per_s=plan.batch.global_
-        * step.job.model.tokens_per_sample
-        * useful_fill(plan).token_fraction
-        / step_time,
+        tokens_per_s=padded_tokens * useful_fill(plan).token_fraction / step_time,
         mfu=step.mfu * relative_speed * work_per_worker * peak_ratio,
         hfu=step.hfu * relative_speed * work_per_worker * peak_ratio,
         world_size=plan.world_size,
@@ -206,11 +204,8 @@ def _run_breakdown(steps: Sequence[Prediction], record: RunRecord, step_time: Se
             rates.compute_fraction for worker_step, rates in steps_and_rates if worker_step is step
         )
         scale = compute_fraction / len(steps) * step_time / step.step_time_s
-        step_components = astuple(step.breakdown)
-        totals = [
-            total + scale * component
-            for total, component in zip(totals, step_components, strict=True)
-        ]
+        for index, component in enumerate(astuple(step.breakdown)):
+            totals[index] += scale * component
     breakdown = Breakdown(*totals)
     exchange_fraction = 1 - record.compute_fraction - record.wait_fraction
     return replace(

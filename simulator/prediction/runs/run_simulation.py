@@ -41,10 +41,9 @@ class RunSimulation:
         """
         self.context = context
         self.env = Clock()
+        warmup_steps = _WARMUP_PERIODS * period
         self.workers = [
-            SimulatedWorker(
-                self.env, index, context.iter_step_times(index), _WARMUP_PERIODS * period
-            )
+            SimulatedWorker(self.env, index, context.iter_step_times(index), warmup_steps)
             for index in range(context.workers.num_workers)
         ]
         self._period = period
@@ -91,9 +90,8 @@ class RunSimulation:
         self._cycle_steps = None if self.context.has_noise else cycle_steps
         start_offset = self.context.step_time / len(self.workers) if stagger else 0.0
         for worker in self.workers:
-            self.env.process(
-                _start_after(self.env, worker.index * start_offset, worker_loop(worker))
-            )
+            delay = worker.index * start_offset
+            self.env.process(_start_after(self.env, delay, worker_loop(worker)))
         self._run_within_limit()
 
     def _run_within_limit(self) -> None:
@@ -111,18 +109,13 @@ class RunSimulation:
         while finished.callbacks is not None:
             step()
             num_events += 1
-            if (
-                num_events % _EVENTS_PER_CPU_CHECK
-                or (cpu_time := process_time() - start_time) < next_check
-            ):
+            if num_events % _EVENTS_PER_CPU_CHECK:
+                continue
+            if (cpu_time := process_time() - start_time) < next_check:
                 continue
             next_check = cpu_time + limit * _PROJECTION_INTERVAL
             projections = self._project_cpu_time(cpu_time, num_events)
-            check_limits(
-                projection
-                for projection in projections
-                if projection.cpu_time > _CPU_LIMIT_MARGIN * limit
-            )
+            check_limits(cost for cost in projections if cost.cpu_time > _CPU_LIMIT_MARGIN * limit)
 
     def _project_cpu_time(self, cpu_time: Seconds, num_events: int) -> Iterator[SimulationCost]:
         """Yield lower bounds on the CPU time of the whole run."""

@@ -29,9 +29,8 @@ def non_communication_time(step: Prediction) -> Seconds:
     if num_stages == 1:
         return busy_time
     idle_time = breakdown.bubble_s + breakdown.synchronization_s
-    return busy_time - max(
-        idle_time - (num_stages - 1) * (breakdown.compute_s + breakdown.host_s), 0.0
-    )
+    other_stages_time = (num_stages - 1) * (breakdown.compute_s + breakdown.host_s)
+    return busy_time - max(idle_time - other_stages_time, 0.0)
 
 
 def sample_step_times(
@@ -56,7 +55,7 @@ def sample_step_times(
     return _iter_random_times(step_time, compute_time, slowdowns, jitter, pauses, rng)
 
 
-def _iter_random_times(  # noqa: PLR0913, PLR0917 - those of `step_times`
+def _iter_random_times(  # noqa: PLR0913, PLR0917 - as in `sample_step_times`
     step_time: Seconds,
     compute_time: Seconds,
     slowdowns: Sequence[Ratio],
@@ -74,9 +73,8 @@ def _iter_random_times(  # noqa: PLR0913, PLR0917 - those of `step_times`
         if pauses:
             for node, time in enumerate(node_times):
                 if (mean_pauses := time / pauses.every) > _NORMAL_APPROXIMATION_THRESHOLD:
-                    node_times[node] += (
-                        round(rng.gauss(mean_pauses, sqrt(mean_pauses))) * pauses.lasts
-                    )
+                    num_pauses = round(rng.gauss(mean_pauses, sqrt(mean_pauses)))
+                    node_times[node] += num_pauses * pauses.lasts
                     continue
                 while time_to_pause[node] < time:
                     time_to_pause[node] += rng.expovariate(1 / pauses.every)

@@ -80,17 +80,11 @@ def mean_server_transfer_time(
     workers_by_local_servers: dict[int, list[int]] = defaultdict(list)
     for worker_index in range(len(rates)):
         first_node = worker_index * context.nodes_per_worker // context.workers_per_port
-        workers_by_local_servers[
-            len(server_hosts.intersection(range(first_node, first_node + context.nodes_per_worker)))
-        ].append(worker_index)
-    times = [
-        uncontended_time(context, send, similar_workers[-1])
-        for similar_workers in workers_by_local_servers.values()
-    ]
-    weights = [
-        sum(rates[worker_index] for worker_index in similar_workers)
-        for similar_workers in workers_by_local_servers.values()
-    ]
+        nodes = range(first_node, first_node + context.nodes_per_worker)
+        workers_by_local_servers[len(server_hosts.intersection(nodes))].append(worker_index)
+    groups = workers_by_local_servers.values()
+    times = [uncontended_time(context, send, group[-1]) for group in groups]
+    weights = [sum(rates[worker_index] for worker_index in group) for group in groups]
     return fmean(times, weights if any(weights) else None)
 
 

@@ -135,9 +135,8 @@ class SimulatedWorker:
             self.bytes_sent,
             self.bytes_received,
         )
-        self._idle_periods = (
-            self._idle_periods + 1 if self.steps == self._steps_at_last_period else 0
-        )
+        was_idle = self.steps == self._steps_at_last_period
+        self._idle_periods = self._idle_periods + 1 if was_idle else 0
         self._steps_at_last_period = self.steps
         if self._first_snapshot is not None:
             self._last_snapshot = snapshot
@@ -151,12 +150,8 @@ class SimulatedWorker:
         first, last = self._first_snapshot, self._last_snapshot
         elapsed = last.time - first.time
         # This relies on `WorkerSnapshot` and `WorkerRates` having the same field order.
-        return WorkerRates(
-            *(
-                (end_value - start_value) / elapsed
-                for start_value, end_value in zip(first[1:], last[1:], strict=True)
-            )
-        )
+        counters = zip(first[1:], last[1:], strict=True)
+        return WorkerRates(*((end - start) / elapsed for start, end in counters))
 
 
 class WorkerRates(NamedTuple):
@@ -178,14 +173,8 @@ class WorkerRates(NamedTuple):
 
 def combine_phases(first: WorkerRates, second: WorkerRates, fraction: Ratio) -> WorkerRates:
     """Return the mean rates of a run that does `fraction` of its steps at `first`."""
-    first_duration, second_duration = (
-        fraction / first.steps_per_s,
-        (1 - fraction) / second.steps_per_s,
-    )
+    first_duration = fraction / first.steps_per_s
+    second_duration = (1 - fraction) / second.steps_per_s
     pairs = zip(first, second, strict=True)
-    return WorkerRates(
-        *(
-            (first_duration * a + second_duration * b) / (first_duration + second_duration)
-            for a, b in pairs
-        )
-    )
+    duration = first_duration + second_duration
+    return WorkerRates(*((first_duration * a + second_duration * b) / duration for a, b in pairs))

@@ -203,15 +203,12 @@ def place_workers(
         order = plan.synchronization.ring_order
         if not isinstance(order, str):
             order = tuple(node - first_node for node in order if node in nodes)
-        key = (
-            order,
-            _topology_fingerprint(cluster_placement.router, nodes, cluster.devices_per_node),
-        )
+        router = cluster_placement.router
+        key = order, _topology_fingerprint(router, nodes, cluster.devices_per_node)
         if key not in spec_by_topology:
             worker_plan = single_worker_plan.replace({"synchronization.ring_order": order})
-            placement = cluster_placement._replace(
-                first_device=first_node * cluster.devices_per_node
-            )
+            first_device = first_node * cluster.devices_per_node
+            placement = cluster_placement._replace(first_device=first_device)
             spec_by_topology[key] = WorkerStepSpec(worker_plan, placement)
         step_specs.append(spec_by_topology[key])
     return step_specs

@@ -27,13 +27,7 @@ __all__ = ["SimilaritySearchPlan"]
 
 
 class SimilaritySearchPlan(PlanFile):
-    """A similarity search on a cluster; every number in SI base units.
-
-    Fields:
-        title, description: for people.
-        similarity_search: the index, and what is asked.
-        cluster: the hardware.
-    """
+    """A similarity search and the cluster it runs on, in SI base units."""
 
     kind: ClassVar = SIMILARITY_SEARCH_PLAN
     similarity_search: SimilaritySearchSection

@@ -31,10 +31,10 @@ from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, PerSecond, Ratio, Seconds
 
 SCAN_EFFICIENCY: Ratio = 0.3
-"""Bytes of code that are looked up a second, over the memory's bandwidth.
+"""Code bytes scanned per second, as a fraction of the memory bandwidth.
 
-Source: derived from Faiss, benchs/README.md: SIFT1B on one Titan X, 64 probes, 0.353 s
-for 10,000 queries.
+Source: derived from Faiss, benchs/README.md: SIFT1B on one Titan X, 64 probes, 0.353 s for 10,000
+queries.
 """
 
 _BYTES_PER_NEIGHBOR: Bytes = 12.0  # an fp32 distance and an int64 id
@@ -142,12 +142,9 @@ def predict_search(
     )
     scan_rate = search.scan_rate or SCAN_EFFICIENCY * device.memory_bandwidth
     pass_fraction = 1.0 if search.passing is None else search.passing
+    codes_per_shard = codes_per_query / plan.num_shards
     query_scan_time = scan_time(
-        search.code_bytes,
-        codes_per_query / plan.num_shards,
-        search.probes,
-        pass_fraction,
-        scan_rate,
+        search.code_bytes, codes_per_shard, search.probes, pass_fraction, scan_rate
     )
     breakdown = SimilaritySearchBreakdown(
         cells_s=_cell_search_time(search, num_queries, device, profile),

@@ -95,13 +95,8 @@ def user_cache_dir() -> Path:
         "darwin": home / "Library" / "Caches",
         "win32": Path(os.environ.get("LOCALAPPDATA", home / "AppData" / "Local")),
     }
-    xdg_cache_home = os.environ.get("XDG_CACHE_HOME")
-    base_dir = (
-        Path(xdg_cache_home)
-        if xdg_cache_home
-        else platform_defaults.get(sys.platform, home / ".cache")
-    )
-    return base_dir / "rehearsal"
+    default_dir = platform_defaults.get(sys.platform, home / ".cache")
+    return Path(os.environ.get("XDG_CACHE_HOME") or default_dir) / "rehearsal"
 
 
 @cache
@@ -116,6 +111,6 @@ def code_version() -> str:
                 if not file_name.endswith(".pyc"):
                     path = f"{directory}{os.sep}{file_name}"  # a Path costs as much as the read
                     digest.update(f"{path.removeprefix(root)}\n".encode())
-                    with open(path, "rb", buffering=0) as file:  # noqa: PTH123 - same
+                    with open(path, "rb", buffering=0) as file:  # noqa: PTH123
                         digest.update(file.read())
     return digest.hexdigest()[:16]

@@ -125,10 +125,8 @@ def _from_cache_entry(request: PointRequest, entry: Mapping[str, Any]) -> SweepP
             plan = plan.with_micro_batches(entry["micro"])
     metrics = None
     if stored_metrics := entry["measures"]:
-        breakdown, interval = (
-            Breakdown(**stored_metrics["breakdown"]),
-            tuple(stored_metrics["interval_s"]),
-        )
+        breakdown = Breakdown(**stored_metrics["breakdown"])
+        interval = tuple(stored_metrics["interval_s"])
         metrics = PointMetrics(**{**stored_metrics, "breakdown": breakdown, "interval_s": interval})
     return SweepPoint(
         settings=request.settings,

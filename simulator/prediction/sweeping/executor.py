@@ -140,11 +140,8 @@ class SweepExecutor:
         for round_start in range(0, len(chunks), chunks_per_round):
             with parallel_config(n_jobs=-1, **backend.joblib_options):
                 parallel = Parallel(return_as=return_as, batch_size=1)
-            calls = (
-                delayed(_run_chunk)(function, chunk)
-                for chunk in chunks[round_start : round_start + chunks_per_round]
-            )
-            chunk_results = parallel(calls)
+            round_chunks = chunks[round_start : round_start + chunks_per_round]
+            chunk_results = parallel(delayed(_run_chunk)(function, chunk) for chunk in round_chunks)
             try:
                 for results in chunk_results:
                     yield from results
@@ -157,10 +154,8 @@ class SweepExecutor:
         if not self._num_serial_tasks:
             return min(balanced_size, _MAX_CHUNK_SIZE) if self._has_address else 1
         time_per_task = self._serial_time / self._num_serial_tasks
-        return max(
-            1,
-            min(balanced_size, int(_TARGET_CHUNK_TIME / max(time_per_task, 1e-6)), _MAX_CHUNK_SIZE),
-        )
+        target_size = int(_TARGET_CHUNK_TIME / max(time_per_task, 1e-6))
+        return max(1, min(balanced_size, target_size, _MAX_CHUNK_SIZE))
 
 
 def _cancel_pending(chunk_results: Any) -> None:

@@ -143,8 +143,3 @@ def format_settings(settings: Mapping[str, Any]) -> str:
     """Format settings as `nodes = 8, micro = 2`."""
     names = short_names(tuple(settings))
     return ", ".join(f"{names[key]} = {value}" for key, value in settings.items())
-
-
-def format_device_count(num_devices: int) -> str:
-    """Format a count as `1 device` or `1,024 devices`."""
-    return f"{num_devices:,} device{'s' * (num_devices != 1)}"

@@ -1,11 +1,11 @@
 """Elastic averaging SGD: workers move towards a centre, or towards each other.
 
-Every tau steps, a worker waits for its last push and pulls the centre c. It computes d = alpha (x -
-c), sets x = x - d, and pushes d while it continues. The servers add d to the centre on arrival.
-With prefetch q, the centre is requested q steps before it is used.
+Every tau steps, a worker waits for its last push and pulls the centre c. It computes
+d = alpha (x - c), sets x = x - d, and pushes d while it continues. The servers add d to the centre
+on arrival. With prefetch q, the centre is requested q steps before it is used.
 
-Without servers, a worker pulls the current parameters c of all its neighbours and sets x = x -
-alpha sum (x - c).
+Without servers, a worker pulls the current parameters c of all its neighbours and sets
+x = x - alpha sum (x - c).
 
 Source: Zhang, Choromanska and LeCun, arXiv:1412.6651, and the authors' code.
 """
@@ -83,8 +83,7 @@ class ElasticAveragingScheme(ParameterServerScheme):
     def _worker_loop(
         self, run: RunSimulation, centre: ElasticCentre, worker: SimulatedWorker
     ) -> SimProcess:
-        start_process, pushed = run.env.process, run.env.event()
-        pushed.succeed()
+        start_process, pushed = run.env.process, run.env.event().succeed()
         pulled = start_process(_pull_after_push(centre, worker, pushed))
         while True:
             run.end_period(worker)
@@ -165,13 +164,10 @@ class NeighborCentre:
         self._update_counts = [0] * num_workers
         self._links: NeighborLinks | None = None
         if num_workers > 1:
-            max_connection_rate = connection_bandwidth(
-                context.inter_worker_cluster.network, context.profile
-            )
-            num_nodes, rate = (
-                num_workers // context.workers_per_port,
-                worker_port_bandwidth(context),
-            )
+            link = context.inter_worker_cluster.network
+            max_connection_rate = connection_bandwidth(link, context.profile)
+            num_nodes = num_workers // context.workers_per_port
+            rate = worker_port_bandwidth(context)
             ports = NodePorts(num_nodes, rate, max_connection_rate * context.nodes_per_worker)
             network = context.node_links or ports
             messages = neighbor_messages(context, self._graph)
@@ -202,8 +198,7 @@ class NeighborCentre:
         """Count a worker's update, which its neighbours see at their next pull."""
         worker.record_staleness(self._version(worker.index) - pulled_version)
         self._update_counts[worker.index] += 1
-        updated = self._run.env.event()
-        return updated.succeed()
+        return self._run.env.event().succeed()
 
     def _version(self, worker_index: int) -> int:
         return sum(self._update_counts[neighbor] for neighbor in self._graph[worker_index])

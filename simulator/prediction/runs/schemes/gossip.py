@@ -3,8 +3,8 @@
 * D-PSGD: after each step, a worker sends x to all neighbours and averages with theirs.
 * SGP: after each step, it sends half of x to one neighbour and adds what it receives. With
   prefetch, both start with the step, and the gradient is added at its end.
-* AD-PSGD: a background process repeatedly swaps copies c of x with one neighbour and sets x +=
-  (theirs - c) / 2, which keeps the updates made in the meantime.
+* AD-PSGD: a background process repeatedly swaps copies c of x with one neighbour and sets
+  x += (theirs - c) / 2, which keeps the updates made in the meantime.
 
 On a topology graph, all messages that a worker receives in one exchange progress together.
 
@@ -139,9 +139,7 @@ class GossipExchanges:
         self._env, self._context = env, context
         self._links: NeighborLinks | None = None
         if context.node_links is None:
-            self._exchange_times = [
-                _exchange_times(context, round_senders) for round_senders in rounds
-            ]
+            self._exchange_times = [_exchange_times(context, senders) for senders in rounds]
             return
         senders = [peers for round_senders in rounds for peers in round_senders]
         messages = neighbor_messages(context, senders)
@@ -166,20 +164,17 @@ def neighbor_transfers(
     if len(worker_rates) == 1:
         return ()
     # On idle links a message has the port of its node to itself.
-    size, time = (
-        context.parameter_bytes,
-        parameter_message_time(context, 1 / context.workers_per_port),
-    )
+    size = context.parameter_bytes
+    time = parameter_message_time(context, 1 / context.workers_per_port)
     if context.inter_worker_cluster.num_nodes == 1:
         time = parameter_message_time(context)
     if context.node_links is not None:
         rounds = [[peers[:1] for peers in build_gossip_graph(context)]]
-        time = uncontended_time(
-            context,
-            lambda run, receiver: GossipExchanges(run.env, context, rounds).receive(
-                0, receiver.index
-            ),
-        )
+
+        def receive(run: RunSimulation, receiver: SimulatedWorker) -> SimProcess:
+            return GossipExchanges(run.env, context, rounds).receive(0, receiver.index)
+
+        time = uncontended_time(context, receive)
     return (WorkerTransfer("parameter", op, 2, size, mean_receive_rate(worker_rates, size), time),)
 
 
@@ -213,14 +208,11 @@ def _exchange_times(context: RunContext, senders: NeighborLists) -> list[Seconds
             [max(egress_by_node[node], ingress_by_node[local_node]) for node in remote_nodes],
             default=0,
         )
-        fabric_time_per_byte = max_concurrent / nic_bandwidth(
-            context.inter_worker_cluster.fabric, context.profile
-        )
+        fabric_rate = nic_bandwidth(context.inter_worker_cluster.fabric, context.profile)
         connection_time_per_byte = 1 / _worker_connection_rate(context) if remote_nodes else 0.0
+        nic_time_per_byte = max_node_messages / node_bandwidth(context)
         time_per_byte = max(
-            fabric_time_per_byte,
-            max_node_messages / node_bandwidth(context),
-            connection_time_per_byte,
+            max_concurrent / fabric_rate, nic_time_per_byte, connection_time_per_byte
         )
         times.append(time_per_byte * context.parameter_bytes + message_latency(context))
     return times
@@ -266,11 +258,8 @@ class StepCounter:
     def finish(self, worker_index: int) -> None:
         """Record that a worker has completed a step."""
         self._completed[worker_index] += 1
-        event, self._next_step_events[worker_index] = (
-            self._next_step_events[worker_index],
-            self._env.event(),
-        )
-        event.succeed()
+        self._next_step_events[worker_index].succeed()
+        self._next_step_events[worker_index] = self._env.event()
 
     def completed(self, worker_index: int) -> int:
         """Return the number of steps that a worker has completed."""
@@ -314,7 +303,7 @@ class BackgroundAverager:
             self._links = NeighborLinks(env, context.node_links, messages, len(pairs))
         for worker_index, peers in even_neighbors.items():
             if peers:
-                rng = Random(f"{context.seed} {worker_index}")  # noqa: S311 - no secret
+                rng = Random(f"{context.seed} {worker_index}")  # noqa: S311 - not cryptographic
                 env.process(self._exchange_loop(worker_index, peers, rng))
 
     def _swap(self, pair: tuple[int, int]) -> SimProcess:

@@ -152,16 +152,10 @@ def contended_lines_per_step(context: RunContext) -> Count:
     num_threads = context.workers.num_workers
     weights_per_line = _CACHE_LINE_BYTES / get_dtype_bytes(context.plan.training.precision)
     samples_per_thread = context.plan.batch.global_ / num_threads
-    touched_fraction: float = 1 - (1 - context.sync.support) ** (
-        weights_per_line * samples_per_thread
-    )
-    return (
-        (num_threads - 1)
-        / num_threads
-        * context.num_parameters
-        / weights_per_line
-        * touched_fraction
-    )
+    accesses_per_line = weights_per_line * samples_per_thread
+    touched_fraction: float = 1 - (1 - context.sync.support) ** accesses_per_line
+    foreign_fraction = (num_threads - 1) / num_threads
+    return foreign_fraction * context.num_parameters / weights_per_line * touched_fraction
 
 
 def mean_line_transfer_time(num_threads: int, num_sockets: int) -> Seconds:
@@ -172,7 +166,6 @@ def mean_line_transfer_time(num_threads: int, num_sockets: int) -> Seconds:
     if num_threads == 1:
         return 0.0
     same_socket_peers = num_threads / num_sockets - 1
-    return (
-        same_socket_peers * _SAME_SOCKET_LINE_TIME
-        + (num_threads - 1 - same_socket_peers) * _CROSS_SOCKET_LINE_TIME
-    ) / (num_threads - 1)
+    same_socket_time = same_socket_peers * _SAME_SOCKET_LINE_TIME
+    cross_socket_time = (num_threads - 1 - same_socket_peers) * _CROSS_SOCKET_LINE_TIME
+    return (same_socket_time + cross_socket_time) / (num_threads - 1)

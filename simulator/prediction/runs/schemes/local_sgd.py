@@ -70,11 +70,7 @@ class LocalSgdScheme(SchemeTiming):
 
     def __init__(self, context: RunContext) -> None:
         """Estimate the cost of averaging each chunk."""
-        sync, num_fragments, chunks = (
-            context.sync,
-            context.sync.fragments,
-            get_parameter_chunks(context),
-        )
+        sync, chunks = context.sync, get_parameter_chunks(context)
         super().__init__(context)
         self._chunks = chunks
         self._global_averaging = ParameterAveraging(context, WorkerAllReduce(context), chunks)
@@ -83,20 +79,12 @@ class LocalSgdScheme(SchemeTiming):
             self._group_averaging = ParameterAveraging(
                 context, WorkerAllReduce(context, within_groups=True), chunks
             )
-        global_period_steps, synchronous_fraction = (
-            sync.period * sync.global_period,
-            sync.synchronous_share,
-        )
-        num_global_averages = (
-            global_period_steps * synchronous_fraction + 1 - synchronous_fraction
-        )  # per global period
-        self.steps_per_update = (
-            global_period_steps * context.workers.num_workers / num_global_averages
-        )
+        cycle_steps, synchronous_fraction = sync.period * sync.global_period, sync.synchronous_share
+        averages_per_cycle = cycle_steps * synchronous_fraction + 1 - synchronous_fraction
+        self.steps_per_update = cycle_steps * context.workers.num_workers / averages_per_cycle
         copies = 2 if sync.spec.has_outer_step else 1  # outer parameters and momentum
-        self.buffer_bytes: Bytes = (
-            copies * context.parameter_bytes * context.shard_fraction / num_fragments
-        )
+        buffer_bytes = copies * context.parameter_bytes * context.shard_fraction
+        self.buffer_bytes: Bytes = buffer_bytes / sync.fragments
 
     @override
     def simulate(self) -> RunSimulation:
@@ -138,17 +126,13 @@ class LocalSgdScheme(SchemeTiming):
         self, worker_rates: Sequence[WorkerRates]
     ) -> Iterator[tuple[ParameterAveraging, PerSecond]]:
         """Yield the global and the group averaging, each with its rate per worker."""
-        sync, total_steps_per_s = (
-            self._context.sync,
-            sum(worker_rate.steps_per_s for worker_rate in worker_rates),
-        )
+        sync = self._context.sync
+        total_steps_per_s = sum(worker_rate.steps_per_s for worker_rate in worker_rates)
         yield self._global_averaging, total_steps_per_s / self.steps_per_update
         if sync.global_period > 1:
             local_steps_per_s = (1 - sync.synchronous_share) * total_steps_per_s / len(worker_rates)
-            yield (
-                self._group_averaging,
-                local_steps_per_s / sync.period * (1 - 1 / sync.global_period),
-            )
+            group_rate = local_steps_per_s / sync.period * (1 - 1 / sync.global_period)
+            yield self._group_averaging, group_rate
 
     def _simulate_phase(self, period: int, periods_per_global: int) -> RunSimulation:
         """Simulate workers that average every `period` steps.
@@ -160,19 +144,16 @@ class LocalSgdScheme(SchemeTiming):
         schedule = build_averaging_schedule(
             period, sync.fragments, sync.overlap_steps, self._chunks
         )
-        global_averagers, group_size = (
-            self._global_averaging.create_averagers(run.env),
-            self._group_averaging.group_size,
-        )
+        global_averagers = self._global_averaging.create_averagers(run.env)
+        group_size = self._group_averaging.group_size
         group_averagers = [
             self._group_averaging.create_averagers(run.env)
             for _ in range(self._context.workers.num_workers // group_size)
         ]
 
         def worker_loop(worker: SimulatedWorker) -> SimProcess:
-            averagers_by_period = [group_averagers[worker.index // group_size]] * (
-                periods_per_global - 1
-            ) + [global_averagers]
+            own_group = group_averagers[worker.index // group_size]
+            averagers_by_period = [own_group] * (periods_per_global - 1) + [global_averagers]
             return _worker_loop(run, period, schedule, averagers_by_period, worker)
 
         run.run_workers(worker_loop, stagger=False)

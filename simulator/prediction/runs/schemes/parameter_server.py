@@ -46,13 +46,8 @@ class ParameterServerScheme(SchemeTiming):
 
         def make_servers(run: RunSimulation) -> ParameterServers:
             # If the workers run the optimizer, the servers only add their updates.
-            servers_run_optimizer = not self.has_optimizer
-            return ParameterServers(
-                run.env,
-                context,
-                has_optimizer=servers_run_optimizer,
-                payload=PushPayload(push_bytes),
-            )
+            has_optimizer, payload = not self.has_optimizer, PushPayload(push_bytes)
+            return ParameterServers(run.env, context, has_optimizer=has_optimizer, payload=payload)
 
         push_time = mean_server_transfer_time(
             context,
@@ -64,23 +59,12 @@ class ParameterServerScheme(SchemeTiming):
             lambda run, worker: make_servers(run).pull(worker),
             [rates.received_bytes_per_s for rates in worker_rates],
         )
+        push_rate = mean_send_rate(worker_rates, push_bytes)
+        pull_rate = mean_receive_rate(worker_rates, pull_bytes)
+        name = self.push_payload_name
         return (
-            WorkerTransfer(
-                self.push_payload_name,
-                "push",
-                num_workers,
-                push_bytes,
-                mean_send_rate(worker_rates, push_bytes),
-                push_time,
-            ),
-            WorkerTransfer(
-                "parameter",
-                "pull",
-                num_workers,
-                pull_bytes,
-                mean_receive_rate(worker_rates, pull_bytes),
-                pull_time,
-            ),
+            WorkerTransfer(name, "push", num_workers, push_bytes, push_rate, push_time),
+            WorkerTransfer("parameter", "pull", num_workers, pull_bytes, pull_rate, pull_time),
         )
 
     def _count_pulls_and_pushes(self) -> tuple[int, int]:

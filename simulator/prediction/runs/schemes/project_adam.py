@@ -167,14 +167,10 @@ def server_gemm_time(context: RunContext, num_images: Count) -> Seconds:
     peak = cpu.peak["fp32"]
     device_rates = DeviceRates(cpu, load_profile(cpu.profile), peak, peak)
     shard = ShardSpec(samples=num_images, dtype_bytes=_FP32_BYTES, grad_dtype_bytes=_FP32_BYTES)
-    gemms = (
-        kernel
-        for layer in _fully_connected_layers(context)
-        for kernel in layer.backward_weight(shard)
-    )
-    return sum(
-        analytical_kernel_time(kernel, device_rates) for kernel in gemms
-    ) / effective_server_count(context)
+    layers = _fully_connected_layers(context)
+    gemms = (kernel for layer in layers for kernel in layer.backward_weight(shard))
+    total_time = sum(analytical_kernel_time(kernel, device_rates) for kernel in gemms)
+    return total_time / effective_server_count(context)
 
 
 def _fully_connected_layers(context: RunContext) -> list[Linear]:

@@ -72,6 +72,7 @@ class SandblasterScheme(ParameterServerScheme):
         worker: SimulatedWorker,
     ) -> SimProcess:
         n_push = self._context.sync.n_push
+        push = partial(_push_in_background, run, servers, coordinator, worker)
         while True:
             run.end_period(worker)
             batch, num_accumulated = coordinator.batch, 0
@@ -88,14 +89,10 @@ class SandblasterScheme(ParameterServerScheme):
                 run.record_event("push", worker.index)
                 num_accumulated += 1
                 if num_accumulated == n_push:
-                    run.env.process(
-                        _push_in_background(run, servers, coordinator, worker, num_accumulated)
-                    )
+                    run.env.process(push(num_accumulated))
                     num_accumulated = 0
             if num_accumulated:
-                run.env.process(
-                    _push_in_background(run, servers, coordinator, worker, num_accumulated)
-                )
+                run.env.process(push(num_accumulated))
             wait_start = run.env.now
             yield batch.done
             worker.record_wait(wait_start)
@@ -180,6 +177,5 @@ def sharded_optimizer_time(context: RunContext) -> Seconds:
     link = cluster.fabric if is_single_node(context) else cluster.network
     num_commands = 2 * training.history + 3 if training.optimizer == "lbfgs" else 1
     latency = get_link_fit(link, context.profile).transfer
-    return (
-        host_reduce_time(shard_bytes, 0, server_memory_rate(context)) + 2 * latency * num_commands
-    )
+    update_time = host_reduce_time(shard_bytes, 0, server_memory_rate(context))
+    return update_time + 2 * latency * num_commands
