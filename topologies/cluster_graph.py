@@ -56,7 +56,7 @@ class ClusterGraph:
     bandwidth: FloatArray = field(init=False)
     representative: IntArray = field(init=False, repr=False)
     # Rows: all pairs of endpoints, then device to NICs, then NICs to device.
-    _inside: Routes = field(init=False)
+    _intra_node_routes: Routes = field(init=False)
 
     def __post_init__(self) -> None:
         """Compute the intra-node routes once for all nodes."""
@@ -78,7 +78,7 @@ class ClusterGraph:
             "num_nodes": num_nodes,
             "bandwidth": bandwidth,
             "representative": np.append(self.inter_node.representative, intra_links),
-            "_inside": concat_routes([intra_routes, *nic_routes]),
+            "_intra_node_routes": concat_routes([intra_routes, *nic_routes]),
         }
         for name, value in derived.items():
             object.__setattr__(self, name, value)
@@ -136,7 +136,7 @@ class ClusterGraph:
         # Each route has three segments: the network, the lower node, the higher node. This order
         # keeps its links ascending.
         rows, link_offset = np.zeros((2, len(endpoints), 3), np.int64)
-        rows[:, 0] = len(self._inside.latency) + host_pair_index
+        rows[:, 0] = len(self._intra_node_routes.latency) + host_pair_index
         rows[:, 1:] = num_node_endpoints * num_node_endpoints + device + (0, num_devices)
         link_offset[:, 1:] = self.inter_node.network.num_links + node * self.node.network.num_links
         is_descending, is_same_node = node[:, 0] > node[:, 1], node[:, 0] == node[:, 1]
@@ -146,7 +146,7 @@ class ClusterGraph:
             device[is_same_node, 0] * num_node_endpoints + device[is_same_node, 1]
         )
         rows[is_same_node, 2] = 0  # from device 0 to itself: no link
-        segments = concat_routes([self._inside, inter_routes]).select(rows.ravel())
+        segments = concat_routes([self._intra_node_routes, inter_routes]).select(rows.ravel())
         link = segments.link + np.repeat(link_offset.ravel(), np.diff(segments.offsets))
         segment_latency = segments.latency.reshape(-1, 3)
         # Add the two nodes first, so that rounding does not depend on the direction.

@@ -66,7 +66,7 @@ def _message_overlap_fraction(timeline: Timeline) -> Ratio:
     Sharing links would delay each of two overlapping messages by at most that time.
     """
     overlap = 0.0
-    for activity in timeline.busy:
+    for activity in timeline.activity:
         latest_end = 0.0
         for start, end in sorted(activity.comm_spans):
             overlap += max(min(end, latest_end) - start, 0.0)

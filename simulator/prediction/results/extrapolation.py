@@ -100,11 +100,11 @@ def extrapolate_long_step(
     step_time = short_timeline.step_time + steady.extra_rounds * steady.round_time
     eager_fields = {
         "roles": short_timeline.roles,
-        "begins": short_timeline.begins,
+        "start_times": short_timeline.start_times,
         "step_time": step_time,
     }
     run_full = compute_once(lambda: run_job(job))
-    lazy_names = ("spans", "busy")
+    lazy_names = ("spans", "activity")
     full_timeline = LazyTimeline.made(
         eager_fields, {name: partial(_get_timeline_field, run_full, name) for name in lazy_names}
     )

@@ -165,7 +165,9 @@ def compute_message_stats(job: Job, timeline: Timeline) -> tuple[list[MessageSta
     for span in timeline.spans:
         spans_by_rank[span.rank].append(span)
     weights = [sim_rank.multiplicity for sim_rank in timeline.roles]
-    for rank, (spans, step_start) in enumerate(zip(spans_by_rank, timeline.begins, strict=True)):
+    for rank, (spans, step_start) in enumerate(
+        zip(spans_by_rank, timeline.start_times, strict=True)
+    ):
         weight = weights[rank]
         num_devices += weight
         for span in spans:

@@ -97,8 +97,13 @@ def compute_breakdowns(timeline: Timeline, windows: Sequence[TimeWindow]) -> lis
         windows: One time window per rank, from the end of a kernel to the end of another.
     """
     totals = [[0.0] * 6 for _ in range(2 if windows else 1)]
-    for rank, (sim_rank, activity) in enumerate(zip(timeline.roles, timeline.busy, strict=True)):
-        start, comm_intervals = timeline.begins[rank], _merge_intervals(sorted(activity.comm_spans))
+    for rank, (sim_rank, activity) in enumerate(
+        zip(timeline.roles, timeline.activity, strict=True)
+    ):
+        start, comm_intervals = (
+            timeline.start_times[rank],
+            _merge_intervals(sorted(activity.comm_spans)),
+        )
         end = start + timeline.step_time
         rank_components = [_rank_breakdown(activity.compute_spans, comm_intervals, start, end)]
         if windows:

@@ -60,16 +60,16 @@ class Timeline:
         spans: One per op and rank.
         step_time: End of the last span. If consecutive steps overlap, the longest time of any rank
             from its first span to its last.
-        begins: Start time of the step on each rank.
+        start_times: Start time of the step on each rank.
     """
 
     roles: tuple[SimulatedRank, ...]
     spans: tuple[Span, ...]
     step_time: Seconds
-    begins: tuple[Seconds, ...]
+    start_times: tuple[Seconds, ...]
 
     @property
-    def busy(self) -> list[RankActivity]:
+    def activity(self) -> list[RankActivity]:
         """The compute and communication activity of each rank."""
         return _activity_from_spans(self)
 
@@ -87,7 +87,7 @@ def _activity_from_spans(timeline: Timeline) -> list[RankActivity]:
 class LazyTimeline(LazyFields, Timeline):
     """A timeline whose spans are built on first access."""
 
-    __slots__ = ("_unread", "busy")
+    __slots__ = ("_unread", "activity")
 
 
 def build_timeline(job: Job, times: OpTimes) -> Timeline:
@@ -95,14 +95,14 @@ def build_timeline(job: Job, times: OpTimes) -> Timeline:
     eager_fields = {
         "roles": job.workload.sim_ranks,
         "step_time": step_time(job, times),
-        "begins": step_start_times(job, times),
+        "start_times": step_start_times(job, times),
     }
     has_contention = bool(times.network_time or times.overlap_delay or times.contention_delay)
     return LazyTimeline.made(
         eager_fields,
         {
             "spans": lambda _: _build_spans(job, times),
-            "busy": lambda lazy_timeline: (
+            "activity": lambda lazy_timeline: (
                 _activity_from_spans(lazy_timeline)
                 if has_contention
                 else _activity_from_times(job, times)
