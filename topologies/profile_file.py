@@ -102,6 +102,7 @@ def parse_profile_keys(text: str) -> ProfileKeys:
             f"it has format version {version}; this release reads version {PROFILE_FORMAT_VERSION}"
         )
         raise InvalidKeysError([KeyIssue(("format",), problem)])
+    # Files without a version predate the strict schema.
     return validate_section(ProfileKeys, tables, ignore_unknown=version is None)
 
 

@@ -82,6 +82,7 @@ def read_bytes(path: Path, max_size: str) -> bytes:
     pinned = _PINNED_FILES.get(path.absolute())
     try:
         with path.open("rb") as file:
+            # One extra byte reveals an oversized file without reading all of it.
             content = file.read(max_bytes + 1)
     except FileNotFoundError:
         if pinned is None or _IGNORE_PINNED.get():

@@ -176,6 +176,7 @@ _AMBIGUOUS_UNITS = {
 _NUMBER_PATTERN = r"[+-]?(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][+-]?[0-9]+)?"
 _QUANTITY_PATTERN = re.compile(rf"({_NUMBER_PATTERN})\s*(.*)")
 _NOT_FINITE_PATTERN = re.compile(r"[+-]?(?:nan|inf|infinity)\b.*", re.IGNORECASE)
+# Without traps, an overflow gives infinity, which `parse_quantity` reports itself.
 _DECIMAL_CONTEXT = Context(prec=60, traps=[])
 
 
@@ -332,6 +333,7 @@ def _format_in_units(value: float, symbols: tuple[str, ...], digits: int) -> str
     rounding = Context(prec=digits)
     number, symbol = Decimal(0), ""
     for symbol in symbols:  # stops at the last one, however large the number
+        # Round before comparing, so that 999.9 B becomes 1.00 kB.
         number = rounding.divide(Decimal(value), _UNITS[symbol][1])
         if number.adjusted() < 3:
             break

@@ -121,5 +121,6 @@ def _grid_edges(sizes: tuple[int, ...], *, wraps: bool) -> tuple[IntArray, IntAr
     stride = len(host) // np.cumprod(size)
     is_last = host // stride % size == size - 1
     neighbor = host + np.where(is_last, 1 - size, 1) * stride
+    # In a dimension of size 2, the wraparound cable would duplicate the direct one.
     has_edge = ~is_last | (wraps & (size > 2))
     return np.broadcast_to(host, neighbor.shape)[has_edge], neighbor[has_edge]

@@ -22,6 +22,7 @@ def ecmp_index(num_next_hops: int | IntArray, hash_inputs: tuple[int | IntArray,
 
 
 def _splitmix64(value: NDArray[np.uint64]) -> NDArray[np.uint64]:
+    # The sums and products are meant to wrap around modulo 2^64.
     value = value + np.uint64(0x9E3779B97F4A7C15)
     value = (value ^ (value >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     value = (value ^ (value >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)

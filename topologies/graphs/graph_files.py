@@ -126,6 +126,7 @@ def _graph_to_network(
     for node, kind in kinds.items():
         if kind not in _NODE_KINDS:
             raise GraphError(f"node {node!r}: kind {kind!r} is not host or switch")
+    # The sort is stable: hosts come first and keep their order in the file.
     order = sorted(kinds, key=lambda node: _NODE_KINDS.index(kinds[node]))
     node_index = {node: index for index, node in enumerate(order)}
     cables = []
@@ -192,6 +193,7 @@ def _build_from_directed_links(
         name, num_hosts, forward_links, num_switches=num_switches, labels=labels
     )
     bandwidth, latency = network.bandwidth.copy(), network.latency.copy()
+    # The odd links are the reverse directions.
     bandwidth[1::2] = [reverse.bandwidth for _, reverse in pairs]
     latency[1::2] = [reverse.latency for _, reverse in pairs]
     return replace(network, bandwidth=bandwidth, latency=latency)

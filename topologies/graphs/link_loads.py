@@ -46,6 +46,7 @@ def compute_link_loads(
             batch = slice(start, start + _MAX_PAIRS_PER_BATCH)
             routes = routed_network.routes(endpoints[batch], bundled=True)
             loads += routes.link_loads(amounts[batch], len(loads))
+        # Only representatives were routed. Copy their load to the rest of each bundle.
         return loads[routed_network.representative]
     is_up_down = routed_network.paths == "up-down"
     graph = build_state_graph(network, up_down=is_up_down)

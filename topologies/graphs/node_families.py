@@ -46,6 +46,7 @@ def switched_node(  # noqa: PLR0913 - the arguments are plan keys
             attach to the devices' switch.
     """
     endpoints = NodeEndpoints(devices, adapters, adapter_bandwidth)
+    # `NvlinkDomainGraph` relies on cable d connecting device d to the switch.
     fabric_switch = devices + adapters
     fabric = [Cable(device, fabric_switch, bandwidth, latency) for device in range(devices)]
     tree = None

@@ -68,6 +68,7 @@ def walk_routes(
         else:
             if spread == "one":
                 latency = graph.latency[edge] + distances.latency[successor]
+                # Rounding makes sums of the same latencies in a different order tie.
                 chosen = choose_lowest_latency(group_index, np.round(latency, 15), graph.link[edge])
             else:
                 hash_inputs = (seed, sender[pair], receiver[pair], graph.node[state])
@@ -76,6 +77,7 @@ def walk_routes(
                 )
             edge = edge[chosen]
         steps.append((pair, graph.link[edge], fraction))
+        # Merge the paths of a pair that meet again, or their number grows exponentially.
         key = pair * graph.num_states + graph.target[edge]
         unique_keys, inverse = np.unique(key, return_inverse=True)
         fraction = segment_sum(inverse, fraction, len(unique_keys))

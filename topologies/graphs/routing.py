@@ -179,6 +179,7 @@ def _reroute_around_failures(
             offsets, new_routes.link[keep], new_routes.fraction[keep], new_routes.latency
         )
     changed = np.concatenate([*rerouted, np.flatnonzero(needs_reroute)])
+    # The new routes follow the original ones in the concatenated table.
     row = np.arange(len(endpoints))
     row[changed] = len(endpoints) + np.arange(len(changed))
     return concat_routes([*tables, new_routes]).select(row)
@@ -306,6 +307,7 @@ def _routes_from_search(  # noqa: PLR0913 - as in `compute_routes`
     sender, receiver = endpoints[remote].T
     start, end = state[sender], state[receiver + up_down * network.num_nodes]
     if spread == "hashed":
+        # The hash depends on the hosts, so no two pairs can share a route.
         unique_index = inverse = np.arange(len(remote))
     else:  # pairs between the same two switches take the same paths
         key = start * graph.num_states + end

@@ -167,6 +167,7 @@ def _choose_candidates(
     if selection.spread == "one":
         latency = graph.latency[candidates.edge] + candidates.remaining_latency
         link = graph.link[candidates.edge]
+        # Round exactly as `walk_routes` does, so that both break ties alike.
         return choose_lowest_latency(group_index, np.round(latency, 15), link)
     pair = candidates.pair[is_group_start]
     endpoints = selection.sender[pair], selection.receiver[pair]

@@ -92,6 +92,7 @@ def clos(  # noqa: PLR0913 - the arguments are plan keys
     host = np.arange(num_hosts)
     cables = [CableArray(host, num_hosts + host // hosts_per_leaf, bandwidth, latency)]
     core = first_core + np.arange(num_cores).reshape(spines_per_pod, cores_per_spine)
+    # `ClosLayout` computes link indices from this order of cables.
     for pod in range(pods):
         leaf = num_hosts + pod * leaves_per_pod + np.arange(leaves_per_pod)
         spine = first_spine + pod * spines_per_pod + np.arange(spines_per_pod)
@@ -183,6 +184,7 @@ def rail_optimized(  # noqa: PLR0913 - the arguments are plan keys
     )
     leaf = np.arange(first_leaf, first_spine)[:, None]
     bandwidths, latencies = (fabric_bandwidth, bandwidth), (fabric_latency, latency)
+    # `RailLayout` and `NvlinkDomainGraph` compute link indices from this order of cables.
     cables = [
         CableArray(host[:, None], host_switches, bandwidths, latencies),
         CableArray(leaf, first_spine + np.arange(spines), uplink_bandwidth, latency),

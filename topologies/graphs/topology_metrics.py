@@ -220,6 +220,7 @@ def _min_cut_bandwidth(network: Network, in_half: BoolArray) -> BytesPerSecond:
     shape = (network.num_nodes + 2,) * 2
     matrix = csr_array((capacity.astype(np.int32), (source, target)), shape=shape)
     residual = matrix - maximum_flow(matrix, super_source, super_sink).flow
+    # SciPy would treat the stored zeros of saturated links as edges.
     residual.eliminate_zeros()
     on_source_side = np.zeros(network.num_nodes + 2, bool)
     on_source_side[breadth_first_order(residual, super_source, return_predecessors=False)] = True

@@ -25,6 +25,7 @@ def load_node_topology(path: str) -> NodeTopology:
         raise NodeFileError("is not UTF-8 text") from None
     except OSError as error:
         raise NodeFileError(f"cannot be read: {error.strerror}") from None
+    # A `NodeFileError` is also a `ValueError`, but already has its own message.
     except NodeFileError:
         raise
     except ValueError as error:

@@ -122,6 +122,7 @@ def estimate_run_cost(plan: Plan, step_time: Seconds) -> RunCost:
         interval_text = format_duration(interval_steps * step_time + failure_model.checkpoint_pause)
         problem = f"failures occur every {mtbf_text}, but checkpoints are {interval_text} apart"
         raise Infeasible(f"the run never ends: {problem}")
+    # Spare nodes are billed, but `_total_energy` leaves them out.
     num_nodes = plan.cluster.nodes + run.spares
     device_hours = convert_to_unit(total_time, "h") * num_nodes * plan.cluster.devices_per_node
     price = mean_device_price(plan)
@@ -132,6 +133,7 @@ def estimate_run_cost(plan: Plan, step_time: Seconds) -> RunCost:
     energy = None if power is None else _total_energy(plan, power, total_time)
     carbon, carbon_source = _carbon_emissions(run, energy)
     num_workers = count_independent_workers(plan)
+    # Failures occur only while the job trains or saves, not during restarts or repairs.
     availability, mtbf = 1 - repair_wait_fraction(failure_model), failure_model.mtbf
     uptime_fraction = availability * mtbf / (mtbf + failure_model.restart_time)
     failure_rate: PerSecond = num_workers / failure_model.node_mtbf + 1 / failure_model.job_mtbf
@@ -170,6 +172,7 @@ def sample_run_duration(plan: Plan, step_time: Seconds, seed: int) -> Seconds:
     cost, failure_model = estimate_run_cost(plan, step_time), build_failure_model(plan)
     interval = cost.checkpoint_steps * step_time
     num_workers = min(cost.workers, _MAX_SAMPLED_WORKERS)
+    # Each pair of trial and worker gets a different seed.
     times = [
         simulate_failures(cost.training_s, interval, failure_model, seed * num_workers + worker)
         for worker in range(num_workers)

@@ -93,6 +93,7 @@ def repair_wait_fraction(failure_model: FailureModel) -> Ratio:
         return 0.0
     running_fraction: Ratio = failure_model.mtbf / (failure_model.mtbf + failure_model.restart_time)
     offered_load: Count = running_fraction * failure_model.repair_time / failure_model.node_mtbf
+    # Erlang B by recursion, because the closed form's factorials overflow.
     blocking_probability: Ratio = 1.0
     for num_in_repair in range(1, failure_model.num_spares + 2):
         blocked_load = offered_load * blocking_probability
@@ -121,6 +122,7 @@ def simulate_failures(
         time_to_finish = remaining + failure_model.checkpoint_pause * ceil(remaining / interval)
         if time_to_failure >= time_to_finish:
             return now + time_to_finish
+        # Only whole checkpoint intervals survive a failure.
         remaining -= time_to_failure // (interval + failure_model.checkpoint_pause) * interval
         now += time_to_failure
         if time_to_node_failure < time_to_job_failure and failure_model.repair_time:

@@ -67,6 +67,7 @@ def narrowing_factor(plan: Plan, sensitivities: Mapping[str, Ratio], runs: Calib
     `sensitivities` is the result of `compute_sensitivities` for the plan.
     """
     site_variance = sum(site_variances(sensitivities, runs).values())
+    # Only the most similar calibration run limits the model error.
     distance = min(_job_distance(plan, run) for run in runs.runs)
     model_variance = _MODEL_ERROR_STD**2 * (1 - exp(-distance / _CORRELATION_LENGTH))
     misfit_variance = _MISFIT_VARIANCE_FACTOR * runs.misfit**2

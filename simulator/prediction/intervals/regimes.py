@@ -41,6 +41,7 @@ def classify_regime(job: ScheduledPlan) -> Regime:
     """Return the first regime whose condition the job meets."""
     plan = job.plan
     is_hugging_face = (plan.training.library or "").startswith("hf-")
+    # The order matters: a job often meets several conditions.
     conditions: Mapping[Regime, bool] = {
         "unmeasured-device": not _has_measured_hardware(job),
         "launch-bound": _host_to_device_ratio(job) > _LAUNCH_BOUND_RATIO,

@@ -54,6 +54,7 @@ def compute_sensitivities(
     for name in _relevant_parameters(plan, profile):
         perturbed_value = base_values[name] * exp(layer_parameters()[name].between)
         perturbed_profile = profile_with_parameters(plan, base_values | {name: perturbed_value})
+        # Skip the costly prediction if the parameter changes no constant of the profile.
         if replace(perturbed_profile, parameters={}) != replace(profile, parameters={}):
             sensitivities[name] = log(timer(plan, perturbed_profile) / step_time)
     return step_time, {name: change for name, change in sensitivities.items() if change}

@@ -97,6 +97,7 @@ def extrapolate_long_step(
     short_timeline = build_timeline(steady.short_step.job, steady.short_step.times)
     lazy_schedule = {"schedule": lambda job: choose_schedule(job.plan, job.stages, job.cost_model)}
     job = _build_lazy_job(base, lazy_schedule, seed)
+    # `extra_rounds` counts from the longer short step, `num_extra_rounds` from the shorter.
     step_time = short_timeline.step_time + steady.extra_rounds * steady.round_time
     eager_fields = {
         "roles": short_timeline.roles,
@@ -153,6 +154,7 @@ def _compute_routed_fields(seed: int, names: Sequence[str], name: str, job: Job)
     """Lower and time a job on a graph, store all of `names`, and return `name`."""
     timed_job = lower_and_time(job, seed=seed)
     for field_name in names:
+        # One routing pass yields all these fields, so fill their slots together.
         object.__setattr__(job, field_name, getattr(timed_job, field_name))
     return getattr(timed_job, name)
 

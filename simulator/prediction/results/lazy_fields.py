@@ -49,6 +49,7 @@ class LazyFields:
 
     def __getattr__(self, name: str) -> Any:
         """Compute and store a lazy field. Python calls this only for empty slots."""
+        # Without the first test, a missing slot would recurse, as during unpickling.
         if name == "_unread" or name not in self._unread:
             raise AttributeError(name)
         with gc_disabled():

@@ -212,6 +212,7 @@ def _charge_compute_stream(
         if span.op.sequence in routed_traffic:
             _apportion_exposed_time(totals_by_kind, weight * span.communication, exposed_by_kind)
             continue
+        # What the blocking messages do not explain is the slowdown of overlapped kernels.
         slowdown_time += span.communication
         for kind, totals in totals_by_kind.items():
             exposed_by_kind[kind] += weight * totals.blocking_time
@@ -237,6 +238,7 @@ def _exposed_times(
     idle_intervals = find_idle_intervals(spans, step_start, step_end)
     charged_until, first_idle = step_start, 0
     for span in communication_spans(spans):
+        # Time that an earlier message already covers is not charged twice.
         start, charged_until = max(span.start, charged_until), max(span.end, charged_until)
         while first_idle < len(idle_intervals) and idle_intervals[first_idle][1] <= start:
             first_idle += 1
@@ -259,6 +261,7 @@ class _MessageClassifier:
         routed = job.routed
         self._routed_traffic = {} if routed is None else routed.traffic
         choices = () if routed is None else routed.builder.traffic_by_collective
+        # On a graph, the traffic builder chooses the algorithm, not the cost model.
         self._choice_by_collective = {choice.without_algorithm: choice for choice in choices}
 
     def totals_by_kind(self, sequence: KernelSequence) -> _TotalsByKind:

@@ -230,6 +230,7 @@ def count_calls(workload: Workload, dims: ParallelDims) -> CallCounts:
     for (sequence, rank), num_ops in op_counts.items():
         multiplicity = workload.sim_ranks[rank].multiplicity
         for item, count in messages_by_sequence[sequence]:
+            # A folded rank stands for several process groups, each of which makes the call.
             num_groups = max(1, multiplicity // group_sizes[item.axis])
             calls[item.pattern, item.axis, item.bytes_accessed] += num_ops * count * num_groups
     return calls

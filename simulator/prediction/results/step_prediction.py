@@ -146,6 +146,7 @@ def _extrapolate_breakdown(extrapolation: StepExtrapolation) -> Breakdown:
     if not window_breakdowns:
         return breakdown
     per_round = _add_nic_wait(window_breakdowns[0], extrapolation.tail_per_round)
+    # The breakdown is that of the longer step, which already has one extra round.
     num_rounds = extrapolation.num_extra_rounds - 1
     names = [field.name for field in fields(Breakdown)]
     return Breakdown(

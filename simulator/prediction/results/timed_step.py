@@ -55,6 +55,7 @@ def run_ops(job: Job, engine: Callable[[OpGraph], OpTimes] = longest_path) -> Si
     """
     graph = build_job_graph(job)
     times = engine(graph)
+    # An op that never ran has a negative end time.
     if min(times.end) < 0:
         raise_deadlock(job.workload, times.end)
     return SimulatedStep(job, graph, times)
@@ -95,5 +96,6 @@ def _add_stalls(step: JobTimeline, extrapolation: StepExtrapolation) -> TimedSte
     nic_stall = nic_wait_time(
         longer_job, step_timeline.step_time, shorter_job, max(extrapolation.num_extra_rounds - 1, 0)
     )
+    # The loader also prefetches during the NIC stall, so that stall comes first.
     input_wait = data_loader_wait(job.plan, step_timeline.step_time + nic_stall)
     return TimedStep(step, extrapolation, nic_stall, input_wait)

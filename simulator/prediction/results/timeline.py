@@ -147,6 +147,7 @@ def _build_spans(job: Job, times: OpTimes) -> tuple[Span, ...]:
     return tuple(
         Span(op, rank, ready, end, compute_time, comm_time + slowdowns.get(index, 0.0))
         for index, (op, ready, end) in enumerate(op_times)
+        # These one-element loops bind local names inside the generator.
         for compute, communication in (times_by_sequence[op.sequence],)
         for comm_time in (contended_times.get(index, communication),)
         for compute_time in (compute + times.contention_delay.get(index, 0.0),)

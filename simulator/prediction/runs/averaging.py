@@ -139,6 +139,7 @@ class ChunkAverager:
     def join(self) -> tuple[simpy.Event, simpy.Event]:
         """Return the events that all workers have joined and that the mean is ready."""
         arrived, done = self._barrier.arrive(), self._done
+        # Only the last worker to arrive sees the event triggered, so one all-reduce starts.
         if arrived.triggered:
             self._done = self._channel.env.event()
             self._channel.env.process(self._run_all_reduce(done))
@@ -196,6 +197,7 @@ class WorkerAllReduce:
         assert links is not None, "only a graph has links"
         group_bytes = (traffic.bytes_on_links() for traffic in self._group_traffic(size))
         bytes_per_link = reduce(add, group_bytes)
+        # Keep the inter-node links, which are numbered first.
         return bytes_per_link[: links.routed_network.network.num_links]
 
     @property

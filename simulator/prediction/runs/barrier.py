@@ -21,6 +21,7 @@ class Barrier:
         self._num_arrived += 1
         if self._num_arrived == self._num_workers:
             self._num_arrived = 0
+            # A SimPy event fires only once, so the next round needs a new one.
             self._released = self._env.event()
             event.succeed()
         return event

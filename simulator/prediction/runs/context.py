@@ -54,6 +54,7 @@ class RunContext:
     @cached_property
     def median_step(self) -> Prediction:
         """The local step of the worker with the median step time."""
+        # The lower median, so that the result is always the step of a real worker.
         by_time = sorted(self.worker_steps, key=lambda step: step.step_time_s)
         return by_time[(len(by_time) - 1) // 2]
 
@@ -81,6 +82,7 @@ class RunContext:
     def iter_step_times(self, worker_index: int) -> Iterator[Seconds]:
         """Return an endless iterator over a worker's step times."""
         cluster = self.plan.cluster
+        # One generator per worker keeps its step times independent of the order of events.
         return sample_step_times(
             self.worker_steps[worker_index],
             self._worker_slowdowns(worker_index),

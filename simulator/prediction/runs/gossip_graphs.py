@@ -38,6 +38,7 @@ def build_neighbor_graph(kind: NeighborGraph, num_workers: int, seed: int = 0) -
         return [list(range(1, num_workers)), *rim_neighbors]
     if kind == "random" and num_workers > _RANDOM_GRAPH_THRESHOLD:
         return _random_graph(num_workers, Random(seed))  # noqa: S311 - not cryptographic
+    # A ring, which also replaces wheels and random graphs of too few workers.
     return [_unique((i + 1) % num_workers, (i - 1) % num_workers) for i in range(num_workers)]
 
 

@@ -39,6 +39,7 @@ def second_eigenvalue(graph: _AdjacencyList, weight: _WeightFunction) -> float:
     from scipy.sparse import csr_array  # noqa: PLC0415 - SciPy is heavy
     from scipy.sparse.linalg import eigsh  # noqa: PLC0415
 
+    # A fixed start vector makes the iterative solver deterministic.
     matrix, start = csr_array((values, indices)), np.random.default_rng(0).random(num_workers)
     largest = eigsh(matrix, 2, v0=start, tol=1e-5, return_eigenvectors=False)
     return float(abs(largest).min())

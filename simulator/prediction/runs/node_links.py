@@ -137,6 +137,7 @@ class NodeLinks:
             hops = np.diff(batch_routes.offsets)
             group, message_fraction = groups[batch], message_fractions[batch]
             np.maximum.at(latency, group, batch_routes.latency)
+            # Encode (group, link) as one integer, so that `np.unique` sorts and merges both.
             hop_keys = np.repeat(group, hops) * num_links + batch_routes.link
             key, inverse = np.unique(hop_keys, return_inverse=True)
             keys.append(key)
@@ -208,6 +209,7 @@ class NeighborLinks:
         is_remote = messages.sender != messages.receiver
         max_fraction = np.zeros(num_groups)
         np.maximum.at(max_fraction, messages.group[is_remote], messages.fraction[is_remote])
+        # The shared routes limit links and ports, but not single connections.
         self._min_time_per_byte = (max_fraction / links.connection_rate).tolist()
 
     def start(self, group: int, size: Bytes) -> simpy.Event:

@@ -36,6 +36,7 @@ def server_messages(context: RunContext) -> NodeMessages:
         shard_sizes = segment_sum(
             np.array(assign_variables(sizes, num_servers)), np.array(sizes), num_servers
         )
+    # With whole variables, a server may hold nothing and then gets no messages.
     server_node_ids, shard_sizes = server_node_ids[shard_sizes > 0], shard_sizes[shard_sizes > 0]
     senders = np.arange(context.workers.num_workers * nodes_per_worker)
     return NodeMessages(

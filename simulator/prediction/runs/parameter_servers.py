@@ -97,6 +97,7 @@ class ParameterServers:
 
     def pull(self, worker: SimulatedWorker) -> Generator[simpy.Event, Any, int]:
         """Send all parameters to a worker, and return their version."""
+        # Read the version before the transfer: later updates are not in these parameters.
         size, version = self._context.parameter_bytes, self.version
         route = self._routes[worker.index]
         yield self._flows.start(route.pull_flow, size)
@@ -162,6 +163,7 @@ def _build_flow_network(
         return flows, [_ServerRoute(_PUSH, _PULL, 0.0)] * num_workers
     pushes = server_messages(context)
     if links is not None and links.is_non_blocking and is_symmetric:
+        # Only the ports can saturate, so one route suffices, for its latency.
         first_push = pushes.first_group()
         _, (latency,) = links.routes(first_push, 1)
         flows = ClassFlowSolver(env, build_shared_ports(context))

@@ -80,6 +80,7 @@ def build_run_context(
         step_specs = apply_memory_settings(
             step_specs, _mixed_device_worker_plan(plan, step_specs[0].plan)
         )
+    # Step specs hash by identity, so workers that share one are predicted once.
     step_by_spec = {step_spec: predict(step_spec) for step_spec in dict.fromkeys(step_specs)}
     return RunContext(
         plan=plan,

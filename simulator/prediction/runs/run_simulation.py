@@ -186,6 +186,7 @@ class RunSimulation:
             return
         self._num_unmeasured -= not was_measured
         self._periods_left -= 1
+        # Wait for the slowest worker too: its rates need two snapshots.
         if self._periods_left <= 0 and not self._num_unmeasured and not self._finished.triggered:
             self._finished.succeed()
 

@@ -68,6 +68,7 @@ class SimulatedWorker:
 
     def _draw_duration(self, steps: int) -> Seconds:
         """Return the total time of the next `steps` steps."""
+        # Without noise all steps are equal, so a long period needs no loop.
         if isinstance(self._step_times, repeat):
             step_time: Seconds = next(self._step_times)
             return steps * step_time
@@ -80,6 +81,7 @@ class SimulatedWorker:
 
     def abort_step(self) -> None:
         """Stop before the end of the current step and count it as lost."""
+        # `compute` counted the whole step in advance.
         self._compute_time -= self._busy_until - self._env.now
         self.record_lost_step()
 

@@ -235,4 +235,5 @@ def _topology_fingerprint(router: Router, nodes: range, devices_per_node: int) -
     network = router.network
     link_table = np.stack([load.round(_LOAD_ROUNDING_DIGITS), network.bandwidth, network.latency])
     used_links = link_table[:, load > 0]
+    # Sorting removes the dependence on link indices.
     return used_links[:, np.lexsort(used_links)].tobytes()

@@ -106,6 +106,7 @@ def code_version() -> str:
     root = f"{_SOURCE_ROOT}{os.sep}"
     for package in _HASHED_PACKAGES:
         for directory, subdirectories, file_names in os.walk(f"{root}{package}"):
+            # Sorting in place makes `os.walk`, and so the hash, deterministic.
             subdirectories.sort()
             for file_name in sorted(file_names):
                 if not file_name.endswith(".pyc"):

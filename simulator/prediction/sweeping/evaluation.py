@@ -115,6 +115,7 @@ def _shallow_dict(record: PointMetrics | Breakdown) -> dict[str, Any]:
 def _from_cache_entry(request: PointRequest, entry: Mapping[str, Any]) -> SweepPoint:
     """Rebuild a point from the result of `_to_cache_entry`."""
     plan, changes = None, request.changes
+    # The entry stores the automatic defaults, because choosing them again is slow.
     if entry["micro"]:
         plan = request.plan.replace(changes) if changes else request.plan
         if plan.parallelism.zero != entry["zero"]:

@@ -67,6 +67,7 @@ class AsynchronousScheme(ParameterServerScheme):
                 run.record_event("pull", worker.index)
                 pulled_version = yield from servers.pull(worker)
             steps_done = worker.steps
+            # Run all steps up to the next push or pull as one event.
             yield worker.compute(min(n_push - steps_done % n_push, n_fetch - steps_done % n_fetch))
             if worker.steps % n_push == 0:
                 applied_version = yield from servers.push(worker)

@@ -73,6 +73,7 @@ def _worker_loop(
         yield from servers.pull(worker)
         yield worker.compute()
         yield from servers.send(worker)
+        # The servers have updated without this gradient.
         if servers.version != pulled_version:
             worker.record_lost_step()
             run.record_event("drop", worker.index)
@@ -80,6 +81,7 @@ def _worker_loop(
         servers.apply_gradient()
         run.record_event("add", worker.index)
         worker.record_staleness(0)
+        # This gradient completed the update.
         if servers.version != pulled_version:
             notifier.notify_all()
             continue

@@ -105,6 +105,7 @@ class GossipScheme(SchemeTiming):
         context, worker_index, rounds = self._context, worker.index, exchanges.rounds
         while True:
             run.end_period(worker)
+            # With overlap, the exchange runs during the step, which is awaited only afterwards.
             step_done = worker.compute()
             if not self._overlaps_step:
                 yield step_done
@@ -113,6 +114,7 @@ class GossipScheme(SchemeTiming):
             round_index = (worker.steps - 1) % len(rounds)
             wait_start = run.env.now
             for peer in rounds[round_index][worker_index]:
+                # A sender may be several steps behind, so one wake-up is not enough.
                 while step_counter.completed(peer) < worker.steps:
                     yield step_counter.next_step(peer)
             if not self._overlaps_step:

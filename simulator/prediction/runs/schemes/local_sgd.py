@@ -186,6 +186,7 @@ def _worker_loop(
                     steps_done = ceil(period_start + progress)
                     run.record_event("join", worker.index, steps=steps_done, target=chunk)
                     pending[chunk] = *averagers[chunk].join(), averagers[chunk].cost
+                # In the first period, a wait that wraps around precedes its send and is skipped.
                 elif chunk in pending:
                     arrived, averaged, cost = pending.pop(chunk)
                     wait_start = run.env.now
@@ -226,5 +227,6 @@ def build_averaging_schedule(
         due_step = max(period * (chunk.fragment + 1) // num_fragments, 1)
         wait_at = due_step + delay + chunk.needed_at
         actions.append(AveragingAction(due_step - 1 + chunk.ready_at, False, index))
+        # A wait beyond the end of the period wraps around to the next one.
         actions.append(AveragingAction(wait_at - period * (wait_at > period), True, index))
     return tuple(sorted(actions))

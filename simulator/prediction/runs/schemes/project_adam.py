@@ -90,6 +90,7 @@ class ProjectAdamScheme(ParameterServerScheme):
             run.end_period(worker)
             versions = []
             for _ in range(self._n_push):
+                # New parameters take effect at the next image, without waiting for them.
                 if pulled.triggered:
                     pulled_version = yield pulled
                     run.record_event("take", worker.index)
@@ -139,6 +140,7 @@ class ParameterReplicator:
 
     def _replication_loop(self) -> SimProcess:
         self._is_writing, version = True, -1
+        # Updates that arrive during a replication are sent together in the next.
         while version != self._servers.version:
             version = self._servers.version
             yield self._env.timeout(self._servers.enqueue(self._memory_time))

@@ -80,6 +80,7 @@ class SandblasterScheme(ParameterServerScheme):
             yield from servers.pull(worker)
             while (portion_done := batch.next_portion()) is not None:
                 yield worker.compute() | portion_done
+                # Another replica finished this portion first.
                 if portion_done.triggered:
                     run.record_event("drop", worker.index)
                     worker.abort_step()
@@ -156,6 +157,7 @@ class PortionQueue:
     def next_portion(self) -> simpy.Event | None:
         """Assign an unfinished portion and return its event, or None if none is left."""
         while self._num_assigned < self._max_assignments:
+            # After the first pass over the portions, the index wraps around to backup copies.
             portion_done = self._portion_events[self._num_assigned % len(self._portion_events)]
             self._num_assigned += 1
             if not portion_done.triggered:

@@ -108,6 +108,7 @@ class SspClock:
     def advance(self, worker_index: int) -> None:
         """Record that one more step of a worker has been applied."""
         self._steps_by_worker[worker_index] += 1
+        # Only one of the slowest workers can raise the minimum.
         if self._steps_by_worker[worker_index] != self.min_step + 1:
             return
         self._num_slowest -= 1
