@@ -16,7 +16,6 @@ from rehearsal.topologies.graphs import (
     direct_networks,
     graph_files,
     node_families,
-    pcie,
     random_graphs,
     switched_networks,
 )
@@ -50,8 +49,8 @@ NODE_FAMILIES: dict[str, NodeGenerator] = {
     "full": node_families.fully_connected_node,
     "nvlink-pairs": node_families.nvlink_pairs,
     "hybrid-cube-mesh": node_families.hybrid_cube_mesh,
-    "pcie-single-root": pcie.pcie_single_root,
-    "pcie-dual-root": pcie.pcie_dual_root,
+    "pcie-single-root": node_families.pcie_single_root,
+    "pcie-dual-root": node_families.pcie_dual_root,
 }
 
 _COMMON_NETWORK_ARGS = ("bandwidth", "latency")

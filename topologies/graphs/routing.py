@@ -32,8 +32,12 @@ from rehearsal.topologies.graphs.ragged_arrays import (
     expand_groups,
     segment_sum,
 )
-from rehearsal.topologies.graphs.route_walk import PathSelection, RouteStep, walk_routes
-from rehearsal.topologies.graphs.short_routes import route_short_pairs
+from rehearsal.topologies.graphs.route_walk import (
+    PathSelection,
+    RouteStep,
+    route_short_pairs,
+    walk_routes,
+)
 from rehearsal.topologies.graphs.shortest_paths import (
     UNREACHED,
     StateGraph,

@@ -30,9 +30,8 @@ import simpy
 
 from rehearsal.simulator.lowering.message_ops import SentMessage
 from rehearsal.simulator.prediction.results.prediction import Prediction
-from rehearsal.simulator.prediction.runs.barrier import Barrier
 from rehearsal.simulator.prediction.runs.context import RunContext
-from rehearsal.simulator.prediction.runs.run_simulation import SimProcess
+from rehearsal.simulator.prediction.runs.run_simulation import Barrier, SimProcess
 from rehearsal.simulator.prediction.runs.transfers import WorkerTransfer
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.mesh import ParallelDims

@@ -18,10 +18,9 @@ from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.planning.cluster_graph import LinkBandwidths, build_routed_network
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.pricing.link_fits import connection_bandwidth, nic_bandwidth
-from rehearsal.topologies.graphs.link_loads import compute_link_loads
 from rehearsal.topologies.graphs.network import PartitionError
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray, segment_sum
-from rehearsal.topologies.graphs.routed_network import RoutedNetwork
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork, compute_link_loads
 from rehearsal.topologies.graphs.topology_metrics import compute_oversubscription
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile

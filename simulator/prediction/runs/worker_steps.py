@@ -34,9 +34,8 @@ from rehearsal.simulator.prediction.results.step_prediction import predict_step,
 from rehearsal.simulator.prediction.runs.step_times import non_communication_time
 from rehearsal.simulator.prediction.step.job import build_job, resolve_plan_profile
 from rehearsal.topologies.cluster_graph import ClusterGraph
-from rehearsal.topologies.graphs.link_loads import compute_link_loads
 from rehearsal.topologies.graphs.network import PartitionError
-from rehearsal.topologies.graphs.routed_network import RoutedNetwork
+from rehearsal.topologies.graphs.routed_network import RoutedNetwork, compute_link_loads
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio

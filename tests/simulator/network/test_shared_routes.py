@@ -8,8 +8,11 @@ from rehearsal.simulator.engines.network import shared_routes
 from rehearsal.simulator.engines.network.fair_rates import Flows
 from rehearsal.simulator.engines.network.shared_routes import RouteTableSolver
 from rehearsal.topologies.graphs.families import build_topology
-from rehearsal.topologies.graphs.link_loads import compute_link_loads
-from rehearsal.topologies.graphs.routed_network import RoutedNetwork, default_path_policy
+from rehearsal.topologies.graphs.routed_network import (
+    RoutedNetwork,
+    compute_link_loads,
+    default_path_policy,
+)
 
 FAMILIES = {
     "ring": {"hosts": 9},

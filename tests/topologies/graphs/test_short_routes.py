@@ -88,5 +88,5 @@ def test_batching_of_paths_does_not_change_routes(monkeypatch):
     network = build_topology("leaf-spine", leaves=3, hosts_per_leaf=4, spines=3, **LINK)
     network = replace(network, layout=None)
     expected = compute_routes(network, all_pairs(network))
-    monkeypatch.setattr("rehearsal.topologies.graphs.short_routes._MAX_PATHS", 2)
+    monkeypatch.setattr("rehearsal.topologies.graphs.route_walk._MAX_PATHS", 2)
     assert_same_routes(compute_routes(network, all_pairs(network)), expected)

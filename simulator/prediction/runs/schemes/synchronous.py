@@ -13,9 +13,8 @@ from typing import ClassVar
 
 from typing_extensions import override
 
-from rehearsal.simulator.prediction.runs.barrier import Barrier
 from rehearsal.simulator.prediction.runs.context import RunContext
-from rehearsal.simulator.prediction.runs.run_simulation import RunSimulation, SimProcess
+from rehearsal.simulator.prediction.runs.run_simulation import Barrier, RunSimulation, SimProcess
 from rehearsal.simulator.prediction.runs.schemes.base import SchemeTiming
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
 from rehearsal.topologies.units import Bytes
