@@ -32,7 +32,6 @@ from rehearsal.topologies.graphs.ragged_arrays import (
 )
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
 from rehearsal.topologies.graphs.routing import Routes, concat_routes
-from rehearsal.topologies.graphs.topology_metrics import TopologyMetrics, compute_metrics
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -93,11 +92,6 @@ class ClusterGraph:
     def num_endpoints(self) -> int:
         """The total number of devices."""
         return self.num_nodes * self.node.num_devices
-
-    @property
-    def metrics(self) -> TopologyMetrics:
-        """The metrics of the inter-node network, excluding failed links."""
-        return compute_metrics(self.inter_node.network, self.inter_node.failed)
 
     def link_name(self, link: int) -> str:
         """Return `from → to`, prefixed with the node index for an intra-node link."""

@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal.topologies.cluster_graph import ClusterGraph, single_node_network
-from rehearsal.topologies.graphs import GraphError, PartitionError, build_topology, compute_metrics
+from rehearsal.topologies.graphs import GraphError, PartitionError, build_topology
 from rehearsal.topologies.graphs.families import build_node
 from rehearsal.topologies.graphs.node_graph import compute_nic_fractions, compute_node_routes
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
@@ -147,7 +147,6 @@ def test_single_node_has_no_inter_node_links():
 
 def test_metrics_and_description_come_from_inter_node_network():
     cluster = build_cluster_graph()
-    assert compute_metrics(cluster.inter_node.network) == cluster.metrics
     assert cluster.describe().splitlines() == [
         "3 nodes of a hybrid-cube-mesh of 8 devices, 4 NICs",
         cluster.inter_node.describe(),
@@ -158,7 +157,8 @@ def test_metrics_exclude_failed_links():
     cluster = build_cluster_graph(graph=("ring", {"hosts": 4}))
     failed = RoutedNetwork(network=cluster.inter_node.network, failed=(0, 1))
     broken = ClusterGraph(inter_node=failed, node=cluster.node)
-    assert (cluster.metrics.diameter, broken.metrics.diameter) == (2, 3)
+    assert "diameter 2" in cluster.describe()
+    assert "diameter 3" in broken.describe()
     assert broken.describe().endswith(failed.describe())
 
 

@@ -27,11 +27,7 @@ class GraphError(ValueError):
 
 
 class PartitionError(GraphError):
-    """Raised when some hosts cannot reach each other.
-
-    Fields:
-        isolated_hosts: The hosts on the smaller side.
-    """
+    """Raised when some hosts cannot reach each other. `isolated_hosts` is the smaller side."""
 
     def __init__(self, message: str, isolated_hosts: Sequence[int]) -> None:
         self.isolated_hosts = tuple(isolated_hosts)

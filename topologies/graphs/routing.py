@@ -74,11 +74,7 @@ class Routes:
         return self.link[span], self.fraction[span]
 
     def link_loads(self, amounts: ArrayLike, num_links: int) -> FloatArray:
-        """Return the load on each link.
-
-        Args:
-            amounts: Bytes, or a rate, for each pair or one value for all pairs.
-        """
+        """Return the load on each link, given the bytes or rate of each pair or of all pairs."""
         num_pairs = len(self.offsets) - 1
         hop_amounts = np.repeat(np.broadcast_to(amounts, num_pairs), np.diff(self.offsets))
         return segment_sum(self.link, hop_amounts * self.fraction, num_links)

@@ -67,11 +67,7 @@ class NodeTopology(NamedTuple):
 
 
 class NvlinkGroup(NamedTuple):
-    """A set of devices connected by NVLink, directly or through each other.
-
-    Fields:
-        switch_links: NVLinks from each device to the group's switch. 0 if there is no switch.
-    """
+    """Devices connected by NVLink, and each one's links to their switch (0 without one)."""
 
     devices: tuple[int, ...]
     switch_links: int

@@ -31,11 +31,7 @@ _MIN_REPORTED_DELAY: Ratio = 0.01
 
 
 class LinkUsage(NamedTuple):
-    """The traffic on one link during a step.
-
-    Fields:
-        utilization: Bytes ÷ (bandwidth · step time).
-    """
+    """The bytes on one link during a step, and their fraction of its capacity."""
 
     name: str
     bytes: Bytes

@@ -63,12 +63,7 @@ class MessageKind(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class RankMessageCount:
-    """How many messages of one kind a simulated rank takes part in.
-
-    Fields:
-        num_devices: Real devices that the simulated rank stands for.
-        count: Messages per device.
-    """
+    """The devices that a simulated rank stands for, and each one's messages of one kind."""
 
     num_devices: int
     count: Count

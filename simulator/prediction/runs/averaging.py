@@ -70,7 +70,6 @@ class ParameterAveraging:
     def __init__(
         self, context: RunContext, all_reduce: WorkerAllReduce, chunks: Sequence[ParameterChunk]
     ) -> None:
-        """Estimate the cost of averaging each chunk."""
         size = averaging_payload_bytes(context)
         has_outer_step = context.sync.spec.has_outer_step
         self.group_size = all_reduce.group_size
@@ -114,7 +113,6 @@ class SerialChannel:
     """A channel that runs all-reduces one after the other."""
 
     def __init__(self, env: simpy.Environment) -> None:
-        """Create an idle channel."""
         self.env = env
         self._free_at: Seconds = 0.0
 
@@ -129,7 +127,6 @@ class ChunkAverager:
     """Averages one chunk each time all workers of a group have joined."""
 
     def __init__(self, channel: SerialChannel, num_workers: int, cost: AveragingCost) -> None:
-        """Create an averager that no worker has joined."""
         self.cost = cost
         self._channel = channel
         self._barrier = Barrier(channel.env, num_workers)
@@ -151,11 +148,7 @@ class ChunkAverager:
 
 @dataclass(frozen=True, eq=False)
 class WorkerAllReduce:
-    """The cost of an all-reduce between workers on an otherwise idle network.
-
-    Fields:
-        within_groups: Whether each of the plan's groups reduces separately.
-    """
+    """The cost of an all-reduce on an idle network, over all workers or within each group."""
 
     context: RunContext
     within_groups: bool = False

@@ -58,7 +58,6 @@ class RunHistory:
     """
 
     def __init__(self, num_workers: int, target_steps: int) -> None:
-        """Create an empty history."""
         self.events: list[ParameterEvent] = []
         self.cumulative_steps: list[int] = []
         self.target_steps = target_steps

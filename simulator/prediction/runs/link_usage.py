@@ -27,11 +27,7 @@ from rehearsal.topologies.units import BytesPerSecond, Ratio
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RunLinkUsage:
-    """The mean traffic on every link of the network.
-
-    Fields:
-        rates: Bytes per second on each link.
-    """
+    """The mean traffic on every link of the network [B/s]."""
 
     links: NodeLinks
     rates: FloatArray

@@ -31,11 +31,7 @@ _EQUAL_RATE_TOLERANCE = 1 + 1e-9  # allows for rounding
 
 
 class NodeMessages(NamedTuple):
-    """Messages between nodes, in groups that are sent together.
-
-    Fields:
-        fraction: Each message's fraction of its group's bytes.
-    """
+    """Messages between nodes, each with a `fraction` of the bytes of a group sent together."""
 
     group: IntArray
     sender: IntArray

@@ -200,7 +200,6 @@ class Barrier:
     """A reusable barrier for `num_workers` processes."""
 
     def __init__(self, env: simpy.Environment, num_workers: int) -> None:
-        """Create a barrier at which no worker has arrived."""
         self._env = env
         self._num_workers = num_workers
         self._num_arrived = 0

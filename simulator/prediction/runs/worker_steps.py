@@ -172,11 +172,7 @@ def build_worker_plan(plan: Plan, workers: WorkerLayout, *, has_optimizer: bool)
 
 @dataclass(frozen=True, slots=True, eq=False)
 class WorkerStepSpec:
-    """The plan and placement of one worker's local step.
-
-    Fields:
-        placement: Location on the shared network. None for a network of its own.
-    """
+    """The plan of one worker's local step, and its location if it shares a network."""
 
     plan: Plan
     placement: NetworkPlacement | None = None

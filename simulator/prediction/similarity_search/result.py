@@ -57,11 +57,7 @@ class SimilaritySearchBreakdown:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SimilaritySearchMemory:
-    """The memory of the index on one device.
-
-    Fields:
-        tables: Precomputed lookup tables.
-    """
+    """The memory of the index on one device, including precomputed lookup tables."""
 
     codes: Bytes
     ids: Bytes

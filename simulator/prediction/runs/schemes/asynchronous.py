@@ -33,7 +33,6 @@ class AsynchronousScheme(ParameterServerScheme):
     buffer_bytes: Bytes = 0.0
 
     def __init__(self, context: RunContext) -> None:
-        """Read the push and fetch periods and the pushes per update."""
         sync = context.sync
         super().__init__(context)
         self._n_push, self._n_fetch = sync.n_push, sync.n_fetch

@@ -38,7 +38,6 @@ class AsynchronousDilocoScheme(ParameterServerScheme):
     push_payload_name: ClassVar[str] = "update"
 
     def __init__(self, context: RunContext) -> None:
-        """Determine each worker's local steps per period."""
         sync = context.sync
         super().__init__(context)
         self._periods = local_steps_per_worker(context)

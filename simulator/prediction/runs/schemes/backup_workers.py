@@ -33,7 +33,6 @@ class BackupWorkersScheme(ParameterServerScheme):
     buffer_bytes: Bytes = 0.0
 
     def __init__(self, context: RunContext) -> None:
-        """Determine how many gradients an update needs."""
         super().__init__(context)
         self._gradients_per_update = context.workers.num_workers - context.sync.backups
         self.steps_per_update = float(self._gradients_per_update)
@@ -53,7 +52,6 @@ class UpdateNotifier:
     """Wakes the workers that wait for new parameters."""
 
     def __init__(self, env: simpy.Environment) -> None:
-        """Create a notifier without waiters."""
         self._env = env
         self.next_update = env.event()
 

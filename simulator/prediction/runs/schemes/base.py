@@ -33,7 +33,6 @@ class SchemeTiming(ABC):
     collisions: Count | None = None
 
     def __init__(self, context: RunContext) -> None:
-        """Store the context of the run."""
         self._context = context
 
     @abstractmethod

@@ -49,7 +49,6 @@ class ElasticAveragingScheme(ParameterServerScheme):
     push_payload_name: ClassVar[str] = "update"
 
     def __init__(self, context: RunContext) -> None:
-        """Read the period and the prefetch distance."""
         sync = context.sync
         super().__init__(context)
         self._period, self._prefetch = sync.period, sync.prefetch
@@ -123,7 +122,6 @@ class ServerCentre:
     """A centre on parameter servers, which also moves towards the workers."""
 
     def __init__(self, run: RunSimulation) -> None:
-        """Create idle servers."""
         self._run, self._env = run, run.env
         self._servers = ParameterServers(run.env, run.context, has_optimizer=False)
         self._update_time = run.context.memory_pass_time(_ELASTIC_UPDATE_PASSES)

@@ -60,7 +60,6 @@ class GossipScheme(SchemeTiming):
     has_optimizer: ClassVar[bool] = True
 
     def __init__(self, context: RunContext) -> None:
-        """Build the gossip graph."""
         super().__init__(context)
         self._algorithm = context.sync.exchange
         self._overlaps_step = context.sync.prefetch > 0
@@ -252,7 +251,6 @@ class StepCounter:
     """Counts each worker's completed steps, so that others can wait for them."""
 
     def __init__(self, env: Clock, num_workers: int) -> None:
-        """Start all counters at zero."""
         self._env = env
         self._completed = [0] * num_workers
         self._next_step_events = [env.event() for _ in range(num_workers)]

@@ -44,7 +44,6 @@ class HogwildScheme(SchemeTiming):
     has_optimizer: ClassVar[bool] = True
 
     def __init__(self, context: RunContext) -> None:
-        """Estimate the cache-coherence time of a step."""
         super().__init__(context)
         num_threads, memory = context.workers.num_workers, context.median_step.memory
         line_time = context.sync.latency
@@ -130,7 +129,6 @@ class SharedWeights:
     """
 
     def __init__(self, env: simpy.Environment, num_threads: int) -> None:
-        """Give the first turn to thread 0."""
         self.version = 0
         self.turns = [env.event() for _ in range(num_threads)]
         self.turns[0].succeed()

@@ -52,11 +52,7 @@ if TYPE_CHECKING:
 
 
 class AveragingAction(NamedTuple):
-    """A point in its period at which a worker sends a chunk or waits for its mean.
-
-    Fields:
-        progress: Steps completed by then, possibly fractional.
-    """
+    """The fractional step of its period at which a worker sends a chunk or awaits its mean."""
 
     progress: Count
     is_wait: bool
@@ -69,7 +65,6 @@ class LocalSgdScheme(SchemeTiming):
     has_optimizer: ClassVar[bool] = True
 
     def __init__(self, context: RunContext) -> None:
-        """Estimate the cost of averaging each chunk."""
         sync, chunks = context.sync, get_parameter_chunks(context)
         super().__init__(context)
         self._chunks = chunks

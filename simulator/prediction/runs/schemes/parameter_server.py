@@ -25,13 +25,9 @@ from rehearsal.topologies.units import Bytes
 
 
 class ParameterServerScheme(SchemeTiming):
-    """A scheme with parameter servers.
+    """A scheme with parameter servers."""
 
-    Fields:
-        push_payload_name: What a push carries, for reports.
-    """
-
-    push_payload_name: ClassVar[str] = "gradient"
+    push_payload_name: ClassVar[str] = "gradient"  # for reports
 
     @property
     def push_bytes(self) -> Bytes:

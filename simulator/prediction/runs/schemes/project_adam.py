@@ -50,7 +50,6 @@ class ProjectAdamScheme(ParameterServerScheme):
     has_optimizer: ClassVar[bool] = False
 
     def __init__(self, context: RunContext) -> None:
-        """Compute the size and the server time of a push."""
         sync, num_workers = context.sync, context.workers.num_workers
         super().__init__(context)
         self._n_push = sync.n_push
@@ -125,7 +124,6 @@ class ParameterReplicator:
     def __init__(
         self, env: simpy.Environment, context: RunContext, servers: ParameterServers
     ) -> None:
-        """Compute the time of one replication."""
         num_backups, parameter_bytes = context.sync.copies - 1, _FP32_BYTES * context.num_parameters
         size = num_backups * parameter_bytes / effective_server_count(context)
         self._env, self._servers = env, servers

@@ -43,7 +43,6 @@ class SandblasterScheme(ParameterServerScheme):
     buffer_bytes: Bytes = 0.0
 
     def __init__(self, context: RunContext) -> None:
-        """Read the number of portions and time the optimizer step."""
         super().__init__(context)
         self._num_portions = context.steps_per_batch
         self._optimizer_time = sharded_optimizer_time(context)
@@ -114,11 +113,7 @@ def _push_in_background(
 
 
 class SandblasterCoordinator:
-    """Assigns portions and runs the optimizer step at the end of each batch.
-
-    Fields:
-        batch: The batch in progress.
-    """
+    """Assigns portions and runs the optimizer step at the end of each batch."""
 
     def __init__(
         self, env: simpy.Environment, num_portions: int, num_backups: int, optimizer_time: Seconds
@@ -148,7 +143,6 @@ class PortionQueue:
     """
 
     def __init__(self, env: simpy.Environment, num_portions: int, num_backups: int) -> None:
-        """Create a batch with no portion assigned."""
         self.done = env.event()
         self._portion_events = [env.event() for _ in range(num_portions)]
         self._num_assigned = 0

@@ -33,7 +33,6 @@ class StaleSynchronousScheme(ParameterServerScheme):
     buffer_bytes: Bytes = 0.0
 
     def __init__(self, context: RunContext) -> None:
-        """Read the staleness bound."""
         super().__init__(context)
         self._bound = context.sync.bound
         self.steps_per_update = float(context.workers.num_workers)
@@ -89,7 +88,6 @@ class SspClock:
     """
 
     def __init__(self, env: simpy.Environment, num_workers: int) -> None:
-        """Start all workers at step 0."""
         self.min_step = 0
         self._env = env
         self._steps_by_worker = [0] * num_workers

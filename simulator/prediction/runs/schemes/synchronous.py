@@ -27,7 +27,6 @@ class SynchronousScheme(SchemeTiming):
     buffer_bytes: Bytes = 0.0
 
     def __init__(self, context: RunContext) -> None:
-        """Count one update per step of all workers."""
         super().__init__(context)
         self.steps_per_update = float(context.workers.num_workers)
 
