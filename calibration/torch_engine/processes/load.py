@@ -17,16 +17,16 @@ def busy_warning() -> str:
     The load average is unsuitable: it lags by a minute, so it includes a calibration that has just
     ended.
     """
-    start_ticks = _read_cpu_ticks()
+    start_ticks = _ticks()
     time.sleep(_SAMPLE_TIME)
-    idle, total = (end - start for end, start in zip(_read_cpu_ticks(), start_ticks, strict=True))
+    idle, total = (end - start for end, start in zip(_ticks(), start_ticks, strict=True))
     busy_fraction = 1 - idle / total if total else 0.0
     if busy_fraction < _BUSY_FRACTION:
         return ""
     return f"this machine is busy: other processes use {100 * busy_fraction:.0f} % of its CPUs"
 
 
-def _read_cpu_ticks() -> tuple[int, int]:
+def _ticks() -> tuple[int, int]:
     """Return the idle and total clock ticks of all cores since boot (proc(5))."""
     line = Path("/proc/stat").read_text(encoding="utf-8").partition("\n")[0]
     ticks = [int(column) for column in line.split()[1:9]]
