@@ -84,6 +84,7 @@ def build_from_config(
         model_type = _require_model_type(config)
         parsed = _PARSERS[model_type](config)
         parsed = parsed._replace(shape=apply_hf_implementation(parsed.shape, model_type, config))
+        notes = [*_iter_unmodelled_notes(root_config, config)]
     except ValueError as error:
         raise ValueError(f"file: {file_name}: {error}") from None
     all_overrides = dict(overrides or {})
@@ -96,7 +97,7 @@ def build_from_config(
         all_overrides["sequence_length"] = parsed.max_positions
     name = _model_name(config)
     shape = override_shape(name, parsed.shape, all_overrides)
-    notes = [*_iter_unmodelled_notes(root_config, config), *_iter_length_notes(shape)]
+    notes += _iter_length_notes(shape)
     return replace(build_transformer(name, shape), notes=tuple(notes))
 
 

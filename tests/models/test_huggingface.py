@@ -148,6 +148,7 @@ def test_new_falcon_architecture_has_two_norms_and_gqa():
         ("llama-3.1-8b", {"attention_bias": 1}, "attention_bias: 1 is neither true nor"),
         ("llama-3.1-8b", {"num_attention_heads": 7}, "heads: hidden size .* by 7 att"),
         ("mistral-7b-v0.1", {"num_key_value_heads": ...}, "num_key_value_heads: is mis"),
+        ("deepseek-v3", {"num_nextn_predict_layers": -1}, "num_nextn_predict_layers: -1 is below"),
         ("gpt2", {"n_layer": ...}, "n_layer: is missing"),
         ("gpt2", {"n_embd": ...}, "n_embd: is missing"),
         ("mixtral-8x7b-v0.1", {"num_experts_per_tok": 9}, "top_k: 9 exceeds the number"),
