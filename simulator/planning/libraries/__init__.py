@@ -4,15 +4,13 @@
 set, and `check_library_support` checks a plan against it.
 """
 
-from rehearsal.simulator.planning.libraries.apply_defaults import (
-    annotate_library_defaults,
-    library_defaults,
-    with_library_defaults,
-)
 from rehearsal.simulator.planning.libraries.registry import (
     LIBRARIES,
     LibraryRecord,
+    annotate_library_defaults,
     check_library_support,
+    library_defaults,
+    with_library_defaults,
 )
 
 __all__ = [

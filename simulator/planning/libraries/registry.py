@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.errors import PlanIssue
@@ -10,10 +11,123 @@ from rehearsal.simulator.planning.libraries import supported
 from rehearsal.simulator.planning.libraries.defaults import (
     DEFAULTS,
     LibraryDefaults,
+    SectionValues,
     deepspeed_defaults,
+    device_fuses_kernels,
+    is_transformer,
+    shards_at_stage_zero,
 )
 from rehearsal.simulator.planning.libraries.support import LibrarySupport, PlanSections
+from rehearsal.simulator.planning.rules.sharding import has_effect_at_zero_stage
+from rehearsal.simulator.planning.tables.index import ClusterSection, Section, TrainingSection
+from rehearsal.simulator.planning.tables.schemes import schemes_accepting
 from rehearsal.simulator.planning.tables.value_types import Library
+from rehearsal.simulator.planning.text.toml_writer import toml_value
+
+_TRANSFORMER_KEY_PREFIXES = ("model.", "parallelism.recompute", "parallelism.sequence")
+"""Prefixes of the keys that apply only to transformers."""
+
+
+def library_defaults(sections: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values that the plan's library gives to unset keys, by dotted key.
+
+    DeepSpeed's bf16 optimizer also overrides a ZeRO stage of 0. `sections` may have the defaults
+    applied already.
+    """
+    training = sections.get("training")
+    if not isinstance(training, TrainingSection) or training.library is None:
+        return {}
+    values = {
+        name: dict(section) for name, section in sections.items() if isinstance(section, Section)
+    }
+    defaults = LIBRARIES[training.library].defaults(sections)
+    applied_defaults = dict(_iter_applicable_defaults(defaults, sections, values))
+    if training.library == "deepspeed" and shards_at_stage_zero(values):
+        applied_defaults["parallelism.zero"] = 1
+    return applied_defaults
+
+
+def with_library_defaults(sections: Mapping[str, Any]) -> dict[str, Any]:
+    """Apply the library's defaults, without marking the keys as set by the user."""
+    changes: dict[str, dict[str, Any]] = {}
+    for key, value in library_defaults(sections).items():
+        section, _, name = key.partition(".")
+        changes.setdefault(section, {})[name] = value
+    updated = {
+        section_name: _with_derived_values(table, changes.get(section_name))
+        for section_name, table in sections.items()
+    }
+    training, cluster = updated.get("training"), updated.get("cluster")
+    if isinstance(cluster, ClusterSection) and training and training.library:
+        updated["cluster"] = cluster.with_default_nics()
+    return updated
+
+
+def annotate_library_defaults(
+    issues: Iterable[PlanIssue], sections: Mapping[str, Any]
+) -> Iterator[PlanIssue]:
+    """Name the library in each error that involves one of its defaults."""
+    applied_defaults = library_defaults(sections)
+    for issue in issues:
+        keys = [key for key in (issue.key, *issue.related_keys) if key in applied_defaults]
+        if not keys:
+            yield issue
+            continue
+        library = sections["training"].library
+        assignments = " and ".join(f"{key} = {toml_value(applied_defaults[key])}" for key in keys)
+        yield replace(
+            issue,
+            problem=f'{issue.problem} (library = "{library}" sets {assignments})',
+            related_keys=(*issue.related_keys, "training.library"),
+        )
+
+
+def _with_derived_values(section: Any, changes: Mapping[str, Any] | None) -> Any:
+    if not changes:
+        return section
+    return section.with_derived(**changes)
+
+
+def _iter_applicable_defaults(
+    defaults: LibraryDefaults, sections: Mapping[str, Any], values: dict[str, dict[str, Any]]
+) -> Iterator[tuple[str, Any]]:
+    """Yield the defaults of unset keys, and add them to `values`."""
+    has_attention = is_transformer(sections.get("model"))
+    # Order matters: a computed default sees the defaults that precede it.
+    for key, default in defaults.items():
+        section, _, name = key.partition(".")
+        is_explicit = section in values and name in sections[section].model_fields_set
+        if section not in values or is_explicit or not _key_has_effect(key, values):
+            continue
+        if key.startswith(_TRANSFORMER_KEY_PREFIXES) and not has_attention:
+            continue
+        value = _evaluate_default(default, values)
+        if key == "model.kernels" and value != "xla" and device_fuses_kernels(values):
+            value = "compiled"
+        if value is not None:
+            values[section][name] = value
+            yield key, value
+
+
+def _evaluate_default(default: Any, values: SectionValues) -> Any:
+    """Evaluate a default, or return None if it depends on an invalid table."""
+    try:
+        return default(values) if callable(default) else default
+    except KeyError:
+        return None
+
+
+def _key_has_effect(key: str, values: SectionValues) -> bool:
+    """Return whether a key has an effect, given the values of the other keys."""
+    section, _, name = key.partition(".")
+    if key == "parallelism.recompute" and values[section]["recompute_modules"]:
+        return False
+    if section == "parallelism":
+        return has_effect_at_zero_stage(name, values[section]["zero"])
+    if section == "synchronization":
+        schemes = schemes_accepting(name)
+        return schemes is None or values[section]["scheme"] in schemes
+    return True
 
 
 class LibraryRecord(NamedTuple):

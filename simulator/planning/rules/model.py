@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rehearsal.models import catalogue as networks
+from rehearsal.models.model import Model
 from rehearsal.models.repositories import is_repository_id
 from rehearsal.simulator.errors import PlanIssue
 from rehearsal.simulator.planning.model_builder import build_model
+from rehearsal.simulator.planning.tables.index import BatchSection
 from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.planning.text.suggestions import closest_catalogue_name, format_choices
@@ -16,6 +18,25 @@ _OTHER_MODELS_HINT = (
     "`simulate list models`; for any other model, use its Hugging Face repository id"
     " (owner/model), or set model.file to its config.json"
 )
+
+
+def check_sample_lengths(batch: BatchSection, model: Model) -> Iterator[PlanIssue]:
+    """Check that `mean_length` is set where required and suits the model."""
+    mean_length, max_length = batch.mean_length, model.tokens_per_sample
+    if mean_length is None:
+        if batch.length_deviation is not None:
+            problem = "requires mean_length"
+            yield PlanIssue("batch.length_deviation", problem, "set it, or remove this key")
+    elif model.shape is None:
+        problem = f"applies only to transformers, not to {model.name}"
+        yield PlanIssue("batch.mean_length", problem, "remove it")
+    elif mean_length > max_length:
+        yield PlanIssue(
+            "batch.mean_length",
+            f"{mean_length:g} exceeds the maximum length of {max_length} tokens",
+            "lower it, or raise model.sequence_length",
+            related_keys=("model.sequence_length",),
+        )
 
 
 def check_model(model: ModelSection) -> Iterator[PlanIssue]:

@@ -21,9 +21,8 @@ from rehearsal.simulator.planning.rules.context_and_expert import (
     check_expert_parallelism,
 )
 from rehearsal.simulator.planning.rules.layer_overrides import check_layer_overrides
-from rehearsal.simulator.planning.rules.model import check_model
-from rehearsal.simulator.planning.rules.node import check_ring_order
-from rehearsal.simulator.planning.rules.node_file import check_topology_file
+from rehearsal.simulator.planning.rules.model import check_model, check_sample_lengths
+from rehearsal.simulator.planning.rules.node import check_ring_order, check_topology_file
 from rehearsal.simulator.planning.rules.parallel_sizes import (
     check_group_sizes,
     check_recompute,
@@ -48,7 +47,6 @@ from rehearsal.simulator.planning.rules.precision import (
     check_precision_support,
 )
 from rehearsal.simulator.planning.rules.run import check_run
-from rehearsal.simulator.planning.rules.sample_lengths import check_sample_lengths
 from rehearsal.simulator.planning.rules.sharding import (
     check_offload,
     check_parameter_precision,

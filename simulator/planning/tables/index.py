@@ -21,9 +21,8 @@ from rehearsal.simulator.planning.tables.cluster import (
     PauseSection,
     StragglerSection,
 )
-from rehearsal.simulator.planning.tables.device_step import DeviceStepSection
 from rehearsal.simulator.planning.tables.layers import LayerSection
-from rehearsal.simulator.planning.tables.measured_times import StageTimesSection
+from rehearsal.simulator.planning.tables.measured_times import DeviceStepSection, StageTimesSection
 from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.simulator.planning.tables.network_value_types import RingOrder, RingOrderParser
 from rehearsal.simulator.planning.tables.parallelism import ParallelismSection

@@ -6,10 +6,32 @@ from typing import Annotated
 
 from pydantic import Field
 
-from rehearsal.simulator.planning.tables.section import Section
+from rehearsal.simulator.planning.tables.section import Dimension, Section
 from rehearsal.simulator.planning.tables.value_types import Quantity
 
 Duration = Annotated[float, Quantity("s")]
+
+
+class DeviceStepSection(Section):
+    """A measured single-GPU step, which calibrates the compute time."""
+
+    time: Annotated[float, Quantity("s")] = Field(
+        description="Measured time of one optimizer step on a single, otherwise idle"
+        " GPU with micro-batch size `batch.micro`. Estimated kernel times are scaled to"
+        " match it, so they include host overhead.",
+        examples=["285.7 ms"],
+    )
+    micro_batches: Dimension = Field(
+        default=1,
+        description="Gradient accumulation steps (micro-batches of size `batch.micro`)"
+        " in the measured step.",
+    )
+    crowding: Annotated[float, Quantity("1")] = Field(
+        default=1.0,
+        description="Kernel slowdown factor when all GPUs of the node are busy, for"
+        " example because they share a power budget or host threads.",
+        json_schema_extra={"default": "1"},
+    )
 
 
 class StageTimesSection(Section):

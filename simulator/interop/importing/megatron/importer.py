@@ -13,8 +13,120 @@ from rehearsal.simulator.interop.importing.megatron.parallelism import (
     read_parallel_sizes,
     read_parallelism,
 )
-from rehearsal.simulator.interop.importing.megatron.training import read_batch, read_training
 from rehearsal.simulator.interop.importing.plan_builder import REASON_UNKNOWN_VALUE, PlanBuilder
+from rehearsal.simulator.interop.option_names import (
+    MEGATRON_FP8_RECIPES,
+    MEGATRON_OPTIMIZERS,
+    MEGATRON_OPTIONS,
+    plan_value,
+)
+from rehearsal.topologies.units import format_quantity
+
+# Options that Megatron-LM has removed, or that only forks of old versions have.
+_LEGACY_OPTIONS = (
+    *("checkpoint-activations", "activations-checkpoint-method", "DDP-impl"),
+    *("data-impl", "deepspeed", "model-parallel-size", "batch-size"),
+    *("scaled-upper-triang-masked-softmax-fusion", "checkpoint-num-layers"),
+)
+_KERNEL_BY_BACKEND = {"flash": "flash-2", "fused": "cudnn"}
+_GRADIENT_DTYPES = {"fp32": "fp32", "bf16": "bf16", "fp16": "fp16"}
+
+
+def read_batch(options: CommandOptions, builder: PlanBuilder) -> None:
+    """Fill in the `[batch]` table and the run length."""
+    micro_batch_size = options.get_int(*MEGATRON_OPTIONS["batch.micro"])
+    builder.set("batch.micro", micro_batch_size)
+    builder.guess("batch.micro", 1, "--micro-batch-size has no known value")
+    global_batch_size = options.get_int(*MEGATRON_OPTIONS["batch.global"])
+    builder.set("batch.global", global_batch_size)
+    for option, key in (
+        ("train-tokens", "tokens"),
+        ("train-samples", "samples"),
+        (*MEGATRON_OPTIONS["run.steps"], "steps"),
+    ):
+        amount = options.get_int(option)
+        if amount and not any(name.startswith("run.") for name in builder.values):
+            builder.set(f"run.{key}", amount)
+    if options.has("rampup-batch-size"):
+        builder.warn(
+            options.describe("rampup-batch-size"),
+            ("batch size ramp-up is not modelled; the full batch is used from the first step"),
+        )
+
+
+def read_training(options: CommandOptions, builder: PlanBuilder) -> None:
+    """Fill in the `[training]` and `[synchronization]` tables."""
+    is_legacy = options.has(*_LEGACY_OPTIONS) and not options.has("use-mcore-models")
+    if not is_legacy:
+        builder.set("training.library", "megatron-lm")
+    _read_precision(options, builder)
+    name = (options.get_text(*MEGATRON_OPTIONS["training.optimizer"]) or "adam").lower()
+    optimizer = plan_value(MEGATRON_OPTIMIZERS, name)
+    if optimizer is None:
+        builder.warn(options.describe("optimizer"), "unsupported optimizer, modelled as Adam")
+    builder.set("training.optimizer", optimizer or "adam")
+    if options.has(*MEGATRON_OPTIONS["training.offload"]):
+        builder.set("training.offload", True)
+    if options.has(*MEGATRON_OPTIONS["training.cuda_graph"]) and (
+        options.get_text("cuda-graph-impl") != "none" or options.has("enable-cuda-graph")
+    ):
+        builder.set("training.cuda_graph", True)
+    if not is_legacy and options.has(*MEGATRON_OPTIONS["training.fused_accumulation"]):
+        builder.set("training.fused_accumulation", False)
+    if options.get_text("cross-entropy-fusion-impl") == "te":
+        builder.set("model.fused_loss", True)
+    backend = options.get_text("attention-backend")
+    if options.has("use-flash-attn", "use-flash-attn-v2", "use-flash-attn-triton"):
+        builder.set("model.attention", "flash")
+    elif not is_legacy:
+        is_unfused = backend in {"unfused", "local"}
+        builder.set("model.attention", "materialized" if is_unfused else "flash")
+    elif builder.values.get("model.family") == "llama":
+        builder.set("model.attention", "materialized")
+    builder.set("training.attention_kernel", _KERNEL_BY_BACKEND.get(backend or ""))
+    _read_gradient_sync(options, builder, is_legacy=is_legacy)
+
+
+def _read_precision(options: CommandOptions, builder: PlanBuilder) -> None:
+    precision = "bf16" if options.has("bf16") else "fp32"
+    if options.has("fp16"):
+        precision = "fp16"
+    accumulates_in_fp32 = options.has(
+        "accumulate-allreduce-grads-in-fp32", "accumulate-all-reduce-grads-in-fp32"
+    )
+    gradient_dtype = precision if precision == "fp16" and not accumulates_in_fp32 else "fp32"
+    if options.has("grad-reduce-in-bf16"):
+        gradient_dtype = "bf16"
+    main_grads_dtype = options.get_text("main-grads-dtype", "megatron-fsdp-main-grads-dtype")
+    gradient_dtype = _GRADIENT_DTYPES.get(main_grads_dtype or "", gradient_dtype)
+    # Mark their values as read; only the presence of these options matters.
+    options.get_raw("fp8-format", "fp4-format")
+    if options.has("fp8-format", "fp8-hybrid", "fp8-e4m3"):
+        recipe = plan_value(MEGATRON_FP8_RECIPES, options.get_text("fp8-recipe") or "delayed")
+        if recipe is None:
+            builder.warn(options.describe("fp8-recipe"), "modelled with one scale per tensor")
+        precision = recipe or "fp8"
+    if options.has("fp4-format"):
+        precision = "nvfp4"
+    if precision == "fp32" and not options.has_defaults:
+        builder.guess("training.precision", precision, "neither --bf16 nor --fp16 is set")
+    builder.set_default("training.precision", precision, "")
+    builder.set("training.gradient_precision", gradient_dtype)
+
+
+def _read_gradient_sync(options: CommandOptions, builder: PlanBuilder, *, is_legacy: bool) -> None:
+    is_overlapped = (
+        options.has(*MEGATRON_OPTIONS["synchronization.overlap"])
+        or options.get_text("DDP-impl") == "torch"
+    )
+    builder.set("synchronization.overlap", is_overlapped)
+    bucket_numel = options.get_int(*MEGATRON_OPTIONS["synchronization.bucket"])
+    if bucket_numel:
+        dtype_bytes = 4 if builder.values["training.gradient_precision"] == "fp32" else 2
+        bucket = format_quantity(float(bucket_numel * dtype_bytes), "B", 3)
+        builder.set("synchronization.bucket", bucket)
+    if is_legacy and options.has("deepspeed") and builder.get_int("parallelism.zero", 0) == 1:
+        builder.set("training.gradient_copies", True)
 
 
 def read_megatron(
