@@ -100,8 +100,9 @@ def _apply_quantization(model: Model, section: ModelSection, source: ModelSource
             note += "not applied: without lora_rank, unquantized weights are trained"
         elif checkpoint_quantization.weight_format is None:
             raise ValueError(
-                f"quantization: the {checkpoint_quantization.method} format in the quantization_config of"
-                f" {source.name} is not modelled; set the closest format, or none"
+                f"quantization: the {checkpoint_quantization.method} format in the"
+                f" quantization_config of {source.name} is not modelled; set the closest format, or"
+                " none"
             )
         elif checkpoint_quantization.is_for_inference:
             note += (

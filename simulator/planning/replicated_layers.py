@@ -83,9 +83,8 @@ def _check_replicated_layer(key: str, layer: Layer, model: Model) -> Iterator[Pl
         yield _make_issue(
             key,
             (
-                f"tensor parallelism cannot be disabled for {layer.name}, whose"
-                " weights are"
-                " tied to another layer"
+                f"tensor parallelism cannot be disabled for {layer.name}, whose weights are tied to"
+                " another layer"
             ),
         )
     splits = {operator.split for operator in layer.operators}
@@ -101,9 +100,8 @@ def _check_replicated_layer(key: str, layer: Layer, model: Model) -> Iterator[Pl
         yield _make_issue(
             key,
             (
-                f"tensor parallelism cannot be disabled for {layer.name}, whose"
-                " attention"
-                " is sharded by heads"
+                f"tensor parallelism cannot be disabled for {layer.name}, whose attention is"
+                " sharded by heads"
             ),
         )
 

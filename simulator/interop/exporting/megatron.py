@@ -22,11 +22,10 @@ from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS, hi
 from rehearsal.simulator.planning.model_builder import materializes_attention_scores
 
 SUPPORTED_KEYS = (
-    *("model.fused_loss", "model.mtp_layers"),
-    *("parallelism.expert_nodes", "parallelism.overlap_sends", "training.offload"),
-    *("training.scale_group", "training.cuda_graph", "training.fused_accumulation"),
-    *("training.attention_kernel", "training.moe_dispatcher"),
-    *("synchronization.overlap", "synchronization.bucket"),
+    *("model.fused_loss", "model.mtp_layers", "parallelism.expert_nodes"),
+    *("parallelism.overlap_sends", "training.offload", "training.scale_group"),
+    *("training.cuda_graph", "training.fused_accumulation", "training.attention_kernel"),
+    *("training.moe_dispatcher", "synchronization.overlap", "synchronization.bucket"),
 )
 """Keys that this format expresses, in addition to the layout."""
 

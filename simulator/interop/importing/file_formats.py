@@ -18,9 +18,8 @@ from rehearsal.simulator.planning.text.file_reader import read_text
 
 FileKind = Literal["script", "log", "torchtitan", "deepspeed", "accelerate", "fine-tuning", "fsdp"]
 SUPPORTED_FORMATS_HINT = (
-    "`simulate import` reads launch scripts of Megatron-LM and Hugging Face Trainer,"
-    " Megatron-LM logs, and configs of DeepSpeed, torchtitan, accelerate, Axolotl,"
-    " LLaMA-Factory and torchtune"
+    "`simulate import` reads launch scripts of Megatron-LM and Hugging Face Trainer, Megatron-LM"
+    " logs, and configs of DeepSpeed, torchtitan, accelerate, Axolotl, LLaMA-Factory and torchtune"
 )
 _PYTHON_PATTERN = re.compile(
     r"^(from [\w.]+ import|import \w+|def \w+\(|class \w+|@\w+)", re.MULTILINE
@@ -33,7 +32,9 @@ _JSON_TEMPLATE_TOKEN = re.compile(
 _JSON_LITERALS = {"true", "false", "null"}
 _IDENTIFYING_KEYS: Mapping[FileKind, set[str]] = {
     "fine-tuning": {
-        *("base_model", "model_name_or_path", "per_device_train_batch_size"),
+        "base_model",
+        "model_name_or_path",
+        "per_device_train_batch_size",
         "finetuning_type",
     },
     "accelerate": {"compute_environment", "distributed_type"},

@@ -6,14 +6,13 @@ recipe of Megatron-LM, and `torchtitan-compiled` enables `torch.compile`.
 Limits: Horovod reduces whatever is ready every few milliseconds, which is modelled as a
 bucket of a few MB, the amount that convolutional networks produce in that time.
 
-Source: the libraries' own code, in the versions of August 2026 unless the name has one:
-Megatron-LM `megatron/training/arguments.py`; Megatron-Bridge `recipes/common.py`; NeMo
+Source: the libraries' own code, in the versions of August 2026 unless the name has one: Megatron-LM
+`megatron/training/arguments.py`; Megatron-Bridge `recipes/common.py`; NeMo
 `collections/llm/recipes`; DeepSpeed `runtime/zero/config.py`; torch 2.13
-`nn/parallel/distributed.py` and `distributed/fsdp`; torchtitan 0.2.2 `config`;
-transformers 4.57 `trainer.py`; LLM Foundry `mpt-7b.yaml`; MaxText `configs/base.yml`;
-InternEvo `configs/7B_sft.py`; nanotron `config_tiny_llama.yaml`; fms-fsdp
-`config/training.py`; Horovod `common/operations.cc`; TensorFlow
-`training/device_setter.py`; MXNet `kvstore_dist.h`.
+`nn/parallel/distributed.py` and `distributed/fsdp`; torchtitan 0.2.2 `config`; transformers 4.57
+`trainer.py`; LLM Foundry `mpt-7b.yaml`; MaxText `configs/base.yml`; InternEvo `configs/7B_sft.py`;
+nanotron `config_tiny_llama.yaml`; fms-fsdp `config/training.py`; Horovod `common/operations.cc`;
+TensorFlow `training/device_setter.py`; MXNet `kvstore_dist.h`.
 
 Megatron-DeepSpeed uses the fused norms of apex (`megatron/model/__init__.py`).
 """

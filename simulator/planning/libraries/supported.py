@@ -115,10 +115,9 @@ MEGATRON = LibrarySupport(
     " core/transformer/moe/moe_layer.py",
     zero_stages=(0, 1, 2, 3),
     features=(
-        *("tensor", "pipeline", "context", "expert", "sequence", "async_tensor"),
-        *("expert_tensor", "expert_neighbours", "shard", "overlap_gather", "stages"),
-        *("balance", "order", "overlap_passes", "recompute_divided"),
-        "recompute_modules",
+        *("tensor", "pipeline", "context", "expert", "sequence", "async_tensor", "expert_tensor"),
+        *("expert_neighbours", "shard", "overlap_gather", "stages", "balance", "order"),
+        *("overlap_passes", "recompute_divided", "recompute_modules"),
     ),
     schedules=("1f1b", "interleaved"),
     context_methods=("ring", "all-gather", "ulysses"),
@@ -321,8 +320,7 @@ TORCHTITAN = LibrarySupport(
     zero_stages=(0, 3),
     features=(
         *("tensor", "pipeline", "context", "expert", "sequence", "expert_tensor"),
-        *("expert_neighbours", "context_balanced", "shard", "reshard", "stages"),
-        "balance",
+        *("expert_neighbours", "context_balanced", "shard", "reshard", "stages", "balance"),
     ),
     schedules=("1f1b", "gpipe", "interleaved", "zb-v", "dualpipe-v"),
     recompute_modes=("none", "operators", "full"),
@@ -412,10 +410,7 @@ MAXTEXT = LibrarySupport(
     version="MaxText (000b810b)",
     source="src/maxtext/configs/base.yml",
     zero_stages=(0, 1, 3),
-    features=(
-        *("tensor", "pipeline", "context", "expert", "sequence", "context_balanced"),
-        "shard",
-    ),
+    features=("tensor", "pipeline", "context", "expert", "sequence", "context_balanced", "shard"),
     schedules=("gpipe",),
     recompute_modes=("none", "feed-forward", "all-but-qkv", "full"),
 )

@@ -146,8 +146,8 @@ def _check_background_job(
         )
     elif job_nodes.stop > num_hosts:
         problem = (
-            f"the job needs {first_node} + {num_job_nodes} = {first_node + num_job_nodes} hosts, but the network"
-            " has"
+            f"the job needs {first_node} + {num_job_nodes} = {first_node + num_job_nodes} hosts,"
+            " but the network has"
         )
         problem = f"{problem} {num_hosts}"
         yield PlanIssue(key, problem, _NO_FREE_NODES_HINT, related_keys=(first_node_key,))

@@ -193,8 +193,8 @@ def _check_hierarchical_dispatch(parallelism: ParallelismSection) -> Iterator[Pl
     if parallelism.expert_nodes is not None and dispatch_group_size == 1:
         yield PlanIssue(
             "parallelism.expert_nodes",
-            ("node-limited routing requires hierarchical dispatch, but expert_neighbours = 1"),
-            ("set expert_neighbours, usually to the GPUs per node, or remove expert_nodes"),
+            "node-limited routing requires hierarchical dispatch, but expert_neighbours = 1",
+            "set expert_neighbours, usually to the GPUs per node, or remove expert_nodes",
             related_keys=("parallelism.expert_neighbours",),
         )
 

@@ -38,8 +38,7 @@ def check_world_size(
     gpus_per_replica = tp_size * cp_size * pp_size
     cluster_text = f"{cluster.nodes} x {cluster.devices_per_node} = {num_devices}"
     involves = (
-        *("parallelism.data", "parallelism.tensor", "parallelism.pipeline"),
-        "parallelism.context",
+        *("parallelism.data", "parallelism.tensor", "parallelism.pipeline", "parallelism.context"),
         *("cluster.nodes", "cluster.devices_per_node"),
     )
     has_explicit_dp = "data" in parallelism.model_fields_set
@@ -208,7 +207,7 @@ def check_tensor_parallelism(
             padding_hint = f", or pad to {padded}" if name == "vocabulary" else ""
             yield PlanIssue(
                 key,
-                (f"{name} = {dimension} of {model.name} is not divisible by TP size {tp_size}"),
+                f"{name} = {dimension} of {model.name} is not divisible by TP size {tp_size}",
                 f"try tensor = {suggested_tp_size}{padding_hint}",
                 related_keys=(f"model.{name}", "model.name", "model.family"),
             )

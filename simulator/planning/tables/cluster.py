@@ -179,9 +179,8 @@ class NodeSection(Section):
     )
     pcie: str | None = Field(
         default=None,
-        description="Link type between a GPU and its PCIe switch, over which it reaches"
-        " the NICs. If topology = switch and this is unset, the NICs attach directly to"
-        " that switch.",
+        description="Link type between a GPU and its PCIe switch, over which it reaches the NICs."
+        " If topology = switch and this is unset, the NICs attach directly to that switch.",
         json_schema_extra={"catalogue": "links"},
     )
     bridge: str | None = Field(
@@ -279,9 +278,8 @@ class ClusterSection(DerivingSection):
     """The hardware that the plan runs on."""
 
     device: str = Field(
-        description="GPU or other accelerator (`simulate list devices`), or the path of"
-        " a device file (a data sheet or the output of `simulate calibrate`), relative"
-        " to the plan.",
+        description="GPU or other accelerator (`simulate list devices`), or the path of a device"
+        " file (a data sheet or the output of `simulate calibrate`), relative to the plan.",
         examples=["a100-sxm4-80gb"],
         json_schema_extra={"catalogue": "devices"},
     )
@@ -370,9 +368,8 @@ class ClusterSection(DerivingSection):
     )
     profile: str | None = Field(
         default=None,
-        description="Calibration profile (`simulate list profiles`), or the path of a"
-        " file written by `simulate calibrate`, relative to the plan. Default: the"
-        " device's profile.",
+        description="Calibration profile (`simulate list profiles`), or the path of a file written"
+        " by `simulate calibrate`, relative to the plan. Default: the device's profile.",
         json_schema_extra={"catalogue": "profiles"},
     )
 

@@ -89,11 +89,10 @@ class BatchSection(Section):
     )
     micro: Dimension = Field(
         default=DERIVED,
-        description="Micro-batch size: samples per forward pass on each data-parallel"
-        " rank. Default: the fastest size that fits in memory, without OOM risk if"
-        " possible, and leaves at least four"
-        " micro-batches per pipeline rank (the largest such size if it needs less than"
-        " 16 GiB).",
+        description="Micro-batch size: samples per forward pass on each data-parallel rank."
+        " Default: the fastest size that fits in memory, without OOM risk if possible, and leaves"
+        " at least four micro-batches per pipeline rank (the largest such size if it needs less"
+        " than 16 GiB).",
         examples=[2],
         json_schema_extra=remove_schema_default,
     )
@@ -111,10 +110,9 @@ class BatchSection(Section):
     )
     padding: Literal["longest", "max-length", "none", "packed"] | None = Field(
         default=None,
-        description="How samples of varying length are batched: padded to the `longest`"
-        " of the micro-batch or to the `max-length`, concatenated without padding"
-        " (`none`), or `packed` into full sequences, which `global` and `micro` then"
-        " count. Default: longest.",
+        description="How samples of varying length are batched: padded to the `longest` of the"
+        " micro-batch or to the `max-length`, concatenated without padding (`none`), or `packed`"
+        " into full sequences, which `global` and `micro` then count. Default: longest.",
     )
 
 
@@ -200,7 +198,9 @@ SECTIONS: dict[str, type[Section]] = {
 }
 TEXT_KEYS = ("title", "description")
 ARRAY_TABLES = (
-    *("cluster.network.degraded", "cluster.background", "cluster.stragglers"),
+    "cluster.network.degraded",
+    "cluster.background",
+    "cluster.stragglers",
     "parallelism.layers",
 )
 """Tables that may stand several times, as `[[cluster.background]]`."""

@@ -67,15 +67,13 @@ class LayerSection(Section):
     )
     reshard: bool | None = Field(
         default=None,
-        description="Whether these layers free their all-gathered parameters after the"
-        " forward pass under ZeRO-3 (FSDP2's reshard_after_forward). Default:"
-        " `parallelism.reshard`.",
+        description="Whether these layers free their all-gathered parameters after the forward pass"
+        " under ZeRO-3 (FSDP2's reshard_after_forward). Default: `parallelism.reshard`.",
     )
     context: Literal[1] | None = Field(
         default=None,
-        description="Set to 1 to disable context parallelism in these blocks: each rank"
-        " all-gathers the full sequence, computes all of it, and passes on its own"
-        " shard.",
+        description="Set to 1 to disable context parallelism in these blocks: each rank all-gathers"
+        " the full sequence, computes all of it, and passes on its own shard.",
     )
     context_method: ContextMethod | None = Field(
         default=None,

@@ -107,32 +107,27 @@ class ModelSection(Section):
     kernels: Kernels | None = Field(
         default=None,
         description="Implementation of the non-GEMM kernels (norms, activations, RoPE)."
-        " Transformers: `library` (a training library's fused kernels, the default),"
-        " `eager` (one PyTorch kernel per operator), `fused-norm` (eager with the fused"
-        " norm of PyTorch since 2025), `huggingface`, `huggingface-autocast`"
-        " (residuals, norms and softmax in fp32, as under torch.autocast), `compiled`"
-        " (torch.compile), `liger` (Hugging Face with Liger's norms, RoPE, SwiGLU and"
-        " fused linear cross-entropy), `xla` or `engine` (Transformer Engine). CNNs:"
-        " `eager`,"
-        " `fused-norm` (cuDNN batch norm fused with ReLU and the residual),"
-        " `fused-statistics` (the preceding convolution also computes the statistics)"
-        " or `compiled`; the default is fused-norm in 16-bit precision, and eager"
-        " otherwise or with framework = torch. RNNs: `library` (a fused cell, one layer"
-        " at a time) or `eager`; the default is cuDNN, which overlaps the time steps of"
-        " several layers. Recommendation models: `library` (NVIDIA's fused interaction"
-        " kernel); the default is generic GEMMs.",
+        " Transformers: `library` (a training library's fused kernels, the default), `eager` (one"
+        " PyTorch kernel per operator), `fused-norm` (eager with the fused norm of PyTorch since"
+        " 2025), `huggingface`, `huggingface-autocast` (residuals, norms and softmax in fp32, as"
+        " under torch.autocast), `compiled` (torch.compile), `liger` (Hugging Face with Liger's"
+        " norms, RoPE, SwiGLU and fused linear cross-entropy), `xla` or `engine` (Transformer"
+        " Engine). CNNs: `eager`, `fused-norm` (cuDNN batch norm fused with ReLU and the residual),"
+        " `fused-statistics` (the preceding convolution also computes the statistics) or"
+        " `compiled`; the default is fused-norm in 16-bit precision, and eager otherwise or with"
+        " framework = torch. RNNs: `library` (a fused cell, one layer at a time) or `eager`; the"
+        " default is cuDNN, which overlaps the time steps of several layers. Recommendation models:"
+        " `library` (NVIDIA's fused interaction kernel); the default is generic GEMMs.",
     )
     fused_loss: bool | None = Field(
         default=None,
-        description="Whether a fused cross-entropy kernel computes the loss and"
-        " overwrites the logits with their gradient. Default: only with Transformer"
-        " Engine and Liger.",
+        description="Whether a fused cross-entropy kernel computes the loss and overwrites the"
+        " logits with their gradient. Default: only with Transformer Engine and Liger.",
     )
     loss_chunks: Dimension | None = Field(
         default=None,
-        description="Number of token chunks for chunked cross-entropy, which computes"
-        " the logits, loss and gradients one chunk at a time (torchtitan uses 8 since"
-        " 2026). Default: 1.",
+        description="Number of token chunks for chunked cross-entropy, which computes the logits,"
+        " loss and gradients one chunk at a time (torchtitan uses 8 since 2026). Default: 1.",
         examples=[8],
     )
     loss_metrics: DimensionOrZero | None = Field(
@@ -218,10 +213,9 @@ class ModelSection(Section):
     )
     quantization: WeightFormat | None = Field(
         default=None,
-        description="Storage format of the frozen weights under LoRA: bitsandbytes'"
-        " `nf4` (QLoRA), `fp4` or `int8`; `int4` (GPTQ, AWQ); block-scaled `fp8`; or"
-        " `mxfp4` (routed experts only). Default: the checkpoint's"
-        " `quantization_config`.",
+        description="Storage format of the frozen weights under LoRA: bitsandbytes' `nf4` (QLoRA),"
+        " `fp4` or `int8`; `int4` (GPTQ, AWQ); block-scaled `fp8`; or `mxfp4` (routed experts"
+        " only). Default: the checkpoint's `quantization_config`.",
     )
     double_quantization: bool | None = Field(
         default=None,

@@ -53,9 +53,8 @@ class ParallelismSection(DerivingSection):
     )
     expert_tensor: PositiveCount | None = Field(
         default=None,
-        description="Tensor-parallel size within each expert: either `tensor` (the"
-        " default) or 1. With 1, experts are not sharded and the TP ranks become part"
-        " of the EP group.",
+        description="Tensor-parallel size within each expert: either `tensor` (the default) or 1."
+        " With 1, experts are not sharded and the TP ranks become part of the EP group.",
         examples=[1],
     )
     zero: Annotated[int, Field(ge=0, le=3)] = Field(
@@ -68,9 +67,8 @@ class ParallelismSection(DerivingSection):
     )
     shard: PositiveCount = Field(
         default=DERIVED,
-        description="Size of the ZeRO/FSDP shard group, made of consecutive DP x CP"
-        " ranks. A smaller group gives hybrid sharding (HSDP). Default: all DP x CP"
-        " ranks.",
+        description="Size of the ZeRO/FSDP shard group, made of consecutive DP x CP ranks. A"
+        " smaller group gives hybrid sharding (HSDP). Default: all DP x CP ranks.",
         json_schema_extra=remove_schema_default,
     )
     prefetch: Annotated[int, Field(ge=0, le=MAX_LAYERS)] = Field(
@@ -92,10 +90,9 @@ class ParallelismSection(DerivingSection):
     )
     root_embeddings: bool | None = Field(
         default=None,
-        description="Whether only the transformer layers are wrapped under zero = 3"
-        " without a pipeline. The embedding and the LM head are then in the root unit,"
-        " which stays gathered from forward to backward. Default: true with"
-        " fsdp_version = 1.",
+        description="Whether only the transformer layers are wrapped under zero = 3 without a"
+        " pipeline. The embedding and the LM head are then in the root unit, which stays gathered"
+        " from forward to backward. Default: true with fsdp_version = 1.",
     )
     reduce_each: bool | None = Field(
         default=None,
@@ -117,9 +114,8 @@ class ParallelismSection(DerivingSection):
     )
     sum_whole: bool = Field(
         default=False,
-        description="Whether ZeRO-1 and ZeRO-2 all-reduce the full gradients and then"
-        " keep their own shard (DeepSpeed since 0.12.4), instead of using"
-        " reduce-scatter.",
+        description="Whether ZeRO-1 and ZeRO-2 all-reduce the full gradients and then keep their"
+        " own shard (DeepSpeed since 0.12.4), instead of using reduce-scatter.",
     )
     sequence: bool = Field(
         default=False,
@@ -139,10 +135,9 @@ class ParallelismSection(DerivingSection):
     )
     context_method: ContextMethod = Field(
         default="ring",
-        description="How context parallelism communicates: `ring` passes keys and"
-        " values around, overlapped with attention; `all-gather` gathers them before"
-        " attention; `ulysses` trades the sequence split for a head split, with"
-        " all-to-alls before and after attention.",
+        description="How context parallelism communicates: `ring` passes keys and values around,"
+        " overlapped with attention; `all-gather` gathers them before attention; `ulysses` trades"
+        " the sequence split for a head split, with all-to-alls before and after attention.",
     )
     context_balanced: bool = Field(
         default=True,
@@ -169,9 +164,8 @@ class ParallelismSection(DerivingSection):
     )
     order: RankOrder = Field(
         default="tensor-data-pipeline",
-        description="Rank order, innermost axis first. tensor-pipeline-data places the"
-        " pipeline stages of one replica on adjacent GPUs (Megatron-LM's"
-        " --use-tp-pp-dp-mapping).",
+        description="Rank order, innermost axis first. tensor-pipeline-data places the pipeline"
+        " stages of one replica on adjacent GPUs (Megatron-LM's --use-tp-pp-dp-mapping).",
     )
     schedule: Schedule = Field(default="1f1b", description="Pipeline schedule.")
     virtual_stages: Annotated[int, Field(ge=1, le=MAX_LAYERS)] = Field(
@@ -195,9 +189,8 @@ class ParallelismSection(DerivingSection):
     )
     balance: StageBalance = Field(
         default="layers",
-        description="How layers are assigned to pipeline stages if `stages` is unset:"
-        " `layers` gives each stage the same number, and `time` minimizes the time of"
-        " the slowest stage.",
+        description="How layers are assigned to pipeline stages if `stages` is unset: `layers`"
+        " gives each stage the same number, and `time` minimizes the time of the slowest stage.",
     )
     overlap_sends: bool | None = Field(
         default=None,
@@ -207,36 +200,32 @@ class ParallelismSection(DerivingSection):
     )
     scatter_sends: bool | None = Field(
         default=None,
-        description="Whether each TP rank sends only its slice of an activation to the"
-        " next stage, which all-gathers it (Megatron-LM's scatter/gather optimization)."
-        " If false, each rank sends the full tensor. Default: true unless framework ="
-        " torch.",
+        description="Whether each TP rank sends only its slice of an activation to the next stage,"
+        " which all-gathers it (Megatron-LM's scatter/gather optimization). If false, each rank"
+        " sends the full tensor. Default: true unless framework = torch.",
     )
     overlap_passes: bool | None = Field(
         default=None,
-        description="Whether a rank pairs the forward pass of one micro-batch with the"
-        " backward pass of another, so that each one's communication overlaps with the"
-        " other's compute. It hides MoE all-to-alls, with the interleaved and DualPipe"
-        " schedules or without a pipeline. Default: true only for dualpipe and"
-        " dualpipe-v.",
+        description="Whether a rank pairs the forward pass of one micro-batch with the backward"
+        " pass of another, so that each one's communication overlaps with the other's compute. It"
+        " hides MoE all-to-alls, with the interleaved and DualPipe schedules or without a pipeline."
+        " Default: true only for dualpipe and dualpipe-v.",
     )
     recompute: Recompute = Field(
         default="none",
-        description="Activation checkpointing mode. `selective` recomputes core"
-        " attention, mainly the scores. `operators` saves only the outputs of attention"
-        " and of every second GEMM (torchtitan's per-op checkpointing);"
-        " `compiled-operators` also drops the last of these, which the backward pass"
-        " never reads. `feed-forward` recomputes everything after the attention output"
-        " projection, and `all-but-qkv` saves only each layer's input and its Q, K and"
-        " V (both from MaxText). `full` saves only each layer's input.",
+        description="Activation checkpointing mode. `selective` recomputes core attention, mainly"
+        " the scores. `operators` saves only the outputs of attention and of every second GEMM"
+        " (torchtitan's per-op checkpointing); `compiled-operators` also drops the last of these,"
+        " which the backward pass never reads. `feed-forward` recomputes everything after the"
+        " attention output projection, and `all-but-qkv` saves only each layer's input and its Q, K"
+        " and V (both from MaxText). `full` saves only each layer's input.",
     )
     recompute_modules: Annotated[tuple[RecomputedModule, ...], Field(strict=False)] | None = Field(
         default=None,
         min_length=1,
-        description="Modules that `selective` checkpointing recomputes, by their names"
-        " in Megatron-LM: core_attn, mla_up_proj, layernorm, mlp, moe, moe_act,"
-        " shared_experts. Setting it makes `selective` the default of `recompute`."
-        " Default: core_attn.",
+        description="Modules that `selective` checkpointing recomputes, by their names in"
+        " Megatron-LM: core_attn, mla_up_proj, layernorm, mlp, moe, moe_act, shared_experts."
+        " Setting it makes `selective` the default of `recompute`. Default: core_attn.",
         examples=[["mla_up_proj", "moe_act"]],
     )
     recompute_early: bool = Field(

@@ -44,9 +44,8 @@ class RunSection(Section):
     )
     server_price: _Price | None = Field(
         default=None,
-        description="Price in US dollars per hour of a dedicated parameter server."
-        " Default: one eighth of a GPU node's price, or the price of one CPU in a CPU"
-        " cluster.",
+        description="Price in US dollars per hour of a dedicated parameter server. Default: one"
+        " eighth of a GPU node's price, or the price of one CPU in a CPU cluster.",
     )
     server_power: Annotated[float | None, Quantity("W", max_value="1 MW")] = Field(
         default=None,

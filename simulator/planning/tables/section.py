@@ -1,7 +1,6 @@
 """Base classes and field types of plan tables: frozen, strict pydantic models.
 
-class BatchSection(Section):
-    micro: Dimension = Field(default=1, description="Micro-batch size.")
+class BatchSection(Section): micro: Dimension = Field(default=1, description="Micro-batch size.")
 """
 
 from __future__ import annotations

@@ -79,9 +79,8 @@ class SynchronizationSection(Section):
     )
     pull: PullTiming = Field(
         default="after-push",
-        description="When workers pull parameters from the servers: as soon as they are"
-        " updated, layer by layer as the next forward pass needs them, or all at once"
-        " before that pass.",
+        description="When workers pull parameters from the servers: as soon as they are updated,"
+        " layer by layer as the next forward pass needs them, or all at once before that pass.",
     )
     softsync: PositiveCount | None = Field(
         default=None,
@@ -132,9 +131,8 @@ class SynchronizationSection(Section):
     )
     groups: PositiveCount | None = Field(
         default=None,
-        description="Number of groups of consecutive workers, such as nodes or sites,"
-        " that average parameters internally (hierarchical local SGD). Default: one"
-        " group.",
+        description="Number of groups of consecutive workers, such as nodes or sites, that average"
+        " parameters internally (hierarchical local SGD). Default: one group.",
     )
     global_period: Annotated[int, Field(ge=1, le=_MAX_GLOBAL_PERIOD)] = Field(
         default=1,
@@ -168,10 +166,9 @@ class SynchronizationSection(Section):
     )
     by_layer: bool = Field(
         default=False,
-        description="Whether each layer is sent as soon as its last backward pass ends,"
-        " and awaited only when the next forward pass reaches it. Layer l then belongs"
-        " to fragment l mod fragments. If false, a fragment is sent after a step and"
-        " awaited before the next one.",
+        description="Whether each layer is sent as soon as its last backward pass ends, and awaited"
+        " only when the next forward pass reaches it. Layer l then belongs to fragment l mod"
+        " fragments. If false, a fragment is sent after a step and awaited before the next one.",
     )
     overlap_steps: Annotated[int, Field(ge=0, le=MAX_LAYERS)] = Field(
         default=0,
@@ -217,15 +214,13 @@ class SynchronizationSection(Section):
     )
     bandwidth: Annotated[float | None, Quantity("B/s")] = Field(
         default=None,
-        description="One-way bandwidth between a worker (or a group, if `groups` is"
-        " set) and the others, such as a site's uplink. Default: that of its nodes'"
-        " NICs.",
+        description="One-way bandwidth between a worker (or a group, if `groups` is set) and the"
+        " others, such as a site's uplink. Default: that of its nodes' NICs.",
     )
     latency: Annotated[float | None, Quantity("s", is_positive=False)] = Field(
         default=None,
-        description="Latency of a zero-byte message between workers (or groups, if"
-        " `groups` is set). For hogwild, the cache-line latency between cores. Default:"
-        " the network's latency.",
+        description="Latency of a zero-byte message between workers (or groups, if `groups` is"
+        " set). For hogwild, the cache-line latency between cores. Default: the network's latency.",
     )
     compression: Compression | None = Field(
         default=None,

@@ -47,11 +47,10 @@ class TrainingSection(Section):
     )
     precision: Precision = Field(
         default="bf16",
-        description="Compute precision, which determines the peak FLOP/s. With fp8 (one"
-        " scale per tensor), fp8-block (per 128 values, as in DeepSeek-V3), mxfp8 (per"
-        " 32) and nvfp4 (per 16), the linear layers' GEMMs are quantized and"
-        " everything else runs in bf16. The fixed-point formats use stochastic"
-        " rounding.",
+        description="Compute precision, which determines the peak FLOP/s. With fp8 (one scale per"
+        " tensor), fp8-block (per 128 values, as in DeepSeek-V3), mxfp8 (per 32) and nvfp4 (per"
+        " 16), the linear layers' GEMMs are quantized and everything else runs in bf16. The"
+        " fixed-point formats use stochastic rounding.",
     )
     quantized: QuantizedGemms = Field(
         default="all",
@@ -70,10 +69,9 @@ class TrainingSection(Section):
     )
     gradient_precision: GradientPrecision = Field(
         default_factory=_default_gradient_precision,
-        description="Data type of gradient accumulation and reduction. Default: the"
-        " compute precision (fp32 for tf32, bf16 for FP8 and FP4). With framework ="
-        " megatron, these and bf16 default to fp32, but bf16 is kept on a single GPU"
-        " without gradient accumulation.",
+        description="Data type of gradient accumulation and reduction. Default: the compute"
+        " precision (fp32 for tf32, bf16 for FP8 and FP4). With framework = megatron, these and"
+        " bf16 default to fp32, but bf16 is kept on a single GPU without gradient accumulation.",
     )
     scale_group: ScaleGroup = Field(
         default="none",
@@ -125,15 +123,13 @@ class TrainingSection(Section):
     )
     offload: bool = Field(
         default=False,
-        description="Whether the optimizer state and step are offloaded to the CPU,"
-        " which copies updated parameters back after each step (DeepSpeed"
-        " ZeRO-Offload).",
+        description="Whether the optimizer state and step are offloaded to the CPU, which copies"
+        " updated parameters back after each step (DeepSpeed ZeRO-Offload).",
     )
     foreach: bool = Field(
         default=False,
-        description="Whether Adam is PyTorch's foreach implementation, the default"
-        " without `fused=True`. Its step holds one more tensor per parameter. Only"
-        " memory is affected.",
+        description="Whether Adam is PyTorch's foreach implementation, the default without"
+        " `fused=True`. Its step holds one more tensor per parameter. Only memory is affected.",
     )
     offload_parameters: bool = Field(
         default=False,
@@ -143,9 +139,8 @@ class TrainingSection(Section):
     )
     offload_activations: bool = Field(
         default=False,
-        description="Whether the activations that transformer layers save for the"
-        " backward pass wait in host memory. With full activation checkpointing these"
-        " are the layers' inputs.",
+        description="Whether the activations that transformer layers save for the backward pass"
+        " wait in host memory. With full activation checkpointing these are the layers' inputs.",
     )
     history: Annotated[int, Field(ge=1, le=MAX_LAYERS)] = Field(
         default=10, description="History size of the L-BFGS optimizer."
@@ -158,10 +153,9 @@ class TrainingSection(Section):
     )
     loss_parallel: bool | None = Field(
         default=None,
-        description="Whether PyTorch's cross_entropy reads logits that are sharded over"
-        " the TP ranks. If false, every rank holds the full logits, which affects only"
-        " memory. Default: true, except with framework = megatron, no library and"
-        " unfused `model.kernels`.",
+        description="Whether PyTorch's cross_entropy reads logits that are sharded over the TP"
+        " ranks. If false, every rank holds the full logits, which affects only memory. Default:"
+        " true, except with framework = megatron, no library and unfused `model.kernels`.",
         examples=[False],
     )
     convolution: ConvolutionAlgorithm = Field(
@@ -173,10 +167,9 @@ class TrainingSection(Section):
     )
     channels_last: bool | None = Field(
         default=None,
-        description="Whether activations use the channels-last (NHWC) layout. If false,"
-        " each Tensor Core convolution pays for layout conversions. Default: true"
-        " except in tf32. PyTorch uses this layout only on request, and did not before"
-        " 2020.",
+        description="Whether activations use the channels-last (NHWC) layout. If false, each Tensor"
+        " Core convolution pays for layout conversions. Default: true except in tf32. PyTorch uses"
+        " this layout only on request, and did not before 2020.",
         examples=[False],
     )
     fused_accumulation: bool = Field(
@@ -208,9 +201,8 @@ class TrainingSection(Section):
     )
     set_to_none: bool = Field(
         default=True,
-        description="Whether PyTorch frees gradients after each step, as `zero_grad`"
-        " does since 2.0. It lowers the peak memory of a step with one micro-batch, no"
-        " pipeline and no ZeRO.",
+        description="Whether PyTorch frees gradients after each step, as `zero_grad` does since"
+        " 2.0. It lowers the peak memory of a step with one micro-batch, no pipeline and no ZeRO.",
     )
     post_validation: bool = Field(
         default=False,

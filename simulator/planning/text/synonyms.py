@@ -18,9 +18,8 @@ KEY_SYNONYMS: dict[str, tuple[str, ...]] = {
     "model.head_width": ("d_head",),
     "model.feed_forward": ("ffn_dim", "d_ff", "ffn", "n_inner", "ffn_hidden"),
     "model.sequence_length": (
-        *("seqlen", "max_seq_len", "block_size", "max_position_embeddings"),
-        *("n_positions", "context_length", "max_length", "encoder_seq_length"),
-        "tokens_per_sample",
+        *("seqlen", "max_seq_len", "block_size", "max_position_embeddings", "n_positions"),
+        *("context_length", "max_length", "encoder_seq_length", "tokens_per_sample"),
     ),
     "model.vocabulary": ("vocab", "padded_vocab_size", "n_vocab"),
     "model.attention": ("attn_implementation", "use_flash_attn", "flash_attention"),
@@ -30,9 +29,8 @@ KEY_SYNONYMS: dict[str, tuple[str, ...]] = {
     "model.image": ("resolution", "img_size"),
     "batch.global": ("global_batch", "batch_size"),
     "batch.micro": (
-        *("micro_batch", "microbatch", "microbatch_size"),
-        *("train_micro_batch_size_per_gpu", "local_batch_size", "device_batch_size"),
-        "per_gpu_batch_size",
+        *("micro_batch", "microbatch", "microbatch_size", "train_micro_batch_size_per_gpu"),
+        *("local_batch_size", "device_batch_size", "per_gpu_batch_size"),
     ),
     "parallelism.tensor": (
         *("tp_size", "tp_degree", "tensor_parallel", "tensor_parallelism"),
@@ -52,13 +50,19 @@ KEY_SYNONYMS: dict[str, tuple[str, ...]] = {
         *("data_parallel_replicate_degree", "replicas", "ddp", "dp_replicate"),
     ),
     "parallelism.expert": (
-        *("ep_size", "ep_degree", "expert_parallel", "expert_parallelism"),
+        "ep_size",
+        "ep_degree",
+        "expert_parallel",
+        "expert_parallelism",
         "expert_parallel_degree",
     ),
     "parallelism.expert_tensor": (*("expert_tensor_parallel_degree", "moe_tensor_parallel_size"),),
     "parallelism.zero": ("zero_optimization", "stage", "sharding_strategy", "sharding"),
     "parallelism.shard": (
-        *("data_parallel_shard_degree", "dp_shard", "shard_size", "hsdp"),
+        "data_parallel_shard_degree",
+        "dp_shard",
+        "shard_size",
+        "hsdp",
         "zero_hpz_partition_size",
     ),
     "parallelism.sequence": ("sequence_parallelism", "sp"),
@@ -77,7 +81,10 @@ KEY_SYNONYMS: dict[str, tuple[str, ...]] = {
     ),
     "parallelism.recompute_divided": ("distribute_checkpointed_activations",),
     "training.precision": (
-        *("torch_dtype", "mixed_precision", "mixed_precision_param", "amp"),
+        "torch_dtype",
+        "mixed_precision",
+        "mixed_precision_param",
+        "amp",
         "params_dtype",
     ),
     "training.gradient_precision": (
@@ -88,7 +95,9 @@ KEY_SYNONYMS: dict[str, tuple[str, ...]] = {
     "training.cuda_graph": ("enable_cuda_graph", "cuda_graphs", "use_cuda_graph"),
     "synchronization.overlap": ("overlap_gradients", "delay_allreduce"),
     "synchronization.bucket": (
-        *("bucket_cap_mb", "ddp_bucket_size", "reduce_bucket_size"),
+        "bucket_cap_mb",
+        "ddp_bucket_size",
+        "reduce_bucket_size",
         "allreduce_bucket_size",
     ),
     "synchronization.algorithm": ("nccl_algo", "allreduce_algorithm"),

@@ -25,8 +25,7 @@ MODEL_NAME_OPTIONS = (
 )
 _LENGTH_OPTIONS = (
     *("sequence_len", "cutoff_len", "max_seq_length", "max_seq_len", "block_size"),
-    *("model_max_length", "max_length", "seq_length", "seq_len", "max_len"),
-    "pack_length",
+    *("model_max_length", "max_length", "seq_length", "seq_len", "max_len", "pack_length"),
 )
 _METHOD_OPTIONS = ("adapter", "finetuning_type", "train_type", "tuner_type", "sft_type")
 _LORA_TARGET_OPTIONS = (

@@ -50,7 +50,7 @@ def read_batch(options: CommandOptions, builder: PlanBuilder) -> None:
     if options.has("rampup-batch-size"):
         builder.warn(
             options.describe("rampup-batch-size"),
-            ("batch size ramp-up is not modelled; the full batch is used from the first step"),
+            "batch size ramp-up is not modelled; the full batch is used from the first step",
         )
 
 
