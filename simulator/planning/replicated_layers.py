@@ -80,30 +80,24 @@ def check_replicated_layers(parallelism: ParallelismSection, model: Model) -> It
 def _check_replicated_layer(key: str, layer: Layer, model: Model) -> Iterator[PlanIssue]:
     tied_layer_names = {other_layer.tied_to for other_layer in model.layers} - {None}
     if layer.tied_to is not None or layer.name in tied_layer_names:
-        yield _make_issue(
-            key,
-            (
-                f"tensor parallelism cannot be disabled for {layer.name}, whose weights are tied to"
-                " another layer"
-            ),
+        problem = (
+            f"tensor parallelism cannot be disabled for {layer.name}, whose weights are tied to"
+            " another layer"
         )
+        yield _make_issue(key, problem)
     splits = {operator.split for operator in layer.operators}
     if Split.SPATIAL in splits:
-        yield _make_issue(
-            key,
-            (
-                f"tensor parallelism cannot be disabled for {layer.name}, which is"
-                " partitioned spatially together with the adjacent layers"
-            ),
+        problem = (
+            f"tensor parallelism cannot be disabled for {layer.name}, which is"
+            " partitioned spatially together with the adjacent layers"
         )
+        yield _make_issue(key, problem)
     if any(operator.is_core_attention for operator in layer.operators):
-        yield _make_issue(
-            key,
-            (
-                f"tensor parallelism cannot be disabled for {layer.name}, whose attention is"
-                " sharded by heads"
-            ),
+        problem = (
+            f"tensor parallelism cannot be disabled for {layer.name}, whose attention is"
+            " sharded by heads"
         )
+        yield _make_issue(key, problem)
 
 
 def _has_sharded_output(layer: Layer) -> bool:

@@ -179,9 +179,8 @@ def read_torchtitan(
     for key, value in settings.values.items():
         if key in settings.unreadable:
             default = toml_value(settings.unreadable[key])
-            builder.warn(
-                f"{key} = {abbreviate(value)}", f"wrong type; the default {default} is used"
-            )
+            reason = f"wrong type; the default {default} is used"
+            builder.warn(f"{key} = {abbreviate(value)}", reason)
         elif key not in settings.used:
             reason = _ignored_reason(key)
             needs_warning = reason == REASON_UNRECOGNIZED and value not in (False, [], "")
@@ -200,9 +199,8 @@ def _read_library(settings: _TitanSettings, builder: PlanBuilder) -> None:
     _read_precision(settings, builder)
     optimizer = settings.get_by_path("optimizer.name", "AdamW")
     if optimizer.lower() not in {"adam", "adamw"}:
-        builder.warn(
-            f"optimizer.name = {abbreviate(optimizer)}", "unsupported optimizer, modelled as Adam"
-        )
+        reason = "unsupported optimizer, modelled as Adam"
+        builder.warn(f"optimizer.name = {abbreviate(optimizer)}", reason)
     if settings.get_for_plan_key("training.offload", default=False):
         builder.set("training.offload_parameters", True)
 
@@ -265,10 +263,8 @@ def _read_schedule(settings: _TitanSettings, builder: PlanBuilder, num_layers: i
         return
     schedule = plan_value(TORCHTITAN_SCHEDULES, name)
     if schedule is None:
-        builder.warn(
-            f"pipeline_parallel_schedule = {abbreviate(name)}",
-            "unsupported pipeline schedule, modelled as 1F1B",
-        )
+        reason = "unsupported pipeline schedule, modelled as 1F1B"
+        builder.warn(f"pipeline_parallel_schedule = {abbreviate(name)}", reason)
     builder.set("parallelism.schedule", schedule or "1f1b")
     if schedule == "interleaved":
         layers_per_stage = settings.get_by_name("pipeline_parallel_layers_per_stage", 0)
@@ -291,10 +287,8 @@ def _read_recomputation(settings: _TitanSettings, builder: PlanBuilder) -> None:
         layer_rule = {"match": "block", "blocks": f"::{interval}", "recompute": "full"}
         builder.set("parallelism.layers", [layer_rule])
     elif mode != "selective":
-        builder.warn(
-            f"activation_checkpoint.mode = {abbreviate(mode)}",
-            "unknown mode, modelled as selective activation checkpointing",
-        )
+        reason = "unknown mode, modelled as selective activation checkpointing"
+        builder.warn(f"activation_checkpoint.mode = {abbreviate(mode)}", reason)
 
 
 def _read_batch(settings: _TitanSettings, builder: PlanBuilder, stated_size: ClusterSize) -> None:

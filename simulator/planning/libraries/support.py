@@ -149,8 +149,7 @@ class LibrarySupport:
         """Yield an issue for each setting of `plan` that `library` cannot launch."""
         for key, name, hint in self._iter_unsupported(plan):
             problem = f"{library} does not support {name}"
-            involves = ("training.library",)
-            yield PlanIssue(f"parallelism.{key}", problem, hint, related_keys=involves)
+            yield PlanIssue(f"parallelism.{key}", problem, hint, related_keys=("training.library",))
 
     def _iter_unsupported(self, plan: PlanSections) -> Iterator[tuple[str, str, str]]:
         parallelism = plan.parallelism

@@ -42,9 +42,8 @@ def check_background_traffic(cluster: ClusterSection, num_hosts: int) -> Iterato
         return
     network = cluster.network
     if network is None or cluster.nodes == 1:
-        yield PlanIssue(
-            _TABLE, "a single-node job has no network to share with background traffic", "remove it"
-        )
+        problem = "a single-node job has no network to share with background traffic"
+        yield PlanIssue(_TABLE, problem, "remove it")
         return
     if network.topology == "switch":
         problem = 'topology = "switch" has no shared links, so background traffic has no effect'
@@ -112,11 +111,8 @@ def _check_flow(key: str, traffic: BackgroundSection, num_hosts: int) -> Iterato
         yield PlanIssue(f"{key}.to", problem, "choose a different node")
     if traffic.size and traffic.period and traffic.period < _MIN_PERIOD:
         rate = format_quantity(traffic.size / traffic.period, "B/s")
-        yield PlanIssue(
-            f"{key}.period",
-            "a period below 10 us is equivalent to a continuous flow",
-            f'replace size and period with rate = "{rate}"',
-        )
+        problem = "a period below 10 us is equivalent to a continuous flow"
+        yield PlanIssue(f"{key}.period", problem, f'replace size and period with rate = "{rate}"')
 
 
 def _check_background_job(
@@ -139,11 +135,8 @@ def _check_background_job(
     first_node, num_job_nodes = traffic.first_node, background_plan.cluster.nodes
     job_nodes = range(first_node or 0, (first_node or 0) + num_job_nodes)
     if first_node is None:
-        yield PlanIssue(
-            first_node_key,
-            "is missing",
-            _suggest_first_node(num_job_nodes, num_hosts, owner_by_node, "add "),
-        )
+        hint = _suggest_first_node(num_job_nodes, num_hosts, owner_by_node, "add ")
+        yield PlanIssue(first_node_key, "is missing", hint)
     elif job_nodes.stop > num_hosts:
         problem = (
             f"the job needs {first_node} + {num_job_nodes} = {first_node + num_job_nodes} hosts,"

@@ -70,8 +70,8 @@ def check_stragglers(cluster: ClusterSection) -> Iterator[PlanIssue]:
         for node in straggler.nodes or ():
             if node >= cluster.nodes:
                 problem = f"node index {node} is out of range for {cluster.nodes} nodes"
-                hint, involves = f"use at most {cluster.nodes - 1}", ("cluster.nodes",)
-                yield PlanIssue(f"{key}.nodes", problem, hint, related_keys=involves)
+                hint, related_keys = f"use at most {cluster.nodes - 1}", ("cluster.nodes",)
+                yield PlanIssue(f"{key}.nodes", problem, hint, related_keys=related_keys)
         if straggler.device is not None:
             yield from check_catalogue_name(f"{key}.device", "device", straggler.device)
 
@@ -124,8 +124,8 @@ def _check_peer_to_peer(cluster: ClusterSection) -> Iterator[PlanIssue]:
         yield PlanIssue(key, problem, hint, related_keys=("cluster.node",))
     elif device.is_cpu or fabric_kind not in _GPU_FABRICS:
         problem = "applies only to GPUs connected by NVLink, PCIe or xGMI"
-        involves = ("cluster.device", "cluster.fabric")
-        yield PlanIssue(key, problem, "remove it", related_keys=involves)
+        related_keys = ("cluster.device", "cluster.fabric")
+        yield PlanIssue(key, problem, "remove it", related_keys=related_keys)
     elif not cluster.peer_to_peer and not device.host:
         problem = (
             "without P2P, transfers go through the host, but the host link of"

@@ -48,20 +48,16 @@ def check_compression(
     uses_all_reduce = synchronization.spec.reduces_in_step
     if method == "power-sgd" and not uses_all_reduce:
         problem = "power-sgd needs two all-reduces and does not work with parameter servers"
-        yield PlanIssue(
-            _KEY,
-            problem,
-            "use another compression method",
-            related_keys=("synchronization.scheme",),
-        )
+        hint = "use another compression method"
+        yield PlanIssue(_KEY, problem, hint, related_keys=("synchronization.scheme",))
     algorithm = synchronization.algorithm
     if method in ALL_GATHER_COMPRESSIONS and uses_all_reduce and algorithm not in {"ring", "auto"}:
         problem = (
             f"{method} gradients are all-gathered, so the {algorithm} all-reduce"
             " algorithm does not apply"
         )
-        involves = ("synchronization.algorithm",)
-        yield PlanIssue(_KEY, problem, "remove algorithm", related_keys=involves)
+        related_keys = ("synchronization.algorithm",)
+        yield PlanIssue(_KEY, problem, "remove algorithm", related_keys=related_keys)
     if parallelism and uses_all_reduce:
         yield from _check_compression_with_sharding(synchronization, parallelism, training)
     if training and method in CAST_COMPRESSIONS:
@@ -71,8 +67,8 @@ def check_compression(
                 f"{method} compression has no effect, because gradients are already"
                 f" reduced in {reduce_dtype}"
             )
-            involves = ("training.gradient_precision",)
-            yield PlanIssue(_KEY, problem, "remove it", related_keys=involves)
+            related_keys = ("training.gradient_precision",)
+            yield PlanIssue(_KEY, problem, "remove it", related_keys=related_keys)
 
 
 def check_inter_node_compression(
@@ -95,9 +91,9 @@ def check_inter_node_compression(
             f"data-parallel groups with TP size {parallelism.tensor} do not align"
             f" with nodes of {devices_per_node} GPUs"
         )
-        involves = ("parallelism.tensor", "cluster.devices_per_node")
+        related_keys = ("parallelism.tensor", "cluster.devices_per_node")
         key = "synchronization.compression_between_nodes"
-        yield PlanIssue(key, problem, "remove it", related_keys=involves)
+        yield PlanIssue(key, problem, "remove it", related_keys=related_keys)
 
 
 def replicas_per_node(
@@ -127,8 +123,8 @@ def _check_compression_with_sharding(
             "cannot be combined with ZeRO, which shards gradients across the ranks"
             " that would first reduce them within the node"
         )
-        key, involves = "synchronization.compression_between_nodes", _ZERO_KEYS
-        yield PlanIssue(key, problem, "remove it, or set zero = 0", related_keys=involves)
+        key, related_keys = "synchronization.compression_between_nodes", _ZERO_KEYS
+        yield PlanIssue(key, problem, "remove it, or set zero = 0", related_keys=related_keys)
     if zero_stage and method not in CAST_COMPRESSIONS and not uses_zero_redundancy_optimizer:
         problem = f"{method} compression is not supported with ZeRO stage {zero_stage}"
         hint = (
@@ -138,5 +134,4 @@ def _check_compression_with_sharding(
         yield PlanIssue(_KEY, problem, hint, related_keys=_ZERO_KEYS)
     if parallelism.expert > 1:
         problem = "gradient compression is not supported with expert parallelism"
-        involves = ("parallelism.expert",)
-        yield PlanIssue(_KEY, problem, "set expert = 1", related_keys=involves)
+        yield PlanIssue(_KEY, problem, "set expert = 1", related_keys=("parallelism.expert",))

@@ -27,9 +27,8 @@ def check_context_parallelism(
         return
     if reason := model.unsupported_parallelism.get("context"):
         problem = f"context parallelism is not supported for {model.name}: {reason}"
-        yield PlanIssue(
-            key, problem, "remove context, or set it to 1", related_keys=_MODEL_SOURCE_KEYS
-        )
+        hint = "remove context, or set it to 1"
+        yield PlanIssue(key, problem, hint, related_keys=_MODEL_SOURCE_KEYS)
         return
     if not has_flash_attention(model):
         if has_attention(model):
@@ -76,8 +75,8 @@ def check_context_parallelism(
         if seq_len % chunks_per_rank:
             hint = f"the sequence length must be a multiple of {chunks_per_rank * cp_size}"
         problem = f"sequence length {seq_len} does not split evenly into {chunks_text}"
-        involves = ("model.sequence_length", *_MODEL_SOURCE_KEYS)
-        yield PlanIssue(key, problem, hint, related_keys=involves)
+        related_keys = ("model.sequence_length", *_MODEL_SOURCE_KEYS)
+        yield PlanIssue(key, problem, hint, related_keys=related_keys)
 
 
 def _check_ulysses(parallelism: ParallelismSection, model: Model) -> Iterator[PlanIssue]:
@@ -91,8 +90,8 @@ def _check_ulysses(parallelism: ParallelismSection, model: Model) -> Iterator[Pl
         )
         suggested_size = nearest_divisor(num_heads // tp_size, cp_size)
         hint = f'try context = {suggested_size}, or context_method = "ring"'
-        involves = ("parallelism.context_method", "parallelism.tensor")
-        yield PlanIssue("parallelism.context", problem, hint, related_keys=involves)
+        related_keys = ("parallelism.context_method", "parallelism.tensor")
+        yield PlanIssue("parallelism.context", problem, hint, related_keys=related_keys)
 
 
 def _find_recurrent_layer(model: Model) -> str | None:
@@ -114,9 +113,8 @@ def check_expert_parallelism(
     ep_size, imbalance = parallelism.expert, parallelism.expert_imbalance
     if ep_size > 1 and (reason := model.unsupported_parallelism.get("expert")):
         problem = f"expert parallelism is not supported for {model.name}: {reason}"
-        yield PlanIssue(
-            "parallelism.expert", problem, "remove expert", related_keys=_MODEL_SOURCE_KEYS
-        )
+        hint = "remove expert"
+        yield PlanIssue("parallelism.expert", problem, hint, related_keys=_MODEL_SOURCE_KEYS)
         return
     if imbalance > ep_size:
         problem = (
@@ -124,9 +122,9 @@ def check_expert_parallelism(
             " token load"
         )
         hint = f"use at most {ep_size}, or increase expert"
-        involves = ("parallelism.expert",)
+        related_keys = ("parallelism.expert",)
         key = "parallelism.expert_imbalance"
-        yield PlanIssue(key, f"{problem}, got {imbalance:g}", hint, related_keys=involves)
+        yield PlanIssue(key, f"{problem}, got {imbalance:g}", hint, related_keys=related_keys)
     yield from _check_hierarchical_dispatch(parallelism)
     yield from _check_expert_tensor_size(parallelism)
     if ep_size == 1:

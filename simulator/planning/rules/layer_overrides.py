@@ -164,12 +164,14 @@ def _check_rule_block_indices(
         return
     max_blocks = max(get_blocks_per_stage(parallelism, model))
     scope = f"the largest stage of {model.name}"
-    involves = (*_MODEL_DEPTH_KEYS, "parallelism.pipeline", "parallelism.stages")
-    yield from _check_block_selectors(rule.stage_blocks, max_blocks, scope, indices_key, involves)
+    related_keys = (*_MODEL_DEPTH_KEYS, "parallelism.pipeline", "parallelism.stages")
+    yield from _check_block_selectors(
+        rule.stage_blocks, max_blocks, scope, indices_key, related_keys
+    )
 
 
 def _check_block_selectors(
-    text: str, num_blocks: int, scope: str, key: str, involves: tuple[str, ...]
+    text: str, num_blocks: int, scope: str, key: str, related_keys: tuple[str, ...]
 ) -> Iterator[PlanIssue]:
     """Report the first index or slice that is invalid or selects no block."""
     for selector in split_selectors(text):
@@ -181,7 +183,7 @@ def _check_block_selectors(
         if not selected:
             problem = f"'{selector}' selects none of the {num_blocks} blocks of {scope}"
             hint = f"the last index is {num_blocks - 1}" if num_blocks else "remove it"
-            yield PlanIssue(key, problem, hint, related_keys=involves)
+            yield PlanIssue(key, problem, hint, related_keys=related_keys)
             return
 
 
@@ -265,9 +267,9 @@ def _check_recompute_overrides(
         if rule.recompute is not None and has_recompute_variant:
             variant = "early" if parallelism.recompute_early else "all"
             problem = f"per-layer checkpointing cannot be combined with recompute_{variant}"
-            involves = (f"parallelism.recompute_{variant}",)
+            related_keys = (f"parallelism.recompute_{variant}",)
             key = f"{_KEY}[{index}].recompute"
-            yield PlanIssue(key, problem, "remove one of them", related_keys=involves)
+            yield PlanIssue(key, problem, "remove one of them", related_keys=related_keys)
 
 
 def _check_neuron_split_layers(
@@ -280,10 +282,8 @@ def _check_neuron_split_layers(
         value = getattr(parallelism, name)
         if value > required:
             problem = f'split = "neurons" requires pure data parallelism, but {name} = {value}'
-            involves = (f"parallelism.{name}",)
-            yield PlanIssue(
-                f"{key}.split", problem, f"set {name} = {required}", related_keys=involves
-            )
+            hint = f"set {name} = {required}"
+            yield PlanIssue(f"{key}.split", problem, hint, related_keys=(f"parallelism.{name}",))
     for layer in split_layers:
         if get_dense_linear(layer) is None:
             dense_names = [
@@ -333,8 +333,8 @@ def _check_neuron_split_sizes(
         features = f"{indivisible.out_features} output features of {indivisible.name}"
         problem = f"the {features} are not divisible by DP size {dp_size}"
         hint = f"the DP size must divide {common_divisor}"
-        involves = ("parallelism.data", "cluster.nodes")
-        yield PlanIssue(f"{key}.split", problem, hint, related_keys=involves)
+        related_keys = ("parallelism.data", "cluster.nodes")
+        yield PlanIssue(f"{key}.split", problem, hint, related_keys=related_keys)
     rule = rules[0]
     if batch and rule and rule.scheme == "in-slices" and batch.micro % dp_size:
         problem = f"micro-batch size {batch.micro} is not divisible by DP size {dp_size}"

@@ -31,12 +31,9 @@ def check_sample_lengths(batch: BatchSection, model: Model) -> Iterator[PlanIssu
         problem = f"applies only to transformers, not to {model.name}"
         yield PlanIssue("batch.mean_length", problem, "remove it")
     elif mean_length > max_length:
-        yield PlanIssue(
-            "batch.mean_length",
-            f"{mean_length:g} exceeds the maximum length of {max_length} tokens",
-            "lower it, or raise model.sequence_length",
-            related_keys=("model.sequence_length",),
-        )
+        problem = f"{mean_length:g} exceeds the maximum length of {max_length} tokens"
+        hint = "lower it, or raise model.sequence_length"
+        yield PlanIssue("batch.mean_length", problem, hint, related_keys=("model.sequence_length",))
 
 
 def check_model(model: ModelSection) -> Iterator[PlanIssue]:
@@ -44,8 +41,8 @@ def check_model(model: ModelSection) -> Iterator[PlanIssue]:
     sources = [name for name in ("name", "family", "file") if getattr(model, name)]
     if len(sources) > 1:
         problem = f"{sources[0]} and {sources[1]} are both set"
-        involves = (f"model.{sources[1]}",)
-        yield PlanIssue("model", problem, "remove one of them", related_keys=involves)
+        related_keys = (f"model.{sources[1]}",)
+        yield PlanIssue("model", problem, "remove one of them", related_keys=related_keys)
     elif model.family:
         yield from _check_family(model, model.family)
     elif model.file or is_repository_id(model.name or ""):

@@ -123,12 +123,9 @@ def _check_missing_parameters(
     for name, default in _family_parameters(family).items():
         is_derived = name == "hosts_per_leaf"  # from the other missing parameters
         if default is Parameter.empty and name not in parameters and not is_derived:
-            yield PlanIssue(
-                f"{_TABLE}.{name}",
-                f"is required by the {family} topology",
-                f"add {suggest_parameter(family, name, cluster.nodes)}",
-                related_keys=(_TOPOLOGY_KEY,),
-            )
+            problem = f"is required by the {family} topology"
+            hint = f"add {suggest_parameter(family, name, cluster.nodes)}"
+            yield PlanIssue(f"{_TABLE}.{name}", problem, hint, related_keys=(_TOPOLOGY_KEY,))
 
 
 def _check_network_size(cluster: ClusterSection, network: NetworkSection) -> Iterator[PlanIssue]:
@@ -138,7 +135,7 @@ def _check_network_size(cluster: ClusterSection, network: NetworkSection) -> Ite
     key = next(
         (f"{_TABLE}.{name}" for name in explicit_topology_parameters(network)), _TOPOLOGY_KEY
     )
-    involves = (*(f"{_TABLE}.{name}" for name in parameters), "cluster.nodes", _TOPOLOGY_KEY)
+    related_keys = (*(f"{_TABLE}.{name}" for name in parameters), "cluster.nodes", _TOPOLOGY_KEY)
     host_count = count_hosts(family, parameters)
     if host_count is None:
         hosts_per_node = cluster.devices_per_node if family == "rail-optimized" else 1
@@ -150,21 +147,20 @@ def _check_network_size(cluster: ClusterSection, network: NetworkSection) -> Ite
         if num_hosts < num_nodes or (num_hosts > num_nodes and family in EXACT_SIZE_TOPOLOGIES):
             noun = "node" if num_nodes == 1 else "nodes"
             problem = f"{formula} hosts, but the plan has {num_nodes} {noun}"
-            yield PlanIssue(
-                key, problem, _suggest_size(family, num_nodes, parameters), related_keys=involves
-            )
+            hint = _suggest_size(family, num_nodes, parameters)
+            yield PlanIssue(key, problem, hint, related_keys=related_keys)
             return
     if num_hosts > MAX_HOSTS:
         problem = f"the topology is too large: {num_hosts} hosts"
         hint = f"the limit is {MAX_HOSTS}"
-        yield PlanIssue(key, problem, hint, related_keys=involves)
+        yield PlanIssue(key, problem, hint, related_keys=related_keys)
     elif (num_cables := estimate_num_cables(family, num_hosts, parameters)) > MAX_CABLES:
         problem = (
             f"the topology is too large: {family} with {num_hosts} hosts has up to {num_cables}"
             " links"
         )
         hint = f"the limit is {MAX_CABLES}"
-        yield PlanIssue(key, problem, hint, related_keys=involves)
+        yield PlanIssue(key, problem, hint, related_keys=related_keys)
 
 
 def _suggest_size(family: str, num_nodes: int, parameters: dict[str, Any]) -> str:
@@ -237,14 +233,16 @@ def _graph_error_to_issue(error: Exception, network: NetworkSection) -> PlanIssu
         return issue_from_error(keys["file"], ValueError(text), (_TOPOLOGY_KEY,))
     keys |= {name: key for name, key in CLUSTER_KEY_BY_PARAMETER.items() if key != "cluster.fabric"}
     mentioned_keys = [key for name, key in keys.items() if re.search(rf"\b{name}\b", str(error))]
-    involves = tuple(dict.fromkeys((*mentioned_keys, "cluster.nodes", _TOPOLOGY_KEY)))
-    return issue_from_error(mentioned_keys[0] if mentioned_keys else _TOPOLOGY_KEY, error, involves)
+    related_keys = tuple(dict.fromkeys((*mentioned_keys, "cluster.nodes", _TOPOLOGY_KEY)))
+    return issue_from_error(
+        mentioned_keys[0] if mentioned_keys else _TOPOLOGY_KEY, error, related_keys
+    )
 
 
-def issue_from_error(key: str, error: Exception, involves: Iterable[str] = ()) -> PlanIssue:
+def issue_from_error(key: str, error: Exception, related_keys: Iterable[str] = ()) -> PlanIssue:
     """Convert an error with a message of the form `problem; hint` to an issue."""
     problem, _, hint = str(error).partition("; ")
-    return PlanIssue(key, problem, hint, related_keys=tuple(involves))
+    return PlanIssue(key, problem, hint, related_keys=tuple(related_keys))
 
 
 def num_network_nodes(cluster: ClusterSection) -> int:

@@ -122,8 +122,7 @@ def check_node_topology(cluster: ClusterSection) -> Iterator[PlanIssue]:
     if accepted.get("pcie") is Parameter.empty and node.pcie is None:
         problem = f"is required, because GPUs in a {node.topology} node reach the NICs over PCIe"
         hint = 'add pcie = "pcie-3-x16"'
-        involves = (_TOPOLOGY_KEY,)
-        yield PlanIssue(f"{_TABLE}.pcie", problem, hint, related_keys=involves)
+        yield PlanIssue(f"{_TABLE}.pcie", problem, hint, related_keys=(_TOPOLOGY_KEY,))
     elif not foreign_names:
         yield from _check_node_graph(cluster)
 
@@ -135,8 +134,8 @@ def _check_node_graph(cluster: ClusterSection) -> Iterator[PlanIssue]:
     try:
         build_datasheet_node(cluster)
     except GraphError as error:
-        involves = ("cluster.devices_per_node",)
-        yield issue_from_error(_TOPOLOGY_KEY, error, involves)
+        related_keys = ("cluster.devices_per_node",)
+        yield issue_from_error(_TOPOLOGY_KEY, error, related_keys)
 
 
 def check_ring_order(
@@ -149,19 +148,18 @@ def check_ring_order(
     """
     if isinstance(order, str):
         return
-    key, involves = f"{table}.ring_order", ("cluster.nodes",)
+    key, related_keys = f"{table}.ring_order", ("cluster.nodes",)
     seen: set[int] = set()
     # `set.add` returns None, so a first occurrence is recorded but not selected.
     duplicates = {node for node in order if node in seen or seen.add(node)}  # type: ignore[func-returns-value]
     out_of_range = sorted(node for node in seen if node >= num_nodes)
     if duplicates:
-        yield PlanIssue(
-            key, f"lists {_format_nodes(sorted(duplicates))} twice", "list each node once"
-        )
+        problem = f"lists {_format_nodes(sorted(duplicates))} twice"
+        yield PlanIssue(key, problem, "list each node once")
     if out_of_range:
         hint = f"node indices are 0 to {num_nodes - 1}"
         problem = f"there is no {_format_nodes(out_of_range)}"
-        yield PlanIssue(key, problem, hint, related_keys=involves)
+        yield PlanIssue(key, problem, hint, related_keys=related_keys)
     num_missing = num_nodes - len(seen) + len(out_of_range)
     if num_missing:
         first_missing = [
@@ -169,7 +167,7 @@ def check_ring_order(
         ]
         problem = f"omits {_format_nodes(first_missing, num_missing)}"
         hint = f"list all {num_nodes} nodes of the cluster"
-        yield PlanIssue(key, problem, hint, related_keys=involves)
+        yield PlanIssue(key, problem, hint, related_keys=related_keys)
 
 
 def _format_nodes(indices: list[int], count: int | None = None) -> str:

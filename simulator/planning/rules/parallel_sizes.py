@@ -37,7 +37,7 @@ def check_world_size(
     num_devices = cluster.num_devices
     gpus_per_replica = tp_size * cp_size * pp_size
     cluster_text = f"{cluster.nodes} x {cluster.devices_per_node} = {num_devices}"
-    involves = (
+    related_keys = (
         *("parallelism.data", "parallelism.tensor", "parallelism.pipeline", "parallelism.context"),
         *("cluster.nodes", "cluster.devices_per_node"),
     )
@@ -61,7 +61,7 @@ def check_world_size(
         hint = f"try data = {num_devices // gpus_per_replica}"
     else:
         hint = _suggest_parallel_size(tp_size, pp_size, cp_size, num_devices)
-    yield PlanIssue("parallelism.data", problem, hint, related_keys=involves)
+    yield PlanIssue("parallelism.data", problem, hint, related_keys=related_keys)
 
 
 def _suggest_parallel_size(tp_size: int, pp_size: int, cp_size: int, num_devices: int) -> str:
@@ -137,8 +137,8 @@ def check_recompute(parallelism: ParallelismSection, model: Model) -> Iterator[P
             problem = problem_by_key.get(
                 name, ("cannot be combined with recompute_early, which keeps unsharded inputs")
             )
-            key, involves = "parallelism.recompute_divided", (f"parallelism.{name}",)
-            yield PlanIssue(key, problem, "remove it", related_keys=involves)
+            key, related_keys = "parallelism.recompute_divided", (f"parallelism.{name}",)
+            yield PlanIssue(key, problem, "remove it", related_keys=related_keys)
     if parallelism.recompute in PER_OP_RECOMPUTE_MODES and model.attention == "none":
         problem = f"this checkpointing mode requires a transformer, and {model.name} is not one"
         yield PlanIssue("parallelism.recompute", problem, "allowed: none, full")
@@ -160,8 +160,7 @@ def _check_recompute_stops(parallelism: ParallelismSection) -> Iterator[PlanIssu
     key = "parallelism.recompute_stops"
     if parallelism.recompute_stops and parallelism.recompute_early:
         problem = "cannot be combined with recompute_early, which always recomputes the whole stage"
-        involves = ("parallelism.recompute_early",)
-        yield PlanIssue(key, problem, "remove it", related_keys=involves)
+        yield PlanIssue(key, problem, "remove it", related_keys=("parallelism.recompute_early",))
     if parallelism.recompute_stops and parallelism.gather == "weight":
         problem = 'cannot be combined with gather = "weight", which always recomputes whole layers'
         yield PlanIssue(key, problem, "remove it", related_keys=("parallelism.gather",))

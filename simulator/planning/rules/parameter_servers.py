@@ -42,21 +42,19 @@ def check_parameter_servers(
     problem = _UNSUPPORTED_TEMPLATE
     layout = parallelism
     if layout and layout.expert > 1:
-        message, involves = problem.format("expert parallelism"), ("parallelism.expert",)
-        yield PlanIssue(_SCHEME_KEY, message, "set expert = 1", related_keys=involves)
+        message, related_keys = problem.format("expert parallelism"), ("parallelism.expert",)
+        yield PlanIssue(_SCHEME_KEY, message, "set expert = 1", related_keys=related_keys)
     if layout and layout.layers:
-        message, involves = problem.format("per-layer overrides"), ("parallelism.layers",)
-        yield PlanIssue(
-            _SCHEME_KEY, message, "remove [[parallelism.layers]]", related_keys=involves
-        )
+        message, related_keys = problem.format("per-layer overrides"), ("parallelism.layers",)
+        hint = "remove [[parallelism.layers]]"
+        yield PlanIssue(_SCHEME_KEY, message, hint, related_keys=related_keys)
     if layout and layout.zero:
-        message, involves = problem.format("ZeRO/FSDP sharding"), ("parallelism.zero",)
-        yield PlanIssue(_SCHEME_KEY, message, "set zero = 0", related_keys=involves)
+        message, related_keys = problem.format("ZeRO/FSDP sharding"), ("parallelism.zero",)
+        yield PlanIssue(_SCHEME_KEY, message, "set zero = 0", related_keys=related_keys)
     if stage_times:
         message = problem.format("[stage_times]")
-        yield PlanIssue(
-            _SCHEME_KEY, message, "use [device_step] instead", related_keys=("stage_times",)
-        )
+        hint = "use [device_step] instead"
+        yield PlanIssue(_SCHEME_KEY, message, hint, related_keys=("stage_times",))
 
 
 def _check_server_device(
@@ -66,8 +64,8 @@ def _check_server_device(
     if not synchronization.dedicated_servers:
         problem = "applies only to dedicated parameter servers, but these run on the training nodes"
         hint = "set dedicated_servers = true, or remove server_device"
-        involves = ("synchronization.dedicated_servers",)
-        yield PlanIssue(_SERVER_DEVICE_KEY, problem, hint, related_keys=involves)
+        related_keys = ("synchronization.dedicated_servers",)
+        yield PlanIssue(_SERVER_DEVICE_KEY, problem, hint, related_keys=related_keys)
     name_issues = list(check_catalogue_name(_SERVER_DEVICE_KEY, "device", device_name))
     yield from name_issues
     runs_gemms = synchronization.spec.servers_run_gemms
@@ -92,8 +90,10 @@ def check_server_hosts(
     ):
         problem = "with a graph inside the nodes, servers need hosts on a network graph"
         hint = 'name one with hosts to spare, such as topology = "leaf-spine"'
-        involves = ("cluster.node", "cluster.network.topology")
-        yield PlanIssue("synchronization.dedicated_servers", problem, hint, related_keys=involves)
+        related_keys = ("cluster.node", "cluster.network.topology")
+        yield PlanIssue(
+            "synchronization.dedicated_servers", problem, hint, related_keys=related_keys
+        )
     if not has_network_graph or section.bandwidth is not None:
         return
     if section.spec.pushes_in_step and cluster.background:
@@ -109,8 +109,10 @@ def check_server_hosts(
             f" {num_spare_hosts} spare"
         )
         hint = "use a larger topology, or set dedicated_servers = false"
-        involves = ("synchronization.servers", "cluster.network.topology")
-        yield PlanIssue("synchronization.dedicated_servers", problem, hint, related_keys=involves)
+        related_keys = ("synchronization.servers", "cluster.network.topology")
+        yield PlanIssue(
+            "synchronization.dedicated_servers", problem, hint, related_keys=related_keys
+        )
 
 
 def _check_server_count(

@@ -29,7 +29,7 @@ def check_schedule(parallelism: ParallelismSection) -> Iterator[PlanIssue]:
     """Check the prerequisites of the pipeline schedule and of sequence parallelism."""
     num_virtual_stages, schedule = parallelism.virtual_stages, parallelism.schedule
     is_interleaved = schedule == "interleaved"
-    involves = ("parallelism.schedule",)
+    related_keys = ("parallelism.schedule",)
     key = "parallelism.virtual_stages"
     if num_virtual_stages > 1 and not is_interleaved:
         problem = (
@@ -37,32 +37,32 @@ def check_schedule(parallelism: ParallelismSection) -> Iterator[PlanIssue]:
             f' "{schedule}"'
         )
         hint = 'set schedule = "interleaved", or remove virtual_stages'
-        yield PlanIssue(key, problem, hint, related_keys=involves)
+        yield PlanIssue(key, problem, hint, related_keys=related_keys)
     if is_interleaved and num_virtual_stages < 2:
         problem = (
             f"the interleaved schedule requires at least 2 virtual stages, got {num_virtual_stages}"
         )
-        yield PlanIssue(key, problem, "add virtual_stages = 2", related_keys=involves)
+        yield PlanIssue(key, problem, "add virtual_stages = 2", related_keys=related_keys)
     if is_interleaved and parallelism.pipeline < 2:
         problem = "the interleaved schedule requires a PP size of at least 2, got 1"
-        yield PlanIssue("parallelism.pipeline", problem, related_keys=involves)
+        yield PlanIssue("parallelism.pipeline", problem, related_keys=related_keys)
     if parallelism.sequence and parallelism.tensor < 2:
         problem = "sequence parallelism requires tensor parallelism, but tensor = 1"
         hint = "increase tensor, or remove sequence"
         yield PlanIssue("parallelism.sequence", problem, hint)
     if parallelism.async_tensor and not parallelism.sequence:
         problem = "asynchronous tensor parallelism requires sequence parallelism"
-        involves = ("parallelism.sequence",)
+        related_keys = ("parallelism.sequence",)
         hint = "add sequence = true, or remove async_tensor"
-        yield PlanIssue("parallelism.async_tensor", problem, hint, related_keys=involves)
+        yield PlanIssue("parallelism.async_tensor", problem, hint, related_keys=related_keys)
     if parallelism.overlap_passes and not can_overlap_passes(schedule, parallelism.pipeline):
         pairing_schedules = sorted(
             name for name in SCHEDULES if can_overlap_passes(name, parallelism.pipeline)
         )
         problem = f"the {schedule} schedule cannot overlap a forward with a backward pass"
         hint = f"schedules that can: {', '.join(pairing_schedules)}"
-        involves = ("parallelism.schedule",)
-        yield PlanIssue("parallelism.overlap_passes", problem, hint, related_keys=involves)
+        related_keys = ("parallelism.schedule",)
+        yield PlanIssue("parallelism.overlap_passes", problem, hint, related_keys=related_keys)
 
 
 def check_scatter_sends(
@@ -108,8 +108,8 @@ def check_rank_order(
             f"rank order {parallelism.order} leaves too few data-parallel ranks per"
             " node for compression_between_nodes"
         )
-        involves = ("synchronization.compression_between_nodes",)
-        yield PlanIssue(key, problem, hint, related_keys=involves)
+        related_keys = ("synchronization.compression_between_nodes",)
+        yield PlanIssue(key, problem, hint, related_keys=related_keys)
 
 
 def check_batch(
@@ -118,7 +118,7 @@ def check_batch(
     """Check that the batch splits into a valid number of micro-batches."""
     global_batch_size, samples_per_round = batch.global_, batch.micro * dp_size
     key = "batch.global"
-    involves = ("batch.micro", "parallelism.data")
+    related_keys = ("batch.micro", "parallelism.data")
     num_microbatches, remainder = divmod(global_batch_size, samples_per_round)
     formula = f"{global_batch_size} / (micro-batch size {batch.micro} x DP {dp_size})"
     if remainder:
@@ -127,20 +127,17 @@ def check_batch(
             f" {global_batch_size / samples_per_round:.4g}"
         )
         hint = f"try global = {(num_microbatches + 1) * samples_per_round}"
-        yield PlanIssue(key, problem, hint, related_keys=involves)
+        yield PlanIssue(key, problem, hint, related_keys=related_keys)
         return
     pp_size = parallelism.pipeline
     if parallelism.schedule == "interleaved" and num_microbatches % pp_size:
         rounded_up = -(-num_microbatches // pp_size) * pp_size
-        yield PlanIssue(
-            key,
-            (
-                "the interleaved schedule requires the number of micro-batches,"
-                f" {formula} = {num_microbatches}, to be divisible by PP size {pp_size}"
-            ),
-            f"try global = {rounded_up * samples_per_round}",
-            related_keys=(*involves, "parallelism.pipeline"),
+        problem = (
+            "the interleaved schedule requires the number of micro-batches,"
+            f" {formula} = {num_microbatches}, to be divisible by PP size {pp_size}"
         )
+        hint = f"try global = {rounded_up * samples_per_round}"
+        yield PlanIssue(key, problem, hint, related_keys=(*related_keys, "parallelism.pipeline"))
     yield from _check_schedule_shape(parallelism, num_microbatches, key)
     num_stages = parallelism.num_stages
     if num_microbatches * num_stages > _MAX_PASSES_PER_STEP:
@@ -149,7 +146,7 @@ def check_batch(
             f" stages = {num_microbatches * num_stages} passes"
         )
         hint = f"the limit is {_MAX_PASSES_PER_STEP}, so increase batch.micro"
-        yield PlanIssue(key, problem, hint, related_keys=involves)
+        yield PlanIssue(key, problem, hint, related_keys=related_keys)
 
 
 def _check_schedule_shape(
@@ -162,8 +159,8 @@ def _check_schedule_shape(
     if problem and name != "interleaved":
         problem = f"the {name} schedule {problem}, got {num_microbatches} micro-batches"
         hint = "change batch.global or batch.micro, or use another schedule, such as zb-h1"
-        involves = ("parallelism.schedule", "parallelism.pipeline", "batch.micro")
-        yield PlanIssue(key, problem, hint, related_keys=involves)
+        related_keys = ("parallelism.schedule", "parallelism.pipeline", "batch.micro")
+        yield PlanIssue(key, problem, hint, related_keys=related_keys)
 
 
 def check_stages(
@@ -211,11 +208,8 @@ def _check_explicit_stages(
     """Check the block counts in `parallelism.stages`."""
     key, num_stages = "parallelism.stages", parallelism.num_stages
     if parallelism.balance != "layers":
-        yield PlanIssue(
-            key,
-            'cannot be combined with balance = "time", which chooses the stages itself',
-            "remove one of them",
-        )
+        problem = 'cannot be combined with balance = "time", which chooses the stages itself'
+        yield PlanIssue(key, problem, "remove one of them")
     if len(blocks_per_stage) != num_stages:
         problem = f"has {len(blocks_per_stage)} entries, but there are {num_stages} stages"
         yield PlanIssue(key, problem, related_keys=("parallelism.pipeline",))

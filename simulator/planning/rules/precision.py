@@ -20,16 +20,15 @@ def check_fixed_point(training: TrainingSection) -> Iterator[PlanIssue]:
     """Yield the issues of fixed-point precision and `training.fraction`."""
     compute_dtype, gradient_dtype = training.precision, training.gradient_precision
     bits, fraction_bits = _FIXED_POINT_BITS.get(compute_dtype), training.fraction
-    involves = ("training.precision",)
+    related_keys = ("training.precision",)
     if fraction_bits is not None and bits is None:
         problem = f"applies only to fixed-point formats, but precision is {compute_dtype}"
         hint = 'set precision = "fixed16", or remove fraction'
-        yield PlanIssue("training.fraction", problem, hint, related_keys=involves)
+        yield PlanIssue("training.fraction", problem, hint, related_keys=related_keys)
     elif fraction_bits is not None and bits is not None and fraction_bits >= bits:
         problem = f"{compute_dtype} has only {bits} bits, including the sign bit"
-        yield PlanIssue(
-            "training.fraction", problem, f"use at most {bits - 1}", related_keys=involves
-        )
+        hint = f"use at most {bits - 1}"
+        yield PlanIssue("training.fraction", problem, hint, related_keys=related_keys)
     if (
         compute_dtype != gradient_dtype
         and {compute_dtype, gradient_dtype} & _FIXED_POINT_BITS.keys()
@@ -37,7 +36,7 @@ def check_fixed_point(training: TrainingSection) -> Iterator[PlanIssue]:
         problem = f"{training.gradient_precision} gradients cannot be combined with precision"
         problem += f" {training.precision}, because fixed-point training uses a single format"
         hint = "remove gradient_precision"
-        yield PlanIssue("training.gradient_precision", problem, hint, related_keys=involves)
+        yield PlanIssue("training.gradient_precision", problem, hint, related_keys=related_keys)
 
 
 def check_amax_reduction(model: ModelSection, training: TrainingSection) -> Iterator[PlanIssue]:
@@ -78,9 +77,6 @@ def _check_device_precision(
     supported_precisions = [
         candidate for candidate in _ALL_PRECISIONS if supports_precision(device, candidate)
     ]
-    yield PlanIssue(
-        "training.precision",
-        f"{device_name} does not support {precision}",
-        f"supported: {', '.join(supported_precisions)}",
-        related_keys=(key,),
-    )
+    problem = f"{device_name} does not support {precision}"
+    hint = f"supported: {', '.join(supported_precisions)}"
+    yield PlanIssue("training.precision", problem, hint, related_keys=(key,))

@@ -36,8 +36,8 @@ def check_run(run: RunSection) -> Iterator[PlanIssue]:
 def _check_region(run: RunSection, region: str) -> Iterator[PlanIssue]:
     if run.carbon_intensity is not None:
         problem = "cannot be combined with run.carbon_intensity"
-        involves = ("run.carbon_intensity",)
-        yield PlanIssue("run.region", problem, "remove one of them", related_keys=involves)
+        related_keys = ("run.carbon_intensity",)
+        yield PlanIssue("run.region", problem, "remove one of them", related_keys=related_keys)
     if region not in region_names():
         close_matches = difflib.get_close_matches(region.lower(), region_names(), n=1)
         suggestion = f"did you mean '{close_matches[0]}'? " if close_matches else ""

@@ -49,16 +49,14 @@ def check_sharding(parallelism: ParallelismSection) -> Iterator[PlanIssue]:
         value_text = _format_value(getattr(parallelism, name))
         problem = f"{value_text} has no effect, because {requirement.reason.format(zero_stage)}"
         hint = f"set zero = {stages}, or remove it"
-        involves = ("parallelism.zero",)
-        yield PlanIssue(f"parallelism.{name}", problem, hint, related_keys=involves)
+        yield PlanIssue(f"parallelism.{name}", problem, hint, related_keys=("parallelism.zero",))
     ep_size = parallelism.ep_replicas
     has_explicit_shard = zero_stage and "shard" in parallelism.model_fields_set
     if has_explicit_shard and parallelism.shard % ep_size:
         problem = f"shard group size {parallelism.shard} is not a multiple of the {ep_size}"
         problem += " data-parallel ranks in an expert-parallel group"
-        involves = ("parallelism.expert",)
         hint = f"use a multiple of {ep_size}, or remove it to shard across all ranks"
-        yield PlanIssue("parallelism.shard", problem, hint, related_keys=involves)
+        yield PlanIssue("parallelism.shard", problem, hint, related_keys=("parallelism.expert",))
 
 
 def check_sharding_with_stage_times(parallelism: ParallelismSection) -> Iterator[PlanIssue]:
@@ -106,8 +104,7 @@ def check_offload(
         key = "offload" if training.offload else "offload_parameters"
         problem = "CPU offload is not supported with Muon, whose step runs GEMMs on the GPU"
         hint = "remove it, or use another optimizer"
-        involves = ("training.optimizer",)
-        yield PlanIssue(f"training.{key}", problem, hint, related_keys=involves)
+        yield PlanIssue(f"training.{key}", problem, hint, related_keys=("training.optimizer",))
 
 
 def has_effect_at_zero_stage(name: str, zero_stage: int) -> bool:

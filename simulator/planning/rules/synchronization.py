@@ -57,8 +57,8 @@ def check_easgd_centre(synchronization: SynchronizationSection) -> Iterator[Plan
     for name in unused_keys:
         if getattr(synchronization, name) != fields[name].default:
             hint = f'remove it, or set centre = "{other_centre}"'
-            involves = ("synchronization.centre",)
-            yield PlanIssue(f"synchronization.{name}", problem, hint, related_keys=involves)
+            related_keys = ("synchronization.centre",)
+            yield PlanIssue(f"synchronization.{name}", problem, hint, related_keys=related_keys)
 
 
 def check_fragments(synchronization: SynchronizationSection, model: Model) -> Iterator[PlanIssue]:
@@ -71,10 +71,9 @@ def check_fragments(synchronization: SynchronizationSection, model: Model) -> It
             f"{synchronization.fragments} fragments exceed the {num_layers} layers that have"
             " parameters"
         )
-        involves = ("synchronization.by_layer",)
-        yield PlanIssue(
-            "synchronization.fragments", problem, f"use at most {num_layers}", related_keys=involves
-        )
+        related_keys = ("synchronization.by_layer",)
+        hint = f"use at most {num_layers}"
+        yield PlanIssue("synchronization.fragments", problem, hint, related_keys=related_keys)
 
 
 def check_workers(
@@ -88,9 +87,8 @@ def check_workers(
         return
     if stage_times:
         problem = f"{synchronization.scheme} is not supported with [stage_times]"
-        yield PlanIssue(
-            _SCHEME_KEY, problem, "use [device_step] instead", related_keys=("stage_times",)
-        )
+        hint = "use [device_step] instead"
+        yield PlanIssue(_SCHEME_KEY, problem, hint, related_keys=("stage_times",))
     yield from _check_scheme_limits(synchronization, synchronization.workers or dp_size)
     num_workers = synchronization.workers or dp_size
     if dp_size % num_workers:
@@ -108,8 +106,7 @@ def check_workers(
     if devices_per_worker % devices_per_node and devices_per_node % devices_per_worker:
         problem = f"workers of {devices_per_worker} GPUs do not align with nodes of {devices_per_node} GPUs"
         hint = "a worker must span whole nodes, or a node must hold whole workers"
-        involves = ("cluster.devices_per_node",)
-        yield PlanIssue(_WORKERS_KEY, problem, hint, related_keys=involves)
+        yield PlanIssue(_WORKERS_KEY, problem, hint, related_keys=("cluster.devices_per_node",))
 
 
 def check_worker_groups(
@@ -121,7 +118,7 @@ def check_worker_groups(
         return
     num_replicas = dp_size * parallelism.context
     ranks_per_worker = num_replicas // num_workers
-    involves = (_SCHEME_KEY, _WORKERS_KEY)
+    related_keys = (_SCHEME_KEY, _WORKERS_KEY)
     for name, size in (("expert", parallelism.ep_replicas), ("shard", parallelism.shard or 1)):
         if ranks_per_worker % size and not num_replicas % size:
             problem = (
@@ -129,7 +126,7 @@ def check_worker_groups(
                 f" {num_workers} workers has {ranks_per_worker}"
             )
             hint = f"use a smaller {name} or fewer {_WORKERS_KEY}"
-            yield PlanIssue(f"parallelism.{name}", problem, hint, related_keys=involves)
+            yield PlanIssue(f"parallelism.{name}", problem, hint, related_keys=related_keys)
     algorithm = COLLECTIVE_ALGORITHMS.get(("all-reduce", synchronization.algorithm))
     # `allows` returns the reason for a rejection, so a false value means allowed.
     if (
@@ -138,7 +135,7 @@ def check_worker_groups(
         and (reason := algorithm.unsupported_reason(ranks_per_worker))
     ):
         problem, hint = (f"inside a worker, {reason}", "use another algorithm, such as ring")
-        yield PlanIssue("synchronization.algorithm", problem, hint, related_keys=involves)
+        yield PlanIssue("synchronization.algorithm", problem, hint, related_keys=related_keys)
 
 
 def check_batch_portions(
@@ -193,10 +190,9 @@ def _check_worker_cluster(
         ("shared_cores", "shared CPU cores"),
     ):
         if getattr(cluster, name):
-            hint, involves = "remove it", (_SCHEME_KEY,)
-            yield PlanIssue(
-                f"cluster.{name}", template.format(feature), hint, related_keys=involves
-            )
+            hint, related_keys = "remove it", (_SCHEME_KEY,)
+            problem = template.format(feature)
+            yield PlanIssue(f"cluster.{name}", problem, hint, related_keys=related_keys)
     if devices_per_worker < cluster.devices_per_node and cluster.node is not None:
         problem = template.format("an explicit intra-node topology and several workers per node")
         key = "cluster.topology_file" if cluster.topology_file else "cluster.node"
@@ -234,12 +230,8 @@ def _check_shared_memory(
         yield PlanIssue(_SCHEME_KEY, problem, hint, related_keys=("cluster.nodes",))
     elif num_replicas < cluster.num_devices:
         problem = f"{subject} each need the whole model"
-        yield PlanIssue(
-            _SCHEME_KEY,
-            problem,
-            "set tensor, pipeline and context to 1",
-            related_keys=_MODEL_PARALLEL_KEYS,
-        )
+        hint = "set tensor, pipeline and context to 1"
+        yield PlanIssue(_SCHEME_KEY, problem, hint, related_keys=_MODEL_PARALLEL_KEYS)
 
 
 def _check_scheme_limits(
@@ -252,16 +244,14 @@ def _check_scheme_limits(
         problem = (
             f"{settings.backups} backup workers out of {num_workers} leave no worker to wait for"
         )
-        involves = (_WORKERS_KEY, "parallelism.data")
-        yield PlanIssue(
-            f"{section}.backups", problem, f"use at most {num_workers - 1}", related_keys=involves
-        )
+        related_keys = (_WORKERS_KEY, "parallelism.data")
+        hint = f"use at most {num_workers - 1}"
+        yield PlanIssue(f"{section}.backups", problem, hint, related_keys=related_keys)
     if settings.quorum > num_workers:
         problem = f"a quorum of {settings.quorum} exceeds the {num_workers} workers"
-        involves = (_WORKERS_KEY, "parallelism.data")
-        yield PlanIssue(
-            f"{section}.quorum", problem, f"use at most {num_workers}", related_keys=involves
-        )
+        related_keys = (_WORKERS_KEY, "parallelism.data")
+        hint = f"use at most {num_workers}"
+        yield PlanIssue(f"{section}.quorum", problem, hint, related_keys=related_keys)
     period_keys = (f"{section}.period",)
     for name in ("prefetch", "overlap_steps"):
         steps, limit = getattr(settings, name), settings.period - (name == "overlap_steps")
@@ -269,9 +259,8 @@ def _check_scheme_limits(
             problem = (
                 f"{steps} steps are too many for a synchronization period of {settings.period}"
             )
-            yield PlanIssue(
-                f"{section}.{name}", problem, f"use at most {limit}", related_keys=period_keys
-            )
+            hint = f"use at most {limit}"
+            yield PlanIssue(f"{section}.{name}", problem, hint, related_keys=period_keys)
     if settings.prefetch and settings.exchanges_in_background:
         problem = "has no effect with ad-psgd, which always exchanges parameters in the background"
         key, exchange_keys = f"{section}.prefetch", (f"{section}.exchange",)
@@ -279,8 +268,8 @@ def _check_scheme_limits(
     if num_workers % (settings.groups or 1):
         problem = f"{num_workers} workers are not divisible into {settings.groups} groups"
         hint = f"use a divisor of {num_workers}"
-        involves = (_WORKERS_KEY, "parallelism.data")
-        yield PlanIssue(f"{section}.groups", problem, hint, related_keys=involves)
+        related_keys = (_WORKERS_KEY, "parallelism.data")
+        yield PlanIssue(f"{section}.groups", problem, hint, related_keys=related_keys)
     if settings.global_period > 1 and settings.groups is None:
         problem = "applies only to hierarchical local SGD, but groups is not set"
         hint = f"set {section}.groups, or use a longer period instead"
@@ -290,9 +279,5 @@ def _check_scheme_limits(
             f"{settings.fragments} fragments exceed the synchronization period of"
             f" {settings.period} steps"
         )
-        yield PlanIssue(
-            f"{section}.fragments",
-            problem,
-            f"use at most {settings.period}",
-            related_keys=period_keys,
-        )
+        hint = f"use at most {settings.period}"
+        yield PlanIssue(f"{section}.fragments", problem, hint, related_keys=period_keys)

@@ -147,8 +147,8 @@ def _check_training(training: TrainingSection, sections: ValidSections) -> Itera
     """Check the precision, offloading, kernel launch and pipeline send settings."""
     if training.launch_blocking and training.cuda_graph:
         problem = "cannot be combined with a CUDA graph, which is launched as a whole"
-        hint, involves = "set cuda_graph = false", ("training.cuda_graph",)
-        yield PlanIssue("training.launch_blocking", problem, hint, related_keys=involves)
+        hint, related_keys = "set cuda_graph = false", ("training.cuda_graph",)
+        yield PlanIssue("training.launch_blocking", problem, hint, related_keys=related_keys)
     yield from check_parameter_precision(training)
     yield from check_offload(training, sections.parallelism)
     if sections.cluster:
@@ -185,8 +185,8 @@ def _check_schemes_and_measured_times(sections: ValidSections) -> Iterator[PlanI
         yield from check_sharding_with_stage_times(sections.parallelism)
     if sections.stage_times and sections.device_step:
         problem = "cannot be combined with [stage_times], which also sets compute times"
-        hint, involves = "remove one of them", ("stage_times",)
-        yield PlanIssue("device_step", problem, hint, related_keys=involves)
+        hint, related_keys = "remove one of them", ("stage_times",)
+        yield PlanIssue("device_step", problem, hint, related_keys=related_keys)
 
 
 def _check_parallelism(

@@ -329,9 +329,8 @@ def _read_batch(
         builder.warn("gradient_accumulation_steps is not set", "1 is assumed")
     accumulation_steps = accumulation_steps or 1
     if global_batch_size and global_batch_size != micro_batch_size * accumulation_steps * dp_size:
-        builder.warn(
-            settings.describe(*_GLOBAL_BATCH_OPTIONS), "the other batch settings give another size"
-        )
+        reason = "the other batch settings give another size"
+        builder.warn(settings.describe(*_GLOBAL_BATCH_OPTIONS), reason)
     note = f"micro-batch {micro_batch_size} x {accumulation_steps} accumulation steps x {dp_size} replicas"
     builder.set("batch.global", micro_batch_size * accumulation_steps * dp_size, note)
 

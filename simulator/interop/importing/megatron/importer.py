@@ -48,10 +48,8 @@ def read_batch(options: CommandOptions, builder: PlanBuilder) -> None:
         if amount and not any(name.startswith("run.") for name in builder.values):
             builder.set(f"run.{key}", amount)
     if options.has("rampup-batch-size"):
-        builder.warn(
-            options.describe("rampup-batch-size"),
-            "batch size ramp-up is not modelled; the full batch is used from the first step",
-        )
+        reason = "batch size ramp-up is not modelled; the full batch is used from the first step"
+        builder.warn(options.describe("rampup-batch-size"), reason)
 
 
 def read_training(options: CommandOptions, builder: PlanBuilder) -> None:

@@ -71,10 +71,8 @@ def _read_architecture(options: CommandOptions, builder: PlanBuilder) -> None:
     if is_gated:
         options.has("normalization")  # mark as read: this family uses RMSNorm
     if "t5" in program or options.has("decoder-num-layers"):
-        builder.warn(
-            program or "--decoder-num-layers",
-            "the encoder and decoder are modelled as one stack without cross-attention",
-        )
+        reason = "the encoder and decoder are modelled as one stack without cross-attention"
+        builder.warn(program or "--decoder-num-layers", reason)
     _read_num_layers(options, builder)
     _read_dimensions(options, builder, family, is_gated=is_gated)
     _read_heads(options, builder)
@@ -115,9 +113,8 @@ def _read_sequence_length(options: CommandOptions, builder: PlanBuilder) -> None
     seq_len = options.get_int(*MEGATRON_OPTIONS["model.sequence_length"])
     decoder_seq_len = options.get_int("decoder-seq-length")
     if decoder_seq_len and seq_len and decoder_seq_len != seq_len:
-        builder.warn(
-            options.describe("decoder-seq-length"), "all layers use the encoder's sequence length"
-        )
+        reason = "all layers use the encoder's sequence length"
+        builder.warn(options.describe("decoder-seq-length"), reason)
     builder.set("model.sequence_length", seq_len)
     if seq_len is None:
         default_seq_len = options.get_int("max-position-embeddings") or _DEFAULT_SEQ_LEN

@@ -76,10 +76,8 @@ def _read_pipeline(options: CommandOptions, builder: PlanBuilder) -> None:
     ):
         num_virtual_stages = (num_layers + sum(counts_ends)) // (pp_size * layers_per_virtual_stage)
     elif layers_per_virtual_stage and not num_virtual_stages:
-        builder.warn(
-            options.describe("num-layers-per-virtual-pipeline-stage"),
-            "does not divide the layers, so the schedule is not interleaved",
-        )
+        reason = "does not divide the layers, so the schedule is not interleaved"
+        builder.warn(options.describe("num-layers-per-virtual-pipeline-stage"), reason)
     layout = options.get_text(*MEGATRON_OPTIONS["parallelism.stages"])
     layers_per_stage = _parse_pipeline_layout(layout or "")
     if (
@@ -90,10 +88,8 @@ def _read_pipeline(options: CommandOptions, builder: PlanBuilder) -> None:
         num_virtual_stages = len(layers_per_stage) // pp_size
         builder.set("parallelism.stages", layers_per_stage)
     elif layout:
-        builder.warn(
-            options.describe(*MEGATRON_OPTIONS["parallelism.stages"]),
-            "the layout does not match the model; layers are split evenly",
-        )
+        reason = "the layout does not match the model; layers are split evenly"
+        builder.warn(options.describe(*MEGATRON_OPTIONS["parallelism.stages"]), reason)
     if num_virtual_stages and num_virtual_stages > 1:
         builder.set("parallelism.schedule", "interleaved")
         builder.set("parallelism.virtual_stages", num_virtual_stages)
@@ -218,10 +214,8 @@ def _read_recomputation(options: CommandOptions, builder: PlanBuilder) -> None:
             modules = [*(modules or ["core_attn"]), "moe"]
         builder.set("parallelism.recompute_modules", modules or None)
     if granularity == "full" and (num_blocks or 1) > 1:
-        builder.warn(
-            f"{num_blocks} layers per activation checkpoint",
-            "modelled with one activation checkpoint per layer",
-        )
+        reason = "modelled with one activation checkpoint per layer"
+        builder.warn(f"{num_blocks} layers per activation checkpoint", reason)
     distribute_options = MEGATRON_OPTIONS["parallelism.recompute_divided"]
     if builder.get_int("parallelism.tensor") > 1 and options.has(*distribute_options):
         builder.set("parallelism.recompute_divided", True)
