@@ -8,7 +8,7 @@ from math import gcd, prod
 from typing import Any
 
 from rehearsal.simulator.interop.importing.cluster_inference import ClusterSize, infer_cluster
-from rehearsal.simulator.interop.importing.file_formats import InputFile
+from rehearsal.simulator.interop.importing.job_files import InputFile
 from rehearsal.simulator.interop.importing.plan_builder import (
     REASON_CONVERGENCE,
     REASON_NEGLIGIBLE,

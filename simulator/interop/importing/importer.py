@@ -17,14 +17,15 @@ from rehearsal.simulator.interop.importing.cluster_inference import (
     read_nccl_environment,
 )
 from rehearsal.simulator.interop.importing.deepspeed import read_deepspeed
-from rehearsal.simulator.interop.importing.file_formats import (
+from rehearsal.simulator.interop.importing.finetuning.importer import read_finetuning
+from rehearsal.simulator.interop.importing.job_files import (
+    CONFIG_SUFFIXES,
     SUPPORTED_FORMATS_HINT,
     FileKind,
+    JobFiles,
     file_error,
     load_input_file,
 )
-from rehearsal.simulator.interop.importing.finetuning.importer import read_finetuning
-from rehearsal.simulator.interop.importing.job_files import CONFIG_SUFFIXES, JobFiles
 from rehearsal.simulator.interop.importing.launch_command import (
     MEGATRON_MARKER_OPTIONS,
     TRAINER_MARKER_OPTIONS,

@@ -1,20 +1,56 @@
-"""The files of one job: those that the user passed, and those that they refer to."""
+"""Read an input file and detect which library's format it has."""
 
 from __future__ import annotations
 
+import json
 import os
-from collections.abc import Iterator, Sequence
+import re
+import tomllib
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
+from typing import Any, Literal, NamedTuple
 
-from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.interop.importing.file_formats import (
-    FileKind,
-    InputFile,
-    file_error,
-    load_input_file,
-    parse_input_file,
-)
+import yaml
+
+from rehearsal.simulator.errors import PlanError, PlanIssue
+from rehearsal.simulator.interop.importing.megatron.log import read_log_head
 from rehearsal.simulator.interop.importing.shell.expansion import display_text, strip_unknown
+from rehearsal.simulator.planning.text.file_reader import read_text
+
+FileKind = Literal["script", "log", "torchtitan", "deepspeed", "accelerate", "fine-tuning", "fsdp"]
+SUPPORTED_FORMATS_HINT = (
+    "`simulate import` reads launch scripts of Megatron-LM and Hugging Face Trainer, Megatron-LM"
+    " logs, and configs of DeepSpeed, torchtitan, accelerate, Axolotl, LLaMA-Factory and torchtune"
+)
+_PYTHON_PATTERN = re.compile(
+    r"^(from [\w.]+ import|import \w+|def \w+\(|class \w+|@\w+)", re.MULTILINE
+)
+_YAML_PATTERN = re.compile(r"---|[\w.-]+:(\s|$)")
+_JSON_TEMPLATE_TOKEN = re.compile(
+    r'("(?:[^"\\]|\\.)*")|//[^\n]*|,(?=\s*[}\]])'
+    r"|(-?\d[\d.]*(?:[eE][+-]?\d+)?)|(\$\{[^}\s]*\}|[A-Za-z_$<][^\s,}\]]*)"
+)
+_JSON_LITERALS = {"true", "false", "null"}
+_IDENTIFYING_KEYS: Mapping[FileKind, set[str]] = {
+    "fine-tuning": {
+        "base_model",
+        "model_name_or_path",
+        "per_device_train_batch_size",
+        "finetuning_type",
+    },
+    "accelerate": {"compute_environment", "distributed_type"},
+    "deepspeed": {
+        *("train_batch_size", "train_micro_batch_size_per_gpu", "zero_optimization"),
+        *("zero_allow_untested_optimizer", "steps_per_print", "torch_autocast"),
+    },
+}
+"""Top-level keys that identify a format."""
+_DEEPSPEED_JSON_KEYS = {"gradient_accumulation_steps", "fp16", "bf16", "optimizer", "pipeline"}
+
+_MAX_CHARACTERS = 200_000
+_PLACEHOLDER = re.compile(r"\{\{ *([\w.]+) *\}\}")
+_MAX_VALUES = 50_000
 
 CONFIG_SUFFIXES = (".json", ".yaml", ".yml", ".toml")
 _MAX_PARENT_DIRS = 5  # configs name files relative to the root of their repository
@@ -94,3 +130,183 @@ class JobFiles:
             return load_input_file(path).text
         except PlanError:
             return None
+
+
+def read_yaml(text: str, source: str) -> Any:
+    """Return the content of a YAML document.
+
+    Raises:
+        PlanError: If it is invalid, has a tag that constructs objects, or is too large.
+    """
+    try:
+        return _load(text)
+    except yaml.MarkedYAMLError as error:
+        mark = error.problem_mark
+        line, column = (mark.line + 1, mark.column + 1) if mark else (1, 1)
+        issue = PlanIssue("file", f"is not valid YAML: {error.problem}", "", line, column)
+    except (yaml.YAMLError, ValueError, TypeError, LookupError, AttributeError) as error:
+        # The constructors of tagged scalars raise Python's own errors.
+        reason = str(error).partition("\n")[0]
+        issue = PlanIssue("file", f"cannot be read as YAML: {reason}", "", 1, 1)
+    raise PlanError([issue], source)
+
+
+def _load(text: str) -> Any:
+    if len(text) > _MAX_CHARACTERS:
+        raise ValueError(f"it has more than {_MAX_CHARACTERS:,} characters")
+    try:
+        return _parse(text)
+    except yaml.MarkedYAMLError:
+        if "{{" not in text:
+            raise
+    # A template: the importer warns of each unfilled value that it needs.
+    return _parse(_PLACEHOLDER.sub(r"<\1>", text))
+
+
+def _parse(text: str) -> Any:
+    loader = yaml.SafeLoader(text)
+    try:
+        root = loader.get_single_node()
+        if root is None:
+            return None
+        _expanded_size(root, {})  # before merge keys copy anything
+        return loader.construct_document(root)
+    finally:
+        loader.dispose()
+
+
+def _expanded_size(node: yaml.Node, size_by_id: dict[int, int]) -> int:
+    """Return the number of values under a node if every alias were expanded."""
+    if id(node) not in size_by_id:
+        size_by_id[id(node)] = _MAX_VALUES  # a node that contains itself exceeds the limit
+        children: list[yaml.Node] = []
+        if isinstance(node, yaml.MappingNode):
+            children = [child for pair in node.value for child in pair]
+        elif isinstance(node, yaml.SequenceNode):
+            children = node.value
+        node_size = 1 if children else 1 + len(node.value) // 100
+        size_by_id[id(node)] = node_size + sum(
+            _expanded_size(child, size_by_id) for child in children
+        )
+    if size_by_id[id(node)] > _MAX_VALUES:
+        raise ValueError(f"its aliases expand to more than {_MAX_VALUES:,} values")
+    return size_by_id[id(node)]
+
+
+class InputFile(NamedTuple):
+    """One of the files that describe a job.
+
+    Fields:
+        content: the parsed config; empty for a script or a log.
+    """
+
+    kind: FileKind
+    path: Path
+    text: str
+    content: Mapping[str, Any]
+
+
+def load_input_file(path: Path, kind: FileKind | None = None) -> InputFile:
+    """Read a file and detect its format, unless `kind` gives it.
+
+    Raises:
+        PlanError: If the file cannot be read or has no supported format.
+    """
+    if log_text := read_log_head(path):
+        return InputFile("log", path, log_text, {})
+    try:
+        return parse_input_file(read_text(path), path, kind)
+    except RecursionError:
+        raise file_error(path, "is nested too deeply") from None
+
+
+def parse_input_file(text: str, path: Path, kind: FileKind | None = None) -> InputFile:
+    """Parse the text of a file and detect its format, unless `kind` gives it."""
+    lines = (line.strip() for line in text.splitlines())
+    first_line = next((line for line in lines if line and line[0] != "#"), "")
+    is_json = text.lstrip()[:1] == "{" and path.suffix not in {".yaml", ".yml"}
+    if is_json or path.suffix in {".yaml", ".yml"} or _YAML_PATTERN.match(first_line):
+        content = _parse_json(text, path) if is_json else read_yaml(text, str(path))
+        if not isinstance(content, dict):
+            raise file_error(path, "has no keys and values", SUPPORTED_FORMATS_HINT)
+        content = {str(key): value for key, value in content.items()}
+        kind = kind or _detect_kind(content, path, is_json=is_json)
+        return InputFile(kind, path, text, content)
+    if path.suffix == ".py" or (_PYTHON_PATTERN.search(text) and "--" not in text):
+        raise file_error(
+            path,
+            "is a Python file, and the importer never executes code",
+            "torchtitan configs are Python since 2026 and cannot be imported; copy"
+            " their settings into a plan (`simulate init` writes an example)",
+        )
+    tables = _parse_toml_tables(text, path)
+    if tables is None:
+        return InputFile("script", path, text, {})
+    if {"model", "batch", "cluster"} <= tables.keys():
+        raise file_error(
+            path, "is already a Rehearsal plan", f"run `simulate {path}` to predict it"
+        )
+    if not {"training", "job", "parallelism"} & tables.keys():
+        raise file_error(path, "is TOML, but not a torchtitan config", SUPPORTED_FORMATS_HINT)
+    return InputFile("torchtitan", path, text, tables)
+
+
+def file_error(path: Path, problem: str, hint: str = "") -> PlanError:
+    """Build the error for a file that cannot be imported."""
+    return PlanError([PlanIssue("file", problem, hint, 1, 1)], str(path))
+
+
+def is_torchtune(content: Mapping[str, Any]) -> bool:
+    """Return whether a config builds its model from a torchtune `_component_`."""
+    model = content.get("model")
+    return isinstance(model, Mapping) and "_component_" in model
+
+
+def _detect_kind(content: Mapping[str, Any], path: Path, *, is_json: bool) -> FileKind:
+    if is_torchtune(content):
+        return "fine-tuning"
+    for kind, keys in _IDENTIFYING_KEYS.items():
+        if keys & content.keys():
+            return kind
+    if {"model_type", "architectures"} & content.keys():
+        hint = f'use it in a plan\'s [model] table as file = "{path.name}"'
+        raise file_error(path, "is a Hugging Face model config, not a training config", hint)
+    if any(key.startswith("fsdp_") for key in content):
+        return "fsdp"
+    if not is_json:
+        raise file_error(
+            path, "is YAML, but not a supported training config", SUPPORTED_FORMATS_HINT
+        )
+    if not _DEEPSPEED_JSON_KEYS & content.keys():
+        problem = "is JSON, but has no DeepSpeed key such as train_batch_size"
+        raise file_error(path, problem, SUPPORTED_FORMATS_HINT)
+    return "deepspeed"
+
+
+def _parse_toml_tables(text: str, path: Path) -> Mapping[str, Any] | None:
+    """Return the tables of a TOML text, or None if it is not TOML."""
+    try:
+        tables = tomllib.loads(text)
+    except ValueError as error:
+        if path.suffix == ".toml":
+            raise file_error(path, f"is not valid TOML: {error}") from None
+        return None
+    return tables if any(isinstance(v, dict) for v in tables.values()) else None
+
+
+def _parse_json(text: str, path: Path) -> Any:
+    """Parse JSON, or a template of it in which some values are still names."""
+    with suppress(ValueError):
+        return json.loads(text)
+    try:
+        return json.loads(_JSON_TEMPLATE_TOKEN.sub(_repair_json_token, text))
+    except ValueError as error:
+        raise file_error(path, f"is not valid JSON: {error}") from None
+
+
+def _repair_json_token(match: re.Match[str]) -> str:
+    """Quote a bare name, and remove comments and trailing commas."""
+    if literal := match[1] or match[2]:
+        return literal
+    word = match[3] or ""
+    return word if word in _JSON_LITERALS or not word else json.dumps(word)

@@ -8,8 +8,7 @@ from itertools import pairwise, takewhile
 from typing import NamedTuple
 
 from rehearsal.simulator.interop.importing.cluster_inference import ClusterSize
-from rehearsal.simulator.interop.importing.file_formats import InputFile, file_error
-from rehearsal.simulator.interop.importing.job_files import CONFIG_SUFFIXES
+from rehearsal.simulator.interop.importing.job_files import CONFIG_SUFFIXES, InputFile, file_error
 from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.shell.expansion import (

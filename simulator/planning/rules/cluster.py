@@ -11,14 +11,17 @@ from rehearsal.simulator.planning.rules.network import check_network, num_networ
 from rehearsal.simulator.planning.rules.node import check_node_topology
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES, format_value
-from rehearsal.simulator.planning.text.positions import build_key_locator, split_key
+from rehearsal.simulator.planning.text.positions import (
+    build_key_locator,
+    explain_syntax_error,
+    split_key,
+)
 from rehearsal.simulator.planning.text.suggestions import (
     closest_catalogue_name,
     closest_name,
     format_choices,
     normalize_name,
 )
-from rehearsal.simulator.planning.text.syntax_errors import explain_syntax_error
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.device_file import DeviceTomlError, UnknownHardwareError
 from rehearsal.topologies.profile_file import (

@@ -21,11 +21,10 @@ from rehearsal.simulator.planning.tables.cluster import (
     PauseSection,
     StragglerSection,
 )
-from rehearsal.simulator.planning.tables.layers import LayerSection
 from rehearsal.simulator.planning.tables.measured_times import DeviceStepSection, StageTimesSection
 from rehearsal.simulator.planning.tables.model import ModelSection
 from rehearsal.simulator.planning.tables.network_value_types import RingOrder, RingOrderParser
-from rehearsal.simulator.planning.tables.parallelism import ParallelismSection
+from rehearsal.simulator.planning.tables.parallelism import LayerSection, ParallelismSection
 from rehearsal.simulator.planning.tables.run import RunSection
 from rehearsal.simulator.planning.tables.section import (
     DERIVED,

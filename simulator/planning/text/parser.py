@@ -34,6 +34,7 @@ from rehearsal.simulator.planning.text.positions import (
     KeyPath,
     Position,
     build_key_locator,
+    explain_syntax_error,
     split_key,
 )
 from rehearsal.simulator.planning.text.suggestions import (
@@ -42,7 +43,6 @@ from rehearsal.simulator.planning.text.suggestions import (
     unknown_key_issue,
 )
 from rehearsal.simulator.planning.text.synonyms import value_for_synonym
-from rehearsal.simulator.planning.text.syntax_errors import explain_syntax_error
 from rehearsal.simulator.planning.text.validation_messages import (
     allowed_values,
     issues_from_validation_error,

@@ -5,12 +5,73 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any
 
+from rehearsal.simulator.errors import PlanIssue
+from rehearsal.simulator.planning.tables.value_types import format_value
+
 if TYPE_CHECKING:
     from collections.abc import Callable
+
 
 Position = tuple[int, int]
 KeyPath = tuple[str | int, ...]
 """Keys from the top of a file inwards; numbers count an array's tables from 0."""
+
+_MESSAGE_WITH_POSITION = re.compile(
+    r"^(.*) \(at (?:line (\d+), column (\d+)|end of document)\)$", re.DOTALL
+)
+_KEY_VALUE = re.compile(r"\s*+([^=#\[\]]++)=(.*)")
+_HUGE_NUMBER = re.compile(r"\d{4301}")
+
+
+def explain_syntax_error(text: str, message: str) -> PlanIssue:
+    """Convert the TOML parser's error message to a located issue."""
+    match = _MESSAGE_WITH_POSITION.match(message)
+    if match is None:  # the one other message is int()'s, on too many digits
+        huge_number = _HUGE_NUMBER.search(text)
+        preceding_text = text[: huge_number.start()] if huge_number else ""
+        line, column = (
+            preceding_text.count("\n") + 1,
+            len(preceding_text) - preceding_text.rfind("\n"),
+        )
+        return PlanIssue("syntax", "a number has too many digits", "", line, column)
+    lines = text.replace("\r\n", "\n").split("\n")
+    line = int(match[2] or len(lines))
+    column = int(match[3] or len(lines[-1]) + 1)
+    problem, hint, is_about_key = _diagnose(match[1], lines[line - 1])
+    if is_about_key:
+        column = len(lines[line - 1]) - len(lines[line - 1].lstrip()) + 1
+    return PlanIssue("syntax", problem, hint, line, column)
+
+
+def _diagnose(message: str, line: str) -> tuple[str, str, bool]:
+    """Return the problem, a hint, and whether to point at the start of the line."""
+    pair = _KEY_VALUE.match(line)
+    key = pair[1].rstrip() if pair else "KEY"
+    value = pair[2].partition("#")[0].strip() if pair else ""
+    quote_hint = f'set {key} = "{value}"'
+    is_unquoted = bool(value) and value[0] not in "\"'[{"
+    if message.startswith("Illegal character"):
+        if message.endswith("'\\n'"):
+            return "unterminated string", 'close it with "', False
+        escape_hint = "inside a string, use an escape such as \\u0007"
+        return f"{message[:1].lower()}{message[1:]}", escape_hint, False
+    if message == "Cannot overwrite a value" or message.startswith("Duplicate inline"):
+        return f"{format_value(key)} is given twice", "remove one of them", True
+    if message.startswith("Cannot declare"):
+        return f"the table {line.strip()} is given twice", "merge the two", True
+    if message == "Invalid value" and not value:
+        return f"{format_value(key)} has no value", f"set {key} = VALUE", False
+    if is_unquoted and message in {
+        "Invalid value",
+        "Expected newline or end of document after a statement",
+    }:
+        return f"the string {format_value(value)} is not quoted", quote_hint, False
+    if message.startswith("Expected '=' after a key"):
+        name, _, value = line.strip().partition(":")
+        return ("expected '=' after the key", f"set {name} = {value.strip() or 'VALUE'}", False)
+    if message == "Invalid statement":
+        return ("expected a [table] header or KEY = VALUE", "comments begin with #", False)
+    return f"{message[:1].lower()}{message[1:]}", "", False
 
 
 def line_and_column(text: str, offset: int) -> Position:

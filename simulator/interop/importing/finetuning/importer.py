@@ -13,7 +13,6 @@ from rehearsal.simulator.interop.importing.cluster_inference import (
     guess_device,
 )
 from rehearsal.simulator.interop.importing.deepspeed import configured_batch, configured_precision
-from rehearsal.simulator.interop.importing.file_formats import is_torchtune
 from rehearsal.simulator.interop.importing.finetuning.ignored_settings import report_unused_setting
 from rehearsal.simulator.interop.importing.finetuning.model import (
     REASON_MODELLED_AS_SFT,
@@ -24,16 +23,16 @@ from rehearsal.simulator.interop.importing.finetuning.sharding import (
     read_backend,
     read_parallel_sizes,
 )
-from rehearsal.simulator.interop.importing.finetuning.tool_defaults import (
+from rehearsal.simulator.interop.importing.finetuning.tools import (
     AXOLOTL,
     SWIFT,
     TORCHTUNE,
     TRAINER,
     FinetuningTool,
     detect_tool,
+    translate_torchtune_config,
 )
-from rehearsal.simulator.interop.importing.finetuning.torchtune import translate_torchtune_config
-from rehearsal.simulator.interop.importing.job_files import JobFiles
+from rehearsal.simulator.interop.importing.job_files import JobFiles, is_torchtune
 from rehearsal.simulator.interop.importing.launch_command import LaunchCommand, infer_launch_size
 from rehearsal.simulator.interop.importing.plan_builder import REASON_UNKNOWN_VALUE, PlanBuilder
 from rehearsal.simulator.interop.importing.settings import TrackedSettings, flatten_tables

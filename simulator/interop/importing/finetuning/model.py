@@ -8,7 +8,7 @@ from pathlib import Path
 from rehearsal.models import catalogue
 from rehearsal.models.huggingface.hub import fetch_config
 from rehearsal.models.repositories import catalogue_name, guess_catalogue_name
-from rehearsal.simulator.interop.importing.finetuning.tool_defaults import (
+from rehearsal.simulator.interop.importing.finetuning.tools import (
     TORCHTUNE,
     TRAINER,
     FinetuningTool,

@@ -8,14 +8,13 @@ from pathlib import Path
 from typing import Any
 
 from rehearsal.simulator.interop.importing.deepspeed import apply_deepspeed_config
-from rehearsal.simulator.interop.importing.file_formats import InputFile
-from rehearsal.simulator.interop.importing.finetuning.tool_defaults import (
+from rehearsal.simulator.interop.importing.finetuning.tools import (
     AXOLOTL,
     SWIFT,
     TORCHTUNE,
     FinetuningTool,
 )
-from rehearsal.simulator.interop.importing.job_files import JobFiles
+from rehearsal.simulator.interop.importing.job_files import InputFile, JobFiles
 from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.importing.settings import TrackedSettings, abbreviate
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool, parse_int

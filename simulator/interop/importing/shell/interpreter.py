@@ -11,11 +11,11 @@ from collections.abc import Callable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
-from rehearsal.simulator.interop.importing.shell.arithmetic import evaluate_arithmetic
 from rehearsal.simulator.interop.importing.shell.expansion import (
     ShellLimitError,
     ShellVariables,
     display_text,
+    evaluate_arithmetic,
     expand_fields,
     expand_here_document,
     expand_text,

@@ -1,13 +1,14 @@
-"""Translate a torchtune config to the option names of Hugging Face's Trainer.
+"""The defaults of each fine-tuning tool, for settings that a job leaves out.
 
-Source: pytorch/torchtune 0.6, `recipes/configs` and `models/*/_model_builders.py`.
+Source: transformers `training_args.py`; TRL `trainer/model_config.py`; Axolotl
+`utils/schemas/`; LLaMA-Factory `hparams/`; ms-swift `arguments/`; torchtune `recipes/`.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple
 
 from rehearsal.models import catalogue
 from rehearsal.simulator.interop.importing.value_parsing import parse_bool
@@ -78,3 +79,59 @@ def _pop_lora_targets(values: dict[str, Any]) -> list[str]:
     if parse_bool(values.pop("model.apply_lora_to_output", False)):
         targets.append("lm_head")
     return targets
+
+
+class FinetuningTool(NamedTuple):
+    """The defaults of a fine-tuning tool; None means that the user's script decides.
+
+    Fields:
+        has_checkpointing: Whether activation checkpointing is on by default.
+        has_double_quantization: The default for 4-bit weights.
+        loads_16_bit: Whether full fine-tuning keeps no fp32 weights under DDP.
+    """
+
+    name: str
+    micro_batch_size: int = 8
+    has_checkpointing: bool | None = None
+    has_lora: bool = False
+    lora_rank: int | None = None
+    lora_targets: str | None = None
+    has_double_quantization: bool = False
+    loads_16_bit: bool | None = None
+
+
+TRAINER = FinetuningTool("Trainer")
+AXOLOTL = FinetuningTool(
+    "Axolotl",
+    micro_batch_size=1,
+    has_checkpointing=False,
+    has_double_quantization=True,
+    loads_16_bit=True,
+)
+LLAMA_FACTORY = FinetuningTool(
+    "LLaMA-Factory",
+    has_checkpointing=True,
+    has_lora=True,
+    lora_rank=8,
+    lora_targets="all",
+    has_double_quantization=True,
+    loads_16_bit=False,
+)
+SWIFT = LLAMA_FACTORY._replace(name="ms-swift", micro_batch_size=1, loads_16_bit=True)
+TORCHTUNE = AXOLOTL._replace(name="torchtune", lora_rank=8)
+
+
+def detect_tool(setting_names: Collection[str], launchers: Collection[str]) -> FinetuningTool:
+    """Identify the tool from the names of a job's settings and launchers."""
+    if "model._component_" in setting_names:
+        return TORCHTUNE
+    if "swift" in launchers or "train_type" in setting_names or "tuner_type" in setting_names:
+        return SWIFT
+    if "llamafactory-cli" in launchers or "finetuning_type" in setting_names:
+        return LLAMA_FACTORY
+    if "stage" in setting_names and "template" in setting_names:
+        return LLAMA_FACTORY
+    is_axolotl = (
+        "sequence_len" in setting_names or "datasets" in setting_names or "adapter" in setting_names
+    )
+    return AXOLOTL if "base_model" in setting_names and is_axolotl else TRAINER
