@@ -39,11 +39,8 @@ def parse_block_indices(text: str, num_blocks: int) -> frozenset[int]:
     >>> sorted(parse_block_indices(":2, 5, -1", 8))
     [0, 1, 5, 7]
     """
-    return frozenset(
-        chain.from_iterable(
-            _parse_selector(selector, num_blocks) for selector in split_selectors(text)
-        )
-    )
+    ranges = (_parse_selector(selector, num_blocks) for selector in split_selectors(text))
+    return frozenset(chain.from_iterable(ranges))
 
 
 def split_selectors(text: str) -> list[str]:
@@ -93,15 +90,10 @@ def _tag_blocks(
         if layer.role != "block":
             layers.append(layer)
             continue
-        rule_indices = tuple(
-            rule_index for rule_index, blocks in enumerate(blocks_by_rule) if block_index in blocks
-        )
+        indices = tuple(i for i, blocks in enumerate(blocks_by_rule) if block_index in blocks)
+        tagged_layer = replace(layer, rule_indices=indices) if indices else layer
         # Blocks with the same rules must stay one object, so that they are timed once.
-        tagged_layer = tagged_layers.setdefault(
-            (layer, rule_indices),
-            replace(layer, rule_indices=rule_indices) if rule_indices else layer,
-        )
-        layers.append(tagged_layer)
+        layers.append(tagged_layers.setdefault((layer, indices), tagged_layer))
         block_index += 1
     return replace(model, layers=tuple(layers))
 

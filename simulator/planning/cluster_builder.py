@@ -14,7 +14,7 @@ from rehearsal.topologies.hardware import Cluster, Device, Link
 from rehearsal.topologies.profile_file import is_file_name
 from rehearsal.topologies.units import parse_quantity
 
-_MAX_GPUS_PER_HOST = 8  # GPUs of one host
+_MAX_GPUS_PER_HOST = 8
 _DEVICES_PER_RACK_HOST = GPUS_PER_TRAY  # a TPU host has as many chips
 
 # From TensorFlow's benchmark page (May 2017): ResNet-152 on 64 K80 over 10 Gbit/s. The same
@@ -49,7 +49,7 @@ def build_cluster(
         by_host: Whether a node of the result is a host instead of an NVLink domain.
 
     Raises:
-        UnknownName: If a device or link is not in the catalogue.
+        UnknownHardwareError: If a device or link is not in the catalogue.
     """
     # Bypass the cache for a device file, which may change between calls.
     is_file = is_file_name(section.device)
@@ -103,7 +103,8 @@ def _build_nic_link(network: NetworkSection, device: Device, cluster: ClusterSec
     if network.latency is not None:
         latency_offset = network.latency - link.latency
         link = replace(link, latency=network.latency, latency_offset=latency_offset)
-    has_builtin_network = device.has_compiler or not device.architecture  # or is a host
+    # A device without an architecture stands for a whole host, so no PCIe slot limits it.
+    has_builtin_network = device.has_compiler or not device.architecture
     if network.bandwidth is not None or has_builtin_network or not device.pcie_link_name:
         return link
     pcie_slot = catalogue.get_link(device.pcie_link_name)

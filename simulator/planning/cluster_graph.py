@@ -35,9 +35,8 @@ from rehearsal.topologies.graphs.routed_network import RoutedNetwork, default_pa
 from rehearsal.topologies.units import BytesPerSecond
 
 _RAIL_OPTIMIZED = "rail-optimized"
-_NO_FABRIC_BANDWIDTH_FACTOR = (
-    1000.0  # Multiple of the NIC bandwidth that stands in for a missing intra-node fabric.
-)
+# The multiple of the NIC bandwidth that stands in for a missing intra-node fabric.
+_NO_FABRIC_BANDWIDTH_FACTOR = 1000.0
 
 
 class LinkBandwidths(NamedTuple):
@@ -61,11 +60,6 @@ def datasheet_bandwidths(cluster: ClusterSection) -> LinkBandwidths:
     )
 
 
-def has_graph(cluster: ClusterSection) -> bool:
-    """Return whether the plan names an inter-node or intra-node topology graph."""
-    return cluster.node is not None or _has_inter_node_graph(cluster)
-
-
 def build_machine(
     cluster: ClusterSection,
     bandwidths: LinkBandwidths | None = None,
@@ -87,7 +81,7 @@ def build_machine(
     Raises:
         GraphError: If the plan describes no valid graph.
     """
-    if not has_graph(cluster):
+    if not cluster.has_graph:
         return None
     bandwidths = bandwidths or datasheet_bandwidths(cluster)
     routed_network = build_routed_network(cluster, bandwidths, seed=seed)
@@ -197,10 +191,8 @@ def _find_node_index(network: Network, endpoint: Endpoint) -> int:
     if isinstance(endpoint, int):
         if endpoint < network.num_nodes:
             return endpoint
-        last_index = network.num_nodes - 1
-        raise GraphError(
-            f"there is no node {format_value(endpoint)}; node indices are 0 to {last_index}"
-        )
+        hint = f"node indices are 0 to {network.num_nodes - 1}"
+        raise GraphError(f"there is no node {format_value(endpoint)}; {hint}")
     for label in (endpoint, endpoint.replace("node", "host")):
         if label in network.labels:
             return network.labels.index(label)
@@ -210,11 +202,6 @@ def _find_node_index(network: Network, endpoint: Endpoint) -> int:
     raise GraphError(
         f"there is no node {format_value(endpoint)}; {suggestion}the nodes are {label_range}"
     )
-
-
-def _has_inter_node_graph(cluster: ClusterSection) -> bool:
-    section = cluster.network
-    return section is not None and section.topology != "switch" and cluster.nodes > 1
 
 
 def _max_ports_per_host(network: Network) -> int:
@@ -228,9 +215,8 @@ def _build_node(cluster: ClusterSection, bandwidths: LinkBandwidths, num_ports: 
     num_nics = cluster.network.adapters_per_node if cluster.network else 0
     topology_file = cluster.read_topology_file() if cluster.node else None
     if topology_file:
-        return _build_node_from_file(
-            cluster, topology_file, bandwidths, bandwidths.network * num_ports
-        )
+        nic_bandwidth = bandwidths.network * num_ports
+        return _build_node_from_file(cluster, topology_file, bandwidths, nic_bandwidth)
     nic_bandwidth = bandwidths.network * num_ports if num_nics else _fabric_bandwidth(bandwidths)
     parameters = node_parameters(section)
     if "pcie_bandwidth" in parameters:
@@ -283,9 +269,8 @@ def _build_node_from_file(
     num_nics = cluster.network.adapters_per_node if cluster.network else 0
     node_topology = topology_file.node_topology
     if via_host_memory:  # NCCL_P2P_DISABLE=1 turns NVLink off as well
-        node_topology = node_topology._replace(
-            nvlinks=((0,) * node_topology.num_devices,) * node_topology.num_devices
-        )
+        num_gpus = node_topology.num_devices
+        node_topology = node_topology._replace(nvlinks=((0,) * num_gpus,) * num_gpus)
     return build_node_from_topology(
         node_topology, num_nics, node_bandwidths, topology_file.max_nvlinks
     )
@@ -315,11 +300,8 @@ def _fabric_bandwidth(bandwidths: LinkBandwidths) -> BytesPerSecond:
     """Return the intra-node bandwidth; without a fabric it is never the bottleneck."""
     if isfinite(bandwidths.fabric):
         return bandwidths.fabric
-    return (
-        _NO_FABRIC_BANDWIDTH_FACTOR * bandwidths.network
-        if isfinite(bandwidths.network)
-        else _NO_FABRIC_BANDWIDTH_FACTOR
-    )
+    nic_bandwidth = bandwidths.network if isfinite(bandwidths.network) else 1.0
+    return _NO_FABRIC_BANDWIDTH_FACTOR * nic_bandwidth
 
 
 def node_parameters(section: NodeSection) -> dict[str, Any]:

@@ -40,7 +40,7 @@ def build_host_memory_link(device: Device) -> Link:
     """Build the link between GPUs that communicate through host memory.
 
     Raises:
-        UnknownName: If the device's PCIe link is not in the catalogue.
+        UnknownHardwareError: If the device's PCIe link is not in the catalogue.
     """
     pcie_slot = catalogue.get_link(device.pcie_link_name)
     bandwidth = _PCIE_RING_EFFICIENCY * pcie_slot.bandwidth

@@ -49,10 +49,7 @@ def resolve_layer_settings(parallelism: ParallelismSection, layer: Layer) -> Lay
         None,
     )
     if parallelism.layers:
-        indexed_rules = enumerate(parallelism.layers)
-        rules = [
-            rule for rule_index, rule in indexed_rules if rule_matches(rule, rule_index, layer)
-        ]
+        rules = [rule for i, rule in enumerate(parallelism.layers) if rule_matches(rule, i, layer)]
         settings = _apply_overrides(rules, settings)
     # A neuron-split layer runs backward right after forward on each slice of samples, so it has
     # nothing to recompute.
@@ -63,6 +60,7 @@ def resolve_layer_settings(parallelism: ParallelismSection, layer: Layer) -> Lay
 
 def _apply_overrides(rules: list[LayerSection], defaults: LayerSettings) -> LayerSettings:
     split_rule = next((rule for rule in rules if rule.split is not None), None)
+    is_neuron_split = split_rule is not None and split_rule.split == "neurons"
     return LayerSettings(
         ep_size=_first_value(rules, "expert", defaults.ep_size),
         cp_size=_first_value(rules, "context", defaults.cp_size),
@@ -70,9 +68,7 @@ def _apply_overrides(rules: list[LayerSection], defaults: LayerSettings) -> Laye
         zero_stage=_first_value(rules, "zero", defaults.zero_stage),
         reshard=_first_value(rules, "reshard", defaults.reshard),
         recompute=_first_value(rules, "recompute", defaults.recompute),
-        neuron_split_rule=split_rule
-        if split_rule is not None and split_rule.split == "neurons"
-        else None,
+        neuron_split_rule=split_rule if is_neuron_split else None,
     )
 
 

@@ -7,14 +7,13 @@ of the compute time. Other counts are not tried for speed.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from math import isqrt
 
+from rehearsal.simulator.planning.rules.parallel_sizes import sorted_divisors
 from rehearsal.simulator.planning.rules.pipeline import check_batch
 from rehearsal.simulator.planning.tables.index import BatchSection, ParallelismSection
 
-_MIN_MICROBATCHES_PER_RANK = (
-    4  # The bubble is negligible from here on: Huang et al., arXiv:1811.06965.
-)
+# With this many, the pipeline bubble is negligible (Huang et al., arXiv:1811.06965).
+_MIN_MICROBATCHES_PER_RANK = 4
 
 
 def iter_micro_batch_sizes(
@@ -25,12 +24,9 @@ def iter_micro_batch_sizes(
     if remainder:
         return
     pp_size = parallelism.pipeline
-    max_size = (
-        samples_per_rank // (_MIN_MICROBATCHES_PER_RANK * pp_size)
-        if pp_size > 1
-        else samples_per_rank
-    )
-    for size in _divisors(samples_per_rank):
+    min_microbatches = _MIN_MICROBATCHES_PER_RANK * pp_size if pp_size > 1 else 1
+    max_size = samples_per_rank // min_microbatches
+    for size in reversed(sorted_divisors(samples_per_rank)):
         if size <= max_size and not any(
             check_batch(with_micro_batch_size(batch, size), parallelism, dp_size)
         ):
@@ -50,13 +46,3 @@ def resolve_micro_batch_size(
         return batch
     sizes = iter_micro_batch_sizes(batch, parallelism, dp_size) if dp_size else iter(())
     return with_micro_batch_size(batch, next(sizes, 1))
-
-
-def _divisors(number: int) -> list[int]:
-    """Return the divisors of a number, largest first.
-
-    >>> _divisors(12)
-    [12, 6, 4, 3, 2, 1]
-    """
-    small_divisors = [d for d in range(1, isqrt(number) + 1) if number % d == 0]
-    return sorted({*small_divisors, *(number // d for d in small_divisors)}, reverse=True)

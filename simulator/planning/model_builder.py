@@ -6,7 +6,7 @@ from dataclasses import replace
 from functools import lru_cache
 from math import gcd
 
-from rehearsal.models import catalogue as networks
+from rehearsal.models import catalogue as model_catalogue
 from rehearsal.models.convolutional.norm_fusion import (
     fuse_batch_norms,
     fuse_norms_into_convolutions,
@@ -76,7 +76,7 @@ def _build_base_model(section: ModelSection, source: ModelSource) -> Model:
     dimensions = {name: getattr(section, name) for name in _DIMENSION_KEYS}
     overrides = {name: value for name, value in dimensions.items() if value is not None}
     if source.config is None:
-        return networks.create_model(source.name, overrides)
+        return model_catalogue.create_model(source.name, overrides)
     try:
         model = build_from_config(source.config, overrides, source.name)
     except ValueError as error:
@@ -94,28 +94,24 @@ def _apply_quantization(model: Model, section: ModelSection, source: ModelSource
     """Apply the plan's weight quantization, or else that of the checkpoint."""
     weight_format, double_quantization = section.quantization, section.double_quantization
     has_adapters, note = section.adapter_rank is not None, ""
-    if weight_format is None and (checkpoint_quantization := source.checkpoint_quantization):
-        note = f"quantization_config ({checkpoint_quantization.method}) is "
+    if weight_format is None and (checkpoint := source.checkpoint_quantization):
+        note = f"quantization_config ({checkpoint.method}) is "
         if not has_adapters:
             note += "not applied: without lora_rank, unquantized weights are trained"
-        elif checkpoint_quantization.weight_format is None:
+        elif checkpoint.weight_format is None:
             raise ValueError(
-                f"quantization: the {checkpoint_quantization.method} format in the"
-                f" quantization_config of {source.name} is not modelled; set the closest format, or"
-                " none"
+                f"quantization: the {checkpoint.method} format in the quantization_config of"
+                f" {source.name} is not modelled; set the closest format, or none"
             )
-        elif checkpoint_quantization.is_for_inference:
+        elif checkpoint.is_for_inference:
             note += (
                 "not applied: the weights are dequantized for training, unless you set"
-                f' model.quantization = "{checkpoint_quantization.weight_format}"'
+                f' model.quantization = "{checkpoint.weight_format}"'
             )
         else:
-            weight_format = checkpoint_quantization.weight_format
-            double_quantization = (
-                checkpoint_quantization.is_double_quantized
-                if double_quantization is None
-                else double_quantization
-            )
+            weight_format = checkpoint.weight_format
+            if double_quantization is None:
+                double_quantization = checkpoint.is_double_quantized
             note += f"applied: the frozen weights are stored in {weight_format}"
         model = replace(model, notes=(*model.notes, note))
     if double_quantization and weight_format not in BLOCKWISE_4_BIT:
@@ -154,11 +150,8 @@ def with_default_kernels(
         if section.kernels is None:
             model = fuse_batch_norms(model, "compiled")
         return fuse_norms_into_convolutions(model)
-    if (
-        section.kernels is not None
-        or training.framework == "torch"
-        or training.precision not in {"fp16", "bf16"}
-    ):
+    is_16_bit = training.precision in {"fp16", "bf16"}
+    if section.kernels is not None or training.framework == "torch" or not is_16_bit:
         return model
     return fuse_batch_norms(model, "fused-norm")
 
@@ -209,9 +202,8 @@ def _tp_sharded_dimensions_cached(model: Model) -> dict[str, int]:
         for name, size in _operator_tp_dimensions(operator, is_transformer=is_transformer).items():
             sizes[name] = gcd(sizes.get(name, size), size)  # blocks may differ
     if "qkv" in sizes and is_transformer:
-        sizes["kv_heads"] = gcd(*map(_num_kv_heads, operators)) or _num_kv_heads_in_fused_qkv(
-            operators, sizes
-        )
+        num_kv_heads = gcd(*map(_num_kv_heads, operators))
+        sizes["kv_heads"] = num_kv_heads or _num_kv_heads_in_fused_qkv(operators, sizes)
     implied = _IMPLIED_TP_DIMENSIONS if is_transformer else ()
     return {name: size for name, size in sizes.items() if name not in implied}
 
@@ -235,11 +227,9 @@ _IMPLIED_TP_DIMENSIONS = (
     *("state projection", "shared fc1"),
 )
 _WIDTH_KEY_BY_OPERATOR = {
-    "fc2": "feed_forward",
-    "down": "feed_forward",
-    "shared down": "shared width",
+    **dict.fromkeys(("fc2", "down"), "feed_forward"),
+    **dict.fromkeys(("shared fc2", "shared down"), "shared width"),
 }
-_WIDTH_KEY_BY_OPERATOR["shared fc2"] = "shared width"
 
 
 def _head_dim(operator: Operator) -> int:

@@ -57,9 +57,8 @@ def resolve_model_source(section: ModelSection) -> ModelSource:
     """
     if section.file is not None:
         path = Path(resolve_config_path(section.file))
-        return ModelSource(
-            path.name, _read_config_text(path, f"file: {_display_name(section.file)}")
-        )
+        text = _read_config_text(path, f"file: {_display_name(section.file)}")
+        return ModelSource(path.name, text)
     name = section.name or section.family
     assert name is not None
     if not is_repository_id(name):

@@ -25,7 +25,5 @@ def with_moe_dispatcher(sections: dict[str, Any]) -> dict[str, Any]:
         return sections
     stride = 1 if parallelism.has_unsharded_experts else parallelism.tensor
     ep_ranks_per_node = gcd(parallelism.expert, max(cluster.devices_per_node // stride, 1))
-    return {
-        **sections,
-        "parallelism": parallelism.with_derived(expert_neighbours=ep_ranks_per_node),
-    }
+    parallelism = parallelism.with_derived(expert_neighbours=ep_ranks_per_node)
+    return {**sections, "parallelism": parallelism}

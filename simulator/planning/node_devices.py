@@ -23,9 +23,8 @@ def iter_straggler_nodes(
     """Yield each straggler entry with its nodes; `share` takes the last free nodes."""
     free_nodes = list(range(cluster.nodes))
     for straggler in cluster.stragglers:
-        nodes = (
-            straggler.nodes or free_nodes[-max(round((straggler.share or 0) * cluster.nodes), 1) :]
-        )
+        num_nodes = max(round((straggler.share or 0) * cluster.nodes), 1)
+        nodes = straggler.nodes or free_nodes[-num_nodes:]
         claimed_nodes = set(nodes)
         free_nodes = [node for node in free_nodes if node not in claimed_nodes]
         yield straggler, nodes
@@ -91,10 +90,8 @@ def with_uniform_device(plan: Plan, device_name: str, reference_plan: Plan | Non
     network = plan.cluster.network
     if network and "network" not in plan.cluster.model_fields_set:
         # The default network is that of `cluster.device`; another may have none.
-        changes["cluster.network"] = {
-            "link": network.link,
-            "adapters_per_node": network.adapters_per_node,
-        }
+        nics = {"link": network.link, "adapters_per_node": network.adapters_per_node}
+        changes["cluster.network"] = nics
     return plan.replace(changes)
 
 

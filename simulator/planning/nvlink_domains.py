@@ -31,9 +31,8 @@ def requested_nodes_per_domain(cluster: ClusterSection) -> int:
     nodes_per_rack = catalogue.get_device(cluster.device).nvlink_domain // devices_per_node
     if nodes_per_rack < 2 or not 1 < devices_per_node <= GPUS_PER_TRAY or not has_nvlink(cluster):
         return 1
-    divisors = (
-        size for size in range(nodes_per_rack, nodes_per_rack // 2, -1) if num_nodes % size == 0
-    )
+    sizes = range(nodes_per_rack, nodes_per_rack // 2, -1)
+    divisors = (size for size in sizes if num_nodes % size == 0)
     return next(divisors, ceil(num_nodes / ceil(num_nodes / nodes_per_rack)))
 
 

@@ -101,9 +101,8 @@ class PlanFile(DerivingSection):
             PlanError: with every error.
         """
         with ignore_pinned_files():
-            return cls._from_tables(
-                to_builtin_types(mapping), overrides_from_mapping(overrides or {})
-            )
+            tables = to_builtin_types(mapping)
+            return cls._from_tables(tables, overrides_from_mapping(overrides or {}))
 
     @classmethod
     def _from_tables(cls, mapping: Mapping[str, Any], overrides: list[Override]) -> Self:
@@ -140,9 +139,8 @@ class PlanFile(DerivingSection):
                 changes[keys[0]] = value
             elif keys:
                 hint = f'use the dotted key, as in replace({{"{keys[0]}": ...}})'
-                issues.append(
-                    PlanIssue(name, f"is ambiguous: it could be {' or '.join(keys)}", hint)
-                )
+                problem = f"is ambiguous: it could be {' or '.join(keys)}"
+                issues.append(PlanIssue(name, problem, hint))
             else:
                 issues.append(unknown_dotted_key_issue(name))
         if issues:

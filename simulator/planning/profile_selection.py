@@ -60,10 +60,5 @@ def _generic_profile_without_measurements() -> Profile:
 
 def _is_builtin_device_profile(name: str, device: Device) -> bool:
     """Return whether `name` is the default profile of a catalogue device."""
-    return name in profile_names() and (
-        name == device.profile
-        or any(
-            catalogue.get_device(device_name).profile == name
-            for device_name in catalogue.device_names()
-        )
-    )
+    defaults = (catalogue.get_device(other).profile for other in catalogue.device_names())
+    return name in profile_names() and (name == device.profile or name in defaults)

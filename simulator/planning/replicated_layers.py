@@ -39,15 +39,12 @@ def with_replicated_layers(model: Model, rules: tuple[LayerSection, ...]) -> Mod
 
 
 def _is_replicated(layer: Layer, rules: tuple[LayerSection, ...]) -> bool:
-    return any(
-        rule.tensor and rule_matches(rule, rule_index, layer)
-        for rule_index, rule in enumerate(rules)
-    )
+    return any(rule.tensor and rule_matches(rule, i, layer) for i, rule in enumerate(rules))
 
 
 def _replicate_layer(layer: Layer) -> Layer:
     operators = tuple(
-        operator if operator.split is Split.NONE else replace(operator, split=Split.NONE)  # type: ignore[type-var]  # all are
+        operator if operator.split is Split.NONE else replace(operator, split=Split.NONE)  # type: ignore[type-var]
         for operator in layer.operators
     )
     return replace(layer, operators=operators)
@@ -65,16 +62,13 @@ def check_replicated_layers(parallelism: ParallelismSection, model: Model) -> It
             yield from _check_replicated_layer(key, layer, model)
         for layer, next_layer in pairwise(model.layers):
             is_boundary = _is_replicated(layer, rules) != _is_replicated(next_layer, rules)
-            if (
-                _has_sharded_output(layer)
-                and is_boundary
-                and {layer, next_layer} & set(matched_layers)
-            ):
+            is_matched = layer in matched_layers or next_layer in matched_layers
+            if _has_sharded_output(layer) and is_boundary and is_matched:
                 problem = (
                     f"tensor parallelism cannot be disabled for {layer.name} alone,"
                     f" because its sharded output feeds {next_layer.name}"
                 )
-                yield _make_issue(key, problem, "match both layers, or remove it")
+                yield PlanIssue(key, problem, "match both layers, or remove it")
 
 
 def _check_replicated_layer(key: str, layer: Layer, model: Model) -> Iterator[PlanIssue]:
@@ -84,27 +78,23 @@ def _check_replicated_layer(key: str, layer: Layer, model: Model) -> Iterator[Pl
             f"tensor parallelism cannot be disabled for {layer.name}, whose weights are tied to"
             " another layer"
         )
-        yield _make_issue(key, problem)
+        yield PlanIssue(key, problem, "remove it")
     splits = {operator.split for operator in layer.operators}
     if Split.SPATIAL in splits:
         problem = (
             f"tensor parallelism cannot be disabled for {layer.name}, which is"
             " partitioned spatially together with the adjacent layers"
         )
-        yield _make_issue(key, problem)
+        yield PlanIssue(key, problem, "remove it")
     if any(operator.is_core_attention for operator in layer.operators):
         problem = (
             f"tensor parallelism cannot be disabled for {layer.name}, whose attention is"
             " sharded by heads"
         )
-        yield _make_issue(key, problem)
+        yield PlanIssue(key, problem, "remove it")
 
 
 def _has_sharded_output(layer: Layer) -> bool:
     """Return whether each TP rank holds only a shard of the layer's output."""
     is_head = layer.role == "head"
     return not is_head and layer.operators[-1].split in {Split.COLUMN, Split.INNER}
-
-
-def _make_issue(key: str, problem: str, hint: str = "remove it") -> PlanIssue:
-    return PlanIssue(key, problem, hint)

@@ -26,7 +26,7 @@ _NVLINK_BY_ARCHITECTURE = {
 }
 _BANDWIDTH_TOLERANCE = 0.01
 _RTX_NVLINK_FRACTION = 0.5625
-"""Of NVLink 3's rate that a link of an RTX 3090 has: 14.0625 of 25 GB/s.
+"""Bandwidth of an RTX 3090's link as a fraction of NVLink 3: 14.0625 of 25 GB/s.
 
 Source: NVIDIA Ampere GA102 GPU Architecture, whitepaper V1, "Third-Generation NVLink".
 """
@@ -57,11 +57,8 @@ class TopologyFile(NamedTuple):
     def nic_bandwidth_override(self, link_name: str) -> BytesPerSecond | None:
         """Return the file's NIC bandwidth if it differs from the named link's [B/s]."""
         bandwidth = self.node_topology.nic_bandwidth
-        return (
-            bandwidth
-            if bandwidth and bandwidth != catalogue.get_link(link_name).bandwidth
-            else None
-        )
+        differs = bandwidth and bandwidth != catalogue.get_link(link_name).bandwidth
+        return bandwidth if differs else None
 
 
 def load_topology_file(path: str, device_name: str, fabric: str | None) -> TopologyFile:
@@ -71,7 +68,7 @@ def load_topology_file(path: str, device_name: str, fabric: str | None) -> Topol
         fabric: The link between the GPUs, if the plan names one.
 
     Raises:
-        UnknownName: If the device or link is not in the catalogue.
+        UnknownHardwareError: If the device or link is not in the catalogue.
         NodeFileError: If the file describes no node, or one with other devices.
     """
     node_topology, device = load_node_topology(path), catalogue.get_device(device_name)
@@ -79,9 +76,8 @@ def load_topology_file(path: str, device_name: str, fabric: str | None) -> Topol
         default_fabric = catalogue.get_link(device.fabric) if device.fabric else None
         is_nvlink = default_fabric is None or default_fabric.kind == "nvlink"
         fabric_name = fabric or (device.pcie_link_name if is_nvlink else device.fabric)
-        return TopologyFile(
-            node_topology, fabric_name, 0, 0.0, is_switch=node_topology.num_devices == 1
-        )
+        is_single_gpu = node_topology.num_devices == 1
+        return TopologyFile(node_topology, fabric_name, 0, 0.0, is_switch=is_single_gpu)
     if device.architecture not in _NVLINK_BY_ARCHITECTURE:
         raise NodeFileError(f"has NVLink, but {device.name} does not")
     generation, max_nvlinks = _NVLINK_BY_ARCHITECTURE[device.architecture]
@@ -93,12 +89,9 @@ def load_topology_file(path: str, device_name: str, fabric: str | None) -> Topol
     groups = find_nvlink_groups(node_topology, max_nvlinks)
     is_uniform = _has_uniform_nvlinks(node_topology)
     num_used_links = groups[0].switch_links or sum(node_topology.nvlinks[0])
-    is_switch = is_uniform and isclose(
-        num_used_links * nvlink_fraction, 1, rel_tol=_BANDWIDTH_TOLERANCE
-    )
-    return TopologyFile(
-        node_topology, fabric_name, max_nvlinks, nvlink_fraction, is_switch=is_switch
-    )
+    has_full_rate = isclose(num_used_links * nvlink_fraction, 1, rel_tol=_BANDWIDTH_TOLERANCE)
+    is_switch = is_uniform and has_full_rate
+    return TopologyFile(node_topology, fabric_name, max_nvlinks, nvlink_fraction, is_switch)
 
 
 def _has_uniform_nvlinks(node_topology: NodeTopology) -> bool:

@@ -19,7 +19,6 @@ from rehearsal.simulator.planning.cluster_graph import (
     build_routed_network,
     datasheet_bandwidths,
     find_cable_links,
-    has_graph,
 )
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.rules.background import load_background_plan
@@ -190,7 +189,7 @@ def test_degree_makes_a_random_graph_regular():
 @pytest.mark.parametrize("family", ["ring", "wheel", "random", "torus", "fat-tree"])
 def test_single_node_plan_has_no_graph(family):
     plan = make_plan(1, topology=family)
-    assert not has_graph(plan.cluster)
+    assert not plan.cluster.has_graph
     assert build_machine(plan.cluster) is None
     assert topology_notes(plan) == [f'the topology "{family}" has no effect: {SINGLE_NODE_NOTE}']
 

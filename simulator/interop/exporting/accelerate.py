@@ -38,7 +38,8 @@ def render(job: ExportJob) -> str:
     config = dict(_launcher_settings(job))
     arguments = list(_trainer_arguments(job))
     multi_node_options = ' --machine_rank "$NODE_RANK" --main_process_ip "$MASTER_ADDR"'
-    command = f"accelerate launch --config_file THIS_FILE{multi_node_options * (job.num_nodes > 1)} train.py"
+    node_options = multi_node_options if job.num_nodes > 1 else ""
+    command = f"accelerate launch --config_file THIS_FILE{node_options} train.py"
     lines = [f"# {comment}" for comment in job.comments()]
     lines += ["# train.py is your script, which parses TrainingArguments:", "#"]
     lines += [" \\\n#     ".join([f"#   {command}", *arguments])]

@@ -136,8 +136,8 @@ def _model_notes(plan: Plan) -> Iterator[str]:
         yield f"LoRA target modules: {re.sub(r'[^-0-9A-Z_a-z, ]', '?', names)}."
     operators = (op for layer in set(plan.build_model().layers) for op in layer.operators)
     if dequantize_op := next((op for op in operators if isinstance(op, Dequantize)), None):
-        double_quantization_text = " with double quantization" * dequantize_op.is_double_quantized
-        yield f"Load the base weights in {dequantize_op.format}{double_quantization_text} in your code."
+        suffix = " with double quantization" if dequantize_op.is_double_quantized else ""
+        yield f"Load the base weights in {dequantize_op.format}{suffix} in your code."
     if model.kernels == "liger":
         yield "Apply Liger's kernels in your code: use_liger_kernel in Transformers."
     if plan.batch.padding == "packed":

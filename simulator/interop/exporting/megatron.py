@@ -159,9 +159,8 @@ def _expert_options(experts: MoeShape, num_layers: int) -> Iterator[str]:
     if experts.has_shared_gate:
         yield format_option("moe-shared-expert-gate")
     if num_dense_layers := experts.dense_layers:
-        yield _key_option(
-            "model.dense_layers", f"([0]*{num_dense_layers}+[1]*{num_layers - num_dense_layers})"
-        )
+        pattern = f"([0]*{num_dense_layers}+[1]*{num_layers - num_dense_layers})"
+        yield _key_option("model.dense_layers", pattern)
     if experts.capacity_factor != 1:
         yield _key_option("model.capacity_factor", experts.capacity_factor)
         yield format_option("moe-pad-expert-input-to-capacity")
@@ -228,10 +227,8 @@ def _pipeline_options(job: ExportJob) -> Iterator[str]:
     if last_stage < num_mtp_layers:
         job.reject("model.mtp_layers", "put all MTP layers on the last stage")
     elif len({*earlier_stages, last_stage - num_mtp_layers}) > 1:
-        yield _key_option(
-            "parallelism.stages",
-            _pipeline_layout((*earlier_stages, last_stage - num_mtp_layers), num_mtp_layers),
-        )
+        layout = _pipeline_layout((*earlier_stages, last_stage - num_mtp_layers), num_mtp_layers)
+        yield _key_option("parallelism.stages", layout)
     elif parallelism.virtual_stages > 1:
         yield _key_option("parallelism.virtual_stages", parallelism.virtual_stages)
     if parallelism.virtual_stages > 1 and parallelism.overlap_sends is False:

@@ -11,7 +11,7 @@ from rehearsal.simulator.interop.importing.plan_builder import PlanBuilder
 from rehearsal.simulator.interop.option_names import NCCL_DISABLE_VARIABLES
 from rehearsal.topologies import catalogue
 
-_DEFAULT_GPUS_PER_NODE = 8
+DEFAULT_GPUS_PER_NODE = 8
 _MAX_NODES = 4096
 _REQUIRED_PEAK_DTYPE = {"fp8": "fp8", "fp8-block": "fp8", "mxfp8": "fp4", "nvfp4": "fp4"}
 """The peak rate that a device must have to support a precision."""
@@ -53,11 +53,8 @@ class ClusterSize(NamedTuple):
         if not num_gpus:
             return cls(0, gpus_per_node)
         if not gpus_per_node or num_gpus % gpus_per_node:
-            gpus_per_node = (
-                num_gpus
-                if num_gpus <= _DEFAULT_GPUS_PER_NODE
-                else gcd(num_gpus, _DEFAULT_GPUS_PER_NODE)
-            )
+            fits_one_node = num_gpus <= DEFAULT_GPUS_PER_NODE
+            gpus_per_node = num_gpus if fits_one_node else gcd(num_gpus, DEFAULT_GPUS_PER_NODE)
         return cls(num_gpus // gpus_per_node, gpus_per_node)
 
 
@@ -72,9 +69,8 @@ def infer_cluster(
     """
     guess_device(builder)
     size = _choose_size(builder, stated_size, likely_sizes)
-    for key, stated_count, count in zip(
-        ("cluster.nodes", "cluster.devices_per_node"), stated_size, size, strict=True
-    ):
+    keys = ("cluster.nodes", "cluster.devices_per_node")
+    for key, stated_count, count in zip(keys, stated_size, size, strict=True):
         if stated_count == count:
             builder.set_default(key, count, "")
         elif stated_count:
@@ -84,9 +80,8 @@ def infer_cluster(
             builder.guess(key, count, "the job does not set it")
     num_gpus = builder.get_int("cluster.nodes") * builder.get_int("cluster.devices_per_node")
     if "batch.global" not in builder.values:
-        global_batch_size = max(1, num_gpus // _gpus_per_replica(builder)) * builder.get_int(
-            "batch.micro"
-        )
+        dp_size = max(1, num_gpus // _gpus_per_replica(builder))
+        global_batch_size = dp_size * builder.get_int("batch.micro")
         builder.guess("batch.global", global_batch_size, "one micro-batch per data-parallel rank")
     add_default_network(builder)
 
@@ -95,13 +90,12 @@ def guess_device(builder: PlanBuilder) -> None:
     """Guess the GPU: the one that the files mention, if it supports the precision."""
     required_dtype = _REQUIRED_PEAK_DTYPE.get(str(builder.values.get("training.precision")))
     text = builder.source_text.lower()
-    names = [name for name in _TYPICAL_NODES if _is_mentioned(name, text)]
-    if required_dtype:
-        names = [
-            candidate
-            for candidate in names
-            if required_dtype in catalogue.get_device(_TYPICAL_NODES[candidate].device).peak
-        ]
+    names = [
+        name
+        for name, node in _TYPICAL_NODES.items()
+        if re.search(rf"(?<![a-z0-9]){name}(?![0-9])", text)
+        and (not required_dtype or required_dtype in catalogue.get_device(node.device).peak)
+    ]
     name, remark = "b200" if required_dtype == "fp4" else "h100", "the job names no single GPU"
     if len(names) == 1:
         name, remark = names[0], f"the job mentions {names[0].upper()}"
@@ -127,15 +121,9 @@ def add_default_network(builder: PlanBuilder) -> None:
     )
     note = "typical for this GPU: change with --set cluster.network.link=…"
     builder.set_default("cluster.network.link", typical.link, note)
-    builder.set_default(
-        "cluster.network.adapters_per_node",
-        min(typical.num_nics, max(1, builder.get_int("cluster.devices_per_node"))),
-        "NICs per node, typical for this GPU",
-    )
-
-
-def _is_mentioned(name: str, text: str) -> bool:
-    return re.search(rf"(?<![a-z0-9]){name}(?![0-9])", text) is not None
+    num_nics = min(typical.num_nics, max(1, builder.get_int("cluster.devices_per_node")))
+    note = "NICs per node, typical for this GPU"
+    builder.set_default("cluster.network.adapters_per_node", num_nics, note)
 
 
 def _choose_size(
@@ -145,26 +133,23 @@ def _choose_size(
     consistent_sizes = [
         size
         for size in likely_sizes
-        if all(
-            stated_count in {0, count}
-            for stated_count, count in zip(stated_size, size, strict=True)
-        )
+        if all(stated in {0, count} for stated, count in zip(stated_size, size, strict=True))
     ]
     for num_nodes, gpus_per_node in (*consistent_sizes, *_candidate_sizes(builder, stated_size)):
         if _is_valid_gpu_count(builder, num_nodes * gpus_per_node):
             return num_nodes, gpus_per_node
-    return stated_size.num_nodes or 1, stated_size.gpus_per_node or _DEFAULT_GPUS_PER_NODE
+    return stated_size.num_nodes or 1, stated_size.gpus_per_node or DEFAULT_GPUS_PER_NODE
 
 
 def _candidate_sizes(builder: PlanBuilder, stated_size: ClusterSize) -> Iterator[tuple[int, int]]:
     num_nodes = builder.get_int("cluster.nodes", 0) or stated_size.num_nodes
     gpus_per_node = builder.get_int("cluster.devices_per_node", 0) or stated_size.gpus_per_node
     if num_nodes:
-        yield num_nodes, gpus_per_node or _DEFAULT_GPUS_PER_NODE
+        yield num_nodes, gpus_per_node or DEFAULT_GPUS_PER_NODE
     min_gpus = _gpus_per_replica(builder) * _min_dp_size(builder)
-    min_nodes = ceil(min_gpus / (gpus_per_node or _DEFAULT_GPUS_PER_NODE))
+    min_nodes = ceil(min_gpus / (gpus_per_node or DEFAULT_GPUS_PER_NODE))
     for count in range(min_nodes, min(min_nodes + 64, _MAX_NODES)):
-        yield count, gpus_per_node or _DEFAULT_GPUS_PER_NODE
+        yield count, gpus_per_node or DEFAULT_GPUS_PER_NODE
     for count in (4, 2, 1):
         yield ceil(min_gpus / count), count
 

@@ -7,7 +7,11 @@ from collections.abc import Iterator, Mapping
 from math import gcd, prod
 from typing import Any
 
-from rehearsal.simulator.interop.importing.cluster_inference import ClusterSize, infer_cluster
+from rehearsal.simulator.interop.importing.cluster_inference import (
+    DEFAULT_GPUS_PER_NODE,
+    ClusterSize,
+    infer_cluster,
+)
 from rehearsal.simulator.interop.importing.job_files import InputFile
 from rehearsal.simulator.interop.importing.plan_builder import (
     REASON_CONVERGENCE,
@@ -28,7 +32,7 @@ from rehearsal.topologies.units import format_quantity
 
 _BATCH_KEYS = (DEEPSPEED_OPTIONS["batch.global"], DEEPSPEED_OPTIONS["batch.micro"])
 _ACCUMULATION_KEY = "gradient_accumulation_steps"
-_DEFAULT_GPUS_PER_NODE = 8
+
 _ONE_BIT_OPTIMIZERS = {"onebitadam", "onebitlamb", "zerooneadam"}
 _MODEL_BY_FILE_NAME = {
     "bert": "bert-large",
@@ -37,7 +41,7 @@ _MODEL_BY_FILE_NAME = {
     "cifar": "resnet18",
     "gpt2-xl": "gpt2-xl",
 }
-"""Networks by a word in the file's name."""
+"""The model to assume if the config's path contains a word."""
 _IGNORED_REASONS: Mapping[str, str] = {
     **dict.fromkeys(
         ("optimizer", "scheduler", "gradient_clipping", "fp16", "bf16", "bfloat16"),
@@ -106,14 +110,10 @@ def apply_deepspeed_config(config: InputFile, builder: PlanBuilder) -> None:
     content = config.content
     global_batch_size, micro_batch_size, _ = configured_batch(content)
     if "batch.micro" in builder.values:  # Megatron-DeepSpeed has both
-        for name, key, size in zip(
-            _BATCH_KEYS,
-            ("batch.global", "batch.micro"),
-            (global_batch_size, micro_batch_size),
-            strict=True,
-        ):
+        for key, size in (("batch.global", global_batch_size), ("batch.micro", micro_batch_size)):
             if size and size != builder.get_int(key, size):
-                builder.warn(f"{name} = {size}", "the command line has another value")
+                line = f"{DEEPSPEED_OPTIONS[key]} = {size}"
+                builder.warn(line, "the command line has another value")
             builder.set_default(key, size or None, "")
     _read_engine_settings(content, builder, _read_parallel_sizes(content, builder))
 
@@ -192,10 +192,8 @@ def _guess_model(builder: PlanBuilder, file_name: str) -> None:
 
 def _read_zero(content: Mapping[str, Any], builder: PlanBuilder) -> set[str]:
     """Read the ZeRO stage, offloading and bucket size; return the keys used."""
-    zero_config, used_keys = (
-        _get_table(content, "zero_optimization"),
-        {DEEPSPEED_OPTIONS["parallelism.zero"]},
-    )
+    zero_config = _get_table(content, "zero_optimization")
+    used_keys = {DEEPSPEED_OPTIONS["parallelism.zero"]}
     raw_stage = _get_setting(content, "parallelism.zero") or 0
     stage = parse_int(raw_stage)
     if stage not in range(4):
@@ -242,9 +240,8 @@ def _read_offload(zero_config: Mapping[str, Any], stage: int, builder: PlanBuild
         elif device not in {"cpu", "none"}:
             builder.warn(line, "not a device (cpu, nvme or none), so nothing is offloaded")
         used_keys |= {f"zero_optimization.{name}", f"zero_optimization.{legacy_name}"}
-    if builder.values.get("training.offload_parameters") and not builder.values.get(
-        "training.offload"
-    ):
+    values = builder.values
+    if values.get("training.offload_parameters") and not values.get("training.offload"):
         builder.warn("offload_param", "modelled with the optimizer offloaded too")
     return used_keys
 
@@ -287,10 +284,8 @@ def _read_dtypes(content: Mapping[str, Any], builder: PlanBuilder) -> set[str]:
     used_keys = {f"{name}.enabled" for name in ("fp16", "bf16", "bfloat16", "amp")}
     if parse_bool(_get_table(content, "torch_autocast").get("enabled")):
         used_keys |= {"torch_autocast.enabled", "torch_autocast.dtype"}
-        if not any(
-            parse_bool(_get_table(content, table_name).get("enabled"))
-            for table_name in ("bf16", "fp16")
-        ):
+        enabled_flags = (_get_table(content, name).get("enabled") for name in ("bf16", "fp16"))
+        if not any(map(parse_bool, enabled_flags)):
             builder.set("training.autocast", True)
             builder.set("training.parameter_precision", "fp32")
             builder.set("training.gradient_precision", "fp32")
@@ -311,11 +306,8 @@ def _read_optimizer(content: Mapping[str, Any], builder: PlanBuilder) -> set[str
         builder.warn(f"optimizer.type = {name}", "unsupported optimizer, modelled as Adam")
     builder.set("training.optimizer", optimizer or "adam")
     if normalized in _ONE_BIT_OPTIMIZERS:
-        builder.set(
-            "synchronization.compression",
-            "one-bit",
-            "1-bit optimizer, modelled after its warm-up phase",
-        )
+        note = "1-bit optimizer, modelled after its warm-up phase"
+        builder.set("synchronization.compression", "one-bit", note)
     return {DEEPSPEED_OPTIONS["training.optimizer"]}
 
 
@@ -328,28 +320,22 @@ def _read_batch(
     if global_batch_size and micro_batch_size and global_batch_size % micro_batch_size == 0:
         total_microbatches = global_batch_size // micro_batch_size
         steps_per_rank = accumulation_steps or int(_ACCUMULATION_KEY not in content)
-        is_divisible = steps_per_rank and total_microbatches % steps_per_rank == 0
-        dp_size = (
-            total_microbatches // steps_per_rank
-            if is_divisible
-            else gcd(total_microbatches, _DEFAULT_GPUS_PER_NODE)
-        )
+        if steps_per_rank and total_microbatches % steps_per_rank == 0:
+            dp_size = total_microbatches // steps_per_rank
+        else:
+            dp_size = gcd(total_microbatches, DEFAULT_GPUS_PER_NODE)
     elif global_batch_size and not micro_batch_size:
-        dp_size = gcd(global_batch_size, _DEFAULT_GPUS_PER_NODE)
-    parallel_keys = ("tensor", "pipeline", "context")
-    gpus_per_replica = max(
-        1, prod(builder.get_int(f"parallelism.{name}") for name in parallel_keys)
-    )
+        dp_size = gcd(global_batch_size, DEFAULT_GPUS_PER_NODE)
+    sizes = (builder.get_int(f"parallelism.{name}") for name in ("tensor", "pipeline", "context"))
+    gpus_per_replica = max(1, prod(sizes))
     likely_size = ClusterSize.from_gpu_count(
-        dp_size * gpus_per_replica or max(gpus_per_replica, _DEFAULT_GPUS_PER_NODE)
+        dp_size * gpus_per_replica or max(gpus_per_replica, DEFAULT_GPUS_PER_NODE)
     )
     # All three batch sizes together fix the number of GPUs.
-    if global_batch_size == micro_batch_size * accumulation_steps * dp_size > 0 and not any(
-        stated_size
-    ):
-        stated_size = ClusterSize(
-            likely_size.num_nodes, likely_size.gpus_per_node if likely_size.num_nodes == 1 else 0
-        )
+    fixes_num_gpus = global_batch_size == micro_batch_size * accumulation_steps * dp_size > 0
+    if fixes_num_gpus and not any(stated_size):
+        is_single_node = likely_size.num_nodes == 1
+        stated_size = likely_size if is_single_node else ClusterSize(likely_size.num_nodes)
     num_nodes = builder.get_int("cluster.nodes", stated_size.num_nodes or likely_size.num_nodes)
     gpus_per_node = builder.get_int(
         "cluster.devices_per_node", stated_size.gpus_per_node or likely_size.gpus_per_node
@@ -367,11 +353,8 @@ def _read_batch(
         builder.guess("batch.global", derived_global_batch, note)
     builder.set_default("batch.global", derived_global_batch, note)
     infer_cluster(builder, stated_size, [ClusterSize(num_nodes, gpus_per_node)])
-    return {
-        name
-        for name in (*_BATCH_KEYS, _ACCUMULATION_KEY)
-        if _positive_int_or_zero(content.get(name))
-    }
+    names = (*_BATCH_KEYS, _ACCUMULATION_KEY)
+    return {name for name in names if _positive_int_or_zero(content.get(name))}
 
 
 def _positive_int_or_zero(value: object) -> int:

@@ -78,10 +78,8 @@ def _iter_variants(builder: PlanBuilder) -> Iterator[PlanBuilder]:
         builder.guess("parallelism.recompute", "full", "the job does not fit without it")
         yield builder
     if builder.is_guess("cluster.nodes"):
-        num_nodes, global_batch_size = (
-            builder.get_int("cluster.nodes"),
-            builder.get_int("batch.global"),
-        )
+        num_nodes = builder.get_int("cluster.nodes")
+        global_batch_size = builder.get_int("batch.global")
         for power in range(1, _MAX_DOUBLINGS + 1):
             larger = builder.copy_without("cluster.nodes")
             remark = "doubled until the job fits in memory"
@@ -105,15 +103,11 @@ def _read_job(files: JobFiles, arguments: Sequence[str], builder: PlanBuilder) -
         PlanError: If the files describe no supported job.
     """
     script = files.get("script")
-    launch = (
-        parse_launch_script(script, arguments, files.read_sourced_script, builder)
-        if script
-        else None
-    )
+    launch = None
+    if script:
+        launch = parse_launch_script(script, arguments, files.read_sourced_script, builder)
     missing = _add_referenced_configs(launch, files) if launch else []
-    builder.source_text = "\n".join(
-        f"{input_file.path.name}\n{input_file.text}" for input_file in files
-    )
+    builder.source_text = "\n".join(f"{file.path.name}\n{file.text}" for file in files)
     used_kinds = _dispatch_reader(files, launch, builder)
     if not used_kinds and script:
         if missing:
@@ -153,9 +147,8 @@ def _dispatch_reader(
         read_megatron(options, launch_size(), files, builder)
         return ("deepspeed",)
     if (torchtitan_config := files.get("torchtitan")) or options.mentions("model.flavor"):
-        read_torchtitan(
-            torchtitan_config.content if torchtitan_config else {}, options, launch_size(), builder
-        )
+        content = torchtitan_config.content if torchtitan_config else {}
+        read_torchtitan(content, options, launch_size(), builder)
         return ("torchtitan",)
     kinds: tuple[FileKind, ...] = ("fine-tuning", "accelerate", "fsdp")
     is_swift = launch and "swift" in launch.launchers and options.mentions("model")
@@ -182,9 +175,7 @@ def _add_inline_config(launch: LaunchCommand, files: JobFiles) -> None:
 
 def _add_referenced_configs(launch: LaunchCommand, files: JobFiles) -> list[str]:
     """Load the configs that a command names; return those that are missing."""
-    unreferenced = [
-        input_file for input_file in files if input_file.kind not in {"script", "deepspeed"}
-    ]
+    unreferenced = [file for file in files if file.kind not in {"script", "deepspeed"}]
     names = launch.configs
     if not names and (name := launch.environment.get("CONFIG_FILE")):
         names = [name]  # torchtitan's run_train.sh reads it
@@ -261,9 +252,8 @@ def import_plan(
     except RecursionError:
         issue = PlanIssue("file", "is nested too deeply", "", 1, 1)
         raise PlanError([issue], os.fspath(path)) from None
-    builder = builder.copy_without(
-        *(override.key for override in parsed_overrides if override.value is None)
-    )
+    removed_keys = [override.key for override in parsed_overrides if override.value is None]
+    builder = builder.copy_without(*removed_keys)
     issues = tuple(builder.issues) or _drop_invalid_keys(builder)
     if not issues and builder.may_resize:
         builder = resize_to_fit(builder)
@@ -286,15 +276,11 @@ def _drop_invalid_keys(builder: PlanBuilder) -> tuple[PlanIssue, ...]:
     """Drop optional keys that make the plan invalid; return the remaining issues."""
     for _ in range(_MAX_DROPPED_KEYS):
         issues = _validate(builder.to_mapping())
-        droppable = [key for issue in issues for key in _droppable_keys(issue, builder)]
-        if not droppable:
+        key = next((key for issue in issues for key in _droppable_keys(issue, builder)), None)
+        if key is None:
             return issues
-        issue = next(
-            candidate
-            for candidate in issues
-            if droppable[0] in {candidate.key, *candidate.related_keys}
-        )
-        builder.drop(droppable[0], f"removed because the plan would be invalid ({issue.problem})")
+        problem = next(issue.problem for issue in issues if key in {issue.key, *issue.related_keys})
+        builder.drop(key, f"removed because the plan would be invalid ({problem})")
     return _validate(builder.to_mapping())
 
 

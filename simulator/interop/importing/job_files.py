@@ -1,4 +1,4 @@
-"""Read an input file and detect which library's format it has."""
+"""Find and parse the files of a job, and detect which library's format each has."""
 
 from __future__ import annotations
 
@@ -34,10 +34,7 @@ _JSON_TEMPLATE_TOKEN = re.compile(
 _JSON_LITERALS = {"true", "false", "null"}
 _IDENTIFYING_KEYS: Mapping[FileKind, set[str]] = {
     "fine-tuning": {
-        "base_model",
-        "model_name_or_path",
-        "per_device_train_batch_size",
-        "finetuning_type",
+        *("base_model", "model_name_or_path", "per_device_train_batch_size", "finetuning_type")
     },
     "accelerate": {"compute_environment", "distributed_type"},
     "deepspeed": {
@@ -96,9 +93,8 @@ class JobFiles:
         if kind in self._by_kind:
             return self._by_kind[kind]
         if name.lstrip().startswith("{"):
-            input_file = parse_input_file(
-                display_text(name), Path(f"the inline {kind} config"), kind
-            )
+            label = Path(f"the inline {kind} config")
+            input_file = parse_input_file(display_text(name), label, kind)
         elif (path := self.find(name)) and os.path.isfile(path):  # noqa: PTH113
             input_file = load_input_file(path, kind)
         else:
@@ -109,9 +105,7 @@ class JobFiles:
         """Find a file or folder that a config names, starting from the user's files."""
         relative = strip_unknown(name).lstrip("/") if name[:1] != "/" else name
         base_name = Path(relative).name
-        candidates = [
-            user_file.path for user_file in self._user_files if user_file.path.name == base_name
-        ]
+        candidates = [file.path for file in self._user_files if file.path.name == base_name]
         for input_file in self._user_files:
             folders = input_file.path.absolute().parents[:_MAX_PARENT_DIRS]
             candidates += [folder / relative for folder in folders]
@@ -133,7 +127,7 @@ class JobFiles:
 
 
 def read_yaml(text: str, source: str) -> Any:
-    """Return the content of a YAML document.
+    """Parse a YAML document with the safe loader, within limits on its size and aliases.
 
     Raises:
         PlanError: If it is invalid, has a tag that constructs objects, or is too large.
@@ -185,9 +179,8 @@ def _expanded_size(node: yaml.Node, size_by_id: dict[int, int]) -> int:
         elif isinstance(node, yaml.SequenceNode):
             children = node.value
         node_size = 1 if children else 1 + len(node.value) // 100
-        size_by_id[id(node)] = node_size + sum(
-            _expanded_size(child, size_by_id) for child in children
-        )
+        child_sizes = (_expanded_size(child, size_by_id) for child in children)
+        size_by_id[id(node)] = node_size + sum(child_sizes)
     if size_by_id[id(node)] > _MAX_VALUES:
         raise ValueError(f"its aliases expand to more than {_MAX_VALUES:,} values")
     return size_by_id[id(node)]
@@ -233,19 +226,17 @@ def parse_input_file(text: str, path: Path, kind: FileKind | None = None) -> Inp
         kind = kind or _detect_kind(content, path, is_json=is_json)
         return InputFile(kind, path, text, content)
     if path.suffix == ".py" or (_PYTHON_PATTERN.search(text) and "--" not in text):
-        raise file_error(
-            path,
-            "is a Python file, and the importer never executes code",
+        hint = (
             "torchtitan configs are Python since 2026 and cannot be imported; copy"
-            " their settings into a plan (`simulate init` writes an example)",
+            " their settings into a plan (`simulate init` writes an example)"
         )
+        raise file_error(path, "is a Python file, and the importer never executes code", hint)
     tables = _parse_toml_tables(text, path)
     if tables is None:
         return InputFile("script", path, text, {})
     if {"model", "batch", "cluster"} <= tables.keys():
-        raise file_error(
-            path, "is already a Rehearsal plan", f"run `simulate {path}` to predict it"
-        )
+        hint = f"run `simulate {path}` to predict it"
+        raise file_error(path, "is already a Rehearsal plan", hint)
     if not {"training", "job", "parallelism"} & tables.keys():
         raise file_error(path, "is TOML, but not a torchtitan config", SUPPORTED_FORMATS_HINT)
     return InputFile("torchtitan", path, text, tables)
@@ -274,9 +265,8 @@ def _detect_kind(content: Mapping[str, Any], path: Path, *, is_json: bool) -> Fi
     if any(key.startswith("fsdp_") for key in content):
         return "fsdp"
     if not is_json:
-        raise file_error(
-            path, "is YAML, but not a supported training config", SUPPORTED_FORMATS_HINT
-        )
+        problem = "is YAML, but not a supported training config"
+        raise file_error(path, problem, SUPPORTED_FORMATS_HINT)
     if not _DEEPSPEED_JSON_KEYS & content.keys():
         problem = "is JSON, but has no DeepSpeed key such as train_batch_size"
         raise file_error(path, problem, SUPPORTED_FORMATS_HINT)

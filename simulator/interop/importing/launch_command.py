@@ -1,4 +1,4 @@
-"""Find the training command of a shell script and the GPUs that it runs on."""
+"""Find the training command of a script, and the GPUs that its launcher or Slurm gives it."""
 
 from __future__ import annotations
 
@@ -37,13 +37,7 @@ _NON_TRAINING_COMMANDS = {
     *("pip", "pip3", "conda", "git", "wget", "curl", "envsubst", "cd", "touch", "ln"),
 }
 _NON_TRAINING_SUBCOMMANDS = {
-    "export",
-    "chat",
-    "eval",
-    "infer",
-    "preprocess",
-    "download",
-    "merge-lora",
+    *("export", "chat", "eval", "infer", "preprocess", "download", "merge-lora")
 }
 _NPROC_OPTIONS = ("nproc-per-node", "num-gpus", "nproc")
 _OVERRIDE = re.compile(r"([a-z_][\w.]*)=(.*)", re.DOTALL)
@@ -158,10 +152,9 @@ def parse_launch_script(
         PlanError: If the script or one of its values exceeds the size limits.
     """
     slurm = parse_sbatch_header(script.text)
+    variables = positional_variables(script_args) | slurm.variables
     try:
-        trace = interpret_script(
-            script.text, positional_variables(script_args) | slurm.variables, read_script_text
-        )
+        trace = interpret_script(script.text, variables, read_script_text)
     except ShellLimitError as error:
         raise file_error(script.path, str(error)) from None
     commands = [
@@ -206,7 +199,8 @@ def infer_launch_size(
     if hosts := options.get_text("include") or _text_after(launch.words, "-i"):
         gpus_by_host = [_count_device_ids(host.partition(":")[2]) for host in hosts.split("@")]
         num_nodes, gpus_per_node = num_nodes or len(gpus_by_host), gpus_per_node or gpus_by_host[0]
-    is_launcher_known = not any(map(is_unknown, takewhile(_is_not_python_file, launch.words)))
+    launcher_words = takewhile(lambda word: not word.endswith(".py"), launch.words)
+    is_launcher_known = not any(map(is_unknown, launcher_words))
     if "torchrun" in launchers and is_launcher_known and not options.mentions(*_NPROC_OPTIONS):
         gpus_per_node = 1  # its default
     gpus_per_node = gpus_per_node or _int_after(launch.words, "-npernode", "--npernode", "-ppn")
@@ -237,10 +231,6 @@ def infer_launch_size(
     if slurm.segment and gpus_per_node:
         builder.set("cluster.nvlink_domain", slurm.segment * gpus_per_node, "Slurm's --segment")
     return ClusterSize(num_nodes, gpus_per_node)
-
-
-def _is_not_python_file(word: str) -> bool:
-    return not word.endswith(".py")
 
 
 def _count_device_ids(devices: str) -> int:
@@ -300,8 +290,7 @@ def _training_score(words: Sequence[str]) -> tuple[int, int]:
 
 def _name_different_configs(first: Sequence[str], second: Sequence[str]) -> bool:
     configs = [
-        {config.strip("'\"") for config in _iter_config_files(command)}
-        for command in (first, second)
+        {name.strip("'\"") for name in _iter_config_files(words)} for words in (first, second)
     ]
     return all(configs) and configs[0] != configs[1]
 
@@ -318,14 +307,9 @@ def _collect_environment(trace: ScriptTrace) -> dict[str, str]:
     """Return the variables that a script sets, or passes as `-x NAME=VALUE`."""
     words = (word for command in trace.commands for word in command if "=" in word)
     inline_variables = dict(word.split("=", 1) for word in words)
-    scalar_variables = {
-        name: value for name, value in trace.variables.items() if isinstance(value, str)
-    }
-    return {
-        name: value
-        for name, value in (inline_variables | scalar_variables).items()
-        if not is_unknown(value)
-    }
+    scalars = {name: value for name, value in trace.variables.items() if isinstance(value, str)}
+    variables = inline_variables | scalars
+    return {name: value for name, value in variables.items() if not is_unknown(value)}
 
 
 def _split_option_words(command: list[str]) -> Iterator[str]:

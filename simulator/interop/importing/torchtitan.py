@@ -9,7 +9,11 @@ from typing import Any
 
 from rehearsal.models import catalogue
 from rehearsal.models.repositories import guess_catalogue_name
-from rehearsal.simulator.interop.importing.cluster_inference import ClusterSize, infer_cluster
+from rehearsal.simulator.interop.importing.cluster_inference import (
+    DEFAULT_GPUS_PER_NODE,
+    ClusterSize,
+    infer_cluster,
+)
 from rehearsal.simulator.interop.importing.megatron.command_options import CommandOptions
 from rehearsal.simulator.interop.importing.plan_builder import (
     REASON_CONVERGENCE,
@@ -38,7 +42,6 @@ from rehearsal.simulator.interop.torchtitan_models import (
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 
 _GPU_COUNT_PATTERN = re.compile(r"\b(\d{1,6})\s*x?\s*(?:[A-Z]{1,2}\d{3}\w*\s+)?GPUs?\b")
-_DEFAULT_GPUS_PER_NODE = 8
 _DEFAULT_VIRTUAL_STAGES = 2  # per rank, in the interleaved schedule
 _IGNORED_REASONS: Mapping[str, str] = {
     **dict.fromkeys(("optimizer", "lr_scheduler", "training.max_norm"), REASON_CONVERGENCE),
@@ -165,9 +168,8 @@ def read_torchtitan(
         settings.values[key] = False if is_negated else value
     builder.title = settings.get_by_path("job.description", "")[:200]
     name = settings.get_by_path("model.name", "llama3")
-    num_layers = _read_model_flavor(
-        name, settings.get_by_path("model.flavor", "debugmodel"), builder
-    )
+    flavor = settings.get_by_path("model.flavor", "debugmodel")
+    num_layers = _read_model_flavor(name, flavor, builder)
     builder.set("model.sequence_length", settings.get_for_plan_key("model.sequence_length", 2048))
     _read_library(settings, builder)
     _read_parallel_degrees(settings, builder)
@@ -184,9 +186,8 @@ def read_torchtitan(
         elif key not in settings.used:
             reason = _ignored_reason(key)
             needs_warning = reason == REASON_UNRECOGNIZED and value not in (False, [], "")
-            (builder.warn if needs_warning else builder.ignore)(
-                f"{key} = {abbreviate(value)}", reason
-            )
+            report = builder.warn if needs_warning else builder.ignore
+            report(f"{key} = {abbreviate(value)}", reason)
 
 
 def _read_library(settings: _TitanSettings, builder: PlanBuilder) -> None:
@@ -240,19 +241,16 @@ def _read_parallel_degrees(settings: _TitanSettings, builder: PlanBuilder) -> No
         degree = settings.get_for_plan_key(f"parallelism.{dimension}", 1)
         if degree > 1:
             builder.set(f"parallelism.{dimension}", degree)
-    if settings.get_for_plan_key("parallelism.expert_tensor", 1) == 1 and (
-        {"parallelism.expert", "parallelism.tensor"} <= builder.values.keys()
-    ):
+    has_ep_and_tp = {"parallelism.expert", "parallelism.tensor"} <= builder.values.keys()
+    if settings.get_for_plan_key("parallelism.expert_tensor", 1) == 1 and has_ep_and_tp:
         builder.set("parallelism.expert_tensor", 1)
-    if settings.get_for_plan_key("parallelism.async_tensor", default=False) and (
-        builder.get_int("parallelism.tensor") > 1
-    ):
+    has_async_tp = settings.get_for_plan_key("parallelism.async_tensor", default=False)
+    if has_async_tp and builder.get_int("parallelism.tensor") > 1:
         builder.set("parallelism.async_tensor", True)
     if settings.get_for_plan_key("parallelism.reshard", "default") == "never":
         builder.set("parallelism.reshard", False)
-    method = plan_value(
-        TORCH_CP_METHODS, settings.get_for_plan_key("parallelism.context_method", "allgather")
-    )
+    rotation = settings.get_for_plan_key("parallelism.context_method", "allgather")
+    method = plan_value(TORCH_CP_METHODS, rotation)
     if method == "all-gather" and builder.get_int("parallelism.context") > 1:
         builder.set("parallelism.context_method", "all-gather")
 
@@ -307,17 +305,14 @@ def _read_batch(settings: _TitanSettings, builder: PlanBuilder, stated_size: Clu
     num_nodes = builder.get_int("cluster.nodes", stated_size.num_nodes)
     gpus_per_node = builder.get_int("cluster.devices_per_node", stated_size.gpus_per_node)
     if num_nodes:
-        num_gpus = num_nodes * (gpus_per_node or _DEFAULT_GPUS_PER_NODE)
+        num_gpus = num_nodes * (gpus_per_node or DEFAULT_GPUS_PER_NODE)
     elif dp_shard > 0:
         num_gpus = dp_replicate * dp_shard * gpus_per_replica
     elif num_gpus % (gpus_per_replica * dp_replicate):
         num_gpus = 0
     if not num_gpus:
-        num_gpus = (
-            gpus_per_replica
-            * dp_replicate
-            * max(1, (gpus_per_node or _DEFAULT_GPUS_PER_NODE) // (gpus_per_replica * dp_replicate))
-        )
+        min_gpus = gpus_per_replica * dp_replicate
+        num_gpus = min_gpus * max(1, (gpus_per_node or DEFAULT_GPUS_PER_NODE) // min_gpus)
     dp_size = max(1, num_gpus // gpus_per_replica)
     # FSDP shards over the context-parallel ranks too.
     shard_size = max(1, dp_size // dp_replicate) * builder.get_int("parallelism.context")
@@ -328,26 +323,17 @@ def _read_batch(settings: _TitanSettings, builder: PlanBuilder, stated_size: Clu
     micro_batch_size = local_batch_size
     if builder.get_int("parallelism.pipeline") > 1:
         micro_batch_size = max(1, settings.get_for_plan_key("batch.micro", 1))
-        num_microbatches = settings.get_by_name("pipeline_parallel_microbatches", 0)
-        micro_batch_size = (
-            max(1, local_batch_size // num_microbatches) if num_microbatches else micro_batch_size
-        )
+        if num_microbatches := settings.get_by_name("pipeline_parallel_microbatches", 0):
+            micro_batch_size = max(1, local_batch_size // num_microbatches)
     builder.set("batch.micro", micro_batch_size)
     stated_global_batch = settings.get_for_plan_key("batch.global", -1)
     accumulation_steps = max(1, settings.get_by_name("gradient_accumulation_steps", 1))  # in forks
-    global_batch_size = (
-        stated_global_batch
-        if stated_global_batch > 0
-        else local_batch_size * accumulation_steps * dp_size
-    )
-    accumulation_text = f" x {accumulation_steps} accumulation steps" * (accumulation_steps > 1)
-    builder.set(
-        "batch.global",
-        global_batch_size,
-        ""
-        if stated_global_batch > 0
-        else f"local batch size {local_batch_size}{accumulation_text} x data-parallel size",
-    )
+    if stated_global_batch > 0:
+        builder.set("batch.global", stated_global_batch)
+    else:
+        steps_text = f" x {accumulation_steps} accumulation steps" if accumulation_steps > 1 else ""
+        note = f"local batch size {local_batch_size}{steps_text} x data-parallel size"
+        builder.set("batch.global", local_batch_size * accumulation_steps * dp_size, note)
     builder.is_batch_local = stated_global_batch <= 0
     infer_cluster(builder, stated_size, [ClusterSize.from_gpu_count(num_gpus, gpus_per_node)])
 

@@ -1,4 +1,4 @@
-"""The registry of training libraries, by value of `training.library`."""
+"""Look up the library that `training.library` names, and apply its defaults to a plan."""
 
 from __future__ import annotations
 
@@ -53,10 +53,9 @@ def with_library_defaults(sections: Mapping[str, Any]) -> dict[str, Any]:
     for key, value in library_defaults(sections).items():
         section, _, name = key.partition(".")
         changes.setdefault(section, {})[name] = value
-    updated = {
-        section_name: _with_derived_values(table, changes.get(section_name))
-        for section_name, table in sections.items()
-    }
+    updated = dict(sections)
+    for section, values in changes.items():
+        updated[section] = sections[section].with_derived(**values)
     training, cluster = updated.get("training"), updated.get("cluster")
     if isinstance(cluster, ClusterSection) and training and training.library:
         updated["cluster"] = cluster.with_default_nics()
@@ -80,12 +79,6 @@ def annotate_library_defaults(
             problem=f'{issue.problem} (library = "{library}" sets {assignments})',
             related_keys=(*issue.related_keys, "training.library"),
         )
-
-
-def _with_derived_values(section: Any, changes: Mapping[str, Any] | None) -> Any:
-    if not changes:
-        return section
-    return section.with_derived(**changes)
 
 
 def _iter_applicable_defaults(
@@ -151,12 +144,8 @@ def _build_records(support: LibrarySupport, *names: Library) -> dict[Library, Li
 LIBRARIES: Mapping[Library, LibraryRecord] = {
     **_build_records(
         supported.MEGATRON,
-        "megatron-lm",
-        "megatron-recipe",
-        "megatron-bridge",
-        "megatron-bridge-performance",
-        "nemo",
-        "nemo-performance",
+        *("megatron-lm", "megatron-recipe", "megatron-bridge", "megatron-bridge-performance"),
+        *("nemo", "nemo-performance"),
     ),
     "deepspeed": LibraryRecord(deepspeed_defaults, supported.DEEPSPEED),
     **_build_records(supported.TORCHTITAN, "torchtitan"),

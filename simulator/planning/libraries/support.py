@@ -104,13 +104,13 @@ class LayoutConflict(NamedTuple):
     Fields:
         key: The key in `[parallelism]` to change.
         name: Completes the message "does not support ...".
-        applies: Returns whether a plan has the combination.
+        applies: Takes a plan and its `[parallelism]` table; returns whether it has the combination.
     """
 
     key: str
     name: str
     hint: str
-    applies: Callable[[PlanSections], bool]
+    applies: Callable[[PlanSections, ParallelismSection], bool]
 
 
 def _no_overrides(_: ParallelismSection) -> bool:
@@ -158,30 +158,21 @@ class LibrarySupport:
                 yield key, feature.name, "remove the key, or use another library"
         if parallelism.num_replicas > 1 and parallelism.zero not in self.zero_stages:
             yield "zero", f"ZeRO stage {parallelism.zero}", _format_choices(self.zero_stages)
-        if (
-            parallelism.pipeline > 1
-            and self.schedules
-            and parallelism.schedule not in self.schedules
-        ):
-            yield (
-                "schedule",
-                f"the {parallelism.schedule} schedule",
-                _format_choices(self.schedules),
-            )
+        schedule = parallelism.schedule
+        # A library without schedules has no pipelines at all, which was reported above.
+        if parallelism.pipeline > 1 and self.schedules and schedule not in self.schedules:
+            yield "schedule", f"the {schedule} schedule", _format_choices(self.schedules)
         method, methods = parallelism.context_method, self.context_methods
         if parallelism.context > 1 and "context" in self.features and method not in methods:
             hint = f"for context_method, {_format_choices(methods)}"
             yield "context", f"{method} context parallelism", hint
         if parallelism.recompute not in self.recompute_modes:
-            yield (
-                "recompute",
-                f'recompute = "{parallelism.recompute}"',
-                _format_choices(self.recompute_modes),
-            )
+            hint = _format_choices(self.recompute_modes)
+            yield "recompute", f'recompute = "{parallelism.recompute}"', hint
         if parallelism.layers and not self.allows_overrides(parallelism):
             yield "layers", "these per-layer overrides", "remove [[parallelism.layers]]"
         for conflict in self.conflicts:
-            if conflict.applies(plan):
+            if conflict.applies(plan, parallelism):
                 yield conflict.key, conflict.name, conflict.hint
 
 

@@ -98,15 +98,13 @@ _ZERO_WITH_PIPELINE = LayoutConflict(
     "zero",
     "ZeRO stage 2 or 3 with pipeline parallelism",
     "use zero = 1",
-    lambda plan: plan.parallelism.pipeline > 1 and plan.parallelism.zero > 1,
+    lambda _, layout: layout.pipeline > 1 and layout.zero > 1,
 )
 _SHARD_GROUP_SPLITS_CP = LayoutConflict(
     "shard",
     "a shard group that does not contain whole context-parallel groups",
     "use a multiple of parallelism.context",
-    lambda plan: (
-        plan.parallelism.zero > 0 and plan.parallelism.shard % plan.parallelism.context > 0
-    ),
+    lambda _, layout: layout.zero > 0 and layout.shard % layout.context > 0,
 )
 
 MEGATRON = LibrarySupport(
@@ -130,76 +128,67 @@ MEGATRON = LibrarySupport(
             "sequence",
             "MoE layers with tensor parallelism but without sequence parallelism",
             "set sequence = true",
-            lambda plan: (
-                plan.parallelism.tensor > 1 and not plan.parallelism.sequence and _has_experts(plan)
-            ),
+            lambda plan, layout: layout.tensor > 1 and not layout.sequence and _has_experts(plan),
         ),
         LayoutConflict(
             "context",
             "a sequence length that is not a multiple of 2 x context",
             "lower context",
-            lambda plan: (
-                plan.parallelism.context > 1
-                and _sequence_length(plan) % (2 * plan.parallelism.context) > 0
+            lambda plan, layout: (
+                layout.context > 1 and _sequence_length(plan) % (2 * layout.context) > 0
             ),
         ),
         LayoutConflict(
             "context",
             "Ulysses with KV heads that are not divisible by tensor x context",
             'lower context, or use context_method = "ring"',
-            _has_indivisible_kv_heads,
+            lambda plan, _: _has_indivisible_kv_heads(plan),
         ),
         LayoutConflict(
             "recompute_divided",
             "sharding checkpointed activations with sequence parallelism",
             "remove the key",
-            lambda plan: plan.parallelism.recompute_divided and plan.parallelism.sequence,
+            lambda _, layout: layout.recompute_divided and layout.sequence,
         ),
         LayoutConflict(
             "overlap_gather",
             "overlapping the parameter all-gather but not the gradient reduction",
             "set synchronization.overlap = true, or overlap_gather = false",
-            lambda plan: plan.parallelism.overlap_gather and not plan.synchronization.overlap,
+            lambda plan, layout: layout.overlap_gather and not plan.synchronization.overlap,
         ),
         LayoutConflict(
             "overlap_sends",
             "overlapped pipeline sends without the interleaved schedule",
             "remove the key",
-            lambda plan: (
-                bool(plan.parallelism.overlap_sends)
-                and plan.parallelism.pipeline > 1
-                and plan.parallelism.schedule == "1f1b"
+            lambda _, layout: (
+                bool(layout.overlap_sends) and layout.pipeline > 1 and layout.schedule == "1f1b"
             ),
         ),
         LayoutConflict(
             "overlap_sends",
             "blocking sends in an interleaved pipeline of 2 ranks",
             "remove the key",
-            lambda plan: (
-                plan.parallelism.overlap_sends is False
-                and plan.parallelism.pipeline == 2
-                and plan.parallelism.schedule == "interleaved"
+            lambda _, layout: (
+                layout.overlap_sends is False
+                and layout.pipeline == 2
+                and layout.schedule == "interleaved"
             ),
         ),
         LayoutConflict(
             "overlap_passes",
             "overlapping passes without expert parallelism or with full recomputation",
             "remove the key",
-            lambda plan: (
-                bool(plan.parallelism.overlap_passes)
-                and (
-                    plan.parallelism.expert == 1
-                    or plan.parallelism.recompute == "full"
-                    or bool(plan.parallelism.layers)
-                )
+            lambda _, layout: (
+                bool(layout.overlap_passes)
+                and (layout.expert == 1 or layout.recompute == "full" or bool(layout.layers))
             ),
         ),
         LayoutConflict(
             "overlap_passes",
             "overlapping passes with recomputed MoE layers or several MTP layers",
             "remove the key",
-            lambda plan: (
-                bool(plan.parallelism.overlap_passes)
+            lambda plan, layout: (
+                bool(layout.overlap_passes)
                 and (_recomputes_any(plan, "moe") or (plan.model.mtp_layers or 0) > 1)
             ),
         ),
@@ -207,7 +196,7 @@ MEGATRON = LibrarySupport(
             "recompute_modules",
             "recomputing moe_act or layernorm with delayed FP8 scaling",
             "remove them, or training.scale_group",
-            lambda plan: (
+            lambda plan, _: (
                 plan.training.scale_group != "none"
                 and _recomputes_any(plan, "moe_act", "layernorm")
             ),
@@ -229,19 +218,17 @@ DEEPSPEED = LibrarySupport(
             "context",
             "Ulysses with tensor, pipeline or expert parallelism",
             "remove context",
-            lambda plan: (
-                plan.parallelism.context > 1
-                and plan.parallelism.tensor * plan.parallelism.pipeline * plan.parallelism.expert
-                > 1
+            lambda _, layout: (
+                layout.context > 1 and layout.tensor * layout.pipeline * layout.expert > 1
             ),
         ),
         LayoutConflict(
             "expert",
             "expert and tensor parallelism with sharded experts or a pipeline",
             "use tensor = 1, or expert_tensor = 1 without a pipeline",
-            lambda plan: (
-                min(plan.parallelism.expert, plan.parallelism.tensor) > 1
-                and (not plan.parallelism.has_unsharded_experts or plan.parallelism.pipeline > 1)
+            lambda _, layout: (
+                min(layout.expert, layout.tensor) > 1
+                and (not layout.has_unsharded_experts or layout.pipeline > 1)
             ),
         ),
     ),
@@ -253,29 +240,25 @@ _TORCHTITAN_CONFLICTS = (
         "zero",
         "DDP combined with another kind of parallelism",
         "use zero = 3",
-        lambda plan: (
-            plan.parallelism.zero == 0
-            and plan.parallelism.num_replicas > 1
-            and _is_model_parallel(plan.parallelism)
+        lambda _, layout: (
+            layout.zero == 0 and layout.num_replicas > 1 and _is_model_parallel(layout)
         ),
     ),
     LayoutConflict(
         "context",
         "a sequence length that is not a multiple of 2 x tensor x context",
         "lower tensor or context",
-        lambda plan: (
-            plan.parallelism.tensor * plan.parallelism.context > 1
-            and _sequence_length(plan) % (2 * plan.parallelism.tensor * plan.parallelism.context)
-            > 0
+        lambda plan, layout: (
+            layout.tensor * layout.context > 1
+            and _sequence_length(plan) % (2 * layout.tensor * layout.context) > 0
         ),
     ),
     LayoutConflict(
         "schedule",
         "the 1f1b schedule with fewer micro-batches than stages",
         'lower batch.micro, or use "gpipe"',
-        lambda plan: (
-            plan.parallelism.schedule == "1f1b"
-            and _num_microbatches(plan) < plan.parallelism.pipeline
+        lambda plan, layout: (
+            layout.schedule == "1f1b" and _num_microbatches(plan) < layout.pipeline
         ),
     ),
 )
@@ -284,32 +267,30 @@ _TORCHTITAN_0_2_CONFLICTS = (
         "sequence",
         "tensor parallelism without sequence parallelism",
         "set sequence = true",
-        lambda plan: plan.parallelism.tensor > 1 and not plan.parallelism.sequence,
+        lambda _, layout: layout.tensor > 1 and not layout.sequence,
     ),
     LayoutConflict(
         "expert_neighbours",
         "DeepEP with expert tensor parallelism",
         "set expert_tensor = 1",
-        lambda plan: (
-            plan.parallelism.expert_neighbours > 1
-            and plan.parallelism.tensor > 1
-            and not plan.parallelism.has_unsharded_experts
+        lambda _, layout: (
+            layout.expert_neighbours > 1 and layout.tensor > 1 and not layout.has_unsharded_experts
         ),
     ),
     LayoutConflict(
         "pipeline",
         "pipeline parallelism for Qwen3 and gpt-oss",
         "remove the key",
-        lambda plan: (
-            plan.parallelism.pipeline > 1 and _model_name_starts_with(plan, "qwen3", "gpt-oss")
+        lambda plan, layout: (
+            layout.pipeline > 1 and _model_name_starts_with(plan, "qwen3", "gpt-oss")
         ),
     ),
     LayoutConflict(
         "context",
         "context parallelism for DeepSeek and gpt-oss, which use FlexAttention",
         "remove the key",
-        lambda plan: (
-            plan.parallelism.context > 1 and _model_name_starts_with(plan, "deepseek", "gpt-oss")
+        lambda plan, layout: (
+            layout.context > 1 and _model_name_starts_with(plan, "deepseek", "gpt-oss")
         ),
     ),
 )
@@ -344,9 +325,8 @@ TORCHTITAN_2026_08 = replace(
             "expert_tensor",
             "sharding experts over both expert and tensor ranks",
             "set expert_tensor = 1",
-            lambda plan: (
-                min(plan.parallelism.expert, plan.parallelism.tensor) > 1
-                and not plan.parallelism.has_unsharded_experts
+            lambda _, layout: (
+                min(layout.expert, layout.tensor) > 1 and not layout.has_unsharded_experts
             ),
         ),
     ),
@@ -362,9 +342,8 @@ _ZERO_2_WITH_OTHER_PARALLELISM = LayoutConflict(
     "zero",
     "ZeRO stage 2 (SHARD_GRAD_OP) with HSDP, tensor or context parallelism",
     "use zero = 3",
-    lambda plan: (
-        plan.parallelism.zero == 2
-        and (is_hybrid_sharded(plan.parallelism) or _is_model_parallel(plan.parallelism))
+    lambda _, layout: (
+        layout.zero == 2 and (is_hybrid_sharded(layout) or _is_model_parallel(layout))
     ),
 )
 FSDP = LibrarySupport(
@@ -392,9 +371,7 @@ HF_FSDP = replace(
             "shard",
             "replicating over all data-parallel ranks under FSDP",
             "use a shard group larger than parallelism.context",
-            lambda plan: (
-                plan.parallelism.data > 1 and plan.parallelism.shard == plan.parallelism.context
-            ),
+            lambda _, layout: layout.data > 1 and layout.shard == layout.context,
         ),
     ),
 )
@@ -440,9 +417,8 @@ FMS_FSDP = LibrarySupport(
             "shard",
             "shard groups other than one node or all GPUs",
             "use cluster.devices_per_node",
-            lambda plan: (
-                is_hybrid_sharded(plan.parallelism)
-                and plan.parallelism.shard != plan.cluster.devices_per_node
+            lambda plan, layout: (
+                is_hybrid_sharded(layout) and layout.shard != plan.cluster.devices_per_node
             ),
         ),
     ),

@@ -1,6 +1,6 @@
 """Validate background traffic and load the plans of background jobs."""
 
-# ruff: noqa: PLC0415 - plans are read by what checks plans
+# ruff: noqa: PLC0415 - `Plan` imports these rules, so a top-level import would be a cycle
 
 from __future__ import annotations
 
@@ -18,14 +18,7 @@ if TYPE_CHECKING:
 
 _TABLE = "cluster.background"
 _FLOW_OR_JOB_HINT = "set from, to and rate for a flow, or plan and first_node for another job"
-# The plan keys of a flow and the fields that hold them.
-_FLOW_FIELD_BY_KEY = {
-    "from": "from_",
-    "to": "to",
-    "rate": "rate",
-    "size": "size",
-    "period": "period",
-}
+_FLOW_KEYS = ("from", "to", "rate", "size", "period")
 # Shorter periods create too many events and act like a continuous flow.
 _MIN_PERIOD: Seconds = 10e-6
 _NO_FREE_NODES_HINT = "use a larger network or fewer nodes"
@@ -65,11 +58,8 @@ def check_background_traffic(cluster: ClusterSection, num_hosts: int) -> Iterato
 
 def _check_flow_or_job(key: str, traffic: BackgroundSection) -> Iterator[PlanIssue]:
     """Check that the keys describe either a flow or a job."""
-    flow_keys = [
-        name
-        for name in _FLOW_FIELD_BY_KEY
-        if getattr(traffic, _FLOW_FIELD_BY_KEY[name]) is not None
-    ]
+    values = (traffic.from_, traffic.to, traffic.rate, traffic.size, traffic.period)
+    flow_keys = [name for name, value in zip(_FLOW_KEYS, values, strict=True) if value is not None]
     if traffic.plan is not None:
         if flow_keys:
             problem = f"mixes the keys of a job (plan) and of a flow ({', '.join(flow_keys)})"
@@ -139,24 +129,18 @@ def _check_background_job(
         yield PlanIssue(first_node_key, "is missing", hint)
     elif job_nodes.stop > num_hosts:
         problem = (
-            f"the job needs {first_node} + {num_job_nodes} = {first_node + num_job_nodes} hosts,"
-            " but the network has"
+            f"the job needs {first_node} + {num_job_nodes} = {job_nodes.stop} hosts,"
+            f" but the network has {num_hosts}"
         )
-        problem = f"{problem} {num_hosts}"
         yield PlanIssue(key, problem, _NO_FREE_NODES_HINT, related_keys=(first_node_key,))
     elif problem := _describe_overlap(job_nodes, owner_by_node):
         hint = _suggest_first_node(num_job_nodes, num_hosts, owner_by_node)
         yield PlanIssue(first_node_key, problem, hint, related_keys=(key, "cluster.nodes"))
     else:
         owner_by_node.update(dict.fromkeys(job_nodes, f"used by {name}"))
-    job_gpus_per_node, gpus_per_node = (
-        background_plan.cluster.devices_per_node,
-        cluster.devices_per_node,
-    )
-    if job_gpus_per_node != gpus_per_node:
-        problem = (
-            f"that job has {job_gpus_per_node} GPUs per node, but this one has {gpus_per_node}"
-        )
+    job_gpus, own_gpus = background_plan.cluster.devices_per_node, cluster.devices_per_node
+    if job_gpus != own_gpus:
+        problem = f"that job has {job_gpus} GPUs per node, but this one has {own_gpus}"
         yield PlanIssue(key, problem, "use the same number of GPUs per node in both plans")
 
 

@@ -60,9 +60,7 @@ def check_context_parallelism(
     seq_len = model.tokens_per_sample
     is_balanced = parallelism.context_balanced and methods != {"ulysses"}
     chunks_per_rank = 2 if is_balanced and model.attention == "causal" else 1
-    chunks_text = (
-        f"{chunks_per_rank} x {cp_size} chunks" if chunks_per_rank > 1 else f"{cp_size} chunks"
-    )
+    chunks_text = f"2 x {cp_size} chunks" if chunks_per_rank == 2 else f"{cp_size} chunks"
     if parallelism.sequence:
         chunks_text += f" with sequence parallelism across {parallelism.tensor} TP ranks"
         chunks_per_rank = lcm(chunks_per_rank, parallelism.tensor)
@@ -96,14 +94,10 @@ def _check_ulysses(parallelism: ParallelismSection, model: Model) -> Iterator[Pl
 
 def _find_recurrent_layer(model: Model) -> str | None:
     """Return the name of the first state-space or linear-attention layer, if any."""
-    return next(
-        (
-            layer.name
-            for layer in dict.fromkeys(model.layers)
-            if any(isinstance(operator, ChunkedScan) for operator in layer.operators)
-        ),
-        None,
-    )
+    for layer in dict.fromkeys(model.layers):
+        if any(isinstance(operator, ChunkedScan) for operator in layer.operators):
+            return layer.name
+    return None
 
 
 def check_expert_parallelism(
@@ -177,18 +171,13 @@ def _check_expert_tensor_size(parallelism: ParallelismSection) -> Iterator[PlanI
 
 
 def _check_hierarchical_dispatch(parallelism: ParallelismSection) -> Iterator[PlanIssue]:
-    ep_size, dispatch_group_size = parallelism.expert, parallelism.expert_neighbours
-    if ep_size % dispatch_group_size:
-        yield PlanIssue(
-            "parallelism.expert_neighbours",
-            (
-                f"EP size {ep_size} is not divisible by the dispatch group size"
-                f" {dispatch_group_size}"
-            ),
-            f"try expert_neighbours = {nearest_divisor(ep_size, dispatch_group_size)}",
-            related_keys=("parallelism.expert",),
-        )
-    if parallelism.expert_nodes is not None and dispatch_group_size == 1:
+    ep_size, group_size = parallelism.expert, parallelism.expert_neighbours
+    if ep_size % group_size:
+        key = "parallelism.expert_neighbours"
+        problem = f"EP size {ep_size} is not divisible by the dispatch group size {group_size}"
+        hint = f"try expert_neighbours = {nearest_divisor(ep_size, group_size)}"
+        yield PlanIssue(key, problem, hint, related_keys=("parallelism.expert",))
+    if parallelism.expert_nodes is not None and group_size == 1:
         yield PlanIssue(
             "parallelism.expert_nodes",
             "node-limited routing requires hierarchical dispatch, but expert_neighbours = 1",

@@ -21,12 +21,10 @@ def failed_expectations(expect: ExpectSection, result_json: Mapping[str, Any]) -
         if not isinstance(bound, Threshold):
             continue
         predicted = result_json.get(_JSON_KEYS.get(name, name))
-        expected = f"{bound.comparison} {format_quantity(bound.value, bound.unit)}"
+        limit = format_quantity(bound.value, bound.unit)
+        prefix = f"expect.{name}: expected {bound.comparison} {limit}"
         if predicted is None:
-            messages.append(
-                f"expect.{name}: expected {expected}, but there is no prediction for it"
-            )
+            messages.append(f"{prefix}, but there is no prediction for it")
         elif not bound.is_satisfied_by(predicted):
-            actual = format_quantity(predicted, bound.unit)
-            messages.append(f"expect.{name}: expected {expected}, predicted {actual}")
+            messages.append(f"{prefix}, predicted {format_quantity(predicted, bound.unit)}")
     return messages

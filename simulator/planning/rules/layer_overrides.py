@@ -129,13 +129,6 @@ def _check_tied_weights(
             yield PlanIssue(f"{key}.zero", problem, "match both layers or neither")
 
 
-def _check_block_indices(parallelism: ParallelismSection, model: Model) -> Iterator[PlanIssue]:
-    """Check the block indices of all rules, before the blocks are tagged."""
-    for index, rule in enumerate(parallelism.layers):
-        key = f"parallelism.layers[{index}]"
-        yield from _check_rule_block_indices(parallelism, rule, key, model)
-
-
 def _check_unmatched_rules(parallelism: ParallelismSection, model: Model) -> Iterator[PlanIssue]:
     """Report rules whose pattern matches none of their selected blocks."""
     for index, rule in enumerate(parallelism.layers):
@@ -199,7 +192,10 @@ def check_layer_overrides(
     layer_names = [*dict.fromkeys(layer.name for layer in model.layer_counts if parallelism.layers)]
     for index, rule in enumerate(parallelism.layers):
         yield from _check_layer_rule(rule, f"{_KEY}[{index}]", layer_names, model.name)
-    index_issues = list(_check_block_indices(parallelism, model))
+    # Tagging the blocks parses their indices, so those must be valid first.
+    index_issues: list[PlanIssue] = []
+    for index, rule in enumerate(parallelism.layers):
+        index_issues += _check_rule_block_indices(parallelism, rule, f"{_KEY}[{index}]", model)
     yield from index_issues
     if index_issues:
         return
@@ -254,21 +250,18 @@ def _check_recompute_overrides(
         recompute_modes = {
             resolve_layer_settings(parallelism, layer).recompute for layer in matched_layers
         }
-        has_attention_layer = any(map(layer_has_attention, matched_layers))
-        if (
-            rule.recompute == "selective"
-            and "selective" in recompute_modes
-            and not has_attention_layer
-        ):
-            problem = "selective checkpointing recomputes attention scores, but the matched"
-            key = f"{_KEY}[{index}].recompute"
-            hint = f"allowed: {NON_SELECTIVE_MODES}"
-            yield PlanIssue(key, f"{problem} layers store none", hint)
+        is_selective = rule.recompute == "selective" and "selective" in recompute_modes
+        key = f"{_KEY}[{index}].recompute"
+        if is_selective and not any(map(layer_has_attention, matched_layers)):
+            problem = (
+                "selective checkpointing recomputes attention scores, but the matched layers"
+                " store none"
+            )
+            yield PlanIssue(key, problem, f"allowed: {NON_SELECTIVE_MODES}")
         if rule.recompute is not None and has_recompute_variant:
             variant = "early" if parallelism.recompute_early else "all"
             problem = f"per-layer checkpointing cannot be combined with recompute_{variant}"
             related_keys = (f"parallelism.recompute_{variant}",)
-            key = f"{_KEY}[{index}].recompute"
             yield PlanIssue(key, problem, "remove one of them", related_keys=related_keys)
 
 
@@ -286,9 +279,7 @@ def _check_neuron_split_layers(
             yield PlanIssue(f"{key}.split", problem, hint, related_keys=(f"parallelism.{name}",))
     for layer in split_layers:
         if get_dense_linear(layer) is None:
-            dense_names = [
-                candidate.name for candidate in model.layers if get_dense_linear(candidate)
-            ]
+            dense_names = [other.name for other in model.layers if get_dense_linear(other)]
             problem = (
                 f'split = "neurons" requires a fully connected layer, and {layer.name} is not one'
             )
@@ -300,11 +291,9 @@ def _check_neuron_split_layers(
         problem = f'split = "neurons" cannot apply to every layer of {model.name}'
         yield PlanIssue(f"{key}.match", problem, "exclude the first layers from the pattern")
     elif model.layers[-num_split_layers:] != split_layers:
-        data_parallel_layer = next(
-            candidate for candidate in reversed(model.layers) if candidate not in split_layers
-        )
+        dp_layer = next(other for other in reversed(model.layers) if other not in split_layers)
         problem = (
-            f"data-parallel layer {data_parallel_layer.name} comes after model-parallel layer"
+            f"data-parallel layer {dp_layer.name} comes after model-parallel layer"
             f" {split_layers[0].name}"
         )
         hint = 'only the final layers can have split = "neurons"'

@@ -1,10 +1,10 @@
-"""Validate `[model]`: exactly one source, and consistent dimensions."""
+"""Validate the model's source and dimensions, and the sample lengths of the batch."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from rehearsal.models import catalogue as networks
+from rehearsal.models import catalogue as model_catalogue
 from rehearsal.models.model import Model
 from rehearsal.models.repositories import is_repository_id
 from rehearsal.simulator.errors import PlanIssue
@@ -51,11 +51,11 @@ def check_model(model: ModelSection) -> Iterator[PlanIssue]:
         problem = "needs a name, a config.json file, or a family with its dimensions"
         hint = 'add name = "gpt3-175b", or see `simulate list models`'
         yield PlanIssue("model", problem, hint)
-    elif model.name in networks.FAMILIES:
+    elif model.name in model_catalogue.FAMILIES:
         problem = f"'{model.name}' is an architecture family, not a model name"
         yield PlanIssue("model.name", problem, f'set family = "{model.name}"')
-    elif not networks.is_published(model.name):
-        model_names = networks.model_names()
+    elif not model_catalogue.is_published(model.name):
+        model_names = model_catalogue.model_names()
         hint = format_choices(
             model.name, model_names, _OTHER_MODELS_HINT, matcher=closest_catalogue_name
         )
@@ -64,8 +64,8 @@ def check_model(model: ModelSection) -> Iterator[PlanIssue]:
         yield from _check_dimensions(model)
 
 
-def _check_family(model: ModelSection, family: networks.Family) -> Iterator[PlanIssue]:
-    required_keys = networks.REQUIRED_KEYS[family]
+def _check_family(model: ModelSection, family: model_catalogue.Family) -> Iterator[PlanIssue]:
+    required_keys = model_catalogue.REQUIRED_KEYS[family]
     missing_keys = [name for name in required_keys if getattr(model, name) is None]
     if missing_keys:
         problem = f"the {family} family needs {', '.join(required_keys)}"

@@ -36,8 +36,6 @@ from rehearsal.simulator.planning.topology_defaults import (
 
 _TABLE = "cluster.network"
 _TOPOLOGY_KEY = f"{_TABLE}.topology"
-_NO_LINKS_PROBLEM = 'topology = "switch" has no individual links'
-_USE_STAR_HINT = f'set topology = "star" in [{_TABLE}] to address links by name'
 
 
 def check_network(cluster: ClusterSection) -> Iterator[PlanIssue]:
@@ -51,9 +49,9 @@ def check_network(cluster: ClusterSection) -> Iterator[PlanIssue]:
         for name in ("failed", "degraded"):
             if getattr(network, name):
                 key = f"{_TABLE}.{name}"
-                yield PlanIssue(
-                    key, _NO_LINKS_PROBLEM, _USE_STAR_HINT, related_keys=(_TOPOLOGY_KEY,)
-                )
+                problem = 'topology = "switch" has no individual links'
+                hint = f'set topology = "star" in [{_TABLE}] to address links by name'
+                yield PlanIssue(key, problem, hint, related_keys=(_TOPOLOGY_KEY,))
         if network.routing == "dimension-order" and cluster.node is not None:
             problem = 'dimension-order routing requires a torus or mesh, not a "switch"'
             yield PlanIssue(f"{_TABLE}.routing", problem, "remove it")
@@ -104,12 +102,8 @@ def _check_foreign_parameters(network: NetworkSection) -> Iterator[PlanIssue]:
     accepted_text = ", ".join(accepted) or "no parameters"
     for name in explicit_names:
         if name not in accepted:
-            owner_families = [
-                other_family
-                for other_family in NETWORK_FAMILIES
-                if name in _family_parameters(other_family)
-            ]
-            problem = f"is a parameter of {' and '.join(owner_families)}, not of {family}"
+            owners = [other for other in NETWORK_FAMILIES if name in _family_parameters(other)]
+            problem = f"is a parameter of {' and '.join(owners)}, not of {family}"
             hint = f"{family} takes {accepted_text}"
             yield PlanIssue(f"{_TABLE}.{name}", problem, hint, related_keys=(_TOPOLOGY_KEY,))
 
@@ -132,15 +126,14 @@ def _check_network_size(cluster: ClusterSection, network: NetworkSection) -> Ite
     """Check that the topology fits the nodes and is not too large."""
     family, num_nodes = topology_family(network), cluster.nodes
     parameters = resolve_topology_parameters(cluster, network)
-    key = next(
-        (f"{_TABLE}.{name}" for name in explicit_topology_parameters(network)), _TOPOLOGY_KEY
-    )
+    explicit_names = explicit_topology_parameters(network)
+    key = next((f"{_TABLE}.{name}" for name in explicit_names), _TOPOLOGY_KEY)
     related_keys = (*(f"{_TABLE}.{name}" for name in parameters), "cluster.nodes", _TOPOLOGY_KEY)
     host_count = count_hosts(family, parameters)
     if host_count is None:
         hosts_per_node = cluster.devices_per_node if family == "rail-optimized" else 1
         num_hosts = num_nodes * hosts_per_node
-    elif num_nodes == 1 and not explicit_topology_parameters(network):
+    elif num_nodes == 1 and not explicit_names:
         return
     else:
         num_hosts, formula = host_count
@@ -204,13 +197,8 @@ def _check_graph(cluster: ClusterSection, network: NetworkSection) -> Iterator[P
     if graph.num_hosts < cluster.nodes:
         problem = f"has {graph.num_hosts} hosts, but the plan has {cluster.nodes} nodes"
         yield PlanIssue(f"{_TABLE}.file", problem, related_keys=("cluster.nodes", _TOPOLOGY_KEY))
-    cables = [
-        *((f"failed[{index}]", endpoints) for index, endpoints in enumerate(network.failed)),
-        *(
-            (f"degraded[{index}].link", degraded.link)
-            for index, degraded in enumerate(network.degraded)
-        ),
-    ]
+    cables = [(f"failed[{i}]", endpoints) for i, endpoints in enumerate(network.failed)]
+    cables += [(f"degraded[{i}].link", cable.link) for i, cable in enumerate(network.degraded)]
     for name, endpoints in cables:
         try:
             find_cable_links(graph, endpoints)
@@ -234,9 +222,8 @@ def _graph_error_to_issue(error: Exception, network: NetworkSection) -> PlanIssu
     keys |= {name: key for name, key in CLUSTER_KEY_BY_PARAMETER.items() if key != "cluster.fabric"}
     mentioned_keys = [key for name, key in keys.items() if re.search(rf"\b{name}\b", str(error))]
     related_keys = tuple(dict.fromkeys((*mentioned_keys, "cluster.nodes", _TOPOLOGY_KEY)))
-    return issue_from_error(
-        mentioned_keys[0] if mentioned_keys else _TOPOLOGY_KEY, error, related_keys
-    )
+    key = mentioned_keys[0] if mentioned_keys else _TOPOLOGY_KEY
+    return issue_from_error(key, error, related_keys)
 
 
 def issue_from_error(key: str, error: Exception, related_keys: Iterable[str] = ()) -> PlanIssue:

@@ -36,9 +36,8 @@ def check_topology_file(cluster: ClusterSection) -> Iterator[PlanIssue]:
         return  # reported as an unknown device or link
     except NodeFileError as error:
         problem, _, hint = str(error).partition("; ")
-        yield PlanIssue(
-            _TOPOLOGY_FILE_KEY, f"{name} {problem}", hint, related_keys=("cluster.device",)
-        )
+        related_keys = ("cluster.device",)
+        yield PlanIssue(_TOPOLOGY_FILE_KEY, f"{name} {problem}", hint, related_keys=related_keys)
         return
     assert topology_file is not None, "a file is named"
     for key, problem in _iter_file_conflicts(cluster, topology_file):
@@ -50,10 +49,8 @@ def _iter_file_conflicts(
     cluster: ClusterSection, topology_file: TopologyFile
 ) -> Iterator[tuple[str, str]]:
     """Yield each conflicting key with a message that has `{}` for the file name."""
-    num_gpus, num_nics = (
-        topology_file.node_topology.num_devices,
-        topology_file.node_topology.num_nics,
-    )
+    topology, fabric = topology_file.node_topology, topology_file.fabric
+    num_gpus, num_nics = topology.num_devices, topology.num_nics
     if cluster.devices_per_node != num_gpus:
         problem = f"is {cluster.devices_per_node}, but {{}} has {num_gpus} GPUs"
         yield "cluster.devices_per_node", problem
@@ -61,22 +58,14 @@ def _iter_file_conflicts(
     if network and num_nics and network.adapters_per_node > num_nics:
         problem = f"is {network.adapters_per_node}, but {{}} has {num_nics} NICs"
         yield "cluster.network.adapters_per_node", problem
-    is_nvlink = (
-        catalogue.get_link(topology_file.fabric).kind == "nvlink" if topology_file.fabric else False
-    )
-    if num_gpus > 1 and is_nvlink != topology_file.node_topology.has_nvlink:
-        nvlink_text = (
-            "connects the GPUs with NVLink"
-            if topology_file.node_topology.has_nvlink
-            else "has no NVLink"
-        )
-        yield "cluster.fabric", f"is {format_value(topology_file.fabric)}, but {{}} {nvlink_text}"
+    is_nvlink = catalogue.get_link(fabric).kind == "nvlink" if fabric else False
+    if num_gpus > 1 and is_nvlink != topology.has_nvlink:
+        nvlink_text = "connects the GPUs with NVLink" if topology.has_nvlink else "has no NVLink"
+        yield "cluster.fabric", f"is {format_value(fabric)}, but {{}} {nvlink_text}"
     for name in sorted(cluster.node.model_fields_set if cluster.node else ()):
         if name not in _PCIE_KEYS:
-            yield (
-                f"cluster.node.{name}",
-                "conflicts with {}, which already defines the intra-node topology",
-            )
+            problem = "conflicts with {}, which already defines the intra-node topology"
+            yield f"cluster.node.{name}", problem
 
 
 def check_node_topology(cluster: ClusterSection) -> Iterator[PlanIssue]:
@@ -94,29 +83,24 @@ def check_node_topology(cluster: ClusterSection) -> Iterator[PlanIssue]:
     if cluster.topology_file is not None:
         yield from _check_node_graph(cluster)
         return
-    explicit_names = [
-        field_name
-        for field_name in type(node).model_fields
-        if getattr(node, field_name) is not None
-    ]
+    explicit_names = [name for name in type(node).model_fields if getattr(node, name) is not None]
     if explicit_names == ["topology"] and node.topology == "switch":
         return
     from rehearsal.topologies.graphs.families import NODE_FAMILIES, get_node_parameters
 
     parameters_by_topology = {
-        topology: {name.removesuffix("_bandwidth"): default for name, default in parameters.items()}
-        for topology, parameters in (
-            (topology, get_node_parameters(topology)) for topology in NODE_FAMILIES
-        )
+        family: {
+            name.removesuffix("_bandwidth"): default
+            for name, default in get_node_parameters(family).items()
+        }
+        for family in NODE_FAMILIES
     }
     accepted = parameters_by_topology[node.topology]
     foreign_names = [name for name in explicit_names if name not in accepted and name != "topology"]
     for name in foreign_names:
-        owner_topologies = [
-            topology for topology in NODE_FAMILIES if name in parameters_by_topology[topology]
-        ]
+        owners = [family for family in NODE_FAMILIES if name in parameters_by_topology[family]]
         accepted_keys = [name for name in accepted if name in type(node).model_fields]
-        problem = f"is a parameter of {' and '.join(owner_topologies)}, not of {node.topology}"
+        problem = f"is a parameter of {' and '.join(owners)}, not of {node.topology}"
         hint = f"{node.topology} takes {', '.join(accepted_keys)}"
         yield PlanIssue(f"{_TABLE}.{name}", problem, hint, related_keys=(_TOPOLOGY_KEY,))
     if accepted.get("pcie") is Parameter.empty and node.pcie is None:
@@ -162,9 +146,7 @@ def check_ring_order(
         yield PlanIssue(key, problem, hint, related_keys=related_keys)
     num_missing = num_nodes - len(seen) + len(out_of_range)
     if num_missing:
-        first_missing = [
-            index for index in range(min(num_nodes, len(seen) + 8)) if index not in seen
-        ]
+        first_missing = [node for node in range(min(num_nodes, len(seen) + 8)) if node not in seen]
         problem = f"omits {_format_nodes(first_missing, num_missing)}"
         hint = f"list all {num_nodes} nodes of the cluster"
         yield PlanIssue(key, problem, hint, related_keys=related_keys)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from math import gcd, prod
+from math import gcd, isqrt, prod
 
 from rehearsal.models.compressed_attention import OUTPUT_GROUPS
 from rehearsal.models.model import Model
@@ -23,9 +23,8 @@ def derive_dp_size(parallelism: ParallelismSection, cluster: ClusterSection) -> 
     if "data" in parallelism.model_fields_set:
         return parallelism.data
     gpus_per_replica = parallelism.tensor * parallelism.context * parallelism.pipeline
-    return (
-        None if cluster.num_devices % gpus_per_replica else cluster.num_devices // gpus_per_replica
-    )
+    dp_size, remainder = divmod(cluster.num_devices, gpus_per_replica)
+    return None if remainder else dp_size
 
 
 def check_world_size(
@@ -52,11 +51,10 @@ def check_world_size(
         layout_text += f" x DP {parallelism.data}"
         problem = f"{layout_text} = {world_size} GPUs, but the cluster has {cluster_text}"
     else:
-        dp_text = f"DP would be {num_devices / gpus_per_replica:.4g}"
         problem = (
             f"the GPU count {cluster_text} is not divisible by {layout_text} = {gpus_per_replica}"
+            f" (DP would be {num_devices / gpus_per_replica:.4g})"
         )
-        problem += f" ({dp_text})"
     if num_devices % gpus_per_replica == 0:
         hint = f"try data = {num_devices // gpus_per_replica}"
     else:
@@ -92,15 +90,19 @@ def check_group_sizes(parallelism: ParallelismSection, dp_size: int) -> Iterator
             )
 
 
+def sorted_divisors(number: int) -> list[int]:
+    """Return the divisors of `number` in ascending order."""
+    small_divisors = [d for d in range(1, isqrt(number) + 1) if number % d == 0]
+    return sorted({*small_divisors, *(number // d for d in small_divisors)})
+
+
 def nearest_divisor(number: int, target: int) -> int:
     """Return the divisor of `number` nearest to `target`; the smaller one on a tie.
 
     >>> nearest_divisor(96, 7)
     6
     """
-    small_divisors = [d for d in range(1, int(number**0.5) + 1) if number % d == 0]
-    divisors = sorted({*small_divisors, *(number // d for d in small_divisors)})
-    return min(divisors, key=lambda divisor: abs(divisor - target))
+    return min(sorted_divisors(number), key=lambda divisor: abs(divisor - target))
 
 
 def quotient_or_zero(num_devices: int | None, size: int) -> int:
@@ -113,40 +115,37 @@ _FULL_RECOMPUTE_DEFAULTS = {
     "recompute_divided": False,
     "recompute_all": True,
 }
-"""Keys of full recomputation, and what they are without it."""
+"""Keys that require `recompute = "full"`, with their defaults."""
 
 
 def check_recompute(parallelism: ParallelismSection, model: Model) -> Iterator[PlanIssue]:
     """Check the activation checkpointing settings against each other and the model."""
-    layout = parallelism
     for name, default in _FULL_RECOMPUTE_DEFAULTS.items():
-        if getattr(layout, name) != default and layout.recompute != "full":
-            problem = (
-                f'requires full activation checkpointing, but recompute is "{layout.recompute}"'
-            )
+        if getattr(parallelism, name) != default and parallelism.recompute != "full":
+            mode = parallelism.recompute
+            problem = f'requires full activation checkpointing, but recompute is "{mode}"'
             key, hint = f"parallelism.{name}", 'set recompute = "full"'
             yield PlanIssue(key, problem, hint, related_keys=("parallelism.recompute",))
-    yield from _check_recompute_stops(layout)
+    yield from _check_recompute_stops(parallelism)
     for name in ("sequence", "recompute_early"):
-        if layout.recompute_divided and getattr(layout, name):
-            problem_by_key = {
-                "sequence": (
-                    "has no effect with sequence parallelism, which already shards the saved inputs"
-                )
-            }
-            problem = problem_by_key.get(
-                name, ("cannot be combined with recompute_early, which keeps unsharded inputs")
+        if parallelism.recompute_divided and getattr(parallelism, name):
+            problem = (
+                "has no effect with sequence parallelism, which already shards the saved inputs"
+                if name == "sequence"
+                else "cannot be combined with recompute_early, which keeps unsharded inputs"
             )
             key, related_keys = "parallelism.recompute_divided", (f"parallelism.{name}",)
             yield PlanIssue(key, problem, "remove it", related_keys=related_keys)
     if parallelism.recompute in PER_OP_RECOMPUTE_MODES and model.attention == "none":
         problem = f"this checkpointing mode requires a transformer, and {model.name} is not one"
         yield PlanIssue("parallelism.recompute", problem, "allowed: none, full")
-    for module in layout.recompute_modules or ():
+    for module in parallelism.recompute_modules or ():
         if not has_module(model, module):
             problem = f"{model.name} has no {module} module"
             yield PlanIssue("parallelism.recompute_modules", problem, f"remove {module}")
-    recomputes_core_attention = layout.recompute == "selective" and not layout.recompute_modules
+    recomputes_core_attention = (
+        parallelism.recompute == "selective" and not parallelism.recompute_modules
+    )
     if recomputes_core_attention and not has_attention(model):
         problem = (
             f"selective checkpointing recomputes attention scores, but {model.name} stores none"

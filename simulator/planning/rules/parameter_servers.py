@@ -18,7 +18,6 @@ from rehearsal.topologies.catalogue import get_device
 _SCHEME_KEY = "synchronization.scheme"
 _SERVER_DEVICE_KEY = "synchronization.server_device"
 _USE_CPU_HINT = 'set it to a CPU, such as "xeon-e5-2670"'
-_UNSUPPORTED_TEMPLATE = "parameter servers are not supported with {}"
 
 
 def check_parameter_servers(
@@ -39,22 +38,20 @@ def check_parameter_servers(
         yield from _check_server_count(synchronization, cluster)
     if not synchronization.spec.pushes_in_step:
         return
-    problem = _UNSUPPORTED_TEMPLATE
-    layout = parallelism
-    if layout and layout.expert > 1:
-        message, related_keys = problem.format("expert parallelism"), ("parallelism.expert",)
-        yield PlanIssue(_SCHEME_KEY, message, "set expert = 1", related_keys=related_keys)
-    if layout and layout.layers:
-        message, related_keys = problem.format("per-layer overrides"), ("parallelism.layers",)
+    if parallelism and parallelism.expert > 1:
+        yield _unsupported("expert parallelism", "parallelism.expert", "set expert = 1")
+    if parallelism and parallelism.layers:
         hint = "remove [[parallelism.layers]]"
-        yield PlanIssue(_SCHEME_KEY, message, hint, related_keys=related_keys)
-    if layout and layout.zero:
-        message, related_keys = problem.format("ZeRO/FSDP sharding"), ("parallelism.zero",)
-        yield PlanIssue(_SCHEME_KEY, message, "set zero = 0", related_keys=related_keys)
+        yield _unsupported("per-layer overrides", "parallelism.layers", hint)
+    if parallelism and parallelism.zero:
+        yield _unsupported("ZeRO/FSDP sharding", "parallelism.zero", "set zero = 0")
     if stage_times:
-        message = problem.format("[stage_times]")
-        hint = "use [device_step] instead"
-        yield PlanIssue(_SCHEME_KEY, message, hint, related_keys=("stage_times",))
+        yield _unsupported("[stage_times]", "stage_times", "use [device_step] instead")
+
+
+def _unsupported(feature: str, key: str, hint: str) -> PlanIssue:
+    problem = f"parameter servers are not supported with {feature}"
+    return PlanIssue(_SCHEME_KEY, problem, hint, related_keys=(key,))
 
 
 def _check_server_device(
@@ -82,27 +79,21 @@ def check_server_hosts(
     if not section.spec.has_servers or not section.dedicated_servers:
         return
     has_network_graph = network and network.topology != "switch" and cluster.nodes > 1
-    if (
-        not has_network_graph
-        and cluster.has_graph
-        and cluster.nodes > 1
-        and section.spec.pushes_in_step
-    ):
+    has_only_node_graph = not has_network_graph and cluster.has_graph and cluster.nodes > 1
+    key = "synchronization.dedicated_servers"
+    if has_only_node_graph and section.spec.pushes_in_step:
         problem = "with a graph inside the nodes, servers need hosts on a network graph"
         hint = 'name one with hosts to spare, such as topology = "leaf-spine"'
         related_keys = ("cluster.node", "cluster.network.topology")
-        yield PlanIssue(
-            "synchronization.dedicated_servers", problem, hint, related_keys=related_keys
-        )
+        yield PlanIssue(key, problem, hint, related_keys=related_keys)
     if not has_network_graph or section.bandwidth is not None:
         return
     if section.spec.pushes_in_step and cluster.background:
-        problem = "dedicated parameter servers are not supported"
-        problem, hint = f"{problem} with background traffic", "remove it"
-        yield PlanIssue("cluster.background", problem, hint, related_keys=(_SCHEME_KEY,))
+        problem = "dedicated parameter servers are not supported with background traffic"
+        yield PlanIssue("cluster.background", problem, "remove it", related_keys=(_SCHEME_KEY,))
         return
-    num_servers, num_spare_hosts = section.servers or cluster.nodes, num_network_nodes(cluster)
-    num_spare_hosts -= cluster.nodes
+    num_servers = section.servers or cluster.nodes
+    num_spare_hosts = num_network_nodes(cluster) - cluster.nodes
     if num_servers > num_spare_hosts:
         problem = (
             f"{num_servers} dedicated servers need their own hosts, but the topology has only"
@@ -110,9 +101,7 @@ def check_server_hosts(
         )
         hint = "use a larger topology, or set dedicated_servers = false"
         related_keys = ("synchronization.servers", "cluster.network.topology")
-        yield PlanIssue(
-            "synchronization.dedicated_servers", problem, hint, related_keys=related_keys
-        )
+        yield PlanIssue(key, problem, hint, related_keys=related_keys)
 
 
 def _check_server_count(

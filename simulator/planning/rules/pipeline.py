@@ -177,15 +177,13 @@ def check_stages(
     if num_blocks % num_stages == 0:
         return
     pp_size, num_virtual_stages = parallelism.pipeline, num_stages // parallelism.pipeline
-    layout_text = f"PP {pp_size}" + (
-        f" x {num_virtual_stages} virtual stages" if num_virtual_stages > 1 else ""
-    )
+    layout_text = f"PP {pp_size}"
+    if num_virtual_stages > 1:
+        layout_text += f" x {num_virtual_stages} virtual stages"
     problem = f"the {num_blocks} layers of {model.name} are not divisible by {layout_text}"
     if num_blocks % num_virtual_stages == 0:
-        common_divisor = gcd(
-            num_blocks // num_virtual_stages,
-            quotient_or_zero(num_devices, parallelism.tensor * parallelism.context),
-        )
+        max_pp_size = quotient_or_zero(num_devices, parallelism.tensor * parallelism.context)
+        common_divisor = gcd(num_blocks // num_virtual_stages, max_pp_size)
         hint = f"try pipeline = {nearest_divisor(common_divisor, pp_size)}"
         if num_blocks >= num_stages:
             hint += ', or balance = "time"'

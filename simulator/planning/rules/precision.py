@@ -12,7 +12,7 @@ from rehearsal.simulator.planning.tables.training import TrainingSection
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.device_file import UnknownHardwareError
 
-_FIXED_POINT_BITS = {"fixed16": 16, "fixed8": 8}  # bits
+_FIXED_POINT_BITS = {"fixed16": 16, "fixed8": 8}
 _ALL_PRECISIONS = ("fp32", "tf32", "fp16", "bf16", *LOW_PRECISION_FORMATS, *_FIXED_POINT_BITS)
 
 
@@ -29,10 +29,8 @@ def check_fixed_point(training: TrainingSection) -> Iterator[PlanIssue]:
         problem = f"{compute_dtype} has only {bits} bits, including the sign bit"
         hint = f"use at most {bits - 1}"
         yield PlanIssue("training.fraction", problem, hint, related_keys=related_keys)
-    if (
-        compute_dtype != gradient_dtype
-        and {compute_dtype, gradient_dtype} & _FIXED_POINT_BITS.keys()
-    ):
+    has_fixed_point = {compute_dtype, gradient_dtype} & _FIXED_POINT_BITS.keys()
+    if has_fixed_point and compute_dtype != gradient_dtype:
         problem = f"{training.gradient_precision} gradients cannot be combined with precision"
         problem += f" {training.precision}, because fixed-point training uses a single format"
         hint = "remove gradient_precision"
@@ -74,9 +72,7 @@ def _check_device_precision(
         return
     is_default = "precision" not in training.model_fields_set
     precision = f"{training.precision}{' (the default)' if is_default else ''}"
-    supported_precisions = [
-        candidate for candidate in _ALL_PRECISIONS if supports_precision(device, candidate)
-    ]
+    supported_precisions = [name for name in _ALL_PRECISIONS if supports_precision(device, name)]
     problem = f"{device_name} does not support {precision}"
     hint = f"supported: {', '.join(supported_precisions)}"
     yield PlanIssue("training.precision", problem, hint, related_keys=(key,))

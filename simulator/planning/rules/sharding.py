@@ -46,7 +46,8 @@ def check_sharding(parallelism: ParallelismSection) -> Iterator[PlanIssue]:
         requirement = _ZERO_REQUIREMENTS[name]
         *leading, last = map(str, requirement.stages)
         stages = f"{', '.join(leading)} or {last}" if leading else last
-        value_text = _format_value(getattr(parallelism, name))
+        value = getattr(parallelism, name)
+        value_text = value if isinstance(value, str) else format_value(value)
         problem = f"{value_text} has no effect, because {requirement.reason.format(zero_stage)}"
         hint = f"set zero = {stages}, or remove it"
         yield PlanIssue(f"parallelism.{name}", problem, hint, related_keys=("parallelism.zero",))
@@ -76,17 +77,12 @@ def check_parameter_precision(training: TrainingSection) -> Iterator[PlanIssue]:
     """Check that parameters are stored in the compute precision or in fp32."""
     precision = training.parameter_precision
     if precision not in {None, "fp32", training.precision}:
-        yield PlanIssue(
-            "training.parameter_precision",
-            (
-                f"parameters cannot be stored in {precision} when the compute precision"
-                f" is {training.precision}"
-            ),
-            f"use {training.precision} or fp32, or remove it"
-            if training.precision != "tf32"
-            else "use fp32, or remove it",
-            related_keys=("training.precision",),
+        key, dtype = "training.parameter_precision", training.precision
+        problem = (
+            f"parameters cannot be stored in {precision} when the compute precision is {dtype}"
         )
+        hint = "use fp32, or remove it" if dtype == "tf32" else f"use {dtype} or fp32, or remove it"
+        yield PlanIssue(key, problem, hint, related_keys=("training.precision",))
 
 
 def check_offload(
@@ -151,7 +147,3 @@ def _ineffective_keys(parallelism: ParallelismSection, zero_stage: int) -> list[
         and getattr(parallelism, name) != fields[name].default
         and not (name == "reduce_each" and not parallelism.reduce_each)
     ]
-
-
-def _format_value(value: object) -> str:
-    return value if isinstance(value, str) else format_value(value)

@@ -89,8 +89,8 @@ def check_workers(
         problem = f"{synchronization.scheme} is not supported with [stage_times]"
         hint = "use [device_step] instead"
         yield PlanIssue(_SCHEME_KEY, problem, hint, related_keys=("stage_times",))
-    yield from _check_scheme_limits(synchronization, synchronization.workers or dp_size)
     num_workers = synchronization.workers or dp_size
+    yield from _check_scheme_limits(synchronization, num_workers)
     if dp_size % num_workers:
         problem = f"DP size {dp_size} is not divisible by {num_workers} workers"
         hint = f"use a divisor of {dp_size}"
@@ -98,13 +98,14 @@ def check_workers(
         return
     if synchronization.has_threads:
         yield from _check_shared_memory(synchronization, cluster, dp_size)
-    devices_per_worker, devices_per_node = (
-        cluster.num_devices // num_workers,
-        cluster.devices_per_node,
-    )
+    devices_per_worker = cluster.num_devices // num_workers
+    devices_per_node = cluster.devices_per_node
     yield from _check_worker_cluster(synchronization.scheme, cluster, devices_per_worker)
     if devices_per_worker % devices_per_node and devices_per_node % devices_per_worker:
-        problem = f"workers of {devices_per_worker} GPUs do not align with nodes of {devices_per_node} GPUs"
+        problem = (
+            f"workers of {devices_per_worker} GPUs do not align with nodes of"
+            f" {devices_per_node} GPUs"
+        )
         hint = "a worker must span whole nodes, or a node must hold whole workers"
         yield PlanIssue(_WORKERS_KEY, problem, hint, related_keys=("cluster.devices_per_node",))
 
@@ -128,7 +129,6 @@ def check_worker_groups(
             hint = f"use a smaller {name} or fewer {_WORKERS_KEY}"
             yield PlanIssue(f"parallelism.{name}", problem, hint, related_keys=related_keys)
     algorithm = COLLECTIVE_ALGORITHMS.get(("all-reduce", synchronization.algorithm))
-    # `allows` returns the reason for a rejection, so a false value means allowed.
     if (
         algorithm
         and not algorithm.unsupported_reason(num_replicas)
@@ -146,9 +146,8 @@ def check_batch_portions(
 ) -> Iterator[PlanIssue]:
     """Check that the batch splits evenly across threads and into `portions`."""
     num_workers = synchronization.workers or dp_size
-    if synchronization.has_threads and _has_shared_memory(
-        cluster, _num_devices_sharing_weights(synchronization, cluster, num_workers)
-    ):
+    num_devices = _num_devices_sharing_weights(synchronization, cluster, num_workers)
+    if synchronization.has_threads and _has_shared_memory(cluster, num_devices):
         num_threads = cluster.num_devices * build_cluster(cluster).device.num_units
         if not num_threads:
             problem = (
@@ -185,10 +184,8 @@ def _check_worker_cluster(
 ) -> Iterator[PlanIssue]:
     """Report cluster features that these schemes do not support."""
     template = f"{scheme} is not supported with {{}}"
-    for name, feature in (
-        ("background", "background traffic"),
-        ("shared_cores", "shared CPU cores"),
-    ):
+    features = {"background": "background traffic", "shared_cores": "shared CPU cores"}
+    for name, feature in features.items():
         if getattr(cluster, name):
             hint, related_keys = "remove it", (_SCHEME_KEY,)
             problem = template.format(feature)
@@ -219,9 +216,8 @@ def _check_shared_memory(
 ) -> Iterator[PlanIssue]:
     """Check that the scheme's threads share memory and each hold the whole model."""
     subject, devices_per_node = f"{synchronization.scheme}'s threads", cluster.devices_per_node
-    num_devices = _num_devices_sharing_weights(
-        synchronization, cluster, synchronization.workers or num_replicas
-    )
+    num_workers = synchronization.workers or num_replicas
+    num_devices = _num_devices_sharing_weights(synchronization, cluster, num_workers)
     if not _has_shared_memory(cluster, num_devices):
         num_nodes = num_devices // devices_per_node
         extent = f"{num_nodes} nodes" if num_nodes > 1 else f"{num_devices} devices"
@@ -239,20 +235,19 @@ def _check_scheme_limits(
 ) -> Iterator[PlanIssue]:
     """Check a scheme's keys against the number of workers and the period."""
     settings = synchronization
-    section = "synchronization"
     if settings.backups >= num_workers:
         problem = (
             f"{settings.backups} backup workers out of {num_workers} leave no worker to wait for"
         )
         related_keys = (_WORKERS_KEY, "parallelism.data")
         hint = f"use at most {num_workers - 1}"
-        yield PlanIssue(f"{section}.backups", problem, hint, related_keys=related_keys)
+        yield PlanIssue("synchronization.backups", problem, hint, related_keys=related_keys)
     if settings.quorum > num_workers:
         problem = f"a quorum of {settings.quorum} exceeds the {num_workers} workers"
         related_keys = (_WORKERS_KEY, "parallelism.data")
         hint = f"use at most {num_workers}"
-        yield PlanIssue(f"{section}.quorum", problem, hint, related_keys=related_keys)
-    period_keys = (f"{section}.period",)
+        yield PlanIssue("synchronization.quorum", problem, hint, related_keys=related_keys)
+    period_keys = ("synchronization.period",)
     for name in ("prefetch", "overlap_steps"):
         steps, limit = getattr(settings, name), settings.period - (name == "overlap_steps")
         if steps > limit:
@@ -260,24 +255,24 @@ def _check_scheme_limits(
                 f"{steps} steps are too many for a synchronization period of {settings.period}"
             )
             hint = f"use at most {limit}"
-            yield PlanIssue(f"{section}.{name}", problem, hint, related_keys=period_keys)
+            yield PlanIssue(f"synchronization.{name}", problem, hint, related_keys=period_keys)
     if settings.prefetch and settings.exchanges_in_background:
         problem = "has no effect with ad-psgd, which always exchanges parameters in the background"
-        key, exchange_keys = f"{section}.prefetch", (f"{section}.exchange",)
+        key, exchange_keys = "synchronization.prefetch", ("synchronization.exchange",)
         yield PlanIssue(key, problem, "remove it", related_keys=exchange_keys)
     if num_workers % (settings.groups or 1):
         problem = f"{num_workers} workers are not divisible into {settings.groups} groups"
         hint = f"use a divisor of {num_workers}"
         related_keys = (_WORKERS_KEY, "parallelism.data")
-        yield PlanIssue(f"{section}.groups", problem, hint, related_keys=related_keys)
+        yield PlanIssue("synchronization.groups", problem, hint, related_keys=related_keys)
     if settings.global_period > 1 and settings.groups is None:
         problem = "applies only to hierarchical local SGD, but groups is not set"
-        hint = f"set {section}.groups, or use a longer period instead"
-        yield PlanIssue(f"{section}.global_period", problem, hint, related_keys=period_keys)
+        hint = "set synchronization.groups, or use a longer period instead"
+        yield PlanIssue("synchronization.global_period", problem, hint, related_keys=period_keys)
     if settings.fragments > settings.period:
         problem = (
             f"{settings.fragments} fragments exceed the synchronization period of"
             f" {settings.period} steps"
         )
         hint = f"use at most {settings.period}"
-        yield PlanIssue(f"{section}.fragments", problem, hint, related_keys=period_keys)
+        yield PlanIssue("synchronization.fragments", problem, hint, related_keys=period_keys)

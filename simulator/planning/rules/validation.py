@@ -78,7 +78,7 @@ from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES, format_
 from rehearsal.topologies.price_and_carbon import region_names
 
 RUN_LENGTH_KEYS = ("tokens", "samples", "epochs", "steps")
-"""Keys that say how long a run is, of which it takes one."""
+"""The keys that set the length of a run. Exactly one is required."""
 
 
 def check_run(run: RunSection) -> Iterator[PlanIssue]:
@@ -129,7 +129,7 @@ class ValidSections(NamedTuple):
 def validate_sections(sections: Mapping[str, Section | str]) -> list[PlanIssue]:
     """Return the issues of all cross-key rules that apply to the given sections."""
     present = {name: sections[name] for name in ValidSections._fields if name in sections}
-    valid_sections = ValidSections(**present)  # type: ignore[arg-type]  # by name
+    valid_sections = ValidSections(**present)  # type: ignore[arg-type]
     issues: list[PlanIssue] = []
     if valid_sections.run:
         issues += check_run(valid_sections.run)
@@ -260,7 +260,6 @@ def _check_all_reduce_algorithm(
     synchronization: SynchronizationSection, num_replicas: int
 ) -> Iterator[PlanIssue]:
     algorithm = COLLECTIVE_ALGORITHMS.get(("all-reduce", synchronization.algorithm))
-    # `allows` returns the reason for a rejection, so a false value means allowed.
     if algorithm is not None and (problem := algorithm.unsupported_reason(num_replicas)):
         hint = "use another algorithm, such as ring or auto"
         yield PlanIssue("synchronization.algorithm", problem, hint)

@@ -401,7 +401,7 @@ class ClusterSection(DerivingSection):
         """Read the topology file, or return None if the plan names none.
 
         Raises:
-            UnknownName: If the device or link is not in the catalogue.
+            UnknownHardwareError: If the device or link is not in the catalogue.
             NodeFileError: If the file does not describe a node of this device.
         """
         if self.topology_file is None:

@@ -202,7 +202,7 @@ ARRAY_TABLES = (
     "cluster.stragglers",
     "parallelism.layers",
 )
-"""Tables that may stand several times, as `[[cluster.background]]`."""
+"""Arrays of tables, which may appear several times, such as `[[cluster.background]]`."""
 
 
 def section_keys(section: type[Section]) -> list[str]:

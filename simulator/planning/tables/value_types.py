@@ -46,7 +46,7 @@ Recompute = Literal[
 ]
 RECOMPUTE_MODES: tuple[Recompute, ...] = get_args(Recompute)
 PER_OP_RECOMPUTE_MODES = frozenset(RECOMPUTE_MODES) - {"none", "selective", "full"}
-"""Kinds of recomputation that choose among the operators of a transformer's block."""
+"""Checkpointing modes that recompute only some operators of a transformer block."""
 RecomputedModule = Literal[
     "core_attn", "mla_up_proj", "layernorm", "mlp", "moe", "moe_act", "shared_experts"
 ]
@@ -109,10 +109,10 @@ AllReduceAlgorithm = Literal[
 ComparisonOperator = Literal["<", "<=", ">", ">="]
 
 CAST_COMPRESSIONS: tuple[Compression, ...] = ("fp16", "bf16")
-"""Compression that is a cast to another number format, and keeps no error."""
+"""Compression methods that only cast gradients to another dtype, without error feedback."""
 
 ALL_GATHER_COMPRESSIONS: tuple[Compression, ...] = ("sign", "one-bit", "top-k")
-"""Compression whose results cannot be summed on their way."""
+"""Compression methods whose output cannot be reduced in transit, so it is all-gathered."""
 
 MAX_DEVICES = 16_777_216  # 2 ** 24; the largest clusters have about 2 ** 18
 MAX_LAYERS = 1_048_576  # 2 ** 20

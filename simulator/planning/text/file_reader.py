@@ -1,4 +1,4 @@
-"""Read a plan file, and reject one that is unreadable, binary or oversized."""
+"""Read a plan file, and explain why one is unreadable, oversized or of another file type."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ _FILE_TYPE_PATTERNS: tuple[tuple[str, str, str], ...] = (
         r"\{",
         "is JSON, but a plan must be TOML",
         (
-            "convert a DeepSpeed config with `simulate import`, or reference a"
-            ' Hugging Face config in [model] with file = "config.json"'
+            "convert a DeepSpeed config with `simulate import`, or reference a Hugging Face config"
+            ' in [model] with file = "config.json"'
         ),
     ),
     (
@@ -58,8 +58,8 @@ _FILE_TYPE_PATTERNS: tuple[tuple[str, str, str], ...] = (
         r"(import|from|def|class) \w+",
         "is Python, but a plan must be TOML",
         (
-            "build a plan in Python with `rehearsal.Plan.from_mapping`; `simulate"
-            " import` reads torchtitan's TOML configs, not its Python configs"
+            "build a plan in Python with `rehearsal.Plan.from_mapping`; `simulate import` reads"
+            " torchtitan's TOML configs, not its Python configs"
         ),
     ),
 )

@@ -19,7 +19,7 @@ from rehearsal.topologies.text_files import PinnedFile, decode_text, pin_file, r
 
 Tables = dict[str, Any]
 _PathTransform = Callable[[str], str]
-_TABLES_WITH_FILES = ("model", "synchronization", "cluster")  # the tables that can name files
+_TABLES_WITH_FILES = ("model", "synchronization", "cluster")
 _MAX_FILE_SIZE = "100 MB"  # more than any reader of these files accepts
 _MAX_REFERENCE_DEPTH = 4  # files can refer to files; this bounds a cycle
 
@@ -84,9 +84,8 @@ def _section_files_cached(name: str, table: Section) -> tuple[str, ...]:
 def snapshot_files(tables: Mapping[str, object]) -> tuple[PinnedFile, ...]:
     """Keep the files that validated tables refer to readable after their deletion."""
     snapshots = []
-    for name in [
-        file for key in _TABLES_WITH_FILES for file in section_files(key, tables.get(key))
-    ]:
+    names = [file for key in _TABLES_WITH_FILES for file in section_files(key, tables.get(key))]
+    for name in names:
         with suppress(OSError, ValueError):
             snapshots.append(pin_file(Path(resolve_config_path(name)), _MAX_FILE_SIZE))
     return tuple(snapshots)
@@ -134,9 +133,7 @@ def _map_paths(mapping: Mapping[str, Any], transform: _PathTransform) -> Tables:
     content["cluster"] = cluster
     stragglers = cluster.get("stragglers")
     if isinstance(stragglers, list | tuple):
-        cluster["stragglers"] = [
-            _map_if_path(straggler, "device", transform) for straggler in stragglers
-        ]
+        cluster["stragglers"] = [_map_if_path(entry, "device", transform) for entry in stragglers]
     if "network" in cluster:
         cluster["network"] = _map_key(cluster["network"], "file", transform)
     jobs = cluster.get("background")

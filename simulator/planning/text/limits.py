@@ -1,4 +1,4 @@
-"""Rejects oversized plans before they are parsed."""
+"""Reject oversized plans before they are parsed."""
 
 from __future__ import annotations
 

@@ -75,9 +75,8 @@ def apply_overrides(
         earlier = first_by_key.setdefault(override.key, override)
         if earlier.raw_key != override.raw_key:
             problem = f"sets the same key as {earlier.origin}"
-            issues.append(
-                PlanIssue(override.raw_key, problem, "remove one of them", override=override.origin)
-            )
+            hint = "remove one of them"
+            issues.append(PlanIssue(override.raw_key, problem, hint, override=override.origin))
         *tables, name = override.key.split(".")
         table = content
         for depth, part in enumerate(tables, start=1):
@@ -108,10 +107,8 @@ def attribute_to_overrides(
         keys = (issue.key, *issue.related_keys)
         exact_matches = [override for key in keys for override in overrides if override.key == key]
         related = [override for override in overrides if _is_nested_key(issue.key, override.key)]
-        origin = issue.override or next(
-            (override.origin for override in (*exact_matches, *related)), ""
-        )
-        attributed.append(replace(issue, override=origin))
+        origins = (override.origin for override in (*exact_matches, *related))
+        attributed.append(replace(issue, override=issue.override or next(origins, "")))
     return attributed
 
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from pydantic import ValidationError
 
-from rehearsal.models import catalogue as networks
+from rehearsal.models import catalogue as model_catalogue
 from rehearsal.models.integer_parsing import coerce_integer
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.libraries import with_library_defaults
@@ -63,7 +63,11 @@ _KEYS_WITH_EXACT_SYNONYMS = frozenset({"precision", "gradient_precision", "optim
 def normalize_values(
     table: str, values: Mapping[str, Any], error: ValidationError
 ) -> dict[str, Any]:
-    """Return a table's values with the spelling errors in `error` corrected."""
+    """Return a table's values with the unambiguous spellings in `error` corrected.
+
+    These are integers as pandas and spreadsheets write them, capitals, and exact synonyms. An
+    ambiguous value is left unchanged, so validation still rejects it.
+    """
     normalized = deepcopy(dict(values))
     for detail in error.errors(include_url=False, include_context=False):
         value, location = detail["input"], detail["loc"]
@@ -86,9 +90,9 @@ def strip_control_characters(text: str) -> str:
 
 def normalize_model_name(name: str) -> str:
     """Return the catalogue's spelling of a model name, or the name unchanged."""
-    if networks.is_published(name):
+    if model_catalogue.is_published(name):
         return name
-    return match_name(name, networks.model_names()) or name
+    return match_name(name, model_catalogue.model_names()) or name
 
 
 def _normalize_choice(key: str, value: str) -> str:
@@ -235,19 +239,13 @@ def locate_issues(issues: Sequence[PlanIssue], text: str) -> list[PlanIssue]:
     for issue in issues:
         keys = [name for key in (issue.key, *issue.related_keys) for name in key_and_aliases(key)]
         positions = [locate(split_key(key)) for key in keys]
-        fallback = positions[0][0]
-        line, column = next(
-            (position for position, is_present in positions if is_present), fallback
-        )
+        found = (position for position, is_present in positions if is_present)
+        line, column = next(found, positions[0][0])
         problem = issue.problem + _describe_duplicate_alias(issue.key, locate)
         located_issues.append(replace(issue, problem=problem, line=line, column=column))
+    # Issues of overrides have no real position in the file, so they come last.
     return sorted(
-        located_issues,
-        key=lambda located_issue: (
-            bool(located_issue.override),
-            located_issue.line or 0,
-            located_issue.column or 0,
-        ),
+        located_issues, key=lambda issue: (bool(issue.override), issue.line or 0, issue.column or 0)
     )
 
 

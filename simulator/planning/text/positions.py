@@ -1,4 +1,4 @@
-"""Find the line and column of a key in TOML text, for error messages."""
+"""Find the line and column of a key or a syntax error in TOML text, for error messages."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 Position = tuple[int, int]
 KeyPath = tuple[str | int, ...]
-"""Keys from the top of a file inwards; numbers count an array's tables from 0."""
+"""The path of a key from the root table; an integer is a 0-based index into an array."""
 
 _MESSAGE_WITH_POSITION = re.compile(
     r"^(.*) \(at (?:line (\d+), column (\d+)|end of document)\)$", re.DOTALL
@@ -28,11 +28,7 @@ def explain_syntax_error(text: str, message: str) -> PlanIssue:
     match = _MESSAGE_WITH_POSITION.match(message)
     if match is None:  # the one other message is int()'s, on too many digits
         huge_number = _HUGE_NUMBER.search(text)
-        preceding_text = text[: huge_number.start()] if huge_number else ""
-        line, column = (
-            preceding_text.count("\n") + 1,
-            len(preceding_text) - preceding_text.rfind("\n"),
-        )
+        line, column = line_and_column(text, huge_number.start() if huge_number else 0)
         return PlanIssue("syntax", "a number has too many digits", "", line, column)
     lines = text.replace("\r\n", "\n").split("\n")
     line = int(match[2] or len(lines))
@@ -61,10 +57,8 @@ def _diagnose(message: str, line: str) -> tuple[str, str, bool]:
         return f"the table {line.strip()} is given twice", "merge the two", True
     if message == "Invalid value" and not value:
         return f"{format_value(key)} has no value", f"set {key} = VALUE", False
-    if is_unquoted and message in {
-        "Invalid value",
-        "Expected newline or end of document after a statement",
-    }:
+    value_errors = {"Invalid value", "Expected newline or end of document after a statement"}
+    if is_unquoted and message in value_errors:
         return f"the string {format_value(value)} is not quoted", quote_hint, False
     if message.startswith("Expected '=' after a key"):
         name, _, value = line.strip().partition(":")
@@ -86,7 +80,7 @@ def build_key_locator(text: str) -> Callable[[KeyPath], tuple[Position, bool]]:
     The function also returns whether the key is present. If it is not, the position is that of the
     innermost enclosing table, or the start of the file.
     """
-    import spanned_toml  # noqa: PLC0415 - a happy path never pays for it
+    import spanned_toml  # noqa: PLC0415 - only invalid files pay for the import
 
     text = text.replace("\r\n", "\n")
     try:

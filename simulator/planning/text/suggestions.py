@@ -32,9 +32,8 @@ def closest_name(word: str, candidates: Iterable[str], cutoff: float = 0.6) -> s
     normalized = normalize_name(word)
     if normalized in name_by_normalized:
         return name_by_normalized[normalized]
-    if len(normalized) >= 3 and (
-        prefix_matches := [name for name in name_by_normalized if name.startswith(normalized)]
-    ):
+    prefix_matches = [name for name in name_by_normalized if name.startswith(normalized)]
+    if len(normalized) >= 3 and prefix_matches:
         return name_by_normalized[min(prefix_matches, key=len)]
     close_matches = difflib.get_close_matches(normalized, name_by_normalized, n=1, cutoff=cutoff)
     return name_by_normalized[close_matches[0]] if close_matches else None
@@ -103,18 +102,15 @@ def unknown_key_issue(table: str, name: str) -> PlanIssue:
     intended_key = guess_intended_key(table, name)
     intended_table, _, intended_name = (intended_key or "").rpartition(".")
     if intended_key is None or intended_table == strip_array_indices(table):
-        return PlanIssue(
-            key,
-            problem,
-            format_choices(name, allowed_keys, suggestion=intended_name, matcher=lambda *_: None),
-        )
+        hint = format_choices(name, allowed_keys, suggestion=intended_name, matcher=lambda *_: None)
+        return PlanIssue(key, problem, hint)
     if intended_key in SECTIONS:
         return PlanIssue(key, problem, f"did you mean [{intended_key}]?")
     if name in (intended_name, *ALIASES.get(intended_key, ())):
-        table_header = (
+        header = (
             f"[[{intended_table}]]" if intended_table in ARRAY_TABLES else f"[{intended_table}]"
         )
-        return PlanIssue(key, problem, f"it belongs in {table_header}")
+        return PlanIssue(key, problem, f"it belongs in {header}")
     return PlanIssue(key, problem, f"did you mean {intended_key}?")
 
 
@@ -170,12 +166,9 @@ def _correct_typo(name: str, candidates: Iterable[str]) -> str | None:
     if closest is None:
         return None
     words, other_words = (set(re.split("[-.]", normalize_name(text))) for text in (name, closest))
-    extra, other_extra = (
-        "".join(sorted(difference)) for difference in (words - other_words, other_words - words)
-    )
-    return (
-        closest if not extra or closest_name(extra, [other_extra], _MIN_TYPO_SIMILARITY) else None
-    )
+    extra, other_extra = "".join(sorted(words - other_words)), "".join(sorted(other_words - words))
+    is_typo = not extra or closest_name(extra, [other_extra], _MIN_TYPO_SIMILARITY)
+    return closest if is_typo else None
 
 
 @cache

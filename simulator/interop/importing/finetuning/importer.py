@@ -54,7 +54,7 @@ _OPTIMIZERS = {
     r"sgd": "sgd",
     r"adam": "adam",
 }
-"""The plan's optimizer by a pattern of its name; the first match counts."""
+"""The plan's optimizer by name pattern, or None if unsupported. The first match wins."""
 _RLHF_PATTERN = re.compile(r"(?<![a-z])(dpo|grpo|ppo|kto|orpo|simpo|rloo|reward|rlhf)")
 _RLHF_OPTIONS = ("num_generations", "max_prompt_length", "beta")
 _GLOBAL_BATCH_OPTIONS = ("global_batch_size", "total_batch_size")
@@ -71,23 +71,22 @@ _NESTED_TABLES = ("deepspeed_config", "parallelism_config", "bnb_config_kwargs")
 
 
 def merge_settings(files: JobFiles, launch: LaunchCommand | None) -> TrackedSettings:
-    """Return the merged settings of a job."""
+    """Merge a job's settings under the names of the `accelerate launch` options.
+
+    The command line overrides the training config, which overrides the accelerate config.
+    """
     values: dict[str, Any] = {}
     if accelerate_config := files.get("accelerate"):
-        values = {
-            key: value
-            for key, value in _flatten_config(accelerate_config.content).items()
-            if value != "auto"
-        }
+        accelerate_values = _flatten_config(accelerate_config.content)
+        values = {key: value for key, value in accelerate_values.items() if value != "auto"}
         if str(values.get("distributed_type")).upper() != "FSDP":
             values = {key: value for key, value in values.items() if not key.startswith("fsdp_")}
     config = files.get("fine-tuning")
     content = config.content if config else {}
     cli_values = launch.overrides | launch.options.consume_unread() if launch else {}
     if is_torchtune(content):
-        return TrackedSettings(
-            translate_torchtune_config(dict(flatten_tables(content)) | cli_values)
-        )
+        dotted_values = dict(flatten_tables(content)) | cli_values
+        return TrackedSettings(translate_torchtune_config(dotted_values))
     values |= _flatten_config(content) | cli_values
     name = values.get("fsdp_config")
     if fsdp_config := files.add(name, "fsdp") if isinstance(name, str) else files.get("fsdp"):
@@ -101,9 +100,7 @@ def _flatten_config(content: Mapping[str, Any]) -> dict[str, Any]:
     values: dict[str, Any] = {}
     for name, value in content.items():
         if name == "fsdp_config" and isinstance(value, Mapping):
-            values |= {
-                f"fsdp_{str(option).removeprefix('fsdp_')}": value[option] for option in value
-            }
+            values |= {f"fsdp_{str(key).removeprefix('fsdp_')}": value[key] for key in value}
         elif name in _NESTED_TABLES and isinstance(value, Mapping):
             values |= {str(key): nested_value for key, nested_value in value.items()}
         else:
@@ -208,11 +205,7 @@ def _read_optimizer(settings: TrackedSettings, builder: PlanBuilder) -> None:
     name = settings.get_text("optim", "optimizer")
     if not name:
         return
-    matches = (
-        plan_optimizer
-        for pattern, plan_optimizer in _OPTIMIZERS.items()
-        if re.search(pattern, name)
-    )
+    matches = (value for pattern, value in _OPTIMIZERS.items() if re.search(pattern, name))
     optimizer = next(matches, None)
     if optimizer is None:
         reason = "unsupported optimizer, modelled as Adam"
@@ -253,22 +246,15 @@ def _infer_cluster(
         "dp_replicate_size", "parallelism_config_dp_replicate_size"
     )
     if dp_shard_size and not stated_size.gpus_per_node:
-        stated_size = ClusterSize.from_gpu_count(
-            dp_shard_size * (dp_replicate_size or 1) * gpus_per_replica
-        )
+        num_gpus = dp_shard_size * (dp_replicate_size or 1) * gpus_per_replica
+        stated_size = ClusterSize.from_gpu_count(num_gpus)
     global_batch_size = settings.get_int(*_GLOBAL_BATCH_OPTIONS)
-    samples_per_rank = (settings.get_int(*_MICRO_BATCH_OPTIONS) or 0) * (
-        settings.get_int(_ACCUMULATION_OPTION) or 0
-    )
-    if (
-        global_batch_size
-        and samples_per_rank
-        and global_batch_size % samples_per_rank == 0
-        and not stated_size.gpus_per_node
-    ):
-        stated_size = ClusterSize.from_gpu_count(
-            global_batch_size // samples_per_rank * gpus_per_replica
-        )
+    micro_batch_size = settings.get_int(*_MICRO_BATCH_OPTIONS) or 0
+    samples_per_rank = micro_batch_size * (settings.get_int(_ACCUMULATION_OPTION) or 0)
+    if global_batch_size and samples_per_rank and not stated_size.gpus_per_node:
+        dp_size, remainder = divmod(global_batch_size, samples_per_rank)
+        if not remainder:
+            stated_size = ClusterSize.from_gpu_count(dp_size * gpus_per_replica)
     guess_device(builder)
     builder.set("cluster.nodes", stated_size.num_nodes or None)
     builder.set("cluster.devices_per_node", stated_size.gpus_per_node or None)
@@ -280,10 +266,8 @@ def _infer_cluster(
     if tool is TORCHTUNE:
         # Its configs begin with the command that launches them.
         if match := re.search(r"--nproc.per.node[ =](\d{1,3})\b", builder.source_text):
-            default_gpus_per_node, remark = (
-                int(match[1]),
-                "from the command in the config's comments",
-            )
+            default_gpus_per_node = int(match[1])
+            remark = "from the command in the config's comments"
         elif "single_device" in builder.source_text:
             default_gpus_per_node, remark = 1, "the config is for a single device"
     if "cluster.devices_per_node" in builder.user_keys and tool is not TRAINER:
@@ -309,12 +293,10 @@ def _read_batch(
     settings: TrackedSettings, tool: FinetuningTool, files: JobFiles, builder: PlanBuilder
 ) -> None:
     config = find_deepspeed_config(settings, files)
-    _, deepspeed_micro_batch, deepspeed_accumulation = configured_batch(
-        config.content if config else {}
-    )
-    builder.set(
-        "batch.micro", settings.get_int(*_MICRO_BATCH_OPTIONS) or deepspeed_micro_batch or None
-    )
+    content = config.content if config else {}
+    _, deepspeed_micro_batch, deepspeed_accumulation = configured_batch(content)
+    stated_micro_batch = settings.get_int(*_MICRO_BATCH_OPTIONS)
+    builder.set("batch.micro", stated_micro_batch or deepspeed_micro_batch or None)
     remark = f"the job sets no micro-batch size, and this is {tool.name}'s default"
     builder.guess("batch.micro", tool.micro_batch_size, remark)
     micro_batch_size = builder.get_int("batch.micro")
@@ -330,16 +312,17 @@ def _read_batch(
     if global_batch_size and global_batch_size != micro_batch_size * accumulation_steps * dp_size:
         reason = "the other batch settings give another size"
         builder.warn(settings.describe(*_GLOBAL_BATCH_OPTIONS), reason)
-    note = f"micro-batch {micro_batch_size} x {accumulation_steps} accumulation steps x {dp_size} replicas"
+    note = (
+        f"micro-batch {micro_batch_size} x {accumulation_steps} accumulation steps"
+        f" x {dp_size} replicas"
+    )
     builder.set("batch.global", micro_batch_size * accumulation_steps * dp_size, note)
 
 
 def _guess_global_batch(launch: LaunchCommand, builder: PlanBuilder) -> None:
     """Guess the global batch size when the script divides it by a runtime GPU count."""
-    accumulation_expression = display_text(
-        launch.options.get_raw(_ACCUMULATION_OPTION.replace("_", "-"))
-    )
-    match = _BATCH_DIVISION_PATTERN.search(accumulation_expression)
+    expression = display_text(launch.options.get_raw(_ACCUMULATION_OPTION.replace("_", "-")))
+    match = _BATCH_DIVISION_PATTERN.search(expression)
     global_batch_size = parse_int(launch.environment.get(match[1])) if match else None
     samples_per_round = max(1, builder.get_int("batch.micro") * _dp_size(builder))
     if (
@@ -351,6 +334,5 @@ def _guess_global_batch(launch: LaunchCommand, builder: PlanBuilder) -> None:
         # `guess` does not replace an existing value.
         del builder.values["batch.global"]
         remark = f"the script derives the accumulation steps from {match[1]} = {global_batch_size}"
-        builder.guess(
-            "batch.global", global_batch_size // samples_per_round * samples_per_round, remark
-        )
+        rounded_size = global_batch_size // samples_per_round * samples_per_round
+        builder.guess("batch.global", rounded_size, remark)

@@ -44,11 +44,11 @@ _QUANTIZATION_BY_NAME = {
     r"gptq|awq|int4|w4a": "int4",
     r"bnb|nf4|4-?bit": "nf4",
 }
-"""Quantization by a pattern of a checkpoint's name; the first match counts."""
-_ATTENTION_KERNEL_NAMES = {
-    "flash-2": {"flash_attention_2", "fa2", "flash_attn", "true"},
-    "flash-3": {"flash_attention_3", "fa3"},
-    "sdpa": {"sdpa"},
+"""Weight format by checkpoint name pattern, or None if unsupported. The first match wins."""
+_ATTENTION_KERNELS = {
+    **dict.fromkeys(("flash_attention_2", "fa2", "flash_attn", "true"), "flash-2"),
+    **dict.fromkeys(("flash_attention_3", "fa3"), "flash-3"),
+    "sdpa": "sdpa",
 }
 
 
@@ -98,9 +98,8 @@ def _read_hub_model(name: str, builder: PlanBuilder) -> None:
             reason = "only its language model is modelled, without the encoders"
             builder.warn(abbreviate(Path(name).name), reason)
     else:
-        builder.report_unknown_model(
-            f"{abbreviate(name)} is not a known model or a checkpoint folder"
-        )
+        problem = f"{abbreviate(name)} is not a known model or a checkpoint folder"
+        builder.report_unknown_model(problem)
 
 
 def _can_fetch(repository: str) -> bool:
@@ -170,10 +169,9 @@ def _read_lora(settings: TrackedSettings, tool: FinetuningTool, builder: PlanBui
         *("use_bnb_nested_quant", "use_nested_quant"),
     )
     if quantization in {"nf4", "fp4"}:
-        use_double_quant = (
-            tool.has_double_quantization if double_quant_flag is None else double_quant_flag
-        )
-        builder.set("model.double_quantization", use_double_quant)
+        if double_quant_flag is None:
+            double_quant_flag = tool.has_double_quantization
+        builder.set("model.double_quantization", double_quant_flag)
 
 
 def _set_lora_targets(
@@ -256,14 +254,7 @@ def _read_kernels(settings: TrackedSettings, builder: PlanBuilder) -> None:
     )
     if kernel in {"eager", "disabled"}:
         builder.set("model.attention", "materialized")
-    elif name := next(
-        (
-            candidate
-            for candidate in _ATTENTION_KERNEL_NAMES
-            if kernel in _ATTENTION_KERNEL_NAMES[candidate]
-        ),
-        None,
-    ):
+    elif name := _ATTENTION_KERNELS.get(kernel):
         builder.set("training.attention_kernel", name)
     elif kernel not in {"", "auto", "false"}:
         builder.ignore(f"attention kernel {abbreviate(kernel)}", "the default kernel is assumed")

@@ -76,13 +76,8 @@ def read_backend(
         or (tool is AXOLOTL and any(name.startswith("fsdp_") for name in settings.values))
         or files.get("fsdp") is not None
     )
-    candidates = [
-        _FSDP_STRATEGIES.get(word, word) for word in (*strategy_names, *fsdp_options, reshard)
-    ]
-    strategy = next(
-        (candidate for candidate in candidates if candidate in _FSDP_STRATEGIES.values()),
-        "full_shard",
-    )
+    names = (_FSDP_STRATEGIES.get(word, word) for word in (*strategy_names, *fsdp_options, reshard))
+    strategy = next((name for name in names if name in _FSDP_STRATEGIES.values()), "full_shard")
     if not is_fsdp or strategy == "no_shard":
         _read_ddp(settings, tool, builder)
         return False
@@ -153,10 +148,9 @@ def _read_deepspeed(
     preset = _SWIFT_PRESET.fullmatch(str(name)) if tool is SWIFT else None
     if config is None and preset:
         zero_config: dict[str, Any] = {"stage": int(preset[1])}
-        offload_targets = ("optimizer", "param") if preset[1] == "3" else ("optimizer",)
-        zero_config |= {
-            f"offload_{target}": {"device": "cpu"} for target in offload_targets if preset[2]
-        }
+        if preset[2]:
+            targets = ("optimizer", "param") if preset[1] == "3" else ("optimizer",)
+            zero_config |= {f"offload_{target}": {"device": "cpu"} for target in targets}
         config = InputFile("deepspeed", Path(), "", {"zero_optimization": zero_config})
     if config is None and name:
         _guess_zero_from_file_name(str(name), builder)

@@ -1,7 +1,8 @@
-"""The defaults of each fine-tuning tool, for settings that a job leaves out.
+"""The defaults of each fine-tuning tool, and the translation of torchtune's configs.
 
 Source: transformers `training_args.py`; TRL `trainer/model_config.py`; Axolotl
-`utils/schemas/`; LLaMA-Factory `hparams/`; ms-swift `arguments/`; torchtune `recipes/`.
+`utils/schemas/`; LLaMA-Factory `hparams/`; ms-swift `arguments/`; torchtune 0.6 `recipes/` and
+`models/*/_model_builders.py`.
 """
 
 from __future__ import annotations
@@ -45,12 +46,12 @@ _BUILDER_NAME_REWRITES = (
     (r"^code_llama2_", "codellama-"),
     (r"_", "-"),
 )
-"""From a builder's name to the catalogue's, applied in turn."""
+"""Substitutions, applied in order, that turn a model builder's name into a catalogue name."""
 _REFERENCE = re.compile(r"\$\{([\w.]+)\}")
 
 
 def translate_torchtune_config(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Rename the dotted keys of a config, and resolve its model builder."""
+    """Rename a config's dotted keys to Trainer's options, and resolve its model builder."""
     values: dict[str, Any] = {}
     for name, value in config.items():
         reference = _REFERENCE.fullmatch(str(value))
@@ -131,7 +132,5 @@ def detect_tool(setting_names: Collection[str], launchers: Collection[str]) -> F
         return LLAMA_FACTORY
     if "stage" in setting_names and "template" in setting_names:
         return LLAMA_FACTORY
-    is_axolotl = (
-        "sequence_len" in setting_names or "datasets" in setting_names or "adapter" in setting_names
-    )
+    is_axolotl = any(name in setting_names for name in ("sequence_len", "datasets", "adapter"))
     return AXOLOTL if "base_model" in setting_names and is_axolotl else TRAINER

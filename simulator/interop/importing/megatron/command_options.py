@@ -13,7 +13,7 @@ from rehearsal.simulator.interop.importing.shell.expansion import (
 from rehearsal.simulator.interop.importing.value_parsing import parse_int
 
 _POSITIONAL_SUFFIXES = (".yaml", ".yml", ".json", ".toml", "-m")
-"""Endings of positional words, which are no further values of the option before."""
+"""Suffixes that mark a word as positional, not as another value of the preceding option."""
 
 
 class CommandOptions:
@@ -96,12 +96,8 @@ class CommandOptions:
     def get_raw(self, *names: str) -> str:
         """Return the first value of these options, even if it is partly unknown."""
         self._read_as_value.update(names)
-        first_values = (
-            self._values_by_name[name][0]
-            for name in names
-            if self.has(name) and self._values_by_name[name]
-        )
-        return next(first_values, "")
+        value_lists = (self._values_by_name[name] for name in names if self.has(name))
+        return next((values[0] for values in value_lists if values), "")
 
     def get_list(self, name: str) -> list[str]:
         """Return all known values of an option."""
@@ -116,10 +112,8 @@ class CommandOptions:
         """
         unread_values: dict[str, Any] = {}
         for name in list(self.unread_names()):
-            first, *extra_values = self._values_by_name[name] or [""]
-            extra_values = [
-                word for word in extra_values if not is_unknown(word) and "=" not in word
-            ]
+            first, *rest = self._values_by_name[name] or [""]
+            extra_values = [word for word in rest if not is_unknown(word) and "=" not in word]
             is_list = extra_values and not extra_values[0].endswith(_POSITIONAL_SUFFIXES)
             value = [first, *extra_values] if is_list else first
             unread_values[name.replace("-", "_")] = value if self._values_by_name[name] else True
@@ -150,9 +144,7 @@ class CommandOptions:
     def get_max_int(self, name: str) -> int | None:
         """Return the largest of an option's non-negative integer values."""
         numbers = map(parse_int, self.get_list(name))
-        return max(
-            (number for number in numbers if number is not None and number >= 0), default=None
-        )
+        return max((n for n in numbers if n is not None and n >= 0), default=None)
 
     def describe(self, name: str) -> str:
         """Format an option as it appears in the command."""

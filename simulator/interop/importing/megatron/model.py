@@ -37,7 +37,14 @@ _VOCAB_SIZE_BY_MODEL = {
     r"(?<!gp)t5": 32128,
     r"gpt-?2": 50257,
 }
-"""Tokens of tokenizers, from the configurations of these models."""
+"""Vocabulary sizes by model name pattern, from the models' configs. The first match wins."""
+_MLA_DEFAULTS = {
+    "model.query_rank": 0,
+    "model.kv_rank": 512,
+    "model.plain_width": 128,
+    "model.rotary_width": 64,
+    "model.value_width": 128,
+}
 _DEFAULT_VOCAB_DIVISOR = 128
 _DEFAULT_SEQ_LEN = 2048
 _UNSUPPORTED_PROGRAMS = re.compile(r"vision|vit\b|vlm|llava|_vl\b|mamba|retro|ict\b|hybrid")
@@ -78,9 +85,7 @@ def _read_architecture(options: CommandOptions, builder: PlanBuilder) -> None:
     _read_heads(options, builder)
     if (num_experts or 1) > 1:
         _read_experts(options, builder, num_experts or 1, is_gated=is_gated)
-    dropout_rates = [
-        options.get_float(f"{location}-dropout") for location in ("hidden", "attention")
-    ]
+    dropout_rates = [options.get_float(name) for name in ("hidden-dropout", "attention-dropout")]
     # Megatron-LM applies dropout unless both options set it to 0.
     has_dropout = any(value is None or value > 0 for value in dropout_rates)
     if has_dropout != (family != "llama"):
@@ -144,9 +149,8 @@ def _read_dimensions(
         ffn_hidden_size = int(4 * hidden_size * 2 / 3) // 64 * 64
         if options.has("glu-activation"):
             ffn_hidden_size = 4 * hidden_size  # these forks keep the width, and add the gate
-        builder.set(
-            "model.feed_forward", ffn_hidden_size, "Megatron-LM's default for this hidden size"
-        )
+        note = "Megatron-LM's default for this hidden size"
+        builder.set("model.feed_forward", ffn_hidden_size, note)
     elif ffn_hidden_size and family == "llama" and not is_gated:
         note = (
             f"two thirds of {ffn_hidden_size}, which keeps the parameter count: this model"
@@ -175,17 +179,8 @@ def _read_heads(options: CommandOptions, builder: PlanBuilder) -> None:
     hidden_size = builder.get_int("model.hidden", 0)
     if options.has("multi-latent-attention", "kv-lora-rank"):
         builder.values.pop("model.kv_heads", None)
-        builder.set("model.query_rank", options.get_int(*MEGATRON_OPTIONS["model.query_rank"]) or 0)
-        builder.set("model.kv_rank", options.get_int(*MEGATRON_OPTIONS["model.kv_rank"]) or 512)
-        builder.set(
-            "model.plain_width", options.get_int(*MEGATRON_OPTIONS["model.plain_width"]) or 128
-        )
-        builder.set(
-            "model.rotary_width", options.get_int(*MEGATRON_OPTIONS["model.rotary_width"]) or 64
-        )
-        builder.set(
-            "model.value_width", options.get_int(*MEGATRON_OPTIONS["model.value_width"]) or 128
-        )
+        for key, default in _MLA_DEFAULTS.items():
+            builder.set(key, options.get_int(*MEGATRON_OPTIONS[key]) or default)
     elif head_dim and num_heads and head_dim * num_heads != hidden_size:
         builder.set("model.head_width", head_dim)
 
@@ -208,14 +203,10 @@ def _read_experts(
     ffn_hidden_size = expert_hidden_size or builder.get_int("model.feed_forward", 1)
     shared_hidden_size = options.get_int(*MEGATRON_OPTIONS["model.shared_experts"])
     if shared_hidden_size:
-        note = (
-            ""
-            if shared_hidden_size % ffn_hidden_size == 0
-            else f"total shared-expert FFN size {shared_hidden_size}"
-        )
-        builder.set(
-            "model.shared_experts", max(1, round(shared_hidden_size / ffn_hidden_size)), note
-        )
+        is_exact = shared_hidden_size % ffn_hidden_size == 0
+        note = "" if is_exact else f"total shared-expert FFN size {shared_hidden_size}"
+        num_shared_experts = max(1, round(shared_hidden_size / ffn_hidden_size))
+        builder.set("model.shared_experts", num_shared_experts, note)
     capacity_factor = options.get_float(*MEGATRON_OPTIONS["model.capacity_factor"])
     if capacity_factor and capacity_factor > 0:
         builder.set("model.capacity_factor", capacity_factor)
@@ -258,9 +249,8 @@ def _count_leading_dense_layers(pattern: str) -> int | None:
 
 def _guess_vocab_size(text: str) -> int | None:
     """Return the vocabulary size of the model that a text mentions, if any."""
-    return next(
-        (size for pattern, size in _VOCAB_SIZE_BY_MODEL.items() if re.search(pattern, text)), None
-    )
+    sizes = (size for pattern, size in _VOCAB_SIZE_BY_MODEL.items() if re.search(pattern, text))
+    return next(sizes, None)
 
 
 def _read_vocabulary(options: CommandOptions, builder: PlanBuilder, program: str) -> None:
@@ -274,23 +264,18 @@ def _read_vocabulary(options: CommandOptions, builder: PlanBuilder, program: str
     tokenizer_type = (options.get_text(*type_options) or "").lower()
     file_options = ("tokenizer-model", "tokenizer-name-or-path", "vocab-file")
     present_options = [name for name in file_options if options.has(name)]
-    tokenizer_text = " ".join(
-        [tokenizer_type, *(options.describe(name) for name in present_options)]
-    ).lower()
+    tokenizer_text = " ".join([tokenizer_type, *map(options.describe, present_options)]).lower()
     if vocab_size is None:
-        vocab_size = _VOCAB_SIZE_BY_TOKENIZER.get(tokenizer_type) or _guess_vocab_size(
-            tokenizer_text
-        )
+        vocab_size = _VOCAB_SIZE_BY_TOKENIZER.get(tokenizer_type)
+        vocab_size = vocab_size or _guess_vocab_size(tokenizer_text)
         note = "the usual size for this tokenizer, whose files are not read"
     if vocab_size is None and (vocab_size := _guess_vocab_size(builder.source.lower())):
         note = "the tokenizer's size is unknown; this fits the model in the file's name"
     if vocab_size is None:
-        vocab_size = (
-            _VOCAB_SIZE_BY_TOKENIZER["bertwordpiecelowercase"] if "bert" in program else 50257
-        )
+        default_tokenizer = "bertwordpiecelowercase" if "bert" in program else "gpt2bpetokenizer"
+        vocab_size = _VOCAB_SIZE_BY_TOKENIZER[default_tokenizer]
         note = "the tokenizer's size is unknown"
-    divisor = (options.get_int("make-vocab-size-divisible-by") or _DEFAULT_VOCAB_DIVISOR) * (
-        builder.get_int("parallelism.tensor")
-    )
+    divisor = options.get_int("make-vocab-size-divisible-by") or _DEFAULT_VOCAB_DIVISOR
+    divisor *= builder.get_int("parallelism.tensor")
     padded_vocab_size = ceil(vocab_size / max(1, divisor)) * divisor
     (builder.guess if note else builder.set)("model.vocabulary", padded_vocab_size, note)

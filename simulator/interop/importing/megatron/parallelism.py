@@ -70,11 +70,9 @@ def _read_pipeline(options: CommandOptions, builder: PlanBuilder) -> None:
     )
     if pp_size <= 1:
         return
-    if (
-        layers_per_virtual_stage
-        and (num_layers + sum(counts_ends)) % (pp_size * layers_per_virtual_stage) == 0
-    ):
-        num_virtual_stages = (num_layers + sum(counts_ends)) // (pp_size * layers_per_virtual_stage)
+    num_slots = num_layers + sum(counts_ends)  # the embedding and the loss may count as layers
+    if layers_per_virtual_stage and num_slots % (pp_size * layers_per_virtual_stage) == 0:
+        num_virtual_stages = num_slots // (pp_size * layers_per_virtual_stage)
     elif layers_per_virtual_stage and not num_virtual_stages:
         reason = "does not divide the layers, so the schedule is not interleaved"
         builder.warn(options.describe("num-layers-per-virtual-pipeline-stage"), reason)
@@ -117,9 +115,8 @@ def _read_end_stages(builder: PlanBuilder, first_rank_layers: int, last_rank_lay
             *middle_counts,
             *[last_rank_layers] * bool(last_rank_layers),
         ]
-        layers_per_stage = [
-            count // num_virtual_stages for count in layers_per_rank
-        ] * num_virtual_stages
+        layers_per_chunk = [count // num_virtual_stages for count in layers_per_rank]
+        layers_per_stage = layers_per_chunk * num_virtual_stages
         if sum(layers_per_stage) == builder.get_int("model.layers") and remaining_layers >= 0:
             builder.set("parallelism.stages", layers_per_stage)
             return
@@ -135,9 +132,7 @@ def _parse_pipeline_layout(layout: str) -> list[int]:
     """
     text = layout.replace(",", "").replace("\\", "")
     for pattern in (r"\(([^()]+)\)\*(\d{1,6})", r"(.)\*(\d{1,6})"):
-        expanded_length = sum(
-            len(part) * int(repeats) for part, repeats in re.findall(pattern, text)
-        )
+        expanded_length = sum(len(part) * int(count) for part, count in re.findall(pattern, text))
         if expanded_length > 2 * MAX_BLOCKS:
             return []
         text = re.sub(pattern, lambda match: match[1] * int(match[2]), text)

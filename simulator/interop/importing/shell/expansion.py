@@ -1,4 +1,4 @@
-"""Expand the variables in the words of a shell script, as far as they are known."""
+"""Expand the variables and arithmetic in a shell script's words, as far as they are known."""
 
 from __future__ import annotations
 
@@ -178,9 +178,8 @@ def expand_here_document(text: str, variables: ShellVariables) -> str:
 def _iter_segments(raw: str, variables: ShellVariables, depth: int) -> Iterator[_WordSegment]:
     """Yield the quoted, expanded and literal segments of a word."""
     if depth > _MAX_DEPTH:
-        raise ShellLimitError(
-            "shell variables are nested too deeply or refer to each other in a cycle"
-        )
+        problem = "shell variables are nested too deeply or refer to each other in a cycle"
+        raise ShellLimitError(problem)
     position = 0
     while position < len(raw):
         char, end = raw[position], segment_end(raw, position)

@@ -49,7 +49,10 @@ _BRACKETS = {"[", "[[", "]", "]]", "test"}
 
 
 def evaluate_test(raw_words: Sequence[str], variables: ShellVariables) -> bool:
-    """Return whether a test succeeds, given its unexpanded words."""
+    """Return whether a test succeeds, given its unexpanded words.
+
+    Unknown values count as empty and no file exists, so a script takes its default branches.
+    """
     if raw_words[0].startswith("(("):
         text = expand_text('"' + raw_words[0][2:-2] + '"', variables)
         value = evaluate_arithmetic(strip_unknown(text), lambda name: str(variables.get(name, "")))
@@ -66,9 +69,8 @@ def evaluate_test(raw_words: Sequence[str], variables: ShellVariables) -> bool:
     result = _evaluate_clause(clauses[0], variables)
     for operator, clause in zip(operators, clauses[1:], strict=True):
         clause_result = _evaluate_clause(clause, variables)
-        result = (
-            (result and clause_result) if operator in {"&&", "-a"} else (result or clause_result)
-        )
+        is_and = operator in {"&&", "-a"}
+        result = (result and clause_result) if is_and else (result or clause_result)
     return result
 
 
@@ -124,9 +126,8 @@ def interpret_script(
         ShellLimitError: If the script or one of its values exceeds the size limits.
     """
     trace = ScriptTrace([], [], dict(variables or {}), [])
-    _Interpreter(list(tokenize(text)), trace, read_script_text, {}, 0).parse_block(
-        set(), execute=True
-    )
+    interpreter = _Interpreter(list(tokenize(text)), trace, read_script_text, {}, 0)
+    interpreter.parse_block(set(), execute=True)
     return trace
 
 
@@ -151,13 +152,10 @@ class _Interpreter:
         succeeded, execute_next = True, execute
         while self.position < len(self.script):
             token = self.script[self.position]
-            if token.kind == "word" and token.text in terminators:
+            if token.kind in {"word", "operator"} and token.text in terminators:
                 self.position += 1
                 return token.text, succeeded
             if token.kind == "operator":
-                if token.text in terminators:
-                    self.position += 1
-                    return token.text, succeeded
                 self.position += 1
                 runs_after = {"&&": succeeded, "||": not succeeded}
                 execute_next = execute and runs_after.get(token.text, True)
@@ -223,10 +221,8 @@ class _Interpreter:
     def _parse_for(self, *, execute: bool) -> None:
         """Run a `for` loop once, with its first value."""
         header = self._words_until({"do"})
-        name, values = header[0] if header else "", header[2:]
-        items = (
-            [field for value in values for field in self._expand_fields(value)] if execute else []
-        )
+        name, values = header[0] if header else "", header[2:] if execute else []
+        items = [field for value in values for field in self._expand_fields(value)]
         if items:
             self.trace.variables[name] = items[0]
         first_command = len(self.trace.commands)
@@ -352,7 +348,7 @@ class _Interpreter:
         if raw_words[0] == "shift":
             count = self._expand_text(raw_words[1]) if len(raw_words) > 1 else "1"
             for _ in range(min(int(count), 9) if count.isdecimal() else 1):
-                self._shift()
+                self._set_arguments(list(self.trace.variables.get("@", []))[1:])
         elif raw_words[0] == "let":
             for word in map(self._expand_text, raw_words[1:]):
                 name, _, expression = word.partition("=")
@@ -363,10 +359,6 @@ class _Interpreter:
         else:
             return False
         return True
-
-    def _shift(self) -> None:
-        """Drop the first positional argument, as `shift` does."""
-        self._set_arguments(list(self.trace.variables.get("@", []))[1:])
 
     def _set_arguments(self, words: Sequence[str]) -> list[str]:
         """Replace the positional arguments and return the previous ones."""
