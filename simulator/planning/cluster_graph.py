@@ -155,6 +155,7 @@ def build_network(
     elif family == _RAIL_OPTIMIZED:
         parameters |= {"servers": cluster.nodes, "rails": cluster.devices_per_node}
         parameters |= {"fabric_bandwidth": _fabric_bandwidth(bandwidths), "fabric_latency": 0.0}
+        # The hosts of this graph are single GPUs, which share their node's NICs.
         host_bandwidth /= cluster.devices_per_node
     elif family in _FAMILIES_SIZED_BY_HOSTS:
         parameters["hosts"] = cluster.nodes
@@ -193,6 +194,7 @@ def _find_node_index(network: Network, endpoint: Endpoint) -> int:
             return endpoint
         hint = f"node indices are 0 to {network.num_nodes - 1}"
         raise GraphError(f"there is no node {format_value(endpoint)}; {hint}")
+    # Plans call a machine a node, and graphs call it a host.
     for label in (endpoint, endpoint.replace("node", "host")):
         if label in network.labels:
             return network.labels.index(label)

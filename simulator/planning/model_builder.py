@@ -80,6 +80,7 @@ def _build_base_model(section: ModelSection, source: ModelSource) -> Model:
     try:
         model = build_from_config(source.config, overrides, source.name)
     except ValueError as error:
+        # The plan set `name`, not `file`, so the error must point at that key.
         if source.repository and str(error).startswith("file: "):
             raise ValueError("name" + str(error).removeprefix("file")) from None
         raise

@@ -33,6 +33,7 @@ def requested_nodes_per_domain(cluster: ClusterSection) -> int:
         return 1
     sizes = range(nodes_per_rack, nodes_per_rack // 2, -1)
     divisors = (size for size in sizes if num_nodes % size == 0)
+    # Without such a divisor, the nodes are spread evenly over the fewest racks.
     return next(divisors, ceil(num_nodes / ceil(num_nodes / nodes_per_rack)))
 
 

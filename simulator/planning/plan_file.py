@@ -162,6 +162,7 @@ class PlanFile(DerivingSection):
             by_alias=True, exclude=set(reused_tables), exclude_unset=True, exclude_none=True
         )
         all_tables = {**dumped_tables, **reused_tables}
+        # Use the declared order, so that the result does not depend on which tables were reused.
         return {name: all_tables[name] for name in type(self).model_fields if name in all_tables}
 
     def _find_keys_by_name(self, name: str) -> list[str]:

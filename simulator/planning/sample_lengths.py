@@ -57,6 +57,7 @@ def computed_fill(plan: Plan) -> SequenceFill:
     mean, mean_square = _max_length_moments(plan, batch.micro if is_padded else 1)
     num_draws = 1 if is_padded else batch.micro
     num_draws *= 1 if parallelism.zero > 1 else plan.num_microbatches
+    # With one draw per rank, the slowest rank has the longest sample of all ranks.
     if num_draws == 1:
         mean, mean_square = _max_length_moments(plan, batch.micro * parallelism.data)
         return SequenceFill(mean, mean_square / mean)
@@ -80,6 +81,7 @@ def _lognormal_max_moments(mean: Ratio, variation: Ratio, num_samples: int) -> t
     sigma = sqrt(log(1 + variation**2))
     # The maximum's quantile p is a single sample's quantile p^(1 / samples).
     quantiles = (((i + 0.5) / _NUM_QUANTILES) ** (1 / num_samples) for i in range(_NUM_QUANTILES))
+    # For many samples a quantile rounds to 1, where the inverse CDF is undefined.
     z_scores = (NormalDist().inv_cdf(min(quantile, 1 - 1e-15)) for quantile in quantiles)
     lengths = [min(mean * exp(sigma * z - sigma**2 / 2), 1.0) for z in z_scores]
     return sum(lengths) / _NUM_QUANTILES, sum(length**2 for length in lengths) / _NUM_QUANTILES

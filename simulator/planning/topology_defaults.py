@@ -162,6 +162,7 @@ def count_hosts(family: str, parameters: Mapping[str, Any]) -> tuple[int, str] |
         case "torus" | "mesh":
             return _product_with_formula(parameters["shape"])
         case "hypercube":
+            # The cap avoids computing a huge power; the result still exceeds `MAX_HOSTS`.
             exponent = min(parameters["dimension"], 64)
             return 2**exponent, f"2^{parameters['dimension']} = {2**exponent}"
         case "fat-tree":

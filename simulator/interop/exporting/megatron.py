@@ -123,6 +123,7 @@ def _attention_options(shape: TransformerShape) -> Iterator[str]:
     if shape.latent or shape.traits.has_head_norms:
         yield format_option("qk-layernorm")
     if 0 < shape.window < shape.sequence_length:
+        # The window is (left, right) and does not count the token itself.
         yield format_option("window-size", f"{shape.window - 1},0")
     if shape.attention == "materialized":
         yield format_option("attention-backend", "unfused")
@@ -300,6 +301,7 @@ def _training_options(job: ExportJob) -> Iterator[str]:
     for key in ("batch.global", "batch.micro"):
         yield _key_option(key, job.get_value(key))
     yield _key_option("run.steps", job.train_steps)
+    # Plain SGD is exported as the momentum optimizer with a momentum of 0.
     names = {**MEGATRON_OPTIMIZERS, "sgd": MEGATRON_OPTIMIZERS["momentum"]}
     yield _key_option("training.optimizer", job.library_value("training.optimizer", names))
     if training.optimizer == "sgd":

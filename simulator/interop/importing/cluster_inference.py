@@ -93,9 +93,11 @@ def guess_device(builder: PlanBuilder) -> None:
     names = [
         name
         for name, node in _TYPICAL_NODES.items()
+        # The lookarounds keep "b200" from matching in "gb200", and "a100" in "a1000".
         if re.search(rf"(?<![a-z0-9]){name}(?![0-9])", text)
         and (not required_dtype or required_dtype in catalogue.get_device(node.device).peak)
     ]
+    # Files that mention several GPUs are ambiguous, so they get the default too.
     name, remark = "b200" if required_dtype == "fp4" else "h100", "the job names no single GPU"
     if len(names) == 1:
         name, remark = names[0], f"the job mentions {names[0].upper()}"
@@ -150,6 +152,7 @@ def _candidate_sizes(builder: PlanBuilder, stated_size: ClusterSize) -> Iterator
     min_nodes = ceil(min_gpus / (gpus_per_node or DEFAULT_GPUS_PER_NODE))
     for count in range(min_nodes, min(min_nodes + 64, _MAX_NODES)):
         yield count, gpus_per_node or DEFAULT_GPUS_PER_NODE
+    # The last resort is smaller nodes, for a batch that no number of full nodes divides.
     for count in (4, 2, 1):
         yield ceil(min_gpus / count), count
 
@@ -163,6 +166,7 @@ def _min_dp_size(builder: PlanBuilder) -> int:
     """Return the smallest DP size that can hold an expert-parallel group."""
     ep_size = builder.get_int("parallelism.expert")
     ranks_per_replica = builder.get_int("parallelism.context")
+    # Unsharded experts use the TP ranks as further expert-parallel ranks.
     if builder.values.get("parallelism.expert_tensor") == 1:
         ranks_per_replica *= builder.get_int("parallelism.tensor")
     return ceil(ep_size / ranks_per_replica)

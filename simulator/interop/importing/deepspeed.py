@@ -215,6 +215,7 @@ def _read_zero(content: Mapping[str, Any], builder: PlanBuilder) -> set[str]:
         used_keys.add(DEEPSPEED_OPTIONS["synchronization.overlap"])
     bucket_numel = _positive_int_or_zero(_get_setting(content, "synchronization.bucket"))
     if stage in {1, 2} and bucket_numel:
+        # DeepSpeed sizes buckets in elements, and plans in bytes.
         dtype_bytes = 4 if builder.values.get("training.gradient_precision") == "fp32" else 2
         bucket = format_quantity(float(dtype_bytes * bucket_numel), "B", 3)
         builder.set("synchronization.bucket", bucket)
@@ -319,6 +320,7 @@ def _read_batch(
     dp_size = 0
     if global_batch_size and micro_batch_size and global_batch_size % micro_batch_size == 0:
         total_microbatches = global_batch_size // micro_batch_size
+        # A missing key means one step; a present one without a number ("auto") means unknown.
         steps_per_rank = accumulation_steps or int(_ACCUMULATION_KEY not in content)
         if steps_per_rank and total_microbatches % steps_per_rank == 0:
             dp_size = total_microbatches // steps_per_rank
@@ -351,6 +353,7 @@ def _read_batch(
     note = "micro-batch size x accumulation steps x replicas"
     if global_batch_size or (_ACCUMULATION_KEY in content and not accumulation_steps):
         builder.guess("batch.global", derived_global_batch, note)
+    # The same value without a warning, when the config determines it.
     builder.set_default("batch.global", derived_global_batch, note)
     infer_cluster(builder, stated_size, [ClusterSize(num_nodes, gpus_per_node)])
     names = (*_BATCH_KEYS, _ACCUMULATION_KEY)

@@ -167,6 +167,7 @@ def _dispatch_reader(
 
 def _add_inline_config(launch: LaunchCommand, files: JobFiles) -> None:
     """Read the DeepSpeed config that a script writes with a here document."""
+    # `files.add` keeps the first config, so the last one written is tried first.
     for text in launch.here_documents[::-1] if launch.options.has("deepspeed") else ():
         if text.lstrip().startswith("{"):
             with suppress(PlanError):  # a missing config gets its own warning
@@ -246,12 +247,14 @@ def import_plan(
     builder = PlanBuilder(paths[0].name)
     for override in parsed_overrides:
         builder.set(override.key, override.value)
+    # From here on, no reader can replace a value that the user set.
     builder.user_keys = frozenset(builder.values)
     try:
         _read_job(_collect_files(paths, arguments), arguments, builder)
     except RecursionError:
         issue = PlanIssue("file", "is nested too deeply", "", 1, 1)
         raise PlanError([issue], os.fspath(path)) from None
+    # `builder.set` ignores None, so removals can only be applied after reading.
     removed_keys = [override.key for override in parsed_overrides if override.value is None]
     builder = builder.copy_without(*removed_keys)
     issues = tuple(builder.issues) or _drop_invalid_keys(builder)
@@ -274,6 +277,7 @@ def _collect_files(paths: Sequence[Path], arguments: Sequence[str]) -> JobFiles:
 
 def _drop_invalid_keys(builder: PlanBuilder) -> tuple[PlanIssue, ...]:
     """Drop optional keys that make the plan invalid; return the remaining issues."""
+    # Drop one key at a time, because removing it may resolve other issues too.
     for _ in range(_MAX_DROPPED_KEYS):
         issues = _validate(builder.to_mapping())
         key = next((key for issue in issues for key in _droppable_keys(issue, builder)), None)

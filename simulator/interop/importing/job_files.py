@@ -103,6 +103,7 @@ class JobFiles:
 
     def find(self, name: str) -> Path | None:
         """Find a file or folder that a config names, starting from the user's files."""
+        # A name such as `$ROOT/config.json` is searched for without its unknown prefix.
         relative = strip_unknown(name).lstrip("/") if name[:1] != "/" else name
         base_name = Path(relative).name
         candidates = [file.path for file in self._user_files if file.path.name == base_name]
@@ -205,6 +206,7 @@ def load_input_file(path: Path, kind: FileKind | None = None) -> InputFile:
     Raises:
         PlanError: If the file cannot be read or has no supported format.
     """
+    # Logs are detected first, because they may exceed the size limit of `read_text`.
     if log_text := read_log_head(path):
         return InputFile("log", path, log_text, {})
     try:
@@ -254,6 +256,7 @@ def is_torchtune(content: Mapping[str, Any]) -> bool:
 
 
 def _detect_kind(content: Mapping[str, Any], path: Path, *, is_json: bool) -> FileKind:
+    # The order of these checks matters, because the formats share keys.
     if is_torchtune(content):
         return "fine-tuning"
     for kind, keys in _IDENTIFYING_KEYS.items():
@@ -281,6 +284,7 @@ def _parse_toml_tables(text: str, path: Path) -> Mapping[str, Any] | None:
         if path.suffix == ".toml":
             raise file_error(path, f"is not valid TOML: {error}") from None
         return None
+    # A script of plain assignments is valid TOML too, but has no tables.
     return tables if any(isinstance(v, dict) for v in tables.values()) else None
 
 

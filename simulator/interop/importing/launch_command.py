@@ -91,6 +91,7 @@ def _parse_slurm_options(options: str, num_nodes: int) -> SlurmAllocation:
         option_pattern = rf"--{name}(?:=|\s+)" + (rf"|-{short_name}\s*" if short_name else "")
         pattern = rf"(?<!\S)(?:{option_pattern})[\"']?(?:[\w.-]+:)*(\d{{1,6}})(?![\w.])"
         matches = re.findall(pattern, options)
+        # The last occurrence of an option wins, as in Slurm.
         return int(matches[-1]) if matches else 0
 
     num_tasks, tasks_per_node = int_option("ntasks", "n"), int_option("n?tasks-per-node")
@@ -200,6 +201,7 @@ def infer_launch_size(
         gpus_by_host = [_count_device_ids(host.partition(":")[2]) for host in hosts.split("@")]
         num_nodes, gpus_per_node = num_nodes or len(gpus_by_host), gpus_per_node or gpus_by_host[0]
     launcher_words = takewhile(lambda word: not word.endswith(".py"), launch.words)
+    # An unknown word before the program, such as `$DISTRIBUTED_ARGS`, may hold the GPU count.
     is_launcher_known = not any(map(is_unknown, launcher_words))
     if "torchrun" in launchers and is_launcher_known and not options.mentions(*_NPROC_OPTIONS):
         gpus_per_node = 1  # its default
@@ -215,6 +217,7 @@ def infer_launch_size(
     num_visible_gpus = _count_device_ids(
         options.get_text("gpu-ids") or launch.environment.get("CUDA_VISIBLE_DEVICES", "")
     )
+    # Without a launcher, each Slurm task is one rank.
     slurm_starts_ranks = not launchers and slurm.tasks_per_node > 1
     available_gpus = (
         slurm.tasks_per_node if slurm_starts_ranks else num_visible_gpus or slurm.gpus_per_node
@@ -251,6 +254,7 @@ def _int_after(words: Sequence[str], *names: str) -> int:
 
 def _find_launchers(words: Sequence[str]) -> set[str]:
     pairs = pairwise(["", *words])
+    # The value of `--launcher` is an argument, not a launcher that the script runs.
     names = (word.rpartition("/")[2] for previous, word in pairs if previous != "--launcher")
     return {name for name in names if _LAUNCHERS.fullmatch(name)}
 

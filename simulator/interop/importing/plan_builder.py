@@ -156,6 +156,7 @@ class PlanBuilder:
 
 
 def _group_by_reason(ignored: Iterable[tuple[str, str]]) -> dict[str, list[str]]:
+    # The inner dictionaries are ordered sets.
     groups: dict[str, dict[str, None]] = {}
     for line, reason in ignored:
         groups.setdefault(reason, {})[" ".join(line.split())] = None

@@ -67,6 +67,7 @@ class TrackedSettings:
         name = next((name for name in names if name in self.values), None)
         if name is not None:
             value = self.values[name]
+            # An alias with another value stays unused, so that the conflict is reported.
             self._used.update(alias for alias in names if self.values.get(alias) == value)
         return name
 

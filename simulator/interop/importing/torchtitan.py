@@ -144,6 +144,7 @@ class _TitanSettings:
         """Return the value of a dotted key as the type of `default`, or `default`."""
         self.used.add(key)
         value = self.values.get(key, default)
+        # Command-line values are strings. `bool` is a subclass of `int`, so it is handled here.
         if isinstance(default, int):
             value = parse_bool(value) if isinstance(default, bool) else parse_int(value)
         elif isinstance(default, list) and isinstance(value, str):
@@ -295,6 +296,7 @@ def _read_batch(settings: _TitanSettings, builder: PlanBuilder, stated_size: Clu
         1, settings.get_by_name("batch_size", 0) or settings.get_by_name("local_batch_size", 8)
     )
     dp_replicate = max(1, settings.get_for_plan_key("parallelism.data", 1))
+    # -1 means that FSDP takes all remaining GPUs.
     dp_shard = settings.get_for_plan_key("parallelism.shard", -1)
     dp_shard = settings.get_by_name("data_parallel_degree", dp_shard)
     gpus_per_replica = 1

@@ -135,6 +135,7 @@ class LibraryRecord(NamedTuple):
 
 
 def _build_records(support: LibrarySupport, *names: Library) -> dict[Library, LibraryRecord]:
+    # A function binds `name`; a lambda in the comprehension would see only the last one.
     def build_record(name: Library) -> LibraryRecord:
         return LibraryRecord(lambda _: DEFAULTS[name], support)
 

@@ -178,6 +178,7 @@ def load_background_plan(traffic: BackgroundSection) -> Plan:
     assert traffic.plan is not None
     _, mapping = load_toml(traffic.plan)
     cluster = mapping.get("cluster")
+    # Check before loading, or two plans that name each other would recurse forever.
     if isinstance(cluster, Mapping) and cluster.get("background"):
         problem = "a background job cannot have background traffic of its own"
         raise PlanError([PlanIssue(_TABLE, problem, "remove it from one of the two plans")])

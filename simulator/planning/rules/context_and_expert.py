@@ -59,6 +59,7 @@ def check_context_parallelism(
         yield from _check_ulysses(parallelism, model)
     seq_len = model.tokens_per_sample
     is_balanced = parallelism.context_balanced and methods != {"ulysses"}
+    # Load balancing gives each rank one early and one late chunk of a causal sequence.
     chunks_per_rank = 2 if is_balanced and model.attention == "causal" else 1
     chunks_text = f"2 x {cp_size} chunks" if chunks_per_rank == 2 else f"{cp_size} chunks"
     if parallelism.sequence:

@@ -56,6 +56,7 @@ def check_network(cluster: ClusterSection) -> Iterator[PlanIssue]:
             problem = 'dimension-order routing requires a torus or mesh, not a "switch"'
             yield PlanIssue(f"{_TABLE}.routing", problem, "remove it")
         return
+    # Each step needs the previous one to pass, and an oversized graph is never built.
     if foreign_issues:
         return
     missing_issues = list(_check_missing_parameters(cluster, network))

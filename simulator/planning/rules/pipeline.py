@@ -173,6 +173,7 @@ def check_stages(
         return
     if (parallelism.balance == "time" or model.is_captured) and num_blocks >= num_stages:
         return
+    # MTP layers stay on the last stage, outside the even split.
     num_blocks -= num_mtp_layers(model)
     if num_blocks % num_stages == 0:
         return
@@ -216,6 +217,7 @@ def _check_explicit_stages(
         problem = f"sums to {sum(blocks_per_stage)} layers, but {model.name} has {model.num_blocks}"
         yield PlanIssue(key, problem, related_keys=("model.layers", "model.name"))
     roles = {layer.role for layer in model.layers}
+    # The first and last stages need no block if they hold the embedding or the head.
     may_be_empty = {0} if "embedding" in roles else set()
     may_be_empty |= {num_stages - 1} if "head" in roles else set()
     empty_stages = [

@@ -121,6 +121,7 @@ def check_worker_groups(
     ranks_per_worker = num_replicas // num_workers
     related_keys = (_SCHEME_KEY, _WORKERS_KEY)
     for name, size in (("expert", parallelism.ep_replicas), ("shard", parallelism.shard or 1)):
+        # A size that does not divide all replicas is reported by `check_group_sizes`.
         if ranks_per_worker % size and not num_replicas % size:
             problem = (
                 f"a group of {size} ranks must fit inside a worker, and each of the"
@@ -249,6 +250,7 @@ def _check_scheme_limits(
         yield PlanIssue("synchronization.quorum", problem, hint, related_keys=related_keys)
     period_keys = ("synchronization.period",)
     for name in ("prefetch", "overlap_steps"):
+        # `overlap_steps` must be less than the period, while `prefetch` may equal it.
         steps, limit = getattr(settings, name), settings.period - (name == "overlap_steps")
         if steps > limit:
             problem = (

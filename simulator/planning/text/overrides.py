@@ -40,6 +40,7 @@ def parse_value(text: str) -> Any:
         parsed = tomllib.loads(f"value = {text}")
     except (ValueError, RecursionError):
         return text
+    # Text with a line break could define further keys; it is then taken as a string.
     return parsed["value"] if parsed.keys() == {"value"} else text
 
 

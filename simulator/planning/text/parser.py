@@ -195,6 +195,7 @@ def parse_sections(
             issues += _parse_section(name, value, sections)
         else:
             issues.append(unknown_key_issue("", str(name)))
+    # A misspelled table is reported as unknown, and must not be reported as missing too.
     intended_tables = {_intended_table(str(name)) for name in content}
     if not intended_tables & set(kind.forbidden_tables):
         issues += [
@@ -224,6 +225,7 @@ def _parse_section(name: str, value: Any, sections: dict[str, Any]) -> list[Plan
     section_class = SECTIONS[name]
     try:
         sections[name] = section_class.model_validate(values)
+    # Spellings are normalized only after a failure, which keeps valid plans fast.
     except ValidationError as error:
         try:
             sections[name] = section_class.model_validate(normalize_values(name, values, error))

@@ -20,6 +20,7 @@ _MESSAGE_WITH_POSITION = re.compile(
     r"^(.*) \(at (?:line (\d+), column (\d+)|end of document)\)$", re.DOTALL
 )
 _KEY_VALUE = re.compile(r"\s*+([^=#\[\]]++)=(.*)")
+# Python refuses to convert strings of more than 4300 digits to integers.
 _HUGE_NUMBER = re.compile(r"\d{4301}")
 
 

@@ -79,6 +79,7 @@ def merge_settings(files: JobFiles, launch: LaunchCommand | None) -> TrackedSett
     if accelerate_config := files.get("accelerate"):
         accelerate_values = _flatten_config(accelerate_config.content)
         values = {key: value for key, value in accelerate_values.items() if value != "auto"}
+        # Leftover FSDP keys have no effect under another backend, and must not select FSDP.
         if str(values.get("distributed_type")).upper() != "FSDP":
             values = {key: value for key, value in values.items() if not key.startswith("fsdp_")}
     config = files.get("fine-tuning")
@@ -121,6 +122,7 @@ def read_finetuning(files: JobFiles, launch: LaunchCommand | None, builder: Plan
     _read_optimizer(settings, builder)
     _read_checkpointing(settings, tool, builder)
     read_parallel_sizes(settings, builder)
+    # The backend depends on the precision and LoRA, and the default GPU count on the backend.
     is_hybrid = read_backend(settings, tool, files, builder)
     _infer_cluster(settings, stated_size, tool, builder)
     if is_hybrid and builder.get_int("cluster.nodes") > 1:
@@ -130,6 +132,7 @@ def read_finetuning(files: JobFiles, launch: LaunchCommand | None, builder: Plan
         _guess_global_batch(launch, builder)
     builder.set("run.steps", settings.get_int("max_steps", "max_train_steps"))
     settings.report_unused(builder, report_unused_setting)
+    # This comes last, because the readers above collect the unreadable options.
     for line in launch.options.unreadable + list(launch.options.unknown_words()) if launch else ():
         builder.warn(line, REASON_UNKNOWN_VALUE)
 
@@ -178,6 +181,7 @@ def _read_precision(
 ) -> None:
     is_auto = str(settings.values.get("bf16")).lower() in {"auto", "full"}
     has_bf16 = bool(settings.get_raw("bf16")) if is_auto else settings.get_bool("bf16")
+    # Read these even if bf16 decides, so that they are not reported as unused.
     has_fp16, has_tf32 = settings.get_bool("fp16"), settings.get_bool("tf32")
     launcher_dtype = _DTYPES.get(settings.get_text("mixed_precision"))
     dtype = _DTYPES.get(settings.get_text("torch_dtype", "dtype"))

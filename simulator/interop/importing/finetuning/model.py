@@ -150,6 +150,7 @@ def _read_lora(settings: TrackedSettings, tool: FinetuningTool, builder: PlanBui
         has_lora = tool.has_lora or (tool is TRAINER and bool(rank or quantization))
         if has_lora and not tool.has_lora:
             builder.warn("LoRA is not switched on", "assumed from the other options")
+    # The user may have switched LoRA on with `--set`.
     if not has_lora and "model.adapter_rank" not in builder.values:
         if rank and not method and lora_flag is None:
             builder.warn(f"LoRA rank {rank}", "ignored, because LoRA is not switched on")
@@ -217,6 +218,7 @@ def _read_quantization(
 
 def _guess_quantization(settings: TrackedSettings, builder: PlanBuilder) -> None:
     """Guess the quantization of a checkpoint without a `config.json` from its name."""
+    # A model that was found has a config, which states its quantization.
     if not builder.is_guess("model.name") or "model.quantization" in builder.values:
         return
     name = Path(str(settings.get_raw(*MODEL_NAME_OPTIONS))).name

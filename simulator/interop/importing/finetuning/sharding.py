@@ -76,6 +76,7 @@ def read_backend(
         or (tool is AXOLOTL and any(name.startswith("fsdp_") for name in settings.values))
         or files.get("fsdp") is not None
     )
+    # `fsdp_reshard_after_forward` may hold a strategy's name instead of a boolean.
     names = (_FSDP_STRATEGIES.get(word, word) for word in (*strategy_names, *fsdp_options, reshard))
     strategy = next((name for name in names if name in _FSDP_STRATEGIES.values()), "full_shard")
     if not is_fsdp or strategy == "no_shard":
@@ -139,6 +140,7 @@ def _read_deepspeed(
     """Fill in ZeRO and offload; return whether the job uses DeepSpeed."""
     config = find_deepspeed_config(settings, files)
     values = (settings.get_raw(name) for name in _DEEPSPEED_OPTIONS)
+    # A bare `--deepspeed` flag is a boolean, not the name of a config.
     name = next((value for value in values if parse_bool(value) is None and value), None)
     stage = settings.get_raw("zero_stage", "deepspeed_stage")
     is_used = is_selected or settings.get_bool("use_deepspeed") or stage is not None

@@ -126,6 +126,7 @@ def detect_tool(setting_names: Collection[str], launchers: Collection[str]) -> F
     """Identify the tool from the names of a job's settings and launchers."""
     if "model._component_" in setting_names:
         return TORCHTUNE
+    # The tools share many names, so the most specific ones are tested first.
     if "swift" in launchers or "train_type" in setting_names or "tuner_type" in setting_names:
         return SWIFT
     if "llamafactory-cli" in launchers or "finetuning_type" in setting_names:

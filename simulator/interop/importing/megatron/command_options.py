@@ -125,6 +125,7 @@ class CommandOptions:
         """Yield unknown words that could expand to more options, such as `$EXTRA`."""
         words = list(self._positional_words)
         for name, values in self._values_by_name.items():
+            # A flag takes no value, so even the first word after it could be an option.
             is_flag = name in self._used - self._read_as_value
             words += values[0 if is_flag else 1 :]
         return (
@@ -136,6 +137,7 @@ class CommandOptions:
         return any(
             None not in (pair := (parse_int(values[0]), parse_int(other_values[0])))
             and pair[0] != pair[1]
+            # These differ between the per-node commands of one job.
             and not name.endswith(("rank", "port"))
             for name, values in self._values_by_name.items()
             if values and (other_values := other._values_by_name.get(name))

@@ -55,6 +55,7 @@ def read_batch(options: CommandOptions, builder: PlanBuilder) -> None:
 def read_training(options: CommandOptions, builder: PlanBuilder) -> None:
     """Fill in the `[training]` and `[synchronization]` tables."""
     is_legacy = options.has(*_LEGACY_OPTIONS) and not options.has("use-mcore-models")
+    # The library's defaults are those of Megatron-Core, which older forks do not have.
     if not is_legacy:
         builder.set("training.library", "megatron-lm")
     _read_precision(options, builder)
@@ -109,6 +110,7 @@ def _read_precision(options: CommandOptions, builder: PlanBuilder) -> None:
     if precision == "fp32" and not options.has_defaults:
         builder.guess("training.precision", precision, "neither --bf16 nor --fp16 is set")
     builder.set_default("training.precision", precision, "")
+    # The dtype follows the 16-bit precision, also when the GEMMs run in FP8 or FP4.
     builder.set("training.gradient_precision", gradient_dtype)
 
 

@@ -52,6 +52,7 @@ def parse_log(text: str) -> tuple[CommandOptions, int]:
     """Return a log's arguments as options, and its world size (0 if missing)."""
     values: dict[str, str] = {}
     for name, value in _ARGUMENT.findall(text.partition("end of arguments")[0]):
+        # Several ranks may print the arguments; the first value is kept.
         values.setdefault(name, value.strip())
     if padded := _PADDED_VOCAB.search(text):
         values["padded_vocab_size"] = padded[1]
@@ -66,6 +67,7 @@ def parse_log(text: str) -> tuple[CommandOptions, int]:
             continue
         elif value == "True":
             words.append(option)
+        # The MoE layer pattern is parsed as a whole, so it must stay one word.
         elif value.startswith("[") and name != "moe_layer_freq":
             words += [option, *re.findall(r"\w+", value)]
         else:

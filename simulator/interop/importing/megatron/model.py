@@ -68,6 +68,7 @@ def _read_architecture(options: CommandOptions, builder: PlanBuilder) -> None:
     num_experts = num_experts or options.get_int("moe-num-experts")
     is_bert = "bert" in program or options.get_raw("tokenizer-type").startswith("Bert")
     family = "bert" if is_bert and "t5" not in program else "gpt"
+    # Of the families, only llama has gated MLPs and experts.
     if is_gated or (num_experts or 1) > 1:
         family = "llama"
     builder.set("model.family", family)
@@ -178,6 +179,7 @@ def _read_heads(options: CommandOptions, builder: PlanBuilder) -> None:
     head_dim = options.get_int(*MEGATRON_OPTIONS["model.head_width"])
     hidden_size = builder.get_int("model.hidden", 0)
     if options.has("multi-latent-attention", "kv-lora-rank"):
+        # MLA has no grouped KV heads, even if the script sets them.
         builder.values.pop("model.kv_heads", None)
         for key, default in _MLA_DEFAULTS.items():
             builder.set(key, options.get_int(*MEGATRON_OPTIONS[key]) or default)
@@ -276,6 +278,7 @@ def _read_vocabulary(options: CommandOptions, builder: PlanBuilder, program: str
         vocab_size = _VOCAB_SIZE_BY_TOKENIZER[default_tokenizer]
         note = "the tokenizer's size is unknown"
     divisor = options.get_int("make-vocab-size-divisible-by") or _DEFAULT_VOCAB_DIVISOR
+    # Each TP rank's shard of the vocabulary is padded, so the size depends on TP.
     divisor *= builder.get_int("parallelism.tensor")
     padded_vocab_size = ceil(vocab_size / max(1, divisor)) * divisor
     (builder.guess if note else builder.set)("model.vocabulary", padded_vocab_size, note)

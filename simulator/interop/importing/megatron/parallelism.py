@@ -68,6 +68,7 @@ def _read_pipeline(options: CommandOptions, builder: PlanBuilder) -> None:
         options.has(f"account-for-{component}-in-pipeline-split")
         for component in ("embedding", "loss")
     )
+    # Return only now: reading the options above keeps them from being reported as unused.
     if pp_size <= 1:
         return
     num_slots = num_layers + sum(counts_ends)  # the embedding and the loss may count as layers
@@ -116,6 +117,7 @@ def _read_end_stages(builder: PlanBuilder, first_rank_layers: int, last_rank_lay
             *[last_rank_layers] * bool(last_rank_layers),
         ]
         layers_per_chunk = [count // num_virtual_stages for count in layers_per_rank]
+        # Virtual stages are assigned to the ranks round-robin, so the pattern repeats.
         layers_per_stage = layers_per_chunk * num_virtual_stages
         if sum(layers_per_stage) == builder.get_int("model.layers") and remaining_layers >= 0:
             builder.set("parallelism.stages", layers_per_stage)
@@ -133,6 +135,7 @@ def _parse_pipeline_layout(layout: str) -> list[int]:
     text = layout.replace(",", "").replace("\\", "")
     for pattern in (r"\(([^()]+)\)\*(\d{1,6})", r"(.)\*(\d{1,6})"):
         expanded_length = sum(len(part) * int(count) for part, count in re.findall(pattern, text))
+        # Check before expanding, because nested repeat counts multiply.
         if expanded_length > 2 * MAX_BLOCKS:
             return []
         text = re.sub(pattern, lambda match: match[1] * int(match[2]), text)

@@ -257,9 +257,11 @@ def _expand_substitution(source: str, variables: ShellVariables, depth: int) -> 
 
 def _command_output(command: str, variables: ShellVariables, depth: int, source: str) -> str:
     """Return a command's output if it can be determined without running it."""
+    # Files are searched for relative to the script, so "." stands for any of its folders.
     if _DIRECTORY_COMMAND.fullmatch(command):
         return "."
     words = [token.text for token in tokenize(command)]
+    # The two forms are `echo WORD` and `echo EXPRESSION | bc`.
     if words[:1] == ["echo"] and words[2:] in ([], ["|", "bc"]) and words[1:]:
         text = expand_text(words[1], variables, depth + 1)
         if not words[2:]:

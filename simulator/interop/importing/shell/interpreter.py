@@ -288,6 +288,7 @@ class _Interpreter:
         raw_words: list[str] = []
         while self.position < len(self.script):
             token = self.script[self.position]
+            # Inside `[[ ]]`, `&&`, `<` and parentheses belong to the condition.
             is_test = raw_words[:1] == ["[["] and raw_words[-1] != "]]"
             if token.kind == "operator" and token.text in _COMMAND_TERMINATORS and not is_test:
                 break
@@ -330,6 +331,7 @@ class _Interpreter:
             return True
         words = [field for word in raw_words for field in self._expand_fields(word)]
         self._record_command(words)
+        # No command is run, so every one except `false` is assumed to succeed.
         return (words[:1] == ["false"]) == is_negated
 
     def _record_command(self, words: list[str]) -> None:
@@ -372,6 +374,7 @@ class _Interpreter:
     def _follow_call(self, words: list[str]) -> None:
         """Interpret the function, file or string that a command runs as shell code."""
         program = words[0].rpartition("/")[2]
+        # This ends recursive functions and scripts that source each other.
         if self.depth >= _MAX_DEPTH:
             return
         if program in self.functions:
