@@ -120,3 +120,9 @@ def test_shift_loop_consumes_positional_arguments():
     variables = positional_variables(["7B", "a", "--nodes", "4", "b"])
     (command,) = interpret_script(text, variables).commands
     assert command == ["echo", "7B", "4", "a", "b", "0"]
+
+
+@pytest.mark.parametrize("expression", ["1 in 2", "1 is 1"])
+def test_python_only_comparisons_are_unknown_values(expression):
+    (command,) = interpret_script(f"echo $(({expression}))").commands
+    assert display_text(command[1]) == f"$(({expression}))"

@@ -83,7 +83,9 @@ def _evaluate_node(node: ast.AST, lookup: Callable[[str], str], depth: int) -> i
             result = -evaluate(operand)
         case ast.BinOp(left=left, op=op, right=right) if type(op) in _BINARY_OPERATORS:
             result = _BINARY_OPERATORS[type(op)](evaluate(left), evaluate(right))
-        case ast.Compare(left=left, ops=[op], comparators=[right]):
+        case ast.Compare(left=left, ops=[op], comparators=[right]) if (
+            type(op) in _COMPARISON_OPERATORS
+        ):
             result = int(_COMPARISON_OPERATORS[type(op)](evaluate(left), evaluate(right)))
         case ast.BoolOp(op=op, values=values):
             combine = all if isinstance(op, ast.And) else any
