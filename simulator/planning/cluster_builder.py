@@ -99,7 +99,6 @@ def _build_nic_link(network: NetworkSection, device: Device, cluster: ClusterSec
     num_hosts = _num_hosts_per_node(device, cluster.devices_per_node)
     link = replace(link, copy_rate=num_hosts * link.copy_rate)
     if network.bandwidth is not None:
-        # Keep the catalogue's value as the rated bandwidth before it is overridden.
         link = replace(link, bandwidth=network.bandwidth, rated_bandwidth=link.bandwidth)
     if network.latency is not None:
         latency_offset = network.latency - link.latency

@@ -322,12 +322,7 @@ def _read_batch(settings: _TitanSettings, builder: PlanBuilder, stated_size: Clu
         builder.set("parallelism.zero", 0)
     elif dp_replicate > 1:
         builder.set("parallelism.shard", shard_size)
-    micro_batch_size = local_batch_size
-    if builder.get_int("parallelism.pipeline") > 1:
-        micro_batch_size = max(1, settings.get_for_plan_key("batch.micro", 1))
-        if num_microbatches := settings.get_by_name("pipeline_parallel_microbatches", 0):
-            micro_batch_size = max(1, local_batch_size // num_microbatches)
-    builder.set("batch.micro", micro_batch_size)
+    builder.set("batch.micro", _read_micro_batch_size(settings, builder, local_batch_size))
     stated_global_batch = settings.get_for_plan_key("batch.global", -1)
     accumulation_steps = max(1, settings.get_by_name("gradient_accumulation_steps", 1))  # in forks
     if stated_global_batch > 0:
@@ -338,6 +333,15 @@ def _read_batch(settings: _TitanSettings, builder: PlanBuilder, stated_size: Clu
         builder.set("batch.global", local_batch_size * accumulation_steps * dp_size, note)
     builder.is_batch_local = stated_global_batch <= 0
     infer_cluster(builder, stated_size, [ClusterSize.from_gpu_count(num_gpus, gpus_per_node)])
+
+
+def _read_micro_batch_size(settings: _TitanSettings, builder: PlanBuilder, local_size: int) -> int:
+    """Return the micro-batch size; only a pipeline splits the local batch."""
+    if builder.get_int("parallelism.pipeline") <= 1:
+        return local_size
+    stated_size = settings.get_for_plan_key("batch.micro", 1)
+    num_microbatches = settings.get_by_name("pipeline_parallel_microbatches", 0)
+    return max(1, local_size // num_microbatches if num_microbatches else stated_size)
 
 
 def _ignored_reason(key: str) -> str:
