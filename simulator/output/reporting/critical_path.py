@@ -229,13 +229,15 @@ def _get_formula(job: Job, item: LeafItem) -> _CitedFormula:
         return _MEASURED_FORMULA
     if item.sends:
         return _parse_formula(exchange_time)
-    if item.pattern in ("send", "neighbour-exchange"):
-        return _parse_formula(transfer_time)
-    choice = job.cost_model.collective_estimate(item)
+    match item.pattern:  # `match` narrows the type of `pattern`; `in` does not
+        case "send" | "neighbour-exchange":
+            return _parse_formula(transfer_time)
+        case pattern:
+            choice = job.cost_model.collective_estimate(item)
     if choice.is_tuner_estimate:
         formula, source = _parse_formula(corrected_tuner_time)
     else:
-        algorithm = COLLECTIVE_ALGORITHMS[item.pattern, choice.algorithm]
+        algorithm = COLLECTIVE_ALGORITHMS[pattern, choice.algorithm]
         group = job.cost_model.comm_group(item)
         options = job.cost_model.allowed_algorithms(item).options
         formula, source = _parse_formula(get_cost_formula(algorithm, group, options))
