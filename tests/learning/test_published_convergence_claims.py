@@ -14,7 +14,7 @@ def test_asynchronous_sgd_needs_a_staleness_aware_learning_rate(train):
     changes = {"cluster__nodes": 16, "batches": 200}
     assert train("asynchronous", 0.5, **changes).diverged_at is not None
     by_staleness = Hyperparameters(is_divided=True)
-    staleness_aware = train("asynchronous", 0.5, others=by_staleness, **changes)
+    staleness_aware = train("asynchronous", 0.5, hyperparameters=by_staleness, **changes)
     synchronous = train("all-reduce", 0.5, **changes)
     assert staleness_aware.final_loss < 2 * synchronous.final_loss + 0.01
 
@@ -24,7 +24,7 @@ def test_outer_momentum_hurts_asynchronous_diloco(train):
     changes = {"period": 8, "batches": 400, "cluster__nodes": 8}
     loss = {
         (scheme, momentum): train(
-            scheme, 0.05, others=Hyperparameters(outer_momentum=momentum), **changes
+            scheme, 0.05, hyperparameters=Hyperparameters(outer_momentum=momentum), **changes
         ).final_loss
         for scheme in ("diloco", "asynchronous-diloco")
         for momentum in (0.0, 0.9)

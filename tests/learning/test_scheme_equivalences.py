@@ -43,7 +43,7 @@ def test_local_sgd_with_period_one_is_as_fast_as_all_reduce(train):
 def test_diloco_without_momentum_is_local_sgd(train):
     no_momentum = Hyperparameters(outer_rate=1.0, outer_momentum=0.0)
     local_sgd, diloco = (
-        train(scheme, others=no_momentum, period=4) for scheme in ("local-sgd", "diloco")
+        train(scheme, hyperparameters=no_momentum, period=4) for scheme in ("local-sgd", "diloco")
     )
     assert_same_losses(local_sgd, diloco)
 
