@@ -33,7 +33,7 @@ def logits_shape(model: Model) -> tuple[int, int]:
     """Return the rows of logits per sample, and the number of classes."""
     for operator in reversed(model.layers[-1].operators):
         match operator:
-            case Linear(num_lookups=rows, out_features=out_features):
+            case Linear(rows_per_sample=rows, out_features=out_features):
                 return rows, out_features
             case Elementwise(function=Distances(num_classes=num_classes)):
                 return 1, num_classes

@@ -181,7 +181,7 @@ def _freeze(operator: Operator) -> Operator:
 
 def _build_adapter(base_linear: Linear, rank: int, *, saves_input: bool) -> Iterator[Operator]:
     """Yield LoRA's A and B for one weight."""
-    name, rows = f"{base_linear.name} adapter", base_linear.num_lookups
+    name, rows = f"{base_linear.name} adapter", base_linear.rows_per_sample
     lora_a = Linear(
         f"{name} down", rows, base_linear.in_features, rank, bias=False, saves_input=saves_input
     )
@@ -200,12 +200,12 @@ def _build_expert_adapter(experts: ExpertLinear, rank: int) -> Iterator[Operator
 def _build_embedding_adapter(table: Embedding, rank: int) -> Iterator[Operator]:
     name = f"{table.name} adapter"
     yield replace(table, name=f"{name} down", embedding_dim=rank)
-    yield Linear(f"{name} up", table.num_lookups, rank, table.embedding_dim, bias=False)
+    yield Linear(f"{name} up", table.rows_per_sample, rank, table.embedding_dim, bias=False)
 
 
 def _build_adapter_adds(base_linear: Linear, *, is_compiled: bool) -> Iterator[Operator]:
     """Yield the additions of the adapter's output and of its input gradient."""
-    rows = base_linear.num_lookups
+    rows = base_linear.rows_per_sample
     scaling_bytes = 0.0 if is_compiled else 4.0 * rows * base_linear.out_features
     yield Elementwise(
         f"{base_linear.name} adapter sum",

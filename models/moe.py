@@ -34,7 +34,7 @@ class ExpertLinear:
     """
 
     name: str
-    num_lookups: int
+    rows_per_sample: int
     in_features: int
     out_features: int
     num_experts: int
@@ -63,7 +63,7 @@ class ExpertLinear:
         columns = self.out_features / (shard.tp_size if self.split is Split.COLUMN else 1)
         inner = self.in_features / (shard.tp_size if self.split is Split.ROW else 1)
         # Each local expert receives its tokens from all EP ranks.
-        rows = self.num_lookups * shard.samples * shard.experts.ep_size / self.num_experts
+        rows = self.rows_per_sample * shard.samples * shard.experts.ep_size / self.num_experts
         return self.capacity_factor * rows, columns, inner
 
     def _gemm_kernel(
@@ -133,13 +133,13 @@ class ExpertLinear:
         if self.is_frozen:
             return 0.0
         divisor = shard.tp_size if self.split is Split.ROW else 1
-        elements = self.capacity_factor * self.num_lookups * self.in_features
+        elements = self.capacity_factor * self.rows_per_sample * self.in_features
         return shard.gemm_input_dtype_bytes * shard.samples * elements / divisor
 
     def wgrad_operand_bytes(self, shard: ShardSpec) -> float:
         """Return the bytes of the input and the output gradient, which wgrad reads."""
         columns = self.out_features / (shard.tp_size if self.split is Split.COLUMN else 1)
-        elements = self.capacity_factor * self.num_lookups * columns
+        elements = self.capacity_factor * self.rows_per_sample * columns
         return self.saved_bytes(shard) + shard.dtype_bytes * shard.samples * elements
 
 

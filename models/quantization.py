@@ -93,7 +93,7 @@ class Dequantize(ParameterFree):
         if self.format != "int8":
             return (self._dequantize_kernel("F", shard),)
         linear = self.linear
-        rows = shard.samples * linear.num_lookups / num_shards(linear.split, shard)
+        rows = shard.samples * linear.rows_per_sample / num_shards(linear.split, shard)
         # The input is read for outliers and again to be written in 8 bits.
         input_bytes = (2 * shard.dtype_bytes + 1) * linear.in_features * self._num_modules
         bytes_accessed = rows * (input_bytes + 2 * _FP32_BYTES * linear.out_features)

@@ -34,7 +34,7 @@ MULTI_PROCESS_PATHS = (
 SLOW_PATHS = (
     "torch",
     "calibration/emulation",
-    "runs/test_published_systems.py",
+    "runs/test_published_system_claims.py",
     "simulator/network/test_fair_rates.py",
     "simulator/network/test_fluid_network.py",
     "simulator/test_plan_fuzz.py",

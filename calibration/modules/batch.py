@@ -38,12 +38,12 @@ def _random_inputs(model: Model, batch_size: int, generator: torch.Generator) ->
     first_op = first_operator(model)
     match first_op:
         case Embedding():
-            shape = batch_size, first_op.num_lookups
+            shape = batch_size, first_op.rows_per_sample
             return torch.randint(first_op.num_embeddings, shape, generator=generator)
         case EmbeddingBag():
             sparse_ids = [
                 torch.randint(
-                    bag.num_embeddings, (batch_size, bag.num_lookups), generator=generator
+                    bag.num_embeddings, (batch_size, bag.rows_per_sample), generator=generator
                 )
                 for bag in model.layers[0].operators
                 if isinstance(bag, EmbeddingBag)

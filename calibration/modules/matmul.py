@@ -34,7 +34,7 @@ class LinearModule(nn.Linear):
     @override
     def forward(self, inputs: Tensor) -> Tensor:
         """Return X A + b."""
-        rows = inputs.flatten(1) if self.operator.num_lookups == 1 else inputs
+        rows = inputs.flatten(1) if self.operator.rows_per_sample == 1 else inputs
         # Cast in this order, the bias gets its gradient first, as without autocast.
         weight = _cast_for_autocast(self.weight)
         bias = _cast_for_autocast(self.bias) if self.operator.bias else None

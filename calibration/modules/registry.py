@@ -126,8 +126,8 @@ def _check_balanced_experts(spec: object) -> None:
             f"operator {spec.name!r}: capacity_factor {spec.capacity_factor} pads or"
             " drops tokens; real runs only support 1"
         )
-    if spec.num_lookups % spec.num_experts:
+    if spec.rows_per_sample % spec.num_experts:
         raise UnsupportedOperatorError(
-            f"operator {spec.name!r}: the {spec.num_lookups} routed tokens of a sample"
+            f"operator {spec.name!r}: the {spec.rows_per_sample} routed tokens of a sample"
             f" do not split evenly across {spec.num_experts} experts"
         )

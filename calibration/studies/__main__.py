@@ -218,7 +218,7 @@ def _run_study(  # noqa: PLR0913 - one per command-line option
 ) -> None:
     """Predict all plans of a study, then run those that have no measurement yet."""
     path = write or results.RESULTS_DIR / f"{study.NAME}.toml"
-    sampled_rows: list[StudyRow] = study.predicted_rows(seed, plans)
+    sampled_rows: list[StudyRow] = study.sample_predicted_rows(seed, plans)
     if predict:
         for row in sampled_rows:
             click.echo(f"{row.sampled_plan.name:44}{_format_predictions(row)}")

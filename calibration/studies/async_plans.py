@@ -139,7 +139,7 @@ _SCHEME_SAMPLERS: dict[str, Callable[[Random, int], PlanTable]] = {
 SCHEME_NAMES = tuple(_SCHEME_SAMPLERS)
 
 
-def predicted_rows(seed: int, num_plans: Count) -> list[StudyRow]:
+def sample_predicted_rows(seed: int, num_plans: Count) -> list[StudyRow]:
     """Sample `num_plans` plans and predict them."""
     rng = Random(seed)  # noqa: S311 - not for cryptography
     rows = iter_sampled_rows(

@@ -257,7 +257,7 @@ def write_profile(folder: Path = results.RESULTS_DIR, grid: str = "studied") -> 
     write_text(path, path.read_text("utf-8") + "\n".join(lines) + "\n")
 
 
-def predicted_rows(
+def sample_predicted_rows(
     seed: int, num_plans: Count, folder: Path = results.RESULTS_DIR
 ) -> list[StudyRow]:
     """Sample `num_plans` plans and predict them with the profile in `folder`."""

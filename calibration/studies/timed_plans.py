@@ -177,7 +177,7 @@ _LAYOUT_SAMPLERS: dict[str, Callable[[Random, SampledNetwork], PlanTable]] = {
 }
 
 
-def predicted_rows(seed: int, num_plans: Count) -> list[StudyRow]:
+def sample_predicted_rows(seed: int, num_plans: Count) -> list[StudyRow]:
     """Sample `num_plans` plans and predict them."""
     rng = Random(seed)  # noqa: S311 - not for cryptography
     rows = iter_sampled_rows(

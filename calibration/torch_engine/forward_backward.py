@@ -15,8 +15,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from rehearsal.calibration.torch_engine.batches import split_batch
 from rehearsal.calibration.torch_engine.local_model import LocalModel
+from rehearsal.calibration.torch_engine.parallelism.neuron_sharding import LossFn, SampleSliceRunner
 from rehearsal.calibration.torch_engine.parallelism.pipeline import build_pipeline_runtime
-from rehearsal.calibration.torch_engine.parallelism.sample_slices import LossFn, SampleSliceRunner
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
 from rehearsal.calibration.torch_engine.task import TrainingTask
 from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config

@@ -49,7 +49,7 @@ from rehearsal.calibration.torch_engine.parallelism.fsdp import (
     get_unsharded_layers,
 )
 from rehearsal.calibration.torch_engine.parallelism.gradient_transport import GradientTransport
-from rehearsal.calibration.torch_engine.parallelism.sample_slices import apply_neuron_sharding
+from rehearsal.calibration.torch_engine.parallelism.neuron_sharding import apply_neuron_sharding
 from rehearsal.calibration.torch_engine.parallelism.spatial import apply_spatial_partitioning
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
 from rehearsal.calibration.torch_engine.task import TORCH_DTYPE_NAMES, TrainingTask

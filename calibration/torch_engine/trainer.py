@@ -42,7 +42,7 @@ from rehearsal.calibration.torch_engine.parallelism.gradient_reduction import (
     to_local_tensor,
 )
 from rehearsal.calibration.torch_engine.parallelism.gradient_transport import GradientTransport
-from rehearsal.calibration.torch_engine.parallelism.sample_slices import LossFn, SampleSliceRunner
+from rehearsal.calibration.torch_engine.parallelism.neuron_sharding import LossFn, SampleSliceRunner
 from rehearsal.calibration.torch_engine.parallelism.zero import (
     ChainedOptimizer,
     Zero2Optimizer,

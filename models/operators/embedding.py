@@ -16,14 +16,14 @@ class Embedding:
     """An embedding lookup with a dense gradient.
 
     Fields:
-        num_lookups: Per sample, such as the number of tokens.
+        rows_per_sample: Per sample, such as the number of tokens.
         owns_table: False if the table belongs to another layer.
     """
 
     name: str
     num_embeddings: int
     embedding_dim: int
-    num_lookups: int
+    rows_per_sample: int
     split: Split = Split.VOCABULARY
     is_frozen: bool = False
     owns_table: bool = True
@@ -37,7 +37,7 @@ class Embedding:
         return self.num_embeddings * self.embedding_dim if is_counted else 0
 
     def _lookup_bytes(self, shard: ShardSpec) -> float:
-        return 2.0 * shard.dtype_bytes * shard.samples * self.num_lookups * self.embedding_dim
+        return 2.0 * shard.dtype_bytes * shard.samples * self.rows_per_sample * self.embedding_dim
 
     def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
         """Return the gather kernels.
@@ -76,7 +76,7 @@ class Embedding:
 
     def saved_bytes(self, shard: ShardSpec) -> float:
         """Return the bytes of the int64 indices."""
-        return 8.0 * shard.samples * self.num_lookups
+        return 8.0 * shard.samples * self.rows_per_sample
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,14 +86,14 @@ class EmbeddingBag:
     The gradient is sparse. The table is always stored in fp32.
 
     Fields:
-        num_lookups: Rows per sample that are summed into one vector.
+        rows_per_sample: Rows per sample that are summed into one vector.
         num_replicas: Data-parallel ranks whose samples this GPU looks up.
     """
 
     name: str
     num_embeddings: int
     embedding_dim: int
-    num_lookups: int = 1
+    rows_per_sample: int = 1
     num_replicas: int = 1
 
     split = Split.NONE
@@ -106,7 +106,7 @@ class EmbeddingBag:
 
     def _bytes_accessed(self, shard: ShardSpec) -> float:
         """Return the bytes of one row per lookup and one vector per sample."""
-        row_bytes = _SPARSE_TABLE_DTYPE_BYTES * self.num_lookups + shard.dtype_bytes
+        row_bytes = _SPARSE_TABLE_DTYPE_BYTES * self.rows_per_sample + shard.dtype_bytes
         return shard.samples * self.num_replicas * self.embedding_dim * row_bytes
 
     def forward(self, shard: ShardSpec) -> tuple[KernelWork, ...]:
@@ -124,7 +124,7 @@ class EmbeddingBag:
 
     def saved_bytes(self, shard: ShardSpec) -> float:
         """Return the bytes of the int64 indices."""
-        return 8.0 * shard.samples * self.num_replicas * self.num_lookups
+        return 8.0 * shard.samples * self.num_replicas * self.rows_per_sample
 
 
 @dataclass(frozen=True, slots=True)

@@ -82,4 +82,4 @@ def _local_output_elements(linear: Linear, shard: ShardSpec) -> float:
 
 def _local_rows(linear: Linear, shard: ShardSpec) -> float:
     divisor = shard.sp_size if linear.split is Split.NONE else 1
-    return linear.num_lookups * shard.samples / divisor
+    return linear.rows_per_sample * shard.samples / divisor

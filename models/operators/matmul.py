@@ -30,7 +30,7 @@ class Linear:
     """
 
     name: str
-    num_lookups: int
+    rows_per_sample: int
     in_features: int
     out_features: int
     bias: bool = True
@@ -58,7 +58,7 @@ class Linear:
         columns = self.out_features / (shard.tp_size if self.split is Split.COLUMN else 1)
         inner = self.in_features / (shard.tp_size if self.split is Split.ROW else 1)
         # A replicated weight sees only its own rows under sequence parallelism.
-        rows = self.num_lookups / (shard.sp_size if self.split is Split.NONE else 1)
+        rows = self.rows_per_sample / (shard.sp_size if self.split is Split.NONE else 1)
         return rows * shard.samples, columns, inner
 
     def _gemm_shapes(self, shard: ShardSpec) -> list[tuple[float, float, float]]:
@@ -124,7 +124,7 @@ class Linear:
         bytes_per_element = shard.gemm_input_dtype_bytes
         if self.casts_input and bytes_per_element != shard.dtype_bytes:
             bytes_per_element = bytes_per_element + shard.dtype_bytes
-        return bytes_per_element * shard.samples * self.num_lookups * self.in_features / divisor
+        return bytes_per_element * shard.samples * self.rows_per_sample * self.in_features / divisor
 
 
 def _linear_kernels(

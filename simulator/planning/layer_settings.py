@@ -130,4 +130,4 @@ def get_dense_linear(layer: Layer) -> Linear | None:
     weighted_ops = [op for op in layer.operators if op.parameters]
     if len(weighted_ops) != 1 or not isinstance(weighted_ops[0], Linear):
         return None
-    return weighted_ops[0] if weighted_ops[0].num_lookups == 1 else None
+    return weighted_ops[0] if weighted_ops[0].rows_per_sample == 1 else None

@@ -20,7 +20,7 @@ from rehearsal.calibration.torch_engine.batches import (
 )
 from rehearsal.calibration.torch_engine.local_model import TORCH_DTYPES
 from rehearsal.calibration.torch_engine.optimizers import make_optimizer
-from rehearsal.calibration.torch_engine.parallelism.sample_slices import (
+from rehearsal.calibration.torch_engine.parallelism.neuron_sharding import (
     count_sample_slices,
     select_sample_slice,
 )

@@ -50,7 +50,7 @@ def messages(items):
 
 
 def test_remote_chunks_overlap_the_collective_but_the_local_chunk_does_not():
-    linear = Linear("up", num_lookups=32, in_features=64, out_features=256, split=Split.COLUMN)
+    linear = Linear("up", rows_per_sample=32, in_features=64, out_features=256, split=Split.COLUMN)
     message = Message("up all-gather", "all-gather", "tensor", 8192.0)
     overlapped, local_gemm = async_all_gather_gemm(message, linear.forward, SHARD)
     assert (local_gemm.rows, local_gemm.columns, local_gemm.inner) == (2 * 32 / 4, 256 / 4, 64)
@@ -79,7 +79,9 @@ def test_async_tp_time_matches_the_closed_form():
     cost_model = replace(
         job.cost_model, profile=replace(job.profile, overlap_slowdown=0.0, host_message=0.0)
     )
-    linear = Linear("up", num_lookups=512, in_features=2048, out_features=8192, split=Split.COLUMN)
+    linear = Linear(
+        "up", rows_per_sample=512, in_features=2048, out_features=8192, split=Split.COLUMN
+    )
     message = Message("up all-gather", "all-gather", "tensor", 2.0 * 512 * 2048)
     items = async_all_gather_gemm(message, linear.forward, ShardSpec(1, 4, 4))
     collective_time = cost_model.message_time(message)

@@ -30,7 +30,7 @@ def fixed_point_tables(**training):
 def test_gemm_operands_are_cast_to_fp8_but_outputs_are_not():
     # X is 32 x 64 and A is 64 x 128. The cast reads each element twice in two bytes and writes one.
     # The GEMM reads one byte each and writes 4096 outputs in two.
-    linear = Linear("up", num_lookups=32, in_features=64, out_features=128, split=Split.COLUMN)
+    linear = Linear("up", rows_per_sample=32, in_features=64, out_features=128, split=Split.COLUMN)
     cast_kernel, fp8_gemm = linear.forward(ShardSpec(samples=1, quantization=QuantizationSpec(1.0)))
     assert cast_kernel.bytes_accessed == (2 + 2 + 1) * (2048 + 8192)
     assert fp8_gemm.bytes_accessed == 1 * (2048 + 8192) + 2 * 4096
@@ -44,7 +44,7 @@ def test_backward_transposes_the_fp8_operands():
 
     The wgrad transposes X and Y's gradient. If X is gathered from four ranks, each casts a quarter.
     """
-    linear = Linear("up", num_lookups=32, in_features=64, out_features=128, split=Split.COLUMN)
+    linear = Linear("up", rows_per_sample=32, in_features=64, out_features=128, split=Split.COLUMN)
     shard = ShardSpec(samples=1, quantization=QuantizationSpec(1.0))
     dgrad_casts, *_ = linear.backward_input(shard)
     assert dgrad_casts.bytes_accessed == (2 + 2 + 1) * 4096 + 2 * 8192
@@ -82,7 +82,7 @@ def test_fp8_changes_throughput_but_not_memory_or_communication():
 
 def test_large_gemm_runs_at_the_fp8_rate():
     cost_model = build_job(make_small_plan(device=H100, precision="fp8")).cost_model
-    linear = Linear("up", num_lookups=65536, in_features=16384, out_features=65536)
+    linear = Linear("up", rows_per_sample=65536, in_features=16384, out_features=65536)
     _, fp8_gemm = linear.forward(ShardSpec(samples=1, quantization=QuantizationSpec(1.0)))
     (bf16_gemm,) = linear.forward(ShardSpec(samples=1))
     ratio = cost_model.kernel_time(bf16_gemm) / cost_model.kernel_time(fp8_gemm)
@@ -93,7 +93,7 @@ def test_large_gemm_runs_at_the_fp8_rate():
 
 @pytest.mark.parametrize("device", ["a100-sxm4-80gb", H100])
 def test_bf16_gemms_are_as_fast_as_fp16(device):
-    linear = Linear("up", num_lookups=65536, in_features=16384, out_features=65536)
+    linear = Linear("up", rows_per_sample=65536, in_features=16384, out_features=65536)
     (kernel,) = linear.forward(ShardSpec(samples=1))
     fp16, bf16 = (
         build_job(make_small_plan(device=device, precision=name)).cost_model

@@ -17,7 +17,7 @@ HEADER = 'date = "2026-01-02"\ntorch = "2.11.0"\ncores = 64\nseed = 1\n'
 
 @pytest.fixture(scope="module")
 def plans():
-    return [row.sampled_plan.tables for row in timed_plans.predicted_rows(1, 2)]
+    return [row.sampled_plan.tables for row in timed_plans.sample_predicted_rows(1, 2)]
 
 
 @pytest.fixture

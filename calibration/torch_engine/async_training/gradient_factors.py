@@ -67,7 +67,7 @@ def gradient_from_factors(
             gradient, payload = payload.tensor_split([end - start])
             gradients.append(gradient)
             continue
-        num_rows = num_samples * int(linear.num_lookups)
+        num_rows = num_samples * int(linear.rows_per_sample)
         split_points = (
             num_rows * int(linear.in_features),
             num_rows * int(linear.in_features + linear.out_features),
@@ -85,6 +85,6 @@ def factor_payload_size(slices: Sequence[OperatorSlice], num_samples: int) -> in
     return sum(
         end - start
         if linear is None
-        else num_samples * int(linear.num_lookups * (linear.in_features + linear.out_features))
+        else num_samples * int(linear.rows_per_sample * (linear.in_features + linear.out_features))
         for start, end, linear in slices
     )

@@ -81,10 +81,12 @@ def iter_table_updates(plan: Plan, stages: Iterable[PipelineStage]) -> Iterator[
     Bytes = lookups · row + 2 min(lookups, entries) · (row + its optimizer state)
     """
     for table in _iter_local_tables(stages):
-        num_lookups, row_bytes = _num_lookups(plan, table), _FP32_BYTES * table.embedding_dim
-        num_updated_rows = min(num_lookups, table.num_embeddings)
+        rows_per_sample, row_bytes = _num_lookups(plan, table), _FP32_BYTES * table.embedding_dim
+        num_updated_rows = min(rows_per_sample, table.num_embeddings)
         updated_bytes = num_updated_rows * (row_bytes + _row_state_bytes(plan, table))
-        yield memory_kernel(f"{table.name} update", num_lookups * row_bytes + 2.0 * updated_bytes)
+        yield memory_kernel(
+            f"{table.name} update", rows_per_sample * row_bytes + 2.0 * updated_bytes
+        )
 
 
 def _iter_local_tables(stages: Iterable[PipelineStage]) -> Iterator[EmbeddingBag]:
@@ -97,7 +99,7 @@ def _iter_local_tables(stages: Iterable[PipelineStage]) -> Iterator[EmbeddingBag
 
 def _num_lookups(plan: Plan, table: EmbeddingBag) -> int:
     """Return a table's lookups per step, for the whole global batch."""
-    return plan.batch.global_ * table.num_lookups
+    return plan.batch.global_ * table.rows_per_sample
 
 
 def _row_state_bytes(plan: Plan, table: EmbeddingBag) -> Bytes:

@@ -135,7 +135,7 @@ def _named_policy_indices(operators: Sequence[Operator], *, saves_attention_outp
 def _saved_gemm_bytes(operator: Linear, shard: ShardSpec, *, is_saved: bool) -> Bytes:
     """Return the saved bytes of a GEMM's output."""
     columns = operator.out_features / (shard.tp_size if operator.split is Split.COLUMN else 1)
-    rows = operator.num_lookups / (shard.sp_size if operator.split is Split.NONE else 1)
+    rows = operator.rows_per_sample / (shard.sp_size if operator.split is Split.NONE else 1)
     output_bytes = shard.dtype_bytes * shard.samples * rows * columns
     saved_bytes = output_bytes if is_saved else 0.0
     # The reduce-scatter output is saved whatever the policy decides for the GEMM.

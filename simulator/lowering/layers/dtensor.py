@@ -81,7 +81,7 @@ def dtensor_backward(
     if operator.split is not Split.NONE or not operator.parameters:
         return parts
     if isinstance(operator, Embedding):
-        size = shard.dtype_bytes * shard.samples * operator.num_lookups * operator.embedding_dim
+        size = shard.dtype_bytes * shard.samples * operator.rows_per_sample * operator.embedding_dim
         message = _grad_message(operator, "all-gather", size)
         return [*all_gather_with_reorder(message, shard, options), *dgrad_items], wgrad_kernels
     all_reduces = [

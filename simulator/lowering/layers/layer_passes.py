@@ -179,7 +179,7 @@ def _recompute_operator(operator: Operator, shard: ShardSpec) -> list[SequenceIt
     items: list[SequenceItem] = [*_input_casts(operator, shard), *operator.forward(shard)]
     needs_all_reduce = operator.split is Split.ROW and shard.sp_size <= 1
     if isinstance(operator, Linear) and needs_all_reduce and shard.tp_size > 1:
-        output_elements = operator.num_lookups * operator.out_features
+        output_elements = operator.rows_per_sample * operator.out_features
         size = shard.dtype_bytes * shard.samples * output_elements
         name = f"{operator.name} all-reduce"
         items.append(Message(name, "all-reduce", "tensor", size))

@@ -67,7 +67,7 @@ def _wgrad_operand_bytes(operator: Operator, shard: ShardSpec) -> Bytes:
         return operator.wgrad_operand_bytes(shard)
     if not isinstance(operator, Linear):
         return operator.saved_bytes(shard)
-    rows: float = operator.num_lookups
+    rows: float = operator.rows_per_sample
     inner = operator.in_features / (shard.tp_size if operator.split is Split.ROW else 1)
     columns = operator.out_features / (shard.tp_size if operator.split is Split.COLUMN else 1)
     if operator.split is Split.NONE:

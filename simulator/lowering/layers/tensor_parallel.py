@@ -107,7 +107,7 @@ def tp_forward(
     if operator.split is Split.COLUMN and isinstance(operator, Linear):
         items = _column_forward(operator, shard, options)
         if is_head:
-            size = _FP32_BYTES * shard.samples * operator.num_lookups
+            size = _FP32_BYTES * shard.samples * operator.rows_per_sample
             items += [_tp_message("loss", "all-reduce", size)] * _NUM_LOSS_ALL_REDUCES
         return items
     is_sequence_parallel = shard.sp_size > 1
@@ -178,9 +178,9 @@ def _tp_message(name: str, pattern: Pattern, size: float) -> Message:
 
 
 def _input_bytes(operator: Linear, shard: ShardSpec) -> float:
-    return shard.dtype_bytes * shard.samples * operator.num_lookups * operator.in_features
+    return shard.dtype_bytes * shard.samples * operator.rows_per_sample * operator.in_features
 
 
 def _output_bytes(operator: Linear | Embedding, shard: ShardSpec) -> float:
     width = operator.out_features if isinstance(operator, Linear) else operator.embedding_dim
-    return shard.dtype_bytes * shard.samples * operator.num_lookups * width
+    return shard.dtype_bytes * shard.samples * operator.rows_per_sample * width

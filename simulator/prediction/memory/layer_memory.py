@@ -172,7 +172,7 @@ def _linear_grad_bytes(operator: Linear, shard: ShardSpec) -> Bytes:
     """Return a GEMM's gradient bytes, plus its input if SP all-gathers it again."""
     inner = operator.in_features / (shard.tp_size if operator.split is Split.ROW else 1)
     columns = operator.out_features / (shard.tp_size if operator.split is Split.COLUMN else 1)
-    rows = operator.num_lookups / (shard.sp_size if operator.split is Split.NONE else 1)
+    rows = operator.rows_per_sample / (shard.sp_size if operator.split is Split.NONE else 1)
     elements = rows * (inner + columns)
     if operator.split is Split.COLUMN and shard.sp_size > 1:
         elements += rows * inner

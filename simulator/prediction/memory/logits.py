@@ -82,7 +82,7 @@ def logits_memory(
     linear = next(linears, None)
     if linear is None:  # an image loss, as in U-Net, has no logits
         return LogitsMemory()
-    num_logits = shard.samples * linear.num_lookups * linear.out_features / shard.tp_size
+    num_logits = shard.samples * linear.rows_per_sample * linear.out_features / shard.tp_size
     logits_per_chunk = num_logits / loss.function.num_chunks
     scale, gather_buffers = 1.0, 0.0
     # A fused loss has no temporaries and ignores `setup`.

@@ -154,7 +154,7 @@ def push_payload_bytes(context: RunContext, num_images: Count) -> Bytes:
     layers = _fully_connected_layers(context)
     num_gradients = context.num_parameters - sum(layer.parameters for layer in layers)
     elements_per_image = sum(
-        layer.num_lookups * (layer.in_features + layer.out_features) for layer in layers
+        layer.rows_per_sample * (layer.in_features + layer.out_features) for layer in layers
     )
     dtype_bytes = get_dtype_bytes(context.plan.training.gradient_precision)
     return dtype_bytes * (num_gradients + num_images * elements_per_image)
