@@ -16,8 +16,8 @@ from typing import Any
 import numpy as np
 
 from rehearsal import Plan, simulate
+from rehearsal.simulator.output.page.document import choose_variant_method
 from rehearsal.simulator.output.page.sensitivity import build_sensitivity_requests
-from rehearsal.simulator.output.page.variants import choose_variant_method
 from rehearsal.simulator.prediction.sweeping.evaluation import evaluate_request
 from rehearsal.simulator.prediction.sweeping.methods import FastEstimate
 

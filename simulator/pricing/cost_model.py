@@ -6,9 +6,11 @@ closed-form formulas and composes the results in order. Both engines use these t
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
+from typing import NamedTuple
 
 from rehearsal.models.kernel_work import KernelWork
 from rehearsal.models.moe import FIRST_PERMUTE_KERNELS
@@ -40,7 +42,6 @@ from rehearsal.simulator.pricing.kernels import DeviceRates, analytical_kernel_t
 from rehearsal.simulator.pricing.link_fits import nic_bandwidth, node_bandwidth
 from rehearsal.simulator.pricing.measured_kernels import interpolate_kernel_time
 from rehearsal.simulator.pricing.nccl.topology import nccl_generation
-from rehearsal.simulator.pricing.neighbour_exchange import compute_peak_traffic
 from rehearsal.simulator.pricing.parameter_servers import ParameterServers
 from rehearsal.simulator.pricing.placement import (
     CommGroup,
@@ -70,11 +71,12 @@ from rehearsal.simulator.primitives.workload import (
     Phase,
     Repeat,
     SequenceItem,
+    Transfer,
 )
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.measured_kernels import KernelTable
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import BytesPerSecond, FlopPerSecond, Ratio, Seconds
+from rehearsal.topologies.units import Bytes, BytesPerSecond, FlopPerSecond, Ratio, Seconds
 
 _SHARDED_PATTERNS = frozenset({"all-gather", "reduce-scatter"})
 _LAYER_AXES = frozenset({"tensor", "context", "expert", "expert-inside"})  # issued by layers
@@ -82,6 +84,31 @@ _LAYER_AXES = frozenset({"tensor", "context", "expert", "expert-inside"})  # iss
 # Collectives recur from plan to plan, and a report asks for the selection of every message.
 _cached_collective_time = lru_cache(maxsize=4096)(selected_algorithm_time)
 _cached_selection = lru_cache(maxsize=4096)(select_algorithm)
+
+
+class PeakTraffic(NamedTuple):
+    """The most bytes in one direction between a device, or a node, and all the others."""
+
+    device_bytes: Bytes
+    node_bytes: Bytes
+
+
+def compute_peak_traffic(sends: Iterable[Transfer], devices_per_node: int) -> PeakTraffic:
+    """Return the most that one device and one node send or receive.
+
+    Limits: a group's ranks fill nodes in order, from the first device of a node. Groups that share
+    a node or start within one are timed like the first group.
+    """
+    bytes_by_device: dict[tuple[str, int], Bytes] = defaultdict(float)
+    bytes_by_node: dict[tuple[str, int], Bytes] = defaultdict(float)
+    for source, destination, size in sends:
+        bytes_by_device["out", source] += size
+        bytes_by_device["in", destination] += size
+        if source // devices_per_node != destination // devices_per_node:
+            bytes_by_node["out", source // devices_per_node] += size
+            bytes_by_node["in", destination // devices_per_node] += size
+    peaks = (max(loads.values(), default=0.0) for loads in (bytes_by_device, bytes_by_node))
+    return PeakTraffic(*peaks)
 
 
 @dataclass(frozen=True, slots=True)

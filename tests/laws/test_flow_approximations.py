@@ -12,8 +12,8 @@ from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORIT
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.mapping import rings, routing
 from rehearsal.simulator.engines.network import FluidNetwork, Traffic
-from rehearsal.simulator.engines.network.isolated import IsolatedRounds, simulate_isolated
 from rehearsal.simulator.engines.network.phases import staggered_time
+from rehearsal.simulator.engines.network.traffic import IsolatedRounds, simulate_isolated
 from rehearsal.simulator.prediction.results.links import compute_link_bytes
 from rehearsal.topologies.graphs import build_topology
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork

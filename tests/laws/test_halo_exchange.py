@@ -11,7 +11,7 @@ from rehearsal.simulator.lowering.unfold import unfold_workload
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.metrics import build_comm_table
 from rehearsal.simulator.prediction.step.job import build_job
-from rehearsal.simulator.pricing.neighbour_exchange import compute_peak_traffic
+from rehearsal.simulator.pricing.cost_model import compute_peak_traffic
 from rehearsal.simulator.primitives.workload import Transfer
 
 DTYPE_BYTES = 4  # fp32

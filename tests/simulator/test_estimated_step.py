@@ -6,7 +6,7 @@ import pytest
 
 from rehearsal import Plan, search, simulate
 from rehearsal.simulator.errors import Infeasible, RehearsalError
-from rehearsal.simulator.output.page.variants import choose_variant_method, predict_variants
+from rehearsal.simulator.output.page.document import choose_variant_method, predict_variants
 from rehearsal.simulator.planning.ideal_switch import with_ideal_switch
 from rehearsal.simulator.prediction.defaults import apply_auto_defaults
 from rehearsal.simulator.prediction.results import estimated_step
@@ -93,14 +93,14 @@ def test_a_plan_whose_collectives_contend_is_simulated_in_full():
 
 
 def test_html_report_marks_variants_as_estimates(monkeypatch):
-    monkeypatch.setattr("rehearsal.simulator.output.page.variants._MAX_GRID_CELLS", 4)
+    monkeypatch.setattr("rehearsal.simulator.output.page.document._MAX_GRID_CELLS", 4)
     result = simulate(leaf_spine_plan(32))
     assert "estimates" in predict_variants(result).caveat
     assert predict_variants(result).caveat in result.to_html()
 
 
 def test_variant_estimates_are_corrected_by_base_plan_contention(monkeypatch):
-    monkeypatch.setattr("rehearsal.simulator.output.page.variants._MAX_GRID_CELLS", 4)
+    monkeypatch.setattr("rehearsal.simulator.output.page.document._MAX_GRID_CELLS", 4)
     plan = leaf_spine_plan(32, {"tensor": 2, "pipeline": 4, "expert": 8, "zero": 1})
     plan = plan.replace({"synchronization.overlap": True, "model.layers": 32})
     result = simulate(plan.replace({"cluster.network.multipath": "hashed"}))

@@ -6,7 +6,7 @@ from rehearsal.models.kernel_work import KernelWork
 from rehearsal.models.parameter_shapes import operator_parameter_shapes
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.lowering.data_parallel.model_states import build_cpu_optimizer_step
-from rehearsal.simulator.lowering.data_parallel.muon import iter_muon_items
+from rehearsal.simulator.lowering.data_parallel.optimizer_step import iter_muon_items
 from rehearsal.simulator.lowering.dtype_sizes import (
     optimizer_bytes_accessed,
     optimizer_scratch_bytes,

@@ -9,9 +9,9 @@ import pytest
 
 from rehearsal.calibration.fitting.kernels import PUBLISHED_DIR
 from rehearsal.calibration.fitting.microbenchmarks.__main__ import main
+from rehearsal.calibration.fitting.microbenchmarks.fit_rates import training_kernel_problems
 from rehearsal.calibration.fitting.microbenchmarks.kernels import gemm_problems
 from rehearsal.calibration.fitting.microbenchmarks.problem import fit_parameters, read_csv_rows
-from rehearsal.calibration.fitting.microbenchmarks.training_kernels import training_kernel_problems
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.kernel_work import ShardSpec, gemm_kernel
 from rehearsal.simulator.pricing.cost_model import CostModel

@@ -13,7 +13,7 @@ pytest.importorskip("torch.distributed")
 from timed_plans import needs_emulation
 
 from rehearsal.calibration.studies import comm_cpu_cost, real_plans, results, timed_plans
-from rehearsal.calibration.studies.cpu_load import saturate_cores
+from rehearsal.calibration.studies.comm_cpu_cost import saturate_cores
 from rehearsal.calibration.studies.real_plans import sample_plan
 from rehearsal.calibration.studies.rows import (
     SampledPlan,

@@ -27,7 +27,7 @@ from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.memory.layer_memory import estimate_layer_memory
 from rehearsal.simulator.prediction.memory.logits import get_loss_setup
-from rehearsal.simulator.prediction.memory.offloading import apply_offloading
+from rehearsal.simulator.prediction.memory.tracker import apply_offloading
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.topologies.units import Bytes, Seconds
 

@@ -24,6 +24,7 @@ from rehearsal.simulator.lowering.data_parallel.pass_segments import PassSegment
 from rehearsal.simulator.lowering.data_parallel.scheme import DataParallelScheme
 from rehearsal.simulator.lowering.early_recomputation import first_microbatch_skips_recompute
 from rehearsal.simulator.lowering.layers.layer_shard_spec import layer_shard_spec
+from rehearsal.simulator.lowering.layers.offload import weight_shard_bytes
 from rehearsal.simulator.lowering.stage_lowering import (
     LoweredStage,
     build_shard_spec,
@@ -34,7 +35,6 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.memory.layer_memory import LayerMemory, estimate_layer_memory
 from rehearsal.simulator.prediction.memory.lazy_gradients import lazy_grad_bytes_by_layer
 from rehearsal.simulator.prediction.memory.logits import get_loss_setup
-from rehearsal.simulator.prediction.memory.offloading import apply_offloading
 from rehearsal.simulator.prediction.memory.pass_memory import (
     LayerEntry,
     MemoryEffect,
@@ -43,6 +43,24 @@ from rehearsal.simulator.prediction.memory.pass_memory import (
 )
 from rehearsal.simulator.primitives.schedules.actions import PassKind, RankSchedule
 from rehearsal.topologies.units import Bytes
+
+
+def apply_offloading(plan: Plan, layer: Layer, memory: LayerMemory) -> LayerMemory:
+    """Return the GPU memory that a layer needs under the plan's offloading.
+
+    During its backward pass, its own activations and the next layer's prefetched ones are on the
+    GPU. The same holds for weights if no all-gather buffer holds them.
+    """
+    training = plan.training
+    if training.offload_activations and layer.role == "block":
+        memory = memory._replace(saved=0.0, recomputed=memory.recomputed + 2 * memory.saved)
+    if training.offload_parameters and plan.parallelism.num_replicas == 1:
+        weight_bytes = 2 * weight_shard_bytes(plan, layer)
+        memory = memory._replace(
+            activation_grads=memory.activation_grads + weight_bytes,
+            backward_peak=memory.backward_peak + weight_bytes,
+        )
+    return memory
 
 
 def estimate_memory_by_layer(

@@ -7,7 +7,7 @@ import pytest
 
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.output.plot import NoNetwork, plot_network
-from rehearsal.simulator.output.plot.network import draw_network, node_positions
+from rehearsal.simulator.output.plot.plan_network import draw_network, node_positions
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.links import utilization
 from rehearsal.topologies.graphs import build_topology, compute_routes
