@@ -318,15 +318,14 @@ class Trainer:
         experts = self.local_model.expert_parameters
         expert_ids = set(map(id, experts))
         dense = [parameter for parameter in parameters if id(parameter) not in expert_ids]
-        optimizer_class, optimizer_kwargs = get_optimizer_spec(self.plan, self.loss_scaler)
-        build_sharded = partial(
-            build_zero1_optimizer, optimizer_class=optimizer_class, **optimizer_kwargs
-        )
-        optimizers = [build_sharded(dense, self.groups.group("shard"))]
+        spec = get_optimizer_spec(self.plan, self.loss_scaler)
+        optimizers = [build_zero1_optimizer(dense, self.groups.group("shard"), spec)]
         if experts and parallelism.expert == parallelism.num_replicas:
             optimizers.append(make_optimizer(self.plan, experts, self.loss_scaler))
         elif experts:
-            optimizers.append(build_sharded(experts, self.groups.group("expert-data")))
+            optimizers.append(
+                build_zero1_optimizer(experts, self.groups.group("expert-data"), spec)
+            )
         return ChainedOptimizer(optimizers)
 
     def _enable_fixed_point(self) -> FixedPointFormat:

@@ -14,7 +14,7 @@ Source: Rajbhandari et al., arXiv:1910.02054, section 5.2.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -25,7 +25,7 @@ from torch import Tensor, nn
 from rehearsal.calibration.modules import LayerModule
 from rehearsal.calibration.torch_engine.local_model import TORCH_DTYPES, LocalStage, get_layers
 from rehearsal.calibration.torch_engine.mixed_precision import LossScaler, set_grad_dtype
-from rehearsal.calibration.torch_engine.optimizers import make_optimizer
+from rehearsal.calibration.torch_engine.optimizers import OptimizerSpec, make_optimizer
 from rehearsal.calibration.torch_engine.parallelism.gradient_buckets import BucketHooks
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups
 from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
@@ -36,13 +36,13 @@ from rehearsal.topologies.units import Count
 def build_zero1_optimizer(
     parameters: list[nn.Parameter],
     dp_group: dist.ProcessGroup,
-    optimizer_class: Callable[..., torch.optim.Optimizer],
-    **optimizer_kwargs: Any,
+    spec: OptimizerSpec,
 ) -> torch.optim.Optimizer:
     """Build an optimizer that shards its state across `dp_group`."""
     # Imported late, because the import emits an irrelevant torch.jit warning.
     from torch.distributed.optim import ZeroRedundancyOptimizer  # noqa: PLC0415
 
+    optimizer_class, optimizer_kwargs = spec
     optimizer: torch.optim.Optimizer = ZeroRedundancyOptimizer(
         parameters, optimizer_class=optimizer_class, process_group=dp_group, **optimizer_kwargs
     )
