@@ -94,7 +94,7 @@ class PassGraph:
 class OpIndices(dict[Hashable, int]):
     """Maps op keys to op indices.
 
-    `end_by_pass` is the index after each compute-only pass and its send.
+    `end_by_pass` holds the index after each compute-only pass and its send.
     """
 
     def __init__(self) -> None:

@@ -71,7 +71,7 @@ class GradMatrix(NamedTuple):
 class GradBuffer(NamedTuple):
     """Gradients that are compressed together.
 
-    `matrices` is the tensors among them that PowerSGD approximates.
+    `matrices` are the tensors among them that PowerSGD approximates.
     """
 
     num_elements: Count

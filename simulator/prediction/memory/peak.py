@@ -238,7 +238,7 @@ def _cached_peak(key: _PeakKey, ranks: tuple[int, ...] | None) -> PeakMemory:
 class _RankFootprints(NamedTuple):
     """The schedule-independent memory data of all ranks.
 
-    `candidate_ranks` is the ranks that can have the highest peak.
+    `candidate_ranks` are the ranks that can have the highest peak.
     """
 
     tracker: MemoryTracker
