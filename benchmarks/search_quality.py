@@ -41,6 +41,7 @@ from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.libraries import check_library_support
 from rehearsal.simulator.planning.rules.context_and_expert import num_experts
 from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS, RECOMPUTE_MODES, Schedule
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.oom_risk import fit_verdict
 from rehearsal.simulator.prediction.memory.peak import find_step_peak
 from rehearsal.simulator.prediction.step.job import partition_plan
@@ -238,7 +239,7 @@ def apply_layout(plan: Plan, layout: Layout) -> Plan | None:
 
 def busiest_gpu_time(plan: Plan) -> float:
     """Return the busiest GPU's compute time, a lower bound on the step time [s]."""
-    job, parallelism = partition_plan(plan), plan.parallelism
+    job, parallelism = partition_plan(freeze_plan(plan)), plan.parallelism
     time_by_rank = [0.0] * parallelism.pipeline
     for stage in job.stages:
         timings = [job.cost_model.sequence_timing(stage.sequences[kind]) for kind in "FB"]
@@ -265,7 +266,7 @@ def find_fastest(
     for bound, layout, candidate in sorted(bounds, key=lambda entry: entry[0]):
         if bound >= best_time:
             break
-        peak = find_step_peak(partition_plan(candidate), capacity)
+        peak = find_step_peak(partition_plan(freeze_plan(candidate)), capacity)
         if fit_verdict(peak.breakdown, capacity) != "yes":
             continue
         if (step_time := simulate(candidate).step_time_s) < best_time:

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import lru_cache
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -195,7 +194,6 @@ def _build_interaction(num_vectors: int, embedding_dim: int) -> Layer:
     )
 
 
-@lru_cache(maxsize=64)
 def fuse_interaction(model: Model) -> Model:
     """Return the model with its interaction fused into one kernel per pass.
 

@@ -15,7 +15,6 @@ Source of the dropouts and of the language models' shape: Zaremba et al.,
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import lru_cache
 from typing import NamedTuple
 
 from rehearsal.models.cross_entropy import build_cross_entropy
@@ -58,7 +57,6 @@ def build_lstm(name: str, shape: LstmShape) -> Model:
     return Model(name, tuple(layers), shape.sequence_length, family="lstm")
 
 
-@lru_cache(maxsize=64)
 def apply_lstm_kernels(model: Model, kernels: str | None, num_stages: int = 1) -> Model:
     """Return the model with `library`, `eager` or, for None, cuDNN kernels.
 

@@ -99,7 +99,6 @@ def has_module(model: Model, name: str) -> bool:
     return any(_SELECTORS[name](layer.operators).recomputed for layer in blocks)
 
 
-@lru_cache(maxsize=256)
 def set_recompute_modules(model: Model, modules: tuple[str, ...]) -> Model:
     """Return the model with selective checkpointing applied to `modules`."""
     return model.map_layers(lambda layer: replace(layer, recompute_modules=modules))

@@ -13,10 +13,10 @@ from rehearsal.simulator.api import Result, simulate
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
-from rehearsal.simulator.prediction.defaults import offload_if_needed
 from rehearsal.simulator.prediction.intervals.published import Interval, step_interval
 from rehearsal.simulator.prediction.memory.oom_risk import FitVerdict, fit_verdict
 from rehearsal.simulator.prediction.memory.peak import find_step_peak
+from rehearsal.simulator.prediction.resolve import offload_if_needed
 from rehearsal.simulator.prediction.results.data_loading import data_loader_wait
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.results.utilization import (

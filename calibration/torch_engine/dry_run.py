@@ -21,8 +21,8 @@ from rehearsal.calibration.torch_engine.validation import find_comm_mismatches, 
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.defaults import automatic_values
 from rehearsal.simulator.prediction.memory.peak import find_peak
+from rehearsal.simulator.prediction.resolve import automatic_values
 from rehearsal.simulator.prediction.results.metrics import CommTableRow
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.topologies.units import Bytes, format_memory

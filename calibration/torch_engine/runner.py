@@ -71,7 +71,7 @@ from rehearsal.calibration.torch_engine.task import (
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.rules.network import num_network_nodes
-from rehearsal.simulator.prediction.defaults import apply_auto_defaults
+from rehearsal.simulator.prediction.resolve import apply_auto_defaults
 from rehearsal.simulator.prediction.step.job import Job, build_job
 from rehearsal.simulator.pricing.parameter_servers import place_servers
 from rehearsal.topologies.units import Seconds

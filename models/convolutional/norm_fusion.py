@@ -24,7 +24,6 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import replace
-from functools import lru_cache
 from typing import Literal, cast, get_args
 
 from rehearsal.models.dataflow import PREVIOUS_OUTPUT
@@ -37,7 +36,6 @@ NORM_KERNELS: tuple[NormKernels, ...] = get_args(NormKernels)
 _NORM, _RELU, _ADDITION = "batch normalisation", "relu activation", "addition"
 
 
-@lru_cache(maxsize=64)
 def fuse_batch_norms(model: Model, kernels: NormKernels) -> Model:
     """Return the model with its batch norms fused as `kernels` selects."""
     if kernels == "eager":
@@ -45,7 +43,6 @@ def fuse_batch_norms(model: Model, kernels: NormKernels) -> Model:
     return model.map_layers(lambda layer: _fuse_layer(layer, kernels))
 
 
-@lru_cache(maxsize=64)
 def fuse_norms_into_convolutions(model: Model) -> Model:
     """Return a model with `compiled` kernels as a TPU runs it.
 

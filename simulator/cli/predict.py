@@ -71,7 +71,7 @@ def predict_plan(  # noqa: PLR0913 - one parameter per option
     _check_plots(loaded_plan, plot, plot_network)
     _check_simulation_cost(loaded_plan, replicas or 1)
     from rehearsal.simulator.output.reporting.notes import plan_notes
-    from rehearsal.simulator.prediction.defaults import apply_auto_defaults
+    from rehearsal.simulator.prediction.resolve import apply_auto_defaults
 
     loaded_plan = apply_auto_defaults(loaded_plan)
     notes = plan_notes(loaded_plan, engine, seed)

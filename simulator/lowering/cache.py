@@ -13,7 +13,7 @@ from functools import lru_cache
 from rehearsal.models.model import Model
 from rehearsal.simulator.lowering.lower import lower
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, lower_stages
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS
 from rehearsal.simulator.primitives.schedules.actions import Schedule
 from rehearsal.simulator.primitives.workload import Workload
@@ -41,7 +41,7 @@ class _StagesKey:
     blocks_per_stage: tuple[int, ...] | None
     sections: tuple[object, ...]
     cluster_shape: tuple[int, int]
-    plan: Plan = field(compare=False)
+    plan: ResolvedPlan = field(compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,11 +50,11 @@ class _WorkloadKey:
 
     stages: tuple[LoweredStage, ...]
     schedule: Schedule = field(hash=False)  # slow to hash, rarely differs
-    plan: Plan = field(compare=False)
+    plan: ResolvedPlan = field(compare=False)
 
 
 def get_lowered_stages(
-    plan: Plan, model: Model, blocks_per_stage: tuple[int, ...] | None
+    plan: ResolvedPlan, blocks_per_stage: tuple[int, ...] | None
 ) -> tuple[LoweredStage, ...]:
     """Return the cached result of `lower_stages`.
 
@@ -72,10 +72,14 @@ def get_lowered_stages(
         plan.stage_times,
     )
     cluster_shape = (plan.cluster.nodes, plan.cluster.devices_per_node)
-    return _cached_stages(_StagesKey(model, blocks_per_stage, sections, cluster_shape, plan))
+    return _cached_stages(
+        _StagesKey(plan.built_model, blocks_per_stage, sections, cluster_shape, plan)
+    )
 
 
-def get_workload(plan: Plan, stages: tuple[LoweredStage, ...], schedule: Schedule) -> Workload:
+def get_workload(
+    plan: ResolvedPlan, stages: tuple[LoweredStage, ...], schedule: Schedule
+) -> Workload:
     """Return the cached result of `lower`."""
     key = _WorkloadKey(stages, schedule, plan)
     is_too_large = sum(map(len, schedule)) > _MAX_CACHED_PASSES
@@ -85,7 +89,7 @@ def get_workload(plan: Plan, stages: tuple[LoweredStage, ...], schedule: Schedul
 
 
 def _estimate_simulation_cost(
-    plan: Plan, stages: tuple[LoweredStage, ...], schedule: Schedule
+    plan: ResolvedPlan, stages: tuple[LoweredStage, ...], schedule: Schedule
 ) -> SimulationCost:
     """Return a lower bound on the cost of simulating a step pass by pass."""
     parallelism, count = plan.parallelism, sum(map(len, schedule))

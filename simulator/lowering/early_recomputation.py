@@ -23,7 +23,7 @@ from rehearsal.simulator.lowering.stage_lowering import (
     build_timing_shard_spec,
     lower_layer,
 )
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.simulator.primitives.workload import KernelSequence, Repeat, SequenceItem
 
@@ -41,7 +41,7 @@ class BackwardWork(NamedTuple):
 
 
 def build_backward(
-    emitter: OpEmitter, plan: Plan, lowered: LoweredStage, action: Action
+    emitter: OpEmitter, plan: ResolvedPlan, lowered: LoweredStage, action: Action
 ) -> BackwardWork:
     """Build a backward pass that may recompute early or skip recomputation."""
     if not has_special_recompute(plan, action):
@@ -75,14 +75,14 @@ def _build_recompute(lowered: LoweredStage) -> KernelSequence:
     return KernelSequence(name, "forward", tuple(items))
 
 
-def has_special_recompute(plan: Plan, action: Action) -> bool:
+def has_special_recompute(plan: ResolvedPlan, action: Action) -> bool:
     """Return whether a pass recomputes early or skips recomputation."""
     if action.kind not in {"B", "I"} or not uses_special_recompute(plan):
         return False
     return plan.parallelism.recompute_early or _skips_recompute(plan, action)
 
 
-def uses_special_recompute(plan: Plan) -> bool:
+def uses_special_recompute(plan: ResolvedPlan) -> bool:
     """Return whether any pass of the plan recomputes early or skips it."""
     parallelism = plan.parallelism
     if parallelism.recompute != "full" or plan.stage_times:
@@ -90,18 +90,18 @@ def uses_special_recompute(plan: Plan) -> bool:
     return parallelism.recompute_early or first_microbatch_skips_recompute(plan)
 
 
-def _skips_recompute(plan: Plan, action: Action) -> bool:
+def _skips_recompute(plan: ResolvedPlan, action: Action) -> bool:
     return first_microbatch_skips_recompute(plan) and action.microbatch == 0
 
 
-def first_microbatch_skips_recompute(plan: Plan) -> bool:
+def first_microbatch_skips_recompute(plan: ResolvedPlan) -> bool:
     """Return whether the first micro-batch keeps all of its activations."""
     parallelism = plan.parallelism
     return parallelism.recompute == "full" and not parallelism.recompute_all
 
 
 def _backward_without_recompute(
-    plan: Plan, lowered: LoweredStage, action: Action
+    plan: ResolvedPlan, lowered: LoweredStage, action: Action
 ) -> tuple[SequenceItem, ...]:
     """Return the items of a backward pass whose activations are in memory."""
     shard, is_full_backward = build_timing_shard_spec(plan), action.kind == "B"

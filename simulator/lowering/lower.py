@@ -23,13 +23,13 @@ from rehearsal.simulator.lowering.emitter import OpEmitter
 from rehearsal.simulator.lowering.pipeline import build_step_context, emit_passes
 from rehearsal.simulator.lowering.plan_schedule import build_plan_schedule
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import Schedule
 from rehearsal.simulator.primitives.workload import SimulatedRank, Workload
 
 
 def lower(
-    plan: Plan, stages: tuple[LoweredStage, ...], schedule: Schedule | None = None
+    plan: ResolvedPlan, stages: tuple[LoweredStage, ...], schedule: Schedule | None = None
 ) -> Workload:
     """Build the workload of one step, with one simulated rank per pipeline rank.
 

@@ -39,7 +39,7 @@ from rehearsal.simulator.lowering.emitter import OpEmitter, PendingOp
 from rehearsal.simulator.lowering.layers.fp8_scales import build_amax_all_reduces
 from rehearsal.simulator.lowering.layers.layer_passes import OperatorBackward
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.simulator.primitives.workload import (
     KernelSequence,
@@ -160,7 +160,7 @@ class OverlappedPass(NamedTuple):
 class PassChunkCache:
     """Splits passes into chunks, once per stage and direction."""
 
-    plan: Plan
+    plan: ResolvedPlan
     stages: tuple[LoweredStage, ...]
     cache: dict[tuple[int, bool], tuple[PassChunk, ...]] = field(default_factory=dict)
 
@@ -178,13 +178,13 @@ class PassChunkCache:
         return any(len(self.get_chunks(action)) > 1 for action in actions)
 
 
-def _split_forward(_: Plan, lowered: LoweredStage) -> tuple[PassChunk, ...]:
+def _split_forward(_: ResolvedPlan, lowered: LoweredStage) -> tuple[PassChunk, ...]:
     chunker = PassChunker("forward")
     chunker.add(lowered.sequences["F"].items)
     return chunker.finish()
 
 
-def _split_backward(plan: Plan, lowered: LoweredStage) -> tuple[PassChunk, ...]:
+def _split_backward(plan: ResolvedPlan, lowered: LoweredStage) -> tuple[PassChunk, ...]:
     chunker = PassChunker("backward")
     if plan.stage_times is not None:
         chunker.add(lowered.sequences["B"].items)

@@ -26,7 +26,7 @@ from rehearsal.simulator.lowering.pass_graph import (
 )
 from rehearsal.simulator.lowering.plan_schedule import find_overlapped_pairs
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, sends_activation_shards
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import computed_fill
 from rehearsal.simulator.primitives.schedules.actions import Action, Schedule
 from rehearsal.simulator.primitives.schedules.overlap_pairs import OverlapPairs
@@ -44,7 +44,7 @@ class StepContext(NamedTuple):
         send_cache: Send messages by rank pair, direction and boundary layer.
     """
 
-    plan: Plan
+    plan: ResolvedPlan
     stages: tuple[LoweredStage, ...]
     schedule: Schedule
     pass_graph: PassGraph
@@ -55,7 +55,7 @@ class StepContext(NamedTuple):
 
 
 def build_step_context(
-    plan: Plan, stages: tuple[LoweredStage, ...], schedule: Schedule
+    plan: ResolvedPlan, stages: tuple[LoweredStage, ...], schedule: Schedule
 ) -> StepContext:
     """Build the context for emitting a step under `schedule`."""
     overlapped_pairs = find_overlapped_pairs(plan, schedule)
@@ -233,7 +233,9 @@ class _RankEmitter(NamedTuple):
         return sequence
 
 
-def _ddp_bucket_deps(emitter: OpEmitter, plan: Plan, action: Action) -> tuple[Hashable, ...]:
+def _ddp_bucket_deps(
+    emitter: OpEmitter, plan: ResolvedPlan, action: Action
+) -> tuple[Hashable, ...]:
     """Return the bucket all-reduces that a backward pass must wait for.
 
     Under DDP, `backward` returns only once its buckets are reduced, so a pipeline sends its
@@ -251,7 +253,7 @@ def _ddp_bucket_deps(emitter: OpEmitter, plan: Plan, action: Action) -> tuple[Ha
     return tuple(itertools.takewhile(emitter.pending_ops.__contains__, keys))
 
 
-def boundary_bytes(plan: Plan, lowered: LoweredStage) -> Bytes:
+def boundary_bytes(plan: ResolvedPlan, lowered: LoweredStage) -> Bytes:
     """Return the activation bytes that a TP rank sends to the next stage."""
     samples = plan.batch.micro / plan.parallelism.context * computed_fill(plan).token_fraction
     elements = lowered.stage.layers[-1].output_elements * samples

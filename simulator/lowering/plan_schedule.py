@@ -12,7 +12,7 @@ from rehearsal.simulator.lowering.layers.saved_activations import (
 )
 from rehearsal.simulator.lowering.stage_lowering import build_timing_shard_spec
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import Schedule
 from rehearsal.simulator.primitives.schedules.overlap_pairs import OverlapPairs
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES, build_schedule
@@ -24,7 +24,7 @@ _cached_schedule = lru_cache(maxsize=32)(build_schedule)
 
 
 def build_plan_schedule(
-    plan: Plan, pass_times: PassTimes | None = None, *, num_microbatches: int | None = None
+    plan: ResolvedPlan, pass_times: PassTimes | None = None, *, num_microbatches: int | None = None
 ) -> Schedule:
     """Build the plan's schedule, with one action list per pipeline rank.
 
@@ -45,14 +45,14 @@ def build_plan_schedule(
     )
 
 
-def find_overlapped_pairs(plan: Plan, pipeline_schedule: Schedule) -> OverlapPairs:
+def find_overlapped_pairs(plan: ResolvedPlan, pipeline_schedule: Schedule) -> OverlapPairs:
     """Return the forward and backward passes that overlap in a schedule."""
     parallelism = plan.parallelism
     find_pairs = SCHEDULES[parallelism.schedule].find_pairs
     return find_pairs(pipeline_schedule) if find_pairs and parallelism.overlaps_passes else {}
 
 
-def wgrad_activation_fraction(plan: Plan, model: Model) -> Ratio:
+def wgrad_activation_fraction(plan: ResolvedPlan, model: Model) -> Ratio:
     """Return the fraction of a block's activations that stays from I to W."""
     block = next(layer for layer in model.layers if layer.role == "block")
     parallelism = plan.parallelism

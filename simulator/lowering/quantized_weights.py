@@ -10,23 +10,23 @@ Limits: the copies are spread evenly over all parameters. Parameters stored only
 from __future__ import annotations
 
 from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes
 
 
-def caches_quantized_weights(plan: Plan) -> bool:
+def caches_quantized_weights(plan: ResolvedPlan) -> bool:
     """Return whether quantized weights are cached for the whole step."""
     kernels = plan.model.kernels
     is_megatron_default = kernels in {None, "library"} and plan.training.framework == "megatron"
     return kernels == "engine" or is_megatron_default
 
 
-def quantized_copy_bytes(plan: Plan) -> Bytes:
+def quantized_copy_bytes(plan: ResolvedPlan) -> Bytes:
     """Return the size of the block-scaled copies per model parameter [B]."""
     quant_format = LOW_PRECISION_FORMATS.get(plan.training.precision)
     if quant_format is None or not quant_format.block_size or not caches_quantized_weights(plan):
         return 0.0
-    model = plan.build_model()
+    model = plan.built_model
     blocks = [layer for layer in model.layers if layer.role == "block"]
     expert_params = sum(layer.expert_parameters for layer in blocks)
     block_params = sum(layer.parameters for layer in blocks)

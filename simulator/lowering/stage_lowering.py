@@ -37,7 +37,7 @@ from rehearsal.simulator.lowering.stage_partition import (
 )
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import computed_fill
 from rehearsal.simulator.planning.tables.value_types import Recompute
 from rehearsal.simulator.primitives.mesh import ParallelDims
@@ -60,7 +60,7 @@ _PASS_NAMES: dict[PassKind, str] = {
 }
 
 
-def build_profiled_pass(plan: Plan, stage: PipelineStage, kind: PassKind) -> KernelSequence:
+def build_profiled_pass(plan: ResolvedPlan, stage: PipelineStage, kind: PassKind) -> KernelSequence:
     """Build a pass from the profiled times in the plan's `stage_times`.
 
     A rank's time is split evenly across its virtual stages. The plan does not say which rank is the
@@ -112,7 +112,7 @@ class LoweredStage:
 
 
 def lower_stages(
-    plan: Plan, model: Model, blocks_per_stage: tuple[int, ...] | None = None
+    plan: ResolvedPlan, model: Model, blocks_per_stage: tuple[int, ...] | None = None
 ) -> tuple[LoweredStage, ...]:
     """Lower every virtual stage of the model.
 
@@ -183,7 +183,7 @@ def _clone_stage(
 
 
 def _count_layer_params(
-    plan: Plan, layer: Layer, *, has_tied_copy: bool
+    plan: ResolvedPlan, layer: Layer, *, has_tied_copy: bool
 ) -> tuple[int, ParamCounts]:
     """Return a layer's ZeRO stage and its parameter counts per TP rank."""
     settings = resolve_layer_settings(plan.parallelism, layer)
@@ -194,13 +194,13 @@ def _count_layer_params(
     )
 
 
-def has_tied_embedding_copy(plan: Plan) -> bool:
+def has_tied_embedding_copy(plan: ResolvedPlan) -> bool:
     """Return whether the first and last stage are on different ranks."""
     placement = plan.parallelism.placement
     return set(placement[0]) != set(placement[-1])
 
 
-def sends_activation_shards(plan: Plan) -> bool:
+def sends_activation_shards(plan: ResolvedPlan) -> bool:
     """Return whether each TP rank sends only its shard to the next stage."""
     parallelism = plan.parallelism
     is_scattered = parallelism.scatter_sends
@@ -210,7 +210,7 @@ def sends_activation_shards(plan: Plan) -> bool:
 
 
 def _build_pass_sequences(
-    plan: Plan,
+    plan: ResolvedPlan,
     stage: PipelineStage,
     passes: tuple[tuple[LayerPasses, int], ...],
     forward_prologue: tuple[SequenceItem, ...],
@@ -248,7 +248,7 @@ def _name_sequences(
 
 
 def lower_layer(
-    plan: Plan, layer: Layer, shard: ShardSpec, recompute: Recompute | None = None
+    plan: ResolvedPlan, layer: Layer, shard: ShardSpec, recompute: Recompute | None = None
 ) -> LayerPasses:
     """Build a layer's passes under the plan; `recompute` overrides its mode."""
     parallelism, settings = plan.parallelism, resolve_layer_settings(plan.parallelism, layer)
@@ -270,7 +270,7 @@ def lower_layer(
     return add_offload_copies(plan, layer, shard, passes)
 
 
-def _build_receive_items(plan: Plan, model: Model) -> tuple[SequenceItem, ...]:
+def _build_receive_items(plan: ResolvedPlan, model: Model) -> tuple[SequenceItem, ...]:
     """Build the all-gather that reassembles a received activation.
 
     Under Megatron's scatter/gather optimization (arXiv:2104.04473, section 4.1), each TP rank
@@ -287,12 +287,12 @@ def _build_receive_items(plan: Plan, model: Model) -> tuple[SequenceItem, ...]:
     return (activation_all_gather(get_dtype_bytes(plan.training.precision) * elements),)
 
 
-def build_shard_spec(plan: Plan) -> ShardSpec:
+def build_shard_spec(plan: ResolvedPlan) -> ShardSpec:
     """Build the shard spec of one GPU for one full-length micro-batch."""
     return build_shard_spec_for_dims(plan, plan.parallelism.parallel_dims, plan.batch.micro)
 
 
-def build_timing_shard_spec(plan: Plan) -> ShardSpec:
+def build_timing_shard_spec(plan: ResolvedPlan) -> ShardSpec:
     """Build the shard spec at the mean sample length, for time but not memory."""
     shard = build_shard_spec(plan)
     if plan.batch.mean_length is None:
@@ -303,7 +303,9 @@ def build_timing_shard_spec(plan: Plan) -> ShardSpec:
     )
 
 
-def build_shard_spec_for_dims(plan: Plan, dims: ParallelDims, microbatch_size: Count) -> ShardSpec:
+def build_shard_spec_for_dims(
+    plan: ResolvedPlan, dims: ParallelDims, microbatch_size: Count
+) -> ShardSpec:
     """Build a shard spec for `dims` instead of the plan's own parallel sizes."""
     parallelism, tp_size = plan.parallelism, dims.tensor
     has_unsharded_experts = dims.has_unsharded_experts
@@ -328,7 +330,7 @@ def build_shard_spec_for_dims(plan: Plan, dims: ParallelDims, microbatch_size: C
     )
 
 
-def build_quantization_spec(plan: Plan, tp_size: Count) -> QuantizationSpec | None:
+def build_quantization_spec(plan: ResolvedPlan, tp_size: Count) -> QuantizationSpec | None:
     """Build the quantization spec of weight GEMMs, or None if there is none."""
     quant_format = LOW_PRECISION_FORMATS.get(plan.training.precision)
     if quant_format is None:

@@ -20,7 +20,6 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import lru_cache
 from itertools import accumulate, chain, pairwise
 
 from rehearsal.models.model import Layer, Model
@@ -77,7 +76,6 @@ def get_blocks_per_stage(parallelism: ParallelismSection, model: Model) -> tuple
     return parallelism.stages or even_split or (model.num_blocks // num_stages,) * num_stages
 
 
-@lru_cache(maxsize=256)
 def _tag_blocks(
     model: Model, rules: tuple[LayerSection, ...], blocks_per_stage: tuple[int, ...]
 ) -> Model:

@@ -7,25 +7,19 @@ from functools import lru_cache
 from math import gcd
 
 from rehearsal.models import catalogue as model_catalogue
-from rehearsal.models.convolutional.norm_fusion import (
-    fuse_batch_norms,
-    fuse_norms_into_convolutions,
-)
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.huggingface import build_from_config
 from rehearsal.models.huggingface.config import ConfigError, HfConfig
 from rehearsal.models.lora import apply_lora
-from rehearsal.models.lstm import apply_lstm_kernels
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.multi_token_prediction import add_mtp_layers
 from rehearsal.models.operators import BatchedMatmul, Embedding, Linear, Operator, Split
 from rehearsal.models.quantization import BLOCKWISE_4_BIT, quantize_frozen_weights
 from rehearsal.models.state_space import ChunkedScan
-from rehearsal.simulator.planning.captured_models import build_captured_model, traced_precision
+from rehearsal.simulator.planning.captured_models import build_captured_model
 from rehearsal.simulator.planning.model_source import ModelSource, resolve_model_source
-from rehearsal.simulator.planning.tables.index import ModelSection, TrainingSection
-from rehearsal.topologies import catalogue
+from rehearsal.simulator.planning.tables.index import ModelSection
 
 _LORA_KEYS = ("adapter_matrices", "quantization", "double_quantization")
 _DIMENSION_KEYS = tuple(
@@ -127,34 +121,6 @@ def _apply_quantization(model: Model, section: ModelSection, source: ModelSource
     return quantize_frozen_weights(
         model, weight_format, is_double_quantized=bool(double_quantization)
     )
-
-
-def with_default_kernels(
-    model: Model, section: ModelSection, training: TrainingSection, device: str, num_stages: int
-) -> Model:
-    """Return the model with the device's default kernels, unless the plan sets them.
-
-    cuDNN has fused normalization kernels for 16-bit dtypes, which TensorFlow and NVIDIA's MXNet
-    use. PyTorch fuses them only when it compiles. The TPU and Gaudi compilers always fuse them. On
-    a GPU, cuDNN runs stacked recurrent layers.
-    """
-    if model.is_captured:
-        precision = traced_precision(training)
-        return build_captured_model(section, resolve_model_source(section), precision)
-    if model.family == "lstm" and section.kernels is None:
-        device_spec = catalogue.get_device(device)
-        is_gpu = not (device_spec.is_cpu or device_spec.has_compiler)
-        return apply_lstm_kernels(model, None, num_stages) if is_gpu else model
-    if model.family != "convolutional":
-        return model
-    if section.kernels in {None, "compiled"} and catalogue.get_device(device).has_compiler:
-        if section.kernels is None:
-            model = fuse_batch_norms(model, "compiled")
-        return fuse_norms_into_convolutions(model)
-    is_16_bit = training.precision in {"fp16", "bf16"}
-    if section.kernels is not None or training.framework == "torch" or not is_16_bit:
-        return model
-    return fuse_batch_norms(model, "fused-norm")
 
 
 def has_attention(model: Model) -> bool:

@@ -9,6 +9,7 @@ from typing import Any
 from rehearsal.simulator.planning.cluster_builder import build_cluster
 from rehearsal.simulator.planning.low_precision import peak_flops
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection, StragglerSection
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.units import FlopPerSecond
@@ -57,7 +58,7 @@ def count_nodes_by_device(cluster: ClusterSection) -> list[tuple[Device, int]]:
     return [(build_device(cluster, name), num_nodes) for name, num_nodes in counts.items()]
 
 
-def mean_peak_flops(plan: Plan) -> FlopPerSecond:
+def mean_peak_flops(plan: ResolvedPlan) -> FlopPerSecond:
     """Return the peak FLOP/s per device, averaged over all nodes."""
     cluster, precision = plan.cluster, plan.training.precision
     return sum(

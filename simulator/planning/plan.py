@@ -16,10 +16,9 @@ from pydantic import Field
 from typing_extensions import override
 
 from rehearsal.models.model import Model
-from rehearsal.models.selective_recompute import set_recompute_modules
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.planning.block_selection import with_block_selection
 from rehearsal.simulator.planning.cluster_builder import build_cluster
+from rehearsal.simulator.planning.final_model import build_final_model
 from rehearsal.simulator.planning.gradient_precision import resolve_gradient_precision
 from rehearsal.simulator.planning.libraries import (
     annotate_library_defaults,
@@ -30,11 +29,9 @@ from rehearsal.simulator.planning.micro_batches import (
     resolve_micro_batch_size,
     with_micro_batch_size,
 )
-from rehearsal.simulator.planning.model_builder import build_model, with_default_kernels
 from rehearsal.simulator.planning.moe_dispatcher import with_moe_dispatcher
 from rehearsal.simulator.planning.nvlink_domains import host_level_key
 from rehearsal.simulator.planning.plan_file import PlanFile
-from rehearsal.simulator.planning.replicated_layers import with_replicated_layers
 from rehearsal.simulator.planning.rules.validation import resolve_parallelism, validate_sections
 from rehearsal.simulator.planning.tables.index import (
     BatchSection,
@@ -216,17 +213,7 @@ class Plan(PlanFile):
 
         Plans with equal `[model]` tables share one cached base model.
         """
-        model = with_default_kernels(
-            build_model(self.model),
-            self.model,
-            self.training,
-            self.cluster.device,
-            self.parallelism.num_stages,
-        )
-        if modules := self.parallelism.recompute_modules:
-            model = set_recompute_modules(model, modules)
-        model = with_block_selection(model, self.parallelism)
-        return with_replicated_layers(model, self.parallelism.layers)
+        return build_final_model(self.model, self.training, self.parallelism, self.cluster.device)
 
     def build_cluster(self) -> Cluster:
         """Build the hardware, with the plan's overrides; a node is an NVLink domain."""

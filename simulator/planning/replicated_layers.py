@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from functools import lru_cache
 from itertools import pairwise
 
 from rehearsal.models.model import Layer, Model
@@ -26,7 +25,6 @@ from rehearsal.simulator.planning.tables.index import LayerSection, ParallelismS
 _KEY = "parallelism.layers"
 
 
-@lru_cache(maxsize=256)
 def with_replicated_layers(model: Model, rules: tuple[LayerSection, ...]) -> Model:
     """Remove TP sharding from the layers that have `tensor = 1`."""
     if not any(rule.tensor for rule in rules):

@@ -21,7 +21,7 @@ from statistics import NormalDist
 from typing import NamedTuple
 
 from rehearsal.simulator.planning.model_builder import build_model
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Ratio
 
 _NUM_QUANTILES = 512
@@ -38,7 +38,7 @@ class SequenceFill(NamedTuple):
     key_fraction: Ratio = 1.0
 
 
-def useful_fill(plan: Plan) -> SequenceFill:
+def useful_fill(plan: ResolvedPlan) -> SequenceFill:
     """Return the fraction of a batch that is data rather than padding."""
     if plan.batch.mean_length is None:
         return SequenceFill()
@@ -46,7 +46,7 @@ def useful_fill(plan: Plan) -> SequenceFill:
     return SequenceFill(1.0 if plan.batch.padding == "packed" else mean, mean_square / mean)
 
 
-def computed_fill(plan: Plan) -> SequenceFill:
+def computed_fill(plan: ResolvedPlan) -> SequenceFill:
     """Return the fraction that the slowest rank computes, padding included."""
     batch, parallelism = plan.batch, plan.parallelism
     if batch.mean_length is None or batch.padding == "max-length":
@@ -66,7 +66,7 @@ def computed_fill(plan: Plan) -> SequenceFill:
     return SequenceFill(min(mean + max_z_score * deviation, 1.0), mean_square / mean)
 
 
-def _max_length_moments(plan: Plan, num_samples: int) -> tuple[Ratio, Ratio]:
+def _max_length_moments(plan: ResolvedPlan, num_samples: int) -> tuple[Ratio, Ratio]:
     """Return the mean and mean square of the longest sample over `sequence_length`."""
     mean, deviation = plan.batch.mean_length, plan.batch.length_deviation
     assert mean is not None

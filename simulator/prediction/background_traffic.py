@@ -27,7 +27,7 @@ from rehearsal.simulator.engines.shared_network import (
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.cluster import BackgroundSection
-from rehearsal.simulator.prediction.defaults import apply_auto_defaults
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import Job, build_job, build_job_graph
 from rehearsal.simulator.process.limits import SimulationCost, check_limits
 from rehearsal.topologies.cluster_graph import ClusterGraph
@@ -177,7 +177,7 @@ def _build_background_job(
     assert section.plan is not None
     assert section.first_node is not None
     first_device = section.first_node * devices_per_node
-    plan = apply_auto_defaults(Plan.load(section.plan))
+    plan = resolve_plan(Plan.load(section.plan))
     background_job = build_job(plan, placement=placement._replace(first_device=first_device))
     assert background_job.routed is not None
     graph = build_job_graph(background_job)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.defaults import apply_auto_defaults
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import ENGINES, Engine, Prediction
 from rehearsal.simulator.prediction.results.step_prediction import predict_step
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
@@ -13,7 +14,7 @@ from rehearsal.topologies.profile import Profile
 
 @gc_disabled()
 def predict(  # noqa: PLR0913 - a plan and five options
-    plan: Plan,
+    plan: Plan | ResolvedPlan,
     *,
     engine: Engine = "event",
     seed: int = 0,
@@ -24,17 +25,17 @@ def predict(  # noqa: PLR0913 - a plan and five options
     """Predict a plan; `simulate` documents the arguments."""
     if engine not in ENGINES:
         raise ValueError(f"unknown engine '{engine}'; allowed: {', '.join(ENGINES)}")
-    check_simulation_cost(plan)
-    plan = apply_auto_defaults(plan)
-    if plan.is_run:
+    if isinstance(plan, Plan):
+        check_simulation_cost(plan)  # first, because choosing defaults is slow on such a plan too
+    resolved = resolve_plan(plan, profile)
+    if resolved.is_run:
         from rehearsal.simulator.prediction.runs.run_prediction import simulate_run  # noqa: PLC0415 - NumPy
 
-        return simulate_run(plan, engine=engine, seed=seed, profile=profile)
+        return simulate_run(resolved, engine=engine, seed=seed)
     return predict_step(
-        plan,
+        resolved,
         engine=engine,
         seed=seed,
         is_folded=is_folded,
         is_expanded=is_expanded,
-        profile=profile,
     )

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import chain
 
+from rehearsal.simulator.planning.model_builder import build_model
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.process.limits import SimulationCost, check_limits
@@ -53,7 +54,7 @@ def check_routing_cost(cluster: ClusterSection) -> None:
 
 def check_search_cost(plan: Plan) -> None:
     """Like `check_simulation_cost`, for the layer cost tables of a search."""
-    num_blocks = plan.build_model().num_blocks
+    num_blocks = build_model(plan.model).num_blocks
     cause = f"a search keeps the costs of {num_blocks:,} layers for each layout"
     hint = "search with fewer layers"
     check_limits([_scaled_cost(num_blocks, _COST_PER_SEARCHED_LAYER, "model.layers", cause, hint)])
@@ -71,7 +72,7 @@ def _layer_costs(plan: Plan) -> Iterator[SimulationCost]:
     is_by_layer = not sync.spec.has_independent_workers and (sync.overlap or parallelism.zero == 3)
     if parallelism.num_replicas == 1 or not is_by_layer:
         return
-    num_blocks = plan.build_model().num_blocks
+    num_blocks = build_model(plan.model).num_blocks
     unit_cost = _COST_PER_ZERO3_LAYER if parallelism.zero == 3 else _COST_PER_DDP_LAYER
     yield _scaled_cost(
         num_blocks,
@@ -97,7 +98,7 @@ def _stage_costs(plan: Plan) -> Iterator[SimulationCost]:
         "use fewer stages",
     )
     if parallelism.balance == "time":
-        num_blocks = plan.build_model().num_blocks
+        num_blocks = build_model(plan.model).num_blocks
         yield _scaled_cost(
             (num_stages - 1) * (num_blocks - num_stages // 2),
             _COST_PER_SPLIT_POINT,

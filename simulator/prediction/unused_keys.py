@@ -22,9 +22,11 @@ from rehearsal.simulator.planning.ideal_switch import with_ideal_switch
 from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.index import ARRAY_TABLES, SECTIONS
 from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Engine
 
 _AnyPlan = TypeVar("_AnyPlan", bound=PlanFile)
@@ -44,7 +46,7 @@ _MAX_LOCAL_STEPS = 64  # per worker between two exchanges
 class _Requirement(NamedTuple):
     """A feature, the message if a plan lacks it, and the keys that need it."""
 
-    is_met: Callable[[Plan], bool]
+    is_met: Callable[[ResolvedPlan], bool]
     reason: str
     keys: Mapping[str, str]  # space-separated names, by table
 
@@ -104,14 +106,14 @@ _REQUIREMENTS = (
     _Requirement(
         lambda plan: any(
             isinstance(operator, Convolution)
-            for layer in set(plan.build_model().layers)
+            for layer in set(plan.built_model.layers)
             for operator in layer.operators
         ),
         "the model has no convolutions",
         {"training": "convolution channels_last"},
     ),
     _Requirement(
-        lambda plan: plan.build_cluster().devices_per_node > 1 or plan.cluster.has_graph,
+        lambda plan: plan.built_cluster.devices_per_node > 1 or plan.cluster.has_graph,
         "each node has one device",
         {"cluster": "fabric switch_sums"},
     ),
@@ -167,10 +169,10 @@ class _PlanEntry(NamedTuple):
         return name in keys.get(table, "").split()
 
 
-def find_unused_keys(plan: Plan, engine: Engine = "event", seed: int = 0) -> dict[str, str]:
+def find_unused_keys(plan: ResolvedPlan, engine: Engine = "event", seed: int = 0) -> dict[str, str]:
     """Return the explicit keys that do not affect the prediction, with reasons."""
     unused, uncertain = {}, []
-    for key in _iter_explicit_keys(plan):
+    for key in _iter_explicit_keys(plan.source):
         unmet = (need for need in _REQUIREMENTS if key.is_in(need.keys) and not need.is_met(plan))
         if missing := next(unmet, None):
             unused[key.name] = missing.reason
@@ -179,19 +181,19 @@ def find_unused_keys(plan: Plan, engine: Engine = "event", seed: int = 0) -> dic
     if not _is_quick(plan):
         # The effect of these keys does not depend on the topology.
         uncertain = [key for key in uncertain if key.path[0] in {"model", "training"}]
-        plan = with_ideal_switch(plan) if uncertain else plan
+        plan = resolve_plan(with_ideal_switch(plan.source)) if uncertain else plan
         if not _is_quick(plan):
             return unused
 
     def predict_outcome(variant: Plan) -> _Outcome:
-        prediction = predict(variant, engine=engine, seed=seed)
+        prediction = predict(plan if variant is plan.source else variant, engine=engine, seed=seed)
         return prediction.plan, (
             lambda: prediction.step_time_s,
             lambda: prediction.memory.parts(),  # noqa: PLW0108 - memory is computed lazily
             prediction.to_json,
         )
 
-    return unused | _try_removing_keys(plan, uncertain, predict_outcome)
+    return unused | _try_removing_keys(plan.source, uncertain, predict_outcome)
 
 
 def find_unused_keys_with(
@@ -222,12 +224,12 @@ def _iter_explicit_keys(table: Any, path: tuple[str | int, ...] = ()) -> Iterato
             yield key
 
 
-def _is_quick(plan: Plan) -> bool:
+def _is_quick(plan: ResolvedPlan) -> bool:
     """Return whether a prediction takes about a tenth of a second or less.
 
     Sizes decide instead of a clock, so a plan always gets the same notes.
     """
-    parallelism, num_blocks = plan.parallelism, plan.build_model().num_blocks
+    parallelism, num_blocks = plan.parallelism, plan.built_model.num_blocks
     passes_per_microbatch = parallelism.num_stages
     if parallelism.overlaps_passes:  # they are simulated layer by layer
         passes_per_microbatch = _PASSES_PER_OVERLAPPED_LAYER * num_blocks

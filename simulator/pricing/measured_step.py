@@ -20,13 +20,13 @@ from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes, optimizer_bytes_accessed
 from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses
 from rehearsal.simulator.lowering.stage_lowering import build_shard_spec, lower_layer
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.mesh import ParallelDims
 from rehearsal.topologies.units import Ratio, Seconds
 
 
-def scale_to_measured_step(plan: Plan, cost_model: CostModel) -> CostModel:
+def scale_to_measured_step(plan: ResolvedPlan, cost_model: CostModel) -> CostModel:
     """Return a cost model scaled to the plan's measured step, if there is one.
 
     scale = (measured time - initial pull) · node contention / estimated time
@@ -51,7 +51,7 @@ def scale_to_measured_step(plan: Plan, cost_model: CostModel) -> CostModel:
     return replace(cost_model, profile=no_host_profile, measured_scale=scale)
 
 
-def node_contention_slowdown(plan: Plan) -> Ratio:
+def node_contention_slowdown(plan: ResolvedPlan) -> Ratio:
     """Return the kernel slowdown while the node's other devices are also busy."""
     measured = plan.device_step
     if measured is None or plan.cluster.devices_per_node == 1:
@@ -59,17 +59,17 @@ def node_contention_slowdown(plan: Plan) -> Ratio:
     return measured.crowding
 
 
-def _initial_pull_time(plan: Plan, cost_model: CostModel) -> Seconds:
+def _initial_pull_time(plan: ResolvedPlan, cost_model: CostModel) -> Seconds:
     """Return the time of one device's parameter pull before its forward pass."""
     sync, servers = plan.synchronization, cost_model.servers
     if servers is None or sync.sum_on != "host" or sync.pull != "before-forward":
         return 0.0
-    size = get_dtype_bytes(plan.training.precision) * plan.build_model().parameters
+    size = get_dtype_bytes(plan.training.precision) * plan.built_model.parameters
     host = cost_model.profile.host
     return host_copy_time(size, 1, host.device, host.root)
 
 
-def estimate_single_device_step(plan: Plan, cost_model: CostModel) -> Seconds:
+def estimate_single_device_step(plan: ResolvedPlan, cost_model: CostModel) -> Seconds:
     """Return the device time of the measured step's micro-batches and optimizer.
 
     T = m Σ over layers (forward + backward) + optimizer
@@ -80,7 +80,7 @@ def estimate_single_device_step(plan: Plan, cost_model: CostModel) -> Seconds:
         dtype_bytes=plan_shard.dtype_bytes,
         grad_dtype_bytes=plan_shard.grad_dtype_bytes,
     )
-    model = plan.build_model()
+    model = plan.built_model
     passes = {layer: lower_layer(plan, layer, shard) for layer in set(model.layers)}
     times = _layer_times(passes, cost_model)
     training = plan.training

@@ -31,7 +31,7 @@ from rehearsal.simulator.lowering.data_parallel.compression import (
 )
 from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, get_rank_stages
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.value_types import ReduceLocation
 from rehearsal.simulator.pricing.link_fits import get_link_fit, nic_bandwidth, node_bandwidth
 from rehearsal.simulator.pricing.placement import group_ranks_per_node
@@ -205,14 +205,14 @@ def count_replicas_per_node(dims: ParallelDims, cluster: Cluster) -> Count:
 
 
 def build_parameter_servers(
-    plan: Plan, cluster: Cluster, profile: Profile
+    plan: ResolvedPlan, cluster: Cluster, profile: Profile
 ) -> ParameterServers | None:
     """Build the parameter servers of a plan; None for any other scheme."""
     synchronization = plan.synchronization
     if synchronization.scheme != "parameter-server":
         return None
     num_servers = synchronization.servers or cluster.num_nodes
-    sizes = variable_sizes(plan.build_model())
+    sizes = variable_sizes(plan.built_model)
     shard_fractions, effective_servers = (1 / num_servers,) * num_servers, float(num_servers)
     if synchronization.whole_variables:
         shard_fractions = server_fractions(sizes, num_servers)

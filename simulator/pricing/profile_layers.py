@@ -10,6 +10,7 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import Any, NamedTuple
 
+from rehearsal.models.model import Model
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.profile_selection import select_profile
 from rehearsal.simulator.pricing.cache import ByIdentity
@@ -58,22 +59,22 @@ class _SoftwareStack(NamedTuple):
 
 
 def build_layered_profile(
-    plan: Plan, device: Device, values: ParameterValues | None = None
+    plan: Plan, model: Model, device: Device, values: ParameterValues | None = None
 ) -> Profile:
     """Return the profile that times a plan; equal arguments share one object.
 
     `values` overrides the parameters of the layers and of the profile.
     """
     profile = select_profile(plan, device)
-    if not uses_profile_layers(plan, device, profile):
+    if not uses_profile_layers(plan, model, device, profile):
         return _cached_scaled_profile(ByIdentity(profile)) if profile.parameters else profile
-    model, parallelism, training = plan.model, plan.parallelism, plan.training
+    parallelism, training = plan.parallelism, plan.training
     stack = _SoftwareStack(
         precision=training.precision,
         attention_kernel=resolve_attention_kernel(plan, device, profile),
         is_eager=plan.model.kernels in _EAGER_KERNELS,
         has_zero_3_hooks=training.library == "deepspeed" and parallelism.zero == 3,
-        has_engine_loss=model.kernels == "engine" and model.fused_loss is not False,
+        has_engine_loss=plan.model.kernels == "engine" and plan.model.fused_loss is not False,
         has_deepep=plan.moe_dispatcher == "deepep",
         is_xla_compiled=device.has_compiler or plan.model.kernels == "xla",
     )
@@ -100,14 +101,14 @@ def _cached_scaled_profile(profile_key: ByIdentity) -> Profile:
     return scale_profile(replace(profile, parameters={}), profile.parameters)
 
 
-def uses_profile_layers(plan: Plan, device: Device, profile: Profile) -> bool:
+def uses_profile_layers(plan: Plan, model: Model, device: Device, profile: Profile) -> bool:
     """Return whether the software and site layers apply to a plan."""
     return (
         profile.takes_layers
         and plan.device_step is None
         and plan.stage_times is None
         and device.architecture not in _CPU_ARCHS
-        and plan.build_model().attention != "none"
+        and model.attention != "none"
     )
 
 

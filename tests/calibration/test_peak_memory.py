@@ -12,6 +12,7 @@ from rehearsal.calibration.scoring.memory import (
 )
 from rehearsal.calibration.scoring.score import build_row_plan, score_files
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.oom_risk import PEAK_ERROR, fit_verdict
 from rehearsal.simulator.prediction.memory.peak import find_peak
 from rehearsal.simulator.prediction.step.job import schedule_plan
@@ -43,7 +44,9 @@ def test_published_oom_runs_are_not_predicted_to_fit(tp, pp, dp, micro_batch_siz
     parallel_sizes = {"tensor": tp, "pipeline": pp, "data": dp}
     layout_overrides = {f"parallelism.{axis}": size for axis, size in parallel_sizes.items()}
     batch_overrides = {"batch.micro": micro_batch_size, "batch.global": global_batch}
-    job = schedule_plan(build_row_plan(file, row).replace({**layout_overrides, **batch_overrides}))
+    job = schedule_plan(
+        freeze_plan(build_row_plan(file, row).replace({**layout_overrides, **batch_overrides}))
+    )
     assert fit_verdict(find_peak(job).breakdown, job.cluster.device.memory) != "yes"
 
 
@@ -58,7 +61,7 @@ def test_published_oom_runs_are_not_predicted_to_fit(tp, pp, dp, micro_batch_siz
 def test_successful_runs_are_not_predicted_oom(name, row_id):
     (file,) = read_score_files([PUBLISHED_DIR / f"{name}.toml"])
     (entry,) = (candidate for candidate in file.rows if candidate.id == row_id)
-    job = schedule_plan(build_row_plan(file, entry))
+    job = schedule_plan(freeze_plan(build_row_plan(file, entry)))
     assert fit_verdict(find_peak(job).breakdown, job.cluster.device.memory) != "no"
 
 
@@ -80,6 +83,6 @@ def test_deepspeed_pipeline_oom_accounts_for_retained_logits(memory_gb, pp, micr
     }
     tables["model"] |= {"sequence_length": 2048, "vocabulary": 50304}
     tables["cluster"] |= {"devices_per_node": 4, "fabric": "nvlink-2"}
-    job = schedule_plan(Plan.from_mapping(tables))
+    job = schedule_plan(freeze_plan(Plan.from_mapping(tables)))
     verdict = fit_verdict(find_peak(job).breakdown, job.cluster.device.memory)
     assert verdict != ("no" if ran else "yes")

@@ -11,7 +11,7 @@ from rehearsal.calibration.torch_engine.shrinking import hardware
 from rehearsal.calibration.torch_engine.shrinking.hardware import Hardware
 from rehearsal.calibration.torch_engine.shrinking.plans import shrink_plan
 from rehearsal.simulator.cli.plan_io import load_plan
-from rehearsal.simulator.prediction.defaults import apply_auto_defaults
+from rehearsal.simulator.prediction.resolve import resolve_plan
 
 PLANS_DIR = Path(__file__).parents[2] / "plans"
 TWO_CPU_CORES = Hardware("cpu", 2)
@@ -46,7 +46,7 @@ def test_shrinking_preserves_parallelism_kinds_and_scheme(path, machine):
     shrunk_plan = shrink_plan(plan, machine).plan
     assert shrunk_plan.cluster.num_devices <= 16
     if isinstance(plan, Plan):
-        assert plan_features(shrunk_plan) == plan_features(apply_auto_defaults(plan))
+        assert plan_features(shrunk_plan) == plan_features(resolve_plan(plan).source)
 
 
 @pytest.mark.parametrize(

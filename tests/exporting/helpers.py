@@ -8,6 +8,7 @@ from functools import cache
 
 from rehearsal import Plan, PlanError
 from rehearsal.simulator.planning.libraries import LIBRARIES, check_library_support
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import partition_plan
 
 DENSE_MODELS = ({"name": "llama3-8b"}, {"name": "llama3-405b"}, {"name": "gpt3-175b"})
@@ -91,7 +92,9 @@ def _random_layout(rng, support, models):  # noqa: C901 - one branch for each fe
 
 def layers_per_stage(plan):
     """Return the number of transformer layers in each stage of the prediction."""
-    stages = (virtual_stage.stage.layers for virtual_stage in partition_plan(plan).stages)
+    stages = (
+        virtual_stage.stage.layers for virtual_stage in partition_plan(freeze_plan(plan)).stages
+    )
     return [sum(layer.role == "block" for layer in layers) for layers in stages]
 
 

@@ -7,7 +7,8 @@ import pytest
 
 from rehearsal import Plan, PlanError, export_plan, import_plan, simulate
 from rehearsal.simulator.cli.commands import run_command
-from rehearsal.simulator.prediction.defaults import fits_in_memory
+from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.resolve import fits_in_memory
 from tests.exporting.helpers import (
     layers_per_stage,
     make_plan,
@@ -69,7 +70,7 @@ def test_deepspeed_export_round_trips_through_import(tmp_path):
 
         if reimported.parallelism.recompute != plan.parallelism.recompute:
             # The file does not decide this, so import adds it to avoid an OOM.
-            assert not fits_in_memory(plan)
+            assert not fits_in_memory(freeze_plan(plan))
             reimported = reimported.replace(recompute="none")
         assert layout_summary(reimported) == layout_summary(plan), text
 

@@ -3,6 +3,7 @@
 from hypothesis import strategies as st
 
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.metrics import build_comm_table
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.laws.small_plans import RECOMPUTE_MODES, small_plan_tables
@@ -53,7 +54,9 @@ def make_cp_ep_plan(
 
 def comm_totals(plan, **job_options):
     """Return the communication table as `{(pattern, axis): (bytes, count)}`."""
-    rows = build_comm_table(build_job(plan, **job_options).workload, plan.parallelism.parallel_dims)
+    rows = build_comm_table(
+        build_job(freeze_plan(plan), **job_options).workload, plan.parallelism.parallel_dims
+    )
     return {(row.op, row.axis): (row.bytes, row.count) for row in rows}
 
 

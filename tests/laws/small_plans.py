@@ -6,6 +6,7 @@ from typing import get_args, get_type_hints
 from hypothesis import strategies as st
 
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import (
     build_cost_model,
@@ -184,12 +185,12 @@ def step_time(job, engine="analytical"):
 
 def build_job_on_hardware(plan, transform):
     """Build the plan's job after applying `transform` to its cluster and profile."""
-    job = build_job(plan)
+    job = build_job(freeze_plan(plan))
     cluster, profile = transform(job.cluster), transform(job.profile)
     links = (cluster.fabric, cluster.network)
     assert all(link is not None for link in links)
     cost_model = replace(
-        build_cost_model(plan, cluster, profile),
+        build_cost_model(freeze_plan(plan), cluster, profile),
         peak_flops=cluster.device.peak[plan.training.precision],
     )
     timings = {sequence: cost_model.sequence_timing(sequence) for sequence in job.timings}

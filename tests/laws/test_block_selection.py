@@ -9,6 +9,7 @@ from rehearsal.simulator.api import simulate
 from rehearsal.simulator.lowering.layers.saved_activations import saved_activation_bytes
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.planning.block_selection import parse_block_indices
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.laws.small_plans import make_small_plan
@@ -113,7 +114,7 @@ def test_recomputed_blocks_save_only_their_input():
     plan = make_small_plan(layers=layers, microbatches=1)
     partial_plan = plan_with_rules({"blocks": ":4"}, layers=layers, microbatches=1)
     no_recompute, partial_recompute = (
-        peak_breakdown_and_rank(build_job(variant.replace(fp32_grads)))[0]
+        peak_breakdown_and_rank(build_job(freeze_plan(variant.replace(fp32_grads))))[0]
         for variant in (plan, partial_plan)
     )
     assert no_recompute.activations - freed_bytes == partial_recompute.activations
@@ -160,7 +161,7 @@ def test_report_lists_the_selected_blocks():
 def test_time_balancing_gives_fewer_blocks_to_a_recomputing_stage():
     large_model = {"hidden": 4096, "layers": 12, "pipeline": 2, "length": 2048, "micro": 4}
     plan = plan_with_rules({"blocks": ":6"}, **large_model)
-    balanced = build_job(plan.replace({"parallelism.balance": "time"}))
+    balanced = build_job(freeze_plan(plan.replace({"parallelism.balance": "time"})))
     blocks_per_stage = [
         sum(layer.role == "block" for layer in lowered.stage.layers) for lowered in balanced.stages
     ]

@@ -10,6 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal.simulator.lowering.unfold import unfold_workload
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.metrics import build_comm_table
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.laws.small_plans import make_small_plan, random_plans
@@ -22,7 +23,7 @@ GRAD_NORM_BYTES = 4  # one fp32 value
 def comm_totals(plan):
     """Return the communication table as `{(pattern, axis): (bytes, count)}`."""
     parallelism = plan.parallelism
-    rows = build_comm_table(build_job(plan).workload, parallelism.parallel_dims)
+    rows = build_comm_table(build_job(freeze_plan(plan)).workload, parallelism.parallel_dims)
     return {(row.op, row.axis): (row.bytes, row.count) for row in rows}
 
 
@@ -170,7 +171,7 @@ def test_gradient_norm_is_one_value_per_replica():
 @settings(derandomize=True, deadline=None, max_examples=20)
 def test_unfolding_keeps_wire_bytes(plan):
     parallelism = plan.parallelism
-    folded = build_job(plan).workload
+    folded = build_job(freeze_plan(plan)).workload
     unfolded = unfold_workload(folded, parallelism.parallel_dims)
     assert build_comm_table(unfolded, parallelism.parallel_dims) == build_comm_table(
         folded, parallelism.parallel_dims

@@ -7,6 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal import Plan, simulate
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.metrics import build_comm_table
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import build_job
@@ -46,7 +47,7 @@ def make_hierarchical_plan(nodes, devices, compression="sign", **sync_keys):
 
 def comm_totals(plan):
     """Return the communication table as `{pattern: (bytes, count)}`."""
-    rows = build_comm_table(build_job(plan).workload, plan.parallelism.parallel_dims)
+    rows = build_comm_table(build_job(freeze_plan(plan)).workload, plan.parallelism.parallel_dims)
     return {row.op: (row.bytes, row.count) for row in rows}
 
 
@@ -97,7 +98,7 @@ def test_engines_and_folding_agree_with_compression(plan, compression):
     profile = profile_with_slowdown(plan)  # no overlap slowdown
     step_times = []
     for is_folded in (True, False):
-        job = build_job(plan, is_folded=is_folded, profile=profile)
+        job = build_job(freeze_plan(plan, profile), is_folded=is_folded)
         step_times += [
             simulate_timeline(job, engine).step_time for engine in ("analytical", "event")
         ]
@@ -180,7 +181,9 @@ def test_node_compresses_its_gradient_sum_once_before_the_push(sum_on):
     bert_overrides = {"model": {"name": "bert-base"}, "batch.micro": 1, "batch.global": 16}
     bert_overrides |= {f"cluster.{key}": value for key, value in changes.items()}
     uncompressed, compressed = (
-        build_job(make_dp_plan(4, method, **sync_keys).replace(bert_overrides)).cost_model.servers
+        build_job(
+            freeze_plan(make_dp_plan(4, method, **sync_keys).replace(bert_overrides))
+        ).cost_model.servers
         for method in (None, "sign")
     )
     size = 2.0**30
@@ -219,7 +222,7 @@ def test_bf16_compression_halves_the_zero_reduce_scatter(zero):
     profile = profile_with_slowdown(compressed)
     times = [
         simulate_timeline(
-            build_job(compressed, is_folded=is_folded, profile=profile), engine
+            build_job(freeze_plan(compressed, profile), is_folded=is_folded), engine
         ).step_time
         for is_folded in (True, False)
         for engine in ("analytical", "event")
@@ -240,7 +243,7 @@ def test_zero_redundancy_optimizer_compresses_like_ddp(compression):
 def test_inter_node_power_sgd_factors_each_gpus_shard():
     """Each GPU has a quarter of the rows of each matrix, and of the vectors."""
     plan = make_hierarchical_plan(8, 4, "power-sgd", compression_rank=2)
-    rows = build_comm_table(build_job(plan).workload, plan.parallelism.parallel_dims)
+    rows = build_comm_table(build_job(freeze_plan(plan)).workload, plan.parallelism.parallel_dims)
     (inter_node_row,) = (row for row in rows if row.axis == "replicate")
     factors = 2 * ((48 / 4 + 64) + (32 / 4 + 48))
     assert inter_node_row.bytes == pytest.approx(4 * 4 * (factors + NUM_BIASES / 4))
@@ -264,7 +267,7 @@ def test_breakdown_sums_to_the_step_time_with_compression(compression, overlap):
 @pytest.mark.parametrize("compression", [*METHODS[:2], *METHODS[3:]])
 def test_inter_node_volume_equals_that_of_single_gpu_nodes(compression):
     plan = make_hierarchical_plan(8, 4, compression)
-    rows = build_comm_table(build_job(plan).workload, plan.parallelism.parallel_dims)
+    rows = build_comm_table(build_job(freeze_plan(plan)).workload, plan.parallelism.parallel_dims)
     intra_node_bytes = {row.op: row.bytes for row in rows if row.axis == "shard"}
     uncompressed_bytes = 8 * 4 * NUM_PARAMS  # in every node
     assert intra_node_bytes == {
@@ -301,7 +304,9 @@ def test_engines_agree_on_inter_node_compression(compression, overlap):
     plan = make_hierarchical_plan(2, 2, compression, overlap=overlap, bucket="10 kB")
     profile = profile_with_slowdown(plan)
     times = [
-        simulate_timeline(build_job(plan, is_folded=is_folded, profile=profile), engine).step_time
+        simulate_timeline(
+            build_job(freeze_plan(plan, profile), is_folded=is_folded), engine
+        ).step_time
         for is_folded in (True, False)
         for engine in ("analytical", "event")
     ]

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.metrics import compute_breakdown
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import build_job
@@ -27,7 +28,7 @@ RTOL = 1e-9  # the sums are the same, in another order
 @given(random_cp_ep_plans())
 @settings(derandomize=True, deadline=None, max_examples=25)
 def test_event_engine_equals_analytical(plan):
-    job = build_job(plan)
+    job = build_job(freeze_plan(plan))
     analytical, event = simulate_timeline(job, "analytical"), simulate_timeline(job, "event")
     for expected, actual in zip(analytical.spans, event.spans, strict=True):
         assert actual.end == pytest.approx(expected.end, rel=RTOL)
@@ -36,7 +37,7 @@ def test_event_engine_equals_analytical(plan):
 @given(random_cp_ep_plans(max_degree=2))
 @settings(derandomize=True, deadline=None, max_examples=12)
 def test_folding_changes_nothing(plan):
-    folded, unfolded = build_job(plan), build_job(plan, is_folded=False)
+    folded, unfolded = build_job(freeze_plan(plan)), build_job(freeze_plan(plan), is_folded=False)
     assert len(unfolded.workload.sim_ranks) == plan.world_size
     folded_timeline, unfolded_timeline = (
         simulate_timeline(folded, "analytical"),
@@ -64,7 +65,9 @@ def twice_as_fast(record):
 @settings(derandomize=True, deadline=None, max_examples=20)
 def test_every_rate_doubled_and_every_latency_halved_halves_the_step(plan):
     # Scaling by a power of two is exact.
-    assert 2 * step_time(build_job_on_hardware(plan, twice_as_fast)) == step_time(build_job(plan))
+    assert 2 * step_time(build_job_on_hardware(plan, twice_as_fast)) == step_time(
+        build_job(freeze_plan(plan))
+    )
 
 
 @pytest.mark.parametrize(
@@ -93,7 +96,7 @@ def test_cp_and_ep_volumes_do_not_depend_on_the_schedule(schedule, chunks):
         microbatches=4,
         experts=MOE_KEYS,
     )
-    job = build_job(plan)
+    job = build_job(freeze_plan(plan))
     times = [simulate_timeline(job, engine).step_time for engine in ("analytical", "event")]
     assert times[1] == pytest.approx(times[0], rel=RTOL)
     no_pipeline = comm_totals(
@@ -137,7 +140,7 @@ def test_parallel_sizes_of_one_change_nothing():
     base_plan, explicit_plan = Plan.from_mapping(base_tables), Plan.from_mapping(tables)
     assert comm_totals(base_plan) == comm_totals(explicit_plan)
     times = [
-        simulate_timeline(build_job(variant), "analytical").step_time
+        simulate_timeline(build_job(freeze_plan(variant)), "analytical").step_time
         for variant in (base_plan, explicit_plan)
     ]
     assert times[0] == times[1]
@@ -145,7 +148,7 @@ def test_parallel_sizes_of_one_change_nothing():
 
 def test_cp_or_expert_imbalance_lengthens_the_step():
     even, uneven = (
-        simulate_timeline(build_job(plan), "analytical").step_time
+        simulate_timeline(build_job(freeze_plan(plan)), "analytical").step_time
         for plan in (
             make_cp_ep_plan(context=4, hidden=4096, length=8192, microbatches=1, per_node=4),
             make_cp_ep_plan(
@@ -157,14 +160,16 @@ def test_cp_or_expert_imbalance_lengthens_the_step():
     step_times = [
         simulate_timeline(
             build_job(
-                make_cp_ep_plan(
-                    data=4,
-                    expert=4,
-                    imbalance=imbalance,
-                    experts=MOE_KEYS,
-                    hidden=4096,
-                    length=4096,
-                    microbatches=1,
+                freeze_plan(
+                    make_cp_ep_plan(
+                        data=4,
+                        expert=4,
+                        imbalance=imbalance,
+                        experts=MOE_KEYS,
+                        hidden=4096,
+                        length=4096,
+                        microbatches=1,
+                    )
                 )
             ),
             "analytical",

@@ -7,6 +7,7 @@ from hypothesis import given, settings
 
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.laws.small_plans import make_small_plan, random_plans
@@ -24,7 +25,7 @@ RTOL = 1e-9
 @given(random_plans())
 @settings(derandomize=True, deadline=None, max_examples=20)
 def test_event_engine_equals_analytical_without_contention(plan):
-    job = build_job(plan)
+    job = build_job(freeze_plan(plan))
     analytical, event = simulate_timeline(job, "analytical"), simulate_timeline(job, "event")
     for expected, actual in zip(analytical.spans, event.spans, strict=True):
         assert (expected.op, expected.rank) == (actual.op, actual.rank)
@@ -35,7 +36,7 @@ def test_event_engine_equals_analytical_without_contention(plan):
 @given(random_plans(max_degree=3, max_microbatches=3))
 @settings(derandomize=True, deadline=None, max_examples=20)
 def test_engines_agree_on_unfolded_workloads(plan):
-    job = build_job(plan, is_folded=False)
+    job = build_job(freeze_plan(plan), is_folded=False)
     analytical, event = simulate_timeline(job, "analytical"), simulate_timeline(job, "event")
     assert event.step_time == pytest.approx(analytical.step_time, rel=RTOL)
 
@@ -64,7 +65,7 @@ def test_engines_agree_on_the_example_plans(path):
 
 def test_single_gpu_step_is_the_sum_of_its_op_times():
     # One micro-batch on one GPU is a queue of kernels that waits only for the host.
-    job = build_job(make_small_plan(microbatches=1))
+    job = build_job(freeze_plan(make_small_plan(microbatches=1)))
     total = None
     for op in job.workload.ops:
         timing = job.timings[op.sequence]

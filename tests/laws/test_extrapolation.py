@@ -8,6 +8,7 @@ import pytest
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.messages import extrapolate_message_stats
 from rehearsal.simulator.prediction.results.step_prediction import simulate_job
 from rehearsal.simulator.prediction.step import steady_state
@@ -107,7 +108,9 @@ def test_hsdp_on_a_slow_link_waits_for_the_all_reduce_of_every_micro_batch(engin
     at_line_rate = result.step_time_s / result.job.profile.network_slowdown
     assert at_line_rate == pytest.approx(37, rel=0.03)
     assert sum(exposed_by_kind(result).values()) < result.step_time_s
-    assert_same_prediction(result, simulate_job(build_job(make_hsdp_plan(8)), engine, 0))
+    assert_same_prediction(
+        result, simulate_job(build_job(freeze_plan(make_hsdp_plan(8))), engine, 0)
+    )
 
 
 def test_no_hsdp_step_is_shorter_than_its_bytes_take_on_the_nic():
@@ -123,7 +126,7 @@ def test_no_hsdp_step_is_shorter_than_its_bytes_take_on_the_nic():
 def test_extrapolation_equals_the_full_simulation(seed):
     plan = random_plan(seed)
     for engine in ENGINES:
-        full = simulate_job(build_job(plan), engine, 0)
+        full = simulate_job(build_job(freeze_plan(plan)), engine, 0)
         assert_same_prediction(simulate(plan, engine=engine), full)
     # With tensor parallelism, folding ranks approximates the slowdown from overlap;
     # test_folding.py bounds that.
@@ -139,7 +142,7 @@ def test_extrapolation_is_exact_where_a_stream_just_keeps_up(engine):
         middle = (slow * fast) ** 0.5
         plan = make_hsdp_plan(8).replace({"cluster.network.bandwidth": f"{middle} B/s"})
         result = simulate(plan, engine=engine)
-        assert_same_prediction(result, simulate_job(build_job(plan), engine, 0))
+        assert_same_prediction(result, simulate_job(build_job(freeze_plan(plan)), engine, 0))
         is_extrapolated = result.rounds.num_extra_rounds > 0
         slow, fast = (slow, middle) if is_extrapolated else (middle, fast)
         outcomes.add(is_extrapolated)
@@ -151,7 +154,10 @@ def test_extrapolation_is_exact_where_a_stream_just_keeps_up(engine):
 def test_a_growing_backlog_is_extrapolated_exactly(engine, link, monkeypatch):
     monkeypatch.setattr(steady_state, "_MAX_BACKLOG_OPS", 0)
     plan = make_hsdp_plan(24, link)
-    extrapolated, full = simulate(plan, engine=engine), simulate_job(build_job(plan), engine, 0)
+    extrapolated, full = (
+        simulate(plan, engine=engine),
+        simulate_job(build_job(freeze_plan(plan)), engine, 0),
+    )
     assert extrapolated.rounds.tail_per_round > 0
     tolerance = {"abs": RTOL * full.step_time_s}
     assert extrapolated.step_time_s == pytest.approx(full.step_time_s, **tolerance)

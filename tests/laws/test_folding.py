@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given, settings
 
 from rehearsal import Plan, simulate
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.metrics import build_comm_table, compute_breakdown
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import build_job
@@ -16,8 +17,8 @@ from tests.laws.small_plans import make_small_plan, profile_with_slowdown, rando
 def assert_folding_changes_nothing(plan):
     parallelism = plan.parallelism
     profile = profile_with_slowdown(plan)
-    folded = build_job(plan, profile=profile)
-    unfolded = build_job(plan, is_folded=False, profile=profile)
+    folded = build_job(freeze_plan(plan, profile))
+    unfolded = build_job(freeze_plan(plan, profile), is_folded=False)
     assert len(unfolded.workload.sim_ranks) == plan.world_size
     folded_timeline, unfolded_timeline = (
         simulate_timeline(folded, "event"),
@@ -56,7 +57,7 @@ def test_folding_changes_little_with_overlap_slowdown(plan):
     # plans, one in ten differs, by at most 0.23 %.
     profile = profile_with_slowdown(plan, 0.19)
     folded, unfolded = (
-        simulate_timeline(build_job(plan, profile=profile, is_folded=is_folded), "analytical")
+        simulate_timeline(build_job(freeze_plan(plan, profile), is_folded=is_folded), "analytical")
         for is_folded in (True, False)
     )
     assert unfolded.step_time == pytest.approx(folded.step_time, rel=0.01)
@@ -97,7 +98,8 @@ def test_comm_tables_are_bit_identical_with_fractional_message_sizes():
     )
     comm_tables = [
         build_comm_table(
-            build_job(plan, is_folded=is_folded).workload, plan.parallelism.parallel_dims
+            build_job(freeze_plan(plan), is_folded=is_folded).workload,
+            plan.parallelism.parallel_dims,
         )
         for is_folded in (True, False)
     ]
@@ -127,7 +129,9 @@ def test_overlapped_tp_collective_keeps_its_order_on_a_routed_network():
     star = Plan.from_mapping(tables, {"cluster.network.topology": "star"})
     profile = profile_with_slowdown(star)
     folded, unfolded = (
-        simulate_timeline(build_job(star, profile=profile, is_folded=is_folded), "event").step_time
+        simulate_timeline(
+            build_job(freeze_plan(star, profile), is_folded=is_folded), "event"
+        ).step_time
         for is_folded in (True, False)
     )
     assert folded == pytest.approx(unfolded, rel=1e-9)

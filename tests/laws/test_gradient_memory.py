@@ -7,6 +7,7 @@ import pytest
 
 from rehearsal import Plan
 from rehearsal.simulator.planning.tables.value_types import Library
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.peak import find_step_peak
 from rehearsal.simulator.prediction.step.job import partition_plan
 
@@ -24,7 +25,7 @@ def peak_breakdown(
         "training": {"foreach": foreach} | ({"library": library} if library else {}),
         "cluster": {"device": "a100-sxm4-80gb", "devices_per_node": devices},
     }
-    return find_step_peak(partition_plan(Plan.model_validate(tables))).breakdown
+    return find_step_peak(partition_plan(freeze_plan(Plan.model_validate(tables)))).breakdown
 
 
 @pytest.mark.parametrize("library", LIBRARIES_WITH_ZERO)

@@ -9,6 +9,7 @@ from rehearsal.simulator.engines.graph import build_graph
 from rehearsal.simulator.engines.longest_path import longest_path
 from rehearsal.simulator.lowering.unfold import unfold_workload
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.metrics import build_comm_table
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.pricing.cost_model import compute_peak_traffic
@@ -38,7 +39,7 @@ def make_plan(tensor, data=1, *, micro=2, per_node=None, topology="switch", micr
 
 
 def halo_totals(plan):
-    rows = build_comm_table(build_job(plan).workload, plan.parallelism.parallel_dims)
+    rows = build_comm_table(build_job(freeze_plan(plan)).workload, plan.parallelism.parallel_dims)
     return {(row.op, row.axis): (row.bytes, row.count) for row in rows}[
         "neighbour-exchange", "tensor"
     ]
@@ -83,7 +84,9 @@ def test_halo_bytes_of_two_ranks_match_the_window_overlap(data, micro, m):
 
 def test_one_rank_exchanges_nothing():
     assert (
-        build_comm_table(build_job(make_plan(1)).workload, make_plan(1).parallelism.parallel_dims)
+        build_comm_table(
+            build_job(freeze_plan(make_plan(1))).workload, make_plan(1).parallelism.parallel_dims
+        )
         == ()
     )
 
@@ -106,7 +109,7 @@ def test_engines_agree_and_folding_changes_nothing(tensor, data, is_spread, topo
     plan = make_plan(tensor, data, per_node=1 if is_spread else None, topology=topology)
     step_times, comm_tables = [], []
     for is_folded in (True, False):
-        job = build_job(plan, is_folded=is_folded)
+        job = build_job(freeze_plan(plan), is_folded=is_folded)
         graph = build_graph(job.workload, job.timings)
         step_times += [max(longest_path(graph).end), max(simulate_events(graph).end)]
         comm_tables.append(build_comm_table(job.workload, plan.parallelism.parallel_dims))
@@ -117,7 +120,8 @@ def test_engines_agree_and_folding_changes_nothing(tensor, data, is_spread, topo
 def test_halo_exchange_takes_as_long_on_a_star_as_on_a_switch():
     """Port bandwidth is the only limit on both topologies."""
     switch_job, star_job = (
-        build_job(make_plan(16, per_node=1, topology=topology)) for topology in ("switch", "star")
+        build_job(freeze_plan(make_plan(16, per_node=1, topology=topology)))
+        for topology in ("switch", "star")
     )
     times = [
         max(longest_path(build_graph(job.workload, job.timings)).end)
@@ -129,7 +133,7 @@ def test_halo_exchange_takes_as_long_on_a_star_as_on_a_switch():
 def test_unfolding_keeps_halo_bytes():
     plan = make_plan(4, data=2)
     dims = plan.parallelism.parallel_dims
-    folded = build_job(plan).workload
+    folded = build_job(freeze_plan(plan)).workload
     assert build_comm_table(unfold_workload(folded, dims), dims) == build_comm_table(folded, dims)
 
 
@@ -147,7 +151,7 @@ def test_coates_model_on_64_gpus_takes_1_5_times_the_single_gpu_step():
     slow = large.replace({"cluster.network.link": "ethernet-1"})
     times = []
     for plan in (single_gpu, large, slow):
-        job = build_job(plan)
+        job = build_job(freeze_plan(plan))
         times.append(max(longest_path(build_graph(job.workload, job.timings)).end))
     assert 1 < times[1] / times[0] < 1.6
     assert 15 < times[2] / times[0] < 25

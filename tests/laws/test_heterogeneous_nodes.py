@@ -5,6 +5,7 @@ import pytest
 from rehearsal import Plan, simulate
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.output.reporting.summary import format_heading, format_memory_fit
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.sweeping.methods import predict_metrics
 from rehearsal.topologies import catalogue, price_and_carbon
 
@@ -88,7 +89,7 @@ def test_the_smaller_device_runs_out_of_memory(changes):
     capacity = catalogue.get_device(A100_40GB).memory
     assert report["memory_capacity_bytes"] == capacity
     assert f"of {capacity / 2**30:.1f} GiB" in format_memory_fit(result)
-    assert predict_metrics(result.plan, "analytical").memory_capacity_bytes == capacity
+    assert predict_metrics(freeze_plan(result.plan), "analytical").memory_capacity_bytes == capacity
     assert report["remedy"]["memory_peak_bytes"] <= capacity
 
 

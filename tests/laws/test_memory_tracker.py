@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.peak import find_peak, peak_breakdown_and_rank
 from rehearsal.simulator.prediction.memory.tracker import estimate_memory_by_layer
 from rehearsal.simulator.prediction.step.job import schedule_plan
@@ -22,7 +23,7 @@ def reference_peak_bytes(job, rank):
 
     Each layer of each in-flight micro-batch has its own entry.
     """
-    memory_by_layer = estimate_memory_by_layer(job.plan, job.stages)
+    memory_by_layer = estimate_memory_by_layer(job.resolved, job.stages)
     saved_by_key = {}
     peak_bytes = 0.0
     for stage, kind, microbatch in job.schedule[rank]:
@@ -52,7 +53,7 @@ def reference_peak_bytes(job, rank):
 @given(random_plans())
 @HYPOTHESIS_SETTINGS
 def test_peak_matches_the_brute_force_reference(plan):
-    job = schedule_plan(plan.replace(FP32_GRADS))
+    job = schedule_plan(freeze_plan(plan.replace(FP32_GRADS)))
     memory_breakdown = find_peak(job).breakdown
     transient_bytes = memory_breakdown.activations + memory_breakdown.working
     assert memory_breakdown.workspace == 0
@@ -65,7 +66,7 @@ def test_peak_matches_the_brute_force_reference(plan):
 @given(random_cp_ep_plans())
 @HYPOTHESIS_SETTINGS
 def test_peak_matches_the_reference_with_context_and_expert_parallelism(plan):
-    job = schedule_plan(plan.replace(FP32_GRADS))
+    job = schedule_plan(freeze_plan(plan.replace(FP32_GRADS)))
     memory_breakdown, rank, _ = find_peak(job)
     expected = reference_peak_bytes(job, rank)
     assert memory_breakdown.activations + memory_breakdown.working == pytest.approx(
@@ -76,7 +77,7 @@ def test_peak_matches_the_reference_with_context_and_expert_parallelism(plan):
 @pytest.mark.parametrize("schedule", ["zb-v", "dualpipe"])
 def test_peak_matches_the_reference_with_two_stages_per_rank(schedule):
     plan = make_small_plan(pipeline=4, schedule=schedule, microbatches=8, layers=8)
-    job = schedule_plan(plan.replace(FP32_GRADS))
+    job = schedule_plan(freeze_plan(plan.replace(FP32_GRADS)))
     memory_breakdown, rank, _ = find_peak(job)
     expected = reference_peak_bytes(job, rank)
     assert memory_breakdown.activations + memory_breakdown.working == pytest.approx(
@@ -89,7 +90,9 @@ def test_peak_matches_the_reference_with_two_stages_per_rank(schedule):
 def test_more_microbatches_never_need_less_memory(schedule, microbatches):
     smaller_peak, larger_peak = (
         peak_breakdown_and_rank(
-            schedule_plan(make_small_plan(pipeline=4, schedule=schedule, microbatches=m))
+            schedule_plan(
+                freeze_plan(make_small_plan(pipeline=4, schedule=schedule, microbatches=m))
+            )
         )[0].total
         for m in (microbatches, microbatches + 1)
     )
@@ -99,7 +102,7 @@ def test_more_microbatches_never_need_less_memory(schedule, microbatches):
 @given(random_plans())
 @HYPOTHESIS_SETTINGS
 def test_states_allocated_reserved_and_total_are_ordered(plan):
-    memory_breakdown = peak_breakdown_and_rank(schedule_plan(plan))[0]
+    memory_breakdown = peak_breakdown_and_rank(schedule_plan(freeze_plan(plan)))[0]
     assert (
         0
         < memory_breakdown.states

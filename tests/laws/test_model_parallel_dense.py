@@ -14,6 +14,7 @@ from rehearsal.simulator.engines.longest_path import longest_path
 from rehearsal.simulator.lowering.data_parallel.model_parallel_dense import build_dense_chunks
 from rehearsal.simulator.lowering.unfold import unfold_workload
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.results.metrics import build_comm_table
 from rehearsal.simulator.prediction.step.job import build_job
@@ -44,7 +45,7 @@ def make_plan(scheme="in-turn", data=4, micro=8, microbatches=1, **rule):
 
 
 def comm_totals(plan):
-    rows = build_comm_table(build_job(plan).workload, plan.parallelism.parallel_dims)
+    rows = build_comm_table(build_job(freeze_plan(plan)).workload, plan.parallelism.parallel_dims)
     return {row.op: (row.bytes, row.count) for row in rows}
 
 
@@ -111,7 +112,7 @@ def test_all_schemes_send_the_same_bytes():
 def test_dense_shards_add_up_to_the_unsharded_parameters():
     plan = make_plan("in-turn", data=4)
     model = plan.build_model()
-    dense_chunks = build_dense_chunks(plan, model)
+    dense_chunks = build_dense_chunks(freeze_plan(plan), model)
     dense = model.layers[1:]
     assert dense_chunks.num_chunks * 4 * dense_chunks.num_params == 4 * sum(
         layer.parameters for layer in dense
@@ -124,14 +125,14 @@ def test_each_replica_holds_a_shard_of_the_dense_weights(scheme):
     plan = make_plan(scheme, data=4)
     model = plan.build_model()
     replicated_params, *sharded_params = (layer.parameters for layer in model.layers)
-    memory_breakdown, _ = peak_breakdown_and_rank(build_job(plan))
+    memory_breakdown, _ = peak_breakdown_and_rank(build_job(freeze_plan(plan)))
     assert memory_breakdown.weights == DTYPE_BYTES * (replicated_params + sum(sharded_params) / 4)
 
 
 def test_all_at_once_scheme_needs_the_most_activation_memory():
     activation_bytes = {
         scheme: build_dense_chunks(
-            make_plan(scheme), make_plan(scheme).build_model()
+            freeze_plan(make_plan(scheme)), make_plan(scheme).build_model()
         ).activation_bytes
         for scheme in SCHEMES
     }
@@ -145,7 +146,7 @@ def test_all_at_once_scheme_needs_the_most_activation_memory():
 def test_per_chunk_updates_cost_extra_optimizer_passes():
     times = {}
     for updates in ("once", "each-portion"):
-        job = build_job(make_plan("in-turn", data=4, updates=updates))
+        job = build_job(freeze_plan(make_plan("in-turn", data=4, updates=updates)))
         graph = build_graph(job.workload, job.timings)
         times[updates] = sum(
             busy * len(ranks) for busy, ranks in zip(graph.device_time, graph.ranks, strict=True)
@@ -172,7 +173,7 @@ def test_engines_agree_and_folding_changes_nothing(scheme, data, microbatches, i
         plan = plan.replace({"cluster.node": node})
     step_times = []
     for is_folded in (True, False):
-        job = build_job(plan, is_folded=is_folded)
+        job = build_job(freeze_plan(plan), is_folded=is_folded)
         graph = build_graph(job.workload, job.timings)
         step_times += [max(longest_path(graph).end), max(simulate_events(graph).end)]
     assert step_times == pytest.approx([step_times[0]] * 4, rel=1e-9)
@@ -181,12 +182,12 @@ def test_engines_agree_and_folding_changes_nothing(scheme, data, microbatches, i
 def test_unfolding_keeps_dense_chunk_bytes():
     plan = make_plan("in-slices", microbatches=2)
     dims = plan.parallelism.parallel_dims
-    folded = build_job(plan).workload
+    folded = build_job(freeze_plan(plan)).workload
     assert build_comm_table(unfold_workload(folded, dims), dims) == build_comm_table(folded, dims)
 
 
 def test_next_chunk_is_prefetched_during_the_current_one():
-    job = build_job(make_plan("in-turn", data=4))
+    job = build_job(freeze_plan(make_plan("in-turn", data=4)))
     graph = build_graph(job.workload, job.timings)
     times = longest_path(graph)
     spans = {
@@ -209,7 +210,10 @@ def test_recompute_rule_applies_only_to_the_matching_layers():
     partial_plan = base_plan.replace({"parallelism.layers": rule})
     full_plan = base_plan.replace({"parallelism.recompute": "full"})
     backward_lengths = [
-        [len(passes.backward) for passes, _ in build_job(variant).stages[0].layer_passes]
+        [
+            len(passes.backward)
+            for passes, _ in build_job(freeze_plan(variant)).stages[0].layer_passes
+        ]
         for variant in (base_plan, partial_plan, full_plan)
     ]
     assert backward_lengths[1] == backward_lengths[2][:2] + backward_lengths[0][2:]

@@ -17,6 +17,7 @@ from rehearsal.simulator.lowering.overlapped_passes import (
     emit_overlapped_pair,
 )
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.metrics import build_comm_table, compute_breakdown
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import build_job
@@ -56,7 +57,7 @@ def build_overlapped_pair(forward, backward):
     )
     finished = list(emit_overlapped_pair(emitter, 0, *passes, host_waits=False))
     workload = emitter.resolve((SimulatedRank(0, 0, 0, 1),))
-    cost_model = build_job(make_cp_ep_plan()).cost_model
+    cost_model = build_job(freeze_plan(make_cp_ep_plan())).cost_model
     timings = {op.sequence: cost_model.sequence_timing(op.sequence) for op in workload.ops}
     return workload, timings, finished
 
@@ -138,7 +139,7 @@ def overlapped_and_sequential_jobs(options, **constants):
     jobs = []
     for is_overlapped in (True, False):
         plan = make_cp_ep_plan(**options).replace({"parallelism.overlap_passes": is_overlapped})
-        jobs.append(build_job(plan, profile=profile_with_slowdown(plan, **constants)))
+        jobs.append(build_job(freeze_plan(plan, profile_with_slowdown(plan, **constants))))
     return jobs
 
 
@@ -193,7 +194,7 @@ def test_engines_agree_on_overlapped_passes(options, slowdown):
 @settings(derandomize=True, deadline=None, max_examples=5)
 def test_folding_changes_nothing_with_overlapped_passes(options):
     folded, _ = overlapped_and_sequential_jobs(options)
-    unfolded = build_job(folded.plan, is_folded=False, profile=folded.profile)
+    unfolded = build_job(freeze_plan(folded.plan, folded.profile), is_folded=False)
     folded_timeline, unfolded_timeline = (
         simulate_timeline(folded, "analytical"),
         simulate_timeline(unfolded, "analytical"),
@@ -230,7 +231,7 @@ def test_overlap_hides_most_communication(schedule, zero):
         "model": {"expert_feed_forward": 2048},
     }
     jobs = [
-        build_job(job.plan.replace({"parallelism.zero": zero}), profile=job.profile)
+        build_job(freeze_plan(job.plan.replace({"parallelism.zero": zero}), job.profile))
         for job in overlapped_and_sequential_jobs(options, **dict.fromkeys(HOST_OVERHEADS, 0.0))
     ]
     exposed = [
@@ -298,7 +299,7 @@ def test_zero3_passes_are_not_overlapped():
     job, _ = overlapped_and_sequential_jobs(options)
     assert any(op.stream == "exchange" for op in job.workload.ops)
     zero3_plan = job.plan.replace({"parallelism.zero": 3})
-    workload = build_job(zero3_plan).workload
+    workload = build_job(freeze_plan(zero3_plan)).workload
     assert not any(op.stream == "exchange" for op in workload.ops)
 
 

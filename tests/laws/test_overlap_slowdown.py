@@ -8,6 +8,7 @@ from rehearsal.simulator.api import simulate
 from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.graph import build_graph
 from rehearsal.simulator.engines.longest_path import longest_path
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.pricing.price import kernel_timing, message_timing
@@ -28,7 +29,7 @@ slowdowns = st.floats(0.0, 3.0)
 
 def job_with_slowdown(plan, slowdown, *, is_folded=True, **overrides):
     profile = profile_with_slowdown(plan, slowdown, **overrides)
-    return build_job(plan, profile=profile, is_folded=is_folded)
+    return build_job(freeze_plan(plan, profile), is_folded=is_folded)
 
 
 def run_ops(engine, slowdown, *op_specs):

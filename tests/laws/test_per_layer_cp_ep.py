@@ -5,6 +5,7 @@ import pytest
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.lowering.layers.saved_activations import saved_activation_bytes
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.laws.cp_ep_plans import (
@@ -89,7 +90,7 @@ def test_blocks_without_cp_save_full_sequence_activations():
 
     def activations(*rules, **options):
         plan = plan_with_rules(*rules, **base_options, **options).replace(fp32_grads)
-        return peak_breakdown_and_rank(build_job(plan))[0].activations
+        return peak_breakdown_and_rank(build_job(freeze_plan(plan)))[0].activations
 
     block = plan_with_rules(**base_options).build_model().layers[1]
     sharded_bytes = saved_activation_bytes(
@@ -128,7 +129,7 @@ def test_layers_without_ep_hold_all_experts_on_each_gpu():
 
     def weights(*rules):
         plan = plan_with_rules(*rules, data=d, expert=e, **MOE_OPTIONS)
-        return peak_breakdown_and_rank(build_job(plan))[0].weights
+        return peak_breakdown_and_rank(build_job(freeze_plan(plan)))[0].weights
 
     extra_bytes = weights({"blocks": "-1", "expert": 1}) - weights()
     assert extra_bytes == DTYPE_BYTES * NUM_EXPERTS * PARAMS_PER_EXPERT * (1 - 1 / e)

@@ -16,6 +16,7 @@ from rehearsal.simulator.lowering.data_parallel.sharding.segments import (
 )
 from rehearsal.simulator.lowering.data_parallel.sharding.units import get_unit_spans
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.laws.small_plans import make_small_plan
@@ -133,7 +134,7 @@ def test_model_states_follow_each_layers_zero_stage(zero):
     """Two blocks shard their 4 + 4 + 8 bytes by their own stage, the rest by ZeRO-3."""
     k = 2
     memory_breakdown, _ = peak_breakdown_and_rank(
-        build_job(make_zero_plan(3, {"blocks": ":2", "zero": zero}))
+        build_job(freeze_plan(make_zero_plan(3, {"blocks": ":2", "zero": zero})))
     )
     zero3_params = ROOT_PARAMS + (LAYERS - k) * BLOCK_PARAMS
     fractions = [1 / DP_SIZE if zero >= stage else 1 for stage in (3, 2, 1)]
@@ -147,19 +148,19 @@ def test_model_states_follow_each_layers_zero_stage(zero):
 def test_layers_without_reshard_stay_gathered_until_their_backward():
     """The first k blocks add to the root, the current and the prefetched block."""
     k = 4
-    baseline, _ = peak_breakdown_and_rank(build_job(make_zero_plan(3)))
+    baseline, _ = peak_breakdown_and_rank(build_job(freeze_plan(make_zero_plan(3))))
     no_reshard, _ = peak_breakdown_and_rank(
-        build_job(make_zero_plan(3, {"blocks": ":4", "reshard": False}))
+        build_job(freeze_plan(make_zero_plan(3, {"blocks": ":4", "reshard": False})))
     )
     assert no_reshard.buffers == baseline.buffers + PARAM_BYTES * k * BLOCK_PARAMS
 
 
 def test_prefetch_skips_unsharded_layers():
     plan = make_zero_plan(3, {"blocks": "1::2", "zero": 0}, microbatches=1)
-    job = build_job(plan)
-    sharding = get_sharding_config(plan)
+    job = build_job(freeze_plan(plan))
+    sharding = get_sharding_config(freeze_plan(plan))
     segments = build_sharded_segments(
-        sharding, job.schedule[0], get_unit_spans(plan, sharding, job.stages)
+        sharding, job.schedule[0], get_unit_spans(freeze_plan(plan), sharding, job.stages)
     )
     order = PrefetchOrder(sharding, segments)
     backward_indices = [
@@ -182,7 +183,7 @@ def test_zero_stage_0_on_all_layers_equals_ddp(zero):
     assert row.bytes == ddp_table[0].bytes
     fp16_params = all_unsharded.replace({"training.parameter_precision": "fp16"})
     overridden, ddp = (
-        peak_breakdown_and_rank(build_job(variant))[0]
+        peak_breakdown_and_rank(build_job(freeze_plan(variant)))[0]
         for variant in (fp16_params, make_zero_plan(0))
     )
     assert overridden.states == ddp.states
@@ -213,8 +214,10 @@ def test_block_is_resharded_before_its_reduce_scatter(reshard):
     Between two equal blocks, one reduce-scatter input replaces the other.
     """
     plan = make_zero_plan(3, {"reshard": reshard})
-    job = build_job(plan)
-    segments = select_scheme(plan).pass_segments(job.schedule[0], job.stages).iter_segments()
+    job = build_job(freeze_plan(plan))
+    segments = (
+        select_scheme(freeze_plan(plan)).pass_segments(job.schedule[0], job.stages).iter_segments()
+    )
     middle_block = next(s for s in segments if s.action.kind == "B" and s.layer_range == (3, 3))
     live = middle_block.live_buffers
     new_grad_bytes = PARAM_BYTES * BLOCK_PARAMS

@@ -6,6 +6,7 @@ from hypothesis import strategies as st
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.lowering.plan_schedule import build_plan_schedule
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.primitives.schedules.actions import Action
 from tests.laws.small_plans import random_plans
 from tests.oracles.schedule_text import format_schedule, parse_schedule
@@ -41,5 +42,5 @@ def test_action_survives_a_text_round_trip(action):
 @given(random_plans())
 @settings(derandomize=True, deadline=None, max_examples=30)
 def test_schedule_survives_a_text_round_trip(plan):
-    schedule = build_plan_schedule(plan)
+    schedule = build_plan_schedule(freeze_plan(plan))
     assert parse_schedule(format_schedule(schedule)) == schedule

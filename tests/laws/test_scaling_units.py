@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.laws.small_plans import (
@@ -27,7 +28,7 @@ def twice_as_fast(record):
 
 
 def test_twice_as_fast_doubles_rates_and_halves_times():
-    job = build_job(make_small_plan(data=2))
+    job = build_job(freeze_plan(make_small_plan(data=2)))
     fast = build_job_on_hardware(make_small_plan(data=2), twice_as_fast)
     old, new = job.cluster, fast.cluster
     assert new.device.memory_bandwidth == 2 * old.device.memory_bandwidth
@@ -44,7 +45,7 @@ def test_twice_as_fast_doubles_rates_and_halves_times():
 @given(random_plans())
 @settings(derandomize=True, deadline=None, max_examples=30)
 def test_every_rate_doubled_and_every_latency_halved_halves_the_step(plan):
-    slow, fast = build_job(plan), build_job_on_hardware(plan, twice_as_fast)
+    slow, fast = build_job(freeze_plan(plan)), build_job_on_hardware(plan, twice_as_fast)
     # Scaling by a power of two is exact.
     assert 2 * step_time(fast) == step_time(slow)
     doubled_fast_ends = (2 * span.end for span in simulate_timeline(fast, "event").spans)
@@ -132,7 +133,7 @@ def _with_faster_link_fits(profile, key, factor):
 @given(random_plans(), st.sampled_from(sorted(SPEEDUPS)), st.floats(1, 100))
 @settings(derandomize=True, deadline=None, max_examples=30)
 def test_faster_component_never_slows_the_analytical_engine(plan, component, factor):
-    job = build_job(plan)
+    job = build_job(freeze_plan(plan))
     cluster, profile = SPEEDUPS[component](job.cluster, job.profile, factor)
     records = {type(job.cluster): cluster, type(job.profile): profile}
     fast = build_job_on_hardware(plan, lambda record: records[type(record)])

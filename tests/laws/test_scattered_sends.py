@@ -3,6 +3,7 @@
 import pytest
 
 from rehearsal.simulator.api import simulate
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.laws.small_plans import make_small_plan, step_time
 
@@ -61,7 +62,7 @@ def test_scattered_sends_are_faster_through_a_shared_nic():
     """Unscattered, every TP rank sends 2 MB through the node's single NIC."""
     large_model = {"model.hidden": 2048, "model.sequence_length": 512}
     scattered, unscattered = (
-        build_job(make_pipeline_plan(scatter_sends, **large_model))
+        build_job(freeze_plan(make_pipeline_plan(scatter_sends, **large_model)))
         for scatter_sends in (True, False)
     )
     assert step_time(scattered) < step_time(unscattered)

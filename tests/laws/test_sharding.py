@@ -8,6 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.metrics import compute_breakdown
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import build_job
@@ -68,7 +69,7 @@ def sharded_plans(draw):
 @given(sharded_plans())
 @settings(derandomize=True, deadline=None, max_examples=40, database=None)
 def test_engines_agree_with_sharded_states(plan):
-    job = build_job(plan)
+    job = build_job(freeze_plan(plan))
     analytical, event = simulate_timeline(job, "analytical"), simulate_timeline(job, "event")
     for expected, actual in zip(analytical.spans, event.spans, strict=True):
         assert actual.start == pytest.approx(expected.start, rel=RTOL)
@@ -78,7 +79,7 @@ def test_engines_agree_with_sharded_states(plan):
 @given(sharded_plans())
 @settings(derandomize=True, deadline=None, max_examples=25, database=None)
 def test_reference_simulator_agrees_with_sharded_states(plan):
-    job = build_job(plan, profile=profile_with_slowdown(plan))
+    job = build_job(freeze_plan(plan, profile_with_slowdown(plan)))
     ends = simulate_reference(job.workload, job.timings)
     assert simulate_timeline(job, "event").step_time == pytest.approx(max(ends), rel=RTOL)
 
@@ -97,7 +98,7 @@ def test_sharded_plan_survives_a_toml_round_trip(plan):
 
 def stream_spans(plan, stream):
     """Return the spans of a stream on the first rank, in order."""
-    spans = simulate_timeline(build_job(plan), "event").spans
+    spans = simulate_timeline(build_job(freeze_plan(plan)), "event").spans
     return [span for span in spans if span.rank == 0 and span.stream == stream]
 
 
@@ -128,7 +129,8 @@ def test_all_gathers_respect_the_prefetch_depth(prefetch):
 
 def test_prefetch_hides_gathers_under_compute():
     no_prefetch, with_prefetch = (
-        simulate_timeline(build_job(make_fsdp_plan(prefetch=k)), "event") for k in (0, 1)
+        simulate_timeline(build_job(freeze_plan(make_fsdp_plan(prefetch=k))), "event")
+        for k in (0, 1)
     )
     assert with_prefetch.step_time < no_prefetch.step_time
 
@@ -148,7 +150,7 @@ def test_compute_bound_fsdp_exposes_only_the_first_and_last_collectives():
     plan = make_small_plan(
         data=8, layers=6, microbatches=1, micro=8, hidden=2048, length=512, overlap=True
     ).replace({"parallelism.zero": 3})
-    job = build_job(plan, profile=profile_with_slowdown(plan))
+    job = build_job(freeze_plan(plan, profile_with_slowdown(plan)))
     timing_by_name = {op.sequence.name: job.timings[op.sequence] for op in job.workload.ops}
     passes = [op for op in job.workload.ops if op.stream == "compute"]
     embedding_forward, head_backward, embedding_backward = (
@@ -172,7 +174,7 @@ def test_overlapping_the_parameter_all_gather_shortens_the_step():
     blocking = plan.replace({"parallelism.zero": 1})
     overlapped = blocking.replace({"parallelism.overlap_gather": True})
     times = [
-        simulate_timeline(build_job(variant), "event").step_time
+        simulate_timeline(build_job(freeze_plan(variant)), "event").step_time
         for variant in (overlapped, blocking)
     ]
     assert times[0] < times[1]
@@ -180,10 +182,10 @@ def test_overlapping_the_parameter_all_gather_shortens_the_step():
 
 def test_zero3_with_one_replica_changes_nothing():
     plan = make_small_plan(pipeline=2, microbatches=2)
-    zero3_job = build_job(plan.replace({"parallelism.zero": 3}))
+    zero3_job = build_job(freeze_plan(plan.replace({"parallelism.zero": 3})))
     assert (
         simulate_timeline(zero3_job, "event").step_time
-        == simulate_timeline(build_job(plan), "event").step_time
+        == simulate_timeline(build_job(freeze_plan(plan)), "event").step_time
     )
 
 
@@ -192,11 +194,11 @@ def test_zero3_with_one_replica_changes_nothing():
 def test_engines_agree_with_per_weight_all_gathers(prefetch, recompute):
     plan = make_small_plan(data=4, layers=3, hidden=1024, length=512, recompute=recompute)
     keys = {"zero": 3, "gather": "weight", "prefetch": prefetch}
-    job = build_job(plan.replace({f"parallelism.{k}": v for k, v in keys.items()}))
+    job = build_job(freeze_plan(plan.replace({f"parallelism.{k}": v for k, v in keys.items()})))
     assert simulate_timeline(job, "analytical").step_time == pytest.approx(
         simulate_timeline(job, "event").step_time, rel=RTOL
     )
-    by_layer = build_job(plan.replace({"parallelism.zero": 3}))
+    by_layer = build_job(freeze_plan(plan.replace({"parallelism.zero": 3})))
     assert (
         simulate_timeline(job, "event").step_time > simulate_timeline(by_layer, "event").step_time
     )

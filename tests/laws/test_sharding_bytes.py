@@ -8,6 +8,7 @@ collective counts once per process group, with its NCCL size.
 import pytest
 
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.metrics import build_comm_table
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.laws.small_plans import make_small_plan, small_plan_tables
@@ -33,7 +34,7 @@ def make_zero_plan(zero, changes=None, **options):
 
 def comm_totals(plan):
     """Return the communication table as `{(pattern, axis): (bytes, count)}`."""
-    rows = build_comm_table(build_job(plan).workload, plan.parallelism.parallel_dims)
+    rows = build_comm_table(build_job(freeze_plan(plan)).workload, plan.parallelism.parallel_dims)
     return {(row.op, row.axis): (row.bytes, row.count) for row in rows}
 
 

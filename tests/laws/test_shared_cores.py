@@ -14,6 +14,7 @@ from rehearsal.simulator.engines.graph import build_graph
 from rehearsal.simulator.engines.longest_path import longest_path
 from rehearsal.simulator.engines.shared_network import NetworkTenant, simulate_on_shared_network
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.pricing.price import kernel_timing, message_timing
@@ -176,8 +177,8 @@ def test_cores_are_shared_by_processor_sharing(busy, cores):
 @given(small=random_plans())
 @settings(derandomize=True, deadline=None, max_examples=10)
 def test_one_core_per_device_changes_nothing(small):
-    job = build_job(small, is_folded=False)
-    enough_cores = build_job(small.replace({"cluster.shared_cores": small.world_size}))
+    job = build_job(freeze_plan(small), is_folded=False)
+    enough_cores = build_job(freeze_plan(small.replace({"cluster.shared_cores": small.world_size})))
     times = [simulate_timeline(variant, "event").step_time for variant in (job, enough_cores)]
     assert times[1] == pytest.approx(times[0], rel=RTOL)
 
@@ -194,7 +195,9 @@ def test_fewer_cores_never_help(small):
     step_breakdown = crowded.breakdown
     assert step_breakdown.total == pytest.approx(crowded.step_time_s, rel=RTOL)
     analytical_time = simulate(one_core, engine="analytical").step_time_s
-    unfolded = simulate_timeline(build_job(small, is_folded=False), "analytical").step_time
+    unfolded = simulate_timeline(
+        build_job(freeze_plan(small), is_folded=False), "analytical"
+    ).step_time
     assert analytical_time == pytest.approx(unfolded, rel=RTOL)
 
 

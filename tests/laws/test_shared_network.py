@@ -19,6 +19,7 @@ from rehearsal.simulator.engines.network.background import build_periodic_messag
 from rehearsal.simulator.engines.shared_network import NetworkTenant, simulate_on_shared_network
 from rehearsal.simulator.lowering.dtype_sizes import NORM_BYTES
 from rehearsal.simulator.planning.tables.cluster import BackgroundSection
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.topologies.graphs import build_topology
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
@@ -79,7 +80,7 @@ def test_star_equals_switch_without_overlap_slowdown(options):
     time_by_topology = {}
     for topology in ("switch", "star"):
         plan = make_networked_plan(topology, **options)
-        job = build_job(plan, profile=profile_with_slowdown(plan))
+        job = build_job(freeze_plan(plan, profile_with_slowdown(plan)))
         time_by_topology[topology] = step_time(job)
     star = simulate(make_networked_plan("star", **options), engine="analytical")
     margin = RTOL * time_by_topology["switch"] + grad_norm_tolerance(star)

@@ -3,6 +3,7 @@
 import pytest
 
 from rehearsal import Plan, simulate
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.simulator.prediction.step.steady_state import analytical_step_time
 
@@ -29,7 +30,9 @@ def test_hsdp_across_nodes_is_bound_by_its_total_nic_bytes(micro_batches):
     # Between two ranks, an all-reduce sends its whole buffer and the others half.
     sent_bytes = sum(row.bytes * (2 if row.op == "all-reduce" else 1) for row in result.ledger)
     assert 1 <= result.step_time_s / (sent_bytes / 4 / LINE_RATE) < 1.1
-    assert analytical_step_time(partition_plan(plan)) == pytest.approx(result.step_time_s)
+    assert analytical_step_time(partition_plan(freeze_plan(plan))) == pytest.approx(
+        result.step_time_s
+    )
     components = result.to_json()["breakdown"].values()
     assert sum(components) == pytest.approx(result.step_time_s)
 

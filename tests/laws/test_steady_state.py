@@ -8,6 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal.simulator.api import simulate
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.peak import find_peak
 from rehearsal.simulator.prediction.results.step_prediction import simulate_job, simulate_timeline
 from rehearsal.simulator.prediction.step import steady_state
@@ -48,7 +49,9 @@ def long_steps(draw):
 @settings(derandomize=True, deadline=None, max_examples=40)
 def test_extrapolated_step_time_equals_the_full_simulation(case):
     long_plan, slowdown = case
-    scheduled_plan = schedule_plan(long_plan, profile_with_slowdown(long_plan, slowdown))
+    scheduled_plan = schedule_plan(
+        freeze_plan(long_plan, profile_with_slowdown(long_plan, slowdown))
+    )
     full = simulate_timeline(lower_and_time(scheduled_plan), "analytical").step_time
     assert steady_state.analytical_step_time(scheduled_plan) == pytest.approx(full, rel=RTOL)
 
@@ -57,7 +60,7 @@ def test_extrapolated_step_time_equals_the_full_simulation(case):
 @settings(derandomize=True, deadline=None, max_examples=10)
 def test_extrapolated_breakdown_and_memory_equal_the_full_simulation(case):
     long_plan, _ = case
-    extrapolated, full = predict_metrics(long_plan, "event"), simulate(long_plan)
+    extrapolated, full = predict_metrics(freeze_plan(long_plan), "event"), simulate(long_plan)
     assert extrapolated.memory_peak_bytes == full.memory_peak_bytes
     assert extrapolated.interval_s == pytest.approx(full.interval_s, rel=RTOL)
     expected_breakdown = pytest.approx(astuple(full.breakdown), abs=RTOL * full.step_time_s)
@@ -80,7 +83,7 @@ def test_simulated_rounds_do_not_grow_with_the_step(name, monkeypatch):
         long_plan = make_small_plan(
             pipeline=4, schedule=name, microbatches=round_size * rounds, **options
         )
-        steady_state.analytical_step_time(schedule_plan(long_plan))
+        steady_state.analytical_step_time(schedule_plan(freeze_plan(long_plan)))
     assert pass_counts[0] == pass_counts[1] > 0
 
 
@@ -92,7 +95,7 @@ def test_the_shortest_step_has_the_peak_memory_of_every_rank(name, zero):
     long_plan = make_small_plan(
         pipeline=4, data=2, schedule=name, microbatches=40, layers=8, **options
     )
-    full = schedule_plan(long_plan.replace({"parallelism.zero": zero}))
+    full = schedule_plan(freeze_plan(long_plan.replace({"parallelism.zero": zero})))
     _, short, _ = next(steady_state.iter_short_steps(full))
     for rank in range(4):
         assert find_peak(short, ranks=(rank,)).breakdown == find_peak(full, ranks=(rank,)).breakdown
@@ -103,9 +106,11 @@ def test_the_shortest_step_has_the_peak_memory_of_every_rank(name, zero):
 def test_ranks_skipped_by_the_peak_search_never_have_the_peak(case, overlap_passes, zero):
     long_plan = case[0].replace({"parallelism.zero": zero})
     if long_plan.parallelism.schedule == "interleaved":
-        full = schedule_plan(long_plan.replace({"parallelism.overlap_passes": overlap_passes}))
+        full = schedule_plan(
+            freeze_plan(long_plan.replace({"parallelism.overlap_passes": overlap_passes}))
+        )
     else:
-        full = schedule_plan(long_plan.replace({"parallelism.schedule": "1f1b"}))
+        full = schedule_plan(freeze_plan(long_plan.replace({"parallelism.schedule": "1f1b"})))
     every_rank = tuple(range(long_plan.parallelism.pipeline))
     assert find_peak(full) == find_peak(full, ranks=every_rank)
 
@@ -123,7 +128,7 @@ def test_three_of_six_interleaved_rounds_suffice():
     )
     extrapolated = simulate(six_rounds)
     assert extrapolated.rounds.num_extra_rounds == 4  # beyond the shorter step's two rounds
-    full = simulate_job(build_job(six_rounds), "event", 0)
+    full = simulate_job(build_job(freeze_plan(six_rounds)), "event", 0)
     assert extrapolated.step_time_s == pytest.approx(full.step_time_s, rel=RTOL)
     assert extrapolated.memory_peak_bytes == full.memory_peak_bytes
     expected_breakdown = pytest.approx(astuple(full.breakdown), abs=RTOL * full.step_time_s)
@@ -150,7 +155,7 @@ def test_extrapolation_is_exact_with_shared_links(schedule, rounds, multipath):
         }
     )
     extrapolated = simulate(long_plan, seed=3)
-    full = simulate_job(build_job(long_plan, seed=3), "event", 3)
+    full = simulate_job(build_job(freeze_plan(long_plan), seed=3), "event", 3)
     assert extrapolated.rounds.num_extra_rounds > 0
     assert extrapolated.step_time_s == pytest.approx(full.step_time_s, rel=RTOL)
     assert extrapolated.link_bytes == pytest.approx(full.link_bytes, rel=RTOL)

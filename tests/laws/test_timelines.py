@@ -9,6 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal.simulator.api import simulate
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.metrics import compute_breakdown
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import build_job
@@ -32,7 +33,7 @@ def test_breakdown_sums_to_the_step_time(plan, engine):
 @given(random_plans(), ENGINES)
 @settings(derandomize=True, deadline=None, max_examples=20)
 def test_compute_time_is_the_mean_kernel_time_of_all_gpus(plan, engine):
-    job = build_job(plan)
+    job = build_job(freeze_plan(plan))
     step_breakdown = compute_breakdown(simulate_timeline(job, engine))
     sim_ranks = job.workload.sim_ranks
     total = sum(
@@ -47,7 +48,7 @@ def test_compute_time_is_the_mean_kernel_time_of_all_gpus(plan, engine):
 @given(random_plans(max_degree=3), ENGINES, st.booleans())
 @settings(derandomize=True, deadline=None, max_examples=30)
 def test_spans_of_a_stream_do_not_overlap(plan, engine, is_folded):
-    timeline = simulate_timeline(build_job(plan, is_folded=is_folded), engine)
+    timeline = simulate_timeline(build_job(freeze_plan(plan), is_folded=is_folded), engine)
     streams = defaultdict(list)
     for span in timeline.spans:
         streams[span.rank, span.stream].append(span)
@@ -59,7 +60,7 @@ def test_spans_of_a_stream_do_not_overlap(plan, engine, is_folded):
 @given(random_plans(max_degree=3), ENGINES, st.booleans())
 @settings(derandomize=True, deadline=None, max_examples=30)
 def test_no_span_starts_before_its_dependencies_end(plan, engine, is_folded):
-    job = build_job(plan, is_folded=is_folded)
+    job = build_job(freeze_plan(plan), is_folded=is_folded)
     timeline = simulate_timeline(job, engine)
     end_by_op = {id(span.op): span.end for span in timeline.spans}
     for span in timeline.spans:
@@ -70,7 +71,7 @@ def test_no_span_starts_before_its_dependencies_end(plan, engine, is_folded):
 @given(random_plans(), ENGINES)
 @settings(derandomize=True, deadline=None, max_examples=20)
 def test_no_span_is_shorter_than_its_work(plan, engine):
-    timeline = simulate_timeline(build_job(plan), engine)
+    timeline = simulate_timeline(build_job(freeze_plan(plan)), engine)
     for span in timeline.spans:
         busy = span.compute + span.communication
         assert span.end - span.start >= busy - 1e-9 * timeline.step_time

@@ -15,6 +15,7 @@ from rehearsal import Plan, RehearsalError, simulate
 from rehearsal.simulator.cli import main
 from rehearsal.simulator.planning.tables.index import SECTIONS, plan_keys
 from rehearsal.simulator.prediction import unused_keys as module
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys
 
 GPT = {"family": "gpt", "layers": 4, "hidden": 256, "heads": 4}
@@ -110,7 +111,7 @@ def find_violation(job_name, key, rng):
             is_same = rounded_prediction(plan) == baseline_prediction(job_name)
         except RehearsalError:
             continue
-        reason = find_unused_keys(plan).get(key)
+        reason = find_unused_keys(freeze_plan(plan)).get(key)
         if reason and not is_same and not make_plan(job_name).is_written(key):
             return f"{job_name}: {key} = {value} has an effect, but: {reason}"
         if is_same and not reason and not any_value_has_effect(job_name, key):
@@ -228,19 +229,19 @@ def test_benchmark_plans_get_unused_key_notes_too(table, tmp_path, capsys):
 
 def test_a_large_graph_is_tried_on_a_switch():
     plan = make_plan("ring").replace(nodes=128, global_=256, autocast=True, offload=False)
-    assert list(find_unused_keys(plan)) == ["training.autocast"]
+    assert list(find_unused_keys(freeze_plan(plan))) == ["training.autocast"]
 
 
 def test_array_entry_without_effect_gets_a_note():
     plan = make_plan("tensor").replace(
         {"parallelism.layers": [{"match": "*", "recompute": "none"}]}
     )
-    assert list(find_unused_keys(plan)) == ["parallelism.layers[0]"]
+    assert list(find_unused_keys(freeze_plan(plan))) == ["parallelism.layers[0]"]
 
 
 def test_defaults_and_derived_values_get_no_note():
     plan = make_plan("tensor").replace(data=2, attention="materialized", fabric="nvlink-4")
-    assert find_unused_keys(Plan.from_mapping(tomllib.loads(plan.dump()))) == {}
+    assert find_unused_keys(freeze_plan(Plan.from_mapping(tomllib.loads(plan.dump())))) == {}
 
 
 if __name__ == "__main__":
@@ -261,4 +262,4 @@ def test_deep_pipeline_with_overlapped_passes_skips_the_trial_predictions(monkey
         }
     )
     monkeypatch.delattr("rehearsal.simulator.prediction.unused_keys.predict")
-    assert list(find_unused_keys(plan)) == ["parallelism.context_balanced"]
+    assert list(find_unused_keys(freeze_plan(plan))) == ["parallelism.context_balanced"]

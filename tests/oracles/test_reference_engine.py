@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.graph import build_graph
 from rehearsal.simulator.engines.longest_path import longest_path
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.pricing.price import kernel_timing
 from rehearsal.simulator.primitives.workload import KernelSequence, Op, SimulatedRank, Workload
@@ -97,7 +98,7 @@ def test_both_engines_agree_on_when_ops_are_ready(case):
 @settings(derandomize=True, deadline=None, max_examples=60)
 def test_engines_equal_the_reference_on_random_plans(plan, is_folded):
     is_small = plan.world_size <= 4 and plan.num_microbatches <= 2
-    job = build_job(plan, is_folded=is_folded or not is_small)
+    job = build_job(freeze_plan(plan), is_folded=is_folded or not is_small)
     assert_equal(*run_all_engines(job.workload, job.timings))
 
 

@@ -11,6 +11,7 @@ from statistics import fmean, stdev
 import pytest
 
 from rehearsal.simulator.engines.clock import Clock
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.runs.parameter_servers import ParameterServers
 from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
 from rehearsal.simulator.prediction.runs.worker import SimulatedWorker
@@ -27,7 +28,7 @@ def run_context(simulate_scheme):
     plan = simulate_scheme(
         "asynchronous", **overrides, cluster__network__bandwidth="100 Tbit/s"
     ).plan
-    return build_run_context(plan, engine="analytical", seed=0, profile=None)
+    return build_run_context(freeze_plan(plan, None), engine="analytical", seed=0)
 
 
 def sample_sojourn_times(context, push_counts, load):

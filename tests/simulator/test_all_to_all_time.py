@@ -6,6 +6,7 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.pricing.placement import build_all_to_all_group
 from rehearsal.simulator.primitives.mesh import list_groups
@@ -45,7 +46,7 @@ def test_all_to_all_is_bound_by_its_busiest_link(tp, dp, ep, devices_per_node, n
         per_node=devices_per_node,
         adapters=num_nics,
     )
-    job = build_job(plan, profile=load_profile("a100"))  # one protocol, no site slowdown
+    job = build_job(freeze_plan(plan, load_profile("a100")))  # one protocol, no site slowdown
     dims, cost_model = plan.parallelism.parallel_dims, job.cost_model
     world_size = tp * dp
     groups = list_groups(dims.group_layout("expert"), world_size)

@@ -16,6 +16,7 @@ from rehearsal.simulator.lowering.layers.tensor_parallel import (
     async_gemm_reduce_scatter,
 )
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.primitives.workload import Message, OverlappedMessage, flatten_items
@@ -75,7 +76,7 @@ def test_async_tp_keeps_flops_and_messages():
 def test_async_tp_time_matches_the_closed_form():
     # The time is g + max(m, G) for the local GEMM g, the remote GEMM G and the collective m. G is
     # no longer than three separate chunks.
-    job = build_job(make_async_tp_plan(hidden=2048, length=512))
+    job = build_job(freeze_plan(make_async_tp_plan(hidden=2048, length=512)))
     cost_model = replace(
         job.cost_model, profile=replace(job.profile, overlap_slowdown=0.0, host_message=0.0)
     )
@@ -134,7 +135,7 @@ def test_engines_agree_with_async_tp(pipeline, schedule, recompute, overlap, hid
         hidden=hidden,
     )
     for is_folded in (True, False):
-        job = build_job(plan, is_folded=is_folded)
+        job = build_job(freeze_plan(plan), is_folded=is_folded)
         analytical, event = (
             simulate_timeline(job, "analytical").step_time,
             simulate_timeline(job, "event").step_time,
@@ -145,7 +146,7 @@ def test_engines_agree_with_async_tp(pipeline, schedule, recompute, overlap, hid
 def test_async_tp_runs_on_a_routed_network():
     plan = make_networked_plan("ring", tensor=4, sequence=True, microbatches=1)
     parallelism = plan.parallelism.model_copy(update={"async_tensor": True})
-    job = build_job(plan.model_copy(update={"parallelism": parallelism}))
+    job = build_job(freeze_plan(plan.model_copy(update={"parallelism": parallelism})))
     analytical, event = (
         simulate_timeline(job, "analytical").step_time,
         simulate_timeline(job, "event").step_time,

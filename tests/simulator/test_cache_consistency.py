@@ -13,6 +13,7 @@ from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.longest_path import has_overlap
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job, build_job_graph
 from tests.conftest import clear_caches
 from tests.laws.small_plans import small_plan_tables
@@ -130,7 +131,7 @@ def exact_summary(plan):
 @pytest.mark.parametrize("rate", ["1 MB/s", "100 MB/s", "10 GB/s", "1 TB/s"])
 def test_cached_overlap_check_matches_the_check_by_times(rate):
     plan = Plan.from_mapping(small_plan_tables(pipeline=4, data=2, per_node=1, microbatches=6))
-    job = build_job(plan.replace({"cluster.network.bandwidth": rate}))
+    job = build_job(freeze_plan(plan.replace({"cluster.network.bandwidth": rate})))
     graph = build_job_graph(job)
     overlap = graph.overlap
     assert overlap.is_serialized
@@ -158,7 +159,8 @@ def leaf_spine_plan(**changes):
 )
 def test_variants_of_a_plan_share_its_graph_and_ring_orders(changes):
     first, second = (
-        build_job(plan).routed.builder for plan in (leaf_spine_plan(), leaf_spine_plan(**changes))
+        build_job(freeze_plan(plan)).routed.builder
+        for plan in (leaf_spine_plan(), leaf_spine_plan(**changes))
     )
     assert second.router.inter_node is first.router.inter_node
     assert second.ring_planner.orders
@@ -168,7 +170,7 @@ def test_variants_of_a_plan_share_its_graph_and_ring_orders(changes):
 
 def test_different_link_gets_a_different_graph():
     slow, fast = (
-        build_job(leaf_spine_plan(**{"cluster.network.link": link})).routed.builder
+        build_job(freeze_plan(leaf_spine_plan(**{"cluster.network.link": link}))).routed.builder
         for link in ("infiniband-hdr", "infiniband-ndr")
     )
     assert all(slow.router.inter_node.bandwidth < fast.router.inter_node.bandwidth)

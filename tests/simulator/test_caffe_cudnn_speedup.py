@@ -13,6 +13,7 @@ import pytest
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 
 BATCH_SIZE = 256
@@ -33,7 +34,10 @@ def alexnet_plan(convolution, device):
 
 def layer_times(plan):
     """Return the forward plus backward time of each convolution [s]."""
-    cost_model, shard = build_job(plan).cost_model, ShardSpec(BATCH_SIZE, dtype_bytes=4)
+    cost_model, shard = (
+        build_job(freeze_plan(plan)).cost_model,
+        ShardSpec(BATCH_SIZE, dtype_bytes=4),
+    )
     operators = [op for layer in plan.build_model().layers for op in layer.operators]
     return [
         sum(

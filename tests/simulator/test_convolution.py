@@ -18,6 +18,7 @@ from rehearsal.simulator.cost_models.convolutions.selection import (
     select_conv_algorithm,
 )
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.pricing.kernels import DeviceRates
 from rehearsal.topologies.catalogue import get_device
@@ -343,7 +344,7 @@ def test_profile_restricts_the_available_algorithms():
             "cluster": {"device": "titan-x-maxwell"},
         }
     )
-    cost_model = build_job(plan).cost_model
+    cost_model = build_job(freeze_plan(plan)).cost_model
     (kernel,) = conv(256, 256, 3, 28).forward(ShardSpec(32, dtype_bytes=4))
     gemm_only_profile = replace(cost_model.profile, convolutions=("implicit-gemm",))
     gemm_time = replace(cost_model, profile=gemm_only_profile).kernel_time(kernel)
@@ -386,7 +387,7 @@ def test_channels_last_setting_determines_layout_transposes(
             "cluster": {"device": device},
         }
     )
-    rates = build_job(plan).cost_model.device_rates.convolution_rates
+    rates = build_job(freeze_plan(plan)).cost_model.device_rates.convolution_rates
     assert rates.needs_layout_transpose is needs_transpose
 
 
@@ -403,7 +404,7 @@ def test_xla_and_channels_first_have_no_few_channel_kernels(kernels, precision, 
             "cluster": {"device": "a100"},
         }
     )
-    rates = build_job(plan).cost_model.device_rates.convolution_rates
+    rates = build_job(freeze_plan(plan)).cost_model.device_rates.convolution_rates
     assert rates.has_few_channel_kernels is has_kernels
 
 
@@ -459,7 +460,7 @@ def test_plan_can_set_the_convolution_algorithm(name):
             "cluster": {"device": "titan-x-maxwell"},
         }
     )
-    cost_model = build_job(plan).cost_model
+    cost_model = build_job(freeze_plan(plan)).cost_model
     (kernel,) = conv(256, 256, 3, 28).forward(ShardSpec(32, dtype_bytes=4))
     algorithms = () if name == "auto" else LEGACY_CONV_LIBRARIES.get(name, (name,))
     assert cost_model.kernel_time(kernel) == conv_time(

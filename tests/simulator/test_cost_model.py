@@ -6,6 +6,7 @@ import pytest
 
 from rehearsal.models.catalogue import create_model
 from rehearsal.models.kernel_work import ShardSpec, gemm_kernel, memory_kernel
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.pricing.price import OpTiming
 from rehearsal.simulator.primitives.workload import HostTask, KernelSequence, Message, Repeat
@@ -20,7 +21,7 @@ def cost_model():
 
     The device has no modelled library, so all collectives use closed forms.
     """
-    job = build_job(make_small_plan(tensor=2, data=2), profile=load_profile("a100"))
+    job = build_job(freeze_plan(make_small_plan(tensor=2, data=2), load_profile("a100")))
     fit = replace(job.profile.links["nvlink-3"], efficiency=1.0, start=8.0, hop=1.0, transfer=16.0)
     profile = replace(
         job.profile,
@@ -149,7 +150,7 @@ def test_small_bert_layer_is_launch_bound():
     backward = [
         kernel for op in block for kernel in (*op.backward_input(shard), *op.backward_weight(shard))
     ]
-    cost_model = build_job(make_small_plan(device="rtx-3090")).cost_model
+    cost_model = build_job(freeze_plan(make_small_plan(device="rtx-3090"))).cost_model
     accumulation_time = 16 * cost_model.profile.host_backward  # gradient accumulation
 
     assert cost_model.items_timing(forward, "forward").host_time == pytest.approx(0.43e-3, rel=0.05)

@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from rehearsal import simulate
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.pricing.measured_step import estimate_single_device_step
 
 TABLES = {
@@ -46,7 +47,7 @@ def test_measured_step_can_include_gradient_accumulation():
 def test_scaling_preserves_the_ratio_of_forward_to_backward():
     unmeasured_plan = Plan.from_mapping({k: v for k, v in TABLES.items() if k != "device_step"})
     scaled_job, unscaled_job = simulate(make_plan()).job, simulate(unmeasured_plan).job
-    scale = 0.2 / estimate_single_device_step(unmeasured_plan, unscaled_job.cost_model)
+    scale = 0.2 / estimate_single_device_step(freeze_plan(unmeasured_plan), unscaled_job.cost_model)
     for kind in ("F", "B"):
         scaled_time = scaled_job.timings[scaled_job.stages[0].sequences[kind]].device_time
         unscaled_time = unscaled_job.timings[unscaled_job.stages[0].sequences[kind]].device_time

@@ -9,6 +9,7 @@ from rehearsal.models.dlrm import CRITEO_KAGGLE
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.lowering.data_parallel.embedding_tables import iter_table_updates
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.laws.cp_ep_plans import comm_totals
@@ -32,7 +33,7 @@ def make_plan(num_gpus=1, model="dlrm-criteo-kaggle", **training):
 @pytest.mark.parametrize("num_gpus", [1, 2, 8])
 def test_gpu_holds_its_tables_and_one_gradient_row_per_lookup(num_gpus):
     memory_usage, local_tables = (
-        peak_breakdown_and_rank(build_job(make_plan(num_gpus)))[0],
+        peak_breakdown_and_rank(build_job(freeze_plan(make_plan(num_gpus))))[0],
         TABLE_SIZES[::num_gpus],
     )
     assert memory_usage.weights == 4 * (DENSE_PARAMETERS + EMBEDDING_DIM * sum(local_tables))
@@ -47,14 +48,16 @@ def test_gpu_holds_its_tables_and_one_gradient_row_per_lookup(num_gpus):
     ("optimizer", "states_per_row"), [("adam", 2 * EMBEDDING_DIM), ("adagrad", 1)]
 )
 def test_optimizer_state_of_a_table_is_per_row(optimizer, states_per_row):
-    memory_usage = peak_breakdown_and_rank(build_job(make_plan(optimizer=optimizer)))[0]
+    memory_usage = peak_breakdown_and_rank(build_job(freeze_plan(make_plan(optimizer=optimizer))))[
+        0
+    ]
     dense_state_bytes = {"adam": 8, "adagrad": 4}[optimizer] * DENSE_PARAMETERS
     assert memory_usage.optimizer == dense_state_bytes + 4 * states_per_row * sum(TABLE_SIZES)
 
 
 def test_sparse_update_accesses_only_the_looked_up_rows():
-    job = build_job(make_plan())
-    updates = list(iter_table_updates(job.plan, [lowered.stage for lowered in job.stages]))
+    job = build_job(freeze_plan(make_plan()))
+    updates = list(iter_table_updates(job.resolved, [lowered.stage for lowered in job.stages]))
     row_bytes = 4 * EMBEDDING_DIM
     expected_bytes = sum(
         BATCH_SIZE * row_bytes + 2 * min(BATCH_SIZE, table_size) * row_bytes

@@ -7,6 +7,7 @@ from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.graph import build_graph
 from rehearsal.simulator.engines.longest_path import longest_path
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.pricing.price import kernel_timing
 from rehearsal.simulator.primitives.workload import KernelSequence, Op, SimulatedRank, Workload
@@ -88,7 +89,8 @@ def test_multi_rank_op_starts_with_the_last_rank(engine):
 @pytest.mark.parametrize("is_folded", [True, False])
 def test_event_engine_creates_one_simpy_event_per_op(monkeypatch, is_folded):
     job = build_job(
-        make_small_plan(tensor=2, pipeline=2, data=2, overlap=True), is_folded=is_folded
+        freeze_plan(make_small_plan(tensor=2, pipeline=2, data=2, overlap=True)),
+        is_folded=is_folded,
     )
     event_times = []
     original_step = simpy.Environment.step

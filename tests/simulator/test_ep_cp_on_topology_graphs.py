@@ -3,6 +3,7 @@
 import pytest
 
 from rehearsal.simulator.api import simulate
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.topologies.profile_file import load_profile
 from tests.conftest import disable_nccl_model
@@ -19,7 +20,7 @@ def ring_plan(**options):
 
 def first_message_link_bytes(plan, pattern):
     """Return the bytes per link and the size of the first message of `pattern`."""
-    routed = build_job(plan).routed
+    routed = build_job(freeze_plan(plan)).routed
     for sequence, traffic in routed.traffic.items():
         (message,) = sequence.items
         if message.pattern == pattern:
@@ -61,7 +62,7 @@ def test_an_all_to_all_takes_as_long_as_its_busiest_link():
     large = {"hidden": 4096, "length": 8192, "experts": MOE_KEYS}
     # A graph simulates the congestion for which a switch has `software.all_to_all`.
     ring = ring_plan(data=NODES, expert=NODES, **large)
-    job = build_job(ring, profile=load_profile("a100"))
+    job = build_job(freeze_plan(ring, load_profile("a100")))
     sequence, traffic = next(
         (sequence, traffic)
         for sequence, traffic in job.routed.traffic.items()

@@ -8,7 +8,8 @@ from rehearsal import Plan, search, simulate
 from rehearsal.simulator.errors import Infeasible, RehearsalError
 from rehearsal.simulator.output.page.document import choose_variant_method, predict_variants
 from rehearsal.simulator.planning.ideal_switch import with_ideal_switch
-from rehearsal.simulator.prediction.defaults import apply_auto_defaults
+from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results import estimated_step
 from rehearsal.simulator.prediction.sweeping.methods import FastEstimate, predict_metrics
 from rehearsal.topologies.units import format_quantity
@@ -19,7 +20,7 @@ CROSS_TRAFFIC = [{"from": 0, "to": 13, "rate": "50 Gbit/s"}]
 
 
 def estimate_step(plan):
-    return estimated_step.estimate_step(plan, FastEstimate().max_overlap)
+    return estimated_step.estimate_step(freeze_plan(plan), FastEstimate().max_overlap)
 
 
 def leaf_spine_plan(nodes=16, parallelism=None, **network):
@@ -88,7 +89,10 @@ def test_a_plan_whose_collectives_contend_is_simulated_in_full():
     plan = leaf_spine_plan(32, hybrid, oversubscription=8)
     result = simulate(plan.replace({"synchronization.overlap": True}))
     assert estimate_step(result.plan) is None
-    assert predict_metrics(result.plan, FastEstimate(1.04)).step_time_s == result.step_time_s
+    assert (
+        predict_metrics(freeze_plan(result.plan), FastEstimate(1.04)).step_time_s
+        == result.step_time_s
+    )
     assert choose_variant_method(result) == "event"
 
 
@@ -143,7 +147,7 @@ def test_first_recommended_change_is_simulated_in_full(search_result):
 
 def test_an_estimate_keeps_the_automatic_micro_batch_size():
     plan = leaf_spine_plan(4).replace({"batch.micro": None, "batch.global": 256})
-    chosen = apply_auto_defaults(plan)
+    chosen = resolve_plan(plan).source
     assert chosen.batch.micro != plan.batch.micro
     assert estimate_step(chosen).job.plan.batch.micro == chosen.batch.micro
 
@@ -161,7 +165,7 @@ def test_estimates_of_generated_plans_are_not_below_the_longest_path():
         if "cluster.network.topology" not in overrides or "batch.global" not in overrides:
             continue
         with suppress(RehearsalError):
-            plan = apply_auto_defaults(Plan.from_mapping({}, overrides))
+            plan = resolve_plan(Plan.from_mapping({}, overrides)).source
             if estimate := estimate_step(plan):
                 # Both ignore contention. An estimate may be longer, because all stages get the
                 # worst slowdown, or slightly shorter, because similar message sizes share one.

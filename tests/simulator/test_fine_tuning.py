@@ -12,6 +12,7 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.interop.exporting.exporter import export_plan
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.planning.sample_lengths import computed_fill, useful_fill
+from rehearsal.simulator.prediction.freeze import freeze_plan
 
 PARAMETERS_70B = 70_553_706_496
 
@@ -89,10 +90,10 @@ def test_computed_tokens_match_sampled_batches(padding, zero_stage):
     lengths = np.minimum(sampled_lengths, 4096) / 4096
     tokens = lengths.max(3) if padding == "longest" else lengths.mean(3)
     slowest_rank_tokens = tokens.max(1).mean() if zero_stage else tokens.mean(2).max(1).mean()
-    assert computed_fill(make_plan(overrides)).token_fraction == pytest.approx(
+    assert computed_fill(freeze_plan(make_plan(overrides))).token_fraction == pytest.approx(
         slowest_rank_tokens, rel=0.02
     )
-    assert useful_fill(make_plan(overrides)).token_fraction == pytest.approx(
+    assert useful_fill(freeze_plan(make_plan(overrides))).token_fraction == pytest.approx(
         lengths.mean(), rel=0.01
     )
 

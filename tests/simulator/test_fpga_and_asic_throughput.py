@@ -3,6 +3,7 @@
 import pytest
 
 from rehearsal import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 
 
@@ -14,7 +15,7 @@ def forward_time_and_flop(model, device, precision):
         "training": {"precision": precision, "optimizer": "sgd"},
         "cluster": {"device": device, "nodes": 1},
     }
-    job = build_job(Plan.from_mapping(content))
+    job = build_job(freeze_plan(Plan.from_mapping(content)))
     layer_runs = [layer_run for stage in job.stages for layer_run in stage.stage.layer_runs()]
     forward_passes = [
         layer_pass.forward for stage in job.stages for layer_pass, _ in stage.layer_passes

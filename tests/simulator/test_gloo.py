@@ -3,6 +3,7 @@
 import pytest
 
 from rehearsal import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.primitives.workload import Message
 
@@ -15,7 +16,7 @@ def choose_algorithms(device):
     training = {"precision": "fp32"}
     tables = {"model": {"family": "mlp", "widths": [64, 32]}, "batch": batch}
     cost_model = build_job(
-        Plan.from_mapping(tables | {"training": training} | {"cluster": cluster})
+        freeze_plan(Plan.from_mapping(tables | {"training": training} | {"cluster": cluster}))
     ).cost_model
     patterns = ("all-reduce", "reduce-scatter", "all-gather", "broadcast")
     return {

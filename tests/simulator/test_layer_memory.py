@@ -7,6 +7,7 @@ from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.lowering.stage_lowering import build_shard_spec
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.layer_memory import estimate_layer_memory
 from rehearsal.simulator.prediction.memory.peak import find_peak
 from rehearsal.simulator.prediction.step.job import schedule_plan
@@ -37,7 +38,7 @@ def memory_of_layer(plan, role, copies=1):
     parallelism = plan.parallelism
     return estimate_layer_memory(
         layer,
-        build_shard_spec(plan),
+        build_shard_spec(freeze_plan(plan)),
         "none",
         loss_copies=copies,
         cp_method=parallelism.context_method,
@@ -137,7 +138,7 @@ def test_convolution_workspace_follows_the_chosen_algorithm():
     Winograd's F(4x4, 3x3) has 56 x 56 tiles per sample. It stores 36 fp32 values per tile and input
     or output channel, and per filter.
     """
-    peak_memory = find_peak(schedule_plan(Plan.from_mapping(VGG_TABLES)))
+    peak_memory = find_peak(schedule_plan(freeze_plan(Plan.from_mapping(VGG_TABLES))))
     assert peak_memory.location.endswith("(conv1_2)")
     assert peak_memory.breakdown.workspace == 4 * 36 * (32 * 56**2 * (64 + 64) + 64 * 64)
 
@@ -147,7 +148,7 @@ def test_embedding_lookup_has_no_transient_weight_gradient():
 
 
 def test_location_of_the_peak_is_reported():
-    peak_memory = find_peak(schedule_plan(make_small_plan(pipeline=4, microbatches=8)))
+    peak_memory = find_peak(schedule_plan(freeze_plan(make_small_plan(pipeline=4, microbatches=8))))
     assert peak_memory.rank == 0
     assert peak_memory.location == "backward pass of stage 0, micro-batch 0 (block)"
     result = simulate(make_small_plan(pipeline=4, microbatches=8))

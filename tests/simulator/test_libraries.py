@@ -15,6 +15,7 @@ from rehearsal.simulator.lowering.stage_lowering import build_shard_spec
 from rehearsal.simulator.output.reporting.notes import library_notes
 from rehearsal.simulator.planning.libraries import library_defaults
 from rehearsal.simulator.planning.tables.value_types import Library
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.simulator.pricing.profile_layers import resolve_attention_kernel
 
@@ -153,7 +154,7 @@ def test_performance_recipes_enable_async_tp():
 )
 def test_library_selects_its_attention_kernel(library, device, kernel):
     plan = library_plan(library, cluster={"device": device, "devices_per_node": 8})
-    job = partition_plan(plan)
+    job = partition_plan(freeze_plan(plan))
 
     assert resolve_attention_kernel(plan, job.cluster.device, job.profile) == kernel
 
@@ -170,7 +171,9 @@ def test_megatron_bucket_size_grows_with_the_dp_size(nodes, size):
 def test_deepspeed_zero3_has_more_host_overhead(device):
     cluster = {"device": device, "devices_per_node": 4}
     zero2, zero3 = (
-        partition_plan(library_plan("deepspeed", parallelism={"zero": stage}, cluster=cluster))
+        partition_plan(
+            freeze_plan(library_plan("deepspeed", parallelism={"zero": stage}, cluster=cluster))
+        )
         for stage in (2, 3)
     )
 
@@ -259,7 +262,7 @@ def test_saved_activations_match_each_librarys_kernels(library, hidden, kv, ffn)
     plan = library_plan(library)
     block = plan.build_model().layers[1]
 
-    saved_bytes = saved_activation_bytes(block, build_shard_spec(plan), "none")
+    saved_bytes = saved_activation_bytes(block, build_shard_spec(freeze_plan(plan)), "none")
 
     bytes_per_token = hidden * 4096 + kv * 1024 + ffn * 14336
     assert saved_bytes / SEQ_LEN == pytest.approx(bytes_per_token, rel=0.1)

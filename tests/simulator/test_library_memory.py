@@ -7,6 +7,7 @@ import pytest
 from rehearsal import simulate
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.peak import find_step_peak
 from rehearsal.simulator.prediction.step.job import partition_plan
 
@@ -20,7 +21,7 @@ BASE = {
 
 
 def memory_breakdown(changes):
-    return find_step_peak(partition_plan(Plan.from_mapping(BASE, changes))).breakdown
+    return find_step_peak(partition_plan(freeze_plan(Plan.from_mapping(BASE, changes)))).breakdown
 
 
 def test_fsdp_reserves_more_than_its_live_tensors():
@@ -89,7 +90,7 @@ def test_sdpa_saves_a_mask_once_the_window_is_reached(tmp_path, tokens, is_maske
     tables = BASE | {"model": {"file": str(file), "sequence_length": tokens}}
     plan = Plan.from_mapping(tables, {"training.library": "hf-fsdp"})
     sdpa, flash = (
-        find_step_peak(partition_plan(variant)).breakdown.reserved
+        find_step_peak(partition_plan(freeze_plan(variant))).breakdown.reserved
         for variant in (plan, plan.replace({"model.attention": "flash"}))
     )
     assert (sdpa > flash) == is_masked

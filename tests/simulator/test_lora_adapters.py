@@ -5,6 +5,7 @@ import pytest
 from rehearsal.models.operators import Elementwise
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.laws.cp_ep_plans import comm_totals
@@ -60,7 +61,7 @@ def test_lora_targets_require_a_rank():
 
 
 def test_only_lora_has_gradients_and_optimizer_state():
-    rank_memory = peak_breakdown_and_rank(build_job(lora_plan()))[0]
+    rank_memory = peak_breakdown_and_rank(build_job(freeze_plan(lora_plan())))[0]
     num_trainable = LAYERS * LORA_RANK * IN_PLUS_OUT_FEATURES
     assert rank_memory.weights == 2 * (FROZEN_PARAMETERS + num_trainable)
     assert rank_memory.gradients == 4 * num_trainable
@@ -117,7 +118,7 @@ def test_zero_3_shards_and_gathers_frozen_weights_but_reduces_only_adapters(gath
     sharded = lora_plan(zero=3, gather=gather).replace({"batch.global": 4})
     num_trainable = LAYERS * LORA_RANK * IN_PLUS_OUT_FEATURES
     assert (
-        peak_breakdown_and_rank(build_job(sharded))[0].weights
+        peak_breakdown_and_rank(build_job(freeze_plan(sharded)))[0].weights
         == (2 * FROZEN_PARAMETERS + 4 * num_trainable) / 4
     )
     rows = comm_totals(sharded)

@@ -8,13 +8,14 @@ from hypothesis import given, settings
 from rehearsal.simulator.lowering.data_parallel.bucketed_passes import BucketedPassEmitter
 from rehearsal.simulator.lowering.data_parallel.sharding.sharded_passes import ShardedPassEmitter
 from rehearsal.simulator.lowering.lower import lower
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job, schedule_plan
 from rehearsal.simulator.primitives.workload import Message, Workload, flatten_items
 from tests.laws.small_plans import make_small_plan, random_plans
 
 
 def lowered_ops(**options):
-    return build_job(make_small_plan(**options)).workload.ops
+    return build_job(freeze_plan(make_small_plan(**options))).workload.ops
 
 
 def op_names(ops):
@@ -62,7 +63,7 @@ def test_ddp_backward_sends_gradients_only_after_its_bucket_all_reduces():
         ("megatron", "1f1b", False),
     ):
         plan = make_small_plan(**options, schedule=schedule)
-        job = build_job(plan.replace({"training.framework": framework}))
+        job = build_job(freeze_plan(plan.replace({"training.framework": framework})))
         ops = job.workload.ops
         sends = [op for op in ops if op.name.startswith("send 1")]
         bucket_indices = {k for k, op in enumerate(ops) if op.name.startswith("bucket")}
@@ -81,7 +82,7 @@ def test_the_optimizer_waits_for_all_gradients():
 @given(random_plans())
 @settings(derandomize=True, deadline=None, max_examples=60)
 def test_every_rank_runs_its_schedule_in_order(plan):
-    job = build_job(plan)
+    job = build_job(freeze_plan(plan))
     ops = job.workload.ops
     for rank, rank_schedule in enumerate(job.schedule):
         compute_ops = [op for op in ops if op.ranks == (rank,) and op.stream == "compute"]
@@ -96,7 +97,7 @@ def test_every_rank_runs_its_schedule_in_order(plan):
 @given(random_plans())
 @settings(derandomize=True, deadline=None, max_examples=60)
 def test_identical_ops_share_a_kernel_sequence(plan):
-    ops = build_job(plan).workload.ops
+    ops = build_job(freeze_plan(plan)).workload.ops
     sequence_by_stage = {}
     for op in ops:
         if op.name[0].isdigit() and "B" not in op.name:
@@ -117,7 +118,9 @@ def test_buckets_close_with_the_layer_that_fills_them():
 
 @pytest.mark.parametrize("bucket", ["1 kB", "100 kB", "1 GB"])
 def test_buckets_hold_every_gradient_once(bucket):
-    job = build_job(make_small_plan(data=2, pipeline=2, layers=4, overlap=True, bucket=bucket))
+    job = build_job(
+        freeze_plan(make_small_plan(data=2, pipeline=2, layers=4, overlap=True, bucket=bucket))
+    )
     sizes = [0.0, 0.0]
     for op in job.workload.ops:
         if op.name.startswith("bucket"):
@@ -151,14 +154,16 @@ def test_without_a_pipeline_the_host_waits_once_per_microbatch():
 
 
 def test_simulated_rank_represents_all_tp_and_dp_ranks_of_its_stage():
-    sim_ranks = build_job(make_small_plan(tensor=2, pipeline=3, data=4)).workload.sim_ranks
+    sim_ranks = build_job(
+        freeze_plan(make_small_plan(tensor=2, pipeline=3, data=4))
+    ).workload.sim_ranks
     assert [sim_rank.pipeline for sim_rank in sim_ranks] == [0, 1, 2]
     assert [sim_rank.multiplicity for sim_rank in sim_ranks] == [8, 8, 8]
 
 
 def test_layouts_with_the_same_schedule_share_an_op_table():
     without_tp, with_tp = (
-        build_job(make_small_plan(tensor=tensor, pipeline=2, microbatches=4)).workload
+        build_job(freeze_plan(make_small_plan(tensor=tensor, pipeline=2, microbatches=4))).workload
         for tensor in (1, 2)
     )
     assert without_tp.op_table is with_tp.op_table
@@ -167,7 +172,7 @@ def test_layouts_with_the_same_schedule_share_an_op_table():
 
 def test_workload_built_from_ops_equals_that_from_its_op_table():
     from_table = build_job(
-        make_small_plan(pipeline=3, data=2, microbatches=4, overlap=True)
+        freeze_plan(make_small_plan(pipeline=3, data=2, microbatches=4, overlap=True))
     ).workload
     from_ops = Workload(from_table.sim_ranks, from_table.ops)
     assert from_ops.sequences == from_table.sequences
@@ -182,12 +187,12 @@ def test_compute_only_fast_path_emits_the_same_ops(zero, plan):
     """The cached op table equals the result of emitting each pass separately."""
     if plan.parallelism.data > 1 and plan.parallelism.schedule != "zb-auto":
         plan = plan.replace({"parallelism.zero": zero})
-    job = schedule_plan(plan)
+    job = schedule_plan(freeze_plan(plan))
     with pytest.MonkeyPatch.context() as patch:
-        fast_ops = lower(plan, job.stages, job.schedule).ops
+        fast_ops = lower(freeze_plan(plan), job.stages, job.schedule).ops
         for emitter_class in (BucketedPassEmitter, ShardedPassEmitter):
             patch.setattr(emitter_class, "skip_compute_only", lambda _, start: start)
-        slow_ops = lower(plan, job.stages, job.schedule).ops
+        slow_ops = lower(freeze_plan(plan), job.stages, job.schedule).ops
     for fast_op, slow_op in zip(fast_ops, slow_ops, strict=True):
         assert fast_op[:3] + fast_op[4:] == slow_op[:3] + slow_op[4:]
         assert fast_op.sequence.name == slow_op.sequence.name

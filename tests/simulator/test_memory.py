@@ -5,6 +5,7 @@ from hypothesis import given, settings
 
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.oom_risk import fit_verdict
 from rehearsal.simulator.prediction.memory.peak import find_peak, peak_breakdown_and_rank
 from rehearsal.simulator.prediction.step.job import build_job, schedule_plan
@@ -23,13 +24,15 @@ HEAD_BYTES = (
 
 
 def predict_memory(**options):
-    return peak_breakdown_and_rank(build_job(make_small_plan(**options)))[0]
+    return peak_breakdown_and_rank(build_job(freeze_plan(make_small_plan(**options))))[0]
 
 
 def peak_in_passes(**options):
     """Return the memory with fp32 gradients, for which the peak is in a pass."""
     fp32_grads = {"training.gradient_precision": "fp32"}
-    return peak_breakdown_and_rank(build_job(make_small_plan(**options).replace(fp32_grads)))[0]
+    return peak_breakdown_and_rank(
+        build_job(freeze_plan(make_small_plan(**options).replace(fp32_grads)))
+    )[0]
 
 
 def test_model_states_take_16_bytes_per_parameter():
@@ -44,7 +47,7 @@ def test_model_states_take_16_bytes_per_parameter():
 
 @pytest.mark.parametrize(("optimizer", "size"), [("sgd", 4), ("momentum", 8)])
 def test_optimizer_state_includes_a_master_copy(optimizer, size):
-    job = build_job(make_small_plan().replace({"training.optimizer": optimizer}))
+    job = build_job(freeze_plan(make_small_plan().replace({"training.optimizer": optimizer})))
     gpu_memory = peak_breakdown_and_rank(job)[0]
     assert gpu_memory.optimizer == size / FP16_BYTES * gpu_memory.weights
 
@@ -96,7 +99,7 @@ def test_1f1b_holds_as_many_microbatches_as_there_are_stages(microbatches):
     # The first rank has the peak, with min(m, p) micro-batches in flight.
     p = 4
     gpu_memory, rank = peak_breakdown_and_rank(
-        build_job(make_small_plan(pipeline=p, microbatches=microbatches))
+        build_job(freeze_plan(make_small_plan(pipeline=p, microbatches=microbatches)))
     )
     assert rank == 0
     assert gpu_memory.activations == min(microbatches, p) * (EMBEDDING_BYTES + BLOCK_BYTES)
@@ -123,14 +126,16 @@ def test_gpipe_holds_all_microbatches():
 def test_ddp_buckets_are_a_second_copy_of_the_gradients(framework, overlap, data, copies):
     """Megatron-LM reduces gradients in place."""
     plan = make_small_plan(data=data, overlap=overlap).replace({"training.framework": framework})
-    gpu_memory = peak_breakdown_and_rank(build_job(plan))[0]
+    gpu_memory = peak_breakdown_and_rank(build_job(freeze_plan(plan)))[0]
     assert gpu_memory.gradients == copies * gpu_memory.weights
     assert gpu_memory.buffers == 0
 
 
 def test_optimizer_step_holds_an_fp32_copy_of_16_bit_gradients():
     """With a large vocabulary and one token, that copy exceeds all activations."""
-    gpu_memory, rank, location = find_peak(build_job(make_small_plan(vocabulary=4096, length=1)))
+    gpu_memory, rank, location = find_peak(
+        build_job(freeze_plan(make_small_plan(vocabulary=4096, length=1)))
+    )
     assert (rank, location) == (0, "optimizer step")
     assert gpu_memory.working == 2 * gpu_memory.gradients
     assert gpu_memory.activations == 0
@@ -139,7 +144,7 @@ def test_optimizer_step_holds_an_fp32_copy_of_16_bit_gradients():
 def test_llama_405b_fits_with_gradients_in_fp32():
     """It did in the authors' runs, arXiv:2407.21783, section 3.3.2."""
     example = Plan.load("plans/llama3-405b-2048gpu.toml")
-    job = schedule_plan(example)
+    job = schedule_plan(freeze_plan(example))
     gpu_memory = peak_breakdown_and_rank(job)[0]
     assert gpu_memory.gradients == 2 * gpu_memory.weights
     assert fit_verdict(gpu_memory, job.cluster.device.memory) == "yes"
@@ -148,7 +153,7 @@ def test_llama_405b_fits_with_gradients_in_fp32():
 def test_rank_with_the_highest_peak_is_reported():
     # Every GPipe rank holds all micro-batches, and the last also has the logits.
     _, rank = peak_breakdown_and_rank(
-        build_job(make_small_plan(pipeline=4, schedule="gpipe", vocabulary=4096))
+        build_job(freeze_plan(make_small_plan(pipeline=4, schedule="gpipe", vocabulary=4096)))
     )
     assert rank == 3
 
@@ -171,7 +176,7 @@ def test_memory_components_sum_to_the_total():
 @given(random_plans())
 @settings(derandomize=True, deadline=None, max_examples=100)
 def test_every_activation_is_freed_by_the_end(plan):
-    for rank_schedule in build_job(plan).schedule:
+    for rank_schedule in build_job(freeze_plan(plan)).schedule:
         in_flight = set()
         for action in rank_schedule:
             key = (action.stage, action.microbatch)
@@ -188,7 +193,7 @@ def test_every_activation_is_freed_by_the_end(plan):
 def test_recomputation_never_needs_more_memory(plan):
     peak_by_mode = {
         recompute: peak_breakdown_and_rank(
-            build_job(plan.replace({"parallelism.recompute": recompute}))
+            build_job(freeze_plan(plan.replace({"parallelism.recompute": recompute})))
         )[0].total
         for recompute in ("none", "selective", "full")
     }
@@ -241,7 +246,7 @@ def test_deepspeed_pipeline_stages_retain_their_outputs():
     options = {"layers": 4, "pipeline": 2, "microbatches": 4} | long_samples
     deepspeed_plan = make_small_plan(**options).replace({"training.gradient_copies": True})
     before, after = (
-        peak_breakdown_and_rank(schedule_plan(variant))[0]
+        peak_breakdown_and_rank(schedule_plan(freeze_plan(variant)))[0]
         for variant in (make_small_plan(**options), deepspeed_plan)
     )
     assert after.activations - before.activations == pytest.approx(

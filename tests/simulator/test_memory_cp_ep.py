@@ -8,6 +8,7 @@ from rehearsal.simulator.lowering.layers.saved_activations import (
     wgrad_saved_bytes,
 )
 from rehearsal.simulator.lowering.stage_lowering import build_shard_spec
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.tracker import estimate_memory_by_layer
 from rehearsal.simulator.prediction.step.job import schedule_plan
 from tests.laws.cp_ep_plans import (
@@ -28,7 +29,7 @@ NUM_EXPERTS, TOP_K = MOE_KEYS["experts"], MOE_KEYS["top_k"]
 def first_block_bytes(plan, function=saved_activation_bytes, *args):
     """Return the bytes that the first block of a plan saves."""
     block = next(layer for layer in plan.build_model().layers if layer.role == "block")
-    return function(block, build_shard_spec(plan), *args)
+    return function(block, build_shard_spec(freeze_plan(plan)), *args)
 
 
 def test_device_holds_its_local_experts_and_all_dense_parameters():
@@ -61,7 +62,9 @@ def test_context_parallelism_divides_saved_activations(context, recompute, exper
     without_cp, with_cp = (
         sum(
             needs.saved
-            for needs in estimate_memory_by_layer(plan, schedule_plan(plan).stages).values()
+            for needs in estimate_memory_by_layer(
+                freeze_plan(plan), schedule_plan(freeze_plan(plan)).stages
+            ).values()
         )
         for plan in (make_cp_ep_plan(**options), make_cp_ep_plan(context=context, **options))
     )

@@ -7,6 +7,7 @@ from rehearsal.simulator.lowering.lower import lower
 from rehearsal.simulator.lowering.message_ops import split_message_ops
 from rehearsal.simulator.lowering.stage_lowering import lower_stages
 from rehearsal.simulator.lowering.unfold import unfold_workload
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.metrics import build_comm_table
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.primitives.mesh import ParallelDims
@@ -17,7 +18,7 @@ property_settings = settings(derandomize=True, deadline=None, max_examples=20, d
 
 
 def lower_plan(plan):
-    return lower(plan, lower_stages(plan, plan.build_model()))
+    return lower(freeze_plan(plan), lower_stages(freeze_plan(plan), plan.build_model()))
 
 
 def messages_in(sequence):
@@ -91,7 +92,9 @@ def test_unfolded_ranks_keep_their_mesh_coordinates():
 
 @pytest.mark.parametrize("is_folded", [True, False])
 def test_a_job_has_traffic_for_every_message_between_nodes(is_folded):
-    job = build_job(make_networked_plan("ring", tensor=2, pipeline=2, data=2), is_folded=is_folded)
+    job = build_job(
+        freeze_plan(make_networked_plan("ring", tensor=2, pipeline=2, data=2)), is_folded=is_folded
+    )
     assert job.routed is not None
     sends = [op for op in job.workload.ops if messages_in(op.sequence)]
     assert sends
@@ -100,7 +103,7 @@ def test_a_job_has_traffic_for_every_message_between_nodes(is_folded):
 
 def test_intra_node_messages_are_not_routed_without_a_node_topology():
     options = {"tensor": 2, "data": 2, "per_node": 2}
-    job = build_job(make_networked_plan("star", **options))
+    job = build_job(freeze_plan(make_networked_plan("star", **options)))
     assert job.routed is not None
     axes = {message.axis for sequence in job.routed.traffic for message in messages_in(sequence)}
     assert axes == {"data"}

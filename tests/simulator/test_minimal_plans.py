@@ -6,7 +6,7 @@ import pytest
 
 from rehearsal import Plan, simulate
 from rehearsal.simulator.output.reporting.notes import plan_notes
-from rehearsal.simulator.prediction.defaults import apply_auto_defaults
+from rehearsal.simulator.prediction.resolve import resolve_plan
 
 GPT = {"family": "gpt", "sequence_length": 2048, "vocabulary": 51200}
 HDR_NETWORK = {"network": {"link": "infiniband-hdr"}}
@@ -47,10 +47,10 @@ def test_recomputation_is_enabled_only_to_avoid_oom():
     large = make_plan((36, 4096, 32), (512, 16), (4, 1), 16)
     small = make_plan((36, 4096, 32), (512, 1), (4, 1), 16)
 
-    resolved = apply_auto_defaults(large)
+    resolved = resolve_plan(large).source
 
     assert resolved.parallelism.recompute == "full"
-    assert apply_auto_defaults(small).parallelism.recompute == "none"
+    assert resolve_plan(small).source.parallelism.recompute == "none"
     assert any("to avoid OOM" in note for note in plan_notes(resolved, ""))
     assert "recompute = " not in resolved.dump()
 
@@ -60,8 +60,8 @@ def test_recomputation_stays_off_if_explicit_or_without_a_library():
     explicit = plan.replace({"parallelism.recompute": "none"})
     without_library = plan.replace({"training.library": None})
 
-    assert apply_auto_defaults(explicit).parallelism.recompute == "none"
-    assert apply_auto_defaults(without_library).parallelism.recompute == "none"
+    assert resolve_plan(explicit).source.parallelism.recompute == "none"
+    assert resolve_plan(without_library).source.parallelism.recompute == "none"
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,7 @@ from rehearsal.simulator.lowering.layers.expert_parallel import (
     token_exchange_forward,
 )
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.primitives.workload import Message
@@ -124,7 +125,7 @@ def test_engines_agree(group_size, max_nodes, pipeline, recompute, per_node):
         per_node=per_node,
     )
     for is_folded in (True, False):
-        job = build_job(plan, is_folded=is_folded)
+        job = build_job(freeze_plan(plan), is_folded=is_folded)
         analytical_time, event_time = (
             simulate_timeline(job, "analytical").step_time,
             simulate_timeline(job, "event").step_time,
@@ -135,7 +136,10 @@ def test_engines_agree(group_size, max_nodes, pipeline, recompute, per_node):
 def test_fewer_copies_over_a_slow_network_are_faster():
     options = {"data": 8, "expert": 8, "per_node": 4, "hidden": 2048, "length": 512}
     node_limited, flat = node_limited_plan(4, 1, **options), node_limited_plan(1, **options)
-    times = [simulate_timeline(build_job(plan), "event").step_time for plan in (node_limited, flat)]
+    times = [
+        simulate_timeline(build_job(freeze_plan(plan)), "event").step_time
+        for plan in (node_limited, flat)
+    ]
     assert times[0] < times[1]
 
 

@@ -9,6 +9,7 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.lowering.dtype_sizes import optimizer_bytes_accessed, optimizer_state_bytes
 from rehearsal.simulator.lowering.layers.layer_passes import build_layer_passes
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.primitives.workload import flatten_items
@@ -81,7 +82,7 @@ def test_fp8_changes_throughput_but_not_memory_or_communication():
 
 
 def test_large_gemm_runs_at_the_fp8_rate():
-    cost_model = build_job(make_small_plan(device=H100, precision="fp8")).cost_model
+    cost_model = build_job(freeze_plan(make_small_plan(device=H100, precision="fp8"))).cost_model
     linear = Linear("up", rows_per_sample=65536, in_features=16384, out_features=65536)
     _, fp8_gemm = linear.forward(ShardSpec(samples=1, quantization=QuantizationSpec(1.0)))
     (bf16_gemm,) = linear.forward(ShardSpec(samples=1))
@@ -96,14 +97,16 @@ def test_bf16_gemms_are_as_fast_as_fp16(device):
     linear = Linear("up", rows_per_sample=65536, in_features=16384, out_features=65536)
     (kernel,) = linear.forward(ShardSpec(samples=1))
     fp16, bf16 = (
-        build_job(make_small_plan(device=device, precision=name)).cost_model
+        build_job(freeze_plan(make_small_plan(device=device, precision=name))).cost_model
         for name in ("fp16", "bf16")
     )
     assert bf16.kernel_time(kernel) == fp16.kernel_time(kernel)
 
 
 def test_engines_agree_in_fp8():
-    job = build_job(make_small_plan(pipeline=2, data=2, device=H100, precision="fp8", overlap=True))
+    job = build_job(
+        freeze_plan(make_small_plan(pipeline=2, data=2, device=H100, precision="fp8", overlap=True))
+    )
     analytical, event = (
         simulate_timeline(job, "analytical").step_time,
         simulate_timeline(job, "event").step_time,
@@ -206,7 +209,7 @@ def test_amaxes_are_all_reduced_after_each_pass(group, groups):
 @pytest.mark.parametrize("is_folded", [True, False])
 def test_engines_agree_with_amax_all_reduces(is_folded):
     options = {"tensor": 2, "data": 2, "pipeline": 2, "per_node": 4}
-    job = build_job(make_te_fp8_plan("stage", **options), is_folded=is_folded)
+    job = build_job(freeze_plan(make_te_fp8_plan("stage", **options)), is_folded=is_folded)
     analytical, event = (
         simulate_timeline(job, "analytical").step_time,
         simulate_timeline(job, "event").step_time,

@@ -4,6 +4,7 @@ import pytest
 
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.oom_advice import suggest_memory_fix
 from tests.laws.small_plans import small_plan_tables
 
@@ -32,7 +33,7 @@ def test_smallest_suggested_change_makes_the_plan_fit(plan_kwargs, expected_keys
     plan = large_plan(**plan_kwargs)
     result = simulate(plan, engine="analytical")
     assert result.status == "out_of_memory"
-    change, peak_bytes = suggest_memory_fix(plan)
+    change, peak_bytes = suggest_memory_fix(freeze_plan(plan))
     assert set(change) == expected_keys
     changed_plan = plan.replace({"parallelism.data": None, **change})
     new_result = simulate(changed_plan, engine="analytical")
@@ -44,13 +45,13 @@ def test_smallest_suggested_change_makes_the_plan_fit(plan_kwargs, expected_keys
 def test_full_sharding_is_suggested_before_model_parallelism():
     overrides = {"parallelism.zero": 3, "parallelism.shard": 1}
     plan = large_plan(data=16, per_node=8).replace(overrides)
-    assert suggest_memory_fix(plan)[0] == {"parallelism.shard": 16}
+    assert suggest_memory_fix(freeze_plan(plan))[0] == {"parallelism.shard": 16}
 
 
 def test_context_parallelism_is_suggested_for_long_sequences():
     plan = large_plan(layers=2, seq_len=1048576, data=16, per_node=8, microbatches=1)
-    assert "parallelism.context" in suggest_memory_fix(plan)[0]
+    assert "parallelism.context" in suggest_memory_fix(freeze_plan(plan))[0]
 
 
 def test_no_suggestion_if_the_model_cannot_fit():
-    assert suggest_memory_fix(large_plan(layers=512, hidden=16384, data=1)) is None
+    assert suggest_memory_fix(freeze_plan(large_plan(layers=512, hidden=16384, data=1))) is None

@@ -12,6 +12,7 @@ from rehearsal.simulator.lowering.dtype_sizes import (
     optimizer_scratch_bytes,
     optimizer_state_bytes,
 )
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.step.job import build_job, schedule_plan
 from rehearsal.simulator.pricing.host_rates import estimate_host_rates
@@ -35,7 +36,7 @@ def test_optimizer_state_is_fp32_plus_a_master_copy(optimizer, states, zero, sha
             "parallelism.zero": zero,
         }
     )
-    gpu_memory = peak_breakdown_and_rank(schedule_plan(plan))[0]
+    gpu_memory = peak_breakdown_and_rank(schedule_plan(freeze_plan(plan)))[0]
     num_params = gpu_memory.weights / 2
     assert gpu_memory.optimizer == 4 * (states + 1) * num_params / shards
 
@@ -76,7 +77,7 @@ def test_8bit_adam_and_adafactor_have_compact_state():
 @pytest.mark.parametrize(("zero", "shards"), [(0, 1), (1, 4)])
 def test_muon_orthogonalises_each_matrix_once(zero, shards):
     plan = make_small_plan(data=4).replace({"training.optimizer": "muon", "parallelism.zero": zero})
-    job = schedule_plan(plan)
+    job = schedule_plan(freeze_plan(plan))
     model = job.model
     matrices = [
         tensor.shape
@@ -88,7 +89,7 @@ def test_muon_orthogonalises_each_matrix_once(zero, shards):
     ]
     shapes = [(min(shape), max(shape)) for shape in matrices]
     flop = sum(5 * 2 * (2 * m * m * n + m**3) for m, n in shapes)
-    items = list(iter_muon_items(plan, job.stages))
+    items = list(iter_muon_items(freeze_plan(plan), job.stages))
     kernels = [item for item in items if isinstance(item, KernelWork)]
     assert sum(kernel.flop for kernel in kernels) == pytest.approx(flop / shards)
     message_sizes = [item.bytes_accessed for item in items if isinstance(item, Message)]
@@ -100,17 +101,21 @@ def test_muon_orthogonalises_each_matrix_once(zero, shards):
 def test_offloaded_optimizer_copies_gradients_and_updates_on_the_host(zero, shards):
     """T = (2 + 2) P / link + 32 P / memory: Adam's 8 passes in fp32."""
     plan = make_small_plan(data=4).replace({"training.offload": True, "parallelism.zero": zero})
-    job = build_job(plan)
+    job = build_job(freeze_plan(plan))
     gpu_memory = peak_breakdown_and_rank(job)[0]
     assert (gpu_memory.optimizer, gpu_memory.updating) == (0, 0)
     num_updated = job.model.parameters / shards
     rates = estimate_host_rates(job.cluster, job.cost_model.profile)
-    timing = job.cost_model.item_timing(build_cpu_optimizer_step(plan, num_updated), "step")
+    timing = job.cost_model.item_timing(
+        build_cpu_optimizer_step(freeze_plan(plan), num_updated), "step"
+    )
     assert timing.device_time == pytest.approx(
         num_updated * (4 / rates.copy_bandwidth + 32 / rates.optimizer_bandwidth)
     )
     (optimizer_op,) = [op for op in job.workload.ops if op.name == "optimizer"]
-    assert optimizer_op.sequence.items[-1] == build_cpu_optimizer_step(plan, num_updated)
+    assert optimizer_op.sequence.items[-1] == build_cpu_optimizer_step(
+        freeze_plan(plan), num_updated
+    )
 
 
 def test_muon_rejects_offloading():

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.pricing.link_fits import get_link_fit
 from rehearsal.simulator.pricing.placement import build_axis_group
@@ -17,7 +18,9 @@ from tests.laws.small_plans import make_small_plan
 def machine():
     """Nodes with 8 devices and 4 NICs, and bandwidths that divide evenly."""
     job = build_job(
-        make_small_plan(tensor=2, data=16, per_node=8, adapters=4), profile=load_profile("a100")
+        freeze_plan(
+            make_small_plan(tensor=2, data=16, per_node=8, adapters=4), load_profile("a100")
+        )
     )
     cluster = replace(
         job.cluster,

@@ -3,6 +3,7 @@
 import pytest
 
 from rehearsal import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.pricing.nccl.rccl import rccl_tuner_time
 from rehearsal.simulator.pricing.nccl.tuner import Channels, Communicator
@@ -52,7 +53,7 @@ def test_mi300x_all_reduce_follows_the_rccl_selection(num_nodes, size, algorithm
     cluster = {"device": "mi300x", "nodes": num_nodes, "devices_per_node": 8}
     batch = {"global": 64 * num_nodes, "micro": 8}
     table = {"model": {"name": "resnet50"}, "batch": batch, "cluster": cluster}
-    cost_model = build_job(Plan.from_mapping(table)).cost_model
+    cost_model = build_job(freeze_plan(Plan.from_mapping(table))).cost_model
     assert (
         cost_model.collective_estimate(Message("", "all-reduce", "data", size)).algorithm
         == algorithm

@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from rehearsal import simulate
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.lowering.layers.early_stop import uses_early_stop
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.utilization import hardware_flop
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.laws.small_plans import make_small_plan, step_time
@@ -36,7 +37,9 @@ def gpipe_plan(num_stages, num_microbatches):
 def test_early_recomputation_is_never_slower(pipeline, microbatches):
     early = gpipe_plan(pipeline, microbatches)
     late = early.replace({"parallelism.recompute_early": False})
-    assert step_time(build_job(early)) <= step_time(build_job(late)) * (1 + 1e-9)
+    assert step_time(build_job(freeze_plan(early))) <= step_time(build_job(freeze_plan(late))) * (
+        1 + 1e-9
+    )
 
 
 @settings(max_examples=10, deadline=None)
@@ -44,7 +47,9 @@ def test_early_recomputation_is_never_slower(pipeline, microbatches):
 def test_not_checkpointing_last_microbatch_saves_time(pipeline, microbatches):
     checkpoint_all = gpipe_plan(pipeline, microbatches)
     keep_last = checkpoint_all.replace({"parallelism.recompute_all": False})
-    assert step_time(build_job(keep_last)) < step_time(build_job(checkpoint_all))
+    assert step_time(build_job(freeze_plan(keep_last))) < step_time(
+        build_job(freeze_plan(checkpoint_all))
+    )
 
 
 def test_single_saved_microbatch_equals_no_checkpointing():
@@ -56,7 +61,9 @@ def test_single_saved_microbatch_equals_no_checkpointing():
             "parallelism.recompute_all": True,
         }
     )
-    assert step_time(build_job(keep_last)) == pytest.approx(step_time(build_job(no_checkpointing)))
+    assert step_time(build_job(freeze_plan(keep_last))) == pytest.approx(
+        step_time(build_job(freeze_plan(no_checkpointing)))
+    )
     assert simulate(keep_last).memory.activations == simulate(no_checkpointing).memory.activations
 
 
@@ -94,21 +101,25 @@ def test_early_stop_skips_last_gemm_of_block():
     base = make_small_plan(**full).replace({"model.dropout": False})
     early_stop = base.replace({"parallelism.recompute_stops": True})
     samples = base.batch.global_
-    saved_flop = hardware_flop(build_job(base)) - hardware_flop(build_job(early_stop))
+    saved_flop = hardware_flop(build_job(freeze_plan(base))) - hardware_flop(
+        build_job(freeze_plan(early_stop))
+    )
     assert saved_flop == samples * 8 * 32 * 1024**2
-    assert step_time(build_job(early_stop)) < step_time(build_job(base))
+    assert step_time(build_job(freeze_plan(early_stop))) < step_time(build_job(freeze_plan(base)))
 
 
 def test_trailing_dropout_prevents_early_stop():
     base = make_small_plan(recompute="full", layers=1)
     early_stop = base.replace({"parallelism.recompute_stops": True})
-    assert hardware_flop(build_job(base)) == hardware_flop(build_job(early_stop))
+    assert hardware_flop(build_job(freeze_plan(base))) == hardware_flop(
+        build_job(freeze_plan(early_stop))
+    )
 
 
 def test_early_stop_is_default_for_torch_but_not_megatron():
     base = make_small_plan(recompute="full").replace({"model.dropout": False})
-    assert not uses_early_stop(base)
-    assert uses_early_stop(base.replace({"training.framework": "torch"}))
+    assert not uses_early_stop(freeze_plan(base))
+    assert uses_early_stop(freeze_plan(base.replace({"training.framework": "torch"})))
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ from rehearsal.calibration.scoring.predictions import predict_training
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.simulator.lowering.layers.checkpoint_policy import iter_recomputed_operators
 from rehearsal.simulator.lowering.layers.saved_activations import saved_activation_bytes
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.results.utilization import hardware_flop, model_flop
 from rehearsal.simulator.prediction.step.job import build_job
@@ -103,7 +104,7 @@ def test_materialized_attention_is_recomputed():
 def test_flop_and_time_include_recomputed_operators(recompute):
     plan = make_cp_ep_plan(model=FLASH, layers=2, recompute=recompute)
     recomputed_flop = 2 * SEQ_LEN * (HIDDEN * KV_WIDTH + HIDDEN * HIDDEN + HIDDEN * FFN_HIDDEN)
-    job = build_job(plan)
+    job = build_job(freeze_plan(plan))
     samples = plan.batch.global_
     assert hardware_flop(job) == model_flop(job) + samples * 2 * recomputed_flop
     times = [
@@ -122,7 +123,7 @@ def test_no_communication_is_repeated_under_sequence_parallelism():
 def test_memory_is_between_that_of_none_and_full():
     peak_bytes = [
         peak_breakdown_and_rank(
-            build_job(make_cp_ep_plan(model=FLASH, layers=8, recompute=policy))
+            build_job(freeze_plan(make_cp_ep_plan(model=FLASH, layers=8, recompute=policy)))
         )[0].total
         for policy in ("full", "compiled-operators", "operators", "none")
     ]

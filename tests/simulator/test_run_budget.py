@@ -21,6 +21,7 @@ from rehearsal.simulator.prediction.budget.failures import (
     simulate_failures,
     wall_time_factor,
 )
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.topologies import price_and_carbon
 from rehearsal.topologies.catalogue import get_device
 from rehearsal.topologies.units import format_duration
@@ -136,7 +137,7 @@ def test_goodput_matches_decoupled_diloco_paper(workers, chips, goodput):
             "checkpoint_interval": "1 s",
         },
     }
-    cost = estimate_run_cost(Plan.from_mapping(tables), 1.0)
+    cost = estimate_run_cost(freeze_plan(Plan.from_mapping(tables)), 1.0)
     assert cost.workers == workers
     assert cost.goodput == pytest.approx(goodput, abs=0.04)
     assert cost.mean_time_to_failure_s == pytest.approx(365 * DAY / chips)
@@ -156,7 +157,9 @@ def test_goodput_of_llama_3():
     }
     step_time = 5.0
     steps = 54 * DAY / step_time
-    cost = estimate_run_cost(Plan.from_mapping(tables, {"run.steps": steps}), step_time)
+    cost = estimate_run_cost(
+        freeze_plan(Plan.from_mapping(tables, {"run.steps": steps})), step_time
+    )
     assert cost.mean_time_to_failure_s == pytest.approx(3.09 * HOUR, rel=0.01)
     assert cost.failures == pytest.approx(419, rel=0.05)
     assert 0.9 <= cost.goodput < 0.95
@@ -173,7 +176,7 @@ def test_energy_and_carbon_of_bloom():
     run = {"steps": 1082990 / 8, "host_power": 0, "cooling": 0, "node_mtbf": "1e9 d"}
     run |= {"carbon_intensity": "57 g", "price": 1.5, "checkpoint_pause": "0 s"}
     bloom = Plan.load("plans/gpt-175b-512gpu.toml").replace({"run": run})
-    cost = estimate_run_cost(bloom.replace(nodes=64), HOUR / 64)
+    cost = estimate_run_cost(freeze_plan(bloom.replace(nodes=64)), HOUR / 64)
     assert cost.device_hours == pytest.approx(1082990, rel=1e-3)
     assert cost.energy_j == pytest.approx(433.196e6 * HOUR, rel=1e-3)
     assert cost.carbon_kg == pytest.approx(24.7e3, rel=2e-3)
@@ -189,7 +192,7 @@ def test_steps_samples_tokens_and_epochs_are_equivalent_run_lengths():
         {"run.tokens": samples * base.build_model().tokens_per_sample},
         {"run.epochs": 2, "run.dataset": samples / 2},
     )
-    costs = [estimate_run_cost(base.replace(length), 1.0) for length in lengths]
+    costs = [estimate_run_cost(freeze_plan(base.replace(length)), 1.0) for length in lengths]
     assert costs == [costs[0]] * 4
     assert costs[0].steps == 1000
 
@@ -198,7 +201,8 @@ def test_spare_nodes_cost_money_and_save_time():
     run = {"run.steps": 1e6, "run.repair": "2 d", "run.node_mtbf": "20 d"}
     base = Plan.load("plans/gpt-175b-512gpu.toml").replace(run)
     no_spares, with_spares = (
-        estimate_run_cost(base.replace(spares=num_spares), 1.0) for num_spares in (0, 12)
+        estimate_run_cost(freeze_plan(base.replace(spares=num_spares)), 1.0)
+        for num_spares in (0, 12)
     )
     assert with_spares.time_s < no_spares.time_s
     assert with_spares.device_hours / with_spares.time_s == pytest.approx(
@@ -209,8 +213,8 @@ def test_spare_nodes_cost_money_and_save_time():
 def test_asynchronous_checkpoints_are_more_frequent_and_raise_goodput():
     base = Plan.load(LLAMA_PLAN).replace({"run.steps": 1e6, "run.node_mtbf": "1 d"})
     blocking, asynchronous = (
-        estimate_run_cost(base, 1.0),
-        estimate_run_cost(base.replace(checkpoint_pause="1 s"), 1.0),
+        estimate_run_cost(freeze_plan(base), 1.0),
+        estimate_run_cost(freeze_plan(base.replace(checkpoint_pause="1 s")), 1.0),
     )
     # Parameters in bf16, and an fp32 copy with two states of Adam.
     assert blocking.checkpoint_bytes == 14 * base.build_model().parameters
@@ -282,9 +286,9 @@ def test_monte_carlo_trials_sample_failures(simulate):
         time_percentiles["p95"] / time_percentiles["p5"]
     )
     base = Plan.load(LLAMA_PLAN, changes[1::2])
-    first = sample_run_duration(base, report["step_time_s"], seed=0)
-    assert first == sample_run_duration(base, report["step_time_s"], seed=0)
-    assert first != sample_run_duration(base, report["step_time_s"], seed=1)
+    first = sample_run_duration(freeze_plan(base), report["step_time_s"], seed=0)
+    assert first == sample_run_duration(freeze_plan(base), report["step_time_s"], seed=0)
+    assert first != sample_run_duration(freeze_plan(base), report["step_time_s"], seed=1)
 
 
 def test_sampled_failures_of_independent_workers_match_closed_form():
@@ -293,12 +297,12 @@ def test_sampled_failures_of_independent_workers_match_closed_form():
     asynchronous = base.replace(lengths)
     synchronous = base.replace({**lengths, "synchronization": None})
     asynchronous_cost, synchronous_cost = (
-        estimate_run_cost(asynchronous, 1.0),
-        estimate_run_cost(synchronous, 1.0),
+        estimate_run_cost(freeze_plan(asynchronous), 1.0),
+        estimate_run_cost(freeze_plan(synchronous), 1.0),
     )
     assert asynchronous_cost.workers > 1 == synchronous_cost.workers
     assert asynchronous_cost.goodput > synchronous_cost.goodput
-    assert sample_run_duration(asynchronous, 1.0, seed=0) == pytest.approx(
+    assert sample_run_duration(freeze_plan(asynchronous), 1.0, seed=0) == pytest.approx(
         asynchronous_cost.time_s, rel=0.01
     )
 
@@ -314,7 +318,7 @@ def test_trials_of_deterministic_asynchronous_plan_are_identical(simulate):
 def test_absurdly_long_times_are_infeasible(key):
     base = Plan.load(LLAMA_PLAN).replace({"run.steps": 1e15, f"run.{key}": "1e300 d"})
     with pytest.raises(Infeasible, match="never ends"):
-        estimate_run_cost(base, 1.0)
+        estimate_run_cost(freeze_plan(base), 1.0)
 
 
 def test_a_run_that_never_ends_is_infeasible(simulate):
@@ -339,7 +343,8 @@ def test_compare_and_search_report_run_cost():
     cheapest = search(base, "money", keep=pinned_keys)
     assert cheapest.ranked
     money = [
-        estimate_run_cost(point.plan, point.measures.step_time_s).money for point in cheapest.ranked
+        estimate_run_cost(freeze_plan(point.plan), point.measures.step_time_s).money
+        for point in cheapest.ranked
     ]
     assert money == sorted(money)
     assert "The whole run takes" in cheapest.answer
@@ -368,7 +373,7 @@ def test_search_respects_run_limits():
     base = make_small_plan(data=2).replace(run)
     keep = [key for key in LAYOUT_KEYS.values() if key not in {"batch.micro", LAYOUT_KEYS["data"]}]
     best = search(base, "days", keep=keep).ranked[0]
-    cost = estimate_run_cost(best.plan, best.measures.step_time_s)
+    cost = estimate_run_cost(freeze_plan(best.plan), best.measures.step_time_s)
     limits = {"days": 1.01 * cost.time_s / DAY, "money": 2 * cost.money}
     feasible = search(base, "energy", keep=keep, within=limits)
     assert feasible.best == best.plan.replace({"expect": None})

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import build_job
@@ -80,7 +81,7 @@ def test_unreplicated_experts_are_neither_gathered_nor_reduced():
 
 def test_experts_are_sharded_across_fewer_gpus():
     # Adam's 12 bytes are sharded 4 ways for dense parameters and 2 ways for experts.
-    gpu_memory = peak_breakdown_and_rank(build_job(make_moe_zero_plan(1)))[0]
+    gpu_memory = peak_breakdown_and_rank(build_job(freeze_plan(make_moe_zero_plan(1))))[0]
     dense_params = LAYERS * DENSE_PARAMS + EMBEDDING_PARAMS + HEAD_PARAMS
     assert gpu_memory.optimizer == 12 * (dense_params / DP_SIZE + LAYERS * EXPERT_PARAMS / 2)
     assert gpu_memory.weights == 2 * (dense_params + LAYERS * EXPERT_PARAMS)
@@ -95,7 +96,7 @@ def random_sharded_cp_ep_plans(draw):
 @given(random_sharded_cp_ep_plans())
 @settings(derandomize=True, deadline=None, max_examples=40, database=None)
 def test_engines_agree_with_sharded_experts(plan):
-    job = build_job(plan)
+    job = build_job(freeze_plan(plan))
     times = [simulate_timeline(job, engine).step_time for engine in ("analytical", "event")]
     assert times[1] == pytest.approx(times[0], rel=1e-9)
 
@@ -103,7 +104,7 @@ def test_engines_agree_with_sharded_experts(plan):
 @given(random_sharded_cp_ep_plans())
 @settings(derandomize=True, deadline=None, max_examples=10, database=None)
 def test_folding_changes_nothing_with_sharded_experts(plan):
-    folded, unfolded = build_job(plan), build_job(plan, is_folded=False)
+    folded, unfolded = build_job(freeze_plan(plan)), build_job(freeze_plan(plan), is_folded=False)
     times = [simulate_timeline(job, "event").step_time for job in (folded, unfolded)]
     assert times[1] == pytest.approx(times[0], rel=1e-9)
     assert comm_totals(plan, is_folded=False) == comm_totals(plan)
@@ -131,7 +132,7 @@ def test_with_ep_equal_to_shard_size_experts_are_only_all_reduced_across_groups(
     plan = make_hsdp_plan(expert=4)
     assert {axis for _, axis in comm_totals(plan)} == {"shard", "replicate", "expert"}
     gpu_memory, dense_params = (
-        peak_breakdown_and_rank(build_job(plan))[0],
+        peak_breakdown_and_rank(build_job(freeze_plan(plan)))[0],
         LAYERS * DENSE_PARAMS + EMBEDDING_PARAMS + HEAD_PARAMS,
     )
     # fp32 parameters and two states; a quarter of the experts is half of a half.

@@ -4,6 +4,7 @@ import pytest
 
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.output.reporting.notes import state_notes
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.laws.small_plans import make_small_plan
@@ -19,7 +20,9 @@ def memory_breakdown(zero_stage, **overrides):
     """Return the memory breakdown of a small fp16 GPT on `DP_SIZE` replicas."""
     changes = {"training.parameter_precision": "fp16", "parallelism.zero": zero_stage}
     small_plan = make_small_plan(data=DP_SIZE, layers=LAYERS, overlap=True, microbatches=2)
-    return peak_breakdown_and_rank(build_job(small_plan.replace(changes | overrides)))[0]
+    return peak_breakdown_and_rank(build_job(freeze_plan(small_plan.replace(changes | overrides))))[
+        0
+    ]
 
 
 @pytest.mark.parametrize(
@@ -67,9 +70,9 @@ def test_zero_2_holds_unsharded_gradients_of_one_virtual_stage_at_a_time():
     )
     overrides = {"parallelism.schedule": "interleaved", "parallelism.virtual_stages": 2}
     small_plan = small_plan.replace({**overrides, "parallelism.zero": 2})
-    per_stage = peak_breakdown_and_rank(build_job(small_plan))[0]
+    per_stage = peak_breakdown_and_rank(build_job(freeze_plan(small_plan)))[0]
     no_sync = peak_breakdown_and_rank(
-        build_job(small_plan.replace({"parallelism.reduce_each": False}))
+        build_job(freeze_plan(small_plan.replace({"parallelism.reduce_each": False})))
     )[0]
     assert per_stage.buffers < no_sync.buffers
 
@@ -120,7 +123,9 @@ def test_higher_zero_stages_need_less_memory(microbatches):
         data=8, layers=8, microbatches=microbatches, hidden=256, overlap=True
     )
     totals = [
-        peak_breakdown_and_rank(build_job(small_plan.replace({"parallelism.zero": zero})))[0].total
+        peak_breakdown_and_rank(
+            build_job(freeze_plan(small_plan.replace({"parallelism.zero": zero})))
+        )[0].total
         for zero in range(4)
     ]
     assert totals == sorted(totals, reverse=True)

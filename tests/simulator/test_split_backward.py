@@ -11,6 +11,7 @@ from rehearsal.simulator.lowering.layers.saved_activations import (
     saved_activation_bytes,
     wgrad_saved_bytes,
 )
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.primitives.workload import Message, flatten_items
@@ -60,7 +61,7 @@ def pass_ops(job):
 
 
 def test_sends_follow_the_dgrad_pass_and_hosts_run_ahead():
-    job = build_job(make_small_plan(pipeline=2, schedule="zb-h1", microbatches=2))
+    job = build_job(freeze_plan(make_small_plan(pipeline=2, schedule="zb-h1", microbatches=2)))
     ops = job.workload.ops
     names = [op.name for op in ops]
     send = ops[names.index("send 1I0")]
@@ -72,15 +73,17 @@ def test_sends_follow_the_dgrad_pass_and_hosts_run_ahead():
 
 def test_overlap_sends_removes_host_waits_and_shortens_the_step():
     plan = make_small_plan(pipeline=2, microbatches=4)
-    blocking = build_job(plan)
-    overlapped = build_job(plan.replace({"parallelism.overlap_sends": True}))
+    blocking = build_job(freeze_plan(plan))
+    overlapped = build_job(freeze_plan(plan.replace({"parallelism.overlap_sends": True})))
     assert all(op.blocks_host for op in pass_ops(blocking))
     assert not any(op.blocks_host for op in pass_ops(overlapped))
     assert step_time(overlapped) < step_time(blocking)
 
 
 def test_zb_v_needs_no_send_between_stages_on_one_rank():
-    job = build_job(make_small_plan(pipeline=2, schedule="zb-v", microbatches=4, layers=4))
+    job = build_job(
+        freeze_plan(make_small_plan(pipeline=2, schedule="zb-v", microbatches=4, layers=4))
+    )
     sends = {op.name for op in job.workload.ops if op.name.startswith("send")}
     assert "send 0F0" in sends
     assert "send 1F0" not in sends  # stages 1 and 2 are both on rank 1
@@ -90,8 +93,12 @@ def test_zb_v_needs_no_send_between_stages_on_one_rank():
 
 
 def test_dualpipe_holds_every_stage_twice_and_all_reduces_the_copies():
-    one_f_one_b = build_job(make_small_plan(pipeline=4, schedule="1f1b", microbatches=8, layers=4))
-    dualpipe = build_job(make_small_plan(pipeline=4, schedule="dualpipe", microbatches=8, layers=4))
+    one_f_one_b = build_job(
+        freeze_plan(make_small_plan(pipeline=4, schedule="1f1b", microbatches=8, layers=4))
+    )
+    dualpipe = build_job(
+        freeze_plan(make_small_plan(pipeline=4, schedule="dualpipe", microbatches=8, layers=4))
+    )
     copies = [op for op in dualpipe.workload.ops if op.name == "copies"]
     assert [op.ranks for op in copies] == [(0, 3), (1, 2)]
     total_params = [
@@ -110,7 +117,7 @@ def test_dualpipe_holds_every_stage_twice_and_all_reduces_the_copies():
 def test_zb_h2_needs_more_activations_and_zb_h1_no_more_than_1f1b():
     memory_by_schedule = {
         name: peak_breakdown_and_rank(
-            build_job(make_small_plan(pipeline=4, schedule=name, microbatches=16))
+            build_job(freeze_plan(make_small_plan(pipeline=4, schedule=name, microbatches=16)))
         )[0]
         for name in ("1f1b", "zb-h1", "zb-h2")
     }
@@ -136,7 +143,9 @@ def test_unfolding_bidirectional_schedules_changes_nothing(schedule):
     plan = make_small_plan(
         pipeline=2, tensor=2, data=2, schedule=schedule, microbatches=4, layers=4
     )
-    folded, unfolded = (build_job(plan, is_folded=is_folded) for is_folded in (True, False))
+    folded, unfolded = (
+        build_job(freeze_plan(plan), is_folded=is_folded) for is_folded in (True, False)
+    )
     assert step_time(unfolded) == pytest.approx(step_time(folded), rel=1e-12)
 
 

@@ -7,6 +7,7 @@ import pytest
 
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.engines.mapping.rings import iter_grid_layouts
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.conftest import disable_nccl_model
 from tests.laws.small_plans import make_networked_plan
@@ -22,7 +23,7 @@ def grid_plan(family, shape, algorithm="torus-2d"):
 
 def dp_all_reduce(plan):
     """Return the data-parallel all-reduce and its traffic."""
-    builder = build_job(plan).routed.builder
+    builder = build_job(freeze_plan(plan)).routed.builder
     (collective,) = [
         collective for collective in builder.traffic_by_collective if collective.axis == "data"
     ]

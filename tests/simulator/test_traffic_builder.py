@@ -11,6 +11,7 @@ from rehearsal.simulator.cost_models.collectives.table import COLLECTIVE_ALGORIT
 from rehearsal.simulator.engines.network import Traffic
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.output.reporting.report import text_report
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.topologies.graphs import build_topology
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork
@@ -22,7 +23,7 @@ LARGE = {"hidden": 512, "data": 4}
 
 
 def get_builder(plan):
-    routed = build_job(plan).routed
+    routed = build_job(freeze_plan(plan)).routed
     assert routed is not None
     return routed.builder
 

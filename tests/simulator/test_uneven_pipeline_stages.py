@@ -10,6 +10,7 @@ from rehearsal import simulate
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.lowering.stage_balance import balance_stages
 from rehearsal.simulator.output.reporting.report import text_report
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.laws.small_plans import make_small_plan, step_time
 
@@ -59,17 +60,17 @@ def test_explicit_stage_sizes_are_used():
     base_plan = make_small_plan(pipeline=4, layers=12).replace(
         {"model.layers": 10, "parallelism.stages": sizes}
     )
-    assert blocks_per_stage(build_job(base_plan)) == sizes
+    assert blocks_per_stage(build_job(freeze_plan(base_plan))) == sizes
 
 
 def test_a_large_vocabulary_moves_blocks_from_the_last_stage():
     even = make_small_plan(pipeline=4, layers=16, vocabulary=65536, microbatches=8, hidden=2048)
     balanced = even.replace({"parallelism.balance": "time"})
-    job = build_job(balanced)
+    job = build_job(freeze_plan(balanced))
     blocks = blocks_per_stage(job)
     assert sum(blocks) == 16
     assert blocks[-1] < 4
-    assert step_time(job) < step_time(build_job(even))
+    assert step_time(job) < step_time(build_job(freeze_plan(even)))
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ from hypothesis import given, settings
 
 from rehearsal.models.kernel_work import KernelWork
 from rehearsal.simulator.api import simulate
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.utilization import hardware_flop, model_flop
 from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.simulator.primitives.workload import OverlappedMessage, flatten_items
@@ -27,7 +28,7 @@ def executed_flop(job):
 @given(random_plans())
 @settings(derandomize=True, deadline=None, max_examples=40)
 def test_hardware_flop_equals_sum_over_kernels(small_plan):
-    job = build_job(small_plan)
+    job = build_job(freeze_plan(small_plan))
     assert hardware_flop(job) == pytest.approx(executed_flop(job), rel=1e-12)
 
 
@@ -39,7 +40,7 @@ def test_hfu_equals_mfu_without_recomputation():
 def test_full_recomputation_executes_the_blocks_forward_twice():
     # Each block and the head cost F + 2 F. Recomputation adds another F per block.
     small_plan = make_small_plan(recompute="full", layers=4)
-    job, result = build_job(small_plan), simulate(small_plan)
+    job, result = build_job(freeze_plan(small_plan)), simulate(small_plan)
     blocks = [layer for layer in job.model.layers if layer.role == "block"]
     recomputed_flop = small_plan.batch.global_ * sum(layer.forward_flop() for layer in blocks)
     expected = (model_flop(job) + recomputed_flop) / model_flop(job)

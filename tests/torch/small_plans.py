@@ -10,6 +10,7 @@ from rehearsal.calibration.torch_engine.processes.world import LocalWorld
 from rehearsal.calibration.torch_engine.task import build_task
 from rehearsal.calibration.torch_engine.trainer import train
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 from tests.oracles.single_process import train_single_process
 
@@ -124,7 +125,7 @@ class WorldPool:
 
         DDP rebuilds its buckets in the second step, so the third one is recorded.
         """
-        task = build_task(build_job(plan), warm_up=2, steps=0, return_parameters=True)
+        task = build_task(build_job(freeze_plan(plan)), warm_up=2, steps=0, return_parameters=True)
         reports = self.run(partial(train, task), num_processes(plan))
         return reports, self.reference_parameters(task)
 

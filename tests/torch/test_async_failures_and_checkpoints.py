@@ -36,6 +36,7 @@ from rehearsal.calibration.torch_engine.processes.world import LocalWorld  # noq
 from rehearsal.calibration.torch_engine.run_report import format_run_report  # noqa: E402
 from rehearsal.calibration.torch_engine.runner import RunOptions, run  # noqa: E402
 from rehearsal.calibration.torch_engine.task import build_task  # noqa: E402
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from tests.oracles.single_process import max_relative_error  # noqa: E402
 
@@ -63,7 +64,9 @@ def train_and_kill(rank_context, task, plan, victim):
 
 def run_with_killed_rank(victim, plan=BACKUP_WORKER_PLAN, **task_fields):
     """Run three workers and any servers, kill `victim`, and return the results."""
-    task = build_task(build_job(build_local_plan(plan)), warm_up=1, steps=4, **task_fields)
+    task = build_task(
+        build_job(freeze_plan(build_local_plan(plan))), warm_up=1, steps=4, **task_fields
+    )
     with LocalWorld((*local_slots(3), *host_slots(num_processes(plan) - 3, "server on"))) as world:
         rank_fn = partial(train_and_kill, task=task, plan=plan, victim=victim)
         return world.run(rank_fn, expendable=expendable_ranks(plan))
@@ -125,7 +128,7 @@ def test_resumed_run_matches_an_uninterrupted_run(tmp_path, worlds, scheme, opti
     plan = make_plan(MLP).replace(overrides | device_override)
 
     def train_steps(steps, **task_fields):
-        job = build_job(build_local_plan(plan))
+        job = build_job(freeze_plan(build_local_plan(plan)))
         task = build_task(job, warm_up=0, steps=steps, return_parameters=True, **task_fields)
         rank_fn = partial(train_async, task, plan)
         return worlds.run(rank_fn, num_processes(plan))[0].trained_parameters

@@ -44,6 +44,7 @@ from rehearsal.calibration.torch_engine.process_groups import ProcessGroups  # n
 from rehearsal.calibration.torch_engine.task import build_comm_table, build_task  # noqa: E402
 from rehearsal.calibration.torch_engine.validation import RunComparison  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from tests.oracles.single_process import max_relative_error, params_to_numpy  # noqa: E402
 
@@ -402,7 +403,7 @@ def test_scheme_matches_reference_and_predicted_communication(worlds, case):
     check_runnable(plan)
     is_nondeterministic = exchange is None  # depends on the order of pushes
     task = build_task(
-        build_job(build_local_plan(plan)),
+        build_job(freeze_plan(build_local_plan(plan))),
         warm_up=WARM_UP,
         steps=1,
         return_parameters=True,
@@ -427,7 +428,9 @@ def test_dynamic_steps_give_stragglers_fewer_steps(worlds):
     check_runnable(plan, is_timed=True)
     periods = dynamic_worker_periods(plan, 0)
     assert periods == (4, 4, 2)
-    task = build_task(build_job(build_local_plan(plan)), warm_up=1, steps=1, periods=periods)
+    task = build_task(
+        build_job(freeze_plan(build_local_plan(plan))), warm_up=1, steps=1, periods=periods
+    )
     reports = worlds.run(partial(train_async, task, plan), num_processes(plan))
     assert [len(report.losses) for report in reports[:3]] == [12, 12, 6]
     measured = aggregate_reports(plan, 1, reports)
@@ -542,7 +545,10 @@ def test_hogwild_threads_share_weights_and_send_nothing(worlds):
     check_runnable(plan)
     process_plan = threads_as_processes(plan)
     task = build_task(
-        build_job(build_local_plan(process_plan)), warm_up=1, steps=3, return_parameters=True
+        build_job(freeze_plan(build_local_plan(process_plan))),
+        warm_up=1,
+        steps=3,
+        return_parameters=True,
     )
     reports = worlds.run(partial(train_async, task, process_plan), num_processes(process_plan))
     first, second = (report.trained_parameters for report in reports)
@@ -564,7 +570,7 @@ def test_project_adam_threads_match_one_worker_and_predicted_pushes(worlds, num_
     )
     check_runnable(plan)
     process_plan = threads_as_processes(plan)
-    job = build_job(build_local_plan(process_plan))
+    job = build_job(freeze_plan(build_local_plan(process_plan)))
     task = build_task(job, warm_up=WARM_UP, steps=1, return_parameters=True)
     reports = worlds.run(partial(train_async, task, process_plan), num_processes(process_plan))
     first, second = (report.trained_parameters for report in reports[:2])

@@ -19,6 +19,7 @@ from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noq
 from rehearsal.calibration.torch_engine.task import build_comm_table, build_task  # noqa: E402
 from rehearsal.calibration.torch_engine.trainer import train  # noqa: E402
 from rehearsal.calibration.torch_engine.validation import RunComparison  # noqa: E402
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from tests.oracles import compressed_training  # noqa: E402
 from tests.oracles.single_process import max_relative_error  # noqa: E402
@@ -39,7 +40,9 @@ def make_compressed_plan(method, model=MLP, sync_keys=None, **overrides):
 
 def train_and_check_communication(worlds, plan):
     check_runnable(plan)
-    task = build_task(build_job(plan), warm_up=STEPS - 1, steps=0, return_parameters=True)
+    task = build_task(
+        build_job(freeze_plan(plan)), warm_up=STEPS - 1, steps=0, return_parameters=True
+    )
     reports = worlds.run(partial(train, task), plan.world_size)
     assert simulate(plan).ledger == build_comm_table(reports)
     return reports
@@ -106,7 +109,10 @@ def test_compressed_pushes_match_the_reference(worlds, method):
     )
     check_runnable(plan)
     task = build_task(
-        build_job(build_local_plan(plan)), warm_up=STEPS - 2, steps=1, return_parameters=True
+        build_job(freeze_plan(build_local_plan(plan))),
+        warm_up=STEPS - 2,
+        steps=1,
+        return_parameters=True,
     )
     reports = worlds.run(partial(train_async, task, plan), 2)
     assert_matches_reference(reports[:1], compressed_training.train_reference(plan, STEPS), method)

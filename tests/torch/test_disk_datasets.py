@@ -15,6 +15,7 @@ from rehearsal.calibration.torch_engine.datasets import load_dataset  # noqa: E4
 from rehearsal.calibration.torch_engine.task import build_task, total_num_steps  # noqa: E402
 from rehearsal.calibration.torch_engine.trainer import train  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from tests.oracles.single_process import max_relative_error, train_single_process  # noqa: E402
 
@@ -55,7 +56,7 @@ def open_dataset(plan, path, seed=0):
 
 def train_with_reference(worlds, plan, path):
     task_fields = {"warm_up": WARM_UP, "steps": STEPS, "return_parameters": True}
-    task = build_task(build_job(plan), samples=open_dataset(plan, path), **task_fields)
+    task = build_task(build_job(freeze_plan(plan)), samples=open_dataset(plan, path), **task_fields)
     reports = worlds.run(partial(train, task), plan.world_size)
     (expected,) = worlds.run(partial(train_single_process, task), 1)
     return reports, expected
@@ -88,7 +89,7 @@ def test_data_parallel_matches_one_process_on_a_class_directory(worlds, tmp_path
 
 def test_targets_are_the_next_tokens(token_file):
     plan = make_plan(GPT)
-    task = build_task(build_job(plan), samples=open_dataset(plan, token_file))
+    task = build_task(build_job(freeze_plan(plan)), samples=open_dataset(plan, token_file))
     inputs, targets = get_global_batch(task, plan.build_model(), 1)
     assert inputs.shape == targets.shape == (8, 8)
     assert torch.equal(inputs[:, 1:], targets[:, :-1])

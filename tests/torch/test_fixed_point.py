@@ -21,6 +21,7 @@ from rehearsal.calibration.torch_engine.task import build_comm_table, build_task
 from rehearsal.calibration.torch_engine.trainer import train  # noqa: E402
 from rehearsal.simulator.analyses.learning.problems.digits import read_digits  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from tests.oracles.single_process import max_relative_error  # noqa: E402
 
@@ -72,8 +73,12 @@ def test_fixed_point_replicas_send_16_bits_and_keep_representable_weights():
     task_fields = {"warm_up": 2, "steps": 0, "return_parameters": True}
     worlds = WorldPool()
     try:
-        reports = worlds.run(partial(train, build_task(build_job(plan), **task_fields)), 2)
-        expected = worlds.reference_parameters(build_task(build_job(make_plan(MLP)), **task_fields))
+        reports = worlds.run(
+            partial(train, build_task(build_job(freeze_plan(plan)), **task_fields)), 2
+        )
+        expected = worlds.reference_parameters(
+            build_task(build_job(freeze_plan(make_plan(MLP))), **task_fields)
+        )
     finally:
         worlds.close()
     (row,) = build_comm_table(reports)

@@ -6,6 +6,7 @@ from itertools import pairwise
 import pytest
 
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 
 pytest.importorskip("torch.distributed.fsdp")
@@ -50,7 +51,7 @@ def predicted_collectives(world_size, parallelism):
     )
     return [
         (item.pattern, item.bytes_accessed)
-        for op in build_job(plan).workload.ops
+        for op in build_job(freeze_plan(plan)).workload.ops
         if op.stream in {"gather", "reduce", "data"}
         for item in op.sequence.items
     ]

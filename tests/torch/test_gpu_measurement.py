@@ -18,6 +18,7 @@ from rehearsal.calibration.torch_engine.measurement import aggregate_reports  # 
 from rehearsal.calibration.torch_engine.run_report import format_run_report  # noqa: E402
 from rehearsal.calibration.torch_engine.step_profiler import events_to_spans  # noqa: E402
 from rehearsal.calibration.torch_engine.task import build_task  # noqa: E402
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 
 
@@ -58,7 +59,7 @@ def test_step_times_and_memory_peaks_come_from_the_device():
     plan = make_plan(
         MLP, cluster__device="h100", cluster__devices_per_node=1, training__precision="tf32"
     )
-    task = build_task(build_job(plan), warm_up=1, steps=2)
+    task = build_task(build_job(freeze_plan(plan)), warm_up=1, steps=2)
     ((rank_report, calls),) = launch(partial(train_with_mock_device, task), 1)
     order = "set_device tf32 reset_peak_memory " + "synchronize measure_time " * 2 + "peak_memory"
     assert [call[0] for call in calls[:8]] == order.split()
@@ -82,7 +83,7 @@ def measure_peaks(tasks, rank_context):
 def test_last_stage_does_not_keep_logits_of_all_microbatches():
     overrides = {"parallelism__pipeline": 2, "batch__micro": 1, "model__vocabulary": 2048}
     plans = [make_plan(LLAMA, batch__global=batch_size, **overrides) for batch_size in (4, 12)]
-    tasks = [build_task(build_job(plan), warm_up=1, steps=0) for plan in plans]
+    tasks = [build_task(build_job(freeze_plan(plan)), warm_up=1, steps=0) for plan in plans]
     small_batch_peak, large_batch_peak = launch(partial(measure_peaks, tasks), 2)[1]
     logits_bytes = 8 * 2048 * 4
     assert large_batch_peak - small_batch_peak < logits_bytes

@@ -12,6 +12,7 @@ from small_plans import MLP, make_plan  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.torch_engine.task import build_comm_table, iter_all_reduce_specs  # noqa: E402
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from tests.oracles.single_process import max_relative_error  # noqa: E402
 
@@ -64,10 +65,10 @@ def test_all_reduce_follows_the_plan_ring_order():
         synchronization__ring_order=order,
         synchronization__overlap=False,
     )
-    (spec,) = iter_all_reduce_specs(build_job(plan))
+    (spec,) = iter_all_reduce_specs(build_job(freeze_plan(plan)))
     assert (spec.algorithm, spec.size) == ("ring", GRADIENT_BYTES)
     assert tuple(order) in spec.groups
 
 
 def test_single_switch_uses_the_backend_all_reduce():
-    assert not list(iter_all_reduce_specs(build_job(make_plan(MLP))))
+    assert not list(iter_all_reduce_specs(build_job(freeze_plan(make_plan(MLP)))))

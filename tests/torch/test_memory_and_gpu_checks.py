@@ -15,6 +15,7 @@ from rehearsal.calibration.torch_engine.processes import gpus, memory_check  # n
 from rehearsal.calibration.torch_engine.processes.world import get_fork_client  # noqa: E402
 from rehearsal.simulator.errors import Infeasible  # noqa: E402
 from rehearsal.simulator.planning.plan import Plan  # noqa: E402
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.peak import peak_breakdown_and_rank  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 
@@ -22,7 +23,7 @@ MIB = 2**20
 
 
 def test_cpu_rank_needs_tensor_memory_plus_process_overhead():
-    job = build_job(make_plan(MLP))
+    job = build_job(freeze_plan(make_plan(MLP)))
     breakdown, _ = peak_breakdown_and_rank(job)
     assert (
         memory_check.required_bytes_per_rank(job, "cpu")
@@ -34,7 +35,7 @@ def test_fsdp_rank_needs_memory_only_for_its_shard():
     """Llama 3 70B is 282 GB in fp32; with FSDP on 64 GPUs a rank fits in 80 GB."""
     plan = Plan.load("plans/llama3-8b-128gpu-fsdp.toml")
     plan = plan.replace({"model.name": "llama3-70b"}, nodes=8, micro=1)
-    assert memory_check.required_bytes_per_rank(build_job(plan), "cuda") < 80e9
+    assert memory_check.required_bytes_per_rank(build_job(freeze_plan(plan)), "cuda") < 80e9
 
 
 def test_ranks_that_exceed_host_memory_are_rejected(capsys, plan_file, monkeypatch):  # noqa: F811

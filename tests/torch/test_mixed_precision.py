@@ -18,6 +18,7 @@ from rehearsal.calibration.torch_engine.optimizers import make_optimizer  # noqa
 from rehearsal.calibration.torch_engine.parallelism.gradient_reduction import to_local_tensor  # noqa: E402
 from rehearsal.calibration.torch_engine.task import build_comm_table, build_task  # noqa: E402
 from rehearsal.calibration.torch_engine.trainer import build_trainer, train  # noqa: E402
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from tests.oracles.single_process import params_to_numpy  # noqa: E402
 
@@ -56,7 +57,7 @@ def test_mixed_precision_matches_fp32_updates_and_predicted_communication(case, 
     """The error is relative to the update, so a wrong loss scale cannot hide."""
     plan_toml, overrides = CASES[case]
     plan = make_plan(plan_toml, **overrides)
-    task = build_task(build_job(plan), warm_up=2, steps=0, return_parameters=True)
+    task = build_task(build_job(freeze_plan(plan)), warm_up=2, steps=0, return_parameters=True)
     reports = worlds.run(partial(train, task), 2)
     expected = worlds.reference_parameters(replace(task, plan=make_plan(plan_toml)))
     initial = params_to_numpy(build_module(plan.build_model()))
@@ -80,7 +81,7 @@ def test_fp16_adam_matches_fp32_losses(worlds):
     losses = []
     for overrides in (FP16, {}):
         plan = make_plan(GPT, training__optimizer="adam", **overrides)
-        task = build_task(build_job(plan), warm_up=2, steps=1)
+        task = build_task(build_job(freeze_plan(plan)), warm_up=2, steps=1)
         losses.append(worlds.run(partial(train, task), 2)[0].losses)
     assert losses[0] == pytest.approx(losses[1], rel=5e-3)
 
@@ -120,7 +121,7 @@ def overflow_on_rank_1(task, rank_context):
     ids=["PP", "TP", "FSDP", "EP"],
 )
 def test_all_ranks_skip_a_step_that_overflows_on_one_rank(plan_toml, overrides, worlds):
-    task = build_task(build_job(make_plan(plan_toml, **FP16, **overrides)))
+    task = build_task(build_job(freeze_plan(make_plan(plan_toml, **FP16, **overrides))))
     results = worlds.run(partial(overflow_on_rank_1, task), 2)
     assert list(results) == [([False, True], LossScaler().scale / 2)] * 2
 

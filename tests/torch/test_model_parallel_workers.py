@@ -20,6 +20,7 @@ from rehearsal.calibration.torch_engine.parameter_servers.process_layout import 
 from rehearsal.calibration.torch_engine.plan_checks import check_runnable  # noqa: E402
 from rehearsal.calibration.torch_engine.task import build_task  # noqa: E402
 from rehearsal.calibration.torch_engine.validation import RunComparison  # noqa: E402
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from tests.oracles.single_process import max_relative_error, params_to_numpy  # noqa: E402
 
@@ -52,7 +53,9 @@ def make_worker_plan(
 def train_and_check_communication(worlds, plan):
     """Return the workers' reports, after checking the predicted communication."""
     check_runnable(plan)
-    task = build_task(build_job(build_local_plan(plan)), warm_up=2, steps=1, return_parameters=True)
+    task = build_task(
+        build_job(freeze_plan(build_local_plan(plan))), warm_up=2, steps=1, return_parameters=True
+    )
     reports = worlds.run(partial(train_async, task, plan), num_processes(plan))
     measured = aggregate_reports(plan, 2, reports)
     assert measured.comm_table
@@ -79,7 +82,7 @@ def test_model_parallel_worker_with_servers_matches_one_process(worlds, case):
     plan_toml, scheme, parallelism, sync_keys = SERVER_CASES[case]
     plan = make_worker_plan(plan_toml, 1, 2, scheme, parallelism, **SERVERS, **sync_keys)
     expected = worlds.reference_parameters(
-        build_task(build_job(make_plan(plan_toml)), warm_up=2, steps=1)
+        build_task(build_job(freeze_plan(make_plan(plan_toml))), warm_up=2, steps=1)
     )
     for report in train_and_check_communication(worlds, plan):
         assert max_relative_error(report.trained_parameters, expected) < TOLERANCE
@@ -90,7 +93,7 @@ def test_sharded_lbfgs_matches_torch_lbfgs(worlds):
     plan = make_worker_plan(MLP, 2, 1, "sandblaster", optimizer="lbfgs", portions=4, servers=2)
     single_process_plan = make_plan(MLP, training__optimizer="lbfgs")
     expected = worlds.reference_parameters(
-        build_task(build_job(single_process_plan), warm_up=2, steps=1)
+        build_task(build_job(freeze_plan(single_process_plan)), warm_up=2, steps=1)
     )
     assert max_relative_error(params_to_numpy(build_module(plan.build_model())), expected) > 1e-2
     for report in train_and_check_communication(worlds, plan):

@@ -20,6 +20,7 @@ from rehearsal.calibration.torch_engine.parameter_servers.tensor_slices import a
 from rehearsal.calibration.torch_engine.processes.slots import host_slots, local_slots  # noqa: E402
 from rehearsal.calibration.torch_engine.processes.world import LocalWorld  # noqa: E402
 from rehearsal.calibration.torch_engine.task import build_comm_table, build_task  # noqa: E402
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 from rehearsal.simulator.pricing.parameter_servers import effective_num_servers, variable_sizes  # noqa: E402
 from tests.oracles.single_process import max_relative_error  # noqa: E402
@@ -185,7 +186,7 @@ def test_whole_variable_placement_matches_the_simulator(plan_toml):
 
 def test_error_names_a_killed_host():
     plan = make_server_plan(MLP, **TWO_NODES)
-    task = build_task(build_job(plan))
+    task = build_task(build_job(freeze_plan(plan)))
     rank_slots = (*local_slots(plan.world_size), *host_slots(build_process_layout(plan).num_hosts))
     with (
         LocalWorld(rank_slots) as world,

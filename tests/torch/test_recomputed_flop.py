@@ -9,6 +9,7 @@ from test_modules import count_step_flops  # noqa: E402
 
 from rehearsal.calibration.modules import build_module  # noqa: E402
 from rehearsal.calibration.torch_engine.local_model import apply_activation_checkpointing  # noqa: E402
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.results.utilization import hardware_flop  # noqa: E402
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 
@@ -35,7 +36,7 @@ def test_recomputed_flops_match_the_flop_counter(case, early_stop):
     plan = plan.replace({"cluster.devices_per_node": 1})
     if early_stop is not None:
         plan = plan.replace({"parallelism.recompute_stops": early_stop})
-    job = build_job(plan)
+    job = build_job(freeze_plan(plan))
     network = build_module(job.model)
     for layer in network.layers:
         apply_activation_checkpointing(layer, plan)

@@ -16,6 +16,7 @@ from rehearsal.calibration.torch_engine.local_model import (  # noqa: E402
 from rehearsal.calibration.torch_engine.process_groups import ProcessGroups, required_axes  # noqa: E402
 from rehearsal.calibration.torch_engine.recorder import Recorder  # noqa: E402
 from rehearsal.calibration.torch_engine.task import build_task  # noqa: E402
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job  # noqa: E402
 
 # Matrices of several tiles, whose edges are not those of the shards.
@@ -50,7 +51,7 @@ def test_shards_equal_slices_of_the_full_initialization(case, worlds):
     plan = make_plan(
         plan_toml, **WIDE_MODEL, **TP_ON_FOUR_DEVICES, **overrides, synchronization__overlap=False
     )
-    task = build_task(build_job(plan), seed=3)
+    task = build_task(build_job(freeze_plan(plan)), seed=3)
     for is_equal, peak_bytes, has_heartbeats in worlds.run(partial(build_and_compare, task), 4):
         assert is_equal
         assert peak_bytes < 0.7 * 4 * plan.build_model().parameters

@@ -7,6 +7,7 @@ import pytest
 
 from rehearsal.calibration.emulation.capabilities import probe_support
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import build_job
 
 needs_emulation = pytest.mark.skipif(
@@ -38,7 +39,9 @@ def make_plan_mapping(topology="ring", hosts=3, rate="100 Mbit/s", microbatch_si
 
 def make_unfolded_job(**overrides):
     """Build the job of such a plan, with every rank simulated."""
-    return build_job(Plan.from_mapping(make_plan_mapping(**overrides)), is_folded=False)
+    return build_job(
+        freeze_plan(Plan.from_mapping(make_plan_mapping(**overrides))), is_folded=False
+    )
 
 
 def network_namespaces():

@@ -22,7 +22,7 @@ from rehearsal.simulator.api import simulate
 from rehearsal.simulator.errors import PlanError, RehearsalError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.budget.cost import estimate_run_cost
-from rehearsal.simulator.prediction.defaults import apply_auto_defaults, automatic_values
+from rehearsal.simulator.prediction.resolve import apply_auto_defaults, automatic_values
 from rehearsal.simulator.prediction.results.prediction import Engine
 
 _KeyGroup = tuple[str, ...]

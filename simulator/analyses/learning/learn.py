@@ -23,7 +23,7 @@ from rehearsal.simulator.analyses.learning.task import Hyperparameters, Training
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.python_values import to_builtin_types
-from rehearsal.simulator.prediction.defaults import apply_auto_defaults
+from rehearsal.simulator.prediction.resolve import apply_auto_defaults
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.history import RunHistory
 from rehearsal.simulator.prediction.runs.run_prediction import build_run_context

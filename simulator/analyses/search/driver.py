@@ -42,7 +42,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES
 from rehearsal.simulator.planning.text.parser import load_toml
 from rehearsal.simulator.planning.text.python_values import to_builtin_types
-from rehearsal.simulator.prediction.defaults import apply_auto_defaults
+from rehearsal.simulator.prediction.resolve import apply_auto_defaults
 from rehearsal.simulator.prediction.simulation_cost import check_search_cost
 from rehearsal.simulator.prediction.sweeping.evaluation import PointEvaluator, PointRequest
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor

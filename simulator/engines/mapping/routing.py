@@ -29,7 +29,7 @@ from rehearsal.simulator.engines.network.host_limits import NO_LIMITS, HostLimit
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.lowering.message_ops import MergedSequence, SentMessage, split_message_ops
 from rehearsal.simulator.planning.cluster_graph import LinkBandwidths, build_machine
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.pricing.closed_form import CollectiveEstimate
 from rehearsal.simulator.pricing.cost_model import CostModel
@@ -178,7 +178,7 @@ def build_network_placement(
 
 
 def route_workload(  # noqa: PLR0913 - five inputs and one option
-    plan: Plan,
+    plan: ResolvedPlan,
     cost_model: CostModel,
     workload: Workload,
     placement: NetworkPlacement,
@@ -233,7 +233,7 @@ def _intra_node_axes(cost_model: CostModel) -> tuple[Axis, ...]:
 
 
 def make_traffic_builder(
-    plan: Plan, cost_model: CostModel, placement: NetworkPlacement
+    plan: ResolvedPlan, cost_model: CostModel, placement: NetworkPlacement
 ) -> TrafficBuilder:
     """Build the `TrafficBuilder` for a plan's messages."""
     endpoint_costs = EndpointCosts.from_cluster(cost_model.cluster, cost_model.profile)

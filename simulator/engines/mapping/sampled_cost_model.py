@@ -20,7 +20,7 @@ from rehearsal.simulator.engines.mapping.routing import NetworkPlacement, make_t
 from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.lowering.message_ops import SentMessage
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.workload import Message, SimulatedRank
 from rehearsal.topologies.graphs import GraphError
@@ -93,7 +93,7 @@ class _SampledCostModel(CostModel):
 
 
 def build_sampled_cost_model(
-    plan: Plan, cost_model: CostModel, placement: NetworkPlacement
+    plan: ResolvedPlan, cost_model: CostModel, placement: NetworkPlacement
 ) -> CostModel:
     """Return a copy of `cost_model` with the message times of the plan's graph.
 

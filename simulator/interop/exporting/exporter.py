@@ -15,7 +15,7 @@ from rehearsal.simulator.planning.libraries import LIBRARIES, check_library_supp
 from rehearsal.simulator.planning.libraries.support import FEATURES
 from rehearsal.simulator.planning.libraries.supported import MEGATRON
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.defaults import apply_auto_defaults
+from rehearsal.simulator.prediction.resolve import apply_auto_defaults
 from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.simulator.prediction.unused_keys import find_unused_keys
 

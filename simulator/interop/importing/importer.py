@@ -41,7 +41,7 @@ from rehearsal.simulator.interop.importing.settings import abbreviate
 from rehearsal.simulator.interop.importing.torchtitan import read_torchtitan
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.overrides import parse_override
-from rehearsal.simulator.prediction.defaults import fits_in_memory
+from rehearsal.simulator.prediction.resolve import fits_in_memory
 
 _ESSENTIAL_PREFIXES = ("model.", "batch.", "cluster.")
 _PARALLEL_SIZE_KEYS = {

@@ -22,7 +22,7 @@ from rehearsal.simulator.lowering.emitter import OpEmitter
 from rehearsal.simulator.lowering.layers.expert_parallel import build_grad_all_reduces
 from rehearsal.simulator.lowering.pipeline import StepContext
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import RankSchedule
 from rehearsal.simulator.primitives.workload import SequenceItem
 from rehearsal.topologies.units import Bytes, Count
@@ -32,7 +32,7 @@ from rehearsal.topologies.units import Bytes, Count
 class ReplicatedScheme:
     """Default `DataParallelScheme` methods for replicated model states."""
 
-    plan: Plan
+    plan: ResolvedPlan
 
     updates_on_devices: ClassVar[bool] = True
     has_sharded_grad_norm: ClassVar[bool] = False
@@ -84,7 +84,7 @@ class ReplicatedScheme:
 
 
 def add_ddp_bucket_bytes(
-    plan: Plan, states: ModelStateBytes, *, for_experts: bool
+    plan: ResolvedPlan, states: ModelStateBytes, *, for_experts: bool
 ) -> ModelStateBytes:
     """Add DDP's bucket copy of each gradient to the per-parameter `states`.
 

@@ -28,7 +28,7 @@ from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.lowering.layers.parameter_tensors import layer_param_sizes
 from rehearsal.simulator.lowering.stage_partition import count_expert_params, count_layer_params
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes, Count
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ class GradBucket(NamedTuple):
 
 
 def assign_buckets(
-    plan: Plan, layers: Sequence[Layer], *, has_tied_copy: bool
+    plan: ResolvedPlan, layers: Sequence[Layer], *, has_tied_copy: bool
 ) -> list[tuple[GradBucket, ...]]:
     """Return the buckets that each layer closes; `layers` are in backward order."""
     grad_dtype_bytes = get_dtype_bytes(plan.training.gradient_precision)
@@ -85,7 +85,7 @@ def assign_buckets(
     return buckets_by_layer
 
 
-def _partition_bucket(plan: Plan, bucket: GradBucket) -> list[GradBucket]:
+def _partition_bucket(plan: ResolvedPlan, bucket: GradBucket) -> list[GradBucket]:
     """Split a bucket evenly if the scheme caps its size."""
     synchronization = plan.synchronization
     if synchronization.sum_on != "devices":
@@ -95,7 +95,7 @@ def _partition_bucket(plan: Plan, bucket: GradBucket) -> list[GradBucket]:
     return [partition] * num_partitions
 
 
-def all_grads_as_bucket(plan: Plan, stages: tuple[LoweredStage, ...]) -> GradBucket:
+def all_grads_as_bucket(plan: ResolvedPlan, stages: tuple[LoweredStage, ...]) -> GradBucket:
     """Return all gradients of `stages` as one bucket."""
     grad_dtype_bytes = get_dtype_bytes(plan.training.gradient_precision)
     return GradBucket(
@@ -105,7 +105,7 @@ def all_grads_as_bucket(plan: Plan, stages: tuple[LoweredStage, ...]) -> GradBuc
 
 
 def _iter_param_groups(
-    plan: Plan, layer: Layer, *, has_tied_copy: bool
+    plan: ResolvedPlan, layer: Layer, *, has_tied_copy: bool
 ) -> Iterator[tuple[Count, Count]]:
     """Yield the total and expert parameter counts of each indivisible group."""
     parallelism = plan.parallelism

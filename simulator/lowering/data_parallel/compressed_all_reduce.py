@@ -43,19 +43,19 @@ from rehearsal.simulator.lowering.stage_lowering import (
     get_rank_stages,
     has_tied_embedding_copy,
 )
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import Action, RankSchedule
 from rehearsal.simulator.primitives.workload import KernelSequence, SequenceItem
 from rehearsal.topologies.units import Count
 
 
-def uses_compression(plan: Plan) -> bool:
+def uses_compression(plan: ResolvedPlan) -> bool:
     """Return whether the plan compresses gradients and has peers to send them to."""
     is_enabled = plan.synchronization.compression is not None
     return is_enabled and plan.parallelism.num_replicas > uncompressed_group_size(plan)
 
 
-def uncompressed_group_size(plan: Plan) -> int:
+def uncompressed_group_size(plan: ResolvedPlan) -> int:
     """Return how many replicas reduce their gradients before compression."""
     is_inter_node_only = plan.synchronization.compression_between_nodes
     return plan.parallelism.shard if is_inter_node_only else 1

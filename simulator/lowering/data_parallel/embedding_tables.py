@@ -27,7 +27,7 @@ from rehearsal.models.operators import EmbeddingAllToAll, EmbeddingBag
 from rehearsal.simulator.lowering.data_parallel.model_states import ModelStateBytes
 from rehearsal.simulator.lowering.dtype_sizes import optimizer_state_bytes
 from rehearsal.simulator.lowering.stage_partition import PipelineStage
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes
 
 _FP32_BYTES, _INDEX_BYTES = 4, 8
@@ -61,7 +61,7 @@ def _layer_tables(layer: Layer) -> tuple[EmbeddingBag, ...]:
     return tuple(operator for operator in layer.operators if isinstance(operator, EmbeddingBag))
 
 
-def table_state_bytes(plan: Plan, stages: Iterable[PipelineStage]) -> ModelStateBytes:
+def table_state_bytes(plan: ResolvedPlan, stages: Iterable[PipelineStage]) -> ModelStateBytes:
     """Return the bytes of a GPU's fp32 tables, gradient rows and optimizer state."""
     tables = list(_iter_local_tables(stages))
     if not tables:
@@ -75,7 +75,7 @@ def table_state_bytes(plan: Plan, stages: Iterable[PipelineStage]) -> ModelState
     return ModelStateBytes(_FP32_BYTES * num_params, grad_bytes, optimizer_state)
 
 
-def iter_table_updates(plan: Plan, stages: Iterable[PipelineStage]) -> Iterator[KernelWork]:
+def iter_table_updates(plan: ResolvedPlan, stages: Iterable[PipelineStage]) -> Iterator[KernelWork]:
     """Yield one sparse update kernel per table.
 
     Bytes = lookups · row + 2 min(lookups, entries) · (row + its optimizer state)
@@ -97,12 +97,12 @@ def _iter_local_tables(stages: Iterable[PipelineStage]) -> Iterator[EmbeddingBag
                 yield from _layer_tables(layer) * count
 
 
-def _num_lookups(plan: Plan, table: EmbeddingBag) -> int:
+def _num_lookups(plan: ResolvedPlan, table: EmbeddingBag) -> int:
     """Return a table's lookups per step, for the whole global batch."""
     return plan.batch.global_ * table.rows_per_sample
 
 
-def _row_state_bytes(plan: Plan, table: EmbeddingBag) -> Bytes:
+def _row_state_bytes(plan: ResolvedPlan, table: EmbeddingBag) -> Bytes:
     """Return the optimizer state of one row; row-wise Adagrad stores one value."""
     training = plan.training
     if training.optimizer == "adagrad":

@@ -43,7 +43,7 @@ from rehearsal.simulator.planning.layer_settings import (
     get_dense_linear,
     neuron_split_layers,
 )
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.simulator.primitives.workload import (
     HostTask,
@@ -101,7 +101,7 @@ class _OperatorShard(NamedTuple):
     scatters_input_grad: bool = False
 
 
-def build_dense_chunks(plan: Plan, model: Model) -> DenseChunks | None:
+def build_dense_chunks(plan: ResolvedPlan, model: Model) -> DenseChunks | None:
     """Lower the model-parallel dense layers, or return None if there are none."""
     layers = neuron_split_layers(plan.parallelism, model)
     if not layers:

@@ -24,7 +24,7 @@ from rehearsal.simulator.lowering.quantized_weights import quantized_copy_bytes
 from rehearsal.simulator.lowering.stage_partition import frozen_weight_bytes
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
 from rehearsal.simulator.planning.model_builder import build_model
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.workload import HostTask
 from rehearsal.topologies.units import Bytes, Count
 
@@ -68,7 +68,7 @@ class ModelStateBytes(NamedTuple):
     optimizer: Bytes
 
 
-def param_storage_precision(plan: Plan) -> str:
+def param_storage_precision(plan: ResolvedPlan) -> str:
     """Return the dtype in which parameters are stored between steps."""
     training, sharding = plan.training, get_sharding_config(plan)
     is_zero3 = sharding is not None and sharding.zero_stage == 3
@@ -78,7 +78,7 @@ def param_storage_precision(plan: Plan) -> str:
     return training.parameter_precision or default
 
 
-def unsharded_state_bytes(plan: Plan, *, replicas: int | None = None) -> ModelStateBytes:
+def unsharded_state_bytes(plan: ResolvedPlan, *, replicas: int | None = None) -> ModelStateBytes:
     """Return the bytes that one GPU stores per parameter without sharding.
 
     That is 2 + 2 + 12 for Adam with 16-bit parameters and gradients. Autocast's cached casts count
@@ -109,12 +109,12 @@ def unsharded_state_bytes(plan: Plan, *, replicas: int | None = None) -> ModelSt
     )
 
 
-def offloads_gradients(plan: Plan) -> bool:
+def offloads_gradients(plan: ResolvedPlan) -> bool:
     """Return whether reduced gradient shards move to the host (ZeRO-Offload)."""
     return plan.training.has_cpu_optimizer and plan.parallelism.zero > 1
 
 
-def ddp_bucket_bytes_per_param(plan: Plan) -> Bytes:
+def ddp_bucket_bytes_per_param(plan: ResolvedPlan) -> Bytes:
     """Return the bytes of a gradient's second copy in its DDP bucket.
 
     DDP keeps buckets for all gradients, whereas Megatron-LM reduces them in place. If the plan
@@ -130,7 +130,7 @@ def ddp_bucket_bytes_per_param(plan: Plan) -> Bytes:
     return float(get_dtype_bytes(training.gradient_precision))
 
 
-def optimizer_temp_bytes(plan: Plan) -> Bytes:
+def optimizer_temp_bytes(plan: ResolvedPlan) -> Bytes:
     """Return the temporary bytes of the optimizer step per updated parameter.
 
     Updating fp32 master weights takes an fp32 copy of a 16-bit gradient. DeepSpeed makes another
@@ -157,7 +157,7 @@ def count_params_by_zero_stage(stages: tuple[LoweredStage, ...]) -> dict[int, Pa
     )
 
 
-def frozen_bytes(plan: Plan, stages: tuple[LoweredStage, ...]) -> Bytes:
+def frozen_bytes(plan: ResolvedPlan, stages: tuple[LoweredStage, ...]) -> Bytes:
     """Return the bytes of frozen weights that one GPU holds for `stages`."""
     if not any(layer.frozen_operators for lowered in stages for layer in set(lowered.stage.layers)):
         return 0.0
@@ -165,7 +165,7 @@ def frozen_bytes(plan: Plan, stages: tuple[LoweredStage, ...]) -> Bytes:
     return sum((count * frozen_shard_bytes(plan, layer) for layer, count in runs), 0.0)
 
 
-def frozen_shard_bytes(plan: Plan, layer: Layer) -> Bytes:
+def frozen_shard_bytes(plan: ResolvedPlan, layer: Layer) -> Bytes:
     """Return the bytes of a layer's frozen weights on one GPU, after ZeRO-3."""
     if not layer.frozen_operators or plan.training.offload_parameters:
         return 0.0
@@ -183,12 +183,12 @@ def frozen_shard_bytes(plan: Plan, layer: Layer) -> Bytes:
     return dense_bytes / sharding.num_shards + expert_bytes / sharding.num_expert_shards
 
 
-def cpu_optimizer_precision(plan: Plan) -> str:
+def cpu_optimizer_precision(plan: ResolvedPlan) -> str:
     """Return the dtype of the CPU optimizer's parameters, gradients and state."""
     return "fp32" if plan.training.master_weights else param_storage_precision(plan)
 
 
-def build_cpu_optimizer_step(plan: Plan, num_params: Count) -> HostTask:
+def build_cpu_optimizer_step(plan: ResolvedPlan, num_params: Count) -> HostTask:
     """Build the CPU update of one GPU's parameters, including both transfers."""
     training = plan.training
     precision = cpu_optimizer_precision(plan)
@@ -205,7 +205,7 @@ def build_cpu_optimizer_step(plan: Plan, num_params: Count) -> HostTask:
     )
 
 
-def optimizer_traffic_per_param(plan: Plan) -> Bytes:
+def optimizer_traffic_per_param(plan: ResolvedPlan) -> Bytes:
     """Return the bytes that the plan's optimizer reads and writes per parameter."""
     training = plan.training
     stored_precision, grad_precision = param_storage_precision(plan), training.gradient_precision

@@ -34,7 +34,7 @@ from rehearsal.simulator.lowering.stage_partition import (
     count_tp_replicated_params,
 )
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.workload import (
     HostTask,
     KernelSequence,
@@ -48,7 +48,7 @@ _NEWTON_SCHULZ_STEPS = 5
 _BF16_BYTES = 2  # the iterations run in bf16
 
 
-def iter_muon_items(plan: Plan, stages: Iterable[LoweredStage]) -> Iterator[SequenceItem]:
+def iter_muon_items(plan: ResolvedPlan, stages: Iterable[LoweredStage]) -> Iterator[SequenceItem]:
     """Yield the GEMMs of one GPU's matrices, between the two all-to-alls.
 
     Five Newton-Schulz iterations of three GEMMs each orthogonalize the momentum of an m x n matrix
@@ -135,7 +135,7 @@ def emit_gradient_sync(
 
 
 def _post_backward_reductions(
-    scheme: DataParallelScheme, plan: Plan, rank_stages: tuple[LoweredStage, ...]
+    scheme: DataParallelScheme, plan: ResolvedPlan, rank_stages: tuple[LoweredStage, ...]
 ) -> tuple[SequenceItem, ...]:
     parallelism = plan.parallelism
     items: list[SequenceItem] = []
@@ -171,7 +171,10 @@ def emit_mirrored_stage_all_reduces(
 
 
 def emit_tied_embedding_all_reduce(
-    emitter: OpEmitter, scheme: DataParallelScheme, plan: Plan, stages: tuple[LoweredStage, ...]
+    emitter: OpEmitter,
+    scheme: DataParallelScheme,
+    plan: ResolvedPlan,
+    stages: tuple[LoweredStage, ...],
 ) -> None:
     """Emit the all-reduce of tied embedding gradients across the end stages."""
     parallelism = plan.parallelism
@@ -195,7 +198,7 @@ def emit_tied_embedding_all_reduce(
 
 
 def _reduced_grad_bytes(
-    scheme: DataParallelScheme, plan: Plan, params_by_zero_stage: Mapping[int, ParamCounts]
+    scheme: DataParallelScheme, plan: ResolvedPlan, params_by_zero_stage: Mapping[int, ParamCounts]
 ) -> Bytes:
     """Return the bytes of one GPU's shard of the reduced gradients."""
     dtype_bytes = get_dtype_bytes(plan.training.gradient_precision)
@@ -205,7 +208,7 @@ def _reduced_grad_bytes(
     )
 
 
-def emit_gradient_norm(emitter: OpEmitter, scheme: DataParallelScheme, plan: Plan) -> None:
+def emit_gradient_norm(emitter: OpEmitter, scheme: DataParallelScheme, plan: ResolvedPlan) -> None:
     """Emit the all-reduce of the gradient norm, which synchronizes all ranks.
 
     Ranks with sharded gradients first reduce the squared norms of their shards. With parameter
@@ -245,7 +248,10 @@ def _optimizer_deps(emitter: OpEmitter, rank: int) -> tuple[Hashable, ...]:
 
 
 def emit_optimizer_steps(
-    emitter: OpEmitter, scheme: DataParallelScheme, plan: Plan, stages: tuple[LoweredStage, ...]
+    emitter: OpEmitter,
+    scheme: DataParallelScheme,
+    plan: ResolvedPlan,
+    stages: tuple[LoweredStage, ...],
 ) -> None:
     """Emit each rank's optimizer step and the distribution of its parameters.
 
@@ -264,7 +270,7 @@ def emit_optimizer_steps(
 
 
 def _build_optimizer_items(
-    scheme: DataParallelScheme, plan: Plan, rank_stages: tuple[LoweredStage, ...]
+    scheme: DataParallelScheme, plan: ResolvedPlan, rank_stages: tuple[LoweredStage, ...]
 ) -> tuple[SequenceItem, ...]:
     """Build a rank's optimizer step, a few memory passes over its model states."""
     stage_chunks = (lowered.dense_chunks for lowered in rank_stages if lowered.dense_chunks)

@@ -37,14 +37,14 @@ from rehearsal.simulator.lowering.emitter import OpEmitter, PendingOp
 from rehearsal.simulator.lowering.pipeline import StepContext
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, has_tied_embedding_copy
 from rehearsal.simulator.lowering.stage_partition import count_layer_params
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.compression import replicas_per_node
 from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.simulator.primitives.workload import KernelSequence, Message, SequenceItem, Stream
 from rehearsal.topologies.units import Bytes, Count, Ratio
 
 
-def uses_parameter_servers(plan: Plan) -> bool:
+def uses_parameter_servers(plan: ResolvedPlan) -> bool:
     """Return whether the weights live on parameter servers.
 
     A single replica keeps its weights on its GPUs unless the plan sums on the host.
@@ -54,17 +54,17 @@ def uses_parameter_servers(plan: Plan) -> bool:
     return needs_servers and sync.scheme == "parameter-server"
 
 
-def pulls_before_forward(plan: Plan) -> bool:
+def pulls_before_forward(plan: ResolvedPlan) -> bool:
     """Return whether a step starts by pulling the parameters of its forward pass."""
     return plan.synchronization.overlap and plan.synchronization.pull != "after-push"
 
 
-def has_remote_servers(plan: Plan) -> bool:
+def has_remote_servers(plan: ResolvedPlan) -> bool:
     """Return whether pushed gradients leave the node."""
     return plan.cluster.nodes > 1 or plan.synchronization.dedicated_servers
 
 
-def gpu_compressed_fraction(plan: Plan) -> Ratio:
+def gpu_compressed_fraction(plan: ResolvedPlan) -> Ratio:
     """Return the fraction of its gradients that a GPU compresses before a push.
 
     It is 0 if the host sums and compresses the node's gradients.
@@ -265,7 +265,7 @@ class PullingPassEmitter(NamedTuple):
         return segments
 
 
-def _pull_for_gradients(plan: Plan, grad_bytes: Bytes, rank: int) -> Message:
+def _pull_for_gradients(plan: ResolvedPlan, grad_bytes: Bytes, rank: int) -> Message:
     """Return the pull, in the compute dtype, that answers a push of `grad_bytes`."""
     training = plan.training
     grad_dtype_bytes = get_dtype_bytes(training.gradient_precision)

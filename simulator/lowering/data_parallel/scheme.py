@@ -37,7 +37,7 @@ from rehearsal.simulator.lowering.data_parallel.zero_scheme import ZeroScheme
 from rehearsal.simulator.lowering.emitter import OpEmitter
 from rehearsal.simulator.lowering.pipeline import PassEmitter, StepContext
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import RankSchedule
 from rehearsal.simulator.primitives.workload import SequenceItem
 from rehearsal.topologies.units import Count
@@ -101,7 +101,7 @@ class DataParallelScheme(Protocol):
         """Return caveats to print with the prediction."""
 
 
-def select_scheme(plan: Plan) -> DataParallelScheme:
+def select_scheme(plan: ResolvedPlan) -> DataParallelScheme:
     """Return the data-parallel scheme of a plan."""
     if uses_parameter_servers(plan):
         return ParameterServerScheme(plan)

@@ -43,13 +43,13 @@ from rehearsal.simulator.lowering.stage_lowering import (
 )
 from rehearsal.simulator.lowering.stage_partition import count_operator_params
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import RankSchedule
 from rehearsal.simulator.primitives.workload import Axis, KernelSequence, Message
 from rehearsal.topologies.units import Count
 
 
-def uses_zero_redundancy(plan: Plan) -> bool:
+def uses_zero_redundancy(plan: ResolvedPlan) -> bool:
     """Return whether each parameter tensor is updated by one owner rank.
 
     With `overlap_gather` or `sum_whole`, buckets are sharded evenly as in ZeRO-2.
@@ -109,7 +109,7 @@ class ZeroRedundancyScheme(AllReduceScheme):
         return build_sharded_segment_table(self.plan, self.sharding, rank_schedule, stages)
 
 
-def _iter_broadcast_tensors(plan: Plan, layer: Layer) -> Iterator[tuple[Axis, Count]]:
+def _iter_broadcast_tensors(plan: ResolvedPlan, layer: Layer) -> Iterator[tuple[Axis, Count]]:
     """Yield the process group and element count of each of a layer's tensors."""
     parallelism, has_tied_copy = plan.parallelism, has_tied_embedding_copy(plan)
     tp_size, ep_size = parallelism.tensor, resolve_layer_settings(parallelism, layer).ep_size

@@ -21,7 +21,7 @@ from rehearsal.simulator.lowering.data_parallel.sharding.state_memory import (
 from rehearsal.simulator.lowering.emitter import OpEmitter
 from rehearsal.simulator.lowering.pipeline import StepContext
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import RankSchedule
 from rehearsal.simulator.primitives.workload import SequenceItem
 from rehearsal.topologies.units import Count
@@ -31,7 +31,7 @@ from rehearsal.topologies.units import Count
 class ZeroScheme:
     """The `DataParallelScheme` of a plan that shards model states."""
 
-    plan: Plan
+    plan: ResolvedPlan
     sharding: ShardingConfig
 
     name: ClassVar[str] = "divided-states"

@@ -21,12 +21,12 @@ from collections.abc import Sequence
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.moe import ExpertLinear, TokenExchange
 from rehearsal.models.operators import BatchedMatmul, Convolution, Linear, Operator
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 
 _ONE_SAMPLE = ShardSpec(samples=1)
 
 
-def uses_early_stop(plan: Plan) -> bool:
+def uses_early_stop(plan: ResolvedPlan) -> bool:
     """Return whether the plan's recomputation stops early.
 
     The default is True for PyTorch, except with early recomputation (GPipe) or per-weight

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from rehearsal.models.operators import Linear
 from rehearsal.simulator.lowering.stage_partition import PipelineStage
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.workload import Message
 
 _FORWARD_AMAXES, _BACKWARD_AMAXES = 3, 2
@@ -23,7 +23,7 @@ _AMAX_BYTES = 4
 
 
 def build_amax_all_reduces(
-    plan: Plan, stage: PipelineStage
+    plan: ResolvedPlan, stage: PipelineStage
 ) -> tuple[tuple[Message, ...], tuple[Message, ...]]:
     """Build the all-reduces that end a stage's forward and backward passes."""
     group = plan.training.scale_group

@@ -26,13 +26,13 @@ from rehearsal.simulator.lowering.stage_partition import (
     frozen_weight_bytes,
 )
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.workload import HostTask, SequenceItem
 from rehearsal.topologies.units import Bytes
 
 
 def add_offload_copies(
-    plan: Plan, layer: Layer, shard: ShardSpec, passes: LayerPasses
+    plan: ResolvedPlan, layer: Layer, shard: ShardSpec, passes: LayerPasses
 ) -> LayerPasses:
     """Append the wait for its offload copies to each of a layer's passes."""
     weight_bytes = weight_shard_bytes(plan, layer) if plan.training.offload_parameters else 0.0
@@ -59,7 +59,7 @@ def _offload_copy(
     return HostTask("host copies", "copy", d2h_bytes, h2d_bytes, overlapped=overlapped_items)
 
 
-def offloaded_activation_bytes(plan: Plan, layer: Layer, shard: ShardSpec) -> Bytes:
+def offloaded_activation_bytes(plan: ResolvedPlan, layer: Layer, shard: ShardSpec) -> Bytes:
     """Return the activation bytes that a layer offloads per micro-batch."""
     if not plan.training.offload_activations or layer.role != "block":
         return 0.0
@@ -69,7 +69,7 @@ def offloaded_activation_bytes(plan: Plan, layer: Layer, shard: ShardSpec) -> By
     return saved_activation_bytes(layer, shard, recompute) / num_shards
 
 
-def weight_shard_bytes(plan: Plan, layer: Layer) -> Bytes:
+def weight_shard_bytes(plan: ResolvedPlan, layer: Layer) -> Bytes:
     """Return the bytes of a GPU's shard of a layer's weights in the compute dtype."""
     parallelism, dtype_bytes = plan.parallelism, get_dtype_bytes(plan.training.precision)
     settings = resolve_layer_settings(parallelism, layer)

@@ -1,4 +1,4 @@
-"""Plan settings that change how a layer's passes are lowered."""
+"""ResolvedPlan settings that change how a layer's passes are lowered."""
 
 from __future__ import annotations
 

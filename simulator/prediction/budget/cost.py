@@ -14,7 +14,7 @@ from typing import Any
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.lowering.data_parallel.model_states import param_storage_precision
 from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes, optimizer_state_bytes
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import useful_fill
 from rehearsal.simulator.planning.tables.index import RunSection
 from rehearsal.simulator.prediction.budget.failures import (
@@ -102,7 +102,7 @@ class RunCost:
         return asdict(self)
 
 
-def estimate_run_cost(plan: Plan, step_time: Seconds) -> RunCost:
+def estimate_run_cost(plan: ResolvedPlan, step_time: Seconds) -> RunCost:
     """Estimate the totals of a plan's `[run]` from its predicted step time.
 
     Raises:
@@ -167,7 +167,7 @@ _MAX_RUN_TIME: Seconds = 1e20
 _MAX_SAMPLED_WORKERS = 64  # the mean over more workers barely varies
 
 
-def sample_run_duration(plan: Plan, step_time: Seconds, seed: int) -> Seconds:
+def sample_run_duration(plan: ResolvedPlan, step_time: Seconds, seed: int) -> Seconds:
     """Return the duration of a run with randomly drawn failures [s]."""
     cost, failure_model = estimate_run_cost(plan, step_time), build_failure_model(plan)
     interval = cost.checkpoint_steps * step_time
@@ -180,14 +180,14 @@ def sample_run_duration(plan: Plan, step_time: Seconds, seed: int) -> Seconds:
     return sum(times) / num_workers
 
 
-def count_run_steps(plan: Plan) -> int:
+def count_run_steps(plan: ResolvedPlan) -> int:
     """Return the number of optimizer steps in a plan's run."""
     run = _run_section(plan)
     if run.steps is not None:
         return ceil(run.steps)
     samples = run.samples
     if run.tokens is not None:
-        full_samples = run.tokens / plan.build_model().tokens_per_sample
+        full_samples = run.tokens / plan.built_model.tokens_per_sample
         samples = full_samples / useful_fill(plan).token_fraction
     if run.epochs is not None and run.dataset is not None:
         samples = run.epochs * run.dataset
@@ -195,7 +195,7 @@ def count_run_steps(plan: Plan) -> int:
     return ceil(samples / plan.batch.global_)
 
 
-def count_independent_workers(plan: Plan) -> int:
+def count_independent_workers(plan: ResolvedPlan) -> int:
     """Return how many workers restart independently, or 1 if a failure stops all."""
     sync = plan.synchronization
     if not sync.spec.survives_restart(sync):
@@ -203,7 +203,7 @@ def count_independent_workers(plan: Plan) -> int:
     return min(sync.workers or plan.parallelism.data, plan.cluster.nodes)
 
 
-def build_failure_model(plan: Plan) -> FailureModel:
+def build_failure_model(plan: ResolvedPlan) -> FailureModel:
     """Build the failure model of a run, or of one worker if they are independent.
 
     Independent workers divide the spare nodes among them. With asynchronous checkpoints, a failure
@@ -223,16 +223,16 @@ def build_failure_model(plan: Plan) -> FailureModel:
     )
 
 
-def checkpoint_bytes(plan: Plan) -> Bytes:
+def checkpoint_bytes(plan: ResolvedPlan) -> Bytes:
     """Return the size of the whole job's trainable parameters and optimizer state."""
     training, param_precision = plan.training, param_storage_precision(plan)
     bytes_per_param = get_dtype_bytes(param_precision) + optimizer_state_bytes(
         training.optimizer, param_precision, training.history, has_master=training.master_weights
     )
-    return float(bytes_per_param * plan.build_model().parameters)
+    return float(bytes_per_param * plan.built_model.parameters)
 
 
-def _run_section(plan: Plan) -> RunSection:
+def _run_section(plan: ResolvedPlan) -> RunSection:
     assert plan.run is not None, "a plan without [run] has no length"
     return plan.run
 
@@ -242,7 +242,7 @@ def _interval_in_steps(interval: Seconds, step_time: Seconds, max_steps: int) ->
     return max_steps if interval >= max_steps * step_time else max(round(interval / step_time), 1)
 
 
-def _total_energy(plan: Plan, power: Watts, time: Seconds) -> Joules:
+def _total_energy(plan: ResolvedPlan, power: Watts, time: Seconds) -> Joules:
     """Return the energy of all nodes and parameter servers, including cooling."""
     run = _run_section(plan)
     nodes_power = power * (1 + run.host_power) * plan.cluster.num_devices

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rehearsal.simulator.planning.node_devices import count_nodes_by_device
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies import catalogue, price_and_carbon
 from rehearsal.topologies.units import Ratio, Watts
 
@@ -15,7 +15,7 @@ memory).
 """
 
 
-def mean_device_price(plan: Plan) -> price_and_carbon.CitedRate | None:
+def mean_device_price(plan: ResolvedPlan) -> price_and_carbon.CitedRate | None:
     """Return the mean dollars per device-hour, or None if a device has no price.
 
     `run.price` applies to every device, and has no date or source.
@@ -34,7 +34,7 @@ def mean_device_price(plan: Plan) -> price_and_carbon.CitedRate | None:
     return price_and_carbon.CitedRate(mean_price, min(rate.date for rate in used_rates), sources)
 
 
-def mean_device_power(plan: Plan) -> Watts | None:
+def mean_device_power(plan: ResolvedPlan) -> Watts | None:
     """Return the mean power per device, or None if it is unknown for any device."""
     assert plan.run
     if plan.run.power:
@@ -45,7 +45,7 @@ def mean_device_power(plan: Plan) -> Watts | None:
     return sum(device.power * (num_nodes / plan.cluster.nodes) for device, num_nodes in counts)
 
 
-def count_dedicated_servers(plan: Plan) -> int:
+def count_dedicated_servers(plan: ResolvedPlan) -> int:
     """Return the number of parameter servers that run on their own hosts."""
     sync = plan.synchronization
     if not sync.dedicated_servers or sync.centre != "servers":
@@ -53,7 +53,7 @@ def count_dedicated_servers(plan: Plan) -> int:
     return sync.servers or plan.cluster.nodes
 
 
-def server_price(plan: Plan, device_price: float) -> float:
+def server_price(plan: ResolvedPlan, device_price: float) -> float:
     """Return the dollars per hour of one dedicated parameter server."""
     assert plan.run
     if plan.run.server_price is not None:
@@ -61,12 +61,12 @@ def server_price(plan: Plan, device_price: float) -> float:
     name = plan.synchronization.server_device
     if name and (listed_price := price_and_carbon.hourly_price(catalogue.get_device(name).name)):
         return listed_price.value
-    if plan.build_cluster().device.is_cpu:
+    if plan.built_cluster.device.is_cpu:
         return device_price  # one more CPU like the workers'
     return _CPU_HOST_PRICE_RATIO * device_price * plan.cluster.devices_per_node
 
 
-def server_power(plan: Plan, device_power: Watts) -> Watts:
+def server_power(plan: ResolvedPlan, device_power: Watts) -> Watts:
     """Return the power of one dedicated parameter server.
 
     A server is a CPU and its host if the CPU's power is known. Otherwise it is a GPU node without
@@ -77,7 +77,7 @@ def server_power(plan: Plan, device_power: Watts) -> Watts:
         return plan.run.server_power
     name = plan.synchronization.server_device
     cpu_power = catalogue.get_device(name).power if name else 0.0
-    if not cpu_power and plan.build_cluster().device.is_cpu:
+    if not cpu_power and plan.built_cluster.device.is_cpu:
         cpu_power = device_power
     if cpu_power:
         return cpu_power * (1 + plan.run.host_power)

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from math import exp, log2, sqrt
 from operator import mul
 
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.calibrated_runs import CalibratedRun, CalibratedRuns
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.profile import Profile
@@ -31,9 +31,9 @@ def get_calibration_runs(profile: Profile, device: Device) -> CalibratedRuns | N
     return runs if runs and runs.device == device.name else None
 
 
-def job_sizes(plan: Plan) -> dict[str, float]:
+def job_sizes(plan: ResolvedPlan) -> dict[str, float]:
     """Return the numeric properties of a job, which are compared by ratio."""
-    model, parallelism = plan.build_model(), plan.parallelism
+    model, parallelism = plan.built_model, plan.parallelism
     sizes = {
         "gpus": plan.world_size,
         "parameters": model.parameters,
@@ -48,7 +48,7 @@ def job_sizes(plan: Plan) -> dict[str, float]:
     return {name: float(max(size, 1)) for name, size in sizes.items()}
 
 
-def job_settings(plan: Plan) -> dict[str, str]:
+def job_settings(plan: ResolvedPlan) -> dict[str, str]:
     """Return the categorical properties of a job, which are compared for equality."""
     settings = {
         "zero": plan.parallelism.zero,
@@ -61,7 +61,9 @@ def job_settings(plan: Plan) -> dict[str, str]:
     return {name: str(value) for name, value in settings.items()}
 
 
-def narrowing_factor(plan: Plan, sensitivities: Mapping[str, Ratio], runs: CalibratedRuns) -> Ratio:
+def narrowing_factor(
+    plan: ResolvedPlan, sensitivities: Mapping[str, Ratio], runs: CalibratedRuns
+) -> Ratio:
     """Return the standard deviation of a plan's error after ÷ before calibration.
 
     `sensitivities` is the result of `compute_sensitivities` for the plan.
@@ -91,7 +93,7 @@ def site_variances(sensitivities: Mapping[str, Ratio], runs: CalibratedRuns) -> 
     }
 
 
-def _job_distance(plan: Plan, run: CalibratedRun) -> float:
+def _job_distance(plan: ResolvedPlan, run: CalibratedRun) -> float:
     sizes, settings = job_sizes(plan).items(), job_settings(plan).items()
     doublings = sum(abs(log2(size / run.sizes.get(name, size))) for name, size in sizes)
     num_different_settings = sum(value != run.settings.get(name, value) for name, value in settings)

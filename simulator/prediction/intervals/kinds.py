@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import Literal
 
 from rehearsal.models.model import Model
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.regimes import REGIMES, Regime
 from rehearsal.simulator.pricing.link_fits import RDMA_KINDS
 from rehearsal.topologies.hardware import Cluster
@@ -57,7 +57,7 @@ def kernel_family(model: Model) -> str:
 
 
 def classify_prediction(
-    plan: Plan,
+    plan: ResolvedPlan,
     model: Model,
     cluster: Cluster,
     profile: Profile,
@@ -82,7 +82,7 @@ def classify_prediction(
     return "measured-step" if has_measured_compute_time(plan) else "measured-device"
 
 
-def has_measured_compute_time(plan: Plan) -> bool:
+def has_measured_compute_time(plan: ResolvedPlan) -> bool:
     """Return whether the plan gives a measured device step or measured stage times."""
     return plan.device_step is not None or plan.stage_times is not None
 

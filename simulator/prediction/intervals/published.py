@@ -12,7 +12,7 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.calibrated import (
     get_calibration_runs,
     narrowing_factor,
@@ -139,7 +139,7 @@ def widening_factor(doubling_fraction: Ratio, breakdown: Breakdown) -> Ratio:
 
 
 def step_interval(
-    plan: Plan, job: ScheduledPlan, get_breakdown: Callable[[], Breakdown]
+    plan: ResolvedPlan, job: ScheduledPlan, get_breakdown: Callable[[], Breakdown]
 ) -> Interval:
     """Return the prediction interval of a step.
 
@@ -157,7 +157,7 @@ def step_interval(
 
 
 def _uncalibrated_interval(
-    plan: Plan, job: ScheduledPlan, get_breakdown: Callable[[], Breakdown]
+    plan: ResolvedPlan, job: ScheduledPlan, get_breakdown: Callable[[], Breakdown]
 ) -> Interval:
     stored, profile_error = published(), job.profile.error
     if profile_error is not None:

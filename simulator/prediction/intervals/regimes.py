@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Literal
 
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.context_and_expert import num_experts
 from rehearsal.simulator.prediction.step.job import ScheduledPlan
 from rehearsal.simulator.pricing.link_fits import RDMA_KINDS
@@ -32,7 +32,7 @@ _LONG_CONTEXT_TOKENS = 32_768
 _LAUNCH_BOUND_RATIO: Ratio = 0.8  # host ÷ device time; hosts vary by more than 20 %
 
 
-def has_regime(plan: Plan, profile: Profile) -> bool:
+def has_regime(plan: ResolvedPlan, profile: Profile) -> bool:
     """Return whether a plan is like the cross-validated runs: synchronous, no graph."""
     return profile.is_layered and not plan.is_run and not plan.cluster.has_graph
 

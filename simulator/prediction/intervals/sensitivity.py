@@ -6,10 +6,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from math import exp, log
 
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.context_and_expert import num_experts
+from rehearsal.simulator.prediction.freeze import build_plan_profile
 from rehearsal.simulator.prediction.results.data_loading import data_loader_wait
-from rehearsal.simulator.prediction.step.job import partition_plan, resolve_plan_profile
+from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.simulator.prediction.step.steady_state import analytical_step_time
 from rehearsal.simulator.pricing.link_fits import RDMA_KINDS
 from rehearsal.simulator.pricing.profile_layers import FIELDS_BY_PARAMETER, scale_profile
@@ -18,7 +19,7 @@ from rehearsal.topologies.layers import ParameterValues, default_parameter_value
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio, Seconds
 
-StepTimer = Callable[[Plan, Profile], Seconds]
+StepTimer = Callable[[ResolvedPlan, Profile], Seconds]
 
 _PARAMETER_BY_LINK_KIND = {"nvlink": "site.nvlink", "tcp": "site.tcp"} | dict.fromkeys(
     RDMA_KINDS, "site.network"
@@ -28,20 +29,20 @@ LINK_PARAMETERS = frozenset({*_PARAMETER_BY_LINK_KIND.values(), _DEFAULT_LINK_PA
 """Parameters that scale the time per byte of one kind of link."""
 
 
-def profile_with_parameters(plan: Plan, values: ParameterValues) -> Profile:
+def profile_with_parameters(plan: ResolvedPlan, values: ParameterValues) -> Profile:
     """Return a plan's profile as if its file set the parameters to `values`."""
-    profile = resolve_plan_profile(plan, plan.build_cluster(), values)
+    profile = build_plan_profile(plan, values)
     return profile if profile.is_layered else scale_profile(profile, values)
 
 
-def step_time_with_profile(plan: Plan, profile: Profile) -> Seconds:
+def step_time_with_profile(plan: ResolvedPlan, profile: Profile) -> Seconds:
     """Return the analytical step time, including any wait for the data loader."""
-    step_time = analytical_step_time(partition_plan(plan, profile))
+    step_time = analytical_step_time(partition_plan(plan.with_profile(profile)))
     return step_time + data_loader_wait(plan, step_time)
 
 
 def compute_sensitivities(
-    plan: Plan, values: ParameterValues, timer: StepTimer = step_time_with_profile
+    plan: ResolvedPlan, values: ParameterValues, timer: StepTimer = step_time_with_profile
 ) -> tuple[Seconds, dict[str, Ratio]]:
     """Return the step time and the change in its log per sigma of each parameter.
 
@@ -67,15 +68,15 @@ def link_parameters(cluster: Cluster) -> set[str]:
     return {_PARAMETER_BY_LINK_KIND.get(link.kind, _DEFAULT_LINK_PARAMETER) for link in links}
 
 
-def _relevant_parameters(plan: Plan, profile: Profile) -> list[str]:
+def _relevant_parameters(plan: ResolvedPlan, profile: Profile) -> list[str]:
     """Return the parameters that vary between sites and may affect a plan."""
     is_applicable = {
         "": True,
         "gpus": plan.world_size > 1,
         "nodes": plan.cluster.nodes > 1,
-        "experts": num_experts(plan.build_model()) > 0,
+        "experts": num_experts(plan.built_model) > 0,
     }
-    unused = LINK_PARAMETERS - link_parameters(plan.build_cluster())
+    unused = LINK_PARAMETERS - link_parameters(plan.built_cluster)
     return [
         name
         for name, parameter in layer_parameters().items()

@@ -15,12 +15,12 @@ from rehearsal.simulator.planning.node_devices import (
     node_device_names,
     with_uniform_device,
 )
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.breakdown import PeakMemory
 from rehearsal.simulator.prediction.memory.peak import find_step_peak
 from rehearsal.simulator.prediction.step.job import ScheduledPlan, partition_plan
 from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio
 
 
@@ -36,16 +36,14 @@ class DevicePeak(NamedTuple):
         return self.peak.breakdown.total / self.device.memory
 
 
-def find_worst_device(
-    plan: Plan, profile: Profile | None = None, *, stops_at_oom: bool = False
-) -> DevicePeak:
+def find_worst_device(plan: ResolvedPlan, *, stops_at_oom: bool = False) -> DevicePeak:
     """Return the GPU type whose peak takes the largest fraction of its memory.
 
-    `profile` overrides each GPU's own profile. With `stops_at_oom`, the search ends at the first
+    With `stops_at_oom`, the search ends at the first
     rank that does not fit.
     """
     peaks = []
-    for job, ranks in iter_plans_by_device(plan, profile):
+    for job, ranks in iter_plans_by_device(plan):
         device = job.cluster.device
         limit = device.memory if stops_at_oom else inf
         peaks.append(DevicePeak(find_step_peak(job, limit, ranks), device))
@@ -53,12 +51,12 @@ def find_worst_device(
 
 
 def iter_plans_by_device(
-    plan: Plan, profile: Profile | None = None
+    plan: ResolvedPlan,
 ) -> Iterator[tuple[ScheduledPlan, tuple[int, ...] | None]]:
     """Yield the plan on each GPU type with its pipeline ranks (None for all)."""
     cluster = plan.cluster
     if not has_mixed_devices(cluster):
-        yield partition_plan(plan, profile), None
+        yield partition_plan(plan), None
         return
     device_names, dims = node_device_names(cluster), plan.parallelism.parallel_dims
     ranks_by_device: dict[str, set[int]] = {}
@@ -67,5 +65,6 @@ def iter_plans_by_device(
             node = dims.device_index(rank, local_rank) // cluster.devices_per_node
             ranks_by_device.setdefault(device_names[node], set()).add(rank)
     for name, pipeline_ranks in ranks_by_device.items():
-        uniform_plan = with_uniform_device(plan, name)
-        yield partition_plan(uniform_plan, profile), tuple(sorted(pipeline_ranks))
+        # All nodes run one job, so the defaults must not be chosen again for each GPU type.
+        device_plan = freeze_plan(with_uniform_device(plan.source, name), plan.explicit_profile)
+        yield partition_plan(device_plan), tuple(sorted(pipeline_ranks))

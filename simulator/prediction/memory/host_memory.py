@@ -48,7 +48,7 @@ class HostMemory:
 
 def estimate_host_memory(job: ScheduledPlan) -> HostMemory:
     """Return the host RAM of the node that needs the most."""
-    plan = job.plan
+    plan = job.resolved
     if not plan.training.offloads:
         return HostMemory()
     rank_memories = (_rank_host_memory(job, rank) for rank in range(plan.parallelism.pipeline))
@@ -58,7 +58,7 @@ def estimate_host_memory(job: ScheduledPlan) -> HostMemory:
 
 
 def _rank_host_memory(job: ScheduledPlan, rank: int) -> HostMemory:
-    plan, rank_stages = job.plan, get_rank_stages(job.stages, rank)
+    plan, rank_stages = job.resolved, get_rank_stages(job.stages, rank)
     training, precision = plan.training, cpu_optimizer_precision(plan)
     num_updated = select_scheme(plan).num_updated_params(count_params_by_zero_stage(rank_stages))
     num_updated *= training.has_cpu_optimizer
@@ -79,7 +79,7 @@ def _rank_host_memory(job: ScheduledPlan, rank: int) -> HostMemory:
 
 def _peak_offloaded_activations(job: ScheduledPlan, rank: int) -> Bytes:
     """Return the peak bytes that a rank's in-flight micro-batches offload."""
-    plan, shard = job.plan, build_shard_spec(job.plan)
+    plan, shard = job.resolved, build_shard_spec(job.resolved)
 
     def layer_bytes(layer: Layer) -> Bytes:
         layer_shard = layer_shard_spec(plan.parallelism, layer, shard)

@@ -20,11 +20,11 @@ from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
 from rehearsal.simulator.lowering.stage_partition import count_layer_params
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes
 
 
-def frees_gradients(plan: Plan) -> bool:
+def frees_gradients(plan: ResolvedPlan) -> bool:
     """Return whether the framework frees unsharded gradients between steps."""
     training = plan.training
     has_buffers = training.cuda_graph or training.fused_accumulation
@@ -32,7 +32,9 @@ def frees_gradients(plan: Plan) -> bool:
     return training.framework == "torch" and training.set_to_none and not has_buffers
 
 
-def lazy_grad_bytes_by_layer(plan: Plan, stages: tuple[LoweredStage, ...]) -> dict[Layer, Bytes]:
+def lazy_grad_bytes_by_layer(
+    plan: ResolvedPlan, stages: tuple[LoweredStage, ...]
+) -> dict[Layer, Bytes]:
     """Return the gradient bytes that each layer's backward pass allocates, if any."""
     parallelism = plan.parallelism
     is_one_pass = parallelism.pipeline == 1 and plan.num_microbatches == 1

@@ -38,7 +38,7 @@ from rehearsal.simulator.lowering.layers.layer_shard_spec import block_input_byt
 from rehearsal.simulator.lowering.stage_lowering import build_shard_spec
 from rehearsal.simulator.lowering.stage_partition import count_layer_params, count_operator_params
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.memory.layer_memory import (
     LayerMemory,
     activation_grad_bytes,
@@ -73,10 +73,10 @@ class _LayerCall(NamedTuple):
     new_grad_bytes: Bytes
 
 
-def is_captured_fsdp(plan: Plan) -> bool:
+def is_captured_fsdp(plan: ResolvedPlan) -> bool:
     """Return whether a plan runs a captured model under FSDP2's default prefetch."""
     sharding, training = get_sharding_config(plan), plan.training
-    if sharding is None or plan.build_model().layers[0].measurements is None:
+    if sharding is None or plan.built_model.layers[0].measurements is None:
         return False
     is_default = sharding.prefetch == 1 and sharding.reduces_every_microbatch
     is_fsdp2 = sharding.zero_stage == 3 and sharding.has_copy_out
@@ -220,7 +220,7 @@ def _reduce_scatter_input_bytes(sharding: ShardingConfig, unit: ShardingUnit) ->
     return sharding.grad_dtype_bytes * (unit.num_params + unit.padding)
 
 
-def supports_live_peak(plan: Plan) -> bool:
+def supports_live_peak(plan: ResolvedPlan) -> bool:
     """Return whether `find_live_peak` supports the plan."""
     parallelism = plan.parallelism
     is_native = plan.training.framework == "torch" or plan.model.kernels == "xla"
@@ -229,7 +229,7 @@ def supports_live_peak(plan: Plan) -> bool:
     )
     if not is_native or not has_standard_passes or parallelism.num_stages > 1:
         return False
-    model = plan.build_model()
+    model = plan.built_model
     # Without FSDP, the tracker already follows a captured model's live tensors.
     return model.shape is not None or bool(model.layers[0].measurements and parallelism.zero == 3)
 
@@ -341,7 +341,7 @@ def _capped_buffers(segment: PassSegment, max_buffer_bytes: Bytes) -> LiveBuffer
     return LiveBuffers(*(min(size, max_buffer_bytes) for size in live))
 
 
-def _max_buffer_bytes(plan: Plan, layers: tuple[Layer, ...]) -> Bytes:
+def _max_buffer_bytes(plan: ResolvedPlan, layers: tuple[Layer, ...]) -> Bytes:
     """Return the upper bound on the ZeRO-3 buffers, which is finite only for XLA."""
     parallelism = plan.parallelism
     if plan.model.kernels != "xla" or parallelism.zero != 3 or not parallelism.reshard:
@@ -374,7 +374,7 @@ def _new_grad_bytes_by_layer(tracker: MemoryTracker) -> Mapping[Layer, Bytes]:
     return {layer: shard_bytes_per_param * count for layer, count in params_by_layer.items()}
 
 
-def _backward_peaks(plan: Plan, layer: Layer, new_grad_bytes: Bytes) -> _BackwardPeaks:
+def _backward_peaks(plan: ResolvedPlan, layer: Layer, new_grad_bytes: Bytes) -> _BackwardPeaks:
     """Return the peaks of a layer's backward pass on one GPU."""
     parallelism = plan.parallelism
     shard = layer_shard_spec(parallelism, layer, build_shard_spec(plan))

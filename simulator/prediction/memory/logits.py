@@ -21,7 +21,7 @@ from rehearsal.models.functions import Loss
 from rehearsal.models.kernel_work import ShardSpec
 from rehearsal.models.model import Layer
 from rehearsal.models.operators import Elementwise, Linear
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes
 
 _FP32_BYTES = 4.0
@@ -56,7 +56,7 @@ class LogitsMemory(NamedTuple):
     chunking_savings: Bytes = 0.0
 
 
-def get_loss_setup(plan: Plan) -> LossSetup:
+def get_loss_setup(plan: ResolvedPlan) -> LossSetup:
     """Return the loss setup that a plan sets or its kernels and dtype imply."""
     training, kernels = plan.training, plan.model.kernels
     is_torch = training.framework == "torch"
@@ -64,7 +64,7 @@ def get_loss_setup(plan: Plan) -> LossSetup:
     if is_parallel is None:
         is_parallel = bool(is_torch or training.library or kernels not in _TORCH_KERNELS)
     # Autocast and transformers' causal models upcast; a plain 16-bit script does not.
-    shape = plan.build_model().shape
+    shape = plan.built_model.shape
     hf_code = shape.hf_implementation if shape else None
     is_pure_16bit = is_torch and not training.master_weights
     is_upcast = hf_code.upcasts_logits if hf_code else not is_pure_16bit

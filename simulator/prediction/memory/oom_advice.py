@@ -24,8 +24,9 @@ from typing import Any
 from rehearsal.models.moe import ExpertLinear
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.model_builder import materializes_attention_scores
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.sharding import overrides_for_zero_stage
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.device_peaks import DevicePeak, iter_plans_by_device
 from rehearsal.simulator.prediction.memory.peak import find_peak, min_required_bytes
 from rehearsal.simulator.prediction.step.scheduling import choose_schedule
@@ -34,37 +35,37 @@ from rehearsal.topologies.units import Bytes
 _MIN_ACTIVATIONS: dict[str, Any] = {"parallelism.recompute": "full", "batch.micro": 1}
 
 
-def suggest_memory_fix(plan: Plan) -> tuple[dict[str, Any], Bytes] | None:
+def suggest_memory_fix(plan: ResolvedPlan) -> tuple[dict[str, Any], Bytes] | None:
     """Return the first change that makes `plan` fit and its peak bytes, or None."""
     for change in _iter_changes(plan):
         zero = change.get("parallelism.zero", plan.parallelism.zero)
         # The DP size must be derived again, because the change may alter the other sizes.
         reset_keys = {"parallelism.data": None, **overrides_for_zero_stage(plan.parallelism, zero)}
         try:
-            candidate = plan.replace({**reset_keys, **change})
+            candidate = plan.source.replace({**reset_keys, **change})
         except PlanError:
             continue
-        peak_bytes = _peak_if_fits(candidate)
+        peak_bytes = _peak_if_fits(freeze_plan(candidate))
         if peak_bytes is not None:
             return change, peak_bytes
     return None
 
 
-def _peak_if_fits(plan: Plan) -> Bytes | None:
+def _peak_if_fits(plan: ResolvedPlan) -> Bytes | None:
     """Return the peak bytes of the worst GPU, or None if any GPU runs out."""
     peaks = []
     for job, ranks in iter_plans_by_device(plan):
         device = job.cluster.device
         if min_required_bytes(job, ranks) > device.memory:
             return None
-        schedule = choose_schedule(job.plan, job.stages, job.cost_model)
+        schedule = choose_schedule(job.resolved, job.stages, job.cost_model)
         peak_memory = find_peak(replace(job, schedule=schedule), device.memory, ranks)
         peaks.append(DevicePeak(peak_memory, device))
     worst = max(peaks, key=lambda device_peak: device_peak.utilization)
     return worst.peak.breakdown.total if worst.utilization <= 1 else None
 
 
-def _iter_changes(plan: Plan) -> Iterator[dict[str, Any]]:
+def _iter_changes(plan: ResolvedPlan) -> Iterator[dict[str, Any]]:
     """Yield plan changes, cheapest first: single keys, then combinations."""
     parallelism = plan.parallelism
     max_zero_stage = 3 if parallelism.num_replicas > 1 else 0
@@ -78,7 +79,7 @@ def _iter_changes(plan: Plan) -> Iterator[dict[str, Any]]:
     while micro > 1:
         micro //= 2
         yield {"batch.micro": micro}
-    has_scores = materializes_attention_scores(plan.build_model())
+    has_scores = materializes_attention_scores(plan.built_model)
     for recompute in ("selective", "full") if has_scores else ("full",):
         yield {"parallelism.recompute": recompute}
         yield {"parallelism.recompute": recompute, "batch.micro": 1}
@@ -94,11 +95,11 @@ def _iter_changes(plan: Plan) -> Iterator[dict[str, Any]]:
             yield {**layout, **_MIN_ACTIVATIONS, **max_sharding}
 
 
-def _iter_larger_layouts(plan: Plan) -> Iterator[dict[str, Any]]:
+def _iter_larger_layouts(plan: ResolvedPlan) -> Iterator[dict[str, Any]]:
     """Yield changes that increase one parallel size, smallest first."""
     parallelism = plan.parallelism
     axes = {axis: getattr(parallelism, axis) for axis in ("tensor", "pipeline", "context")}
-    layers = plan.build_model().layer_counts
+    layers = plan.built_model.layer_counts
     if any(isinstance(op, ExpertLinear) for layer in layers for op in layer.operators):
         axes["expert"] = parallelism.expert
     for factor in (2, 4, 8):

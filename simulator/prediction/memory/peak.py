@@ -50,7 +50,7 @@ from rehearsal.simulator.lowering.stage_lowering import (
     has_tied_embedding_copy,
 )
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.memory.breakdown import MemoryBreakdown, PeakMemory
 from rehearsal.simulator.prediction.memory.live_tensors import find_live_peak, supports_live_peak
 from rehearsal.simulator.prediction.memory.pass_memory import MemorySnapshot
@@ -82,7 +82,7 @@ _REDUCE_BUCKET_SIZE: Count = 5e8
 _SUB_GROUP_SIZE: Count = 2 * _REDUCE_BUCKET_SIZE
 
 
-def num_updated_at_once(plan: Plan, shard_params: Count) -> Count:
+def num_updated_at_once(plan: ResolvedPlan, shard_params: Count) -> Count:
     """Return how many parameters of a shard are copied and updated together.
 
     DeepSpeed's ZeRO-3 updates one sub-group at a time (`sub_group_size`).
@@ -91,7 +91,7 @@ def num_updated_at_once(plan: Plan, shard_params: Count) -> Count:
     return min(shard_params, _SUB_GROUP_SIZE) if has_groups else shard_params
 
 
-def update_temp_bytes_per_param(plan: Plan) -> Bytes:
+def update_temp_bytes_per_param(plan: ResolvedPlan) -> Bytes:
     """Return the temporary bytes of the optimizer step, including `foreach`.
 
     Adam's foreach implementation takes the square root of all second moments at once.
@@ -106,7 +106,7 @@ def update_temp_bytes_per_param(plan: Plan) -> Bytes:
 
 
 def grad_copy_block_bytes(
-    plan: Plan, stages: tuple[LoweredStage, ...], shard_params: Count
+    plan: ResolvedPlan, stages: tuple[LoweredStage, ...], shard_params: Count
 ) -> Bytes:
     """Return the bytes of the blocks that the copies of one update occupy.
 
@@ -249,23 +249,23 @@ class _RankFootprints(NamedTuple):
 @lru_cache(maxsize=64)
 def _build_footprints(key: _PeakKey) -> _RankFootprints:
     job = key.job
-    scheme = select_scheme(job.plan)
+    scheme = select_scheme(job.resolved)
     first_rank_by_layers: dict[tuple[tuple[Layer, ...], ...], int] = {}
     resident: list[_ResidentMemory] = []
-    for rank in range(job.plan.parallelism.pipeline):
+    for rank in range(job.resolved.parallelism.pipeline):
         rank_stages = get_rank_stages(job.stages, rank)
         twin_rank = first_rank_by_layers.setdefault(get_stage_layers(rank_stages), rank)
         if twin_rank == rank:
-            resident.append(_resident_memory(job.plan, scheme, rank_stages))
+            resident.append(_resident_memory(job.resolved, scheme, rank_stages))
         else:
             resident.append(_ResidentMemory(rank_stages, *resident[twin_rank][1:]))
-    tracker = MemoryTracker.build(job.plan, scheme, job.stages, _workspace_bytes(job))
-    is_decreasing = _later_ranks_need_less(job.plan, tracker)
+    tracker = MemoryTracker.build(job.resolved, scheme, job.stages, _workspace_bytes(job))
+    is_decreasing = _later_ranks_need_less(job.resolved, tracker)
     ranks = first_rank_by_layers.values() if is_decreasing else range(len(resident))
     return _RankFootprints(tracker, tuple(resident), tuple(ranks))
 
 
-def _later_ranks_need_less(plan: Plan, tracker: MemoryTracker) -> bool:
+def _later_ranks_need_less(plan: ResolvedPlan, tracker: MemoryTracker) -> bool:
     """Return whether no rank needs more than an earlier one with the same layers.
 
     That holds if ranks differ only in their warm-up, forward passes only allocate, backward passes
@@ -289,11 +289,11 @@ def min_required_bytes(job: ScheduledPlan, ranks: tuple[int, ...] | None = None)
 
     It covers model states, CUDA context and libraries.
     """
-    scheme = select_scheme(job.plan)
-    pipeline_ranks = ranks or range(job.plan.parallelism.pipeline)
+    scheme = select_scheme(job.resolved)
+    pipeline_ranks = ranks or range(job.resolved.parallelism.pipeline)
     stages_by_rank = (get_rank_stages(job.stages, rank) for rank in pipeline_ranks)
     state_bytes = (
-        sum(_model_state_bytes(job.plan, scheme, rank_stages)) for rank_stages in stages_by_rank
+        sum(_model_state_bytes(job.resolved, scheme, rank_stages)) for rank_stages in stages_by_rank
     )
     return max(state_bytes) * (1 + job.profile.allocator_share) + job.profile.device_overhead
 
@@ -308,7 +308,7 @@ class _ResidentMemory(NamedTuple):
 
 
 def _resident_memory(
-    plan: Plan, scheme: DataParallelScheme, rank_stages: tuple[LoweredStage, ...]
+    plan: ResolvedPlan, scheme: DataParallelScheme, rank_stages: tuple[LoweredStage, ...]
 ) -> _ResidentMemory:
     shard_params = scheme.num_updated_params(count_params_by_zero_stage(rank_stages))
     num_updated = num_updated_at_once(plan, shard_params)
@@ -318,7 +318,7 @@ def _resident_memory(
 
 
 def _model_state_bytes(
-    plan: Plan, scheme: DataParallelScheme, stages: tuple[LoweredStage, ...]
+    plan: ResolvedPlan, scheme: DataParallelScheme, stages: tuple[LoweredStage, ...]
 ) -> ModelStateBytes:
     """Return a GPU's model states, including frozen weights and sparse tables."""
     weights, gradients, optimizer = total_state_bytes(scheme, count_params_by_zero_stage(stages))
@@ -336,7 +336,7 @@ def _peak_snapshot(job: ScheduledPlan, rank: int, footprints: _RankFootprints) -
     Overlapped passes of one stage alternate layer by layer, so the backward pass frees what the
     forward pass allocates. They need one layer more than sequential passes.
     """
-    plan, rank_schedule = job.plan, job.schedule[rank]
+    plan, rank_schedule = job.resolved, job.schedule[rank]
     rank_stages = footprints.resident[rank].stages
     is_paired = plan.parallelism.num_stages == 1 and plan.parallelism.overlaps_passes
     if not is_paired or plan.num_microbatches == 1:
@@ -351,7 +351,7 @@ def _peak_snapshot(job: ScheduledPlan, rank: int, footprints: _RankFootprints) -
 
 
 def _rank_peak(job: ScheduledPlan, rank: int, footprints: _RankFootprints) -> PeakMemory:
-    plan = job.plan
+    plan = job.resolved
     rank_stages, states, num_updated, optimizer_temp = footprints.resident[rank]
     snapshot = _peak_snapshot(job, rank, footprints)
     lazy_grad_bytes = footprints.tracker.lazy_grad_bytes(rank_stages)
@@ -403,7 +403,7 @@ def _with_live_tensors(
         updating=optimizer_temp + unallocated_grads,
     )
     unused = max(reserved_peak.breakdown.reserved - live.allocated, 0.0)
-    if job.plan.model.kernels == "xla":
+    if job.resolved.model.kernels == "xla":
         unused = job.profile.allocator_share * live.allocated
     breakdown = replace(live, allocator=unused)
     return PeakMemory(breakdown, reserved_peak.rank, _describe_snapshot(snapshot))
@@ -411,10 +411,10 @@ def _with_live_tensors(
 
 def _workspace_bytes(job: ScheduledPlan) -> dict[tuple[Layer, PassKind], Bytes]:
     """Return each layer's largest convolution workspace, by pass kind."""
-    parallelism = job.plan.parallelism
+    parallelism = job.resolved.parallelism
     workspaces: dict[tuple[Layer, PassKind], Bytes] = {}
     for layer in filter(_has_convolutions, distinct_layers(job.stages)):
-        shard = layer_shard_spec(parallelism, layer, build_shard_spec(job.plan))
+        shard = layer_shard_spec(parallelism, layer, build_shard_spec(job.resolved))
         recompute = resolve_layer_settings(parallelism, layer).recompute
         is_recomputed = layer.role == "block" and recompute == "full"
         for direction, kernel in _iter_conv_kernels(layer, shard):

@@ -31,7 +31,7 @@ from rehearsal.simulator.lowering.stage_lowering import (
     distinct_layers,
 )
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.memory.layer_memory import LayerMemory, estimate_layer_memory
 from rehearsal.simulator.prediction.memory.lazy_gradients import lazy_grad_bytes_by_layer
 from rehearsal.simulator.prediction.memory.logits import get_loss_setup
@@ -45,7 +45,7 @@ from rehearsal.simulator.primitives.schedules.actions import PassKind, RankSched
 from rehearsal.topologies.units import Bytes
 
 
-def apply_offloading(plan: Plan, layer: Layer, memory: LayerMemory) -> LayerMemory:
+def apply_offloading(plan: ResolvedPlan, layer: Layer, memory: LayerMemory) -> LayerMemory:
     """Return the GPU memory that a layer needs under the plan's offloading.
 
     During its backward pass, its own activations and the next layer's prefetched ones are on the
@@ -64,7 +64,7 @@ def apply_offloading(plan: Plan, layer: Layer, memory: LayerMemory) -> LayerMemo
 
 
 def estimate_memory_by_layer(
-    plan: Plan, stages: tuple[LoweredStage, ...], recompute: str | None = None
+    plan: ResolvedPlan, stages: tuple[LoweredStage, ...], recompute: str | None = None
 ) -> dict[Layer, LayerMemory]:
     """Return each layer's memory per micro-batch; `recompute` overrides the plan."""
     shard, parallelism = build_shard_spec(plan), plan.parallelism
@@ -98,7 +98,7 @@ class MemoryTracker:
         new_grad_bytes: The gradients that each layer's backward pass allocates.
     """
 
-    plan: Plan
+    plan: ResolvedPlan
     scheme: DataParallelScheme
     stages: tuple[LoweredStage, ...]
     layer_memory: Mapping[Layer, LayerMemory]
@@ -112,7 +112,7 @@ class MemoryTracker:
     @classmethod
     def build(
         cls,
-        plan: Plan,
+        plan: ResolvedPlan,
         scheme: DataParallelScheme,
         stages: tuple[LoweredStage, ...],
         workspaces: Mapping[tuple[Layer, PassKind], Bytes],
@@ -280,7 +280,7 @@ def _max_with_index(totals: list[Bytes]) -> tuple[Bytes, int]:
     return maximum, totals.index(maximum) if totals else 0
 
 
-def _stage_input_bytes(plan: Plan, stages: tuple[LoweredStage, ...]) -> dict[int, Bytes]:
+def _stage_input_bytes(plan: ResolvedPlan, stages: tuple[LoweredStage, ...]) -> dict[int, Bytes]:
     """Return each stage's input bytes per micro-batch; 0 for the first stage."""
     shard = build_shard_spec(plan)
     input_sizes = [0, *(lowered.stage.layers[-1].output_elements for lowered in stages[:-1])]

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.metrics import Breakdown
 from rehearsal.topologies.units import Seconds
 
 
-def data_loader_wait(plan: Plan, step_time: Seconds) -> Seconds:
+def data_loader_wait(plan: ResolvedPlan, step_time: Seconds) -> Seconds:
     """Return the time per step that nodes wait for samples [s].
 
     The wait is max(0, global batch / (nodes · read rate) - step time), where `step_time` excludes

@@ -8,7 +8,7 @@ from rehearsal.simulator.engines.mapping.nvlink_domains import with_nvlink_domai
 from rehearsal.simulator.engines.mapping.routing import build_network_placement
 from rehearsal.simulator.engines.mapping.sampled_cost_model import build_sampled_cost_model
 from rehearsal.simulator.planning.ideal_switch import with_ideal_switch
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.results.step_prediction import build_prediction
 from rehearsal.simulator.prediction.results.timed_step import time_step
@@ -20,11 +20,10 @@ from rehearsal.topologies.units import Ratio
 
 
 @gc_disabled()
-def estimate_step(plan: Plan, max_overlap: Ratio) -> Prediction | None:
+def estimate_step(plan: ResolvedPlan, max_overlap: Ratio) -> Prediction | None:
     """Predict a plan as if on a switch, with communication times from its graph.
 
     Args:
-        plan: A plan with a fixed micro-batch size.
         max_overlap: Maximum fraction of the step in which messages may be concurrent.
 
     Returns:
@@ -32,15 +31,16 @@ def estimate_step(plan: Plan, max_overlap: Ratio) -> Prediction | None:
             graph carries traffic other than the plan's collectives.
     """
     # Replace only the cluster, to keep the automatic defaults already chosen.
-    switch_plan = plan.model_copy(update={"cluster": with_ideal_switch(plan).cluster})
+    switch_plan = plan.source.model_copy(update={"cluster": with_ideal_switch(plan.source).cluster})
     if not _has_only_collectives(plan) or switch_plan.cluster.has_graph:
         return None
-    check_simulation_cost(plan)
+    check_simulation_cost(plan.source)
     partitioned = partition_plan(plan)
     hardware = (plan.cluster, partitioned.cluster, partitioned.profile)
     placement = with_nvlink_domains(build_network_placement(*hardware, seed=0), *hardware)
     cost_model = build_sampled_cost_model(plan, partitioned.cost_model, placement)
-    timed_step = time_step(replace(partitioned, plan=switch_plan, cost_model=cost_model))
+    on_switch = replace(plan, source=switch_plan)
+    timed_step = time_step(replace(partitioned, resolved=on_switch, cost_model=cost_model))
     _, timeline = timed_step.extrapolation.longer
     # Stages on one node share its NICs, so their messages may overlap at any time.
     overlap = 1.0 if cost_model.dims.is_pp_before_dp else _message_overlap_fraction(timeline)
@@ -49,7 +49,7 @@ def estimate_step(plan: Plan, max_overlap: Ratio) -> Prediction | None:
     return build_prediction(timed_step, "analytical", seed=0)
 
 
-def _has_only_collectives(plan: Plan) -> bool:
+def _has_only_collectives(plan: ResolvedPlan) -> bool:
     """Return whether a plan's inter-node graph carries only its own collectives."""
     cluster = plan.cluster
     return (

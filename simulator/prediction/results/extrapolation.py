@@ -95,7 +95,9 @@ def extrapolate_long_step(
         seed: Seed of ECMP routing.
     """
     short_timeline = build_timeline(steady.short_step.job, steady.short_step.times)
-    lazy_schedule = {"schedule": lambda job: choose_schedule(job.plan, job.stages, job.cost_model)}
+    lazy_schedule = {
+        "schedule": lambda job: choose_schedule(job.resolved, job.stages, job.cost_model)
+    }
     job = _build_lazy_job(base, lazy_schedule, seed)
     # `extra_rounds` counts from the longer short step, `num_extra_rounds` from the shorter.
     step_time = short_timeline.step_time + steady.extra_rounds * steady.round_time
@@ -135,13 +137,13 @@ def _build_lazy_job(
     """Return a job whose ops, and any `lazy_fields`, are computed on first access."""
     eager_fields = {name: getattr(base, name) for name in _SCHEDULED_PLAN_FIELDS}
     op_fields: dict[str, Callable[[Job], object]]
-    if base.plan.cluster.has_graph:
+    if base.resolved.cluster.has_graph:
         names = ("workload", "timings", "routed")
         op_fields = {name: partial(_compute_routed_fields, seed, names, name) for name in names}
     else:
         eager_fields["routed"] = None
         op_fields = {
-            "workload": lambda job: get_workload(job.plan, job.stages, job.schedule),
+            "workload": lambda job: get_workload(job.resolved, job.stages, job.schedule),
             "timings": lambda job: estimate_timings(job.cost_model, job.workload),
         }
     return _LazyJob.made(

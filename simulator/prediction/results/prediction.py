@@ -9,6 +9,7 @@ from typing_extensions import override
 
 from rehearsal.simulator.planning.node_devices import mean_peak_flops
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.budget.cost import RunCost, estimate_run_cost
 from rehearsal.simulator.prediction.intervals.kinds import IntervalKind
 from rehearsal.simulator.prediction.memory.host_memory import HostMemory, estimate_host_memory
@@ -102,7 +103,7 @@ class Prediction:
     @property
     def plan(self) -> Plan:
         """The plan of the whole job; `job.plan` may describe a single worker."""
-        return self.job.plan if self.run is None else self.run.plan
+        return get_resolved_plan(self).source
 
     @property
     def cluster(self) -> Cluster:
@@ -117,7 +118,7 @@ class Prediction:
     @property
     def memory_plan(self) -> Plan:
         """The plan that `memory` describes: one worker's in an asynchronous run."""
-        return self.job.plan if self.run is None else self.run.memory_plan
+        return get_memory_plan(self).source
 
     @property
     def fits(self) -> FitVerdict:
@@ -138,12 +139,12 @@ class Prediction:
         """
         if self.plan.run is None:
             return None
-        return estimate_run_cost(self.plan, self.step_time_s)
+        return estimate_run_cost(get_resolved_plan(self), self.step_time_s)
 
     @property
     def device_flop_per_s(self) -> FlopPerSecond:
         """Model FLOP/s per device, as torchtitan prints it."""
-        return self.mfu * mean_peak_flops(self.plan)
+        return self.mfu * mean_peak_flops(get_resolved_plan(self))
 
     @property
     def causal_mfu(self) -> Ratio:
@@ -233,7 +234,7 @@ class Prediction:
         """Return the cheapest change that avoids an OOM, if there is one."""
         if self.status != "out_of_memory":
             return {}
-        fix = suggest_memory_fix(self.memory_plan)
+        fix = suggest_memory_fix(get_memory_plan(self))
         if fix is None:
             return {"remedy": None}
         return {"remedy": {"change": fix[0], "memory_peak_bytes": fix[1]}}
@@ -243,3 +244,14 @@ class Prediction:
         """Return a one-line summary, without the timeline."""
         time = format_quantity(self.step_time_s, "s")
         return f"<Result {self.status}: {time} per step, engine {self.engine}>"
+
+
+# Functions rather than properties, because every member of `Result` is public API.
+def get_resolved_plan(result: Prediction) -> ResolvedPlan:
+    """Return the resolved form of `result.plan`."""
+    return result.job.resolved if result.run is None else result.run.plan
+
+
+def get_memory_plan(result: Prediction) -> ResolvedPlan:
+    """Return the resolved form of `result.memory_plan`."""
+    return result.job.resolved if result.run is None else result.run.memory_plan

@@ -8,7 +8,7 @@ from dataclasses import fields, replace
 
 from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.longest_path import longest_path
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import useful_fill
 from rehearsal.simulator.prediction.intervals.published import step_interval
 from rehearsal.simulator.prediction.memory.peak import find_peak, find_step_peak
@@ -37,24 +37,22 @@ from rehearsal.simulator.prediction.step.job import Job, partition_plan
 from rehearsal.simulator.prediction.step.steady_state import SimulatedStep
 from rehearsal.simulator.primitives.workload import HostTask, iter_leaf_items
 from rehearsal.simulator.version import VERSION
-from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Seconds
 
 
-def predict_step(  # noqa: PLR0913 - a plan and five options
-    plan: Plan,
+def predict_step(
+    plan: ResolvedPlan,
     *,
     engine: Engine,
     seed: int,
     is_folded: bool = True,
     is_expanded: bool = False,
-    profile: Profile | None = None,
 ) -> Prediction:
     """Predict one step of a plan with a fixed micro-batch size. See `simulate`."""
     # On a graph, the analytical engine needs all spans to find overloaded links.
     needs_all_spans = plan.cluster.has_graph and (is_expanded or engine == "analytical")
     timed_step = time_step(
-        partition_plan(plan, profile),
+        partition_plan(plan),
         lambda job: _run_engine(job, engine, is_expanded=is_expanded),
         seed=seed,
         is_folded=is_folded,
@@ -78,7 +76,7 @@ def build_prediction(
     Step time and throughput are set at once. All other fields are computed on first access.
     """
     (job, step_timeline), extrapolation = timed_step.step, timed_step.extrapolation
-    plan, dims = job.plan, job.plan.parallelism.parallel_dims
+    plan, dims = job.resolved, job.resolved.parallelism.parallel_dims
     step_time = timed_step.step_time
     global_batch = plan.batch.global_
     tokens_per_sample = job.model.tokens_per_sample * useful_fill(plan).token_fraction
@@ -100,7 +98,7 @@ def build_prediction(
         "is_expanded": is_expanded and engine == "event",
     }
     get_provenance = compute_once(lambda: build_provenance(plan, job, seed))
-    if plan.has_files:
+    if plan.source.has_files:
         get_provenance()  # hash the files now, before they can change
     return _LazyPrediction.made(
         eager_fields,
@@ -178,12 +176,12 @@ def _run_engine(job: Job, engine: Engine, *, is_expanded: bool = False) -> Simul
     return SimulatedStep(job, graph, times)
 
 
-def build_provenance(plan: Plan, job: Job, seed: int) -> dict[str, str | int]:
+def build_provenance(plan: ResolvedPlan, job: Job, seed: int) -> dict[str, str | int]:
     """Return the versions, profile and seed needed to reproduce a prediction."""
     return {
         "rehearsal": VERSION,
         "python": sys.version.split()[0],
-        "plan_sha256": plan.content_hash,
+        "plan_sha256": plan.source.content_hash,
         "profile": job.profile.name,
         "seed": seed,
     }

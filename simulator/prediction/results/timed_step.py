@@ -97,5 +97,5 @@ def _add_stalls(step: JobTimeline, extrapolation: StepExtrapolation) -> TimedSte
         longer_job, step_timeline.step_time, shorter_job, max(extrapolation.num_extra_rounds - 1, 0)
     )
     # The loader also prefetches during the NIC stall, so that stall comes first.
-    input_wait = data_loader_wait(job.plan, step_timeline.step_time + nic_stall)
+    input_wait = data_loader_wait(job.resolved, step_timeline.step_time + nic_stall)
     return TimedStep(step, extrapolation, nic_stall, input_wait)

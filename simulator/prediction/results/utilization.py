@@ -54,17 +54,17 @@ def hardware_flop_utilization(job: ScheduledPlan, step_time: Seconds) -> Ratio:
 
 def peak_flop_rate(job: ScheduledPlan) -> float:
     """Return the total peak FLOP/s of all devices in the plan's precision."""
-    plan = job.plan
+    plan = job.resolved
     return plan.world_size * peak_flops(job.cluster.device, plan.training.precision)
 
 
 def model_flop(job: ScheduledPlan) -> Flop:
     """Return the model FLOP of one step, excluding padding."""
-    if job.plan.batch.mean_length is None:
-        return job.plan.batch.global_ * _sample_flop(job.model)
-    token_fraction, attention_fraction = useful_fill(job.plan)
+    if job.resolved.batch.mean_length is None:
+        return job.resolved.batch.global_ * _sample_flop(job.model)
+    token_fraction, attention_fraction = useful_fill(job.resolved)
     shard = ShardSpec(samples=token_fraction, attended_fraction=attention_fraction)
-    return job.plan.batch.global_ * sum(
+    return job.resolved.batch.global_ * sum(
         count * kernel.flop
         for layer, count in Counter(job.model.layers).items()
         for op in layer.operators
@@ -110,8 +110,8 @@ def hardware_flop(job: ScheduledPlan) -> Flop:
 
     Source: Narayanan et al., arXiv:2104.04473, appendix.
     """
-    parallelism = job.plan.parallelism
-    stops_early = uses_early_stop(job.plan)
+    parallelism = job.resolved.parallelism
+    stops_early = uses_early_stop(job.resolved)
     counts = Counter(job.model.layers)  # equal layers are one object
     recompute_by_layer = {
         layer: resolve_layer_settings(parallelism, layer).recompute for layer in counts
@@ -120,9 +120,9 @@ def hardware_flop(job: ScheduledPlan) -> Flop:
         count * _recomputed_flop(layer, recompute_by_layer[layer], stops_early=stops_early)
         for layer, count in counts.items()
     )
-    if job.plan.batch.mean_length is not None:
-        recomputed_flop *= model_flop(job) / (job.plan.batch.global_ * _sample_flop(job.model))
-    return model_flop(job) + job.plan.batch.global_ * recomputed_flop
+    if job.resolved.batch.mean_length is not None:
+        recomputed_flop *= model_flop(job) / (job.resolved.batch.global_ * _sample_flop(job.model))
+    return model_flop(job) + job.resolved.batch.global_ * recomputed_flop
 
 
 def _recomputed_flop(layer: Layer, recompute: str, *, stops_early: bool) -> Flop:

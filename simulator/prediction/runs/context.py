@@ -16,7 +16,7 @@ from rehearsal.simulator.lowering.data_parallel.compression import (
     error_buffer_ratio,
 )
 from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.index import SynchronizationSection
 from rehearsal.simulator.planning.workers import WorkerLayout
 from rehearsal.simulator.prediction.results.prediction import Prediction
@@ -43,7 +43,7 @@ class RunContext:
         history: Log of parameter events, if one is wanted.
     """
 
-    plan: Plan
+    plan: ResolvedPlan
     cluster: Cluster
     workers: WorkerLayout
     worker_steps: tuple[Prediction, ...]

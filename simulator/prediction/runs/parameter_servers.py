@@ -257,7 +257,7 @@ def build_shared_ports(context: RunContext) -> list[SharedPort]:
             SharedPort(port_rate, no_load, (1 / nodes_per_worker, 0.0)),
             SharedPort(port_rate, no_load, (0.0, 1 / nodes_per_worker)),
         ]
-    local_saving = 1 - _GRPC_INTRA_NODE_COST if context.plan.has_grpc else 1.0
+    local_saving = 1 - _GRPC_INTRA_NODE_COST if context.plan.source.has_grpc else 1.0
     remote_fraction = 1 - local_saving * shard_fraction
     incoming_fraction = shard_fraction * (1 - local_saving / num_nodes)
     return [

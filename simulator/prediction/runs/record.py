@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.workers import WorkerLayout
 from rehearsal.simulator.prediction.results.metrics import CommTableRow
 from rehearsal.simulator.prediction.runs.gossip_graphs import NeighborLists, spectral_gap
@@ -69,10 +69,10 @@ class RunRecord:
         messages: Messages between workers, per global step.
     """
 
-    plan: Plan
+    plan: ResolvedPlan
     cluster: Cluster
     workers: WorkerLayout
-    memory_plan: Plan
+    memory_plan: ResolvedPlan
     memory_device: Device
     step_time_s: Seconds
     worker_rates: tuple[WorkerRates, ...]

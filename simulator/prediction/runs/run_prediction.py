@@ -14,12 +14,13 @@ from rehearsal.simulator.planning.node_devices import (
     with_smallest_devices,
 )
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.sample_lengths import useful_fill
 from rehearsal.simulator.planning.workers import even_worker_layout, thread_worker_layout
-from rehearsal.simulator.prediction.defaults import apply_auto_defaults
 from rehearsal.simulator.prediction.intervals.published import step_interval
 from rehearsal.simulator.prediction.memory.breakdown import PeakMemory
 from rehearsal.simulator.prediction.memory.device_peaks import DevicePeak, find_worst_device
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.metrics import Breakdown
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.prediction.runs.context import RunContext
@@ -37,7 +38,6 @@ from rehearsal.simulator.prediction.runs.worker_steps import (
     independent_step_specs,
     synchronous_step_specs,
 )
-from rehearsal.simulator.prediction.step.job import resolve_plan_profile
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Seconds
@@ -46,31 +46,30 @@ if TYPE_CHECKING:
     from rehearsal.simulator.prediction.runs.link_usage import RunLinkUsage
 
 
-def simulate_run(plan: Plan, *, engine: Engine, seed: int, profile: Profile | None) -> Prediction:
+def simulate_run(plan: ResolvedPlan, *, engine: Engine, seed: int) -> Prediction:
     """Predict a plan whose workers are not in lockstep, or whose nodes differ.
 
     The step time is the time in which all workers together process one global batch. `engine`
-    predicts each worker's local step. `profile` defaults to the device's.
+    predicts each worker's local step.
     """
-    context = build_run_context(plan, engine=engine, seed=seed, profile=profile)
+    context = build_run_context(plan, engine=engine, seed=seed)
     scheme = SCHEMES[plan.synchronization.scheme](context)
-    return _build_run_prediction(context, scheme, scheme.simulate(), profile)
+    return _build_run_prediction(context, scheme, scheme.simulate())
 
 
-def build_run_context(
-    plan: Plan, *, engine: Engine, seed: int, profile: Profile | None
-) -> RunContext:
+def build_run_context(plan: ResolvedPlan, *, engine: Engine, seed: int) -> RunContext:
     """Lay out the workers and predict their local steps. See `simulate_run`."""
     scheme_type = SCHEMES[plan.synchronization.scheme]
     has_independent_workers = plan.synchronization.spec.has_independent_workers
-    cluster = build_cluster(plan.cluster, has_grpc=plan.has_grpc, by_host=True)
+    cluster = build_cluster(plan.cluster, has_grpc=plan.source.has_grpc, by_host=True)
     num_workers = plan.synchronization.workers or plan.parallelism.data
     workers = even_worker_layout(
         plan.cluster, num_workers if has_independent_workers else plan.cluster.nodes
     )
+    profile = plan.explicit_profile
     if plan.synchronization.spec.shares_memory:
         workers = thread_worker_layout(cluster)
-        profile = _per_core_profile(profile or resolve_plan_profile(plan, cluster), cluster.device)
+        profile = _per_core_profile(plan.profile, cluster.device)
     predict = WorkerStepPredictor(engine, seed, profile, simulate_run)
     step_specs = synchronous_step_specs(plan)
     if has_independent_workers:
@@ -78,7 +77,7 @@ def build_run_context(
         step_specs = independent_step_specs(plan, workers, predict, has_optimizer=has_optimizer)
     if has_mixed_devices(plan.cluster):
         step_specs = apply_memory_settings(
-            step_specs, _mixed_device_worker_plan(plan, step_specs[0].plan)
+            step_specs, _mixed_device_worker_plan(plan, step_specs[0].plan).source
         )
     # Step specs hash by identity, so workers that share one are predicted once.
     step_by_spec = {step_spec: predict(step_spec) for step_spec in dict.fromkeys(step_specs)}
@@ -94,21 +93,21 @@ def build_run_context(
     )
 
 
-def _mixed_device_worker_plan(plan: Plan, worker_plan: Plan) -> Plan:
+def _mixed_device_worker_plan(plan: ResolvedPlan, worker_plan: Plan) -> ResolvedPlan:
     """Return a worker's plan on its smallest devices, with defaults resolved."""
     if not plan.synchronization.spec.has_independent_workers:
-        return apply_auto_defaults(plan)
-    return apply_auto_defaults(with_smallest_devices(worker_plan, plan.cluster))
+        return plan
+    return resolve_plan(with_smallest_devices(worker_plan, plan.cluster), plan.explicit_profile)
 
 
-def _find_peak_memory(context: RunContext, profile: Profile | None) -> tuple[Plan, DevicePeak]:
+def _find_peak_memory(context: RunContext) -> tuple[ResolvedPlan, DevicePeak]:
     """Return the plan and the memory peak of the worker that is closest to OOM."""
     step = context.median_step
     step_peak = PeakMemory(step.memory, step.memory_rank, step.memory_when)
     if not has_mixed_devices(context.plan.cluster):
-        return step.job.plan, DevicePeak(step_peak, context.cluster.device)
+        return step.job.resolved, DevicePeak(step_peak, context.cluster.device)
     worker_plan = _mixed_device_worker_plan(context.plan, step.job.plan)
-    device_peak = find_worst_device(worker_plan, profile)
+    device_peak = find_worst_device(worker_plan)
     # Only a worker's own prediction counts the buffers of its HOGWILD! threads.
     return worker_plan, device_peak if step.run is None else device_peak._replace(peak=step_peak)
 
@@ -126,14 +125,14 @@ def _per_core_profile(profile: Profile, device: Device) -> Profile:
 
 
 def _build_run_prediction(
-    context: RunContext, scheme: SchemeTiming, run: RunSimulation, profile: Profile | None
+    context: RunContext, scheme: SchemeTiming, run: RunSimulation
 ) -> Prediction:
     """Turn the prediction of one worker's step into that of the whole run."""
     step, plan = context.median_step, context.plan
     worker_rates = run.worker_rates
     steps_per_s = sum(rates.steps_per_s for rates in worker_rates)
     lost_fraction = sum(rates.lost_steps_per_s for rates in worker_rates) / steps_per_s
-    worker_plan, (peak, device) = _find_peak_memory(context, profile)
+    worker_plan, (peak, device) = _find_peak_memory(context)
     record = RunRecord(
         plan=plan,
         cluster=context.cluster,
@@ -182,7 +181,7 @@ def _build_run_prediction(
         interval_s=interval.around(step_time),
         interval_kind=interval.kind,
         is_interval_measured=interval.is_measured,
-        provenance={**step.provenance, "plan_sha256": plan.content_hash},
+        provenance={**step.provenance, "plan_sha256": plan.source.content_hash},
         run=replace(record, messages=message_rows),
     )
 

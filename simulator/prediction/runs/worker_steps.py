@@ -26,13 +26,14 @@ from rehearsal.simulator.planning.node_devices import (
 )
 from rehearsal.simulator.planning.nvlink_domains import requested_nodes_per_domain
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.workers import WorkerLayout
-from rehearsal.simulator.prediction.defaults import apply_auto_defaults
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.prediction.results.step_prediction import predict_step, simulate_job
 from rehearsal.simulator.prediction.runs.step_times import non_communication_time
-from rehearsal.simulator.prediction.step.job import build_job, resolve_plan_profile
+from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.topologies.cluster_graph import ClusterGraph
 from rehearsal.topologies.graphs.network import PartitionError
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork, compute_link_loads
@@ -60,21 +61,25 @@ class WorkerStepPredictor(NamedTuple):
     def __call__(self, step_spec: WorkerStepSpec) -> Prediction:
         """Predict a worker's step."""
         engine, seed, profile, predict_run = self
-        plan = apply_auto_defaults(step_spec.plan)
+        plan = resolve_plan(step_spec.plan, profile)
         if step_spec.placement is None:
             predict = predict_run if plan.is_run else predict_step
-            return predict(plan, engine=engine, seed=seed, profile=profile)
-        job = build_job(plan, profile=profile, seed=seed, placement=step_spec.placement)
+            return predict(plan, engine=engine, seed=seed)
+        job = build_job(plan, seed=seed, placement=step_spec.placement)
         return simulate_job(job, engine, seed)
 
 
-def synchronous_step_specs(plan: Plan) -> list[WorkerStepSpec]:
+def synchronous_step_specs(plan: ResolvedPlan) -> list[WorkerStepSpec]:
     """Return one step spec per node for a job in which all nodes step together."""
-    return [WorkerStepSpec(plan.replace(HOMOGENEOUS_OVERRIDES))] * plan.cluster.nodes
+    return [WorkerStepSpec(plan.source.replace(HOMOGENEOUS_OVERRIDES))] * plan.cluster.nodes
 
 
 def independent_step_specs(
-    plan: Plan, workers: WorkerLayout, predictor: WorkerStepPredictor, *, has_optimizer: bool
+    plan: ResolvedPlan,
+    workers: WorkerLayout,
+    predictor: WorkerStepPredictor,
+    *,
+    has_optimizer: bool,
 ) -> list[WorkerStepSpec]:
     """Return each worker's step spec. Identical workers share one object.
 
@@ -83,14 +88,15 @@ def independent_step_specs(
             gradients to their parameters.
     """
     single_worker_plan = build_worker_plan(
-        plan.replace(HOMOGENEOUS_OVERRIDES), workers, has_optimizer=has_optimizer
+        plan.source.replace(HOMOGENEOUS_OVERRIDES), workers, has_optimizer=has_optimizer
     )
     network = plan.cluster.network
     if workers.nodes_per_worker == 1 or network is None or network.topology == "switch":
         return [WorkerStepSpec(single_worker_plan)] * workers.num_workers
-    cluster = plan.build_cluster()
-    profile = predictor.profile or resolve_plan_profile(plan, cluster)
-    return place_workers(plan, single_worker_plan, cluster, profile, predictor.seed)
+    profile = predictor.profile or plan.profile
+    return place_workers(
+        plan.source, single_worker_plan, plan.built_cluster, profile, predictor.seed
+    )
 
 
 def compute_node_slowdowns(

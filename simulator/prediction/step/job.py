@@ -24,6 +24,7 @@ from rehearsal.simulator.lowering.stage_lowering import (
 from rehearsal.simulator.lowering.unfold import unfold_workload
 from rehearsal.simulator.planning.low_precision import high_precision_dtype, peak_flops
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.step.op_timings import estimate_routed_timings, estimate_timings
 from rehearsal.simulator.prediction.step.scheduling import choose_schedule
 from rehearsal.simulator.pricing.cache import override_profile
@@ -34,11 +35,9 @@ from rehearsal.simulator.pricing.measured_step import (
 )
 from rehearsal.simulator.pricing.parameter_servers import build_parameter_servers
 from rehearsal.simulator.pricing.price import OpTiming
-from rehearsal.simulator.pricing.profile_layers import build_layered_profile
 from rehearsal.simulator.primitives.schedules.actions import Schedule
 from rehearsal.simulator.primitives.workload import KernelSequence, Workload
 from rehearsal.topologies.hardware import Cluster
-from rehearsal.topologies.layers import ParameterValues
 from rehearsal.topologies.profile import Profile, with_blocking_launch, with_graph_launch
 from rehearsal.topologies.units import Count, Ratio, Seconds
 
@@ -46,14 +45,12 @@ if TYPE_CHECKING:
     from rehearsal.simulator.engines.mapping.routing import NetworkPlacement, RoutedWorkload
 
 
-def balance_stages_by_time(
-    plan: Plan, model: Model, cost_model: CostModel
-) -> tuple[int, ...] | None:
+def balance_stages_by_time(plan: ResolvedPlan, cost_model: CostModel) -> tuple[int, ...] | None:
     """Return the blocks per stage that balance the estimated times, if requested.
 
     Sends are ignored, because all stages but the first and last send the same.
     """
-    parallelism = plan.parallelism
+    model, parallelism = plan.built_model, plan.parallelism
     if parallelism.balance != "time":
         return None
     shard = build_timing_shard_spec(plan)
@@ -89,21 +86,35 @@ class ScheduledPlan:
         schedule: Empty until `add_schedule` has run.
     """
 
-    plan: Plan
-    model: Model
-    cluster: Cluster
-    profile: Profile
+    resolved: ResolvedPlan
     cost_model: CostModel
     stages: tuple[LoweredStage, ...]
     schedule: Schedule
 
+    @property
+    def plan(self) -> Plan:
+        """The plan with its automatic defaults chosen."""
+        return self.resolved.source
+
+    @property
+    def model(self) -> Model:
+        """The model's layers and operators."""
+        return self.resolved.built_model
+
+    @property
+    def cluster(self) -> Cluster:
+        """The hardware."""
+        return self.resolved.built_cluster
+
+    @property
+    def profile(self) -> Profile:
+        """The calibration constants."""
+        return self.resolved.profile
+
     def with_schedule(self, schedule: Schedule) -> ScheduledPlan:
         """Return the same stages with `schedule`, without a job's ops and timings."""
         return ScheduledPlan(
-            self.plan,
-            self.model,
-            self.cluster,
-            self.profile,
+            self.resolved,
             self.cost_model,
             self.stages,
             schedule,
@@ -130,10 +141,9 @@ class Job(ScheduledPlan):
 
 
 def build_job(
-    plan: Plan,
+    plan: ResolvedPlan,
     *,
     is_folded: bool = True,
-    profile: Profile | None = None,
     seed: int = 0,
     placement: NetworkPlacement | None = None,
 ) -> Job:
@@ -142,7 +152,6 @@ def build_job(
     Args:
         plan: The model, its parallelism and the cluster.
         is_folded: Simulate one of each group of identical ranks, unless they share CPU cores.
-        profile: Overrides the device's calibration profile.
         seed: The seed of hashed routing.
         placement: A placement on another job's network.
 
@@ -152,7 +161,7 @@ def build_job(
     """
     if plan.is_run:
         raise ValueError("asynchronous or heterogeneous workers have no common step")
-    scheduled_plan = schedule_plan(plan, profile)
+    scheduled_plan = schedule_plan(plan)
     return lower_and_time(
         scheduled_plan, is_folded=is_folded, seed=seed, placement=placement, may_merge=False
     )
@@ -171,7 +180,7 @@ def lower_and_time(
     With `may_merge`, a folded step on a routed network merges identical layers if they have too
     many collectives. `build_job` describes the other arguments.
     """
-    plan = scheduled_plan.plan
+    plan = scheduled_plan.resolved
     workload = get_workload(plan, scheduled_plan.stages, scheduled_plan.schedule)
     if not is_folded or plan.cluster.shared_cores:
         workload, may_merge = unfold_workload(workload, plan.parallelism.parallel_dims), False
@@ -185,14 +194,14 @@ def lower_and_time(
 
         job_placement = placement or build_network_placement(
             plan.cluster,
-            scheduled_plan.cluster,
-            scheduled_plan.profile,
+            plan.built_cluster,
+            plan.profile,
             seed,
             has_other_senders=plan.synchronization.dedicated_servers,
         )
         if placement is None:
             job_placement = with_nvlink_domains(
-                job_placement, plan.cluster, scheduled_plan.cluster, scheduled_plan.profile
+                job_placement, plan.cluster, plan.built_cluster, plan.profile
             )
         num_microbatches = 1 + max(action.microbatch for action in scheduled_plan.schedule[0])
         routed = route_workload(
@@ -209,9 +218,6 @@ def lower_and_time(
         timings = estimate_routed_timings(scheduled_plan.cost_model, routed, timings)
     return Job(
         plan,
-        scheduled_plan.model,
-        scheduled_plan.cluster,
-        scheduled_plan.profile,
         scheduled_plan.cost_model,
         scheduled_plan.stages,
         scheduled_plan.schedule,
@@ -221,52 +227,37 @@ def lower_and_time(
     )
 
 
-def schedule_plan(plan: Plan, profile: Profile | None = None) -> ScheduledPlan:
+def schedule_plan(plan: ResolvedPlan) -> ScheduledPlan:
     """Partition a plan into stages and add its pipeline schedule."""
-    return add_schedule(partition_plan(plan, profile))
+    return add_schedule(partition_plan(plan))
 
 
 def add_schedule(partitioned: ScheduledPlan) -> ScheduledPlan:
     """Add the pipeline schedule to a partitioned plan."""
     return replace(
         partitioned,
-        schedule=choose_schedule(partitioned.plan, partitioned.stages, partitioned.cost_model),
+        schedule=choose_schedule(partitioned.resolved, partitioned.stages, partitioned.cost_model),
     )
 
 
-def partition_plan(plan: Plan, profile: Profile | None = None) -> ScheduledPlan:
-    """Partition a plan into lowered stages, without a schedule.
-
-    `profile` overrides the device's calibration profile.
-    """
-    model, cluster = plan.build_model(), plan.build_cluster()
-    resolved_profile = profile or resolve_plan_profile(plan, cluster)
-    cost_model = build_cost_model(plan, cluster, resolved_profile)
-    stages = get_lowered_stages(plan, model, balance_stages_by_time(plan, model, cost_model))
+def partition_plan(plan: ResolvedPlan) -> ScheduledPlan:
+    """Partition a plan into lowered stages, without a schedule."""
+    cost_model = build_cost_model(plan)
+    stages = get_lowered_stages(plan, balance_stages_by_time(plan, cost_model))
     if cost_model.servers:
         cost_model = replace(cost_model, servers=cost_model.servers.with_stages(stages))
-    return ScheduledPlan(plan, model, cluster, resolved_profile, cost_model, stages, ())
+    return ScheduledPlan(plan, cost_model, stages, ())
 
 
 def build_job_graph(job: Job) -> OpGraph:
     """Build the dependency graph that an engine runs."""
-    cores = job.plan.cluster.shared_cores or inf
+    cores = job.resolved.cluster.shared_cores or inf
     return build_graph(job.workload, job.timings, job.profile.overlap_slowdown, cores)
 
 
-def resolve_plan_profile(
-    plan: Plan, cluster: Cluster, overrides: ParameterValues | None = None
-) -> Profile:
-    """Return the calibration profile of a plan, with any `overrides` applied.
-
-    Collectives that run on the host use no SMs, so they do not slow kernels.
-    """
-    profile = build_layered_profile(plan, cluster.device, overrides)
-    return replace(profile, overlap_slowdown=0.0) if cluster.reduces_on_host else profile
-
-
-def build_cost_model(plan: Plan, cluster: Cluster, profile: Profile) -> CostModel:
-    """Build the cost model of a plan on a cluster."""
+def build_cost_model(plan: ResolvedPlan) -> CostModel:
+    """Build the cost model of a plan's kernels and messages."""
+    cluster, profile = plan.built_cluster, plan.profile
     convolution, precision = plan.training.convolution, plan.training.precision
     conv_algorithms = profile.convolutions
     if convolution != "auto":
@@ -299,7 +290,7 @@ def build_cost_model(plan: Plan, cluster: Cluster, profile: Profile) -> CostMode
     return scale_to_measured_step(plan, cost_model)
 
 
-def _sustained_efficiency(plan: Plan, profile: Profile) -> Ratio:
+def _sustained_efficiency(plan: ResolvedPlan, profile: Profile) -> Ratio:
     """Return the fraction of peak FLOP/s that the plan's large GEMMs sustain.
 
     Compiled kernels are newer than the libraries with slow bf16 GEMMs.
@@ -308,7 +299,7 @@ def _sustained_efficiency(plan: Plan, profile: Profile) -> Ratio:
     return (is_slow and profile.bf16_efficiency) or profile.sustained_efficiency
 
 
-def plan_straggler_factor(plan: Plan, profile: Profile, num_microbatches: Count) -> Ratio:
+def plan_straggler_factor(plan: ResolvedPlan, profile: Profile, num_microbatches: Count) -> Ratio:
     """Return the kernel time of the slowest GPU relative to the mean.
 
     A late GPU no longer contends with the others in its node, so only the uncontended kernel time

@@ -77,7 +77,7 @@ def _max_serial_message_time(job: Job) -> Seconds:
 
 def _port_bytes(step: ScheduledPlan) -> dict[_Port, Bytes]:
     """Return the bytes that enter and leave the first nodes of each stage."""
-    workload = get_workload(step.plan, step.stages, step.schedule)
+    workload = get_workload(step.resolved, step.stages, step.schedule)
     bytes_by_kind: dict[tuple[int, _MessageKind], Bytes] = defaultdict(float)
     for sequence, (stage, *_), num_ops in workload.iter_calls():
         for item, _, count in iter_leaf_items(sequence.items, sequence.phase):
@@ -113,7 +113,7 @@ def _iter_port_fractions(
     num_nodes = min(len(group), group[-1] // devices_per_node - group[0] // devices_per_node + 1)
     remote_fraction = 1 - num_local / len(group)
     match pattern:
-        case "push" | "pull" if step.plan.synchronization.dedicated_servers:
+        case "push" | "pull" if step.resolved.synchronization.dedicated_servers:
             yield (node, "out" if pattern == "push" else "in"), 1 / num_local
             return
         case "push" | "pull":

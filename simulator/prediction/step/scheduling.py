@@ -8,7 +8,7 @@ from rehearsal.simulator.lowering.plan_schedule import (
     wgrad_activation_fraction,
 )
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.schedules.actions import PassKind, Schedule
 from rehearsal.simulator.primitives.schedules.zero_bubble_search import PassTimes
@@ -18,7 +18,7 @@ _SPLIT_PASS_KINDS: tuple[PassKind, ...] = ("F", "I", "W")
 
 
 def choose_schedule(
-    plan: Plan, stages: tuple[LoweredStage, ...], cost_model: CostModel
+    plan: ResolvedPlan, stages: tuple[LoweredStage, ...], cost_model: CostModel
 ) -> Schedule:
     """Return the plan's schedule, with one action list per pipeline rank.
 
@@ -27,7 +27,7 @@ def choose_schedule(
     """
     if plan.parallelism.schedule != "zb-auto":
         return build_plan_schedule(plan)
-    wgrad_fraction = wgrad_activation_fraction(plan, plan.build_model())
+    wgrad_fraction = wgrad_activation_fraction(plan, plan.built_model)
     if (stage_times := plan.stage_times) is not None:
         forward, dgrad = stage_times.forward, stage_times.backward_input
         wgrad, send = stage_times.backward_weight, stage_times.transfer

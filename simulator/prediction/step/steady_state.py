@@ -27,7 +27,7 @@ from rehearsal.simulator.engines.dependencies import get_workload_order
 from rehearsal.simulator.engines.graph import OpGraph, OpTimes, raise_deadlock
 from rehearsal.simulator.engines.longest_path import longest_path
 from rehearsal.simulator.lowering.plan_schedule import build_plan_schedule
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.prediction.step.job import (
     Job,
@@ -178,7 +178,7 @@ def find_steady_state(
     for shorter, short, extra_rounds in iter_short_steps(scheduled_plan):
         short_step = run_job(lower_and_time(short, seed=seed))
         period = _find_period(short_step, shorter)
-        if period is None and _may_extrapolate_backlog(short_step, scheduled_plan.plan):
+        if period is None and _may_extrapolate_backlog(short_step, scheduled_plan.resolved):
             period = _find_backlog_period(short_step, shorter)
         if period is not None:
             return SteadyState(
@@ -194,7 +194,7 @@ def iter_short_steps(
 
     `short` has one round more than `shorter`, and `extra_rounds` fewer than the plan.
     """
-    plan, parallelism = scheduled_plan.plan, scheduled_plan.plan.parallelism
+    plan, parallelism = scheduled_plan.resolved, scheduled_plan.resolved.parallelism
     for num_rounds, round_size in _iter_round_counts(
         plan.cluster, parallelism.schedule, parallelism.pipeline, plan.num_microbatches
     ):
@@ -329,7 +329,7 @@ def _find_all_cycles(step: SimulatedStep, shorter_plan: ScheduledPlan) -> list[_
     return cache[passes_per_round]
 
 
-def _may_extrapolate_backlog(short: SimulatedStep, plan: Plan) -> bool:
+def _may_extrapolate_backlog(short: SimulatedStep, plan: ResolvedPlan) -> bool:
     """Return whether a step has one rank, no shared links and too many ops to run."""
     job = short.job
     if len(job.workload.sim_ranks) > 1 or job.routed is not None:

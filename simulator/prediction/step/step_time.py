@@ -13,7 +13,7 @@ def step_time(job: Job, times: OpTimes) -> Seconds:
     If all ranks synchronize at the end, that is the end of the last op. With post-validation they
     do not, so steps overlap and the busiest rank sets the time.
     """
-    if not job.plan.training.post_validation:
+    if not job.resolved.training.post_validation:
         return max(times.end)
     starts = step_start_times(job, times)
     ends = [0.0] * len(starts)
@@ -26,7 +26,7 @@ def step_time(job: Job, times: OpTimes) -> Seconds:
 def step_start_times(job: Job, times: OpTimes) -> tuple[Seconds, ...]:
     """Return the start time of the step on each rank [s]."""
     num_ranks = len(job.workload.sim_ranks)
-    if not job.plan.training.post_validation:
+    if not job.resolved.training.post_validation:
         return (0.0,) * num_ranks
     starts = [float("inf")] * num_ranks
     for op_ranks, ready in zip(job.workload.op_table.ranks, times.ready, strict=True):

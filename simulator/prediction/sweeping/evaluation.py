@@ -12,7 +12,7 @@ from rehearsal.simulator.errors import PlanError, PlanIssue, RehearsalError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.file_references import has_files, with_file_digests
 from rehearsal.simulator.planning.text.overrides import apply_overrides, overrides_from_mapping
-from rehearsal.simulator.prediction.defaults import apply_auto_defaults
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.metrics import Breakdown
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.prediction.sweeping.cache import SweepCache
@@ -154,8 +154,9 @@ def predict_point(
     try:
         point_plan = plan.replace(changes) if changes else plan
         check_simulation_cost(point_plan)  # choosing defaults is slow on such a plan, too
-        point_plan = apply_auto_defaults(point_plan)
-        metrics = predict_metrics(point_plan, method)
+        resolved = resolve_plan(point_plan)
+        point_plan = resolved.source
+        metrics = predict_metrics(resolved, method)
         status: PointStatus = "completed" if metrics.fits else "out_of_memory"
     except PlanError as error:
         status, reason = "invalid", " | ".join(_format_issue(issue) for issue in error.faults)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import NamedTuple
 
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.prediction.results.utilization import model_flop
@@ -26,8 +26,8 @@ class FastEstimate(NamedTuple):
     correction: Ratio = 1.0
     max_overlap: Ratio = 0.05
 
-    def try_estimate(self, plan: Plan) -> PointMetrics | None:
-        """Estimate a plan with a fixed micro-batch size, or return None."""
+    def try_estimate(self, plan: ResolvedPlan) -> PointMetrics | None:
+        """Return the estimate, or None if the plan needs a full simulation."""
         if not plan.cluster.has_graph or plan.world_size <= _MAX_GPUS_FOR_FULL_SIMULATION:
             return None
         from rehearsal.simulator.prediction.results.estimated_step import estimate_step  # noqa: PLC0415 - NumPy
@@ -41,8 +41,8 @@ class FastEstimate(NamedTuple):
 PredictionMethod = Engine | FastEstimate
 
 
-def predict_metrics(plan: Plan, method: PredictionMethod) -> PointMetrics:
-    """Predict the metrics of a plan with a fixed micro-batch size."""
+def predict_metrics(plan: ResolvedPlan, method: PredictionMethod) -> PointMetrics:
+    """Predict the metrics of a plan by the given method."""
     if isinstance(method, FastEstimate):
         return method.try_estimate(plan) or extract_metrics(predict(plan))
     return extract_metrics(predict(plan, engine=method))

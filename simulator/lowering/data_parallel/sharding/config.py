@@ -27,7 +27,7 @@ from dataclasses import dataclass
 
 from rehearsal.simulator.lowering.data_parallel.compression import GradBuffer, compressed_bytes
 from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.workload import Axis
 from rehearsal.topologies.units import Bytes
 
@@ -84,7 +84,7 @@ class ShardingConfig:
         return zero_stage == 3 or not self.accumulates_unsharded(zero_stage)
 
 
-def get_sharding_config(plan: Plan) -> ShardingConfig | None:
+def get_sharding_config(plan: ResolvedPlan) -> ShardingConfig | None:
     """Return the plan's sharding settings, or None if nothing is sharded."""
     parallelism, training = plan.parallelism, plan.training
     grad_dtype_bytes = get_dtype_bytes(training.gradient_precision)

@@ -211,7 +211,7 @@ class _PassPlanner:
         )
 
     def _plan_segment(self, span: UnitSpan, *, backward_follows: bool) -> ShardedSegment:
-        """Plan the next segment and update the state."""
+        """ResolvedPlan the next segment and update the state."""
         action, unit = self.action, span.unit
         gathers_in_passes = unit.zero_stage == 3 or self.sharding.gathers_in_forward
         needs_params = gathers_in_passes and action.kind in _PASSES_THAT_GATHER[unit.zero_stage]

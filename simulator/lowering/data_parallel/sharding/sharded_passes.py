@@ -47,7 +47,7 @@ from rehearsal.simulator.lowering.layers.expert_parallel import build_grad_all_r
 from rehearsal.simulator.lowering.layers.layer_passes import LayerPasses
 from rehearsal.simulator.lowering.pipeline import StepContext
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, get_rank_stages
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import Action, PassKind
 from rehearsal.simulator.primitives.workload import (
     KernelSequence,
@@ -414,7 +414,7 @@ class ShardedPassEmitter:
 
 def emit_param_all_gather(
     emitter: OpEmitter,
-    plan: Plan,
+    plan: ResolvedPlan,
     sharding: ShardingConfig,
     stages: tuple[LoweredStage, ...],
     rank: int,

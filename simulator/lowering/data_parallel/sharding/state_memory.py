@@ -44,13 +44,13 @@ from rehearsal.simulator.lowering.data_parallel.sharding.units import (
 from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
 from rehearsal.simulator.lowering.stage_lowering import LoweredStage, build_shard_spec
 from rehearsal.simulator.lowering.stage_partition import count_layer_params
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.schedules.actions import RankSchedule
 from rehearsal.topologies.units import Bytes, Count
 
 
 def iter_retained_bytes(
-    plan: Plan, segments: tuple[ShardedSegment, ...], stages: tuple[LoweredStage, ...]
+    plan: ResolvedPlan, segments: tuple[ShardedSegment, ...], stages: tuple[LoweredStage, ...]
 ) -> Iterator[Bytes]:
     """Yield, per segment, the bytes that earlier segments of its pass keep alive."""
     retained_by_layer = _retained_bytes_by_layer(plan, stages[0])
@@ -60,7 +60,7 @@ def iter_retained_bytes(
         yield sum(retained_by_layer[span.last_layer + 1 :]) if span and is_block else 0.0
 
 
-def _retained_bytes_by_layer(plan: Plan, lowered: LoweredStage) -> list[Bytes]:
+def _retained_bytes_by_layer(plan: ResolvedPlan, lowered: LoweredStage) -> list[Bytes]:
     """Return the bytes that each layer's backward pass leaves allocated."""
     parallelism, shard = plan.parallelism, build_shard_spec(plan)
     if parallelism.zero != 3 or parallelism.num_stages > 1:
@@ -83,7 +83,7 @@ def _retained_bytes_by_layer(plan: Plan, lowered: LoweredStage) -> list[Bytes]:
 
 
 def sharded_state_bytes(
-    plan: Plan, sharding: ShardingConfig, zero_stage: int, *, for_experts: bool
+    plan: ResolvedPlan, sharding: ShardingConfig, zero_stage: int, *, for_experts: bool
 ) -> ModelStateBytes:
     """Return the bytes that one GPU stores per parameter after sharding.
 
@@ -106,7 +106,7 @@ def sharded_state_bytes(
 
 
 def grad_sharding_savings(
-    plan: Plan, sharding: ShardingConfig, num_params: Count, num_expert_params: Count
+    plan: ResolvedPlan, sharding: ShardingConfig, num_params: Count, num_expert_params: Count
 ) -> Bytes:
     """Return the bytes of the unsharded gradients minus those of a rank's shards."""
     dense_bytes, expert_bytes = (
@@ -132,7 +132,7 @@ def count_optimizer_shard_params(
 
 
 def build_sharded_segment_table(
-    plan: Plan,
+    plan: ResolvedPlan,
     sharding: ShardingConfig,
     rank_schedule: RankSchedule,
     stages: tuple[LoweredStage, ...],

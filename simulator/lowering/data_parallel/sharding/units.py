@@ -28,7 +28,7 @@ from rehearsal.simulator.lowering.stage_partition import (
     frozen_weight_bytes,
 )
 from rehearsal.simulator.planning.layer_settings import LayerSettings, resolve_layer_settings
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Count
 
 _PERSISTENCE_THRESHOLD: Count = 100_000
@@ -101,19 +101,19 @@ class UnitSpan(NamedTuple):
 
 
 def get_unit_spans(
-    plan: Plan, sharding: ShardingConfig, stages: Iterable[LoweredStage]
+    plan: ResolvedPlan, sharding: ShardingConfig, stages: Iterable[LoweredStage]
 ) -> Mapping[int, tuple[UnitSpan, ...]]:
     """Return the spans of a rank's stages in forward order, by stage index."""
     return _build_unit_spans(_SpansKey(tuple(stages), sharding, has_root_embeddings(plan), plan))
 
 
-def has_root_embeddings(plan: Plan) -> bool:
+def has_root_embeddings(plan: ResolvedPlan) -> bool:
     """Return whether a transformer's embedding and head are in the FSDP root."""
     parallelism = plan.parallelism
     setting = parallelism.root_embeddings
     is_root = parallelism.fsdp_version == 1 if setting is None else setting
     is_fsdp = parallelism.zero == 3 and parallelism.num_stages == 1 and not parallelism.layers
-    return is_root and is_fsdp and plan.build_model().shape is not None
+    return is_root and is_fsdp and plan.built_model.shape is not None
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +123,7 @@ class _SpansKey:
     stages: tuple[LoweredStage, ...]
     sharding: ShardingConfig
     has_root: bool
-    plan: Plan = field(compare=False)
+    plan: ResolvedPlan = field(compare=False)
 
 
 @lru_cache(maxsize=256)
@@ -147,7 +147,7 @@ def _build_unit_spans(key: _SpansKey) -> Mapping[int, tuple[UnitSpan, ...]]:
     return spans if has_tied_embedding_copy(plan) else _merge_tied_units(spans, stages)
 
 
-def _whole_stage_span(plan: Plan, lowered: LoweredStage) -> UnitSpan:
+def _whole_stage_span(plan: ResolvedPlan, lowered: LoweredStage) -> UnitSpan:
     """Return a stage as one span, for profiled passes that cannot be split."""
     name = f"stage {lowered.stage.index}"
     units = [_layer_unit(plan, layer) for layer in lowered.stage.layers]
@@ -163,7 +163,7 @@ def _whole_stage_span(plan: Plan, lowered: LoweredStage) -> UnitSpan:
     return UnitSpan(unit, 0, len(lowered.stage.layers) - 1)
 
 
-def _layer_spans(plan: Plan, lowered: LoweredStage) -> tuple[UnitSpan, ...]:
+def _layer_spans(plan: ResolvedPlan, lowered: LoweredStage) -> tuple[UnitSpan, ...]:
     """Return one span for each layer with parameters."""
     spans: list[UnitSpan] = []
     units = _units_by_layer(plan, (lowered,))
@@ -180,7 +180,7 @@ def _layer_spans(plan: Plan, lowered: LoweredStage) -> tuple[UnitSpan, ...]:
     return tuple(spans)
 
 
-def _spans_with_root_embeddings(plan: Plan, lowered: LoweredStage) -> tuple[UnitSpan, ...]:
+def _spans_with_root_embeddings(plan: ResolvedPlan, lowered: LoweredStage) -> tuple[UnitSpan, ...]:
     """Return one span per block; the other layers share the root unit."""
     spans, layers = _layer_spans(plan, lowered), lowered.stage.layers
     non_block_spans = [span for span in spans if layers[span.first_layer].role != "block"]
@@ -205,7 +205,7 @@ def _as_frozen(unit: ShardingUnit) -> ShardingUnit:
     )
 
 
-def _captured_model_spans(plan: Plan, layers: tuple[Layer, ...]) -> tuple[UnitSpan, ...]:
+def _captured_model_spans(plan: ResolvedPlan, layers: tuple[Layer, ...]) -> tuple[UnitSpan, ...]:
     """Return one span for each layer of a captured model.
 
     A block that runs twice is gathered twice and reduced once. A block without a backward pass is
@@ -235,7 +235,10 @@ def _captured_model_spans(plan: Plan, layers: tuple[Layer, ...]) -> tuple[UnitSp
 
 
 def _bucket_spans(
-    plan: Plan, lowered: LoweredStage, units: Mapping[Layer, ShardingUnit], bucket_params: Count
+    plan: ResolvedPlan,
+    lowered: LoweredStage,
+    units: Mapping[Layer, ShardingUnit],
+    bucket_params: Count,
 ) -> tuple[UnitSpan, ...]:
     """Split a stage into gradient buckets of `bucket_params` parameters.
 
@@ -257,7 +260,7 @@ def _bucket_spans(
     return tuple(reversed(spans))
 
 
-def _pad_bucket(plan: Plan, unit: ShardingUnit) -> ShardingUnit:
+def _pad_bucket(plan: ResolvedPlan, unit: ShardingUnit) -> ShardingUnit:
     """Pad a bucket to equal shards, as torch's collectives require."""
     if plan.training.framework != "torch" or not unit.zero_stage:
         return unit
@@ -290,13 +293,15 @@ def _merge_tied_units(
     return {stage: tuple(stage_spans) for stage, stage_spans in merged.items()}
 
 
-def _units_by_layer(plan: Plan, stages: Iterable[LoweredStage]) -> dict[Layer, ShardingUnit]:
+def _units_by_layer(
+    plan: ResolvedPlan, stages: Iterable[LoweredStage]
+) -> dict[Layer, ShardingUnit]:
     """Map each distinct layer of `stages` to a unit of its own."""
     layers = {layer for lowered in stages for layer in lowered.stage.layers}
     return {layer: _layer_unit(plan, layer) for layer in layers}
 
 
-def _layer_unit(plan: Plan, layer: Layer) -> ShardingUnit:
+def _layer_unit(plan: ResolvedPlan, layer: Layer) -> ShardingUnit:
     parallelism = plan.parallelism
     settings = resolve_layer_settings(parallelism, layer)
     tp_size, ep_size = parallelism.tensor, settings.ep_size
@@ -329,7 +334,7 @@ def _layer_unit(plan: Plan, layer: Layer) -> ShardingUnit:
 
 
 def _frozen_weight_sizes(
-    plan: Plan, layer: Layer, settings: LayerSettings, num_frozen: Count
+    plan: ResolvedPlan, layer: Layer, settings: LayerSettings, num_frozen: Count
 ) -> tuple[Count, ...]:
     """Split a layer's frozen parameters into per-weight all-gathers."""
     if not num_frozen:
@@ -339,7 +344,7 @@ def _frozen_weight_sizes(
     return tuple(num_frozen * size / sum(sizes) for size in sizes)
 
 
-def _fsdp_padding(plan: Plan, layer: Layer, settings: LayerSettings) -> Count:
+def _fsdp_padding(plan: ResolvedPlan, layer: Layer, settings: LayerSettings) -> Count:
     """Return the elements that FSDP2 adds to a layer's tensors for equal shards.
 
     Expert-parallel tensors are not padded. XLA shards a dimension that divides evenly.
@@ -363,7 +368,9 @@ def _fsdp_padding(plan: Plan, layer: Layer, settings: LayerSettings) -> Count:
     return float(operator_padding)
 
 
-def _gathered_weight_sizes(plan: Plan, layer: Layer, settings: LayerSettings) -> tuple[Count, ...]:
+def _gathered_weight_sizes(
+    plan: ResolvedPlan, layer: Layer, settings: LayerSettings
+) -> tuple[Count, ...]:
     """Return the size of each of a layer's per-weight all-gathers.
 
     Small tensors, such as norm weights and biases, stay replicated.

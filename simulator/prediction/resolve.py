@@ -1,4 +1,4 @@
-"""Automatic defaults: micro-batch size, ZeRO stage and recomputation.
+"""Resolve a plan: choose its micro-batch size, ZeRO stage and recomputation.
 
 A plan without `batch.micro` gets the fastest candidate that fits without the verdict "OOM RISK". If
 there is none, it gets the fastest that fits at all. The candidates are:
@@ -25,82 +25,95 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass, field
-from functools import lru_cache
+from dataclasses import replace
 from math import inf
 from typing import Any
 
 from rehearsal.simulator.errors import PlanError, RehearsalError
 from rehearsal.simulator.planning.micro_batches import iter_micro_batch_sizes
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.device_peaks import find_worst_device
 from rehearsal.simulator.prediction.memory.oom_risk import PEAK_ERROR, fit_verdict
 from rehearsal.simulator.prediction.memory.peak import find_step_peak
 from rehearsal.simulator.prediction.results.timed_step import time_step
 from rehearsal.simulator.prediction.step.job import partition_plan
-from rehearsal.topologies import catalogue
+from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Seconds, parse_quantity
 
 _SMALL_JOB_BYTES = parse_quantity("16 GiB", "B")  # fits every data-centre GPU since the P100
 _OFFLOAD_KEY = "training.offload_activations"
 
 
-def apply_auto_defaults(plan: Plan) -> Plan:
-    """Return the plan with its automatic defaults, which still count as unset."""
-    if "micro" in plan.batch.model_fields_set:
-        return offload_if_needed(_recompute_if_needed(plan))
-    explicit_json = plan.model_dump_json(exclude_unset=True)
-    key = _PlanKey(explicit_json, plan.has_files and plan.content_hash, plan)
-    return offload_if_needed(_find_fastest(key))
+def resolve_plan(plan: Plan | ResolvedPlan, profile: Profile | None = None) -> ResolvedPlan:
+    """Choose a plan's automatic defaults, and build its model, cluster and profile.
+
+    `profile` replaces the plan's own. The defaults are still chosen under the plan's own profile,
+    so that comparing two profiles compares one job.
+    """
+    if isinstance(plan, ResolvedPlan):
+        resolved = plan
+    elif "micro" in plan.batch.model_fields_set:
+        resolved = _offload_if_needed(_recompute_if_needed(freeze_plan(plan)))
+    else:
+        # `replace` drops what an earlier call has chosen.
+        resolved = _offload_if_needed(_find_fastest(freeze_plan(plan.replace())))
+    return resolved.with_profile(profile) if profile else resolved
 
 
-def offload_if_needed(plan: Plan) -> Plan:
+def _with_choice(plan: ResolvedPlan, source: Plan) -> ResolvedPlan:
+    """Return another candidate. No automatic default affects the model, cluster or profile."""
+    return replace(plan, source=source)
+
+
+def _with_micro_batches(plan: ResolvedPlan, size: int) -> ResolvedPlan:
+    return _with_choice(plan, plan.source.with_micro_batches(size))
+
+
+def _offload_if_needed(plan: ResolvedPlan) -> ResolvedPlan:
     """Enable activation offloading if it is automatic and makes the plan fit."""
-    if _OFFLOAD_KEY not in plan.automatic_keys or fits_in_memory(plan):
+    if _OFFLOAD_KEY not in plan.source.automatic_keys or fits_in_memory(plan):
         return plan
     try:
-        # Only validate here: `replace` would mark the key as explicitly set.
-        plan.replace({_OFFLOAD_KEY: True})
+        offloaded = _with_choice(plan, with_activation_offload(plan.source))
     except PlanError:
         return plan
-    training = plan.training.with_derived(offload_activations=True)
-    offloaded = plan.model_copy(update={"training": training})
     return plan if _is_certain_oom(offloaded) else offloaded
 
 
-def automatic_values(plan: Plan) -> dict[str, Any]:
-    """Return the choices of `apply_auto_defaults` as values by dotted plan key."""
-    resolved = apply_auto_defaults(plan)
-    parallelism, base_parallelism = resolved.parallelism, plan.replace().parallelism
-    values: dict[str, Any] = {"batch.micro": resolved.batch.micro}
+def with_activation_offload(plan: Plan) -> Plan:
+    """Return a copy with activation offloading, which still counts as unset.
+
+    Raises:
+        PlanError: Another setting is incompatible with offloading.
+    """
+    plan.replace({_OFFLOAD_KEY: True})  # only validates: its result has the key set explicitly
+    training = plan.training.with_derived(offload_activations=True)
+    return plan.model_copy(update={"training": training})
+
+
+def automatic_values(plan: ResolvedPlan) -> dict[str, Any]:
+    """Return the choices of `resolve_plan` as values by dotted plan key."""
+    parallelism, base_parallelism = plan.parallelism, plan.source.replace().parallelism
+    values: dict[str, Any] = {"batch.micro": plan.batch.micro}
     for name in ("zero", "shard", "recompute"):
         if getattr(parallelism, name) != getattr(base_parallelism, name):
             values[f"parallelism.{name}"] = getattr(parallelism, name)
-    if resolved.training.offload_activations and not plan.is_written(_OFFLOAD_KEY):
+    if plan.training.offload_activations and not plan.source.is_written(_OFFLOAD_KEY):
         values[_OFFLOAD_KEY] = True
     return values
 
 
-@dataclass(frozen=True, slots=True)
-class _PlanKey:
-    """Cache key of a plan: its explicit keys and the content of its files."""
-
-    explicit_json: str
-    files_hash: str | bool
-    plan: Plan = field(compare=False)
-
-
-@lru_cache(maxsize=64)
-def _find_fastest(key: _PlanKey) -> Plan:
+def _find_fastest(plan: ResolvedPlan) -> ResolvedPlan:
     """Return the fastest candidate that fits, or else the smallest micro-batch."""
-    plan = key.plan.replace()  # drops what an earlier call has chosen
     if _is_small(plan) and _fits_safely(plan):
         return plan
     microbatch_sizes = list(
         iter_micro_batch_sizes(plan.batch, plan.parallelism, plan.parallelism.data)
     )
     microbatch_sizes = microbatch_sizes or [plan.batch.micro]
-    smallest = plan.with_micro_batches(microbatch_sizes[-1])
+    smallest = _with_micro_batches(plan, microbatch_sizes[-1])
     variants = list(_iter_low_memory_variants(plan))
     for accepts in (_fits_safely, fits_in_memory):
         candidates = _fitting_candidates(plan, microbatch_sizes, accepts)
@@ -115,15 +128,15 @@ def _find_fastest(key: _PlanKey) -> Plan:
     return _recompute_if_needed(smallest)
 
 
-def _iter_low_memory_variants(plan: Plan) -> Iterator[Plan]:
+def _iter_low_memory_variants(plan: ResolvedPlan) -> Iterator[ResolvedPlan]:
     """Yield the sharded or recomputed variants that the plan leaves open."""
     parallelism, devices_per_node = plan.parallelism, plan.cluster.devices_per_node
     if _may_recompute(plan):
         with suppress(PlanError):
-            yield plan.with_recomputation()
+            yield _with_choice(plan, plan.source.with_recomputation())
     # In asynchronous and local-update schemes, each worker chooses its own sharding.
     is_asynchronous = plan.synchronization.spec.has_independent_workers
-    if "parallelism.zero" not in plan.automatic_keys or is_asynchronous:
+    if "parallelism.zero" not in plan.source.automatic_keys or is_asynchronous:
         return
     layouts: list[tuple[int, int | None]] = [(1 if parallelism.pipeline > 1 else 3, None)]
     if (
@@ -135,23 +148,23 @@ def _iter_low_memory_variants(plan: Plan) -> Iterator[Plan]:
         layouts.insert(0, (3, devices_per_node))
     for zero_stage, shard_size in layouts:
         with suppress(PlanError):
-            yield plan.with_divided_states(zero_stage, shard_size)
+            yield _with_choice(plan, plan.source.with_divided_states(zero_stage, shard_size))
 
 
 def _fitting_candidates(
-    plan: Plan, sizes: list[int], accepts: Callable[[Plan], bool]
-) -> list[Plan]:
+    plan: ResolvedPlan, sizes: list[int], accepts: Callable[[ResolvedPlan], bool]
+) -> list[ResolvedPlan]:
     """Return the plan at each accepted micro-batch size, largest first.
 
     Memory grows with the size, so bisection finds the first one. The largest is tested separately:
     without accumulation, gradients may be unallocated at the peak.
     """
-    largest, *smaller = (plan.with_micro_batches(size) for size in sizes)
+    largest, *smaller = (_with_micro_batches(plan, size) for size in sizes)
     fitting = smaller[bisect_left(smaller, True, key=accepts) :]
     return [largest, *fitting] if accepts(largest) else fitting
 
 
-def _ideal_step_time(plan: Plan) -> Seconds:
+def _ideal_step_time(plan: ResolvedPlan) -> Seconds:
     """Return the step time on identical nodes and a non-blocking switch [s].
 
     That is fast to predict and gives all topologies the same defaults.
@@ -162,50 +175,51 @@ def _ideal_step_time(plan: Plan) -> Seconds:
     switch = network and network.model_copy(update={"topology": "switch"})
     no_noise = {"stragglers": (), "jitter": 0.0, "pauses": None, "background": ()}
     cluster = plan.cluster.model_copy(update={"network": switch, "node": None, **no_noise})
-    ideal_plan = plan.model_copy(update={"cluster": cluster})
+    ideal_plan = plan.source.model_copy(update={"cluster": cluster})
     try:
-        return time_step(partition_plan(ideal_plan)).step_time
+        return time_step(partition_plan(freeze_plan(ideal_plan, model=plan.built_model))).step_time
     except RehearsalError:
         return inf
 
 
-def _recompute_if_needed(plan: Plan) -> Plan:
+def _recompute_if_needed(plan: ResolvedPlan) -> ResolvedPlan:
     """Enable full recomputation if the plan fits only with it."""
     if (
         not _may_recompute(plan)
-        or "fp8" in catalogue.get_device(plan.cluster.device).peak
+        or "fp8" in plan.built_cluster.device.peak
         or not _is_certain_oom(plan)
     ):
         return plan
     try:
-        recomputed = plan.with_recomputation().with_micro_batches(plan.batch.micro)
+        source = plan.source.with_recomputation().with_micro_batches(plan.batch.micro)
     except PlanError:
         return plan
+    recomputed = _with_choice(plan, source)
     return plan if _is_certain_oom(recomputed) else recomputed
 
 
-def _may_recompute(plan: Plan) -> bool:
-    is_automatic = "parallelism.recompute" in plan.automatic_keys
-    return is_automatic and plan.build_model().attention != "none"
+def _may_recompute(plan: ResolvedPlan) -> bool:
+    is_automatic = "parallelism.recompute" in plan.source.automatic_keys
+    return is_automatic and plan.built_model.attention != "none"
 
 
-def _is_small(plan: Plan) -> bool:
+def _is_small(plan: ResolvedPlan) -> bool:
     return (
         find_step_peak(partition_plan(plan), _SMALL_JOB_BYTES).breakdown.total <= _SMALL_JOB_BYTES
     )
 
 
-def _is_certain_oom(plan: Plan) -> bool:
+def _is_certain_oom(plan: ResolvedPlan) -> bool:
     """Return whether a plan runs out of memory even if its peak is overestimated."""
     peak, device = find_worst_device(plan)
     return fit_verdict(peak.breakdown, device.memory) == "no"
 
 
-def _fits_safely(plan: Plan) -> bool:
+def _fits_safely(plan: ResolvedPlan) -> bool:
     """Return whether a plan fits even if its peak is underestimated."""
     return find_worst_device(plan, stops_at_oom=True).utilization * PEAK_ERROR[1] <= 1
 
 
-def fits_in_memory(plan: Plan) -> bool:
+def fits_in_memory(plan: ResolvedPlan) -> bool:
     """Return whether the predicted peak fits on every GPU."""
     return find_worst_device(plan, stops_at_oom=True).utilization <= 1

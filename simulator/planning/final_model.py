@@ -1,0 +1,102 @@
+"""Apply a plan's default kernels and per-layer settings to its base model."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import Literal
+
+from rehearsal.models.convolutional.norm_fusion import (
+    fuse_batch_norms,
+    fuse_norms_into_convolutions,
+)
+from rehearsal.models.lstm import apply_lstm_kernels
+from rehearsal.models.model import Model
+from rehearsal.models.selective_recompute import set_recompute_modules
+from rehearsal.simulator.planning.block_selection import with_block_selection
+from rehearsal.simulator.planning.captured_models import build_captured_model, traced_precision
+from rehearsal.simulator.planning.model_builder import build_model
+from rehearsal.simulator.planning.model_source import resolve_model_source
+from rehearsal.simulator.planning.replicated_layers import with_replicated_layers
+from rehearsal.simulator.planning.tables.index import (
+    ModelSection,
+    ParallelismSection,
+    TrainingSection,
+)
+from rehearsal.topologies import catalogue
+
+_Fusion = Literal["cudnn-lstm", "cudnn-norms", "compiled-norms", "norms-into-convolutions"]
+
+
+@dataclass(frozen=True, slots=True)
+class _ModelKey:
+    """Everything that determines the final model.
+
+    Fields:
+        layer_settings: The parts of `parallelism` that matter to this model.
+    """
+
+    base_model: Model
+    fusions: tuple[_Fusion, ...]
+    layer_settings: tuple[object, ...]
+    parallelism: ParallelismSection = field(compare=False)
+
+
+def build_final_model(
+    section: ModelSection, training: TrainingSection, parallelism: ParallelismSection, device: str
+) -> Model:
+    """Return the model that a plan trains.
+
+    Plans that train the same model get the same object, because lowering is cached by its identity.
+    """
+    model = build_model(section)
+    if model.is_captured:
+        model = build_captured_model(
+            section, resolve_model_source(section), traced_precision(training)
+        )
+    fusions = _default_fusions(model, section, training, device)
+    rules = parallelism.layers
+    counts_stages = "cudnn-lstm" in fusions or any(rule.stage_blocks is not None for rule in rules)
+    partition = (parallelism.num_stages, parallelism.stages) if counts_stages else None
+    layer_settings = (parallelism.recompute_modules, rules, partition)
+    return _customize_model(_ModelKey(model, fusions, layer_settings, parallelism))
+
+
+def _default_fusions(
+    model: Model, section: ModelSection, training: TrainingSection, device: str
+) -> tuple[_Fusion, ...]:
+    """Return the kernel fusions that the device's software applies unless the plan names kernels.
+
+    cuDNN has fused normalization kernels for 16-bit dtypes, which TensorFlow and NVIDIA's MXNet
+    use. PyTorch fuses them only when it compiles. The TPU and Gaudi compilers always fuse them. On
+    a GPU, cuDNN runs stacked recurrent layers.
+    """
+    if model.is_captured or model.family not in {"lstm", "convolutional"}:
+        return ()
+    device_spec, kernels = catalogue.get_device(device), section.kernels
+    if model.family == "lstm":
+        is_gpu = not (device_spec.is_cpu or device_spec.has_compiler)
+        return ("cudnn-lstm",) if is_gpu and kernels is None else ()
+    if device_spec.has_compiler and kernels is None:
+        return ("compiled-norms", "norms-into-convolutions")
+    if device_spec.has_compiler and kernels == "compiled":
+        return ("norms-into-convolutions",)
+    uses_cudnn_norms = training.framework != "torch" and training.precision in {"fp16", "bf16"}
+    return ("cudnn-norms",) if uses_cudnn_norms and kernels is None else ()
+
+
+@lru_cache(maxsize=256)
+def _customize_model(key: _ModelKey) -> Model:
+    model, parallelism = key.base_model, key.parallelism
+    if "cudnn-lstm" in key.fusions:
+        model = apply_lstm_kernels(model, None, parallelism.num_stages)
+    if "cudnn-norms" in key.fusions:
+        model = fuse_batch_norms(model, "fused-norm")
+    if "compiled-norms" in key.fusions:
+        model = fuse_batch_norms(model, "compiled")
+    if "norms-into-convolutions" in key.fusions:
+        model = fuse_norms_into_convolutions(model)
+    if modules := parallelism.recompute_modules:
+        model = set_recompute_modules(model, modules)
+    model = with_block_selection(model, parallelism)
+    return with_replicated_layers(model, parallelism.layers)

@@ -1,0 +1,70 @@
+"""A plan with every choice made: the input of lowering, cost models, memory and the backend."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, fields, replace
+
+from rehearsal.models.model import Model
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.index import (
+    BatchSection,
+    ClusterSection,
+    DeviceStepSection,
+    ModelSection,
+    ParallelismSection,
+    RunSection,
+    StageTimesSection,
+    SynchronizationSection,
+    TrainingSection,
+)
+from rehearsal.topologies.hardware import Cluster
+from rehearsal.topologies.profile import Profile
+
+
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
+class ResolvedPlan:
+    """A plan with its automatic defaults chosen and its model, cluster and profile built.
+
+    `resolve_plan` creates one. It is not a `Plan`, so mypy rejects a plan that skipped this step.
+    The sections and derived values have the same names as on `Plan`.
+
+    Fields:
+        source: The plan with the chosen values, which still count as unset. `source.replace`
+            drops them, so its result must be resolved again.
+        profile: The calibration constants, with the hardware, software and site layers applied.
+        explicit_profile: The profile that the caller passed in place of the plan's own. It also
+            applies to plans derived from this one, such as a worker's.
+    """
+
+    source: Plan
+    built_model: Model
+    built_cluster: Cluster
+    profile: Profile
+    explicit_profile: Profile | None = None
+
+    # Fields rather than properties, because lowering reads them in its inner loops.
+    model: ModelSection = field(init=False)
+    batch: BatchSection = field(init=False)
+    parallelism: ParallelismSection = field(init=False)
+    training: TrainingSection = field(init=False)
+    synchronization: SynchronizationSection = field(init=False)
+    stage_times: StageTimesSection | None = field(init=False)
+    device_step: DeviceStepSection | None = field(init=False)
+    cluster: ClusterSection = field(init=False)
+    run: RunSection | None = field(init=False)
+    world_size: int = field(init=False)
+    num_microbatches: int = field(init=False)
+    moe_dispatcher: str = field(init=False)
+    is_run: bool = field(init=False)
+
+    def __post_init__(self) -> None:
+        """Copy the sections and derived values from `source`."""
+        for name in _COPIED_FIELDS:
+            object.__setattr__(self, name, getattr(self.source, name))
+
+    def with_profile(self, profile: Profile) -> ResolvedPlan:
+        """Return the same job under other calibration constants, with the same choices."""
+        return replace(self, profile=profile, explicit_profile=profile)
+
+
+_COPIED_FIELDS = tuple(spec.name for spec in fields(ResolvedPlan) if not spec.init)

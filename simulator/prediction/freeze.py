@@ -1,0 +1,44 @@
+"""Build the model, cluster and profile of a plan whose values are all final."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from rehearsal.models.model import Model
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.pricing.profile_layers import build_layered_profile
+from rehearsal.topologies.hardware import Cluster
+from rehearsal.topologies.layers import ParameterValues
+from rehearsal.topologies.profile import Profile
+
+
+def freeze_plan(
+    plan: Plan, profile: Profile | None = None, *, model: Model | None = None
+) -> ResolvedPlan:
+    """Resolve a plan without choosing its automatic defaults.
+
+    This is only right for a plan whose choices were made elsewhere: a search candidate, or a
+    variant that must keep those of a resolved plan. A user's plan needs `resolve_plan`.
+    `tests/test_architecture.py` lists the modules that may call this.
+
+    Args:
+        profile: Replaces the plan's own profile.
+        model: The plan's model, if the caller has already built it.
+    """
+    model, cluster = model or plan.build_model(), plan.build_cluster()
+    own_profile = profile or _build_profile(plan, model, cluster)
+    return ResolvedPlan(plan, model, cluster, own_profile, explicit_profile=profile)
+
+
+def build_plan_profile(plan: ResolvedPlan, overrides: ParameterValues) -> Profile:
+    """Return a plan's own profile with other values of its software and site parameters."""
+    return _build_profile(plan.source, plan.built_model, plan.built_cluster, overrides)
+
+
+def _build_profile(
+    plan: Plan, model: Model, cluster: Cluster, overrides: ParameterValues | None = None
+) -> Profile:
+    profile = build_layered_profile(plan, model, cluster.device, overrides)
+    # Collectives that run on the host use no SMs, so they do not slow kernels.
+    return replace(profile, overlap_slowdown=0.0) if cluster.reduces_on_host else profile
