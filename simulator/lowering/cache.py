@@ -108,7 +108,7 @@ def _estimate_simulation_cost(
 
 @lru_cache(maxsize=64)
 def _cached_stages(key: _StagesKey) -> tuple[LoweredStage, ...]:
-    return lower_stages(key.plan, key.model, key.blocks_per_stage)
+    return lower_stages(key.plan, key.blocks_per_stage)
 
 
 @lru_cache(maxsize=16)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-from rehearsal.models.model import Model
 from rehearsal.simulator.lowering.layers.layer_shard_spec import layer_shard_spec
 from rehearsal.simulator.lowering.layers.saved_activations import (
     saved_activation_bytes,
@@ -52,9 +51,9 @@ def find_overlapped_pairs(plan: ResolvedPlan, pipeline_schedule: Schedule) -> Ov
     return find_pairs(pipeline_schedule) if find_pairs and parallelism.overlaps_passes else {}
 
 
-def wgrad_activation_fraction(plan: ResolvedPlan, model: Model) -> Ratio:
+def wgrad_activation_fraction(plan: ResolvedPlan) -> Ratio:
     """Return the fraction of a block's activations that stays from I to W."""
-    block = next(layer for layer in model.layers if layer.role == "block")
+    block = next(layer for layer in plan.built_model.layers if layer.role == "block")
     parallelism = plan.parallelism
     recompute = resolve_layer_settings(parallelism, block).recompute
     shard = layer_shard_spec(parallelism, block, build_timing_shard_spec(plan))

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from functools import reduce
 
 from rehearsal.models.kernel_work import ExpertShardSpec, QuantizationSpec, ShardSpec
-from rehearsal.models.model import Layer, Model
+from rehearsal.models.model import Layer
 from rehearsal.simulator.lowering.data_parallel.embedding_tables import shard_embedding_tables
 from rehearsal.simulator.lowering.data_parallel.model_parallel_dense import (
     DenseChunks,
@@ -112,14 +112,14 @@ class LoweredStage:
 
 
 def lower_stages(
-    plan: ResolvedPlan, model: Model, blocks_per_stage: tuple[int, ...] | None = None
+    plan: ResolvedPlan, blocks_per_stage: tuple[int, ...] | None = None
 ) -> tuple[LoweredStage, ...]:
     """Lower every virtual stage of the model.
 
     `blocks_per_stage` overrides the plan's partition.
     """
     parallelism = plan.parallelism
-    model = shard_embedding_tables(model, parallelism.num_replicas)
+    model = shard_embedding_tables(plan.built_model, parallelism.num_replicas)
     shard = build_timing_shard_spec(plan)
     placement = parallelism.placement
     grad_dtype_bytes = get_dtype_bytes(plan.training.gradient_precision)
@@ -129,9 +129,9 @@ def lower_stages(
         layer: _count_layer_params(plan, layer, has_tied_copy=has_tied_copy)
         for layer in passes_by_layer
     }
-    dense_chunks = build_dense_chunks(plan, model)
+    dense_chunks = build_dense_chunks(plan)
     replicated_model = without_dense_layers(model, dense_chunks)
-    receive_items = _build_receive_items(plan, model) if parallelism.num_stages > 1 else ()
+    receive_items = _build_receive_items(plan) if parallelism.num_stages > 1 else ()
     lowered_stages = []
     stage_cache: dict[tuple[tuple[Layer, ...], bool, bool], LoweredStage] = {}
     stages = partition_model(
@@ -270,7 +270,7 @@ def lower_layer(
     return add_offload_copies(plan, layer, shard, passes)
 
 
-def _build_receive_items(plan: ResolvedPlan, model: Model) -> tuple[SequenceItem, ...]:
+def _build_receive_items(plan: ResolvedPlan) -> tuple[SequenceItem, ...]:
     """Build the all-gather that reassembles a received activation.
 
     Under Megatron's scatter/gather optimization (arXiv:2104.04473, section 4.1), each TP rank
@@ -280,9 +280,9 @@ def _build_receive_items(plan: ResolvedPlan, model: Model) -> tuple[SequenceItem
     needs_gather = plan.parallelism.tensor > 1 and not plan.parallelism.sequence
     if not needs_gather or not sends_activation_shards(plan):
         return ()
-    if model.smallest_spatial_output is not None:
+    if plan.built_model.smallest_spatial_output is not None:
         return ()
-    block = next(layer for layer in model.layers if layer.role == "block")
+    block = next(layer for layer in plan.built_model.layers if layer.role == "block")
     elements = block.output_elements * build_timing_shard_spec(plan).samples
     return (activation_all_gather(get_dtype_bytes(plan.training.precision) * elements),)
 

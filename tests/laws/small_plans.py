@@ -11,7 +11,6 @@ from rehearsal.simulator.prediction.results.step_prediction import simulate_time
 from rehearsal.simulator.prediction.step.job import (
     build_cost_model,
     build_job,
-    resolve_plan_profile,
 )
 
 RECOMPUTE_MODES = ("none", "selective", "full")
@@ -175,7 +174,7 @@ def random_layouts(draw, max_degree=3):
 
 def profile_with_slowdown(plan, slowdown=0.0, **overrides):
     """Return the plan's profile with another overlap slowdown, by default none."""
-    profile = resolve_plan_profile(plan, plan.build_cluster())
+    profile = freeze_plan(plan).profile
     return replace(profile, overlap_slowdown=slowdown, **overrides)
 
 
@@ -189,12 +188,13 @@ def build_job_on_hardware(plan, transform):
     cluster, profile = transform(job.cluster), transform(job.profile)
     links = (cluster.fabric, cluster.network)
     assert all(link is not None for link in links)
+    resolved = replace(job.resolved, built_cluster=cluster, profile=profile)
     cost_model = replace(
-        build_cost_model(freeze_plan(plan), cluster, profile),
+        build_cost_model(resolved),
         peak_flops=cluster.device.peak[plan.training.precision],
     )
     timings = {sequence: cost_model.sequence_timing(sequence) for sequence in job.timings}
-    return replace(job, cluster=cluster, profile=profile, cost_model=cost_model, timings=timings)
+    return replace(job, resolved=resolved, cost_model=cost_model, timings=timings)
 
 
 def get_unit(hint):

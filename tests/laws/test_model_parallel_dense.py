@@ -112,7 +112,7 @@ def test_all_schemes_send_the_same_bytes():
 def test_dense_shards_add_up_to_the_unsharded_parameters():
     plan = make_plan("in-turn", data=4)
     model = plan.build_model()
-    dense_chunks = build_dense_chunks(freeze_plan(plan), model)
+    dense_chunks = build_dense_chunks(freeze_plan(plan))
     dense = model.layers[1:]
     assert dense_chunks.num_chunks * 4 * dense_chunks.num_params == 4 * sum(
         layer.parameters for layer in dense
@@ -131,9 +131,7 @@ def test_each_replica_holds_a_shard_of_the_dense_weights(scheme):
 
 def test_all_at_once_scheme_needs_the_most_activation_memory():
     activation_bytes = {
-        scheme: build_dense_chunks(
-            freeze_plan(make_plan(scheme)), make_plan(scheme).build_model()
-        ).activation_bytes
+        scheme: build_dense_chunks(freeze_plan(make_plan(scheme))).activation_bytes
         for scheme in SCHEMES
     }
     assert (

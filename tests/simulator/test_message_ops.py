@@ -18,7 +18,8 @@ property_settings = settings(derandomize=True, deadline=None, max_examples=20, d
 
 
 def lower_plan(plan):
-    return lower(freeze_plan(plan), lower_stages(freeze_plan(plan), plan.build_model()))
+    resolved = freeze_plan(plan)
+    return lower(resolved, lower_stages(resolved))
 
 
 def messages_in(sequence):

@@ -101,12 +101,12 @@ class _OperatorShard(NamedTuple):
     scatters_input_grad: bool = False
 
 
-def build_dense_chunks(plan: ResolvedPlan, model: Model) -> DenseChunks | None:
+def build_dense_chunks(plan: ResolvedPlan) -> DenseChunks | None:
     """Lower the model-parallel dense layers, or return None if there are none."""
-    layers = neuron_split_layers(plan.parallelism, model)
+    layers = neuron_split_layers(plan.parallelism, plan.built_model)
     if not layers:
         return None
-    rule = first_neuron_split_rule(plan.parallelism, model)
+    rule = first_neuron_split_rule(plan.parallelism, plan.built_model)
     assert rule is not None, "some layers are split by neurons"
     scheme, dp_size = rule.scheme or "in-turn", plan.parallelism.data
     is_single_chunk = scheme == "all-at-once"

@@ -23,7 +23,6 @@ from rehearsal.simulator.lowering.dtype_sizes import (
 from rehearsal.simulator.lowering.quantized_weights import quantized_copy_bytes
 from rehearsal.simulator.lowering.stage_partition import frozen_weight_bytes
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
-from rehearsal.simulator.planning.model_builder import build_model
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.primitives.workload import HostTask
 from rehearsal.topologies.units import Bytes, Count
@@ -88,7 +87,7 @@ def unsharded_state_bytes(plan: ResolvedPlan, *, replicas: int | None = None) ->
     training, stored_precision = plan.training, param_storage_precision(plan)
     has_autocast_copy = training.autocast and stored_precision == "fp32" != training.precision
     # A capture has the casts among its saved tensors.
-    has_autocast_copy = has_autocast_copy and not build_model(plan.model).is_captured
+    has_autocast_copy = has_autocast_copy and not plan.built_model.is_captured
     cast_bytes = get_dtype_bytes(training.precision) if has_autocast_copy else 0
     buffer_precision = training.gradient_buffers
     is_explicit = "gradient_buffers" in training.model_fields_set

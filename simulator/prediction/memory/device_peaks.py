@@ -39,8 +39,7 @@ class DevicePeak(NamedTuple):
 def find_worst_device(plan: ResolvedPlan, *, stops_at_oom: bool = False) -> DevicePeak:
     """Return the GPU type whose peak takes the largest fraction of its memory.
 
-    With `stops_at_oom`, the search ends at the first
-    rank that does not fit.
+    With `stops_at_oom`, the search ends at the first rank that does not fit.
     """
     peaks = []
     for job, ranks in iter_plans_by_device(plan):

@@ -113,12 +113,7 @@ class ScheduledPlan:
 
     def with_schedule(self, schedule: Schedule) -> ScheduledPlan:
         """Return the same stages with `schedule`, without a job's ops and timings."""
-        return ScheduledPlan(
-            self.resolved,
-            self.cost_model,
-            self.stages,
-            schedule,
-        )
+        return ScheduledPlan(self.resolved, self.cost_model, self.stages, schedule)
 
     @property
     def layers_per_stage(self) -> list[int]:

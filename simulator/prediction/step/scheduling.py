@@ -27,7 +27,7 @@ def choose_schedule(
     """
     if plan.parallelism.schedule != "zb-auto":
         return build_plan_schedule(plan)
-    wgrad_fraction = wgrad_activation_fraction(plan, plan.built_model)
+    wgrad_fraction = wgrad_activation_fraction(plan)
     if (stage_times := plan.stage_times) is not None:
         forward, dgrad = stage_times.forward, stage_times.backward_input
         wgrad, send = stage_times.backward_weight, stage_times.transfer
