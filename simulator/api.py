@@ -16,7 +16,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.python_values import to_builtin_types
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.lazy_fields import LazyFields
-from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
+from rehearsal.simulator.prediction.results.prediction import Engine, Prediction, get_resolved_plan
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.topologies.profile import Profile
 
@@ -35,7 +35,8 @@ class Result(LazyFields, Prediction):
     def notes(self) -> list[str]:
         """Notes and warnings, such as defaults used and keys that have no effect."""
         seed = int(self.provenance["seed"])
-        return [*plan_notes(self.plan, self.engine, seed), *plausibility_warnings(self)]
+        notes = plan_notes(get_resolved_plan(self), self.engine, seed)
+        return [*notes, *plausibility_warnings(self)]
 
     def plot(self, path: str | PathLike[str] | None = None) -> Figure:
         """Plot the step time and memory breakdown, and save it to `path` if given.
@@ -105,6 +106,11 @@ def simulate(  # noqa: PLR0913 - public API
         is_expanded=is_expanded,
         profile=profile,
     )
+    return wrap_prediction(prediction)
+
+
+def wrap_prediction(prediction: Prediction) -> Result:
+    """Add plots, tables and HTML output to a prediction."""
     # Fields are forwarded on first access, because most are computed lazily.
     return Result.made(
         {}, {name: partial(_get_field, prediction, name) for name in _PREDICTION_FIELDS}

@@ -31,6 +31,7 @@ from rehearsal.simulator.errors import ExpectationFailed, Infeasible, TooExpensi
 if TYPE_CHECKING:
     from rehearsal.simulator.api import Result
     from rehearsal.simulator.planning.plan import Plan
+    from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
     from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
     from rehearsal.simulator.prediction.results.prediction import Engine
     from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
@@ -71,17 +72,18 @@ def predict_plan(  # noqa: PLR0913 - one parameter per option
     _check_plots(loaded_plan, plot, plot_network)
     _check_simulation_cost(loaded_plan, replicas or 1)
     from rehearsal.simulator.output.reporting.notes import plan_notes
-    from rehearsal.simulator.prediction.resolve import apply_auto_defaults
+    from rehearsal.simulator.prediction.resolve import resolve_plan
 
-    loaded_plan = apply_auto_defaults(loaded_plan)
-    notes = plan_notes(loaded_plan, engine, seed)
+    resolved = resolve_plan(loaded_plan)
+    notes = plan_notes(resolved, engine, seed)
     print_notes(notes)
-    from rehearsal.simulator.api import simulate
+    from rehearsal.simulator.api import wrap_prediction
     from rehearsal.simulator.output.reporting.plausibility import plausibility_warnings
+    from rehearsal.simulator.prediction.predict import predict as predict_resolved
 
     options: dict[str, Any] = {"engine": engine, "is_folded": not unfolded, "is_expanded": expand}
-    result = simulate(loaded_plan, seed=seed, **options)
-    spread = _run_trials(result, replicas, seed, options) if replicas else None
+    result = wrap_prediction(predict_resolved(resolved, seed=seed, **options))
+    spread = _run_trials(resolved, result, replicas, seed, options) if replicas else None
     result_json = _result_json(result, loaded_plan, as_json=as_json)
     extra_texts = _extra_texts(result, explain=explain, sources=sources)
     if spread:
@@ -139,7 +141,7 @@ def locate_limit_errors(path: str, changes: Sequence[str]) -> Iterator[None]:
 
 
 def _run_trials(
-    first_result: Result, num_trials: int, seed: int, options: dict[str, Any]
+    plan: ResolvedPlan, first_result: Result, num_trials: int, seed: int, options: dict[str, Any]
 ) -> dict[str, object]:
     """Repeat a prediction with further seeds, and return the spread of all trials."""
     from rehearsal.simulator.prediction.results.trial_statistics import (
@@ -149,9 +151,9 @@ def _run_trials(
     )
     from rehearsal.simulator.prediction.sweeping.trials import run_trials
 
-    plan, first_metrics = first_result.plan, get_trial_metrics(first_result)
+    first_metrics = get_trial_metrics(first_result)
     if plan.is_run or plan.cluster.has_graph:
-        other_metrics = run_trials(plan, range(seed + 1, seed + num_trials), options)
+        other_metrics = run_trials(plan.source, range(seed + 1, seed + num_trials), options)
     else:  # no part of the step is random
         other_metrics = [first_metrics] * (num_trials - 1)
     spread = summarize_trials([first_metrics, *other_metrics])

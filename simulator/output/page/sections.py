@@ -41,7 +41,11 @@ from rehearsal.simulator.output.reporting.summary import (
     interval_name,
     memory_verdict,
 )
-from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.results.prediction import (
+    Prediction,
+    get_memory_plan,
+    get_resolved_plan,
+)
 from rehearsal.topologies.units import (
     format_dollars,
     format_duration,
@@ -103,7 +107,7 @@ def _iter_warnings(result: Prediction) -> Iterator[str]:
     if result.fits != "yes":
         yield render_paragraph(format_memory_fit(result), "warning")
     if result.status == "out_of_memory":
-        yield render_paragraph(format_oom_hint(result.memory_plan), "warning")
+        yield render_paragraph(format_oom_hint(get_memory_plan(result)), "warning")
     for warning in collect_warnings(result):
         yield render_paragraph(f"Warning: {warning}", "warning")
 
@@ -129,7 +133,7 @@ def _iter_key_metrics(result: Prediction) -> Iterator[tuple[str, ...]]:
 def _iter_context_rows(result: Prediction, layout: str) -> Iterator[tuple[str, str]]:
     yield "bottleneck", format_bottleneck(result)
     yield "layout", layout
-    if assumed_defaults := collect_assumptions(result.plan):
+    if assumed_defaults := collect_assumptions(get_resolved_plan(result)):
         yield "assumed", "; ".join(assumed_defaults)
     yield "accuracy", format_accuracy(result)
 
@@ -233,7 +237,9 @@ def render_provenance(result: Prediction) -> str:
         ("versions", versions, f"{result.engine} engine, seed {provenance['seed']}"),
         ("plan hash", str(provenance["plan_sha256"])[:12]),
     ]
-    note_texts = plan_notes(result.plan, result.engine, int(result.provenance["seed"]))
+    note_texts = plan_notes(
+        get_resolved_plan(result), result.engine, int(result.provenance["seed"])
+    )
     notes = "".join(render_paragraph(f"Note: {note}.") for note in note_texts)
     return render_section(
         "Provenance",

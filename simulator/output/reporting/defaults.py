@@ -11,6 +11,7 @@ from rehearsal.simulator.planning.libraries import check_library_support, librar
 from rehearsal.simulator.planning.model_builder import has_attention, materializes_attention_scores
 from rehearsal.simulator.planning.nvlink_domains import nodes_per_domain, requested_nodes_per_domain
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 
 _MIN_MULTI_NIC_DEVICES = 8  # nodes this large usually have several NICs
 
@@ -81,9 +82,9 @@ def _has_default_nics(plan: Plan) -> bool:
     )
 
 
-def describe_software_defaults(plan: Plan) -> list[str]:
+def describe_software_defaults(plan: ResolvedPlan) -> list[str]:
     """Describe the assumptions about the software that trains a transformer."""
-    model = plan.build_model()
+    model = plan.built_model
     if plan.stage_times or plan.device_step or not has_attention(model):
         return []
     descriptions = []

@@ -18,6 +18,7 @@ from rehearsal.simulator.planning.libraries import library_defaults
 from rehearsal.simulator.planning.model_builder import has_attention, materializes_attention_scores
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.profile_selection import select_profile
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.planning.workers import even_worker_layout
@@ -38,7 +39,7 @@ _MEGATRON_LIBRARY_PREFIXES = ("megatron", "nemo")  # libraries with Megatron's p
 _FULLY_SHARDED_STAGE = 3  # the ZeRO stage that also shards parameters
 
 
-def optional_setting_notes(plan: Plan) -> list[str]:
+def optional_setting_notes(plan: ResolvedPlan) -> list[str]:
     """Return one note on optional settings that `training.library` cannot imply.
 
     They depend on the software's release year or on launch flags. Each one moved the prediction of
@@ -47,14 +48,14 @@ def optional_setting_notes(plan: Plan) -> list[str]:
     library = plan.training.library
     if library is None or plan.stage_times or plan.device_step:
         return []
-    if not has_attention(plan.build_model()):
+    if not has_attention(plan.built_model):
         return []
     suggestions = [*_iter_megatron_flags(plan), *_iter_release_settings(plan)]
     note = f"optional settings, if your job uses them: {'; '.join(suggestions)}"
     return [note] if suggestions else []
 
 
-def _iter_megatron_flags(plan: Plan) -> Iterator[str]:
+def _iter_megatron_flags(plan: ResolvedPlan) -> Iterator[str]:
     """Yield the flags that large Megatron runs commonly use."""
     parallelism, library = plan.parallelism, str(plan.training.library)
     if not library.startswith(_MEGATRON_LIBRARY_PREFIXES):
@@ -64,14 +65,14 @@ def _iter_megatron_flags(plan: Plan) -> Iterator[str]:
         yield 'training.library = "megatron-recipe" (distributed optimizer)'
     if not plan.model.fused_loss and "fused_loss" not in plan.model.model_fields_set:
         yield "model.fused_loss = true"
-    num_blocks = len(plan.build_model().layers) - 2  # without the embedding and the head
+    num_blocks = len(plan.built_model.layers) - 2  # without the embedding and the head
     if "schedule" not in parallelism.model_fields_set and 1 < parallelism.pipeline < num_blocks:
         yield 'parallelism.schedule = "interleaved" with virtual_stages'
 
 
-def _iter_release_settings(plan: Plan) -> Iterator[str]:
+def _iter_release_settings(plan: ResolvedPlan) -> Iterator[str]:
     """Yield settings for software releases other than the library's default."""
-    model, cluster = plan.build_model(), plan.cluster
+    model, cluster = plan.built_model, plan.cluster
     has_default_profile = "profile" not in cluster.model_fields_set
     device = catalogue.get_device(cluster.device)
     is_attention_set = "attention" in plan.model.model_fields_set
@@ -79,7 +80,8 @@ def _iter_release_settings(plan: Plan) -> Iterator[str]:
         if not is_attention_set and "bf16" in device.peak:
             yield 'model.attention = "flash" (most runs since 2023)'
     elif has_default_profile and plan.training.attention_kernel is None:
-        default_kernel = resolve_attention_kernel(plan, device, select_profile(plan, device))
+        profile = select_profile(plan.source, device)
+        default_kernel = resolve_attention_kernel(plan.source, device, profile)
         if other_kernels := [
             kernel for kernel in attention_kernels(device) if kernel != default_kernel
         ]:
@@ -92,22 +94,22 @@ def _iter_release_settings(plan: Plan) -> Iterator[str]:
         yield 'cluster.profile = "deepspeed-2021" (ZeRO-3 as of 2021)'
 
 
-def plan_notes(plan: Plan, engine: str, seed: int = 0) -> list[str]:
+def plan_notes(plan: ResolvedPlan, engine: str, seed: int = 0) -> list[str]:
     """Return all notes that are printed before a plan's prediction."""
     notes = [
-        *automatic_default_notes(plan),
+        *automatic_default_notes(plan.source),
         *model_notes(plan),
         *node_file_notes(plan.cluster),
-        *library_notes(plan),
+        *library_notes(plan.source),
         *optional_setting_notes(plan),
-        *launch_warnings(plan),
-        *hardware_default_warnings(plan),
+        *launch_warnings(plan.source),
+        *hardware_default_warnings(plan.source),
         *profile_notes(plan),
         *link_notes(plan),
         *algorithm_notes(plan),
         *topology_notes(plan),
         *state_notes(plan),
-        *engine_notes(plan, engine),
+        *engine_notes(plan.source, engine),
     ]
     # A note that starts with a key already explains it; do not report the key as unused too.
     explained = {note.partition(" ")[0] for note in notes}
@@ -137,14 +139,14 @@ def engine_notes(plan: Plan, engine: str) -> list[str]:
     ]
 
 
-def state_notes(plan: Plan) -> list[str]:
+def state_notes(plan: ResolvedPlan) -> list[str]:
     """Return notes on the model states that each data-parallel rank holds."""
     return select_scheme(plan).notes()
 
 
-def model_notes(plan: Plan) -> list[str]:
+def model_notes(plan: ResolvedPlan) -> list[str]:
     """Return notes on features of the model file that are not modelled."""
-    model = plan.build_model()
+    model = plan.built_model
     source = Path(plan.model.file).name if plan.model.file else model.name
     return [f"{source}: {note}" for note in model.notes]
 
@@ -184,10 +186,10 @@ def library_notes(plan: Plan) -> list[str]:
     return [f'library = "{plan.training.library}" sets {", ".join(assignments)}']
 
 
-def profile_notes(plan: Plan) -> list[str]:
+def profile_notes(plan: ResolvedPlan) -> list[str]:
     """Return notes on unknown keys in profile files."""
     notes = []
-    profiles = (plan.cluster.profile, plan.build_cluster().device.profile)
+    profiles = (plan.cluster.profile, plan.built_cluster.device.profile)
     for name in dict.fromkeys(filter(None, profiles)):
         if keys := ignored_keys(name):
             ellipsis = ", ..." if len(keys) > _MAX_LISTED_KEYS else ""
@@ -196,7 +198,7 @@ def profile_notes(plan: Plan) -> list[str]:
     return notes
 
 
-def link_notes(plan: Plan) -> list[str]:
+def link_notes(plan: ResolvedPlan) -> list[str]:
     """Return notes on surprising properties of the inter-node link."""
     cluster, network = plan.cluster, plan.cluster.network
     if network is None or cluster.nodes == 1:
@@ -205,8 +207,8 @@ def link_notes(plan: Plan) -> list[str]:
     rate = link_spec.bandwidth if network.bandwidth is None else network.bandwidth
     node_bandwidth = rate * network.adapters_per_node
     notes = []
-    built_cluster = plan.build_cluster()
-    link = with_benchmarked_nics(built_cluster, select_profile(plan, built_cluster.device)).network
+    profile = select_profile(plan.source, plan.built_cluster.device)
+    link = with_benchmarked_nics(plan.built_cluster, profile).network
     max_rate = link.copy_rate
     if cluster.devices_per_node > 1 and plan.synchronization.spec.reduces_in_step:
         max_rate = min(max_rate, network.adapters_per_node * link.collective_rate)
@@ -231,7 +233,7 @@ def link_notes(plan: Plan) -> list[str]:
     return notes
 
 
-def algorithm_notes(plan: Plan) -> list[str]:
+def algorithm_notes(plan: ResolvedPlan) -> list[str]:
     """Return a note if the plan sets an all-reduce algorithm but has no all-reduce."""
     sync_config, replacement = plan.synchronization, select_scheme(plan).reduction_note
     is_explicit = "algorithm" in sync_config.model_fields_set and sync_config.algorithm != "ring"
@@ -240,7 +242,7 @@ def algorithm_notes(plan: Plan) -> list[str]:
     return [f"synchronization.algorithm applies only to all-reduce: {replacement}"]
 
 
-def topology_notes(plan: Plan) -> list[str]:
+def topology_notes(plan: ResolvedPlan) -> list[str]:
     """Return notes on a topology or network keys that have no effect."""
     network = plan.cluster.network
     if network is None:
@@ -257,7 +259,7 @@ def topology_notes(plan: Plan) -> list[str]:
     return [f'the topology "{network.topology}" has no effect: {reason}'] if reason else []
 
 
-def _switch_notes(plan: Plan, network: NetworkSection) -> list[str]:
+def _switch_notes(plan: ResolvedPlan, network: NetworkSection) -> list[str]:
     explicit_keys = network.model_fields_set
     keys = [f"cluster.network.{name}" for name in _KEYS_UNUSED_ON_SWITCH if name in explicit_keys]
     if not isinstance(plan.synchronization.ring_order, str):
@@ -266,7 +268,7 @@ def _switch_notes(plan: Plan, network: NetworkSection) -> list[str]:
     return [f"{key} has no effect: {reason}" for key in keys]
 
 
-def _topology_irrelevance_reason(plan: Plan, network: NetworkSection) -> str:
+def _topology_irrelevance_reason(plan: ResolvedPlan, network: NetworkSection) -> str:
     """Return why all topologies give the same result; empty if they may differ."""
     cluster = plan.cluster
     if cluster.nodes == 1:
@@ -290,16 +292,16 @@ def _topology_irrelevance_reason(plan: Plan, network: NetworkSection) -> str:
     return ""
 
 
-def _uses_ring_all_reduce(plan: Plan) -> bool:
+def _uses_ring_all_reduce(plan: ResolvedPlan) -> bool:
     """Whether the gradient all-reduce uses the ring algorithm at every size."""
     if plan.synchronization.algorithm != AUTO:
         return plan.synchronization.algorithm == "ring"
-    cluster = plan.build_cluster()
+    cluster = plan.built_cluster
     profile = load_profile(plan.cluster.profile or cluster.device.profile)
     return default_algorithm("all-reduce", cluster, profile) == "ring"
 
 
-def _is_ring_uncontended(plan: Plan) -> bool:
+def _is_ring_uncontended(plan: ResolvedPlan) -> bool:
     """Whether every hop of the inter-node ring gets the full node bandwidth."""
     import numpy as np
 

@@ -53,7 +53,9 @@ def _unmodelled_op_notes(result: Prediction) -> list[str]:
     times = {
         name: passes_per_rank
         * sum(count * job.cost_model.kernel_time(kernel) for kernel, count in kernels)
-        for name, kernels in find_unmodelled_kernels(job.model, build_shard_spec(job.plan)).items()
+        for name, kernels in find_unmodelled_kernels(
+            job.model, build_shard_spec(job.resolved)
+        ).items()
     }
     op_list = ", ".join(
         f"{name} ({times[name] / result.step_time_s:.2%} of the step)"

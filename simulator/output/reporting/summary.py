@@ -27,7 +27,7 @@ from rehearsal.simulator.planning.layer_settings import format_layer_rule
 from rehearsal.simulator.planning.low_precision import LOW_PRECISION_FORMATS
 from rehearsal.simulator.planning.model_builder import materializes_attention_scores
 from rehearsal.simulator.planning.node_devices import count_nodes_by_device
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.index import ParallelismSection
 from rehearsal.simulator.planning.text.toml_writer import toml_value
 from rehearsal.simulator.prediction.intervals.calibrated import get_calibration_runs
@@ -42,7 +42,11 @@ from rehearsal.simulator.prediction.intervals.regimes import REGIMES
 from rehearsal.simulator.prediction.intervals.sensitivity import link_parameters
 from rehearsal.simulator.prediction.memory.oom_advice import suggest_memory_fix
 from rehearsal.simulator.prediction.memory.oom_risk import peak_interval
-from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.results.prediction import (
+    Prediction,
+    get_memory_plan,
+    get_resolved_plan,
+)
 from rehearsal.simulator.prediction.step.job import ScheduledPlan
 from rehearsal.simulator.pricing.profile_layers import has_measured_gemms, resolve_attention_kernel
 from rehearsal.topologies.calibrated_runs import CalibratedRuns
@@ -62,17 +66,18 @@ _LABEL_WIDTH = 13  # columns
 
 def format_summary(result: Prediction) -> str:
     """Format the result as one labelled line per fact, with warnings first."""
+    is_oom = result.status == "out_of_memory"
     rows = [
         *(("WARNING", text) for text in collect_warnings(result)),
         ("memory", format_memory_fit(result)),
-        *([("", format_oom_hint(result.memory_plan))] if result.status == "out_of_memory" else []),
+        *([("", format_oom_hint(get_memory_plan(result)))] if is_oom else []),
         ("step time", format_step_time_interval(result)),
         ("throughput", _format_throughput(result)),
         *_iter_utilization_rows(result),
         ("bottleneck", format_bottleneck(result)),
         *(
             ("" if index else "assumed", text)
-            for index, text in enumerate(collect_assumptions(result.plan))
+            for index, text in enumerate(collect_assumptions(get_resolved_plan(result)))
         ),
         ("accuracy", format_accuracy(result)),
         ("calibration", f"{format_calibration(result)} (details: --sources)"),
@@ -87,9 +92,9 @@ def collect_warnings(result: Prediction) -> list[str]:
     return [*warnings, *plausibility_warnings(result)]
 
 
-def collect_assumptions(plan: Plan) -> list[str]:
+def collect_assumptions(plan: ResolvedPlan) -> list[str]:
     """Describe the defaults that affect the result."""
-    return [*describe_automatic_defaults(plan), *describe_software_defaults(plan)]
+    return [*describe_automatic_defaults(plan.source), *describe_software_defaults(plan)]
 
 
 def format_heading(result: Prediction) -> str:
@@ -185,7 +190,7 @@ def format_memory_fit(result: Prediction) -> str:
     return text
 
 
-def format_oom_hint(plan: Plan) -> str:
+def format_oom_hint(plan: ResolvedPlan) -> str:
     """Describe the cheapest change that avoids OOM."""
     fix = suggest_memory_fix(plan)
     if fix is None:
@@ -297,7 +302,7 @@ def format_calibration(result: Prediction) -> str:
     name = f"profile {job.profile.name}"
     if runs := get_calibration_runs(job.profile, job.cluster.device):
         return f"{name}, {_describe_calibration_runs(runs, job.cluster)}"
-    if has_measured_compute_time(result.plan):
+    if has_measured_compute_time(get_resolved_plan(result)):
         text = f"compute times from the plan, the rest from {name}"
     elif result.interval_kind == "profile":
         return f"{name}, from its own measurements"
