@@ -7,7 +7,6 @@ from typing import Any, Self, TypeVar
 
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 
-T = TypeVar("T", bound="LazyFields")
 V = TypeVar("V")
 
 
@@ -33,17 +32,15 @@ class LazyFields:
     _unread: Mapping[str, Callable[[Any], Any]]
 
     @classmethod
-    def made(
-        cls, eager_fields: Mapping[str, Any], lazy_fields: Mapping[str, Callable[[Self], Any]]
-    ) -> Self:
+    def made(cls, known: Mapping[str, Any], unread: Mapping[str, Callable[[Self], Any]]) -> Self:
         """Create an instance without calling `__init__`.
 
         Args:
-            eager_fields: Values by field name.
-            lazy_fields: For every other field, a function that computes it from the instance.
+            known: Values by field name.
+            unread: For every other field, a function that computes it from the instance.
         """
         instance = cls.__new__(cls)
-        for name, value in {**eager_fields, "_unread": lazy_fields}.items():
+        for name, value in {**known, "_unread": unread}.items():
             object.__setattr__(instance, name, value)
         return instance
 

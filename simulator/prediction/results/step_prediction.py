@@ -48,7 +48,7 @@ def predict_step(
     is_folded: bool = True,
     is_expanded: bool = False,
 ) -> Prediction:
-    """Predict one step of a plan with a fixed micro-batch size. See `simulate`."""
+    """Predict one step of a plan. See `simulate`."""
     # On a graph, the analytical engine needs all spans to find overloaded links.
     needs_all_spans = plan.cluster.has_graph and (is_expanded or engine == "analytical")
     timed_step = time_step(

@@ -37,7 +37,6 @@ from rehearsal.simulator.prediction.step.job import build_job
 from rehearsal.topologies.cluster_graph import ClusterGraph
 from rehearsal.topologies.graphs.network import PartitionError
 from rehearsal.topologies.graphs.routed_network import RoutedNetwork, compute_link_loads
-from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio
 
@@ -94,9 +93,7 @@ def independent_step_specs(
     if workers.nodes_per_worker == 1 or network is None or network.topology == "switch":
         return [WorkerStepSpec(single_worker_plan)] * workers.num_workers
     profile = predictor.profile or plan.profile
-    return place_workers(
-        plan.source, single_worker_plan, plan.built_cluster, profile, predictor.seed
-    )
+    return place_workers(plan, single_worker_plan, profile, predictor.seed)
 
 
 def compute_node_slowdowns(
@@ -185,7 +182,7 @@ class WorkerStepSpec:
 
 
 def place_workers(
-    plan: Plan, single_worker_plan: Plan, cluster: Cluster, profile: Profile, seed: int
+    plan: ResolvedPlan, single_worker_plan: Plan, profile: Profile, seed: int
 ) -> list[WorkerStepSpec]:
     """Place each multi-node worker on its hosts of the plan's topology graph.
 
@@ -195,7 +192,7 @@ def place_workers(
         Infeasible: Failed links separate the hosts of a worker.
     """
     # A worker's own messages do not use the parameter servers' transport (gRPC).
-    cluster = replace(cluster, network=single_worker_plan.build_cluster().network)
+    cluster = replace(plan.built_cluster, network=single_worker_plan.build_cluster().network)
     cluster_placement = build_network_placement(plan.cluster, cluster, profile, seed)
     spec_by_topology: dict[tuple[NodeOrder, bytes], WorkerStepSpec] = {}
     step_specs = []

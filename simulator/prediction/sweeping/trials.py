@@ -6,22 +6,25 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.trial_statistics import get_trial_metrics
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.process.progress import Progress
 
-_Trial = tuple[Plan, int, Mapping[str, Any]]
+_Trial = tuple[ResolvedPlan, int, Mapping[str, Any]]
 
 
 def run_trials(
-    plan: Plan, seeds: Sequence[int], options: Mapping[str, Any]
+    plan: Plan | ResolvedPlan, seeds: Sequence[int], options: Mapping[str, Any]
 ) -> list[tuple[float, ...]]:
     """Return the trial metrics for each seed, in order.
 
     `options` are further keyword arguments of `simulate`.
     """
-    tasks: list[_Trial] = [(plan, seed, options) for seed in seeds]
+    resolved = resolve_plan(plan)
+    tasks: list[_Trial] = [(resolved, seed, options) for seed in seeds]
     metrics_by_index = {}
     with SweepExecutor() as executor, Progress("trials", len(tasks)) as progress:
         for index, result in executor.map_unordered(_run_trial, tasks):
