@@ -14,7 +14,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from rehearsal import scale
+from rehearsal import Plan, scale
 from rehearsal.simulator.errors import MissingOptional, PlanError
 from rehearsal.simulator.prediction.sweeping import cache, evaluation, executor
 from rehearsal.simulator.prediction.sweeping.executor import ClusterUnavailableError, SweepExecutor
@@ -77,6 +77,23 @@ def test_cache_restores_automatically_chosen_settings(cache_dir, forbid_predicti
     assert first.points[0].plan.parallelism.zero
     forbid_prediction()
     assert scale(large, grid).points == first.points
+
+
+def test_cache_restores_automatic_activation_offload(cache_dir, forbid_prediction):
+    tables = {
+        "model": {"name": "llama3-8b"},
+        "batch": {"global": 8, "micro": 1},
+        "cluster": {"device": "h100", "devices_per_node": 8},
+    }
+    changes = {"training.library": "maxtext", "cluster.device": "tpu-v6e"}
+    changes |= {"parallelism.recompute": "all-but-qkv", "batch.micro": 3, "batch.global": 24}
+    plan = Plan.from_mapping(tables, changes)
+    grid = {"batch.global": [24]}
+    (first,) = scale(plan, grid).points
+    forbid_prediction()
+    (cached,) = scale(plan, grid).points
+    assert cached.plan.training.offload_activations
+    assert cached == first
 
 
 def test_cache_files_of_other_code_versions_are_deleted(cache_dir, monkeypatch):

@@ -12,7 +12,7 @@ from rehearsal.simulator.errors import PlanError, PlanIssue, RehearsalError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.file_references import has_files, with_file_digests
 from rehearsal.simulator.planning.text.overrides import apply_overrides, overrides_from_mapping
-from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.resolve import resolve_plan, with_activation_offload
 from rehearsal.simulator.prediction.results.metrics import Breakdown
 from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.prediction.sweeping.cache import SweepCache
@@ -104,6 +104,7 @@ def _to_cache_entry(point: SweepPoint) -> dict[str, Any]:
         "zero": plan and plan.parallelism.zero,
         "shard": plan and plan.parallelism.shard,
         "recompute": plan and plan.parallelism.recompute,
+        "offload": plan and plan.training.offload_activations,
     }
 
 
@@ -120,10 +121,12 @@ def _from_cache_entry(request: PointRequest, entry: Mapping[str, Any]) -> SweepP
         plan = request.plan.replace(changes) if changes else request.plan
         if plan.parallelism.zero != entry["zero"]:
             plan = plan.with_divided_states(entry["zero"], entry["shard"])
-        if plan.parallelism.recompute != entry.get("recompute", "none"):
+        if plan.parallelism.recompute != entry["recompute"]:
             plan = plan.with_recomputation()
         if plan.batch.micro != entry["micro"]:
             plan = plan.with_micro_batches(entry["micro"])
+        if plan.training.offload_activations != entry["offload"]:
+            plan = with_activation_offload(plan)
     metrics = None
     if stored_metrics := entry["measures"]:
         breakdown = Breakdown(**stored_metrics["breakdown"])
