@@ -22,7 +22,7 @@ from bench_utils import (
 from event_engine import make_bare_simpy_run
 
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
 from rehearsal.simulator.prediction.runs.schemes.asynchronous import AsynchronousScheme
 
@@ -58,7 +58,7 @@ def main() -> None:
     arguments = parser.parse_args()
     repeats = arguments.repeats
     run_config = build_run_context(
-        freeze_plan(build_plan(is_on_graph=arguments.fat_tree), None), engine="event", seed=0
+        resolve_plan(build_plan(is_on_graph=arguments.fat_tree)), engine="event", seed=0
     )
 
     def run() -> float:

@@ -27,7 +27,7 @@ from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.graph import OpGraph, build_graph
 from rehearsal.simulator.engines.longest_path import longest_path
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import build_job, build_job_graph
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 
@@ -72,9 +72,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--repeats", type=int, default=9)
     repeats = parser.parse_args().repeats
-    unfolded = build_job(freeze_plan(unfolded_plan()), is_folded=False)
-    folded = build_job(freeze_plan(Plan.load(PLANS_DIR / "gpt-1t-3072gpu.toml")))
-    overlapping = build_job_graph(build_job(freeze_plan(overlapping_plan())))
+    unfolded = build_job(resolve_plan(unfolded_plan()), is_folded=False)
+    folded = build_job(resolve_plan(Plan.load(PLANS_DIR / "gpt-1t-3072gpu.toml")))
+    overlapping = build_job_graph(build_job(resolve_plan(overlapping_plan())))
     assert overlapping.overlap is not None, "this plan's sends must slow down its kernels"
     graphs = {
         f"{NUM_RANKS} ranks, unfolded": build_graph(unfolded.workload, unfolded.timings),

@@ -39,11 +39,13 @@ from rehearsal.calibration.scoring.score import build_row_plan
 from rehearsal.simulator.analyses.search.search_input import SearchInput
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.libraries import check_library_support
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.context_and_expert import num_experts
 from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS, RECOMPUTE_MODES, Schedule
 from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.oom_risk import fit_verdict
 from rehearsal.simulator.prediction.memory.peak import find_step_peak
+from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.simulator.process.garbage_collection import gc_disabled
 
@@ -237,9 +239,9 @@ def apply_layout(plan: Plan, layout: Layout) -> Plan | None:
     return None if check_library_support(new_plan) else new_plan
 
 
-def busiest_gpu_time(plan: Plan) -> float:
+def busiest_gpu_time(plan: ResolvedPlan) -> float:
     """Return the busiest GPU's compute time, a lower bound on the step time [s]."""
-    job, parallelism = partition_plan(freeze_plan(plan)), plan.parallelism
+    job, parallelism = partition_plan(plan), plan.parallelism
     time_by_rank = [0.0] * parallelism.pipeline
     for stage in job.stages:
         timings = [job.cost_model.sequence_timing(stage.sequences[kind]) for kind in "FB"]
@@ -257,19 +259,21 @@ def find_fastest(
 ) -> tuple[float, Layout]:
     """Return the fastest layout that safely fits and beats `best_time`."""
     capacity, best_layout = plan.build_cluster().device.memory, {}
-    bounds = [
-        (busiest_gpu_time(candidate), layout, candidate)
+    # Like the search's candidates, a layout is judged as it is, without automatic defaults.
+    candidates = [
+        (layout, freeze_plan(variant))
         for layout in layouts
-        if (candidate := apply_layout(plan, layout))
+        if (variant := apply_layout(plan, layout))
     ]
+    bounds = [(busiest_gpu_time(candidate), layout, candidate) for layout, candidate in candidates]
     # Branch and bound: once a lower bound reaches the best time, no later layout can win.
     for bound, layout, candidate in sorted(bounds, key=lambda entry: entry[0]):
         if bound >= best_time:
             break
-        peak = find_step_peak(partition_plan(freeze_plan(candidate)), capacity)
+        peak = find_step_peak(partition_plan(candidate), capacity)
         if fit_verdict(peak.breakdown, capacity) != "yes":
             continue
-        if (step_time := simulate(candidate).step_time_s) < best_time:
+        if (step_time := predict(candidate).step_time_s) < best_time:
             best_time, best_layout = step_time, layout
     return best_time, best_layout
 

@@ -40,8 +40,9 @@ from rehearsal.calibration.capture.recorder import build_without_data, record_tr
 from rehearsal.simulator.lowering.layers.saved_activations import saved_activation_bytes
 from rehearsal.simulator.lowering.stage_lowering import build_shard_spec
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.memory.peak import find_step_peak
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.job import partition_plan
 
 MODEL_TYPES = (
@@ -112,12 +113,14 @@ def _example_inputs(config: HfConfig) -> dict[str, torch.Tensor]:
 
 
 @contextmanager
-def _equivalent_plan(config: HfConfig, library: str, recompute: str = "none") -> Iterator[Plan]:
+def _equivalent_plan(
+    config: HfConfig, library: str, recompute: str = "none"
+) -> Iterator[ResolvedPlan]:
     """Yield the plan of the same job, with the library's defaults."""
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "config.json"
         file.write_text(json.dumps(config), "utf-8")
-        yield Plan.from_mapping(
+        plan = Plan.from_mapping(
             {
                 "model": {"file": str(file), "sequence_length": _seq_len(config)},
                 "batch": {"micro": _MICRO_BATCH, "global": _MICRO_BATCH * _WORLD_SIZE},
@@ -126,6 +129,7 @@ def _equivalent_plan(config: HfConfig, library: str, recompute: str = "none") ->
                 "cluster": {"device": "h100", "devices_per_node": _WORLD_SIZE},
             }
         )
+        yield resolve_plan(plan)
 
 
 def block_errors(config: HfConfig, *, is_autocast: bool = False) -> BlockErrors:
@@ -138,8 +142,8 @@ def block_errors(config: HfConfig, *, is_autocast: bool = False) -> BlockErrors:
     saved_bytes = sum(size for i, size in enumerate(trace.saved_bytes()) if i in block_segments)
     launches = sum(call.segment in block_segments and call.kind != "view" for call in trace.calls)
     with _equivalent_plan(config, "hf-ddp" if is_autocast else "hf-ddp-5") as plan:
-        shard = build_shard_spec(freeze_plan(plan))
-        blocks = [layer for layer in plan.build_model().layers if layer.role == "block"]
+        shard = build_shard_spec(plan)
+        blocks = [layer for layer in plan.built_model.layers if layer.role == "block"]
     if is_autocast:  # the prediction counts the 16-bit copies of weights as weights
         saved_bytes -= 2 * sum(block.parameters for block in blocks)
     kernels = (
@@ -158,7 +162,7 @@ def block_errors(config: HfConfig, *, is_autocast: bool = False) -> BlockErrors:
 def fsdp_error(config: HfConfig, recompute: str = "none") -> float:
     """Return the error of the peak of live tensors under FSDP2."""
     with _equivalent_plan(config, "hf-fsdp", recompute) as plan:
-        predicted = find_step_peak(partition_plan(freeze_plan(plan))).breakdown.allocated
+        predicted = find_step_peak(partition_plan(plan)).breakdown.allocated
     return predicted / _fsdp_peak(config, is_checkpointed=recompute == "full") - 1
 
 

@@ -65,7 +65,7 @@ def group_by_site(files: Iterable[ScoreFile]) -> Iterator[list[Observation]]:
 
 
 def _run_size(run: Observation) -> tuple[int, float]:
-    plan, model = run.plan, run.plan.build_model()
+    plan, model = run.plan, run.plan.built_model
     tokens = model.tokens_per_sample * plan.batch.global_
     return plan.world_size, model.parameters * tokens
 
@@ -87,7 +87,8 @@ def evaluate_site(runs: Sequence[Observation]) -> Iterator[CalibratedError]:
         values = {**initial_values, **posterior.values}
         time_before = step_time_with_profile(plan, profile_with_parameters(plan, initial_values))
         time_after, sensitivities = compute_sensitivities(plan, values)
-        regime = classify_regime(partition_plan(plan, profile_with_parameters(plan, values)))
+        calibrated_plan = plan.with_profile(profile_with_parameters(plan, values))
+        regime = classify_regime(partition_plan(calibrated_plan))
         interval = interval_without_source(published().intervals[regime], run.source)
         interval = interval.narrow_by_calibration(
             narrowing_factor(plan, sensitivities, posterior.runs)

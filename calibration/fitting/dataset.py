@@ -15,7 +15,8 @@ from rehearsal.calibration.score_files.records import ScoreFile, ScoreRow
 from rehearsal.calibration.scoring.score import build_row_plan
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.step.job import resolve_plan_profile
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray, IntArray
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import rebase_profile
@@ -69,15 +70,16 @@ def build_dataset(files: Sequence[ScoreFile], profile: Profile) -> FitDataset:
         for row in file.rows:
             if not row.is_fit:
                 continue
-            plan = build_row_plan(file, row)
-            time = _measured_step_time(row, plan) if isinstance(plan, Plan) else None
-            if time is None or not isinstance(plan, Plan):
+            row_plan = build_row_plan(file, row)
+            plan = resolve_plan(row_plan) if isinstance(row_plan, Plan) else None
+            time = _measured_step_time(row, plan) if plan else None
+            if plan is None or time is None:
                 message = "is marked for fitting, but has no measured step time or throughput"
                 issues.append(PlanIssue(row.id, message, override=row.location))
                 continue
             ids.append(f"{file.path}: {row.id}")
-            profile_name = resolve_plan_profile(plan, plan.build_cluster()).name
-            lowered_plans.append(lower_for_retiming(plan, rebase_profile(profile_name, profile)))
+            row_profile = rebase_profile(plan.profile.name, profile)
+            lowered_plans.append(lower_for_retiming(plan.with_profile(row_profile)))
             measured_times.append(time)
             file_indices.append(file_index)
     if not ids and not issues:
@@ -92,10 +94,10 @@ def build_dataset(files: Sequence[ScoreFile], profile: Profile) -> FitDataset:
     )
 
 
-def _measured_step_time(row: ScoreRow, plan: Plan) -> Seconds | None:
+def _measured_step_time(row: ScoreRow, plan: ResolvedPlan) -> Seconds | None:
     """Return the measured step time, or derive it from a throughput [s]."""
     samples = plan.batch.global_
-    tokens = samples * plan.build_model().tokens_per_sample
+    tokens = samples * plan.built_model.tokens_per_sample
     work_per_step = {
         "samples_per_s": samples,
         "tokens_per_s": tokens,

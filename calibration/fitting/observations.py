@@ -14,7 +14,8 @@ from rehearsal.calibration.scoring.report import Comparison, timed_quantity
 from rehearsal.calibration.scoring.score import build_row_plan
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.step.job import resolve_plan_profile
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.topologies.units import Seconds
 
 _DEFAULT_ROWS_PER_TABLE = 6  # more add little, as each table has a fixed weight
@@ -37,7 +38,7 @@ class Observation(NamedTuple):
     source: str
     file: ScoreFile
     row: ScoreRow
-    plan: Plan
+    plan: ResolvedPlan
 
     def measured_time(self) -> Seconds:
         """Return the step time, converted from the reported time or throughput [s]."""
@@ -66,8 +67,9 @@ def iter_observations(file: ScoreFile) -> Iterator[Observation]:
             continue
         if not isinstance(plan, Plan) or plan.is_run:
             continue
-        if resolve_plan_profile(plan, plan.build_cluster()).is_layered:
-            yield Observation(Path(file.path).stem, get_source(file), file, row, plan)
+        resolved = resolve_plan(plan)
+        if resolved.profile.is_layered:
+            yield Observation(Path(file.path).stem, get_source(file), file, row, resolved)
 
 
 def sample_observations(files: Iterable[ScoreFile]) -> Iterator[Observation]:

@@ -18,7 +18,7 @@ from rehearsal.models.kernel_work import KernelWork
 from rehearsal.simulator.engines.dependencies import get_workload_order
 from rehearsal.simulator.engines.graph import OpGraph, build_graph, build_overlap_model
 from rehearsal.simulator.engines.longest_path import longest_path
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.step.job import (
     Job,
     build_cost_model,
@@ -118,7 +118,7 @@ class LoweredPlan:
             num_profiles: The number of profiles that `profile` represents.
             kernel_times: A cache shared with other plans under the same profile.
         """
-        base_model = build_cost_model(self.job.plan, self.job.cluster, profile)
+        base_model = build_cost_model(self.job.resolved.with_profile(profile))
         cost_model = _CachingCostModel(
             cluster=base_model.cluster,
             profile=base_model.profile,
@@ -162,12 +162,12 @@ class LoweredPlan:
         )
 
 
-def lower_for_retiming(plan: Plan, profile: Profile | None = None) -> LoweredPlan:
+def lower_for_retiming(plan: ResolvedPlan) -> LoweredPlan:
     """Build the parts of a plan's job that do not depend on the profile.
 
     Equal kernel sequences, such as those of equal pipeline stages, are merged.
     """
-    scheduled = schedule_plan(plan, profile)
+    scheduled = schedule_plan(plan)
     steady = find_steady_state(scheduled, _simulate_job)
     jobs = (
         [lower_and_time(scheduled)]

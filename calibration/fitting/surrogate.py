@@ -16,11 +16,10 @@ from typing import NamedTuple
 import numpy as np
 from scipy.optimize import least_squares
 
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.context_and_expert import num_experts
-from rehearsal.simulator.prediction.results.data_loading import data_loader_wait
-from rehearsal.simulator.prediction.step.job import partition_plan, resolve_plan_profile
-from rehearsal.simulator.prediction.step.steady_state import analytical_step_time
+from rehearsal.simulator.prediction.freeze import build_plan_profile
+from rehearsal.simulator.prediction.intervals.sensitivity import step_time_with_profile
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.layers import LayerParameter, ParameterValues, layer_parameters
 from rehearsal.topologies.units import Ratio, Seconds
@@ -53,15 +52,13 @@ class Tangent(NamedTuple):
         return self.time * (1 + sum(changes))
 
 
-def step_time(plan: Plan, values: ParameterValues | None = None) -> Seconds:
+def step_time(plan: ResolvedPlan, values: ParameterValues | None = None) -> Seconds:
     """Return the analytical step time with `values` overriding the parameters."""
-    profile = resolve_plan_profile(plan, plan.build_cluster(), values)
-    time = analytical_step_time(partition_plan(plan, profile))
-    return time + data_loader_wait(plan, time)
+    return step_time_with_profile(plan, build_plan_profile(plan, values or {}))
 
 
 def linearize(
-    plan: Plan, values: ParameterValues | None = None, names: list[str] | None = None
+    plan: ResolvedPlan, values: ParameterValues | None = None, names: list[str] | None = None
 ) -> Tangent:
     """Compute the tangent of the step time by finite differences.
 
@@ -70,31 +67,31 @@ def linearize(
         values: Overrides of the plan's parameters.
         names: The parameters to vary. Defaults to all.
     """
-    cluster = plan.build_cluster()
-    profile = resolve_plan_profile(plan, cluster, values)
-    time = step_time(plan, values)
+    profile = build_plan_profile(plan, values or {})
+    time = step_time_with_profile(plan, profile)
     point, elasticities = profile.parameters, {}
     for name in (names or layer_parameters()) if profile.is_layered else ():
         if not point[name] or not _can_affect(layer_parameters()[name], plan):
             continue
         perturbed = {**point, name: point[name] * (1 + _DIFF_STEP)}
-        perturbed_profile = resolve_plan_profile(plan, cluster, perturbed)
+        perturbed_profile = build_plan_profile(plan, perturbed)
         # Simulate only if the parameter changes a constant of this plan's profile.
         if replace(perturbed_profile, parameters=point) != profile:
-            elasticities[name] = (step_time(plan, perturbed) / time - 1) / _DIFF_STEP
+            perturbed_time = step_time_with_profile(plan, perturbed_profile)
+            elasticities[name] = (perturbed_time / time - 1) / _DIFF_STEP
     return Tangent(
         time, point, {name: elasticity for name, elasticity in elasticities.items() if elasticity}
     )
 
 
-def _can_affect(parameter: LayerParameter, plan: Plan) -> bool:
+def _can_affect(parameter: LayerParameter, plan: ResolvedPlan) -> bool:
     match parameter.needs:
         case "gpus":
             return plan.world_size > 1
         case "nodes":
             return plan.cluster.nodes > 1
         case "experts":
-            return num_experts(plan.build_model()) > 0
+            return num_experts(plan.built_model) > 0
     return True
 
 

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import tomlkit
 
 from rehearsal.calibration.from_run.measurement_reader import MeasurementSource, read_measurement
-from rehearsal.calibration.from_run.next_run import scale_up_plan, suggest_next_run
+from rehearsal.calibration.from_run.next_run import scale_up_plan, suggest_next_run, vary_plan
 from rehearsal.calibration.from_run.posterior import (
     MeasuredRun,
     Posterior,
@@ -27,6 +27,7 @@ from rehearsal.calibration.nccl_tests import links
 from rehearsal.simulator.errors import PlanError, PlanIssue, RehearsalError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.profile_selection import select_profile
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.toml_writer import TomlMatrix, to_toml
 from rehearsal.simulator.prediction.intervals.calibrated import get_calibration_runs, site_variances
 from rehearsal.simulator.prediction.intervals.sensitivity import (
@@ -36,7 +37,8 @@ from rehearsal.simulator.prediction.intervals.sensitivity import (
     step_time_with_profile,
 )
 from rehearsal.simulator.prediction.memory.peak import find_step_peak
-from rehearsal.simulator.prediction.step.job import partition_plan, resolve_plan_profile
+from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.simulator.pricing.link_fits import RDMA_KINDS
 from rehearsal.topologies.calibrated_runs import CalibratedRuns
 from rehearsal.topologies.layers import ParameterValues, default_parameter_values, layer_parameters
@@ -95,10 +97,11 @@ def calibrate(
     >>> calibrate([("plan.toml", "4.1 s")]).save("site.toml")  # doctest: +SKIP
     """
     pairs = [
-        (plan_or_path if isinstance(plan_or_path, Plan) else Plan.load(plan_or_path), source)
-        for plan_or_path, source in runs
+        (resolve_plan(plan if isinstance(plan, Plan) else Plan.load(plan)), source)
+        for plan, source in runs
     ]
-    _check_plans([plan for plan, _ in pairs], target)
+    resolved_target = resolve_plan(target) if target else None
+    _check_plans([plan for plan, _ in pairs], resolved_target)
     new_runs, notes = [], []
     for plan, source in pairs:
         measurement = read_measurement(source, plan)
@@ -110,12 +113,12 @@ def calibrate(
         notes += [name + note for note in measurement.notes]
     first_plan = new_runs[0].plan
     name = get_profile_name(first_plan)
-    previous_runs = get_calibration_runs(load_profile(name), first_plan.build_cluster().device)
+    previous_runs = get_calibration_runs(load_profile(name), first_plan.built_cluster.device)
     new_plans = {run.record.plan for run in new_runs}
     retained_runs = [
         run for run in _load_stored_runs(previous_runs, name) if run.record.plan not in new_plans
     ]
-    return _fit_runs([*retained_runs, *new_runs], target, notes)
+    return _fit_runs([*retained_runs, *new_runs], resolved_target, notes)
 
 
 def refit_with_links(profile: Path, logs: Sequence[Path], changes: Sequence[str]) -> Calibration:
@@ -131,7 +134,9 @@ def refit_with_links(profile: Path, logs: Sequence[Path], changes: Sequence[str]
         return _fit_runs(_load_stored_runs(previous_runs, str(merged_path)), None, [])
 
 
-def _fit_runs(runs: Sequence[MeasuredRun], target: Plan | None, notes: list[str]) -> Calibration:
+def _fit_runs(
+    runs: Sequence[MeasuredRun], target: ResolvedPlan | None, notes: list[str]
+) -> Calibration:
     first_plan = runs[0].plan
     profile = load_profile(get_profile_name(first_plan))
     # Start from the original priors; earlier posteriors would count the stored runs twice.
@@ -170,10 +175,10 @@ def _fit_runs(runs: Sequence[MeasuredRun], target: Plan | None, notes: list[str]
 
 
 def _uncertain_parameters(
-    target: Plan, values: ParameterValues, runs: CalibratedRuns
+    target: ResolvedPlan, values: ParameterValues, runs: CalibratedRuns
 ) -> tuple[str, ...]:
     """Return unobserved links, then the parameters that add the most variance."""
-    unobserved_links = link_parameters(target.build_cluster()) - set(runs.names)
+    unobserved_links = link_parameters(target.built_cluster) - set(runs.names)
     variances = site_variances(compute_sensitivities(target, values)[1], runs)
     by_variance = sorted(variances, key=variances.__getitem__, reverse=True)
     relevant = (name for name in by_variance if variances[name] > _MIN_RELEVANT_STD**2)
@@ -192,11 +197,11 @@ def _load_stored_runs(previous_runs: CalibratedRuns | None, profile_name: str) -
             message = f"the plan of stored run {run_number} no longer loads: {reason}"
             issue = PlanIssue("calibration.runs", message, "delete that run from the file")
             raise PlanError([issue], "the profile") from None
-        runs.append(MeasuredRun(plan, record))
+        runs.append(MeasuredRun(resolve_plan(plan), record))
     return runs
 
 
-def _check_plans(plans: Sequence[Plan], target: Plan | None) -> None:
+def _check_plans(plans: Sequence[ResolvedPlan], target: ResolvedPlan | None) -> None:
     if not plans:
         raise PlanError([PlanIssue("runs", "is empty", "give at least one run")], _ERROR_SOURCE)
     issues: list[PlanIssue] = []
@@ -206,7 +211,7 @@ def _check_plans(plans: Sequence[Plan], target: Plan | None) -> None:
         hint = "calibrate on a synchronous run on equal nodes, and use its profile"
         raise PlanError([PlanIssue("synchronization.scheme", message, hint)], _ERROR_SOURCE)
     names_by_key = {
-        "device": {plan.build_cluster().device.name for plan in all_plans},
+        "device": {plan.built_cluster.device.name for plan in all_plans},
         "profile": {os.path.normpath(get_profile_name(plan)) for plan in plans},
     }
     for key, names in names_by_key.items():
@@ -218,20 +223,20 @@ def _check_plans(plans: Sequence[Plan], target: Plan | None) -> None:
         raise PlanError(issues, _ERROR_SOURCE)
 
 
-def get_profile_name(plan: Plan) -> str:
+def get_profile_name(plan: ResolvedPlan) -> str:
     """Return the name or path of a plan's profile."""
-    return plan.cluster.profile or plan.build_cluster().device.profile
+    return plan.cluster.profile or plan.built_cluster.device.profile
 
 
 def format_calibrated_profile(
-    plan: Plan, posterior: Posterior, allocator_share: Ratio | None
+    plan: ResolvedPlan, posterior: Posterior, allocator_share: Ratio | None
 ) -> str:
     """Format the profile as TOML, preserving the rest of the plan's profile file."""
     name = get_profile_name(plan)
     document: Any
     if is_file_name(name):
         document = read_document(Path(name))
-        bases = select_profile(plan, plan.build_cluster().device).bases
+        bases = select_profile(plan.source, plan.built_cluster.device).bases
         if bases and not is_file_name(document["base"]):
             document["base"] = bases[-1]  # links may come from a log of another GPU
         if _BASIS not in document["basis"]:
@@ -304,10 +309,8 @@ def fit_memory(runs: Sequence[MeasuredRun]) -> MemoryFit | None:
 
 def _predict_peak(run: MeasuredRun, allocator_share: Ratio) -> Bytes:
     """Predict reserved or total memory, whichever the run measured [B]."""
-    profile = resolve_plan_profile(run.plan, run.plan.build_cluster())
-    breakdown = find_step_peak(
-        partition_plan(run.plan, replace(profile, allocator_share=allocator_share))
-    ).breakdown
+    profile = replace(run.plan.profile, allocator_share=allocator_share)
+    breakdown = find_step_peak(partition_plan(run.plan.with_profile(profile))).breakdown
     return breakdown.reserved if run.record.reserved_bytes else breakdown.total
 
 
@@ -321,7 +324,7 @@ def likely_causes(run: MeasuredRun, predicted: Seconds, prior_means: ParameterVa
     candidates = []
     for cause, changes in _iter_candidate_causes(run.plan):
         try:
-            plan = run.plan.replace(changes)
+            plan = vary_plan(run.plan, changes)
             time = step_time_with_profile(
                 plan, profile_with_parameters(plan, {**default_parameter_values(), **prior_means})
             )
@@ -333,8 +336,8 @@ def likely_causes(run: MeasuredRun, predicted: Seconds, prior_means: ParameterVa
     return [*(text for _, text in sorted(candidates)[:_MAX_CAUSES]), _UNMODELLED_CAUSES]
 
 
-def _iter_candidate_causes(plan: Plan) -> Iterator[tuple[str, dict[str, Any]]]:
-    cluster = plan.build_cluster()
+def _iter_candidate_causes(plan: ResolvedPlan) -> Iterator[tuple[str, dict[str, Any]]]:
+    cluster = plan.built_cluster
     one_nic = {"cluster.network.adapters_per_node": 1}
     if cluster.num_nodes > 1 and cluster.network.kind in RDMA_KINDS:
         yield (

@@ -20,7 +20,7 @@ from rehearsal.calibration.from_run.measurement import (
     RunMeasurement,
     UnusableMeasurementError,
 )
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes, Ratio, Seconds, parse_quantity
 
 _NUMBER = r"\d+(?:\.\d+)?(?:[eE][+-]?\d+)?"
@@ -145,7 +145,7 @@ class _LogParser:
             self.library, self.has_pause = library, False
 
 
-def parse_log(lines: Iterable[str], plan: Plan) -> RunMeasurement:
+def parse_log(lines: Iterable[str], plan: ResolvedPlan) -> RunMeasurement:
     """Extract the steady-state step time from a training log.
 
     Args:
@@ -155,7 +155,7 @@ def parse_log(lines: Iterable[str], plan: Plan) -> RunMeasurement:
     Raises:
         UnusableMeasurementError: The log has no step time after the warm-up.
     """
-    tokens_per_step = plan.batch.global_ * plan.build_model().tokens_per_sample
+    tokens_per_step = plan.batch.global_ * plan.built_model.tokens_per_sample
     parser = _LogParser(tokens_per_step / plan.world_size)
     for line_number, line in enumerate(lines, start=1):
         # Truncating each segment bounds the time that the regular expressions can take.
@@ -224,7 +224,7 @@ def parse_trainer_state(state: Mapping[str, Any]) -> RunMeasurement:
 
 
 def _measure_from_intervals(
-    intervals: Sequence[_LogInterval], library: str, plan: Plan
+    intervals: Sequence[_LogInterval], library: str, plan: ResolvedPlan
 ) -> RunMeasurement:
     """Measure at the plan's batch size, or else at the last size of a ramp-up."""
     batches = {

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from rehearsal.simulator.errors import PlanIssue
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes, Seconds
 
 
@@ -43,9 +43,9 @@ class RunMeasurement:
     notes: tuple[str, ...] = ()
 
 
-def planned_settings(plan: Plan) -> dict[str, tuple[str, int]]:
+def planned_settings(plan: ResolvedPlan) -> dict[str, tuple[str, int]]:
     """Return the label and value of each setting that a log may state, by plan key."""
-    parallelism, seq_len = plan.parallelism, plan.build_model().tokens_per_sample
+    parallelism, seq_len = plan.parallelism, plan.built_model.tokens_per_sample
     return {
         "cluster": ("world size", plan.world_size),
         "batch.global": ("global batch size", plan.batch.global_),
@@ -57,7 +57,7 @@ def planned_settings(plan: Plan) -> dict[str, tuple[str, int]]:
     }
 
 
-def find_contradictions(plan: Plan, measurement: RunMeasurement) -> list[PlanIssue]:
+def find_contradictions(plan: ResolvedPlan, measurement: RunMeasurement) -> list[PlanIssue]:
     """Return an issue for each setting in which the run differs from its plan."""
     issues = []
     for key, (label, planned) in planned_settings(plan).items():

@@ -23,7 +23,7 @@ from rehearsal.calibration.from_run.measurement import (
 )
 from rehearsal.simulator.analyses.traces.loader import read_trace
 from rehearsal.simulator.errors import PlanError, PlanIssue
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Seconds, UnitError, parse_quantity
 
 MeasurementSource = float | str | os.PathLike[str]
@@ -39,7 +39,7 @@ _FORMAT_HINT = (
 )
 
 
-def read_measurement(time_or_path: MeasurementSource, plan: Plan) -> RunMeasurement:
+def read_measurement(time_or_path: MeasurementSource, plan: ResolvedPlan) -> RunMeasurement:
     """Read a measurement and check it against its plan.
 
     Raises:
@@ -77,7 +77,7 @@ def _parse_text(text: str) -> RunMeasurement:
     return RunMeasurement(step_time=seconds, used_bytes=used_bytes)
 
 
-def _read_file(path: Path, plan: Plan) -> RunMeasurement:
+def _read_file(path: Path, plan: ResolvedPlan) -> RunMeasurement:
     try:
         with path.open("rb") as file:
             stream = gzip.GzipFile(fileobj=file) if file.peek()[:2] == _GZIP_MAGIC else file

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from rehearsal.calibration.from_run.posterior import add_run_to_covariance, make_measured_run
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.intervals.calibrated import narrowing_factor
 from rehearsal.simulator.prediction.intervals.sensitivity import (
     compute_sensitivities,
@@ -16,6 +17,7 @@ from rehearsal.simulator.prediction.intervals.sensitivity import (
 )
 from rehearsal.simulator.prediction.memory.oom_risk import fit_verdict
 from rehearsal.simulator.prediction.memory.peak import find_step_peak
+from rehearsal.simulator.prediction.resolve import automatic_values
 from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.topologies.calibrated_runs import CalibratedRuns
 from rehearsal.topologies.layers import ParameterValues
@@ -41,7 +43,7 @@ class NextRun(NamedTuple):
     width: Ratio
 
 
-def scale_up_plan(plan: Plan) -> Plan:
+def scale_up_plan(plan: ResolvedPlan) -> ResolvedPlan:
     """Return the same job on many more nodes, with the same batch per GPU."""
     nodes = plan.cluster.nodes
     with suppress(RehearsalError):
@@ -52,7 +54,9 @@ def scale_up_plan(plan: Plan) -> Plan:
     return plan
 
 
-def suggest_next_run(target: Plan, values: ParameterValues, runs: CalibratedRuns) -> NextRun | None:
+def suggest_next_run(
+    target: ResolvedPlan, values: ParameterValues, runs: CalibratedRuns
+) -> NextRun | None:
     """Return the best small version of `target` to measure, or None if none helps."""
     _, target_effects = compute_sensitivities(target, values)
     current_width, best = narrowing_factor(target, target_effects, runs), None
@@ -65,7 +69,9 @@ def suggest_next_run(target: Plan, values: ParameterValues, runs: CalibratedRuns
     return best
 
 
-def _iter_small_runs(target: Plan, values: ParameterValues) -> Iterator[tuple[PlanOverrides, Plan]]:
+def _iter_small_runs(
+    target: ResolvedPlan, values: ParameterValues
+) -> Iterator[tuple[PlanOverrides, ResolvedPlan]]:
     """Yield smaller jobs that fit in memory. Few micro-batches expose communication."""
     gpus_per_replica = target.world_size // target.parallelism.data
     nodes, num_sizes_tried = -(-gpus_per_replica // target.cluster.devices_per_node), 0
@@ -77,18 +83,26 @@ def _iter_small_runs(target: Plan, values: ParameterValues) -> Iterator[tuple[Pl
             overrides = _overrides_for_nodes(target, nodes, num_microbatches)
             with suppress(RehearsalError):
                 plan = _apply_overrides(target, overrides)
-                job = partition_plan(plan, profile_with_parameters(plan, values))
+                job = partition_plan(plan.with_profile(profile_with_parameters(plan, values)))
                 if fit_verdict(find_step_peak(job).breakdown, job.cluster.device.memory) != "no":
                     plans.append((overrides, plan))
         yield from plans
         nodes, num_sizes_tried = 2 * nodes, num_sizes_tried + bool(plans)
 
 
-def _overrides_for_nodes(plan: Plan, num_nodes: int, num_microbatches: int) -> PlanOverrides:
+def _overrides_for_nodes(
+    plan: ResolvedPlan, num_nodes: int, num_microbatches: int
+) -> PlanOverrides:
     dp_size = plan.parallelism.data * num_nodes // plan.cluster.nodes
     global_batch = dp_size * plan.batch.micro * num_microbatches
     return {"cluster.nodes": num_nodes, "batch.global": global_batch}
 
 
-def _apply_overrides(plan: Plan, overrides: PlanOverrides) -> Plan:
-    return plan.replace({**overrides, "batch.micro": plan.batch.micro, "parallelism.data": None})
+def _apply_overrides(plan: ResolvedPlan, overrides: PlanOverrides) -> ResolvedPlan:
+    return vary_plan(plan, {**overrides, "parallelism.data": None})
+
+
+def vary_plan(plan: ResolvedPlan, overrides: Mapping[str, Any]) -> ResolvedPlan:
+    """Return a variant with the same micro-batch size and other automatic defaults."""
+    # Not resolved again: new choices would make it another job than the measured one.
+    return freeze_plan(plan.source.replace({**automatic_values(plan), **overrides}))

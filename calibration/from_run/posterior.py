@@ -14,8 +14,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from rehearsal.simulator.api import simulate
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.intervals.calibrated import job_settings, job_sizes
 from rehearsal.simulator.prediction.intervals.sensitivity import (
     StepTimer,
@@ -23,6 +22,7 @@ from rehearsal.simulator.prediction.intervals.sensitivity import (
     profile_with_parameters,
     step_time_with_profile,
 )
+from rehearsal.simulator.prediction.predict import predict
 from rehearsal.topologies.calibrated_runs import CalibratedRun, CalibratedRuns
 from rehearsal.topologies.graphs.ragged_arrays import FloatArray
 from rehearsal.topologies.layers import ParameterValues, default_parameter_values, layer_parameters
@@ -45,7 +45,7 @@ _DIGITS = 4
 class MeasuredRun(NamedTuple):
     """A plan and its measurement."""
 
-    plan: Plan
+    plan: ResolvedPlan
     record: CalibratedRun
 
 
@@ -66,7 +66,7 @@ class Posterior:
 
 
 def make_measured_run(
-    plan: Plan,
+    plan: ResolvedPlan,
     step_time: Seconds,
     origin: str = "",
     *,
@@ -82,7 +82,7 @@ def make_measured_run(
         sizes=job_sizes(plan),
         settings=job_settings(plan),
         # Stored without its profile, so that the profile file can be moved or renamed.
-        plan=plan.replace({"cluster.profile": None}).dump(),
+        plan=plan.source.replace({"cluster.profile": None}).dump(),
     )
     return MeasuredRun(plan, record)
 
@@ -158,7 +158,7 @@ def add_run_to_covariance(
 
 
 def _linearize(
-    plans: Sequence[Plan], values: ParameterValues, names: Sequence[str]
+    plans: Sequence[ResolvedPlan], values: ParameterValues, names: Sequence[str]
 ) -> tuple[FloatArray, FloatArray]:
     """Return the step times and the matrix of parameter effects on them."""
     probes = [compute_sensitivities(plan, values, _select_timer(plan)) for plan in plans]
@@ -166,17 +166,17 @@ def _linearize(
     return np.array([time for time, _ in probes]), np.array(jacobian)
 
 
-def _predict_time(plan: Plan, values: ParameterValues) -> Seconds:
+def _predict_time(plan: ResolvedPlan, values: ParameterValues) -> Seconds:
     return _select_timer(plan)(plan, profile_with_parameters(plan, values))
 
 
-def _select_timer(plan: Plan) -> StepTimer:
+def _select_timer(plan: ResolvedPlan) -> StepTimer:
     """Use the analytical engine unless flows share links, which it would ignore."""
     return _event_engine_time if plan.cluster.has_graph else step_time_with_profile
 
 
-def _event_engine_time(plan: Plan, profile: Profile) -> Seconds:
-    return simulate(plan, profile=profile).step_time_s
+def _event_engine_time(plan: ResolvedPlan, profile: Profile) -> Seconds:
+    return predict(plan, profile=profile).step_time_s
 
 
 def _linear_update(jacobian: FloatArray, targets: FloatArray) -> tuple[FloatArray, FloatArray]:

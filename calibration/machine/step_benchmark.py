@@ -16,7 +16,7 @@ from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.machine.timer import relative_spread
 from rehearsal.calibration.modules import build_module, get_loss_function, make_random_batch
 from rehearsal.calibration.torch_engine.task import DROPOUT
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
 TORCH_DTYPES = {
@@ -53,10 +53,12 @@ def build_optimizer(name: str, parameters: list[nn.Parameter]) -> torch.optim.Op
     return torch.optim.SGD(parameters, lr=_LEARNING_RATE, momentum=0.9 * (name == "momentum"))
 
 
-def build_step_fn(plan: Plan, device: str, mode: ExecutionMode = "eager") -> Callable[[], None]:
+def build_step_fn(
+    plan: ResolvedPlan, device: str, mode: ExecutionMode = "eager"
+) -> Callable[[], None]:
     """Return a function that runs one training step of a single-device plan."""
     dtype = TORCH_DTYPES[plan.training.precision]
-    model = plan.build_model()
+    model = plan.built_model
     module: Any = build_module(model, dtype=dtype, device=device, dropout=DROPOUT)
     optimizer = build_optimizer(plan.training.optimizer, list(module.parameters()))
     inputs, targets = make_random_batch(model, plan.batch.global_, device=device)
@@ -79,7 +81,7 @@ def build_step_fn(plan: Plan, device: str, mode: ExecutionMode = "eager") -> Cal
 
 
 def measure_step(
-    plan: Plan, device: str, *, mode: ExecutionMode = "eager", num_steps: int = 9
+    plan: ResolvedPlan, device: str, *, mode: ExecutionMode = "eager", num_steps: int = 9
 ) -> StepMeasurement:
     """Warm up a single-device plan, then time `num_steps` steps."""
     hardware = get_device(device)

@@ -16,9 +16,8 @@ from rehearsal.calibration.devices import get_device
 from rehearsal.calibration.machine.step_benchmark import ExecutionMode, measure_step
 from rehearsal.calibration.machine.study import build_single_device_plan, format_model_name
 from rehearsal.calibration.machine.study_models import STUDIES
-from rehearsal.simulator.api import simulate
-from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.step.job import build_job
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.predict import predict
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Seconds, format_quantity
 
@@ -69,11 +68,12 @@ def _iter_cases_round_robin(study: str) -> Iterator[tuple[Mapping[str, Any], int
                 yield model, batch_sizes[index]
 
 
-def _compare_step(plan: Plan, name: str, device: str, mode: ExecutionMode) -> dict[str, Any]:
+def _compare_step(
+    plan: ResolvedPlan, name: str, device: str, mode: ExecutionMode
+) -> dict[str, Any]:
     """Predict and measure one step."""
-    profile = build_job(plan).profile
-    mode_profile = _without_launch_overhead(profile) if mode == "graph" else profile
-    predicted = simulate(plan, profile=mode_profile)
+    profile = _without_launch_overhead(plan.profile) if mode == "graph" else plan.profile
+    predicted = predict(plan, profile=profile)
     step = measure_step(plan, device, mode=mode)
     row = {
         "model": name,

@@ -25,11 +25,12 @@ from rehearsal.calibration.machine.step_benchmark import StepMeasurement, measur
 from rehearsal.calibration.machine.study_models import STUDIES
 from rehearsal.calibration.machine.timer import BenchmarkTimer
 from rehearsal.calibration.program import run_program
-from rehearsal.simulator.api import simulate
 from rehearsal.simulator.cli.options import OUTPUT_FILE
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.text.toml_writer import to_toml
-from rehearsal.simulator.prediction.step.job import build_job
+from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.process.atomic_write import AutosavedFile
 from rehearsal.topologies.units import Ratio, Seconds, format_quantity
 
@@ -56,16 +57,15 @@ class StepComparison(NamedTuple):
 
 def build_single_device_plan(
     model: Mapping[str, Any], batch_size: int, profile: Path, **training: Any
-) -> Plan:
+) -> ResolvedPlan:
     """Build a plan that trains `model` on the device of `profile`."""
-    return Plan.from_mapping(
-        {
-            "model": dict(model),
-            "batch": {"global": batch_size, "micro": batch_size},
-            "training": {"precision": "fp32", "optimizer": "adam", **training},
-            "cluster": {"device": str(profile.absolute())},
-        }
-    )
+    tables = {
+        "model": dict(model),
+        "batch": {"global": batch_size, "micro": batch_size},
+        "training": {"precision": "fp32", "optimizer": "adam", **training},
+        "cluster": {"device": str(profile.absolute())},
+    }
+    return resolve_plan(Plan.from_mapping(tables))
 
 
 class StepStudy:
@@ -78,13 +78,13 @@ class StepStudy:
     def compare_step(self, model: Mapping[str, Any], batch_size: int) -> StepComparison:
         """Measure one plan's step and predict it from both profiles."""
         plan = build_single_device_plan(model, batch_size, self.profile)
-        general_time = simulate(plan).step_time_s
+        general_time = predict(plan).step_time_s
         self.sweep.measurements = []
         self.sweep.benchmark_model(model, batch_size)
         step = measure_step(plan, self.device, num_steps=5)
         kernels = {"fp32": self.sweep.build_kernel_table()}
-        specific_profile = replace(build_job(plan).profile, kernels=kernels)
-        specific_time = simulate(plan, profile=specific_profile).step_time_s
+        specific_profile = replace(plan.profile, kernels=kernels)
+        specific_time = predict(plan, profile=specific_profile).step_time_s
         return StepComparison(
             format_model_name(model), batch_size, general_time, specific_time, step
         )

@@ -30,13 +30,14 @@ from rehearsal.calibration.scoring.conformal import (
 )
 from rehearsal.calibration.scoring.coverage import get_source, pooled_errors
 from rehearsal.calibration.scoring.folds import held_out_values
-from rehearsal.calibration.scoring.predictions import predict
+from rehearsal.calibration.scoring.predictions import predict_quantities
 from rehearsal.calibration.scoring.report import Comparison, timed_quantity
 from rehearsal.calibration.scoring.score import build_row_plan
-from rehearsal.simulator.api import simulate
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+from rehearsal.simulator.prediction.freeze import build_plan_profile
 from rehearsal.simulator.prediction.intervals.kinds import (
     WORDS,
     IntervalKind,
@@ -52,11 +53,12 @@ from rehearsal.simulator.prediction.intervals.published import (
     widening_factor,
 )
 from rehearsal.simulator.prediction.intervals.regimes import classify_regime, has_regime
-from rehearsal.simulator.prediction.step.job import partition_plan, resolve_plan_profile
+from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.resolve import resolve_plan
+from rehearsal.simulator.prediction.step.job import partition_plan
 from rehearsal.simulator.process.atomic_write import write_text
 from rehearsal.simulator.process.progress import Progress
 from rehearsal.topologies.layers import ParameterValues
-from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio
 
 _PUBLISHED_DIR = Path(__file__).parents[1] / "published"
@@ -79,12 +81,12 @@ def find_fitted_profiles(files: Iterable[ScoreFile]) -> ProfilesByFamily:
     names_by_family: dict[str, set[str]] = defaultdict(set)
     for file in files:
         for row in file.rows:
-            plan = build_row_plan(file, row) if row.is_fit else None
-            if isinstance(plan, Plan) and not has_measured_compute_time(plan):
-                profile = _get_profile(plan)
+            plan = _resolve_row_plan(file, row) if row.is_fit else None
+            if isinstance(plan, ResolvedPlan) and not has_measured_compute_time(plan):
+                profile = plan.profile
                 if profile.is_layered:
                     continue
-                names_by_family[kernel_family(plan.build_model())] |= {profile.name, *profile.bases}
+                names_by_family[kernel_family(plan.built_model)] |= {profile.name, *profile.bases}
     return {
         model_family: frozenset(profile_names - {_GENERIC_PROFILE})
         for model_family, profile_names in names_by_family.items()
@@ -102,7 +104,7 @@ def collect_errors(files: Sequence[ScoreFile], fitted_by_family: ProfilesByFamil
                 progress.update(num_done, row.id)
                 num_done += 1
                 try:
-                    plan = build_row_plan(file, row)
+                    plan = _resolve_row_plan(file, row)
                 except PlanError:
                     continue
                 is_ablated = row_index % ablation_stride == 0
@@ -111,17 +113,22 @@ def collect_errors(files: Sequence[ScoreFile], fitted_by_family: ProfilesByFamil
     return errors
 
 
+def _resolve_row_plan(file: ScoreFile, row: ScoreRow) -> ResolvedPlan | CollectivePlan:
+    plan = build_row_plan(file, row)
+    return resolve_plan(plan) if isinstance(plan, Plan) else plan
+
+
 def _row_errors(
     file: ScoreFile,
     row: ScoreRow,
-    plan: Plan | CollectivePlan,
+    plan: ResolvedPlan | CollectivePlan,
     fitted_by_family: ProfilesByFamily,
     is_ablated: bool,
 ) -> Iterator[tuple[IntervalKind, float]]:
     """Yield a row's error for each kind of prediction that it represents."""
     if timed_quantity(file, row) is None:
         return
-    is_layered = isinstance(plan, Plan) and _get_profile(plan).is_layered
+    is_layered = isinstance(plan, ResolvedPlan) and plan.profile.is_layered
     # A layered profile is refitted without the source, so even its fitted rows are held out.
     if row.is_fit and not is_layered:
         return
@@ -133,7 +140,7 @@ def _row_errors(
         plans += (
             variant
             for variant in _iter_ablated_plans(file, row, plan)
-            if not _get_profile(variant).is_layered
+            if not variant.profile.is_layered
         )
     for variant in plans:
         error = _time_error(file, row, variant)
@@ -147,35 +154,39 @@ def _row_errors(
             yield kind, error / _widening_factor(variant, kind)
 
 
-def _widening_factor(plan: Plan | CollectivePlan, kind: IntervalKind) -> Ratio:
+def _widening_factor(plan: ResolvedPlan | CollectivePlan, kind: IntervalKind) -> Ratio:
     """Return the factor by which exposed communication widens a plan's interval."""
     doubling_exposure = _DOUBLING_EXPOSURE.get(kind)
     if doubling_exposure is None or isinstance(plan, CollectivePlan):
         return 1.0
-    return widening_factor(doubling_exposure, simulate(plan, engine="analytical").breakdown)
+    return widening_factor(doubling_exposure, predict(plan, engine="analytical").breakdown)
 
 
-def _time_error(file: ScoreFile, row: ScoreRow, plan: Plan | CollectivePlan) -> float:
+def _time_error(file: ScoreFile, row: ScoreRow, plan: ResolvedPlan | CollectivePlan) -> float:
     """Return measured / predicted time - 1 for a timed row."""
     quantity = timed_quantity(file, row)
     assert quantity is not None
-    predicted = predict(plan, has_interval=False, values=held_out_values(file))
+    predicted = predict_quantities(plan, has_interval=False, values=held_out_values(file))
     value, measured = predicted.quantity(quantity), row.measured[quantity]
     error = Comparison(quantity=quantity, measured=measured, predicted=value).time_error
     assert error is not None
     return error
 
 
-def _iter_ablated_plans(file: ScoreFile, row: ScoreRow, plan: Plan) -> Iterator[Plan]:
+def _iter_ablated_plans(
+    file: ScoreFile, row: ScoreRow, plan: ResolvedPlan
+) -> Iterator[ResolvedPlan]:
     """Yield a row's plan without its measured step, and with the generic profile."""
     if has_measured_compute_time(plan):
         plan = _build_ablated_plan(file, row)
         yield plan
-    if _get_profile(plan).name != _GENERIC_PROFILE:
+    if plan.profile.name != _GENERIC_PROFILE:
         yield _build_ablated_plan(file, row, _GENERIC_PROFILE)
 
 
-def _build_ablated_plan(file: ScoreFile, row: ScoreRow, profile_name: str | None = None) -> Plan:
+def _build_ablated_plan(
+    file: ScoreFile, row: ScoreRow, profile_name: str | None = None
+) -> ResolvedPlan:
     """Build a row's plan without a measured step or an explicit profile.
 
     `profile_name` replaces the device's default profile.
@@ -190,21 +201,18 @@ def _build_ablated_plan(file: ScoreFile, row: ScoreRow, profile_name: str | None
     tables["cluster"] = {k: v for k, v in cluster.items() if k != "profile"}
     if profile_name is not None:
         overrides["cluster.profile"] = profile_name
-    return Plan.from_mapping(tables, overrides)
-
-
-def _get_profile(plan: Plan) -> Profile:
-    return resolve_plan_profile(plan, plan.build_cluster())
+    return resolve_plan(Plan.from_mapping(tables, overrides))
 
 
 def _prediction_kind(
-    plan: Plan, fitted_by_family: ProfilesByFamily, values: ParameterValues | None
+    plan: ResolvedPlan, fitted_by_family: ProfilesByFamily, values: ParameterValues | None
 ) -> IntervalKind:
-    cluster = plan.build_cluster()
-    profile = resolve_plan_profile(plan, cluster, values)
+    profile = build_plan_profile(plan, values or {})
     if has_regime(plan, profile):
-        return classify_regime(partition_plan(plan, profile))
-    return classify_prediction(plan, plan.build_model(), cluster, profile, fitted_by_family)
+        return classify_regime(partition_plan(plan.with_profile(profile)))
+    return classify_prediction(
+        plan, plan.built_model, plan.built_cluster, profile, fitted_by_family
+    )
 
 
 def format_intervals_json(errors: ErrorsByKind, fitted_by_family: ProfilesByFamily) -> str:

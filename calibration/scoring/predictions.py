@@ -9,26 +9,28 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from rehearsal.calibration.score_files.records import QUANTITIES
-from rehearsal.simulator.api import Result, simulate
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
+from rehearsal.simulator.prediction.freeze import build_plan_profile
 from rehearsal.simulator.prediction.intervals.published import Interval, step_interval
 from rehearsal.simulator.prediction.memory.oom_risk import FitVerdict, fit_verdict
 from rehearsal.simulator.prediction.memory.peak import find_step_peak
-from rehearsal.simulator.prediction.resolve import offload_if_needed
+from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.data_loading import data_loader_wait
-from rehearsal.simulator.prediction.results.prediction import Engine
+from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.prediction.results.utilization import (
     hardware_flop,
     model_flop,
     model_flop_utilization,
     peak_flop_rate,
 )
+from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 from rehearsal.simulator.prediction.step.job import (
     ScheduledPlan,
     partition_plan,
-    resolve_plan_profile,
 )
 from rehearsal.simulator.prediction.step.steady_state import analytical_step_time
 from rehearsal.topologies.layers import ParameterValues
@@ -109,8 +111,8 @@ class CollectivePrediction:
         return {"collective_time_s": self.collective_time_s}[name]
 
 
-def predict(
-    plan: Plan | CollectivePlan,
+def predict_quantities(
+    plan: Plan | ResolvedPlan | CollectivePlan,
     engine: Engine = "analytical",
     *,
     has_interval: bool = True,
@@ -130,7 +132,7 @@ def predict(
 
 
 def predict_training(
-    plan: Plan,
+    plan: Plan | ResolvedPlan,
     engine: Engine = "analytical",
     *,
     has_interval: bool = True,
@@ -148,30 +150,27 @@ def predict_training(
     Raises:
         DeadlockError: The schedule cannot run.
     """
-    plan = offload_if_needed(plan)
+    plan = resolve_plan(plan)
     staleness = 0.0
     job: ScheduledPlan
-    result: Result | None = None
-    profile = None
+    result: Prediction | None = None
     if values and not plan.is_run:
-        profile = resolve_plan_profile(plan, plan.build_cluster(), values)
+        plan = plan.with_profile(build_plan_profile(plan, values))
     if engine == "analytical" and not plan.is_run:
-        job = partition_plan(plan, profile)
+        job = partition_plan(plan)
         step_time = analytical_step_time(job)
         step_time += data_loader_wait(plan, step_time)
         memory = find_step_peak(job).breakdown
     else:
-        result = simulate(plan, engine=engine, profile=profile)
+        result = _simulate(plan, engine)
         job, step_time, memory = result.job, result.step_time_s, result.memory
         if result.run is not None:
             staleness = result.run.all_staleness.mean
-    num_workers = plan.batch.global_ / job.plan.batch.global_  # an async job is one worker's
+    num_workers = plan.batch.global_ / job.resolved.batch.global_  # an async job is one worker's
     interval = None
     if has_interval:
         # The breakdown needs a full simulation, so it is computed only if the interval asks for it.
-        interval = step_interval(
-            plan, job, lambda: (result or simulate(plan, engine=engine, profile=profile)).breakdown
-        )
+        interval = step_interval(plan, job, lambda: (result or _simulate(plan, engine)).breakdown)
     return TrainingPrediction(
         step_time_s=step_time,
         ideal_time_s=hardware_flop(job) / peak_flop_rate(job),
@@ -188,3 +187,8 @@ def predict_training(
         verdict=fit_verdict(memory, job.cluster.device.memory),
         interval=interval,
     )
+
+
+def _simulate(plan: ResolvedPlan, engine: Engine) -> Prediction:
+    check_simulation_cost(plan.source)  # `predict` checks only plans that are not yet resolved
+    return predict(plan, engine=engine)

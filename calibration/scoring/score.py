@@ -27,7 +27,7 @@ from rehearsal.calibration.scoring.folds import held_out_values
 from rehearsal.calibration.scoring.predictions import (
     CollectivePrediction,
     TrainingPrediction,
-    predict,
+    predict_quantities,
 )
 from rehearsal.calibration.scoring.report import (
     BaselineScore,
@@ -146,7 +146,7 @@ def _try_predict(
     if isinstance(plan, str):
         return plan
     try:
-        return predict(plan, engine, values=values)
+        return predict_quantities(plan, engine, values=values)
     except RehearsalError as error:
         return f"cannot run: {error}"
 

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from rehearsal.calibration.studies import results
 from rehearsal.calibration.torch_engine.timed.runner import run_timed
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import Job, build_job
 from rehearsal.topologies.units import Count, Ratio, Seconds
@@ -71,7 +72,7 @@ class RingOrderCase(NamedTuple):
                 "network": network,
             },
         }
-        return build_job(Plan.from_mapping(tables), is_folded=False)
+        return build_job(resolve_plan(Plan.from_mapping(tables)), is_folded=False)
 
 
 CASES = (

@@ -38,6 +38,7 @@ from rehearsal.calibration.studies.rows import (
 from rehearsal.calibration.torch_engine.timed.program import expected_wire_bytes
 from rehearsal.calibration.torch_engine.timed.runner import run_timed
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.step_prediction import simulate_timeline
 from rehearsal.simulator.prediction.step.job import Job, build_job
 from rehearsal.topologies.units import Bytes, Count, Seconds, parse_quantity
@@ -213,7 +214,7 @@ def with_full_mesh(plan: PlanTable) -> PlanTable:
 
 
 def _build_unfolded_job(plan: PlanTable) -> Job:
-    return build_job(Plan.from_mapping(plan), is_folded=False)
+    return build_job(resolve_plan(Plan.from_mapping(plan)), is_folded=False)
 
 
 def measured(row: StudyRow, repeats: Count) -> StudyRow:

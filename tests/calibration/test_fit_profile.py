@@ -6,6 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal import Plan, simulate
 from rehearsal.calibration.fitting.dataset import FitDataset, build_dataset, make_folds
 from rehearsal.calibration.fitting.fit_config import (
@@ -89,7 +90,7 @@ def fit_config():
 def lowered_plans(fit_config):
     profile = fit_config.initial_profile()
     return tuple(
-        lower_for_retiming(Plan.from_mapping(GPT_PLAN, overrides), profile)
+        lower_for_retiming(freeze_plan(Plan.from_mapping(GPT_PLAN, overrides)), profile)
         for overrides in PLAN_OVERRIDES
     )
 

@@ -5,6 +5,7 @@ import tomllib
 
 import pytest
 
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal import Plan, PlanError, simulate
 from rehearsal.calibration.nccl_tests.cluster import match_catalogue_device
 from rehearsal.calibration.nccl_tests.links import fit_log
@@ -168,8 +169,8 @@ def test_tcp_fit_removes_the_tcp_bandwidth_note(tmp_path):
     plan = Plan.from_mapping(
         {"model": {"name": "gpt2"}, "batch": {"global": 16}, "cluster": cluster}
     )
-    assert "uses TCP" in link_notes(plan)[0]
-    assert link_notes(plan.replace({"cluster.profile": profile_path})) == []
+    assert "uses TCP" in link_notes(freeze_plan(plan))[0]
+    assert link_notes(freeze_plan(plan.replace({"cluster.profile": profile_path}))) == []
 
 
 @pytest.mark.parametrize("seed", range(4))

@@ -7,7 +7,7 @@ import pytest
 
 import rehearsal.calibration.scoring.score
 from rehearsal import Plan, simulate
-from rehearsal.calibration.scoring.predictions import predict
+from rehearsal.calibration.scoring.predictions import predict_quantities
 from rehearsal.calibration.scoring.score import score_files
 from rehearsal.simulator.errors import PlanError
 
@@ -235,7 +235,7 @@ def test_baseline_gpt_flop_match_the_megatron_formula():
             "cluster": {"device": "a100-sxm4-80gb"},
         }
     )
-    flop = predict(plan).ideal_time_s * 312e12
+    flop = predict_quantities(plan).ideal_time_s * 312e12
     expected = 96 * batch * s * l * h**2 * (1 + s / (6 * h) + v / (16 * l * h))
     assert flop == pytest.approx(expected)
 
@@ -275,13 +275,13 @@ def test_text_report_lists_every_row_on_request(score_text, prediction):
 
 def test_interrupt_keeps_the_finished_rows(score_text, prediction, monkeypatch):
     calls = []
-    predict = rehearsal.calibration.scoring.score.predict
+    predict = rehearsal.calibration.scoring.score.predict_quantities
 
     def interrupt_second_call(plan, engine, values):
         calls.append(plan)
         if len(calls) == 2:
             raise KeyboardInterrupt
-        return predict(plan, engine, values=values)
+        return predict_quantities(plan, engine, values=values)
 
     monkeypatch.setattr(rehearsal.calibration.scoring.score, "predict", interrupt_second_call)
     rows = "".join(row_toml(row_id, "step_time_s", prediction.step_time_s) for row_id in "abc")

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from tqdm import tqdm
 
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal import Plan, PlanError
 from rehearsal.calibration.from_run.measurement import RunMeasurement
 from rehearsal.calibration.from_run.measurement_reader import read_measurement
@@ -28,7 +29,7 @@ def read_content(folder: Path, content: str | dict[str, object]) -> RunMeasureme
     path = folder / "run.log"
     text = content if isinstance(content, str) else json.dumps(content)
     path.write_bytes(text.encode())
-    return read_measurement(path, PLAN)
+    return read_measurement(path, freeze_plan(PLAN))
 
 
 def megatron_line(step: int, ms: float, batch: int = 64) -> str:
@@ -50,13 +51,13 @@ def titan_lines(step: int, seconds: float, label: str = "step") -> str:
 
 @pytest.mark.parametrize("source", [4.1, "4.1", "4.1 s", "4100ms", "4.1 s, 62 GiB"])
 def test_step_time_is_parsed_from_numbers_and_text(source: float | str) -> None:
-    assert read_measurement(source, PLAN).step_time == pytest.approx(4.1)
+    assert read_measurement(source, freeze_plan(PLAN)).step_time == pytest.approx(4.1)
 
 
 @pytest.mark.parametrize("source", ["0", "-1", "nan", "4 GB", "no.log", "4,1", "1e99"])
 def test_invalid_step_time_is_rejected(source: str) -> None:
     with pytest.raises(PlanError, match="allowed"):
-        read_measurement(source, PLAN)
+        read_measurement(source, freeze_plan(PLAN))
 
 
 def test_megatron_log_excludes_ramp_up_warm_up_and_checkpoints(tmp_path: Path) -> None:
@@ -127,7 +128,7 @@ def test_gzipped_trace_is_parsed(tmp_path: Path) -> None:
     ]
     path = tmp_path / "trace.json.gz"
     path.write_bytes(gzip.compress(json.dumps({"traceEvents": events}).encode()))
-    assert read_measurement(path, PLAN).step_time == pytest.approx(2.0)
+    assert read_measurement(path, freeze_plan(PLAN)).step_time == pytest.approx(2.0)
 
 
 @pytest.mark.parametrize(
