@@ -71,7 +71,7 @@ def with_uniform_device(plan: Plan, device_name: str, reference_plan: Plan | Non
     """Return the plan on identical nodes of one device type, with the same settings.
 
     All nodes run one job, so defaults that depend on the memory size (micro-batch size, ZeRO stage,
-    recomputation) must not be chosen again for each device type.
+    recomputation, offloading) must not be chosen again for each device type.
 
     Args:
         reference_plan: The plan whose resolved defaults are kept. Defaults to `plan`.
@@ -88,6 +88,8 @@ def with_uniform_device(plan: Plan, device_name: str, reference_plan: Plan | Non
         # If unset, the shard group is all DP ranks of a worker, whatever their number.
         shard_size = None if parallelism.shard == parallelism.num_replicas else parallelism.shard
         changes |= {"parallelism.zero": parallelism.zero, "parallelism.shard": shard_size}
+    if "training.offload_activations" in plan.automatic_keys:
+        changes["training.offload_activations"] = source_plan.training.offload_activations
     network = plan.cluster.network
     if network and "network" not in plan.cluster.model_fields_set:
         # The default network is that of `cluster.device`; another may have none.

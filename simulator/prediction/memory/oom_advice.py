@@ -11,8 +11,8 @@ ZeRO with recomputation                both of the above
 larger parallel sizes                  communication or a pipeline bubble
 =====================================  =============================================
 
-Each change is tried as a plan. To keep that cheap, only memory is computed, and no schedule is
-built if the model states alone do not fit.
+Each change is tried as a plan with its own automatic defaults. To keep that cheap, only its memory
+is checked, and no schedule is built if the model states alone do not fit.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.model_builder import materializes_attention_scores
 from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.sharding import overrides_for_zero_stage
-from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.device_peaks import DevicePeak, iter_plans_by_device
 from rehearsal.simulator.prediction.memory.peak import find_peak, min_required_bytes
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.step.scheduling import choose_schedule
 from rehearsal.topologies.units import Bytes
 
@@ -45,7 +45,8 @@ def suggest_memory_fix(plan: ResolvedPlan) -> tuple[dict[str, Any], Bytes] | Non
             candidate = plan.source.replace({**reset_keys, **change})
         except PlanError:
             continue
-        peak_bytes = _peak_if_fits(freeze_plan(candidate))
+        # The user's edited plan would get new automatic defaults, so this one must too.
+        peak_bytes = _peak_if_fits(resolve_plan(candidate, plan.explicit_profile))
         if peak_bytes is not None:
             return change, peak_bytes
     return None
