@@ -18,12 +18,14 @@ from rehearsal.simulator.analyses.comparing.shapley import (
     shapley_values,
 )
 from rehearsal.simulator.analyses.dotted_keys import get_dotted
-from rehearsal.simulator.api import simulate
 from rehearsal.simulator.errors import PlanError, RehearsalError
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.budget.cost import estimate_run_cost
-from rehearsal.simulator.prediction.resolve import apply_auto_defaults, automatic_values
+from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.resolve import automatic_values, resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Engine
+from rehearsal.simulator.prediction.simulation_cost import check_simulation_cost
 
 _KeyGroup = tuple[str, ...]
 _NUM_STEP_METRICS = len(fields(StepMetrics))
@@ -51,26 +53,32 @@ class KeyChange(NamedTuple):
     explicit: Any
 
 
-def pin_automatic_defaults(first: Plan, second: Plan) -> tuple[Plan, Plan]:
+def _resolve(plan: Plan) -> ResolvedPlan:
+    check_simulation_cost(plan)  # `predict` does not check a resolved plan
+    return resolve_plan(plan)
+
+
+def pin_automatic_defaults(first: Plan, second: Plan) -> tuple[ResolvedPlan, ResolvedPlan]:
     """Make each plan's automatic defaults explicit where the other sets the key.
 
     An explicit value is then compared with the value that the other plan runs with.
     """
 
-    def pin_defaults(plan: Plan, other: Plan) -> Plan:
+    def pin_defaults(plan: Plan, other: Plan) -> ResolvedPlan:
         keys = {
             pinned_key
             for key, dependent_keys in _AUTOMATIC_KEYS.items()
             if other.is_written(key) and not plan.is_written(key)
             for pinned_key in (key, *dependent_keys)
         }
-        values = {k: v for k, v in automatic_values(plan).items() if k in keys}
-        return plan.replace(values) if values else plan
+        resolved = _resolve(plan)
+        values = {k: v for k, v in automatic_values(resolved).items() if k in keys}
+        return resolve_plan(plan.replace(values)) if values else resolved
 
     return pin_defaults(first, second), pin_defaults(second, first)
 
 
-def diff_plans(first: Plan, second: Plan) -> dict[str, KeyChange]:
+def diff_plans(first: ResolvedPlan, second: ResolvedPlan) -> dict[str, KeyChange]:
     """Return the changes between two plans, by dotted key.
 
     Derived keys are ignored, and so are defaults that only one plan writes out. The `run` sections
@@ -78,12 +86,11 @@ def diff_plans(first: Plan, second: Plan) -> dict[str, KeyChange]:
     """
     ignored_sections = _METADATA_KEYS if first.run and second.run else {*_METADATA_KEYS, "run"}
     first_explicit, second_explicit = (
-        plan.model_dump(by_alias=True, exclude_unset=True, exclude_none=True)
+        plan.source.model_dump(by_alias=True, exclude_unset=True, exclude_none=True)
         for plan in (first, second)
     )
     effective = [
-        apply_auto_defaults(plan).model_dump(by_alias=True, exclude_none=True)
-        for plan in (first, second)
+        plan.source.model_dump(by_alias=True, exclude_none=True) for plan in (first, second)
     ]
     changes = {
         key: KeyChange(get_dotted(effective[0], key), get_dotted(effective[1], key), explicit)
@@ -177,7 +184,11 @@ class _SubsetEvaluator:
     """Predicts the first plan with subsets of the changes applied, with caching."""
 
     def __init__(
-        self, first: Plan, second: Plan, changes: dict[str, KeyChange], engine: Engine
+        self,
+        first: ResolvedPlan,
+        second: ResolvedPlan,
+        changes: dict[str, KeyChange],
+        engine: Engine,
     ) -> None:
         self._first, self._second, self._engine = first, second, engine
         self._changes = changes
@@ -205,7 +216,8 @@ class _SubsetEvaluator:
         values = {key: self._changes[key].explicit for key in keys}
         try:
             # The DP size is derived again, since other sizes may have changed.
-            return self._compute_metrics(self._first.replace({_DP_SIZE_KEY: None, **values}), keys)
+            plan = self._first.source.replace({_DP_SIZE_KEY: None, **values})
+            return self._compute_metrics(_resolve(plan), keys)
         except PlanError as error:
             blamed_keys = {
                 key for issue in error.faults for key in (issue.key, *issue.related_keys)
@@ -214,7 +226,7 @@ class _SubsetEvaluator:
         except RehearsalError:
             raise _InseparableKeys(keys, frozenset()) from None
 
-    def _compute_metrics(self, plan: Plan, keys: frozenset[str]) -> MetricVector:
+    def _compute_metrics(self, plan: ResolvedPlan, keys: frozenset[str]) -> MetricVector:
         step_keys = frozenset(key for key in keys if not key.startswith("run."))
         if step_keys not in self._step_cache:
             self._step_cache[step_keys] = _predict_step_metrics(plan, self._engine)
@@ -225,8 +237,8 @@ class _SubsetEvaluator:
         return (*step_metrics, cost.time_s, cost.money or 0.0, cost.energy_j or 0.0)
 
 
-def _predict_step_metrics(plan: Plan, engine: Engine) -> MetricVector:
-    result = simulate(plan, engine=engine)
+def _predict_step_metrics(plan: ResolvedPlan, engine: Engine) -> MetricVector:
+    result = predict(plan, engine=engine)
     memory = (result.memory_peak_bytes, *result.memory.parts().values())
     # `StepMetrics` lists the two offload times last, after the memory fields.
     *time_components, cpu_optimizer, host_copies = astuple(result.breakdown)

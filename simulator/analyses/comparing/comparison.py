@@ -19,6 +19,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.prediction.budget.cost import RunCost, estimate_run_cost
 from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.version import SCHEMA_VERSION
 from rehearsal.topologies.units import (
@@ -68,7 +69,7 @@ def _label_rows(difference: Difference, cells: list[str]) -> list[list[str]]:
 def _build_run_rows(comparison: Comparison) -> list[list[str]]:
     """Return the table of run totals, largest change in cost first."""
     changes = [(diff.run, diff) for diff in comparison.differences if diff.run]
-    if comparison.costs is None or not changes:
+    if not changes or (costs := comparison.costs) is None:
         return []
     before, after = (
         [
@@ -76,7 +77,7 @@ def _build_run_rows(comparison: Comparison) -> list[list[str]]:
             "unknown" if cost.money is None else format_dollars(cost.money),
             "unknown" if cost.energy_j is None else format_quantity(cost.energy_j, "J"),
         ]
-        for cost in comparison.costs
+        for cost in costs
     )
     rows = [["", "run time", "cost", "energy"], ["before", *before]]
     for run, difference in sorted(changes, key=lambda pair: -abs(pair[0].money)):
@@ -253,8 +254,8 @@ class Comparison(Tabular):
         """
         if self.first.run is None or self.second.run is None:
             return None
-        before = estimate_run_cost(self.first, self.before.step_time_s)
-        return before, estimate_run_cost(self.second, self.after.step_time_s)
+        before = estimate_run_cost(resolve_plan(self.first), self.before.step_time_s)
+        return before, estimate_run_cost(resolve_plan(self.second), self.after.step_time_s)
 
     def text(self) -> str:
         """Return the table that `simulate compare` prints."""

@@ -23,7 +23,7 @@ from rehearsal.simulator.analyses.learning.task import Hyperparameters, Training
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.python_values import to_builtin_types
-from rehearsal.simulator.prediction.resolve import apply_auto_defaults
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.runs.context import RunContext
 from rehearsal.simulator.prediction.runs.history import RunHistory
 from rehearsal.simulator.prediction.runs.run_prediction import build_run_context
@@ -118,8 +118,7 @@ def record_run(plan: Plan, num_batches: int, seed: int) -> RunContext:
         PlanError: the run needs too many gradient computations.
     """
     check_simulation_cost(plan)
-    plan = apply_auto_defaults(plan)
-    run = build_run_context(plan, engine="event", seed=seed, profile=None)
+    run = build_run_context(resolve_plan(plan), engine="event", seed=seed)
     num_gradients = num_batches * run.steps_per_batch
     if num_gradients > MAX_GRADIENTS:
         problem = (

@@ -16,6 +16,7 @@ from rehearsal.simulator.analyses.scaling.scaling_limit import (
 from rehearsal.simulator.output.reporting.columns import format_rate, format_seconds
 from rehearsal.simulator.output.reporting.labels import cluster_noun, pluralize
 from rehearsal.simulator.output.reporting.report import format_oom_hint
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.sweeping.points import (
     CLUSTER_SIZE_KEYS,
     PointMetrics,
@@ -116,7 +117,8 @@ def _format_oom_hint(points: Sequence[SweepPoint]) -> str:
         return ""
     largest = max(oom_points, key=lambda point: point.devices or 0)
     assert largest.plan is not None
-    return f"\nAt {_describe_point(largest)} {format_oom_hint(largest.plan)}."
+    hint = format_oom_hint(freeze_plan(largest.plan))  # a point's plan has its choices
+    return f"\nAt {_describe_point(largest)} {hint}."
 
 
 def _format_scaling_limit(

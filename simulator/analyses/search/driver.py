@@ -42,7 +42,8 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES
 from rehearsal.simulator.planning.text.parser import load_toml
 from rehearsal.simulator.planning.text.python_values import to_builtin_types
-from rehearsal.simulator.prediction.resolve import apply_auto_defaults
+from rehearsal.simulator.prediction.freeze import freeze_plan
+from rehearsal.simulator.prediction.resolve import resolve_plan
 from rehearsal.simulator.prediction.simulation_cost import check_search_cost
 from rehearsal.simulator.prediction.sweeping.evaluation import PointEvaluator, PointRequest
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
@@ -213,8 +214,10 @@ def search(  # noqa: PLR0913 - public API
     nodes, keep, margin, within, budget = to_builtin_types((nodes, keep, margin, within, budget))
     search_input = to_search_input(plan, keep)
     check_search_cost(search_input.plan)
+    # A placeholder layout is never predicted, so there is nothing to choose for it.
+    resolve = freeze_plan if search_input.layout_error else resolve_plan
     request = make_request(
-        search_input.plan if search_input.layout_error else apply_auto_defaults(search_input.plan),
+        resolve(search_input.plan),
         objective,
         nodes=nodes,
         keep=keep,

@@ -30,10 +30,11 @@ from rehearsal.simulator.analyses.search.space import LayerLayout, SearchSpace
 from rehearsal.simulator.analyses.search.stage_partitions import stage_sizes
 from rehearsal.simulator.lowering.stage_lowering import sends_activation_shards
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.step.job import (
     build_cost_model,
     plan_straggler_factor,
-    resolve_plan_profile,
 )
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES
@@ -63,6 +64,7 @@ class LayoutEstimator:
         self._shardings: dict[tuple[object, ...], ShardingEstimate] = {}
         self._cost_row_cache: CostRowCache = {}
         self._straggler_factors: dict[int, Ratio] = {}
+        self._sends_shards: dict[int, bool] = {}
         self._send_times: dict[tuple[object, ...], Seconds] = {}
 
     def __call__(self, layout: Layout) -> LayoutEstimate | None:
@@ -88,9 +90,9 @@ class LayoutEstimator:
         template = self._space.get_template(canonical)
         key = (LayerLayout.from_layout(layout), _profile_key(template))
         if key not in self._layer_costs:
-            plan = self._space.build_unvalidated_plan(canonical)
+            plan = self._freeze_layout(canonical)
             self._layer_costs[key] = compute_layer_costs(
-                plan, self._get_cost_model(plan), self._cost_row_cache
+                plan, self._get_cost_model(plan.source), self._cost_row_cache
             )
         return self._layer_costs[key]
 
@@ -144,13 +146,17 @@ class LayoutEstimator:
         template = self._space.get_template(layout)
         num_microbatches = self._space.count_microbatches(layout)
         if num_microbatches not in self._straggler_factors:
-            plan = self._space.build_unvalidated_plan(layout)
+            plan = self._freeze_layout(layout)
             self._straggler_factors[num_microbatches] = plan_straggler_factor(
-                plan, self._get_cost_model(plan).profile, num_microbatches
+                plan, self._get_cost_model(plan.source).profile, num_microbatches
             )
         send_time = 0.0
         if layout.pipeline > 1:
-            num_shards = layout.tensor if sends_activation_shards(template) else 1
+            # The space keeps its templates alive, so their IDs are stable.
+            if id(template) not in self._sends_shards:
+                plan = self._freeze_layout(layout)
+                self._sends_shards[id(template)] = sends_activation_shards(plan)
+            num_shards = layout.tensor if self._sends_shards[id(template)] else 1
             send_time = self._send_time(layout, round(boundary_bytes.mean() / num_shards))
         parallelism = template.parallelism
         slowdown = self._get_cost_model(template).profile.overlap_slowdown
@@ -191,7 +197,7 @@ class LayoutEstimator:
         key = (*_mesh_key(layout), layout.zero)
         if key not in self._shardings:
             self._shardings[key] = ShardingEstimate(
-                self._space.build_unvalidated_plan(layout),
+                self._freeze_layout(layout),
                 self.get_layer_costs(layout),
                 partial(self._get_mesh_cost_model, layout),
             )
@@ -205,18 +211,18 @@ class LayoutEstimator:
             self._mesh_cost_models[key] = replace(self._get_cost_model(plan), dims=dims)
         return self._mesh_cost_models[key]
 
+    def _freeze_layout(self, layout: Layout) -> ResolvedPlan:
+        """Return one worker's plan; the layout takes the place of the automatic defaults."""
+        return freeze_plan(self._space.build_unvalidated_plan(layout))
+
     def _get_cost_model(self, plan: Plan) -> CostModel:
         """Return a cost model for the plan's profile; callers set its mesh."""
         key = _profile_key(plan)
         if key not in self._cost_models:
-            cluster = plan.build_cluster()
             synchronous = plan.synchronization.with_derived(scheme="all-reduce")
-            parallelism = plan.parallelism.with_derived(data=plan.parallelism.data or 1)
-            batch = plan.batch.with_derived(micro=plan.batch.micro or 1)
-            plan = plan.model_copy(
-                update={"synchronization": synchronous, "parallelism": parallelism, "batch": batch}
-            )
-            cost_model = build_cost_model(plan, cluster, resolve_plan_profile(plan, cluster))
+            source = plan.model_copy(update={"synchronization": synchronous})
+            # `plan` is a layout's. The cluster is built first, because it depends on the scheme.
+            cost_model = build_cost_model(replace(freeze_plan(plan), source=source))
             # Stragglers depend on the micro-batch count, so `estimate_layout_pipeline` adds them.
             self._cost_models[key] = replace(cost_model, straggler_factor=1.0)
         return self._cost_models[key]

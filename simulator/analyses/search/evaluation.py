@@ -13,6 +13,7 @@ from rehearsal.simulator.planning.libraries import check_library_support
 from rehearsal.simulator.planning.node_devices import HOMOGENEOUS_OVERRIDES
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.workers import even_worker_layout
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.memory.device_peaks import find_worst_device
 from rehearsal.simulator.prediction.runs.worker_steps import build_worker_plan
 from rehearsal.simulator.prediction.step.steady_state import num_simulated_microbatches
@@ -45,7 +46,7 @@ class LayoutEvaluator:
 
     def __init__(self, request: SearchRequest, predictions: PointEvaluator) -> None:
         self._request, self._predictions = request, predictions
-        self._num_blocks = request.plan.build_model().num_blocks
+        self._num_blocks = request.resolved.built_model.num_blocks
         self.work_done: Count = 0
 
     def check(self, layout: Layout) -> LayoutCheck:
@@ -56,7 +57,8 @@ class LayoutEvaluator:
             plan = request.plan.replace(layout_overrides(request.plan, layout))
             if request.library and (issues := check_library_support(plan)):
                 return LayoutCheck(f"not launchable: {issues[0].problem}")
-            worst_device = find_worst_device(_single_worker_plan(plan), stops_at_oom=True)
+            worker_plan = freeze_plan(_single_worker_plan(plan))  # the layout makes the choices
+            worst_device = find_worst_device(worker_plan, stops_at_oom=True)
         except PlanError as error:
             return LayoutCheck(f"invalid: {error.faults[0].key}")
         except RehearsalError as error:

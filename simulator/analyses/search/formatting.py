@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rehearsal.simulator.analyses.search.layout import Layout
+from rehearsal.simulator.analyses.search.layout import Layout, freeze_point
 from rehearsal.simulator.output.reporting.labels import pluralize
 from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS
 from rehearsal.simulator.prediction.step.job import partition_plan
@@ -59,7 +59,7 @@ def describe_layout(layout: Layout) -> str:
 
 def get_layers_per_stage(point: SweepPoint) -> list[int] | None:
     """Return the layers per virtual stage of a result; None if it has no plan."""
-    return partition_plan(point.plan).layers_per_stage if point.plan else None
+    return partition_plan(freeze_point(point)).layers_per_stage if point.plan else None
 
 
 def format_step_time(metrics: PointMetrics) -> str:

@@ -24,7 +24,7 @@ from rehearsal.simulator.lowering.stage_partition import (
     frozen_weight_bytes,
 )
 from rehearsal.simulator.planning.layer_settings import resolve_layer_settings
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.memory.layer_memory import estimate_layer_memory
 from rehearsal.simulator.prediction.memory.logits import get_loss_setup
 from rehearsal.simulator.prediction.memory.tracker import apply_offloading
@@ -95,9 +95,11 @@ class LayerCosts:
         return edges[1:] - edges[:-1], self.output_bytes[[boundary - 1 for boundary in boundaries]]
 
 
-def compute_layer_costs(plan: Plan, cost_model: CostModel, row_cache: CostRowCache) -> LayerCosts:
+def compute_layer_costs(
+    plan: ResolvedPlan, cost_model: CostModel, row_cache: CostRowCache
+) -> LayerCosts:
     """Compute the costs of a plan's layers, reading and filling `row_cache`."""
-    layers, shard = plan.build_model().layers, build_timing_shard_spec(plan)
+    layers, shard = plan.built_model.layers, build_timing_shard_spec(plan)
     cost_model = replace(cost_model, dims=plan.parallelism.parallel_dims)
     parallelism = plan.parallelism
     row_index_by_layer: dict[Layer, int] = {}
@@ -135,7 +137,9 @@ def compute_layer_costs(plan: Plan, cost_model: CostModel, row_cache: CostRowCac
     )
 
 
-def _compute_row(plan: Plan, layer: Layer, shard: ShardSpec, cost_model: CostModel) -> list[float]:
+def _compute_row(
+    plan: ResolvedPlan, layer: Layer, shard: ShardSpec, cost_model: CostModel
+) -> list[float]:
     """Return the `CostColumn` values, then the layer's output and working bytes."""
     parallelism, passes = plan.parallelism, lower_layer(plan, layer, shard)
     settings = resolve_layer_settings(parallelism, layer)

@@ -6,8 +6,10 @@ from typing import Any, NamedTuple
 
 from rehearsal.simulator.planning.libraries import LIBRARIES
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.sharding import overrides_for_zero_stage
 from rehearsal.simulator.planning.tables.value_types import RANK_ORDERS
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
 from rehearsal.simulator.primitives.schedules.registry import SCHEDULES, can_overlap_passes
 
@@ -136,6 +138,12 @@ def get_layout(plan: Plan) -> Layout:
         overlap_passes=parallelism.overlap_passes,
         recompute_modules=parallelism.recompute_modules,
     )
+
+
+def freeze_point(point: SweepPoint) -> ResolvedPlan:
+    """Return the plan of a predicted layout, whose choices the prediction has already made."""
+    assert point.plan
+    return freeze_plan(point.plan)
 
 
 def num_workers(plan: Plan, nodes: int) -> int:

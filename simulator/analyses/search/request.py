@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property
 from math import inf
 from typing import Literal, get_args
 
@@ -16,6 +15,7 @@ from rehearsal.simulator.analyses.search.run_limits import (
 )
 from rehearsal.simulator.errors import PlanError, PlanIssue
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.aliases import canonical_key
 from rehearsal.simulator.planning.tables.index import plan_keys
 from rehearsal.simulator.planning.text.suggestions import unknown_dotted_key_issue
@@ -39,7 +39,7 @@ class SearchRequest:
         budget: Wall-clock time after which the search stops.
     """
 
-    plan: Plan
+    resolved: ResolvedPlan
     nodes: tuple[int, ...]
     objective: Objective
     pinned: frozenset[str]
@@ -48,10 +48,15 @@ class SearchRequest:
     library: str | None = None
     budget: Seconds | None = None
 
-    @cached_property
+    @property
+    def plan(self) -> Plan:
+        """The user's plan with its automatic defaults chosen."""
+        return self.resolved.source
+
+    @property
     def capacity(self) -> Bytes:
         """Memory of one GPU [B]."""
-        return self.plan.build_cluster().device.memory
+        return self.resolved.built_cluster.device.memory
 
     @property
     def memory_limit(self) -> Bytes:
@@ -65,7 +70,7 @@ class SearchRequest:
 
 
 def make_request(  # noqa: PLR0913 - the arguments of `search`
-    plan: Plan,
+    plan: ResolvedPlan,
     objective: Objective,
     *,
     nodes: Sequence[int] | None = None,
@@ -94,7 +99,7 @@ def make_request(  # noqa: PLR0913 - the arguments of `search`
     if issues:
         raise PlanError(issues, "the request")
     return SearchRequest(
-        plan=plan,
+        resolved=plan,
         nodes=tuple(sorted(set(nodes))) if nodes else (plan.cluster.nodes,),
         objective=objective,
         pinned=frozenset(name for name, key in LAYOUT_KEYS.items() if key in keep),
@@ -105,7 +110,7 @@ def make_request(  # noqa: PLR0913 - the arguments of `search`
     )
 
 
-def _iter_plan_issues(plan: Plan) -> Iterator[PlanIssue]:
+def _iter_plan_issues(plan: ResolvedPlan) -> Iterator[PlanIssue]:
     for name in ("stage_times", "device_step"):
         if getattr(plan, name) is not None:
             problem = "was measured with one layout, and does not apply to others"

@@ -14,7 +14,7 @@ from rehearsal.simulator.analyses.scaling.curve import Scaling
 from rehearsal.simulator.analyses.search.conclusion import format_advice, incomplete_warning
 from rehearsal.simulator.analyses.search.evaluation import is_estimate
 from rehearsal.simulator.analyses.search.formatting import get_layers_per_stage
-from rehearsal.simulator.analyses.search.layout import LAYOUT_KEYS, Layout
+from rehearsal.simulator.analyses.search.layout import LAYOUT_KEYS, Layout, freeze_point
 from rehearsal.simulator.analyses.search.optimizer import NUM_ALTERNATIVES
 from rehearsal.simulator.analyses.search.report import format_search, format_search_html
 from rehearsal.simulator.analyses.search.request import SearchRequest
@@ -97,7 +97,7 @@ class Search(Tabular):
         if plan is None or plan.run is None:
             return None
         assert self.ranked[0].measures
-        return estimate_run_cost(plan, self.ranked[0].measures.step_time_s)
+        return estimate_run_cost(freeze_point(self.ranked[0]), self.ranked[0].measures.step_time_s)
 
     @property
     def front(self) -> tuple[SweepPoint, ...]:

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from rehearsal.simulator.analyses.search.layout import freeze_point
 from rehearsal.simulator.errors import Infeasible, PlanIssue
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.tables.value_types import format_value
 from rehearsal.simulator.prediction.budget.cost import RunCost, estimate_run_cost
 from rehearsal.simulator.prediction.budget.price_and_power import (
@@ -57,10 +58,9 @@ _EXAMPLES = {"days": "30", "money": "250000", "energy": "500 MWh"}
 
 def compute_run_metrics(point: SweepPoint) -> RunMetrics:
     """Return the totals of the entire run of a predicted plan."""
-    assert point.plan
     assert point.measures
     try:
-        cost: RunCost = estimate_run_cost(point.plan, point.measures.step_time_s)
+        cost: RunCost = estimate_run_cost(freeze_point(point), point.measures.step_time_s)
     except Infeasible:
         return RunMetrics(*[float("inf")] * len(RUN_METRIC_NAMES))
     return RunMetrics(cost.time_s, cost.money or 0.0, cost.energy_j or 0.0)
@@ -113,7 +113,7 @@ def _parse_limit(name: str, text: str) -> float:
     return value
 
 
-def iter_run_issues(plan: Plan, names: Sequence[str]) -> Iterator[PlanIssue]:
+def iter_run_issues(plan: ResolvedPlan, names: Sequence[str]) -> Iterator[PlanIssue]:
     """Yield an issue for each key that the named totals need and the plan lacks."""
     if not names:
         return

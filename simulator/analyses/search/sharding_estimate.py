@@ -23,7 +23,7 @@ from rehearsal.simulator.lowering.data_parallel.model_states import (
 from rehearsal.simulator.lowering.data_parallel.sharding.config import get_sharding_config
 from rehearsal.simulator.lowering.data_parallel.sharding.state_memory import sharded_state_bytes
 from rehearsal.simulator.lowering.dtype_sizes import get_dtype_bytes
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.memory.lazy_gradients import frees_gradients
 from rehearsal.simulator.pricing.cost_model import CostModel
 from rehearsal.simulator.primitives.workload import Axis, Message, Pattern
@@ -42,7 +42,7 @@ class ShardingEstimate:
     """
 
     def __init__(
-        self, plan: Plan, costs: LayerCosts, get_cost_model: Callable[[], CostModel]
+        self, plan: ResolvedPlan, costs: LayerCosts, get_cost_model: Callable[[], CostModel]
     ) -> None:
         self._plan, self._get_cost_model = plan, get_cost_model
         self._sharding = sharding = get_sharding_config(plan)

@@ -71,7 +71,7 @@ def candidate_recompute_modules(request: SearchRequest) -> list[tuple[str, ...] 
     feed-forward block. A search that is not restricted to a library skips the last two, because it
     has per-operator recomputation modes instead.
     """
-    model, user_modules = request.plan.build_model(), request.plan.parallelism.recompute_modules
+    model, user_modules = request.resolved.built_model, request.plan.parallelism.recompute_modules
     candidates: list[tuple[str, ...] | None] = (
         [user_modules] if user_modules or has_attention(model) else []
     )
@@ -124,7 +124,7 @@ class SearchSpace:
     def __init__(self, request: SearchRequest, nodes: int) -> None:
         self._request, self._nodes = request, nodes
         plan = request.plan
-        self._user_layout, self._model = get_layout(plan), plan.build_model()
+        self._user_layout, self._model = get_layout(plan), request.resolved.built_model
         self._num_heads = tp_sharded_dimensions(self._model).get("heads", 1)
         self._num_workers = num_workers(plan, nodes)
         self.num_gpus = max(nodes * plan.cluster.devices_per_node // self._num_workers, 1)

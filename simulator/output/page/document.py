@@ -22,7 +22,7 @@ from rehearsal.simulator.output.page.sliders import (
     build_slider_requests,
     choose_sliders,
 )
-from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.sweeping.evaluation import PointEvaluator, PointRequest
 from rehearsal.simulator.prediction.sweeping.executor import SweepExecutor
 from rehearsal.simulator.prediction.sweeping.methods import (
@@ -61,7 +61,7 @@ class PlanVariants(NamedTuple):
 
 def predict_variants(result: Prediction) -> PlanVariants:
     """Predict single changes to a plan, and combinations of them."""
-    plan, method = result.plan, choose_variant_method(result)
+    plan, method = get_resolved_plan(result), choose_variant_method(result)
     num_spans = max(len(result.timeline.spans), 1)
     max_variants = min(max(_MAX_TOTAL_SPANS // num_spans, _MIN_GRID_CELLS), _MAX_GRID_CELLS)
     sliders = choose_sliders(plan, max_variants)
@@ -79,7 +79,7 @@ def choose_variant_method(result: Prediction) -> PredictionMethod:
     """Return the fastest prediction method that reproduces `result`."""
     if not result.routed:
         return "analytical"  # both engines agree where no link is shared
-    if estimate := FastEstimate().try_estimate(result.plan):
+    if estimate := FastEstimate().try_estimate(get_resolved_plan(result)):
         correction = result.step_time_s / estimate.step_time_s
         if abs(correction - 1) <= _ESTIMATE_TOLERANCE:
             return FastEstimate(correction)

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from math import log
 from typing import Any
 
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.planning.rules.sharding import overrides_for_zero_stage
-from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.results.prediction import Prediction, get_resolved_plan
 from rehearsal.simulator.prediction.sweeping.evaluation import PointRequest
 from rehearsal.simulator.prediction.sweeping.methods import PredictionMethod
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
@@ -68,18 +68,18 @@ class Sensitivity:
 
 
 def build_sensitivity_requests(
-    plan: Plan, method: PredictionMethod, max_requests: int
+    plan: ResolvedPlan, method: PredictionMethod, max_requests: int
 ) -> list[PointRequest]:
     """Return up to `max_requests` prediction requests, each with one key changed."""
     requests = [
-        PointRequest(plan, {key: value}, {**dependent_changes, key: value}, method, None)
+        PointRequest(plan.source, {key: value}, {**dependent_changes, key: value}, method, None)
         for key, value, dependent_changes in _iter_changes(plan)
         if value != get_plan_value(plan, key)
     ]
     return requests[:max_requests]
 
 
-def _iter_changes(plan: Plan) -> Iterator[tuple[str, Any, Mapping[str, Any]]]:
+def _iter_changes(plan: ResolvedPlan) -> Iterator[tuple[str, Any, Mapping[str, Any]]]:
     """Yield `(key, new value, dependent changes)`, the most promising first."""
     if get_plan_value(plan, "cluster.device") in CLOUD_GPUS:
         for device in reversed(CLOUD_GPUS):
@@ -99,7 +99,7 @@ def _iter_changes(plan: Plan) -> Iterator[tuple[str, Any, Mapping[str, Any]]]:
             yield "parallelism.zero", stage, overrides_for_zero_stage(plan.parallelism, stage)
 
 
-def candidate_links(plan: Plan) -> tuple[str, ...]:
+def candidate_links(plan: ResolvedPlan) -> tuple[str, ...]:
     """Return the inter-node link types to try, slowest first."""
     network = plan.cluster.network
     if network is None or network.bandwidth is not None or plan.cluster.nodes == 1:
@@ -120,10 +120,10 @@ def key_label(key: str) -> str:
     return _LABELS.get(key, key.rpartition(".")[2])
 
 
-def get_plan_value(plan: Plan, key: str) -> Any:
+def get_plan_value(plan: ResolvedPlan, key: str) -> Any:
     """Return the value of a dotted key, or None if the plan lacks its table."""
     if key == "cluster.device":
-        return plan.build_cluster().device.name  # the canonical catalogue name
+        return plan.built_cluster.device.name  # the canonical catalogue name
     value: Any = plan
     for name in key.split("."):
         value = getattr(value, "global_" if name == "global" else name, None)
@@ -142,7 +142,7 @@ def rank_sensitivities(
         if point.measures is None:
             continue
         ((key, value),) = point.settings.items()
-        before = get_plan_value(result.plan, key)
+        before = get_plan_value(get_resolved_plan(result), key)
         time_change = result.samples_per_s / point.measures.samples_per_s - 1
         sensitivity = Sensitivity(
             key, _format_value(before), _format_value(value), time_change, point.is_feasible

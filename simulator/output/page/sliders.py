@@ -18,8 +18,9 @@ from rehearsal.simulator.output.page.sensitivity import (
 )
 from rehearsal.simulator.output.reporting.columns import format_rate
 from rehearsal.simulator.output.reporting.labels import cluster_noun
-from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.resolved_plan import ResolvedPlan
 from rehearsal.simulator.prediction.budget.cost import estimate_run_cost
+from rehearsal.simulator.prediction.freeze import freeze_plan
 from rehearsal.simulator.prediction.sweeping.evaluation import PointRequest
 from rehearsal.simulator.prediction.sweeping.methods import PredictionMethod
 from rehearsal.simulator.prediction.sweeping.points import SweepPoint
@@ -56,7 +57,7 @@ class SliderGrid:
     cells: tuple[tuple[str, ...], ...]
 
 
-def choose_sliders(plan: Plan, max_combinations: int) -> tuple[Slider, ...]:
+def choose_sliders(plan: ResolvedPlan, max_combinations: int) -> tuple[Slider, ...]:
     """Choose sliders in priority order, up to `max_combinations` combinations."""
     sliders: list[Slider] = []
     for key, values in _iter_slider_values(plan):
@@ -66,13 +67,13 @@ def choose_sliders(plan: Plan, max_combinations: int) -> tuple[Slider, ...]:
     return tuple(sliders)
 
 
-def _iter_slider_values(plan: Plan) -> Iterator[tuple[str, tuple[Any, ...]]]:
+def _iter_slider_values(plan: ResolvedPlan) -> Iterator[tuple[str, tuple[Any, ...]]]:
     cluster, parallelism = plan.cluster, plan.parallelism
     yield "cluster.nodes", _nearby_values(cluster.nodes)
     if get_plan_value(plan, "cluster.device") in CLOUD_GPUS:
         yield "cluster.device", CLOUD_GPUS
     yield "cluster.network.link", candidate_links(plan)
-    if plan.world_size > 1 and plan.build_model().supports_tensor_parallel:
+    if plan.world_size > 1 and plan.built_model.supports_tensor_parallel:
         yield "parallelism.tensor", _nearby_values(parallelism.tensor)
     if plan.batch.global_ > 1:
         yield "batch.micro", _nearby_values(plan.batch.micro)
@@ -84,7 +85,7 @@ def _nearby_values(value: int) -> tuple[int, ...]:
 
 
 def build_slider_requests(
-    plan: Plan, sliders: Sequence[Slider], method: PredictionMethod
+    plan: ResolvedPlan, sliders: Sequence[Slider], method: PredictionMethod
 ) -> list[PointRequest]:
     """Return a prediction request per combination, with the last slider fastest."""
     keys = [slider.key for slider in sliders]
@@ -98,12 +99,12 @@ def build_slider_requests(
             changes |= RESET_DP_SIZE
         if "cluster.device" in changes:
             changes |= RESET_DEVICE_KEYS
-        requests.append(PointRequest(plan, settings, changes, method, None))
+        requests.append(PointRequest(plan.source, settings, changes, method, None))
     return requests
 
 
 def build_slider_grid(
-    plan: Plan, sliders: tuple[Slider, ...], points: Sequence[SweepPoint]
+    plan: ResolvedPlan, sliders: tuple[Slider, ...], points: Sequence[SweepPoint]
 ) -> SliderGrid:
     """Build the grid from the results of `build_slider_requests`, in order."""
     metric_names = ["step time", "throughput", f"peak memory per {cluster_noun(plan.cluster)}"]
@@ -132,7 +133,8 @@ def _format_cell(point: SweepPoint, num_metrics: int) -> tuple[str, ...]:
     ]
     if plan.run:
         try:
-            cost = estimate_run_cost(plan, metrics.step_time_s)
+            # A point's plan has its choices.
+            cost = estimate_run_cost(freeze_plan(plan), metrics.step_time_s)
         except Infeasible as error:
             return (*metric_texts, "–", "–", str(error))
         money = "unknown" if cost.money is None else format_dollars(cost.money)
