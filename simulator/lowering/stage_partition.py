@@ -7,7 +7,6 @@ head and any MTP layers outside the partition join the last.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import lru_cache
 from itertools import groupby
 
 from rehearsal.models.model import Layer, Model
@@ -36,7 +35,6 @@ class PipelineStage:
         return [(layer, len(list(group))) for layer, group in groupby(self.layers)]
 
 
-@lru_cache(maxsize=64)
 def partition_model(
     model: Model, num_stages: int, blocks_per_stage: tuple[int, ...] | None = None
 ) -> tuple[PipelineStage, ...]:
@@ -84,7 +82,6 @@ def count_operator_params(operator: Operator, tp_size: float, ep_size: float = 1
     return operator.parameters / tp_size
 
 
-@lru_cache(maxsize=1024, typed=True)
 def count_layer_params(
     layer: Layer, tp_size: float, ep_size: float = 1, *, is_tied_copy: bool
 ) -> float:

@@ -19,7 +19,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from functools import lru_cache
 
 from rehearsal.models.kernel_work import KernelWork, memory_kernel
 from rehearsal.models.model import Layer, Model
@@ -56,7 +55,6 @@ def _shard_layer_tables(layer: Layer, num_replicas: int) -> Layer:
     return replace(layer, operators=(*local_tables, exchange, *other_operators))
 
 
-@lru_cache(maxsize=1024)
 def _layer_tables(layer: Layer) -> tuple[EmbeddingBag, ...]:
     return tuple(operator for operator in layer.operators if isinstance(operator, EmbeddingBag))
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Iterator, Sequence
-from functools import lru_cache
 from typing import NamedTuple
 
 from rehearsal.simulator.primitives.schedules.actions import Action, RankSchedule
@@ -78,7 +77,6 @@ class SegmentTable(NamedTuple):
             yield PassSegment(action, *self.distinct[index][1:])
 
 
-@lru_cache(maxsize=256)
 def unsplit_segments(rank_schedule: RankSchedule, buffer_bytes: Bytes = 0.0) -> SegmentTable:
     """Return one segment per pass, all with the same buffer size."""
     fields = (None, buffer_bytes, True, None)

@@ -6,8 +6,6 @@ weight, and a norm's weight before its bias.
 
 from __future__ import annotations
 
-from functools import lru_cache
-
 from rehearsal.models.model import Layer
 from rehearsal.models.moe import ExpertLinear
 from rehearsal.models.operators import EmbeddingBag, Linear, Operator, Split
@@ -16,7 +14,6 @@ from rehearsal.simulator.lowering.stage_partition import count_operator_params, 
 from rehearsal.topologies.units import Count
 
 
-@lru_cache(maxsize=1024)
 def layer_param_sizes(
     layer: Layer, tp_size: float, ep_size: float = 1, *, is_tied_copy: bool
 ) -> tuple[Count, ...]:

@@ -425,7 +425,6 @@ def _workspace_bytes(job: ScheduledPlan) -> dict[tuple[Layer, PassKind], Bytes]:
     return workspaces
 
 
-@lru_cache(maxsize=1024)
 def _has_convolutions(layer: Layer) -> bool:
     return any(isinstance(operator, Convolution) for operator in layer.operators)
 

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Hashable, Iterator, Mapping
-from functools import lru_cache
 from itertools import accumulate, groupby, pairwise, zip_longest
 from operator import attrgetter
 from typing import NamedTuple
@@ -69,7 +68,8 @@ def build_sharded_segments(
     has_zero3_units = 3 in zero_stages
     in_flight: dict[int, set[int]] = {stage: set() for stage in spans_by_stage}
     state = _ShardingState(frozenset(), frozenset())
-    cache = _get_pass_cache(sharding, *spans_by_stage.items())
+    # A pass depends on its situation but not on its micro-batch, so few must be planned.
+    planned: dict[Hashable, tuple[list[ShardedSegment], _ShardingState]] = {}
     segments = []
     for action, next_action in zip_longest(rank_schedule, rank_schedule[1:]):
         stage, kind, microbatch = action
@@ -82,31 +82,21 @@ def build_sharded_segments(
         else:
             in_flight[stage].discard(microbatch)
         backward_follows = next_action and next_action.stage == stage and next_action.kind != "F"
-        # Only ZeRO-3 reads these two flags. Keeping them False otherwise saves cache entries.
+        # Only ZeRO-3 reads these two flags. Otherwise they stay False, so more passes share a plan.
         is_idle = has_zero3_units and kind != "F" and not in_flight[stage]
         is_turnaround = has_zero3_units and kind == "F" and bool(backward_follows)
         situation = (is_final_backward, is_idle, is_turnaround)
         key = (stage, kind, situation, state)
-        if key not in cache:
+        if key not in planned:
             planner = _PassPlanner(sharding, action, *situation, state)
-            cache[key] = planner.plan_pass(spans_by_stage[stage]), planner.state
-        pass_segments, state = cache[key]
-        # The cached segments may carry the action of another micro-batch.
+            planned[key] = planner.plan_pass(spans_by_stage[stage]), planner.state
+        pass_segments, state = planned[key]
+        # The planned segments may carry the action of another micro-batch.
         segments += [
             ShardedSegment(action, span, is_gathered, is_reduced, gathered_params, unsharded_grads)
             for _, span, is_gathered, is_reduced, gathered_params, unsharded_grads in pass_segments
         ]
     return tuple(segments)
-
-
-@lru_cache(maxsize=64)
-def _get_pass_cache(*_: Hashable) -> dict[Hashable, tuple[list[ShardedSegment], _ShardingState]]:
-    """Return the cache of planned passes for one sharding config and set of spans.
-
-    A pass depends on its situation but not on its micro-batch. Lowering, the memory model and steps
-    of any length therefore share the cache.
-    """
-    return {}
 
 
 def _merge_if_no_collectives(segments: list[ShardedSegment]) -> list[ShardedSegment]:

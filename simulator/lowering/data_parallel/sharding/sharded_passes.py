@@ -59,9 +59,6 @@ from rehearsal.simulator.primitives.workload import (
 )
 from rehearsal.topologies.units import Count
 
-_cache_per_unit = lru_cache(maxsize=1024)
-"""Results depend only on the unit, so all micro-batches and ranks share them."""
-
 
 class GradReduction(NamedTuple):
     """The consecutive messages of a gradient reduction, and their stream."""
@@ -70,7 +67,6 @@ class GradReduction(NamedTuple):
     messages: tuple[Message, ...]
 
 
-@_cache_per_unit
 def all_gather_messages(sharding: ShardingConfig, unit: ShardingUnit) -> tuple[Message, ...]:
     """Return the all-gathers of a unit: one in total, or one per weight."""
     if unit.zero_stage == 0:
@@ -85,7 +81,6 @@ def all_gather_messages(sharding: ShardingConfig, unit: ShardingUnit) -> tuple[M
     )
 
 
-@_cache_per_unit
 def build_grad_reductions(
     sharding: ShardingConfig, unit: ShardingUnit
 ) -> tuple[GradReduction, ...]:
@@ -117,7 +112,6 @@ def build_grad_reductions(
     return tuple(unit_reductions)
 
 
-@_cache_per_unit
 def grad_downcast_kernels(sharding: ShardingConfig, unit: ShardingUnit) -> tuple[KernelWork, ...]:
     """Return the kernels that downcast a unit's gradients before the reduction."""
     if sharding.reduce_dtype_bytes == sharding.grad_dtype_bytes:
@@ -126,7 +120,6 @@ def grad_downcast_kernels(sharding: ShardingConfig, unit: ShardingUnit) -> tuple
     return (memory_kernel("gradient cast", size),)
 
 
-@_cache_per_unit
 def grad_upcast_kernels(sharding: ShardingConfig, unit: ShardingUnit) -> tuple[KernelWork, ...]:
     """Return the kernels that upcast a rank's reduced gradients of a unit."""
     if sharding.reduce_dtype_bytes == sharding.grad_dtype_bytes:
@@ -143,7 +136,7 @@ def _num_dense_params(unit: ShardingUnit) -> Count:
     return unit.num_params - unit.num_expert_params
 
 
-@_cache_per_unit
+@lru_cache(maxsize=1024)
 def _build_unit_messages(
     sharding: ShardingConfig,
     dense_param_counts: tuple[Count, ...],
